@@ -83,8 +83,8 @@ impl Meta {
         loaded
     }
 
-    /// Holds the writer back during a pause for readers. A create must not wait instead: it holds the kernel's lock on the
-    /// directory, which the recall needs.
+    /// Holds the writer back during a pause for readers. A create must not wait instead: it holds the kernel's lock on
+    /// the directory, which the recall needs.
     pub async fn after_close(&self, file: Ino, timeout: &Patience) {
         let now_ms = monotonic_ms();
         if !self.bursts.policy().readers.is_open(now_ms) {

@@ -1,11 +1,8 @@
-//! What the mount remembers of names, attributes and content maps.
+//! The metadata cache: names, attributes, extent maps, extended attributes and symlink targets.
 //!
-//! * Every entry is under a promise's [`Life`] and counts only while that lives;
-//!   nothing here is ever wrong for longer than it takes to look.
-//! * An answer enters only under what it granted itself, and before an older
-//!   fact only if it is newer.
-//! * All is bounded in bytes: [`NAMES_BYTES`], [`ATTRS_BYTES`], [`MAPS_BYTES`],
-//!   [`VALUES_BYTES`].
+//! * Each entry stores a [`LeaseSpan`], and is valid only while that span lasts. Every query checks this.
+//! * A reply is cached only under the leases that it granted, and never replaces newer data.
+//! * [`NAMES_BYTES`], [`ATTRS_BYTES`], [`MAPS_BYTES`] and [`VALUES_BYTES`] bound the memory.
 
 mod last_names;
 mod local;
@@ -33,26 +30,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Bytes of attributes.
+/// The most memory for attributes.
 pub const ATTRS_BYTES: usize = 64 << 20;
-/// Bytes of content maps, over all files.
+/// The most memory for the extent maps of all files.
 pub const MAPS_BYTES: usize = 64 << 20;
-/// Bytes of one file's content map: what is more starts anew.
+/// The most memory for one file's extent map. A larger map is cleared.
 const MAP_BYTES: usize = MAPS_BYTES / 4;
-/// Bytes of extended attributes and symlink targets.
+/// The most memory for extended attributes and symlink targets.
 pub const VALUES_BYTES: usize = 16 << 20;
 
-/// What one inode's attributes take, with their place in the cache.
+/// Memory for one inode's attributes, including the cache entry.
 const ATTR_BYTES: usize = 272;
-/// What access control lists take beside, and each user and group that they name.
+/// Extra memory for an inode's ACLs, and for each user or group that they name.
 const RIGHTS_BYTES: usize = 192;
 const ACL_ENTRY_BYTES: usize = 8;
-/// What a name takes beside its own bytes.
+/// Memory per cached name, excluding the name's own bytes.
 pub const NAME_BYTES: usize = 96;
-/// What a directory takes at least: its names' first node has room for 11.
+/// The least memory per directory: the first B-tree node of its names has 11 slots.
 const SMALL_DIR_BYTES: usize = 704;
 
-/// What a promise on an inode's attributes is about.
+/// The lease that covers an inode's attributes.
 pub fn covering_lease(attr: &Attr) -> Promise {
     match (attr.kind, attr.parent) {
         (FileKind::Dir, _) => Promise::Dir(attr.ino),
@@ -61,22 +58,23 @@ pub fn covering_lease(attr: &Attr) -> Promise {
     }
 }
 
-/// Whether an inode has the names that it had, as far as its attributes tell: a directory has one, and its links are those in it.
+/// Whether an inode's parent and number of names are unchanged. A directory has one name; its other links count
+/// subdirectories.
 fn has_same_names(now: &Attr, before: &Attr) -> bool {
     let links = |attr: &Attr| if attr.kind == FileKind::Dir { attr.nlink.min(1) } else { attr.nlink };
     (links(now), now.parent) == (links(before), before.parent)
 }
 
-/// What is known about a name.
+/// The result of a lookup in the cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Found {
     Entry(Attr),
-    /// The name is this inode, whose attributes are not known.
+    /// The name refers to this inode, whose attributes are not cached.
     Inode(Ino),
     Absent,
 }
 
-/// One entry of a directory that is known as a whole; its attributes where known.
+/// An entry of a fully cached directory, with its attributes if they are cached.
 pub struct CachedEntry {
     pub name: Name,
     pub hash: u64,
@@ -85,7 +83,7 @@ pub struct CachedEntry {
     pub attr: Option<Attr>,
 }
 
-/// How far a directory is known without a gap, in the order of listings.
+/// How much of a directory's listing is cached without a gap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Coverage {
     Nothing,
@@ -94,14 +92,14 @@ pub enum Coverage {
     All,
 }
 
-/// What is known of a file's content at some range.
+/// A file's cached size and version, with the extents of a range or else the first offset that is not cached.
 pub struct Content {
     pub size: u64,
     pub version: Position,
     pub parts: Result<Vec<Part>, u64>,
 }
 
-/// An inode's extended attributes, opened.
+/// An inode's decrypted extended attributes.
 pub type Xattrs = std::sync::Arc<Vec<(Vec<u8>, Bytes)>>;
 
 pub struct Cache {
@@ -111,13 +109,13 @@ pub struct Cache {
 pub struct Inner {
     bounds: DirBounds,
     lease_spans: LeaseSpans,
-    /// What was changed here and the server has not answered for.
+    /// Locally completed changes that the server has not acknowledged.
     pending: Pending,
-    /// Nobody can ask for these any more, and changes to them are among the pending ones.
+    /// Unlinked inodes that the kernel has forgotten. They are evicted once their pending changes are acknowledged.
     unlinked: BTreeSet<Ino>,
-    /// Own changes to these that are on their way.
+    /// The number of this mount's changes in flight that affect each lease.
     changing: BTreeMap<Promise, u32>,
-    /// Own changes on their way to inodes that were not known.
+    /// The number of this mount's changes in flight that affect an unknown inode.
     changing_any: u32,
     attrs: BytesLru<Ino, CachedAttr>,
     dirs: BytesLru<Ino, CachedDir>,
@@ -125,33 +123,33 @@ pub struct Inner {
     last_names: Option<LastNames>,
     maps: BytesLru<Ino, CachedMap>,
     xattrs: BytesLru<Ino, (Promise, LeaseSpan, Xattrs)>,
-    /// Symlinks never change, and inode numbers are never used again: no promise needed.
+    /// Needs no lease: symlinks never change, and inode numbers are never reused.
     targets: BytesLru<Ino, Bytes>,
 }
 
 struct CachedAttr {
     attr: Attr,
-    /// Of the answer that brought it.
+    /// The log position of the reply that supplied the attributes.
     at: Position,
-    /// `None`: known once, good for what may be stale.
+    /// `None` without a lease. Only callers that accept stale attributes then get them.
     span: Option<(Promise, LeaseSpan)>,
 }
 
 struct CachedDir {
     span: LeaseSpan,
-    /// By hash, then name, as listings come. `None` is a name known to be absent.
+    /// In listing order: by hash, then name. `None` is a name known to be absent.
     names: BTreeMap<(u64, Name), Option<(Ino, FileKind)>>,
-    /// A change that was answered here stands there: answers from before it say nothing about names.
+    /// The log position of the last acknowledged local change. Names from older replies are ignored.
     changed_at: Position,
-    /// Every name up to and including this one is known.
+    /// The part of the listing that is cached without a gap.
     listed: ListedRange,
-    /// Where it has shown to be large.
+    /// Set once the directory turns out to be large.
     large: Option<Box<LargeDir>>,
-    /// Of the names.
+    /// The memory that `names` takes.
     bytes: usize,
 }
 
-/// How far a directory is known without a gap.
+/// Like [`Coverage`], with the full cursor of the last listed name.
 #[derive(PartialEq, Eq)]
 enum ListedRange {
     Nothing,
@@ -191,7 +189,7 @@ impl Cache {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The attributes, if they are known to be right.
+    /// The attributes, if a valid lease covers them.
     pub fn attr(&self, leases: &Promises, ino: Ino) -> Option<Attr> {
         if planted(Bug::AttributesForEver) {
             return self.last_attr(ino);
@@ -204,9 +202,10 @@ impl Cache {
         self.inner().attrs.get(&ino).map(|k| k.attr.clone())
     }
 
-    /// What is known by now of an inode that was found, and whether that is known to be right. Where its names are others
-    /// by now only a file's content is taken from there: the rest would not fit the name that it was found under, and a directory's
-    /// times go with its links.
+    /// Refreshes the attributes from a lookup, and returns whether a valid lease covers the result.
+    ///
+    /// If the inode's names have changed since, only a file's size, version and times are refreshed. The other fields
+    /// would contradict the name that was looked up, and a directory's times must match its link count.
     pub fn newest(&self, leases: &Promises, found: &Attr) -> (Attr, bool) {
         let mut inner = self.inner();
         let known = match inner.attr(leases, found.ino) {
@@ -220,19 +219,21 @@ impl Cache {
         let mut attr = found.clone();
         if let Some(known) = known.filter(|_| found.kind == FileKind::File) {
             (attr.size, attr.allocated, attr.version) = (known.size, known.allocated, known.version);
-            // The names may have moved the last ctime.
+            // The cached ctime may come from the link or unlink, so use only the time of the write.
             (attr.mtime, attr.ctime) = (known.mtime, attr.ctime.max(known.mtime.min(known.ctime)));
         }
         (attr, false)
     }
 
-    /// The inode that a name was last known to be of.
+    /// The inode that a name last referred to. It may be stale.
     pub fn last_inode(&self, dir: Ino, name: &Name) -> Option<Ino> {
         self.inner().last_target(dir, name)?.map(|(ino, _)| ino)
     }
 
-    /// The same, if nothing can have changed that since. Own changes in other directories are no matter, even of inodes that are not
-    /// known: else one of these would make the next one such, and nothing would be answered for as long as they overlap.
+    /// The inode that a name refers to under a valid lease.
+    ///
+    /// Ignores changes in flight in other directories, even to unknown inodes. Otherwise each such change would make
+    /// the next change's inode unknown, and the cache would be bypassed for as long as they overlap.
     pub fn leased_inode(&self, leases: &Promises, dir: Ino, name: &Name) -> Option<Ino> {
         let (cursor, lease) = (Cursor::of(name), Promise::Dir(dir));
         let mut inner = self.inner();
@@ -241,7 +242,7 @@ impl Cache {
         known.names.get(&(cursor.hash, cursor.name))?.map(|(ino, _)| ino)
     }
 
-    /// From now on names, attributes and content that these cover are not answered for.
+    /// Stops serving the names, attributes and content in `scope` from the cache.
     pub fn begin_change(&self, scope: &ChangeScope) {
         let mut inner = self.inner();
         inner.changing_any += u32::from(scope.any_inode);
@@ -250,7 +251,7 @@ impl Cache {
         }
     }
 
-    /// One change less is on its way.
+    /// Undoes one call of [`Self::begin_change`].
     pub fn end_change(&self, scope: &ChangeScope) {
         let mut inner = self.inner();
         inner.changing_any -= u32::from(scope.any_inode);
@@ -264,7 +265,7 @@ impl Cache {
         }
     }
 
-    /// Whether an own change to what this covers is on its way.
+    /// Whether this mount has a change in flight that may affect data under the lease.
     pub fn is_changing(&self, lease: &Promise) -> bool {
         self.inner().is_changing(lease)
     }
@@ -273,8 +274,7 @@ impl Cache {
         self.inner().lookup(leases, dir, name)
     }
 
-    /// Up to `limit` entries behind the hash `after` of a directory that is known
-    /// as a whole; fewer only at its end.
+    /// Up to `limit` entries after the hash `after`, if the whole directory is cached. Fewer only at its end.
     pub fn listing(&self, leases: &Promises, dir: Ino, after: u64, limit: usize) -> Option<Vec<CachedEntry>> {
         let mut inner = self.inner();
         let mut entries = inner.dir(leases, dir)?.entries(after, limit)?;
@@ -284,7 +284,6 @@ impl Cache {
         Some(entries)
     }
 
-    /// How far a directory is known.
     pub fn coverage(&self, leases: &Promises, dir: Ino) -> Coverage {
         let mut inner = self.inner();
         match inner.dir(leases, dir).map(|known| &known.listed) {
@@ -294,10 +293,11 @@ impl Cache {
         }
     }
 
-    /// Does something with a directory that is large and not known as a whole, and with the hash up to which it is.
+    /// If the directory is large and partly cached, calls `act` with its state and the hash that its listing has
+    /// reached.
     pub(super) fn large<T>(&self, leases: &Promises, dir: Ino, act: impl FnOnce(&mut LargeDir, u64) -> T) -> Option<T> {
         let mut inner = self.inner();
-        // Hardly any is, and each lookup comes here.
+        // Fast path: every lookup gets here, and few directories are large.
         inner.dirs.peek(&dir)?.large.as_ref()?;
         let known = inner.dir(leases, dir)?;
         let listed = match &known.listed {
@@ -308,8 +308,7 @@ impl Cache {
         Some(act(known.large.as_mut()?, listed))
     }
 
-    /// Up to so many directories that stand in a directory, in the order of its listing, as far as it is known; `take` says what
-    /// is taken of each.
+    /// Up to `limit` cached subdirectories in listing order, each mapped by `take`.
     pub fn subdirs<T>(&self, leases: &Promises, dir: Ino, limit: usize, take: impl Fn(&Name, Ino) -> T) -> Vec<T> {
         let mut inner = self.inner();
         let Some(known) = inner.dir(leases, dir) else { return Vec::new() };
@@ -320,7 +319,7 @@ impl Cache {
         dirs.take(limit).collect()
     }
 
-    /// The names of two entries, with their places in listings, if they are known in a directory with up to so many.
+    /// The hashes and names of two inodes in a directory with at most `limit` cached names.
     pub fn names_of(&self, leases: &Promises, dir: Ino, inos: [Ino; 2], limit: usize) -> Option<[(u64, Name); 2]> {
         let mut inner = self.inner();
         let names = &inner.dir(leases, dir).filter(|known| known.names.len() <= limit)?.names;
@@ -329,29 +328,29 @@ impl Cache {
         Some([first.clone(), second.clone()])
     }
 
-    /// What is known of a file's content in `from..to`, cut at its end.
+    /// The cached extents of `from..to`, clamped to the file's size.
     pub fn content(&self, leases: &Promises, ino: Ino, from: u64, to: u64) -> Option<Content> {
         self.inner().content(leases, ino, from, to)
     }
 
-    /// A file's extents are to be asked for anew.
+    /// Clears a file's extent map, so that the next read fetches it.
     pub fn forget_extents(&self, ino: Ino) {
         if let Some(known) = self.inner().maps.get(&ino) {
             known.map = ExtentMap::default();
         }
     }
 
-    /// The current life of the promise of a file's content.
+    /// The current span of the lease on a file's content.
     pub fn content_span(&self, leases: &Promises, ino: Ino) -> Option<LeaseSpan> {
         self.inner().lease_spans.span(leases, &Promise::Content(ino))
     }
 
-    /// The current life of the lease on a directory.
+    /// The current span of the lease on a directory.
     pub fn dir_lease(&self, leases: &Promises, dir: Ino) -> Option<LeaseSpan> {
         self.inner().lease_spans.span(leases, &Promise::Dir(dir))
     }
 
-    /// All extended attributes of an inode, if they are known to be right; so are these attributes.
+    /// An inode's extended attributes, if a valid lease covers them. `attr` must be current.
     pub fn xattrs(&self, leases: &Promises, attr: &Attr) -> Option<Xattrs> {
         self.inner().xattrs(leases, attr)
     }
@@ -365,7 +364,7 @@ impl Cache {
         self.inner().targets.insert(ino, target, bytes);
     }
 
-    /// These were read by somebody: as of `at` their atime is this, unless one is set here behind that.
+    /// Applies access times as of log position `at`, except where a pending local change sets the atime.
     pub fn accessed(&self, at: Position, inodes: &[(Ino, Time)]) {
         let mut inner = self.inner();
         for (ino, time) in inodes {
@@ -377,7 +376,7 @@ impl Cache {
         }
     }
 
-    /// Takes an answer in: `learn` is told what may be remembered under it.
+    /// Records a reply's leases, and lets `apply` cache its data under them.
     pub fn update(&self, leases: &Promises, reply: &Reply, apply: impl FnOnce(&mut CacheUpdate<'_>)) {
         self.update_from(leases, reply.at, reply.order, &reply.granted, &reply.continued, apply);
     }
@@ -402,7 +401,7 @@ impl Cache {
         apply(&mut CacheUpdate { at, order, spans, leases, inner: &mut inner });
     }
 
-    /// A change that was answered here is answered for: `learn` is told what else may be remembered.
+    /// Handles the acknowledgement of a locally completed change. `apply` caches the rest of the reply.
     pub fn complete_change(
         &self,
         leases: &Promises,
@@ -439,7 +438,7 @@ impl Cache {
         });
     }
 
-    /// A change that was answered here has not come about: nothing that it touched is known any more.
+    /// Removes a pending change that failed or has no usable reply, and invalidates everything that it touched.
     pub fn discard_change(&self, order: u64, touched: &Touched) {
         let mut inner = self.inner();
         inner.pending.complete_change(touched, order, None);
@@ -458,7 +457,7 @@ impl Cache {
         }
     }
 
-    /// What may be answered here, and what then becomes of what is known, in one step.
+    /// Runs `act` under the cache's lock, so that validating and applying a local change is atomic.
     pub fn locally<T>(&self, leases: &Promises, act: impl FnOnce(&mut LocalChange<'_>) -> T) -> T {
         act(&mut LocalChange { leases, inner: &mut self.inner(), delegations: Vec::new() })
     }
@@ -495,7 +494,7 @@ impl Inner {
     fn content(&mut self, leases: &Promises, ino: Ino, from: u64, to: u64) -> Option<Content> {
         let span = self.lease_spans.span(leases, &Promise::Content(ino));
         let known = self.maps.get(&ino).filter(|m| Some(m.span) == span || planted(Bug::ContentForEver))?;
-        // Other mounts may have read what comes of an own change before its answer is here.
+        // Other mounts may already have read the result of this mount's change in flight.
         if self.changing.contains_key(&Promise::Content(ino)) {
             return None;
         }
@@ -504,18 +503,19 @@ impl Inner {
         Some(Content { size: known.size, version: known.version, parts })
     }
 
-    /// What is known of a directory's names and counts.
+    /// A directory's cached names, if they are valid.
     fn dir(&mut self, leases: &Promises, dir: Ino) -> Option<&mut CachedDir> {
         let span = self.span(leases, &Promise::Dir(dir))?;
         self.dirs.get(&dir).filter(|known| known.span == span)
     }
 
-    /// The life of names and attributes that the promise covers.
+    /// The lease's current span, or `None` while a change in flight affects it.
     fn span(&self, leases: &Promises, lease: &Promise) -> Option<LeaseSpan> {
         if self.is_changing(lease) { None } else { self.lease_spans.span(leases, lease) }
     }
 
-    /// The same of what covers an inode, which may have come under another promise since a change of it has left.
+    /// Like [`Self::span`], for the lease that covers an inode. Also checks for changes to the inode itself, which may
+    /// have moved under another lease since the change was sent.
     fn inode_span(&self, leases: &Promises, ino: Ino, covering: &Promise) -> Option<LeaseSpan> {
         self.span(leases, covering).filter(|_| !self.is_changing(&Promise::Inode(ino)))
     }
@@ -527,7 +527,7 @@ impl Inner {
 
 impl Inner {
     fn put_attr(&mut self, known: CachedAttr) {
-        // Of what happens to it elsewhere the promise says nothing that they are known under.
+        // Once the inode moves under another lease, the old lease no longer protects its extended attributes.
         let (ino, lease) = (known.attr.ino, covering_lease(&known.attr));
         if let Some((_, span, _)) = self.xattrs.get(&ino).filter(|(cached, _, _)| *cached != lease) {
             *span = LeaseSpan::ENDED;
@@ -550,7 +550,7 @@ impl Inner {
         self.xattrs.insert(ino, (lease, span, xattrs), bytes.max(NAME_BYTES));
     }
 
-    /// Nothing is known of the directory's names but these.
+    /// Replaces a directory's cached names with `names`.
     fn begin_dir(&mut self, dir: Ino, span: LeaseSpan, names: Vec<(Cursor, Target)>) {
         let mut known = CachedDir {
             span,
@@ -571,7 +571,8 @@ impl Inner {
         if known.bytes <= self.bounds.names_bytes {
             return self.dirs.resize(&dir, bytes);
         }
-        // Others may have changed since what was changed here: what is known counts.
+        // Keep the names with pending changes, but with their cached targets: another client may have changed them
+        // since.
         let mut changed = self.pending.names_of(dir, 0);
         changed.retain_mut(|(name, target)| {
             let now = known.names.get(&(name.hash, name.name.clone()));
@@ -590,7 +591,7 @@ impl Inner {
 }
 
 impl CachedDir {
-    /// What a name refers to, if that is known.
+    /// A name's target, or `None` if the cache cannot tell.
     fn target(&self, cursor: Cursor) -> Option<Target> {
         match self.names.get(&(cursor.hash, cursor.name)) {
             Some(target) => Some(*target),
@@ -609,7 +610,6 @@ impl CachedDir {
         (self.listed == ListedRange::All).then(|| entries.take(limit).collect())
     }
 
-    /// In bytes.
     fn memory_bytes(&self) -> usize {
         self.bytes.max(SMALL_DIR_BYTES) + self.large.as_ref().map_or(0, |large| large.bytes())
     }

@@ -13,13 +13,13 @@ use std::ops::Range;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Extents asked for when a file is opened: most files have fewer.
+/// The extents requested when a file is opened. Most files have fewer.
 const OPEN_EXTENTS: u32 = 64;
-/// Extents asked for at once: 128 MiB of a file written in sequence.
+/// The extents per page, which cover 128 MiB of a sequentially written file.
 const READ_EXTENTS: u32 = 256;
 /// Attempts to map a range from the live file before a mark is used. A mark makes history keep one more version.
 const LIVE_ATTEMPTS: u32 = 2;
-/// The same in total, for a namespace that keeps no history.
+/// The total number of attempts, reached in a namespace that keeps no history.
 const MAP_ATTEMPTS: u32 = 16;
 /// The most pages of an extent map that are requested together.
 const BATCH_PAGES: usize = 256;
@@ -34,7 +34,7 @@ pub struct Mapped {
 }
 
 impl Meta {
-    /// The extents of `from..to`, cut at the end of the file. Each was current at some time during the call.
+    /// The extents of `from..to`, clamped to the file's size. Each was current at some time during the call.
     pub async fn content(&self, ino: Ino, from: u64, to: u64, timeout: &Patience) -> Result<Mapped, FsError> {
         self.map_range(ino, from..to, &mut Vec::new(), timeout).await
     }
@@ -172,28 +172,28 @@ impl Meta {
         try_join_all(starts.into_iter().map(fetch)).await
     }
 
-    /// Takes an answer about extents into the caches, with the content that came along.
+    /// Caches a page of extents and its inline data.
     pub fn cache_extents(&self, from: u64, reply: Reply) {
         let Outcome::Extents { attr, extents, end } = &reply.outcome else { return };
-        // Content first: whoever finds the map before its content asks for that by name.
+        // Cache the data first. A reader that found the map without the data would download it.
         self.chunks.cache_inline(extents, &reply.payload);
         self.cache.update(self.context.leases(), &reply, |update| update.extents(attr, from, extents, *end));
         self.chunks.merge_later(attr.ino, extents, from == 0 && *end);
     }
 
-    /// The version of a file's content, if that is known without asking.
+    /// The version of a file's content, if it is cached under a valid lease.
     pub fn known_version(&self, ino: Ino) -> Option<Position> {
         self.cache.content(self.context.leases(), ino, 0, 0).map(|content| content.version)
     }
 
-    /// Asks for it, and for what comes along; somebody waits for that.
+    /// Requests a file's version, first extents and inline data for a waiting caller.
     pub fn request_version(&self, ino: Ino) -> Submitted {
         let request = self.context.client().submit(Op::View(content_view(ino)), Bytes::new());
         self.context.client().somebody_waits();
         request
     }
 
-    /// Takes in the answer.
+    /// Waits for the reply to [`Self::request_version`] and caches it.
     pub async fn content_version(&self, request: Submitted, timeout: &Patience) -> Result<Position, FsError> {
         let reply = self.context.client().wait(request, timeout).await??;
         let Outcome::Extents { attr, .. } = &reply.outcome else { return Err(FsError::WrongAnswer { op: "open" }) };
@@ -202,7 +202,7 @@ impl Meta {
         Ok(version)
     }
 
-    /// Of the promise about a file's content, if that counts.
+    /// The current span of the lease on a file's content, if the lease is valid.
     pub fn content_span(&self, ino: Ino) -> Option<LeaseSpan> {
         self.cache.content_span(self.context.leases(), ino)
     }
@@ -224,7 +224,7 @@ pub(super) fn extents_view(ino: Ino, from: u64) -> View {
     View::Extents { ino, from, limit: READ_EXTENTS }
 }
 
-/// Asks for what opening a file takes.
+/// The request that opening a file needs: its attributes and first extents.
 pub fn content_view(ino: Ino) -> View {
     View::Extents { ino, from: 0, limit: OPEN_EXTENTS }
 }

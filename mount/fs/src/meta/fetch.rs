@@ -9,11 +9,11 @@ use proto::message::{Attr, Extension, Op, Outcome, Promise, Refusal, View};
 use proto::{Ino, Name};
 use std::sync::Arc;
 
-/// How often a name is looked up while what it is of is given other names by this mount.
+/// A lookup is repeated if this mount changes the inode's names meanwhile.
 const MAX_LOOKUP_ATTEMPTS: u32 = 4;
 
 impl Meta {
-    /// The attributes as they are now.
+    /// The current attributes, from the cache or the server.
     pub async fn attr(&self, ino: Ino, timeout: &Patience) -> Result<Attr, FsError> {
         if let Some(attr) = self.cache.attr(self.context.leases(), ino) {
             return Ok(attr);
@@ -29,8 +29,7 @@ impl Meta {
         }
     }
 
-    /// The attributes as they were once, if that is known, else as they are now:
-    /// for what never changes, and what is only asked about an open file.
+    /// The last cached attributes, fetched only if there are none. For immutable fields, and for checks on open files.
     pub async fn last_or_fetch_attr(&self, ino: Ino, timeout: &Patience) -> Result<Attr, FsError> {
         match self.cache.last_attr(ino) {
             Some(attr) => Ok(attr),
@@ -54,7 +53,7 @@ impl Meta {
         });
     }
 
-    /// `sent` is the first request, if the caller has sent it.
+    /// Looks a name up on the server. `sent` is the first request, if the caller has sent it.
     pub async fn fetch_name(
         &self,
         dir: Ino,
@@ -96,7 +95,7 @@ impl Meta {
                 self.cache.update_from(self.context.leases(), at, order, &granted, &continued, |update| {
                     looked = update.lookup_result(dir, name, attr);
                 });
-                // It may have been changed here since it was asked for.
+                // This mount may have changed the name since the request.
                 Ok(match self.cache.lookup(self.context.leases(), dir, name) {
                     Some(Found::Entry(newer)) => LookupResult::Entry(newer),
                     Some(Found::Absent) => LookupResult::Gone,

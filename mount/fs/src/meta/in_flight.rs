@@ -1,7 +1,7 @@
-//! Own changes that are on their way: while one is not answered, the cache does not
-//! answer for what it concerns. Requests of one mount run side by side, and their
-//! answers come in any order; without this a program could be shown the result of a
-//! later change and then, from the cache, a directory as it was before an earlier one.
+//! Bypasses the cache for data that this mount's changes in flight may affect.
+//!
+//! A mount's requests run concurrently, and their replies are processed in any order. Without the bypass, a program
+//! could see the result of a later change, and then a cached directory from before an earlier change.
 
 use super::Meta;
 use super::cache::{Cache, covering_lease};
@@ -10,19 +10,19 @@ use proto::Ino;
 use proto::message::{Delete, Op, Outcome, Promise, Upload};
 use std::sync::Arc;
 
-/// Ends when it is dropped.
+/// Bypasses the cache for one change's scope until dropped.
 pub struct ChangeGuard {
     meta: Arc<Meta>,
     scope: ChangeScope,
     extent_change: Option<Ino>,
 }
 
-/// What covers the names, attributes and content that a change may touch.
+/// The leases on the names, attributes and content that a change may affect.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ChangeScope {
     pub affected: Vec<Promise>,
-    /// It touches an inode that is not known here: its attributes may come, from before the
-    /// change, while that is on its way. So nothing is answered for.
+    /// The change affects an unknown inode, whose old attributes may arrive while the change is in flight. So all
+    /// cached names and attributes are bypassed.
     pub any_inode: bool,
 }
 
@@ -31,24 +31,25 @@ impl ChangeGuard {
         let scope = scope_of(&meta.cache, meta.context.leases(), op);
         meta.cache.begin_change(&scope);
         let extent_change = changed_extents_of(op);
-        // A read may bring the result before the answer does, and the kernel lets others look at the size meanwhile.
+        // A read may see the result before the reply arrives, and the kernel would serve the old size meanwhile.
         if let Some(ino) = extent_change {
             meta.kernel.attributes_changed(ino);
         }
         ChangeGuard { meta: meta.clone(), scope, extent_change }
     }
 
-    /// Whoever asked for it has given up: the kernel, which has seen to what it concerns until now, must ask.
+    /// Invalidates the change's scope in the kernel after the caller gave up. The kernel protects those entries only
+    /// while the call lasts.
     pub(super) fn abandon(&self) {
         let shown = self.meta.context.client().shown();
         let forget = if self.scope.any_inode { shown.recall_all() } else { shown.recall(&self.scope.affected) };
         self.meta.kernel.invalidate(forget, Box::new(|| ()));
     }
 
-    /// It has come about, or may have, and who asked for it was told otherwise: the kernel, which drops its pages of what
-    /// was done, has kept them.
+    /// Handles a change that may have taken effect although its caller got an error. The kernel drops the affected
+    /// pages only after a successful call, so they are invalidated here.
     pub(super) fn on_late_reply(&self, reply: Option<&Reply>) {
-        // A link into another directory leaves the promise standing under which the inode was known.
+        // A link into another directory does not invalidate the lease under which the inode is cached.
         if let Some(Reply { at, order, outcome: Outcome::Entry(attr), .. }) = reply {
             self.meta.cache.update_from(self.meta.context.leases(), *at, *order, &[], &[], |update| update.attr(attr));
             if attr.nlink == 0 {
@@ -69,7 +70,7 @@ impl Drop for ChangeGuard {
     }
 }
 
-/// The file whose content a change is about, if it brings none.
+/// The file whose extents `op` changes without carrying data: by truncate, fallocate or copy.
 fn changed_extents_of(op: &Op) -> Option<Ino> {
     match op {
         Op::Upload(Upload::Fallocate { ino, .. } | Upload::Clone { to: ino, .. }) => Some(*ino),
@@ -79,7 +80,7 @@ fn changed_extents_of(op: &Op) -> Option<Ino> {
 }
 
 fn scope_of(cache: &Cache, leases: &Promises, op: &Op) -> ChangeScope {
-    // What is made finds nothing under its name, or changes nothing.
+    // A new name affects no existing inode: either the name is free or the change fails.
     let (mut made, mut names, mut inodes) = (Vec::new(), Vec::new(), Vec::new());
     match op {
         Op::Upload(upload) => match upload {
@@ -95,7 +96,7 @@ fn scope_of(cache: &Cache, leases: &Promises, op: &Op) -> ChangeScope {
             | Upload::SetAcl { ino, .. }
             | Upload::Fallocate { ino, .. }
             | Upload::Clone { to: ino, .. } => inodes.push(*ino),
-            // Size and times of a file that is being written follow what is written; atime follows in its time.
+            // No bypass is needed: buffered writes are overlaid on size and times, and atime may lag.
             Upload::Write { .. } | Upload::Accessed { .. } | Upload::Merge { .. } => {}
         },
         Op::Delete(Delete::Unlink { dir, name } | Delete::Rmdir { dir, name }) => names.push((*dir, name)),
@@ -143,8 +144,8 @@ mod tests {
         cache
     }
 
-    /// The answer to a question from before the change may bring the attributes of what it
-    /// touches while it is on its way: others may have been shown more by then.
+    /// The reply to an earlier request may bring the inode's old attributes, when other clients have already seen the
+    /// change.
     #[test]
     fn the_cache_is_bypassed_while_a_change_to_an_unknown_inode_is_in_flight() {
         let leases = Promises::default();

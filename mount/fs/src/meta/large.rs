@@ -1,18 +1,18 @@
-//! Directories that are too large to be listed for whoever looks at a few of their names. What is asked for ahead there follows from
-//! what programs miss:
+//! Decides what to prefetch in directories that are too large to list for a few lookups. The pattern of misses selects
+//! the request:
 //!
-//! | programs look at | asked for ahead |
+//! | Lookups | Prefetch |
 //! |---|---|
-//! | names that count up | the next ones of the series |
-//! | names in the order of a listing | the page behind the last one |
-//! | names that are absent, as before each create | fingerprints of all names, page by page |
-//! | any names that are there | all of the listing, if it can be kept, page by page |
+//! | Numbered names | The next names of the series |
+//! | Names in listing order | The page after the last name |
+//! | Absent names, as before each create | Fingerprints of all names, page by page |
+//! | Any existing names | The whole listing, page by page, if it fits the cache |
 //!
-//! Whoever misses only a few names on a slow link is not to wait for megabytes: the next of those pages is asked for when misses have
-//! taken half as long as the last one did.
+//! A few misses on a slow link must not wait for megabytes. So a full scan fetches its next page only after misses have
+//! taken half as long as the last page did.
 //!
-//! All of it stands with the directory's names in the cache and ends with their promise, so little is asked for in a directory that
-//! others keep changing. One request a directory is under way.
+//! This state is cached with the directory's names and ends with their lease, so little is prefetched in a directory
+//! that other clients keep changing. Each directory has at most one request in flight.
 
 mod fingerprints;
 mod series;
@@ -27,28 +27,28 @@ use series::Series;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Files of which it is remembered that they are expected next.
+/// The most files remembered as likely to be opened next.
 const MAX_EXPECTED: usize = 2048;
-/// A name follows the one before in the listing if about so many stand between them at most.
+/// Two lookups count as in listing order if at most about this many entries lie between them.
 const NEAR_ENTRIES: u64 = 64;
-/// What is counted for a large directory beside its fingerprints, in bytes: its series, and what is expected.
+/// Memory per large directory for its series and expected files, excluding fingerprints.
 const LARGE_DIR_OVERHEAD_BYTES: usize = 4096 + MAX_EXPECTED * size_of::<Ino>();
 
-/// How a program has come to know about a name.
+/// How a lookup was resolved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LookupOutcome {
     Cached,
-    /// The server was asked, which took so long, and it is there.
+    /// The server found the name, after this wait.
     Present(Duration),
-    /// The same, and it is not.
+    /// The server did not find the name, after this wait.
     Absent(Duration),
 }
 
-/// What is to be asked for.
+/// The kind of prefetch that is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Prefetch {
     Series,
-    /// The entries behind this hash, where a program goes along the listing.
+    /// The entries after this hash, for lookups in listing order.
     PageAfter(u64),
     Fingerprints(u32),
     /// The next page of the whole listing.
@@ -56,29 +56,29 @@ pub enum Prefetch {
 }
 
 impl Prefetch {
-    /// Whether it is a page of all that there is, and no guess at what comes next.
+    /// Whether the prefetch is a page of a scan of the whole directory, rather than a prediction.
     fn is_full_scan(self) -> bool {
         matches!(self, Prefetch::Fingerprints(_) | Prefetch::Listing)
     }
 }
 
-/// What is known of a large directory beside names, and how programs go through it. Pure.
+/// A large directory's fingerprints and lookup patterns. No I/O.
 #[derive(Debug, Default)]
 pub struct LargeDir {
-    /// About how many it has.
+    /// The estimated number of entries.
     entries: u64,
     fingerprints: Fingerprints,
-    /// Fingerprints were asked for since the cache has had all names that were made here: others might lack those.
+    /// Fingerprints were requested after the last eviction of names. An older page could lack locally created names.
     awaits_fingerprints: bool,
     series: Series,
-    /// Misses of absent names, and of others since the last page.
+    /// The misses on absent names. `present_misses` counts those on existing names since the last page.
     absent_misses: u32,
     present_misses: u32,
-    /// The hash of the last of these, and how many in a row have followed each other in the listing.
+    /// The hash of the last miss on an existing name, and the number of consecutive misses in listing order.
     listing_streak: (u64, u32),
-    /// How long misses are still to take before the next page of all fingerprints or entries.
+    /// The time that misses must still take before the next page of a full scan.
     scan_delay: Duration,
-    /// What was asked for ahead, in the order in which it is expected.
+    /// The prefetched inodes, in the order in which they will probably be opened.
     expected: VecDeque<Ino>,
 }
 
@@ -95,7 +95,7 @@ impl LargeDir {
         large
     }
 
-    /// About how many entries a directory has of which these come behind a hash: hashes are spread evenly.
+    /// Estimates a directory's number of entries from the page after the hash `after`. Hashes are evenly distributed.
     pub fn estimate(after: u64, page: &[Listed]) -> u64 {
         let span = page.last().map_or(0, |last| last.cursor().hash.saturating_sub(after));
         Cursor::END.checked_div(span / page.len().max(1) as u64).unwrap_or(0)
@@ -105,27 +105,27 @@ impl LargeDir {
         LARGE_DIR_OVERHEAD_BYTES + self.fingerprints.bytes()
     }
 
-    /// Whether a name with this hash is absent, of which the cache has nothing else.
+    /// Whether the fingerprints prove that an uncached name with this hash is absent.
     pub fn is_absent(&self, hash: u64) -> bool {
         self.fingerprints.is_absent(hash)
     }
 
-    /// The cache has no room for so many names; see [`Fingerprints::take_over`].
+    /// Keeps fingerprints of names that no longer fit the cache; see [`Fingerprints::absorb_evicted`].
     pub fn absorb_evicted(&mut self, names: usize, hashes: impl Iterator<Item = u64>, is_complete: bool) {
-        // It may have grown, and is not to be listed again and again.
+        // The directory may have grown. A low estimate would have it listed repeatedly.
         self.entries = self.entries.max(names as u64);
         self.awaits_fingerprints = false;
         self.fingerprints.absorb_evicted(hashes, is_complete);
     }
 
-    /// A page of fingerprints has come.
+    /// Adds a page of fingerprints, unless names were evicted since its request.
     pub fn add_fingerprints(&mut self, page: &[u32], end: bool) {
         if std::mem::take(&mut self.awaits_fingerprints) {
             self.fingerprints.page(page, end);
         }
     }
 
-    /// Up to so many of those that are expected behind one that is being opened; each is given once.
+    /// Removes and returns up to `wanted` files that are expected to be opened after `ino`.
     pub fn take_expected_after(&mut self, ino: Ino, wanted: usize) -> Vec<Ino> {
         let passed = self.expected.iter().position(|expected| *expected == ino).map_or(0, |place| place + 1);
         self.expected.drain(..self.expected.len().min(passed + wanted)).skip(passed).collect()
@@ -168,7 +168,7 @@ impl LargeDir {
         let follows = hash > before && hash - before <= near;
         self.listing_streak = (hash, if follows { steps.saturating_add(1) } else { 0 });
         self.present_misses = self.present_misses.saturating_add(1);
-        // With room to spare, since it is an estimate.
+        // Add a third as a margin, because the number of entries is an estimate.
         let bytes = self.entries.saturating_mul((NAME_BYTES + name.as_bytes().len()) as u64 * 4 / 3);
         match self.listing_streak.1 >= bounds.steps {
             true => Some(Prefetch::PageAfter(hash)),
@@ -177,7 +177,7 @@ impl LargeDir {
         }
     }
 
-    /// What is due is asked for. The listing is known up to the hash `listed`.
+    /// Builds the request for a prefetch. The listing is cached up to the hash `listed`.
     pub fn next_request(&mut self, dir: Ino, due: Prefetch, listed: u64, bounds: &DirBounds) -> View {
         match due {
             Prefetch::Series => View::Lookups { dir, names: self.series.next_request() },

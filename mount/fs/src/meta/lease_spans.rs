@@ -1,25 +1,23 @@
-//! Lives of promises, as the caches count them.
+//! Tracks how long each lease has been held without a change by another client.
 //!
-//! The client gives a promise a new grant whenever it is broken, and also after
-//! every change of our own (then it says what goes on: [`Continued`]). A cache
-//! entry stores a [`Life`], which spans such continued grants, so that a change
-//! of our own costs nothing but what it touched. A life that has ended never
-//! comes back.
+//! The client gives a lease a new grant after each invalidation, and also after each change by this mount, which it
+//! reports as [`Continued`]. A cache entry stores a [`LeaseSpan`], which lasts across continued grants. So this mount's
+//! change affects only the entries that it touches. An ended span never resumes.
 
 use foldhash::HashMap;
 use kfs_client::{Continued, Grant, Promises};
 use proto::message::Promise;
 
-/// One unbroken stretch of a promise.
+/// Identifies one uninterrupted period of holding a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct LeaseSpan(u64);
 
 impl LeaseSpan {
-    /// For an entry that only offline reads may use. No lease has this life.
+    /// For an entry that only offline reads may use. No lease has this span.
     pub(super) const ENDED: LeaseSpan = LeaseSpan(0);
 }
 
-/// Promises whose lives are counted at once; beyond it those that are over are forgotten.
+/// At this many tracked leases, ended spans are removed.
 const MAX_SPANS: usize = 1 << 17;
 
 #[derive(Default)]
@@ -29,16 +27,15 @@ pub struct LeaseSpans {
 }
 
 impl LeaseSpans {
-    /// The promise's current life, if it counts right now.
+    /// The lease's current span, if the lease is valid.
     pub fn span(&self, leases: &Promises, lease: &Promise) -> Option<LeaseSpan> {
         let (grant, span) = self.spans.get(lease)?;
         (leases.grant(lease)? == *grant).then_some(*span)
     }
 
-    /// An own change's answer says that what counted before goes on; whoever says
-    /// so brings the caches up to that change in the same step. One that has
-    /// overtaken another's answer changes nothing: the life ends, and with it
-    /// what would miss the other's effect.
+    /// Continues a span across this mount's own change. The caller must apply that change to the cache in the same
+    /// step. If the reply has overtaken an earlier reply, the span ends instead, because its entries lack the earlier
+    /// change.
     pub fn continue_span(&mut self, continued: &Continued) {
         if let Some((grant, _)) = self.spans.get_mut(&continued.promise)
             && *grant == continued.before
@@ -47,9 +44,8 @@ impl LeaseSpans {
         }
     }
 
-    /// An answer has granted this. The life that its facts belong to, unless they
-    /// are over already. That life may have gone on since, by a change of our own
-    /// whose answer is not taken in yet: then its effect comes over these facts.
+    /// Records a reply's grant. Returns the span to cache the reply under, or `None` if the grant has ended. The span
+    /// may already continue through a later change by this mount, whose reply is then applied on top.
     pub fn granted(&mut self, leases: &Promises, lease: Promise, grant: Grant) -> Option<LeaseSpan> {
         if let Some((known, span)) = self.spans.get(&lease)
             && *known == grant
@@ -87,13 +83,13 @@ mod tests {
         leases.extend(now, now, at(0));
         let first = leases.granted(at(1), &[LEASE])[0].1;
         let mut lease_spans = LeaseSpans::default();
-        let span = lease_spans.granted(&leases, LEASE, first).expect("it counts");
-        // The client has both answers before the first is taken in here.
+        let span = lease_spans.granted(&leases, LEASE, first).expect("the lease is valid");
+        // The client receives both replies before the cache processes the first.
         let (one, continued_one) = leases.changed_here(now, at(2), &[LEASE], &[LEASE]);
         let (two, continued_two) = leases.changed_here(now, at(3), &[LEASE], &[LEASE]);
-        assert_eq!(lease_spans.span(&leases, &LEASE), None, "what is not taken in yet may be missing");
+        assert_eq!(lease_spans.span(&leases, &LEASE), None, "an unprocessed reply may be missing");
         lease_spans.continue_span(&continued_one[0]);
-        assert_eq!(lease_spans.granted(&leases, LEASE, one[0].1), Some(span), "its effect belongs to the same life");
+        assert_eq!(lease_spans.granted(&leases, LEASE, one[0].1), Some(span), "its effect belongs to the same span");
         assert_eq!(lease_spans.span(&leases, &LEASE), None);
         lease_spans.continue_span(&continued_two[0]);
         assert_eq!(lease_spans.granted(&leases, LEASE, two[0].1), Some(span));
@@ -106,11 +102,11 @@ mod tests {
         leases.extend(now, now, at(0));
         let first = leases.granted(at(1), &[LEASE])[0].1;
         let mut lease_spans = LeaseSpans::default();
-        let span = lease_spans.granted(&leases, LEASE, first).expect("it counts");
+        let span = lease_spans.granted(&leases, LEASE, first).expect("the lease is valid");
         let (one, continued_one) = leases.changed_here(now, at(2), &[LEASE], &[LEASE]);
         let (two, continued_two) = leases.changed_here(now, at(3), &[LEASE], &[LEASE]);
         lease_spans.continue_span(&continued_two[0]);
-        let new_span = lease_spans.granted(&leases, LEASE, two[0].1).expect("it counts");
+        let new_span = lease_spans.granted(&leases, LEASE, two[0].1).expect("the lease is valid");
         assert_ne!(new_span, span);
         lease_spans.continue_span(&continued_one[0]);
         assert_eq!(lease_spans.granted(&leases, LEASE, one[0].1), None);

@@ -9,11 +9,11 @@ use kfs_client::{Patience, Reply};
 use proto::message::{Cursor, Listed, Listing, Outcome, View};
 use proto::{Ino, Name};
 
-/// Entries asked for at once; the server gives fewer where they would not fit one record.
+/// The entries requested per page. The server returns fewer if they do not fit one record.
 pub const PAGE_ENTRIES: u32 = 1024;
 
 pub struct Page {
-    /// The offset that this page was asked for with; 0 is the beginning.
+    /// The directory offset that the page starts after; 0 for the first page.
     after: u64,
     entries: Vec<Listed>,
     end: bool,
@@ -22,7 +22,7 @@ pub struct Page {
 }
 
 impl Page {
-    /// The entries behind `offset`, if the page knows them.
+    /// The entries after `offset`, if the page covers that offset.
     pub fn entries_after(&self, offset: u64) -> Option<&[Listed]> {
         let last = self.entries.last().map_or(self.after, |e| e.cursor().hash);
         if offset < self.after || (offset >= last && !self.end) {
@@ -42,7 +42,7 @@ impl Page {
 }
 
 impl Meta {
-    /// Up to so many entries behind an offset.
+    /// Fetches and caches up to `limit` entries after `offset`.
     pub async fn fetch_page(&self, dir: Ino, offset: u64, limit: u32, timeout: &Patience) -> Result<Page, FsError> {
         let reply = self.context.view(page_view(dir, offset, limit), timeout).await?;
         self.cache_page(offset, reply)
@@ -66,7 +66,7 @@ impl Meta {
         Some(Page { after, entries: entries.into_iter().map(listed).collect::<Option<_>>()?, end, lease })
     }
 
-    /// Takes in what stands behind an offset.
+    /// Caches the reply to a request for the entries after `offset`.
     pub fn cache_page(&self, offset: u64, reply: Reply) -> Result<Page, FsError> {
         let after = cursor_after(offset);
         let Outcome::Listing(listing) = &reply.outcome else {
@@ -79,7 +79,7 @@ impl Meta {
         });
         self.cache_targets(listing);
         match reply.outcome {
-            // A page without entries that is not the end would be asked for for ever.
+            // An empty page counts as the last. Otherwise it would be requested for ever.
             Outcome::Listing(Listing { entries, end, .. }) => {
                 Ok(Page { after: offset, end: end || entries.is_empty(), entries, lease })
             }
@@ -87,7 +87,8 @@ impl Meta {
         }
     }
 
-    /// Takes many listings in. Says which, and which are missing because somebody has to be waited for.
+    /// Caches a reply with several listings. Returns the listed directories, and those omitted because they need a
+    /// recall.
     pub fn cache_listings(&self, reply: &Reply) -> (Vec<Ino>, Vec<Ino>) {
         let Outcome::Listings { listings, busy } = &reply.outcome else { return Default::default() };
         self.cache.update(self.context.leases(), reply, |update| {
@@ -102,7 +103,7 @@ impl Meta {
             (View::Lookups { names, .. }, Outcome::Listing(found)) => update.lookups(names, found),
             (View::Readdir { after, .. }, Outcome::Listing(page)) => update.page(after.as_ref(), page),
             (_, Outcome::Fingerprints { fingerprints, end }) => update.fingerprints(dir, fingerprints, *end),
-            // Whoever needs it asks, and is told what is wrong.
+            // Ignore an unexpected reply to a prefetch. The real lookup reports any error.
             _ => {}
         });
         if let Outcome::Listing(listing) = &reply.outcome {
@@ -110,12 +111,12 @@ impl Meta {
         }
     }
 
-    /// Remembers where the symlinks of a listing point to.
+    /// Caches the targets of a listing's symlinks.
     fn cache_targets(&self, listing: &Listing) {
         for Listed { attr, target, .. } in &listing.entries {
             if let Some(sealed) = target
                 && self.cache.target(attr.ino).is_none()
-                // Whoever asks for one that cannot be opened is told why.
+                // readlink reports a target that cannot be decrypted.
                 && let Ok(target) = self.context.decrypt_target(sealed)
             {
                 self.cache.set_target(attr.ino, Bytes::from(target));
@@ -124,7 +125,7 @@ impl Meta {
     }
 }
 
-/// Asks for up to so many entries behind an offset.
+/// The request for up to `limit` entries after `offset`.
 pub fn page_view(dir: Ino, offset: u64, limit: u32) -> View {
     View::Readdir { dir, after: cursor_after(offset), limit }
 }
@@ -133,8 +134,7 @@ fn cursor_after(offset: u64) -> Option<Cursor> {
     (offset > 0).then(|| Cursor { hash: offset, name: last_name() })
 }
 
-/// The name that sorts behind all others: a cursor with it stands behind every
-/// entry of its hash.
+/// The greatest possible name. A cursor with this name follows every entry that has the same hash.
 fn last_name() -> Name {
     Name::new(&[0xff; Name::MAX_BYTES]).expect("it is as long as a name may be, and has no slash")
 }

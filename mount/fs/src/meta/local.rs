@@ -1,13 +1,13 @@
-//! Changes that are answered here: all that they touch is delegated, and enough of it is known.
+//! Completes changes locally when everything that they touch is delegated and sufficiently cached.
 //!
-//! * Looking, submitting and bringing the cache up to date are one step under the cache's lock, so that what one program
-//!   was told is what the next one finds.
-//! * What is answered takes effect before the word that gives the place back; where it might not, the server is asked. It stands in
-//!   the journal; where it does not fit, the server is asked too. Only the truncation of an open needs neither.
-//! * One task takes the server's answers, in the order of the requests, where they are read. One that is not a yes (the
-//!   delegation had ended, and others have changed something) costs what is known of the places concerned; what was
-//!   asked for is set aside in the journal's `conflicts/`.
-//! * At most [`UNDER_WAY`] are not answered for; further ones wait until one of them is (`one_more`).
+//! * Validating, submitting and updating the cache are one step under the cache's lock, so each call sees the results
+//!   of earlier calls.
+//! * A locally completed change is journaled, and takes effect before the delegation is returned. If either is not
+//!   guaranteed, the caller waits for the server instead. Only `O_TRUNC` needs neither guarantee.
+//! * One task processes the replies in request order, as they are received. The server refuses a change if the
+//!   delegation had ended and another client interfered. That invalidates the affected cache entries, and the change is
+//!   saved in the journal's `conflicts/`.
+//! * At most [`MAX_IN_FLIGHT`] changes are unacknowledged. Further changes wait in `wait_for_slot`.
 
 use super::Meta;
 use super::cache::LocalChange;
@@ -25,40 +25,39 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::Poll;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-/// Changes that are answered here and not answered for by the server.
+/// The most locally completed changes that may be unacknowledged.
 const MAX_IN_FLIGHT: usize = 2048;
 
-/// Directories of which it is remembered that changes were refused.
+/// The most directories whose refused changes are remembered.
 const MAX_FAILED_DIRS: usize = 1024;
 
-/// The changes that are under way.
+/// The locally completed changes in flight.
 pub struct LocalChanges {
     slots: Arc<Semaphore>,
     sent: Mutex<ReplyQueue>,
     progress: watch::Sender<Progress>,
-    /// Those that the server has refused, by the directories that they were to change; at most [`REFUSED_IN`].
+    /// The errors of refused changes, by affected directory; at most [`MAX_FAILED_DIRS`].
     failures: Mutex<BTreeMap<Ino, Failures>>,
 }
 
-/// What the server has not been heard of, in its order; at most [`UNDER_WAY`].
+/// The changes that await a reply, in request order; at most [`MAX_IN_FLIGHT`].
 #[derive(Default)]
 struct ReplyQueue {
     sent: VecDeque<SentChange>,
-    /// A task takes the answers.
+    /// Whether [`process_replies`] is running.
     is_reply_task_running: bool,
 }
 
 #[derive(Default)]
 struct Progress {
-    /// The orders of the changes that are under way, rising.
+    /// The sequence numbers of the changes in flight, ascending.
     orders: VecDeque<u64>,
-    /// The last of them that has copied into a file or cut it, by file: what is known of its content lacks that before it
-    /// is answered for.
+    /// The sequence number of each file's last unacknowledged copy or truncation, which its cached extent map lacks.
     extent_change: BTreeMap<Ino, u64>,
 }
 
 impl Progress {
-    /// Whether everything up to this order is answered for, and known to be.
+    /// Whether the replies to all changes up to the sequence number `upto` have been processed.
     fn is_acknowledged(&self, upto: u64) -> bool {
         self.orders.front().is_none_or(|first| *first > upto)
     }
@@ -78,21 +77,21 @@ impl Progress {
     }
 }
 
-/// A file whose content has changed otherwise than by a write.
+/// A change to a file's content other than a write.
 pub struct ExtentChange {
     pub(super) ino: Ino,
     pub(super) how: ExtentChangeKind,
 }
 
 pub enum ExtentChangeKind {
-    /// Another file's content is in this range now.
+    /// Another file's content was copied to this range.
     Copied(Range<u64>),
-    /// It ends here.
+    /// The file was truncated or extended to this size.
     Truncated(u64),
 }
 
 impl ExtentChange {
-    /// Brings what is known of the content up to the change.
+    /// Applies the change to the cached extent map.
     fn apply(&self, map: &mut ExtentMap) {
         match &self.how {
             ExtentChangeKind::Copied(range) => map.forget(range.start, range.end),
@@ -113,7 +112,7 @@ struct SentChange {
     slot: OwnedSemaphorePermit,
 }
 
-/// A change that may be answered here: what is sent, what it does to what is known, and what whoever asked is told.
+/// A validated change that can complete locally: its request, its effects on the cache, and the caller's result.
 pub struct Plan<T> {
     pub(super) op: Op,
     /// Set for a lock request, which is valid in this session only.
@@ -123,13 +122,13 @@ pub struct Plan<T> {
     pub(super) names: Vec<(Ino, Name, Target)>,
     pub(super) made: Option<Attr>,
     pub(super) extent_change: Option<ExtentChange>,
-    /// For what is made.
+    /// The quota reservation for the inode or bytes that the change adds.
     pub(super) reservation: Option<Room>,
     pub(super) value: T,
 }
 
 impl<T> Plan<T> {
-    /// One that touches nothing that is shown.
+    /// A plan without effects on the cache.
     pub fn new(op: Op, value: T) -> Plan<T> {
         Plan {
             op,
@@ -144,7 +143,7 @@ impl<T> Plan<T> {
         }
     }
 
-    /// About a lock.
+    /// The plan for a lock or unlock request.
     pub fn lock(
         session: SessionId,
         op: LockOp,
@@ -169,12 +168,12 @@ impl LocalChanges {
         self.failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Of these whoever opens a directory is to be told by its next fsync.
+    /// The cursor for a new directory handle, whose next fsync reports any unreported refusal.
     pub(super) fn failure_cursor(&self, dir: Ino) -> FailureCursor {
         FailureCursor::new(self.failures().get(&dir).unwrap_or(&Failures::default()))
     }
 
-    /// Fails with what has been refused of the directory's changes since it was told.
+    /// Fails if a change in the directory was refused since the handle's last report.
     pub(super) fn report(&self, dir: Ino, failure_cursor: &FailureCursor) -> Result<(), FsError> {
         self.failures().get_mut(&dir).map_or(Ok(()), |failures| failure_cursor.report(failures))
     }
@@ -190,21 +189,20 @@ impl LocalChanges {
         }
     }
 
-    /// Call it under the cache's lock, so that the task has the changes in their order.
+    /// Call it under the cache's lock, so that the queue stays in request order.
     fn add(&self, sent: SentChange) {
         self.progress.send_modify(|progress| progress.begin(sent.submitted.order(), sent.extent_change.as_ref()));
         self.sent().sent.push_back(sent);
     }
 
-    /// Locked behind the cache.
+    /// Lock order: the cache, then this queue.
     fn sent(&self) -> MutexGuard<'_, ReplyQueue> {
-        // The queue is whole after each step.
+        // Poisoning is harmless: every update leaves the queue consistent.
         self.sent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Takes the server's answers as long as there is something to be answered. Ends with the filesystem, which it does not
-/// keep.
+/// Processes replies until the queue is empty. It holds only a weak reference, so it ends with the filesystem.
 async fn process_replies(meta: Weak<Meta>) {
     // The first poll runs in the caller of `locally`, which may hold a mutex that an `OnRefused` takes.
     let mut is_in_caller = true;
@@ -227,7 +225,7 @@ async fn process_replies(meta: Weak<Meta>) {
             }
         };
         match reply {
-            // It was applied in a session that has ended, and that is all there is to learn.
+            // The change was applied in an earlier session, so the reply has no attributes to cache.
             Ok(Reply { outcome: Outcome::Done, .. }) => meta.cache.discard_change(order, &touched),
             Ok(reply) => meta.complete_change(order, &reply, &touched, extent_change.as_ref()),
             Err(error) if is_lock => report(&error),
@@ -265,7 +263,7 @@ async fn in_later_poll<F: Future + Unpin>(mut future: F) -> F::Output {
 }
 
 impl Meta {
-    /// Everything that was answered here is answered for.
+    /// Waits for the replies to all changes completed locally so far.
     pub async fn wait_all_acknowledged(&self, timeout: &Patience) -> Result<(), FsError> {
         let last = self.local_changes.progress.borrow().orders.back().copied();
         let Some(last) = last else { return Ok(()) };
@@ -273,35 +271,36 @@ impl Meta {
         self.wait_acknowledged(last, timeout).await
     }
 
-    /// Waits until one more change may be answered here, where too many are under way: it would have to wait for all of them.
+    /// Waits until fewer than [`MAX_IN_FLIGHT`] changes are in flight. Without a slot, the next change could not
+    /// complete locally, and would wait behind all of them.
     pub async fn wait_for_slot(&self, timeout: &Patience) -> Result<(), FsError> {
         let slots = &self.local_changes.slots;
         if slots.available_permits() == 0 {
             self.context.client().somebody_waits();
-            // Whoever takes it before this one does will be waited for.
+            // The slot is not kept. If another caller takes it first, this change waits for the server.
             drop(self.context.client().wait(slots.acquire(), timeout).await?);
         }
         Ok(())
     }
 
-    /// Everything up to this order that was answered here is answered for.
+    /// Waits for the replies to all locally completed changes up to the sequence number `upto`.
     pub(super) async fn wait_acknowledged(&self, upto: u64, timeout: &Patience) -> Result<(), FsError> {
-        // Written content stands in the requests before.
+        // Earlier requests may carry much data, so progress extends the timeout.
         let moved = || self.local_changes.progress.borrow().orders.front().copied().unwrap_or(u64::MAX);
         Ok(timeout.wait_for_content(self.when_acknowledged(upto), moved).await?)
     }
 
-    /// The same for whoever does not keep the filesystem.
+    /// Like [`Self::wait_acknowledged`], but without a timeout and without keeping the filesystem alive.
     pub fn when_acknowledged(&self, upto: u64) -> impl Future<Output = ()> + use<> {
         let mut progress = self.local_changes.progress.subscribe();
         async move {
-            // Or there is no filesystem any more.
+            // An error means that the filesystem has been dropped.
             let _ = progress.wait_for(|progress| progress.is_acknowledged(upto)).await;
         }
     }
 
-    /// What was copied into a file here, or cut off, is answered for, so that its content can be known. Whether that had to
-    /// be waited for.
+    /// Waits until the file's pending copies and truncations are acknowledged, so that its extent map is current.
+    /// Returns whether any was pending.
     pub async fn wait_for_extent_changes(&self, ino: Ino, timeout: &Patience) -> Result<bool, FsError> {
         let last = self.last_extent_change(ino).filter(|_| !planted(Bug::ReadMissesCut));
         let Some(order) = last else { return Ok(false) };
@@ -310,12 +309,12 @@ impl Meta {
         Ok(true)
     }
 
-    /// The order of the last change that has copied into a file or cut it, and is not answered for.
+    /// The sequence number of the file's last unacknowledged copy or truncation.
     pub fn last_extent_change(&self, ino: Ino) -> Option<u64> {
         self.local_changes.progress.borrow().extent_change.get(&ino).copied()
     }
 
-    /// By what it may be answered for before the server has it what is written to a file, if it may.
+    /// The delegations under which writes to the file can complete locally, if this mount holds them.
     pub fn write_delegation(&self, ino: Ino) -> Option<Own> {
         let as_of = self.context.leases().as_of();
         let look = |local: &mut LocalChange<'_>| local.file(ino).map(|_| std::mem::take(&mut local.delegations));
@@ -323,7 +322,8 @@ impl Meta {
         Some(Own { as_of, under })
     }
 
-    /// Answers a change here, if `plan` finds that it may be. `None` says that the server is to be asked.
+    /// Completes a change locally if `plan` allows it. `None` means that the caller must send it and wait for the
+    /// server.
     pub(super) fn locally<T>(
         self: &Arc<Self>,
         plan: impl FnOnce(&mut LocalChange<'_>, Time) -> Option<Result<Plan<T>, Refusal>>,
@@ -421,7 +421,7 @@ impl Meta {
         }
     }
 
-    /// A change that was answered here has taken effect.
+    /// Updates the caches after the server has applied a locally completed change.
     fn complete_change(&self, order: u64, reply: &Reply, touched: &Touched, extent_change: Option<&ExtentChange>) {
         let mut before = None;
         self.cache.complete_change(self.context.leases(), order, reply, touched, |update| match &reply.outcome {
@@ -442,7 +442,7 @@ impl Meta {
         if let Outcome::Entry(attr) | Outcome::Cloned { to: attr, .. } = &reply.outcome
             && (before.is_some() || extent_change.is_some())
         {
-            // The kernel has dropped its pages of what changed itself.
+            // The kernel has already dropped the pages of the changed range.
             self.kernel.advance_pages_version(attr.ino, before, attr.version);
         }
     }

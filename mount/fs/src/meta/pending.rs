@@ -1,76 +1,76 @@
-//! What changes that were answered here do to names and attributes, until the server has answered for them too.
+//! The effects of locally completed changes on names and attributes, kept until the server acknowledges them.
 //!
-//! The log has a mount's changes in the order in which they were submitted, and a view's order says which of them stand before
-//! it. So an answer shows all changes of a lower order, and none of a higher one: those are put over what it says.
+//! Each request has a sequence number, its `order`, and the log has a mount's changes in that order. A reply reflects
+//! all changes with a lower number and none with a higher number, so the latter are overlaid on it.
 
 use proto::message::{Acl, AclKind, Attr, AttrChange, Cursor, FileKind};
 use proto::{Ino, Position, Time};
 use std::collections::{BTreeMap, VecDeque};
 
-/// What a name is of; `None` is a name that is absent.
+/// The inode that a name refers to; `None` for an absent name.
 pub type Target = Option<(Ino, FileKind)>;
 
-/// What a change does to an inode's attributes.
+/// The effect of a change on an inode's attributes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// It was made: nothing is known of it from before.
+    /// The inode is new, so it has no earlier attributes.
     Created,
     Set {
         change: AttrChange,
         time: Time,
     },
-    /// It ends somewhere else, and so much of its content takes room.
+    /// The file has a new size, of which `allocated` bytes are not holes.
     Resized {
         size: u64,
         allocated: u64,
         time: Time,
     },
-    /// An extended attribute was set or taken away: as [`Attr::xattrs_changed`] is told.
+    /// An extended attribute was set or removed. The fields are the arguments of [`Attr::xattrs_changed`].
     Xattrs {
         has_xattrs: bool,
         capability: Option<bool>,
         time: Time,
     },
-    /// An access control list was set or taken away: as [`Attr::set_acl`] is told.
+    /// An ACL was set or removed. The fields are the arguments of [`Attr::set_acl`].
     Acl {
         which: AclKind,
         acl: Option<Acl>,
         clear_setgid: bool,
         time: Time,
     },
-    /// One of the directory's entries has changed, and so many of them are directories more.
+    /// An entry of the directory has changed. `links` is the change in its number of subdirectories.
     Entry {
         time: Time,
         links: i32,
     },
-    /// So many bytes that take room were copied to its end, which is there now.
+    /// A copy has extended the file to `end`, and added `bytes` of allocated data.
     Copied {
         end: u64,
         bytes: u64,
         time: Time,
     },
-    /// It has one more name, in this directory.
+    /// The inode has a new hard link in `dir`.
     Linked {
         dir: Ino,
         time: Time,
     },
-    /// It was written before what comes next.
+    /// An unacknowledged write precedes the next effect.
     Written {
         time: Time,
     },
-    /// One of its names stands in this directory now.
+    /// One of the inode's names has moved to `dir`.
     Moved {
         dir: Ino,
         time: Time,
     },
-    /// It has lost one of its names.
+    /// One of the inode's names was removed.
     Unlinked {
         time: Time,
     },
 }
 
 impl Effect {
-    /// Brings attributes up to the change, as the server does.
+    /// Applies the effect to attributes, as the server does.
     pub fn apply(&self, attr: &mut Attr) {
         match self {
             Effect::Created => {}
@@ -99,19 +99,20 @@ impl Effect {
     }
 }
 
-/// What one change touches.
+/// The inodes and names that one change affects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Touched {
     pub inodes: Vec<Ino>,
     pub names: Vec<(Ino, Cursor)>,
 }
 
-/// The changes that are not answered for, by what they touch, in their order. As many as the filesystem lets be under way at once.
+/// The effects of unacknowledged changes, by inode and by name, in request order. The limit on changes in flight bounds
+/// them.
 #[derive(Default)]
 pub struct Pending {
     attrs: BTreeMap<Ino, VecDeque<(u64, Effect)>>,
     names: BTreeMap<(Ino, Cursor), VecDeque<(u64, Target)>>,
-    /// The last change that was answered for stands here.
+    /// The log position of the last acknowledged change.
     acknowledged_at: Position,
 }
 
@@ -124,7 +125,7 @@ impl Pending {
         self.names.entry((dir, name)).or_default().push_back((order, target));
     }
 
-    /// Puts the changes that came after `order` over attributes. Says whether there are any.
+    /// Applies the changes after the request numbered `order` to `attr`. Returns whether there are any.
     pub fn overlay(&self, attr: &mut Attr, order: u64) -> bool {
         let Some(effects) = self.attrs.get(&attr.ino) else { return false };
         let later = effects.iter().filter(|(at, _)| *at > order);
@@ -136,13 +137,13 @@ impl Pending {
         self.attrs.get(&ino).is_some_and(|effects| effects.back().is_some_and(|(at, _)| *at > order))
     }
 
-    /// Whether any change says what an inode's atime is to be.
+    /// Whether a pending change sets the inode's atime.
     pub fn sets_atime(&self, ino: Ino) -> bool {
         let sets = |effect: &Effect| matches!(effect, Effect::Set { change, .. } if change.atime.is_some());
         self.attrs.get(&ino).is_some_and(|effects| effects.iter().any(|(_, effect)| sets(effect)))
     }
 
-    /// What the last change after `order` has made of a name, if there is one.
+    /// The name's target, if a change after the request numbered `order` has set it.
     pub fn name_after(&self, dir: Ino, name: &Cursor, order: u64) -> Option<Target> {
         let (last, target) = self.names.get(&(dir, name.clone()))?.back()?;
         (*last > order).then_some(*target)
@@ -156,12 +157,12 @@ impl Pending {
         last.filter(|(_, (at, _))| *at > order).map(|(name, (_, target))| (name.clone(), *target)).collect()
     }
 
-    /// Whether an answer as of `at` may be older than what has been known and is not remembered any more.
+    /// Whether a reply at `at` is older than an acknowledged change, whose effect can no longer be overlaid.
     pub fn predates_acknowledged(&self, at: Position) -> bool {
         at < self.acknowledged_at
     }
 
-    /// The change of this order is answered for: it stands at `at`, or nowhere.
+    /// Removes a change's effects. `at` is its log position, or `None` if it failed or the position is unknown.
     pub fn complete_change(&mut self, touched: &Touched, order: u64, at: Option<Position>) {
         for ino in &touched.inodes {
             complete_change(&mut self.attrs, ino, order);
@@ -175,7 +176,7 @@ impl Pending {
 
 fn complete_change<K: Ord, T>(all: &mut BTreeMap<K, VecDeque<(u64, T)>>, key: &K, order: u64) {
     let Some(effects) = all.get_mut(key) else { return };
-    // A directory has one for each change in it, thousands, and the first is answered for first.
+    // A directory can have thousands of effects. The oldest is acknowledged first, so draining it is cheap.
     let [from, to] = [order, order + 1].map(|order| effects.partition_point(|(at, _)| *at < order));
     effects.drain(from..to);
     if effects.is_empty() {

@@ -20,7 +20,7 @@ use proto::planted::{Bug, planted};
 use proto::{Ino, Name, Position, Time};
 use std::sync::Arc;
 
-/// Room for an inode that is about to be made.
+/// The quota reservation for an inode that is about to be created.
 pub enum InodeReservation {
     NotRequested,
     Found(Room),
@@ -28,7 +28,8 @@ pub enum InodeReservation {
 }
 
 impl InodeReservation {
-    /// Takes room if there was none yet; whether there is.
+    /// Takes one inode from the session's reservation, unless that is done already. Returns whether an inode is
+    /// reserved.
     pub fn find(&mut self, client: &Client) -> bool {
         if !matches!(self, InodeReservation::Found(_)) {
             *self = client.take_room(Resource::Inodes, 1).map_or(InodeReservation::Missing, InodeReservation::Found);
@@ -36,7 +37,7 @@ impl InodeReservation {
         matches!(self, InodeReservation::Found(_))
     }
 
-    /// What was found.
+    /// Takes the reservation out, if there is one.
     pub fn take(&mut self) -> Option<Room> {
         match std::mem::replace(self, InodeReservation::NotRequested) {
             InodeReservation::Found(reservation) => Some(reservation),
@@ -45,7 +46,7 @@ impl InodeReservation {
     }
 }
 
-/// When an inode was written last, if it is being written.
+/// An inode and the time of its last unacknowledged write, if any.
 pub struct LastWrite(Option<(Ino, Time)>);
 
 impl LastWrite {
@@ -59,7 +60,7 @@ impl LastWrite {
 }
 
 impl Meta {
-    /// Room for the inode is taken from `room`, or looked for.
+    /// Creates an inode. Uses `reservation`, and tries to fill it if it is empty.
     pub fn create_locally(
         self: &Arc<Self>,
         dir: Ino,
@@ -90,7 +91,7 @@ impl Meta {
         })
     }
 
-    /// What was written before is in the stream.
+    /// Adds a hard link. The file's earlier writes must have been submitted.
     pub fn link_locally(
         self: &Arc<Self>,
         ino: Ino,
@@ -172,7 +173,7 @@ impl Meta {
                 Found::Entry(attr) => attr,
                 Found::Inode(_) => return None,
             };
-            // Whether a directory would come to stand below itself only the server knows.
+            // Only the server can check whether a directory would move into its own subtree.
             let stays = |attr: &Attr| attr.kind != FileKind::Dir || from_dir == to_dir;
             let (_, mut inodes) =
                 attr_with_pending_write(local, moved.ino, written[0].of(moved.ino)).filter(|(attr, _)| stays(attr))?;
@@ -218,7 +219,7 @@ impl Meta {
         })
     }
 
-    /// A copy to the end of another file, whole. What was written to either is answered for.
+    /// Copies a whole range to the end of another file. All writes to both files must have been acknowledged.
     pub fn copy_locally(
         self: &Arc<Self>,
         (from, offset): (Ino, u64),
@@ -226,7 +227,7 @@ impl Meta {
         len: u64,
         on_refused: impl FnOnce(&CallError) + Send + 'static,
     ) -> Option<Result<u64, FsError>> {
-        // Under a quota room would have to be reserved for it.
+        // Under a quota, the copy would need a reservation.
         if from == to || self.context.client().is_limited(Resource::Bytes) {
             return None;
         }
@@ -250,7 +251,8 @@ impl Meta {
         })
     }
 
-    /// What was written before is in the stream; where the size changes it is answered for, or this is not answered here.
+    /// Changes attributes. Earlier writes must have been submitted. A size change completes locally only if they are
+    /// also acknowledged.
     pub fn set_locally(
         self: &Arc<Self>,
         ino: Ino,
@@ -266,7 +268,7 @@ impl Meta {
                 let allocated = match size {
                     0 => 0,
                     size if size >= attr.size => attr.allocated,
-                    // What is known of the content tells what stays of it.
+                    // Computing the remaining allocation needs a current extent map.
                     _ if self.last_extent_change(ino).is_some() => return None,
                     size => data_bytes(&local.content(ino, 0, size)?.parts.ok()?),
                 };
@@ -284,7 +286,7 @@ impl Meta {
         })
     }
 
-    /// Answered here, if it may be: all that the inode has is known.
+    /// Sets or removes an extended attribute. Needs all the inode's extended attributes in the cache.
     pub fn set_xattr_locally(
         self: &Arc<Self>,
         ino: Ino,
@@ -317,7 +319,7 @@ impl Meta {
         })
     }
 
-    /// Answered here, if it may be.
+    /// Sets or removes an ACL.
     pub fn set_acl_locally(
         self: &Arc<Self>,
         ino: Ino,
@@ -339,8 +341,8 @@ impl Meta {
         })
     }
 
-    /// A change of one inode that no content goes with, as for `locally`; `plan` gets its attributes. What was
-    /// written before is in the stream.
+    /// [`Self::locally`] for a change to one inode's metadata; `plan` gets its attributes. Earlier writes must have
+    /// been submitted.
     fn change_locally(
         self: &Arc<Self>,
         ino: Ino,
@@ -359,12 +361,12 @@ impl Meta {
     }
 }
 
-/// What extended attributes take on the server.
+/// The size of extended attributes as the server stores them.
 fn stored_bytes(xattrs: &[(Vec<u8>, Bytes)]) -> usize {
     xattrs.iter().map(|(name, value)| name.len() + value.len() + SealedValue::OVERHEAD_BYTES).sum()
 }
 
-/// How much of a file's parts is no hole.
+/// The bytes of `parts` that are not holes.
 fn data_bytes(parts: &[Part]) -> u64 {
     let data = parts.iter().filter_map(|part| match part {
         Part::Data(extent) => Some(u64::from(extent.len)),
@@ -373,8 +375,8 @@ fn data_bytes(parts: &[Part]) -> u64 {
     data.sum()
 }
 
-/// The attributes of an inode that may be answered for here. What is being written has moved the times, and stands in the
-/// log before what is done to it now, whose answer tells them: until then they go with that.
+/// A delegated inode's attributes, with the time of its unacknowledged writes applied. Those writes precede the new
+/// change in the log, so their time stays among that change's effects until its reply arrives.
 fn attr_with_pending_write(
     local: &mut LocalChange<'_>,
     ino: Ino,

@@ -1,7 +1,7 @@
 //! Changes that wait for the server, and the cache update for each reply.
 //!
-//! Some methods return their [`Changing`] guard, which the caller holds until it has built its own reply.
-//! `locked_in` is the session that holds a lock on the file: the change is valid in that session only.
+//! Some methods return their [`ChangeGuard`], which the caller holds until it has built its own reply. `locked_in` is
+//! the session that holds a lock on the file: the change is valid in that session only.
 
 use super::Meta;
 use super::cache::CacheUpdate;
@@ -218,14 +218,13 @@ impl Meta {
         Ok(*len)
     }
 
-    /// Asks for a change of names or attributes. What it concerns is not answered from the
-    /// cache before the guard is dropped, which is after the answer is taken in: a later request
-    /// may have been answered before, and whoever saw that must not be shown what was before this.
+    /// Sends a change of names or attributes, and waits for the reply. Drop the guard only after caching the reply: a
+    /// program that has seen the result of a later request must not then see the state before this change.
     async fn change(self: &Arc<Self>, op: Op, timeout: &Patience) -> Result<(Reply, ChangeGuard), FsError> {
         self.change_with(op, None, None, timeout).await
     }
 
-    /// The same with room for what it adds.
+    /// [`Meta::change`] with a quota reservation, or bound to the session of a lock.
     async fn change_with(
         self: &Arc<Self>,
         op: Op,
@@ -266,7 +265,7 @@ impl Meta {
                     client.report_failed_call(&op, &reply);
                 }
                 let reply = reply?;
-                // What was answered here before it is taken in before it: some answers say only what they have changed.
+                // Process earlier local changes first, because some replies are applied as deltas.
                 if let Err(error) = self.wait_acknowledged(reply.order, timeout).await {
                     changing.abandon();
                     changing.on_late_reply(Some(&reply));
@@ -276,7 +275,7 @@ impl Meta {
                 Ok((reply, changing))
             }
             Err(error) => {
-                // If Kafka has it, it may still take effect at any moment.
+                // If Kafka has the request, it may still take effect at any moment.
                 changing.abandon();
                 let late_reply = client.withdraw(&op, submitted);
                 proto::task::spawn_on(self.context.runtime(), async move {
@@ -289,7 +288,7 @@ impl Meta {
     }
 }
 
-/// What a rename says of the names and inodes that it has touched.
+/// Caches the names and attributes that result from a rename.
 fn renamed(
     update: &mut CacheUpdate<'_>,
     from: (Ino, &Name),
@@ -303,7 +302,7 @@ fn renamed(
     if !planted(Bug::RenameForgetsTarget) {
         update.name(to.0, to.1, Some((moved.ino, moved.kind)));
     }
-    // Two names of one inode, or one name: POSIX lets all stay.
+    // POSIX: a rename does nothing if both names refer to the same inode.
     if other.is_some_and(|other| other.ino == moved.ino) {
         return;
     }
@@ -313,8 +312,7 @@ fn renamed(
     let left = other.filter(|_| how == RenameHow::Exchange);
     update.name(from.0, from.1, left.map(|other| (other.ino, other.kind)));
     for dir in [from.0, to.0] {
-        // Links of directories move only where a directory is involved, which is
-        // rare; then they are asked about again.
+        // Link counts change only if a directory is moved or replaced. That is rare, so fetch the attributes again.
         match is_dir(moved) || other.is_some_and(is_dir) {
             true => update.attr_changed(dir),
             false => update.dir_changed(dir, moved.ctime, 0),

@@ -14,7 +14,7 @@ const END_GAP_MS: u64 = 250;
 const TRIPS_PER_FILE: u64 = 8;
 /// The most creates between two attempts to acquire.
 const MAX_BACKOFF: u32 = 32;
-/// So few flushes between two renewals never end a burst.
+/// Up to this many flush requests between two renewals never end a burst.
 const MIN_FLUSHES: u64 = 4;
 const MAX_MISSED: usize = 8;
 /// An acquired directory is likely to be recalled within this time.
@@ -31,7 +31,7 @@ pub struct Policy {
     active_ms: u64,
     /// The directories of the latest creates that had no delegation.
     missed: VecDeque<Ino>,
-    /// The latest of them, until its names are loaded.
+    /// The latest directory in `missed`, until its names are loaded.
     unloaded: Option<Ino>,
     backoff: u32,
     skips: u32,
@@ -90,7 +90,8 @@ impl Policy {
         is_due
     }
 
-    /// Called for a create with a delegation. True once if that came back unasked, and so without the names.
+    /// Called for a create with a delegation. True once if the server granted it unrequested, so the names are not
+    /// cached.
     pub fn should_load(&mut self, dir: Ino) -> bool {
         self.current.is_some() && self.unloaded.take_if(|unloaded| *unloaded == dir).is_some()
     }

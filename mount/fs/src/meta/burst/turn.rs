@@ -1,12 +1,12 @@
 //! Decides when a burst gives way to a reader such as `ls -l`, which needs a lease to finish. No clocks or I/O.
 //!
-//! A series of flush requests opens the readers' turn: the server may recall again. The writer pauses only once it loses
-//! a directory that it is filling, and in the long run for at most a sixth of its time.
+//! A series of flush requests opens the readers' turn: the server may recall again. The writer pauses only once it
+//! loses a directory that it is filling, and in the long run for at most a sixth of its time.
 
 use proto::Ino;
 use std::collections::VecDeque;
 
-/// A single `stat` or a plain listing takes fewer.
+/// The flush requests that open the readers' turn. A single `stat` or a plain listing causes fewer.
 const MIN_FLUSHES: u64 = 5;
 /// The longest gap within a series of flushes.
 const GAP_MS: u64 = 100;
@@ -21,7 +21,7 @@ const RESUME_MS: u64 = 60;
 const RESUME_TRIPS: u64 = 6;
 /// How long a turn waits for the recall, besides [`PAUSE_TRIPS`].
 const OFFER_MS: u64 = 750;
-/// Each millisecond of a pause takes this many to earn, and at most [`SAVED_MS`] are earned in advance.
+/// Each millisecond of pause needs this many milliseconds of credit. Credit accrues with time, up to [`MAX_CREDIT_MS`].
 const PAUSE_COST: u64 = 6;
 const MAX_CREDIT_MS: u64 = 1_500;
 const MAX_DIRS: usize = 16;
@@ -30,7 +30,7 @@ const MAX_DIRS: usize = 16;
 pub struct ReaderTurn {
     /// The creates in each recent directory, latest first.
     creates: VecDeque<(Ino, u64)>,
-    /// The session's total at the last poll.
+    /// The session's total of flush requests at the last poll.
     flushes: Option<u64>,
     series: u64,
     flushed_ms: u64,

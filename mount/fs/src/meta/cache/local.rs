@@ -1,4 +1,4 @@
-//! What is known while something is answered here, and what becomes of it.
+//! Reads and updates the metadata cache for a change that completes locally.
 
 use super::{CachedAttr, CachedMap, Content, Found, Inner, ListedRange, Xattrs, covering_lease};
 use crate::context::ExtentMap;
@@ -7,11 +7,11 @@ use kfs_client::Promises;
 use proto::message::{Attr, Cursor, FileKind, Promise};
 use proto::{Ino, Name, Position};
 
-/// What is known while something is answered here.
+/// Exclusive access to the cache while one change is validated and applied.
 pub struct LocalChange<'a> {
     pub(super) leases: &'a Promises,
     pub(super) inner: &'a mut Inner,
-    /// What was found to be delegated.
+    /// The delegations that the change relies on.
     pub delegations: Vec<Promise>,
 }
 
@@ -24,29 +24,29 @@ impl LocalChange<'_> {
         is_delegated
     }
 
-    /// The attributes of a directory that this mount may answer for.
+    /// A directory's attributes, if it is delegated to this mount.
     pub fn dir(&mut self, dir: Ino) -> Option<Attr> {
         self.inode(dir).filter(|attr| attr.kind == FileKind::Dir)
     }
 
-    /// The attributes of an inode that this mount may answer for. What has no name left is the server's to refuse.
+    /// An inode's attributes, if a delegation covers them. Changes to unlinked inodes are left to the server.
     pub fn inode(&mut self, ino: Ino) -> Option<Attr> {
         let attr = self.inner.attr(self.leases, ino).filter(|attr| attr.nlink > 0)?;
         self.require_delegation(covering_lease(&attr)).then_some(attr)
     }
 
-    /// The attributes of a file whose content, too, this mount may answer for.
+    /// A file's attributes, if delegations cover both them and its content.
     pub fn file(&mut self, ino: Ino) -> Option<Attr> {
         let attr = self.inode(ino).filter(|attr| attr.kind == FileKind::File)?;
         self.require_delegation(Promise::Content(ino)).then_some(attr)
     }
 
-    /// What is known of a file's content, as far as the server has answered for it.
+    /// A file's cached extents, which reflect only acknowledged changes.
     pub fn content(&mut self, ino: Ino, from: u64, to: u64) -> Option<Content> {
         self.inner.content(self.leases, ino, from, to)
     }
 
-    /// The version of a file's content, if this mount may answer for what becomes of it.
+    /// The version of a file's content, if the content is delegated to this mount.
     pub fn version(&mut self, ino: Ino) -> Option<Position> {
         let content = self.inner.content(self.leases, ino, 0, 0)?;
         self.require_delegation(Promise::Content(ino)).then_some(content.version)
@@ -61,7 +61,7 @@ impl LocalChange<'_> {
         self.inner.xattrs(self.leases, attr)
     }
 
-    /// These are all from now on.
+    /// Replaces all cached extended attributes of an inode.
     pub fn put_xattrs(&mut self, attr: &Attr, xattrs: Xattrs) {
         let lease = covering_lease(attr);
         if let Some(span) = self.inner.lease_spans.span(self.leases, &lease) {
@@ -78,7 +78,7 @@ impl LocalChange<'_> {
         }
     }
 
-    /// A change of this order has made an inode.
+    /// Caches an inode that the request numbered `order` creates.
     pub fn created(&mut self, order: u64, attr: &Attr) {
         for (lease, grant) in self.leases.made(Promise::inside(attr.ino, attr.kind).as_slice()) {
             let Some(span) = self.inner.lease_spans.granted(self.leases, lease, grant) else { continue };
@@ -104,7 +104,7 @@ impl LocalChange<'_> {
         self.put(attr.clone());
     }
 
-    /// A change of this order has touched an inode.
+    /// Applies the effect of the request numbered `order` to an inode, and records it as pending.
     pub fn changed(&mut self, order: u64, ino: Ino, effect: Effect) {
         if let Some(known) = self.inner.attrs.get(&ino) {
             let mut attr = known.attr.clone();
@@ -114,7 +114,7 @@ impl LocalChange<'_> {
         self.inner.pending.attr(ino, order, effect);
     }
 
-    /// Likewise a name.
+    /// Sets a name's target for the request numbered `order`, and records it as pending.
     pub fn set_name(&mut self, order: u64, dir: Ino, name: &Name, target: Target) {
         let cursor = Cursor::of(name);
         self.inner.pending.name(dir, cursor.clone(), order, target);
@@ -125,7 +125,7 @@ impl LocalChange<'_> {
         }
     }
 
-    /// [`Local::changed`] for attributes that may be outdated, and so must not gain a lease.
+    /// [`Self::changed`] for attributes that may be outdated, and so must not gain a lease.
     pub fn changed_undelegated(&mut self, order: u64, ino: Ino, effect: Effect) {
         if let Some(known) = self.inner.attrs.get(&ino) {
             effect.apply(&mut known.attr);
@@ -133,7 +133,7 @@ impl LocalChange<'_> {
         self.inner.pending.attr(ino, order, effect);
     }
 
-    /// Attributes as they are now, though no answer has said so yet.
+    /// Caches attributes that no reply has confirmed yet.
     pub fn put(&mut self, attr: Attr) {
         let at = self.inner.attrs.get(&attr.ino).map_or(Position::default(), |known| known.at);
         let lease = covering_lease(&attr);

@@ -1,4 +1,4 @@
-//! Paths of inodes, for people.
+//! Reconstructs inodes' paths for messages to the user.
 
 use super::Cache;
 use proto::{Ino, Name};
@@ -6,7 +6,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// Names in a path, at most: what is known of different times could go round.
+/// Parents cached at different times can form a cycle.
 const MAX_DEPTH: usize = 256;
 
 impl Cache {

@@ -1,4 +1,4 @@
-//! Answers that come late, or after others. Whole mounts show the rest.
+//! Tests of late and reordered replies. Mounted tests cover the rest of the cache.
 
 use super::*;
 use crate::meta::pending::Effect;
@@ -9,10 +9,10 @@ use proto::{Epoch, SessionId};
 const DIR: Ino = Ino(1);
 const ELSEWHERE: Ino = Ino(2);
 const FILE: Ino = Ino(7);
-/// Than the times of [`attr`].
+/// Later than the times of [`attr`].
 const LATER: Time = Time { secs: 2, nanos: 0 };
 
-/// A cache, and promises that count.
+/// A cache and an unexpired lease table.
 struct Fixture {
     cache: Cache,
     leases: Promises,
@@ -39,7 +39,7 @@ impl Fixture {
         setup
     }
 
-    /// An answer that stands there to a request of that order.
+    /// Applies a reply at log offset `offset` to the request numbered `order`.
     fn update(&self, offset: u64, order: u64, granted: &[Promise], apply: impl FnOnce(&mut CacheUpdate<'_>)) {
         let granted = self.leases.granted(at(offset), granted);
         self.cache.update_from(&self.leases, at(offset), order, &granted, &[], apply);
@@ -57,7 +57,7 @@ fn extended_attributes_from_before_a_change_are_not_kept() {
     setup.update(2, 1, &[lease], |update| update.attr(&attr(DIR)));
     setup.update(3, 2, &[lease], |update| update.xattrs(lease, FILE, xattrs(b"one")));
     assert_eq!(setup.value().as_deref(), Some(&b"one"[..]));
-    // Set by request 4, whose answer comes before that of request 3, which only looked.
+    // Request 4 sets the attribute. Its reply is processed before that of request 3, a read.
     setup.update(5, 4, &[lease], |update| {
         update.attr(&attr(DIR));
         update.xattrs_changed(FILE);
@@ -68,7 +68,7 @@ fn extended_attributes_from_before_a_change_are_not_kept() {
     assert_eq!(setup.value().as_deref(), Some(&b"two"[..]));
 }
 
-/// Answers a change of the file's attributes here.
+/// Completes a setattr of the file locally.
 fn set_locally(setup: &Fixture, order: u64, change: AttrChange) {
     let effect = Effect::Set { change, time: Time { secs: 2, nanos: 0 } };
     setup.cache.locally(&setup.leases, |local| local.changed(order, FILE, effect));
@@ -82,7 +82,7 @@ fn an_old_reply_with_a_pending_change_is_not_valid_under_a_new_lease() {
     for order in [2, 3] {
         set_locally(&setup, order, AttrChange { mode: Some(0o600), ..AttrChange::default() });
     }
-    // Both are applied, and another mount changes the file; then something else in the directory is looked at.
+    // The server applies both, and another mount changes the file. Then an unrelated lookup gets a new lease.
     setup.leases.broken(at(5), &[lease], false);
     setup.update(7, 4, &[lease], |_| ());
     setup.update(3, 2, &[lease], |update| update.attr(&attr(DIR)));
@@ -128,13 +128,13 @@ fn a_directory_has_the_time_that_the_server_has_corrected() {
     assert_eq!(times(), (sent, sent));
     make(4);
     acknowledge(3);
-    // What came after it is not answered for.
+    // The later change is still pending.
     assert_eq!(times(), (sent, sent));
     acknowledge(4);
     assert_eq!(times(), (corrected, corrected));
 }
 
-/// It was asked for before another directory was made there.
+/// The listing was requested before a mkdir in the directory.
 #[test]
 fn a_late_listing_does_not_lower_the_link_count() {
     let setup = Fixture::new();
@@ -147,14 +147,14 @@ fn a_late_listing_does_not_lower_the_link_count() {
     assert_eq!(setup.cache.attr(&setup.leases, FILE).expect("is known").nlink, 3);
 }
 
-/// Found under a name that was taken away here meanwhile.
+/// This mount removes the name during the lookup.
 #[test]
 fn a_lookup_result_does_not_show_the_ctime_of_a_later_unlink() {
     let setup = Fixture::new();
     let found = Attr { nlink: 2, parent: None, ..attr(DIR) };
     setup.update(2, 1, &[Promise::Inode(FILE)], |update| update.attr(&found));
     let change = |order, effect| setup.cache.locally(&setup.leases, |local| local.changed(order, FILE, effect));
-    // It was written first, while it had its name.
+    // The file is written before the unlink.
     let written = Time { secs: 2, nanos: 0 };
     change(2, Effect::Written { time: written });
     change(3, Effect::Unlinked { time: Time { secs: 3, nanos: 0 } });
@@ -173,7 +173,7 @@ fn a_locally_removed_directory_keeps_the_attributes_from_its_lookup() {
     assert_eq!(setup.cache.newest(&setup.leases, &found), (found, false));
 }
 
-/// The answer to a stat comes after that to a later mkdir, and after the lease (seed 1205083 of `sim-many`).
+/// The reply to a stat is processed after that of a later mkdir, and after the lease has ended.
 #[test]
 fn a_directory_is_not_shown_with_the_times_of_a_mkdir_and_the_links_from_before() {
     let setup = Fixture::new();
@@ -185,14 +185,14 @@ fn a_directory_is_not_shown_with_the_times_of_a_mkdir_and_the_links_from_before(
     assert_eq!(setup.cache.newest(&setup.leases, &found), (found, false));
 }
 
-/// What a late answer to the second request, a stat that stands at 3, is shown as.
+/// The link count and mtime shown for a late reply to request 2, a stat at log offset 3.
 fn late_stat(setup: &Fixture, dir: &Attr) -> (u32, Time) {
     let mut seen = dir.clone();
     setup.update(3, 2, &[], |update| update.attr_and_refresh(&mut seen));
     (seen.nlink, seen.mtime)
 }
 
-/// Others may have made directories before it.
+/// Other clients may have created subdirectories before the mkdir.
 #[test]
 fn a_mkdir_is_not_overlaid_on_unleased_attributes() {
     let setup = Fixture::new();
@@ -213,7 +213,7 @@ fn a_local_create_is_not_overlaid_on_a_reply_that_lacks_an_earlier_mkdir() {
     assert_eq!(late_stat(&setup, &dir), (2, dir.mtime));
 }
 
-/// What it was of may lack changes that were made here before the lookup, which has overtaken them.
+/// The old inode's attributes may lack earlier local changes that the lookup has overtaken.
 #[test]
 fn a_locally_replaced_name_is_looked_up_again() {
     let setup = Fixture::new();
@@ -224,7 +224,7 @@ fn a_locally_replaced_name_is_looked_up_again() {
     assert_eq!(found, LookupResult::Outdated(attr(DIR)));
 }
 
-/// A directory's links are those in it.
+/// A new subdirectory changes the link count, but not the directory's own name.
 #[test]
 fn a_directory_lookup_reflects_later_creates() {
     let setup = Fixture::new();
@@ -242,7 +242,7 @@ fn a_reply_does_not_hide_a_later_local_setxattr() {
     let setup = Fixture::new();
     let lease = Promise::Dir(DIR);
     setup.update(2, 1, &[lease], |update| update.attr(&attr(DIR)));
-    // Request 2 has looked, request 3 is the change.
+    // Request 2 is the read, and request 3 the change.
     setup.cache.locally(&setup.leases, |local| {
         local.put_xattrs(&attr(DIR), xattrs(b"new"));
         let effect = Effect::Xattrs { has_xattrs: true, capability: None, time: Time { secs: 2, nanos: 0 } };
@@ -252,7 +252,7 @@ fn a_reply_does_not_hide_a_later_local_setxattr() {
     assert_eq!(setup.value().as_deref(), Some(&b"new"[..]));
 }
 
-/// A lookup went to the log before changes that were made here earlier and wait, while the cache answers for nothing.
+/// A lookup reaches the log before earlier local changes that are still queued.
 #[test]
 fn a_lookup_reflects_local_changes_while_the_cache_is_bypassed() {
     let setup = Fixture::new();
@@ -275,13 +275,13 @@ fn a_lookup_reflects_local_changes_while_the_cache_is_bypassed() {
     assert_eq!((found(3), found(5)), (Some(0o600), Some(0o644)));
     setup.cache.locally(&setup.leases, |local| local.set_name(6, DIR, &name, None));
     assert_eq!((found(3), found(7)), (None, Some(0o644)));
-    // The change is answered for while what was found is on its way to the program.
+    // The change is acknowledged before the lookup returns to the program.
     setup.update(5, 4, &[lease], |update| update.attr(&Attr { mode: 0o600, ..attr(DIR) }));
     assert_eq!(found(7), Some(0o600));
 }
 
-/// A lookup and a link that went behind it are answered together: what the program is shown has to have the link, since that was
-/// made before it looked.
+/// The replies to a lookup and to a link that it overtook arrive together. The program must see the link, which was
+/// made before the lookup.
 #[test]
 fn an_inode_linked_since_its_lookup_is_looked_up_again() {
     let setup = Fixture::new();
@@ -292,7 +292,7 @@ fn an_inode_linked_since_its_lookup_is_looked_up_again() {
     assert_eq!(found, LookupResult::Outdated(attr(DIR)));
 }
 
-/// The same of an open file that has lost its last name: nothing is promised of it any more.
+/// An open file has lost its last name, so no lease covers it.
 #[test]
 fn a_local_unlink_is_overlaid_on_an_earlier_reply() {
     let setup = Fixture::new();
@@ -306,13 +306,13 @@ fn a_local_unlink_is_overlaid_on_an_earlier_reply() {
         seen.nlink
     };
     assert_eq!(seen(3, 3), 0);
-    // The removal is answered for while that answer is on its way to the program.
+    // The unlink is acknowledged before the stat returns to the program.
     let removed = Attr { nlink: 0, parent: None, ..attr(DIR) };
     setup.update(5, 4, &[], |update| update.attr(&removed));
     assert_eq!((seen(4, 5), seen(6, 5)), (0, 1));
 }
 
-/// Many directories were asked for at once, and that went before changes in one of them which wait.
+/// A request for several listings overtakes queued changes in one of the directories.
 #[test]
 fn local_name_changes_are_overlaid_on_an_earlier_listing() {
     let setup = Fixture::new();
@@ -341,7 +341,7 @@ fn local_name_changes_are_overlaid_on_an_earlier_listing() {
     assert_eq!((names(DIR), names(ELSEWHERE)), (vec![kept.clone(), new], vec![gone.clone(), kept.clone()]));
 }
 
-/// It was removed here, which has not been answered for, and another mount has made it anew since.
+/// The local removal is unacknowledged, and another mount may have created the name again.
 #[test]
 fn a_locally_removed_name_is_unknown_under_a_new_lease() {
     let setup = Fixture::new();
@@ -354,7 +354,7 @@ fn a_locally_removed_name_is_unknown_under_a_new_lease() {
     setup.update(9, 7, &[Promise::Dir(DIR)], |update| update.name(DIR, &other, None));
     assert!(matches!(lookup(&other), Some(Found::Absent)));
     assert!(lookup(&removed).is_none() && lookup(&made).is_none());
-    // A listing from between the two, which comes late.
+    // A listing from between the removal and the create arrives late.
     let dir = Attr { ino: DIR, kind: FileKind::Dir, ..attr(DIR) };
     let listing = Listing { dir, entries: Vec::new(), end: true };
     setup.update(8, 5, &[Promise::Dir(DIR)], |update| update.page(None, &listing));
@@ -372,12 +372,12 @@ fn extended_attributes_expire_when_their_inode_moves_to_another_lease() {
     assert!(setup.value().is_some());
     setup.update(3, 2, &[here, there], |update| update.attr(&attr(ELSEWHERE)));
     assert_eq!(setup.value(), None);
-    // Nor when it comes back: nobody has told of what happened there.
+    // They stay invalid when the inode moves back, because changes in between were not notified.
     setup.update(4, 3, &[here, there], |update| update.attr(&attr(DIR)));
     assert_eq!(setup.value(), None);
 }
 
-/// Two answers may differ in what a file was: a map is only ever of one version.
+/// Two replies may describe different versions of a file. A cached map never mixes versions.
 #[test]
 fn an_extent_map_of_a_newer_version_replaces_the_cached_map() {
     let setup = Fixture::new();
@@ -403,14 +403,14 @@ fn an_extent_map_of_a_newer_version_replaces_the_cached_map() {
     let one = attr(DIR);
     setup.update(2, 1, &[content], |update| update.extents(&one, 0, &[chunk(0)], false));
     assert_eq!((parts(0, 4), parts(4, 8)), (Some(true), Some(false)));
-    // The rest of the same version joins it.
+    // Another page of the same version extends the map.
     setup.update(3, 2, &[content], |update| update.extents(&one, 4, &[chunk(4)], true));
     assert_eq!(parts(0, 8), Some(true));
-    // The second half of a later one does not.
+    // A page of a later version replaces the map.
     let other = Attr { version: at(4), ..one.clone() };
     setup.update(5, 3, &[content], |update| update.extents(&other, 4, &[chunk(4)], true));
     assert_eq!((parts(0, 4), parts(4, 8)), (Some(false), Some(true)));
-    // And what comes late, of the older one, says nothing.
+    // A late page of the older version is ignored.
     setup.update(3, 2, &[content], |update| update.extents(&one, 0, &[chunk(0)], false));
     assert_eq!(parts(0, 4), Some(false));
 }
@@ -426,20 +426,20 @@ fn cached_content_is_bypassed_while_a_change_to_it_is_in_flight() {
     setup.cache.begin_change(&chmod);
     assert_eq!(size(), Some(8));
     setup.cache.begin_change(&truncate);
-    assert_eq!(size(), None, "the server is asked");
+    assert_eq!(size(), None, "the cache is bypassed");
     setup.cache.end_change(&truncate);
     assert_eq!(size(), Some(8));
 
-    // What the server has said meanwhile is kept for afterwards.
+    // A reply during the change is cached, and served afterwards.
     setup.cache.begin_change(&truncate);
     let grown = Attr { size: 9, version: at(3), ..attr(DIR) };
     setup.update(4, 3, &[dir, content], |update| update.extents(&grown, 0, &[], true));
-    assert_eq!(size(), None, "the change may be behind that");
+    assert_eq!(size(), None, "the change may follow that reply");
     setup.cache.end_change(&truncate);
     assert_eq!(size(), Some(9));
 }
 
-/// A directory that was made and removed here before the server has answered for either.
+/// A directory is created and removed locally before the server acknowledges either change.
 #[test]
 fn an_unlinked_inode_is_evicted_once_the_kernel_forgets_it() {
     let setup = Fixture::new();
@@ -471,7 +471,7 @@ fn an_unlinked_inode_is_evicted_once_the_kernel_forgets_it() {
     setup.cache.complete_change(&setup.leases, 2, &reply, &touched, |update| update.attr(&removed));
     assert!(!is_known() && setup.cache.inner().unlinked.is_empty());
 
-    // The answer to what was written before is taken in by somebody else, who may come later.
+    // Another task processes the reply to an earlier write, possibly after the eviction.
     setup.update(3, 1, &[lease, content], |update| {
         update.content_changed(&attr(DIR), |map| map.truncate(8));
     });

@@ -1,17 +1,17 @@
-//! Inodes that nobody here can ask for any more: without a name, and let go of by the kernel, which no program can reach them
-//! without. What is known of them goes at once, instead of driving out what is still used.
+//! Evicts unlinked inodes that the kernel has forgotten. No program can reach them, so they must not displace entries
+//! that are in use.
 
 use super::{Cache, Inner};
 use proto::Ino;
 
 impl Cache {
-    /// The kernel does not know an inode any more.
+    /// Handles the kernel's `FORGET` of an inode.
     pub fn forgotten(&self, ino: Ino) {
         let mut inner = self.inner();
         if inner.attrs.peek(&ino).is_none_or(|known| known.attr.nlink > 0) {
             return;
         }
-        // The answers to own changes would bring it back.
+        // Defer the eviction while changes are pending, because their replies would cache the inode again.
         match inner.pending.has_touched(ino, 0) {
             true => drop(inner.unlinked.insert(ino)),
             false => inner.evict_inode(ino),
@@ -20,7 +20,7 @@ impl Cache {
 }
 
 impl Inner {
-    /// Own changes to these have been answered for.
+    /// Carries out the deferred evictions of those `inodes` that have no pending change left.
     pub(super) fn evict_unlinked(&mut self, inodes: &[Ino]) {
         for ino in inodes {
             if self.unlinked.contains(ino) && !self.pending.has_touched(*ino, 0) {

@@ -1,4 +1,4 @@
-//! What answers say, and what of it may be remembered.
+//! Applies replies to the metadata cache, without overwriting newer data or pending local changes.
 
 use super::{CachedAttr, CachedDir, CachedMap, Inner, ListedRange, MAP_BYTES, Xattrs, covering_lease, has_same_names};
 use crate::context::ExtentMap;
@@ -9,43 +9,44 @@ use kfs_client::Promises;
 use proto::message::{Attr, Cursor, FileKind, Listed, Listing, Promise, StoredExtent};
 use proto::{Ino, Name, Position, Time};
 
-/// One answer on its way into the cache.
+/// Write access to the cache for one reply.
 pub struct CacheUpdate<'a> {
     pub(super) at: Position,
-    /// Of the request.
+    /// The request's sequence number among this mount's requests.
     pub(super) order: u64,
     pub(super) spans: HashMap<Promise, LeaseSpan>,
     pub(super) leases: &'a Promises,
     pub(super) inner: &'a mut Inner,
 }
 
-/// What the inode is by now that a lookup has found.
+/// A lookup's result, adjusted for this mount's changes since the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LookupResult {
     Entry(Attr),
-    /// The name was taken away here since.
+    /// This mount has removed the name since.
     Gone,
-    /// An own change since has given it another name, or has taken this one away. As it was before.
+    /// This mount has changed the inode's names since. Holds the attributes from before that change.
     Outdated(Attr),
 }
 
 impl CacheUpdate<'_> {
-    /// The inode's attributes as of this answer.
+    /// Caches an inode's attributes from this reply.
     pub fn attr(&mut self, attr: &Attr) {
         let known = self.inner.attrs.get(&attr.ino);
-        // Or a change since has been put over what was known before.
+        // The cached attributes come from a later reply, or a later change has been applied to them.
         if known.as_ref().is_some_and(|k| k.at > self.at || k.attr.version > self.at) {
             return;
         }
         if known.is_none() && self.inner.pending.predates_acknowledged(self.at) {
-            // What has been known of it since has been forgotten, or it is gone altogether.
+            // Newer attributes may have been evicted, or the inode may have been deleted.
             return;
         }
         let (mut attr, before) = (attr.clone(), known.and_then(|known| known.span));
         let is_overlaid = self.inner.pending.overlay(&mut attr, self.order);
         let lease = covering_lease(&attr);
         let span = match self.spans.get(&lease) {
-            // What was known with that change goes on; in a later life others may have changed it since.
+            // Keep the span in which the pending change was made. In a later span, another client may have changed the
+            // inode.
             None if is_overlaid => {
                 self.inner.lease_spans.span(self.leases, &lease).filter(|span| before == Some((lease, *span)))
             }
@@ -54,17 +55,18 @@ impl CacheUpdate<'_> {
         self.inner.put_attr(CachedAttr { attr, at: self.at, span: span.map(|span| (lease, span)) });
     }
 
-    /// The same; makes of them what they are by now, as far as that is known: the cache may not be allowed to say it.
+    /// Like [`Self::attr`], and also brings `attr` up to date. The caller cannot query the cache for that, because the
+    /// entry may have no lease.
     pub fn attr_and_refresh(&mut self, attr: &mut Attr) {
         self.attr(attr);
         match self.inner.attrs.get(&attr.ino).filter(|known| known.at > self.at) {
-            // An own change that was under way has been answered since.
+            // The reply to a later change by this mount has been processed already.
             Some(known) => *attr = known.attr.clone(),
             None => self.overlay(attr),
         }
     }
 
-    /// Puts over what this answer says what was changed here since, unless the server has answered a change that stands between.
+    /// Overlays pending changes on `attr`, unless an acknowledged change lies between this reply and them.
     fn overlay(&mut self, attr: &mut Attr) {
         let is_between = |known: &mut CachedAttr| known.at <= self.at && known.attr.version > self.at;
         if !self.inner.attrs.get(&attr.ino).is_some_and(is_between) {
@@ -72,15 +74,14 @@ impl CacheUpdate<'_> {
         }
     }
 
-    /// A file that was made here, and is known as its maker knew it, is of the version that this answer tells. Gives the
-    /// one before.
+    /// Replaces the placeholder version of a locally created file with the server's version. Returns the placeholder.
     pub fn set_initial_version(&mut self, attr: &Attr) -> Option<Position> {
         let span = self.inner.lease_spans.span(self.leases, &Promise::Content(attr.ino))?;
         let known = self.inner.maps.get(&attr.ino).filter(|known| known.span == span)?;
         (known.version == Position::default()).then(|| std::mem::replace(&mut known.version, attr.version))
     }
 
-    /// The inode's attributes have changed, and the answer does not say how.
+    /// Invalidates attributes that have changed but are not in the reply.
     pub fn attr_changed(&mut self, ino: Ino) {
         self.inner.update_last_names(|names| names.changed(ino, self.at));
         if let Some(known) = self.inner.attrs.get(&ino)
@@ -90,7 +91,7 @@ impl CacheUpdate<'_> {
         }
     }
 
-    /// An own change has moved the directory's times, and its links by so many.
+    /// Applies this mount's change of an entry to the directory: sets its times, and adds `links` to its link count.
     pub fn dir_changed(&mut self, dir: Ino, time: Time, links: i32) {
         self.inner.update_last_names(|names| names.changed(dir, self.at));
         let lease = Promise::Dir(dir);
@@ -100,11 +101,12 @@ impl CacheUpdate<'_> {
         {
             let attr = &mut known.attr;
             if span.is_none() || known.span != span {
-                // Others may have changed it between: it stays what it was once, and no answer from before this is kept.
+                // Another client may have changed the directory meanwhile. Keep the attributes as stale, and reject
+                // older replies.
                 (known.span, attr.version) = (None, attr.version.max(self.at));
                 return;
             }
-            // Also if they stood in the future, where utimens(2) had put them.
+            // This also replaces future times that utimens(2) has set.
             if attr.version < self.at {
                 (attr.mtime, attr.ctime, attr.version) = (time, time, self.at);
             }
@@ -132,7 +134,7 @@ impl CacheUpdate<'_> {
         }
     }
 
-    /// The name is that inode now, or absent.
+    /// Caches a name's target; `None` means absent.
     pub fn name(&mut self, dir: Ino, name: &Name, target: Option<(Ino, FileKind)>) {
         let cursor = Cursor::of(name);
         let target = self.inner.pending.name_after(dir, &cursor, self.order).unwrap_or(target);
@@ -142,20 +144,20 @@ impl CacheUpdate<'_> {
         self.inner.enforce_dir_limit(dir);
     }
 
-    /// The name is that inode; gives what it is by now, with what was changed here since the request: the cache may not be
-    /// allowed to say it.
+    /// Caches a successful lookup, and returns it adjusted for this mount's changes since the request. The caller
+    /// cannot query the cache for that, because the entry may have no lease.
     pub fn lookup_result(&mut self, dir: Ino, name: &Name, mut attr: Attr) -> LookupResult {
         self.attr(&attr);
         self.name(dir, name, Some((attr.ino, attr.kind)));
         match self.inner.pending.name_after(dir, &Cursor::of(name), self.order) {
             Some(None) => return LookupResult::Gone,
-            // What stands there now was not looked at.
+            // The name now refers to an inode that this reply does not describe.
             Some(Some((ino, _))) if ino != attr.ino => return LookupResult::Outdated(attr),
             _ => {}
         }
         let known = self.inner.attrs.get(&attr.ino).filter(|known| known.at > self.at);
         match known.map(|known| known.attr.clone()) {
-            // The same as for [`Lesson::seen`].
+            // As in `attr_and_refresh`, a later reply has been processed already.
             Some(known) if has_same_names(&known, &attr) => LookupResult::Entry(known),
             known => {
                 self.overlay(&mut attr);
@@ -176,7 +178,7 @@ impl CacheUpdate<'_> {
         for entry in entries {
             self.attr(&entry.attr);
         }
-        // It lacks what was changed here since, which counts, and would be taken for absent where it was made.
+        // The page lacks later local changes. Without them, a newly created name would count as absent.
         let since = self.inner.pending.names_of(dir.ino, self.order);
         self.inner.update_last_names(|names| {
             names.set_page(after.map_or(0, |after| after.hash), listing, self.at);
@@ -206,7 +208,7 @@ impl CacheUpdate<'_> {
         self.inner.enforce_dir_limit(dir.ino);
     }
 
-    /// Those of these names that are there.
+    /// Caches a batched lookup. The listing holds those `names` that exist.
     pub fn lookups(&mut self, names: &[Name], Listing { dir, entries, end }: &Listing) {
         let mut entries = entries.iter().peekable();
         for name in names {
@@ -221,7 +223,7 @@ impl CacheUpdate<'_> {
         }
     }
 
-    /// The fingerprints that were asked for. Names that were made here since are known themselves.
+    /// Caches a page of fingerprints. Names created locally since the request are cached in full.
     pub fn fingerprints(&mut self, dir: Ino, page: &[u32], end: bool) {
         if let Some(large) = self.dir(dir).and_then(|known| known.large.as_mut()) {
             large.add_fingerprints(page, end);
@@ -238,14 +240,14 @@ impl CacheUpdate<'_> {
         }
     }
 
-    /// A part of a file's content map, from byte `from` on.
+    /// Caches a page of a file's extent map that starts at byte `from`.
     pub fn extents(&mut self, attr: &Attr, from: u64, extents: &[StoredExtent], end: bool) {
         self.attr(attr);
         let at = self.at;
         let Some(known) = self.map(attr) else { return };
         if at >= known.version || attr.version == known.version {
             if attr.version != known.version {
-                // An own change stands before it whose answer is still being taken in: it will not be put on this map.
+                // The page follows a change by this mount whose reply is still being processed, and will skip this map.
                 known.map = ExtentMap::default();
             }
             known.size = attr.size;
@@ -255,19 +257,19 @@ impl CacheUpdate<'_> {
         self.enforce_map_limit(attr.ino);
     }
 
-    /// An own write or truncation has been answered: `change` brings the map up to
-    /// it. Gives the version before, if nobody else has changed the content since.
+    /// Applies an acknowledged write or truncation to the extent map through `change`. Returns the previous version,
+    /// unless another client may have changed the content since.
     pub fn content_changed(&mut self, attr: &Attr, change: impl FnOnce(&mut ExtentMap)) -> Option<Position> {
         self.attr(attr);
         if !self.inner.attrs.contains(&attr.ino) && !self.inner.maps.contains(&attr.ino) {
-            // Nobody may be able to ask for it any more.
+            // The inode may have been unlinked and evicted, so do not cache it again.
             return None;
         }
         let span = *self.spans.get(&Promise::Content(attr.ino))?;
         let before = self.inner.maps.get(&attr.ino).filter(|m| m.span == span).map(|m| m.version);
         let at = self.at;
         let known = self.map(attr)?;
-        // A map from a later answer has this change already, and maybe more.
+        // A map from a later reply already includes this change.
         if known.version <= at {
             change(&mut known.map);
             known.size = attr.size;
@@ -277,7 +279,7 @@ impl CacheUpdate<'_> {
         before
     }
 
-    /// All extended attributes of an inode as of this answer, unless they may have changed here since.
+    /// Caches an inode's extended attributes, unless this mount may have changed them since the request.
     pub fn xattrs(&mut self, lease: Promise, ino: Ino, xattrs: Xattrs) {
         let inner = &mut *self.inner;
         let is_late = inner.attrs.get(&ino).is_none_or(|known| known.at > self.at)
@@ -294,14 +296,14 @@ impl CacheUpdate<'_> {
         self.inner.xattrs.remove(&ino);
     }
 
-    /// The directory's names, if this answer grants them.
+    /// The directory's cached names, if this reply grants their lease and is not outdated.
     fn dir(&mut self, dir: Ino) -> Option<&mut CachedDir> {
         let span = *self.spans.get(&Promise::Dir(dir))?;
         if self.inner.dirs.get(&dir).is_none_or(|d| d.span != span) {
             if self.inner.pending.predates_acknowledged(self.at) {
                 return None;
             }
-            // Others may have changed the rest since.
+            // Keep only changes made after the request. Other clients may have changed all other names.
             let since = self.inner.pending.names_of(dir, self.order);
             self.inner.begin_dir(dir, span, since);
         }

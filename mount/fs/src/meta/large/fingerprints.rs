@@ -1,18 +1,18 @@
-//! Which names a directory cannot have, at four bytes for each that it has. As with a Bloom filter, "absent" is certain and "there"
-//! is not, so a fingerprint too many costs a round trip and nothing else.
+//! Proves that names are absent from a directory, with four bytes per existing name. As with a Bloom filter, only
+//! absence is certain, so a surplus fingerprint costs just a round trip.
 
 use proto::message::Cursor;
 use proto::planted::{Bug, planted};
 
-/// Of one directory, 8 MiB of them. Of a larger one they tell about a part of all names.
+/// 8 MiB per directory. In a larger directory, the fingerprints cover only part of the hash range.
 const MAX_FINGERPRINTS: usize = 2 << 20;
 
-/// Those of a directory's names, but for names that the cache has themselves.
+/// The fingerprints of a directory's names. Names that are cached in full may have none.
 #[derive(Debug)]
 pub struct Fingerprints {
-    /// Rising.
+    /// In ascending order.
     known: Vec<u32>,
-    /// None is missing below this one; `None` where none is missing at all.
+    /// The set is complete below this fingerprint. `None` if the whole set is complete.
     missing_from: Option<u32>,
 }
 
@@ -34,12 +34,12 @@ impl Fingerprints {
         self.missing_from.is_none_or(reach) && self.known.binary_search(&fingerprint).is_err()
     }
 
-    /// From which one on more are to be had.
+    /// `None` if the set is complete or full.
     pub fn next_page_start(&self) -> Option<u32> {
         self.missing_from.filter(|_| self.known.len() < MAX_FINGERPRINTS)
     }
 
-    /// Those that were wanted have come.
+    /// Adds the page that starts at [`Self::next_page_start`].
     pub fn page(&mut self, page: &[u32], end: bool) {
         self.add(page);
         match page.last() {
@@ -49,19 +49,20 @@ impl Fingerprints {
         }
     }
 
-    /// The cache gives up the names with these hashes, which rise; `are_all` that the directory has.
+    /// Adds the ascending hashes of names that the cache evicts. `is_complete` says that the directory has no other
+    /// names.
     pub fn absorb_evicted(&mut self, hashes: impl Iterator<Item = u64>, is_complete: bool) {
         if is_complete {
             *self = Fingerprints { known: Vec::new(), missing_from: None };
         }
         if !planted(Bug::DroppedNamesAbsent) {
-            // The others come with pages that are asked for from now on.
+            // Later pages will bring the fingerprints beyond the covered range.
             let is_reached = |fingerprint: &u32| self.missing_from.is_none_or(|from| *fingerprint < from);
             self.add(&hashes.map(Cursor::fingerprint).take_while(is_reached).collect::<Vec<_>>());
         }
         self.known.dedup();
         if self.known.len() > MAX_FINGERPRINTS {
-            // Those of names that have gone stay for ever otherwise.
+            // Start again, or the fingerprints of deleted names would accumulate for ever.
             *self = Fingerprints::default();
         }
     }

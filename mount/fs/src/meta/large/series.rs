@@ -1,19 +1,19 @@
-//! Names that count up: `frame_0041.png`, `frame_0042.png`. Large directories are mostly made and read by programs that name files
-//! so, and a listing's order says nothing about theirs.
+//! Predicts numbered names such as `frame_0041.png`, `frame_0042.png`. Most large directories are written and read in
+//! such an order, which is unrelated to listing order.
 
 use proto::Name;
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::iter::successors;
 
-/// Series that are told apart in one directory: pictures beside their labels, several workers.
+/// The interleaved series tracked per directory, such as images and their labels, or several workers.
 const MAX_SERIES: usize = 8;
 /// The largest step from one number to the next.
 const MAX_STEP: u64 = 1024;
-/// Names asked for at once, at most.
+/// The most names per request.
 const MAX_BATCH: usize = 512;
 
-/// Where in a name the number stands, by the bytes before and behind it, and how it goes on.
+/// The position of the number in a name, and its increment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Step {
     prefix_len: usize,
@@ -22,7 +22,7 @@ struct Step {
 }
 
 impl Step {
-    /// The one that leads from one name to the other, if any does.
+    /// The step that turns `from` into `to`, if any.
     fn between(from: &Name, to: &Name) -> Option<Step> {
         let (one, other) = (from.as_bytes(), to.as_bytes());
         let same = one.iter().zip(other).take_while(|(one, other)| one == other).count();
@@ -51,40 +51,39 @@ impl Step {
 struct Run {
     last: Name,
     step: Option<Step>,
-    /// How often in a row that step was made.
+    /// How many consecutive names have followed `step`.
     steps: usize,
-    /// Names behind the last one that have been asked for.
+    /// The number of names after `last` that are already requested.
     ahead: usize,
 }
 
 impl Run {
-    /// What becomes of it if this is its next name.
+    /// The run extended by `name`, if a step leads there.
     fn advance(&self, name: &Name) -> Option<Run> {
         let step = Some(Step::between(&self.last, name)?);
         let (steps, ahead) = if step == self.step { (self.steps + 1, self.ahead.saturating_sub(1)) } else { (1, 0) };
         Some(Run { last: name.clone(), step, steps, ahead })
     }
 
-    /// So at most a few times as many are asked for in vain as have been looked at.
+    /// Grows with the run, so wasted prefetches stay within a small multiple of the lookups.
     fn batch(&self) -> usize {
         (4 * self.steps).min(MAX_BATCH)
     }
 }
 
-/// The names that were looked at last in a directory, the newest first.
+/// The recent runs of lookups in a directory, newest first.
 #[derive(Debug, Default)]
 pub struct Series(VecDeque<Run>);
 
 impl Series {
-    /// A program looks at this name.
     pub fn record_lookup(&mut self, name: &Name) {
         if self.0.iter().any(|run| run.last == *name) {
             return;
         }
         let followed = self.0.iter().enumerate().filter_map(|(at, run)| Some((at, run.advance(name)?)));
-        // Of two numbers in a name the last one mostly counts.
+        // If a name has two numbers, the last is usually the counter.
         let best = followed.min_by_key(|(_, next)| (Reverse(next.steps), next.step.map(|step| step.suffix_len)));
-        // Until it is certain, the name before may turn out to begin another series.
+        // Keep the old run until the series is established, because its name may start another series.
         if let Some((at, _)) = best.as_ref().filter(|(_, next)| next.steps >= MAX_SERIES) {
             self.0.remove(*at);
         }
@@ -93,12 +92,12 @@ impl Series {
         self.0.push_front(next);
     }
 
-    /// Whether the last name has come after so many steps, and few of the next ones have been asked for.
+    /// Whether the latest run has at least `steps` steps and few prefetched names left.
     pub fn is_due(&self, steps: u32) -> bool {
         self.0.front().is_some_and(|run| run.steps >= steps as usize && run.ahead <= run.batch() / 2)
     }
 
-    /// The next ones, which are asked for now.
+    /// Returns the next names of the latest run, and marks them as requested.
     pub fn next_request(&mut self) -> Vec<Name> {
         let Some(run @ &mut Run { step: Some(step), .. }) = self.0.front_mut() else { return Vec::new() };
         let names =
@@ -117,12 +116,12 @@ mod tests {
         Name::new(name.as_bytes()).expect("a name")
     }
 
-    /// How many of the names had not been asked for when they were looked at, and how many were asked for in vain.
+    /// Returns the number of lookups that were not prefetched, and the number of wasted prefetches.
     fn missed(names: impl Iterator<Item = String>) -> (usize, usize) {
         let (mut series, mut requested, mut missed) = (Series::default(), BTreeSet::new(), 0);
         for name in names.map(|text| name(&text)) {
             missed += usize::from(!requested.remove(&name));
-            // The kernel may ask twice.
+            // The kernel may look a name up twice.
             (0..2).for_each(|_| series.record_lookup(&name));
             if series.is_due(3) {
                 requested.extend(series.next_request());
