@@ -22,7 +22,7 @@ use proto::{Ino, Name, Position};
 use std::sync::Arc;
 use sweep::Sweeps;
 
-/// From this round trip on, in milliseconds, guessing gains more than it costs.
+/// From this round-trip time on, speculative prefetching gains more than it costs.
 const HIGH_LATENCY_MS: u64 = 4;
 
 /// The access patterns of one volume, and its prefetches in flight.
@@ -50,7 +50,7 @@ impl Lookahead {
     /// Looks up a name, using a prefetch in flight if there is one, and prefetches the names likely to follow.
     pub async fn lookup_attr(self: &Arc<Self>, dir: Ino, name: &Name, timeout: &Patience) -> Result<Attr, FsError> {
         let mut found = self.meta.cached_name(dir, name);
-        // It may be among those that are on their way, or have come just now.
+        // The name may be in a listing that is in flight or has just arrived.
         if found.is_none() {
             self.wait_for_listing(dir, timeout).await?;
             found = self.meta.cached_name(dir, name);
@@ -91,16 +91,16 @@ impl Lookahead {
         }
     }
 
-    /// The version of a file's content, from what is being asked ahead about it, or by asking.
+    /// Gets a file's content version from a prefetch in flight, or else from a new request.
     async fn fetch_version(
         self: &Arc<Self>,
         ino: Ino,
         wants_data: bool,
         timeout: &Patience,
     ) -> Result<Position, FsError> {
-        // In this order: an answer is known before it stops being asked for.
+        // The order matters: a prefetch caches its reply before it stops counting as in flight.
         let is_requested = self.is_prefetching(ino) || self.meta.known_version(ino).is_some();
-        // What a program waits for goes first, by itself.
+        // The request that the program waits for is sent first, apart from the prefetches.
         let request = (!is_requested).then(|| self.meta.request_version(ino));
         self.prefetch_neighbours(ino, wants_data, true);
         let request = match request {

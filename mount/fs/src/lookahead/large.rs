@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 impl Lookahead {
-    /// A program has looked at a name. If the directory is a large one, sets on its way what it will miss next.
+    /// Records a lookup. In a large directory, prefetches the names that are likely to miss next.
     pub(super) fn prefetch_in_large_dir(self: &Arc<Self>, dir: Ino, name: &Name, outcome: LookupOutcome) {
         let bounds = &self.context.config().dirs;
         let requested = self.meta.with_large_dir(dir, |large, listed| {

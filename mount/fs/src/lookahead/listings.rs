@@ -1,10 +1,10 @@
-//! Directories whose listing is asked for before a program asks: each that it asks for itself costs a round trip.
+//! Prefetches directory listings, because each lookup or listing that misses the cache costs a round trip.
 //!
-//! * A name that is looked for in a directory that is not known brings the first names of its listing along, the next one
-//!   that is not among them more. So one directory costs two round trips, however many of its names are looked at.
-//! * Who lists one directory of a tree after the other (find, ls -R, grep -r), or looks for names in one after the other
-//!   (git status), finds the next ones listed, and what is below them: one answer brings hundreds of entries.
-//! * Both only where the answer may be kept; all is bounded by the constants below and in `ahead/walk.rs`.
+//! * The first lookup miss in a directory fetches the start of its listing, and the next miss fetches more. So a
+//!   typical directory costs two round trips, however many names are looked up.
+//! * For a program that walks a tree with listings (find, ls -R, grep -r) or lookups (git status), the next directories
+//!   and their subtrees are prefetched. One reply brings hundreds of entries.
+//! * Both apply only where replies can be cached. The constants here and in `listings/walk.rs` bound them.
 
 mod walk;
 
@@ -25,30 +25,31 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use walk::{MAX_CANDIDATES, Walk};
 
-/// Names that each one but the first brings along.
+/// The entries prefetched by each lookup miss after the first.
 const LATER_PAGE_ENTRIES: u32 = 1024;
-/// So often one directory's names are asked for: enough for one that was taken for smaller than it is. For large ones see `large.rs`.
+/// The most pages prefetched per directory and period, enough for a directory whose size was underestimated. `large.rs`
+/// handles large directories.
 const MAX_PAGES: u32 = 12;
-/// After this it may be tried again: promises have run out.
+/// A directory's page budget resets after this time, when its leases have expired.
 const RETRY_AFTER: Duration = Duration::from_secs(8);
-/// The same where nothing was to be kept, which is so while another mount looks on or has just done so.
+/// Replaces [`RETRY_AFTER`] if a page could not be cached because another mount uses the directory.
 const UNLEASED_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Both times double up to this while the listings of a directory keep being wasted.
 const MAX_BACKOFF: Duration = Duration::from_secs(32);
-/// Directories of which is known how far they have been asked for.
+/// The most directories with a [`PageBudget`].
 const MAX_TRACKED_DIRS: usize = 1024;
 
 /// The listings of a chain of directories end after this many entries. The last one is completed.
 const CHAIN_ENTRIES: u32 = 32;
 
-/// Entries that are asked for at once, for each directory that is due.
+/// The entry limit of a batched request, per directory in the batch.
 const ENTRIES_PER_DIR: usize = 16;
 
-/// What is being asked for, so that nobody asks for it once more.
+/// The inodes with a request in flight, to avoid duplicate requests.
 #[derive(Clone, Default)]
 pub struct InFlight(Arc<Mutex<BTreeMap<Ino, watch::Receiver<()>>>>);
 
-/// One of these. It is over when this is dropped, which is to be after the answer has been learnt.
+/// An entry in [`InFlight`]. Dropping it wakes the waiters, so cache the reply first.
 pub struct RequestGuard {
     ino: Ino,
     all: InFlight,
@@ -66,7 +67,7 @@ impl InFlight {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins it, unless it is under way.
+    /// Registers a request. Returns `None` if the inode already has a request in flight.
     pub fn begin(&self, ino: Ino) -> Option<RequestGuard> {
         match self.table().entry(ino) {
             Entry::Occupied(_) => None,
@@ -78,7 +79,6 @@ impl InFlight {
         }
     }
 
-    /// How many are under way.
     pub fn count(&self) -> usize {
         self.table().len()
     }
@@ -87,20 +87,20 @@ impl InFlight {
         self.table().contains_key(&ino)
     }
 
-    /// Waits for it, if it is under way. Whether it was.
+    /// Waits for the inode's request in flight. Returns whether there was one.
     pub async fn wait(&self, ino: Ino, timeout: &Patience) -> Result<bool, FsError> {
         let requested = self.table().get(&ino).cloned();
         let Some(mut requested) = requested else { return Ok(false) };
-        // Nothing is ever sent: it ends.
+        // No value is ever sent; the wait ends when the guard drops the sender.
         let _ = timeout.wait(requested.changed()).await?;
         Ok(true)
     }
 }
 
-/// How far a directory's names have been asked for.
+/// Counts the pages prefetched for one directory in the current period.
 struct PageBudget {
     pages: u32,
-    /// When it begins anew.
+    /// The end of the period.
     until: Instant,
     /// The last page came without a lease, as during another mount's burst.
     is_unleased: bool,
@@ -149,10 +149,11 @@ impl ListingPrefetcher {
 }
 
 impl Lookahead {
-    /// A name of the directory was not known: the next ones shall be.
+    /// Prefetches a page of the directory after a lookup miss.
     ///
-    /// If it requests a listing, it also sends and returns the lookup. At a distance they share a record, because a
-    /// second reply would miss Kafka's fetch and cost a round trip. Nearby, the lookup does not wait for the listing.
+    /// If it requests a page, it also sends and returns the lookup. With high latency the two share a record, because a
+    /// second reply would miss Kafka's fetch and cost a round trip. With low latency, the lookup does not wait for the
+    /// page.
     pub(super) fn prefetch_listing(self: &Arc<Self>, dir: Ino, name: &Name) -> Option<Submitted> {
         if self.meta.with_large_dir(dir, |_, _| ()).is_some() {
             return None;
@@ -224,17 +225,17 @@ impl Lookahead {
             && self.context.client().trips().least_ms >= HIGH_LATENCY_MS
     }
 
-    /// A program asks for a directory's listing itself, unless it has been asked for already.
+    /// Registers a program's own listing request. Returns `None` if a listing of the directory is in flight.
     pub fn begin_listing_request(&self, dir: Ino) -> Option<RequestGuard> {
         self.listings.in_flight.begin(dir)
     }
 
-    /// Waits for a listing that has been asked for, if it is under way. Whether it was.
+    /// Waits for a listing of the directory in flight. Returns whether there was one.
     pub async fn wait_for_listing(&self, dir: Ino, timeout: &Patience) -> Result<bool, FsError> {
         self.listings.in_flight.wait(dir, timeout).await
     }
 
-    /// A program looks for a name in a directory that is known: it may have been asked for ahead.
+    /// Records a lookup that hit the cache. A hit in a prefetched directory advances the tree walk.
     pub(super) fn record_lookup(self: &Arc<Self>, dir: Ino) {
         {
             let mut walk = self.listings.walk();
@@ -246,12 +247,12 @@ impl Lookahead {
         self.continue_walk(dir);
     }
 
-    /// A program begins to list a directory: who follows it through the tree is to find the next ones listed.
+    /// Records that a program starts to list a directory, and prefetches the next directories of its tree walk.
     pub fn record_listing(self: &Arc<Self>, dir: Ino, was_known: bool) {
         {
             let mut walk = self.listings.walk();
             let parent = self.meta.parent(dir);
-            // What was known all along needs nobody's help.
+            // A listing that was cached without a prefetch is no reason to prefetch more.
             if was_known && !walk.is_unread(dir) {
                 walk.move_to(dir, parent);
                 return;
@@ -261,7 +262,7 @@ impl Lookahead {
         self.continue_walk(dir);
     }
 
-    /// The directory is known: those in it may be next.
+    /// Adds a cached directory's subdirectories to the walk, and prefetches those that are due.
     fn continue_walk(self: &Arc<Self>, dir: Ino) {
         self.queue_subdirs(dir);
         self.prefetch_due();
@@ -272,19 +273,19 @@ impl Lookahead {
         self.listings.walk().add_subdirs(dir, &dirs);
     }
 
-    /// Asks for what is due.
+    /// Requests the listings that the walk will need next.
     fn prefetch_due(self: &Arc<Self>) {
         loop {
             let due = self.listings.walk().take_due();
             if due.is_empty() {
                 return;
             }
-            // First it begins: a program that asks itself meanwhile has learnt the answer by the time that it begins.
+            // Register before checking the cache: a program's concurrent request is then either in flight or cached.
             let begin = |dir: &Ino| Some((*dir, self.listings.in_flight.begin(*dir)?));
             let (known, unknown): (Vec<_>, Vec<_>) =
                 due.iter().filter_map(begin).partition(|(dir, _)| self.is_listed(*dir));
             self.listings.walk().finish_requests(due.len() - unknown.len());
-            // Nobody will miss these; what is below may be.
+            // These directories are cached, but their subdirectories may not be.
             known.iter().for_each(|(dir, _)| self.queue_subdirs(*dir));
             if !unknown.is_empty() {
                 return self.prefetch_listings(unknown);
@@ -292,14 +293,14 @@ impl Lookahead {
         }
     }
 
-    /// Asks for the listings of these directories, in the way that has shown to be the quicker one.
+    /// Requests listings together, or separately if they are likely to wait for another mount.
     fn prefetch_listings(self: &Arc<Self>, requested: Vec<(Ino, RequestGuard)>) {
         let is_shared = self.listings.walk().is_shared;
         if is_shared { self.list_each(requested) } else { self.list_together(requested) }
     }
 
-    /// Asks for the listings of these directories and of what is below them. Those that somebody has to be waited for are then
-    /// asked for by themselves.
+    /// Fetches these directories and their subtrees with one request. Directories that need a recall are then requested
+    /// separately.
     fn list_together(self: &Arc<Self>, requested: Vec<(Ino, RequestGuard)>) {
         let dirs = requested.iter().map(|(dir, _)| *dir).collect();
         let limit = (self.listings.walk().batch * ENTRIES_PER_DIR) as u32;
@@ -308,7 +309,7 @@ impl Lookahead {
             let (listed, busy) = reply.map(|reply| lookahead.meta.cache_listings(&reply)).unwrap_or_default();
             let (busy, done): (Vec<_>, Vec<_>) = requested.into_iter().partition(|(dir, _)| busy.contains(dir));
             let done: Vec<Ino> = done.into_iter().map(|(dir, _)| dir).collect();
-            // Those above others come first.
+            // The reply has parents before their children.
             for dir in &listed {
                 lookahead.listings.walk().set_prefetched(*dir, true);
                 lookahead.queue_subdirs(*dir);
@@ -316,7 +317,7 @@ impl Lookahead {
             {
                 let mut walk = lookahead.listings.walk();
                 if !listed.is_empty() {
-                    // There was no room for the others.
+                    // The other directories did not fit the reply, so they are due again.
                     done.iter().filter(|dir| !listed.contains(dir)).for_each(|dir| walk.set_prefetched(*dir, false));
                 }
                 walk.is_shared |= listed.is_empty() && !busy.is_empty();
@@ -327,7 +328,7 @@ impl Lookahead {
         });
     }
 
-    /// Asks for the listing of each of these, in as few records as they fit in.
+    /// Sends one listing request per directory, in as few Kafka records as possible.
     fn list_each(self: &Arc<Self>, requested: Vec<(Ino, RequestGuard)>) {
         let views = requested.iter().map(|(dir, _)| page_view(*dir, 0, LATER_PAGE_ENTRIES)).collect();
         let submitted = self.context.client().look_ahead(views);

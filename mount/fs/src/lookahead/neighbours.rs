@@ -1,19 +1,19 @@
-//! Reading ahead from file to file. Programs that look through a tree (grep, tar, cp)
-//! open one small file of a directory after the other, and each costs a round trip; so
-//! those that come next are asked for side by side, content included: in the order of its listing, of the names (rsync, git, a
-//! shell's `*`), or in which they were made, which is that of numbers in what programs have written. Which of these
-//! it is shows over all directories, or a tree with two files in each would never tell.
+//! Prefetches the files that a program will open next.
 //!
-//! * Nothing is asked for twice, and what is asked for is what a reader of the whole
-//!   directory asks for anyway.
-//! * Only in a directory that is known as a whole, or whose next names are (`large.rs`), so that this itself asks for none.
-//! * Who has read through a directory goes on in the next ones, as far as they are listed: ahead (`ahead.rs`), or by a program
-//!   that has looked through the whole tree before it opens a file (rsync, `find | xargs`, git).
-//! * How many may be ahead of what is opened is learnt from how many of them were opened, over all directories: from
-//!   [`BATCH_FIRST`] to [`UNREAD_NEAR`], and more far from the server. Who reads here and there is left alone for longer and
-//!   longer, but for what `around.rs` guesses.
-//! * Of a large file the first chunk comes. Empty ones are asked for like others but count for nothing: tar and git never open them.
-//! * Who only writes (cp over a tree, touch) gets what opening takes, and no content.
+//! Programs such as grep, tar and cp open one small file after another, at a round trip each. The next files are
+//! fetched in parallel, with their content. Their order is that of the listing, of names (rsync, git, a shell's `*`) or
+//! of creation, which matches numbered output files. The order is detected across directories, because a directory may
+//! have too few files to show it.
+//!
+//! * No file is requested twice, and a reader of the whole directory would send the same requests.
+//! * This module fetches no names. It needs a fully cached listing, or the names that `large.rs` predicts.
+//! * Prefetching continues into the next cached directories. `listings.rs` may have fetched them, or a program that
+//!   scans the tree before it opens files (rsync, `find | xargs`, git).
+//! * The prefetch depth follows the hit rate, from [`INITIAL_BATCH`] to [`BASE_DEPTH`], and further with high latency.
+//!   Random access causes a growing backoff, during which only `speculation.rs` prefetches.
+//! * Only the first chunk of a large file is fetched. Empty files are prefetched but not scored, because tar and git
+//!   never open them.
+//! * Write-only opens (cp over a tree, touch) prefetch metadata and no content.
 
 mod speculation;
 
@@ -31,75 +31,76 @@ use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Files that are opened and waited for before others are thought to follow, at first and at most.
+/// The initial and maximum number of opens that must miss the cache before prefetching starts.
 const INITIAL_MISS_THRESHOLD: u32 = 3;
 const MAX_MISS_THRESHOLD: u32 = 192;
-/// So many files of a directory are opened and waited for, and none of those that were thought to come next: these do not.
+/// A directory's prediction is discarded after this many misses without a hit.
 const MAX_MISPREDICTIONS: u32 = 4;
-/// Files asked for at once, at first and at most.
+/// The initial and maximum number of files per prefetch batch.
 const INITIAL_BATCH: usize = 8;
 const MAX_BATCH: usize = 128;
-/// Files that have been asked for and not opened: near the server, more for each millisecond of a round trip (content takes two, and
-/// a program reads some ten files in one), and at most.
+/// The limit on prefetched, unopened files: a base, an addition per millisecond of round-trip time, and a cap. Content
+/// takes two round trips, and a program reads about ten files per millisecond.
 const BASE_DEPTH: usize = 256;
 const DEPTH_PER_LATENCY_MS: usize = 32;
 const MAX_DEPTH: usize = 1024;
-/// Bytes of the cache for each of them.
+/// The share of the memory cache assumed for each prefetched file.
 const CACHE_BYTES_PER_FILE: usize = 128 << 10;
-/// While so many have not been answered no more are asked for: what a program waits for would stand behind them.
+/// Prefetching pauses at this many requests in flight, because a program's own request would queue behind them.
 const MAX_IN_FLIGHT: usize = 256;
-/// Where fewer were found than wanted, so many files are opened before the tree is searched again.
+/// After a search of the tree finds too few files, the next search waits for this many opens.
 const SEARCH_PAUSE_OPENS: u32 = 16;
-/// Directories in which it is known what was opened.
+/// The most directories whose opens are tracked.
 const MAX_DIRS: usize = 64;
-/// Of a directory with more entries the order in which they were made is not looked at.
+/// Larger directories are not sorted, and are prefetched in listing order.
 const MAX_SORTED: usize = 4096;
-/// So many of the last files that tell the order count, and half as many; fewer than those do not.
+/// The order counters are halved at the maximum. Up to the minimum, listing order is assumed.
 const MAX_ORDER_SAMPLES: u32 = 16;
 const MIN_ORDER_SAMPLES: u32 = 4;
-/// So many opened as expected, less those that were not: then more is asked for before those of the directory have been opened.
+/// From this score on, prefetching runs ahead without waiting for the current directory's files to be opened.
 const TRUSTED_SCORE: usize = 32;
-/// Directories behind the one in which a file is opened that are looked at for more, and how far up in the tree.
+/// Limits on the search for further files: the directories visited, and the levels climbed.
 const MAX_FOLLOWING_DIRS: usize = 64;
 const MAX_ANCESTORS: usize = 64;
-/// Asked for with one record: the first ones are not to wait for the last ones.
+/// Few requests share a Kafka record, so that the first files do not wait for the last.
 const FILES_PER_RECORD: usize = 16;
-/// The same where a program has as many to read before it comes to these: a record costs the broker more than a file costs us.
+/// Replaces [`FILES_PER_RECORD`] once this many prefetched files are unopened. There is no hurry then, and a record
+/// costs the broker more than a file costs the mount.
 const FILES_PER_LATER_RECORD: usize = 64;
-/// So much of a file is fetched ahead; and of each [`AT_ONCE`] no more than this, in bytes, unless it comes along.
+/// The content prefetched per file, and per [`FILES_PER_RECORD`] files. Inline data arrives regardless.
 const HEAD_BYTES: u64 = CHUNK_BYTES as u64;
 const BYTES_PER_RECORD: u64 = 1 << 20;
 
-/// Who opens what. Pure.
+/// Tracks which files programs open, and decides how many to prefetch. No I/O.
 #[derive(Debug)]
 struct OpenPattern {
     dirs: LruCache<Ino, DirProgress>,
-    /// Asked for ahead, and not opened since, each with its directory; the oldest ones first.
+    /// Prefetched files that have not been opened, with their directories, oldest first.
     unread: LruCache<Ino, Ino>,
-    /// How many of those asked for were opened, less those that were not; up to half of `depth`.
+    /// Prefetch hits minus wasted prefetches; at most half of `depth`.
     score: usize,
-    /// How many may be unread at most.
+    /// The limit on the size of `unread`.
     depth: usize,
-    /// Files that are still to be opened before more is looked for, unless one is waited for.
+    /// The opens left until the next search of the tree. A miss ends the pause.
     search_pause: u32,
-    /// Files waited for since something was last asked for in vain, and how many it takes to ask again.
+    /// The misses since the last backoff. Prefetching resumes at `miss_threshold`.
     waited: u32,
     miss_threshold: u32,
     order: OrderDetector,
     speculation: Speculation,
 }
 
-/// In which order files are opened, over all directories.
+/// An order in which programs open files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SortKey {
     Listing,
-    /// As they were made.
+    /// Creation order, by inode number.
     Age,
     Name,
 }
 
 impl SortKey {
-    /// Brings what stands in the order of a listing into this one.
+    /// Sorts entries that are in listing order by this key.
     fn sort<T>(self, entries: &mut [T], of: impl Fn(&T) -> (&Name, Ino)) {
         match self {
             SortKey::Listing => {}
@@ -109,12 +110,12 @@ impl SortKey {
     }
 }
 
-/// What tells that order: the first files, and those that had to be waited for, since others came as expected.
+/// Detects the order of opens. It samples the first opens and later misses, because hits only confirm the prediction.
 #[derive(Debug, Default)]
 struct OrderDetector {
-    /// Opened last, and its directory.
+    /// The directory and inode of the last opened file.
     last: (Ino, Ino),
-    /// How many of them came behind the one before in the listing, by age and by name.
+    /// The samples that came after the previous file in listing, creation and name order.
     following: [u32; 3],
     all: u32,
 }
@@ -140,18 +141,18 @@ impl OrderDetector {
     }
 }
 
-/// One directory.
+/// The prefetch state of one directory.
 #[derive(Debug, Default)]
 struct DirProgress {
-    /// Of the unread ones, and how many were asked for the last time.
+    /// The directory's prefetched, unopened files. `batch` is the size of its last batch.
     ahead: usize,
     batch: usize,
-    /// Files that were opened and waited for since others were asked for ahead, or one of those was opened.
+    /// The misses since prefetching began here, or since the last hit.
     missed: u32,
-    /// How far into the listing has been looked, and whether nothing is left to be asked for.
+    /// The listing hash reached so far. `is_done` means that no file is left to prefetch.
     after: u64,
     is_done: bool,
-    /// The last one that was asked for in another order.
+    /// The last file requested in creation or name order.
     last_requested: Ino,
 }
 
@@ -176,7 +177,7 @@ impl OpenPattern {
         self.dirs.get_or_insert_mut(dir, DirProgress::default)
     }
 
-    /// A file has been opened, and was waited for or not. How many more should be asked for.
+    /// Records an open; `waited` says that it had to wait for the server. Returns how many more files to prefetch.
     fn opened(&mut self, dir: Ino, ino: Ino, waited: bool) -> usize {
         let was_prefetched = self.unread.pop(&ino).is_some();
         self.waited += u32::from(waited);
@@ -192,11 +193,11 @@ impl OpenPattern {
             return 0;
         }
         if waited && !was_prefetched && progress.is_done {
-            // What was known is not any more.
+            // The directory's files are no longer cached, so start again.
             (progress.after, progress.is_done) = (0, false);
         }
-        // While half of the last ones are being read the next ones come. Who goes through a tree gets those of all directories
-        // together, not a few for each.
+        // Fetch the next batch while the second half of the last batch is read. A tree walk gets one large batch across
+        // directories instead of a few files from each.
         let is_due_here = progress.ahead <= progress.batch / 2 && !(was_prefetched && is_trusted);
         let mut batch = if progress.batch == 0 { INITIAL_BATCH } else { (progress.batch * 2).min(MAX_BATCH) };
         let max = (INITIAL_BATCH + 2 * self.score).min(self.depth);
@@ -220,12 +221,12 @@ impl OpenPattern {
         more
     }
 
-    /// Whoever opens files goes through a tree.
+    /// Whether the program seems to be reading a whole tree.
     fn is_trusted(&self) -> bool {
         self.score >= TRUSTED_SCORE
     }
 
-    /// What was asked for of a directory is not what is opened in it.
+    /// Forgets a directory's prefetched files, because the program opens other files there.
     fn discard_prediction(&mut self, dir: Ino) {
         let of_dir: Vec<Ino> = self.unread.iter().filter(|(_, of)| **of == dir).map(|(ino, _)| *ino).collect();
         self.score = self.score.saturating_sub(of_dir.len());
@@ -239,7 +240,7 @@ impl OpenPattern {
         }
     }
 
-    /// As many as may be ahead are not opened.
+    /// Handles a miss while the prefetch window is full of unopened files.
     fn record_waste(&mut self) {
         if let Some((_, dir)) = self.unread.pop_lru()
             && let Some(progress) = self.dirs.peek_mut(&dir)
@@ -254,7 +255,7 @@ impl OpenPattern {
         self.score = self.score.saturating_sub(1);
     }
 
-    /// These of a directory are asked for. Gives those that were not yet.
+    /// Marks files of a directory as prefetched. Returns those that were not marked before.
     fn mark_requested(&mut self, dir: Ino, mut inos: Vec<Ino>) -> Vec<Ino> {
         inos.retain(|ino| self.unread.put(*ino, dir).is_none());
         let progress = self.dir(dir);
@@ -266,13 +267,15 @@ impl OpenPattern {
     }
 }
 
-/// The directories that come next in the order of the tree, as far as it is known: a program may list them as it goes, or have
-/// listed all of them before it opens a file. Looks at no more than [`MAX_BEHIND`], and goes up no more than [`MAX_UP`]: what is
-/// above may be known from different times, and then even stand in itself.
+/// The cached directories after `dir`, in depth-first order. A program may list them as it goes, or all before it opens
+/// a file.
+///
+/// [`MAX_FOLLOWING_DIRS`] and [`MAX_ANCESTORS`] bound the search, because parents cached at different times can form a
+/// cycle.
 fn following_dirs(dir: Ino, parent: impl Fn(Ino) -> Option<Ino>, dirs_in: impl Fn(Ino) -> Vec<Ino>) -> Vec<Ino> {
     let mut following = Vec::new();
     let mut left = vec![dirs_in(dir).into_iter()];
-    // The root stands in itself.
+    // The root is its own parent.
     let up = |dir: &Ino| parent(*dir).filter(|parent| parent != dir);
     let mut above = std::iter::successors(Some(dir), up).take(MAX_ANCESTORS).peekable();
     while following.len() < MAX_FOLLOWING_DIRS {
@@ -296,22 +299,22 @@ fn following_dirs(dir: Ino, parent: impl Fn(Ino) -> Option<Ino>, dirs_in: impl F
 #[derive(Default)]
 pub struct Neighbours {
     pattern: Mutex<OpenPattern>,
-    /// No more than have not been opened.
+    /// The prefetches in flight, bounded by the number of prefetched, unopened files.
     requested: InFlight,
 }
 
 impl Lookahead {
-    /// Whether something about a file is being asked ahead.
+    /// Whether a prefetch of the file is in flight.
     pub(super) fn is_prefetching(&self, ino: Ino) -> bool {
         self.neighbours.requested.contains(ino)
     }
 
-    /// Waits for what has been asked ahead about a file, if something has.
+    /// Waits for the file's prefetch, if one is in flight.
     pub(super) async fn wait_for_prefetch(&self, ino: Ino, timeout: &Patience) -> Result<(), FsError> {
         self.neighbours.requested.wait(ino, timeout).await.map(|_| ())
     }
 
-    /// Notes that a file has been opened, and sets on its way what will be opened next.
+    /// Records an open, and prefetches the files likely to be opened next.
     pub(super) fn prefetch_neighbours(self: &Arc<Self>, ino: Ino, wants_data: bool, waited: bool) {
         let Some(Attr { parent: Some(dir), size, .. }) = self.meta.last_attr(ino) else { return };
         let trips = self.context.client().trips();
@@ -319,13 +322,13 @@ impl Lookahead {
         let far = BASE_DEPTH + DEPTH_PER_LATENCY_MS * trips.least_ms as usize;
         pattern.depth = far.min(MAX_DEPTH).min(self.chunks.capacity_bytes() / CACHE_BYTES_PER_FILE).max(BASE_DEPTH);
         if pattern.speculation.opened(ino) {
-            // A right guess counts as any file that was asked for ahead.
+            // A correct guess scores like any other prefetch hit.
             pattern.mark_requested(dir, vec![ino]);
         }
         let waited = waited && size > 0;
         let is_missed = waited && !pattern.unread.contains(&ino);
         let last = std::mem::replace(&mut pattern.order.last, (dir, ino));
-        // The first ones all tell it, or it would be known only when what was thought to come has been given up.
+        // Sample all of the first opens. Otherwise the order would show only after a wrong prediction was discarded.
         let is_sample = pattern.order.all <= MIN_ORDER_SAMPLES || is_missed;
         if is_sample && let Some(is_after) = self.is_after(last, (dir, ino)) {
             pattern.order.count(is_after);
@@ -345,7 +348,8 @@ impl Lookahead {
         self.prefetch_files(next, per_record, if wants_data { BYTES_PER_RECORD } else { 0 });
     }
 
-    /// So many files that come behind one, in its directory and in the next ones. They count as asked for.
+    /// Returns up to `wanted` files after `ino`, from its directory and the next directories, and marks them as
+    /// requested.
     fn upcoming(&self, pattern: &mut OpenPattern, dir: Ino, ino: Ino, wanted: usize) -> Vec<Ino> {
         let sort_key = pattern.order.best_key();
         let dirs_in = |dir| {
@@ -371,8 +375,8 @@ impl Lookahead {
         upcoming
     }
 
-    /// So many small files of a directory, but for one that is being opened and those that are `coming` anyway. In a directory
-    /// with many more entries than that hardly any guess would be right.
+    /// Picks up to `wanted` small files of a directory, except `opening` and `upcoming`. Picks none in a much larger
+    /// directory, where few guesses would be right.
     fn guess_files(&self, dir: Ino, opening: Ino, upcoming: &[Ino], wanted: usize) -> Vec<Ino> {
         let max = 4 * wanted;
         let all = if max == 0 { None } else { self.meta.cached_listing(dir, 0, max) };
@@ -388,8 +392,8 @@ impl Lookahead {
         small.map_while(fits).take(wanted).collect()
     }
 
-    /// Whether a file comes behind another one in the listing, by age and by name: itself, or the directories that they are in,
-    /// where their ways part. `None` where that is not known.
+    /// Whether `file` comes after `last` in listing, creation and name order. Files in different directories are
+    /// compared where their paths diverge. `None` if the names are not cached.
     fn is_after(&self, last: (Ino, Ino), file: (Ino, Ino)) -> Option<[bool; 3]> {
         let up = |(dir, _): &(Ino, Ino)| Some((self.meta.parent(*dir).filter(|parent| parent != dir)?, *dir));
         let ancestry = |from| std::iter::successors(Some(from), up).take(MAX_ANCESTORS);
@@ -399,7 +403,7 @@ impl Lookahead {
         (last != next).then_some([hash > last_hash, next > last, name > last_name])
     }
 
-    /// So many that come next in a directory; `ino` is being opened, here or elsewhere.
+    /// The next `wanted` files to prefetch in `dir`. `ino` is the file being opened, possibly in another directory.
     fn next_in(&self, progress: &mut DirProgress, sort_key: SortKey, dir: Ino, ino: Ino, wanted: usize) -> Vec<Ino> {
         if progress.is_done {
             return Vec::new();
@@ -414,7 +418,7 @@ impl Lookahead {
                 sort_key.sort(&mut all, |entry| (&entry.name, entry.ino));
                 let index_after = |last| all.iter().position(|entry| entry.ino == last).map_or(0, |place| place + 1);
                 let later = index_after(progress.last_requested).max(index_after(ino));
-                // From the first one on again: some may have been left out.
+                // Wrap around, because earlier files may have been skipped.
                 let round = all[later..].iter().chain(&all[..later]).filter(|entry| self.should_prefetch(entry, ino));
                 let next: Vec<Ino> = round.take(wanted).map(|entry| entry.ino).collect();
                 progress.last_requested = next.last().copied().unwrap_or(ino);
@@ -425,7 +429,7 @@ impl Lookahead {
         }
     }
 
-    /// So many that come next in the listing.
+    /// The next `wanted` files to prefetch in listing order.
     fn next_listed(&self, progress: &mut DirProgress, dir: Ino, opening: Ino, wanted: usize) -> Vec<Ino> {
         let mut next = Vec::new();
         while next.len() < wanted
@@ -448,17 +452,17 @@ impl Lookahead {
         next
     }
 
-    /// Whether it is to be asked for; `but` is being opened, and asked for by itself.
+    /// Excludes `opening`, which has its own request.
     fn should_prefetch(&self, entry: &CachedEntry, opening: Ino) -> bool {
         entry.ino != opening && entry.attr.as_ref().is_some_and(|attr| self.is_unread(attr))
     }
 
-    /// A file whose content is not known.
+    /// Whether this is a regular file without a valid cached extent map.
     fn is_unread(&self, attr: &Attr) -> bool {
         attr.kind == FileKind::File && self.meta.known_version(attr.ino).is_none()
     }
 
-    /// Of each [`AT_ONCE`] files up to `bytes` of content are fetched.
+    /// Prefetches extent maps, and up to `bytes` of content per [`FILES_PER_RECORD`] files.
     pub(super) fn prefetch_files(self: &Arc<Self>, inos: Vec<Ino>, per_record: usize, bytes: u64) {
         let begin = |ino: Ino| Some((ino, self.neighbours.requested.begin(ino)?));
         let mut begun: Vec<_> = inos.into_iter().filter_map(begin).collect();
@@ -474,7 +478,7 @@ impl Lookahead {
         let capacity = Arc::new(AtomicU64::new(bytes * begun.len().div_ceil(FILES_PER_RECORD) as u64));
         for ((ino, request_guard), submitted) in begun.into_iter().zip(submitted) {
             let capacity = Arc::clone(&capacity);
-            // Each by itself: one that others have may come late, and whoever opens another one does not wait for it.
+            // Handle each reply separately, so a file that waits for a recall does not delay opens of the others.
             self.context.on_background_reply(self, submitted, move |lookahead, reply| {
                 if let Some(reply) = reply {
                     lookahead.meta.cache_extents(0, reply);
@@ -484,7 +488,7 @@ impl Lookahead {
                             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |capacity| capacity.checked_sub(size))
                     };
                     if let Some(content) = content.filter(|content| take(content.size.min(HEAD_BYTES)).is_ok()) {
-                        // What did not come along.
+                        // Download the content that was not inline in the reply.
                         lookahead.chunks.load_all(&content.parts.unwrap_or_default(), None);
                     }
                 }

@@ -1,7 +1,8 @@
-//! Reading ahead. The kernel reads 128 KiB ahead for a plain user's mount, which
-//! does not fill a round trip, and nothing for whoever goes from place to place; so the mount itself notices reads in
-//! sequence, and reads at even distances (a column of a table, the index of each part of an archive), and keeps up to
-//! [`AHEAD_BYTES`] of what follows on their way into the block cache.
+//! Read-ahead within a file.
+//!
+//! On an unprivileged mount the kernel reads only 128 KiB ahead, too little to cover a round trip, and nothing for
+//! strided reads. So the mount detects sequential reads and strided reads (a table's column, the index of each part of
+//! an archive), and prefetches up to [`READ_AHEAD_BYTES`] into the memory cache.
 
 use super::Lookahead;
 use crate::chunks::READ_AHEAD_BYTES;
@@ -13,20 +14,20 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The least worth asking for, in bytes.
+/// The smallest read-ahead window worth requesting.
 const MIN_WINDOW_BYTES: u64 = 1 << 20;
-/// How much further than it has read a sequential reader is trusted to go on, as a multiple.
+/// The read-ahead window, as a multiple of the bytes read sequentially so far.
 const WINDOW_FACTOR: u64 = 4;
-/// Kernel read-ahead arrives side by side, so out of order by this much, in bytes.
+/// The kernel sends its read-ahead in parallel, so sequential reads can arrive out of order by this much.
 const MAX_REORDER_BYTES: u64 = 1 << 20;
 /// After this many jumps in a row, a read near the last one is probably a coincidence.
 const RANDOM_JUMPS: u32 = 8;
 
-/// More than the kernel has reads under way for, in bytes. So much of a file that only passes through the block cache stays behind
-/// a sequential reader.
+/// This much of a streamed file stays cached behind a sequential reader. It exceeds the kernel's reads in flight.
 const KEEP_BEHIND_BYTES: u64 = 20 << 20;
 
-/// So many distances alike, one after the other, are thought to go on; for how many more, as a multiple, and at most.
+/// A stride is predicted after this many repeats. Each repeat prefetches [`STRIDES_PER_REPEAT`] more ranges, up to
+/// [`MAX_STRIDES`].
 const MIN_STRIDE_REPEATS: u32 = 2;
 const STRIDES_PER_REPEAT: u32 = 4;
 const MAX_STRIDES: u64 = 64;
@@ -46,26 +47,26 @@ impl ReadPattern {
     }
 }
 
-/// Where a handle has been reading. Pure.
+/// Detects sequential and strided reads on one handle. No I/O.
 #[derive(Debug, Default)]
 pub struct Sequence {
     stride: Stride,
     /// Consecutive reads that left the sequence.
     jumps: u32,
-    /// Behind the last byte read.
+    /// The offset after the last byte read.
     next: u64,
     /// Bytes read in sequence.
     run: u64,
-    /// Bytes of that sequence which later reads have overtaken, and which are still to come.
+    /// Bytes of the sequence whose reads were overtaken and are still expected.
     skipped: u64,
-    /// How far has been asked for.
+    /// The end of the prefetched range.
     ahead: u64,
-    /// Where the content of what comes next is stored is being asked: once at a time.
+    /// Whether read-ahead is fetching part of the extent map. Only one such fetch runs at a time.
     is_fetching_map: bool,
 }
 
 impl Sequence {
-    /// A read has come. What should be fetched now, with at most `limit` bytes ahead.
+    /// Records a read. Returns the ranges to prefetch, at most `limit` bytes ahead.
     pub fn read(&mut self, offset: u64, len: u64, limit: u64) -> Vec<Range<u64>> {
         let end = offset + len;
         if self.is_jump(offset, len) {
@@ -87,7 +88,7 @@ impl Sequence {
         let window = (self.run * WINDOW_FACTOR).max(MIN_WINDOW_BYTES).min(limit);
         let from = self.ahead.max(self.next);
         let to = self.next + window;
-        // Not one request per read: half of a window that grows at a time, a quarter of one that has grown.
+        // Avoid one request per read: fetch half of a growing window at a time, or a quarter of a full window.
         let step = if window < limit { window / 2 } else { window / 4 };
         if to < from + step.max(1) {
             return Vec::new();
@@ -100,34 +101,34 @@ impl Sequence {
         if self.jumps >= RANDOM_JUMPS {
             return offset.abs_diff(self.next) > (2 * len).min(MAX_REORDER_BYTES);
         }
-        // One of the kernel's reads may be overtaken by all that it has under way.
+        // A kernel read may be overtaken by all other reads in flight.
         let late = if self.skipped >= len { KEEP_BEHIND_BYTES } else { MAX_REORDER_BYTES };
         offset > self.next + MAX_REORDER_BYTES || offset + late < self.next
     }
 
-    /// What no read in sequence will come back to, now that this one has been noted.
+    /// The range that a sequential reader no longer needs. Call it after recording the read.
     fn evictable_range(&self, offset: u64, len: u64) -> Option<Range<u64>> {
         let from = offset.saturating_sub(KEEP_BEHIND_BYTES);
         (self.run >= KEEP_BEHIND_BYTES + len).then_some(from..from + len)
     }
 }
 
-/// Places at even distances, either way.
+/// Detects reads at a constant distance, forwards or backwards.
 #[derive(Debug, Default)]
 struct Stride {
-    /// Where the last one began, and how far that was from the one before.
+    /// The offset of the last jump. `step` is its distance from the previous jump.
     start: u64,
     step: i64,
-    /// Bytes read at each.
+    /// The bytes read after each jump.
     read_bytes: u64,
-    /// How often the distance was the same as before.
+    /// Consecutive jumps with the same distance.
     repeats: u32,
-    /// Places beyond the last one that have been asked for.
+    /// The number of future ranges already prefetched.
     ahead: u64,
 }
 
 impl Stride {
-    /// Reading goes on at another place, after `piece` bytes at the last one.
+    /// Records a jump to `offset`, after `read_bytes` were read at the last position. Returns the ranges to prefetch.
     fn move_to(&mut self, offset: u64, read_bytes: u64, limit: u64) -> Vec<Range<u64>> {
         let step = offset.wrapping_sub(self.start) as i64;
         let is_repeat = step == self.step;
@@ -138,7 +139,7 @@ impl Stride {
         if self.repeats < MIN_STRIDE_REPEATS {
             return Vec::new();
         }
-        // A whole chunk comes, however little of it is wanted.
+        // Even a small range downloads a whole chunk.
         let fit = limit / self.read_bytes.max(CHUNK_BYTES as u64);
         let max = fit.min(MAX_STRIDES).min(self.repeats.saturating_mul(STRIDES_PER_REPEAT).into());
         if self.ahead > max / 2 {
@@ -153,14 +154,14 @@ impl Stride {
         places
     }
 
-    /// Whether what has been read at this place is no more than at those before.
+    /// Whether `run` bytes read at this position still fit the stride pattern.
     fn covers(&self, run: u64) -> bool {
         self.repeats >= MIN_STRIDE_REPEATS && run <= self.read_bytes
     }
 }
 
 impl Lookahead {
-    /// Notes a read, and sets on its way what the reader will want next.
+    /// Records a read, and prefetches the data likely to be read next.
     pub fn read_ahead(self: &Arc<Self>, ino: Ino, pattern: &ReadPattern, offset: u64, len: u64, size: u64) {
         let limit = READ_AHEAD_BYTES
             .min(self.chunks.capacity_bytes() as u64 / 4)
@@ -175,7 +176,7 @@ impl Lookahead {
             self.drop_blocks(ino, behind);
         }
         let wanted = wanted.into_iter().map(|range| range.start..range.end.min(size)).filter(|range| !range.is_empty());
-        // At once if it is known where that is: the reader would else come to it first, and ask chunk by chunk.
+        // Start ranges with cached extents now. Otherwise the reader would get there first and fetch chunk by chunk.
         let mut unknown = self.load_known(ino, Vec::new(), wanted);
         self.start_prefetch(next_files);
         if unknown.is_empty() {
@@ -186,18 +187,18 @@ impl Lookahead {
         proto::task::spawn_on(self.context.runtime(), async move {
             let timeout = Patience::within(lookahead.context.config().close_timeout);
             while let Some(range) = unknown.pop_front() {
-                // What cannot be fetched ahead will be asked for, and then says why.
+                // A failed prefetch is ignored: the read retries it and reports the error.
                 let Ok(mapped) = lookahead.meta.content(ino, range.start, range.end, &timeout).await else {
                     break;
                 };
-                // One answer mostly tells of the next places too.
+                // One page of extents usually covers the next ranges too.
                 unknown = lookahead.load_known(ino, mapped.parts, unknown);
             }
             pattern.sequence().is_fetching_map = false;
         });
     }
 
-    /// A reader in sequence is past a range of a file: that leaves memory, as far as its extents are known.
+    /// Evicts the chunks of a range that a sequential reader has passed, if its extents are cached.
     fn drop_blocks(&self, ino: Ino, range: Range<u64>) {
         let content = self.meta.cached_content(ino, range.start, range.end);
         for part in content.and_then(|content| content.parts.ok()).into_iter().flatten() {
@@ -207,7 +208,7 @@ impl Lookahead {
         }
     }
 
-    /// Sets `parts` on their way, together with those of `ranges` whose extents are known. Gives the other ranges.
+    /// Starts loading `parts` and those `ranges` whose extents are cached. Returns the other ranges.
     fn load_known(
         &self,
         ino: Ino,
@@ -241,7 +242,7 @@ mod tests {
         assert_eq!((first.len(), first[0].start, first[0].end), (1, 128 * KIB, requested));
         for i in 1..400 {
             for range in sequence.read(i * 128 * KIB, 128 * KIB, READ_AHEAD_BYTES) {
-                assert_eq!(range.start, requested, "nothing is asked for twice and nothing left out");
+                assert_eq!(range.start, requested, "no overlap and no gap");
                 requested = range.end;
             }
         }
@@ -254,7 +255,7 @@ mod tests {
         for offset in [50 << 20, 10 << 20, 90 << 20, 30 << 20] {
             assert_eq!(sequence.read(offset, 4096, READ_AHEAD_BYTES), []);
         }
-        // Slight disorder is what the kernel makes of a sequence.
+        // The kernel delivers sequential reads slightly out of order.
         let mut sequence = Sequence::default();
         for offset in [0, 256 * KIB, 128 * KIB, 384 * KIB] {
             sequence.read(offset, 128 * KIB, READ_AHEAD_BYTES);
@@ -282,7 +283,7 @@ mod tests {
         }
         assert_eq!(sequence.run, 15 << 20);
         sequence.read(0, 1 << 20, READ_AHEAD_BYTES);
-        assert_eq!(sequence.run, 1 << 20, "who goes back begins anew");
+        assert_eq!(sequence.run, 1 << 20, "a jump back restarts the sequence");
     }
 
     #[test]
@@ -293,7 +294,7 @@ mod tests {
             let mut missed = 0;
             for i in 0..200 {
                 let place = first + step * i;
-                // In two reads each.
+                // Two reads per stride.
                 for (from, len) in [(place as u64, 64 * KIB), (place as u64 + 64 * KIB, 32 * KIB)] {
                     missed +=
                         usize::from(!requested.iter().any(|r: &Range<u64>| r.start <= from && from + len <= r.end));

@@ -67,7 +67,7 @@ impl Lookahead {
         });
     }
 
-    /// In listing order. A stale listing is good enough for a guess.
+    /// The directory's files above [`MIN_FILE_BYTES`], in listing order. A stale listing is good enough for a guess.
     fn larger_files(&self, dir: Ino) -> Option<Vec<ListedFile>> {
         let entries = self.meta.last_listing(dir, 0, MAX_ENTRIES + 1)?;
         if entries.len() > MAX_ENTRIES {

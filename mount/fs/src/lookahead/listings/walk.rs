@@ -1,30 +1,30 @@
-//! A program's walk from directory to directory through a tree, and which ones it comes to next. Pure.
+//! Tracks a program's walk through a directory tree, and predicts the next directories. No I/O.
 
 use lru::LruCache;
 use proto::Ino;
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 
-/// Directories of those that come next which are to be listed ahead, at first and at most.
+/// The initial and maximum number of upcoming directories to prefetch.
 const INITIAL_BATCH: usize = 16;
 const MAX_BATCH: usize = 64;
-/// So many more directories are listed ahead than programs have listed of those.
+/// Bounds unused prefetches: each prefetched directory costs one credit.
 const MAX_CREDIT: usize = 256;
-/// How many more for each one that a program has come to, and for each other one: so a walk of those only that stand beside each
-/// other costs little, and one that goes here and there no more than twice as much.
+/// The credit earned when a program visits a prefetched directory, and any other directory. So a walk that skips
+/// subtrees wastes little, and random access costs at most twice as many listings.
 const CREDIT_PER_HIT: usize = 2;
 const CREDIT_PER_MISS: usize = 1;
-/// Who looks for names goes through a tree when it has gone so often from a directory to one that is not inside.
+/// Lookups count as a tree walk after this many moves to a directory outside the current subtree.
 const MIN_SIDEWAYS_MOVES: u32 = 2;
-/// Directories that are known and may be listed next.
+/// The most directories remembered as candidates for prefetching.
 pub const MAX_CANDIDATES: usize = 4096;
-/// How deep below where it began a walk is followed.
+/// The greatest depth tracked below the start of a walk.
 const MAX_DEPTH: usize = 64;
-/// Directories that a program has listed lately.
+/// The most visited directories that are remembered.
 const MAX_RECENT: usize = 256;
 
-/// Where a directory stands in a walk through a tree: which one it is in the listing above it, for each step down from
-/// where the walk began. What is inside comes right behind a directory, before what is beside it.
+/// A directory's path from the start of the walk, as its index in the listing at each level. Positions sort in
+/// depth-first order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct TreePosition(Vec<u32>);
 
@@ -38,25 +38,25 @@ impl TreePosition {
     }
 }
 
-/// Who lists what. Pure.
+/// The state of the current tree walk.
 #[derive(Debug)]
 pub struct Walk {
-    /// By a program.
+    /// The directories that a program has visited recently.
     recent: LruCache<Ino, TreePosition>,
-    /// Known, and listed by no program since; those that are listed ahead are marked.
+    /// Discovered directories that no program has visited, each with whether it was prefetched.
     candidates: BTreeMap<TreePosition, (Ino, bool)>,
     positions: BTreeMap<Ino, TreePosition>,
-    /// Where the program is.
+    /// The directory that the program visited last.
     at: TreePosition,
-    /// How often it has gone from a directory to one that is not inside.
+    /// Counts moves to a directory outside the current subtree.
     sideways_moves: u32,
-    /// Directories that came up without standing in a listing.
+    /// Counts visited directories that were in no known listing.
     unlisted: u32,
     pub batch: usize,
     credit: usize,
-    /// Directories that were due and are neither listed yet nor given up.
+    /// The number of directories whose prefetch has not finished.
     in_flight: usize,
-    /// Another mount has to do with what comes, so none of it can be had without waiting.
+    /// Another mount uses the upcoming directories, so listing them needs recalls.
     pub is_shared: bool,
 }
 
@@ -71,39 +71,40 @@ impl Default for Walk {
 }
 
 impl Walk {
-    /// Whether it was listed ahead and no program has listed it since.
+    /// Whether the directory was prefetched and no program has visited it since.
     pub fn is_unread(&self, dir: Ino) -> bool {
         let position = self.positions.get(&dir);
         position.and_then(|position| self.candidates.get(position)).is_some_and(|(_, is_requested)| *is_requested)
     }
 
-    /// A program begins to list a directory, which was not known or had been asked for ahead.
+    /// Records that a program lists a directory that was uncached or prefetched.
     pub fn record_listing(&mut self, dir: Ino, parent: Option<Ino>) {
         if self.record_visit(dir, parent) {
             self.grow_batch();
         }
     }
 
-    /// The same for one that looks for a name there: whoever only goes down to something goes through nothing.
+    /// Like [`Self::record_listing`], for a lookup. Lookups that only descend along a path are no tree walk.
     pub fn record_lookup(&mut self, dir: Ino, parent: Option<Ino>) {
         if self.record_visit(dir, parent) && self.sideways_moves >= MIN_SIDEWAYS_MOVES {
             self.grow_batch();
         }
     }
 
-    /// Whether a program that comes to this directory goes on with what it has been going through.
+    /// Moves to a directory and updates the credit. Returns whether the visit continues the current walk.
     fn record_visit(&mut self, dir: Ino, parent: Option<Ino>) -> bool {
         let was_prefetched = self.is_unread(dir);
         let follows = was_prefetched || parent.is_some_and(|parent| self.recent.contains(&parent));
         let earned = if was_prefetched { CREDIT_PER_HIT } else { CREDIT_PER_MISS };
         let credit = if follows { (self.credit + earned).min(MAX_CREDIT) } else { self.credit };
         if !follows {
-            // Another tree.
+            // The program has moved to another tree.
             *self = Walk::default();
         }
         self.credit = credit;
         if !was_prefetched {
-            // The program has to ask itself: no time to gather. What is under way may wait for another mount's word.
+            // The program has overtaken the prefetch, so stop batching. The requests in flight may be waiting for a
+            // recall.
             self.in_flight = 0;
         }
         self.move_to(dir, parent);
@@ -114,7 +115,7 @@ impl Walk {
         self.batch = if self.batch == 0 { INITIAL_BATCH } else { (self.batch * 2).min(MAX_BATCH) };
     }
 
-    /// A program lists a directory.
+    /// Makes `dir` the current position.
     pub fn move_to(&mut self, dir: Ino, parent: Option<Ino>) {
         let known = self.positions.get(&dir).or_else(|| self.recent.peek(&dir)).cloned();
         let position = known.or_else(|| self.unlisted_position(parent?)).unwrap_or_default();
@@ -124,7 +125,7 @@ impl Walk {
         self.recent.put(dir, position);
     }
 
-    /// A place for a directory that is in none of the listings: behind those that are.
+    /// Assigns a position after all listed siblings to a directory that is in no known listing.
     fn unlisted_position(&mut self, parent: Ino) -> Option<TreePosition> {
         self.unlisted = self.unlisted.wrapping_add(1);
         let number = u32::MAX / 2 + self.unlisted % (u32::MAX / 2);
@@ -137,7 +138,7 @@ impl Walk {
         }
     }
 
-    /// These stand in a directory that has been listed.
+    /// Adds the subdirectories of a listed directory as candidates.
     pub fn add_subdirs(&mut self, dir: Ino, inside: &[Ino]) {
         let Some(position) = self.positions.get(&dir).or_else(|| self.recent.peek(&dir)).cloned() else { return };
         if position.0.len() >= MAX_DEPTH {
@@ -146,7 +147,7 @@ impl Walk {
         for (number, dir) in (0..).zip(inside) {
             if !self.recent.contains(dir) && !self.positions.contains_key(dir) {
                 let position = position.child(number);
-                // The listing may be another one by now.
+                // The listing may have changed, so another directory may have this position.
                 self.forget(&position);
                 self.candidates.insert(position.clone(), (*dir, false));
                 self.positions.insert(*dir, position);
@@ -157,7 +158,7 @@ impl Walk {
         }
     }
 
-    /// Forgets what is the last to be listed: what the program has passed, if there is any.
+    /// Drops the least likely candidate, preferably a directory that the program has passed.
     fn forget_last(&mut self) {
         let passed = self.candidates.range(..&self.at).next_back();
         if let Some(position) =
@@ -167,13 +168,13 @@ impl Walk {
         }
     }
 
-    /// What is to be asked for now: many at once, as soon as one is missing in the first half of what comes next. Each listing
-    /// that comes may show some; they gather until all that are under way have come, or each would be asked for by itself.
+    /// Returns the batch to prefetch, once a directory in the first half of the upcoming window is not requested yet.
+    /// Returns nothing while prefetches are in flight, so the subdirectories that they reveal form one batch.
     pub fn take_due(&mut self) -> Vec<Ino> {
         if self.in_flight > 0 {
             return Vec::new();
         }
-        // What was passed may be a program's that goes by name, and then it is still to come.
+        // Passed directories stay candidates, because the program may walk in name order.
         let order = self.candidates.range(&self.at..).chain(self.candidates.range(..&self.at));
         let upcoming: Vec<(TreePosition, Ino, bool)> = order
             .take(self.batch)
@@ -195,7 +196,7 @@ impl Walk {
         due
     }
 
-    /// A directory has been listed ahead, though it was not due itself; or has not, and is due again.
+    /// Marks a directory as prefetched with its parent's subtree, or as due again because a reply omitted it.
     pub fn set_prefetched(&mut self, dir: Ino, is_prefetched: bool) {
         if let Some((_, was_prefetched)) =
             self.positions.get(&dir).and_then(|position| self.candidates.get_mut(position))
@@ -205,9 +206,9 @@ impl Walk {
         }
     }
 
-    /// So many that were due are listed, or given up.
+    /// Records that this many prefetches have succeeded or failed.
     pub fn finish_requests(&mut self, dirs: usize) {
-        // Those of a walk that was given up may still come.
+        // Replies for an abandoned walk may still arrive.
         self.in_flight = self.in_flight.saturating_sub(dirs);
     }
 }
@@ -220,14 +221,14 @@ mod tests {
         numbers.map(Ino).collect()
     }
 
-    /// What is due, and is there at once.
+    /// Takes the due directories and completes their prefetches at once.
     fn take_due(walk: &mut Walk) -> Vec<Ino> {
         let due = walk.take_due();
         walk.finish_requests(due.len());
         due
     }
 
-    /// A program has listed a directory with these in it, and now the first of them.
+    /// A walk in which the program has listed a directory with these subdirectories, and then the first subdirectory.
     fn begun(inside: std::ops::Range<u64>) -> Walk {
         let mut walk = Walk::default();
         walk.record_listing(Ino(1), None);
@@ -276,7 +277,7 @@ mod tests {
     fn children_come_before_siblings() {
         let mut walk = begun(10..200);
         assert_eq!(take_due(&mut walk), inos(11..27));
-        // All of these have come, the last one first, before the program goes on.
+        // The replies arrive in reverse order before the program continues.
         walk.add_subdirs(Ino(12), &inos(1200..1205));
         assert_eq!(take_due(&mut walk), inos(1200..1205), "though enough are ahead");
         walk.add_subdirs(Ino(11), &inos(1100..1105));
@@ -285,7 +286,7 @@ mod tests {
             assert!(walk.is_unread(Ino(dir)), "{dir}");
             walk.record_listing(Ino(dir), Some(Ino(1)));
         }
-        // Whoever goes the other way round finds them as well.
+        // A program that walks in reverse order also finds the directories prefetched.
         walk.record_listing(Ino(26), Some(Ino(1)));
         assert!(inos(13..26).into_iter().all(|dir| walk.is_unread(dir)));
     }

@@ -1,8 +1,8 @@
-//! Reading around a file. Interpreters, compilers and `git status` open many files of a directory, in an order that nothing
-//! foretells. Far from the server one round trip takes as long as dozens of small files do, so whoever has to wait for one gets
-//! the others of its directory too. Pure.
+//! Decides when a miss prefetches the other files of its directory. No I/O.
 //!
-//! Guessing stops where it does not pay: where few of these files are opened, and where answers begin to stand in queues.
+//! Interpreters, compilers and `git status` open many files of a directory in an unpredictable order. With high
+//! latency, one round trip takes as long as transferring dozens of small files. Speculation stops when few guessed
+//! files are opened, or when the link is congested.
 
 use crate::lookahead::HIGH_LATENCY_MS;
 use kfs_client::Trips;
@@ -10,32 +10,32 @@ use lru::LruCache;
 use proto::Ino;
 use std::num::NonZeroUsize;
 
-/// Files that are asked for with one that is waited for, at most.
+/// The most files guessed per miss.
 const MAX_BATCH: usize = 64;
-/// A larger file is not guessed at, and a batch ends at so much content; in bytes.
+/// The size limits of a guessed file and of a batch.
 pub const FILE_BYTES: u64 = 128 << 10;
 pub const BATCH_BYTES: u64 = 2 << 20;
-/// Who has waited for so many files, each within so many milliseconds of the one before, is a program and no person.
+/// This many misses in quick succession indicate a program rather than a person.
 const MIN_MISSES: u32 = 3;
 const MAX_MISS_GAP_MS: u64 = 1000;
-/// Files that may be asked for in vain, at first and at most. Each that is opened pays for [`HIT`] more, and each
-/// [`MISSES_FOR_ONE`] that are waited for pay for one, so that guessing can begin again.
+/// Bounds wasted guesses: each guess costs one credit. A hit earns [`CREDIT_PER_HIT`], and every [`MISSES_PER_CREDIT`]
+/// misses earn one, so that speculation can restart.
 const MAX_CREDIT: usize = 256;
 const CREDIT_PER_HIT: usize = 8;
 const MISSES_PER_CREDIT: u32 = 4;
-/// An answer that took twice the way's own time and so many milliseconds more stood in a queue.
+/// A reply that takes this much longer than twice the minimum round trip indicates congestion.
 const CONGESTION_MS: u64 = 100;
-/// Files that are remembered to have been guessed.
+/// The most guessed files that are remembered.
 const MAX_GUESSED: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
 
 #[derive(Debug)]
 pub struct Speculation {
-    /// Asked for, and not opened since.
+    /// Guessed files that have not been opened.
     guessed: LruCache<Ino, ()>,
     credit: usize,
-    /// What the way takes at once: halved by a queue, and one more with each wait that met none.
+    /// The batch size. Congestion halves it, and each miss without congestion adds one.
     batch: usize,
-    /// Files waited for one after the other, and when the last one was.
+    /// The number of misses in quick succession. `missed_ms` is the time of the last.
     misses: u32,
     missed_ms: u64,
 }
@@ -53,7 +53,7 @@ impl Default for Speculation {
 }
 
 impl Speculation {
-    /// A file is opened. Whether it was guessed.
+    /// Records an open. Returns whether the file was guessed.
     pub fn opened(&mut self, ino: Ino) -> bool {
         let was_guessed = self.guessed.pop(&ino).is_some();
         if was_guessed {
@@ -62,7 +62,7 @@ impl Speculation {
         was_guessed
     }
 
-    /// A file is waited for that nobody had thought of. How many others of its directory should be asked for.
+    /// Records an open that no prefetch predicted. Returns how many other files of its directory to prefetch.
     pub fn missed(&mut self, now_ms: u64, trips: Trips) -> usize {
         let is_soon = now_ms <= self.missed_ms + MAX_MISS_GAP_MS + trips.last_ms;
         (self.misses, self.missed_ms) = (if is_soon { self.misses.wrapping_add(1) } else { 1 }, now_ms);
@@ -75,7 +75,7 @@ impl Speculation {
         if trips.least_ms < HIGH_LATENCY_MS || self.misses < MIN_MISSES { 0 } else { self.batch.min(self.credit) }
     }
 
-    /// These are asked for.
+    /// Records guessed files and charges their credit.
     pub fn mark_requested(&mut self, inos: &[Ino]) {
         self.credit = self.credit.saturating_sub(inos.len());
         for ino in inos {
@@ -90,8 +90,7 @@ mod tests {
 
     const FAR: Trips = Trips { least_ms: 20, last_ms: 25 };
 
-    /// Waits for so many files, one every `every_ms`, and opens each `hit`th of those that are guessed. Gives how many each
-    /// wait has brought.
+    /// Simulates `times` misses, `every_ms` apart, and opens every `hit`th guessed file. Returns each batch's size.
     fn miss(speculation: &mut Speculation, times: u64, every_ms: u64, trips: Trips, hit: usize) -> Vec<usize> {
         let mut next = 0;
         let once = |_| {

@@ -1,8 +1,8 @@
-//! What is asked for ahead of programs that open files in turn, and of those that do not.
+//! Tests of file prefetching for sequential and random opens.
 
 use super::*;
 
-/// Opens a file, and asks for as many after `from` as are due. Gives how many.
+/// Opens a file and prefetches the due files, numbered from `from`. Returns their count.
 fn open(pattern: &mut OpenPattern, (dir, ino): (u64, u64), waited: bool, from: u64) -> u64 {
     let more = pattern.opened(Ino(dir), Ino(ino), waited) as u64;
     pattern.mark_requested(Ino(dir), (from..from + more).map(Ino).collect()).len() as u64
@@ -15,7 +15,7 @@ fn prefetching_grows_with_sequential_opens() {
     let mut end = 4 + open(&mut pattern, (1, 3), true, 4);
     assert_eq!(end, 4 + INITIAL_BATCH as u64);
     for ino in 4..400 {
-        assert!(ino < end, "it was not asked for in time");
+        assert!(ino < end, "the prefetch came too late");
         end += open(&mut pattern, (1, ino), false, end);
     }
     assert!(end >= 399 + MAX_BATCH as u64 / 2, "{end}");
@@ -29,7 +29,7 @@ fn unpredictable_opens_waste_few_prefetches() {
         requested += open(&mut pattern, (1 + ino % 7, ino), true, 1_000_000 + requested);
     }
     assert!(requested <= 1000, "{requested}");
-    // After a walk too.
+    // The same bound holds after a sequential phase.
     let mut pattern = OpenPattern::default();
     let mut end = 4;
     for ino in 1..1000 {
@@ -50,9 +50,9 @@ fn the_score_carries_over_to_the_next_directory() {
         end += open(&mut pattern, (1, ino), ino < 4, end);
     }
     assert_eq!(open(&mut pattern, (2, 900), true, 901), INITIAL_BATCH as u64, "from the first file on");
-    // And where it was left for another one.
+    // The first directory keeps its state.
     assert_eq!(open(&mut pattern, (1, 40), false, end), 0, "enough are ahead");
-    // What is known already needs nobody's help.
+    // Opens of cached files start no prefetch.
     let mut pattern = OpenPattern::default();
     assert!((0..100).all(|ino| open(&mut pattern, (1, ino), false, 0) == 0));
 }
@@ -98,7 +98,7 @@ fn following_directories_are_in_depth_first_order() {
     assert_eq!(following_dirs(Ino(4), parent, tree), []);
 }
 
-/// One was moved into the other, and of that only where it was before is known.
+/// One directory was moved into the other, whose cached parent is outdated.
 #[test]
 fn the_search_ends_on_a_cycle_of_cached_parents() {
     let parent = |dir: Ino| Some(Ino(3 - dir.0));
@@ -117,7 +117,7 @@ fn the_order_of_opening_is_noticed() {
     };
     assert_eq!(after(&[named; 4]), SortKey::Listing, "that is too few");
     assert_eq!(after(&[named, listed, [true; 3]]), SortKey::Name);
-    // And so is another one after it.
+    // A change of order is detected too.
     assert_eq!(after(&[made; 12]), SortKey::Age);
     assert_eq!(after(&[[false, true, true]; 100]), SortKey::Age, "they are the same");
     assert_eq!(after(&[listed; 12]), SortKey::Listing);

@@ -20,7 +20,7 @@ pub struct Orders {
 }
 
 struct Order {
-    /// With their sizes.
+    /// Each file's inode and size.
     files: Vec<(Ino, u64)>,
     ranks: HashMap<Ino, usize>,
 }

@@ -17,7 +17,7 @@ const MAX_HEAD_BYTES: u64 = 1 << 20;
 const MAX_SORTS: u32 = 4;
 const SORT_INTERVAL_MS: u64 = 10_000;
 
-/// One program's way through a directory.
+/// One program's progress through the files of a directory.
 #[derive(Default)]
 pub struct Sweep {
     /// The newest is last.
