@@ -12,15 +12,15 @@ use proto::planted::{Bug, planted};
 use std::pin::pin;
 use std::sync::Arc;
 
-/// So many cuts and copies, each made while the one before was waited for, hold a read up.
+/// The most consecutive truncations and copies that one read waits for.
 const MAX_EXTENT_CHANGE_WAITS: u32 = 64;
-/// So often a read looks anew at what was written here, if that has moved on while the map was waited for.
+/// How often a read collects pending writes again because they progressed while it fetched the extent map.
 const MAX_OVERLAY_RETRIES: u32 = 2;
-/// Bytes of a file whose map is looked at in one go: first, since most that is looked for is near, and at most.
+/// The initial and maximum range that a seek maps per step. It starts small because the target is usually near.
 const SEEK_FIRST_BYTES: u64 = 1 << 20;
 const SEEK_WINDOW_BYTES: u64 = 1 << 30;
 
-/// What lseek(2) looks for.
+/// The target of lseek(2): `SEEK_DATA` or `SEEK_HOLE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Seek {
     Data,
@@ -41,21 +41,21 @@ impl Seek {
     }
 }
 
-/// What was written here in a range, and is not answered for.
+/// This mount's unacknowledged writes in a range.
 #[derive(Default)]
 struct PendingWrites {
-    /// The oldest first.
+    /// The offset and data of each write, oldest first.
     overlay: Vec<(u64, Bytes)>,
-    /// Where everything written ends.
+    /// The highest end offset of all the file's unacknowledged writes.
     end: u64,
-    /// The file's last packs that had been sent and answered by then.
+    /// The numbers of the last write batch sent and acknowledged when the overlay was taken.
     batch_progress: (u64, u64),
 }
 
 /// Where the data of a range is.
 enum Located {
     Buffered(Bytes),
-    /// The writes, and below them the file's size and extents on the server.
+    /// The pending writes, and the file's size and extents on the server to overlay them on.
     Layered(PendingWrites, u64, Vec<Part>),
 }
 
@@ -171,7 +171,7 @@ impl FileReader {
     }
 
     async fn locate(&self, file: &Arc<File>, offset: u64, len: u32, timeout: &Patience) -> Result<Located, FsError> {
-        // First what was written here: what leaves it meanwhile is in the map by then.
+        // Collect pending writes first: a write that leaves the buffer meanwhile is in the extent map by then.
         let written = self.pending_writes(file, offset, len, timeout).await?;
         if let Some(data) = fully_buffered(&written.overlay, offset, len, || self.known_size(file)) {
             return Ok(Located::Buffered(data));
@@ -186,7 +186,7 @@ impl FileReader {
         Some(Located::Layered(PendingWrites { overlay, end, batch_progress: file.batch_progress() }, size, parts))
     }
 
-    /// The file's size on the server and what makes up a range there, with what was written here and belongs over just that.
+    /// Returns the file's size and the range's extents on the server, with the pending writes that match that version.
     async fn map_under_writes(
         &self,
         mut written: PendingWrites,
@@ -197,7 +197,7 @@ impl FileReader {
     ) -> Result<(PendingWrites, u64, Vec<Part>), FsError> {
         let mut retries = 0;
         loop {
-            // It may be cut again meanwhile, and what is written behind that belongs over no earlier map.
+            // The file may be truncated again meanwhile, and later writes must not be overlaid on the earlier map.
             for _ in 0..if planted(Bug::ReadWaitsOnce) { 1 } else { MAX_EXTENT_CHANGE_WAITS } {
                 if !self.meta.wait_for_extent_changes(file.ino(), timeout).await? {
                     break;
@@ -206,7 +206,8 @@ impl FileReader {
             }
             let Mapped { size, parts, .. } =
                 self.meta.consistent_content(file.ino(), offset, offset.saturating_add(len.into()), timeout).await?;
-            // The map may have what came behind it (later writes, also of others, or a cut), or another end to append at.
+            // The map may include changes after the overlay (any client's writes, or a truncation), or appends may have
+            // moved.
             let is_unchanged = || !self.writer.is_in_doubt(file) && written.batch_progress == file.batch_progress();
             let is_elsewhere = written.overlay.is_empty() && offset.saturating_add(len.into()) <= size;
             let adds_nothing = written.end == 0 || is_elsewhere;
@@ -218,7 +219,7 @@ impl FileReader {
             }
             retries += 1;
             if retries == MAX_OVERLAY_RETRIES {
-                // It is written to all the time. What comes after this wait is younger than the read, and need not be in it.
+                // The file is written continuously. Writes after this wait began after the read, which may omit them.
                 self.writer.wait_acknowledged(file, timeout).await?;
             }
             written = self.pending_writes(file, offset, len, timeout).await?;
@@ -251,7 +252,7 @@ impl FileReader {
         }
     }
 
-    /// Where a file ends, with all that was done to it here.
+    /// The file's cached size, including all this mount's changes.
     fn known_size(&self, file: &File) -> Option<u64> {
         let attr = self.meta.cached_attr(file.ino())?;
         // Pending writes first: an acknowledged write enters the cache before it leaves the buffer.
@@ -260,8 +261,8 @@ impl FileReader {
     }
 }
 
-/// The range, or what there is of it before the file's end, as one piece of what was written here, if one piece has all of it
-/// and nothing lies over it. So a small file that was written anew is read back whatever is known of what it was before.
+/// The data of a read, if a single buffered write covers the range or its part before the end of the file. So a
+/// rewritten small file can be read back without its extent map.
 fn fully_buffered(
     overlay: &[(u64, Bytes)],
     offset: u64,

@@ -1,7 +1,10 @@
 //! Buffers writes and sends them to the server in order. Owns the table of open files.
 //!
-//! Every write takes one path: `try_write`, dirty ranges, encryption and upload, `pump`, the reply.
-//! The reply updates the caches before the buffer is released, so a reader always finds the data in one of them.
+//! Every write takes one path: `try_write`, dirty ranges, write batches, encryption and upload, `send_ready`, the
+//! reply. The reply updates the caches before the buffer is released, so a reader always finds the data in one of them.
+//!
+//! An unacknowledged write is *in doubt* if this mount has not held the content lease throughout: another client may
+//! have overwritten the data, or moved the offset of an append. Reads and stats then wait for the write's reply.
 //!
 //! Lock order: the file table, one file's state, then the metadata cache or the list of dirty files.
 
@@ -79,7 +82,7 @@ impl Writer {
         self.files.get(ino)?.locks().session()
     }
 
-    /// One holder more.
+    /// Counts a new handle of a file, and adds the file to the table if necessary.
     pub fn acquire_file(&self, ino: Ino) -> Arc<File> {
         let mut open = self.files.open();
         let file = open.entry(ino).or_insert_with(|| {
@@ -91,14 +94,14 @@ impl Writer {
         file.clone()
     }
 
-    /// One holder less.
+    /// Undoes one call of [`Self::acquire_file`].
     pub fn release_file(&self, file: &Arc<File>) {
         file.state().handles -= 1;
         self.forget_if_done(file);
     }
 
-    /// Forgets the file if nobody holds it, everything is answered for and no lock is still to be given up: whoever opens it
-    /// next has to wait for that.
+    /// Removes the file from the table once it has no handle, unacknowledged write or background unlock. Until then,
+    /// the next open must find the same state to wait for them.
     pub fn forget_if_done(&self, file: &Arc<File>) {
         let mut open = self.files.open();
         let mut state = file.state();

@@ -9,7 +9,8 @@ use proto::Ino;
 use std::collections::BTreeSet;
 
 impl Writer {
-    /// Returns the data that no journal has, oldest first, and drops what is in no request yet. Its programs get an error.
+    /// Returns the data that no journal has, oldest first, and drops what is in no request yet. Its programs get an
+    /// error.
     pub fn take_buffered(&self) -> Vec<BufferedWrite> {
         let mut writes = Vec::new();
         let unjournaled = self.context.client().unanswered().into_iter().filter(|change| !change.is_kept);

@@ -1,9 +1,7 @@
-//! Written content on its way: how dirty ranges become chunks or inline content,
-//! and how those become write requests. Pure.
+//! Groups dirty ranges into write batches, and batches into write requests. No I/O.
 //!
-//! A pack is sealed as a whole and may hold several ranges. Packs of a file are
-//! in the order in which they were written and are quoted in that order, so a
-//! later one may lie over an earlier one; within one request none do.
+//! A batch holds one or more ranges, and becomes one chunk or inline data. Requests reference a file's batches in write
+//! order, so a later batch may overwrite an earlier batch. Batches within one request never overlap.
 
 use super::budget::buffer_cost;
 use super::dirty::Segment;
@@ -16,47 +14,48 @@ use proto::chunk::{CHUNK_BYTES, ChunkName, INLINE_BYTES, WrappedKey};
 use proto::message::{Piece, Source, Upload, WriteAt};
 use std::collections::VecDeque;
 
-/// Ranges in one pack, at most.
+/// The most ranges in one batch.
 const MAX_PARTS: usize = 64;
 
-/// Content that is not answered for yet. Reads see it until it is.
+/// Written data between the dirty ranges and its acknowledgement. Reads overlay it on the server's content.
 pub struct WriteBatch {
-    /// Rises by one with each pack of the file, from 1.
+    /// The batch's number within its file, counting from 1.
     pub seq: u64,
     pub parts: Vec<Part>,
-    /// What the parts point into.
+    /// The unencrypted data that `parts` index.
     pub plain: Bytes,
     pub stage: Stage,
-    /// It was written under a lock of this session, so it may be applied in no other.
+    /// The session of the lock under which the data was written. No other session may apply the batch.
     pub only_in: Option<SessionId>,
-    /// What was known when the oldest of it was written.
+    /// The client's session and last seen log position at the batch's oldest write, for conflict detection.
     pub known: Known,
-    /// Its one range stood at the file's end when it was written, wherever that is.
+    /// The data was appended, so the server places it at the file's actual end.
     pub append: bool,
-    /// Of the content's promise, when that end was known.
+    /// The span of the content lease in which the append's offset was determined.
     pub end_span: Option<LeaseSpan>,
-    /// It has no room reserved: its request goes alone, and this one is told what came of it.
+    /// Set for a write without a quota reservation. The batch gets its own request, whose result is sent here.
     pub through: Option<WriteThroughSender>,
-    /// It was such a one, whether or not it has left: it may be refused, so it does not make the file longer yet.
+    /// The batch has no quota reservation, so it may be refused and does not extend the file yet. Unlike `through`,
+    /// this stays set after sending.
     pub is_unreserved: bool,
 }
 
 impl WriteBatch {
-    /// Whether it is known to stand where its parts say, in this life of the content's promise.
+    /// Whether the parts' offsets are certain. Those of an append are certain only within the same lease span.
     pub fn has_known_offset(&self, span: Option<LeaseSpan>) -> bool {
         !self.append || span.is_some() && self.end_span == span
     }
 
-    /// What it takes of the buffer, as its ranges did before.
+    /// The buffer space that the batch takes, the same as its dirty ranges did.
     pub fn buffer_cost(&self) -> usize {
         buffer_cost(self.plain.len(), self.parts.len())
     }
 }
 
-/// Who waits for a request that may be refused.
+/// Passes the result of a write without a quota reservation to its waiting caller.
 pub type WriteThroughSender = tokio::sync::oneshot::Sender<Result<(), FsError>>;
 
-/// "File bytes from `offset` on are plain bytes `from..from+len`."
+/// Maps the file's bytes at `offset` to `plain[from..from + len]` of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Part {
     pub offset: u64,
@@ -74,11 +73,11 @@ pub enum Stage {
     /// Being sealed and uploaded.
     Uploading,
     Chunk(ChunkName, WrappedKey),
-    /// Sealed content for each part, to travel in the request itself.
+    /// The encrypted data of each part, to be sent inside the request.
     Inline(Vec<Sealed>),
-    /// It cannot be sent; why stands with the file.
+    /// Encryption or upload has failed. The error is in the file's `failures`.
     Failed,
-    /// Quoted by a request that is not answered yet, and that left in this life of the content's promise.
+    /// A request in flight references the batch. `span` is the content lease's span when the request was sent.
     Sent {
         span: Option<LeaseSpan>,
     },
@@ -92,17 +91,17 @@ pub struct Sealed {
     pub key: WrappedKey,
 }
 
-/// Ranges that will be one pack.
+/// The ranges that will form one write batch.
 #[derive(Debug, PartialEq, Eq)]
 pub struct BatchDraft {
     pub parts: Vec<Part>,
     pub plain: Bytes,
-    /// Little enough to travel in the request.
+    /// Whether the data is small enough to be sent inside the request.
     pub inline: bool,
 }
 
-/// Divides ranges, in order of offset, into packs: as few as the limits allow. Up to `inline_bytes` of content travel in
-/// the request.
+/// Groups ranges, sorted by offset, into as few batches as the limits allow. A total of up to `inline_bytes` is sent
+/// inline.
 pub fn drafts(segments: Vec<Segment>, inline_bytes: usize) -> Vec<BatchDraft> {
     let total: usize = segments.iter().map(|s| s.data.len()).sum();
     let inline = total <= inline_bytes && segments.len() <= MAX_PARTS;
@@ -142,17 +141,17 @@ fn draft(mut segments: Vec<Segment>, inline: bool) -> BatchDraft {
     BatchDraft { parts, plain, inline }
 }
 
-/// Packs that can leave with one request.
+/// The write batches that one request can carry.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RequestGroup {
-    /// Which, counted in the queue.
+    /// Indices into the file's queue of batches.
     pub batches: std::ops::Range<usize>,
     pub bytes: usize,
-    /// The first pack behind it is still being uploaded, so waiting may let more leave together.
+    /// The next batch is still uploading, so waiting may give a larger request.
     pub more_to_come: bool,
 }
 
-/// The packs at the front of the queue that can leave now, as one request.
+/// The oldest unsent batches that are ready and fit one request.
 pub fn next_group(batches: &VecDeque<WriteBatch>) -> Option<RequestGroup> {
     let first = batches.iter().position(|p| !matches!(p.stage, Stage::Sent { .. }))?;
     let mut group = RequestGroup { batches: first..first, bytes: 0, more_to_come: false };
@@ -187,7 +186,7 @@ pub fn next_group(batches: &VecDeque<WriteBatch>) -> Option<RequestGroup> {
     (!group.batches.is_empty()).then_some(group)
 }
 
-/// The pieces and the payload of the request for these packs, and what each piece is of.
+/// Builds the placement, pieces and inline payload of the write request for these batches.
 pub fn write_request<'a>(batches: impl Iterator<Item = &'a WriteBatch>) -> (WriteAt, Vec<Piece>, Bytes) {
     let mut payload = BytesMut::new();
     let mut pieces: Vec<Piece> = Vec::new();
@@ -283,7 +282,7 @@ mod tests {
         assert_eq!(next_group(&batches), Some(RequestGroup { batches: 0..2, bytes: 200, more_to_come: false }));
         batches[0].stage = Stage::Sent { span: None };
         batches[1].stage = Stage::Uploading;
-        assert_eq!(next_group(&batches), None, "a later pack never overtakes an earlier one");
+        assert_eq!(next_group(&batches), None, "a later batch never overtakes an earlier one");
         batches[1].stage = Stage::Sent { span: None };
         assert_eq!(next_group(&batches), Some(RequestGroup { batches: 2..3, bytes: 100, more_to_come: false }));
     }

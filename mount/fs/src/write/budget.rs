@@ -1,15 +1,15 @@
-//! Room for written content that the server does not have yet, and for what each range takes beside it. Writers wait for
-//! it; whatever is answered for, replaced or dropped gives it back.
+//! Limits the memory of unacknowledged writes. Writers wait for buffer space, which is released when data is
+//! acknowledged, overwritten or dropped.
 
 use proto::chunk::CHUNK_BYTES;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
-/// What a range takes beside its content until it is answered for, about: in lists, sealed, in a request.
+/// The approximate extra memory per unacknowledged range, for list entries, encryption and its request.
 const RANGE_OVERHEAD_BYTES: usize = 1024;
 
-/// What so many bytes in so many ranges take.
+/// The buffer space that `bytes` of data in `ranges` ranges take.
 pub fn buffer_cost(bytes: usize, ranges: usize) -> usize {
     bytes + ranges * RANGE_OVERHEAD_BYTES
 }
@@ -23,8 +23,8 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// At most so many bytes of content in whole chunks, and less of smaller ranges; a single write may always go when nothing
-    /// else is held.
+    /// A budget for `bytes` of content in whole chunks, or less in small ranges. An empty buffer accepts any single
+    /// write.
     pub fn new(bytes: usize) -> Budget {
         Budget {
             used: AtomicUsize::new(0),
@@ -43,7 +43,7 @@ impl Budget {
         self.used.load(Ordering::Relaxed)
     }
 
-    /// Takes room for that many bytes, if there is.
+    /// Takes `bytes` of buffer space if they are available.
     pub fn try_take(&self, bytes: usize) -> bool {
         let take = |used: usize| (self.used() == 0 || used + bytes <= self.limit).then_some(used + bytes);
         let taken = self.pool.fetch_update(Ordering::AcqRel, Ordering::Acquire, take);
@@ -58,7 +58,7 @@ impl Budget {
         }
     }
 
-    /// Resolves when room has been given back after this call.
+    /// Resolves when buffer space is released after this call.
     pub fn freed(&self) -> tokio::sync::futures::Notified<'_> {
         self.freed.notified()
     }

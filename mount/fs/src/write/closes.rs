@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 
 /// A report ends the current batch of changes, so it waits for more closes.
 const DELAY: Duration = Duration::from_millis(50);
-/// The pause after a report that nobody has needed.
+/// The pause after a report when no change feed needs it.
 const NO_FEED_PAUSE: Duration = Duration::from_secs(2);
 /// The servers may have been upgraded by then.
 const UNSUPPORTED_PAUSE: Duration = Duration::from_secs(60);

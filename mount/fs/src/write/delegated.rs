@@ -10,12 +10,12 @@ use proto::{Ino, Name, Time};
 use std::sync::Arc;
 
 impl Writer {
-    /// When a file that is being written was written last. To be asked before the cache's lock is taken.
+    /// The time of the file's last unacknowledged write. Call it before taking the metadata cache's lock.
     pub fn pending_mtime(&self, ino: Ino) -> Option<Time> {
         Some(self.files.get(ino)?.pending()?.mtime)
     }
 
-    /// The same of what a name was last known to be of.
+    /// [`Self::pending_mtime`] for the inode that a name last referred to.
     pub fn pending_mtime_by_name(&self, dir: Ino, name: &Name) -> LastWrite {
         LastWrite::new(self.meta.last_inode(dir, name).and_then(|ino| Some((ino, self.pending_mtime(ino)?))))
     }
@@ -23,11 +23,11 @@ impl Writer {
     /// Completes a setattr locally if possible. Holds the file's mutex, so no write can come in between.
     pub fn setattr_locally(self: &Arc<Self>, ino: Ino, change: &AttrChange) -> Option<Result<Attr, FsError>> {
         let file = self.files.get(ino);
-        // A cut under a lock is made in its session or not at all, so the server answers for it.
+        // A truncation under a lock is valid only in the lock's session, so it must wait for the server.
         if change.size.is_some() && file.as_ref().is_some_and(|file| file.locks().session().is_some()) {
             return None;
         }
-        // Before the cache's lock.
+        // Lock order: the file's state, then the metadata cache.
         let state = file.as_ref().map(|file| file.state());
         let written = state.as_ref().and_then(|state| Some(state.pending()?.mtime));
         self.meta.set_locally(ino, change, written, self.refusal_handler(ino))

@@ -1,8 +1,8 @@
-//! What programs have written to a file and has not been taken for sending yet.
+//! The dirty ranges of a file: written data that is in no write batch yet. No clocks, locks or I/O.
 //!
-//! Segments do not overlap, do not touch within a chunk, and none crosses a
-//! multiple of [`CHUNK_BYTES`]: a full one is a whole chunk. Memory is what was
-//! written, however scattered it is. Pure: no clock, no lock, no waiting.
+//! Segments do not overlap, and adjacent segments within a chunk are merged. None crosses a multiple of
+//! [`CHUNK_BYTES`], so a full segment is a whole chunk. Memory use follows the bytes written, however scattered they
+//! are.
 
 use super::budget::buffer_cost;
 use super::prefault;
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
 
-/// Room in a chunk that is left for the rest of a write which the kernel has cut.
+/// Space left in a chunk for the rest of a write that the kernel has split.
 const SPLIT_WRITE_BYTES: usize = 64 << 10;
 
 /// The written ranges of one file.
@@ -22,8 +22,7 @@ pub struct Dirty {
     bytes: usize,
     /// Chunks that have become full and wait to be taken, by their offset.
     full: Vec<u64>,
-    /// Whether all of it was appended, one write after the other: then it may
-    /// stand wherever the file's end turns out to be.
+    /// Whether all the data comes from consecutive appends, so the server places it at the file's actual end.
     appended: bool,
 }
 
@@ -44,18 +43,18 @@ impl Dirty {
         self.bytes
     }
 
-    /// What that takes of the buffer.
+    /// The buffer space that the dirty ranges take.
     pub fn buffer_cost(&self) -> usize {
         buffer_cost(self.bytes, self.segments.len())
     }
 
-    /// The most that a write can add to it.
+    /// The most buffer space that a write can add.
     pub fn max_buffer_cost(offset: u64, len: usize) -> usize {
         let chunks = (offset + len as u64).div_ceil(CHUNK) - offset / CHUNK;
         buffer_cost(len, chunks as usize)
     }
 
-    /// Ranges that stand apart.
+    /// The number of separate ranges.
     #[cfg(test)]
     pub fn segments(&self) -> usize {
         self.segments.len()
@@ -71,13 +70,13 @@ impl Dirty {
         self.segments.last_key_value().map(|(offset, data)| offset + data.len() as u64)
     }
 
-    /// Whether all of it was appended in order.
+    /// Whether all the data comes from consecutive appends.
     pub fn is_appended(&self) -> bool {
         self.appended
     }
 
-    /// Puts `data` at `offset`, over what was there. `append` says that the
-    /// program asked for the end of the file and `offset` is that end as known here.
+    /// Writes `data` at `offset`, replacing any overlap. With `append`, `offset` is the end of the file as this mount
+    /// knows it.
     pub fn write(&mut self, offset: u64, data: &[u8], append: bool) {
         if data.is_empty() {
             return;
@@ -105,7 +104,7 @@ impl Dirty {
                 offset
             }
         };
-        // What follows and is reached by the new data becomes part of it.
+        // Merge the following segments that the new data overlaps or touches.
         let reached: Vec<u64> =
             self.segments.range(start + 1..=end).map(|(at, _)| *at).take_while(|at| *at < chunk + CHUNK).collect();
         let mut tail: Option<(u64, Vec<u8>)> = None;
@@ -135,13 +134,14 @@ impl Dirty {
         }
     }
 
-    /// Whether what was appended is to leave before so many bytes more are: others may append between two chunks, so no write is to
-    /// be spread over two that would fit into one. `may_go_on`: the rest of the program's write may follow these.
+    /// Whether appended data must be flushed before `len` more bytes are added. Another client may append between two
+    /// chunks, so a write that fits one chunk must not span two. `may_continue` says that the kernel may have split the
+    /// write.
     pub fn must_flush_before(&self, len: usize, may_continue: bool) -> bool {
         self.appended && self.bytes + len > if may_continue { CHUNK_BYTES - SPLIT_WRITE_BYTES } else { CHUNK_BYTES }
     }
 
-    /// Takes the whole chunks out. What was appended leaves all at once, so that its order stays.
+    /// Takes the full chunks out. Appended data is taken all at once, to keep its order.
     pub fn take_full(&mut self) -> Vec<Segment> {
         if self.appended {
             return self.take_all();

@@ -17,7 +17,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// What all handles on an inode share.
+/// The write and lock state that all handles on an inode share.
 pub struct File {
     pub(super) ino: Ino,
     state: Mutex<State>,
@@ -25,22 +25,22 @@ pub struct File {
     locks: InodeLocks,
 }
 
-/// Packs up to these have left, and have been answered.
+/// The numbers of a file's last write batch sent and last write batch acknowledged. Failed batches count as both.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     pub(super) sent: u64,
     pub(super) acknowledged: u64,
-    /// The last one that has left and whose answer its writer has to wait for: under no delegation.
+    /// The last batch sent without a delegation. Close must wait for its reply.
     pub(super) undelegated: u64,
 }
 
 impl Progress {
-    /// All up to this one is answered for.
+    /// Whether all batches up to `last` are acknowledged.
     pub fn is_acknowledged(&self, last: u64) -> bool {
         self.acknowledged >= last
     }
 
-    /// All up to this one is answered for, or in the stream under a delegation.
+    /// Whether other mounts will see all batches up to `last`: each is acknowledged, or submitted under a delegation.
     pub fn is_visible(&self, last: u64) -> bool {
         self.sent >= last && self.acknowledged >= last.min(self.undelegated)
     }
@@ -50,44 +50,44 @@ pub struct State {
     /// Created with `O_TMPFILE` and not linked yet.
     is_tmpfile: bool,
     pub(super) handles: u32,
-    /// Of these, those that go past the kernel's pages.
+    /// The handles that bypass the kernel's page cache.
     pub(super) bypassing: u32,
     /// The handles that are open for writing.
     pub(super) writers: u32,
-    /// Set from the first such handle until the last is closed and all writes are acknowledged.
+    /// Set from the first writable handle until the last is closed and all writes are acknowledged.
     pub(super) is_unfinished: bool,
-    /// The order of the last truncation that was accepted without a delegation.
+    /// The sequence number of the last truncation that was accepted without a delegation.
     pub(super) undelegated_truncation: Option<u64>,
     pub(super) dirty: Dirty,
-    /// The session whose lock what lies in `dirty` was written under, as far as there was one.
+    /// The session of the lock under which the dirty data was written, if any.
     pub(super) only_in: Option<SessionId>,
-    /// What was known when the oldest of it was written.
+    /// The client's session and last seen log position at the oldest dirty write, for conflict detection.
     pub(super) known: Known,
-    /// Of the content's promise, when the end was known that what is appended begins at.
+    /// The span of the content lease in which the offset for appends was determined.
     pub(super) end_span: Option<LeaseSpan>,
-    /// When the oldest and the newest of it was written.
+    /// The time of the oldest dirty write. `written` is that of the newest.
     pub(super) dirty_since: Option<Instant>,
     pub(super) written: Option<Instant>,
-    /// The last write was appended and has ended where the kernel cuts writes: its rest may follow.
+    /// The last write was an append that ended where the kernel splits writes, so its rest may follow.
     pub(super) may_continue: bool,
-    /// Everything taken and not answered for, in order.
+    /// All unacknowledged write batches, in order.
     pub(super) batches: VecDeque<WriteBatch>,
     pub(super) last_seq: u64,
-    /// Packs up to this one leave as soon as they can.
+    /// Batches up to this number are sent as soon as they are ready.
     pub(super) commit_upto: u64,
-    /// Packs that wait to be sealed and uploaded, in order.
+    /// Batches that wait for encryption and upload, in order.
     pub(super) uploads: VecDeque<(u64, Bytes)>,
     pub(super) in_flight: VecDeque<SentRequest>,
-    /// A task uploads, and one takes the answers.
+    /// Whether the file's upload task is running.
     pub(super) uploading: bool,
     pub(super) is_reply_task_running: bool,
-    /// It is among those that may have content left lying.
+    /// Whether the write-back task tracks this file.
     pub(super) is_in_dirty_list: bool,
     pub(super) failures: Failures,
     pub(super) mtime: Time,
 }
 
-/// What was written here and is not answered for.
+/// A summary of a file's unacknowledged writes.
 #[derive(Clone, Copy, Debug)]
 pub struct Pending {
     pub end: u64,
@@ -100,7 +100,7 @@ impl State {
         self.dirty.is_empty() && self.batches.is_empty()
     }
 
-    /// Puts a pack behind the others, as of what is known of the last writes, and gives its number.
+    /// Queues a batch with the lock session and lease state of the latest writes. Returns its number.
     pub fn push_batch(
         &mut self,
         draft: BatchDraft,
@@ -126,7 +126,7 @@ impl State {
         seq
     }
 
-    /// The packs that count as written: not those that may be refused.
+    /// The batches that reads see: all except those that the quota may still refuse.
     fn accepted_batches(&self) -> impl Iterator<Item = &WriteBatch> {
         self.batches.iter().filter(|batch| !batch.is_unreserved)
     }
@@ -163,14 +163,14 @@ impl State {
         (out, pending.end)
     }
 
-    /// What is in no request yet.
+    /// Buffered bytes that are in no request yet.
     pub fn unsent_bytes(&self) -> usize {
         let batches = self.batches.iter().filter(|batch| !matches!(batch.stage, Stage::Sent { .. }));
         self.dirty.bytes() + batches.map(|batch| batch.plain.len()).sum::<usize>()
     }
 
-    /// Whether something was appended that has not left, and others may have appended before it since its end was known.
-    /// Most files have nothing appended, and then the promise's life need not be looked up.
+    /// Whether an unsent append may land at another offset, because another client may have appended first. `span` is
+    /// called only if there is such an append, which is rare.
     pub fn is_append_offset_in_doubt(&self, span: impl FnOnce() -> Option<LeaseSpan>) -> bool {
         let is_waiting =
             |batch: &WriteBatch| batch.append && !matches!(batch.stage, Stage::Sent { .. } | Stage::Failed);
@@ -183,12 +183,12 @@ impl State {
             || self.batches.iter().any(|batch| is_waiting(batch) && !batch.has_known_offset(span))
     }
 
-    /// Whether others' changes may have moved something that was written here, or stand over it.
+    /// Whether another client may have moved or overwritten an unacknowledged write.
     pub fn is_in_doubt(&self, span: impl Fn() -> Option<LeaseSpan>) -> bool {
         self.is_append_offset_in_doubt(&span) || !self.batches.is_empty() && self.last_in_doubt(span()).is_some()
     }
 
-    /// The last pack that has left in no life of the content's promise, or in another one than this.
+    /// The last batch that was sent without a content lease, or in a lease span other than `span`.
     pub fn last_in_doubt(&self, span: Option<LeaseSpan>) -> Option<u64> {
         let is_in_doubt = |batch: &&WriteBatch| match batch.stage {
             Stage::Sent { span: sent_in } => sent_in.is_none() || sent_in != span,
@@ -233,7 +233,7 @@ impl File {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        // The state is changed in steps that each leave it whole.
+        // Poisoning is harmless: every update leaves the state consistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -241,9 +241,8 @@ impl File {
         self.state().pending()
     }
 
-    /// What was written in a range and is not answered for, oldest first, and
-    /// where everything written ends.
-    /// `None` if that is in doubt, in this life of the content's promise.
+    /// The unacknowledged writes in a range, oldest first, and the highest end offset of all such writes. `None` if
+    /// another client may have moved or overwritten them. `span` returns the content lease's current span.
     pub fn overlay(
         &self,
         offset: u64,
@@ -296,9 +295,9 @@ impl File {
         self.state().unsent_bytes()
     }
 
-    /// The numbers of the last pack sent and the last pack acknowledged.
+    /// The numbers of the last batch sent and the last batch acknowledged.
     pub fn batch_progress(&self) -> (u64, u64) {
-        // By the packs themselves: one that is answered for goes a moment before its progress is told.
+        // Use the queue, because an acknowledged batch is removed just before `progress` is updated.
         let state = self.state();
         (self.progress.borrow().sent, state.batches.front().map_or(state.last_seq, |batch| batch.seq - 1))
     }

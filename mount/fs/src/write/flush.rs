@@ -1,4 +1,4 @@
-//! Who waits for what was written, and until it has got how far: close, fsync, and whatever is to come behind it.
+//! Waits until writes are sent, visible or acknowledged: for close, fsync and operations that must follow the writes.
 
 use super::Writer;
 use super::file::{File, Progress};
@@ -10,7 +10,7 @@ use proto::message::{Attr, FileKind};
 use proto::{Ino, Name};
 use std::sync::Arc;
 
-/// So often a file that is written to all the time is found in doubt before all of its buffer is waited for.
+/// In this round, `resolve_doubt` flushes the whole file, so continuous writes cannot delay a read or stat for ever.
 const MAX_DOUBT_ROUNDS: u32 = 3;
 
 impl Writer {
@@ -37,7 +37,7 @@ impl Writer {
         self.wait_for_batches(file, last, timeout, reached).await
     }
 
-    /// Waits until the file's packs up to `last` are as far as that.
+    /// Waits until `reached` holds for the file's batches up to `last`.
     async fn wait_for_batches(
         &self,
         file: &File,
@@ -48,12 +48,13 @@ impl Writer {
         if !reached(&file.progress.borrow(), last) {
             self.context.client().somebody_waits();
         }
-        // What its requests stand behind is known when they are entered.
+        // Wait in two steps: progress of earlier requests extends the timeout, and those are known only after
+        // submitting.
         self.wait_while_progressing(file, last, timeout, |p| p.sent >= last || reached(p, last)).await?;
         self.wait_while_progressing(file, last, timeout, |p| reached(p, last)).await
     }
 
-    /// Waits as long as packs up to `last` go on, and not because others are written behind them.
+    /// Waits for `reached`. Progress of batches up to `last` extends the timeout; progress of later writes does not.
     async fn wait_while_progressing(
         &self,
         file: &File,
@@ -72,8 +73,8 @@ impl Writer {
         waited.map_err(|_| FsError::BadHandle(file.ino.0))
     }
 
-    /// Before an operation on an inode that others may see, or that moves its ctime (what came behind it would get a
-    /// later time): what was written to it goes first. Only its place in the stream matters, so no answer is awaited.
+    /// Submits an inode's writes before an operation that other clients may see, or that sets ctime, which a later
+    /// write would change again. Only the request order matters, so this awaits no reply.
     pub async fn before_publishing(self: &Arc<Self>, ino: Ino, timeout: &Patience) -> Result<(), FsError> {
         match self.files.get(ino) {
             Some(file) => self.wait_sent(&file, timeout).await,
@@ -81,8 +82,8 @@ impl Writer {
         }
     }
 
-    /// The same for a name, and for every file if the name is not known here. The server keeps no order between a change of that
-    /// and a write that has to wait there, so what is not under a delegation is answered for first.
+    /// Like [`Self::before_publishing`] for a name, or for all files if the name is not cached. A name change can
+    /// overtake a write that is queued on the server, so writes without a delegation must be acknowledged first.
     pub async fn before_publishing_name(
         self: &Arc<Self>,
         dir: Ino,
@@ -103,8 +104,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Before a file gets another size: all that was written is answered for, so that nothing old shows up when it grows again. What
-    /// is to be cut off goes as well: nobody knows yet whether it will be.
+    /// Waits until the file's writes are acknowledged, so that no old data reappears when it grows again. Data beyond
+    /// the new size is sent too, because the truncation may still fail.
     pub async fn before_truncate(self: &Arc<Self>, ino: Ino, timeout: &Patience) -> Result<(), FsError> {
         match self.files.get(ino) {
             Some(file) => self.wait_acknowledged(&file, timeout).await,
@@ -112,13 +113,14 @@ impl Writer {
         }
     }
 
-    /// Everything that was written is in requests.
+    /// Waits until all the file's writes are submitted.
     pub async fn wait_sent(self: &Arc<Self>, file: &Arc<File>, timeout: &Patience) -> Result<(), FsError> {
         self.wait_for(file, timeout, |p, last| p.sent >= last).await
     }
 
-    /// Waits for the answers that tell what became of what is in doubt, for the `round`th time from 1. `true` if that were all to
-    /// what has been written, as in round [`DOUBTS`]: what is in doubt then is younger than the call.
+    /// Waits for the replies to writes that another client may have moved or overwritten. `round` counts from 1.
+    /// Returns whether it waited for all writes, as in round [`MAX_DOUBT_ROUNDS`]; any remaining doubt then concerns
+    /// later writes.
     pub async fn resolve_doubt(
         self: &Arc<Self>,
         file: &Arc<File>,
@@ -127,7 +129,7 @@ impl Writer {
     ) -> Result<bool, FsError> {
         let (last_in_doubt, is_all) = {
             let (state, span) = (file.state(), self.meta.content_span(file.ino));
-            // Where something appended stands is told by its own answer alone.
+            // Only an append's own reply gives its offset.
             (state.last_in_doubt(span), round >= MAX_DOUBT_ROUNDS || state.is_append_offset_in_doubt(|| span))
         };
         if is_all {
@@ -138,12 +140,13 @@ impl Writer {
         Ok(is_all)
     }
 
-    /// Whether others' changes may have moved something that was written here, or stand over it.
+    /// Whether another client may have moved or overwritten an unacknowledged write.
     pub fn is_in_doubt(&self, file: &File) -> bool {
         file.state().is_in_doubt(|| self.meta.content_span(file.ino))
     }
 
-    /// Before content is changed or asked about in the file's map: all that was written is answered for.
+    /// Waits for the replies to the file's writes, as needed before its extent map is read or changed. A failed write
+    /// is recorded on the file, not returned.
     pub async fn wait_acknowledged(self: &Arc<Self>, file: &Arc<File>, timeout: &Patience) -> Result<(), FsError> {
         self.wait_for(file, timeout, Progress::is_acknowledged).await?;
         self.wait_for_truncation(file, timeout).await.map(drop)
@@ -164,7 +167,7 @@ impl Writer {
         }
     }
 
-    /// All that was written here is in requests.
+    /// Waits until the writes of all files are submitted.
     pub async fn wait_all_sent(self: &Arc<Self>, timeout: &Patience) -> Result<(), FsError> {
         for file in self.files.all() {
             self.wait_sent(&file, timeout).await?;
@@ -180,7 +183,7 @@ impl Writer {
         });
         let (mut waited, mut written) = (Ok(()), Ok(()));
         for file in files {
-            // Each wait has all the time: of many that nobody answers one is enough.
+            // Each wait gets the full timeout, so stop waiting after the first failure.
             if waited.is_ok() {
                 waited = self.wait_for(&file, timeout, Progress::is_acknowledged).await;
             }
@@ -190,7 +193,7 @@ impl Writer {
         Ok(written.err())
     }
 
-    /// The file, if this is one and what was written to it here is in doubt.
+    /// The open file for `found`, if another client may have moved or overwritten its unacknowledged writes.
     pub fn in_doubt(&self, found: &Attr) -> Option<Arc<File>> {
         let file = (found.kind == FileKind::File).then(|| self.files.get(found.ino))?;
         file.filter(|file| self.is_in_doubt(file))

@@ -17,14 +17,14 @@ pub struct FileHandle {
     pub(super) file: Arc<File>,
     /// Writes go to the end of the file, wherever that is.
     pub(super) append: bool,
-    /// The kernel's pages have nothing to do with it.
+    /// The handle's I/O bypasses the kernel's page cache.
     pub(super) bypasses: bool,
     keeps_atime: AtomicBool,
     write_access: OnceLock<WriteAccess>,
     is_writable: AtomicBool,
-    /// A lock that was taken through it has been lost.
+    /// Set when a lock taken through this handle is lost.
     lost: LostFlag,
-    /// Of the file's [`Failures`].
+    /// Tracks which of the file's write-back errors this handle has reported.
     pub(super) failure_cursor: FailureCursor,
     /// Confirmed by the first use of this handle.
     dropped: PagesDropped,
@@ -46,12 +46,12 @@ impl FileHandle {
         }
     }
 
-    /// A program uses it, so its open(2) has returned, and the kernel has dropped the pages that it was to drop.
+    /// Records a use of the handle. Its open(2) has then returned, so the kernel has dropped any stale pages.
     pub fn used(&self) {
         self.dropped.confirm();
     }
 
-    /// Whether its reads move no atime.
+    /// Whether the handle has `O_NOATIME`.
     pub fn keeps_atime(&self) -> bool {
         self.keeps_atime.load(Ordering::Relaxed)
     }
@@ -101,7 +101,7 @@ impl FileHandle {
 }
 
 impl Writer {
-    /// Makes a handle for a file from [`Self::hold`] whose content has this version.
+    /// Makes a handle for a file from [`Self::acquire_file`] whose content has this version.
     pub fn open_handle(&self, file: Arc<File>, version: Position, append: bool) -> (FileHandle, Pages) {
         let bypasses = {
             let mut state = file.state();
@@ -122,7 +122,7 @@ impl Writer {
         file.state().bypassing += u32::from(bypasses);
         let pages = if bypasses { Pages::Bypass } else { Pages::Keep };
         if !bypasses {
-            // There are no pages of it, so whatever there is is right.
+            // A new file has no cached pages, so none can be stale.
             self.kernel.set_pages_version(attr.ino, attr.version);
         }
         let handle = FileHandle::new(file, append, bypasses, PagesDropped::default());

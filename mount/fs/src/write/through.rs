@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 impl Writer {
-    /// Writes with the server's answer, behind all that was written to the file before.
+    /// Sends a write after the file's earlier writes, and returns the server's result.
     pub async fn write_through(
         self: &Arc<Self>,
         handle: &FileHandle,

@@ -1,9 +1,8 @@
-//! Sealing packs and uploading them: side by side, but begun in order.
+//! Encrypts and uploads write batches in parallel, but starts them in order.
 //!
-//! Requests quote a file's packs in order, and uploads wait for room until
-//! earlier ones are quoted; so a pack must never hold room that one before it is
-//! waiting for. The client gives room in the order of asking, and one task per
-//! file asks in the order of the packs.
+//! Requests reference a file's batches in order, and an upload holds space in the client's window until it is
+//! referenced. So a batch must never hold space that an earlier batch waits for. The client grants space in FIFO order,
+//! and one task per file requests it in batch order.
 
 use super::Writer;
 use super::batch::{self, Sealed, Stage};
@@ -16,14 +15,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Waker};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Packs of one file that are being sealed at once.
+/// The most batches of one file that are encrypted at once.
 const MAX_CONCURRENT_SEALS: usize = 4;
 
-/// Packs that are being sealed and uploaded, over all files: as many as the way takes. Who waits for a slot gets it in
-/// turn, so that a file of one pack does not wait for all of a large one.
+/// Limits the batches being encrypted and uploaded, across all files, to what the link can carry. Slots are granted in
+/// FIFO order, so a small file does not wait for all of a large file.
 pub struct UploadSlots {
     free: Arc<Semaphore>,
-    /// Those in use included.
+    /// The number of slots, including those in use.
     total: Mutex<usize>,
 }
 
@@ -34,7 +33,7 @@ impl Default for UploadSlots {
 }
 
 impl UploadSlots {
-    /// Gives one back, so that there are so many from now on, or as soon as others come back.
+    /// Releases a slot and moves the total towards `wanted`. The total shrinks by at most one per release.
     fn release(&self, slot: OwnedSemaphorePermit, wanted: usize) {
         let mut total = self.total.lock().unwrap_or_else(PoisonError::into_inner);
         if *total > wanted {
@@ -48,7 +47,7 @@ impl UploadSlots {
 }
 
 impl Writer {
-    /// Seals little content here and now.
+    /// Encrypts a small batch on the calling thread.
     pub(super) fn seal_inline(&self, state: &mut State, draft: &batch::BatchDraft) -> Stage {
         let seal = |part: &batch::Part| {
             let plain = &draft.plain[part.from as usize..(part.from + part.len) as usize];
@@ -66,7 +65,7 @@ impl Writer {
         }
     }
 
-    /// Uploads a file's packs until none is queued.
+    /// Uploads a file's batches until none is queued.
     pub(super) async fn upload_all(self: Arc<Self>, file: Arc<File>) {
         let mut sealing = VecDeque::new();
         loop {
@@ -116,7 +115,7 @@ impl Writer {
                 writer.uploads.release(slot, writer.context.client().uploads_at_once());
                 writer.uploaded(&file, seq, stage);
             });
-            // The first look puts it into the client's queue for room, behind the pack before it.
+            // Poll once before spawning, so that uploads queue for window space in batch order.
             if upload.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
                 proto::task::spawn_on(self.context.runtime(), upload);
             }

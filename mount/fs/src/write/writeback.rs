@@ -1,12 +1,11 @@
-//! Write-back: from dirty ranges to answered requests.
+//! Write-back: from dirty ranges to acknowledged requests.
 //!
-//! * A write copies into the buffer and waits only for room. Whole chunks leave
-//!   as they fill; what is left lying leaves after [`LIE_STILL`], at close, or before
-//!   an operation that publishes it.
-//! * Packs of a file are sealed and uploaded side by side, on worker threads, and
-//!   quoted by requests strictly in order (`pump`).
-//! * What has left the buffer is sent for ever; only waiting for it is bounded.
-//! * A failure is kept, and told to whoever has the file open (`Failures`).
+//! * A write copies into the buffer, and waits only for buffer space or quota. Full chunks are uploaded at once. Other
+//!   dirty data is sent after [`IDLE_DELAY`], at close, or before an operation that publishes it.
+//! * Worker threads encrypt and upload a file's batches in parallel. Requests reference them strictly in order
+//!   (`send_ready`).
+//! * Sending is retried without a limit; only a caller's wait times out.
+//! * A failure is recorded and reported to the file's open handles (`Failures`).
 
 use super::Writer;
 use super::batch::{self, Stage, WriteBatch, WriteThroughSender};
@@ -26,38 +25,37 @@ use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a written range lies still before it is sent unasked, by the next look at all that lies.
+/// Once a file has had no write for this long, the next scan sends its dirty data.
 const IDLE_DELAY: Duration = Duration::from_millis(50);
 const SCAN_INTERVAL: Duration = Duration::from_millis(25);
-/// How long one that is being added to may lie, and how long the rest of a write is waited for.
+/// How long data stays dirty under continuous writes, and how long the rest of a split write is awaited.
 const MAX_DIRTY_AGE: Duration = Duration::from_millis(500);
-/// Requests of a file that may be unanswered before what is left lying waits for company: in an outage each line of a log
-/// would else be one of its own, and these are bounded.
+/// With this many of a file's requests in flight, dirty data accumulates instead. Otherwise, during an outage, each
+/// line of a log would take a slot in the bounded request queue.
 const MAX_IN_FLIGHT: usize = 64;
-/// Content that one request quotes before more is waited for, in bytes.
+/// Uploaded batches are committed once they total this size, without waiting for more.
 const COMMIT_BYTES: usize = 8 << 20;
 
-/// The kernel cuts a write behind a page that it has only in part. Larger pages are multiples of this.
+/// The kernel splits a write after a partly cached page. Larger page sizes are multiples of this.
 const PAGE_BYTES: u64 = 4096;
 
-/// A request for some packs.
+/// A write request in flight.
 pub struct SentRequest {
-    /// The last of its packs.
+    /// The number of the request's last batch.
     last: u64,
     at: WriteAt,
-    /// What the requests says, to bring caches up to it when it is answered.
+    /// The request's pieces, kept to update the caches after the reply.
     pieces: Vec<Piece>,
     /// The hashes of inline pieces, by piece.
     hashes: Vec<Option<[u8; 32]>>,
-    /// Where its first piece was thought to stand.
+    /// The offset that this mount expects for the first piece.
     start: u64,
     reply: PendingReply,
     through: Option<WriteThroughSender>,
 }
 
 impl State {
-    /// Takes packs for sent up to `last`, in this life of the content's promise; gives where the first of them was
-    /// thought to stand.
+    /// Marks the batches up to `last` as sent in this span of the content lease. Returns their lowest expected offset.
     fn mark_sent(&mut self, last: u64, span: Option<LeaseSpan>) -> u64 {
         let mut start = u64::MAX;
         for batch in self.batches.iter_mut().filter(|p| p.seq <= last && !matches!(p.stage, Stage::Sent { .. })) {
@@ -74,18 +72,17 @@ impl State {
     }
 }
 
-/// What came of a write that waits for nothing.
+/// The result of [`Writer::try_write`].
 pub enum WriteAttempt {
     Written(u32),
-    /// The buffer is full.
     BufferFull,
-    /// Under the quota nothing is reserved for it.
+    /// The session has too little quota reserved.
     NoReservation,
-    /// It is to be appended, and nothing here says where the file ends.
+    /// The write is an append, and the file's size is not cached.
     EndUnknown,
 }
 
-/// Files that may have content left lying. Locked behind a file's own state.
+/// Files that may have dirty data. Lock order: a file's state, then this list.
 #[derive(Default)]
 pub struct DirtyFiles {
     files: Vec<Arc<File>>,
@@ -94,7 +91,7 @@ pub struct DirtyFiles {
 
 enum PendingReply {
     Submitted(Submitted),
-    /// It could not be sent.
+    /// The request could not be sent.
     Failed(FsError),
 }
 
@@ -133,8 +130,8 @@ impl Writer {
         let may_continue =
             appends && !offset.is_multiple_of(PAGE_BYTES) && (offset + data.len() as u64).is_multiple_of(PAGE_BYTES);
         let now = self.context.client().known();
-        // What is appended stands where the file ends by then, and nothing else does: they go in requests of their own. So does
-        // what is written after an outage: it is not to be judged by what was known before that.
+        // Appends and positioned writes need separate requests, because the server places only appends at the end. So
+        // do writes in a new session: their conflict check must not use the state from before the outage.
         let needs_new_request = state.dirty.is_appended() != appends || state.known.session != now.session;
         if !state.dirty.is_empty() && (needs_new_request || state.dirty.must_flush_before(data.len(), may_continue)) {
             self.take_all(file, &mut state);
@@ -149,7 +146,7 @@ impl Writer {
         state.end_span = end_span;
         state.dirty.write(at, data, appends);
         reservation.keep();
-        // What was overwritten takes no more room.
+        // Release the buffer space and quota of overwritten dirty data.
         self.budget.release(before.0 + taken - state.dirty.buffer_cost());
         self.context.client().return_room(before.1 + data.len() - state.dirty.bytes());
         let written = Instant::now();
@@ -165,20 +162,20 @@ impl Writer {
         }
         let may_be_mapped = handle.bypasses && state.handles > 1;
         drop(state);
-        // The kernel has put the data where it thought the end was, or nowhere.
+        // The kernel has cached the data at the wrong offset, or the write bypassed pages that another handle maps.
         if at != offset || may_be_mapped {
             self.kernel.inval_pages(file.ino);
         }
         Ok(WriteAttempt::Written(data.len() as u32))
     }
 
-    /// Where what is appended stands, as far as is known here, and in which life of the content's promise that was known;
-    /// `known_end` is what was asked for. What a copy or a cut has left is not known before that is answered for.
+    /// The expected offset of an append, and the lease span in which it was determined. `known_end` is a size that the
+    /// caller has fetched. `None` if the size is unknown, as during an unacknowledged copy or truncation.
     fn end_to_append_at(&self, file: &File, state: &State, known_end: Option<u64>) -> Option<(u64, Option<LeaseSpan>)> {
         if self.meta.last_extent_change(file.ino).is_some() {
             return None;
         }
-        // What follows on something appended stands behind that, wherever it comes to stand: others may have appended before it.
+        // An append follows the previous pending append, even if other clients' appends will move both.
         if state.dirty.is_appended()
             && let Some(end) = state.dirty.end()
         {
@@ -188,14 +185,13 @@ impl Writer {
         if state.dirty.is_empty() && state.batches.back().is_some_and(|batch| batch.append) {
             return pending.map(|end| (end, state.end_span));
         }
-        // A write elsewhere says nothing of the end, which may lie behind it.
+        // A positioned write does not give the file's size, which may be larger.
         let span = self.meta.content_span(file.ino);
         let known = self.meta.cached_content(file.ino, 0, 0).map(|c| c.size).or(known_end)?;
         Some((known.max(pending.unwrap_or(0)), span.filter(|_| !state.is_in_doubt(|| span))))
     }
 
-    /// Takes ranges out of the buffer: inline ones are ready at once, others are
-    /// queued for the file's uploader.
+    /// Turns dirty ranges into batches. Inline batches are ready at once; the others are queued for upload.
     fn enqueue(self: &Arc<Self>, file: &Arc<File>, state: &mut State, segments: Vec<Segment>, append: bool) {
         if state.dirty.is_empty() {
             state.dirty_since = None;
@@ -212,10 +208,10 @@ impl Writer {
         }
     }
 
-    /// Sends what can leave, in order. Small batches wait for the packs behind
-    /// them unless `force` or nothing is to come.
+    /// Submits requests for the ready batches, in order. A small group waits for more, unless `force` is set or a flush
+    /// needs it.
     pub(super) fn send_ready(self: &Arc<Self>, file: &Arc<File>, force: bool) {
-        // Well before uploads have to wait for these to be quoted.
+        // Commit well before unreferenced chunks fill the upload window.
         let enough = COMMIT_BYTES.min(self.context.client().window_bytes() as usize / 4);
         let mut state = file.state();
         loop {
@@ -249,7 +245,8 @@ impl Writer {
             }
             let (at, pieces, payload) = batch::write_request(state.batches.range(group.batches.clone()));
             let hashes = inline_hashes(&pieces, state.batches.range(group.batches.clone()));
-            // Before it leaves: what others write behind it ends this life. So has what they had appended since its end was known.
+            // Read the span before sending, so that any later write by another client ends it. An append also needs the
+            // span in which its offset was determined.
             let has_known_offset = |span: &LeaseSpan| {
                 state.batches.range(group.batches.clone()).all(|batch| batch.has_known_offset(Some(*span)))
             };
@@ -258,14 +255,14 @@ impl Writer {
             let (only_in, known, through) = (first.only_in, first.known, first.through.take());
             let reserved = through.is_none();
             let write = Op::Upload(Upload::Write { ino: file.ino, at, pieces: pieces.clone(), reserved });
-            // Of when it was written, or the file's times would move once more now that it is sent.
-            // What has no room reserved may be refused, and what is written under a lock counts in one session only.
+            // A write completes locally only with a reservation, or it may be refused, and without a lock, which binds
+            // it to one session. The request carries the time of the write, so sending it does not change mtime again.
             let local = if reserved && only_in.is_none() { self.meta.write_delegation(file.ino) } else { None };
             let is_first_remote = local.is_none() && state.in_flight.is_empty();
             let parent = is_first_remote.then(|| self.meta.outdated_parent(file.ino)).flatten();
             let (client, terms) =
                 (self.context.client(), Terms { time: state.mtime, only_in, local, known: Some(known) });
-            // Under the file's lock: requests enter the stream in the order of the packs.
+            // Submit under the file's mutex, so that requests keep the order of the batches.
             let submitted = match (reserved, parent) {
                 (true, Some(ino)) => {
                     let [write, getattr] =
@@ -280,7 +277,7 @@ impl Writer {
                 file.progress.send_modify(|p| p.undelegated = last);
             }
             let reply = PendingReply::Submitted(submitted);
-            // What may be refused is in doubt until it is answered: nobody is to read it before.
+            // A write without a reservation may be refused. It gets no span, so reads wait for its reply.
             let start = state.mark_sent(last, span.filter(|_| reserved));
             state.push_in_flight(file, SentRequest { last, at, pieces, hashes, start, reply, through });
         }
@@ -291,7 +288,7 @@ impl Writer {
         }
     }
 
-    /// Brings the caches up to an answered write.
+    /// Applies an acknowledged write to the caches.
     fn apply_reply(
         &self,
         file: &File,
@@ -303,14 +300,15 @@ impl Writer {
     ) -> Result<(), FsError> {
         let attr = match &reply.outcome {
             Outcome::Entry(attr) => attr,
-            // It was applied in a session that has ended, and so has all that was promised of the file.
+            // The write was applied in an earlier session. That session's leases have ended, so no cache needs an
+            // update.
             Outcome::Done => return Ok(()),
             _ => return Err(FsError::WrongAnswer { op: "write" }),
         };
         let len = pieces.last().map_or(0, |p| p.offset + u64::from(p.len));
         let base = match at {
             WriteAt::Offsets => 0,
-            // What was appended is the file's end now.
+            // The appended data now ends the file.
             WriteAt::End => attr.size.saturating_sub(len),
         };
         let moved = at == WriteAt::End && base != start;
@@ -321,7 +319,7 @@ impl Writer {
             .enumerate()
             .map(|(index, (piece, hash))| {
                 let chunk = match (piece.source, hash, session) {
-                    // One of another epoch or session may have been uploaded once more, under another name.
+                    // A chunk from another epoch or session may have been uploaded again under another name.
                     (Source::Chunk(name), ..)
                         if name.epoch == reply.at.epoch && reply.session == Some(name.session) =>
                     {
@@ -338,7 +336,7 @@ impl Writer {
                 (offset, extent, offset + u64::from(piece.len))
             })
             .collect();
-        // Whole chunks are what is written in sequence.
+        // Full chunks indicate sequential writing, which is not cached for a large file.
         let is_streamed = self.chunks.is_streamed(attr.size);
         let known = extents.iter().filter_map(|(offset, extent, _)| Some((*offset, extent.as_ref()?)));
         let kept = known.filter(|(_, extent)| !(is_streamed && extent.len as usize == CHUNK_BYTES));
@@ -358,7 +356,7 @@ impl Writer {
         Ok(())
     }
 
-    /// What was written stays in memory as plain content of its chunks.
+    /// Adds acknowledged data to the memory cache.
     fn cache_written_chunks<'a>(
         &self,
         file: &File,
@@ -369,7 +367,7 @@ impl Writer {
     ) {
         let state = file.state();
         for (offset, extent) in extents {
-            // Where the pack believes it to be.
+            // Convert to the offset that the batch expected.
             let offset = if at == WriteAt::End { offset - base + start } else { offset };
             let found = state.batches.iter().find_map(|batch| {
                 let part = batch.parts.iter().find(|part| part.offset == offset && part.len == extent.len)?;
@@ -377,7 +375,7 @@ impl Writer {
             });
             let Some((batch, part)) = found else { continue };
             let plain = match extent.chunk.topic {
-                // A part would hold all that it shares a pack with.
+                // Copy the part, because a slice would keep the whole batch in memory.
                 Topic::Requests if (part.len as usize) < batch.plain.len() => {
                     Bytes::copy_from_slice(&batch.plain[part.from as usize..(part.from + part.len) as usize])
                 }
@@ -388,11 +386,11 @@ impl Writer {
     }
 
     fn dirty_files(&self) -> MutexGuard<'_, DirtyFiles> {
-        // The list is whole after each step.
+        // Poisoning is harmless: every update leaves the list consistent.
         self.dirty_files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A file has content that may be left lying.
+    /// Adds a file to the dirty list, and starts the write-back task if necessary.
     fn mark_dirty(self: &Arc<Self>, file: Arc<File>) {
         let mut dirty_files = self.dirty_files();
         dirty_files.files.push(file);
@@ -401,14 +399,14 @@ impl Writer {
         }
     }
 
-    /// Looks after what programs have written and left lying, as long as there is any. One task for all: most files are
-    /// written and closed within a look.
+    /// Periodically sends dirty data, until all files are clean. One task serves all files, because most are written
+    /// and closed between two scans.
     async fn run_writeback(self: Arc<Self>) {
         let mut forced = Instant::now();
         loop {
             tokio::time::sleep(SCAN_INTERVAL).await;
-            // Uploaded chunks wait for those behind them, or each look would cost a request. Not for long, since others are to see
-            // them, and not while uploads wait for the room that they take.
+            // Uploaded chunks wait for later chunks, or each scan would cost a request. Commit them after a while so
+            // that other clients see them, or at once if uploads wait for their window space.
             let force = forced.elapsed() >= MAX_DIRTY_AGE || self.context.client().uploads_wait();
             if force {
                 forced = Instant::now();
@@ -453,7 +451,7 @@ impl Writer {
         state.last_seq
     }
 
-    /// Sets everything that was written on its way; gives the last pack's number.
+    /// Starts sending all the file's buffered data. Returns the number of the last batch.
     pub fn send_all(self: &Arc<Self>, file: &Arc<File>) -> u64 {
         let last = self.take_all(file, &mut file.state());
         self.send_ready(file, false);
@@ -463,7 +461,7 @@ impl Writer {
     /// Sends the buffered data of all files, because a writer waits for buffer space.
     pub fn free_buffer(self: &Arc<Self>) {
         for file in self.files.all() {
-            // Half a line stays, or others would append behind it.
+            // Keep the first half of a split append, or another client could append between the halves.
             if file.state().may_continue {
                 self.send_ready(&file, true);
             } else {
@@ -484,8 +482,8 @@ impl Writer {
     }
 }
 
-/// Takes the answers to a file's requests, in their order, where they are read. Ends with the filesystem, which it does
-/// not keep.
+/// Processes the replies to a file's requests in order, as they are received. It holds only a weak reference, so it
+/// ends with the filesystem.
 async fn process_replies(writer: Weak<Writer>, file: Arc<File>) {
     loop {
         let sent = {
@@ -502,7 +500,8 @@ async fn process_replies(writer: Weak<Writer>, file: Arc<File>) {
             PendingReply::Submitted(submitted) => (submitted.order(), submitted.await.map_err(FsError::from)),
             PendingReply::Failed(error) => (0, Err(error)),
         };
-        // The answer to what has cut the file before is here, and may still be being taken in on another thread.
+        // Another thread may still be processing the reply to an earlier truncation or copy, which must be applied
+        // first.
         let extent_change = writer.upgrade().filter(|writer| writer.meta.last_extent_change(file.ino).is_some());
         if let Some(acknowledged) = extent_change.map(|writer| writer.meta.when_acknowledged(order)) {
             acknowledged.await;
@@ -515,7 +514,8 @@ async fn process_replies(writer: Weak<Writer>, file: Arc<File>) {
             Err(error) => Some(lost(file.ino, &error)),
         };
         if let Some(through) = sent.through {
-            // Nobody was told that it is written, so nobody else is told that it is not, even if its writer has given up.
+            // This write was never reported as successful, so only its caller gets the error, even if that has given
+            // up.
             let _ = through.send(failure.take().map_or(Ok(()), Err));
         }
         if let Some(failure) = &failure {
@@ -540,7 +540,7 @@ async fn process_replies(writer: Weak<Writer>, file: Arc<File>) {
 }
 
 fn inline_hashes<'a>(pieces: &[Piece], batches: impl Iterator<Item = &'a WriteBatch>) -> Vec<Option<[u8; 32]>> {
-    // Inline content stands in the payload in the order of the packs.
+    // The payload has the inline data in batch order.
     let mut by_place = std::collections::HashMap::new();
     let mut from = 0;
     for batch in batches {
