@@ -1,8 +1,8 @@
-//! When what is read here was last read: relatime, as local disks have it by default.
+//! Updates access times by the `relatime` rule, the default of local filesystems.
 //!
-//! The kernel keeps no atime of a FUSE filesystem. So a read moves it here, at once for who asks this mount, and some
-//! time later for all: nothing waits for it, and what cannot be told is dropped. Many inodes share one request, and
-//! one that is read again and again between writes is told of once in [`LAZY`].
+//! The kernel does not maintain atime for FUSE. A read updates it at once on this mount, and later on the server. No
+//! call waits for that, and a failed update is dropped. Many inodes share one request, and each inode is reported at
+//! most once per [`REPORT_DELAY`].
 
 use super::attrs::Stat;
 use crate::Fs;
@@ -14,11 +14,11 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// How long a read is kept to oneself.
+/// How long access times are collected before they are sent.
 const REPORT_DELAY: Duration = Duration::from_secs(3);
-/// Inodes whose reading is not told yet; more are not noted.
+/// The most inodes with an unsent access time. Further accesses are dropped.
 const MAX_WAITING: usize = 4096;
-/// An atime as old as this moves though nothing has been written since.
+/// An atime of this age is updated even if the file has not changed.
 const MAX_ATIME_AGE_SECS: i64 = 24 * 60 * 60;
 
 #[derive(Default)]
@@ -29,26 +29,26 @@ pub struct AccessTimes {
 #[derive(Default)]
 struct State {
     waiting: BTreeMap<Ino, Access>,
-    /// On its way.
+    /// The updates in flight.
     sent: BTreeMap<Ino, Access>,
-    /// A task sends what waits.
+    /// Whether the task that sends `waiting` is running.
     sending: bool,
 }
 
 impl AccessTimes {
     fn state(&self) -> MutexGuard<'_, State> {
-        // Each step leaves it whole.
+        // Poisoning is harmless: every update leaves the state consistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// When the inode was last read here, if that is not in its attributes yet and nothing has changed it since.
+    /// The inode's unacknowledged access time, unless the inode has changed since that read.
     pub fn of(&self, ino: Ino, ctime: Time) -> Option<Time> {
         let state = self.state();
         let access = state.waiting.get(&ino).or_else(|| state.sent.get(&ino))?;
         (access.ctime == ctime).then_some(access.atime)
     }
 
-    /// Somebody says what the atime is to be.
+    /// Drops the pending access time, because a program sets the atime explicitly.
     pub fn forget(&self, ino: Ino) {
         let mut state = self.state();
         state.waiting.remove(&ino);
@@ -57,13 +57,13 @@ impl AccessTimes {
 }
 
 impl Fs {
-    /// The inode is being read: its atime moves if it is due. Whether it did. Never waits.
+    /// Records a read without waiting. Returns whether the atime was updated.
     pub(super) fn record_access(&self, ino: Ino) -> bool {
         if !self.config().relatime {
             return false;
         }
         let volume = self.volume(ino);
-        // One of which nothing is known is read by a program that has never looked at it.
+        // Without cached attributes, no program has recently seen the atime, so skip the update.
         let Some(attr) = volume.meta().last_attr(ino) else { return false };
         let stat = self.stat(&attr);
         let now = volume.client().now();
@@ -74,14 +74,14 @@ impl Fs {
         if state.waiting.len() >= MAX_WAITING && !state.waiting.contains_key(&ino) {
             return false;
         }
-        // What is written here and on its way counts as a change.
+        // `stat.ctime` includes this mount's unacknowledged writes.
         state.waiting.insert(ino, Access { ino, atime: now, ctime: stat.ctime });
         if !std::mem::replace(&mut state.sending, true) {
             let inner = std::sync::Arc::downgrade(&self.inner);
             proto::task::spawn_on(volume.context().runtime(), async move {
                 loop {
                     tokio::time::sleep(REPORT_DELAY).await;
-                    // A filesystem that nobody uses any more has been told of at its end.
+                    // The final flush of a dropped filesystem has sent its access times.
                     let Some(fs) = Fs::upgrade(&inner) else { return };
                     let _ = fs.send_access_times().await;
                     let mut state = fs.inner.accessed.state();
@@ -95,18 +95,18 @@ impl Fs {
         true
     }
 
-    /// A file whose pages the kernel has kept is opened to be read: the reads themselves may never come here.
+    /// Updates atime when a file is opened for reading with its pages kept, because the kernel may serve all its reads.
     pub fn opened_to_read(&self, handle: u64) {
         if let Ok(handle) = self.inner.handles.file(handle) {
             let ino = handle.ino();
-            // Of a read that comes here it knows itself.
+            // The kernel invalidates its cached atime only after reads that reach the mount.
             if self.record_access(ino) {
                 self.inner.kernel.attributes_changed(ino);
             }
         }
     }
 
-    /// Tells the server what waits.
+    /// Sends all collected access times to the server.
     pub(super) async fn send_access_times(&self) -> Result<(), FsError> {
         loop {
             let batch: Vec<Access> = {
@@ -140,7 +140,7 @@ impl Fs {
     }
 }
 
-/// Linux's rule.
+/// Linux's `relatime` rule.
 fn is_due(stat: &Stat, now: Time) -> bool {
     stat.atime <= stat.mtime
         || stat.atime <= stat.ctime

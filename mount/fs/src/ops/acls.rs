@@ -1,6 +1,8 @@
-//! Access control lists between programs and the server. Programs see them as the extended attributes
-//! `system.posix_acl_access` and `system.posix_acl_default`; the server knows them with mode and owner. They come
-//! with every answer that brings attributes, so that the kernel, which asks constantly, costs no request.
+//! Converts POSIX ACLs between Linux's format and the server's.
+//!
+//! Programs see ACLs as the extended attributes `system.posix_acl_access` and `system.posix_acl_default`. The server
+//! stores them with mode and owner, and returns them with all attributes, so the kernel's frequent queries need no
+//! request.
 
 use crate::Fs;
 use crate::error::FsError;
@@ -8,11 +10,11 @@ use bytes::Bytes;
 use kfs_client::Patience;
 use proto::message::{Acl, AclKind, Attr};
 
-/// The attributes' names.
+/// The names of the extended attributes that hold ACLs.
 const ACCESS: &[u8] = b"system.posix_acl_access";
 const DEFAULT: &[u8] = b"system.posix_acl_default";
 
-/// Linux's format: this version, then entries of tag, permission and number, in the order of the tags.
+/// Linux's format: this version, then entries of tag, permissions and id, sorted by tag.
 const VERSION: u32 = 2;
 const ENTRY_BYTES: usize = 8;
 const USER_OBJ: u16 = 0x01;
@@ -21,10 +23,10 @@ const GROUP_OBJ: u16 = 0x04;
 const GROUP: u16 = 0x08;
 const MASK: u16 = 0x10;
 const OTHER: u16 = 0x20;
-/// The number of an entry that names nobody.
+/// The id in an entry that names no user or group.
 const UNDEFINED_ID: u32 = u32::MAX;
 
-/// Which list an extended attribute is, if it is one.
+/// The kind of ACL that an extended attribute of this name holds, if any.
 pub fn acl_kind(name: &[u8]) -> Option<AclKind> {
     match name {
         ACCESS => Some(AclKind::Access),
@@ -43,7 +45,8 @@ pub(super) fn acl_name(which: AclKind) -> &'static [u8] {
 impl Fs {
     pub(super) async fn acl(&self, ino: u64, which: AclKind, timeout: &Patience) -> Result<Bytes, FsError> {
         let ino = self.ino(ino);
-        // As of the last look at the inode: the kernel has just taken one, and keeps what it is told until the next.
+        // The last attributes suffice: the kernel has just fetched them, and caches the ACL only until it does so
+        // again.
         self.shown_acl(&self.last_or_fetch_attr(ino, timeout).await?, which)
     }
 
@@ -51,14 +54,14 @@ impl Fs {
         let acl = attr.rights.as_ref().and_then(|rights| rights.acl(which)).ok_or(FsError::NoAttribute)?;
         let mut acl = acl.clone();
         if which == AclKind::Access {
-            // What is not shown of the mode is not shown here: the kernel goes by the list where there is one.
+            // Hide the same bits as in the mode, because the kernel checks the ACL if there is one.
             acl.chmod(acl.shown(0) & !self.hidden_mode_bits(attr));
         }
         Ok(Bytes::from(encode_acl(&acl)))
     }
 
-    /// Sets a list, or takes it away if the value has no entry. `keeps_setgid` tells of a group's number as it is
-    /// shown whether the asker may have its setgid bit.
+    /// Sets an ACL, or removes it if the value has no entry. `keeps_setgid` gets the file's gid as shown, and returns
+    /// whether the caller may keep the setgid bit.
     pub async fn set_acl(
         &self,
         ino: u64,

@@ -1,6 +1,6 @@
-//! Content that need not travel: holes, which are made and found here, and copies.
+//! Operations that need not transfer content: fallocate, copy_file_range, and seeking data or holes.
 //!
-//! Nothing is set aside for a range that is allocated; it only counts as part of the file.
+//! Allocating a range reserves no space. The range only becomes part of the file.
 
 use super::write::WriteHow;
 use crate::Fs;
@@ -11,11 +11,11 @@ use kfs_client::Patience;
 use proto::message::{FallocateHow, Range, Upload};
 use std::pin::pin;
 
-/// So much is read and written to copy it, in bytes; of more the server makes a copy.
+/// The mount copies up to this many bytes by reading and writing them. The server makes larger copies.
 pub const COPIED_HERE_BYTES: u64 = 64 << 10;
 
 impl Fs {
-    /// Sees to a range of a file. What was written before is sent before.
+    /// fallocate(2). Waits for the file's earlier writes first.
     pub async fn fallocate(
         &self,
         handle: u64,
@@ -34,11 +34,11 @@ impl Fs {
         volume.meta().allocate_remotely(ino, offset..end, how, volume.writer().locked_in(ino), timeout).await
     }
 
-    /// Copies bytes between two files, or within one. Gives how many: fewer where the first one ends, or has too many
-    /// extents for one request.
+    /// Copies bytes between two files, or within one. Returns the count, which is short if the source ends or has too
+    /// many extents for one request.
     ///
-    /// On the server, or, if they are few, as a read and a write: these need not wait for what
-    /// is on its way, which most of a small file's copy otherwise is.
+    /// A small copy is a read and a write. Unlike a copy on the server, it need not wait for writes in flight, which
+    /// would take most of its time.
     pub async fn copy_range(
         &self,
         (from, offset): (u64, u64),
@@ -52,7 +52,7 @@ impl Fs {
             let data = self.read(from, offset, len as u32, timeout).await?;
             return match data.is_empty() {
                 true => Ok(0),
-                // Where it was asked for, however the file was opened.
+                // Write at the given offset, even if the target was opened with `O_APPEND`.
                 false => Ok(self.write_as(to, to_offset, &data, WriteHow::default(), timeout).await?.into()),
             };
         }
@@ -80,8 +80,8 @@ impl Fs {
         volume.meta().copy_remotely(range, (ino, to_offset), volume.writer().locked_in(ino), timeout).await
     }
 
-    /// Where, from `offset` on, there is content or a hole; the file's end is a hole. `None` behind the end, and where
-    /// no content follows.
+    /// The first offset of data or of a hole from `offset` on. The end of the file counts as a hole. `None` beyond the
+    /// end, or if no data follows.
     pub async fn seek(&self, handle: u64, offset: u64, what: Seek, timeout: &Patience) -> Result<Option<u64>, FsError> {
         let handle = self.inner.handles.file(handle)?;
         let volume = self.volume(handle.ino());

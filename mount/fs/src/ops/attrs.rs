@@ -1,4 +1,4 @@
-//! Attributes: looking at them and changing them.
+//! Reads and changes attributes.
 
 use crate::Fs;
 use crate::error::FsError;
@@ -19,19 +19,19 @@ pub struct Stat {
     pub uid: u32,
     pub gid: u32,
     pub nlink: u32,
-    /// In bytes, with what has been written here and not been answered yet.
+    /// In bytes, including this mount's unacknowledged writes.
     pub size: u64,
-    /// Of 512 bytes.
+    /// In units of 512 bytes.
     pub blocks: u64,
     pub atime: Time,
     pub mtime: Time,
     pub ctime: Time,
     pub rdev: u32,
-    /// What the promise is about under which these attributes were known to be right, if there was one.
+    /// The lease under which these attributes were valid, if any.
     pub covering: Option<Promise>,
 }
 
-/// What `setattr` is to change; `None` stays.
+/// The attributes that `setattr` changes. `None` leaves a field unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SetAttr {
     pub mode: Option<u32>,
@@ -55,8 +55,8 @@ impl Fs {
         self.volume(ino).context().or_stale(request, || self.stale_stat(ino).map(Ok)).await
     }
 
-    /// The attributes of the root directory: as they were last known while the server is not heard. Whoever looks at a
-    /// mountpoint from outside, as umount(8) does, wants nothing of it, and must not hang.
+    /// The root directory's attributes, or the last known values while the server is unreachable. Programs such as
+    /// umount(8) only stat the mountpoint, and must not hang.
     pub async fn mountpoint(&self, timeout: &Patience) -> Result<Stat, FsError> {
         let root = self.inner.root;
         let volume = self.root_volume();
@@ -75,15 +75,14 @@ impl Fs {
         }
     }
 
-    /// The kernel does not know an inode any more.
+    /// Handles the kernel's `FORGET` of an inode.
     pub fn forgotten(&self, ino: u64) {
         let ino = self.ino(ino);
         self.volume(ino).meta().forget_inode(ino);
     }
 
-    /// Changes attributes. Data written before leaves before, so that a size or a
-    /// time set now is what remains. With nothing set (a chown that keeps both owners)
-    /// only ctime moves.
+    /// Changes attributes. Earlier writes are sent first, so they cannot override the new size or times. With no field
+    /// set, as in `chown(-1, -1)`, only ctime changes.
     pub async fn setattr(&self, ino: u64, set: SetAttr, timeout: &Patience) -> Result<Stat, FsError> {
         let ino = self.ino(ino);
         let change = self.stored_change(&set)?;
@@ -113,15 +112,15 @@ impl Fs {
         Ok(self.stat(&attr))
     }
 
-    /// A file that is cut where it ends gets another time and no more, and what was written to it and is not sent yet takes that
-    /// along: some archivers end each file like this. `None` where there is more to it.
+    /// Handles a truncation to the current size without a request: it changes only the times, which the dirty data will
+    /// carry. Some archivers end every file this way. `None` if the shortcut does not apply.
     fn truncate_to_same_size(&self, ino: Ino, set: &SetAttr) -> Option<Stat> {
         let is_now = !matches!(set.mtime, Some(SetTime::At(_)));
         let is_only_truncate = is_now && *set == SetAttr { size: set.size, mtime: set.mtime, ..SetAttr::default() };
         let volume = self.volume(ino);
         let file = volume.writer().file(ino)?;
         let attr = volume.meta().cached_attr(ino)?;
-        // Cutting takes privileges away.
+        // A truncation must clear setuid, setgid and capabilities.
         if !is_only_truncate
             || attr.mode & 0o6000 != 0
             || attr.rights.is_some()
@@ -148,13 +147,15 @@ impl Fs {
         })
     }
 
-    /// [`Fs::stat`] of what `find` finds. Where what was written here is in doubt its answer is waited for, and the inode is
-    /// found anew: anything may have happened meanwhile.
+    /// [`Fs::stat`] of the inode that `find` returns. If another client may have moved or overwritten its
+    /// unacknowledged writes, waits for their replies and calls `find` again, because anything may have changed
+    /// meanwhile.
     pub(super) async fn resolve_stat<F>(&self, find: impl Fn() -> F, timeout: &Patience) -> Result<Stat, FsError>
     where
         F: Future<Output = Result<Attr, FsError>>,
     {
-        // The file of which all is answered that was written before this call; a name may lead to another one by now.
+        // `flushed` is the file whose writes from before this call are all acknowledged. A name may since refer to
+        // another file.
         let (mut round, mut flushed) = (0, None);
         loop {
             let found = find().await?;
@@ -167,11 +168,10 @@ impl Fs {
         }
     }
 
-    /// What a program is shown of an inode that has been found: what is known of it by now, and over that what is still
-    /// to be sent.
+    /// The attributes to show to a program: `found`, refreshed from the cache, with unacknowledged writes overlaid.
     pub(super) fn stat(&self, found: &Attr) -> Stat {
-        // First what was written here: what is answered for has left the file, and the file has been forgotten, after
-        // it entered the cache; and that may be later than `found` was taken from there.
+        // Read pending writes before the cache. An acknowledged write enters the cache before it leaves the buffer, and
+        // both may have happened since `found` was read.
         let pending = match found.kind {
             FileKind::File => self.volume(found.ino).writer().file(found.ino).and_then(|file| file.pending()),
             _ => None,
@@ -185,8 +185,8 @@ impl Fs {
         if let Some(pending) = pending {
             stat.size = stat.size.max(pending.end);
             stat.blocks = stat.blocks.max(pending.end.min(stat.blocks * 512 + pending.bytes).div_ceil(512));
-            // As the server will have it. Where the last change is later, it is one of ours that came behind the
-            // write in the log, whose answer has only not been taken in; or another mount's, by another clock.
+            // Predict the server's times. A later ctime comes from this mount's change after the write, whose reply is
+            // not processed yet, or from another mount's clock.
             if pending.mtime >= stat.ctime {
                 (stat.mtime, stat.ctime) = (pending.mtime, pending.mtime);
             }
@@ -197,7 +197,7 @@ impl Fs {
         stat
     }
 
-    /// Without unsent changes, and without a lease.
+    /// Converts stored attributes, without unsent changes and without a lease.
     pub(super) fn stored_stat(&self, attr: &Attr) -> Stat {
         Stat {
             ino: self.inner.kernel.kernel_ino(attr.ino),

@@ -1,15 +1,12 @@
-//! Listings: handle-local paging by cursor.
+//! Directory listings, paged by cursor for each handle.
 //!
-//! An entry's place is a hash of its name, so entries that are neither added nor
-//! removed meanwhile appear exactly once, however often the directory changes
-//! between two calls. Offsets 1 and 2 stand behind `.` and `..`; every other
-//! offset is the hash of the entry before it. A handle holds one page, and the
-//! next one while it is on its way. It also knows where it has been told that
-//! nothing follows: a listing that was given at once shows one moment, and its
-//! last call, which finds nothing, costs nothing.
+//! An entry's offset is the hash of its name, so an entry that is neither added nor removed appears exactly once,
+//! however the directory changes between calls. `.` and `..` have the offsets 1 and 2. A handle holds one page and
+//! prefetches the next. It also remembers where the listing ended, so a listing returned in one call is consistent, and
+//! the final empty call needs no request.
 //!
-//! When another mount changes the directory, a listing finishes its current page unchanged. Switching to newer
-//! entries would lose one that was renamed to a position which the listing has passed.
+//! When another mount changes the directory, a listing finishes its current page unchanged. Switching to newer entries
+//! would lose one that was renamed to a position which the listing has passed.
 
 use super::attrs::Stat;
 use crate::Fs;
@@ -24,7 +21,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Entries given from the cache at once; the kernel's buffer takes fewer.
+/// The entries taken from the cache per call. The kernel's buffer holds fewer.
 const CACHED_ENTRIES: usize = 256;
 
 /// One entry of a listing.
@@ -33,16 +30,16 @@ pub struct DirEntry {
     pub name: Vec<u8>,
     pub ino: u64,
     pub kind: FileKind,
-    /// What to ask with to go on behind this entry.
+    /// The offset at which the listing continues after this entry.
     pub offset: u64,
-    /// Known for every entry that is not `.` or `..`, if attributes were asked for.
+    /// Set for every entry except `.` and `..`, if attributes were requested.
     pub stat: Option<Stat>,
 }
 
 /// An open directory.
 pub struct DirHandle {
     pub dir: Ino,
-    /// Of changes that were answered here and refused.
+    /// Tracks which refusals of locally completed changes this handle has reported.
     pub failure_cursor: FailureCursor,
     state: Mutex<ListingState>,
 }
@@ -52,12 +49,11 @@ struct ListingState {
     page: Option<Arc<Page>>,
     /// The source of the last call's entries: `page`, or a copy from the cache.
     served: Option<Arc<Page>>,
-    /// Where a listing that goes through the handle has been told that nothing follows: it says so again, whatever has
-    /// come since, until it begins anew.
+    /// The offset at which this listing ended. It stays the end until a rewind, even if entries are added.
     end: Option<u64>,
-    /// When entries were last asked for.
+    /// The time of the last readdir.
     read: Option<Instant>,
-    /// The page after that one.
+    /// The prefetch of the page after `page`.
     next_page: Option<tokio::task::JoinHandle<Result<Page, FsError>>>,
 }
 
@@ -71,7 +67,7 @@ impl Drop for ListingState {
 
 impl DirHandle {
     fn state(&self) -> std::sync::MutexGuard<'_, ListingState> {
-        // Pages are replaced whole.
+        // Poisoning is harmless: pages are replaced whole.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -87,14 +83,13 @@ impl Fs {
         self.inner.handles.remove_dir(handle).map(drop)
     }
 
-    /// Whether a directory is open, and entries of it were asked for within that time.
+    /// Whether an open handle has read the directory within the given time.
     pub(super) fn is_being_listed(&self, dir: Ino, within: Duration) -> bool {
         let handles = self.inner.handles.of_dir(dir);
         handles.iter().any(|handle| handle.state().read.is_some_and(|read| read.elapsed() < within))
     }
 
-    /// Some entries behind `offset`; none at the end. With `stats` every entry
-    /// brings its attributes.
+    /// The next entries after `offset`; none at the end. With `stats`, the entries include their attributes.
     pub async fn readdir(
         &self,
         handle: u64,
@@ -132,7 +127,7 @@ impl Fs {
         Ok(out)
     }
 
-    /// Some entries of the directory behind `offset`, without dots, and whether nothing follows them.
+    /// The next entries after `offset`, without `.` and `..`, and whether they are the last.
     async fn entries_after(
         &self,
         handle: &DirHandle,
@@ -146,7 +141,7 @@ impl Fs {
         let volume = self.volume(handle.dir);
         let served = handle.state().served.take();
         if offset == 0 {
-            // A fresh start sees the directory afresh.
+            // A rewind must not reuse the old page.
             handle.state().page = None;
         } else if let Some(page) = served.filter(|page| volume.meta().is_outdated(handle.dir, page))
             && let Some(entries) = self.page_entries(handle, &page, offset, stats)
@@ -164,7 +159,7 @@ impl Fs {
                 break;
             }
             request_guard = volume.lookahead().begin_listing_request(handle.dir);
-            // Whoever has waited once, and still does not know it, asks as well: it is not to be kept.
+            // Wait for another request only once. If its reply could not be cached, fetch the page below.
             if request_guard.is_none() {
                 was_known = !volume.lookahead().wait_for_listing(handle.dir, timeout).await?;
             }
@@ -175,7 +170,7 @@ impl Fs {
             if begins {
                 volume.lookahead().record_listing(handle.dir, false);
             }
-            // The page may lack what was done here since it was asked for; and what follows will come from there as well.
+            // Prefer the cache: it has the local changes since the request, and later calls will read from it too.
             if let Some(cached) = self.cached_entries(handle, offset, stats) {
                 return Ok(cached);
             }
@@ -213,7 +208,7 @@ impl Fs {
         let stat = match meta.cached_name(dir, &listed.name) {
             Some(Found::Entry(attr)) if attr.ino == listed.attr.ino || is_own_change() => self.listed_stat(&attr),
             Some(Found::Absent) if is_own_change() || is_deleted() => return None,
-            // The kernel is to ask for it again.
+            // Without a lease, the kernel does not cache the attributes.
             _ => Stat { covering: None, ..self.stat(&listed.attr) },
         };
         Some(DirEntry {
@@ -225,7 +220,7 @@ impl Fs {
         })
     }
 
-    /// What is listed of an inode with its name. What an answer has to be waited for is asked for again when it is needed.
+    /// The attributes for a listed entry. If they depend on the reply to a write, the kernel must not cache them.
     fn listed_stat(&self, attr: &Attr) -> Stat {
         match self.volume(attr.ino).writer().in_doubt(attr) {
             Some(_) => Stat { covering: None, ..self.stat(attr) },
@@ -251,7 +246,7 @@ impl Fs {
         out.push(dot(b"..", parent, 2));
     }
 
-    /// From the cache, if the directory is known as a whole; and whether nothing follows.
+    /// The entries after `offset` and whether they are the last, if the whole directory is cached.
     fn cached_entries(&self, handle: &DirHandle, offset: u64, stats: bool) -> Option<(Vec<DirEntry>, bool)> {
         let meta = self.volume(handle.dir).meta();
         // Read first: if the lease ends in between, the entries count as outdated.
@@ -273,13 +268,13 @@ impl Fs {
         Some((shown, is_end))
     }
 
-    /// The page that has what is behind `offset`.
+    /// Returns the page with the entries after `offset`, and prefetches the next page.
     async fn page(&self, handle: &DirHandle, offset: u64, timeout: &Patience) -> Result<Arc<Page>, FsError> {
         let next_page = {
             let mut state = handle.state();
             match &state.page {
                 Some(page) if page.entries_after(offset).is_some() => return Ok(page.clone()),
-                // The very end of this page is where the next one begins.
+                // The prefetched page starts exactly at this offset.
                 Some(page) if page.next() == Some(offset) => state.next_page.take(),
                 _ => {
                     if let Some(other) = state.next_page.take() {
@@ -291,7 +286,7 @@ impl Fs {
         };
         let volume = self.volume(handle.dir);
         let page = match next_page {
-            // One that was given up (the timeout of its own) is asked for again.
+            // If the prefetch has failed or timed out, fetch the page again.
             Some(next_page) => match volume.client().wait(next_page, timeout).await? {
                 Ok(Ok(page)) => page,
                 _ => volume.meta().fetch_page(handle.dir, offset, PAGE_ENTRIES, timeout).await?,

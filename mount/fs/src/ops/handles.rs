@@ -1,4 +1,4 @@
-//! What programs have open. Numbers are never used twice.
+//! The table of open file and directory handles. Handle numbers are never reused.
 
 use super::dir::DirHandle;
 use crate::error::FsError;
@@ -65,7 +65,7 @@ impl Handles {
         dirs.get(&number).cloned().ok_or(FsError::BadHandle(number))
     }
 
-    /// All that are open on one directory.
+    /// All open handles of a directory.
     pub fn of_dir(&self, dir: Ino) -> Vec<Arc<DirHandle>> {
         let dirs = self.dirs.read().unwrap_or_else(PoisonError::into_inner);
         dirs.values().filter(|handle| handle.dir == dir).cloned().collect()

@@ -7,8 +7,8 @@ use kfs_client::Patience;
 use proto::message::{LockHolder, LockMode};
 
 impl Fs {
-    /// Takes a lock, or gives an owner's lock another mode. With `wait` it waits in the server for as long as
-    /// that takes: only an interrupt ends it.
+    /// Acquires a lock or changes its mode. With `wait`, the request stays queued on the server until it is granted or
+    /// interrupted.
     pub async fn lock(
         &self,
         handle: u64,
@@ -25,13 +25,13 @@ impl Fs {
         locks.lock(handle, &open, call, mode, wait, timeout).await
     }
 
-    /// Gives up what an owner has within a range, after everything written is answered for.
+    /// Releases an owner's locks in a range, once the file's writes are acknowledged.
     pub async fn unlock(&self, handle: u64, call: LockCall, timeout: &Patience) -> Result<(), FsError> {
         let open = self.inner.handles.file(handle)?;
         self.volume(open.ino()).locks().unlock(&open, call, timeout).await
     }
 
-    /// A lock of somebody else's that stands in the way of this one.
+    /// Finds a conflicting lock of another owner.
     pub async fn test_lock(
         &self,
         handle: u64,
@@ -54,8 +54,8 @@ impl Fs {
         self.release(handle)
     }
 
-    /// close() by a process: [`Fs::flush`], then its own locks on the file go, whichever of its
-    /// open files they were taken through.
+    /// close(2): [`Fs::flush`], then releases the process's locks on the file, whichever handle they were taken
+    /// through.
     pub async fn flush_and_unlock(
         &self,
         handle: u64,

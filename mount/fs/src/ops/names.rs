@@ -1,8 +1,7 @@
-//! Names: finding them, making them, moving them, taking them away.
+//! Looks up, creates, renames and removes names.
 //!
-//! Each of these is one request at most. Its answer tells the attributes of what
-//! it touched; what it did to the directories beside is the same everywhere
-//! (times, links), so it is noted without asking.
+//! Each change normally takes one request, whose reply has the attributes of the affected inodes. The parent
+//! directories' times and link counts are predictable, so the cache updates them without another request.
 
 use super::attrs::Stat;
 use crate::error::FsError;
@@ -14,14 +13,14 @@ use proto::message::{Attr, Delete, FileKind, NewInode, Owner, Refusal, RenameHow
 use proto::{Ino, Name};
 use std::pin::pin;
 
-/// Linux allows no longer one.
+/// Linux's limit on the length of a symlink target.
 const MAX_TARGET_BYTES: usize = 4095;
 
-/// What a new inode is to be.
+/// The type, mode and device number of a new inode.
 #[derive(Clone, Copy, Debug)]
 pub struct NewNode {
     pub kind: FileKind,
-    /// As asked for: the umask is the caller's.
+    /// The requested mode, before [`Caller::umask`] is applied.
     pub mode: u32,
     pub rdev: u32,
 }
@@ -36,8 +35,8 @@ impl Fs {
         Ok(stat)
     }
 
-    /// The same, but that a directory is shown as it was last known once the server is not heard any more: whoever is on the way to
-    /// something waits for that only.
+    /// [`Fs::lookup`] for a component of a path. While the client is offline, a directory resolves to its last known
+    /// attributes, so a path walk waits only for its final component.
     pub async fn lookup_on_the_way(&self, dir: u64, name: &[u8], timeout: &Patience) -> Result<Stat, FsError> {
         let request = self.lookup(dir, name, timeout);
         tokio::pin!(request);
@@ -52,7 +51,7 @@ impl Fs {
         }
     }
 
-    /// What was last known of a name, for whoever cannot be told what it is now. Nobody is to keep it.
+    /// The last known attributes for a name, for use when the server is unreachable. The result must not be cached.
     pub fn last_known(&self, dir: u64, name: &[u8]) -> Option<Stat> {
         let dir = self.ino(dir);
         let volume = self.volume(dir);
@@ -71,7 +70,7 @@ impl Fs {
         self.root_volume().meta().enable_bursts();
     }
 
-    /// Files, fifos, sockets and devices; an open file is [`Fs::create`].
+    /// Creates a file, FIFO, socket or device. [`Fs::create`] also opens the file.
     pub async fn mknod(
         &self,
         who: Caller,
@@ -162,7 +161,7 @@ impl Fs {
         }
     }
 
-    /// Lets the server make something, with room for it or without.
+    /// Creates an inode and waits for the reply. Uses a quota reservation if one is available.
     async fn create_on_server(
         &self,
         dir: Ino,
@@ -176,7 +175,8 @@ impl Fs {
             let has_reservation = reservation.find(volume.client());
             let new = NewInode { reserved: has_reservation, ..new.clone() };
             match volume.meta().create_remotely(dir, name, new, reservation.take(), timeout).await {
-                // There may be some that others have reserved; where the name is taken none is needed.
+                // Other sessions may hold unused reservations. Request them only now, because an existing name needs no
+                // quota.
                 Err(error) if error.is(Refusal::QuotaExceeded) && !has_reservation && !has_requested => {
                     (reservation, has_requested) = (self.reserve_inode(dir, timeout).await?, true);
                 }
@@ -197,7 +197,7 @@ impl Fs {
         if let Some(target) = volume.meta().symlink_target(ino) {
             return Ok(target);
         }
-        // Whoever follows it has looked for its name, which brings the listing along.
+        // The lookup of the symlink may have started a listing, which includes the target.
         if let Some(dir) = volume.meta().parent(ino) {
             volume.lookahead().wait_for_listing(dir, timeout).await?;
         }
@@ -253,7 +253,7 @@ impl Fs {
         let (from_dir, from) = (self.ino(from.0), Name::new(from.1)?);
         let (to_dir, to) = (self.ino(to.0), Name::new(to.1)?);
         let volume = self.volume(from_dir);
-        // Whoever finds a file under its new name finds all of it; and what is replaced may be open.
+        // Send writes first: the new name must show the whole file, and the replaced file may be open.
         volume.writer().before_publishing_name(from_dir, &from, timeout).await?;
         volume.writer().before_publishing_name(to_dir, &to, timeout).await?;
         volume.meta().wait_for_slot(timeout).await?;
@@ -271,8 +271,8 @@ impl Fs {
         Ok(())
     }
 
-    /// The kernel moves what it was told along with the names, and keeps it as long: what covers it is another directory's
-    /// delegation now.
+    /// Updates the record of the kernel's caches. The kernel keeps a renamed entry for its old TTL, but another
+    /// directory's delegation now covers it.
     fn after_rename(&self, from: (Ino, &Name), to: (Ino, &Name), how: RenameHow) {
         let names = if how == RenameHow::Exchange { vec![to, from] } else { vec![to] };
         for (dir, name) in &names {

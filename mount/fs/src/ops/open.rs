@@ -29,8 +29,7 @@ impl OpenHow {
 pub struct CreateHow {
     /// `O_APPEND`.
     pub append: bool,
-    /// Nothing is read or mapped through the handle, and no write through it waits until it is stored (`O_SYNC`), so it
-    /// may go past the kernel's pages.
+    /// The handle is write-only and not `O_SYNC`, so its writes may bypass the kernel's page cache.
     pub may_bypass: bool,
 }
 
@@ -42,16 +41,16 @@ pub struct Opened {
 }
 
 impl Fs {
-    /// Opens a file to read and write it; a file of another mount's making is as its last close left it.
+    /// Opens a file for reading and writing. The handle sees all that another mount wrote before its last close.
     pub async fn open(&self, ino: u64, append: bool, timeout: &Patience) -> Result<Opened, FsError> {
         self.open_as(ino, OpenHow { append, reads: true }, timeout).await
     }
 
-    /// The same for a program that may say that it will read nothing.
+    /// Like [`Fs::open`], but a write-only open prefetches no content.
     pub async fn open_as(&self, ino: u64, how: OpenHow, timeout: &Patience) -> Result<Opened, FsError> {
         let ino = self.ino(ino);
         let volume = self.volume(ino);
-        // Before asking, so that the server's "its last name is gone" finds it open.
+        // Register the file before the request, so that a notification of its last unlink finds it open.
         let file = volume.writer().acquire_file(ino);
         let request = pin!(volume.lookahead().open_version(ino, how.reads, timeout));
         let stale = || volume.meta().last_attr(ino).filter(|_| how.reads).map(|attr| Ok(attr.version));
@@ -67,7 +66,7 @@ impl Fs {
         }
     }
 
-    /// Makes a file and opens it. One that somebody else has made meanwhile is `Exists`.
+    /// Creates and opens a file. Fails with `Exists` if another client has created the name meanwhile.
     pub async fn create(
         &self,
         who: Caller,
@@ -100,14 +99,14 @@ impl Fs {
         }
     }
 
-    /// `O_NOATIME`: what is read through this handle moves no atime.
+    /// `O_NOATIME`: reads through this handle do not update atime.
     pub fn keep_atime(&self, handle: u64) {
         if let Ok(handle) = self.inner.handles.file(handle) {
             handle.keep_atime();
         }
     }
 
-    /// The last close() of a handle has long returned; what is left goes by itself.
+    /// Releases a handle after its last close(). Remaining writes and unlocks finish in the background.
     pub fn release(&self, handle: u64) -> Result<(), FsError> {
         let (number, handle) = (handle, self.inner.handles.remove_file(handle)?);
         let volume = self.volume(handle.ino());

@@ -189,7 +189,7 @@ impl Past<'_> {
         Ok((what == Seek::Hole && offset < size).then_some(size))
     }
 
-    /// At least the first part of a range.
+    /// The extents of `from..to`, or of its start if the range spans several pages.
     async fn parts(&self, file: &mut PastFile, from: u64, to: u64) -> Result<Vec<Part>, FsError> {
         if !file.known.contains(&from) || file.fetched.elapsed() > PAST_TTL {
             *file = self.open(file.ino, from).await?;
@@ -197,7 +197,7 @@ impl Past<'_> {
         Ok(file.parts(from, to))
     }
 
-    /// Without capabilities; see [`Past::stat`].
+    /// The extended attributes, without capabilities; see [`Past::stat`].
     async fn xattrs(&self, attr: &Attr) -> Result<Vec<(Vec<u8>, Bytes)>, FsError> {
         if !attr.has_xattrs {
             return Ok(Vec::new());

@@ -1,7 +1,7 @@
-//! Setuid and setgid bits and capabilities: whoever changes what a file holds, or whose it is, takes them away.
+//! Clears setuid, setgid and capabilities when a file's content or owner changes.
 //!
-//! The kernel leaves this to us (`FUSE_HANDLE_KILLPRIV_V2`). If it saw to it itself it would ask for `security.capability`
-//! before every single write, and for the attributes before every change of an owner.
+//! The kernel leaves this to the mount (`FUSE_HANDLE_KILLPRIV_V2`). Otherwise it would request `security.capability`
+//! before every write, and the attributes before every chown.
 
 use super::attrs::{SetAttr, SetTime};
 use crate::Fs;
@@ -10,11 +10,11 @@ use kfs_client::Patience;
 use proto::message::{Attr, FileKind, Refusal, Rights};
 
 const SETUID: u32 = 0o4000;
-/// Together they are a setgid bit; without the second one the first means nothing to whoever runs the file.
+/// Setgid and group execute. Without the latter, setgid has no effect on execution.
 const SETGID_EXECUTABLE: u32 = 0o2010;
 const SETGID: u32 = 0o2000;
 
-/// The mode without what makes its file more than what it holds.
+/// Clears the mode bits that give an executable privileges.
 fn without_setid(mode: u32) -> u32 {
     let setgid = if mode & SETGID_EXECUTABLE == SETGID_EXECUTABLE { SETGID } else { 0 };
     mode & !(SETUID | setgid)
@@ -25,7 +25,7 @@ pub(super) fn has_capability(attr: &Attr) -> bool {
 }
 
 impl SetAttr {
-    /// Whether only an inode's owner may do this. Times of now may be set by whoever may write.
+    /// Whether only the inode's owner may make this change. Write access suffices to set the times to now.
     pub fn is_owners(&self) -> bool {
         let is_explicit = |time: Option<SetTime>| matches!(time, Some(SetTime::At(_)));
         let is_owner = self.mode.is_some() || self.uid.is_some() || self.gid.is_some();
@@ -34,8 +34,8 @@ impl SetAttr {
 }
 
 impl Fs {
-    /// Fails unless this user owns the inode, or `acts_as_owner`. The kernel has judged by what it knew when the file was opened, and
-    /// another mount may have taken it from them since.
+    /// Fails unless `uid` owns the inode or `acts_as_owner` returns true. The kernel has checked attributes from the
+    /// time of the open, and another mount may have changed the owner since.
     pub async fn is_owner(
         &self,
         ino: u64,
@@ -49,7 +49,7 @@ impl Fs {
             return Ok(());
         }
         let attr = self.volume(ino).meta().attr(ino, timeout).await?;
-        // Kernels before Linux 5.11 take these bits away themselves, in the name of who writes.
+        // Before Linux 5.11, the kernel clears these bits with a setattr on behalf of the writer.
         let clears_setid =
             set.mode.is_some_and(|mode| mode != attr.mode && mode | attr.mode & (SETUID | SETGID) == attr.mode);
         if self.shown_uid(attr.uid) == uid || clears_setid || acts_as_owner() {
@@ -58,15 +58,15 @@ impl Fs {
         Err(FsError::refused(Refusal::NotPermitted))
     }
 
-    /// Whether a write to this file, which is open, may have to take something from it first: [`Fs::disarm`].
+    /// Whether an open file may have setuid, setgid or capabilities, so that a write needs [`Fs::disarm`] first.
     pub fn is_armed(&self, ino: u64) -> bool {
         let ino = self.ino(ino);
         let known = self.volume(ino).meta().last_attr(ino);
         known.is_none_or(|attr| attr.mode & (SETUID | SETGID) != 0 || has_capability(&attr))
     }
 
-    /// Takes from a file what a change of its content takes. `keeps_setid` says whether whoever changes it may keep
-    /// setuid and setgid bits; a capability always goes.
+    /// Clears a file's privileges before its content changes. `keeps_setid` returns whether the caller may keep setuid
+    /// and setgid. Capabilities are always removed.
     pub async fn disarm(
         &self,
         ino: u64,
@@ -93,13 +93,13 @@ impl Fs {
             return Ok(());
         }
         self.setattr(ino, SetAttr { mode: Some(mode), ..SetAttr::default() }, timeout).await?;
-        // The kernel learns nothing from the answer to a write.
+        // The reply to a write carries no attributes, so the kernel would keep the old mode.
         self.inner.kernel.attributes_changed(self.ino(ino));
         Ok(())
     }
 
-    /// A change of attributes with what it takes along: one of the owners always, and one that changes nothing is
-    /// one that keeps both; one of the size as writing does. The kernel takes capabilities itself.
+    /// Extends a setattr to clear setuid and setgid. A chown always clears them, and an empty `set` is `chown(-1, -1)`.
+    /// A truncation clears them as a write does. The kernel removes capabilities itself.
     pub async fn disarming(
         &self,
         ino: u64,

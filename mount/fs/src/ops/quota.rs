@@ -1,10 +1,10 @@
-//! Room under a quota: what a write does that finds none, or a create.
+//! Handles writes and creates that have no quota reservation.
 //!
-//! The server is asked for it. If it has not enough, what is written here is sent first, since content
-//! that lies over other content gives room back; the others are asked for theirs, for a
-//! while. What is then left is written, and after that `EDQUOT` comes at the write; `ENOSPC` if the server's disk is full. Writing over
-//! what is there adds nothing and must go on in a full namespace: such a write goes through
-//! to the server, which knows what it adds, and is answered with its answer.
+//! The mount requests a reservation. If too little is free, it sends its buffered writes, because overwrites release
+//! quota, and retries briefly while other sessions return their reservations. It then writes as much as fits. Further
+//! writes fail with `EDQUOT`, or `ENOSPC` if the server's disk is full.
+//!
+//! Overwriting must work in a full namespace. Such a write waits for the server, which knows how much it adds.
 
 use crate::Fs;
 use crate::error::FsError;
@@ -17,15 +17,15 @@ use proto::chunk::INLINE_BYTES;
 use proto::message::{Refusal, Resource};
 use std::time::Duration;
 
-/// Between askings while others may give room back: first, and at most; 1.3 s together.
+/// The backoff while other sessions may return reservations; 1.3 s in total.
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(20);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(640);
 
-/// What was found for a write.
+/// How a write without a reservation can proceed.
 pub(super) enum QuotaOutcome {
-    /// Room for as much as it says, at most all of it.
+    /// Quota is reserved for all or part of the write.
     Reserved(Room),
-    /// So much has been written through.
+    /// This many bytes were written directly to the server.
     Written(u32),
 }
 
@@ -49,17 +49,17 @@ impl Fs {
         }
     }
 
-    /// Room for an inode, if there is any.
+    /// Requests a quota reservation for one inode.
     pub(super) async fn reserve_inode(&self, dir: Ino, timeout: &Patience) -> Result<InodeReservation, FsError> {
         match self.reserve_exactly(dir, Resource::Inodes, 1, timeout).await {
             Ok(reservation) => Ok(reservation.map_or(InodeReservation::Missing, InodeReservation::Found)),
-            // Where the name is taken, that is what the program is to be told.
+            // Try the create anyway: if the name exists, the program must get `EEXIST`.
             Err(error) if error.is(Refusal::NoSpace) => Ok(InodeReservation::Missing),
             Err(error) => Err(error),
         }
     }
 
-    /// As much room as is asked for, or none.
+    /// Reserves the full `amount` of quota, or nothing.
     async fn reserve_exactly(
         &self,
         ino: Ino,
@@ -94,7 +94,7 @@ impl Fs {
         }
     }
 
-    /// Writes over what a file has, as far as that adds nothing that does not fit: says how much that is.
+    /// Overwrites existing content without a reservation, as far as the quota allows. Returns the bytes written.
     async fn overwrite(
         &self,
         handle: &FileHandle,
@@ -112,7 +112,7 @@ impl Fs {
                 Ok(all) if all == part.len() => written += all,
                 Ok(some) => return Ok((written + some) as u32),
                 Err(error) if error.is(Refusal::QuotaExceeded) => break,
-                // What has been written is not to be lost sight of.
+                // Report a short write, because an error would hide the bytes already written.
                 Err(_) if written > 0 => break,
                 Err(error) => return Err(error),
             }
@@ -120,8 +120,8 @@ impl Fs {
         Ok(written as u32)
     }
 
-    /// Writes all of it through, or else as far as the file has content. With the little room that is left that would take a
-    /// round for each few bytes, since what is written over gives it back each time.
+    /// Writes all of `data` directly to the server, or else the part before the next hole. Reserving the little quota
+    /// that is left would take a round trip per few bytes, because each overwrite releases it again.
     async fn write_what_fits(
         &self,
         handle: &FileHandle,

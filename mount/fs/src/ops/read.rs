@@ -8,7 +8,7 @@ use proto::message::View;
 use std::pin::pin;
 use std::time::Duration;
 
-/// After these times a file is looked at anew whose content was not there.
+/// The delays before retrying a read whose chunk was missing.
 const RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(20), Duration::from_millis(200), Duration::from_millis(1000)];
 
@@ -17,7 +17,7 @@ impl Fs {
     pub async fn read(&self, handle: u64, offset: u64, len: u32, timeout: &Patience) -> Result<Bytes, FsError> {
         for wait in RETRY_DELAYS {
             match self.read_once(handle, offset, len, timeout).await {
-                // Another mount has just replaced it, or it was merged with others, which nobody is told.
+                // Another mount has just replaced the chunk, or a merge has, which sends no invalidation.
                 Err(FsError::Call(CallError::ChunkMissing { .. })) => {
                     let ino = self.inner.handles.file(handle)?.ino();
                     self.volume(ino).meta().forget_extents(ino);
@@ -30,8 +30,8 @@ impl Fs {
         self.confirm_locks(handle, data, timeout).await
     }
 
-    /// What was read under a lock is given to the program only while that is sure to be held: an answer that comes late
-    /// may be older than the session's end, which the next one tells; or it may be of the next session.
+    /// Returns data read under a lock only once the lock is confirmed. A late reply may predate the end of the session,
+    /// which only the next reply reveals, or may belong to the next session.
     async fn confirm_locks(&self, handle: u64, data: Bytes, timeout: &Patience) -> Result<Bytes, FsError> {
         let handle = self.inner.handles.file(handle)?;
         let volume = self.volume(handle.ino());

@@ -1,4 +1,4 @@
-//! Operations on an inode that another client removes or replaces while a program is on its way to it.
+//! Operations on an inode that another client removes or replaces between a program's lookup and its call.
 
 use super::{OpenHow, Opened, SetAttr, SetTime, Stat};
 use crate::Fs;

@@ -1,4 +1,4 @@
-//! What a mount needs to serve several filesystems side by side.
+//! Lets one mount serve several filesystems, such as the home and its shares.
 
 use super::Handles;
 use crate::context::call;

@@ -1,7 +1,7 @@
-//! How full the namespace is. No promise covers that, so it is asked for, and an answer is repeated for a moment.
+//! Reports the namespace's usage. No lease covers it, so it is fetched from the server and cached briefly.
 //!
-//! find, du, rm and grep ask too, about one of the first directories that they list: they want to know what kind of filesystem it
-//! is on (gnulib's fts). Without a quota they are told what was known last, and wait for nothing.
+//! find, du, rm and grep call statfs early in a tree walk, only to learn the filesystem type (gnulib's fts). Without a
+//! quota, they get the last known values at once.
 
 use crate::Fs;
 use crate::error::FsError;
@@ -12,10 +12,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long one answer is repeated.
+/// How long a statfs reply is reused.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// Who asks within this time after listing a directory that is still open goes through a tree.
+/// A statfs this soon after reading a directory that is still open counts as part of a tree walk.
 const LISTED_WITHIN: Duration = Duration::from_secs(5);
 
 /// How full the namespace is.
@@ -40,15 +40,15 @@ pub struct LastStatfs(Mutex<CachedStatfs>);
 #[derive(Default)]
 struct CachedStatfs {
     value: Option<Statfs>,
-    /// When somebody who had waited was told.
+    /// The time of the last reply that a caller waited for.
     fetched_at: Option<Instant>,
-    /// It is being asked for, and nobody waits.
+    /// Whether a background request is in flight.
     is_prefetching: bool,
 }
 
 impl Fs {
-    /// How full the namespace is. Without a quota one answer is repeated for a second; so is the last one while the server is away,
-    /// for whoever asks of every mount on the machine.
+    /// The namespace's usage. Without a quota, a reply is reused for a second. The last reply is also used while the
+    /// server is unreachable, so programs that query every mount do not hang.
     pub async fn statfs(&self, timeout: &Patience) -> Result<Statfs, FsError> {
         self.client().free_unused();
         let is_fresh = self.last_statfs().fetched_at.is_some_and(|when| when.elapsed() < CACHE_TTL);
@@ -64,11 +64,12 @@ impl Fs {
             Ok(statfs)
         };
         let is_known = self.last_statfs().value.is_some();
-        // df leaves out what has no size.
+        // The default has size 0, so df omits the mount.
         volume.context().or_fallback(request, is_known, || self.last_statfs().value.unwrap_or_default()).await
     }
 
-    /// The same for who asks about an inode, which may be a directory that is being listed, or stand in one.
+    /// [`Fs::statfs`] for an inode. If the inode or its parent is being listed, may return the last values without
+    /// waiting.
     pub async fn statfs_at(&self, ino: u64, timeout: &Patience) -> Result<Statfs, FsError> {
         let ino = self.ino(ino);
         let mut dirs = std::iter::once(ino).chain(self.volume(ino).meta().parent(ino));
@@ -81,7 +82,7 @@ impl Fs {
         }
     }
 
-    /// Finds out how full the namespace is for the next one who goes through a tree.
+    /// Refreshes the cached usage in the background, for the next tree walk.
     pub fn ask_statfs_ahead(&self) {
         if std::mem::replace(&mut self.last_statfs().is_prefetching, true) {
             return;
@@ -94,14 +95,14 @@ impl Fs {
         });
     }
 
-    /// What was told last, unless there is a limit: then programs go by the rest.
+    /// The last known usage. `None` under a quota, because programs then rely on the free space.
     fn known_statfs(&self) -> Option<Statfs> {
         let is_limited = Resource::ALL.into_iter().any(|of| self.client().is_limited(of));
         self.last_statfs().value.filter(|_| !is_limited)
     }
 
     fn last_statfs(&self) -> MutexGuard<'_, CachedStatfs> {
-        // Each step leaves it whole.
+        // Poisoning is harmless: every update leaves the state consistent.
         self.inner.statfs.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -12,15 +12,15 @@ use proto::planted::{Bug, planted};
 use std::time::Duration;
 
 impl Fs {
-    /// close(): waits until what was written is answered for, or under a delegation in the stream, bounded even where
-    /// everything else waits for ever.
+    /// close(2): waits until the file's writes are acknowledged, or submitted under a delegation. The wait is bounded
+    /// even on a mount whose other calls wait for ever.
     pub async fn flush(&self, handle: u64, timeout: &Patience) -> Result<(), FsError> {
         self.flush_interruptibly(handle, timeout, &Patience::for_ever()).await
     }
 
-    /// The same for a caller that may exit meanwhile: then it waits only until the requests are in the stream, and so
-    /// in the journal, which large content is once it is uploaded. If `parting` is interrupted it waits no more; what
-    /// is not there yet is sent all the same, but no journal has it.
+    /// [`Fs::flush`] for a caller that may exit meanwhile. After an interrupt it waits only until the requests are
+    /// submitted and so journaled, which for large content follows the upload. If `exit_timeout` is interrupted too,
+    /// the remaining data is still sent, but no journal has it.
     pub(super) async fn flush_interruptibly(
         &self,
         handle: u64,
@@ -46,7 +46,8 @@ impl Fs {
         }
     }
 
-    /// Waits until everything written is as safe as the cluster makes it: in the log under delegations, or answered for.
+    /// Waits until the file's writes are as durable as the cluster allows: stored in Kafka under a delegation, or
+    /// acknowledged by the server.
     pub async fn fsync(&self, handle: u64, timeout: &Patience) -> Result<(), FsError> {
         let handle = self.inner.handles.file(handle)?;
         let volume = self.volume(handle.ino());
@@ -61,8 +62,8 @@ impl Fs {
         Ok(volume.client().sync(timeout).await?)
     }
 
-    /// Directories are changed by requests that have been answered, but for what was answered here. Fails, once for each that is
-    /// open, if any of that was refused after all.
+    /// Makes locally completed changes durable; all other changes to a directory are acknowledged already. Fails once
+    /// per handle if the server has refused a change in this directory.
     pub async fn fsyncdir(&self, handle: u64, timeout: &Patience) -> Result<(), FsError> {
         let handle = self.inner.handles.dir(handle)?;
         let volume = self.volume(handle.dir);
@@ -113,8 +114,8 @@ impl Fs {
         !self.root_volume().writer().all_files().is_empty()
     }
 
-    /// Everything written so far, by anyone, is answered for, within `limit`. Gives the first failure; the program that has the
-    /// file open is told of its own all the same.
+    /// Waits up to `limit` until all writes and changes so far are acknowledged. Returns the first write-back error,
+    /// which the file's open handles still report too.
     pub async fn sync_all(&self, limit: Duration) -> Result<(), FsError> {
         let timeout = self.client().patience().at_most(limit);
         let volume = self.root_volume();

@@ -17,8 +17,8 @@ const RECENT_REPLY: Duration = Duration::from_millis(250);
 const FIRST_WRITE_BYTES: usize = 1 << 20;
 
 impl Fs {
-    /// Empties a file that has just been opened, and makes the other changes in `set`. After an error nothing has changed.
-    /// Other mounts see the result once the file is closed, at the latest.
+    /// Empties a file that has just been opened, and makes the other changes in `set`. After an error nothing has
+    /// changed. Other mounts see the result once the file is closed, at the latest.
     pub async fn truncate_on_open(&self, ino: u64, set: SetAttr, timeout: &Patience) -> Result<Stat, FsError> {
         let (set, volume) = (SetAttr { size: Some(0), ..set }, self.volume(self.ino(ino)));
         let Some(file) = volume.writer().file(self.ino(ino)) else { return self.setattr(ino, set, timeout).await };
@@ -50,7 +50,7 @@ impl Fs {
             return Ok(());
         }
         if client.take_room(Resource::Bytes, FIRST_WRITE_BYTES).is_none() {
-            // The room stays reserved for the write. A refusal is a reply too, and the truncation may free enough.
+            // The quota stays reserved for the write. A refusal is a reply too, and the truncation may free enough.
             if let Err(error) = client.ask_for_room(Resource::Bytes, FIRST_WRITE_BYTES, true, timeout).await
                 && error.refusal().is_none()
             {

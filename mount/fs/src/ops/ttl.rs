@@ -7,8 +7,8 @@ use proto::Name;
 use proto::message::Promise;
 use std::time::Duration;
 
-/// Says how long the kernel may keep what an operation has found. It does only where the mount is told before anyone
-/// else changes it.
+/// Computes how long the kernel may cache an operation's results. The TTL is zero unless this mount is notified before
+/// another client changes them.
 pub struct KernelTtl {
     fs: Fs,
     since: Since,
@@ -20,7 +20,7 @@ impl KernelTtl {
         KernelTtl { caches_names: !condition, ..self }
     }
 
-    /// An inode's attributes.
+    /// The TTL of an inode's attributes.
     pub fn attributes(&self, stat: &Stat) -> Duration {
         let ino = self.fs.ino(stat.ino);
         let volume = self.fs.volume(ino);
@@ -32,12 +32,12 @@ impl KernelTtl {
         client.shown().attributes(client.promises(), self.since, covering, ino)
     }
 
-    /// Both, where the kernel is told of one time only.
+    /// The TTL of a name and its attributes, for replies that carry only one TTL.
     pub fn entry(&self, dir: u64, name: &[u8], stat: &Stat) -> Duration {
         self.name(dir, name).min(self.attributes(stat))
     }
 
-    /// What a name in a directory is, or that it is absent.
+    /// The TTL of a directory entry, or of its absence.
     pub fn name(&self, dir: u64, name: &[u8]) -> Duration {
         let (dir, Ok(name)) = (self.fs.ino(dir), Name::new(name)) else { return Duration::ZERO };
         let volume = self.fs.volume(dir);
@@ -52,7 +52,7 @@ impl KernelTtl {
 }
 
 impl Fs {
-    /// To be taken before an operation looks at anything: what it finds may then be kept by the kernel as long as that says.
+    /// Returns the source of TTLs for an operation's results. Call it before the operation reads anything.
     pub fn showing(&self) -> KernelTtl {
         KernelTtl { fs: self.clone(), since: self.client().shown().since(), caches_names: true }
     }

@@ -1,4 +1,4 @@
-//! What has not reached the server, in words: for `kfs status`, and for a mount that ends before it has sent everything.
+//! Describes unacknowledged changes, for `kfs status` and for a mount that ends before it has sent everything.
 
 use crate::Fs;
 use kfs_client::{Unanswered, describe, describe_inode};
@@ -8,15 +8,15 @@ use serde::Serialize;
 use std::fmt;
 use std::path::PathBuf;
 
-/// Changes that are told one by one, at most; of the others only their number is.
+/// The most changes described individually. The rest are only counted.
 const MAX_LISTED: usize = 10;
 
-/// Something that the server has not answered for.
+/// A change that the server has not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Unsent {
-    /// In words, with paths below the mount.
+    /// A description for the user, with paths relative to the mount.
     pub what: String,
-    /// The journal has it, for the next mount to send.
+    /// Whether the journal has the change, so that the next mount replays it.
     pub is_kept: bool,
 }
 
@@ -31,7 +31,7 @@ impl fmt::Display for Unsent {
 }
 
 impl Fs {
-    /// What the server has not answered for, the oldest first, and behind that what was written and is in no request yet.
+    /// The unacknowledged requests, oldest first, followed by buffered writes that are in no request yet.
     pub fn unsent(&self) -> Vec<Unsent> {
         let volume = self.root_volume();
         let path_of = |ino: Ino| volume.meta().last_path(self.inner.root, ino);
@@ -44,7 +44,7 @@ impl Fs {
         describe_unsent(&changes, &written, path_of)
     }
 
-    /// Bytes written and not yet answered for.
+    /// The bytes written and not yet acknowledged.
     pub fn dirty_bytes(&self) -> usize {
         let pending = self.root_volume().writer().all_files().into_iter().filter_map(|file| file.pending());
         pending.map(|pending| pending.bytes as usize).sum()

@@ -1,5 +1,5 @@
-//! What others change while it is in use here: caches need no telling (their
-//! promise is over), but the kernel's pages do.
+//! Invalidates the kernel's pages when other clients change files. The mount's own caches need no action, because their
+//! entries end with the lease.
 
 use crate::Fs;
 use kfs_client::Invalidation;
@@ -10,7 +10,7 @@ use tokio::sync::broadcast::error::RecvError;
 impl Fs {
     pub(crate) fn watch_invalidations(&self) {
         let mut invalidations = self.client().invalidations();
-        // Weak: a filesystem that nobody uses any more ends.
+        // A weak reference, so that this task does not keep an unused filesystem alive.
         let inner = Arc::downgrade(&self.inner);
         proto::task::spawn_on(self.root_volume().context().runtime(), async move {
             loop {

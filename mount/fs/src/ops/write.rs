@@ -7,19 +7,19 @@ use crate::write::{FileHandle, WriteAttempt};
 use kfs_client::{CallError, Patience};
 use tokio::time::Instant;
 
-/// What the kernel says of a write: its program may have changed that since the file was opened.
+/// The flags of one write. The program may have changed them since the open.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WriteHow {
-    /// To the file's end, whatever the offset. What was written through a mapping stands where it was mapped, however the file
-    /// was opened.
+    /// Write at the end of the file, ignoring the offset. Never set for writes from a memory mapping, even with
+    /// `O_APPEND`.
     pub appends: bool,
-    /// It is to be as safe as after an fsync. The kernel sees to that itself, but not past its pages.
+    /// The write must be as durable as after an fsync. The kernel sends that fsync itself, unless the handle bypasses
+    /// the page cache.
     pub syncs: bool,
 }
 
 impl Fs {
-    /// Writes from the thread that asks, if nothing has to be waited for; `None`
-    /// says that it has to.
+    /// Buffers a write on the calling thread. Returns `None` if the write would have to wait.
     pub fn write_now(&self, handle: u64, offset: u64, data: &[u8], how: WriteHow) -> Result<Option<u32>, FsError> {
         let handle = self.inner.handles.file(handle)?;
         if (how.syncs && handle.bypasses()) || self.client().has_bwlimit() {
@@ -39,8 +39,8 @@ impl Fs {
         self.write_as(handle, offset, data, how, timeout).await
     }
 
-    /// Writes; waits for room in the buffer, and under the quota, if there is none. Where the quota leaves room for a part only,
-    /// that is written.
+    /// Writes, waiting for buffer space and a quota reservation if necessary. The write is short if only a part fits
+    /// the quota.
     pub async fn write_as(
         &self,
         number: u64,
@@ -71,7 +71,7 @@ impl Fs {
         loop {
             let freed = volume.writer().buffer_freed();
             tokio::pin!(freed);
-            // Registered before looking, so that no release in between is missed.
+            // Register before the attempt, so that no release of buffer space is missed.
             freed.as_mut().enable();
             let locked_in = volume.locks().session_for_write(handle)?;
             match volume.writer().try_write(handle, locked_in, (offset, appends), data, end, &mut reservation)? {
@@ -94,7 +94,7 @@ impl Fs {
                 }
             }
             volume.writer().free_buffer();
-            // The file may have another end by then.
+            // The file's size may change during the wait.
             end = None;
             match timeout.wait_for_content(freed, volume.client().gone_up()).await {
                 Ok(()) => {}

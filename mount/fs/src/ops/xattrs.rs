@@ -1,5 +1,5 @@
-//! Extended attributes. All of an inode's come with one answer and are kept
-//! together; most inodes have none, which their attributes already say.
+//! Extended attributes. One reply brings all those of an inode, and they are cached together. Most inodes have none,
+//! which `Attr::has_xattrs` shows without a request.
 
 use super::acls::{acl_kind, acl_name};
 use super::privileges::has_capability;
@@ -12,11 +12,11 @@ use proto::Ino;
 use proto::message::{AclKind, Refusal, Rights, Upload, XattrHow};
 use std::pin::pin;
 
-/// What attributes' names may begin with, beside the two of access control lists: as ext4 has it.
+/// The allowed name prefixes, as on ext4. The two ACL names are handled separately.
 const NAMESPACES: [&[u8]; 3] = [b"user.", b"trusted.", b"security."];
 const TRUSTED: &[u8] = b"trusted.";
 
-/// A file's label. Where the kernel uses labels it answers for them itself, so who asks here has none to expect.
+/// With SELinux enabled the kernel serves this attribute itself, so a request that reaches the mount expects no label.
 const SELINUX_LABEL: &[u8] = b"security.selinux";
 
 impl Fs {
@@ -26,7 +26,7 @@ impl Fs {
         }
         check_name(name)?;
         let ino = self.ino(ino);
-        // The kernel asks this one before it takes it away, whatever became of the promise.
+        // The kernel reads this attribute before it clears capabilities. Use the last attributes, even without a lease.
         if name == Rights::CAPABILITY
             && (ino.namespace().is_share() || !has_capability(&self.last_or_fetch_attr(ino, timeout).await?))
         {
@@ -35,13 +35,13 @@ impl Fs {
         let xattrs = self.xattrs(ino, timeout).await?;
         match xattrs.iter().find(|(n, _)| n == name) {
             Some((_, value)) => Ok(value.clone()),
-            // Then `ls -l` asks of no other file.
+            // After this error, `ls -l` stops requesting labels for other files.
             None if name == SELINUX_LABEL => Err(FsError::Unsupported("reading an unset SELinux label")),
             None => Err(FsError::NoAttribute),
         }
     }
 
-    /// The names, each with a NUL behind it; those in `trusted.` only if asked for.
+    /// The NUL-terminated names of the extended attributes. Includes `trusted.*` only with `trusted`.
     pub async fn listxattr(&self, ino: u64, trusted: bool, timeout: &Patience) -> Result<Vec<u8>, FsError> {
         let ino = self.ino(ino);
         let xattrs = self.xattrs(ino, timeout).await?;
@@ -59,7 +59,7 @@ impl Fs {
         Ok(names)
     }
 
-    /// An access control list goes by [`Fs::set_acl`].
+    /// Sets an extended attribute. For an ACL, use [`Fs::set_acl`].
     pub async fn setxattr(
         &self,
         ino: u64,
@@ -128,7 +128,7 @@ pub(super) fn is_listed(name: &[u8], trusted: bool) -> bool {
     trusted || !name.starts_with(TRUSTED)
 }
 
-/// Whether an attribute may have this name at all.
+/// Fails unless the name has a supported prefix and something after it.
 fn check_name(name: &[u8]) -> Result<(), FsError> {
     match NAMESPACES.into_iter().find_map(|namespace| name.strip_prefix(namespace)) {
         Some(b"") => Err(FsError::BadFlags),
