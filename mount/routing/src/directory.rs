@@ -20,7 +20,7 @@ pub fn is_virtual(ino: u64) -> bool {
     ino != ROOT && Ino(ino).namespace().0 == 0
 }
 
-/// The link to [`TOP`] from `depth` directories below the root, where [`TOP`] is called `top_name`.
+/// The link to [`SHARED_DIR`] from `depth` directories below the root, where it is called `shared_dir_name`.
 pub fn link(depth: u64, shared_dir_name: &str) -> u64 {
     FIRST_LINK + 2 * depth + u64::from(shared_dir_name == ALIAS)
 }

@@ -45,7 +45,8 @@ impl ShareDirs {
         self.links.last_at(dir, name).is_some()
     }
 
-    /// Like any directory, a share's keeps its name during an outage. Otherwise the kernel would detach what is below it.
+    /// Like any directory, a share's keeps its name during an outage. Otherwise the kernel would detach what is below
+    /// it.
     pub async fn or_last_known(
         &self,
         (dir, name): Place<'_>,

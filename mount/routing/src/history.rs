@@ -34,7 +34,7 @@ pub const HISTORY_DIR: &[u8] = b".kfs-history";
 const ATTRS_BYTES: usize = 4 << 20;
 /// Names that a listing resolves at once.
 const RESOLVE_BATCH: usize = 32;
-/// Downloads tell readers apart by handle, so these stay clear of the live ones.
+/// Downloads tell readers apart by handle, so history handles must not collide with those of live files.
 const FIRST_HANDLE: u64 = 1 << 62;
 /// The upper half of the numbers that JavaScript represents exactly.
 const FIRST_VERSION_NUMBER: u64 = 1 << 52;
@@ -128,7 +128,7 @@ impl HistoryDirs {
         let owners = node.live.config().owners;
         let Some(state) = &node.view.state else {
             let live = node.live.getattr(node.view.live_dir, timeout).await?;
-            // A plain user's mount shows only what that user may read anyway.
+            // An unprivileged mount shows only what its user may read anyway.
             let uid = if owners.keep_numbers { live.uid } else { owners.uid };
             return Ok((Stat { ino: number, mode: 0o500, uid, nlink: 1, covering: None, ..live }, Duration::ZERO));
         };

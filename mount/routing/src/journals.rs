@@ -11,7 +11,8 @@ use tokio::task::spawn_blocking;
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Opens a share with the home client's journal settings. Left journals are replayed first, even if it keeps none.
+/// Opens a share with the home client's journal settings. Journals of earlier mounts are replayed first, even if this
+/// mount keeps no journal.
 pub async fn open(home: &Client, share: &ShareInfo, journals: Option<&JournalConfig>) -> Result<Client, AccountError> {
     if let (None, Some(journals)) = (home.journal_config(), journals) {
         settle(home, share, journals).await?;
@@ -61,7 +62,7 @@ async fn list_unheld(dir: PathBuf) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// Replays a share's left journals. For a former member, saves their changes as conflicts.
+/// Replays the journals that earlier mounts left for a share. For a former member, saves their changes as conflicts.
 pub async fn settle(home: &Client, share: &ShareInfo, journals: &JournalConfig) -> Result<(), AccountError> {
     let (keys, client, config, is_former) =
         (home.share_keys(share)?, home.clone(), journals.clone(), share.role.is_none());

@@ -105,7 +105,7 @@ impl Router {
             .ok_or(RouteError::ReadOnly)
     }
 
-    /// For a rename, link or copy.
+    /// The filesystem for a rename, link or copy. Both inodes must be in one namespace.
     pub fn writable_from(&self, from: u64, to: u64) -> Result<Fs, RouteError> {
         let fs = self.writable(to)?;
         if self.namespace(from) == self.namespace(to) { Ok(fs) } else { Err(RouteError::CrossShare) }
@@ -328,7 +328,7 @@ impl Router {
         Ok(entries)
     }
 
-    /// A failed lookup would end the name in the kernel, so during an outage only the calls after it fail.
+    /// A failed lookup would make the kernel drop the entry, so during an outage only the calls after it fail.
     async fn open_share_dir(&self, last: Stat, timeout: &Patience) -> Result<(Stat, Duration), FsError> {
         let current = tokio::select! {
             biased;

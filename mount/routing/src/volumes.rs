@@ -22,12 +22,12 @@ use tokio::time::{Instant, sleep, timeout};
 /// After this long, a lookup uses the last list of shares.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
-/// Each open share has a session, a journal and a metadata cache. So many stay open for [`LONG_IDLE`].
+/// Each open share has a session, a journal and a metadata cache. Only this many stay open for [`LONG_IDLE`].
 const KEPT_OPEN: usize = 8;
 const LONG_IDLE: Duration = Duration::from_secs(600);
 /// Longer than the kernel caches names and attributes.
 const SHORT_IDLE: Duration = Duration::from_secs(3);
-/// With `offline_reads`, so many shares with cached names stay open however long they are idle.
+/// With `offline_reads`, this many shares with cached names stay open however long they are idle.
 const KEPT_FOR_OFFLINE: usize = 128;
 const SETID_BITS: u32 = 0o6000;
 
@@ -35,7 +35,7 @@ pub struct Volumes {
     root: Fs,
     /// See [`Volumes::home_fs`].
     home_fs: OnceCell<Fs>,
-    /// Where left journals are, even if this mount keeps none.
+    /// The location of earlier mounts' journals, set even if this mount keeps no journal.
     journals: Option<JournalConfig>,
     kernel: OnceLock<Arc<dyn Kernel>>,
     shares: Mutex<Arc<[ShareInfo]>>,
@@ -51,7 +51,7 @@ pub struct Volumes {
 
 #[derive(Default)]
 struct Slot {
-    /// With the time of its last use.
+    /// The share's filesystem and the time of its last use.
     open: Option<(Fs, Instant)>,
     /// Held while the share opens or closes.
     gate: Arc<tokio::sync::Mutex<()>>,

@@ -1,7 +1,7 @@
 //! Chooses the one link per share that appears as its directory. It does no I/O.
 //!
-//! The primary link wins, or else the oldest. A link that has lost stays a symlink, so it does not change its type during
-//! an `rm -r`.
+//! The primary link wins, or else the oldest. A link that has lost stays a symlink, so it does not change its type
+//! during an `rm -r`.
 
 use kfs_engines::remote::place::PRIMARY_LINK_MODE;
 use kfs_fs::Stat;

@@ -22,7 +22,7 @@ const MAX_DANGLING: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 pub struct Links {
     volumes: Arc<Volumes>,
     choices: Mutex<Choices>,
-    /// Held while a choice changes.
+    /// Held while a share's chosen link changes.
     change_lock: tokio::sync::Mutex<()>,
     /// The shares for which a search has found no link.
     missed: Mutex<BTreeMap<NamespaceId, SearchRange>>,

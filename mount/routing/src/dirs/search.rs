@@ -28,7 +28,7 @@ pub struct Search<'a> {
     /// Directories, each with the offset of its next page.
     queue: VecDeque<(u64, u64)>,
     has_skipped: bool,
-    /// With the position of its creation, which tells a link from its `cp -a` copy.
+    /// The best link per share, with the log position of its creation, which tells a link from its `cp -a` copy.
     best: BTreeMap<NamespaceId, (Link, Position)>,
 }
 
@@ -49,7 +49,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Returns whether that was enough.
+    /// Scans the nearest directories. Returns whether the search is finished.
     pub async fn scan_nearby(&mut self, timeout: &Patience) -> Result<bool, FsError> {
         let (mut rounds, mut entries) = (0, 0);
         while !self.is_done() && rounds < NEARBY_ROUNDS && entries < NEARBY_ENTRIES {

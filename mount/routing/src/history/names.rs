@@ -17,7 +17,8 @@ use tokio::time::Instant;
 
 const MAX_DAYS: usize = 1000;
 const INTERNAL_PREFIX: &str = "kfs-restore-";
-/// `yesterday` moves with the clock, but `cp -r` must see one tree. So a time keeps its state until it is this idle.
+/// `yesterday` moves with the clock, but `cp -r` must see one tree. So a time name resolves to the same state until it
+/// has been unused for this long.
 const HOLD_TIME: Duration = Duration::from_secs(10);
 const HELD_BYTES: usize = 1 << 20;
 
@@ -94,7 +95,7 @@ impl Names {
         }
     }
 
-    /// For a state that has expired.
+    /// Forgets the state held for a name, because it has expired from history.
     pub fn release(&self, live_dir: u64, name: &str) {
         lock(&self.0).remove(&(live_dir, name.to_owned()));
     }
@@ -118,7 +119,7 @@ impl Sources<'_> {
         Ok(names)
     }
 
-    /// The versions that a name can select, in order of preference. Readings with an [`Original`] apply to the home.
+    /// The versions that a name can select, in order of preference. Those with an [`Original`] apply to the home.
     fn interpretations(&self, name: &str) -> Vec<(When, Option<&Original>)> {
         let moment = Moment::from(name.to_owned());
         let (earlier, own) = (moment.in_home(), moment.for_client(self.live.client()));
@@ -134,7 +135,7 @@ impl Sources<'_> {
     }
 }
 
-/// `when` is a reading of `name`.
+/// Resolves `when`, one interpretation of `name`, to a mark.
 pub async fn find_mark(fs: &Fs, name: &str, when: &When, timeout: &Patience) -> Result<Option<Mark>, FsError> {
     let selector = Moment::from(name.to_owned()).selector(when);
     if is_recent(when) {

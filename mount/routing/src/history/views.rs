@@ -9,7 +9,7 @@ use proto::message::{Mark, When};
 use proto::{Ino, Name, NamespaceId};
 use std::sync::Arc;
 
-/// Twice the longest listing.
+/// Twice the number of entries in the longest listing of `.kfs-history`.
 const MAX_VIEWS: usize = 4096;
 /// Neighbouring inodes share a block of numbers, so a large tree needs few entries.
 const BLOCK_BITS: u32 = 8;
@@ -59,7 +59,7 @@ impl std::hash::Hash for SharePart {
 pub struct State {
     pub name: String,
     pub mark: Mark,
-    /// In the home, if the state is from before the folder was shared.
+    /// The view's top directory. It is in the home if the state is from before the folder was shared.
     pub root: Ino,
     /// Selects the same state in the shares below, if the mount shows them as directories.
     pub in_shares: Option<When>,
