@@ -1,11 +1,24 @@
-//! The filesystem as async functions, called by `fuse.rs`, the command line and tests.
+//! The filesystem of one namespace as async functions: names, handles, caches, reads, write-back and locks. The FUSE
+//! layer, the commands and tests call it; it needs no kernel.
 //!
-//! [`Fs`] is a facade: `ops` implements its methods on top of components that own their state.
-//! `tests/tidy` lists which component may call which.
+//! [`Fs`] is a facade: `ops` implements its methods on top of components that own their state. `tests/tidy` lists which
+//! component may call which.
 //!
+//! # Invariants
+//!
+//! * Cached metadata counts as current only under a valid lease. Methods named `last_*` or `stale_*` ignore leases.
+//! * A change completes locally only if delegations cover everything that it touches. Writes and `O_TRUNC` may also
+//!   return before the reply, and then `close` waits for it.
+//! * A write's reply updates the caches before its buffer is released, so a read always finds the data.
 //! * A cache hit never waits, so the calling thread can complete it with one poll.
-//! * The caller's [`Patience`] bounds every wait.
-//! * No mutex is held across an await.
+//! * The caller's `timeout` argument bounds every wait.
+//! * No blocking mutex is held across an await.
+//!
+//! # Read first
+//!
+//! * `volume.rs`: the components and how they are connected.
+//! * `meta/local.rs`: how a change completes under a delegation.
+//! * `write/writeback.rs`: the path of a write, from the buffer to the reply.
 
 mod chunks;
 mod context;
@@ -51,12 +64,12 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use volume::Volume;
 
-/// Who asks, for what the asker comes to own.
+/// The calling process's identity, which determines the owner of new inodes.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller {
     pub uid: u32,
     pub gid: u32,
-    /// Permission bits that it does not mean for what it makes.
+    /// Permission bits to clear on new inodes.
     pub umask: u32,
 }
 
@@ -68,7 +81,7 @@ pub struct Fs {
 
 struct Inner {
     root: Ino,
-    /// The root directory as it was when it was mounted.
+    /// The root directory's attributes at mount time.
     root_attr: Attr,
     volume: Volume,
     kernel: Arc<KernelCache>,
@@ -78,14 +91,13 @@ struct Inner {
 }
 
 impl Fs {
-    /// For work that goes on by itself and must not keep a filesystem that nobody uses any more.
+    /// Background tasks hold weak references, so that they do not keep an unused filesystem alive.
     fn upgrade(fs: &Weak<Inner>) -> Option<Fs> {
         fs.upgrade().map(|inner| Fs { inner })
     }
 
-    /// The filesystem below `path` of the client's namespace; an authenticated
-    /// look at that directory has succeeded when this returns. Must be called
-    /// inside a tokio runtime, which then runs its tasks.
+    /// Opens the filesystem rooted at `path` in the client's namespace. Success means that the server has accepted the
+    /// login and found the directory. Must be called inside a tokio runtime, which then runs the background tasks.
     pub async fn open_root(client: Client, config: FsConfig, path: &Path, timeout: &Patience) -> Result<Fs, FsError> {
         use std::os::unix::ffi::OsStrExt;
         let mut attr = entry(call(&client, View::Getattr { ino: client.root() }, timeout).await?, "getattr")?;
@@ -127,7 +139,7 @@ impl Fs {
         self.config().tier.as_deref()
     }
 
-    /// Where the kernel is told what it must not keep any longer; only the first one counts.
+    /// Sets the receiver of kernel cache invalidations. Only the first call has an effect.
     pub fn set_kernel(&self, kernel: Arc<dyn Kernel>) {
         self.inner.kernel.attach(kernel);
         let inner = Arc::downgrade(&self.inner);
@@ -163,7 +175,7 @@ impl Fs {
     }
 }
 
-/// The attributes that an answer consists of.
+/// Extracts the attributes from an `Entry` reply.
 fn entry(reply: Reply, op: &'static str) -> Result<Attr, FsError> {
     match reply.outcome {
         Outcome::Entry(attr) => Ok(attr),
