@@ -1,10 +1,9 @@
 //! Configuration of all programs, in one place.
 //!
 //! In rising order: `/etc/kfs/config.toml`, `kfs/config.toml` in the user's
-//! configuration directory (or only the file named by `--config` or `KFS_CONFIG`),
-//! the environment, the command line. Each of these is a layer of [`Options`];
-//! a later one replaces what it names and leaves the rest. What is wrong is named
-//! with its file, line and key.
+//! configuration directory (or only the file named by `--config` or `KFS_CONFIG`), the environment, the command line.
+//! Each source is a layer of [`Options`], and overrides only the settings that it contains. An error names its file,
+//! line and key.
 
 mod file;
 mod java;
@@ -30,7 +29,7 @@ pub const SYSTEM_FILE: &str = "/etc/kfs/config.toml";
 /// The property that carries `metrics` of `[server]`, because a new public field would break users of [`ServerOptions`].
 const SERVER_METRICS: &str = "kfs.server.metrics";
 
-/// One layer: whatever was said at one place. A program fills one from its flags.
+/// The settings from one source: a file, the environment or the command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Options {
     /// Only from the command line: read this file instead of the usual ones.
@@ -75,7 +74,7 @@ impl fmt::Debug for Properties {
     }
 }
 
-/// What holds after all layers.
+/// The effective configuration, after all layers are merged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// `HOST:PORT[,HOST:PORT...]`
@@ -106,17 +105,17 @@ pub struct ServerConfig {
 pub struct MountConfig {
     /// How long an operation waits for Kafka and the server. Default 30 s.
     pub timeout: Duration,
-    /// Wait for ever instead.
+    /// Ignores `timeout` and waits indefinitely.
     pub hard: bool,
     /// Bytes of content cached in memory. Default 256 MiB.
     pub cache: u64,
-    /// Where downloaded content is kept on disk, if it is.
+    /// The directory of the disk cache, if that is enabled.
     pub cache_dir: Option<PathBuf>,
-    /// Bytes of that. Default 4 GiB.
+    /// The size limit of the disk cache in bytes. Default 4 GiB.
     pub cache_dir_size: u64,
     /// Bytes that the journal may take; 0 switches it off. Default 256 MiB.
     pub journal: u64,
-    /// How long an unmount waits for what is pending. Default 60 s.
+    /// How long an unmount waits for unsent changes. Default 60 s.
     pub umount_timeout: Duration,
 }
 
@@ -147,7 +146,7 @@ impl Config {
         let mut files = Vec::new();
         match flags.config.as_ref().or(environment.config.as_ref()) {
             Some(named) => {
-                // Paths in it count from its directory, and a daemon leaves the caller's.
+                // Relative paths start at the file's directory, and a daemon changes its working directory.
                 let named = std::path::absolute(named)
                     .map_err(|error| ConfigError::Unreadable { file: named.clone(), reason: error.to_string() })?;
                 layers.replace_by(file::read(&named)?);
@@ -173,7 +172,7 @@ impl Config {
         Ok(layers.complete(files))
     }
 
-    /// The brokers, or how to name them.
+    /// The configured brokers. The error explains how to set them.
     pub fn brokers(&self) -> Result<&str, ConfigError> {
         self.brokers.as_deref().ok_or(ConfigError::Missing {
             what: "Kafka broker",
@@ -186,7 +185,7 @@ impl Config {
         self.kafka.0.get(SERVER_METRICS)?.parse().ok()
     }
 
-    /// What it takes to reach the cluster.
+    /// The settings for connecting to Kafka.
     pub fn kafka_settings(&self) -> Result<KafkaSettings, ConfigError> {
         Ok(KafkaSettings {
             brokers: self.brokers()?.to_owned(),
@@ -197,8 +196,7 @@ impl Config {
     }
 }
 
-/// A usual file that is absent, or closed to us (an administrator's, with a
-/// password), is passed over; a named one is not.
+/// A default file is skipped if it is missing or unreadable, such as an administrator's file with a password.
 fn is_there_for_us(file: &Path) -> bool {
     match std::fs::File::open(file) {
         Ok(_) => true,
@@ -209,7 +207,7 @@ fn is_there_for_us(file: &Path) -> bool {
 }
 
 impl Options {
-    /// Takes over everything that `later` says.
+    /// Overrides these settings with those that `later` contains.
     pub fn replace_by(&mut self, later: Options) {
         fn take<T>(mine: &mut Option<T>, later: Option<T>) {
             if later.is_some() {
@@ -221,7 +219,7 @@ impl Options {
         take(&mut self.brokers, brokers);
         take(&mut self.prefix, prefix);
         take(&mut self.user, user);
-        // The two ways to log in exclude each other, so a later one ends an earlier other.
+        // A password file and a credential exclude each other, so the later layer's choice wins.
         if password_file.is_some() != credential.is_some() {
             self.password_file = None;
             self.credential = None;
@@ -233,7 +231,7 @@ impl Options {
         take(&mut self.server.data, data);
         take(&mut self.server.key_file, key_file);
         let MountOptions { timeout, hard, cache, cache_dir, cache_dir_size, journal, umount_timeout } = mount;
-        // Who says how long to wait does not want to wait for ever.
+        // An explicit timeout cancels `hard` from an earlier layer.
         if timeout.is_some() {
             self.mount.hard = None;
         }
@@ -270,7 +268,7 @@ impl Options {
     }
 }
 
-/// Where the layers come from; tests have their own.
+/// The system file and the environment, which tests replace.
 struct Surroundings<'a> {
     system_file: &'a Path,
     variable: &'a dyn Fn(&str) -> Option<OsString>,

@@ -1,6 +1,4 @@
-//! The bus, seen narrowly: append, read from, trim. Real Kafka ([`kafka`]) and
-//! an in-memory log ([`memory`]) stand behind the same trait; Kafka's own types
-//! never leave [`kafka`].
+//! The log interface: append, read and trim. [`kafka`] and [`memory`] implement it.
 
 pub mod altered;
 #[doc(hidden)]
@@ -26,8 +24,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 numbered! {
-    /// The topics of a cluster. The number is part of what
-    /// a frame's seal binds, so it never changes its meaning.
+    /// The topics of a cluster. Frame encryption authenticates the number, so it must never change.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
     pub enum Topic {
         Requests = 1,
@@ -61,21 +58,20 @@ impl Topic {
         }
     }
 
-    /// Whether an acknowledged record must survive (acks=all, replicated), or
-    /// is soon worthless (acks=1, kept 10 minutes).
+    /// Durable topics use `acks=all`. Transient ones use `acks=1` and are kept for 10 minutes.
     pub fn is_durable(self) -> bool {
         matches!(self, Topic::Requests | Topic::Chunks)
     }
 
-    /// Whether records of up to 1 MB travel here; control and bulk traffic never
-    /// share a connection, since a broker handles one request a connection at a time.
+    /// Whether the topic carries file content, in records of up to 1 MB. Control and bulk traffic never share a
+    /// connection, because a broker handles each connection's requests one at a time.
     pub fn is_bulk(self) -> bool {
         matches!(self, Topic::Chunks | Topic::Bulk)
     }
 }
 
-/// Namespaces are spread over so many; every server has all of them. A simulator that runs very many clusters opens
-/// fewer, since what it looks for needs one or two.
+/// The number of partitions over which namespaces are spread. Every server reads all of them. Simulation builds use
+/// fewer, to start clusters faster.
 pub const REQUEST_PARTITIONS: u32 = if cfg!(kfs_few_partitions) { 2 } else { 16 };
 pub const REPLY_PARTITIONS: u32 = 64;
 
@@ -91,7 +87,7 @@ pub struct Record {
     pub offset: u64,
     /// Kafka's `LogAppendTime` in milliseconds since 1970; 0 where the broker has none.
     pub append_time_ms: i64,
-    /// Empty where Kafka keeps the offset for itself.
+    /// Empty for an offset that holds a Kafka transaction marker.
     pub value: Bytes,
 }
 
@@ -104,13 +100,13 @@ pub enum Start {
     End,
 }
 
-/// What a log cannot do, sorted by the caller's next move.
+/// The failures of a log, grouped by how the caller should react.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LogError {
-    /// Nobody answers; it may pass. Whether an append took effect is unknown.
+    /// Kafka is unavailable, and a retry may succeed. Whether an append took effect is unknown.
     #[error("{} at {brokers}: {reason}", outage_summary(.reason))]
     Unreachable { brokers: String, reason: String },
-    /// Kafka refused for good: authentication, authorisation, a wrong setting.
+    /// A permanent failure: authentication, authorisation or a wrong setting.
     #[error("Kafka refused to {tried}: {reason}")]
     Refused { tried: String, reason: String },
     #[error(
@@ -118,18 +114,17 @@ pub enum LogError {
          or prefix=), or create it with `kfs-server topics --create`"
     )]
     NoTopic { topic: String, partitions: u32 },
-    /// The log does not have the offset: trimmed, truncated or recreated. Where it has, the log was cut before it and has
-    /// grown again.
+    /// The offset was lost through trimming, truncation or recreation of the topic. If it lies within `first..next`,
+    /// the log was truncated and has grown again.
     #[error(
         "cannot continue reading {topic}/{partition} at offset {offset}: records were deleted or replaced (it has \
          {first}..{next})"
     )]
     OutOfRange { topic: String, partition: u32, offset: u64, first: u64, next: u64 },
-    /// The record was not stored, or stored at an offset that the broker did not
-    /// tell (a retried duplicate). It may be in the log all the same.
+    /// The broker did not confirm the record with an offset. The record may still be in the log.
     #[error("the append to {topic}/{partition} failed: {reason}")]
     NotAppended { topic: String, partition: u32, reason: String },
-    /// What came does not have its checksum, and is read again until it has.
+    /// A fetched batch failed its checksum. The consumer fetches it again until it is intact.
     #[error("received a corrupt record from {topics} ({reason}); retrying; if this persists, check the broker's disk")]
     Damaged { topics: String, reason: String },
     #[error("a record of {bytes} bytes is larger than {MAX_RECORD_BYTES}")]
@@ -156,17 +151,16 @@ pub type Appended = Pin<Box<dyn Future<Output = Result<u64, LogError>> + Send>>;
 
 /// An ordered, partitioned log.
 ///
-/// Appends to one partition from one `Log` take effect in the order of the
-/// calls, unless the broker or the way to it fails meanwhile: errors that may pass are
-/// retried inside, within the log's timeout, and such a retry can repeat a record or let a
-/// later one overtake it. So what must not be repeated or reordered is numbered.
+/// Appends to one partition from one `Log` take effect in call order, unless the broker or the network fails. The log
+/// retries transient errors within its timeout, and a retry can duplicate or reorder records. Callers that need order
+/// or uniqueness use sequence numbers.
 pub trait Log: Send + Sync + 'static {
     /// Queues the record at once, before the first poll, and resolves to its
     /// offset when the broker has acknowledged it.
     fn append(&self, topic: Topic, partition: u32, value: Bytes) -> Appended;
 
-    /// Somebody waits for what becomes of appends to this topic, which is told as soon as it is known, at least of
-    /// the next one. Without that word it may be told some milliseconds later, of many together.
+    /// Delivers the next acknowledgement for this topic immediately, because a caller waits for it. Otherwise
+    /// acknowledgements are batched for some milliseconds.
     fn hurry(&self, _topic: Topic) {}
 
     /// Stops retrying the unacknowledged appends to this topic, which then fail. Those that have left this process may
@@ -197,12 +191,11 @@ pub trait Log: Send + Sync + 'static {
         LinkStatus::default()
     }
 
-    /// Forgets every record before `before`. Blocks as `read_from`.
+    /// Deletes every record before the offset `before`. Blocks as `read_from`.
     fn trim(&self, topic: Topic, partition: u32, before: u64) -> Result<(), LogError>;
 }
 
-/// Waits for a future on this thread, without a runtime: what it is used for is
-/// completed by threads of the log's own.
+/// Blocks this thread on a future without a runtime. The log's own threads complete such futures.
 fn block_on<F: Future>(future: F) -> F::Output {
     struct Unpark(std::thread::Thread);
     impl std::task::Wake for Unpark {

@@ -23,7 +23,7 @@ const STRIKE_LIFETIME: Duration = Duration::from_secs(60);
 
 type TopicPartition = (Topic, u32);
 
-/// What the server cannot do.
+/// A partition that the server cannot read or write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {
     Read(TopicPartition),
@@ -39,7 +39,7 @@ impl fmt::Display for Fault {
     }
 }
 
-/// What a server with this problem does, and what its operator should do.
+/// The description of a problem, and its fix for the operator.
 pub(crate) fn explain(problem: Problem) -> (&'static str, &'static str) {
     match problem {
         Problem::Full => ("has no space for new data", "free space on its disk or bucket, or enlarge it"),
@@ -51,7 +51,7 @@ pub(crate) fn explain(problem: Problem) -> (&'static str, &'static str) {
     }
 }
 
-/// What the server's consumers and producers report. Every map has at most two entries per partition.
+/// The progress of the server's consumers and producers. Every map has at most two entries per partition.
 #[derive(Default)]
 pub(crate) struct Health {
     state: Mutex<State>,

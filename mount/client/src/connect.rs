@@ -1,8 +1,7 @@
-//! From what a person said (flags, environment, configuration files) to what a
-//! login needs: the same for `kfs`, `kfs-mount` and `kfs dev`.
+//! Builds a login from flags, the environment and configuration files, for `kfs`, `kfs-mount` and `kfs dev`.
 //!
-//! A secret comes from a credential file, a password file, stdin or a prompt,
-//! never from an argument: arguments are everyone's to read.
+//! A secret comes from a credential file, a password file, stdin or a prompt. It is never an argument, because every
+//! local user can read those.
 
 mod saved;
 
@@ -83,7 +82,7 @@ impl Login {
     /// Reads the secret that the configuration names, or asks for it.
     ///
     /// # Errors
-    /// No brokers, a user name that cannot be one, a secret that cannot be read.
+    /// Fails without brokers, with an invalid user name, or if the secret cannot be read.
     pub fn from_config(config: &Config) -> anyhow::Result<Login> {
         let mut config = config.clone();
         let (user, secret) = match &config.credential {

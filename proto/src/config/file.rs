@@ -1,5 +1,4 @@
-//! One configuration file: TOML, every key known, every value of the right kind,
-//! else an error at its line.
+//! Parses one TOML configuration file. An unknown key or a wrong type is an error that names its line.
 
 use super::{ConfigError, Options, SERVER_METRICS, java, value};
 use crate::log::kafka::policy::TopicOption;
@@ -133,7 +132,7 @@ pub(super) fn locate(file: &Path, text: &str) -> PathBuf {
 /// A key with its value.
 struct Entry<'a> {
     document: &'a Document<'a>,
-    /// The table it stands in; empty at the top.
+    /// The enclosing table; empty at the top level.
     table: &'a str,
     key: &'a Spanned<std::borrow::Cow<'a, str>>,
     value: &'a Spanned<DeValue<'a>>,
@@ -144,7 +143,7 @@ impl<'a> Entry<'a> {
         self.key.get_ref()
     }
 
-    /// The key as the user would look for it.
+    /// The key with its table, such as `mount.timeout`.
     fn full_name(&self) -> String {
         match self.table {
             "" => self.name().to_owned(),

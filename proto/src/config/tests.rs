@@ -1,4 +1,4 @@
-//! Configuration: the order of its sources, and what each mistake is told.
+//! Tests the precedence of configuration sources, and the error messages.
 
 use super::*;
 use std::collections::HashMap;
@@ -109,7 +109,7 @@ fn a_wrong_secret_does_not_show() {
     assert!(shown.contains("sasl.password") && !shown.contains("hunter"), "{shown}");
 }
 
-/// A directory of files, and variables, as one run would find them.
+/// The configuration files and environment variables of one test.
 struct Home {
     directory: tempfile::TempDir,
     variables: HashMap<&'static str, OsString>,

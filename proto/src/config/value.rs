@@ -1,5 +1,4 @@
-//! Values as people write them: sizes, durations, brokers, names. Errors say what
-//! would be right and leave the place to the caller.
+//! Parses sizes, durations, brokers and names. An error shows the valid form; the caller adds the location.
 
 use std::time::Duration;
 
@@ -59,7 +58,7 @@ pub fn check_brokers(text: &str) -> Result<(), String> {
     }
 }
 
-/// The start of topic names.
+/// Validates a topic prefix.
 pub fn check_prefix(text: &str) -> Result<(), String> {
     let clean = text.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-'));
     // Kafka allows topic names of 249 characters.

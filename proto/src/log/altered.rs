@@ -1,4 +1,4 @@
-//! A log with something in its way, for tests: records that come late or never, and logs that cannot be read.
+//! A log wrapper that injects faults for tests: delayed or dropped appends, and failing reads.
 
 use super::{Appended, LinkStatus, Log, LogError, Start, Tail, Topic};
 use bytes::Bytes;
@@ -9,7 +9,7 @@ type Append = dyn Fn(&Arc<dyn Log>, Topic, u32, Bytes) -> Appended + Send + Sync
 type Read = dyn Fn(&Arc<dyn Log>, &[(Topic, u32, Start)]) -> Result<Tail, LogError> + Send + Sync;
 type Bounds = dyn Fn(&Arc<dyn Log>, Topic, u32) -> Result<(u64, u64), LogError> + Send + Sync;
 
-/// Does everything as the log behind it, but for what it was given.
+/// Delegates to the inner log, except for the operations that a test overrides.
 pub struct Altered {
     log: Arc<dyn Log>,
     append: Box<Append>,
@@ -29,7 +29,7 @@ impl Altered {
         }
     }
 
-    /// One that brings those records there only while `is_held` is not so.
+    /// A log that delays appends to the selected partitions while `is_held` is true.
     pub fn held(
         log: Arc<dyn Log>,
         is_meant: impl Fn(Topic, u32) -> bool + Send + Sync + 'static,
@@ -41,14 +41,14 @@ impl Altered {
             }
             let (log, mut is_held) = (Arc::clone(log), is_held.clone());
             Box::pin(async move {
-                // Whoever held it back is gone, or lets it pass.
+                // A dropped sender also releases the record.
                 let _ = is_held.wait_for(|held| !held).await;
                 log.append(topic, partition, value).await
             })
         })
     }
 
-    /// One whose user has no right to delete records.
+    /// A log that refuses trims, as Kafka does without the Delete ACL.
     pub fn untrimmed(log: Arc<dyn Log>) -> Altered {
         Altered { may_trim: false, ..Altered::new(log) }
     }
@@ -67,7 +67,7 @@ impl Altered {
         Altered { read: Box::new(read), ..self }
     }
 
-    /// Where partitions begin and end.
+    /// Overrides [`Log::bounds`].
     pub fn tells(
         self,
         bounds: impl Fn(&Arc<dyn Log>, Topic, u32) -> Result<(u64, u64), LogError> + Send + Sync + 'static,

@@ -64,12 +64,12 @@ pub(super) struct Traffic {
     pub sent_bytes: u64,
 }
 
-/// What a client has done since the previous sample.
+/// A client's activity since the previous sample.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Sample {
     pub elapsed: Duration,
     pub traffic: Traffic,
-    /// It needs nothing from Kafka.
+    /// The client needs nothing from Kafka.
     pub is_idle: bool,
     /// A record was read or stored, or a query was answered.
     pub has_succeeded: bool,
@@ -89,7 +89,7 @@ pub(super) enum Action {
     Resize,
 }
 
-/// Outlives the clients that it replaces. Its times count from its creation.
+/// The policy state of one consumer or producer, kept across replacements. Its times count from its creation.
 pub(super) struct Policy {
     now: Duration,
     succeeded_at: Duration,

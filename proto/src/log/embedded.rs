@@ -1,10 +1,9 @@
 //! An embedded broker for `kfs dev` and tests: librdkafka's mock cluster, which
 //! speaks the real protocol on a real port of the loopback interface.
 //!
-//! In memory only, and forgetful: it drops a partition's records beyond 5 MiB or
-//! 100,000. It creates no topics on request, deletes no records, stamps no
-//! `LogAppendTime`, does not notice a repeated send, and does not wake a waiting
-//! fetch (the log on Kafka recognises it and asks every millisecond instead).
+//! The broker keeps records in memory, and at most 5 MiB or 100,000 of them per partition. It lacks CreateTopics,
+//! DeleteRecords, `LogAppendTime` and deduplication. It does not wake a waiting fetch either, so consumers poll it
+//! every millisecond.
 
 mod long_poll;
 
@@ -23,10 +22,10 @@ use std::time::Duration;
 
 /// A broker with all topics of one cluster; gone when dropped.
 ///
-/// The mock cluster may not change threads, so it lives on one of its own.
+/// The mock cluster is not `Send`, so a dedicated thread owns it.
 pub struct EmbeddedBroker {
     bootstrap_servers: String,
-    /// At most a handful of orders, each answered before the next.
+    /// The channel stays short, because each caller waits for its command's result.
     orders: Option<Sender<Asked>>,
     thread: Option<JoinHandle<()>>,
 }
@@ -37,12 +36,12 @@ enum Order {
     RoundTrip(Duration),
 }
 
-/// An order and where its outcome goes.
+/// A command and the channel for its result.
 type Asked = (Order, Sender<Result<(), KafkaError>>);
 
 type Cluster<'a> = MockCluster<'a, DefaultProducerContext>;
 
-/// Serves a cluster at an address until the orders end.
+/// Serves a cluster at an address until the command channel closes.
 type Serve<'a> = &'a dyn Fn(&Cluster<'_>, String) -> Result<(), KafkaError>;
 
 /// Creates a cluster and lends it to [`Serve`].
@@ -94,7 +93,7 @@ impl EmbeddedBroker {
         self.order(Order::Up)
     }
 
-    /// Answers this much later from here on, as over a long way.
+    /// Delays all later replies by `time`, to simulate a distant broker.
     pub fn round_trip(&self, time: Duration) -> Result<(), LogError> {
         self.order(Order::RoundTrip(time))
     }
@@ -141,7 +140,7 @@ fn host_behind_proxy(serve: Serve<'_>) -> Result<(), Box<dyn Error>> {
     Ok(serve(&cluster, proxy.address().to_string())?)
 }
 
-/// Runs the broker until the orders end.
+/// Runs the broker until the command channel closes.
 fn serve(
     cluster: &Cluster<'_>,
     address: String,
@@ -166,8 +165,7 @@ fn serve(
 
 fn create_topics(cluster: &Cluster<'_>, topics: &[(String, i32)]) -> Result<(), KafkaError> {
     for (name, partitions) in topics {
-        // An order that comes while the mock cluster's thread is still ending the last one
-        // is sometimes noticed a second late.
+        // The mock cluster can notice a command a second late if it arrives while the previous one is finishing.
         std::thread::sleep(Duration::from_millis(1));
         cluster.create_topic(name, *partitions, 1)?;
     }

@@ -1,14 +1,11 @@
 //! The log on real Kafka, through `rdkafka`, whose types never leave this module.
 //!
-//! * Up to four producers ([`lane`]), each opened when first used: durable or
-//!   not (acks differ), control or bulk (a connection each, so that 1 MB never
-//!   delays a small record).
-//! * One consumer and one polling thread a tail ([`reader`]), with explicit
-//!   offsets; there are no consumer groups.
+//! * Up to four [producers](producer) open on first use: durable or transient (their `acks` differ), and control or
+//!   bulk (so that a large record never delays a small one).
+//! * Each [consumer](reader) has a polling thread and explicit offsets. There are no consumer groups.
 //! * One [policy](super::connection) decides when a producer or consumer is replaced.
 //! * Every blocking call ends within the settings' timeout.
-//! * The embedded broker is recognised by its cluster id, since it does not
-//!   wake a waiting fetch and so must be asked all the time.
+//! * The embedded broker is recognised by its cluster id. It does not wake a waiting fetch, so consumers poll it.
 
 pub mod acl;
 pub mod audit;
@@ -52,15 +49,14 @@ pub use topics::{create_topics, mending_commands, missing_topics, topic_commands
 /// Properties that start with `kfs.` are settings of kfs itself and never reach librdkafka.
 const LAYOUT_PROPERTY: &str = "kfs.layout";
 
-/// What it takes to reach a cluster.
+/// The settings for connecting to a Kafka cluster.
 #[derive(Clone)]
 pub struct KafkaSettings {
     /// `HOST:PORT[,HOST:PORT...]`
     pub brokers: String,
     /// The topics are named `<prefix>.<suffix>`.
     pub prefix: String,
-    /// Client properties given by the user, handed to librdkafka unchanged. They
-    /// replace ours, except where the log would no longer keep its promises.
+    /// The user's librdkafka properties. They override kfs's defaults, except those that its guarantees depend on.
     pub properties: BTreeMap<String, String>,
     /// Bounds every blocking call and the time within which an append succeeds or fails.
     pub timeout: Duration,
@@ -117,21 +113,21 @@ pub(crate) fn is_secret(property: &str) -> bool {
         .any(|word| property.contains(word))
 }
 
-/// How long one attempt to be answered takes: at least, since answers come sooner, and at most.
+/// The limits of the timeout for one attempt at a query.
 const SLICE_MIN: Duration = Duration::from_millis(250);
 const SLICE_MAX: Duration = Duration::from_secs(8);
 
-/// Between two attempts: at first, and at most, since all clients ask at once while Kafka chooses leaders.
+/// The limits of the pause between attempts. It grows, because all clients retry together during a leader election.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// What lanes and tails share.
+/// The state that a log's producers and consumers share.
 pub(crate) struct Cluster {
     settings: KafkaSettings,
     names: BTreeMap<Topic, String>,
-    /// Told by the cluster id; see the module's own words.
+    /// Whether the cluster id is that of the embedded broker.
     embedded: bool,
-    /// How long the last answer that [`retried`] got was waited for.
+    /// The attempt timeout that sufficed for the last query.
     slice_ms: AtomicU64,
     link: supervisor::Link,
     spares: reader::Spares,
@@ -171,11 +167,11 @@ impl Cluster {
     }
 }
 
-/// The log of one cluster on Kafka. Appends still queued when it is dropped are
-/// sent for up to a second more; what must be known to be stored is awaited.
+/// The Kafka log of one kfs cluster. After a drop it sends queued appends for up to one more second, so callers must
+/// await those that matter.
 pub struct KafkaLog {
     cluster: Arc<Cluster>,
-    /// By [`lane_of`].
+    /// Indexed by [`lane_of`].
     lanes: [Lane; 4],
     /// Until it fails: what it was opened with, such as a certificate, may be another by then.
     admin: Mutex<Option<AdminClient<client::Watch>>>,
@@ -190,10 +186,10 @@ impl KafkaLog {
     ///
     /// # Errors
     /// [`LogError::Unreachable`] with librdkafka's own reason, or [`LogError::Refused`]
-    /// at once when it is about who we are (TLS, SASL) or about a wrong property.
+    /// at once for a TLS or SASL failure or an invalid property.
     pub fn connect(settings: KafkaSettings) -> Result<Self, LogError> {
         let mut cluster = Cluster::new(settings);
-        // Whoever uses the log writes requests, so asking through this lane costs nothing extra.
+        // Every user of the log writes requests, so querying through this producer needs no extra connection.
         let asking = Lane::new(&cluster, true, false);
         let timeout = cluster.settings.timeout;
         cluster.embedded = asking.with_client(|client, trouble| {
@@ -236,8 +232,7 @@ impl KafkaLog {
         Ok(KafkaLog { cluster: Arc::new(cluster), lanes, admin: Mutex::default() })
     }
 
-    /// Whether this is the embedded broker of `kfs dev` and tests: in memory,
-    /// forgetful, without `LogAppendTime`.
+    /// Whether this is the embedded broker of `kfs dev` and tests, which drops old records and lacks `LogAppendTime`.
     pub fn is_embedded(&self) -> bool {
         self.cluster.embedded
     }
@@ -296,7 +291,7 @@ impl Log for KafkaLog {
         self.cluster.link.status()
     }
 
-    /// On the embedded broker this does nothing: it cannot delete, and forgets by itself.
+    /// Does nothing on the embedded broker, which lacks DeleteRecords and drops old records itself.
     fn trim(&self, topic: Topic, partition: u32, before: u64) -> Result<(), LogError> {
         if self.cluster.embedded {
             return Ok(());
@@ -355,9 +350,9 @@ fn bounds<C: ClientContext>(
     Ok((first.max(0) as u64, next.max(0) as u64))
 }
 
-/// As [`retried`], for what the leaders of these partitions answer. librdkafka takes them from metadata that it keeps for 15
-/// minutes, also where those name none, and calls a partition without a leader unknown. So after each failure the metadata
-/// are asked for anew, and only they say that a topic is missing.
+/// [`retried`] for a query to the leaders of these partitions. librdkafka caches leaders for 15 minutes, and reports a
+/// leaderless partition as unknown. Each failure therefore refreshes the metadata, which alone decide that a topic is
+/// missing.
 fn asked_of_leaders<C: ClientContext, T>(
     cluster: &Cluster,
     client: &Client<C>,
@@ -385,7 +380,7 @@ fn asked_of_leaders<C: ClientContext, T>(
             if let Some(RDKafkaErrorCode::TopicAuthorizationFailed) = found.error().map(Into::into) {
                 return Ok(Err(acl::denied(acl::Operation::Read, cluster.name(topic))));
             }
-            // Of a topic that is being created no partitions may be told yet.
+            // A topic that is being created may not list its partitions yet.
             let may_pass = found.error().is_some_and(|code| client::is_passing(code.into()));
             if !may_pass && of_topic.iter().any(|&(_, partition)| partition as usize >= found.partitions().len()) {
                 return Ok(Err(cluster.no_topic(topic)));
@@ -395,11 +390,10 @@ fn asked_of_leaders<C: ClientContext, T>(
     })?
 }
 
-/// Asks again until there is an answer, the timeout has passed, or Kafka has
-/// refused for good. In slices, so that a refusal is noticed soon. One that has run out is followed by one
-/// twice as long: an answer that comes later than its slice is lost, and the connection with
-/// it (librdkafka's `socket.max.fails`), so a broker that is far away or busy would never
-/// be heard. What was enough is begun with the next time.
+/// Repeats a query until it succeeds, the timeout passes or Kafka refuses it permanently.
+///
+/// Attempts are short at first, so that a refusal is noticed soon. Their timeout doubles, because librdkafka drops a
+/// late reply and its connection (`socket.max.fails`). The next query starts with the timeout that sufficed.
 fn retried<T>(
     cluster: &Cluster,
     trouble: &Trouble,
@@ -433,7 +427,7 @@ fn retried<T>(
         if Instant::now() >= deadline {
             return Err(cluster.unreachable(trouble));
         }
-        // Some failures come back at once: their slice was not too short, and the loop must not spin.
+        // An immediate failure does not mean that the timeout was too short.
         if began.elapsed() >= slice / 2 {
             slice = (slice * 2).min(SLICE_MAX);
         }
@@ -442,7 +436,7 @@ fn retried<T>(
     }
 }
 
-/// Whether the client library knows the property and takes the value; if not, why. The reason shows no value.
+/// Validates a property with librdkafka. The error omits the value, which may be secret.
 pub(crate) fn check_property(property: &str, value: &str) -> Result<(), String> {
     let mut config = rdkafka::ClientConfig::new();
     config.set(property, value);

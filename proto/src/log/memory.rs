@@ -1,9 +1,8 @@
 //! The log in memory, for tests and the simulator.
 //!
-//! Deterministic: an append takes effect within the call, the append time is
-//! what [`MemoryLog::set_time`] says, a tail of several partitions yields them in
-//! the order of the appends, and nothing runs on a thread of its own. Bounded
-//! only by what its user appends and does not trim.
+//! The log is deterministic and has no threads. An append takes effect within the call, with the time from
+//! [`MemoryLog::set_time`]. A consumer of several partitions gets their records in append order. Only trims free
+//! memory.
 
 use crate::log::{Appended, Log, LogError, MAX_RECORD_BYTES, Record, Start, Tail, Topic};
 use bytes::Bytes;
@@ -35,7 +34,7 @@ struct State {
 struct Partition {
     /// Offset of the first record that is kept.
     first: u64,
-    /// Each with its number among all appends.
+    /// Each record with its sequence number among all appends.
     records: VecDeque<(u64, Record)>,
 }
 
@@ -56,8 +55,7 @@ impl MemoryLog {
         MemoryLog { shared: Arc::new(shared) }
     }
 
-    /// What the records appended from now on carry as their append time, in
-    /// milliseconds since 1970 (0 until this is called).
+    /// Sets the append time of later records, in milliseconds since 1970. It starts at 0.
     pub fn set_time(&self, time_ms: i64) {
         self.shared.state().time_ms = time_ms;
     }
@@ -150,24 +148,24 @@ fn check(topic: Topic, partition: u32) -> Result<(), LogError> {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        // Every change is made in one piece, so a panic elsewhere leaves a whole state.
+        // No update can panic halfway, so a poisoned state is still consistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A tail's side of the log: where it stands. It takes records straight from the log.
+/// A consumer's positions. It reads directly from the shared log.
 pub(super) struct Reader {
     shared: Arc<Shared>,
     next: BTreeMap<(Topic, u32), u64>,
     changes: watch::Receiver<()>,
-    /// The last word was said.
+    /// The final error has been delivered.
     ended: bool,
 }
 
 impl Reader {
     pub(super) async fn next(&mut self) -> Option<Result<Record, LogError>> {
         loop {
-            // Seen before looking, so that a change right after the look is not missed.
+            // Marks changes as seen before reading, so that a concurrent append is not missed.
             self.changes.borrow_and_update();
             if let Some(found) = self.try_next() {
                 return Some(found);

@@ -3,7 +3,7 @@
 use std::sync::mpsc;
 use tokio::sync::oneshot;
 
-/// Controls the tail that [`Tail::pause_handle`](super::Tail::pause_handle) was called on.
+/// Controls the consumer that [`Tail::pause_handle`](super::Tail::pause_handle) was called on.
 pub struct PauseHandle(mpsc::SyncSender<Command>);
 
 pub(super) enum Command {
@@ -18,13 +18,14 @@ impl PauseHandle {
         (PauseHandle(sender), commands)
     }
 
-    /// Stops fetching. A paused tail may skip records, and ends if it loses its broker.
+    /// Stops fetching. A paused consumer may skip records, and ends if it loses its broker.
     pub fn pause(&self) {
-        // A tail that has ended fetches nothing either.
+        // A consumer that has ended needs no pause.
         let _ = self.0.try_send(Command::Pause);
     }
 
-    /// After `true`, the tail delivers every record that is appended from now on. After `false` it must be replaced.
+    /// After `true`, the consumer delivers every record that is appended from now on. After `false` it must be
+    /// replaced.
     pub async fn resume(&self) -> bool {
         let (done, resumed) = oneshot::channel();
         self.0.try_send(Command::Resume(done)).is_ok() && resumed.await.is_ok()

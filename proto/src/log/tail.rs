@@ -1,5 +1,5 @@
-//! Reading a log: records one by one ([`Tail::next`]), or handed over on the very
-//! thread that reads them ([`Tail::hand_to`]), which saves a wake-up each.
+//! A log consumer. Callers pull records with [`Tail::next`], or have the polling thread push them with
+//! [`Tail::hand_to`], which saves a wake-up per record.
 
 use super::{LogError, PauseHandle, Record, block_on, memory};
 use std::ops::ControlFlow;
@@ -7,22 +7,20 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{mpsc, watch};
 
-/// What reading gives: a record, or trouble on the way to the next one.
+/// A record, or an error that occurred while fetching.
 pub type Item = Result<Record, LogError>;
 
 /// Records of some partitions, in order within each, until dropped.
 ///
-/// Filled by a polling thread of the log's own and bounded ([`Tail::QUEUE_RECORDS`],
-/// [`Tail::QUEUE_BULK_RECORDS`]): a slow reader slows the thread, which then stops
-/// fetching. Passing trouble (no broker) shows as `Err` once per outage; reading goes
-/// on by itself after it. [`LogError::OutOfRange`] is a tail's last item: what comes
-/// next has gone, and only the reader knows where to begin again.
+/// A polling thread fills a bounded queue ([`Tail::QUEUE_RECORDS`], [`Tail::QUEUE_BULK_RECORDS`]), and stops fetching
+/// while it is full. An outage yields one `Err`, and reading resumes afterwards. [`LogError::OutOfRange`] is the last
+/// item, because only the caller can decide where to restart.
 pub struct Tail {
     source: Source,
 }
 
 enum Source {
-    /// Nothing has been asked for yet: the first question starts the polling thread.
+    /// The polling thread starts with the first read.
     Idle(Box<dyn Poller>),
     /// Filled by a polling thread, which ends when this end is dropped.
     Queue(mpsc::Receiver<Item>),
@@ -32,7 +30,7 @@ enum Source {
     Ended,
 }
 
-/// A queue of which nothing comes any more, not even what waits in it, once it is known how it ends.
+/// A queue that simulates log truncation. Once `end` is set, it drops its records and yields only that error.
 #[cfg(feature = "simulation")]
 struct Cuttable {
     records: mpsc::Receiver<Item>,
@@ -62,9 +60,9 @@ impl Cuttable {
     }
 }
 
-/// A reader that has a thread to itself.
+/// A source of records that runs on its own thread.
 pub(super) trait Poller: Send {
-    /// Items that may wait where they are not handed over.
+    /// The capacity of the queue, for callers that pull records.
     fn queue(&self) -> usize;
 
     fn pause_handle(&mut self) -> PauseHandle;
@@ -73,38 +71,37 @@ pub(super) trait Poller: Send {
     fn run(self: Box<Self>, sink: &mut dyn Sink, stop: &watch::Receiver<()>);
 }
 
-/// Takes what a tail reads, on the thread that reads it.
+/// Receives a consumer's items on its polling thread.
 pub trait Sink: Send {
-    /// Takes one item, as [`Tail::next`] would give it. While this lasts nothing more is
-    /// read. `Break` ends the reading.
+    /// Handles one item. Nothing is read during the call, and `Break` stops the consumer.
     fn take(&mut self, item: Item) -> ControlFlow<()>;
 
-    /// Nothing more is at hand, or [`Tail::BATCH`] items have come since the last rest.
+    /// The flush point: no item is ready, or [`Tail::BATCH`] items have arrived since the last call.
     fn rest(&mut self) -> ControlFlow<()>;
 }
 
-/// A tail that is handed to a sink: reading ends soon after this is dropped.
+/// The handle of a consumer that feeds a sink. Dropping it stops the consumer.
 pub struct Handing {
-    /// Closed by being dropped.
+    /// Dropping this sender signals the stop.
     _stop: watch::Sender<()>,
     reading: Reading,
 }
 
 enum Reading {
     Thread(std::thread::JoinHandle<()>),
-    /// Ends at its next turn after the sender has gone.
+    /// A simulated consumer, which ends at its first poll after the stop signal.
     #[cfg(feature = "simulation")]
     Task,
 }
 
 impl Handing {
-    /// Ends the reading and waits until the sink is gone, at most some 100 ms longer than it
-    /// takes an item. Not to be called by the sink itself.
+    /// Stops the consumer and waits until its sink is dropped: the current item plus about 100 ms. The sink itself must
+    /// not call this.
     pub fn end(self) {
         let Handing { _stop: stop, reading } = self;
         drop(stop);
         match reading {
-            // What panicked there has said so.
+            // The panic hook has already reported a panic of that thread.
             Reading::Thread(thread) => drop(thread.join()),
             #[cfg(feature = "simulation")]
             Reading::Task => {}
@@ -116,22 +113,23 @@ impl Tail {
     /// Records that may wait in the queue.
     pub const QUEUE_RECORDS: usize = 1024;
 
-    /// Likewise, where one of the topics is a bulk one: 16 records of at most 1 MB.
+    /// The queue's capacity if any topic is a bulk topic, whose records have up to 1 MB.
     pub const QUEUE_BULK_RECORDS: usize = 16;
 
-    /// Items that a [`Sink`] is given without a rest.
+    /// The maximum number of items between two calls of [`Sink::rest`].
     pub const BATCH: usize = 64;
 
     pub(super) fn polled(poller: Box<dyn Poller>) -> Self {
         Tail { source: Source::Idle(poller) }
     }
 
-    /// The receiving end of a queue that somebody fills.
+    /// A consumer that reads from a channel.
     pub fn queue(records: mpsc::Receiver<Item>) -> Self {
         Tail { source: Source::Queue(records) }
     }
 
-    /// Likewise; once `end` is set that is the next item and the last one. Whoever sets it drops the sender.
+    /// Like [`Self::queue`], but once `end` is set, that error is the next and last item. The caller then drops the
+    /// sender.
     #[cfg(feature = "simulation")]
     pub fn cuttable(records: mpsc::Receiver<Item>, end: Arc<OnceLock<LogError>>) -> Self {
         Tail { source: Source::Cuttable(Cuttable { records, end, ended: false }) }
@@ -141,7 +139,7 @@ impl Tail {
         Tail { source: Source::Memory(reader) }
     }
 
-    /// `None` once reading has begun, and for a tail that has no connections to keep.
+    /// `None` once reading has begun, and for a consumer that has no connections to keep.
     pub fn pause_handle(&mut self) -> Option<PauseHandle> {
         match &mut self.source {
             Source::Idle(poller) => Some(poller.pause_handle()),
@@ -176,14 +174,14 @@ impl Tail {
 
     /// The next record, waiting on this thread; for threads outside a runtime.
     pub fn blocking_next(&mut self) -> Option<Item> {
-        // What is there already needs no waiting, which a runtime could not be asked for here.
+        // A ready item needs no blocking wait.
         self.try_next().or_else(|| block_on(self.next()))
     }
 
     /// Reads on a thread of its own, named `name`, which hands each item to the sink.
     ///
     /// # Errors
-    /// [`LogError::Refused`] when the system gives no thread.
+    /// [`LogError::Refused`] if the thread cannot be started.
     pub fn hand_to(self, name: &str, mut sink: impl Sink + 'static) -> Result<Handing, LogError> {
         let (stop, stopped) = watch::channel(());
         #[cfg(feature = "simulation")]
@@ -198,7 +196,7 @@ impl Tail {
         Ok(Handing { _stop: stop, reading: Reading::Thread(thread) })
     }
 
-    /// Hands over what waits in a queue or in memory.
+    /// Feeds the sink from a channel or from the in-memory log.
     async fn pump(mut self, sink: &mut dyn Sink, mut stop: watch::Receiver<()>) {
         loop {
             let first = tokio::select! {
@@ -224,19 +222,19 @@ impl Tail {
         }
     }
 
-    /// Lets an idle source's thread fill a queue.
+    /// Starts the polling thread, unless it is running.
     fn start(&mut self) {
         let Source::Idle(_) = &self.source else { return };
         let Source::Idle(poller) = std::mem::replace(&mut self.source, Source::Ended) else { return };
         let (sender, queue) = mpsc::channel(poller.queue());
         let refused = sender.clone();
         let filling = move || {
-            // Ends by the queue's closing, which the sink sees.
+            // No stop signal is needed, because the sink breaks when the queue closes.
             let (_open, never) = watch::channel(());
             poller.run(&mut Queue(sender), &never);
         };
         if let Err(error) = spawn("kfs-tail", filling) {
-            // The queue is new and has room.
+            // The new queue cannot be full.
             let _ = refused.try_send(Err(error));
         }
         self.source = Source::Queue(queue);
@@ -248,14 +246,14 @@ fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<std::thread:
     spawned.map_err(|error| LogError::Refused { tried: "start a consumer".to_owned(), reason: error.to_string() })
 }
 
-/// Fills a tail's queue.
+/// The sink that fills a consumer's queue.
 struct Queue(mpsc::Sender<Item>);
 
 impl Sink for Queue {
     fn take(&mut self, item: Item) -> ControlFlow<()> {
         let sent = match self.0.try_send(item) {
             Ok(()) => true,
-            // Ends when there is room or the tail is dropped.
+            // Blocks until the queue has space or the consumer is dropped.
             Err(mpsc::error::TrySendError::Full(item)) => self.0.blocking_send(item).is_ok(),
             Err(mpsc::error::TrySendError::Closed(_)) => false,
         };

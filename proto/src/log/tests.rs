@@ -1,6 +1,4 @@
-//! What every log must do, run through the trait on the log in memory and on
-//! Kafka's client against the embedded broker; then what only a broker does:
-//! going away and coming back.
+//! Tests the `Log` contract on the in-memory log and the embedded broker, and broker outages on the latter.
 
 use super::embedded::EmbeddedBroker;
 use super::kafka::{KafkaLog, KafkaSettings};
@@ -9,7 +7,7 @@ use super::*;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Far more than anything here takes; only a hang reaches it.
+/// Only a hung test reaches this timeout.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Every test holds this while it runs child processes.
@@ -240,7 +238,7 @@ async fn the_memory_log_yields_records_in_the_order_of_the_appends() {
     }
 }
 
-/// The embedded broker cannot delete records on request, but forgets the oldest by itself.
+/// The embedded broker lacks DeleteRecords, but drops its oldest records itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_the_broker_has_forgotten_is_out_of_range() {
     let Bench { log, broker } = on_broker();
@@ -253,7 +251,7 @@ async fn what_the_broker_has_forgotten_is_out_of_range() {
     assert!(matches!(gone, LogError::OutOfRange { offset: 0, next: 12, .. }), "{gone}");
     log.trim(Topic::Bulk, 1, 12).expect("nothing to do");
 
-    // A reader that has been overtaken is told so, after what had been fetched for it.
+    // A consumer that retention has overtaken gets its prefetched records, and then an error.
     let mut slow = log.read_from(&[(Topic::Bulk, 2, Start::End)]).expect("readable");
     for _ in 0..120 {
         append(&log, Topic::Bulk, 2, vec![1; 800_000]).await;
@@ -288,7 +286,7 @@ async fn reading_and_appending_resume_after_an_outage() {
         assert!(tail.try_next().is_none(), "one outage is one error");
         broker.up().expect("up");
         during.await.expect("sent when the broker was back");
-        // This broker does not notice a repeated send.
+        // The embedded broker does not deduplicate retries.
         loop {
             let record = next(&mut tail).await;
             if record.value == round {

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::watch;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
-/// For what needs a new Kafka client: topic settings, and the time of a record.
+/// The interval of queries that need a new Kafka client: topic settings, and the time of a record.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// A server whose request offsets stand still for so many samples, with records waiting, is stalled.
@@ -46,7 +46,7 @@ impl Backlog {
         let run = move || {
             let (mut meter, mut offsets, mut refresh_due) = (Meter::default(), Offsets::new(), Instant::now());
             while let Some(log) = log.upgrade() {
-                // A stalled server is still where it was.
+                // A server that does not respond keeps its previous offsets.
                 let previous = offsets.clone();
                 offsets = probe.progress().map_or(offsets, |progress| progress.next_offsets);
                 let has_moved =

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 pub(super) struct Trimming(BTreeMap<(Topic, u32), Option<(u64, Instant)>>);
 
 impl Trimming {
-    /// `read` is what the server has read and Kafka still has.
+    /// `read` is the range of offsets that the server has read and Kafka still has.
     pub fn observe(&mut self, partition: (Topic, u32), read: Range<u64>, now: Instant) {
         let awaited = self.0.entry(partition).or_default();
         // A trim keeps the last record.

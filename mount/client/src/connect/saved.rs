@@ -23,7 +23,7 @@ use std::time::{Duration, SystemTime};
 const DESCRIPTION: &str = "login.json";
 const MAX_DESCRIPTION_BYTES: u64 = 64 << 10;
 const DEFAULT_PREFIX: &str = "kfs";
-/// In each of a login's lists.
+/// The length limit of each address list in a saved login.
 const MAX_ADDRESSES: usize = 16;
 /// The most recent logins that are tried at an unknown address.
 const MAX_TRIED_LOGINS: usize = 3;

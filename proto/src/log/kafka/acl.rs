@@ -5,7 +5,7 @@ use super::script::{quote, tool};
 use crate::log::{LogError, Topic};
 use std::fmt;
 
-/// What a Kafka principal is used for.
+/// The programs that use a Kafka principal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Role {

@@ -32,16 +32,16 @@ pub struct Issue {
 #[non_exhaustive]
 pub enum Severity {
     Advisory,
-    /// It can lose data, and the operator has accepted that.
+    /// The setting can lose data, and the operator has accepted that.
     Accepted,
-    /// It can lose data.
+    /// The setting can lose data.
     Unsafe,
-    /// kfs cannot work with it.
+    /// kfs cannot work with the setting.
     Unusable,
 }
 
 impl Issue {
-    /// Whether a new cluster refuses to start with it.
+    /// Whether this issue keeps a new cluster from starting.
     pub fn is_blocking(&self) -> bool {
         matches!(self.severity, Severity::Unsafe | Severity::Unusable)
     }

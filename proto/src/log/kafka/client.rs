@@ -1,5 +1,4 @@
-//! What all librdkafka instances have in common: properties, where their log
-//! lines go, and what went wrong last, in words that an administrator can use.
+//! The properties, logging and error tracking that all librdkafka clients share.
 
 use super::sockets::Sockets;
 use super::{KafkaSettings, incidents, msk, properties, tls, token};
@@ -31,21 +30,20 @@ const COMMON: &[(&str, &str)] = &[
     ("allow.auto.create.topics", "false"),
 ];
 
-/// How long a broker that has silently gone can hold up a request.
+/// The request timeout, which bounds the wait for an unresponsive broker.
 pub(super) const SOCKET_TIMEOUT_MS: &str = "10000";
 
-/// How long it can hold up content, in milliseconds: two chunks take 8 s at 1 Mbit/s, and what a broker has not answered by then
-/// begins anew.
+/// The request timeout for content. Two chunks take 8 s at 1 Mbit/s, and a request that times out is sent again in
+/// full.
 pub(super) const BULK_TIMEOUT_MS: &str = "20000";
 
 /// The start of the embedded broker's cluster id.
 pub(super) const EMBEDDED_ID_PREFIX: &str = "mockCluster";
 
-/// The properties of one instance: ours, then the user's, then `fixed`, which
-/// the log's promises rest on.
+/// A client's properties in rising precedence: kfs's defaults, the user's, and `fixed`, which guarantees depend on.
 pub(super) fn config(settings: &KafkaSettings, ours: &[(&str, &str)], fixed: &[(&str, &str)]) -> ClientConfig {
     let mut config = ClientConfig::new();
-    // By itself it would ask the crate `log`, which nothing here listens to.
+    // rdkafka would take the level from the `log` crate, which kfs does not configure.
     let debugging = settings.properties.contains_key("debug");
     config.set_log_level(if debugging { RDKafkaLogLevel::Debug } else { RDKafkaLogLevel::Info });
     properties::set_defaults(&mut config, settings);
@@ -75,13 +73,13 @@ pub(super) fn supervised_config(
     config(settings, &[&setup, ours].concat(), fixed)
 }
 
-/// Opens an instance, or says which property is wrong.
+/// Creates a client. The error names an invalid property.
 pub(super) fn open<C, T: FromClientConfigAndContext<C>>(config: &ClientConfig, context: C) -> Result<T, LogError>
 where
     C: ClientContext,
 {
     config.create_with_context(context).map_err(|error| match error {
-        // Its own text would show the value, which may be a password.
+        // rdkafka's message would show the value, which may be a password.
         KafkaError::ClientConfig(_, description, key, _) => LogError::Refused {
             tried: format!("accept the client property `{key}` (from [kafka] in the configuration)"),
             reason: description,
@@ -121,7 +119,7 @@ pub(super) fn is_embedded<C: ClientContext>(client: &Client<C>, timeout: Duratio
     client.fetch_cluster_id(timeout).is_some_and(|id| id.starts_with(EMBEDDED_ID_PREFIX))
 }
 
-/// Kafka's considered no.
+/// Converts a permanent Kafka error.
 pub(super) fn refusal(tried: String, error: &KafkaError) -> LogError {
     let reason = match error.rdkafka_error_code() {
         Some(code) => code.to_string(),
@@ -166,7 +164,7 @@ pub(super) fn is_no_topic(error: &KafkaError) -> bool {
     matches!(error.rdkafka_error_code(), Some(UnknownTopicOrPartition | UnknownTopic | UnknownPartition))
 }
 
-/// What went wrong last with an instance.
+/// The latest error that a client has reported.
 #[derive(Clone, Default)]
 pub(super) struct Trouble(Arc<Mutex<Option<(RDKafkaErrorCode, String)>>>);
 
@@ -188,7 +186,7 @@ impl Trouble {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(_, reason)| reason.clone())
     }
 
-    /// The reason, if it is about who we are: trying again will not help.
+    /// The message of a TLS or SASL failure, which a retry will not fix.
     pub(super) fn refused(&self) -> Option<String> {
         match &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
             Some((RDKafkaErrorCode::Authentication | RDKafkaErrorCode::SSL, reason)) => Some(reason.clone()),
@@ -201,8 +199,7 @@ impl Trouble {
     }
 }
 
-/// The context of a client instance: librdkafka's lines go to `tracing` at
-/// debug, never to stderr, and its last error is kept.
+/// A client's callbacks. They send librdkafka's log to `tracing` at debug level, and keep the latest error.
 #[derive(Clone, Default)]
 pub(super) struct Watch {
     pub(super) trouble: Trouble,

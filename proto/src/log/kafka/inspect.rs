@@ -36,7 +36,7 @@ pub(super) enum TopicState {
     Present {
         /// The leader's broker id by partition; negative where there is no leader.
         leaders: BTreeMap<i32, i32>,
-        /// Of the partition that has fewest.
+        /// The lowest replica count of any partition.
         replicas: u32,
     },
 }

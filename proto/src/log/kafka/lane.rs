@@ -29,27 +29,27 @@ use std::thread::Thread;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Most bytes that wait or are under way in a lane; beyond it appends fail at once.
+/// The size limit of a producer's queued and in-flight records. Beyond it, appends fail at once.
 const QUEUE_KIB: &str = "131072";
-/// Most records, likewise.
+/// The corresponding limit on the number of records.
 const QUEUE_RECORDS: &str = "100000";
-/// How long delivery reports may gather on a lane that is busy.
+/// How long a busy producer batches delivery reports.
 const REPORTS_GATHER: Duration = Duration::from_millis(15);
-/// How late a lane's thread sees that it is to end while something is under way. With exactly 100 ms, `rdkafka` would sleep
-/// for 99 and spin for the last one.
+/// The poll timeout while records are in flight, which bounds the time to stop. With exactly 100 ms, `rdkafka` would
+/// sleep for 99 ms and spin for the last one.
 const STOP_SEEN: Duration = Duration::from_micros(100_050);
-/// How often a lane without anything under way is looked after: what librdkafka has to say (refusals above all) is taken then.
+/// How often an idle producer polls for events, such as a refused login.
 const IDLE_LOOK: Duration = Duration::from_millis(100);
-/// The same once a record has been delivered or has failed. No caller waits for the first login's result after that.
+/// The idle poll interval after the first delivery report, when no caller waits for the login's result any more.
 const IDLE_LOOK_LATER: Duration = Duration::from_secs(1);
-/// How long a lane that is closed goes on sending what it holds.
+/// How long a closing producer continues to send its queue.
 const CLOSING: Duration = Duration::from_secs(1);
 
 pub(super) struct Lane {
     config: ClientConfig,
     name: &'static str,
-    /// Nobody waits for what becomes of a small record, an answer says that; so its delivery
-    /// report need not take a processor from that very answer.
+    /// Whether delivery reports are batched. Callers of control records wait for the server's reply instead, and the
+    /// report should not compete with that reply for a CPU.
     gather: bool,
     supervisor: Arc<Mutex<Supervisor>>,
     running: Arc<Slot>,
@@ -65,12 +65,12 @@ struct Running {
     thread: Thread,
 }
 
-/// What a lane's thread is told, and tells.
+/// The flags that callers share with the polling thread.
 #[derive(Default)]
 struct Signs {
-    /// Somebody waits for the next delivery report.
+    /// A caller waits for the next delivery report.
     hurry: AtomicBool,
-    /// Nothing is under way: whoever appends wakes the thread.
+    /// The thread is parked, so the next append must wake it.
     idle: AtomicBool,
 }
 
@@ -95,27 +95,23 @@ impl Lane {
             ("queue.buffering.max.messages", QUEUE_RECORDS),
             ("request.timeout.ms", request_timeout_ms),
             ("socket.timeout.ms", request_timeout_ms),
-            // How long a topic that is not there may still appear.
+            // How long records wait for a missing topic to appear.
             ("topic.metadata.propagation.max.ms", "3000"),
             ("message.timeout.ms", &timeout),
         ];
-        // Nothing here needs Kafka's own deduplication: requests, answers and servers' records are
-        // numbered, a chunk is found by its position. A retry may repeat a record, or let a later
-        // one overtake it. An idempotent producer would cost dearly: with its requests under way,
-        // librdkafka's thread spins until the next answer (measured on Kafka 4.1 and 4.4: half of
-        // the rate for chunks, a third of that for requests with 64 getattrs in flight).
+        // kfs needs no idempotent producer: its messages have sequence numbers, and chunks are addressed by offset.
+        // With idempotence, librdkafka spins while requests are in flight. On Kafka 4.1 and 4.4 that left half the
+        // throughput for chunks, and a third for requests with 64 getattrs in flight.
         let mut fixed = vec![
             ("enable.idempotence", "false"),
             ("acks", if durable { "all" } else { "1" }),
-            // Said of consumers, but a producer asks for the log's end by it too. Else that would stand before the first record
-            // of a transaction that somebody has begun and not ended, and the log seem to have lost what comes behind.
+            // This also applies to a producer's offset queries. Otherwise a foreign open transaction would hide the end
+            // of the log, which would look like lost records.
             ("isolation.level", "read_uncommitted"),
         ];
         if !bulk {
-            // Small records that come while a few requests are under way leave together after them:
-            // a request with many records costs the broker little more than one with one. Measured
-            // on Kafka 4.4 with 64 getattrs in flight: 13,400/s before, 19,000/s with both, and
-            // nothing added to a single one.
+            // With few requests in flight, small records form batches, which cost the broker little more than one
+            // record. On Kafka 4.4, 64 concurrent getattrs rose from 13,400/s to 19,000/s, with no added latency.
             fixed.push(("max.in.flight.requests.per.connection", "4"));
         }
         let name = match (durable, bulk) {
@@ -141,7 +137,7 @@ impl Lane {
         Box::pin(async move { outcome.await.unwrap_or(Err(closed)) })
     }
 
-    /// Runs `ask` on the lane's client instance, opening it if need be.
+    /// Runs a query on the producer's client, which is opened if necessary.
     pub(super) fn with_client<T>(
         &self,
         ask: impl FnOnce(&Client<Delivery>, &Trouble) -> Result<T, LogError>,
@@ -166,7 +162,7 @@ impl Lane {
         }
     }
 
-    /// The next delivery report is taken as soon as it comes.
+    /// Makes the polling thread handle the next delivery report immediately.
     pub(super) fn hurry(&self) {
         if let Some(running) = self.known()
             && !running.signs.hurry.swap(true, Ordering::Relaxed)
@@ -198,13 +194,13 @@ impl Lane {
             let error = receipt.failure(&error, &producer.context().watch.trouble);
             receipt.settle(Err(error));
         }
-        // Behind the append, as the thread looks for appends behind saying that it is idle.
+        // The thread sets `idle` before it checks the queue, so this order cannot lose a wake-up.
         if running.signs.idle.swap(false, Ordering::SeqCst) {
             running.thread.unpark();
         }
     }
 
-    /// The instance, unless there is none yet or it is of no use any more.
+    /// The open client, unless it has been idle for too long.
     fn known(&self) -> Option<Arc<Running>> {
         in_use(&self.running.read().unwrap_or_else(PoisonError::into_inner))
     }
@@ -255,7 +251,7 @@ impl Running {
     }
 }
 
-/// Carries out the connection policy on a lane's thread.
+/// Carries out the connection policy on a producer's polling thread.
 struct Upkeep {
     config: ClientConfig,
     supervisor: Arc<Mutex<Supervisor>>,
@@ -280,33 +276,32 @@ impl Upkeep {
     }
 }
 
-/// Takes delivery reports until it is told to stop. A poll that waits ends with up to a millisecond of spinning (`rdkafka`
-/// rounds what is left of its time down), so there is none where nothing is under way, and none where reports gather.
+/// Handles delivery reports until `stop` is set. A blocking poll spins for up to a millisecond, because `rdkafka`
+/// rounds its remaining time down. The thread therefore parks instead while it is idle or batches reports.
 fn take_reports(producer: &BaseProducer<Delivery>, gather: bool, stop: &AtomicBool, signs: &Signs, upkeep: &Upkeep) {
     let told = &producer.context().told;
     let mut is_busy = false;
     while !stop.load(Ordering::Relaxed) {
         upkeep.run(producer);
         let before = told.load(Ordering::Relaxed);
-        // Whoever waits from here on is seen at the next turn: a poll that waits goes on for all of its time, and what it
-        // has taken need not be what was waited for last.
+        // Cleared before the poll, so that a caller who starts to wait during the poll is served in the next iteration.
         let is_hurried = signs.hurry.swap(false, Ordering::Relaxed);
         if gather && is_busy && !is_hurried {
             std::thread::park_timeout(REPORTS_GATHER);
             take_at_hand(producer, told);
         } else if producer.in_flight_count() == 0 {
             signs.idle.store(true, Ordering::SeqCst);
-            // An append that has not seen that is seen here.
+            // Catches an append that was queued before `idle` was set.
             if producer.in_flight_count() == 0 {
                 std::thread::park_timeout(if before == 0 { IDLE_LOOK } else { IDLE_LOOK_LATER });
             }
             signs.idle.store(false, Ordering::SeqCst);
             producer.poll(Duration::ZERO);
-            // What has begun may go on.
+            // A first append often starts a burst.
             is_busy = producer.in_flight_count() > 0;
             continue;
         } else {
-            // As they come; the time only bounds how late a stop is seen.
+            // The poll handles reports as they arrive. Its timeout only bounds the time to stop.
             producer.poll(STOP_SEEN);
         }
         is_busy = told.load(Ordering::Relaxed) != before;
@@ -316,7 +311,7 @@ fn take_reports(producer: &BaseProducer<Delivery>, gather: bool, stop: &AtomicBo
     }
 }
 
-/// Takes the reports that have come.
+/// Handles the delivery reports that have arrived, without blocking.
 fn take_at_hand(producer: &BaseProducer<Delivery>, told: &AtomicU64) {
     loop {
         let before = told.load(Ordering::Relaxed);
@@ -337,7 +332,7 @@ pub(super) struct Receipt {
 
 impl Receipt {
     fn settle(self, outcome: Result<u64, LogError>) {
-        // Nobody may be waiting any more; the record is in the log all the same.
+        // The caller may have dropped the future.
         let _ = self.done.send(outcome);
     }
 
@@ -370,7 +365,7 @@ impl Receipt {
             Some(QueueFull) => {
                 self.not_appended("the send queue is full; the broker is slow or unreachable".to_owned())
             }
-            // It may pass, but a broker has answered, and what it said is worth telling.
+            // The error is transient, but the broker has replied, so it is not unreachable.
             Some(code @ KafkaStorageError) => self.not_appended(code.to_string()),
             Some(code) if client::is_passing(code) => cluster.unreachable(trouble),
             Some(code) => self.not_appended(code.to_string()),
@@ -382,7 +377,7 @@ impl Receipt {
 #[derive(Default)]
 pub(super) struct Delivery {
     watch: Watch,
-    /// Reports taken in so far.
+    /// The number of delivery reports so far.
     told: AtomicU64,
     /// When the producer was opened, or last finished a record or query, by [`monotonic_ms`].
     used_ms: AtomicU64,
@@ -472,7 +467,7 @@ impl ProducerContext for Delivery {
         }
         self.last_record.set(outcome.is_ok());
         self.used_ms.store(monotonic_ms(), Ordering::Relaxed);
-        // Who waits for the log goes on here: a program's fsync is over one thread's wake-up sooner.
+        // Runs the waiting task on this thread, which saves an fsync one thread wake-up.
         inline::run_woken(|| receipt.settle(outcome));
     }
 }

@@ -91,7 +91,7 @@ pub(crate) fn is_path(property: &str, value: &str) -> bool {
     match property {
         _ if value.is_empty() => false,
         "ssl.ca.location" | "https.ca.location" => value != "probe",
-        // The dynamic loader searches for it.
+        // The dynamic loader searches for the engine.
         "ssl.engine.location" => false,
         // Kerberos also takes TYPE:NAME.
         "sasl.kerberos.keytab" => !value.contains(':'),

@@ -1,17 +1,15 @@
-//! One consumer instance and one polling thread for each tail.
+//! A Kafka consumer with its polling thread.
 //!
 //! * Offsets are always explicit, and nothing is committed.
 //! * After an outage or a [stall](super::stalled), [`recovery`] continues at the same offsets.
-//! * Where reading begins anew, the last record is read once more and compared: the log may have
-//!   been cut meanwhile and have grown again. While an instance reads on, librdkafka looks for
-//!   that whenever a partition's leader changes (KIP-320), but says only that an offset is not there.
-//! * Where somebody has written a transaction, Kafka keeps an offset for the mark of its end, which no reader is given. It
-//!   reads as an empty record: no offset is missing, and none is waited for in vain.
-//! * The thread ends within [`STOP_SEEN`] after the tail was dropped, at the latest, or
-//!   [`look_timeout`] while no broker answers; while the tail's queue is full or its sink is
-//!   busy it does not poll, and librdkafka stops fetching at its own bound.
-//! * The look for what has stalled is asked on a thread of its own, one at a time for an instance, so that reading goes on
-//!   meanwhile. Nobody waits for that thread; it ends within [`look_timeout`], and closes the instance if that was given up.
+//! * After a restart, the last record is fetched again and compared, because the log may have been truncated and have
+//!   grown again. librdkafka checks that at each leader change (KIP-320), but reports only a missing offset.
+//! * A transaction marker occupies an offset but is never delivered. It becomes an empty record, so offsets have no
+//!   gaps.
+//! * The thread ends within [`STOP_SEEN`] after the stream is dropped, or within [`look_timeout`] during an outage. It
+//!   does not poll while the sink is busy, and librdkafka then stops fetching at its queue limit.
+//! * A stall check runs on a detached thread, one at a time, so that reading continues. That thread ends within
+//!   [`look_timeout`], and closes the client if it was replaced meanwhile.
 
 mod fetcher;
 mod pause;
@@ -44,11 +42,10 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// How late a dropped tail is seen by a thread that has nothing to deliver.
+/// The poll timeout, which bounds the time until an idle thread notices that its stream was dropped.
 const STOP_SEEN: Duration = Duration::from_millis(100);
 
-/// How long Kafka may take to say who leads what: more than a round trip to any cluster that
-/// one would mount from, as little as a dropped tail may take to end while no broker answers.
+/// The timeout of a leader query. It exceeds any usable round trip, but lets a dropped consumer end soon in an outage.
 const LEADERS_WITHIN: Duration = Duration::from_secs(1);
 
 /// The time between stall checks. A stall takes two checks to detect.
@@ -62,7 +59,7 @@ const RECONNECT_BACKOFF_MS: u32 = 500;
 /// interval, so throttling is seen later, unless the consumer is replaced first.
 const MIN_STATISTICS_MS: u32 = 30_000;
 
-/// How often a tail that is never idle asks whether it has passed marks that nothing stands behind.
+/// How often the consumer checks for transaction markers at the end of a partition.
 const MARKS_EVERY: Duration = Duration::from_millis(100);
 
 /// Kafka's framing of a record that is alone in its batch.
@@ -73,20 +70,18 @@ const RECORD_OVERHEAD_BYTES: u64 = 70;
 struct Next {
     offset: u64,
     last: Option<Mark>,
-    /// Whether that record is to come once more before, to be compared.
+    /// Whether the last record is being fetched again for comparison.
     again: bool,
 }
 
 impl Next {
-    /// Has the last record read again, unless it has been trimmed: then nothing can be compared, and nothing that was
-    /// read can have been replaced.
+    /// Schedules the comparison of the last record. A trimmed record cannot have been replaced, and needs none.
     fn compare(&mut self, first: u64) {
         self.again = self.last.is_some() && first < self.offset;
     }
 }
 
-/// What tells a record apart from any other that could stand in its place: when it was written, and under which
-/// leader epoch, where the broker tells.
+/// Distinguishes a record from another at the same offset, by its timestamp and leader epoch.
 #[derive(Clone, Copy, PartialEq)]
 struct Mark {
     time: Timestamp,
@@ -139,7 +134,7 @@ fn config(cluster: &Cluster, profile: Profile) -> rdkafka::ClientConfig {
     // Real brokers wake a waiting fetch when a record arrives, the embedded one does not.
     let wait_ms = if cluster.embedded { 1 } else { profile.fetch_wait().as_millis() }.to_string();
     let bulk = profile.is_bulk();
-    // Bytes that librdkafka itself may hold for a tail (and one fetch more).
+    // The size of librdkafka's prefetch queue, which one fetch may exceed.
     let queued_kib = if bulk { "16384" } else { "4096" };
     let fetch_bytes = profile.fetch_bytes();
     let backoff_ms = RECONNECT_BACKOFF_MS.to_string();
@@ -151,8 +146,7 @@ fn config(cluster: &Cluster, profile: Profile) -> rdkafka::ClientConfig {
         ("fetch.queue.backoff.ms", "1"),
         ("fetch.error.backoff.ms", "50"),
         ("fetch.max.bytes", fetch_bytes),
-        // One partition may fill it: with the default of 1 MiB a distant broker sends that much in a round trip, however fast
-        // the way is.
+        // One partition may fill a fetch. The default would limit it to 1 MiB per round trip.
         ("fetch.message.max.bytes", fetch_bytes),
         ("queued.max.messages.kbytes", queued_kib),
     ];
@@ -168,8 +162,8 @@ fn config(cluster: &Cluster, profile: Profile) -> rdkafka::ClientConfig {
         ("auto.offset.reset", "error"),
         ("enable.partition.eof", "false"),
         ("isolation.level", "read_uncommitted"),
-        // Every reader of a partition has to see the same. Downloads would gain about 4% without checksums, but nothing
-        // else protects Kafka's batch headers.
+        // Every consumer must see identical records. Downloads would gain about 4% without checksums, but nothing else
+        // protects Kafka's batch headers.
         ("check.crcs", "true"),
     ];
     let mut config = client::supervised_config(&cluster.settings, &ours, &fixed);
@@ -246,7 +240,7 @@ fn edges(
     })?;
     let mut edges = told(cluster, &list, partitions);
     for &(topic, partition) in partitions {
-        // An empty partition's "time" has no offset on some brokers; its watermarks do.
+        // Some brokers return no offset for an empty partition, but do return its watermarks.
         if let Entry::Vacant(edge_of) = edges.entry((topic, partition)) {
             let (first, next) = bounds(cluster, consumer.client(), trouble, topic, partition, timeout)?;
             edge_of.insert(if edge == Offset::End { next } else { first });
@@ -255,7 +249,7 @@ fn edges(
     Ok(edges)
 }
 
-/// The offsets that an answer gives, without the partitions for which it has none.
+/// The offsets in a reply. Partitions with an error or without an offset are omitted.
 fn told(cluster: &Cluster, list: &TopicPartitionList, partitions: &[(Topic, u32)]) -> BTreeMap<(Topic, u32), u64> {
     let offset = |&(topic, partition): &(Topic, u32)| {
         let found = list.find_partition(cluster.name(topic), partition as i32)?;
@@ -274,7 +268,7 @@ fn take_events(consumer: &BaseConsumer<Watch>) {
     }
 }
 
-/// Once, without a word about partitions that have an error each.
+/// Sends one offset query. The caller must check each partition's error.
 fn ask_edges(
     cluster: &Cluster,
     consumer: &BaseConsumer<Watch>,
@@ -284,7 +278,7 @@ fn ask_edges(
 ) -> Result<TopicPartitionList, KafkaError> {
     let mut list = TopicPartitionList::new();
     for &(topic, partition) in partitions {
-        // Kafka's ListOffsets takes -1 and -2 for "latest" and "earliest" where a time stands otherwise.
+        // ListOffsets takes the timestamps -1 and -2 for "latest" and "earliest".
         list.add_partition_offset(cluster.name(topic), partition as i32, edge)?;
     }
     consumer.offsets_for_times(list, within)
@@ -292,10 +286,10 @@ fn ask_edges(
 
 struct Reader {
     cluster: Arc<Cluster>,
-    /// Shared with a look that is under way.
+    /// Shared with a stall check in flight.
     consumer: Arc<Fetcher>,
     trouble: Trouble,
-    /// For each partition read.
+    /// The position in each assigned partition.
     next: BTreeMap<(Topic, u32), Next>,
     profile: Profile,
     commands: Option<mpsc::Receiver<Command>>,
@@ -304,7 +298,7 @@ struct Reader {
     /// Set after a lost connection: the timeout of the leader query that is due.
     lost_broker: Option<Duration>,
     stalled: Stalled,
-    /// When it was last looked for what has stalled, and how often that is done.
+    /// The time of the last stall check.
     looked: Instant,
     look_every: Duration,
     look: Option<Look>,
@@ -319,9 +313,10 @@ struct Reader {
 /// An offset of each partition.
 type Offsets = BTreeMap<(Topic, u32), u64>;
 
-/// A question for the log's ends that is under way.
+/// A stall check's query for the end offsets.
 struct Look {
-    /// What came next when it was asked. No end can be before that, while what is read meanwhile may be behind it.
+    /// The positions when the query was sent. An intact log cannot end before them, but later positions may pass its
+    /// reply.
     stood: Offsets,
     ends: JoinHandle<Result<Offsets, KafkaError>>,
 }
@@ -338,7 +333,7 @@ impl Poller for Reader {
     }
 
     fn run(self: Box<Self>, sink: &mut dyn Sink, stop: &watch::Receiver<()>) {
-        // Either way there is nobody left to tell.
+        // The sink has already received any error.
         let _: ControlFlow<()> = Reader::run(*self, sink, stop);
     }
 }
@@ -357,7 +352,7 @@ impl Reader {
         let mut taken = 0;
         while stop.has_changed().is_ok() {
             self.pause_if_asked(sink, stop)?;
-            // What is at hand comes first, then a rest, then what there is to wait for.
+            // Drains the fetched records and flushes the sink before it blocks.
             let wait = if taken > 0 || self.lost_broker.is_some() { Duration::ZERO } else { STOP_SEEN };
             match self.consumer.poll(wait) {
                 None if taken > 0 => {
@@ -395,15 +390,15 @@ impl Reader {
         ControlFlow::Continue(())
     }
 
-    /// Lets the sink rest, and does what is due from time to time. At every rest, since a steady trickle of records neither
-    /// fills a batch nor lets the tail be idle.
+    /// Flushes the sink and runs the periodic checks. They run at every flush, because a steady trickle of records
+    /// neither fills a batch nor leaves the consumer idle.
     fn rest(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
         if self.marks_passed.elapsed() >= MARKS_EVERY {
             self.marks_passed = Instant::now();
             self.pass_last_marks(sink)?;
         }
         sink.rest()?;
-        // It may be over by now, or concern one broker of several. On a busy link the reply would come too late.
+        // The connection may be back, or other brokers may work. On a busy link a query's reply would come too late.
         let lost_broker = self.lost_broker.take();
         let is_receiving = || self.supervisor.policy.is_link_busy() && self.consumer.sockets().is_connected();
         if lost_broker.is_some_and(|within| !is_receiving() && !self.has_leaders(within)) {
@@ -419,19 +414,19 @@ impl Reader {
         self.look_for_stalled(sink, stop)
     }
 
-    /// Gives an empty record for each offset before this one that has none, as every reader of the partition does.
+    /// Delivers an empty record for each skipped offset before `upto`. Such offsets hold transaction markers.
     fn pass_marks(&mut self, (topic, partition): (Topic, u32), upto: u64, sink: &mut dyn Sink) -> ControlFlow<()> {
         let Some(next) = self.next.get_mut(&(topic, partition)) else { return ControlFlow::Continue(()) };
         while next.offset < upto {
             let offset = next.offset;
-            // The mark's own leader epoch is not known, and may be a later one.
+            // The marker's leader epoch is unknown, and may be later than the last record's.
             *next = Next { offset: offset + 1, last: None, again: false };
             sink.take(Ok(Record { topic, partition, offset, append_time_ms: 0, value: Bytes::new() }))?;
         }
         ControlFlow::Continue(())
     }
 
-    /// The same of marks that nothing stands behind: librdkafka keeps them to itself, but counts them as read.
+    /// Delivers empty records for markers at the end of a partition. librdkafka hides them, but advances its position.
     fn pass_last_marks(&mut self, sink: &mut dyn Sink) -> ControlFlow<()> {
         let mut list = TopicPartitionList::new();
         let partitions: Vec<(Topic, u32)> = self.next.keys().copied().collect();
@@ -439,7 +434,7 @@ impl Reader {
             list.add_partition(self.cluster.name(topic), partition as i32);
         }
         // SAFETY: the client and the list live, and are only read and filled in here.
-        // The crate's own word asks for the assignment each time, which wakes another thread.
+        // The crate's `position` queries the assignment each time, which wakes another thread.
         unsafe { rdkafka::bindings::rd_kafka_position(self.consumer.client().native_ptr(), list.ptr()) };
         for (of, read) in told(&self.cluster, &list, &partitions) {
             self.pass_marks(of, read, sink)?;
@@ -447,8 +442,8 @@ impl Reader {
         ControlFlow::Continue(())
     }
 
-    /// Whether a record comes next; otherwise it is the last one again. Another one in that one's place is the end: the
-    /// log has been cut, and has grown again.
+    /// Whether the record is new, rather than the last one fetched again. If that one has changed, the log was
+    /// truncated and has grown again, so reading ends.
     fn is_next(&mut self, record: &Record, mark: Mark, sink: &mut dyn Sink) -> ControlFlow<(), bool> {
         let (topic, partition) = (record.topic, record.partition);
         let next = Next { offset: record.offset + 1, last: Some(mark), again: false };
@@ -459,7 +454,7 @@ impl Reader {
                 }
                 let timeout = self.cluster.settings.timeout;
                 let found = bounds(&self.cluster, self.consumer.client(), &self.trouble, topic, partition, timeout);
-                // What is there counts, not how much of it.
+                // The bounds only complete the error message.
                 let (first, next) = found.unwrap_or((record.offset, next.offset));
                 let topic = self.cluster.name(topic).to_owned();
                 sink.take(Err(LogError::OutOfRange { topic, partition, offset, first, next }))?;
@@ -477,7 +472,7 @@ impl Reader {
             offset: u64::try_from(message.offset()).ok()?,
             append_time_ms: match message.timestamp() {
                 Timestamp::LogAppendTime(ms) => ms,
-                // What the writer claims is not the log's time.
+                // A producer's own timestamp is not trusted.
                 Timestamp::CreateTime(_) | Timestamp::NotAvailable => 0,
             },
             value: Bytes::copy_from_slice(message.payload().unwrap_or_default()),
@@ -491,7 +486,8 @@ impl Reader {
         };
         match code {
             AutoOffsetReset | OffsetOutOfRange | LogTruncation => self.out_of_range(sink, stop),
-            // Hundreds of these may stand before a record, and a question waits behind a fetch: one is asked for all, at the next rest.
+            // Hundreds of these errors may be queued, and a query waits behind a fetch. One query at the next flush
+            // covers them all.
             AllBrokersDown | BrokerTransportFailure | Authentication | SSL => {
                 // Without a broker there is no fetch to wait behind.
                 let behind_fetch = LEADERS_WITHIN + self.profile.extra_wait();
@@ -505,7 +501,8 @@ impl Reader {
             TopicAuthorizationFailed | ClusterAuthorizationFailed => {
                 self.report(sink, incidents::refused(acl::denied(acl::Operation::Read, &self.topics())))
             }
-            // librdkafka would go on behind it. A batch's version is not under its checksum: damaged, it is "not implemented".
+            // librdkafka would skip the batch. The checksum omits the batch's version, so damage there is "not
+            // implemented".
             BadMessage | NotImplemented | BadCompression => {
                 self.report(sink, LogError::Damaged { topics: self.topics(), reason: error.to_string() })?;
                 self.replace_broken(sink, stop)
@@ -513,12 +510,12 @@ impl Reader {
             UnknownTopicOrPartition | UnknownTopic | UnknownPartition => match self.next.keys().next() {
                 Some(&(topic, _)) => {
                     self.report(sink, self.cluster.no_topic(topic))?;
-                    // This instance would take the leader epochs of a topic that is made anew for outdated, and stay silent.
+                    // This client would ignore the leader epochs of a recreated topic as outdated, and deliver nothing.
                     self.replace_broken(sink, stop)
                 }
                 None => ControlFlow::Continue(()),
             },
-            // One broker of several, or a request that is tried again.
+            // librdkafka retries after other errors.
             _ => ControlFlow::Continue(()),
         }
     }
@@ -529,7 +526,7 @@ impl Reader {
         names.join(", ")
     }
 
-    /// Once until it is over.
+    /// Reports only the first error of an outage.
     fn report(&mut self, sink: &mut dyn Sink, error: LogError) -> ControlFlow<()> {
         if std::mem::replace(&mut self.outage, true) {
             return ControlFlow::Continue(());
@@ -537,7 +534,7 @@ impl Reader {
         sink.take(Err(error))
     }
 
-    /// No record may come for long after an outage, so its end is asked for.
+    /// Queries Kafka to detect the end of an outage, because an idle partition delivers no record that shows it.
     fn look_for_end_of_outage(&mut self) {
         if self.outage && self.has_leaders(LEADERS_WITHIN + self.profile.extra_wait()) {
             (self.outage, self.has_succeeded) = (false, true);
@@ -551,7 +548,7 @@ impl Reader {
         topics
     }
 
-    /// Whether Kafka says who leads each partition, which needs a broker that answers.
+    /// Whether a broker replies and names a leader for each assigned partition.
     fn has_leaders(&self, within: Duration) -> bool {
         self.read_topics().into_iter().all(|topic| {
             let name = self.cluster.name(topic);
@@ -564,14 +561,14 @@ impl Reader {
         })
     }
 
-    /// Asks, on whichever thread calls it, for the log's first offsets or next ones, as far as Kafka tells them at once.
+    /// Returns a blocking query for the first or end offsets, which any thread can run. It makes one attempt.
     fn question(&self, edge: Offset, within: Duration) -> impl FnOnce() -> Result<Offsets, KafkaError> + use<> {
         let (cluster, consumer) = (Arc::clone(&self.cluster), Arc::clone(&self.consumer));
         let partitions: Vec<(Topic, u32)> = self.next.keys().copied().collect();
         move || Ok(told(&cluster, &ask_edges(&cluster, &consumer, &partitions, edge, within)?, &partitions))
     }
 
-    /// Has the log's ends asked for. The answer comes behind a waiting fetch, or not at all, and no record shall wait for it.
+    /// Queries the end offsets on another thread, because the reply waits behind a fetch and must not delay records.
     fn begin_look(&mut self) {
         self.looked = Instant::now();
         // The query's timeout would close a connection that still waits in the broker's queue.
@@ -588,7 +585,7 @@ impl Reader {
         }
     }
 
-    /// Looks at the log's ends, if it was not done for so long. Once they are told, reads anew what stands still before them.
+    /// Starts a stall check if one is due, and replaces the consumer if a finished check shows a stalled partition.
     fn look_for_stalled(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
         if self.outage {
             return ControlFlow::Continue(());
@@ -601,7 +598,7 @@ impl Reader {
         self.looked = Instant::now();
         let Ok(ends) = ends else { return ControlFlow::Continue(()) };
         self.has_succeeded = true;
-        // The log is another one, as that of a topic which was made anew. Another instance finds out, and tells.
+        // The log has shrunk, perhaps because the topic was recreated. A new consumer confirms and reports that.
         if look.stood.iter().any(|(partition, stood)| ends.get(partition).is_some_and(|end| end < stood)) {
             return self.replace_broken(sink, stop);
         }
@@ -620,7 +617,7 @@ impl Reader {
         self.replace(sink, stop)
     }
 
-    /// librdkafka does not say which partition it has stopped reading, so all are looked at.
+    /// Checks the bounds of all partitions, because librdkafka does not say which one is out of range.
     fn out_of_range(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
         let timeout = self.cluster.settings.timeout;
         for (&(topic, partition), expected) in &mut self.next {
@@ -633,7 +630,7 @@ impl Reader {
                     return ControlFlow::Break(());
                 }
                 Ok((first, _)) => expected.compare(first),
-                // What is out of range will be so for the next instance too.
+                // The next consumer will meet the same out-of-range offset.
                 Err(error @ LogError::Unreachable { .. }) => {
                     self.report(sink, error)?;
                     return self.replace_broken(sink, stop);
@@ -644,8 +641,8 @@ impl Reader {
                 }
             }
         }
-        // All are readable: it was a passing state (a leader behind the last one), or a log has been cut and has grown
-        // again. Begin again where we are, which tells.
+        // All positions are in range. Either a new leader was briefly behind, or the log was truncated and has grown
+        // again. Comparing the last record decides which.
         self.assign_or_end(sink)
     }
 
@@ -660,10 +657,9 @@ impl Reader {
     }
 }
 
-/// The leader epoch under which a record was written, where the broker tells.
+/// The leader epoch in which a record was written, if the broker sends it.
 fn epoch_of(message: &BorrowedMessage<'_>) -> Option<i32> {
-    // SAFETY: the message is borrowed, so librdkafka's own still lives; this only reads it.
-    // The crate has no word for it.
+    // SAFETY: the borrow keeps the native message alive, and the call only reads it. The crate has no wrapper.
     let epoch = unsafe { rdkafka::bindings::rd_kafka_message_leader_epoch(message.ptr()) };
     (epoch >= 0).then_some(epoch)
 }

@@ -20,7 +20,7 @@ pub(super) struct Sockets(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// With the counters that were last added to `traffic`.
+    /// Each open socket, with the counters that were last added to `traffic`.
     open: BTreeMap<RawFd, (OwnedFd, TcpInfo)>,
     traffic: Traffic,
     is_tracking: bool,

@@ -1,30 +1,28 @@
-//! Notices partitions that librdkafka has stopped reading though there is more to read:
-//! a decision only, the reader looks at the log and at its clock.
+//! Detects partitions that librdkafka has stopped fetching although they have unread records. It does no I/O.
 //!
-//! It has stopped, for good and without a word, after brokers' restarts (librdkafka
-//! 2.12.1, confluentinc/librdkafka#5593 among others). A partition has stalled when
-//! between two looks nothing of it came although there was something at the first, and
-//! although the reader ran dry in between: else it may only be slow.
+//! librdkafka 2.12.1 can stop silently after a broker restart (confluentinc/librdkafka#5593, among others). A partition
+//! has stalled if it had unread records at one check and has not advanced by the next. The consumer must also have
+//! drained its queue in between, or it may only be slow.
 
 use crate::log::Topic;
 use std::collections::BTreeMap;
 
-/// What the last look has found.
+/// The result of the previous stall check.
 #[derive(Default)]
 pub(super) struct Stalled {
-    /// Next offset to be read, and the log's next one, where the log was ahead.
+    /// The position and the end offset of each partition with unread records.
     behind: BTreeMap<(Topic, u32), (u64, u64)>,
     ran_dry: bool,
 }
 
 impl Stalled {
-    /// Nothing more was at hand.
+    /// Records that a poll found the queue empty.
     pub(super) fn ran_dry(&mut self) {
         self.ran_dry = true;
     }
 
-    /// Compares what is to be read `next` with where the log `ends`. Gives a partition that has
-    /// stalled, where it stands and where the log was at the look before.
+    /// Compares the positions with the end offsets. Returns a stalled partition, its position and its previous end
+    /// offset.
     pub(super) fn look(
         &mut self,
         next: impl Iterator<Item = ((Topic, u32), u64)>,
@@ -55,7 +53,7 @@ mod tests {
     const ONE: (Topic, u32) = (Topic::Requests, 1);
     const TWO: (Topic, u32) = (Topic::Requests, 2);
 
-    /// One look, before which the reader ran dry or not.
+    /// Runs one check. `dry` says whether the consumer drained its queue before it.
     fn look(stalled: &mut Stalled, dry: bool, next: [u64; 2], ends: [u64; 2]) -> Option<((Topic, u32), u64, u64)> {
         if dry {
             stalled.ran_dry();

@@ -13,7 +13,7 @@ use std::os::fd::{FromRawFd, OwnedFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-/// What the clients of one log have learnt about the link to the brokers.
+/// The state of the network link, shared by the clients of one log.
 #[derive(Clone, Default)]
 pub(super) struct Link(Arc<Mutex<LinkState>>);
 

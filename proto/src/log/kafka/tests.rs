@@ -1,5 +1,4 @@
-//! What only this module can see: threads that end, settings that are kept to,
-//! secrets that do not show.
+//! Tests the Kafka log's internals: thread shutdown, enforced settings, redacted secrets and broker faults.
 
 use super::*;
 use crate::log::embedded::EmbeddedBroker;
@@ -11,10 +10,10 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Mutex;
 
-/// For what comes within a second or two, on a machine that has much else to do.
+/// A generous timeout for events that take a second or two on an idle machine.
 pub(super) const SURELY: Duration = Duration::from_secs(45);
 
-/// A tail that stays silent is a failure, not a test without end.
+/// The next item. Panics after a timeout, so that a test cannot hang.
 pub(super) fn next(tail: &mut Tail) -> Result<crate::log::Record, LogError> {
     let deadline = Instant::now() + SURELY;
     loop {
@@ -26,7 +25,7 @@ pub(super) fn next(tail: &mut Tail) -> Result<crate::log::Record, LogError> {
     }
 }
 
-/// The next item that does not tell of an outage.
+/// The next item that is not an outage error.
 pub(super) fn next_but_outages(tail: &mut Tail) -> Result<crate::log::Record, LogError> {
     loop {
         match next(tail) {
@@ -42,7 +41,7 @@ pub(super) fn connected() -> (EmbeddedBroker, KafkaLog) {
     (broker, log)
 }
 
-/// Each thread of a tail holds the cluster, so its end shows here.
+/// Waits for all consumer threads to end. Each holds a reference to the cluster.
 pub(super) fn assert_only_holder(log: &KafkaLog, within: Duration) {
     let deadline = Instant::now() + within;
     while Arc::strong_count(&log.cluster) > 1 {
@@ -165,7 +164,7 @@ fn a_full_queue_is_an_error_at_once() {
     let refused = block_on(appends.pop().expect("the twentieth")).expect_err("ten are waiting");
     assert!(matches!(refused, LogError::NotAppended { .. }), "{refused}");
     broker.up().expect("up");
-    // The very first may still have held its place when the others came.
+    // The first append may still have occupied a queue slot.
     let appended = appends.into_iter().map(block_on).filter(Result::is_ok).count();
     assert!((9..=10).contains(&appended), "{appended}");
 }
@@ -183,7 +182,7 @@ fn the_user_replaces_what_no_promise_rests_on() {
 
 type Broker = MockCluster<'static, DefaultProducerContext>;
 
-/// A broker that can be told to fail, with `t.requests` alone.
+/// A mock broker with fault injection, whose only topic is `t.requests`.
 pub(super) fn mocked() -> (Broker, KafkaLog) {
     let broker = MockCluster::new(1).expect("a broker starts");
     broker.create_topic("t.requests", Topic::Requests.partitions() as i32, 1).expect("a new topic");
@@ -202,7 +201,7 @@ fn a_topic_that_is_forbidden_is_not_said_to_be_missing() {
     }
 }
 
-/// Asks while partition 0 has no leader, which it gets a second later.
+/// Runs a query while partition 0 has no leader. It gets one a second later.
 fn asked_without_a_leader<T: Send>(ask: impl FnOnce(&KafkaLog) -> T + Send) -> T {
     let (broker, log) = mocked();
     broker.partition_leader("t.requests", 0, None).expect("it is a partition");
@@ -243,10 +242,10 @@ fn a_broker_whose_disk_fails_is_asked_again() {
     assert_eq!(log.bounds(Topic::Requests, 0).expect("it has passed"), (0, 0));
 }
 
-/// A port that leads to one broker after the other, each of which seems to be there.
+/// A proxy that presents different mock brokers at one address.
 struct Way {
     port: u16,
-    /// The broker's port, if it leads anywhere, and the connections that are open.
+    /// The current broker's port, and the open connections.
     leads: Arc<Mutex<(Option<u16>, Vec<TcpStream>)>>,
 }
 
@@ -271,7 +270,7 @@ impl Way {
         way
     }
 
-    /// Ends what is under way. Whoever comes next is led there.
+    /// Closes the open connections, and routes new ones to the given broker.
     fn lead(&self, to: Option<&Broker>) {
         let port = |broker: &Broker| broker.bootstrap_servers().rsplit(':').next()?.parse().ok();
         let mut leads = self.leads.lock().expect("no panic");
@@ -282,7 +281,7 @@ impl Way {
     }
 }
 
-/// A broker's answers tell where it is, which is to be another port.
+/// Forwards replies, and replaces the broker's advertised port with the proxy's.
 fn hand_on_answers(mut from: TcpStream, mut to: TcpStream, own: u16, other: u16) -> std::io::Result<()> {
     let address = |port: u16| [b"127.0.0.1", &u32::from(port).to_be_bytes()[..]].concat();
     let (own, other) = (address(own), address(other));
@@ -298,7 +297,7 @@ fn hand_on_answers(mut from: TcpStream, mut to: TcpStream, own: u16, other: u16)
     }
 }
 
-/// A broker with these records in partition 0, written after so many changes of its leader.
+/// A broker with these records in partition 0, written after `leaders` leader changes.
 fn holding(values: &[&'static str], leaders: u32) -> Broker {
     let (broker, log) = mocked();
     for _ in 0..leaders {
@@ -310,8 +309,8 @@ fn holding(values: &[&'static str], leaders: u32) -> Broker {
     broker
 }
 
-/// A log is read to its end, then cut before its last record, and grows further than it was. Either nobody is there
-/// meanwhile, and leader epochs are what they were; or there is a new leader at once.
+/// Reads a log to its end, then replaces its last record and appends another. That happens either during an outage with
+/// unchanged leader epochs, or with an immediate leader change.
 fn cut_log_is_not_read_on(is_outage: bool) {
     let before = holding(&["kept", "lost"], 0);
     let after = holding(&["kept", "other", "new"], u32::from(!is_outage));
@@ -348,7 +347,7 @@ fn a_log_that_a_new_leader_has_cut_is_not_read_on_though_it_has_grown_again() {
     cut_log_is_not_read_on(false);
 }
 
-/// Its leader epochs begin anew too, which an instance that knows the old ones takes for outdated.
+/// A recreated topic restarts its leader epochs, which an existing client ignores as outdated.
 #[test]
 fn a_topic_that_was_made_anew_is_not_read_on() {
     let before = holding(&["old", "older"], 3);
@@ -356,7 +355,7 @@ fn a_topic_that_was_made_anew_is_not_read_on() {
     let way = Way::new();
     way.lead(Some(&before));
     let mut settings = KafkaSettings::new(format!("127.0.0.1:{}", way.port), "t");
-    // This broker goes on answering fetches of a topic that it says is gone, so nothing else makes the client ask.
+    // The mock broker still serves fetches of a deleted topic, so only a periodic refresh shows the deletion.
     settings.properties.insert("topic.metadata.refresh.interval.ms".to_owned(), "200".to_owned());
     settings.properties.insert("metadata.max.age.ms".to_owned(), "900000".to_owned());
     settings.properties.insert("topic.metadata.propagation.max.ms".to_owned(), "0".to_owned());

@@ -14,7 +14,7 @@ const SYSTEM_BUNDLES: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// Adds what the user's properties leave open.
+/// Sets the CA properties that the user has not set.
 pub(super) fn complete(config: &mut ClientConfig) {
     if config.get("ssl.keystore.location").is_some() {
         allow_legacy_stores();

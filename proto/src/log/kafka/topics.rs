@@ -1,5 +1,4 @@
-//! The topics themselves: which are missing, creating them, and the commands for
-//! an administrator who must do it instead.
+//! Finds and creates missing topics, or prints the commands with which an administrator creates them.
 
 mod grow;
 
@@ -14,19 +13,19 @@ use rdkafka::error::RDKafkaErrorCode;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// How long somebody is kept waiting for what is only good to know.
+/// The timeout for queries whose result is optional.
 const HASTE: Duration = Duration::from_secs(3);
 
 /// New topics may take this many times the settings' timeout to become readable.
 const NEW_TOPIC_TIMEOUTS: u32 = 10;
 
-/// What [`create_topics`] did.
+/// The result of [`create_topics`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Created {
     pub topics: Vec<Topic>,
     /// Copies that Kafka keeps of each record.
     pub replication: u32,
-    /// What the administrator should know, in one line.
+    /// A one-line warning about too few replicas.
     pub warning: Option<String>,
 }
 
@@ -189,7 +188,7 @@ fn replication(brokers: usize) -> u32 {
     brokers.clamp(1, 3) as u32
 }
 
-/// What is wrong with so many copies of each record. Topics have as many as there were brokers when they were made.
+/// Warns if the topics have fewer replicas than the cluster allows, or only one.
 fn warning(copies: u32, brokers: usize) -> Option<String> {
     if copies >= replication(brokers) && copies > 1 {
         return None;

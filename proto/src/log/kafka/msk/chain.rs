@@ -23,7 +23,7 @@ pub(super) struct Chain<'a> {
     http: Http,
 }
 
-/// What entitles the caller to a role.
+/// The authentication with which a role is assumed.
 enum Proof<'a> {
     Keys { credentials: Credentials, external_id: Option<&'a str> },
     WebIdentity { token_file: &'a str },

@@ -1,4 +1,4 @@
-//! The paused state of a consumer. If it loses all brokers the tail ends, and its owner opens another on demand.
+//! The paused state of a consumer. If it loses all brokers it ends, and its owner opens another on demand.
 
 use super::{Next, Offsets, Reader, edges};
 use crate::log::Sink;

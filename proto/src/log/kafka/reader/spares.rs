@@ -1,6 +1,6 @@
 //! Consumers that connect in the background before their partition is known, at most one for each topic.
 //!
-//! A thread owns each spare, and closes it if no tail takes it. Only the tail polls it once it can be taken.
+//! A thread owns each spare, and closes it if no reader takes it. Once it is offered, only the reader polls it.
 
 use super::{Fetcher, Profile, config, take_events};
 use crate::log::kafka::{Cluster, warm_up};
@@ -21,7 +21,7 @@ struct Spare {
     profile: Profile,
     opened: mpsc::Receiver<Weak<Fetcher>>,
     owner: JoinHandle<()>,
-    /// Dropping it ends the owner.
+    /// Dropping this sender ends the owning thread.
     _keep: mpsc::Sender<()>,
 }
 

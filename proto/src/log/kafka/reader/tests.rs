@@ -1,4 +1,4 @@
-//! Reading what Kafka, or a way to it, has marked, cut or damaged.
+//! Tests the consumer with transaction markers, truncation, corruption and outages.
 
 use super::*;
 use crate::log::connection::FetchSize;
@@ -9,12 +9,12 @@ use crate::log::{Log, block_on, embedded::EmbeddedBroker};
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use std::io::{Read, Write};
 
-/// The mark that Kafka itself writes where a transaction was committed: a record batch of version 2 (KIP-98).
+/// A transaction's commit marker, as a record batch of version 2 (KIP-98).
 fn mark() -> Vec<u8> {
     mark_packed_by(0)
 }
 
-/// The same, which claims to be compressed by a codec and is not; 0 is none.
+/// An uncompressed marker whose header names a compression codec; 0 means none.
 fn mark_packed_by(codec: u8) -> Vec<u8> {
     let value = [&[0, 0][..], &[0; 4]].concat();
     let key = [0, 0, 0, 1];
@@ -36,20 +36,20 @@ fn mark_packed_by(codec: u8) -> Vec<u8> {
     [&[0; 8][..], &(batch.len() as u32).to_be_bytes(), &batch].concat()
 }
 
-/// Castagnoli's, bit by bit.
+/// A bitwise CRC-32C.
 fn crc32c(bytes: &[u8]) -> u32 {
     let step = |crc: u32, _| if crc & 1 == 0 { crc >> 1 } else { crc >> 1 ^ 0x82f6_3b78 };
     !bytes.iter().fold(!0, |crc: u32, byte| (0..8).fold(crc ^ u32::from(*byte), step))
 }
 
-/// Puts a batch into a partition as it is, which no client library does.
+/// Appends a raw batch, which no client library allows.
 fn produce(broker: &EmbeddedBroker, topic: &str, partition: u32, batch: &[u8]) {
     let text = |text: &str| [&(text.len() as u16).to_be_bytes()[..], text.as_bytes()].concat();
     let request = [
-        // A `Produce` of version 7, with a number and whom it is of.
+        // The header: `Produce`, version 7, a correlation id and a client id.
         &[0, 0, 0, 7, 0, 0, 0, 1][..],
         &text("test"),
-        // No transaction, acks of all, some time.
+        // No transactional id, `acks=all`, a timeout.
         &[0xff, 0xff, 0xff, 0xff, 0, 0, 0x27, 0x10],
         &[0, 0, 0, 1],
         &text(topic),
@@ -78,7 +78,7 @@ fn the_mark_of_a_transactions_end_is_an_empty_record() {
     assert_eq!(log.bounds(Topic::Requests, 3).expect("it answers"), (0, 5));
 
     let expected: [&[u8]; 5] = [b"first", b"", b"", b"second", b""];
-    // From the beginning, and from a mark on, behind which nothing but marks may come.
+    // Starts at the beginning and at each marker, including the one that ends the partition.
     for from in [0, 1, 2, 4] {
         let mut tail = log.read_from(&[(Topic::Requests, 3, Start::At(from))]).expect("readable");
         for (offset, value) in (0..).zip(expected).skip(from as usize) {
@@ -89,7 +89,7 @@ fn the_mark_of_a_transactions_end_is_an_empty_record() {
     }
 }
 
-/// Kafka may have it whole, and others may have read it.
+/// A corrupt batch must not be skipped: Kafka's copy may be intact, and other consumers may have read it.
 fn assert_not_read_past(damaged: &[u8]) {
     let (broker, log) = connected();
     let append = |value| block_on(log.append(Topic::Requests, 3, Bytes::from_static(value))).expect("appended");
@@ -116,9 +116,9 @@ fn nobody_reads_past_a_record_that_comes_damaged() {
 fn nobody_reads_past_a_batch_whose_version_comes_damaged() {
     let (broker, log) = connected();
     let mut damaged = mark();
-    // Its offset and its version.
+    // The batch's base offset and version.
     (damaged[7], damaged[16]) = (1, 3);
-    // The broker looks only at the first batch of a request, and counts no other: the next one takes that offset.
+    // The mock broker counts only the first batch of a request, so the next request gets the damaged batch's offset.
     produce(&broker, "t.requests", 3, &[mark(), damaged].concat());
     produce(&broker, "t.requests", 3, &mark());
     block_on(log.append(Topic::Requests, 3, Bytes::from_static(b"behind"))).expect("appended");
@@ -138,18 +138,17 @@ fn nobody_reads_past_a_batch_that_cannot_be_unpacked() {
     assert_not_read_past(&mark_packed_by(SNAPPY));
 }
 
-/// Nothing more is at hand.
 fn assert_at_end(tail: &mut Tail) {
     std::thread::sleep(3 * STOP_SEEN);
     assert!(tail.try_next().is_none());
 }
 
-/// Of partitions 0 to 2, of which librdkafka does not read 1; it looks every second.
+/// A reader of partitions 0 to 2 whose partition 1 has stalled. It checks for stalls every second.
 fn forgetful(log: &KafkaLog) -> Reader {
     let starts = [0, 1, 2].map(|partition| (Topic::Requests, partition, Start::At(0)));
     let mut reader = reader(&log.cluster, &starts).expect("readable");
     reader.look_every = Duration::from_secs(1);
-    // Like one that it has stopped for a reason of its own, which nothing tells either.
+    // A paused partition is as silent as one that librdkafka has stopped by itself.
     let mut forgotten = TopicPartitionList::new();
     forgotten.add_partition(log.cluster.name(Topic::Requests), 1);
     reader.consumer.pause(&forgotten).expect("it can pause");
@@ -184,7 +183,7 @@ fn steady_records_of_one_partition_hide_nothing_of_the_others() {
     let mut awaited = vec![1, 2];
     while !awaited.is_empty() {
         assert!(Instant::now() < deadline, "nothing has come of {awaited:?}");
-        // Not waited for: its report may take as long as a tail needs to be idle.
+        // Awaiting the acknowledgement could take long enough for the consumer to become idle.
         drop(log.append(Topic::Requests, 0, Bytes::new()));
         std::thread::sleep(Duration::from_millis(10));
         while let Some(item) = tail.try_next() {
@@ -194,7 +193,7 @@ fn steady_records_of_one_partition_hide_nothing_of_the_others() {
     }
 }
 
-/// As of a topic that was made anew, of which librdkafka neither reads nor says anything.
+/// Simulates a recreated topic, for which librdkafka delivers neither records nor errors.
 #[test]
 fn a_log_that_ends_before_a_silent_partition_is_told() {
     let (_broker, log) = connected();
@@ -222,7 +221,7 @@ fn a_tail_outlasts_an_outage_while_it_asks_what_is_out_of_range() {
     assert!(matches!(cut, LogError::OutOfRange { offset: 5, next: 0, .. }), "{cut}");
 }
 
-/// An instance that has reached no broker yet tells of each attempt, and records stand behind all that.
+/// A client queues an error for each failed connection, and records wait behind those errors.
 #[test]
 fn what_was_told_of_an_outage_that_is_over_holds_no_record_up() {
     let (broker, log) = mocked();
@@ -234,13 +233,13 @@ fn what_was_told_of_an_outage_that_is_over_holds_no_record_up() {
     reader.look_every = SURELY;
     without_children(|| broker.broker_down(1)).expect("it is a broker");
     assert!(reader.open_another(&mut Unused).is_continue());
-    // Nobody polls, as while a sink is busy or Kafka is asked for leaders.
+    // The client is not polled, as happens while a sink is busy or a leader query runs.
     std::thread::sleep(Duration::from_secs(8));
     broker.broker_up(1).expect("it is a broker");
     block_on(log.append(Topic::Requests, 0, Bytes::from_static(b"after"))).expect("appended");
     assert!(reader.has_leaders(SURELY));
     reader.assign().expect("it can be assigned");
-    // A real broker answers a question behind the fetch that waits.
+    // A real broker delays a query behind the waiting fetch.
     broker.broker_round_trip_time(1, Duration::from_millis(300)).expect("it is a broker");
     let record = next_but_outages(&mut Tail::polled(Box::new(reader))).expect("no trouble");
     assert_eq!(record.value, "after");
@@ -281,7 +280,7 @@ fn a_look_that_is_not_answered_is_not_waited_for_and_outlives_no_tail_for_long()
     let mut reader = reader(&log.cluster, &[(Topic::Requests, 0, Start::End)]).expect("readable");
     reader.look_every = Duration::ZERO;
     broker.round_trip(10 * SURELY).expect("it can be slow");
-    // Had it waited for two in vain, it would begin anew, which a tail that was dropped ends at.
+    // A blocking check would time out and replace the consumer, which returns `Break` for a dropped stream.
     let (_, dropped) = watch::channel(());
     for _ in 0..3 {
         assert!(reader.look_for_stalled(&mut Unused, &dropped).is_continue());
