@@ -136,12 +136,12 @@ impl Config {
     /// Reads all layers; `flags` is the last one.
     pub fn load(flags: &Options) -> Result<Self, ConfigError> {
         let variable = |name: &str| std::env::var_os(name);
-        Self::load_in(&Surroundings { system_file: Path::new(SYSTEM_FILE), variable: &variable }, flags)
+        Self::load_in(&Sources { system_file: Path::new(SYSTEM_FILE), variable: &variable }, flags)
             .inspect(|config| ticket_cache::select(&config.kafka.0))
     }
 
-    fn load_in(around: &Surroundings<'_>, flags: &Options) -> Result<Self, ConfigError> {
-        let environment = around.options()?;
+    fn load_in(sources: &Sources<'_>, flags: &Options) -> Result<Self, ConfigError> {
+        let environment = sources.options()?;
         let mut layers = Options::default();
         let mut files = Vec::new();
         match flags.config.as_ref().or(environment.config.as_ref()) {
@@ -153,13 +153,13 @@ impl Config {
                 files.push(named);
             }
             None => {
-                for usual in std::iter::once(around.system_file.to_owned()).chain(around.user_file()) {
-                    match file::read(&usual) {
+                for default_file in std::iter::once(sources.system_file.to_owned()).chain(sources.user_file()) {
+                    match file::read(&default_file) {
                         Ok(layer) => {
                             layers.replace_by(layer);
-                            files.push(usual);
+                            files.push(default_file);
                         }
-                        Err(error) if !is_there_for_us(&usual) => {
+                        Err(error) if !is_accessible(&default_file) => {
                             tracing::debug!("skipped: {error}");
                         }
                         Err(error) => return Err(error),
@@ -197,7 +197,7 @@ impl Config {
 }
 
 /// A default file is skipped if it is missing or unreadable, such as an administrator's file with a password.
-fn is_there_for_us(file: &Path) -> bool {
+fn is_accessible(file: &Path) -> bool {
     match std::fs::File::open(file) {
         Ok(_) => true,
         Err(error) => {
@@ -269,12 +269,12 @@ impl Options {
 }
 
 /// The system file and the environment, which tests replace.
-struct Surroundings<'a> {
+struct Sources<'a> {
     system_file: &'a Path,
     variable: &'a dyn Fn(&str) -> Option<OsString>,
 }
 
-impl Surroundings<'_> {
+impl Sources<'_> {
     /// An empty variable counts as absent.
     fn get(&self, name: &str) -> Option<OsString> {
         (self.variable)(name).filter(|value| !value.is_empty())

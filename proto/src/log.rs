@@ -3,19 +3,21 @@
 pub mod altered;
 #[doc(hidden)]
 pub mod connection;
+mod consumer;
 pub mod embedded;
 pub mod kafka;
 mod layout;
 pub mod memory;
 mod pause;
-mod tail;
 
 #[cfg(test)]
 mod tests;
 
+pub use consumer::{Consumer, Sink, SinkHandle};
+#[doc(hidden)]
+pub use consumer::{Consumer as Tail, SinkHandle as Handing};
 pub use layout::Layout;
 pub use pause::PauseHandle;
-pub use tail::{Handing, Sink, Tail};
 
 use crate::numbered::numbered;
 use bytes::Bytes;
@@ -175,7 +177,7 @@ pub trait Log: Send + Sync + 'static {
 
     /// Reads the given partitions from their starts as one stream. Blocks until
     /// the starts are known (at most the log's timeout).
-    fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Tail, LogError>;
+    fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Consumer, LogError>;
 
     /// The first offset that the partition still has and the one that comes next. Blocks as `read_from`.
     fn bounds(&self, topic: Topic, partition: u32) -> Result<(u64, u64), LogError>;

@@ -27,7 +27,7 @@ pub(super) fn read(file: &Path) -> Result<Options, ConfigError> {
 pub(super) fn parse(file: &Path, text: &str) -> Result<Options, ConfigError> {
     let document = Document { file, text };
     let table = DeTable::parse(text)
-        .map_err(|error| document.wrong(error.span().map_or(0, |span| span.start), error.message().to_owned()))?;
+        .map_err(|error| document.invalid(error.span().map_or(0, |span| span.start), error.message().to_owned()))?;
     let mut options = Options::default();
     for (key, value) in table.get_ref() {
         let entry = Entry { document: &document, table: "", key, value };
@@ -94,7 +94,7 @@ struct Document<'a> {
 
 impl Document<'_> {
     /// An error at the line that holds byte `at`.
-    fn wrong(&self, at: usize, what: String) -> ConfigError {
+    fn invalid(&self, at: usize, what: String) -> ConfigError {
         let before = &self.text.as_bytes()[..at.min(self.text.len())];
         let line = before.iter().filter(|&&byte| byte == b'\n').count() + 1;
         // The parser explains itself over several lines.
@@ -151,14 +151,14 @@ impl<'a> Entry<'a> {
         }
     }
 
-    fn wrong(&self, what: String) -> ConfigError {
-        self.document.wrong(self.value.span().start, format!("`{}`: {what}", self.full_name()))
+    fn invalid(&self, what: String) -> ConfigError {
+        self.document.invalid(self.value.span().start, format!("`{}`: {what}", self.full_name()))
     }
 
     fn unknown(&self, known: &[&str]) -> ConfigError {
         let place = if self.table.is_empty() { "here".to_owned() } else { format!("in [{}]", self.table) };
         let what = format!("unknown key `{}`; valid keys {place}: {}", self.name(), known.join(", "));
-        self.document.wrong(self.key.span().start, what)
+        self.document.invalid(self.key.span().start, what)
     }
 
     fn expected(&self, what: &str) -> ConfigError {
@@ -171,7 +171,7 @@ impl<'a> Entry<'a> {
             DeValue::Array(_) => "a list",
             DeValue::Table(_) => "a table",
         };
-        self.wrong(format!("expected {what}, found {found}"))
+        self.invalid(format!("expected {what}, found {found}"))
     }
 
     fn entries(&self, table: &'a str) -> Result<Vec<Entry<'a>>, ConfigError> {
@@ -185,13 +185,13 @@ impl<'a> Entry<'a> {
 
     fn checked(&self, check: impl Fn(&str) -> Result<(), String>) -> Result<String, ConfigError> {
         let text = self.string()?;
-        check(text).map_err(|what| self.wrong(what))?;
+        check(text).map_err(|what| self.invalid(what))?;
         Ok(text.to_owned())
     }
 
     fn path(&self) -> Result<PathBuf, ConfigError> {
         match self.string()? {
-            "" => Err(self.wrong("the path must not be empty".to_owned())),
+            "" => Err(self.invalid("the path must not be empty".to_owned())),
             text => Ok(resolve(self.document.file, text)),
         }
     }
@@ -207,12 +207,12 @@ impl<'a> Entry<'a> {
             DeValue::Integer(_) => self.integer()?.to_string(),
             _ => return Err(self.expected(what)),
         };
-        parse(&text).map_err(|what| self.wrong(what))
+        parse(&text).map_err(|what| self.invalid(what))
     }
 
     fn integer(&self) -> Result<i64, ConfigError> {
         let DeValue::Integer(found) = self.value.get_ref() else { return Err(self.expected("an integer")) };
-        i64::from_str_radix(found.as_str(), found.radix()).map_err(|error| self.wrong(error.to_string()))
+        i64::from_str_radix(found.as_str(), found.radix()).map_err(|error| self.invalid(error.to_string()))
     }
 
     /// An entry of `[topics]`, as the property that carries it.
@@ -223,9 +223,9 @@ impl<'a> Entry<'a> {
             "transient_retention" => (TopicOption::TransientRetention, "a duration"),
             "check_interval" => (TopicOption::CheckInterval, "a duration"),
             "accept_unsafe" => {
-                return TopicOption::AcceptUnsafe.parse(&self.strings()?.join(",")).map_err(|what| self.wrong(what));
+                return TopicOption::AcceptUnsafe.parse(&self.strings()?.join(",")).map_err(|what| self.invalid(what));
             }
-            "omit" => return TopicOption::Omit.parse(&self.strings()?.join(",")).map_err(|what| self.wrong(what)),
+            "omit" => return TopicOption::Omit.parse(&self.strings()?.join(",")).map_err(|what| self.invalid(what)),
             _ => return Err(self.unknown(TOPICS)),
         };
         self.parsed(kind, |text| option.parse(text))
@@ -245,13 +245,13 @@ impl<'a> Entry<'a> {
             // `sasl.mechanism = ...` without quotes is a table in TOML.
             DeValue::Table(_) => {
                 let what = "is a table; quote names with dots, like \"sasl.mechanism\" = \"SCRAM-SHA-512\"";
-                return Err(self.wrong(what.to_owned()));
+                return Err(self.invalid(what.to_owned()));
             }
             _ => return Err(self.expected("a string, an integer, true or false")),
         };
         if self.name() == "bootstrap.servers" {
-            return Err(self.wrong("set `brokers` at the top of the file instead".to_owned()));
+            return Err(self.invalid("set `brokers` at the top of the file instead".to_owned()));
         }
-        property_value(self.document.file, self.name(), text).map_err(|what| self.wrong(what))
+        property_value(self.document.file, self.name(), text).map_err(|what| self.invalid(what))
     }
 }

@@ -7,7 +7,7 @@ fn parse(text: &str) -> Result<Options, ConfigError> {
     file::parse(Path::new("/there/config.toml"), text)
 }
 
-fn complaint(text: &str) -> String {
+fn error_text(text: &str) -> String {
     parse(text).expect_err("something is wrong").to_string()
 }
 
@@ -67,7 +67,7 @@ fn the_example_in_the_readme_is_right() {
 }
 
 #[test]
-fn what_is_wrong_is_named_with_its_file_and_line() {
+fn an_error_names_its_file_and_line() {
     for (text, expected) in [
         (
             "user = \"a\"\nbrokrs = \"b:1\"",
@@ -92,16 +92,16 @@ fn what_is_wrong_is_named_with_its_file_and_line() {
         ("user = \"a\"\nuser = \"b\"", "/there/config.toml:2: "),
         ("user = ", "/there/config.toml:1: "),
     ] {
-        let complaint = complaint(text);
-        assert!(complaint.starts_with(expected), "{text:?}: {complaint}");
-        assert!(!complaint.contains('\n'), "one line: {complaint}");
+        let error_text = error_text(text);
+        assert!(error_text.starts_with(expected), "{text:?}: {error_text}");
+        assert!(!error_text.contains('\n'), "one line: {error_text}");
     }
 }
 
 #[test]
 fn a_wrong_secret_does_not_show() {
-    let complaint = complaint("[kafka]\n\"sasl.passwort\" = \"hunter2\"");
-    assert!(!complaint.contains("hunter2"), "{complaint}");
+    let error_text = error_text("[kafka]\n\"sasl.passwort\" = \"hunter2\"");
+    assert!(!error_text.contains("hunter2"), "{error_text}");
     let options = parse("[kafka]\n\"sasl.password\" = \"hunter2\"\n\"ssl.key.password\" = \"hunter3\"").expect("right");
     let mut config = options.complete(Vec::new());
     config.brokers = Some("b:1".to_owned());
@@ -132,18 +132,18 @@ impl Home {
     fn load(&self, flags: &Options) -> Result<Config, ConfigError> {
         let variable = |name: &str| self.variables.get(name).cloned();
         let system_file = &self.directory.path().join("etc/config.toml");
-        Config::load_in(&Surroundings { system_file, variable: &variable }, flags)
+        Config::load_in(&Sources { system_file, variable: &variable }, flags)
     }
 }
 
 #[test]
-fn nothing_said_means_the_defaults() {
+fn an_empty_configuration_has_the_defaults() {
     let config = Home::new().load(&Options::default()).expect("nothing is wrong");
     assert_eq!(config.prefix, "kfs");
     assert_eq!(config.mount.timeout, Duration::from_secs(30));
     assert!(config.files.is_empty());
-    let complaint = config.kafka_settings().expect_err("there are no brokers").to_string();
-    assert!(complaint.starts_with("no Kafka broker is given; set one with --brokers"), "{complaint}");
+    let error_text = config.kafka_settings().expect_err("there are no brokers").to_string();
+    assert!(error_text.starts_with("no Kafka broker is given; set one with --brokers"), "{error_text}");
 }
 
 #[test]
@@ -201,8 +201,8 @@ fn a_named_file_is_the_only_one_and_must_be_there() {
     let config = home.load(&Options::default()).expect("right");
     assert_eq!((config.prefix.as_str(), config.user.as_deref()), ("kfs", Some("named")));
     let flags = Options { config: Some(home.directory.path().join("absent.toml")), ..Default::default() };
-    let complaint = home.load(&flags).expect_err("it is not there").to_string();
-    assert!(complaint.contains("absent.toml: No such file"), "{complaint}");
+    let error_text = home.load(&flags).expect_err("it is not there").to_string();
+    assert!(error_text.contains("absent.toml: No such file"), "{error_text}");
 }
 
 #[test]
@@ -220,8 +220,8 @@ fn paths_in_a_file_that_is_named_relatively_hold_in_any_directory() {
 fn a_wrong_variable_is_named() {
     let mut home = Home::new();
     home.variables.insert("KFS_BROKERS", "kafka".into());
-    let complaint = home.load(&Options::default()).expect_err("no port").to_string();
-    assert!(complaint.starts_with("environment variable KFS_BROKERS: `kafka` is not a broker"), "{complaint}");
+    let error_text = home.load(&Options::default()).expect_err("no port").to_string();
+    assert!(error_text.starts_with("environment variable KFS_BROKERS: `kafka` is not a broker"), "{error_text}");
 }
 
 #[test]
@@ -264,6 +264,6 @@ fn topic_options_reach_the_printed_commands_and_bad_ones_are_refused() {
     for bad in
         ["replication = 0", "retention = 7", "retention = '-1d'", "accept_unsafe = ['all']", "accept_unsafe = [1]"]
     {
-        assert!(complaint(&format!("[topics]\n{bad}")).starts_with("/there/config.toml:2: `topics."), "{bad}");
+        assert!(error_text(&format!("[topics]\n{bad}")).starts_with("/there/config.toml:2: `topics."), "{bad}");
     }
 }

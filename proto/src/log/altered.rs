@@ -1,12 +1,12 @@
 //! A log wrapper that injects faults for tests: delayed or dropped appends, and failing reads.
 
-use super::{Appended, LinkStatus, Log, LogError, Start, Tail, Topic};
+use super::{Appended, Consumer, LinkStatus, Log, LogError, Start, Topic};
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::watch;
 
 type Append = dyn Fn(&Arc<dyn Log>, Topic, u32, Bytes) -> Appended + Send + Sync;
-type Read = dyn Fn(&Arc<dyn Log>, &[(Topic, u32, Start)]) -> Result<Tail, LogError> + Send + Sync;
+type Read = dyn Fn(&Arc<dyn Log>, &[(Topic, u32, Start)]) -> Result<Consumer, LogError> + Send + Sync;
 type Bounds = dyn Fn(&Arc<dyn Log>, Topic, u32) -> Result<(u64, u64), LogError> + Send + Sync;
 
 /// Delegates to the inner log, except for the operations that a test overrides.
@@ -32,11 +32,11 @@ impl Altered {
     /// A log that delays appends to the selected partitions while `is_held` is true.
     pub fn held(
         log: Arc<dyn Log>,
-        is_meant: impl Fn(Topic, u32) -> bool + Send + Sync + 'static,
+        is_selected: impl Fn(Topic, u32) -> bool + Send + Sync + 'static,
         is_held: watch::Receiver<bool>,
     ) -> Altered {
         Altered::new(log).appends(move |log, topic, partition, value| {
-            if !is_meant(topic, partition) || !*is_held.borrow() {
+            if !is_selected(topic, partition) || !*is_held.borrow() {
                 return log.append(topic, partition, value);
             }
             let (log, mut is_held) = (Arc::clone(log), is_held.clone());
@@ -62,7 +62,7 @@ impl Altered {
 
     pub fn reads(
         self,
-        read: impl Fn(&Arc<dyn Log>, &[(Topic, u32, Start)]) -> Result<Tail, LogError> + Send + Sync + 'static,
+        read: impl Fn(&Arc<dyn Log>, &[(Topic, u32, Start)]) -> Result<Consumer, LogError> + Send + Sync + 'static,
     ) -> Altered {
         Altered { read: Box::new(read), ..self }
     }
@@ -89,7 +89,7 @@ impl Log for Altered {
         self.log.abort_appends(topic);
     }
 
-    fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Tail, LogError> {
+    fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Consumer, LogError> {
         (self.read)(&self.log, starts)
     }
 

@@ -26,18 +26,18 @@ use std::time::Duration;
 pub struct EmbeddedBroker {
     bootstrap_servers: String,
     /// The channel stays short, because each caller waits for its command's result.
-    orders: Option<Sender<Asked>>,
+    commands: Option<Sender<Request>>,
     thread: Option<JoinHandle<()>>,
 }
 
-enum Order {
+enum Command {
     Down,
     Up,
     RoundTrip(Duration),
 }
 
 /// A command and the channel for its result.
-type Asked = (Order, Sender<Result<(), KafkaError>>);
+type Request = (Command, Sender<Result<(), KafkaError>>);
 
 type Cluster<'a> = MockCluster<'a, DefaultProducerContext>;
 
@@ -60,7 +60,7 @@ impl EmbeddedBroker {
     }
 
     fn start_on(prefix: &str, host: Host) -> Result<Self, LogError> {
-        let (orders, received) = channel();
+        let (commands, received) = channel();
         let (started, start) = channel();
         let topics = Topic::ALL.map(|topic| (format!("{prefix}.{}", topic.suffix()), topic.partitions() as i32));
         let thread = std::thread::Builder::new()
@@ -75,7 +75,7 @@ impl EmbeddedBroker {
             Ok(started) => started.map_err(|error| refused(&error))?,
             Err(_) => return Err(refused(&"its thread ended")),
         };
-        Ok(EmbeddedBroker { bootstrap_servers, orders: Some(orders), thread: Some(thread) })
+        Ok(EmbeddedBroker { bootstrap_servers, commands: Some(commands), thread: Some(thread) })
     }
 
     /// `HOST:PORT`, for any Kafka client on this machine.
@@ -85,23 +85,23 @@ impl EmbeddedBroker {
 
     /// Drops all connections and takes no new ones, until [`Self::up`].
     pub fn down(&self) -> Result<(), LogError> {
-        self.order(Order::Down)
+        self.command(Command::Down)
     }
 
     /// Takes connections again; what was appended before is still there.
     pub fn up(&self) -> Result<(), LogError> {
-        self.order(Order::Up)
+        self.command(Command::Up)
     }
 
     /// Delays all later replies by `time`, to simulate a distant broker.
     pub fn round_trip(&self, time: Duration) -> Result<(), LogError> {
-        self.order(Order::RoundTrip(time))
+        self.command(Command::RoundTrip(time))
     }
 
-    fn order(&self, order: Order) -> Result<(), LogError> {
-        let (answer, answered) = channel();
-        let sent = self.orders.as_ref().is_some_and(|orders| orders.send((order, answer)).is_ok());
-        match answered.recv() {
+    fn command(&self, command: Command) -> Result<(), LogError> {
+        let (reply, replied) = channel();
+        let sent = self.commands.as_ref().is_some_and(|commands| commands.send((command, reply)).is_ok());
+        match replied.recv() {
             Ok(outcome) if sent => outcome.map_err(|error| refused(&error)),
             _ => Err(refused(&"its thread ended")),
         }
@@ -110,7 +110,7 @@ impl EmbeddedBroker {
 
 impl Drop for EmbeddedBroker {
     fn drop(&mut self) {
-        self.orders = None;
+        self.commands = None;
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
@@ -146,19 +146,19 @@ fn serve(
     address: String,
     topics: &[(String, i32)],
     started: &Sender<Result<String, String>>,
-    orders: &Receiver<Asked>,
+    commands: &Receiver<Request>,
 ) -> Result<(), KafkaError> {
     create_topics(cluster, topics)?;
     if started.send(Ok(address)).is_err() {
         return Ok(());
     }
-    for (order, answer) in orders {
-        let outcome = match order {
-            Order::Down => cluster.broker_down(-1),
-            Order::Up => cluster.broker_up(-1),
-            Order::RoundTrip(time) => cluster.broker_round_trip_time(-1, time),
+    for (command, reply) in commands {
+        let outcome = match command {
+            Command::Down => cluster.broker_down(-1),
+            Command::Up => cluster.broker_up(-1),
+            Command::RoundTrip(time) => cluster.broker_round_trip_time(-1, time),
         };
-        let _ = answer.send(outcome);
+        let _ = reply.send(outcome);
     }
     Ok(())
 }

@@ -13,10 +13,10 @@ mod client;
 pub mod doctor;
 pub mod incidents;
 mod inspect;
-mod lane;
 pub(crate) mod msk;
 pub mod policy;
 mod produce;
+mod producer;
 pub(crate) mod properties;
 mod reader;
 pub(crate) mod script;
@@ -30,10 +30,10 @@ mod token;
 pub mod topics;
 mod warm_up;
 
-use crate::log::{Appended, Layout, LinkStatus, Log, LogError, MAX_RECORD_BYTES, Start, Tail, Topic, block_on};
+use crate::log::{Appended, Consumer, Layout, LinkStatus, Log, LogError, MAX_RECORD_BYTES, Start, Topic, block_on};
 use bytes::Bytes;
-use client::{Trouble, refusal};
-use lane::Lane;
+use client::{LastError, refusal};
+use producer::Producer;
 use rdkafka::admin::{AdminClient, AdminOptions};
 use rdkafka::client::{Client, ClientContext};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
@@ -114,12 +114,12 @@ pub(crate) fn is_secret(property: &str) -> bool {
 }
 
 /// The limits of the timeout for one attempt at a query.
-const SLICE_MIN: Duration = Duration::from_millis(250);
-const SLICE_MAX: Duration = Duration::from_secs(8);
+const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
+const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The limits of the pause between attempts. It grows, because all clients retry together during a leader election.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+const MIN_RETRY_PAUSE: Duration = Duration::from_millis(10);
+const MAX_RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// The state that a log's producers and consumers share.
 pub(crate) struct Cluster {
@@ -128,7 +128,7 @@ pub(crate) struct Cluster {
     /// Whether the cluster id is that of the embedded broker.
     embedded: bool,
     /// The attempt timeout that sufficed for the last query.
-    slice_ms: AtomicU64,
+    attempt_timeout_ms: AtomicU64,
     link: supervisor::Link,
     spares: reader::Spares,
 }
@@ -136,12 +136,12 @@ pub(crate) struct Cluster {
 impl Cluster {
     fn new(settings: KafkaSettings) -> Self {
         let names = Topic::ALL.iter().map(|&topic| (topic, settings.topic_name(topic))).collect();
-        let slice_ms = AtomicU64::new(SLICE_MIN.as_millis() as u64);
+        let attempt_timeout_ms = AtomicU64::new(MIN_ATTEMPT_TIMEOUT.as_millis() as u64);
         Cluster {
             settings,
             names,
             embedded: false,
-            slice_ms,
+            attempt_timeout_ms,
             link: supervisor::Link::default(),
             spares: reader::Spares::default(),
         }
@@ -151,14 +151,14 @@ impl Cluster {
         &self.names[&topic]
     }
 
-    fn unreachable(&self, trouble: &Trouble) -> LogError {
+    fn unreachable(&self, last_error: &LastError) -> LogError {
         // Without a token, librdkafka does not connect, and its last error is a timeout or a closed connection.
         if let Some(reason) = token::Source::of(&self.settings).as_ref().and_then(token::failure) {
             return incidents::refused(LogError::Unreachable { brokers: self.settings.brokers.clone(), reason });
         }
         LogError::Unreachable {
             brokers: self.settings.brokers.clone(),
-            reason: trouble.reason().unwrap_or_else(|| format!("no reply within {:?}", self.settings.timeout)),
+            reason: last_error.reason().unwrap_or_else(|| format!("no reply within {:?}", self.settings.timeout)),
         }
     }
 
@@ -171,13 +171,13 @@ impl Cluster {
 /// await those that matter.
 pub struct KafkaLog {
     cluster: Arc<Cluster>,
-    /// Indexed by [`lane_of`].
-    lanes: [Lane; 4],
+    /// Indexed by [`producer_index`].
+    producers: [Producer; 4],
     /// Until it fails: what it was opened with, such as a certificate, may be another by then.
-    admin: Mutex<Option<AdminClient<client::Watch>>>,
+    admin: Mutex<Option<AdminClient<client::Callbacks>>>,
 }
 
-fn lane_of(topic: Topic) -> usize {
+fn producer_index(topic: Topic) -> usize {
     usize::from(topic.is_durable()) * 2 + usize::from(topic.is_bulk())
 }
 
@@ -190,20 +190,24 @@ impl KafkaLog {
     pub fn connect(settings: KafkaSettings) -> Result<Self, LogError> {
         let mut cluster = Cluster::new(settings);
         // Every user of the log writes requests, so querying through this producer needs no extra connection.
-        let asking = Lane::new(&cluster, true, false);
+        let querying = Producer::new(&cluster, true, false);
         let timeout = cluster.settings.timeout;
-        cluster.embedded = asking.with_client(|client, trouble| {
+        cluster.embedded = querying.with_client(|client, last_error| {
             let topic = Some(cluster.name(Topic::Requests));
-            retried(&cluster, trouble, timeout, |slice| client.fetch_metadata(topic, slice))?;
+            retry_query(&cluster, last_error, timeout, |attempt_timeout| {
+                client.fetch_metadata(topic, attempt_timeout)
+            })?;
             // librdkafka looks for its producer id when metadata comes, but the first may come
             // before it is ready to; without a second the first append would wait for 0.5 s.
-            retried(&cluster, trouble, timeout, |slice| client.fetch_metadata(topic, slice))?;
+            retry_query(&cluster, last_error, timeout, |attempt_timeout| {
+                client.fetch_metadata(topic, attempt_timeout)
+            })?;
             Ok(client::is_embedded(client, timeout))
         })?;
         let cluster = Arc::new(cluster);
-        let lane = |durable, bulk| Lane::new(&cluster, durable, bulk);
-        let lanes = [lane(false, false), lane(false, true), asking, lane(true, true)];
-        Ok(KafkaLog { cluster, lanes, admin: Mutex::default() })
+        let producer = |durable, bulk| Producer::new(&cluster, durable, bulk);
+        let producers = [producer(false, false), producer(false, true), querying, producer(true, true)];
+        Ok(KafkaLog { cluster, producers, admin: Mutex::default() })
     }
 
     /// [`KafkaLog::connect`] for a client that logs in next. Opens the producer and the consumer of `auth` together.
@@ -212,14 +216,16 @@ impl KafkaLog {
     /// The same, but only for the configured addresses. An advertised address fails when it is first used.
     pub fn connect_for_login(settings: KafkaSettings) -> Result<Self, LogError> {
         let (mut cluster, started) = (Cluster::new(settings), Instant::now());
-        let lane = |durable, bulk| Lane::new(&cluster, durable, bulk);
-        let lanes = [lane(false, false), lane(false, true), lane(true, false), lane(true, true)];
-        let id = lanes[lane_of(Topic::Auth)].with_client(|client, trouble| {
+        let producer = |durable, bulk| Producer::new(&cluster, durable, bulk);
+        let producers = [producer(false, false), producer(false, true), producer(true, false), producer(true, true)];
+        let id = producers[producer_index(Topic::Auth)].with_client(|client, last_error| {
             for topic in [Topic::Auth, Topic::Reads] {
                 warm_up::expect_topic(client, cluster.name(topic));
             }
             cluster.spares.open(&cluster, Topic::Auth);
-            retried(&cluster, trouble, cluster.settings.timeout, |slice| warm_up::cluster_id(client, slice))
+            retry_query(&cluster, last_error, cluster.settings.timeout, |attempt_timeout| {
+                warm_up::cluster_id(client, attempt_timeout)
+            })
         })?;
         cluster.embedded = id.is_some_and(|id| id.starts_with(client::EMBEDDED_ID_PREFIX));
         if cluster.embedded {
@@ -227,9 +233,9 @@ impl KafkaLog {
             cluster.spares.clear();
         }
         // A new client's first query needs two such connections, and should not time out on the way.
-        let slice = (3 * started.elapsed()).clamp(SLICE_MIN, SLICE_MAX);
-        cluster.slice_ms.store(slice.as_millis() as u64, Ordering::Relaxed);
-        Ok(KafkaLog { cluster: Arc::new(cluster), lanes, admin: Mutex::default() })
+        let attempt_timeout = (3 * started.elapsed()).clamp(MIN_ATTEMPT_TIMEOUT, MAX_ATTEMPT_TIMEOUT);
+        cluster.attempt_timeout_ms.store(attempt_timeout.as_millis() as u64, Ordering::Relaxed);
+        Ok(KafkaLog { cluster: Arc::new(cluster), producers, admin: Mutex::default() })
     }
 
     /// Whether this is the embedded broker of `kfs dev` and tests, which drops old records and lacks `LogAppendTime`.
@@ -243,33 +249,34 @@ impl Log for KafkaLog {
         if value.len() > MAX_RECORD_BYTES {
             return Box::pin(std::future::ready(Err(LogError::TooLarge { bytes: value.len() })));
         }
-        self.lanes[lane_of(topic)].append(&self.cluster, topic, partition, value)
+        self.producers[producer_index(topic)].append(&self.cluster, topic, partition, value)
     }
 
     fn hurry(&self, topic: Topic) {
-        self.lanes[lane_of(topic)].hurry();
+        self.producers[producer_index(topic)].hurry();
     }
 
     fn abort_appends(&self, topic: Topic) {
-        self.lanes[lane_of(topic)].purge();
+        self.producers[producer_index(topic)].purge();
     }
 
     fn prepare_append(&self, topic: Topic, partition: Option<u32>) {
-        self.lanes[lane_of(topic)].warm_up(self.cluster.name(topic).to_owned(), partition);
+        self.producers[producer_index(topic)].warm_up(self.cluster.name(topic).to_owned(), partition);
     }
 
     fn prepare_read(&self, topic: Topic) {
         self.cluster.spares.open(&self.cluster, topic);
     }
 
-    fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Tail, LogError> {
+    fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Consumer, LogError> {
         reader::start(&self.cluster, starts)
     }
 
     fn bounds(&self, topic: Topic, partition: u32) -> Result<(u64, u64), LogError> {
         let cluster = &self.cluster;
-        self.lanes[lane_of(Topic::Requests)]
-            .with_client(|client, trouble| bounds(cluster, client, trouble, topic, partition, cluster.settings.timeout))
+        self.producers[producer_index(Topic::Requests)].with_client(|client, last_error| {
+            bounds(cluster, client, last_error, topic, partition, cluster.settings.timeout)
+        })
     }
 
     fn partition_count(&self, topic: Topic) -> Result<Option<u32>, LogError> {
@@ -278,9 +285,9 @@ impl Log for KafkaLog {
             return Ok(None);
         }
         // The topic's own producer asks, because it rejects partitions beyond its cached count.
-        self.lanes[lane_of(topic)].with_client(|client, trouble| {
+        self.producers[producer_index(topic)].with_client(|client, last_error| {
             let metadata = client.fetch_metadata(Some(cluster.name(topic)), cluster.settings.timeout);
-            match metadata.map_err(|_| cluster.unreachable(trouble))?.topics() {
+            match metadata.map_err(|_| cluster.unreachable(last_error))?.topics() {
                 [found] if found.error().is_none() => Ok(Some(found.partitions().len() as u32)),
                 _ => Err(cluster.no_topic(topic)),
             }
@@ -325,7 +332,7 @@ impl Log for KafkaLog {
                 }
                 Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Err(acl::denied(acl::Operation::Delete, name)),
                 Some(RDKafkaErrorCode::UnknownTopicOrPartition) => Err(self.cluster.no_topic(topic)),
-                Some(code) if client::is_passing(code) => Err(LogError::Unreachable {
+                Some(code) if client::is_transient(code) => Err(LogError::Unreachable {
                     brokers: self.cluster.settings.brokers.clone(),
                     reason: format!("could not {}: {code}", tried()),
                 }),
@@ -339,41 +346,41 @@ impl Log for KafkaLog {
 fn bounds<C: ClientContext>(
     cluster: &Cluster,
     client: &Client<C>,
-    trouble: &Trouble,
+    last_error: &LastError,
     topic: Topic,
     partition: u32,
     timeout: Duration,
 ) -> Result<(u64, u64), LogError> {
     let name = cluster.name(topic);
-    let ask = |slice| client.fetch_watermarks(name, partition as i32, slice);
-    let (first, next) = asked_of_leaders(cluster, client, trouble, &[(topic, partition)], timeout, ask)?;
+    let query = |attempt_timeout| client.fetch_watermarks(name, partition as i32, attempt_timeout);
+    let (first, next) = query_leaders(cluster, client, last_error, &[(topic, partition)], timeout, query)?;
     Ok((first.max(0) as u64, next.max(0) as u64))
 }
 
-/// [`retried`] for a query to the leaders of these partitions. librdkafka caches leaders for 15 minutes, and reports a
+/// [`retry_query`] for a query to the leaders of these partitions. librdkafka caches leaders for 15 minutes, and reports a
 /// leaderless partition as unknown. Each failure therefore refreshes the metadata, which alone decide that a topic is
 /// missing.
-fn asked_of_leaders<C: ClientContext, T>(
+fn query_leaders<C: ClientContext, T>(
     cluster: &Cluster,
     client: &Client<C>,
-    trouble: &Trouble,
+    last_error: &LastError,
     partitions: &[(Topic, u32)],
     timeout: Duration,
-    mut ask: impl FnMut(Duration) -> Result<T, KafkaError>,
+    mut query: impl FnMut(Duration) -> Result<T, KafkaError>,
 ) -> Result<T, LogError> {
     let deadline = Instant::now() + timeout;
-    retried(cluster, trouble, timeout, |slice| {
-        let error = match ask(slice) {
-            Ok(answer) => return Ok(Ok(answer)),
+    retry_query(cluster, last_error, timeout, |attempt_timeout| {
+        let error = match query(attempt_timeout) {
+            Ok(reply) => return Ok(Ok(reply)),
             Err(error) if client::is_no_topic(&error) => {
                 KafkaError::MetadataFetch(RDKafkaErrorCode::LeaderNotAvailable)
             }
-            Err(error) if error.rdkafka_error_code().is_some_and(client::is_passing) => error,
+            Err(error) if error.rdkafka_error_code().is_some_and(client::is_transient) => error,
             Err(error) => return Err(error),
         };
         for of_topic in partitions.chunk_by(|one, other| one.0 == other.0) {
             let topic = of_topic[0].0;
-            let within = slice.min(deadline.saturating_duration_since(Instant::now()));
+            let within = attempt_timeout.min(deadline.saturating_duration_since(Instant::now()));
             // This creates no topic: `allow.auto.create.topics` is off.
             let metadata = client.fetch_metadata(Some(cluster.name(topic)), within)?;
             let Some(found) = metadata.topics().first() else { continue };
@@ -381,8 +388,8 @@ fn asked_of_leaders<C: ClientContext, T>(
                 return Ok(Err(acl::denied(acl::Operation::Read, cluster.name(topic))));
             }
             // A topic that is being created may not list its partitions yet.
-            let may_pass = found.error().is_some_and(|code| client::is_passing(code.into()));
-            if !may_pass && of_topic.iter().any(|&(_, partition)| partition as usize >= found.partitions().len()) {
+            let is_transient = found.error().is_some_and(|code| client::is_transient(code.into()));
+            if !is_transient && of_topic.iter().any(|&(_, partition)| partition as usize >= found.partitions().len()) {
                 return Ok(Err(cluster.no_topic(topic)));
             }
         }
@@ -394,45 +401,45 @@ fn asked_of_leaders<C: ClientContext, T>(
 ///
 /// Attempts are short at first, so that a refusal is noticed soon. Their timeout doubles, because librdkafka drops a
 /// late reply and its connection (`socket.max.fails`). The next query starts with the timeout that sufficed.
-fn retried<T>(
+fn retry_query<T>(
     cluster: &Cluster,
-    trouble: &Trouble,
+    last_error: &LastError,
     timeout: Duration,
-    mut ask: impl FnMut(Duration) -> Result<T, KafkaError>,
+    mut query: impl FnMut(Duration) -> Result<T, KafkaError>,
 ) -> Result<T, LogError> {
     let deadline = Instant::now() + timeout;
-    let mut slice = Duration::from_millis(cluster.slice_ms.load(Ordering::Relaxed));
-    let mut pause = PAUSE_MIN;
+    let mut attempt_timeout = Duration::from_millis(cluster.attempt_timeout_ms.load(Ordering::Relaxed));
+    let mut pause = MIN_RETRY_PAUSE;
     loop {
         let began = Instant::now();
         let left = deadline.saturating_duration_since(began);
-        let error = match ask(left.min(slice)) {
-            Ok(answer) => {
-                cluster.slice_ms.store(slice.as_millis() as u64, Ordering::Relaxed);
-                trouble.clear();
-                return Ok(answer);
+        let error = match query(left.min(attempt_timeout)) {
+            Ok(reply) => {
+                cluster.attempt_timeout_ms.store(attempt_timeout.as_millis() as u64, Ordering::Relaxed);
+                last_error.clear();
+                return Ok(reply);
             }
             Err(error) => error,
         };
-        if let Some(reason) = trouble.refused() {
+        if let Some(reason) = last_error.refused() {
             return Err(LogError::Refused {
                 tried: format!("accept the login at {}", cluster.settings.brokers),
                 reason,
             });
         }
         match error.rdkafka_error_code() {
-            Some(code) if client::is_passing(code) => {}
+            Some(code) if client::is_transient(code) => {}
             _ => return Err(refusal(format!("serve a request at {}", cluster.settings.brokers), &error)),
         }
         if Instant::now() >= deadline {
-            return Err(cluster.unreachable(trouble));
+            return Err(cluster.unreachable(last_error));
         }
         // An immediate failure does not mean that the timeout was too short.
-        if began.elapsed() >= slice / 2 {
-            slice = (slice * 2).min(SLICE_MAX);
+        if began.elapsed() >= attempt_timeout / 2 {
+            attempt_timeout = (attempt_timeout * 2).min(MAX_ATTEMPT_TIMEOUT);
         }
         std::thread::sleep(pause.min(deadline.saturating_duration_since(Instant::now())));
-        pause = (pause * 2).min(PAUSE_MAX);
+        pause = (pause * 2).min(MAX_RETRY_PAUSE);
     }
 }
 

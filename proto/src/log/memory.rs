@@ -4,7 +4,7 @@
 //! [`MemoryLog::set_time`]. A consumer of several partitions gets their records in append order. Only trims free
 //! memory.
 
-use crate::log::{Appended, Log, LogError, MAX_RECORD_BYTES, Record, Start, Tail, Topic};
+use crate::log::{Appended, Consumer, Log, LogError, MAX_RECORD_BYTES, Record, Start, Topic};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -96,7 +96,7 @@ impl Log for MemoryLog {
         Box::pin(std::future::ready(self.store(topic, partition, value)))
     }
 
-    fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Tail, LogError> {
+    fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Consumer, LogError> {
         let mut state = self.shared.state();
         let mut next = BTreeMap::new();
         for &(topic, partition, start) in starts {
@@ -113,7 +113,7 @@ impl Log for MemoryLog {
         }
         drop(state);
         let changes = self.shared.changes.subscribe();
-        Ok(Tail::memory(Reader { shared: Arc::clone(&self.shared), next, changes, ended: false }))
+        Ok(Consumer::memory(Reader { shared: Arc::clone(&self.shared), next, changes, ended: false }))
     }
 
     fn bounds(&self, topic: Topic, partition: u32) -> Result<(u64, u64), LogError> {

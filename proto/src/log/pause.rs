@@ -3,7 +3,7 @@
 use std::sync::mpsc;
 use tokio::sync::oneshot;
 
-/// Controls the consumer that [`Tail::pause_handle`](super::Tail::pause_handle) was called on.
+/// Controls the consumer that [`Consumer::pause_handle`](super::Consumer::pause_handle) was called on.
 pub struct PauseHandle(mpsc::SyncSender<Command>);
 
 pub(super) enum Command {

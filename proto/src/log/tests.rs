@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Only a hung test reaches this timeout.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Every test holds this while it runs child processes.
 pub(super) fn lock_children() -> MutexGuard<'static, ()> {
@@ -22,7 +22,7 @@ pub(super) fn without_children<T>(stop_broker: impl FnOnce() -> T) -> T {
     stop_broker()
 }
 
-struct Bench {
+struct Fixture {
     log: Arc<dyn Log>,
     broker: Option<EmbeddedBroker>,
 }
@@ -31,23 +31,23 @@ fn settings(broker: &EmbeddedBroker) -> KafkaSettings {
     KafkaSettings::new(broker.bootstrap_servers(), "t")
 }
 
-fn on_broker() -> Bench {
+fn on_broker() -> Fixture {
     let broker = EmbeddedBroker::start("t").expect("a broker starts");
     let log = KafkaLog::connect(settings(&broker)).expect("the broker answers");
     assert!(log.is_embedded());
-    Bench { log: Arc::new(log), broker: Some(broker) }
+    Fixture { log: Arc::new(log), broker: Some(broker) }
 }
 
-fn both() -> [Bench; 2] {
-    [Bench { log: Arc::new(MemoryLog::new()), broker: None }, on_broker()]
+fn both() -> [Fixture; 2] {
+    [Fixture { log: Arc::new(MemoryLog::new()), broker: None }, on_broker()]
 }
 
-async fn next(tail: &mut Tail) -> Record {
-    next_item(tail).await.expect("a record")
+async fn next(consumer: &mut Consumer) -> Record {
+    next_item(consumer).await.expect("a record")
 }
 
-async fn next_item(tail: &mut Tail) -> Result<Record, LogError> {
-    tokio::time::timeout(PATIENCE, tail.next()).await.expect("in time").expect("the tail goes on")
+async fn next_item(consumer: &mut Consumer) -> Result<Record, LogError> {
+    tokio::time::timeout(TEST_TIMEOUT, consumer.next()).await.expect("in time").expect("the tail goes on")
 }
 
 async fn append(log: &Arc<dyn Log>, topic: Topic, partition: u32, value: impl Into<Bytes>) -> u64 {
@@ -55,8 +55,8 @@ async fn append(log: &Arc<dyn Log>, topic: Topic, partition: u32, value: impl In
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_and_its_answer_go_round() {
-    for Bench { log, broker } in both() {
+async fn a_request_gets_its_reply() {
+    for Fixture { log, broker } in both() {
         let mut requests = log.read_from(&[(Topic::Requests, 3, Start::End)]).expect("readable");
         let mut replies = log.read_from(&[(Topic::Replies, 5, Start::End)]).expect("readable");
         let server = {
@@ -71,10 +71,10 @@ async fn a_request_and_its_answer_go_round() {
         let started = Instant::now();
         for n in 0..200u32 {
             let value = Bytes::copy_from_slice(&n.to_be_bytes());
-            let asked = log.append(Topic::Requests, 3, value.clone());
-            let answer = next(&mut replies).await;
-            assert_eq!(answer.value, value);
-            assert_eq!(asked.await.expect("appended"), u64::from(n));
+            let appended = log.append(Topic::Requests, 3, value.clone());
+            let reply = next(&mut replies).await;
+            assert_eq!(reply.value, value);
+            assert_eq!(appended.await.expect("appended"), u64::from(n));
         }
         println!("{:?} a round trip", started.elapsed() / 200);
         server.await.expect("the server ends");
@@ -83,11 +83,11 @@ async fn a_request_and_its_answer_go_round() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_partitions_in_one_tail_each_keep_their_order() {
+async fn one_consumer_keeps_the_order_of_each_partition() {
     const EACH: u32 = 100;
-    for Bench { log, broker } in both() {
+    for Fixture { log, broker } in both() {
         let starts: Vec<_> = (0..Topic::Requests.partitions()).map(|p| (Topic::Requests, p, Start::At(0))).collect();
-        let mut tail = log.read_from(&starts).expect("readable");
+        let mut consumer = log.read_from(&starts).expect("readable");
         let mut appends = Vec::new();
         for n in 0..EACH {
             for &(topic, partition, _) in &starts {
@@ -96,7 +96,7 @@ async fn many_partitions_in_one_tail_each_keep_their_order() {
         }
         let mut seen = vec![0u32; starts.len()];
         for _ in 0..appends.len() {
-            let record = next(&mut tail).await;
+            let record = next(&mut consumer).await;
             let expected = &mut seen[record.partition as usize];
             assert_eq!(record.value, &expected.to_be_bytes()[..]);
             assert_eq!(record.offset, u64::from(*expected));
@@ -105,14 +105,14 @@ async fn many_partitions_in_one_tail_each_keep_their_order() {
         for (index, appended) in appends.into_iter().enumerate() {
             assert_eq!(appended.await.expect("appended") as usize, index / starts.len());
         }
-        assert!(tail.try_next().is_none());
+        assert!(consumer.try_next().is_none());
         drop((log, broker));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_tail_begins_where_it_was_told_to() {
-    for Bench { log, broker } in both() {
+async fn a_consumer_starts_at_the_requested_offset() {
+    for Fixture { log, broker } in both() {
         for value in ["a", "b", "c"] {
             append(&log, Topic::Chunks, 1, value).await;
         }
@@ -140,8 +140,8 @@ async fn a_tail_begins_where_it_was_told_to() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_log_does_not_have_is_out_of_range() {
-    for Bench { log, broker } in both() {
+async fn a_missing_offset_or_partition_is_an_error() {
+    for Fixture { log, broker } in both() {
         append(&log, Topic::Requests, 0, "a").await;
         let beyond = log.read_from(&[(Topic::Requests, 0, Start::At(2))]).err().expect("there is no offset 2");
         assert!(matches!(beyond, LogError::OutOfRange { offset: 2, first: 0, next: 1, .. }), "{beyond}");
@@ -158,11 +158,11 @@ async fn what_the_log_does_not_have_is_out_of_range() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn records_have_a_largest_size() {
-    for Bench { log, broker } in both() {
+    for Fixture { log, broker } in both() {
         let largest = Bytes::from(vec![7; MAX_RECORD_BYTES]);
         append(&log, Topic::Chunks, 0, largest.clone()).await;
-        let mut tail = log.read_from(&[(Topic::Chunks, 0, Start::At(0))]).expect("readable");
-        assert_eq!(next(&mut tail).await.value, largest);
+        let mut consumer = log.read_from(&[(Topic::Chunks, 0, Start::At(0))]).expect("readable");
+        assert_eq!(next(&mut consumer).await.value, largest);
         let larger = Bytes::from(vec![7; MAX_RECORD_BYTES + 1]);
         let refused = log.append(Topic::Chunks, 0, larger).await.expect_err("too large");
         assert!(matches!(refused, LogError::TooLarge { bytes } if bytes == MAX_RECORD_BYTES + 1), "{refused}");
@@ -172,15 +172,15 @@ async fn records_have_a_largest_size() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_reader_misses_nothing() {
-    const RECORDS: u64 = 3 * Tail::QUEUE_RECORDS as u64;
-    for Bench { log, broker } in both() {
-        let mut tail = log.read_from(&[(Topic::Replies, 63, Start::End)]).expect("readable");
+    const RECORDS: u64 = 3 * Consumer::QUEUE_RECORDS as u64;
+    for Fixture { log, broker } in both() {
+        let mut consumer = log.read_from(&[(Topic::Replies, 63, Start::End)]).expect("readable");
         let appends: Vec<_> = (0..RECORDS).map(|_| log.append(Topic::Replies, 63, Bytes::from_static(b"x"))).collect();
         for appended in appends {
             appended.await.expect("appended");
         }
         for offset in 0..RECORDS {
-            assert_eq!(next(&mut tail).await.offset, offset);
+            assert_eq!(next(&mut consumer).await.offset, offset);
         }
         drop((log, broker));
     }
@@ -188,9 +188,9 @@ async fn a_slow_reader_misses_nothing() {
 
 #[test]
 fn a_thread_can_wait_for_a_record() {
-    for Bench { log, broker } in both() {
-        let mut tail = log.read_from(&[(Topic::Auth, 0, Start::End)]).expect("readable");
-        let waiting = std::thread::spawn(move || tail.blocking_next());
+    for Fixture { log, broker } in both() {
+        let mut consumer = log.read_from(&[(Topic::Auth, 0, Start::End)]).expect("readable");
+        let waiting = std::thread::spawn(move || consumer.blocking_next());
         std::thread::sleep(Duration::from_millis(20));
         block_on(log.append(Topic::Auth, 0, Bytes::from_static(b"hello"))).expect("appended");
         let record = waiting.join().expect("no panic").expect("the tail goes on").expect("a record");
@@ -200,7 +200,7 @@ fn a_thread_can_wait_for_a_record() {
 }
 
 #[tokio::test]
-async fn what_is_trimmed_is_gone() {
+async fn trimmed_records_are_out_of_range() {
     let log = MemoryLog::new();
     log.set_time(1_700_000_000_000);
     let shared: Arc<dyn Log> = Arc::new(log.clone());
@@ -227,21 +227,21 @@ async fn what_is_trimmed_is_gone() {
 async fn the_memory_log_yields_records_in_the_order_of_the_appends() {
     let log: Arc<dyn Log> = Arc::new(MemoryLog::new());
     let starts = [(Topic::Requests, 0, Start::End), (Topic::Requests, 1, Start::End), (Topic::Reads, 0, Start::End)];
-    let mut tail = log.read_from(&starts).expect("readable");
+    let mut consumer = log.read_from(&starts).expect("readable");
     let order = [(Topic::Requests, 1), (Topic::Reads, 0), (Topic::Requests, 0), (Topic::Requests, 1)];
     for (topic, partition) in order {
         append(&log, topic, partition, "x").await;
     }
     for (topic, partition) in order {
-        let record = next(&mut tail).await;
+        let record = next(&mut consumer).await;
         assert_eq!((record.topic, record.partition), (topic, partition));
     }
 }
 
 /// The embedded broker lacks DeleteRecords, but drops its oldest records itself.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_broker_has_forgotten_is_out_of_range() {
-    let Bench { log, broker } = on_broker();
+async fn expired_records_are_out_of_range() {
+    let Fixture { log, broker } = on_broker();
     for _ in 0..12 {
         append(&log, Topic::Bulk, 1, vec![1; 800_000]).await;
     }
@@ -271,31 +271,31 @@ async fn what_the_broker_has_forgotten_is_out_of_range() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reading_and_appending_resume_after_an_outage() {
-    let Bench { log, broker } = on_broker();
+    let Fixture { log, broker } = on_broker();
     let broker = broker.expect("this one has a broker");
-    let mut tail = log.read_from(&[(Topic::Requests, 0, Start::At(0))]).expect("readable");
+    let mut consumer = log.read_from(&[(Topic::Requests, 0, Start::At(0))]).expect("readable");
     append(&log, Topic::Requests, 0, "before").await;
-    assert_eq!(next(&mut tail).await.value, "before");
+    assert_eq!(next(&mut consumer).await.value, "before");
     // Twice: the second outage must be noticed like the first, though no record came in between.
     for round in ["one", "two"] {
         without_children(|| broker.down()).expect("down");
-        let outage = next_item(&mut tail).await.expect_err("there is no broker");
+        let outage = next_item(&mut consumer).await.expect_err("there is no broker");
         assert!(matches!(outage, LogError::Unreachable { .. }), "{outage}");
         let during = log.append(Topic::Requests, 0, Bytes::from(round));
         tokio::time::sleep(Duration::from_millis(300)).await;
-        assert!(tail.try_next().is_none(), "one outage is one error");
+        assert!(consumer.try_next().is_none(), "one outage is one error");
         broker.up().expect("up");
         during.await.expect("sent when the broker was back");
         // The embedded broker does not deduplicate retries.
         loop {
-            let record = next(&mut tail).await;
+            let record = next(&mut consumer).await;
             if record.value == round {
                 break;
             }
             assert_eq!(record.value, "one");
         }
         append(&log, Topic::Requests, 0, "after").await;
-        assert_eq!(next(&mut tail).await.value, "after");
+        assert_eq!(next(&mut consumer).await.value, "after");
     }
 }
 
@@ -326,7 +326,7 @@ async fn without_a_broker_everything_ends_in_time() {
     let started = Instant::now();
     let lost = Topic::ALL.map(|topic| (topic, log.append(topic, 0, Bytes::new())));
     for (topic, lost) in lost {
-        let lost = tokio::time::timeout(PATIENCE, lost).await.expect("in time").expect_err("there is no broker");
+        let lost = tokio::time::timeout(TEST_TIMEOUT, lost).await.expect("in time").expect_err("there is no broker");
         assert!(matches!(lost, LogError::Unreachable { .. }), "{topic:?}: {lost}");
     }
     bounded("an append to each topic", started);

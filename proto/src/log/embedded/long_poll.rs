@@ -223,9 +223,9 @@ mod tests {
         for number in 0..10 {
             append(number).await.unwrap();
         }
-        let mut tail = log.read_from(&[(Topic::Requests, 1, Start::At(0))]).unwrap();
+        let mut consumer = log.read_from(&[(Topic::Requests, 1, Start::At(0))]).unwrap();
         for number in 0..100 {
-            assert_eq!(tail.next().await.unwrap().unwrap().value, [number][..]);
+            assert_eq!(consumer.next().await.unwrap().unwrap().value, [number][..]);
             append(number + 10).await.unwrap();
         }
     }

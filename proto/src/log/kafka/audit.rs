@@ -80,7 +80,9 @@ pub(super) fn check_with(inspector: &Inspector, settings: &KafkaSettings) -> Res
         match (state, configs.remove(&topic)) {
             (TopicState::Missing, _) => {}
             (&TopicState::Present { replicas, .. }, Some(values)) => {
-                issues.extend(Found { topic, brokers: survey.brokers.len(), replicas, values }.issues(settings));
+                issues.extend(
+                    TopicDescription { topic, brokers: survey.brokers.len(), replicas, values }.issues(settings),
+                );
             }
             _ => issues.push(unreadable(settings.topic_name(topic))),
         }
@@ -105,14 +107,14 @@ fn unreadable(topic: String) -> Issue {
 }
 
 /// One topic as Kafka describes it.
-struct Found {
+struct TopicDescription {
     topic: Topic,
     brokers: usize,
     replicas: u32,
     values: BTreeMap<String, String>,
 }
 
-impl Found {
+impl TopicDescription {
     fn issues(mut self, settings: &KafkaSettings) -> Vec<Issue> {
         self.values.insert("replication.factor".to_owned(), self.replicas.to_string());
         // The configured value may be the unsafe one. The fix then names the default.
@@ -193,7 +195,7 @@ mod tests {
         let wanted = policy::wanted(settings, topic, replicas).into_iter();
         let changed = change.split_once('=').map(|(key, value)| (key, value.to_owned()));
         let values = wanted.chain(changed).map(|(key, value)| (key.to_owned(), value)).collect();
-        Found { topic, brokers, replicas, values }.issues(settings)
+        TopicDescription { topic, brokers, replicas, values }.issues(settings)
     }
 
     #[test]

@@ -41,13 +41,13 @@ pub(super) const BULK_TIMEOUT_MS: &str = "20000";
 pub(super) const EMBEDDED_ID_PREFIX: &str = "mockCluster";
 
 /// A client's properties in rising precedence: kfs's defaults, the user's, and `fixed`, which guarantees depend on.
-pub(super) fn config(settings: &KafkaSettings, ours: &[(&str, &str)], fixed: &[(&str, &str)]) -> ClientConfig {
+pub(super) fn config(settings: &KafkaSettings, defaults: &[(&str, &str)], fixed: &[(&str, &str)]) -> ClientConfig {
     let mut config = ClientConfig::new();
     // rdkafka would take the level from the `log` crate, which kfs does not configure.
     let debugging = settings.properties.contains_key("debug");
     config.set_log_level(if debugging { RDKafkaLogLevel::Debug } else { RDKafkaLogLevel::Info });
     properties::set_defaults(&mut config, settings);
-    for (key, value) in COMMON.iter().chain(ours) {
+    for (key, value) in COMMON.iter().chain(defaults) {
         config.set(*key, *value);
     }
     for (key, value) in settings.properties.iter().filter(|(key, _)| !key.starts_with("kfs.")) {
@@ -65,12 +65,12 @@ pub(super) fn config(settings: &KafkaSettings, ours: &[(&str, &str)], fixed: &[(
 /// [`config`] for [`super::supervisor::open`]. A connection in the broker's queue is subject to both timeouts.
 pub(super) fn supervised_config(
     settings: &KafkaSettings,
-    ours: &[(&str, &str)],
+    defaults: &[(&str, &str)],
     fixed: &[(&str, &str)],
 ) -> ClientConfig {
     let setup_ms = SETUP_TIMEOUT.as_millis().to_string();
     let setup = ["socket.connection.setup.timeout.ms", "api.version.request.timeout.ms"].map(|key| (key, &*setup_ms));
-    config(settings, &[&setup, ours].concat(), fixed)
+    config(settings, &[&setup, defaults].concat(), fixed)
 }
 
 /// Creates a client. The error names an invalid property.
@@ -101,15 +101,15 @@ pub(super) fn with_feature_hint(reason: String) -> String {
     }
 }
 
-pub(super) fn admin(settings: &KafkaSettings) -> Result<AdminClient<Watch>, LogError> {
+pub(super) fn admin(settings: &KafkaSettings) -> Result<AdminClient<Callbacks>, LogError> {
     // Nobody polls an admin client's events, so statistics would pile up.
-    let admin = open(config(settings, &[], &[]).remove("statistics.interval.ms"), Watch::default())?;
+    let admin = open(config(settings, &[], &[]).remove("statistics.interval.ms"), Callbacks::default())?;
     renew_token(&admin, settings)?;
     Ok(admin)
 }
 
 /// An admin client does not ask for tokens, so it is given one before each use.
-pub(super) fn renew_token(admin: &AdminClient<Watch>, settings: &KafkaSettings) -> Result<(), LogError> {
+pub(super) fn renew_token(admin: &AdminClient<Callbacks>, settings: &KafkaSettings) -> Result<(), LogError> {
     let Some(source) = token::Source::of(settings) else { return Ok(()) };
     token::install(admin.inner(), &source)
         .map_err(|reason| LogError::Unreachable { brokers: settings.brokers.clone(), reason })
@@ -129,7 +129,7 @@ pub(super) fn refusal(tried: String, error: &KafkaError) -> LogError {
 }
 
 /// Whether trying again may help.
-pub(super) fn is_passing(code: RDKafkaErrorCode) -> bool {
+pub(super) fn is_transient(code: RDKafkaErrorCode) -> bool {
     use RDKafkaErrorCode::*;
     matches!(
         code,
@@ -166,9 +166,9 @@ pub(super) fn is_no_topic(error: &KafkaError) -> bool {
 
 /// The latest error that a client has reported.
 #[derive(Clone, Default)]
-pub(super) struct Trouble(Arc<Mutex<Option<(RDKafkaErrorCode, String)>>>);
+pub(super) struct LastError(Arc<Mutex<Option<(RDKafkaErrorCode, String)>>>);
 
-impl Trouble {
+impl LastError {
     pub(super) fn note(&self, code: RDKafkaErrorCode, reason: &str) {
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // "1/1 brokers are down" says less than why each of them is.
@@ -201,18 +201,18 @@ impl Trouble {
 
 /// A client's callbacks. They send librdkafka's log to `tracing` at debug level, and keep the latest error.
 #[derive(Clone, Default)]
-pub(super) struct Watch {
-    pub(super) trouble: Trouble,
+pub(super) struct Callbacks {
+    pub(super) last_error: LastError,
     pub(super) sockets: Arc<Sockets>,
 }
 
-impl AsRef<Watch> for Watch {
-    fn as_ref(&self) -> &Watch {
+impl AsRef<Callbacks> for Callbacks {
+    fn as_ref(&self) -> &Callbacks {
         self
     }
 }
 
-impl ClientContext for Watch {
+impl ClientContext for Callbacks {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
 
     fn generate_oauth_token(&self, config: Option<&str>) -> Result<OAuthToken, Box<dyn std::error::Error>> {
@@ -230,9 +230,9 @@ impl ClientContext for Watch {
     fn error(&self, error: KafkaError, reason: &str) {
         tracing::debug!(target: "kafka", %error, "{reason}");
         if let Some(code) = error.rdkafka_error_code() {
-            self.trouble.note(code, reason);
+            self.last_error.note(code, reason);
         }
     }
 }
 
-impl ConsumerContext for Watch {}
+impl ConsumerContext for Callbacks {}

@@ -5,11 +5,11 @@ mod rights;
 
 pub(super) use admin::Refusal;
 
-use super::client::{self, Watch, refusal};
-use super::{Cluster, KafkaSettings, retried};
+use super::client::{self, Callbacks, refusal};
+use super::{Cluster, KafkaSettings, retry_query};
 use crate::log::{LogError, Topic, block_on};
 use rdkafka::admin::{AdminOptions, ConfigResource, OwnedResourceSpecifier, ResourceSpecifier};
-use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::metadata::Metadata;
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use std::time::Duration;
 pub(super) struct Inspector {
     cluster: Cluster,
     /// Unlike rdkafka's admin client, a consumer reports why a connection failed.
-    consumer: BaseConsumer<Watch>,
+    consumer: BaseConsumer<Callbacks>,
 }
 
 #[derive(Default)]
@@ -43,14 +43,14 @@ pub(super) enum TopicState {
 
 impl Inspector {
     pub fn new(settings: &KafkaSettings) -> Result<Inspector, LogError> {
-        let consumer = client::open(&client::config(settings, &[], &[]), Watch::default())?;
+        let consumer = client::open(&client::config(settings, &[], &[]), Callbacks::default())?;
         Ok(Inspector { cluster: Cluster::new(settings.clone()), consumer })
     }
 
     /// Asks for each topic by name, because a full listing omits forbidden topics.
     pub fn survey(&self) -> Result<Survey, LogError> {
         let mut survey = Survey::default();
-        self.ask(|timeout| {
+        self.query(|timeout| {
             for topic in Topic::ALL.into_iter().skip(survey.topics.len()) {
                 // This creates no topic: `allow.auto.create.topics` is off.
                 let metadata = self.consumer.fetch_metadata(Some(self.cluster.name(topic)), timeout)?;
@@ -86,20 +86,20 @@ impl Inspector {
 
     /// Sends a request to the partition's leader, at its advertised address.
     pub fn reach_leader(&self, topic: Topic, partition: i32) -> Result<(), LogError> {
-        self.ask(|timeout| self.consumer.fetch_watermarks(self.cluster.name(topic), partition, timeout)).map(drop)
+        self.query(|timeout| self.consumer.fetch_watermarks(self.cluster.name(topic), partition, timeout)).map(drop)
     }
 
     /// The kind of the latest connection failure.
     pub fn failure(&self) -> Option<RDKafkaErrorCode> {
-        self.consumer.context().trouble.code()
+        self.consumer.context().last_error.code()
     }
 
     fn topic_named(&self, name: &str) -> Option<Topic> {
         Topic::ALL.into_iter().find(|topic| self.cluster.name(*topic) == name)
     }
 
-    fn ask<T>(&self, mut request: impl FnMut(Duration) -> Result<T, KafkaError>) -> Result<T, LogError> {
-        retried(&self.cluster, &self.consumer.context().trouble, self.cluster.settings.timeout, |timeout| {
+    fn query<T>(&self, mut request: impl FnMut(Duration) -> Result<T, KafkaError>) -> Result<T, LogError> {
+        retry_query(&self.cluster, &self.consumer.context().last_error, self.cluster.settings.timeout, |timeout| {
             self.take_events();
             request(timeout).inspect_err(|_| self.take_events())
         })

@@ -6,10 +6,10 @@
 //!   grown again. librdkafka checks that at each leader change (KIP-320), but reports only a missing offset.
 //! * A transaction marker occupies an offset but is never delivered. It becomes an empty record, so offsets have no
 //!   gaps.
-//! * The thread ends within [`STOP_SEEN`] after the stream is dropped, or within [`look_timeout`] during an outage. It
+//! * The thread ends within [`POLL_TIMEOUT`] after the stream is dropped, or within [`stall_check_timeout`] during an outage. It
 //!   does not poll while the sink is busy, and librdkafka then stops fetching at its queue limit.
 //! * A stall check runs on a detached thread, one at a time, so that reading continues. That thread ends within
-//!   [`look_timeout`], and closes the client if it was replaced meanwhile.
+//!   [`stall_check_timeout`], and closes the client if it was replaced meanwhile.
 
 mod fetcher;
 mod pause;
@@ -19,18 +19,18 @@ mod spares;
 
 pub(super) use spares::Spares;
 
-use super::client::{self, Trouble, Watch, refusal};
-use super::stalled::Stalled;
+use super::client::{self, Callbacks, LastError, refusal};
+use super::stalled::StallDetector;
 use super::supervisor::Supervisor;
-use super::{Cluster, acl, asked_of_leaders, bounds, incidents};
+use super::{Cluster, acl, bounds, incidents, query_leaders};
 use crate::log::connection::SETUP_TIMEOUT;
+use crate::log::consumer::{Poller, Sink};
 use crate::log::pause::Command;
-use crate::log::tail::{Poller, Sink};
-use crate::log::{LogError, PauseHandle, Record, Start, Tail, Topic};
+use crate::log::{Consumer, LogError, PauseHandle, Record, Start, Topic};
 use bytes::Bytes;
 use fetcher::Fetcher;
 use profile::Profile;
-use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{BorrowedMessage, Message, Timestamp};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
@@ -43,13 +43,13 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// The poll timeout, which bounds the time until an idle thread notices that its stream was dropped.
-const STOP_SEEN: Duration = Duration::from_millis(100);
+const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The timeout of a leader query. It exceeds any usable round trip, but lets a dropped consumer end soon in an outage.
-const LEADERS_WITHIN: Duration = Duration::from_secs(1);
+const LEADER_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The time between stall checks. A stall takes two checks to detect.
-const LOOK: Duration = Duration::from_secs(3);
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Without a broker, a query for the leaders bypasses librdkafka's exponential backoff and reconnects after half of
 /// this time. Producers would start more slowly with this value.
@@ -60,74 +60,74 @@ const RECONNECT_BACKOFF_MS: u32 = 500;
 const MIN_STATISTICS_MS: u32 = 30_000;
 
 /// How often the consumer checks for transaction markers at the end of a partition.
-const MARKS_EVERY: Duration = Duration::from_millis(100);
+const MARKER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Kafka's framing of a record that is alone in its batch.
 const RECORD_OVERHEAD_BYTES: u64 = 70;
 
 /// The offset that comes next in a partition, and the record before it, if that has been read.
 #[derive(Clone, Copy)]
-struct Next {
+struct Position {
     offset: u64,
-    last: Option<Mark>,
+    last: Option<Fingerprint>,
     /// Whether the last record is being fetched again for comparison.
-    again: bool,
+    is_verifying: bool,
 }
 
-impl Next {
+impl Position {
     /// Schedules the comparison of the last record. A trimmed record cannot have been replaced, and needs none.
     fn compare(&mut self, first: u64) {
-        self.again = self.last.is_some() && first < self.offset;
+        self.is_verifying = self.last.is_some() && first < self.offset;
     }
 }
 
 /// Distinguishes a record from another at the same offset, by its timestamp and leader epoch.
 #[derive(Clone, Copy, PartialEq)]
-struct Mark {
+struct Fingerprint {
     time: Timestamp,
     epoch: Option<i32>,
 }
 
-pub(super) fn start(cluster: &Arc<Cluster>, starts: &[(Topic, u32, Start)]) -> Result<Tail, LogError> {
-    Ok(Tail::polled(Box::new(reader(cluster, starts)?)))
+pub(super) fn start(cluster: &Arc<Cluster>, starts: &[(Topic, u32, Start)]) -> Result<Consumer, LogError> {
+    Ok(Consumer::polled(Box::new(reader(cluster, starts)?)))
 }
 
 fn reader(cluster: &Arc<Cluster>, starts: &[(Topic, u32, Start)]) -> Result<Reader, LogError> {
     let profile = Profile::of(cluster, starts);
     let supervisor = Supervisor::new(&cluster.link, profile.is_bulk());
     let profile = profile.with_fetch_size(supervisor.policy.fetch_size());
-    let consumer = match starts.first().and_then(|start| cluster.spares.take(start.0, profile, LEADERS_WITHIN)) {
+    let consumer = match starts.first().and_then(|start| cluster.spares.take(start.0, profile, LEADER_QUERY_TIMEOUT)) {
         Some(spare) => spare,
         None => Arc::new(open(cluster, profile)?.0),
     };
-    let trouble = consumer.context().trouble.clone();
-    let next = resolve(cluster, &consumer, &trouble, starts)?;
+    let last_error = consumer.context().last_error.clone();
+    let next = resolve(cluster, &consumer, &last_error, starts)?;
     let reader = Reader {
         cluster: Arc::clone(cluster),
         consumer,
-        trouble,
+        last_error,
         next,
         profile,
         commands: None,
         outage: false,
         lost_broker: None,
-        stalled: Stalled::default(),
-        looked: Instant::now(),
-        look_every: LOOK,
-        look: None,
+        stalled: StallDetector::default(),
+        stall_checked_at: Instant::now(),
+        stall_check_interval: STALL_CHECK_INTERVAL,
+        stall_check: None,
         supervisor,
         has_succeeded: true,
         fetched_bytes: 0,
-        marks_passed: Instant::now(),
+        markers_checked_at: Instant::now(),
     };
     reader.assign()?;
     Ok(reader)
 }
 
-fn open(cluster: &Cluster, profile: Profile) -> Result<(Fetcher, Trouble), LogError> {
+fn open(cluster: &Cluster, profile: Profile) -> Result<(Fetcher, LastError), LogError> {
     let consumer = Fetcher::open(&config(cluster, profile), None)?;
-    let trouble = consumer.context().trouble.clone();
-    Ok((consumer, trouble))
+    let last_error = consumer.context().last_error.clone();
+    Ok((consumer, last_error))
 }
 
 fn config(cluster: &Cluster, profile: Profile) -> rdkafka::ClientConfig {
@@ -139,7 +139,7 @@ fn config(cluster: &Cluster, profile: Profile) -> rdkafka::ClientConfig {
     let fetch_bytes = profile.fetch_bytes();
     let backoff_ms = RECONNECT_BACKOFF_MS.to_string();
     let client_id = cluster.settings.client_id(bulk);
-    let mut ours = vec![
+    let mut defaults = vec![
         ("client.id", client_id.as_str()),
         ("fetch.wait.max.ms", wait_ms.as_str()),
         ("fetch.min.bytes", "1"),
@@ -153,9 +153,9 @@ fn config(cluster: &Cluster, profile: Profile) -> rdkafka::ClientConfig {
     // librdkafka rejects a backoff above the maximum, which the user may have lowered.
     let max_backoff_ms = cluster.settings.properties.get("reconnect.backoff.max.ms").and_then(|ms| ms.parse().ok());
     if max_backoff_ms.is_none_or(|ms: u32| ms >= RECONNECT_BACKOFF_MS) {
-        ours.push(("reconnect.backoff.ms", &backoff_ms));
+        defaults.push(("reconnect.backoff.ms", &backoff_ms));
     }
-    ours.extend(profile.socket_timeout_ms().map(|ms| ("socket.timeout.ms", ms)));
+    defaults.extend(profile.socket_timeout_ms().map(|ms| ("socket.timeout.ms", ms)));
     let fixed = [
         ("enable.auto.commit", "false"),
         ("enable.auto.offset.store", "false"),
@@ -166,7 +166,7 @@ fn config(cluster: &Cluster, profile: Profile) -> rdkafka::ClientConfig {
         // protects Kafka's batch headers.
         ("check.crcs", "true"),
     ];
-    let mut config = client::supervised_config(&cluster.settings, &ours, &fixed);
+    let mut config = client::supervised_config(&cluster.settings, &defaults, &fixed);
     config.remove("group.id");
     // librdkafka rejects a fetch size below this, although a consumer sends no records.
     config.set("message.max.bytes", "262144");
@@ -178,7 +178,7 @@ fn config(cluster: &Cluster, profile: Profile) -> rdkafka::ClientConfig {
 
 /// Kafka replies to a stall check after the fetch in flight, and a timeout closes the connection. The check therefore
 /// waits longer than that fetch may take.
-fn look_timeout(cluster: &Cluster, profile: Profile) -> Duration {
+fn stall_check_timeout(cluster: &Cluster, profile: Profile) -> Duration {
     // Not taken from `config`, which may read every CA file.
     let chosen = cluster.settings.property("socket.timeout.ms").or(profile.socket_timeout_ms());
     let fetch_ms = chosen.unwrap_or(client::SOCKET_TIMEOUT_MS).parse().ok();
@@ -188,15 +188,15 @@ fn look_timeout(cluster: &Cluster, profile: Profile) -> Duration {
 /// The offset at which each partition's reading begins, for all of them in one or two round trips.
 fn resolve(
     cluster: &Cluster,
-    consumer: &BaseConsumer<Watch>,
-    trouble: &Trouble,
+    consumer: &BaseConsumer<Callbacks>,
+    last_error: &LastError,
     starts: &[(Topic, u32, Start)],
-) -> Result<BTreeMap<(Topic, u32), Next>, LogError> {
+) -> Result<BTreeMap<(Topic, u32), Position>, LogError> {
     let partitions: Vec<(Topic, u32)> = starts.iter().map(|&(topic, partition, _)| (topic, partition)).collect();
-    let ends = edges(cluster, consumer, trouble, &partitions, Offset::End)?;
+    let ends = boundary_offsets(cluster, consumer, last_error, &partitions, Offset::End)?;
     let explicit = starts.iter().filter(|(.., start)| matches!(start, Start::At(_)));
     let explicit: Vec<(Topic, u32)> = explicit.map(|&(topic, partition, _)| (topic, partition)).collect();
-    let firsts = edges(cluster, consumer, trouble, &explicit, Offset::Beginning)?;
+    let firsts = boundary_offsets(cluster, consumer, last_error, &explicit, Offset::Beginning)?;
     let mut next = BTreeMap::new();
     for &(topic, partition, start) in starts {
         let end = ends[&(topic, partition)];
@@ -211,46 +211,51 @@ fn resolve(
                 offset
             }
         };
-        next.insert((topic, partition), Next { offset, last: None, again: false });
+        next.insert((topic, partition), Position { offset, last: None, is_verifying: false });
     }
     Ok(next)
 }
 
 /// First offsets (`Offset::Beginning`) or next ones (`Offset::End`).
-fn edges(
+fn boundary_offsets(
     cluster: &Cluster,
-    consumer: &BaseConsumer<Watch>,
-    trouble: &Trouble,
+    consumer: &BaseConsumer<Callbacks>,
+    last_error: &LastError,
     partitions: &[(Topic, u32)],
-    edge: Offset,
+    boundary: Offset,
 ) -> Result<BTreeMap<(Topic, u32), u64>, LogError> {
     if partitions.is_empty() {
         return Ok(BTreeMap::new());
     }
     let timeout = cluster.settings.timeout;
     let started = Instant::now();
-    let list = asked_of_leaders(cluster, consumer.client(), trouble, partitions, timeout, |slice| {
+    let list = query_leaders(cluster, consumer.client(), last_error, partitions, timeout, |attempt_timeout| {
         take_events(consumer);
         // When a query times out, librdkafka also closes a connection that still waits in the broker's queue.
-        let is_queued = started.elapsed() >= LEADERS_WITHIN && consumer.context().sockets.is_queued();
-        let within = if is_queued { SETUP_TIMEOUT.min(timeout.saturating_sub(started.elapsed())) } else { slice };
-        let list = ask_edges(cluster, consumer, partitions, edge, within)?;
+        let is_queued = started.elapsed() >= LEADER_QUERY_TIMEOUT && consumer.context().sockets.is_queued();
+        let within =
+            if is_queued { SETUP_TIMEOUT.min(timeout.saturating_sub(started.elapsed())) } else { attempt_timeout };
+        let list = list_offsets(cluster, consumer, partitions, boundary, within)?;
         list.elements().iter().try_for_each(|element| element.error())?;
         Ok(list)
     })?;
-    let mut edges = told(cluster, &list, partitions);
+    let mut boundary_offsets = offsets_in(cluster, &list, partitions);
     for &(topic, partition) in partitions {
         // Some brokers return no offset for an empty partition, but do return its watermarks.
-        if let Entry::Vacant(edge_of) = edges.entry((topic, partition)) {
-            let (first, next) = bounds(cluster, consumer.client(), trouble, topic, partition, timeout)?;
-            edge_of.insert(if edge == Offset::End { next } else { first });
+        if let Entry::Vacant(entry) = boundary_offsets.entry((topic, partition)) {
+            let (first, next) = bounds(cluster, consumer.client(), last_error, topic, partition, timeout)?;
+            entry.insert(if boundary == Offset::End { next } else { first });
         }
     }
-    Ok(edges)
+    Ok(boundary_offsets)
 }
 
 /// The offsets in a reply. Partitions with an error or without an offset are omitted.
-fn told(cluster: &Cluster, list: &TopicPartitionList, partitions: &[(Topic, u32)]) -> BTreeMap<(Topic, u32), u64> {
+fn offsets_in(
+    cluster: &Cluster,
+    list: &TopicPartitionList,
+    partitions: &[(Topic, u32)],
+) -> BTreeMap<(Topic, u32), u64> {
     let offset = |&(topic, partition): &(Topic, u32)| {
         let found = list.find_partition(cluster.name(topic), partition as i32)?;
         match (found.error(), found.offset()) {
@@ -262,24 +267,24 @@ fn told(cluster: &Cluster, list: &TopicPartitionList, partitions: &[(Topic, u32)
 }
 
 /// Serves errors and token requests while nothing is fetched. A log line polls as nothing, so one empty poll is not enough.
-fn take_events(consumer: &BaseConsumer<Watch>) {
+fn take_events(consumer: &BaseConsumer<Callbacks>) {
     for _ in 0..8 {
         while consumer.poll(Duration::ZERO).is_some() {}
     }
 }
 
 /// Sends one offset query. The caller must check each partition's error.
-fn ask_edges(
+fn list_offsets(
     cluster: &Cluster,
-    consumer: &BaseConsumer<Watch>,
+    consumer: &BaseConsumer<Callbacks>,
     partitions: &[(Topic, u32)],
-    edge: Offset,
+    boundary: Offset,
     within: Duration,
 ) -> Result<TopicPartitionList, KafkaError> {
     let mut list = TopicPartitionList::new();
     for &(topic, partition) in partitions {
         // ListOffsets takes the timestamps -1 and -2 for "latest" and "earliest".
-        list.add_partition_offset(cluster.name(topic), partition as i32, edge)?;
+        list.add_partition_offset(cluster.name(topic), partition as i32, boundary)?;
     }
     consumer.offsets_for_times(list, within)
 }
@@ -288,42 +293,42 @@ struct Reader {
     cluster: Arc<Cluster>,
     /// Shared with a stall check in flight.
     consumer: Arc<Fetcher>,
-    trouble: Trouble,
+    last_error: LastError,
     /// The position in each assigned partition.
-    next: BTreeMap<(Topic, u32), Next>,
+    next: BTreeMap<(Topic, u32), Position>,
     profile: Profile,
     commands: Option<mpsc::Receiver<Command>>,
     /// Whether an outage has been reported and not ended.
     outage: bool,
     /// Set after a lost connection: the timeout of the leader query that is due.
     lost_broker: Option<Duration>,
-    stalled: Stalled,
+    stalled: StallDetector,
     /// The time of the last stall check.
-    looked: Instant,
-    look_every: Duration,
-    look: Option<Look>,
+    stall_checked_at: Instant,
+    stall_check_interval: Duration,
+    stall_check: Option<StallCheck>,
     supervisor: Supervisor,
     /// For the supervisor's next sample.
     has_succeeded: bool,
     fetched_bytes: u64,
-    /// When [`Reader::pass_last_marks`] was last done.
-    marks_passed: Instant,
+    /// When [`Reader::fill_trailing_markers`] was last done.
+    markers_checked_at: Instant,
 }
 
 /// An offset of each partition.
 type Offsets = BTreeMap<(Topic, u32), u64>;
 
 /// A stall check's query for the end offsets.
-struct Look {
+struct StallCheck {
     /// The positions when the query was sent. An intact log cannot end before them, but later positions may pass its
     /// reply.
-    stood: Offsets,
+    position: Offsets,
     ends: JoinHandle<Result<Offsets, KafkaError>>,
 }
 
 impl Poller for Reader {
     fn queue(&self) -> usize {
-        if self.profile.is_bulk() { Tail::QUEUE_BULK_RECORDS } else { Tail::QUEUE_RECORDS }
+        if self.profile.is_bulk() { Consumer::QUEUE_BULK_RECORDS } else { Consumer::QUEUE_RECORDS }
     }
 
     fn pause_handle(&mut self) -> PauseHandle {
@@ -343,7 +348,7 @@ impl Reader {
         self.consumer.stop();
         self.next.iter().try_for_each(|(&(topic, partition), next)| {
             let name = self.cluster.name(topic);
-            let started = self.consumer.start(name, partition, next.offset - u64::from(next.again));
+            let started = self.consumer.start(name, partition, next.offset - u64::from(next.is_verifying));
             started.map_err(|error| refusal(format!("read {name}/{partition}"), &error))
         })
     }
@@ -351,40 +356,40 @@ impl Reader {
     fn run(mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
         let mut taken = 0;
         while stop.has_changed().is_ok() {
-            self.pause_if_asked(sink, stop)?;
+            self.pause_if_requested(sink, stop)?;
             // Drains the fetched records and flushes the sink before it blocks.
-            let wait = if taken > 0 || self.lost_broker.is_some() { Duration::ZERO } else { STOP_SEEN };
+            let wait = if taken > 0 || self.lost_broker.is_some() { Duration::ZERO } else { POLL_TIMEOUT };
             match self.consumer.poll(wait) {
                 None if taken > 0 => {
                     taken = 0;
-                    self.stalled.ran_dry();
+                    self.stalled.drained();
                     self.rest(sink, stop)?;
                 }
                 None => {
-                    self.stalled.ran_dry();
-                    self.look_for_end_of_outage();
+                    self.stalled.drained();
+                    self.check_for_recovery();
                     self.rest(sink, stop)?;
                 }
                 Some(Ok(message)) => {
                     let record = self.record(&message);
-                    let mark = Mark { time: message.timestamp(), epoch: epoch_of(&message) };
+                    let fingerprint = Fingerprint { time: message.timestamp(), epoch: epoch_of(&message) };
                     self.fetched_bytes += message.payload_len() as u64 + RECORD_OVERHEAD_BYTES;
                     drop(message);
                     self.has_succeeded = true;
                     self.outage = false;
                     if let Some(record) = record {
-                        self.pass_marks((record.topic, record.partition), record.offset, sink)?;
-                        if self.is_next(&record, mark, sink)? {
+                        self.fill_marker_gap((record.topic, record.partition), record.offset, sink)?;
+                        if self.is_next(&record, fingerprint, sink)? {
                             sink.take(Ok(record))?;
                             taken += 1;
                         }
                     }
-                    if taken >= Tail::BATCH {
+                    if taken >= Consumer::BATCH {
                         taken = 0;
                         self.rest(sink, stop)?;
                     }
                 }
-                Some(Err(error)) => self.trouble(&error, sink, stop)?,
+                Some(Err(error)) => self.handle_error(&error, sink, stop)?,
             }
         }
         ControlFlow::Continue(())
@@ -393,41 +398,41 @@ impl Reader {
     /// Flushes the sink and runs the periodic checks. They run at every flush, because a steady trickle of records
     /// neither fills a batch nor leaves the consumer idle.
     fn rest(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
-        if self.marks_passed.elapsed() >= MARKS_EVERY {
-            self.marks_passed = Instant::now();
-            self.pass_last_marks(sink)?;
+        if self.markers_checked_at.elapsed() >= MARKER_CHECK_INTERVAL {
+            self.markers_checked_at = Instant::now();
+            self.fill_trailing_markers(sink)?;
         }
         sink.rest()?;
         // The connection may be back, or other brokers may work. On a busy link a query's reply would come too late.
         let lost_broker = self.lost_broker.take();
         let is_receiving = || self.supervisor.policy.is_link_busy() && self.consumer.sockets().is_connected();
         if lost_broker.is_some_and(|within| !is_receiving() && !self.has_leaders(within)) {
-            self.report(sink, self.cluster.unreachable(&self.trouble))?;
+            self.report(sink, self.cluster.unreachable(&self.last_error))?;
             return self.resume_with_leaders(sink, stop);
         }
         if self.needs_replacement(true) {
             if !self.consumer.sockets().is_connected() {
-                self.report(sink, self.cluster.unreachable(&self.trouble))?;
+                self.report(sink, self.cluster.unreachable(&self.last_error))?;
             }
             return self.replace(sink, stop);
         }
-        self.look_for_stalled(sink, stop)
+        self.check_for_stall(sink, stop)
     }
 
     /// Delivers an empty record for each skipped offset before `upto`. Such offsets hold transaction markers.
-    fn pass_marks(&mut self, (topic, partition): (Topic, u32), upto: u64, sink: &mut dyn Sink) -> ControlFlow<()> {
+    fn fill_marker_gap(&mut self, (topic, partition): (Topic, u32), upto: u64, sink: &mut dyn Sink) -> ControlFlow<()> {
         let Some(next) = self.next.get_mut(&(topic, partition)) else { return ControlFlow::Continue(()) };
         while next.offset < upto {
             let offset = next.offset;
             // The marker's leader epoch is unknown, and may be later than the last record's.
-            *next = Next { offset: offset + 1, last: None, again: false };
+            *next = Position { offset: offset + 1, last: None, is_verifying: false };
             sink.take(Ok(Record { topic, partition, offset, append_time_ms: 0, value: Bytes::new() }))?;
         }
         ControlFlow::Continue(())
     }
 
     /// Delivers empty records for markers at the end of a partition. librdkafka hides them, but advances its position.
-    fn pass_last_marks(&mut self, sink: &mut dyn Sink) -> ControlFlow<()> {
+    fn fill_trailing_markers(&mut self, sink: &mut dyn Sink) -> ControlFlow<()> {
         let mut list = TopicPartitionList::new();
         let partitions: Vec<(Topic, u32)> = self.next.keys().copied().collect();
         for &(topic, partition) in &partitions {
@@ -436,24 +441,24 @@ impl Reader {
         // SAFETY: the client and the list live, and are only read and filled in here.
         // The crate's `position` queries the assignment each time, which wakes another thread.
         unsafe { rdkafka::bindings::rd_kafka_position(self.consumer.client().native_ptr(), list.ptr()) };
-        for (of, read) in told(&self.cluster, &list, &partitions) {
-            self.pass_marks(of, read, sink)?;
+        for (of, read) in offsets_in(&self.cluster, &list, &partitions) {
+            self.fill_marker_gap(of, read, sink)?;
         }
         ControlFlow::Continue(())
     }
 
     /// Whether the record is new, rather than the last one fetched again. If that one has changed, the log was
     /// truncated and has grown again, so reading ends.
-    fn is_next(&mut self, record: &Record, mark: Mark, sink: &mut dyn Sink) -> ControlFlow<(), bool> {
+    fn is_next(&mut self, record: &Record, fingerprint: Fingerprint, sink: &mut dyn Sink) -> ControlFlow<(), bool> {
         let (topic, partition) = (record.topic, record.partition);
-        let next = Next { offset: record.offset + 1, last: Some(mark), again: false };
+        let next = Position { offset: record.offset + 1, last: Some(fingerprint), is_verifying: false };
         match self.next.insert((topic, partition), next) {
-            Some(Next { offset, last, again: true }) if record.offset < offset => {
-                if last == Some(mark) {
+            Some(Position { offset, last, is_verifying: true }) if record.offset < offset => {
+                if last == Some(fingerprint) {
                     return ControlFlow::Continue(false);
                 }
                 let timeout = self.cluster.settings.timeout;
-                let found = bounds(&self.cluster, self.consumer.client(), &self.trouble, topic, partition, timeout);
+                let found = bounds(&self.cluster, self.consumer.client(), &self.last_error, topic, partition, timeout);
                 // The bounds only complete the error message.
                 let (first, next) = found.unwrap_or((record.offset, next.offset));
                 let topic = self.cluster.name(topic).to_owned();
@@ -479,7 +484,7 @@ impl Reader {
         })
     }
 
-    fn trouble(&mut self, error: &KafkaError, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
+    fn handle_error(&mut self, error: &KafkaError, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
         use RDKafkaErrorCode::*;
         let Some(code) = error.rdkafka_error_code() else {
             return ControlFlow::Continue(());
@@ -490,9 +495,9 @@ impl Reader {
             // covers them all.
             AllBrokersDown | BrokerTransportFailure | Authentication | SSL => {
                 // Without a broker there is no fetch to wait behind.
-                let behind_fetch = LEADERS_WITHIN + self.profile.extra_wait();
+                let behind_fetch = LEADER_QUERY_TIMEOUT + self.profile.extra_wait();
                 self.lost_broker = Some(if code == AllBrokersDown {
-                    LEADERS_WITHIN
+                    LEADER_QUERY_TIMEOUT
                 } else {
                     self.lost_broker.unwrap_or(behind_fetch)
                 });
@@ -535,10 +540,10 @@ impl Reader {
     }
 
     /// Queries Kafka to detect the end of an outage, because an idle partition delivers no record that shows it.
-    fn look_for_end_of_outage(&mut self) {
-        if self.outage && self.has_leaders(LEADERS_WITHIN + self.profile.extra_wait()) {
+    fn check_for_recovery(&mut self) {
+        if self.outage && self.has_leaders(LEADER_QUERY_TIMEOUT + self.profile.extra_wait()) {
             (self.outage, self.has_succeeded) = (false, true);
-            self.trouble.clear();
+            self.last_error.clear();
         }
     }
 
@@ -562,23 +567,25 @@ impl Reader {
     }
 
     /// Returns a blocking query for the first or end offsets, which any thread can run. It makes one attempt.
-    fn question(&self, edge: Offset, within: Duration) -> impl FnOnce() -> Result<Offsets, KafkaError> + use<> {
+    fn offset_query(&self, boundary: Offset, within: Duration) -> impl FnOnce() -> Result<Offsets, KafkaError> + use<> {
         let (cluster, consumer) = (Arc::clone(&self.cluster), Arc::clone(&self.consumer));
         let partitions: Vec<(Topic, u32)> = self.next.keys().copied().collect();
-        move || Ok(told(&cluster, &ask_edges(&cluster, &consumer, &partitions, edge, within)?, &partitions))
+        move || {
+            Ok(offsets_in(&cluster, &list_offsets(&cluster, &consumer, &partitions, boundary, within)?, &partitions))
+        }
     }
 
     /// Queries the end offsets on another thread, because the reply waits behind a fetch and must not delay records.
-    fn begin_look(&mut self) {
-        self.looked = Instant::now();
+    fn start_stall_check(&mut self) {
+        self.stall_checked_at = Instant::now();
         // The query's timeout would close a connection that still waits in the broker's queue.
         if !self.consumer.sockets().is_connected() {
             return;
         }
-        let stood = self.next.iter().map(|(partition, next)| (*partition, next.offset)).collect();
-        let question = self.question(Offset::End, look_timeout(&self.cluster, self.profile));
-        match std::thread::Builder::new().name("kfs-tail-look".to_owned()).spawn(question) {
-            Ok(ends) => self.look = Some(Look { stood, ends }),
+        let position = self.next.iter().map(|(partition, next)| (*partition, next.offset)).collect();
+        let offset_query = self.offset_query(Offset::End, stall_check_timeout(&self.cluster, self.profile));
+        match std::thread::Builder::new().name("kfs-tail-look".to_owned()).spawn(offset_query) {
+            Ok(ends) => self.stall_check = Some(StallCheck { position, ends }),
             Err(error) => {
                 tracing::debug!(target: "kafka", "cannot start a thread to check for a stalled consumer: {error}")
             }
@@ -586,24 +593,30 @@ impl Reader {
     }
 
     /// Starts a stall check if one is due, and replaces the consumer if a finished check shows a stalled partition.
-    fn look_for_stalled(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
+    fn check_for_stall(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
         if self.outage {
             return ControlFlow::Continue(());
         }
-        if self.look.is_none() && self.looked.elapsed() >= self.look_every {
-            self.begin_look();
+        if self.stall_check.is_none() && self.stall_checked_at.elapsed() >= self.stall_check_interval {
+            self.start_stall_check();
         }
-        let Some(look) = self.look.take_if(|look| look.ends.is_finished()) else { return ControlFlow::Continue(()) };
-        let ends = look.ends.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        self.looked = Instant::now();
+        let Some(stall_check) = self.stall_check.take_if(|stall_check| stall_check.ends.is_finished()) else {
+            return ControlFlow::Continue(());
+        };
+        let ends = stall_check.ends.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        self.stall_checked_at = Instant::now();
         let Ok(ends) = ends else { return ControlFlow::Continue(()) };
         self.has_succeeded = true;
         // The log has shrunk, perhaps because the topic was recreated. A new consumer confirms and reports that.
-        if look.stood.iter().any(|(partition, stood)| ends.get(partition).is_some_and(|end| end < stood)) {
+        if stall_check
+            .position
+            .iter()
+            .any(|(partition, position)| ends.get(partition).is_some_and(|end| end < position))
+        {
             return self.replace_broken(sink, stop);
         }
         let next = self.next.iter().map(|(partition, next)| (*partition, next.offset));
-        let Some(((topic, partition), offset, end)) = self.stalled.look(next, &ends) else {
+        let Some(((topic, partition), offset, end)) = self.stalled.check(next, &ends) else {
             return ControlFlow::Continue(());
         };
         // On a busy link, a partition can wait long for its turn.
@@ -622,7 +635,7 @@ impl Reader {
         let timeout = self.cluster.settings.timeout;
         for (&(topic, partition), expected) in &mut self.next {
             let offset = expected.offset;
-            let found = bounds(&self.cluster, self.consumer.client(), &self.trouble, topic, partition, timeout);
+            let found = bounds(&self.cluster, self.consumer.client(), &self.last_error, topic, partition, timeout);
             match found {
                 Ok((first, next)) if offset < first || offset > next => {
                     let topic = self.cluster.name(topic).to_owned();

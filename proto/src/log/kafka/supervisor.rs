@@ -1,6 +1,6 @@
 //! Applies the [connection policy](crate::log::connection) to librdkafka clients.
 
-use super::client::{self, Watch};
+use super::client::{self, Callbacks};
 use super::sockets::Sockets;
 use super::warm_up;
 use crate::log::connection::{Action, FetchSize, Policy, SAMPLE_INTERVAL, Sample};
@@ -80,7 +80,7 @@ impl Supervisor {
     }
 }
 
-/// Opens a client whose sockets its [`Watch`] tracks.
+/// Opens a client whose sockets its [`Callbacks`] tracks.
 ///
 /// The `rdkafka` crate cannot set socket callbacks before it creates a client. So the client starts without brokers,
 /// and gets them after the callbacks. Its first metadata request includes `topic`.
@@ -91,7 +91,7 @@ pub(super) fn open<C, T>(
     topic: Option<&str>,
 ) -> Result<T, LogError>
 where
-    C: ClientContext + AsRef<Watch>,
+    C: ClientContext + AsRef<Callbacks>,
     T: FromClientConfigAndContext<C>,
 {
     // librdkafka resolves canonical names only for the brokers that it is created with.
@@ -122,16 +122,16 @@ where
 }
 
 /// Gives a client the configured addresses. librdkafka forgets them once it has metadata.
-pub(super) fn bootstrap<C: ClientContext + AsRef<Watch>>(client: &Client<C>, config: &ClientConfig) {
+pub(super) fn bootstrap<C: ClientContext + AsRef<Callbacks>>(client: &Client<C>, config: &ClientConfig) {
     let brokers = CString::new(config.get("bootstrap.servers").unwrap_or_default()).unwrap_or_default();
     // SAFETY: the client lives, and librdkafka copies the string.
     if unsafe { bindings::rd_kafka_brokers_add(client.native_ptr(), brokers.as_ptr()) } == 0 {
         let reason = "the list has no valid address; use HOST:PORT[,HOST:PORT...]";
-        C::as_ref(client.context()).trouble.note(rdkafka::error::RDKafkaErrorCode::AllBrokersDown, reason);
+        C::as_ref(client.context()).last_error.note(rdkafka::error::RDKafkaErrorCode::AllBrokersDown, reason);
     }
 }
 
-unsafe extern "C" fn open_socket<C: AsRef<Watch>>(
+unsafe extern "C" fn open_socket<C: AsRef<Callbacks>>(
     domain: c_int,
     kind: c_int,
     protocol: c_int,
@@ -146,7 +146,7 @@ unsafe extern "C" fn open_socket<C: AsRef<Watch>>(
     }
 }
 
-unsafe extern "C" fn close_socket<C: AsRef<Watch>>(fd: c_int, context: *mut c_void) -> c_int {
+unsafe extern "C" fn close_socket<C: AsRef<Callbacks>>(fd: c_int, context: *mut c_void) -> c_int {
     // SAFETY: `open` has checked that `context` is a `C`.
     unsafe { &*context.cast::<C>() }.as_ref().sockets.close(fd);
     0

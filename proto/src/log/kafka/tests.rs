@@ -11,13 +11,13 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Mutex;
 
 /// A generous timeout for events that take a second or two on an idle machine.
-pub(super) const SURELY: Duration = Duration::from_secs(45);
+pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The next item. Panics after a timeout, so that a test cannot hang.
-pub(super) fn next(tail: &mut Tail) -> Result<crate::log::Record, LogError> {
-    let deadline = Instant::now() + SURELY;
+pub(super) fn next(consumer: &mut Consumer) -> Result<crate::log::Record, LogError> {
+    let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
-        if let Some(item) = tail.try_next() {
+        if let Some(item) = consumer.try_next() {
             return item;
         }
         assert!(Instant::now() < deadline, "the tail says nothing");
@@ -26,9 +26,9 @@ pub(super) fn next(tail: &mut Tail) -> Result<crate::log::Record, LogError> {
 }
 
 /// The next item that is not an outage error.
-pub(super) fn next_but_outages(tail: &mut Tail) -> Result<crate::log::Record, LogError> {
+pub(super) fn next_ignoring_outages(consumer: &mut Consumer) -> Result<crate::log::Record, LogError> {
     loop {
-        match next(tail) {
+        match next(consumer) {
             Err(LogError::Unreachable { .. }) => {}
             item => return item,
         }
@@ -42,7 +42,7 @@ pub(super) fn connected() -> (EmbeddedBroker, KafkaLog) {
 }
 
 /// Waits for all consumer threads to end. Each holds a reference to the cluster.
-pub(super) fn assert_only_holder(log: &KafkaLog, within: Duration) {
+pub(super) fn assert_threads_end(log: &KafkaLog, within: Duration) {
     let deadline = Instant::now() + within;
     while Arc::strong_count(&log.cluster) > 1 {
         assert!(Instant::now() < deadline, "a thread goes on");
@@ -51,26 +51,26 @@ pub(super) fn assert_only_holder(log: &KafkaLog, within: Duration) {
 }
 
 #[test]
-fn a_dropped_tail_ends_its_thread() {
+fn a_dropped_consumer_ends_its_thread() {
     let (_broker, log) = connected();
     let idle = log.read_from(&[(Topic::Requests, 0, Start::End)]).expect("readable");
     assert!(Arc::strong_count(&log.cluster) > 1);
     drop(idle);
-    assert_only_holder(&log, Duration::from_secs(5));
+    assert_threads_end(&log, Duration::from_secs(5));
 }
 
 #[test]
-fn a_dropped_tail_ends_its_thread_though_its_queue_is_full() {
+fn a_dropped_consumer_with_a_full_queue_ends_its_thread() {
     let (_broker, log) = connected();
     let full = log.read_from(&[(Topic::Chunks, 0, Start::End)]).expect("readable");
     let appends: Vec<_> =
-        (0..4 * Tail::QUEUE_BULK_RECORDS).map(|_| log.append(Topic::Chunks, 0, Bytes::from_static(b"x"))).collect();
+        (0..4 * Consumer::QUEUE_BULK_RECORDS).map(|_| log.append(Topic::Chunks, 0, Bytes::from_static(b"x"))).collect();
     for appended in appends {
         block_on(appended).expect("appended");
     }
     std::thread::sleep(Duration::from_millis(200));
     drop(full);
-    assert_only_holder(&log, Duration::from_secs(5));
+    assert_threads_end(&log, Duration::from_secs(5));
 }
 
 #[test]
@@ -82,8 +82,8 @@ fn a_broker_far_away_is_only_slow() {
     let appended = block_on(log.append(Topic::Requests, 3, Bytes::from_static(b"x"))).expect("appended");
     assert_eq!((appended, log.bounds(Topic::Requests, 3).expect("it answers")), (0, (0, 1)));
     let starts: Vec<_> = (0..Topic::Requests.partitions()).map(|n| (Topic::Requests, n, Start::At(0))).collect();
-    let mut tail = log.read_from(&starts).expect("readable");
-    let record = tail.blocking_next().expect("it does not end").expect("no trouble");
+    let mut consumer = log.read_from(&starts).expect("readable");
+    let record = consumer.blocking_next().expect("it does not end").expect("no trouble");
     assert_eq!((record.partition, record.offset), (3, 0));
 }
 
@@ -100,7 +100,7 @@ fn appends_that_are_queued_outlive_the_log() {
 #[test]
 fn clients_open_only_what_they_use() {
     let (_broker, log) = connected();
-    let open = |log: &KafkaLog| log.lanes.iter().filter(|lane| lane.is_open()).count();
+    let open = |log: &KafkaLog| log.producers.iter().filter(|producer| producer.is_open()).count();
     assert_eq!(open(&log), 1);
     block_on(log.append(Topic::Requests, 0, Bytes::new())).expect("appended");
     assert_eq!(open(&log), 1);
@@ -130,7 +130,7 @@ fn a_wrong_property_is_named_and_its_value_is_not() {
 }
 
 #[test]
-fn nobody_there_says_why() {
+fn a_failed_connection_names_its_cause() {
     let settings = KafkaSettings { timeout: Duration::from_millis(600), ..KafkaSettings::new("127.0.0.1:9", "t") };
     let error = KafkaLog::connect(settings).err().expect("nobody listens there");
     assert!(matches!(error, LogError::Unreachable { .. }), "{error}");
@@ -170,7 +170,7 @@ fn a_full_queue_is_an_error_at_once() {
 }
 
 #[test]
-fn the_user_replaces_what_no_promise_rests_on() {
+fn the_user_overrides_defaults_but_not_fixed_properties() {
     let config = client::config(&KafkaSettings::new("b:1", "t"), &[], &[("acks", "all")]);
     assert_eq!((config.get("bootstrap.servers"), config.get("acks")), (Some("b:1"), Some("all")));
     let mut settings = KafkaSettings::new("b:1", "t");
@@ -202,27 +202,27 @@ fn a_topic_that_is_forbidden_is_not_said_to_be_missing() {
 }
 
 /// Runs a query while partition 0 has no leader. It gets one a second later.
-fn asked_without_a_leader<T: Send>(ask: impl FnOnce(&KafkaLog) -> T + Send) -> T {
+fn query_without_a_leader<T: Send>(query: impl FnOnce(&KafkaLog) -> T + Send) -> T {
     let (broker, log) = mocked();
     broker.partition_leader("t.requests", 0, None).expect("it is a partition");
     std::thread::scope(|scope| {
-        let asking = scope.spawn(|| ask(&log));
+        let querying = scope.spawn(|| query(&log));
         std::thread::sleep(Duration::from_secs(1));
         broker.partition_leader("t.requests", 0, Some(1)).expect("it is a broker");
-        asking.join().expect("no panic")
+        querying.join().expect("no panic")
     })
 }
 
 #[test]
 fn a_partition_without_a_leader_is_not_a_missing_topic() {
-    assert_eq!(asked_without_a_leader(|log| log.bounds(Topic::Requests, 0)).expect("it has got one"), (0, 0));
-    asked_without_a_leader(|log| log.read_from(&[(Topic::Requests, 0, Start::End)]).map(drop)).expect("it has got one");
+    assert_eq!(query_without_a_leader(|log| log.bounds(Topic::Requests, 0)).expect("it has got one"), (0, 0));
+    query_without_a_leader(|log| log.read_from(&[(Topic::Requests, 0, Start::End)]).map(drop)).expect("it has got one");
 }
 
 #[test]
-fn a_leader_that_comes_late_is_heard_of() {
+fn reading_waits_for_a_leader_election() {
     let starts: Vec<_> = (0..Topic::Requests.partitions()).map(|n| (Topic::Requests, n, Start::At(0))).collect();
-    asked_without_a_leader(|log| log.read_from(&starts).map(drop)).expect("all have one");
+    query_without_a_leader(|log| log.read_from(&starts).map(drop)).expect("all have one");
 }
 
 #[test]
@@ -236,69 +236,69 @@ fn a_missing_topic_is_named_and_not_created_by_asking() {
 }
 
 #[test]
-fn a_broker_whose_disk_fails_is_asked_again() {
+fn a_storage_error_is_retried() {
     let (broker, log) = mocked();
     broker.request_errors(RDKafkaApiKey::ListOffsets, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR_KAFKA_STORAGE_ERROR; 2]);
     assert_eq!(log.bounds(Topic::Requests, 0).expect("it has passed"), (0, 0));
 }
 
 /// A proxy that presents different mock brokers at one address.
-struct Way {
+struct Proxy {
     port: u16,
     /// The current broker's port, and the open connections.
-    leads: Arc<Mutex<(Option<u16>, Vec<TcpStream>)>>,
+    routes: Arc<Mutex<(Option<u16>, Vec<TcpStream>)>>,
 }
 
-impl Way {
-    fn new() -> Way {
+impl Proxy {
+    fn new() -> Proxy {
         let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
         let port = listener.local_addr().expect("it has one").port();
-        let leads = Arc::new(Mutex::new((None, Vec::new())));
-        let way = Way { port, leads: Arc::clone(&leads) };
+        let routes = Arc::new(Mutex::new((None, Vec::new())));
+        let proxy = Proxy { port, routes: Arc::clone(&routes) };
         std::thread::spawn(move || {
             for near in listener.incoming() {
-                let mut leads = leads.lock().expect("no panic");
-                let (Ok(near), Some(broker)) = (near, leads.0) else { continue };
+                let mut routes = routes.lock().expect("no panic");
+                let (Ok(near), Some(broker)) = (near, routes.0) else { continue };
                 let there = TcpStream::connect(("127.0.0.1", broker)).expect("a broker");
                 let copies = || [&near, &there].map(|stream| stream.try_clone().expect("a copy"));
-                leads.1.extend(copies());
-                let [mut asks, mut asked] = copies();
-                std::thread::spawn(move || std::io::copy(&mut asks, &mut asked));
-                std::thread::spawn(move || hand_on_answers(there, near, broker, port));
+                routes.1.extend(copies());
+                let [mut from_client, mut asked] = copies();
+                std::thread::spawn(move || std::io::copy(&mut from_client, &mut asked));
+                std::thread::spawn(move || forward_replies(there, near, broker, port));
             }
         });
-        way
+        proxy
     }
 
     /// Closes the open connections, and routes new ones to the given broker.
-    fn lead(&self, to: Option<&Broker>) {
+    fn route_to(&self, to: Option<&Broker>) {
         let port = |broker: &Broker| broker.bootstrap_servers().rsplit(':').next()?.parse().ok();
-        let mut leads = self.leads.lock().expect("no panic");
-        leads.0 = to.map(|broker| port(broker).expect("a port"));
-        for stream in leads.1.drain(..) {
+        let mut routes = self.routes.lock().expect("no panic");
+        routes.0 = to.map(|broker| port(broker).expect("a port"));
+        for stream in routes.1.drain(..) {
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
 }
 
 /// Forwards replies, and replaces the broker's advertised port with the proxy's.
-fn hand_on_answers(mut from: TcpStream, mut to: TcpStream, own: u16, other: u16) -> std::io::Result<()> {
+fn forward_replies(mut from: TcpStream, mut to: TcpStream, own: u16, other: u16) -> std::io::Result<()> {
     let address = |port: u16| [b"127.0.0.1", &u32::from(port).to_be_bytes()[..]].concat();
     let (own, other) = (address(own), address(other));
     loop {
         let mut size = [0; 4];
         from.read_exact(&mut size)?;
-        let mut answer = vec![0; u32::from_be_bytes(size) as usize];
-        from.read_exact(&mut answer)?;
-        while let Some(at) = answer.windows(own.len()).position(|bytes| bytes == own) {
-            answer[at..at + own.len()].copy_from_slice(&other);
+        let mut reply = vec![0; u32::from_be_bytes(size) as usize];
+        from.read_exact(&mut reply)?;
+        while let Some(at) = reply.windows(own.len()).position(|bytes| bytes == own) {
+            reply[at..at + own.len()].copy_from_slice(&other);
         }
-        to.write_all(&[&size[..], &answer].concat())?;
+        to.write_all(&[&size[..], &reply].concat())?;
     }
 }
 
 /// A broker with these records in partition 0, written after `leaders` leader changes.
-fn holding(values: &[&'static str], leaders: u32) -> Broker {
+fn broker_with(values: &[&'static str], leaders: u32) -> Broker {
     let (broker, log) = mocked();
     for _ in 0..leaders {
         broker.partition_leader("t.requests", 0, Some(1)).expect("it is a broker");
@@ -311,65 +311,65 @@ fn holding(values: &[&'static str], leaders: u32) -> Broker {
 
 /// Reads a log to its end, then replaces its last record and appends another. That happens either during an outage with
 /// unchanged leader epochs, or with an immediate leader change.
-fn cut_log_is_not_read_on(is_outage: bool) {
-    let before = holding(&["kept", "lost"], 0);
-    let after = holding(&["kept", "other", "new"], u32::from(!is_outage));
-    let way = Way::new();
-    way.lead(Some(&before));
-    let log = KafkaLog::connect(KafkaSettings::new(format!("127.0.0.1:{}", way.port), "t")).expect("it is led there");
-    let mut tail = log.read_from(&[(Topic::Requests, 0, Start::At(0))]).expect("readable");
+fn assert_truncation_is_detected(is_outage: bool) {
+    let before = broker_with(&["kept", "lost"], 0);
+    let after = broker_with(&["kept", "other", "new"], u32::from(!is_outage));
+    let proxy = Proxy::new();
+    proxy.route_to(Some(&before));
+    let log = KafkaLog::connect(KafkaSettings::new(format!("127.0.0.1:{}", proxy.port), "t")).expect("it is led there");
+    let mut consumer = log.read_from(&[(Topic::Requests, 0, Start::At(0))]).expect("readable");
     for value in ["kept", "lost"] {
-        assert_eq!(tail.blocking_next().expect("it does not end").expect("no trouble").value, value);
+        assert_eq!(consumer.blocking_next().expect("it does not end").expect("no trouble").value, value);
     }
     if is_outage {
-        way.lead(None);
-        let outage = tail.blocking_next().expect("it does not end").expect_err("there is no broker");
+        proxy.route_to(None);
+        let outage = consumer.blocking_next().expect("it does not end").expect_err("there is no broker");
         assert!(matches!(outage, LogError::Unreachable { .. }), "{outage}");
     }
-    way.lead(Some(&after));
+    proxy.route_to(Some(&after));
     let cut = loop {
-        match tail.blocking_next().expect("it says why it ends") {
+        match consumer.blocking_next().expect("it says why it ends") {
             Err(LogError::Unreachable { .. }) => {}
-            told => break told.expect_err("what comes next is of another log"),
+            offsets_in => break offsets_in.expect_err("what comes next is of another log"),
         }
     };
     assert!(matches!(cut, LogError::OutOfRange { offset: 2, first: 0, next: 3, .. }), "{cut}");
-    assert!(tail.blocking_next().is_none(), "that was its last word");
+    assert!(consumer.blocking_next().is_none(), "that was its last word");
 }
 
 #[test]
-fn a_log_that_was_cut_in_an_outage_is_not_read_on_though_it_has_grown_again() {
-    cut_log_is_not_read_on(true);
+fn truncation_during_an_outage_is_detected_after_regrowth() {
+    assert_truncation_is_detected(true);
 }
 
 #[test]
-fn a_log_that_a_new_leader_has_cut_is_not_read_on_though_it_has_grown_again() {
-    cut_log_is_not_read_on(false);
+fn truncation_by_a_new_leader_is_detected_after_regrowth() {
+    assert_truncation_is_detected(false);
 }
 
 /// A recreated topic restarts its leader epochs, which an existing client ignores as outdated.
 #[test]
-fn a_topic_that_was_made_anew_is_not_read_on() {
-    let before = holding(&["old", "older"], 3);
-    let after = holding(&["new", "newer", "newest"], 0);
-    let way = Way::new();
-    way.lead(Some(&before));
-    let mut settings = KafkaSettings::new(format!("127.0.0.1:{}", way.port), "t");
+fn a_recreated_topic_is_detected() {
+    let before = broker_with(&["old", "older"], 3);
+    let after = broker_with(&["new", "newer", "newest"], 0);
+    let proxy = Proxy::new();
+    proxy.route_to(Some(&before));
+    let mut settings = KafkaSettings::new(format!("127.0.0.1:{}", proxy.port), "t");
     // The mock broker still serves fetches of a deleted topic, so only a periodic refresh shows the deletion.
     settings.properties.insert("topic.metadata.refresh.interval.ms".to_owned(), "200".to_owned());
     settings.properties.insert("metadata.max.age.ms".to_owned(), "900000".to_owned());
     settings.properties.insert("topic.metadata.propagation.max.ms".to_owned(), "0".to_owned());
     let log = KafkaLog::connect(settings).expect("it is led there");
-    let mut tail = log.read_from(&[(Topic::Requests, 0, Start::At(0))]).expect("readable");
+    let mut consumer = log.read_from(&[(Topic::Requests, 0, Start::At(0))]).expect("readable");
     for value in ["old", "older"] {
-        assert_eq!(next(&mut tail).expect("no trouble").value, value);
+        assert_eq!(next(&mut consumer).expect("no trouble").value, value);
     }
     before.topic_error("t.requests", RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN_TOPIC_OR_PART).expect("it is a topic");
-    let gone = next(&mut tail).expect_err("the topic is gone");
+    let gone = next(&mut consumer).expect_err("the topic is gone");
     assert!(matches!(gone, LogError::NoTopic { .. }), "{gone}");
     std::thread::sleep(Duration::from_secs(1));
-    assert!(tail.try_next().is_none(), "it is told once");
-    way.lead(Some(&after));
-    let other = next_but_outages(&mut tail).expect_err("what comes next is of another log");
+    assert!(consumer.try_next().is_none(), "it is told once");
+    proxy.route_to(Some(&after));
+    let other = next_ignoring_outages(&mut consumer).expect_err("what comes next is of another log");
     assert!(matches!(other, LogError::OutOfRange { offset: 2, first: 0, next: 3, .. }), "{other}");
 }

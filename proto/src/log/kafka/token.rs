@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn an_outage_without_a_token_blames_the_command() {
-        use super::super::{Cluster, Trouble};
+        use super::super::{Cluster, LastError};
         let _children = lock_children();
         for (command, start) in [
             ("exit 7", "cannot log in to Kafka at b:1: token_command failed"),
@@ -263,7 +263,7 @@ mod tests {
             let mut settings = KafkaSettings::new("b:1", "t");
             settings.properties.insert(properties::TOKEN_COMMAND.to_owned(), command.to_owned());
             drop(get(&Source::of(&settings).unwrap()));
-            let message = Cluster::new(settings).unreachable(&Trouble::default()).to_string();
+            let message = Cluster::new(settings).unreachable(&LastError::default()).to_string();
             assert!(message.starts_with(start), "{message}");
         }
     }

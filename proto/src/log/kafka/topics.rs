@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// The timeout for queries whose result is optional.
-const HASTE: Duration = Duration::from_secs(3);
+const OPTIONAL_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// New topics may take this many times the settings' timeout to become readable.
 const NEW_TOPIC_TIMEOUTS: u32 = 10;
@@ -105,7 +105,7 @@ fn create_within_policy(
 
 /// One command for each topic with wrong settings. Empty if Kafka does not show them promptly; [`audit::check`] says why.
 pub fn mending_commands(settings: &KafkaSettings) -> Vec<String> {
-    let issues = audit::check(&hasty(settings)).unwrap_or_default();
+    let issues = audit::check(&with_short_timeout(settings)).unwrap_or_default();
     let command = |of_topic: &[audit::Issue]| {
         let assignments: Vec<&str> = of_topic.iter().filter_map(|issue| issue.assignment.as_deref()).collect();
         (!assignments.is_empty()).then(|| audit::alter_command(settings, &of_topic[0].topic, &assignments.join(",")))
@@ -113,8 +113,8 @@ pub fn mending_commands(settings: &KafkaSettings) -> Vec<String> {
     issues.chunk_by(|one, other| one.topic == other.topic).filter_map(command).collect()
 }
 
-fn hasty(settings: &KafkaSettings) -> KafkaSettings {
-    KafkaSettings { timeout: settings.timeout.min(HASTE), ..settings.clone() }
+fn with_short_timeout(settings: &KafkaSettings) -> KafkaSettings {
+    KafkaSettings { timeout: settings.timeout.min(OPTIONAL_QUERY_TIMEOUT), ..settings.clone() }
 }
 
 /// Waits until all partitions can be read. Kafka confirms a new topic before its brokers know of it.
@@ -136,7 +136,7 @@ fn await_topics(inspector: &Inspector, settings: &KafkaSettings) -> Result<(), L
             }
             result => return result,
         }
-        if started.elapsed() >= HASTE && !std::mem::replace(&mut has_logged, true) {
+        if started.elapsed() >= OPTIONAL_QUERY_TIMEOUT && !std::mem::replace(&mut has_logged, true) {
             tracing::info!("waiting up to {limit:?} for Kafka to serve the new topics");
         }
         std::thread::sleep(backoff.next_delay());
@@ -162,7 +162,7 @@ fn read_all_topics(inspector: &Inspector, settings: &KafkaSettings) -> Result<()
 /// number of brokers, which is taken to be three if Kafka does not reply promptly.
 pub fn topic_commands(settings: &KafkaSettings) -> Vec<String> {
     let by_brokers = || {
-        let survey = Inspector::new(&hasty(settings)).and_then(|inspector| inspector.survey());
+        let survey = Inspector::new(&with_short_timeout(settings)).and_then(|inspector| inspector.survey());
         survey.map_or(3, |survey| replication(survey.brokers.len()))
     };
     commands(settings, policy::replication(settings).unwrap_or_else(by_brokers))
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn too_few_copies_are_told_also_when_brokers_have_come_later() {
+    fn too_few_replicas_are_reported_after_brokers_were_added() {
         assert_eq!([(2, 2), (3, 3), (3, 9)].map(|(copies, brokers)| warning(copies, brokers)), [None, None, None]);
         assert!(warning(1, 1).expect("one broker").contains("three brokers"));
         assert!(warning(1, 3).expect("too few").contains("1 of 3 replicas"));

@@ -4,10 +4,10 @@
 //! consumer API needs neither, but the `rdkafka` crate does not wrap that.
 
 use crate::log::LogError;
-use crate::log::kafka::client::Watch;
+use crate::log::kafka::client::Callbacks;
 use crate::log::kafka::sockets::Sockets;
 use crate::log::kafka::supervisor;
-use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::KafkaError;
 use rdkafka::{ClientConfig, bindings};
 use std::ffi::CString;
@@ -17,12 +17,12 @@ use std::sync::{Mutex, PoisonError};
 pub(super) struct Fetcher {
     /// Declared first, because librdkafka needs every partition stopped before the client is destroyed.
     started: Mutex<Vec<Started>>,
-    consumer: BaseConsumer<Watch>,
+    consumer: BaseConsumer<Callbacks>,
 }
 
 impl Fetcher {
     pub fn open(config: &ClientConfig, topic: Option<&str>) -> Result<Fetcher, LogError> {
-        let consumer = supervisor::open(config, Watch::default(), BaseConsumer::client, topic)?;
+        let consumer = supervisor::open(config, Callbacks::default(), BaseConsumer::client, topic)?;
         Ok(Fetcher { started: Mutex::default(), consumer })
     }
 
@@ -60,9 +60,9 @@ impl Fetcher {
 }
 
 impl Deref for Fetcher {
-    type Target = BaseConsumer<Watch>;
+    type Target = BaseConsumer<Callbacks>;
 
-    fn deref(&self) -> &BaseConsumer<Watch> {
+    fn deref(&self) -> &BaseConsumer<Callbacks> {
         &self.consumer
     }
 }

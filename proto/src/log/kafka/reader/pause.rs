@@ -1,6 +1,6 @@
 //! The paused state of a consumer. If it loses all brokers it ends, and its owner opens another on demand.
 
-use super::{Next, Offsets, Reader, edges};
+use super::{Offsets, Position, Reader, boundary_offsets};
 use crate::log::Sink;
 use crate::log::pause::Command;
 use rdkafka::error::RDKafkaErrorCode;
@@ -17,7 +17,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Reader {
     /// Blocks for the whole pause.
-    pub(super) fn pause_if_asked(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
+    pub(super) fn pause_if_requested(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
         let resumed = match self.commands.iter().flat_map(|commands| commands.try_iter()).last() {
             None => return ControlFlow::Continue(()),
             Some(Command::Resume(resumed)) => Some(resumed),
@@ -36,8 +36,9 @@ impl Reader {
         // Until then an offset query could wait behind the last fetch, and there is little to skip.
         if paused.elapsed() > self.profile.fetch_wait() {
             let ends = self.ends()?.into_iter();
-            self.next =
-                ends.map(|(partition, offset)| (partition, Next { offset, last: None, again: false })).collect();
+            self.next = ends
+                .map(|(partition, offset)| (partition, Position { offset, last: None, is_verifying: false }))
+                .collect();
         }
         self.restart_checks();
         self.assign().ok()?;
@@ -56,8 +57,8 @@ impl Reader {
                     return None;
                 }
             }
-            if self.looked.elapsed() >= KEEPALIVE_INTERVAL {
-                self.begin_look();
+            if self.stall_checked_at.elapsed() >= KEEPALIVE_INTERVAL {
+                self.start_stall_check();
             }
         }
         None
@@ -69,7 +70,7 @@ impl Reader {
             return None;
         }
         let partitions = Vec::from_iter(self.next.keys().copied());
-        let ends = edges(&self.cluster, &self.consumer, &self.trouble, &partitions, Offset::End).ok()?;
+        let ends = boundary_offsets(&self.cluster, &self.consumer, &self.last_error, &partitions, Offset::End).ok()?;
         let is_intact = self.next.iter().all(|(partition, next)| ends.get(partition) >= Some(&next.offset));
         is_intact.then_some(ends)
     }

@@ -3,7 +3,7 @@
 //! Nothing is fetched until Kafka names every leader. If librdkafka 2.12.1 fetches from a broker that has just started,
 //! it can take uninitialised memory for a leader epoch, and then ignores all later leaders.
 
-use super::{LEADERS_WITHIN, Reader, STOP_SEEN, Stalled, look_timeout, open, take_events};
+use super::{LEADER_QUERY_TIMEOUT, POLL_TIMEOUT, Reader, StallDetector, open, stall_check_timeout, take_events};
 use crate::log::connection::{Action, Sample};
 use crate::log::{Sink, Topic};
 use rdkafka::consumer::Consumer;
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// A late reply is lost, so each query for the leaders waits twice as long as the last, up to this.
-const LEADERS_WITHIN_MAX: Duration = Duration::from_secs(4);
+const MAX_LEADER_QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 /// A broker that has just started may not know its topics for this long.
 const MISSING_AFTER: Duration = Duration::from_secs(15);
 
@@ -48,9 +48,9 @@ impl Reader {
     pub(super) fn resume_with_leaders(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
         self.consumer.stop();
         take_events(&self.consumer);
-        let (started, mut within) = (Instant::now(), LEADERS_WITHIN);
+        let (started, mut within) = (Instant::now(), LEADER_QUERY_TIMEOUT);
         while !self.has_leaders(within) {
-            within = (within * 2).min(LEADERS_WITHIN_MAX);
+            within = (within * 2).min(MAX_LEADER_QUERY_TIMEOUT);
             self.idle(sink, stop)?;
             // The previous consumer may have been replaced before it reported a deleted topic.
             if !self.outage
@@ -66,8 +66,9 @@ impl Reader {
         }
         take_events(&self.consumer);
         self.outage = false;
-        self.trouble.clear();
-        let firsts = self.question(Offset::Beginning, look_timeout(&self.cluster, self.profile))().unwrap_or_default();
+        self.last_error.clear();
+        let firsts = self.offset_query(Offset::Beginning, stall_check_timeout(&self.cluster, self.profile))()
+            .unwrap_or_default();
         for (partition, next) in &mut self.next {
             // Without a first offset, the fetch shows whether the record is gone.
             next.compare(firsts.get(partition).copied().unwrap_or(0));
@@ -79,7 +80,7 @@ impl Reader {
     pub(super) fn open_another(&mut self, sink: &mut dyn Sink) -> ControlFlow<()> {
         self.disconnect_if_shared();
         self.profile = self.profile.with_fetch_size(self.supervisor.policy.fetch_size());
-        let (consumer, trouble) = match open(&self.cluster, self.profile) {
+        let (consumer, last_error) = match open(&self.cluster, self.profile) {
             Ok(opened) => opened,
             Err(error) => {
                 sink.take(Err(error))?;
@@ -87,7 +88,7 @@ impl Reader {
             }
         };
         let given_up = std::mem::replace(&mut self.consumer, Arc::new(consumer));
-        self.trouble = trouble;
+        self.last_error = last_error;
         // Closing waits for librdkafka's threads, which may be stuck.
         if let Err(error) = std::thread::Builder::new().name("kfs-tail-end".to_owned()).spawn(|| drop(given_up)) {
             tracing::debug!(target: "kafka", "cannot start a thread; closing the consumer synchronously: {error}");
@@ -97,7 +98,8 @@ impl Reader {
     }
 
     pub(super) fn restart_checks(&mut self) {
-        (self.stalled, self.look, self.lost_broker, self.looked) = (Stalled::default(), None, None, Instant::now());
+        (self.stalled, self.stall_check, self.lost_broker, self.stall_checked_at) =
+            (StallDetector::default(), None, None, Instant::now());
         self.supervisor.restart();
     }
 
@@ -110,7 +112,7 @@ impl Reader {
 
     fn idle(&self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
         take_events(&self.consumer);
-        drop(self.consumer.poll(STOP_SEEN));
+        drop(self.consumer.poll(POLL_TIMEOUT));
         if stop.has_changed().is_ok() { sink.rest() } else { ControlFlow::Break(()) }
     }
 

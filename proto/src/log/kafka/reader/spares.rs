@@ -68,14 +68,14 @@ mod tests {
     use crate::log::{Log, block_on};
 
     #[test]
-    fn a_tail_takes_the_spare_and_starts_at_the_current_end() {
+    fn a_reader_takes_the_spare_and_starts_at_the_current_end() {
         let (_broker, log) = connected();
         log.prepare_read(Topic::Replies);
         block_on(log.append(Topic::Replies, 3, "before".into())).unwrap();
         assert_eq!(log.cluster.spares.lock().len(), 1);
-        let mut tail = log.read_from(&[(Topic::Replies, 3, Start::End)]).unwrap();
+        let mut records = log.read_from(&[(Topic::Replies, 3, Start::End)]).unwrap();
         assert!(log.cluster.spares.lock().is_empty());
         block_on(log.append(Topic::Replies, 3, "after".into())).unwrap();
-        assert_eq!(next(&mut tail).unwrap().value, "after");
+        assert_eq!(next(&mut records).unwrap().value, "after");
     }
 }

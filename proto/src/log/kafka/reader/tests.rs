@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::log::connection::FetchSize;
-use crate::log::kafka::tests::{SURELY, assert_only_holder, connected, mocked, next, next_but_outages};
+use crate::log::kafka::tests::{TEST_TIMEOUT, assert_threads_end, connected, mocked, next, next_ignoring_outages};
 use crate::log::kafka::{KafkaLog, KafkaSettings};
 use crate::log::tests::without_children;
 use crate::log::{Log, block_on, embedded::EmbeddedBroker};
@@ -10,12 +10,12 @@ use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use std::io::{Read, Write};
 
 /// A transaction's commit marker, as a record batch of version 2 (KIP-98).
-fn mark() -> Vec<u8> {
-    mark_packed_by(0)
+fn marker() -> Vec<u8> {
+    marker_with_codec(0)
 }
 
 /// An uncompressed marker whose header names a compression codec; 0 means none.
-fn mark_packed_by(codec: u8) -> Vec<u8> {
+fn marker_with_codec(codec: u8) -> Vec<u8> {
     let value = [&[0, 0][..], &[0; 4]].concat();
     let key = [0, 0, 0, 1];
     // Lengths are zigzag numbers.
@@ -27,12 +27,12 @@ fn mark_packed_by(codec: u8) -> Vec<u8> {
     record.insert(0, 2 * record.len() as u8);
 
     // Transactional and control; last offset; two times.
-    let mut sealed = [&[0, 0x30 | codec][..], &[0; 4], &[0; 16]].concat();
+    let mut checksummed = [&[0, 0x30 | codec][..], &[0; 4], &[0; 16]].concat();
     // Producer, its epoch, sequence, count of records.
-    sealed.extend([&[0; 8][..], &[0; 2], &[0xff; 4], &[0, 0, 0, 1]].concat());
-    sealed.extend(record);
+    checksummed.extend([&[0; 8][..], &[0; 2], &[0xff; 4], &[0, 0, 0, 1]].concat());
+    checksummed.extend(record);
     // Leader epoch, version, checksum.
-    let batch = [&[0; 4][..], &[2], &crc32c(&sealed).to_be_bytes(), &sealed].concat();
+    let batch = [&[0; 4][..], &[2], &crc32c(&checksummed).to_be_bytes(), &checksummed].concat();
     [&[0; 8][..], &(batch.len() as u32).to_be_bytes(), &batch].concat()
 }
 
@@ -59,33 +59,33 @@ fn produce(broker: &EmbeddedBroker, topic: &str, partition: u32, batch: &[u8]) {
         batch,
     ]
     .concat();
-    let mut way = std::net::TcpStream::connect(broker.bootstrap_servers()).expect("it listens");
-    way.write_all(&(request.len() as u32).to_be_bytes()).expect("it takes it");
-    way.write_all(&request).expect("it takes it");
-    way.read_exact(&mut [0; 8]).expect("it answers");
+    let mut stream = std::net::TcpStream::connect(broker.bootstrap_servers()).expect("it listens");
+    stream.write_all(&(request.len() as u32).to_be_bytes()).expect("it takes it");
+    stream.write_all(&request).expect("it takes it");
+    stream.read_exact(&mut [0; 8]).expect("it answers");
 }
 
 #[test]
-fn the_mark_of_a_transactions_end_is_an_empty_record() {
+fn a_transaction_marker_is_an_empty_record() {
     let broker = EmbeddedBroker::start("t").expect("a broker starts");
     let log = KafkaLog::connect(KafkaSettings::new(broker.bootstrap_servers(), "t")).expect("the broker answers");
     let append = |value| block_on(log.append(Topic::Requests, 3, Bytes::from_static(value))).expect("appended");
     append(b"first");
-    produce(&broker, "t.requests", 3, &mark());
-    produce(&broker, "t.requests", 3, &mark());
+    produce(&broker, "t.requests", 3, &marker());
+    produce(&broker, "t.requests", 3, &marker());
     append(b"second");
-    produce(&broker, "t.requests", 3, &mark());
+    produce(&broker, "t.requests", 3, &marker());
     assert_eq!(log.bounds(Topic::Requests, 3).expect("it answers"), (0, 5));
 
     let expected: [&[u8]; 5] = [b"first", b"", b"", b"second", b""];
     // Starts at the beginning and at each marker, including the one that ends the partition.
     for from in [0, 1, 2, 4] {
-        let mut tail = log.read_from(&[(Topic::Requests, 3, Start::At(from))]).expect("readable");
+        let mut records = log.read_from(&[(Topic::Requests, 3, Start::At(from))]).expect("readable");
         for (offset, value) in (0..).zip(expected).skip(from as usize) {
-            let record = tail.blocking_next().expect("it does not end").expect("no trouble");
+            let record = records.blocking_next().expect("it does not end").expect("no trouble");
             assert_eq!((record.offset, &record.value[..]), (offset, value));
         }
-        assert_at_end(&mut tail);
+        assert_at_end(&mut records);
     }
 }
 
@@ -96,35 +96,35 @@ fn assert_not_read_past(damaged: &[u8]) {
     append(b"first");
     produce(&broker, "t.requests", 3, damaged);
     append(b"second");
-    let mut tail = log.read_from(&[(Topic::Requests, 3, Start::At(0))]).expect("readable");
-    let record = next(&mut tail).expect("no trouble");
+    let mut records = log.read_from(&[(Topic::Requests, 3, Start::At(0))]).expect("readable");
+    let record = next(&mut records).expect("no trouble");
     assert_eq!((record.offset, &record.value[..]), (0, &b"first"[..]));
     for _ in 0..2 {
-        let error = next(&mut tail).expect_err("the next one is damaged");
+        let error = next(&mut records).expect_err("the next one is damaged");
         assert!(matches!(error, LogError::Damaged { .. }), "{error}");
     }
 }
 
 #[test]
-fn nobody_reads_past_a_record_that_comes_damaged() {
-    let mut damaged = mark();
+fn a_corrupt_record_is_not_skipped() {
+    let mut damaged = marker();
     *damaged.last_mut().expect("not empty") ^= 1;
     assert_not_read_past(&damaged);
 }
 
 #[test]
-fn nobody_reads_past_a_batch_whose_version_comes_damaged() {
+fn a_batch_with_a_corrupt_version_is_not_skipped() {
     let (broker, log) = connected();
-    let mut damaged = mark();
+    let mut damaged = marker();
     // The batch's base offset and version.
     (damaged[7], damaged[16]) = (1, 3);
     // The mock broker counts only the first batch of a request, so the next request gets the damaged batch's offset.
-    produce(&broker, "t.requests", 3, &[mark(), damaged].concat());
-    produce(&broker, "t.requests", 3, &mark());
+    produce(&broker, "t.requests", 3, &[marker(), damaged].concat());
+    produce(&broker, "t.requests", 3, &marker());
     block_on(log.append(Topic::Requests, 3, Bytes::from_static(b"behind"))).expect("appended");
-    let mut tail = log.read_from(&[(Topic::Requests, 3, Start::At(0))]).expect("readable");
+    let mut records = log.read_from(&[(Topic::Requests, 3, Start::At(0))]).expect("readable");
     let error = loop {
-        match next(&mut tail) {
+        match next(&mut records) {
             Ok(record) => assert_eq!(record.offset, 0),
             Err(error) => break error,
         }
@@ -133,21 +133,21 @@ fn nobody_reads_past_a_batch_whose_version_comes_damaged() {
 }
 
 #[test]
-fn nobody_reads_past_a_batch_that_cannot_be_unpacked() {
+fn a_batch_that_fails_to_decompress_is_not_skipped() {
     const SNAPPY: u8 = 2;
-    assert_not_read_past(&mark_packed_by(SNAPPY));
+    assert_not_read_past(&marker_with_codec(SNAPPY));
 }
 
-fn assert_at_end(tail: &mut Tail) {
-    std::thread::sleep(3 * STOP_SEEN);
-    assert!(tail.try_next().is_none());
+fn assert_at_end(records: &mut Consumer) {
+    std::thread::sleep(3 * POLL_TIMEOUT);
+    assert!(records.try_next().is_none());
 }
 
 /// A reader of partitions 0 to 2 whose partition 1 has stalled. It checks for stalls every second.
-fn forgetful(log: &KafkaLog) -> Reader {
+fn stalled_reader(log: &KafkaLog) -> Reader {
     let starts = [0, 1, 2].map(|partition| (Topic::Requests, partition, Start::At(0)));
     let mut reader = reader(&log.cluster, &starts).expect("readable");
-    reader.look_every = Duration::from_secs(1);
+    reader.stall_check_interval = Duration::from_secs(1);
     // A paused partition is as silent as one that librdkafka has stopped by itself.
     let mut forgotten = TopicPartitionList::new();
     forgotten.add_partition(log.cluster.name(Topic::Requests), 1);
@@ -156,15 +156,15 @@ fn forgetful(log: &KafkaLog) -> Reader {
 }
 
 #[test]
-fn a_partition_that_librdkafka_has_forgotten_is_read_on() {
+fn a_stalled_partition_resumes() {
     let (_broker, log) = connected();
-    let mut tail = Tail::polled(Box::new(forgetful(&log)));
+    let mut records = Consumer::polled(Box::new(stalled_reader(&log)));
     for (partition, value) in [(1, "first"), (1, "second"), (0, "other")] {
         block_on(log.append(Topic::Requests, partition, Bytes::from(value))).expect("appended");
     }
     let mut read = Vec::new();
     while read.len() < 3 {
-        let record = tail.blocking_next().expect("it does not end").expect("no trouble");
+        let record = records.blocking_next().expect("it does not end").expect("no trouble");
         read.push((record.partition, String::from_utf8(record.value.to_vec()).expect("text")));
     }
     // Partitions have no order among them.
@@ -175,18 +175,18 @@ fn a_partition_that_librdkafka_has_forgotten_is_read_on() {
 #[test]
 fn steady_records_of_one_partition_hide_nothing_of_the_others() {
     let (broker, log) = connected();
-    let mut tail = Tail::polled(Box::new(forgetful(&log)));
+    let mut records = Consumer::polled(Box::new(stalled_reader(&log)));
     let append = |partition| block_on(log.append(Topic::Requests, partition, Bytes::new())).expect("appended");
     append(1);
-    produce(&broker, "t.requests", 2, &mark());
-    let deadline = Instant::now() + SURELY;
+    produce(&broker, "t.requests", 2, &marker());
+    let deadline = Instant::now() + TEST_TIMEOUT;
     let mut awaited = vec![1, 2];
     while !awaited.is_empty() {
         assert!(Instant::now() < deadline, "nothing has come of {awaited:?}");
         // Awaiting the acknowledgement could take long enough for the consumer to become idle.
         drop(log.append(Topic::Requests, 0, Bytes::new()));
         std::thread::sleep(Duration::from_millis(10));
-        while let Some(item) = tail.try_next() {
+        while let Some(item) = records.try_next() {
             let record = item.expect("no trouble");
             awaited.retain(|partition| *partition != record.partition);
         }
@@ -195,53 +195,53 @@ fn steady_records_of_one_partition_hide_nothing_of_the_others() {
 
 /// Simulates a recreated topic, for which librdkafka delivers neither records nor errors.
 #[test]
-fn a_log_that_ends_before_a_silent_partition_is_told() {
+fn truncation_of_a_stalled_partition_is_reported() {
     let (_broker, log) = connected();
-    let mut reader = forgetful(&log);
-    reader.next.insert((Topic::Requests, 1), Next { offset: 5, last: None, again: false });
-    let cut = next(&mut Tail::polled(Box::new(reader))).expect_err("there is no offset 5");
+    let mut reader = stalled_reader(&log);
+    reader.next.insert((Topic::Requests, 1), Position { offset: 5, last: None, is_verifying: false });
+    let cut = next(&mut Consumer::polled(Box::new(reader))).expect_err("there is no offset 5");
     assert!(matches!(cut, LogError::OutOfRange { partition: 1, offset: 5, next: 0, .. }), "{cut}");
 }
 
 #[test]
-fn a_tail_outlasts_an_outage_while_it_asks_what_is_out_of_range() {
+fn a_consumer_survives_an_outage_during_its_bounds_check() {
     let (broker, log) = mocked();
     let mut reader = reader(&log.cluster, &[(Topic::Requests, 0, Start::At(0))]).expect("readable");
-    let hasty = KafkaSettings { timeout: Duration::from_secs(2), ..log.cluster.settings.clone() };
-    reader.cluster = Arc::new(Cluster { embedded: true, ..Cluster::new(hasty) });
+    let with_short_timeout = KafkaSettings { timeout: Duration::from_secs(2), ..log.cluster.settings.clone() };
+    reader.cluster = Arc::new(Cluster { embedded: true, ..Cluster::new(with_short_timeout) });
     let not_leader = RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_LEADER_FOR_PARTITION;
     broker.request_errors(RDKafkaApiKey::ListOffsets, &[not_leader; 1000]);
-    reader.next.insert((Topic::Requests, 0), Next { offset: 5, last: None, again: false });
+    reader.next.insert((Topic::Requests, 0), Position { offset: 5, last: None, is_verifying: false });
     reader.assign().expect("it can be assigned");
-    let mut tail = Tail::polled(Box::new(reader));
-    let outage = next(&mut tail).expect_err("nobody tells the offsets");
+    let mut records = Consumer::polled(Box::new(reader));
+    let outage = next(&mut records).expect_err("nobody tells the offsets");
     assert!(matches!(outage, LogError::Unreachable { .. }), "{outage}");
     broker.clear_request_errors(RDKafkaApiKey::ListOffsets);
-    let cut = next_but_outages(&mut tail).expect_err("there is no offset 5");
+    let cut = next_ignoring_outages(&mut records).expect_err("there is no offset 5");
     assert!(matches!(cut, LogError::OutOfRange { offset: 5, next: 0, .. }), "{cut}");
 }
 
 /// A client queues an error for each failed connection, and records wait behind those errors.
 #[test]
-fn what_was_told_of_an_outage_that_is_over_holds_no_record_up() {
+fn queued_errors_of_a_past_outage_delay_no_record() {
     let (broker, log) = mocked();
     let mut reader = reader(&log.cluster, &[(Topic::Requests, 0, Start::At(0))]).expect("readable");
     // Frequent attempts queue as many errors as a long outage does.
     let mut eager = log.cluster.settings.clone();
     eager.properties.insert("reconnect.backoff.ms".to_owned(), "50".to_owned());
     reader.cluster = Arc::new(Cluster { embedded: true, ..Cluster::new(eager) });
-    reader.look_every = SURELY;
+    reader.stall_check_interval = TEST_TIMEOUT;
     without_children(|| broker.broker_down(1)).expect("it is a broker");
     assert!(reader.open_another(&mut Unused).is_continue());
     // The client is not polled, as happens while a sink is busy or a leader query runs.
     std::thread::sleep(Duration::from_secs(8));
     broker.broker_up(1).expect("it is a broker");
     block_on(log.append(Topic::Requests, 0, Bytes::from_static(b"after"))).expect("appended");
-    assert!(reader.has_leaders(SURELY));
+    assert!(reader.has_leaders(TEST_TIMEOUT));
     reader.assign().expect("it can be assigned");
     // A real broker delays a query behind the waiting fetch.
     broker.broker_round_trip_time(1, Duration::from_millis(300)).expect("it is a broker");
-    let record = next_but_outages(&mut Tail::polled(Box::new(reader))).expect("no trouble");
+    let record = next_ignoring_outages(&mut Consumer::polled(Box::new(reader))).expect("no trouble");
     assert_eq!(record.value, "after");
 }
 
@@ -255,7 +255,10 @@ fn a_consumer_with_small_fetches_reads_the_largest_record_on_one_connection() {
     block_on(log.append(Topic::Bulk, 0, vec![7; crate::log::MAX_RECORD_BYTES].into())).expect("appended");
     let (consumer, _) = open(&log.cluster, profile(Topic::Bulk).with_fetch_size(FetchSize::Small)).expect("opens");
     consumer.start("t.bulk", 0, 0).expect("starts");
-    assert_eq!(consumer.poll(SURELY).expect("in time").expect("a record").payload_len(), crate::log::MAX_RECORD_BYTES);
+    assert_eq!(
+        consumer.poll(TEST_TIMEOUT).expect("in time").expect("a record").payload_len(),
+        crate::log::MAX_RECORD_BYTES
+    );
     assert!(consumer.sockets().take_traffic().received_bytes > crate::log::MAX_RECORD_BYTES as u64);
     // The bootstrap connection closes in the background.
     std::thread::sleep(Duration::from_secs(2));
@@ -275,18 +278,18 @@ impl Sink for Unused {
 }
 
 #[test]
-fn a_look_that_is_not_answered_is_not_waited_for_and_outlives_no_tail_for_long() {
+fn a_stall_check_without_a_reply_neither_blocks_nor_leaks() {
     let (broker, log) = connected();
     let mut reader = reader(&log.cluster, &[(Topic::Requests, 0, Start::End)]).expect("readable");
-    reader.look_every = Duration::ZERO;
-    broker.round_trip(10 * SURELY).expect("it can be slow");
+    reader.stall_check_interval = Duration::ZERO;
+    broker.round_trip(10 * TEST_TIMEOUT).expect("it can be slow");
     // A blocking check would time out and replace the consumer, which returns `Break` for a dropped stream.
     let (_, dropped) = watch::channel(());
     for _ in 0..3 {
-        assert!(reader.look_for_stalled(&mut Unused, &dropped).is_continue());
+        assert!(reader.check_for_stall(&mut Unused, &dropped).is_continue());
     }
     drop(reader);
-    assert_only_holder(&log, SURELY);
+    assert_threads_end(&log, TEST_TIMEOUT);
 }
 
 #[test]
@@ -297,7 +300,7 @@ fn a_stalled_bulk_consumer_is_replaced_with_the_default_settings() {
     forgotten.add_partition(log.cluster.name(Topic::Chunks), 0);
     reader.consumer.pause(&forgotten).expect("it can pause");
     block_on(log.append(Topic::Chunks, 0, Bytes::from_static(b"stalled"))).expect("appended");
-    assert_eq!(next(&mut Tail::polled(Box::new(reader))).expect("no trouble").value, "stalled");
+    assert_eq!(next(&mut Consumer::polled(Box::new(reader))).expect("no trouble").value, "stalled");
 }
 
 /// Load can only slow the attempts down, so it cannot fail this test.
@@ -309,7 +312,7 @@ fn a_consumer_without_a_broker_spaces_its_connections() {
     let (consumer, _) = open(&Cluster::new(settings.clone()), profile(Topic::Requests)).expect("opens");
     let refusing = std::thread::spawn(move || listener.incoming().take(10).for_each(drop));
     while !refusing.is_finished() {
-        assert!(consumer.fetch_metadata(None, STOP_SEEN).is_err());
+        assert!(consumer.fetch_metadata(None, POLL_TIMEOUT).is_err());
     }
     assert!(began.elapsed() >= Duration::from_millis(1500), "10 connections in {:?}", began.elapsed());
 
@@ -339,7 +342,7 @@ fn a_stall_check_outwaits_the_fetch_in_flight() {
         let large = [Topic::Requests, Topic::Bulk, Topic::Replies].map(profile);
         for profile in large.into_iter().chain(large.map(|large| large.with_fetch_size(FetchSize::Small))) {
             let socket_ms = config(&cluster, profile).get("socket.timeout.ms").unwrap().parse().unwrap();
-            assert!(look_timeout(&cluster, profile) > Duration::from_millis(socket_ms) + profile.fetch_wait());
+            assert!(stall_check_timeout(&cluster, profile) > Duration::from_millis(socket_ms) + profile.fetch_wait());
         }
     }
 }
@@ -354,23 +357,23 @@ fn consumers_report_statistics_rarely_and_only_if_asked() {
 }
 
 #[test]
-fn a_resumed_tail_skips_the_records_of_a_long_pause() {
+fn a_resumed_consumer_skips_the_records_of_a_long_pause() {
     let (_broker, log) = connected();
     let append = |value| block_on(log.append(Topic::Bulk, 1, Bytes::from_static(value))).expect("appended");
-    let mut tail = log.read_from(&[(Topic::Bulk, 1, Start::End)]).expect("readable");
-    let handle = tail.pause_handle().expect("a Kafka tail can pause");
+    let mut records = log.read_from(&[(Topic::Bulk, 1, Start::End)]).expect("readable");
+    let handle = records.pause_handle().expect("a Kafka tail can pause");
     handle.pause();
-    assert!(tail.try_next().is_none());
+    assert!(records.try_next().is_none());
     append(b"foreign");
     std::thread::sleep(Duration::from_secs(3));
     // The later pauses are short.
     for _ in 0..3 {
         assert!(block_on(handle.resume()));
         let offset = append(b"own");
-        assert_eq!(next(&mut tail).expect("no trouble").offset, offset);
+        assert_eq!(next(&mut records).expect("no trouble").offset, offset);
         handle.pause();
     }
-    drop(tail);
-    assert_only_holder(&log, SURELY);
+    drop(records);
+    assert_threads_end(&log, TEST_TIMEOUT);
     assert!(!block_on(handle.resume()));
 }

@@ -1,5 +1,5 @@
-//! A log consumer. Callers pull records with [`Tail::next`], or have the polling thread push them with
-//! [`Tail::hand_to`], which saves a wake-up per record.
+//! A log consumer. Callers pull records with [`Consumer::next`], or have the polling thread push them with
+//! [`Consumer::hand_to`], which saves a wake-up per record.
 
 use super::{LogError, PauseHandle, Record, block_on, memory};
 use std::ops::ControlFlow;
@@ -12,10 +12,10 @@ pub type Item = Result<Record, LogError>;
 
 /// Records of some partitions, in order within each, until dropped.
 ///
-/// A polling thread fills a bounded queue ([`Tail::QUEUE_RECORDS`], [`Tail::QUEUE_BULK_RECORDS`]), and stops fetching
+/// A polling thread fills a bounded queue ([`Consumer::QUEUE_RECORDS`], [`Consumer::QUEUE_BULK_RECORDS`]), and stops fetching
 /// while it is full. An outage yields one `Err`, and reading resumes afterwards. [`LogError::OutOfRange`] is the last
 /// item, because only the caller can decide where to restart.
-pub struct Tail {
+pub struct Consumer {
     source: Source,
 }
 
@@ -26,20 +26,20 @@ enum Source {
     Queue(mpsc::Receiver<Item>),
     Memory(memory::Reader),
     #[cfg(feature = "simulation")]
-    Cuttable(Cuttable),
+    Truncatable(Truncatable),
     Ended,
 }
 
 /// A queue that simulates log truncation. Once `end` is set, it drops its records and yields only that error.
 #[cfg(feature = "simulation")]
-struct Cuttable {
+struct Truncatable {
     records: mpsc::Receiver<Item>,
     end: Arc<OnceLock<LogError>>,
     ended: bool,
 }
 
 #[cfg(feature = "simulation")]
-impl Cuttable {
+impl Truncatable {
     async fn next(&mut self) -> Option<Item> {
         match self.end.get() {
             Some(_) => self.ends(),
@@ -76,12 +76,12 @@ pub trait Sink: Send {
     /// Handles one item. Nothing is read during the call, and `Break` stops the consumer.
     fn take(&mut self, item: Item) -> ControlFlow<()>;
 
-    /// The flush point: no item is ready, or [`Tail::BATCH`] items have arrived since the last call.
+    /// The flush point: no item is ready, or [`Consumer::BATCH`] items have arrived since the last call.
     fn rest(&mut self) -> ControlFlow<()>;
 }
 
 /// The handle of a consumer that feeds a sink. Dropping it stops the consumer.
-pub struct Handing {
+pub struct SinkHandle {
     /// Dropping this sender signals the stop.
     _stop: watch::Sender<()>,
     reading: Reading,
@@ -94,11 +94,11 @@ enum Reading {
     Task,
 }
 
-impl Handing {
+impl SinkHandle {
     /// Stops the consumer and waits until its sink is dropped: the current item plus about 100 ms. The sink itself must
     /// not call this.
     pub fn end(self) {
-        let Handing { _stop: stop, reading } = self;
+        let SinkHandle { _stop: stop, reading } = self;
         drop(stop);
         match reading {
             // The panic hook has already reported a panic of that thread.
@@ -109,7 +109,7 @@ impl Handing {
     }
 }
 
-impl Tail {
+impl Consumer {
     /// Records that may wait in the queue.
     pub const QUEUE_RECORDS: usize = 1024;
 
@@ -120,23 +120,23 @@ impl Tail {
     pub const BATCH: usize = 64;
 
     pub(super) fn polled(poller: Box<dyn Poller>) -> Self {
-        Tail { source: Source::Idle(poller) }
+        Consumer { source: Source::Idle(poller) }
     }
 
     /// A consumer that reads from a channel.
     pub fn queue(records: mpsc::Receiver<Item>) -> Self {
-        Tail { source: Source::Queue(records) }
+        Consumer { source: Source::Queue(records) }
     }
 
     /// Like [`Self::queue`], but once `end` is set, that error is the next and last item. The caller then drops the
     /// sender.
     #[cfg(feature = "simulation")]
     pub fn cuttable(records: mpsc::Receiver<Item>, end: Arc<OnceLock<LogError>>) -> Self {
-        Tail { source: Source::Cuttable(Cuttable { records, end, ended: false }) }
+        Consumer { source: Source::Truncatable(Truncatable { records, end, ended: false }) }
     }
 
     pub(super) fn memory(reader: memory::Reader) -> Self {
-        Tail { source: Source::Memory(reader) }
+        Consumer { source: Source::Memory(reader) }
     }
 
     /// `None` once reading has begun, and for a consumer that has no connections to keep.
@@ -155,7 +155,7 @@ impl Tail {
             Source::Queue(records) => records.recv().await,
             Source::Memory(reader) => reader.next().await,
             #[cfg(feature = "simulation")]
-            Source::Cuttable(queue) => queue.next().await,
+            Source::Truncatable(queue) => queue.next().await,
             Source::Idle(_) | Source::Ended => None,
         }
     }
@@ -167,7 +167,7 @@ impl Tail {
             Source::Queue(records) => records.try_recv().ok(),
             Source::Memory(reader) => reader.try_next(),
             #[cfg(feature = "simulation")]
-            Source::Cuttable(queue) => queue.try_next(),
+            Source::Truncatable(queue) => queue.try_next(),
             Source::Idle(_) | Source::Ended => None,
         }
     }
@@ -182,18 +182,18 @@ impl Tail {
     ///
     /// # Errors
     /// [`LogError::Refused`] if the thread cannot be started.
-    pub fn hand_to(self, name: &str, mut sink: impl Sink + 'static) -> Result<Handing, LogError> {
+    pub fn hand_to(self, name: &str, mut sink: impl Sink + 'static) -> Result<SinkHandle, LogError> {
         let (stop, stopped) = watch::channel(());
         #[cfg(feature = "simulation")]
         if crate::virtual_world::is_on() {
             crate::task::spawn(async move { self.pump(&mut sink, stopped).await });
-            return Ok(Handing { _stop: stop, reading: Reading::Task });
+            return Ok(SinkHandle { _stop: stop, reading: Reading::Task });
         }
         let thread = spawn(name, move || match self.source {
             Source::Idle(poller) => poller.run(&mut sink, &stopped),
             _ => block_on(self.pump(&mut sink, stopped)),
         })?;
-        Ok(Handing { _stop: stop, reading: Reading::Thread(thread) })
+        Ok(SinkHandle { _stop: stop, reading: Reading::Thread(thread) })
     }
 
     /// Feeds the sink from a channel or from the in-memory log.

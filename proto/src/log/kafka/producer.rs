@@ -8,7 +8,7 @@
 
 use super::acl::{self, Operation};
 use super::audit::MIN_MESSAGE_BYTES;
-use super::client::{self, Trouble, Watch};
+use super::client::{self, Callbacks, LastError};
 use super::produce::{Queued, produce};
 use super::supervisor::{self, Supervisor};
 use super::{Cluster, incidents, warm_up};
@@ -21,7 +21,7 @@ use rdkafka::client::{Client, ClientContext, OAuthToken};
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::Message;
-use rdkafka::producer::{BaseProducer, DeliveryResult, Producer, ProducerContext, PurgeConfig};
+use rdkafka::producer::{BaseProducer, DeliveryResult, Producer as _, ProducerContext, PurgeConfig};
 use rdkafka::{ClientConfig, Statistics};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
@@ -34,23 +34,23 @@ const QUEUE_KIB: &str = "131072";
 /// The corresponding limit on the number of records.
 const QUEUE_RECORDS: &str = "100000";
 /// How long a busy producer batches delivery reports.
-const REPORTS_GATHER: Duration = Duration::from_millis(15);
+const REPORT_BATCH_TIME: Duration = Duration::from_millis(15);
 /// The poll timeout while records are in flight, which bounds the time to stop. With exactly 100 ms, `rdkafka` would
 /// sleep for 99 ms and spin for the last one.
-const STOP_SEEN: Duration = Duration::from_micros(100_050);
+const POLL_TIMEOUT: Duration = Duration::from_micros(100_050);
 /// How often an idle producer polls for events, such as a refused login.
-const IDLE_LOOK: Duration = Duration::from_millis(100);
+const FIRST_IDLE_POLL: Duration = Duration::from_millis(100);
 /// The idle poll interval after the first delivery report, when no caller waits for the login's result any more.
-const IDLE_LOOK_LATER: Duration = Duration::from_secs(1);
+const IDLE_POLL: Duration = Duration::from_secs(1);
 /// How long a closing producer continues to send its queue.
-const CLOSING: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) struct Lane {
+pub(super) struct Producer {
     config: ClientConfig,
     name: &'static str,
     /// Whether delivery reports are batched. Callers of control records wait for the server's reply instead, and the
     /// report should not compete with that reply for a CPU.
-    gather: bool,
+    batches_reports: bool,
     supervisor: Arc<Mutex<Supervisor>>,
     running: Arc<Slot>,
 }
@@ -61,13 +61,13 @@ type Slot = RwLock<Option<Arc<Running>>>;
 struct Running {
     producer: Arc<BaseProducer<Delivery>>,
     stop: Arc<AtomicBool>,
-    signs: Arc<Signs>,
+    signals: Arc<Signals>,
     thread: Thread,
 }
 
 /// The flags that callers share with the polling thread.
 #[derive(Default)]
-struct Signs {
+struct Signals {
     /// A caller waits for the next delivery report.
     hurry: AtomicBool,
     /// The thread is parked, so the next append must wake it.
@@ -81,12 +81,12 @@ impl Drop for Running {
     }
 }
 
-impl Lane {
+impl Producer {
     pub(super) fn new(cluster: &Cluster, durable: bool, bulk: bool) -> Self {
         let timeout = cluster.settings.timeout.as_millis().clamp(1, i32::MAX as u128).to_string();
         let request_timeout_ms = if bulk { client::BULK_TIMEOUT_MS } else { "10000" };
         let (client_id, batch_bytes) = (cluster.settings.client_id(bulk), MAX_RECORD_BYTES.to_string());
-        let ours = [
+        let defaults = [
             ("client.id", client_id.as_str()),
             // A topic that takes the largest record then takes every batch.
             ("batch.size", &batch_bytes),
@@ -120,9 +120,9 @@ impl Lane {
             (true, false) => "kfs-append-log",
             (true, true) => "kfs-append-chunk",
         };
-        let config = client::supervised_config(&cluster.settings, &ours, &fixed);
+        let config = client::supervised_config(&cluster.settings, &defaults, &fixed);
         let supervisor = Arc::new(Mutex::new(Supervisor::new(&cluster.link, bulk)));
-        Lane { config, name, gather: !bulk, supervisor, running: Arc::default() }
+        Producer { config, name, batches_reports: !bulk, supervisor, running: Arc::default() }
     }
 
     pub(super) fn append(&self, cluster: &Arc<Cluster>, topic: Topic, partition: u32, value: Bytes) -> Appended {
@@ -140,12 +140,12 @@ impl Lane {
     /// Runs a query on the producer's client, which is opened if necessary.
     pub(super) fn with_client<T>(
         &self,
-        ask: impl FnOnce(&Client<Delivery>, &Trouble) -> Result<T, LogError>,
+        query: impl FnOnce(&Client<Delivery>, &LastError) -> Result<T, LogError>,
     ) -> Result<T, LogError> {
         let running = self.running()?;
         let context = running.producer.context();
         context.queries.fetch_add(1, Ordering::Relaxed);
-        let result = ask(running.producer.client(), &context.watch.trouble);
+        let result = query(running.producer.client(), &context.callbacks.last_error);
         context.last_query.set(!matches!(result, Err(LogError::Unreachable { .. })));
         context.used_ms.store(monotonic_ms(), Ordering::Relaxed);
         context.queries.fetch_sub(1, Ordering::Relaxed);
@@ -155,7 +155,7 @@ impl Lane {
     /// Opens the producer and connects it in the background, unless it has sent records already.
     pub(super) fn warm_up(&self, topic: String, partition: Option<u32>) {
         if let Ok(running) = self.running()
-            && running.producer.context().told.load(Ordering::Relaxed) == 0
+            && running.producer.context().reports.load(Ordering::Relaxed) == 0
         {
             let producer = Arc::clone(&running.producer);
             warm_up::spawn(move || warm_up::connect(producer.client(), &topic, partition));
@@ -164,8 +164,8 @@ impl Lane {
 
     /// Makes the polling thread handle the next delivery report immediately.
     pub(super) fn hurry(&self) {
-        if let Some(running) = self.known()
-            && !running.signs.hurry.swap(true, Ordering::Relaxed)
+        if let Some(running) = self.current()
+            && !running.signals.hurry.swap(true, Ordering::Relaxed)
         {
             running.thread.unpark();
         }
@@ -173,40 +173,40 @@ impl Lane {
 
     /// Includes the records in flight, because librdkafka would send them again on its next connection.
     pub(super) fn purge(&self) {
-        if let Some(running) = self.known() {
+        if let Some(running) = self.current() {
             running.producer.purge(PurgeConfig::default().queue().inflight().non_blocking());
         }
     }
 
     #[cfg(test)]
     pub(super) fn is_open(&self) -> bool {
-        self.known().is_some()
+        self.current().is_some()
     }
 
     fn send(&self, cluster: &Cluster, receipt: Receipt, value: Bytes) {
         let running = match self.running() {
             Ok(running) => running,
-            Err(error) => return receipt.settle(Err(error)),
+            Err(error) => return receipt.complete(Err(error)),
         };
         let producer = &running.producer;
         let (topic, partition) = (cluster.name(receipt.topic), receipt.partition as i32);
         if let Err((error, receipt)) = produce::<Receipt, Delivery>(producer, topic, partition, value, receipt) {
-            let error = receipt.failure(&error, &producer.context().watch.trouble);
-            receipt.settle(Err(error));
+            let error = receipt.failure(&error, &producer.context().callbacks.last_error);
+            receipt.complete(Err(error));
         }
         // The thread sets `idle` before it checks the queue, so this order cannot lose a wake-up.
-        if running.signs.idle.swap(false, Ordering::SeqCst) {
+        if running.signals.idle.swap(false, Ordering::SeqCst) {
             running.thread.unpark();
         }
     }
 
     /// The open client, unless it has been idle for too long.
-    fn known(&self) -> Option<Arc<Running>> {
+    fn current(&self) -> Option<Arc<Running>> {
         in_use(&self.running.read().unwrap_or_else(PoisonError::into_inner))
     }
 
     fn running(&self) -> Result<Arc<Running>, LogError> {
-        if let Some(running) = self.known() {
+        if let Some(running) = self.current() {
             return Ok(running);
         }
         let mut running = self.running.write().unwrap_or_else(PoisonError::into_inner);
@@ -230,40 +230,41 @@ fn is_expired(producer: &BaseProducer<Delivery>) -> bool {
 }
 
 impl Running {
-    fn open(lane: &Lane) -> Result<Self, LogError> {
+    fn open(owner: &Producer) -> Result<Self, LogError> {
         let context = Delivery { used_ms: AtomicU64::new(monotonic_ms()), ..Delivery::default() };
         let producer: Arc<BaseProducer<Delivery>> =
-            Arc::new(supervisor::open(&lane.config, context, BaseProducer::client, None)?);
-        lane.supervisor.lock().unwrap_or_else(PoisonError::into_inner).restart();
-        let upkeep = Upkeep {
-            config: lane.config.clone(),
-            supervisor: Arc::clone(&lane.supervisor),
-            slot: Arc::downgrade(&lane.running),
+            Arc::new(supervisor::open(&owner.config, context, BaseProducer::client, None)?);
+        owner.supervisor.lock().unwrap_or_else(PoisonError::into_inner).restart();
+        let maintenance = Maintenance {
+            config: owner.config.clone(),
+            supervisor: Arc::clone(&owner.supervisor),
+            slot: Arc::downgrade(&owner.running),
         };
-        let gather = lane.gather;
-        let (stop, signs) = (Arc::new(AtomicBool::new(false)), Arc::new(Signs::default()));
-        let (its_producer, its_stop, its_signs) = (Arc::clone(&producer), Arc::clone(&stop), Arc::clone(&signs));
+        let batches_reports = owner.batches_reports;
+        let (stop, signals) = (Arc::new(AtomicBool::new(false)), Arc::new(Signals::default()));
+        let (thread_producer, thread_stop, thread_signals) =
+            (Arc::clone(&producer), Arc::clone(&stop), Arc::clone(&signals));
         let polls = std::thread::Builder::new()
-            .name(lane.name.to_owned())
-            .spawn(move || take_reports(&its_producer, gather, &its_stop, &its_signs, &upkeep))
+            .name(owner.name.to_owned())
+            .spawn(move || poll_reports(&thread_producer, batches_reports, &thread_stop, &thread_signals, &maintenance))
             .map_err(|error| LogError::Refused { tried: "start a client".to_owned(), reason: error.to_string() })?;
-        Ok(Running { producer, stop, signs, thread: polls.thread().clone() })
+        Ok(Running { producer, stop, signals, thread: polls.thread().clone() })
     }
 }
 
 /// Carries out the connection policy on a producer's polling thread.
-struct Upkeep {
+struct Maintenance {
     config: ClientConfig,
     supervisor: Arc<Mutex<Supervisor>>,
     slot: Weak<Slot>,
 }
 
-impl Upkeep {
+impl Maintenance {
     fn run(&self, producer: &BaseProducer<Delivery>) {
         let context = producer.context();
         let sample = || context.sample(producer.in_flight_count() > 0);
         let action =
-            self.supervisor.lock().unwrap_or_else(PoisonError::into_inner).check(&context.watch.sockets, sample);
+            self.supervisor.lock().unwrap_or_else(PoisonError::into_inner).check(&context.callbacks.sockets, sample);
         if action == Action::Bootstrap {
             supervisor::bootstrap(producer.client(), &self.config);
         } else if (action == Action::Replace || is_expired(producer))
@@ -278,45 +279,51 @@ impl Upkeep {
 
 /// Handles delivery reports until `stop` is set. A blocking poll spins for up to a millisecond, because `rdkafka`
 /// rounds its remaining time down. The thread therefore parks instead while it is idle or batches reports.
-fn take_reports(producer: &BaseProducer<Delivery>, gather: bool, stop: &AtomicBool, signs: &Signs, upkeep: &Upkeep) {
-    let told = &producer.context().told;
+fn poll_reports(
+    producer: &BaseProducer<Delivery>,
+    batches_reports: bool,
+    stop: &AtomicBool,
+    signals: &Signals,
+    maintenance: &Maintenance,
+) {
+    let reports = &producer.context().reports;
     let mut is_busy = false;
     while !stop.load(Ordering::Relaxed) {
-        upkeep.run(producer);
-        let before = told.load(Ordering::Relaxed);
+        maintenance.run(producer);
+        let before = reports.load(Ordering::Relaxed);
         // Cleared before the poll, so that a caller who starts to wait during the poll is served in the next iteration.
-        let is_hurried = signs.hurry.swap(false, Ordering::Relaxed);
-        if gather && is_busy && !is_hurried {
-            std::thread::park_timeout(REPORTS_GATHER);
-            take_at_hand(producer, told);
+        let is_hurried = signals.hurry.swap(false, Ordering::Relaxed);
+        if batches_reports && is_busy && !is_hurried {
+            std::thread::park_timeout(REPORT_BATCH_TIME);
+            drain_reports(producer, reports);
         } else if producer.in_flight_count() == 0 {
-            signs.idle.store(true, Ordering::SeqCst);
+            signals.idle.store(true, Ordering::SeqCst);
             // Catches an append that was queued before `idle` was set.
             if producer.in_flight_count() == 0 {
-                std::thread::park_timeout(if before == 0 { IDLE_LOOK } else { IDLE_LOOK_LATER });
+                std::thread::park_timeout(if before == 0 { FIRST_IDLE_POLL } else { IDLE_POLL });
             }
-            signs.idle.store(false, Ordering::SeqCst);
+            signals.idle.store(false, Ordering::SeqCst);
             producer.poll(Duration::ZERO);
             // A first append often starts a burst.
             is_busy = producer.in_flight_count() > 0;
             continue;
         } else {
             // The poll handles reports as they arrive. Its timeout only bounds the time to stop.
-            producer.poll(STOP_SEEN);
+            producer.poll(POLL_TIMEOUT);
         }
-        is_busy = told.load(Ordering::Relaxed) != before;
+        is_busy = reports.load(Ordering::Relaxed) != before;
     }
-    if let Err(error) = producer.flush(CLOSING) {
+    if let Err(error) = producer.flush(FLUSH_TIMEOUT) {
         tracing::debug!(target: "kafka", "the producer closed with unsent records: {error}");
     }
 }
 
 /// Handles the delivery reports that have arrived, without blocking.
-fn take_at_hand(producer: &BaseProducer<Delivery>, told: &AtomicU64) {
+fn drain_reports(producer: &BaseProducer<Delivery>, reports: &AtomicU64) {
     loop {
-        let before = told.load(Ordering::Relaxed);
+        let before = reports.load(Ordering::Relaxed);
         producer.poll(Duration::ZERO);
-        if told.load(Ordering::Relaxed) == before {
+        if reports.load(Ordering::Relaxed) == before {
             return;
         }
     }
@@ -331,7 +338,7 @@ pub(super) struct Receipt {
 }
 
 impl Receipt {
-    fn settle(self, outcome: Result<u64, LogError>) {
+    fn complete(self, outcome: Result<u64, LogError>) {
         // The caller may have dropped the future.
         let _ = self.done.send(outcome);
     }
@@ -344,7 +351,7 @@ impl Receipt {
         incidents::refused(LogError::Refused { tried: format!("append to {}", self.cluster.name(self.topic)), reason })
     }
 
-    fn failure(&self, error: &KafkaError, trouble: &Trouble) -> LogError {
+    fn failure(&self, error: &KafkaError, last_error: &LastError) -> LogError {
         use RDKafkaErrorCode::*;
         let cluster = &self.cluster;
         match error.rdkafka_error_code() {
@@ -367,7 +374,7 @@ impl Receipt {
             }
             // The error is transient, but the broker has replied, so it is not unreachable.
             Some(code @ KafkaStorageError) => self.not_appended(code.to_string()),
-            Some(code) if client::is_passing(code) => cluster.unreachable(trouble),
+            Some(code) if client::is_transient(code) => cluster.unreachable(last_error),
             Some(code) => self.not_appended(code.to_string()),
             None => self.not_appended(error.to_string()),
         }
@@ -376,9 +383,9 @@ impl Receipt {
 
 #[derive(Default)]
 pub(super) struct Delivery {
-    watch: Watch,
+    callbacks: Callbacks,
     /// The number of delivery reports so far.
-    told: AtomicU64,
+    reports: AtomicU64,
     /// When the producer was opened, or last finished a record or query, by [`monotonic_ms`].
     used_ms: AtomicU64,
     /// Queries in progress.
@@ -389,7 +396,7 @@ pub(super) struct Delivery {
 
 impl Delivery {
     fn sample(&self, has_queue: bool) -> Sample {
-        let ((has_stored, record_failed), (has_answer, query_failed)) =
+        let ((has_stored, record_failed), (has_reply, query_failed)) =
             (self.last_record.take(), self.last_query.take());
         let needs_to_store = has_queue || record_failed;
         if has_stored {
@@ -398,7 +405,7 @@ impl Delivery {
         Sample {
             is_idle: !needs_to_store && !query_failed && self.queries.load(Ordering::Relaxed) == 0,
             // A producer can get metadata and still be unable to store records.
-            has_succeeded: has_stored || has_answer && !needs_to_store,
+            has_succeeded: has_stored || has_reply && !needs_to_store,
             holds_records: has_queue && !record_failed,
             ..Sample::default()
         }
@@ -423,9 +430,9 @@ impl LastResult {
     }
 }
 
-impl AsRef<Watch> for Delivery {
-    fn as_ref(&self) -> &Watch {
-        &self.watch
+impl AsRef<Callbacks> for Delivery {
+    fn as_ref(&self) -> &Callbacks {
+        &self.callbacks
     }
 }
 
@@ -433,19 +440,19 @@ impl ClientContext for Delivery {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
 
     fn generate_oauth_token(&self, config: Option<&str>) -> Result<OAuthToken, Box<dyn std::error::Error>> {
-        self.watch.generate_oauth_token(config)
+        self.callbacks.generate_oauth_token(config)
     }
 
     fn stats(&self, statistics: Statistics) {
-        self.watch.stats(statistics);
+        self.callbacks.stats(statistics);
     }
 
     fn log(&self, level: RDKafkaLogLevel, facility: &str, line: &str) {
-        self.watch.log(level, facility, line);
+        self.callbacks.log(level, facility, line);
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
-        self.watch.error(error, reason);
+        self.callbacks.error(error, reason);
     }
 }
 
@@ -454,20 +461,20 @@ impl ProducerContext for Delivery {
 
     fn delivery(&self, report: &DeliveryResult<'_>, queued: Box<Queued<Receipt>>) {
         let receipt = queued.receipt;
-        self.told.fetch_add(1, Ordering::Relaxed);
+        self.reports.fetch_add(1, Ordering::Relaxed);
         let outcome = match report {
             Ok(message) => match u64::try_from(message.offset()) {
                 Ok(offset) => Ok(offset),
                 Err(_) => Err(receipt.not_appended("the broker returned no offset for a retried record".to_owned())),
             },
-            Err((error, _)) => Err(receipt.failure(error, &self.watch.trouble)),
+            Err((error, _)) => Err(receipt.failure(error, &self.callbacks.last_error)),
         };
         if outcome.is_ok() {
-            self.watch.trouble.clear();
+            self.callbacks.last_error.clear();
         }
         self.last_record.set(outcome.is_ok());
         self.used_ms.store(monotonic_ms(), Ordering::Relaxed);
         // Runs the waiting task on this thread, which saves an fsync one thread wake-up.
-        inline::run_woken(|| receipt.settle(outcome));
+        inline::run_woken(|| receipt.complete(outcome));
     }
 }
