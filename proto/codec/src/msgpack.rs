@@ -4,7 +4,7 @@
 //! is not generic, and there is one deserializer.
 //!
 //! Released servers decode the same log with `rmp_serde`, so both must accept exactly the same bytes, including forms
-//! that kfs never writes. `proto/tests/decoding.rs` compares them.
+//! that kfs never writes. `proto/tests/fuzz` compares them.
 
 mod parser;
 
