@@ -17,10 +17,35 @@ struct Release {
     machine_version: u32,
 }
 
-const FIRST: Release = Release { commit: "ced86fe", machine_version: 1 };
-const SECOND: Release = Release { commit: "29ccc48", machine_version: 2 };
-const THIRD: Release = Release { commit: "1f148fe", machine_version: 3 };
-const LAST: Release = Release { commit: "28b35ae", machine_version: 4 };
+/// Defines a module with the common tests and the listed ones, so that each release can be tested alone.
+macro_rules! release {
+    ($module:ident, $commit:literal, $version:literal, $($own:ident),*) => {
+        release!(@tests $module, Release { commit: $commit, machine_version: $version }, $($own)*
+            released_clients_work_with_the_current_server
+            current_clients_work_with_the_released_server
+            a_killed_mounts_journal_is_replayed_once_by_the_other_version
+            servers_upgrade_one_by_one_under_load
+            a_postponed_upgrade_can_be_undone);
+    };
+    (@tests $module:ident, $release:expr, $($test:ident)*) => {
+        mod $module {
+            use super::Release;
+            $(
+                #[test]
+                #[ignore = "needs the artifacts of .ci/release"]
+                fn $test() {
+                    super::$test($release);
+                }
+            )*
+        }
+    };
+}
+
+// The first release has no shares, and the later ones check their topics themselves.
+release!(release_ced86fe, "ced86fe", 1, a_released_cluster_with_unsafe_topics_starts_and_warns);
+release!(release_29ccc48, "29ccc48", 2, released_clients_use_a_transferred_share);
+release!(release_1f148fe, "1f148fe", 3, released_clients_use_a_transferred_share);
+release!(release_28b35ae, "28b35ae", 4, released_clients_use_a_transferred_share);
 
 impl Release {
     fn programs(self) -> Programs {
@@ -28,32 +53,19 @@ impl Release {
     }
 }
 
-fn with_each_release(test: fn(Release)) {
-    for release in [LAST, THIRD, SECOND, FIRST] {
-        eprintln!("release {}", release.commit);
-        test(release);
-    }
-}
-
 fn current() -> Programs {
     Programs::install(EXECUTABLE).unwrap()
 }
 
-#[test]
-#[ignore = "needs the artifacts of .ci/release"]
-fn released_clients_work_with_the_current_server() {
-    with_each_release(|release| clients_work(release.programs(), current()));
+fn released_clients_work_with_the_current_server(release: Release) {
+    clients_work(release.programs(), current());
 }
 
-#[test]
-#[ignore = "needs the artifacts of .ci/release"]
-fn current_clients_work_with_the_released_server() {
-    with_each_release(|release| clients_work(current(), release.programs()));
+fn current_clients_work_with_the_released_server(release: Release) {
+    clients_work(current(), release.programs());
 }
 
-#[test]
-#[ignore = "needs the artifacts of .ci/release"]
-fn released_clients_use_a_transferred_share() {
+fn released_clients_use_a_transferred_share(release: Release) {
     let mut cluster = cluster_of(current());
     cluster.user_add("bob").unwrap();
     let (share, file) = (format!("/Shared/{USER}/team"), format!("/Shared/{USER}/team/file"));
@@ -61,9 +73,9 @@ fn released_clients_use_a_transferred_share() {
         cluster.kfs(USER, args).finish().unwrap();
     }
     cluster.kfs("bob", &["rekey", &share]).finish().unwrap();
-    cluster.use_programs(SECOND.programs());
+    cluster.use_programs(release.programs());
     cluster.kfs("bob", &["put", "-", &file]).input("text").finish().unwrap();
-    for programs in [SECOND.programs(), THIRD.programs(), LAST.programs(), current()] {
+    for programs in [release.programs(), current()] {
         cluster.use_programs(programs);
         assert_eq!(cluster.kfs(USER, &["get", "/team/file", "-"]).finish().unwrap().text(), "text");
     }
@@ -107,13 +119,7 @@ fn clients_work(clients: Programs, server: Programs) {
     cluster.use_programs(server);
 }
 
-#[test]
-#[ignore = "needs the artifacts of .ci/release"]
-fn a_killed_mounts_journal_is_replayed_once_by_the_other_version() {
-    with_each_release(replay_journals);
-}
-
-fn replay_journals(release: Release) {
+fn a_killed_mounts_journal_is_replayed_once_by_the_other_version(release: Release) {
     let mut cluster = cluster_of(current());
     for (name, writer, reader) in
         [("upgrade", release.programs(), current()), ("downgrade", current(), release.programs())]
@@ -135,31 +141,7 @@ fn replay_journals(release: Release) {
     cluster.use_programs(current());
 }
 
-#[test]
-#[ignore = "needs the artifacts of .ci/release"]
-fn servers_upgrade_one_by_one_under_a_released_mount() {
-    upgrade_one_by_one(FIRST);
-}
-
-#[test]
-#[ignore = "needs the artifacts of .ci/release"]
-fn servers_upgrade_one_by_one_under_released_mounts_and_synced_folders() {
-    upgrade_one_by_one(LAST);
-}
-
-#[test]
-#[ignore = "needs the artifacts of .ci/release"]
-fn servers_skip_a_release_under_mounts_and_synced_folders() {
-    upgrade_one_by_one(THIRD);
-}
-
-#[test]
-#[ignore = "needs the artifacts of .ci/release"]
-fn servers_skip_two_releases_under_mounts_and_synced_folders() {
-    upgrade_one_by_one(SECOND);
-}
-
-fn upgrade_one_by_one(release: Release) {
+fn servers_upgrade_one_by_one_under_load(release: Release) {
     let mut cluster = cluster_of(release.programs());
     cluster.add_server().unwrap();
     let mount = cluster.mount_with(USER, "timeout=60").unwrap();
@@ -207,13 +189,7 @@ fn upgrade_one_by_one(release: Release) {
     cluster.start_server().unwrap();
 }
 
-#[test]
-#[ignore = "needs the artifacts of .ci/release"]
-fn a_postponed_upgrade_can_be_undone() {
-    with_each_release(undo_postponed_upgrade);
-}
-
-fn undo_postponed_upgrade(release: Release) {
+fn a_postponed_upgrade_can_be_undone(release: Release) {
     let mut cluster = cluster_of(release.programs());
     cluster.stop_server().unwrap();
     cluster.use_programs(current());
@@ -247,13 +223,10 @@ fn wait_for_agreement(cluster: &Cluster, version: u32) {
     run::wait_for(&format!("equal states at version {version}"), READY_BOUND, agree).unwrap();
 }
 
-#[test]
-#[ignore = "needs the artifacts of .ci/release"]
-fn a_released_cluster_with_unsafe_topics_starts_and_warns() {
+fn a_released_cluster_with_unsafe_topics_starts_and_warns(release: Release) {
     use rdkafka::admin::{AdminClient, AdminOptions, AlterConfig, ResourceSpecifier};
     const UNSAFE: &str = "retention.bytes=1073741824";
-    // Later releases check the topics themselves.
-    let mut cluster = cluster_of(FIRST.programs());
+    let mut cluster = cluster_of(release.programs());
     let admin: AdminClient<_> =
         rdkafka::ClientConfig::new().set("bootstrap.servers", cluster.broker.bootstrap()).create().unwrap();
     let topic = format!("{}.chunks", cluster.prefix());
