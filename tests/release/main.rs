@@ -2,6 +2,7 @@
 //!
 //! `.ci/release` builds the artifacts and runs these tests as root on Apache Kafka.
 
+mod api;
 mod compatibility;
 mod installation;
 mod synced;
