@@ -2,6 +2,7 @@
 //! Kafka: topics are created with `LogAppendTime`, records come back in order,
 //! trimming is noticed, and an outage ends by itself.
 
+use harness::broker::Broker;
 use harness::kafka::Kafka;
 use proto::log::kafka::{KafkaLog, KafkaSettings, create_topics, mending_commands, missing_topics};
 use proto::log::{Log, LogError, MAX_RECORD_BYTES, Record, Start, Tail, Topic};
@@ -117,8 +118,9 @@ fn the_log_keeps_its_promises_on_real_kafka() {
 #[test]
 #[ignore = "needs Apache Kafka"]
 fn what_unpacks_to_too_much_does_not_stop_readers() {
-    let kafka = Kafka::start(1).unwrap();
-    let settings = KafkaSettings { timeout: 2 * BOUND, ..KafkaSettings::new(kafka.bootstrap(), "shop") };
+    let kafka = Broker::shared_kafka().unwrap();
+    let settings =
+        KafkaSettings { timeout: 2 * BOUND, ..KafkaSettings::new(kafka.bootstrap(), harness::run::unique_prefix()) };
     create_topics(&settings).expect("topics can be created");
     let producer: BaseProducer = ClientConfig::new()
         .set("bootstrap.servers", kafka.bootstrap())
@@ -143,8 +145,9 @@ fn what_unpacks_to_too_much_does_not_stop_readers() {
 #[test]
 #[ignore = "needs Apache Kafka"]
 fn a_topic_that_somebody_has_changed_is_noticed() {
-    let kafka = Kafka::start(1).unwrap();
-    let settings = KafkaSettings { timeout: 2 * BOUND, ..KafkaSettings::new(kafka.bootstrap(), "shop") };
+    let kafka = Broker::shared_kafka().unwrap();
+    let settings =
+        KafkaSettings { timeout: 2 * BOUND, ..KafkaSettings::new(kafka.bootstrap(), harness::run::unique_prefix()) };
     create_topics(&settings).expect("topics can be created");
     assert_eq!(mending_commands(&settings), Vec::<String>::new());
     let admin: AdminClient<_> =
@@ -170,8 +173,9 @@ fn a_topic_that_somebody_has_changed_is_noticed() {
 #[test]
 #[ignore = "needs Apache Kafka"]
 fn a_topic_that_is_gone_is_told_of_once() {
-    let kafka = Kafka::start(1).unwrap();
-    let settings = KafkaSettings { timeout: 2 * BOUND, ..KafkaSettings::new(kafka.bootstrap(), "shop") };
+    let kafka = Broker::shared_kafka().unwrap();
+    let settings =
+        KafkaSettings { timeout: 2 * BOUND, ..KafkaSettings::new(kafka.bootstrap(), harness::run::unique_prefix()) };
     create_topics(&settings).expect("topics can be created");
     let log = KafkaLog::connect(settings.clone()).expect("Kafka answers");
     let mut tail = log.read_from(&[(Topic::Auth, 0, Start::End)]).expect("readable");

@@ -9,6 +9,7 @@ fn script(cluster: &Cluster, user: &str, dir: &Path, body: &str) {
     let prelude = r#"
         says() { said=$("${@:2}" 2>&1); grep -q -- "$1" <<<"$said"; }
         fails() { if said=$("${@:2}" 2>&1); then return 1; fi; grep -q -- "$1" <<<"$said"; }
+        passwords=${KFS_CONFIG%/*}
         set -x; cd "$2""#;
     let scratch = Scratch::new("commands");
     let shell = cluster.shell(&format!("{prelude}\n{body}")).arg(scratch.path()).arg(dir);
@@ -34,7 +35,7 @@ fn a_dot_path_never_changes_another_file() {
         says online kfs status .
         kfs snapshot create kept --user dot
         cd ..
-        fails 'another login' kfs mkdir ./new --user dot-other --password-file - <<<'the password of dot-other'
+        fails 'another login' kfs mkdir ./new --user dot-other --password-file - <"$passwords/dot-other.password"
         kfs rm ./notes; test "$(ls)" = project"#;
     script(shared(), "dot", mount.path(), body);
 }
@@ -61,7 +62,7 @@ fn logins_stay_on_their_machine() {
         cd "$1"; mkdir -p {laptop,desktop}/kfs; echo dark >laptop/kfs/theme; unset KFS_PASSWORD_FILE
         on() { XDG_CONFIG_HOME=$PWD/$1 kfs "${@:2}"; }
         for machine in laptop desktop; do
-            on $machine login --device $machine --password-file - <<<'the password of two-logins'
+            on $machine login --device $machine --password-file - <"$passwords/two-logins.password"
             says 'skipped kfs/logins' on $machine sync $machine --init /settings --once
         done
         on laptop flush laptop; test "$(on laptop ls /settings/kfs)" = theme
@@ -112,7 +113,7 @@ fn the_fstab_account_uses_its_own_login() {
         says online as 54321 kfs status .
         as 54321 kfs flush .
         fails 'kfs login fstab-account@' as 54321 kfs versions file
-        as 54321 kfs login --user fstab-account --password-file - <<<'the password of fstab-account'
+        as 54321 kfs login --user fstab-account --password-file - <"$passwords/fstab-account.password"
         says current as 54321 kfs versions file
         for command in status flush versions; do fails 'belongs to root' as 54322 kfs $command .; done"#;
     script(shared(), "fstab-account", mount.path(), body);

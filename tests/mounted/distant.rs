@@ -16,10 +16,12 @@ use std::collections::BTreeMap;
 use std::os::unix::thread::JoinHandleExt;
 use std::path::Path;
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 const USER: &str = "distant";
+/// SEMANTICS.md specifies `EINTR` once the server has been silent this long, as it can be on a busy machine.
+const INTERRUPTIBLE_AFTER: Duration = Duration::from_secs(5);
 const CALLERS: usize = 2;
 /// Enough creates to start a burst.
 const WARM_UP_STEPS: usize = 16;
@@ -35,7 +37,7 @@ type Case = (&'static str, calls::Call);
 #[test]
 #[ignore = "needs Apache Kafka"]
 fn calls_by_path_get_only_local_errors_beside_a_busy_writer() {
-    let cluster = Cluster::start_with(&executable(), |_| Broker::far_kafka(Distance::of_ms(30))).unwrap();
+    let cluster = Cluster::start_small(&executable(), |_| Broker::far_kafka(Distance::of_ms(30))).unwrap();
     cluster.user_add(USER).unwrap();
     let [writer, reader] = [(); 2].map(|()| cluster.mount(USER).unwrap());
     handle_sighup();
@@ -95,7 +97,10 @@ fn run_case(writer: &Mount, reader: &Mount, seed: u64, (name, (what, call)): Cas
     fs::create_dir(&dir).unwrap();
     (0..WARM_UP_STEPS).for_each(|_| step());
     let path = reader.join(seed.to_string()).join(name);
-    let caller = thread::spawn(move || call(&path));
+    let caller = thread::spawn(move || {
+        let start = Instant::now();
+        call(&path).map_err(|errno| (errno, start.elapsed()))
+    });
     while !caller.is_finished() {
         // An EINTR in every call would hide the other errors.
         if seed.is_multiple_of(2) {
@@ -105,8 +110,9 @@ fn run_case(writer: &Mount, reader: &Mount, seed: u64, (name, (what, call)): Cas
         step();
     }
     match caller.join().unwrap().err()? {
-        Errno::NOENT | Errno::EXIST | Errno::NODATA if FLEETING.contains(&name) => None,
-        errno => Some(format!("{what} of {name}: {errno}")),
+        (Errno::INTR, waited) if seed.is_multiple_of(2) && waited >= INTERRUPTIBLE_AFTER => None,
+        (Errno::NOENT | Errno::EXIST | Errno::NODATA, _) if FLEETING.contains(&name) => None,
+        (errno, waited) => Some(format!("{what} of {name}: {errno} after {waited:?}")),
     }
 }
 

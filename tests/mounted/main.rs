@@ -1,7 +1,7 @@
 //! Real mounts, real processes, on the embedded broker or on Apache Kafka
 //! (`KFS_TEST_BROKER=kafka`): what users do, and what goes wrong for them.
 //!
-//! Tests that stop nothing share one cluster and have users of their own on it.
+//! Tests that stop nothing share one cluster per process and have users of their own on it.
 
 mod accounts;
 mod atime;
@@ -77,10 +77,10 @@ fn executable() -> String {
     std::env::var("KFS_TEST_EXECUTABLE").unwrap_or_else(|_| env!("CARGO_BIN_EXE_kfs-programs").to_owned())
 }
 
-/// The cluster of all tests that stop nothing; ended by the run's janitor.
+/// The cluster of this process's tests that stop nothing. Under nextest, each test is a process.
 fn shared() -> &'static Cluster {
-    static CLUSTER: OnceLock<Cluster> = OnceLock::new();
-    CLUSTER.get_or_init(|| Cluster::start(&executable()).expect("the shared cluster starts"))
+    static CLUSTER: OnceLock<&Cluster> = OnceLock::new();
+    CLUSTER.get_or_init(|| Cluster::start(&executable()).expect("the shared cluster starts").keep_until_exit())
 }
 
 /// A new user of the shared cluster, mounted.
@@ -98,13 +98,13 @@ fn number(name: &str) -> Option<u64> {
 ///
 /// Other tests' child processes would inherit those descriptors and hang when they close them, or keep the broker's port.
 fn in_own_process(test: fn()) {
-    const IS_CHILD: &str = "KFS_TEST_OWN_PROCESS";
-    if std::env::var_os(IS_CHILD).is_some() {
+    // Nextest passes this option too.
+    if std::env::args().any(|arg| arg == "--exact") {
         return test();
     }
     let thread = std::thread::current();
     let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-    child.args(["--exact", thread.name().expect("a test's thread has its name")]).env(IS_CHILD, "1");
+    child.args(["--exact", thread.name().expect("a test's thread has its name")]);
     let output = harness::command::run(&mut child, 2 * harness::command::SCRIPT_BOUND).unwrap().done().unwrap().text();
     assert!(output.contains("ok. 1 passed"), "{output}");
 }

@@ -24,8 +24,8 @@ fn the_prefix_option_selects_the_cluster() {
 
 /// An initialised cluster without topics or a running server. `login` ends the table `[kafka]` of its configuration.
 fn new_cluster(login: &str) -> Cluster {
-    let cluster = Cluster::bare(&executable(), |_| Ok(Broker::at(ManagedKafka::shared().kafka.bootstrap()))).unwrap();
-    std::fs::copy(ManagedKafka::shared().kafka.dir().join("ca.pem"), cluster.dir().join("ca.pem")).unwrap();
+    let cluster = Cluster::bare(&executable(), |_| Ok(Broker::at(ManagedKafka::shared().bootstrap()))).unwrap();
+    std::fs::copy(ManagedKafka::shared().dir().join("ca.pem"), cluster.dir().join("ca.pem")).unwrap();
     write_config(&cluster, "config.toml", login);
     let init = cluster.server_command(&["init", "--layout", "small"]);
     init.arg("--recovery").arg(cluster.dir().join("recovery.key")).finish().unwrap();
@@ -50,7 +50,7 @@ fn administer(script: &str) {
 
 /// `entity` is such as `--topic NAME`.
 fn alter(entity: &str, assignment: &str) {
-    let brokers = ManagedKafka::shared().kafka.bootstrap();
+    let brokers = ManagedKafka::shared().bootstrap();
     administer(&format!("kafka-configs.sh --bootstrap-server {brokers} --alter {entity} --add-config {assignment}"));
 }
 

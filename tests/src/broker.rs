@@ -31,7 +31,7 @@ impl Kind {
     }
 }
 
-/// Names a broker that a parent process runs, for tests that re-execute their binary as another user.
+/// Names a broker that a parent process runs.
 pub const GIVEN: &str = "KFS_TEST_BOOTSTRAP";
 
 pub struct Broker(Inner);
@@ -59,7 +59,7 @@ impl Broker {
 
     /// The embedded broker, regardless of the environment.
     pub fn embedded(prefix: &str) -> Result<Broker> {
-        Ok(Broker(Inner::Embedded(EmbeddedBroker::start(prefix)?)))
+        Ok(Broker(Inner::Embedded(EmbeddedBroker::start_long_polling(prefix)?)))
     }
 
     /// Real Kafka of its own, whatever the environment asks for.
@@ -90,11 +90,15 @@ impl Broker {
 
     /// A broker that other tests use too, where starting one takes seconds.
     pub fn shared(prefix: &str) -> Result<Broker> {
-        static KAFKA: Mutex<Option<Kafka>> = Mutex::new(None);
-        if Kind::asked_for() == Kind::Embedded {
-            // Idle servers and mounts would otherwise poll it, and take CPU from the running tests.
-            return Ok(Broker(Inner::Embedded(EmbeddedBroker::start_long_polling(prefix)?)));
+        match Kind::asked_for() {
+            Kind::Embedded => Broker::embedded(prefix),
+            Kind::Kafka => Broker::shared_kafka(),
         }
+    }
+
+    /// Real Kafka that other tests use too, regardless of `KFS_TEST_BROKER`.
+    pub fn shared_kafka() -> Result<Broker> {
+        static KAFKA: Mutex<Option<Kafka>> = Mutex::new(None);
         if let Ok(bootstrap) = std::env::var(GIVEN) {
             return Ok(Broker(Inner::Shared(bootstrap)));
         }

@@ -43,15 +43,25 @@ pub struct Cluster {
 impl Cluster {
     /// A cluster with a server that is ready. `executable` must [`crate::programs::dispatch`].
     pub fn start(executable: &str) -> Result<Cluster> {
-        Cluster::start_with(executable, Broker::shared)
+        Cluster::start_small(executable, Broker::shared)
     }
 
     /// The same on a broker that the test may stop.
     pub fn start_with_own_broker(executable: &str) -> Result<Cluster> {
-        Cluster::start_with(executable, Broker::own)
+        Cluster::start_small(executable, Broker::own)
     }
 
-    /// The same on the broker that `broker` gives.
+    /// Uses the small layout, which starts faster, unless `KFS_TEST_LAYOUT` names another.
+    pub fn start_small(executable: &str, broker: impl FnOnce(&str) -> Result<Broker>) -> Result<Cluster> {
+        let mut cluster = Cluster::bare(executable, broker)?;
+        cluster.s3 = Endpoint::from_env()?;
+        let layout = std::env::var("KFS_TEST_LAYOUT").unwrap_or_else(|_| "small".to_owned());
+        cluster.init_command().arg("--layout").arg(layout).finish()?;
+        cluster.start_server()?;
+        Ok(cluster)
+    }
+
+    /// A cluster with the standard layout, on the broker that `broker` gives.
     pub fn start_with(executable: &str, broker: impl FnOnce(&str) -> Result<Broker>) -> Result<Cluster> {
         Cluster::start_on(executable, broker, Endpoint::from_env()?)
     }
@@ -70,8 +80,12 @@ impl Cluster {
 
     /// Creates the data directory of a [`Cluster::bare`] and starts its server.
     pub fn init_and_start(&mut self) -> Result<()> {
-        self.server_command(self.init_args()).arg("--recovery").arg(self.dir.join("recovery.key")).finish()?;
+        self.init_command().finish()?;
         self.start_server()
+    }
+
+    fn init_command(&self) -> Invocation {
+        self.server_command(self.init_args()).arg("--recovery").arg(self.dir.join("recovery.key"))
     }
 
     pub(crate) fn init_args(&self) -> &'static [&'static str] {
@@ -85,8 +99,7 @@ impl Cluster {
 
     /// A broker and a configuration; no server, and no data directory yet.
     pub fn bare(executable: &str, broker: impl FnOnce(&str) -> Result<Broker>) -> Result<Cluster> {
-        static NUMBER: AtomicU32 = AtomicU32::new(1);
-        let prefix = format!("t{}-{}", std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed));
+        let prefix = run::unique_prefix();
         Cluster::with_prefix(Programs::install(executable)?, broker(&prefix)?, prefix)
     }
 
@@ -173,7 +186,10 @@ impl Cluster {
 
     /// The password of every user of a test is made from the name.
     pub fn password(user: &str) -> String {
-        format!("the password of {user}")
+        // Test builds skip Argon2 for this prefix. Other builds do not, so the two could not share a user.
+        let has_other_builds =
+            ["KFS_TEST_PROGRAMS", "KFS_TEST_ARTIFACTS"].iter().any(|name| std::env::var_os(name).is_some());
+        format!("{}password of {user}", if has_other_builds { "the " } else { "unstretched test " })
     }
 
     pub fn password_file(&self, user: &str) -> PathBuf {

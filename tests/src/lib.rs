@@ -18,6 +18,7 @@ pub mod quantile;
 pub mod recorded;
 pub mod run;
 pub mod servers;
+pub mod services;
 pub mod traffic;
 pub mod tree;
 mod watchdog;

@@ -51,7 +51,9 @@ impl Programs {
                 let path = new.join(name);
                 let linked = match name {
                     // Links of one copy, so that each knows by its own path what it is.
-                    "kfs-server" => std::fs::copy(executable, &path).map(|_| ()),
+                    "kfs-server" => {
+                        std::fs::hard_link(executable, &path).or_else(|_| std::fs::copy(executable, &path).map(drop))
+                    }
                     _ => std::fs::hard_link(new.join("kfs-server"), &path),
                 };
                 linked.with_context(|| format!("put {executable} at {path:?}"))?;

@@ -8,6 +8,8 @@
 //! detaches what is mounted below the directory and removes the directory.
 //! It never looks for a process or a mount by anything but that mark and path.
 
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -124,6 +126,11 @@ impl Drop for Scratch {
     }
 }
 
+/// A topic prefix for a shared broker. Process ids can repeat while that broker runs.
+pub fn unique_prefix() -> String {
+    format!("t{:08x}", u32::from_le_bytes(proto::seal::random()))
+}
+
 /// A port on 127.0.0.1 that nobody listens on.
 ///
 /// Below the range from which the kernel takes ports for outgoing connections,
@@ -135,7 +142,12 @@ pub fn free_port() -> u16 {
     let start = std::process::id().wrapping_mul(97);
     for _ in 0..PORTS {
         let port = FIRST + (start + NEXT.fetch_add(1, Ordering::Relaxed)) % PORTS;
-        if std::net::TcpListener::bind(("127.0.0.1", port as u16)).is_ok() {
+        // The name reserves the port against other test processes until this one exits.
+        let name = SocketAddr::from_abstract_name(format!("kfs-tests-port-{port}")).expect("the name is short");
+        if let Ok(reservation) = UnixDatagram::bind_addr(&name)
+            && std::net::TcpListener::bind(("127.0.0.1", port as u16)).is_ok()
+        {
+            std::mem::forget(reservation);
             return port as u16;
         }
     }

@@ -7,6 +7,7 @@ use crate::run;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use std::path::PathBuf;
+use std::sync::Mutex;
 
 impl Cluster {
     /// The data directory of the server with this index.
@@ -117,8 +118,35 @@ impl Cluster {
 
     /// Kills every server and checks what it has on disk.
     pub fn check(&mut self) -> Result<()> {
+        self.servers.fill_with(|| None);
+        self.check_data()
+    }
+
+    /// For a cluster in a static, which is never dropped: checks it at exit, and fails the process if it is damaged.
+    pub fn keep_until_exit(mut self) -> &'static Cluster {
+        static KEPT: Mutex<Vec<(&Cluster, Vec<Process>)>> = Mutex::new(Vec::new());
+        extern "C" fn check_one() {
+            let check = || {
+                let (cluster, servers) = KEPT.lock().unwrap().pop().expect("each cluster has one handler");
+                drop(servers);
+                cluster.check_data().unwrap_or_else(|error| panic!("{error:#}"));
+            };
+            // The exiting thread has lost its thread-local variables.
+            if std::thread::spawn(check).join().is_err() {
+                // SAFETY: unlike `exit`, this may be called from an exit handler.
+                unsafe { libc::_exit(101) };
+            }
+        }
+        let servers = self.servers.iter_mut().filter_map(Option::take).collect();
+        let cluster: &Cluster = Box::leak(Box::new(self));
+        KEPT.lock().unwrap().push((cluster, servers));
+        // SAFETY: the handler uses only statics.
+        assert_eq!(unsafe { libc::atexit(check_one) }, 0);
+        cluster
+    }
+
+    fn check_data(&self) -> Result<()> {
         for server in 0..self.servers.len() {
-            self.servers[server] = None;
             let data = self.data_of(server);
             if data.join("server.toml").exists() {
                 let mut check = self.command("kfs-server");

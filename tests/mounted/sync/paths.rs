@@ -40,7 +40,7 @@ fn a_folder_keeps_its_account_when_the_default_login_changes() {
     let (first, second) = (User::add(shared(), "paths-first"), User::add(shared(), "paths-second"));
     let script = r#"
         set -x; cd "$1"; export XDG_CONFIG_HOME=$1/config
-        log_in() { echo "the password of $1" | kfs login --user "$1" --password-file -; }
+        log_in() { kfs login --user "$1" --password-file - <"${KFS_CONFIG%/*}/$1.password"; }
         mkdir docs; echo first >docs/file
         log_in paths-first; kfs sync docs --once --init /
         log_in paths-second; echo second | kfs put - file

@@ -9,13 +9,13 @@ use std::net::TcpListener;
 use std::sync::OnceLock;
 
 fn cluster() -> &'static Cluster {
-    static CLUSTER: OnceLock<Cluster> = OnceLock::new();
+    static CLUSTER: OnceLock<&Cluster> = OnceLock::new();
     CLUSTER.get_or_init(|| {
         // The server creates the topics, so the admin client needs a token too.
         let mut cluster = new_cluster(&token_login(&format!("echo {}", token())));
         cluster.start_server().unwrap();
         cluster.user_add("ann").unwrap();
-        cluster
+        cluster.keep_until_exit()
     })
 }
 

@@ -1,6 +1,6 @@
 //! `kfs-server`, `kfs` and `kfs-mount` in one, for the tests: see `programs.rs` of the harness.
 //!
-//! It also runs the library's examples by their names.
+//! It also runs the library's examples by their names, and the shared brokers of `tests/run`.
 
 #[path = "../../../mount/examples/drop_folder.rs"]
 mod drop_folder;
@@ -16,6 +16,9 @@ fn main() -> ExitCode {
         _ => {}
     }
     proto::exit::now(harness::programs::dispatch().unwrap_or_else(|| {
+        if std::env::args_os().nth(1).is_some_and(|mode| mode == "with-kafka") {
+            return harness::services::with_kafka(std::env::args_os().skip(2)).report();
+        }
         eprintln!("kfs-programs: call it by the name of one of {:?}", harness::programs::NAMES);
         ExitCode::from(2)
     }))

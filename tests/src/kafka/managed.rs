@@ -3,41 +3,74 @@
 use super::kdc::{BROKER_PRINCIPAL, Kdc};
 use super::tools::Tools;
 use super::{Extras, Kafka, PASSWORD, Reached, USER, addresses};
+use crate::Scratch;
 use anyhow::Result;
-use std::path::PathBuf;
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError};
+
+/// Describes the broker that a parent process runs.
+pub(crate) const GIVEN: &str = "KFS_TEST_MANAGED_KAFKA";
 
 /// [`USER`] and `metered` may do everything; `server` and `client` have no rights until a test grants them.
 /// All have [`PASSWORD`]. The broker accepts unsigned tokens.
+#[derive(Serialize, Deserialize)]
 pub struct ManagedKafka {
-    pub kafka: Kafka,
-    kdc: Kdc,
-    tools: Mutex<Tools>,
+    bootstrap: String,
+    /// A listener without authentication.
+    admin_bootstrap: String,
+    dir: PathBuf,
+    kdc_dir: PathBuf,
+    #[serde(skip)]
+    tools: Mutex<Option<(Tools, Scratch)>>,
+    /// `None` if a parent process runs them.
+    #[serde(skip)]
+    _processes: Option<(Kafka, Kdc)>,
 }
 
 impl ManagedKafka {
-    /// The one broker of this kind for the whole test binary.
+    /// The one broker of this kind for all tests.
     pub fn shared() -> &'static ManagedKafka {
         static SHARED: OnceLock<Result<ManagedKafka>> = OnceLock::new();
-        SHARED.get_or_init(ManagedKafka::start).as_ref().expect("the managed broker starts")
+        let find = || match std::env::var(GIVEN) {
+            Ok(json) => Ok(serde_json::from_str(&json)?),
+            Err(_) => ManagedKafka::start(),
+        };
+        SHARED.get_or_init(find).as_ref().expect("the managed broker starts")
+    }
+
+    pub fn bootstrap(&self) -> String {
+        self.bootstrap.clone()
+    }
+
+    /// Holds the broker's certificates.
+    pub fn dir(&self) -> &Path {
+        &self.dir
     }
 
     /// The value for `KRB5_CONFIG`.
     pub fn krb5_config(&self) -> PathBuf {
-        self.kdc.dir.join("krb5.conf")
+        self.kdc_dir.join("krb5.conf")
     }
 
     /// The keytab of [`USER`].
     pub fn keytab(&self) -> PathBuf {
-        self.kdc.dir.join("user.keytab")
+        self.kdc_dir.join("user.keytab")
     }
 
     /// Runs lines of `kafka-topics.sh`, `kafka-configs.sh` and `kafka-acls.sh` as the administrator.
     /// The broker applies a change shortly after this returns.
     pub fn administer(&self, script: &str) -> Result<()> {
-        let script =
-            script.replace(&self.kafka.bootstrap(), &addresses(&self.kafka.brokers, |broker| broker.inner_port));
+        let script = script.replace(&self.bootstrap, &self.admin_bootstrap);
         let mut tools = self.tools.lock().unwrap_or_else(PoisonError::into_inner);
+        let (tools, _) = match &mut *tools {
+            Some(started) => started,
+            none => {
+                let dir = Scratch::new("tools");
+                std::fs::write(dir.join("admin.properties"), "")?;
+                none.insert((Tools::start(dir.path())?, dir))
+            }
+        };
         script.lines().filter(|line| !line.starts_with('#')).try_for_each(|line| tools.run(line))
     }
 
@@ -65,8 +98,13 @@ impl ManagedKafka {
         ];
         let java_options = vec![format!("-Djava.security.krb5.conf={}", kdc.dir.join("krb5.conf").display())];
         let kafka = Kafka::start_with(1, Reached::Secured, Extras { properties, java_options })?;
-        std::fs::write(kafka.dir().join("admin.properties"), "")?;
-        let tools = Mutex::new(Tools::start(kafka.dir())?);
-        Ok(ManagedKafka { kafka, kdc, tools })
+        Ok(ManagedKafka {
+            bootstrap: kafka.bootstrap(),
+            admin_bootstrap: addresses(&kafka.brokers, |broker| broker.inner_port),
+            dir: kafka.dir().to_owned(),
+            kdc_dir: kdc.dir.path().to_owned(),
+            tools: Mutex::default(),
+            _processes: Some((kafka, kdc)),
+        })
     }
 }

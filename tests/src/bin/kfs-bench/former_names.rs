@@ -25,7 +25,8 @@ pub struct FormerNamesArgs {
 pub fn measure(args: &FormerNamesArgs) -> Result<()> {
     // SAFETY: no other thread has been started.
     unsafe { std::env::set_var("KFS_TEST_BROKER", "kafka") };
-    let (cluster, runtime) = (Cluster::start(&executable()?)?, tokio::runtime::Runtime::new()?);
+    let (cluster, runtime) =
+        (Cluster::start_with(&executable()?, harness::broker::Broker::shared)?, tokio::runtime::Runtime::new()?);
     cluster.user_add("lister")?;
     cluster.user_add("other")?;
     cluster.kfs("lister", &["mkdir", "only"]).finish()?;

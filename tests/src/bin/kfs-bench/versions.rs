@@ -27,7 +27,7 @@ pub struct VersionsArgs {
 pub fn measure(args: &VersionsArgs) -> Result<()> {
     // SAFETY: no other thread has been started.
     unsafe { std::env::set_var("KFS_TEST_BROKER", "kafka") };
-    let cluster = Cluster::start(&executable()?)?;
+    let cluster = Cluster::start_with(&executable()?, Broker::shared)?;
     snapshots(&cluster, args)?;
     write_overhead(&cluster, args.rounds)?;
     growth(&cluster)?;
