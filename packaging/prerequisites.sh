@@ -43,6 +43,30 @@ use_system_libraries() {
     ! pkg-config --atleast-version=1.5 libzstd || export ZSTD_SYS_USE_PKG_CONFIG=1
 }
 
+# Also saves the variables for plain cargo commands, which would otherwise rebuild the C libraries.
+use_test_environment() {
+    need_build_tools
+    need_login_libraries
+    use_system_libraries
+    local name value
+    {
+        printf '# Written by tests/run.\n[env]\n'
+        for name in OPENSSL_NO_VENDOR CFLAGS CXXFLAGS GNUMAKEFLAGS JEMALLOC_OVERRIDE ZSTD_SYS_USE_PKG_CONFIG; do
+            value=${!name:-}
+            [ -z "$value" ] || echo "$name = '''$value'''"
+        done
+    } >.cargo/local.toml
+}
+
+# Packages contain the jemalloc and zstd of Cargo.lock. Cargo cannot unset a saved variable, so this hides the file
+# until the script exits.
+use_bundled_libraries() {
+    [ -f .cargo/local.toml ] || return 0
+    saved_environment=$PWD/.cargo/local.toml
+    mv "$saved_environment"{,.off}
+    trap 'mv "$saved_environment"{.off,}' EXIT
+}
+
 # For the `kerberos` and `oidc` features.
 need_login_libraries() {
     need_packages libsasl2-dev libcurl4-openssl-dev
@@ -52,6 +76,24 @@ need_login_libraries() {
 need_crates() {
     CARGO_PROFILE_DEV_DEBUG=0 cargo install --quiet --locked --debug --target-dir target/tools \
         --config 'profile.dev.package."*".opt-level=0' "$@"
+}
+
+# Puts version $2 or newer of the cargo tool $1 in PATH. conda-forge's build saves minutes of compiling.
+need_tool() {
+    local dir=$PWD/target/$1 found
+    PATH=$dir/bin:$PATH
+    found=$("$1" --version 2>/dev/null | awk 'NR == 1 { print $2 }') || true
+    if printf '%s\n' "$2" "$found" | sort -CV; then return; fi
+    echo "Installing $1 in $dir" >&2
+    rm -rf "$dir"
+    command -v micromamba >/dev/null && micromamba create -qy -p "$dir" -c conda-forge "$1>=$2" </dev/null && return
+    need_crates --root "$dir" "$1@$2"
+}
+
+# The harness fetches Kafka itself, with Maven.
+need_kafka() {
+    command -v javac >/dev/null || need_packages default-jdk-headless
+    need_packages maven
 }
 
 # Unpacks the Debian package $1 for the tests, unless its program $2 already runs. Installing it would enable services.

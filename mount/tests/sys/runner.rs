@@ -22,19 +22,22 @@ pub enum Needs {
 /// Runs those of `tests` that the arguments name, and exits with the result.
 pub fn run(tests: &[Test]) -> ! {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    if arguments.iter().any(|a| a == "--list") {
-        tests.iter().for_each(|(name, ..)| println!("{name}: test"));
-        std::process::exit(0);
-    }
+    let has = |option: &str| arguments.iter().any(|argument| argument == option);
+    let matches = |name: &str, pattern: &str| if has("--exact") { name == pattern } else { name.contains(pattern) };
+    let real_root = rustix::process::geteuid().is_root();
     let (filters, skipped) = patterns(&arguments);
     let chosen: Vec<Test> = tests
         .iter()
-        .filter(|(name, ..)| filters.is_empty() || filters.iter().any(|f| name.contains(f)))
-        .filter(|(name, ..)| !skipped.iter().any(|pattern| name.contains(pattern)))
+        .filter(|(name, ..)| filters.is_empty() || filters.iter().any(|pattern| matches(name, pattern)))
+        .filter(|(name, ..)| !skipped.iter().any(|pattern| matches(name, pattern)))
+        .filter(|(_, needs, _)| !has("--ignored") || (*needs == Needs::RealRoot && !real_root))
         .copied()
         .collect();
+    if has("--list") {
+        chosen.iter().for_each(|(name, ..)| println!("{name}: test"));
+        std::process::exit(0);
+    }
     let scratch = tempfile::tempdir().expect("temporary directory");
-    let real_root = rustix::process::geteuid().is_root();
     let code = in_namespaces(real_root, || {
         // What lies in /run is the machine's, and may be in use there.
         mount(Some(c"run"), Path::new("/run"), Some(c"tmpfs"), 0, Some(c"mode=755"));

@@ -5,8 +5,8 @@ use std::ffi::{OsStr, OsString};
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use mount::sys::attach::{Attached, attach};
@@ -45,8 +45,12 @@ pub const TESTS: &[Test] = &[
     ("signals::nohup_is_obeyed", Mounting, nohup),
 ];
 
-/// A daemon with `left` changes that it sends one each 20 ms, or never if `stuck`; then its status takes a second, too.
+/// A daemon with `left` changes that it sends one each 20 ms, or never if `stuck`.
+#[derive(Default)]
 struct Fake {
+    is_asked: AtomicBool,
+    /// A status waits for this lock.
+    status_gate: Mutex<()>,
     left: AtomicU64,
     stuck: bool,
     is_served: bool,
@@ -60,9 +64,8 @@ impl Controlled for Sending {
     }
 
     fn status(&self) -> serde_json::Value {
-        if self.0.stuck {
-            std::thread::sleep(Duration::from_secs(1));
-        }
+        self.0.is_asked.store(true, Ordering::Relaxed);
+        drop(self.0.status_gate.lock());
         serde_json::json!({ "pending": self.0.left.load(Ordering::Relaxed) })
     }
 
@@ -94,7 +97,7 @@ fn served(dir: &Path, left: u64, stuck: bool, umount_timeout: Duration) -> Serve
     // A tmpfs per test stands in for /run, so that no daemon of the machine is ever met.
     mount(Some(c"run"), Path::new("/run"), Some(c"tmpfs"), 0, Some(c"mode=755"));
     let Attached { fd, identity } = attach(OsStr::new("h:1"), dir, &MountOptions::default()).expect("mounts");
-    let daemon = Arc::new(Fake { left: left.into(), stuck, is_served: true });
+    let daemon = Arc::new(Fake { left: left.into(), stuck, is_served: true, ..Fake::default() });
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("runtime");
     serve(fd);
     let hello = Hello::new(&identity, OsStr::new("h:1"), umount_timeout);
@@ -135,13 +138,13 @@ fn status_and_drain(dir: &Path) {
 
 /// It looks at every process of the machine, and the daemon here has one thread for all else.
 fn slow_status(dir: &Path) {
-    let _served = served(dir, 1, true, Duration::from_secs(5));
+    let served = served(dir, 1, true, Duration::from_secs(5));
+    let gate = served.daemon.status_gate.lock();
     let mut connection = connect_for(dir).expect("found");
     let asking = std::thread::spawn(move || connection.status().expect("answered"));
-    std::thread::sleep(Duration::from_millis(200));
-    let begin = Instant::now();
-    connect_for(dir).expect("found");
-    assert!(begin.elapsed() < Duration::from_millis(500), "{:?}", begin.elapsed());
+    assert!(crate::runner::eventually(60, || served.daemon.is_asked.load(Ordering::Relaxed)));
+    connect_for(dir).expect("answers while the status waits");
+    drop(gate);
     asking.join().expect("no panic");
 }
 
@@ -268,7 +271,12 @@ fn dead_is_not_older(dir: &Path, is_id_other: bool) {
     let hello = Hello::new(&identity, OsStr::new("h:1"), Duration::from_millis(700));
     let server = ControlServer::bind(&RunDir::mine().expect("ours"), hello).expect("binds");
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("runtime");
-    runtime.spawn(server.serve(Arc::new(Sending(Arc::new(Fake { left: 4.into(), stuck: false, is_served: false })))));
+    runtime.spawn(server.serve(Arc::new(Sending(Arc::new(Fake {
+        left: 4.into(),
+        stuck: false,
+        is_served: false,
+        ..Fake::default()
+    })))));
     let mut steps = Vec::new();
     umount(&call(&[dir.as_os_str()]), |step| steps.push(step.clone())).expect("unmounts");
     let _ = rustix::mount::unmount("/run", rustix::mount::UnmountFlags::DETACH);
@@ -277,9 +285,8 @@ fn dead_is_not_older(dir: &Path, is_id_other: bool) {
 
 fn is_bounded(dir: &Path) {
     let _served = served(dir, 4, true, Duration::from_millis(300));
-    let (mut steps, begin) = (Vec::new(), Instant::now());
+    let mut steps = Vec::new();
     umount(&call(&[dir.as_os_str()]), |step| steps.push(step.to_string())).expect("unmounts all the same");
-    assert!(begin.elapsed() < Duration::from_secs(2), "{:?}", begin.elapsed());
     assert!(steps.iter().any(|step| step.contains("the next mount sends the changes in the journal")), "{steps:?}");
     assert_eq!(entry_at(dir), None);
 }

@@ -29,13 +29,16 @@ fn seed_count() -> u64 {
 
 /// Runs `work` for numbers below `count`, on all cores.
 fn side_by_side(count: u64, work: impl Fn(u64) + Sync) {
-    let next = AtomicU64::new(0);
+    // `.ci/run` sets the variable, to run an eighth of a long list.
+    let slice: Option<u64> = std::env::var("KFS_TEST_SLICE").ok().map(|number| number.parse().expect("a number"));
+    let step = if slice.is_some() { count.clamp(1, 8) } else { 1 };
+    let next = AtomicU64::new(slice.unwrap_or(0) % step);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
                 loop {
-                    let number = next.fetch_add(1, Ordering::Relaxed);
+                    let number = next.fetch_add(step, Ordering::Relaxed);
                     if number >= count {
                         return;
                     }

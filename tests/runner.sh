@@ -1,0 +1,79 @@
+# shellcheck shell=bash
+# Sourced by tests/run and .ci/run: selects tests and reports times.
+
+# Beside `-p PACKAGE`, these options keep the dependencies' features as in a workspace build.
+workspace_features=(--package=kfs-tidy --features=kfs-tidy/workspace)
+
+# Prints the nextest filterset for a comma-separated list of tiers.
+tier_filter() {
+    local tier
+    local -A listed filters
+    for tier in quick ci long; do
+        listed[$tier]="(none()$(sed -n "s/^$tier \(.*\)/ | test(\1)/p" tests/tiers.txt | tr -d '\n'))"
+    done
+    filters[long]=${listed[long]}
+    filters[quick]="(${listed[quick]} | not (package(kfs-tests) & kind(test))) - ${listed[ci]} - ${listed[long]}"
+    filters[ci]="all() - (${filters[quick]}) - ${listed[long]}"
+    printf 'none()'
+    for tier in ${1//,/ }; do printf ' | (%s)' "${filters[$tier]}"; done
+}
+
+# Fails unless each line of stdin is part of a test's name in the listing $1. The lines come from $2.
+expect_tests() {
+    local name tests
+    tests=$(cut -d' ' -f2 "$1")
+    while read -r name; do
+        if ! grep -qF -e "$name" <<<"$tests"; then
+            echo "No test matches '$name' in $2. Correct or remove the name." >&2
+            return 1
+        fi
+    done
+}
+
+# find_targets METADATA PACKAGES [NAME...] prints `PACKAGE OPTION` for each test target whose source has a function or
+# module with one of the names. It may print too many. An empty list of packages or names means all.
+find_targets() {
+    local metadata=$1 packages=$2 name package option source patterns=()
+    shift 2
+    for name in "${@-}"; do
+        case $name in
+        *::) name=${name%::} && patterns+=(-e "mod \w*${name##*:}\b" -e "\(\"\w*$name::") ;;
+        *) patterns+=(-e "(fn |mod |\(\"\w+::)\w*${name##*:}") ;;
+        esac
+    done
+    jq -r '.packages[] | select(.source == null) | .name as $package | .targets[] | select(.test)
+        | "\($package) \(if .kind == ["test"] then "--test=" + .name else "--lib" end) \(.src_path)"' "$metadata" |
+        while read -r package option source; do
+            [[ -z $packages || " $packages " == *" $package "* ]] || continue
+            ! grep -rqE --include='*.rs' "${patterns[@]}" "${source%/*}" || echo "$package $option"
+        done
+}
+
+# The CPU seconds of the whole machine, because a shell's own count misses daemons.
+cpu_seconds() {
+    awk -v hz="$(getconf CLK_TCK)" '$1 == "cpu" { printf "%d", ($2 + $3 + $4 + $7 + $8) / hz }' /proc/stat
+}
+
+stage_times=()
+
+# timed STAGE COMMAND... runs the command and records its times.
+timed() {
+    local start=$SECONDS cpu status=0 result=passed
+    cpu=$(cpu_seconds)
+    "${@:2}" || { status=$? && result=FAILED; }
+    [ $status != 77 ] || result=SKIPPED
+    stage_times+=("$1" $((SECONDS - start)) $(($(cpu_seconds) - cpu)) "$result")
+    return $status
+}
+
+print_times() {
+    echo
+    printf '%-18s %8s %15s  %s\n' Stage 'Wall (s)' 'Machine CPU (s)' Result "${stage_times[@]}"
+}
+
+# Prints the slowest tests in the JUnit report $1.
+print_slowest() {
+    printf '\nSlowest tests, in seconds (%s has all):\n' "$1"
+    sed -nE 's/.*<testcase name="([^"]*)" classname="([^"]*)".* time="([0-9.]*)".*/\3 \2 \1/p' "$1" |
+        LC_ALL=C sort -rn | awk 'NR <= 20 { printf "%8.1f  %s %s\n", $1, $2, $3 }'
+}
