@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_least_recently_used_goes_first() {
+    fn the_least_recently_used_entry_is_evicted_first() {
         let mut lru = BytesLru::new(10);
         lru.insert("a", 1, 4);
         lru.insert("b", 2, 4);

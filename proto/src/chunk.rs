@@ -22,7 +22,7 @@ use crate::ids::{Epoch, NamespaceId, Position, SessionId};
 use crate::keys::{ClusterKey, NamespaceKey};
 use crate::log::{MAX_RECORD_BYTES, Topic};
 use crate::seal::{
-    BLOB_OVERHEAD_BYTES, Context, Direction, Head, Key, SealError, Sealed, hash_of, open_blob, open_hashed, random,
+    BLOB_OVERHEAD_BYTES, Context, Direction, Head, Key, SealError, Sealed, decrypt_hashed, hash_of, open_blob, random,
     seal_blob, seal_hashed,
 };
 use bytes::Bytes;
@@ -278,18 +278,18 @@ thread_local! {
 /// that would save less than a sixteenth.
 fn compressed(plain: &[u8]) -> Option<Vec<u8>> {
     // Where compressed data must fit to be worth it; compression stops when it does not.
-    let worth = |bytes: usize| (bytes - bytes / 16).saturating_sub(ZSTD_PREFIX_BYTES);
+    let max_output = |bytes: usize| (bytes - bytes / 16).saturating_sub(ZSTD_PREFIX_BYTES);
     COMPRESSOR.with_borrow_mut(|zstd| {
         if plain.len() > 2 * SAMPLE_BYTES {
             let mut scratch = [0; SAMPLE_BYTES];
-            zstd.compress_to_buffer(&plain[..SAMPLE_BYTES], &mut scratch[..worth(SAMPLE_BYTES)]).ok()?;
+            zstd.compress_to_buffer(&plain[..SAMPLE_BYTES], &mut scratch[..max_output(SAMPLE_BYTES)]).ok()?;
         }
-        let room = worth(plain.len());
+        let capacity = max_output(plain.len());
         // Not `vec![0; n]`: see `append_output`.
-        let mut text = Vec::with_capacity(ZSTD_PREFIX_BYTES + room);
+        let mut text = Vec::with_capacity(ZSTD_PREFIX_BYTES + capacity);
         text.push(FORMAT_ZSTD);
         text.extend_from_slice(&(plain.len() as u32).to_le_bytes());
-        text.resize(ZSTD_PREFIX_BYTES + room, 0);
+        text.resize(ZSTD_PREFIX_BYTES + capacity, 0);
         let out = &mut text[ZSTD_PREFIX_BYTES..];
         let bytes = match plain.len() > INLINE_BYTES {
             true => frames::compress(zstd, plain, out)?,
@@ -334,7 +334,7 @@ impl WrappedKey {
     /// Wraps a content's key for extents of this namespace. Bound to the sealed
     /// content's BLAKE3, so it cannot be moved to other content.
     pub fn wrap(under: &NamespaceKey, namespace: NamespaceId, hash: &[u8; 32], key: &ContentKey) -> WrappedKey {
-        let data = WrappedKey::data(namespace, under.epoch, hash);
+        let data = WrappedKey::associated_data(namespace, under.epoch, hash);
         let wrapped = seal_blob(&under.wrapping_key(), WrappedKey::PURPOSE, &data, &key.0);
         WrappedKey {
             key_epoch: under.epoch,
@@ -350,13 +350,13 @@ impl WrappedKey {
         hash: &[u8; 32],
     ) -> Result<ContentKey, ContentError> {
         check_key_epoch(self.key_epoch, under)?;
-        let data = WrappedKey::data(namespace, self.key_epoch, hash);
+        let data = WrappedKey::associated_data(namespace, self.key_epoch, hash);
         let plain = open_blob(&under.wrapping_key(), WrappedKey::PURPOSE, &data, &self.wrapped)
             .map_err(|_| ContentError::Forged)?;
         Ok(ContentKey(plain[..].try_into().expect("a wrapped key's length is fixed")))
     }
 
-    fn data(namespace: NamespaceId, key_epoch: u32, hash: &[u8; 32]) -> [u8; 40] {
+    fn associated_data(namespace: NamespaceId, key_epoch: u32, hash: &[u8; 32]) -> [u8; 40] {
         let mut data = [0; 40];
         data[..4].copy_from_slice(&namespace.0.to_le_bytes());
         data[4..8].copy_from_slice(&key_epoch.to_le_bytes());
@@ -395,7 +395,7 @@ impl SealedValue {
     pub const OVERHEAD_BYTES: usize = BLOB_OVERHEAD_BYTES;
 
     pub fn seal(under: &NamespaceKey, namespace: NamespaceId, purpose: ValuePurpose, plain: &[u8]) -> SealedValue {
-        let data = SealedValue::data(namespace, under.epoch);
+        let data = SealedValue::associated_data(namespace, under.epoch);
         SealedValue { key_epoch: under.epoch, sealed: seal_blob(&under.value_key(), purpose.name(), &data, plain) }
     }
 
@@ -407,7 +407,7 @@ impl SealedValue {
         purpose: ValuePurpose,
     ) -> Result<Vec<u8>, ContentError> {
         check_key_epoch(self.key_epoch, under)?;
-        let data = SealedValue::data(namespace, self.key_epoch);
+        let data = SealedValue::associated_data(namespace, self.key_epoch);
         match open_blob(&under.value_key(), purpose.name(), &data, &self.sealed) {
             Ok(mut plain) => Ok(std::mem::take(&mut *plain)),
             Err(_) => Err(ContentError::Forged),
@@ -419,7 +419,7 @@ impl SealedValue {
         self.sealed.len().saturating_sub(SealedValue::OVERHEAD_BYTES)
     }
 
-    fn data(namespace: NamespaceId, key_epoch: u32) -> [u8; 8] {
+    fn associated_data(namespace: NamespaceId, key_epoch: u32) -> [u8; 8] {
         let mut data = [0; 8];
         data[..4].copy_from_slice(&namespace.0.to_le_bytes());
         data[4..].copy_from_slice(&key_epoch.to_le_bytes());
@@ -482,7 +482,7 @@ pub fn verify_chunk_blocks(
     let key = cluster.chunk_key(SessionId(header.sender));
     let blocks = BlockHashes::of(&frame.payload());
     let hash = blocks.as_ref().map_or_else(|| hash_of(&frame.payload()), BlockHashes::root);
-    open_hashed::<ChunkBody>(&key, frame, &chunk_context(partition), hash)?;
+    decrypt_hashed::<ChunkBody>(&key, frame, &chunk_context(partition), hash)?;
     Ok((hash, blocks))
 }
 

@@ -71,7 +71,7 @@ numbered! {
 
 /// Which frames share records.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Joins {
+enum BatchClass {
     /// What a session says.
     Requests,
     /// What it is told.
@@ -79,10 +79,10 @@ enum Joins {
 }
 
 impl Kind {
-    fn joins(self) -> Option<Joins> {
+    fn batch_class(self) -> Option<BatchClass> {
         match self {
-            Kind::Request => Some(Joins::Requests),
-            Kind::Answer | Kind::Push => Some(Joins::Replies),
+            Kind::Request => Some(BatchClass::Requests),
+            Kind::Answer | Kind::Push => Some(BatchClass::Replies),
             _ => None,
         }
     }
@@ -217,9 +217,10 @@ pub fn frames(mut record: Bytes) -> Result<Vec<Frame>, FrameError> {
         }
     }
     let (first, rest) = frames.split_first().expect("at least one was taken apart");
-    let joins = first.header.kind.joins();
-    let goes_along = |frame: &Frame| frame.header.kind.joins() == joins && frame.header.sender == first.header.sender;
-    if !rest.is_empty() && (joins.is_none() || !rest.iter().all(goes_along)) {
+    let batch_class = first.header.kind.batch_class();
+    let fits_batch =
+        |frame: &Frame| frame.header.kind.batch_class() == batch_class && frame.header.sender == first.header.sender;
+    if !rest.is_empty() && (batch_class.is_none() || !rest.iter().all(fits_batch)) {
         return Err(FrameError::Mixed);
     }
     Ok(frames)
@@ -385,14 +386,14 @@ mod tests {
     }
 
     #[test]
-    fn a_record_has_one_frame_of_any_kind_or_several_that_one_session_says_or_is_told() {
+    fn only_frames_of_one_session_and_direction_share_a_record() {
         let together = [&[Kind::Request][..], &[Kind::Answer, Kind::Push]];
         for first in Kind::ALL {
             let alone = framed(first, 1, 1, 20, 3);
             assert_eq!(frames(alone.clone()), Ok(vec![Frame::parse(alone.clone()).expect("well-formed")]));
             for second in Kind::ALL {
-                let may = together.iter().any(|kinds| kinds.contains(&first) && kinds.contains(&second));
-                let expected = if may { None } else { Some(FrameError::Mixed) };
+                let can_batch = together.iter().any(|kinds| kinds.contains(&first) && kinds.contains(&second));
+                let expected = if can_batch { None } else { Some(FrameError::Mixed) };
                 assert_eq!(frames(join(&[alone.clone(), framed(second, 1, 2, 20, 0)])).err(), expected);
                 let other = framed(second, 2, 2, 20, 0);
                 assert_eq!(frames(join(&[alone.clone(), other])), Err(FrameError::Mixed));
@@ -401,11 +402,11 @@ mod tests {
     }
 
     #[test]
-    fn a_record_has_so_many_frames_and_no_more() {
+    fn a_record_is_limited_in_frames_and_bytes() {
         let many: Vec<Bytes> = (0..MAX_FRAMES as u64 + 1).map(request).collect();
         let numbers = |frames: Vec<Frame>| frames.iter().map(|frame| frame.header().number).collect::<Vec<_>>();
-        let most = frames(join(&many[1..])).map(numbers);
-        assert_eq!(most, Ok((1..=MAX_FRAMES as u64).collect()));
+        let at_limit = frames(join(&many[1..])).map(numbers);
+        assert_eq!(at_limit, Ok((1..=MAX_FRAMES as u64).collect()));
         assert_eq!(frames(join(&many)), Err(FrameError::TooMany));
         let large = join(&[framed(Kind::Request, 1, 1, 20, 500_000), framed(Kind::Request, 1, 2, 20, 500_000)]);
         assert!(matches!(frames(large), Err(FrameError::TooLarge { .. })));
@@ -413,7 +414,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_that_are_joined_come_apart_the_same(payloads in prop::collection::vec(0..2000usize, 1..40), more in 1..72usize) {
+        fn joined_frames_round_trip(payloads in prop::collection::vec(0..2000usize, 1..40), more in 1..72usize) {
             let sealed: Vec<Bytes> =
                 payloads.iter().zip(1..).map(|(payload, number)| framed(Kind::Request, 1, number, 16, *payload)).collect();
             let record = join(&sealed);

@@ -4,6 +4,10 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
+// Released names.
+#[doc(hidden)]
+pub use self::{NotificationNo as PushNo, RunId as IncarnationId};
+
 /// The generation of all topics together: it grows when they are recreated,
 /// truncated or rolled back, so that offsets of different lives never meet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -178,7 +182,7 @@ pub struct ServerId(#[serde(with = "serde_bytes")] pub [u8; 16]);
 /// One start of a server. A new one ends the one before.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct IncarnationId(#[serde(with = "serde_bytes")] pub [u8; 16]);
+pub struct RunId(#[serde(with = "serde_bytes")] pub [u8; 16]);
 
 macro_rules! hex_id {
     ($($name:ident),*) => {$(
@@ -202,7 +206,7 @@ macro_rules! hex_id {
         }
     )*};
 }
-hex_id!(SessionId, ServerId, IncarnationId);
+hex_id!(SessionId, ServerId, RunId);
 
 /// A request's number: dense per (session, partition), from 1. The open itself is 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -218,11 +222,11 @@ impl RequestNo {
 /// A push's number: dense per (session, partition), from 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct PushNo(pub u64);
+pub struct NotificationNo(pub u64);
 
-impl PushNo {
-    pub fn next(self) -> PushNo {
-        PushNo(self.0 + 1)
+impl NotificationNo {
+    pub fn next(self) -> NotificationNo {
+        NotificationNo(self.0 + 1)
     }
 }
 
@@ -283,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_refuse_what_a_directory_cannot_hold() {
+    fn invalid_names_are_rejected() {
         for bad in [&b""[..], b".", b"..", b"a/b", b"a\0"] {
             assert_eq!(Name::new(bad), Err(NameError::Invalid));
         }

@@ -37,7 +37,7 @@ pub fn start(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) 
     let work: Work = Box::pin(work);
     #[cfg(feature = "simulation")]
     let work: Work = match crate::virtual_world::Node::current() {
-        Some(node) => Box::pin(node.own(work)),
+        Some(node) => Box::pin(node.bind(work)),
         None => work,
     };
     let task = Task { work: Mutex::new(Some(work)), runtime: runtime.clone(), is_woken: AtomicBool::new(true) };
@@ -47,7 +47,7 @@ pub fn start(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) 
 /// Does `step`, then everything that it has woken, on this thread.
 pub fn run_woken<T>(step: impl FnOnce() -> T) -> T {
     let is_outer = WOKEN.with_borrow_mut(|woken| woken.is_none() && woken.replace(VecDeque::new()).is_none());
-    let _end = is_outer.then_some(End);
+    let _scope = is_outer.then_some(WakeScope);
     let out = step();
     if is_outer {
         while let Some(task) = WOKEN.with_borrow_mut(|woken| woken.as_mut().and_then(VecDeque::pop_front)) {
@@ -58,12 +58,12 @@ pub fn run_woken<T>(step: impl FnOnce() -> T) -> T {
 }
 
 /// Wakes are no longer collected, however the step ends.
-struct End;
+struct WakeScope;
 
-impl Drop for End {
+impl Drop for WakeScope {
     fn drop(&mut self) {
         for task in WOKEN.with_borrow_mut(Option::take).into_iter().flatten() {
-            task.hand_over();
+            task.spawn_on_runtime();
         }
     }
 }
@@ -86,7 +86,7 @@ impl Task {
         }
     }
 
-    fn hand_over(self: Arc<Self>) {
+    fn spawn_on_runtime(self: Arc<Self>) {
         let runtime = self.runtime.clone();
         spawn_on(&runtime, async move { self.poll() });
     }
@@ -97,15 +97,15 @@ impl Wake for Task {
         if self.is_woken.swap(true, Ordering::SeqCst) {
             return;
         }
-        let left = WOKEN.with_borrow_mut(|woken| match woken {
+        let unqueued = WOKEN.with_borrow_mut(|woken| match woken {
             Some(woken) => {
                 woken.push_back(self);
                 None
             }
             None => Some(self),
         });
-        if let Some(task) = left {
-            task.hand_over();
+        if let Some(task) = unqueued {
+            task.spawn_on_runtime();
         }
     }
 }
@@ -121,35 +121,35 @@ mod tests {
     }
 
     /// A task that waits twice and tells on which thread it ended.
-    fn waiting(runtime: &Handle) -> (oneshot::Sender<()>, oneshot::Sender<()>, oneshot::Receiver<ThreadId>) {
-        let ((first, a), (second, b), (done, told)) = (oneshot::channel(), oneshot::channel(), oneshot::channel());
+    fn start_waiting_task(runtime: &Handle) -> (oneshot::Sender<()>, oneshot::Sender<()>, oneshot::Receiver<ThreadId>) {
+        let ((first, a), (second, b), (done, finished)) = (oneshot::channel(), oneshot::channel(), oneshot::channel());
         start(runtime, async move {
             a.await.expect("the first wake");
             b.await.expect("the second wake");
             done.send(std::thread::current().id()).expect("somebody waits");
         });
-        (first, second, told)
+        (first, second, finished)
     }
 
     #[test]
-    fn goes_on_where_it_is_woken() {
+    fn a_task_resumes_on_the_waking_thread() {
         let runtime = runtime();
-        let (first, second, mut told) = waiting(runtime.handle());
+        let (first, second, mut finished) = start_waiting_task(runtime.handle());
         run_woken(|| {
             first.send(()).expect("it waits");
             second.send(()).expect("it waits");
-            assert!(told.try_recv().is_err(), "nothing runs inside the step");
+            assert!(finished.try_recv().is_err(), "nothing runs inside the step");
         });
-        assert_eq!(told.try_recv(), Ok(std::thread::current().id()));
+        assert_eq!(finished.try_recv(), Ok(std::thread::current().id()));
     }
 
     #[test]
-    fn goes_on_in_the_runtime_when_woken_elsewhere() {
+    fn a_task_woken_elsewhere_resumes_in_the_runtime() {
         let runtime = runtime();
-        let (first, second, told) = waiting(runtime.handle());
+        let (first, second, finished) = start_waiting_task(runtime.handle());
         run_woken(|| first.send(()).expect("it waits"));
         second.send(()).expect("it waits");
-        let thread = runtime.block_on(told).expect("it ends");
+        let thread = runtime.block_on(finished).expect("it ends");
         assert_ne!(thread, std::thread::current().id());
     }
 
@@ -157,16 +157,16 @@ mod tests {
     fn a_panic_ends_only_the_task() {
         let runtime = runtime();
         let (wake, woken) = oneshot::channel::<()>();
-        let (done, mut told) = oneshot::channel::<()>();
+        let (done, mut finished) = oneshot::channel::<()>();
         start(runtime.handle(), async move {
             let _done = done;
             let _ = woken.await;
             panic!("as the test wants");
         });
         run_woken(|| wake.send(()).expect("it waits"));
-        assert_eq!(told.try_recv(), Err(oneshot::error::TryRecvError::Closed));
-        let (first, second, mut told) = waiting(runtime.handle());
+        assert_eq!(finished.try_recv(), Err(oneshot::error::TryRecvError::Closed));
+        let (first, second, mut finished) = start_waiting_task(runtime.handle());
         run_woken(|| first.send(()).and_then(|()| second.send(())).expect("it waits"));
-        assert!(told.try_recv().is_ok());
+        assert!(finished.try_recv().is_ok());
     }
 }

@@ -8,6 +8,7 @@ mod credential;
 pub mod durability;
 #[doc(hidden)]
 pub mod exit;
+pub mod fair_queue;
 pub mod frame;
 pub mod ids;
 pub mod inline;
@@ -28,13 +29,18 @@ pub mod seal;
 pub mod simulation;
 pub mod task;
 pub mod text;
-pub mod turns;
 #[cfg(feature = "simulation")]
 mod virtual_world;
 
 pub use ids::{
-    Epoch, IncarnationId, Ino, LogTime, Name, NameError, NamespaceId, Position, PushNo, RequestNo, ServerId, SessionId,
+    Epoch, Ino, LogTime, Name, NameError, NamespaceId, NotificationNo, Position, RequestNo, RunId, ServerId, SessionId,
     Time,
 };
 #[doc(hidden)]
 pub use kfs_codec::msgpack;
+
+// Released names.
+#[doc(hidden)]
+pub use fair_queue as turns;
+#[doc(hidden)]
+pub use ids::{NotificationNo as PushNo, RunId as IncarnationId};

@@ -37,18 +37,18 @@ impl Held {
             return false;
         }
         // A process that takes locks of both kinds must not wait for itself.
-        let is_vague = one.owner.kind == LockKind::Unknown || two.owner.kind == LockKind::Unknown;
-        if is_vague && self.session == other.session && one.pid == two.pid && one.pid != 0 {
+        let has_unknown_kind = one.owner.kind == LockKind::Unknown || two.owner.kind == LockKind::Unknown;
+        if has_unknown_kind && self.session == other.session && one.pid == two.pid && one.pid != 0 {
             return false;
         }
-        let (ranges, flocks) = spaces(one);
-        let (other_ranges, other_flocks) = spaces(two);
+        let (ranges, flocks) = lock_classes(one);
+        let (other_ranges, other_flocks) = lock_classes(two);
         (ranges && other_ranges) || (flocks && other_flocks)
     }
 }
 
 /// Whether a lock counts among ranges, and among flocks.
-fn spaces(lock: &Lock) -> (bool, bool) {
+fn lock_classes(lock: &Lock) -> (bool, bool) {
     match lock.owner.kind {
         LockKind::Process | LockKind::OpenFile => (true, false),
         LockKind::Flock => (false, true),
@@ -106,12 +106,12 @@ impl FileLocks {
 
     /// Whether taking this gives up something: an exclusive lock becomes a shared one.
     pub fn is_downgrade(&self, wants: &Held) -> bool {
-        let was = |held: &Held| {
+        let is_own_exclusive = |held: &Held| {
             held.is_of(wants.session, wants.lock.owner)
                 && held.lock.mode == LockMode::Exclusive
                 && held.lock.range.overlaps(wants.lock.range)
         };
-        wants.lock.mode == LockMode::Shared && self.held.iter().any(was)
+        wants.lock.mode == LockMode::Shared && self.held.iter().any(is_own_exclusive)
     }
 
     /// Gives a lock to its owner, whatever others have, in the place of what it had there.
@@ -122,12 +122,12 @@ impl FileLocks {
         self.held.retain(|held| {
             let touches = held.lock.range.end.checked_add(1) == Some(range.start)
                 || range.end.checked_add(1) == Some(held.lock.range.start);
-            let is_one = held.is_of(session, lock.owner) && held.lock.mode == lock.mode && touches;
-            if is_one {
+            let can_merge = held.is_of(session, lock.owner) && held.lock.mode == lock.mode && touches;
+            if can_merge {
                 range.start = range.start.min(held.lock.range.start);
                 range.end = range.end.max(held.lock.range.end);
             }
-            !is_one
+            !can_merge
         });
         self.insert(Held { session, lock: Lock { range, ..lock } });
     }
@@ -137,13 +137,13 @@ impl FileLocks {
         let mut rest = Vec::new();
         let before = self.held.len();
         self.held.retain(|held| {
-            let is_hit = held.is_of(session, owner) && held.lock.range.overlaps(range);
-            if is_hit {
+            let is_affected = held.is_of(session, owner) && held.lock.range.overlaps(range);
+            if is_affected {
                 rest.push(*held);
             }
-            !is_hit
+            !is_affected
         });
-        let was = self.held.len() != before;
+        let has_unlocked = self.held.len() != before;
         for held in rest {
             let LockRange { start, end } = held.lock.range;
             if start < range.start {
@@ -155,12 +155,12 @@ impl FileLocks {
                 self.insert(Held { lock: Lock { range, ..held.lock }, ..held });
             }
         }
-        was
+        has_unlocked
     }
 
     fn insert(&mut self, new: Held) {
-        let place = self.held.partition_point(|held| held.lock.range.start <= new.lock.range.start);
-        self.held.insert(place, new);
+        let index = self.held.partition_point(|held| held.lock.range.start <= new.lock.range.start);
+        self.held.insert(index, new);
     }
 
     pub fn wait(&mut self, waiter: Waiter) {

@@ -7,7 +7,6 @@
 mod account;
 mod acl;
 mod admin;
-mod answer;
 mod attr;
 mod author;
 mod burst;
@@ -18,17 +17,18 @@ mod extension;
 mod feed;
 mod history;
 mod initial_content;
+mod lease;
 mod lock;
 mod login;
-mod promise;
 mod quota;
 mod refusal;
 mod relocate;
+mod reply;
 mod rules;
 mod server;
 mod session;
 mod share;
-mod snapshot;
+mod state_copy;
 mod transfer;
 mod upload;
 mod view;
@@ -36,10 +36,9 @@ mod view;
 pub use account::{AccountRefusal, AccountRequest, AccountResponse, CredentialChange, Device, ShareLogin};
 pub use acl::{Acl, AclKind, Rights};
 pub use admin::{
-    Admin, AdminAnswer, AdminOutcome, AdminRequest, NewCredential, NewUser, SealedNamespaceKey, ServerInfo, UserInfo,
+    Admin, AdminOutcome, AdminReply, AdminRequest, NewCredential, NewUser, SealedNamespaceKey, ServerInfo, UserInfo,
     UserName,
 };
-pub use answer::{Answer, Listed, Listing, Outcome, StoredExtent};
 pub use attr::{Attr, FileKind, Owner};
 pub use author::{Author, VersionAuthors};
 pub use burst::Burst;
@@ -53,21 +52,31 @@ pub use history::{
     HistoryStatus, HistoryUsage, Mark, MarkId, Relative, Snapshot, Version, When,
 };
 pub use initial_content::InitialContent;
+pub use lease::{Lease, Notification, NotificationBody};
 pub use lock::{Lock, LockHolder, LockKind, LockMode, LockOp, LockOwner, LockRange, Locked};
-pub use login::{LoginAnswer, LoginDone, LoginRequest, Ticket};
-pub use promise::{Promise, Push, PushBody};
-pub use quota::{Each, Quota, Resource, Usage};
+pub use login::{LoginDone, LoginReply, LoginRequest, Ticket};
+pub use quota::{PerResource, Quota, Resource, Usage};
 pub use refusal::Refusal;
 pub use relocate::{CopyPass, Preflight, PreflightResponse, Relocate, RelocationCost};
-pub use server::{Activity, DiskRoom, Heartbeat, Progress, ServerBody, ServerRecord};
+pub use reply::{Listed, Listing, Outcome, Reply, StoredExtent};
+pub use server::{Activity, DiskSpace, Heartbeat, Progress, ServerBody, ServerRecord};
 pub use session::{Ended, Open, SessionOp};
 pub use share::{Member, Role, ShareInfo, UserKey};
-pub use snapshot::{Held, Piece as PullPiece, Pull, Pulled, Row, Stored};
+pub use state_copy::{PinnedCheckpoint, Row, StateCopyPart, StateCopyReply, StateCopyRequest, Stored};
 pub use transfer::{OwnerKeys, ShareTransfer, TransferProof};
 pub use upload::{
     Access, AttrChange, FallocateHow, NewInode, Piece, Range, RenameHow, Source, Upload, WriteAt, XattrHow,
 };
 pub use view::{Cursor, View};
+
+// Released names.
+#[doc(hidden)]
+pub use self::{
+    AdminReply as AdminAnswer, BatchedChange as Then, DiskSpace as DiskRoom, Lease as Promise,
+    LoginReply as LoginAnswer, Notification as Push, NotificationBody as PushBody, PerResource as Each,
+    PinnedCheckpoint as Held, Reply as Answer, StateCopyPart as PullPiece, StateCopyReply as Pulled,
+    StateCopyRequest as Pull,
+};
 
 use crate::ids::{Ino, Position, RequestNo, SessionId, Time};
 use serde::{Deserialize, Serialize};
@@ -87,7 +96,7 @@ pub struct Request {
     /// Changes that came right behind it, answered too: as if each had come in a request of its own, but for the answer, which
     /// is one ([`Outcome::Each`]). At most [`Request::MAX_THEN`], and only where it is `local`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub then: Vec<Then>,
+    pub then: Vec<BatchedChange>,
     /// It was made in an earlier session: the highest position that its mount had heard of then. `Overtaken` if it would undo what
     /// others have done behind that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -110,7 +119,7 @@ impl Request {
 
 /// See [`Request::then`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Then {
+pub struct BatchedChange {
     /// As [`Request::time`].
     pub time: Time,
     pub op: Op,
@@ -214,16 +223,16 @@ impl Op {
 
     /// Bytes that it takes in a request, without its payload.
     pub fn bytes(&self) -> usize {
-        let mut counted = Counted(0);
-        rmp_serde::encode::write_named(&mut counted, self).expect("an operation has an encoding");
-        counted.0
+        let mut counter = ByteCounter(0);
+        rmp_serde::encode::write_named(&mut counter, self).expect("an operation has an encoding");
+        counter.0
     }
 }
 
 /// Counts what is written, and drops it.
-struct Counted(usize);
+struct ByteCounter(usize);
 
-impl std::io::Write for Counted {
+impl std::io::Write for ByteCounter {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         self.0 += bytes.len();
         Ok(bytes.len())

@@ -32,7 +32,7 @@ macro_rules! errln {
 
 /// See [`outln!`](crate::outln).
 pub fn out(line: Arguments<'_>) -> Result<(), PrintError> {
-    told(writeln!(io::stdout(), "{line}"))
+    classify_write(writeln!(io::stdout(), "{line}"))
 }
 
 /// See [`errln!`](crate::errln).
@@ -40,7 +40,7 @@ pub fn err(line: Arguments<'_>) {
     let _ = writeln!(io::stderr(), "{line}");
 }
 
-fn told(written: io::Result<()>) -> Result<(), PrintError> {
+fn classify_write(written: io::Result<()>) -> Result<(), PrintError> {
     Ok(written?)
 }
 
@@ -63,12 +63,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_reader_that_has_gone_is_no_failure() {
+    fn a_closed_pipe_differs_from_a_failed_write() {
         let (reader, mut writer) = io::pipe().expect("a pipe");
         drop(reader);
-        assert!(matches!(told(writeln!(writer, "x")), Err(PrintError::Closed)));
+        assert!(matches!(classify_write(writeln!(writer, "x")), Err(PrintError::Closed)));
         let mut full = std::fs::File::options().write(true).open("/dev/full").expect("is there");
-        let failed = told(writeln!(full, "x")).expect_err("full");
+        let failed = classify_write(writeln!(full, "x")).expect_err("full");
         assert!(matches!(failed, PrintError::Failed(_)) && failed.to_string().contains("No space"), "{failed}");
     }
 }

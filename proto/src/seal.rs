@@ -173,7 +173,7 @@ fn seal_with_nonce<T: Serialize + ?Sized>(
 ) -> Result<Sealed, SealError> {
     // One buffer: the body is written and encrypted where it stays, and the
     // payload is copied once, behind it.
-    let mut record = Vec::with_capacity(HEADER_BYTES + BODY_GUESS_BYTES + TAG_BYTES + payload.len());
+    let mut record = Vec::with_capacity(HEADER_BYTES + INITIAL_BODY_CAPACITY + TAG_BYTES + payload.len());
     record.resize(HEADER_BYTES, 0);
     rmp_serde::encode::write_named(&mut record, body)
         .map_err(|error| SealError::Unwritable { reason: error.to_string() })?;
@@ -215,16 +215,16 @@ fn encrypt_record(
 }
 
 /// Room for a body before it is written; a larger one costs a reallocation.
-const BODY_GUESS_BYTES: usize = 512;
+const INITIAL_BODY_CAPACITY: usize = 512;
 
 /// Opens a record: checks that it is authentic in this context, payload
 /// included, and decodes its body.
 pub fn open<T: DeserializeOwned>(key: &Key, frame: &Frame, context: &Context) -> Result<Opened<T>, SealError> {
-    open_hashed(key, frame, context, hash_of(&frame.payload()))
+    decrypt_hashed(key, frame, context, hash_of(&frame.payload()))
 }
 
 /// [`open`] for a caller that has computed `payload_hash` from this frame's payload.
-pub(crate) fn open_hashed<T: DeserializeOwned>(
+pub(crate) fn decrypt_hashed<T: DeserializeOwned>(
     key: &Key,
     frame: &Frame,
     context: &Context,
@@ -303,7 +303,7 @@ pub(crate) fn blob_with_nonce(
     let mut blob = Vec::with_capacity(plain.len() + BLOB_OVERHEAD_BYTES);
     blob.extend_from_slice(&nonce);
     blob.extend_from_slice(plain);
-    let tag = cipher::encrypt(&key.0, &nonce, &blob_data(purpose, associated), &mut blob[NONCE_BYTES..]);
+    let tag = cipher::encrypt(&key.0, &nonce, &blob_associated_data(purpose, associated), &mut blob[NONCE_BYTES..]);
     blob.extend_from_slice(&tag);
     blob
 }
@@ -313,7 +313,8 @@ pub fn open_blob(key: &Key, purpose: &str, associated: &[u8], blob: &[u8]) -> Re
     let (nonce, rest) = blob.split_first_chunk::<NONCE_BYTES>().ok_or(SealError::Forged)?;
     let (text, tag) = rest.split_last_chunk::<TAG_BYTES>().ok_or(SealError::Forged)?;
     let mut plain = Zeroizing::new(text.to_vec());
-    cipher::decrypt(&key.0, nonce, &blob_data(purpose, associated), &mut plain, tag).map_err(|_| SealError::Forged)?;
+    cipher::decrypt(&key.0, nonce, &blob_associated_data(purpose, associated), &mut plain, tag)
+        .map_err(|_| SealError::Forged)?;
     Ok(plain)
 }
 
@@ -324,7 +325,7 @@ pub fn seal_blob_of<T: Serialize>(
     associated: &[u8],
     value: &T,
 ) -> Result<Vec<u8>, SealError> {
-    let mut plain = Zeroizing::new(Vec::with_capacity(BODY_GUESS_BYTES));
+    let mut plain = Zeroizing::new(Vec::with_capacity(INITIAL_BODY_CAPACITY));
     rmp_serde::encode::write_named(&mut *plain, value)
         .map_err(|error| SealError::Unwritable { reason: error.to_string() })?;
     Ok(seal_blob(key, purpose, associated, &plain))
@@ -341,7 +342,7 @@ pub fn open_blob_of<T: DeserializeOwned>(
 }
 
 /// The purpose carries its length, so that no part of it can be taken for associated data.
-fn blob_data(purpose: &str, associated: &[u8]) -> Vec<u8> {
+fn blob_associated_data(purpose: &str, associated: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(4 + purpose.len() + associated.len());
     out.extend_from_slice(&(purpose.len() as u32).to_le_bytes());
     out.extend_from_slice(purpose.as_bytes());

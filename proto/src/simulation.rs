@@ -7,7 +7,7 @@
 //! others in the same process live in the real world.
 
 use crate::ids::{NamespaceId, Position, RequestNo, SessionId, Time};
-use crate::message::{Each, Op, Outcome, Quota, Refusal};
+use crate::message::{Op, Outcome, PerResource, Quota, Refusal};
 use crate::planted::{self, Bug};
 use crate::virtual_world;
 use bytes::Bytes;
@@ -45,7 +45,7 @@ pub fn plant(bug: Bug) {
 }
 
 /// What the real code tells a simulation as it happens.
-pub enum Seen<'a> {
+pub enum Observation<'a> {
     /// A machine has executed an admitted request.
     Applied {
         at: Position,
@@ -73,10 +73,10 @@ pub enum Seen<'a> {
         at: Position,
         namespace: NamespaceId,
         quota: Quota,
-        used: Each<u64>,
-        reserved: Each<u64>,
+        used: PerResource<u64>,
+        reserved: PerResource<u64>,
         /// Some session may not have heard of the quota.
-        is_free: Each<bool>,
+        is_free: PerResource<bool>,
     },
     /// A machine has taken a record in, skipped or not; its state now has this hash.
     Hash { at: Position, hash: [u8; 32] },
@@ -86,15 +86,18 @@ pub enum Seen<'a> {
     Entered { time: Time, op: &'a Op, is_bound: bool, is_local: bool },
 }
 
-type Observer = Box<dyn FnMut(&Seen<'_>)>;
+#[doc(hidden)]
+pub use Observation as Seen;
+
+type Observer = Box<dyn FnMut(&Observation<'_>)>;
 
 /// Tells `observer` from now on, until the simulation of this thread ends.
-pub fn observe(observer: impl FnMut(&Seen<'_>) + 'static) {
+pub fn observe(observer: impl FnMut(&Observation<'_>) + 'static) {
     OBSERVER.set(Some(Box::new(observer)));
 }
 
 /// Tells the observer, if there is one.
-pub fn seen(seen: &Seen<'_>) {
+pub fn seen(seen: &Observation<'_>) {
     OBSERVER.with_borrow_mut(|observer| {
         if let Some(observer) = observer {
             observer(seen);

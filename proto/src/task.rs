@@ -33,23 +33,23 @@ where
 }
 
 /// Work on its way on a thread that may block or compute for long; it goes on when this is dropped.
-pub struct Offloaded<T>(Where<T>);
+pub struct Offloaded<T>(Execution<T>);
 
-enum Where<T> {
+enum Execution<T> {
     Thread(JoinHandle<T>),
     /// Done already, by the caller.
     #[cfg(feature = "simulation")]
-    Here(Option<T>),
+    Inline(Option<T>),
 }
 
 /// Begins `work` on another thread. Must be called inside a runtime.
 pub fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Offloaded<T> {
     #[cfg(feature = "simulation")]
     if crate::virtual_world::is_on() {
-        return Offloaded(Where::Here(Some(work())));
+        return Offloaded(Execution::Inline(Some(work())));
     }
     let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
-    Offloaded(Where::Thread(tokio::task::spawn_blocking(work)))
+    Offloaded(Execution::Thread(tokio::task::spawn_blocking(work)))
 }
 
 impl<T: Unpin> Future for Offloaded<T> {
@@ -57,9 +57,9 @@ impl<T: Unpin> Future for Offloaded<T> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut self.0 {
-            Where::Thread(handle) => Pin::new(handle).poll(context),
+            Execution::Thread(handle) => Pin::new(handle).poll(context),
             #[cfg(feature = "simulation")]
-            Where::Here(done) => Poll::Ready(Ok(done.take().expect("not polled after it was ready"))),
+            Execution::Inline(done) => Poll::Ready(Ok(done.take().expect("not polled after it was ready"))),
         }
     }
 }

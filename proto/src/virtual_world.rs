@@ -13,18 +13,18 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 
 /// Monotonic clocks show this at the beginning, so that nothing falls below zero.
-const BEGINNING_MS: u64 = 1_000_000;
+const INITIAL_CLOCK_MS: u64 = 1_000_000;
 
 thread_local! {
     static SEED: Cell<Option<u64>> = const { Cell::new(None) };
-    static BEGUN: Cell<Option<Instant>> = const { Cell::new(None) };
+    static STARTED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
     static NODE: RefCell<Option<Node>> = const { RefCell::new(None) };
 }
 
 /// Restarts the virtual clock and sets the seed. `None` ends the simulation of this thread.
 pub(crate) fn reset(seed: Option<u64>) {
     SEED.set(seed);
-    BEGUN.set(None);
+    STARTED_AT.set(None);
 }
 
 /// Whether this thread is simulated.
@@ -38,11 +38,11 @@ pub(crate) fn monotonic_ms() -> Option<u64> {
         return None;
     }
     let now = Instant::now();
-    let begun = BEGUN.get().unwrap_or_else(|| {
-        BEGUN.set(Some(now));
+    let started_at = STARTED_AT.get().unwrap_or_else(|| {
+        STARTED_AT.set(Some(now));
         now
     });
-    Some(BEGINNING_MS + (now - begun).as_millis() as u64)
+    Some(INITIAL_CLOCK_MS + (now - started_at).as_millis() as u64)
 }
 
 /// Fills `bytes` from the seed; `false` where this thread is not simulated.
@@ -107,7 +107,7 @@ impl Node {
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {
-        let task = runtime.spawn(self.own(future));
+        let task = runtime.spawn(self.bind(future));
         let mut tasks = lock(&self.inner.tasks);
         if tasks.len() >= 64 && tasks.len().is_power_of_two() {
             tasks.retain(|task| !task.is_finished());
@@ -120,8 +120,8 @@ impl Node {
     }
 
     /// Work that stands still with this machine and does not go on after its death, whoever polls it.
-    pub(crate) fn own<F: Future>(&self, future: F) -> impl Future<Output = F::Output> + use<F> {
-        OnNode { node: self.clone(), future: Some(Box::pin(future)) }
+    pub(crate) fn bind<F: Future>(&self, future: F) -> impl Future<Output = F::Output> + use<F> {
+        NodeFuture { node: self.clone(), future: Some(Box::pin(future)) }
     }
 
     /// Runs `work` as this machine.
@@ -158,12 +158,12 @@ impl Node {
 }
 
 /// A machine's task.
-struct OnNode<F> {
+struct NodeFuture<F> {
     node: Node,
     future: Option<Pin<Box<F>>>,
 }
 
-impl<F: Future> Future for OnNode<F> {
+impl<F: Future> Future for NodeFuture<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
@@ -181,7 +181,7 @@ impl<F: Future> Future for OnNode<F> {
     }
 }
 
-impl<F> Drop for OnNode<F> {
+impl<F> Drop for NodeFuture<F> {
     fn drop(&mut self) {
         let future = self.future.take();
         self.node.enter(|| drop(future));

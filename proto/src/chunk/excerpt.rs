@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn every_range_opens_and_none_beyond_the_end() {
+    fn every_range_decrypts_and_none_beyond_the_end() {
         let on_block = |blocks: usize| blocks * BLOCK_BYTES - SEALED_OVERHEAD_BYTES;
         let raw = [on_block(1) + 1, on_block(2), on_block(3) + 5, on_block(33), CHUNK_BYTES].map(noise);
         for plain in raw.into_iter().chain([INLINE_BYTES + 1, CHUNK_BYTES].map(words)) {
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sample_of_indexed_frames_opens_whole_and_in_parts() {
+    fn the_sample_of_indexed_frames_decrypts_whole_and_in_parts() {
         let (sealed, key) = (include_bytes!("../../samples/content-frames.bin"), ContentKey([9; 32]));
         let plain = words(INLINE_BYTES + 1);
         assert!(open_content(&key, sealed).unwrap() == plain);
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn altered_cut_and_misplaced_blocks_are_rejected() {
+    fn altered_truncated_and_misplaced_blocks_are_rejected() {
         let (sealed, _) = seal_content(&noise(4 * BLOCK_BYTES)).unwrap();
         let blocks = BlockSet::FIRST.union(BlockSet::covering(sealed.len() - 1..sealed.len()));
         let verifies = |blocks, payload: &[u8]| Excerpt::verify(&hash_of(&sealed), blocks, &payload.to_vec().into());

@@ -49,7 +49,7 @@ fn the_key_and_hash_of_a_chunk_identify_its_content() {
 }
 
 #[test]
-fn content_comes_back() {
+fn content_round_trips() {
     for bytes in
         [0, 1, 15, 16, 17, 1000, SAMPLE_BYTES, 2 * SAMPLE_BYTES + 1, INLINE_BYTES, CHUNK_BYTES - 1, CHUNK_BYTES]
     {
@@ -62,7 +62,7 @@ fn content_comes_back() {
 }
 
 #[test]
-fn only_what_gets_smaller_is_compressed() {
+fn incompressible_content_is_stored_raw() {
     for bytes in [1000, CHUNK_BYTES] {
         let (sealed, _) = seal_content(&words(bytes)).expect("within the bound");
         assert!(sealed.len() < bytes / 2, "{bytes} bytes of text became {}", sealed.len());
@@ -96,17 +96,17 @@ fn altered_content_is_rejected() {
 #[test]
 fn a_decompression_bomb_is_refused() {
     let frame = zstd::bulk::compress(&vec![0; 64 << 20], 1).expect("compresses");
-    let bomb = |said: u32| [&[FORMAT_ZSTD][..], &said.to_le_bytes(), &frame].concat();
+    let bomb = |declared: u32| [&[FORMAT_ZSTD][..], &declared.to_le_bytes(), &frame].concat();
     let (key, sealed) = seal_text(&bomb(64 << 20));
     assert_eq!(open_content(&key, &sealed).err(), Some(ContentError::TooLarge { bytes: 64 << 20 }));
-    for said in [0, 1000, CHUNK_BYTES as u32] {
-        let (key, sealed) = seal_text(&bomb(said));
+    for declared in [0, 1000, CHUNK_BYTES as u32] {
+        let (key, sealed) = seal_text(&bomb(declared));
         assert!(matches!(open_content(&key, &sealed), Err(ContentError::Malformed { .. })));
     }
 }
 
 #[test]
-fn authentic_nonsense_is_malformed() {
+fn authentic_but_undecodable_content_is_malformed() {
     for text in [&[][..], &[2, 0, 0], &[FORMAT_ZSTD], &[FORMAT_ZSTD, 4, 0, 0, 0], &[FORMAT_ZSTD, 4, 0, 0, 0, 1, 2, 3]] {
         let (key, sealed) = seal_text(text);
         assert!(matches!(open_content(&key, &sealed), Err(ContentError::Malformed { .. })), "{text:?}");
@@ -114,7 +114,7 @@ fn authentic_nonsense_is_malformed() {
 }
 
 #[test]
-fn old_content_opens_for_ever() {
+fn released_content_samples_decrypt() {
     let key = ContentKey([9; 32]);
     for pinned in
         [&include_bytes!("../../samples/content-raw.bin")[..], include_bytes!("../../samples/content-zstd.bin")]
@@ -221,13 +221,13 @@ fn the_largest_chunk_fits_a_record() {
 
 proptest! {
     #[test]
-    fn any_content_comes_back(plain in prop::collection::vec(0..4u8, 0..5000)) {
+    fn any_content_round_trips(plain in prop::collection::vec(0..4u8, 0..5000)) {
         let (sealed, key) = seal_content(&plain).expect("within the bound");
         prop_assert_eq!(open_content(&key, &sealed).expect("just sealed"), plain);
     }
 
     #[test]
-    fn any_plaintext_is_survived(mut text in prop::collection::vec(any::<u8>(), 0..200), zstd: bool) {
+    fn arbitrary_plaintext_never_panics(mut text in prop::collection::vec(any::<u8>(), 0..200), zstd: bool) {
         if zstd && !text.is_empty() {
             text[0] = FORMAT_ZSTD;
         }

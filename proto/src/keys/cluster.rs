@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 const FILE: SecretFile = SecretFile {
     title: "kfs cluster key, version 1",
-    remarks: &[
+    comments: &[
         "Every server of the cluster needs this file, and nobody else may have it:",
         "whoever has it can pass for a server. It opens no file's content.",
         "Without it, no user of the cluster can ever log in again: keep a copy.",

@@ -33,7 +33,7 @@ pub(crate) struct SecretFile {
     /// The first line, version included.
     pub title: &'static str,
     /// Remarks for whoever opens it, without their `# `.
-    pub remarks: &'static [&'static str],
+    pub comments: &'static [&'static str],
 }
 
 /// What a secret file says, in the file's order.
@@ -82,7 +82,7 @@ impl SecretFile {
 
     fn text(&self, fields: &[(&str, &str)]) -> Zeroizing<String> {
         let mut text = Zeroizing::new(format!("{}\n", self.title));
-        for remark in self.remarks {
+        for remark in self.comments {
             *text += &format!("# {remark}\n");
         }
         for (name, value) in fields {

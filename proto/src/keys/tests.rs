@@ -11,7 +11,7 @@ fn samples() -> PathBuf {
 }
 
 /// A copy of a pinned file with the mode that it is read with.
-fn closed_copy(dir: &Path, name: &str) -> PathBuf {
+fn private_copy(dir: &Path, name: &str) -> PathBuf {
     let path = dir.join(name);
     std::fs::copy(samples().join(name), &path).expect("the sample is there");
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).expect("ours");
@@ -26,7 +26,7 @@ fn hex(key: &Key) -> String {
 fn keys_are_derived_as_pinned() {
     let dir = tempfile::tempdir().expect("a directory");
     let cluster =
-        ClusterKey::read(&closed_copy(dir.path(), "cluster-key.txt")).expect("old key files are read for ever");
+        ClusterKey::read(&private_copy(dir.path(), "cluster-key.txt")).expect("old key files are read for ever");
     let session = SessionSecret::from_opaque(&[7; 64]);
     let user = KeyPair::from_private([3; 32]).expect("any bytes are");
     let namespace = NamespaceKey { epoch: 1, key: Key::from_bytes([5; 32]) };
@@ -52,7 +52,7 @@ fn keys_are_derived_as_pinned() {
 #[test]
 fn a_stored_credential_works_with_the_pinned_cluster_key() {
     let dir = tempfile::tempdir().expect("a directory");
-    let cluster = ClusterKey::read(&closed_copy(dir.path(), "cluster-key.txt")).expect("read");
+    let cluster = ClusterKey::read(&private_copy(dir.path(), "cluster-key.txt")).expect("read");
     let device = CredentialId::Device("sample".into());
     let known = Known { record: include_bytes!("../../samples/device-record.bin"), version: 1 };
     let (client, ke1) = crate::login::ClientLogin::start(b"sample secret").expect("starts");
@@ -67,7 +67,7 @@ fn a_stored_credential_works_with_the_pinned_cluster_key() {
 }
 
 #[test]
-fn a_cluster_key_survives_its_file() {
+fn a_cluster_key_file_round_trips() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("cluster.key");
     let cluster = ClusterKey::generate();
@@ -97,7 +97,7 @@ fn files_that_others_can_read_are_refused() {
 }
 
 #[test]
-fn damaged_files_are_named_with_what_is_wrong() {
+fn errors_name_the_damaged_file_and_the_cause() {
     let dir = tempfile::tempdir().expect("a directory");
     let missing = ClusterKey::read(&dir.path().join("none")).expect_err("not there");
     assert!(matches!(missing, KeyFileError::Io { tried: "open", .. }), "{missing}");
@@ -120,7 +120,7 @@ fn damaged_files_are_named_with_what_is_wrong() {
 }
 
 #[test]
-fn a_recovery_pair_survives_its_file() {
+fn a_recovery_key_file_round_trips() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("kfs-recovery.key");
     let pair = KeyPair::generate();
@@ -134,7 +134,7 @@ fn a_recovery_pair_survives_its_file() {
 }
 
 #[test]
-fn a_private_key_opens_for_its_login_only() {
+fn a_private_key_decrypts_only_for_its_login() {
     let (export, other) = (ExportKey::from_opaque([1; 64]), ExportKey::from_opaque([2; 64]));
     let (password, device) = (CredentialId::Password, CredentialId::Device("d".into()));
     let pair = KeyPair::generate();
@@ -148,7 +148,7 @@ fn a_private_key_opens_for_its_login_only() {
 }
 
 #[test]
-fn a_namespace_key_opens_where_it_belongs_only() {
+fn a_namespace_key_is_bound_to_recipient_namespace_and_generation() {
     let (ann, bob) = (KeyPair::generate(), KeyPair::generate());
     let key = NamespaceKey::generate(2);
     let sealed = key.seal_to(&ann.public(), NamespaceId(7)).expect("a good public key");

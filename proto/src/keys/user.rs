@@ -86,7 +86,7 @@ const COMMITMENT_MARKER: &[u8; 8] = b"kfs home";
 
 const RECOVERY_FILE: SecretFile = SecretFile {
     title: "kfs recovery key, version 1",
-    remarks: &[
+    comments: &[
         "The private half of a cluster's recovery key. It opens the content of every user",
         "whose password is lost. Keep it offline; no server needs it to run.",
     ],

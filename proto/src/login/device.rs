@@ -9,7 +9,7 @@ use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 const FILE: SecretFile = SecretFile {
     title: "kfs device credential, version 1",
-    remarks: &[
+    comments: &[
         "Whoever has this file can log in as this user and read and change all that the",
         "user has. If it may have been copied, revoke the device.",
     ],

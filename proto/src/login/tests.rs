@@ -85,7 +85,7 @@ fn a_credential_is_bound_to_its_user_and_id() {
 }
 
 #[test]
-fn another_cluster_is_not_taken_for_this_one() {
+fn a_login_to_another_cluster_fails() {
     let registered = register(&CLUSTER, "ann", &device("d"), b"secret").expect("registers");
     let known = Some(Known { record: &registered.record, version: 1 });
     let (client, ke1) = ClientLogin::start(b"secret").expect("starts");
@@ -95,7 +95,7 @@ fn another_cluster_is_not_taken_for_this_one() {
 }
 
 #[test]
-fn a_half_state_is_good_once_begun_and_for_a_minute() {
+fn a_half_state_is_valid_for_one_login_and_one_minute() {
     let registered = register(&CLUSTER, "ann", &device("d"), b"secret").expect("registers");
     let known = Some(Known { record: &registered.record, version: 1 });
     let (client, ke1) = ClientLogin::start(b"secret").expect("starts");
@@ -138,7 +138,7 @@ fn a_half_state_is_good_once_begun_and_for_a_minute() {
 }
 
 #[test]
-fn messages_that_are_none_are_refused() {
+fn malformed_messages_are_rejected() {
     for len in [0, 1, 31, 32, 33, 95, 96, 97, 1000] {
         for fill in [0, 0x55, 0xff] {
             let junk = vec![fill; len];
@@ -168,7 +168,7 @@ fn identities_are_unambiguous() {
 }
 
 #[test]
-fn a_device_credential_survives_its_file() {
+fn a_device_credential_file_round_trips() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("device");
     let written = DeviceCredential {

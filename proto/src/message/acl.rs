@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_list_is_told() {
+    fn invalid_acls_are_detected() {
         assert!(acl(Some(7)).is_valid());
         assert!(!acl(None).is_valid(), "who is named needs a mask");
         assert!(!acl(Some(8)).is_valid());
@@ -137,21 +137,21 @@ mod tests {
     }
 
     #[test]
-    fn attributes_without_rights_have_no_byte_of_them() {
+    fn empty_rights_are_not_serialised() {
         #[derive(Serialize, Deserialize, PartialEq, Debug)]
-        struct Has {
+        struct Attributes {
             a: u8,
             #[serde(default, skip_serializing_if = "Option::is_none")]
             rights: Option<Box<Rights>>,
         }
-        let none = Has { a: 1, rights: None };
-        let some = Has { rights: Rights { access: Some(acl(Some(1))), ..Rights::default() }.some(), ..none };
-        for has in [&none, &some] {
+        let none = Attributes { a: 1, rights: None };
+        let some = Attributes { rights: Rights { access: Some(acl(Some(1))), ..Rights::default() }.some(), ..none };
+        for attributes in [&none, &some] {
             // With named fields on the wire, without names in rows.
-            let named = rmp_serde::to_vec_named(has).unwrap();
-            let row = rmp_serde::to_vec(has).unwrap();
-            assert_eq!(kfs_codec::msgpack::decode::<Has>(&named).unwrap(), *has);
-            assert_eq!(kfs_codec::msgpack::decode::<Has>(&row).unwrap(), *has);
+            let named = rmp_serde::to_vec_named(attributes).unwrap();
+            let row = rmp_serde::to_vec(attributes).unwrap();
+            assert_eq!(kfs_codec::msgpack::decode::<Attributes>(&named).unwrap(), *attributes);
+            assert_eq!(kfs_codec::msgpack::decode::<Attributes>(&row).unwrap(), *attributes);
         }
         assert_eq!(rmp_serde::to_vec_named(&none).unwrap().len(), 4);
     }

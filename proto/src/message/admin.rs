@@ -152,7 +152,7 @@ pub struct SealedNamespaceKey {
 
 /// The body of a frame of kind `AdminAnswer`; sender and number are the request's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AdminAnswer {
+pub struct AdminReply {
     pub at: Position,
     pub result: Result<AdminOutcome, Refusal>,
 }

@@ -7,7 +7,7 @@ use super::account::{AccountRefusal, AccountRequest, AccountResponse};
 use super::feed::{FeedRequest, FeedResponse};
 use super::history::{Expected, HistoryRequest, HistoryResponse, Mark};
 use super::lock::Lock;
-use super::{Answer, Op, Outcome, Owner, Request, View};
+use super::{Op, Outcome, Owner, Reply, Request, View};
 use crate::ids::Ino;
 use crate::seal::{Key, SealError, open_blob, seal_blob};
 use bytes::Bytes;
@@ -106,19 +106,19 @@ impl Response {
     }
 
     /// Encrypts an answer's payload if it is a response: frames only authenticate payloads, and responses contain names.
-    pub fn encrypt_payload(key: &Key, answer: &Answer, payload: Bytes) -> Bytes {
-        if is_response(answer, &payload) { seal_blob(key, Response::PURPOSE, &[], &payload).into() } else { payload }
+    pub fn encrypt_payload(key: &Key, reply: &Reply, payload: Bytes) -> Bytes {
+        if is_response(reply, &payload) { seal_blob(key, Response::PURPOSE, &[], &payload).into() } else { payload }
     }
 
     /// Reverses [`Response::encrypt_payload`].
-    pub fn decrypt_payload(key: &Key, answer: &Answer, payload: Bytes) -> Result<Bytes, SealError> {
-        if !is_response(answer, &payload) {
+    pub fn decrypt_payload(key: &Key, reply: &Reply, payload: Bytes) -> Result<Bytes, SealError> {
+        if !is_response(reply, &payload) {
             return Ok(payload);
         }
         Ok(Bytes::copy_from_slice(&open_blob(key, Response::PURPOSE, &[], &payload)?))
     }
 }
 
-fn is_response(answer: &Answer, payload: &[u8]) -> bool {
-    !payload.is_empty() && matches!(answer.result, Ok(Outcome::Done))
+fn is_response(reply: &Reply, payload: &[u8]) -> bool {
+    !payload.is_empty() && matches!(reply.result, Ok(Outcome::Done))
 }

@@ -35,7 +35,7 @@ pub enum LoginRequest {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LoginAnswer {
+pub enum LoginReply {
     Challenge {
         #[serde(with = "serde_bytes")]
         ke2: Vec<u8>,

@@ -18,19 +18,19 @@ impl Resource {
 
 /// One of each resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Each<T> {
+pub struct PerResource<T> {
     pub bytes: T,
     pub inodes: T,
 }
 
-impl<T> Each<T> {
+impl<T> PerResource<T> {
     /// What `of` says of each.
-    pub fn of(mut of: impl FnMut(Resource) -> T) -> Each<T> {
-        Each { bytes: of(Resource::Bytes), inodes: of(Resource::Inodes) }
+    pub fn of(mut of: impl FnMut(Resource) -> T) -> PerResource<T> {
+        PerResource { bytes: of(Resource::Bytes), inodes: of(Resource::Inodes) }
     }
 }
 
-impl<T> Index<Resource> for Each<T> {
+impl<T> Index<Resource> for PerResource<T> {
     type Output = T;
 
     fn index(&self, of: Resource) -> &T {
@@ -41,7 +41,7 @@ impl<T> Index<Resource> for Each<T> {
     }
 }
 
-impl<T> IndexMut<Resource> for Each<T> {
+impl<T> IndexMut<Resource> for PerResource<T> {
     fn index_mut(&mut self, of: Resource) -> &mut T {
         match of {
             Resource::Bytes => &mut self.bytes,
@@ -51,7 +51,7 @@ impl<T> IndexMut<Resource> for Each<T> {
 }
 
 /// What a namespace may hold; `None` is no limit.
-pub type Quota = Each<Option<u64>>;
+pub type Quota = PerResource<Option<u64>>;
 
 /// What a namespace holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

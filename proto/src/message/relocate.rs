@@ -1,6 +1,6 @@
 //! Requests that move a directory tree into a share while other clients may be using it.
 
-use super::{InitialContent, Promise};
+use super::{InitialContent, Lease};
 use crate::ids::{Ino, NamespaceId, Time};
 use serde::{Deserialize, Serialize};
 
@@ -67,8 +67,8 @@ impl Preflight {
     pub const MAX_INODES: usize = 1024;
 
     /// The server asks for writers by invalidating this lease, which it never grants. Older clients just confirm that.
-    pub fn question(namespace: NamespaceId) -> Promise {
-        Promise::Inode(Ino::root(namespace))
+    pub fn question(namespace: NamespaceId) -> Lease {
+        Lease::Inode(Ino::root(namespace))
     }
 }
 

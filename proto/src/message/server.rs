@@ -15,7 +15,7 @@ pub struct ServerBody {
 
 /// What room is left on a server's disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum DiskRoom {
+pub enum DiskSpace {
     #[default]
     Enough,
     /// History goes, the oldest first.
@@ -24,9 +24,9 @@ pub enum DiskRoom {
     Full,
 }
 
-impl DiskRoom {
+impl DiskSpace {
     pub fn is_enough(&self) -> bool {
-        *self == DiskRoom::Enough
+        *self == DiskSpace::Enough
     }
 }
 
@@ -63,8 +63,8 @@ pub enum ServerRecord {
     Tick {
         elapsed_ms: u64,
         /// On the server's disk.
-        #[serde(default, skip_serializing_if = "DiskRoom::is_enough")]
-        disk: DiskRoom,
+        #[serde(default, skip_serializing_if = "DiskSpace::is_enough")]
+        disk: DiskSpace,
     },
     /// The machine behaves as this version from here on.
     Version { version: u32 },

@@ -1,8 +1,8 @@
 //! What a session says about itself.
 
-use super::answer::Answer;
 use super::quota::Resource;
-use crate::ids::{Ino, Position, PushNo, RequestNo, SessionId};
+use super::reply::Reply;
+use crate::ids::{Ino, NotificationNo, Position, RequestNo, SessionId};
 use serde::{Deserialize, Serialize};
 
 /// The body of a frame of kind `Open` (request number 0); its payload is the
@@ -33,7 +33,7 @@ pub struct Ended {
     pub last: RequestNo,
     /// Results that the session had not acknowledged, and outcomes of requests that had waited and that it had not
     /// confirmed.
-    pub results: Vec<(RequestNo, Answer)>,
+    pub results: Vec<(RequestNo, Reply)>,
     /// Where it ended.
     pub at: Position,
 }
@@ -43,9 +43,9 @@ pub enum SessionOp {
     /// Renews the lease, as every admitted request does. → `Done`.
     Renew,
     /// These pushes have been acted on. → `Done`.
-    Confirm { pushes: Vec<PushNo> },
+    Confirm { pushes: Vec<NotificationNo> },
     /// Send every unconfirmed push from this one on again. → `Done`.
-    Repeat { from: PushNo },
+    Repeat { from: NotificationNo },
     /// Nothing here is open any more: nameless ones may be freed. → `Done`.
     Release { inos: Vec<Ino> },
     /// Answered when all before it is as safe as the cluster makes it: at once, or

@@ -29,7 +29,7 @@ fn sealed(payload: &[u8]) -> Bytes {
     seal(&key(), &head(), &context(), &body(), payload).expect("small").record
 }
 
-fn try_open(record: Bytes, context: &Context) -> Result<Body, SealError> {
+fn try_decrypt(record: Bytes, context: &Context) -> Result<Body, SealError> {
     open_record::<Body>(&key(), record, context).map(|(_, opened)| opened.body)
 }
 
@@ -58,7 +58,7 @@ fn a_sealed_blob_is_as_pinned() {
 fn every_truncation_is_rejected() {
     let record = sealed(b"payload");
     for len in 0..record.len() {
-        assert!(try_open(record.slice(..len), &context()).is_err(), "the first {len} bytes opened");
+        assert!(try_decrypt(record.slice(..len), &context()).is_err(), "the first {len} bytes opened");
     }
 }
 
@@ -68,12 +68,12 @@ fn every_flipped_bit_is_rejected() {
     for bit in 0..record.len() * 8 {
         let mut bytes = record.to_vec();
         bytes[bit / 8] ^= 1 << (bit % 8);
-        assert!(try_open(bytes.into(), &context()).is_err(), "bit {bit} flipped, and it opened");
+        assert!(try_decrypt(bytes.into(), &context()).is_err(), "bit {bit} flipped, and it opened");
     }
 }
 
 #[test]
-fn a_record_opens_nowhere_else() {
+fn a_record_decrypts_only_in_its_own_context() {
     let record = sealed(b"");
     let request = [5; 32];
     let elsewhere = [
@@ -84,18 +84,18 @@ fn a_record_opens_nowhere_else() {
         Context { answers: Some(request), ..context() },
     ];
     for context in elsewhere {
-        assert!(matches!(try_open(record.clone(), &context), Err(SealError::Forged)), "{context:?}");
+        assert!(matches!(try_decrypt(record.clone(), &context), Err(SealError::Forged)), "{context:?}");
     }
-    assert_eq!(try_open(record, &context()).expect("its own place"), body());
+    assert_eq!(try_decrypt(record, &context()).expect("its own place"), body());
 }
 
 #[test]
-fn an_answer_belongs_to_one_request() {
+fn a_reply_is_bound_to_its_request() {
     let first = Context { direction: Direction::ToClient, topic: Topic::Replies, partition: 1, answers: Some([1; 32]) };
     let second = Context { answers: Some([2; 32]), ..first };
     let record = seal(&key(), &head(), &first, &body(), b"").expect("small").record;
-    assert!(try_open(record.clone(), &first).is_ok());
-    assert!(matches!(try_open(record, &second), Err(SealError::Forged)));
+    assert!(try_decrypt(record.clone(), &first).is_ok());
+    assert!(matches!(try_decrypt(record, &second), Err(SealError::Forged)));
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn no_header_field_can_be_replaced() {
     for field in [4..5, 8..12, 20..24, 24..40, 40..48] {
         let mut spliced = record.to_vec();
         spliced[field.clone()].copy_from_slice(&other[field.clone()]);
-        assert!(matches!(try_open(spliced.into(), &context()), Err(SealError::Forged)), "bytes {field:?}");
+        assert!(matches!(try_decrypt(spliced.into(), &context()), Err(SealError::Forged)), "bytes {field:?}");
     }
 }
 
@@ -122,11 +122,11 @@ fn a_payload_cannot_be_exchanged() {
     let (one, two) = (sealed(b"payload one"), sealed(b"payload two"));
     let mut spliced = one[..one.len() - 11].to_vec();
     spliced.extend_from_slice(&two[two.len() - 11..]);
-    assert!(matches!(try_open(spliced.into(), &context()), Err(SealError::Forged)));
+    assert!(matches!(try_decrypt(spliced.into(), &context()), Err(SealError::Forged)));
 }
 
 #[test]
-fn another_key_opens_nothing() {
+fn another_key_fails_authentication() {
     let result = open_record::<Body>(&Key::random(), sealed(b""), &context());
     assert!(matches!(result, Err(SealError::Forged)));
 }
@@ -168,7 +168,7 @@ fn a_record_too_large_is_refused() {
     let overhead = sealed(b"").len();
     let fits = seal(&key(), &head(), &context(), &body(), &payload[overhead..]).expect("exactly the bound");
     assert_eq!(fits.record.len(), MAX_RECORD_BYTES);
-    assert!(try_open(fits.record, &context()).is_ok());
+    assert!(try_decrypt(fits.record, &context()).is_ok());
 }
 
 #[test]

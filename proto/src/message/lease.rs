@@ -1,15 +1,15 @@
 //! Cache leases (promises) and the notifications that invalidate them, so that clients can cache without polling.
 
-use super::answer::Outcome;
 use super::attr::FileKind;
 use super::quota::Resource;
 use super::refusal::Refusal;
+use super::reply::Outcome;
 use crate::ids::{Ino, Position, RequestNo, Time};
 use serde::{Deserialize, Serialize};
 
 /// What a session has been promised to hear about before anyone sees a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Promise {
+pub enum Lease {
     /// A directory: its own attributes, its entries, and the attributes of entries
     /// that are non-directories with all of their names there ([`super::Attr::parent`]).
     Dir(Ino),
@@ -19,12 +19,12 @@ pub enum Promise {
     Content(Ino),
 }
 
-impl Promise {
+impl Lease {
     /// What covers what is inside of an inode: a directory's entries, a file's content.
-    pub fn inside(ino: Ino, kind: FileKind) -> Option<Promise> {
+    pub fn inside(ino: Ino, kind: FileKind) -> Option<Lease> {
         match kind {
-            FileKind::Dir => Some(Promise::Dir(ino)),
-            FileKind::File => Some(Promise::Content(ino)),
+            FileKind::Dir => Some(Lease::Dir(ino)),
+            FileKind::File => Some(Lease::Content(ino)),
             _ => None,
         }
     }
@@ -32,17 +32,17 @@ impl Promise {
 
 /// The body of a frame of kind `Push`, whose number is the push's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PushBody {
+pub struct NotificationBody {
     /// The position of the change.
     pub at: Position,
-    pub push: Push,
+    pub push: Notification,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Push {
+pub enum Notification {
     /// These promises are over; what they covered has changed. An empty list is the flush request of a
     /// [`Burst`](super::Burst).
-    Invalidate(Vec<Promise>),
+    Invalidate(Vec<Lease>),
     /// The inode has lost its last name. It is kept for this session until it
     /// sends `Release` for it or ends.
     LastNameGone(Ino),

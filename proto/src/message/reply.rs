@@ -1,35 +1,35 @@
 //! What the machine answers.
 
 use super::attr::Attr;
+use super::lease::Lease;
 use super::lock::{LockHolder, Locked};
-use super::promise::Promise;
-use super::quota::Each;
+use super::quota::PerResource;
 use super::refusal::Refusal;
 use super::session::Ended;
 use super::view::Cursor;
 use crate::chunk::{ChunkName, SealedValue, WrappedKey};
-use crate::ids::{Ino, LogTime, Name, Position, PushNo, RequestNo, Time};
+use crate::ids::{Ino, LogTime, Name, NotificationNo, Position, RequestNo, Time};
 use serde::{Deserialize, Serialize};
 
 /// The body of a frame of kind `Answer`, whose number is the request's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer {
+pub struct Reply {
     /// Where the request stands in the log: the answer is true as of there.
     pub at: Position,
     /// The highest push number of the session at that position: a lost push shows.
-    pub pushed: PushNo,
+    pub pushed: NotificationNo,
     pub result: Result<Outcome, Refusal>,
     /// What the session has been promised by this answer.
-    pub granted: Vec<Promise>,
+    pub granted: Vec<Lease>,
     /// Those of them that nobody else has to do with: the session may answer for them itself.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub delegated: Vec<Promise>,
+    pub delegated: Vec<Lease>,
 }
 
-impl Answer {
+impl Reply {
     /// One that promises nothing.
-    pub fn bare(at: Position, pushed: PushNo, result: Result<Outcome, Refusal>) -> Answer {
-        Answer { at, pushed, result, granted: Vec::new(), delegated: Vec::new() }
+    pub fn bare(at: Position, pushed: NotificationNo, result: Result<Outcome, Refusal>) -> Reply {
+        Reply { at, pushed, result, granted: Vec::new(), delegated: Vec::new() }
     }
 
     /// Whether nothing has come of the request and it is to be sent again: it waited for what others were
@@ -116,7 +116,7 @@ pub enum Outcome {
         ended: Vec<Ended>,
         now: LogTime,
         /// What there is a quota of: room for it must be reserved.
-        limited: Each<bool>,
+        limited: PerResource<bool>,
     },
     /// So much more is reserved. `more` says that what is missing may come: others hold room that they have
     /// been asked for, or files that have no name any more.

@@ -12,19 +12,19 @@ use serde::{Deserialize, Serialize};
 /// The body of a frame of kind `Read` of namespace 0, in partition 0 of `reads`. Its
 /// sender is the asking server's id for this snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pull {
+pub struct StateCopyRequest {
     /// The server that is asked.
     pub of: ServerId,
     /// The partition of `bulk` that the asking server reads.
     pub bulk_partition: u32,
     /// What `Begun` called the checkpoints that are wanted; anything with `Begin`.
     pub hold: u64,
-    pub what: Piece,
+    pub what: StateCopyPart,
 }
 
 /// What is asked for. A cursor names the last thing had; `None` begins.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Piece {
+pub enum StateCopyPart {
     /// Holds fast the last checkpoint of every partition; asked again by the same sender, it is
     /// the same one. → `Begun`.
     Begin,
@@ -46,12 +46,12 @@ pub enum Piece {
 
 /// The body of a frame of kind `Served` that answers a [`Pull`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Pulled {
+pub enum StateCopyReply {
     Begun {
         /// Tells these checkpoints apart from others.
         hold: u64,
         /// Every partition, by rising number.
-        partitions: Vec<Held>,
+        partitions: Vec<PinnedCheckpoint>,
         /// By partition of `chunks`: the epoch, and the first offset whose content is not in the packs.
         ingested: Vec<(u32, Epoch, u64)>,
     },
@@ -78,7 +78,7 @@ pub enum Pulled {
 
 /// A partition's checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Held {
+pub struct PinnedCheckpoint {
     pub epoch: Epoch,
     /// The first offset that is not applied in it.
     pub next_offset: u64,
@@ -108,7 +108,7 @@ pub struct Stored {
     pub content: Option<Bytes>,
 }
 
-impl Pull {
+impl StateCopyRequest {
     /// Bytes of keys, values and content in one answer, at most. With names and what
     /// surrounds them that stays below a record.
     pub const MAX_BYTES: usize = 800_000;

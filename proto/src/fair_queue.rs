@@ -1,0 +1,70 @@
+//! A queue in which nobody waits for all that somebody else has queued: those who wait take turns, and each gets its own
+//! in order (round robin, as in J. Nagle's fair queueing, RFC 970).
+
+use std::collections::VecDeque;
+
+/// What waits, by whom it is for. How much that is, is the caller's business.
+#[derive(Debug)]
+pub struct FairQueue<K, T> {
+    /// None of the queues is empty. The first one's turn is next.
+    queues: VecDeque<(K, VecDeque<T>)>,
+}
+
+#[doc(hidden)]
+pub use FairQueue as Turns;
+
+impl<K, T> Default for FairQueue<K, T> {
+    fn default() -> FairQueue<K, T> {
+        FairQueue { queues: VecDeque::new() }
+    }
+}
+
+impl<K: PartialEq, T> FairQueue<K, T> {
+    /// Behind all that waits for the same one.
+    pub fn push(&mut self, key: K, item: T) {
+        match self.queues.iter_mut().find(|(queue_key, _)| *queue_key == key) {
+            Some((_, items)) => items.push_back(item),
+            None => self.queues.push_back((key, VecDeque::from([item]))),
+        }
+    }
+
+    /// The next one.
+    pub fn pop(&mut self) -> Option<T> {
+        let (key, mut items) = self.queues.pop_front()?;
+        let item = items.pop_front();
+        if !items.is_empty() {
+            self.queues.push_back((key, items));
+        }
+        item
+    }
+
+    pub fn len(&self) -> usize {
+        self.queues.iter().map(|(_, items)| items.len()).sum()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.queues.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_rotate_and_each_keeps_its_order() {
+        let mut queue = FairQueue::default();
+        for item in ["a1", "a2", "a3"] {
+            queue.push('a', item);
+        }
+        queue.push('b', "b1");
+        queue.push('c', "c1");
+        assert_eq!(queue.pop(), Some("a1"));
+        queue.push('b', "b2");
+        queue.push('d', "d1");
+        assert_eq!((queue.len(), queue.is_empty()), (6, false));
+        let order: Vec<_> = std::iter::from_fn(|| queue.pop()).collect();
+        assert_eq!(order, ["b1", "c1", "a2", "d1", "b2", "a3"]);
+        assert!(queue.is_empty());
+    }
+}
