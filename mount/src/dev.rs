@@ -12,10 +12,10 @@
 mod data;
 mod shell;
 
-use crate::mounted::{End, Mounted};
+use crate::mounted::{MountExit, Mounted};
 use crate::program::owners;
 use anyhow::Context;
-use data::Data;
+use data::DataDir;
 use kfs_client::{Client, ClientConfig, JournalConfig, Secret};
 use kfs_fs::{Fs, FsConfig};
 use kfs_routing::Volumes;
@@ -58,31 +58,31 @@ pub struct DevArgs {
 /// Runs until Ctrl-C, SIGTERM or an unmount. Call it before any thread exists.
 pub fn run(args: DevArgs) -> anyhow::Result<()> {
     let dir = std::path::absolute(&args.dir)?;
-    let place = data::place(args.data)?;
-    let (real, real_place) = (without_links(&dir), without_links(&place));
+    let data_dir = data::resolve_dir(args.data)?;
+    let (real, real_data_dir) = (resolve_symlinks(&dir), resolve_symlinks(&data_dir));
     // Before anything is made there.
     anyhow::ensure!(
-        !real_place.starts_with(&real) && !real.starts_with(&real_place),
+        !real_data_dir.starts_with(&real) && !real.starts_with(&real_data_dir),
         "the mountpoint {} and the data directory {} must not contain each other",
         dir.display(),
-        place.display()
+        data_dir.display()
     );
-    let data = Data::open(place)?;
+    let data = DataDir::open(data_dir)?;
     let options = MountOptions::default();
     let dir = prepare(&dir, &options)?;
     if !data.server().join("server.toml").exists() {
         server::data::init(&data.server(), &data.recovery_key())?;
     }
-    let mut guardian = Guardian::fork()?;
+    let mut supervisor = Guardian::fork()?;
     kfs_sys::logs::start(None);
 
     let broker = EmbeddedBroker::start_long_polling(PREFIX)?;
     let brokers = broker.bootstrap_servers().to_owned();
     let server = Server::start(ServerConfig::embedded(data.server()), connect(&brokers)?)?;
     server.ready()?;
-    let (tell, server_failed) = tokio::sync::oneshot::channel();
+    let (failure_sender, server_failed) = tokio::sync::oneshot::channel();
     let waiter = server.waiter();
-    std::thread::Builder::new().name("kfs-watch".into()).spawn(move || tell.send(waiter.failed()))?;
+    std::thread::Builder::new().name("kfs-watch".into()).spawn(move || failure_sender.send(waiter.failed()))?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let ended = runtime.block_on(async {
         let mut signals = Signals::listen().context("cannot listen for signals")?;
@@ -103,24 +103,24 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
         // After a crash this takes as long as the mounts of before may have relied on what they were promised.
         let (shell, volumes) = tokio::select! {
             opened = opening => opened?,
-            _ = signals.next() => return Ok(End::Drained),
+            _ = signals.next() => return Ok(MountExit::Drained),
         };
         let source = OsString::from(shell.source());
-        let mounted = Mounted::start(volumes, &source, &dir, &options, UMOUNT_TIMEOUT_DEFAULT, &mut guardian)?;
+        let mounted = Mounted::start(volumes, &source, &dir, &options, UMOUNT_TIMEOUT_DEFAULT, &mut supervisor)?;
         // The mount goes on, whether or not anybody reads that.
         let _ = proto::outln!("{}", shell.greeting(std::io::stdout().is_terminal()));
-        let say = |line: &str| kfs_sys::logs::say(format_args!("kfs dev: {line}"));
-        let lost = async {
+        let report = |line: &str| kfs_sys::logs::say(format_args!("kfs dev: {line}"));
+        let server_lost = async {
             if let Ok(error) = server_failed.await {
-                say(&format!("the server stopped: {error}"));
+                report(&format!("the server stopped: {error}"));
             }
         };
-        anyhow::Ok(mounted.until_end(&mut signals, &mut guardian, lost, say).await)
+        anyhow::Ok(mounted.run_until_stopped(&mut signals, &mut supervisor, server_lost, report).await)
     });
     // Kernel requests that still wait have nobody to wait for.
     runtime.shutdown_background();
     let stopped = server.stop();
-    if let End::Left(left) = ended? {
+    if let MountExit::Unsent(left) = ended? {
         for unsent in &left {
             kfs_sys::logs::say(format_args!("kfs dev: {unsent}"));
         }
@@ -130,7 +130,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
 }
 
 /// The path without symbolic links, as far as it is there.
-fn without_links(path: &Path) -> PathBuf {
+fn resolve_symlinks(path: &Path) -> PathBuf {
     let real = |there: &Path| Some(there.canonicalize().ok()?.join(path.strip_prefix(there).ok()?));
     path.ancestors().find_map(real).unwrap_or_else(|| path.to_owned())
 }
@@ -163,7 +163,7 @@ fn user_name() -> UserName {
 }
 
 /// The credentials of the caller's user and of the guest, who both exist from now on.
-async fn ensure_users(data: &Data, log: Arc<dyn Log>) -> anyhow::Result<[DeviceCredential; 2]> {
+async fn ensure_users(data: &DataDir, log: Arc<dyn Log>) -> anyhow::Result<[DeviceCredential; 2]> {
     let own = ensure_credential(&data.credential(), user_name().as_str())?;
     let guest = ensure_credential(&data.guest_credential(), if own.user == "guest" { "guest2" } else { "guest" })?;
     let identity = server::data::Identity::read(&data.server(), None)?;
@@ -198,7 +198,12 @@ fn ensure_credential(file: &Path, user: &str) -> anyhow::Result<DeviceCredential
     Ok(credential)
 }
 
-async fn open(data: &Data, brokers: &str, credential: DeviceCredential, options: &MountOptions) -> anyhow::Result<Fs> {
+async fn open(
+    data: &DataDir,
+    brokers: &str,
+    credential: DeviceCredential,
+    options: &MountOptions,
+) -> anyhow::Result<Fs> {
     let config = ClientConfig {
         log: connect(brokers)?,
         brokers: brokers.to_owned(),
@@ -214,8 +219,8 @@ async fn open(data: &Data, brokers: &str, credential: DeviceCredential, options:
     let relatime = !options.noatime && !options.is_read_only();
     let merge_from = (!options.is_read_only()).then(Default::default);
     let fs_config = FsConfig { relatime, merge_from, ..FsConfig::new(owners(options, client.owner_ids())) };
-    let patience = client.patience();
-    Ok(Fs::open_root(client, fs_config, Path::new("/"), &patience).await.inspect(Fs::enable_bursts)?)
+    let wait_limit = client.patience();
+    Ok(Fs::open_root(client, fs_config, Path::new("/"), &wait_limit).await.inspect(Fs::enable_bursts)?)
 }
 
 #[cfg(test)]
@@ -223,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_made_where_files_and_data_would_lie_within_one_another() {
+    fn nested_mountpoint_and_data_directory_are_rejected() {
         let above = tempfile::tempdir().expect("a temporary directory");
         let at = |name: &str| above.path().join(name);
         std::fs::create_dir(at("real")).expect("makes");

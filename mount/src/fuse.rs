@@ -9,16 +9,16 @@
 //! * The kernel keeps names and attributes only as long as [`Showing`] says, which is not at all where others may
 //!   change them: then the mount's own caches answer. It keeps pages.
 
+mod busy_poll;
 mod compat32;
 mod convert;
-mod forgetter;
+mod entry_invalidator;
 mod history;
 mod inodes;
 mod interrupts;
-mod invalidator;
-mod linger;
 mod locks;
 mod notify;
+mod page_invalidator;
 mod retries;
 mod serving;
 mod signals;
@@ -31,11 +31,13 @@ pub(crate) use serving::serve_with;
 pub use serving::{Serving, serve, unless_gone};
 
 use crate::notify::Notifier;
+use busy_poll::BusyPoll;
 use bytes::Bytes;
 use compat32::ShortOffsets;
 use convert::{
-    GENERATION, allocate, attr_reply, copy_reply, data_reply, dot_attr, empty_reply, entry_reply, file_attr, file_type,
-    found_reply, lock_mode, lock_reply, logged, node_kind, open_flags, route_errno, seek_reply, set_time, xattr_reply,
+    GENERATION, attr_reply, copy_reply, data_reply, dot_attr, empty_reply, entry_reply, fallocate_mode, file_attr,
+    file_type, lock_mode, lock_reply, log_errno, lookup_reply, node_kind, open_flags, route_errno, seek_reply,
+    set_time, xattr_reply,
 };
 use fuser::{
     AccessFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
@@ -56,7 +58,6 @@ use kfs_routing::{Router, is_past, is_virtual, past_attr_ttl};
 use kfs_sys::group::{acts_as_owner, keeps_setgid, keeps_setid};
 use kfs_sys::interrupt::{Kind, Watcher};
 use kfs_sys::mountinfo::carries_mounts;
-use linger::Linger;
 use locks::{LockHandles, LockRequest};
 use notify::HELPER_HANDLE;
 use proto::inline;
@@ -92,9 +93,9 @@ struct KfsFuse {
     router: Arc<Router>,
     retries: Arc<Retries>,
     /// The kernel can be told to ask for a name again.
-    forgets_names: Arc<AtomicBool>,
+    can_expire_entries: Arc<AtomicBool>,
     /// What is opened past the kernel's pages can be mapped.
-    maps_bypassed: bool,
+    can_mmap_direct_io: bool,
     /// As mountinfo has it.
     device: (u32, u32),
     runtime: tokio::runtime::Handle,
@@ -106,17 +107,17 @@ struct KfsFuse {
     compat32: Option<Arc<ShortOffsets>>,
     /// Set with the option `notify`.
     notify: Option<Arc<Notifier>>,
-    linger: Linger,
+    busy_poll: BusyPoll,
 }
 
 impl KfsFuse {
     /// For the calls that open a share if it is closed.
-    fn opening(&self, req: &Request, ino: INodeNo) -> (Arc<Router>, Patience) {
-        (self.router.clone(), self.patience(&self.router.nearest(ino.0), req, Kind::Ordinary))
+    fn router_and_wait_limit(&self, req: &Request, ino: INodeNo) -> (Arc<Router>, Patience) {
+        (self.router.clone(), self.wait_limit(&self.router.nearest(ino.0), req, Kind::Ordinary))
     }
 
     /// Answers with what stands under a name from now on; to be called before it is made.
-    fn made(
+    fn new_entry_replier(
         &self,
         showing: Showing,
         dir: INodeNo,
@@ -140,11 +141,11 @@ impl KfsFuse {
         offset: u64,
         stats: bool,
     ) -> impl Future<Output = Result<Vec<DirEntry>, FsError>> + Send + use<> {
-        let (router, patience) = self.opening(req, ino);
+        let (router, wait_limit) = self.router_and_wait_limit(req, ino);
         let (dir, offsets) = ((ino.0, fh.0), self.compat32.clone());
         async move {
             let real = offsets.as_ref().map_or(offset, |offsets| offsets.widen(dir, offset));
-            let mut entries = router.readdir(dir, real, stats, &patience).await?;
+            let mut entries = router.readdir(dir, real, stats, &wait_limit).await?;
             if let Some(offsets) = offsets {
                 offsets.shorten(dir, offset, &mut entries);
             }
@@ -161,16 +162,16 @@ impl KfsFuse {
         call: LockCall,
         waits: bool,
     ) -> LockRequest {
-        let patience = match waits {
+        let wait_limit = match waits {
             true => fs.client().patience().or(self.interrupts.of(req.request_id())),
-            false => self.patience(&fs, req, Kind::Ordinary),
+            false => self.wait_limit(&fs, req, Kind::Ordinary),
         };
         let handles = self.lock_handles.clone();
-        LockRequest { fs, handles, file: (ino.0, fh.0), call, tid: req.pid(), patience }
+        LockRequest { fs, handles, file: (ino.0, fh.0), call, tid: req.pid(), wait_limit }
     }
 
     /// Answers with what `work` comes to: at once if it need not wait, else from where it is woken.
-    fn answer<T, R>(
+    fn run_call<T, R>(
         &self,
         op: &'static str,
         reply: R,
@@ -184,9 +185,9 @@ impl KfsFuse {
         let work = Box::pin(work);
         inline::start(&self.runtime, async move {
             let _timer = crate::metrics::CALLS.start(op);
-            done(reply, work.await.map_err(|e| logged(op, e)));
+            done(reply, work.await.map_err(|e| log_errno(op, e)));
         });
-        self.linger.for_next_call();
+        self.busy_poll.wait_for_call();
     }
 }
 
@@ -200,13 +201,13 @@ fn caller_uid(req: &Request) -> u32 {
 }
 
 /// Whether the caller may keep setuid and setgid bits of what it changes; to be asked while it waits.
-fn keeps(req: &Request) -> impl FnOnce() -> bool + Send + use<> {
+fn setid_check(req: &Request) -> impl FnOnce() -> bool + Send + use<> {
     let (tid, uid) = (req.pid(), caller_uid(req));
     move || keeps_setid(tid, uid)
 }
 
 /// Whether the caller is in a group, or privileged enough to keep its setgid bit; to be asked while it waits.
-fn in_group(req: &Request) -> impl Fn(u32) -> bool + Send + use<> {
+fn group_check(req: &Request) -> impl Fn(u32) -> bool + Send + use<> {
     let (tid, uid, gid) = (req.pid(), caller_uid(req), req.gid().unwrap_or(u32::MAX));
     move |group| keeps_setgid(tid, uid, gid, group)
 }
@@ -217,8 +218,8 @@ fn range_call(owner: LockOwner, pid: u32, range: LockRange) -> LockCall {
 }
 
 /// Looks a name up in one filesystem of the mount on `device`.
-async fn lookup_in(fs: Fs, dir: u64, name: &[u8], device: (u32, u32), patience: &Patience) -> Result<Stat, FsError> {
-    match fs.lookup_on_the_way(dir, name, patience).await {
+async fn lookup_in(fs: Fs, dir: u64, name: &[u8], device: (u32, u32), wait_limit: &Patience) -> Result<Stat, FsError> {
+    match fs.lookup_on_the_way(dir, name, wait_limit).await {
         // The kernel takes any error but that of no memory for the end of the name: it detaches what is mounted there or
         // below, and programs that work there have no directory any more. Whatever they do there asks again. A file may be
         // another one by now, and would be opened when the server is back.
@@ -259,13 +260,13 @@ impl Filesystem for KfsFuse {
             let _ = config.add_capabilities(InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO);
         }
         // Since Linux 6.2.
-        let forgets_names = caches_names && config.add_capabilities(InitFlags::FUSE_HAS_EXPIRE_ONLY).is_ok();
-        self.forgets_names.store(forgets_names, Ordering::Relaxed);
+        let can_expire_entries = caches_names && config.add_capabilities(InitFlags::FUSE_HAS_EXPIRE_ONLY).is_ok();
+        self.can_expire_entries.store(can_expire_entries, Ordering::Relaxed);
         // Since Linux 6.6: whoever opens what is being written past the pages can map it.
-        self.maps_bypassed = config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok();
+        self.can_mmap_direct_io = config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok();
         let _ = config.set_max_write(MAX_WRITE_BYTES);
-        if let Err(most) = config.set_max_readahead(u32::MAX) {
-            let _ = config.set_max_readahead(most);
+        if let Err(max) = config.set_max_readahead(u32::MAX) {
+            let _ = config.set_max_readahead(max);
         }
         let _ = config.set_max_background(MAX_BACKGROUND);
         Ok(())
@@ -281,20 +282,20 @@ impl Filesystem for KfsFuse {
         if let Some(call) = self.helper_call(req) {
             return call.lookup(parent, name, reply);
         }
-        let (router, patience) = self.opening(req, parent);
+        let (router, wait_limit) = self.router_and_wait_limit(req, parent);
         let (name, inodes, device, tid) = (name.as_bytes().to_vec(), self.inodes.clone(), self.device, req.pid());
         let (attempt, notify) = (self.retries.attempt(tid), self.notify.clone());
         let work = async move {
-            let ordinary = |fs| lookup_in(fs, parent.0, &name, device, &patience);
-            let real = |fs| attempt.lookup(fs, (parent.0, &name), ordinary, &patience);
-            let entry = router.lookup(parent.0, &name, tid, real, &patience).await?;
+            let ordinary = |fs| lookup_in(fs, parent.0, &name, device, &wait_limit);
+            let real = |fs| attempt.lookup(fs, (parent.0, &name), ordinary, &wait_limit);
+            let entry = router.lookup(parent.0, &name, tid, real, &wait_limit).await?;
             if let (Some(notify), Some(stat)) = (&notify, &entry.stat) {
                 Box::pin(notify.found(parent.0, &name, stat)).await;
             }
             Ok(entry)
         };
         let router = self.router.clone();
-        self.answer("lookup", reply, work, move |reply, result| found_reply(reply, &router, &inodes, result));
+        self.run_call("lookup", reply, work, move |reply, result| lookup_reply(reply, &router, &inodes, result));
     }
 
     /// Only `notify` counts lookups: what still has a name may be looked up again at any time.
@@ -314,10 +315,10 @@ impl Filesystem for KfsFuse {
         if is_past(ino.0) {
             return self.getattr_past(req, ino, reply);
         }
-        let ((router, patience), inodes) = (self.opening(req, ino), self.inodes.clone());
+        let ((router, wait_limit), inodes) = (self.router_and_wait_limit(req, ino), self.inodes.clone());
         let attempt = self.retries.attempt(req.pid());
-        let work = async move { attempt.getattr(router.getattr(ino.0, &patience).await).await };
-        self.answer("getattr", reply, work, move |reply, result| match result {
+        let work = async move { attempt.getattr(router.getattr(ino.0, &wait_limit).await).await };
+        self.run_call("getattr", reply, work, move |reply, result| match result {
             Ok((stat, ttl)) => reply.attr(&ttl, &file_attr(&stat, &inodes)),
             Err(errno) => reply.error(errno),
         });
@@ -353,34 +354,34 @@ impl Filesystem for KfsFuse {
         }
         let fs = routed!(reply, self.router.writable(ino.0));
         let set = SetAttr { mode, uid, gid, size, atime: atime.map(set_time), mtime: mtime.map(set_time) };
-        let patience = self.patience(&fs, req, Kind::Ordinary);
-        let (showing, inodes, is_in_group) = (fs.showing(), self.inodes.clone(), in_group(req));
-        let (tid, uid, is_owners) = (req.pid(), caller_uid(req), set.is_owners());
+        let wait_limit = self.wait_limit(&fs, req, Kind::Ordinary);
+        let (showing, inodes, is_in_group) = (fs.showing(), self.inodes.clone(), group_check(req));
+        let (tid, uid, needs_owner) = (req.pid(), caller_uid(req), set.is_owners());
         let (router, attempt) = (self.router.clone(), self.retries.attempt(req.pid()));
         let work = async move {
             let change = async {
-                if is_owners {
-                    fs.is_owner(ino.0, uid, &set, || acts_as_owner(tid), &patience).await?;
+                if needs_owner {
+                    fs.is_owner(ino.0, uid, &set, || acts_as_owner(tid), &wait_limit).await?;
                 }
-                let set = fs.disarming_as(ino.0, set, || !kill_suid_gid, is_in_group, &patience).await?;
+                let set = fs.disarming_as(ino.0, set, || !kill_suid_gid, is_in_group, &wait_limit).await?;
                 // The kernel sends `O_TRUNC` after the open, and without its handle.
                 let stat = match size == Some(0) && fh.is_none() && fs.is_open_for_writing(ino.0) {
-                    true => Box::pin(fs.truncate_on_open(ino.0, set, &patience)).await,
-                    false => fs.setattr(ino.0, set, &patience).await,
+                    true => Box::pin(fs.truncate_on_open(ino.0, set, &wait_limit)).await,
+                    false => fs.setattr(ino.0, set, &wait_limit).await,
                 };
                 stat.map(|stat| router.adjusted(stat))
             };
             attempt.finish(attempt.step(&[ino.0], change.await, || fs.removed_stat(ino.0)).await)
         };
-        self.answer("setattr", reply, work, move |reply, result| attr_reply(reply, &showing, &inodes, result));
+        self.run_call("setattr", reply, work, move |reply, result| attr_reply(reply, &showing, &inodes, result));
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
         let ino = self.inodes.to_fs(ino);
-        let (router, patience) = self.opening(req, ino);
+        let (router, wait_limit) = self.router_and_wait_limit(req, ino);
         let attempt = self.retries.attempt(req.pid());
-        let work = async move { attempt.watch(router.readlink(ino.0, &patience).await) };
-        self.answer("readlink", reply, work, data_reply);
+        let work = async move { attempt.track_stale(router.readlink(ino.0, &wait_limit).await) };
+        self.run_call("readlink", reply, work, data_reply);
     }
 
     fn mknod(
@@ -399,16 +400,16 @@ impl Filesystem for KfsFuse {
             return call.make(parent, name, reply);
         }
         let fs = routed!(reply, self.router.writable(parent.0));
-        let Some(kind) = node_kind(mode) else { return reply.error(logged("mknod", FsError::BadFlags)) };
+        let Some(kind) = node_kind(mode) else { return reply.error(log_errno("mknod", FsError::BadFlags)) };
         let (name, who) = (name.to_owned(), caller(owner, umask));
-        let patience = self.patience(&fs, req, Kind::Ordinary);
+        let wait_limit = self.wait_limit(&fs, req, Kind::Ordinary);
         let node = NewNode { kind, mode, rdev };
-        let made = self.made(fs.showing(), parent, &name);
+        let send_entry = self.new_entry_replier(fs.showing(), parent, &name);
         let attempt = self.retries.attempt(req.pid());
         let work = async move {
-            attempt.finish_in(&[parent.0], fs.mknod(who, parent.0, name.as_bytes(), node, &patience).await).await
+            attempt.finish_in(&[parent.0], fs.mknod(who, parent.0, name.as_bytes(), node, &wait_limit).await).await
         };
-        self.answer("mknod", reply, work, made);
+        self.run_call("mknod", reply, work, send_entry);
     }
 
     fn mkdir(
@@ -427,13 +428,13 @@ impl Filesystem for KfsFuse {
         }
         let fs = routed!(reply, self.router.for_mkdir(parent.0, name.as_bytes()));
         let (name, who) = (name.to_owned(), caller(owner, umask));
-        let patience = self.patience(&fs, req, Kind::Ordinary);
-        let made = self.made(fs.showing(), parent, &name);
+        let wait_limit = self.wait_limit(&fs, req, Kind::Ordinary);
+        let send_entry = self.new_entry_replier(fs.showing(), parent, &name);
         let attempt = self.retries.attempt(req.pid());
         let work = async move {
-            attempt.finish_in(&[parent.0], fs.mkdir(who, parent.0, name.as_bytes(), mode, &patience).await).await
+            attempt.finish_in(&[parent.0], fs.mkdir(who, parent.0, name.as_bytes(), mode, &wait_limit).await).await
         };
-        self.answer("mkdir", reply, work, made);
+        self.run_call("mkdir", reply, work, send_entry);
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -442,11 +443,12 @@ impl Filesystem for KfsFuse {
             return call.remove(parent, name, reply);
         }
         let fs = routed!(reply, self.router.writable(parent.0));
-        let (name, patience) = (name.to_owned(), self.patience(&fs, req, Kind::Ordinary));
+        let (name, wait_limit) = (name.to_owned(), self.wait_limit(&fs, req, Kind::Ordinary));
         let attempt = self.retries.attempt(req.pid());
-        let work =
-            async move { attempt.finish_in(&[parent.0], fs.unlink(parent.0, name.as_bytes(), &patience).await).await };
-        self.answer("unlink", reply, work, empty_reply);
+        let work = async move {
+            attempt.finish_in(&[parent.0], fs.unlink(parent.0, name.as_bytes(), &wait_limit).await).await
+        };
+        self.run_call("unlink", reply, work, empty_reply);
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -455,28 +457,31 @@ impl Filesystem for KfsFuse {
             return call.remove(parent, name, reply);
         }
         let fs = routed!(reply, self.router.writable(parent.0));
-        let (name, patience) = (name.to_owned(), self.patience(&fs, req, Kind::Ordinary));
+        let (name, wait_limit) = (name.to_owned(), self.wait_limit(&fs, req, Kind::Ordinary));
         let (router, attempt) = (self.router.clone(), self.retries.attempt(req.pid()));
         let work = async move {
-            attempt.finish_in(&[parent.0], router.rmdir(&fs, (parent.0, name.as_bytes()), &patience).await).await
+            attempt.finish_in(&[parent.0], router.rmdir(&fs, (parent.0, name.as_bytes()), &wait_limit).await).await
         };
-        self.answer("rmdir", reply, work, empty_reply);
+        self.run_call("rmdir", reply, work, empty_reply);
     }
 
     fn symlink(&self, req: &Request, parent: INodeNo, name: &OsStr, target: &Path, owner: Owner, reply: ReplyEntry) {
         let parent = self.inodes.to_fs(parent);
         let fs = routed!(reply, self.router.for_symlink(parent.0, target.as_os_str().as_bytes()));
         let (name, target) = (name.to_owned(), target.as_os_str().to_owned());
-        let (who, patience) = (caller(owner, 0), self.patience(&fs, req, Kind::Ordinary));
+        let (who, wait_limit) = (caller(owner, 0), self.wait_limit(&fs, req, Kind::Ordinary));
         let showing = fs.showing().without_names_if(self.router.may_become_dir(target.as_bytes()));
-        let made = self.made(showing, parent, &name);
+        let send_entry = self.new_entry_replier(showing, parent, &name);
         let attempt = self.retries.attempt(req.pid());
         let work = async move {
             attempt
-                .finish_in(&[parent.0], fs.symlink(who, parent.0, name.as_bytes(), target.as_bytes(), &patience).await)
+                .finish_in(
+                    &[parent.0],
+                    fs.symlink(who, parent.0, name.as_bytes(), target.as_bytes(), &wait_limit).await,
+                )
                 .await
         };
-        self.answer("symlink", reply, work, made);
+        self.run_call("symlink", reply, work, send_entry);
     }
 
     fn rename(
@@ -500,33 +505,33 @@ impl Filesystem for KfsFuse {
             f if f.is_empty() => RenameHow::Replace,
             RenameFlags::RENAME_NOREPLACE => RenameHow::NoReplace,
             RenameFlags::RENAME_EXCHANGE => RenameHow::Exchange,
-            _ => return reply.error(logged("rename", FsError::BadFlags)),
+            _ => return reply.error(log_errno("rename", FsError::BadFlags)),
         };
         let (name, newname) = (name.to_owned(), newname.to_owned());
-        let patience = self.patience(&fs, req, Kind::Ordinary);
+        let wait_limit = self.wait_limit(&fs, req, Kind::Ordinary);
         let (router, attempt) = (self.router.clone(), self.retries.attempt(req.pid()));
         let notify = self.notify.clone();
         let work = async move {
             let (from, to) = ((parent.0, name.as_bytes()), (newparent.0, newname.as_bytes()));
             // Only `RENAME_WHITEOUT` creates an inode, and so has an owner.
-            let result = router.rename(&fs, [from, to], how, owner.map(|owner| caller(owner, 0)), &patience).await;
+            let result = router.rename(&fs, [from, to], how, owner.map(|owner| caller(owner, 0)), &wait_limit).await;
             if let Some(notify) = notify.filter(|_| result.is_ok()) {
                 notify.emitter.names().rename(from, to, how == RenameHow::Exchange);
             }
             attempt.finish_in(&[parent.0, newparent.0], result).await
         };
-        self.answer("rename", reply, work, empty_reply);
+        self.run_call("rename", reply, work, empty_reply);
     }
 
     fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
         let ino = self.inodes.to_fs(ino);
         let newparent = self.inodes.to_fs(newparent);
         let fs = routed!(reply, self.router.writable_from(ino.0, newparent.0));
-        let (name, patience) = (newname.to_owned(), self.patience(&fs, req, Kind::Ordinary));
-        let made = self.made(fs.showing(), newparent, &name);
+        let (name, wait_limit) = (newname.to_owned(), self.wait_limit(&fs, req, Kind::Ordinary));
+        let send_entry = self.new_entry_replier(fs.showing(), newparent, &name);
         let attempt = self.retries.attempt(req.pid());
-        let work = async move { attempt.link(&fs, ino.0, newparent.0, name.as_bytes(), &patience).await };
-        self.answer("link", reply, work, made);
+        let work = async move { attempt.link(&fs, ino.0, newparent.0, name.as_bytes(), &wait_limit).await };
+        self.run_call("link", reply, work, send_entry);
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
@@ -540,11 +545,11 @@ impl Filesystem for KfsFuse {
         }
         let route = if is_read_only { Router::readable } else { Router::writable };
         let fs = routed!(reply, route(&self.router, ino.0));
-        let patience = self.patience(&fs, req, Kind::Ordinary);
+        let wait_limit = self.wait_limit(&fs, req, Kind::Ordinary);
         let (how, attempt) = (OpenHow::of_flags(flags.0), self.retries.attempt(req.pid()));
         let keeps_atime = flags.0 & libc::O_NOATIME != 0;
         let work = async move {
-            let opened = attempt.finish(fs.open_as(ino.0, how, &patience).await)?;
+            let opened = attempt.finish(fs.open_as(ino.0, how, &wait_limit).await)?;
             fs.note_access_mode(opened.handle, flags.0);
             if keeps_atime {
                 fs.keep_atime(opened.handle);
@@ -553,7 +558,7 @@ impl Filesystem for KfsFuse {
             }
             Ok(opened)
         };
-        self.answer("open", reply, work, |reply, result| match result {
+        self.run_call("open", reply, work, |reply, result| match result {
             Ok(opened) => reply.opened(FileHandle(opened.handle), open_flags(&opened)),
             Err(errno) => reply.error(errno),
         });
@@ -574,24 +579,24 @@ impl Filesystem for KfsFuse {
         let parent = self.inodes.to_fs(parent);
         let fs = routed!(reply, self.router.writable(parent.0));
         let (name, who) = (name.to_owned(), caller(owner, umask));
-        let patience = self.patience(&fs, req, Kind::Ordinary);
+        let wait_limit = self.wait_limit(&fs, req, Kind::Ordinary);
         let may_bypass =
-            self.maps_bypassed && flags & (libc::O_ACCMODE | libc::O_SYNC | libc::O_DSYNC) == libc::O_WRONLY;
+            self.can_mmap_direct_io && flags & (libc::O_ACCMODE | libc::O_SYNC | libc::O_DSYNC) == libc::O_WRONLY;
         let how = CreateHow { append: flags & libc::O_APPEND != 0, may_bypass };
-        let (showing, inodes, made) = (fs.showing(), self.inodes.clone(), name.clone());
+        let (showing, inodes, entry_name) = (fs.showing(), self.inodes.clone(), name.clone());
         let (attempt, notify) = (self.retries.attempt(req.pid()), self.notify.clone());
         let work = async move {
             let _creating = fs.client().creating_file();
-            let created = attempt.create(&fs, who, (parent.0, name.as_bytes()), (mode, flags, how), &patience).await;
+            let created = attempt.create(&fs, who, (parent.0, name.as_bytes()), (mode, flags, how), &wait_limit).await;
             created.inspect(|(_, opened)| fs.note_access_mode(opened.handle, flags))
         };
-        self.answer("create", reply, work, move |reply, result| match result {
+        self.run_call("create", reply, work, move |reply, result| match result {
             Ok((stat, opened)) => {
                 if let Some(notify) = notify {
-                    notify.emitter.names().add(parent.0, made.as_bytes(), &stat);
+                    notify.emitter.names().add(parent.0, entry_name.as_bytes(), &stat);
                 }
                 let handle = FileHandle(opened.handle);
-                let ttl = showing.entry(parent.0, made.as_bytes(), &stat);
+                let ttl = showing.entry(parent.0, entry_name.as_bytes(), &stat);
                 reply.created(&ttl, &file_attr(&stat, &inodes), GENERATION, handle, open_flags(&opened));
             }
             Err(errno) => reply.error(errno),
@@ -611,15 +616,15 @@ impl Filesystem for KfsFuse {
     ) {
         let parent = self.inodes.to_fs(parent);
         let fs = routed!(reply, self.router.writable(parent.0));
-        let patience = self.patience(&fs, req, Kind::Ordinary);
+        let wait_limit = self.wait_limit(&fs, req, Kind::Ordinary);
         let (who, append, inodes) = (caller(owner, umask), flags & libc::O_APPEND != 0, self.inodes.clone());
         let attempt = self.retries.attempt(req.pid());
         let work = async move {
             let created =
-                attempt.finish_in(&[parent.0], fs.tmpfile(who, parent.0, mode, append, &patience).await).await;
+                attempt.finish_in(&[parent.0], fs.tmpfile(who, parent.0, mode, append, &wait_limit).await).await;
             created.inspect(|(_, opened)| fs.note_access_mode(opened.handle, flags))
         };
-        self.answer("tmpfile", reply, work, move |reply, result| match result {
+        self.run_call("tmpfile", reply, work, move |reply, result| match result {
             Ok((stat, opened)) => {
                 let handle = FileHandle(opened.handle);
                 reply.created(&Duration::ZERO, &file_attr(&stat, &inodes), GENERATION, handle, open_flags(&opened));
@@ -644,9 +649,9 @@ impl Filesystem for KfsFuse {
             return self.read_past(req, (ino.0, fh.0), offset, size, reply);
         }
         let fs = routed!(reply, self.router.readable(ino.0));
-        let patience = self.patience_with_content(&fs, req, Kind::BufferedRead);
-        let work = async move { fs.read(fh.0, offset, size, &patience).await };
-        self.answer("read", reply, work, data_reply);
+        let wait_limit = self.io_wait_limit(&fs, req, Kind::BufferedRead);
+        let work = async move { fs.read(fh.0, offset, size, &wait_limit).await };
+        self.run_call("read", reply, work, data_reply);
     }
 
     fn write(
@@ -665,37 +670,37 @@ impl Filesystem for KfsFuse {
         let fs = routed!(reply, self.router.writable(ino.0));
         let how = WriteHow { appends: flags.0 & libc::O_APPEND != 0, syncs: flags.0 & libc::O_DSYNC != 0 };
         // What was mapped and comes late is no program's write any more.
-        let disarms = !write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) && fs.is_armed(ino.0);
-        if !disarms {
+        let clears_privileges = !write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) && fs.is_armed(ino.0);
+        if !clears_privileges {
             let timer = crate::metrics::CALLS.start("write");
             // The common case copies straight from the kernel's buffer.
             match fs.write_now(fh.0, offset, data, how) {
                 Ok(Some(written)) => {
                     reply.written(written);
                     drop(timer);
-                    return self.linger.for_next_call();
+                    return self.busy_poll.wait_for_call();
                 }
-                Err(error) => return reply.error(logged("write", error)),
+                Err(error) => return reply.error(log_errno("write", error)),
                 Ok(None) => _ = timer.map(|timer| timer.stop_and_discard()),
             }
         }
         let is_cached = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
-        let (data, patience) = (data.to_vec(), self.patience_with_content(&fs, req, Kind::Ordinary));
-        let is_in_group = in_group(req);
+        let (data, wait_limit) = (data.to_vec(), self.io_wait_limit(&fs, req, Kind::Ordinary));
+        let is_in_group = group_check(req);
         let work = async move {
-            if disarms {
+            if clears_privileges {
                 let keeps_setid = || !write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-                fs.disarm_as(ino.0, keeps_setid, is_in_group, &patience).await?;
+                fs.disarm_as(ino.0, keeps_setid, is_in_group, &wait_limit).await?;
             }
-            let mut written = fs.write_as(fh.0, offset, &data, how, &patience).await?;
+            let mut written = fs.write_as(fh.0, offset, &data, how, &wait_limit).await?;
             // Of its own pages the kernel believes all to be written that is not refused.
             while is_cached && (written as usize) < data.len() {
                 let rest = &data[written as usize..];
-                written += fs.write_as(fh.0, offset + u64::from(written), rest, how, &patience).await?;
+                written += fs.write_as(fh.0, offset + u64::from(written), rest, how, &wait_limit).await?;
             }
             Ok(written)
         };
-        self.answer("write", reply, work, |reply, result| match result {
+        self.run_call("write", reply, work, |reply, result| match result {
             Ok(written) => reply.written(written),
             Err(errno) => reply.error(errno),
         });
@@ -708,10 +713,11 @@ impl Filesystem for KfsFuse {
             return reply.ok();
         }
         let fs = routed!(reply, self.router.readable(ino.0));
-        let (patience, parting) = (self.patience(&fs, req, Kind::Flush), self.patience(&fs, req, Kind::Parting));
+        let (wait_limit, unlock_limit) =
+            (self.wait_limit(&fs, req, Kind::Flush), self.wait_limit(&fs, req, Kind::Parting));
         self.lock_handles.flush((ino.0, fh.0), lock_owner.0);
-        let work = async move { fs.flush_and_unlock(fh.0, lock_owner.0, &patience, &parting).await };
-        self.answer("flush", reply, work, empty_reply);
+        let work = async move { fs.flush_and_unlock(fh.0, lock_owner.0, &wait_limit, &unlock_limit).await };
+        self.run_call("flush", reply, work, empty_reply);
     }
 
     fn release(
@@ -733,9 +739,9 @@ impl Filesystem for KfsFuse {
         }
         empty_reply(
             reply,
-            self.lock_handles.release(&self.router.nearest(ino.0), (ino.0, fh.0)).map_err(|e| logged("release", e)),
+            self.lock_handles.release(&self.router.nearest(ino.0), (ino.0, fh.0)).map_err(|e| log_errno("release", e)),
         );
-        self.linger.for_next_call();
+        self.busy_poll.wait_for_call();
     }
 
     fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
@@ -744,8 +750,8 @@ impl Filesystem for KfsFuse {
             return reply.ok();
         }
         let fs = routed!(reply, self.router.readable(ino.0));
-        let patience = self.fsync_patience(&fs, req);
-        self.answer("fsync", reply, async move { fs.fsync(fh.0, &patience).await }, empty_reply);
+        let wait_limit = self.fsync_wait_limit(&fs, req);
+        self.run_call("fsync", reply, async move { fs.fsync(fh.0, &wait_limit).await }, empty_reply);
     }
 
     fn opendir(&self, req: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
@@ -758,13 +764,13 @@ impl Filesystem for KfsFuse {
         }
         let fs = routed!(reply, self.router.readable(ino.0));
         reply.opened(FileHandle(fs.opendir(ino.0)), FopenFlags::empty());
-        self.linger.for_next_call();
+        self.busy_poll.wait_for_call();
     }
 
     fn readdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectory) {
         let ino = self.inodes.to_fs(ino);
         let (work, inodes) = (self.list(req, ino, fh, offset, false), self.inodes.clone());
-        self.answer("readdir", reply, work, move |mut reply, result| match result {
+        self.run_call("readdir", reply, work, move |mut reply, result| match result {
             Ok(entries) => {
                 for DirEntry { name, ino, kind, offset, .. } in &entries {
                     // Full: the kernel asks again from there.
@@ -783,7 +789,7 @@ impl Filesystem for KfsFuse {
         let (showing, inodes) = (self.router.nearest(ino.0).showing(), self.inodes.clone());
         let past_ttl = is_past(ino.0).then(|| self.router.history().listing_ttl(ino.0));
         let (work, router) = (self.list(req, ino, fh, offset, true), self.router.clone());
-        self.answer("readdirplus", reply, work, move |mut reply, result| match result {
+        self.run_call("readdirplus", reply, work, move |mut reply, result| match result {
             Ok(entries) => {
                 for entry in &entries {
                     // Of `.` and `..` the kernel takes nothing but name, kind and offset.
@@ -812,8 +818,8 @@ impl Filesystem for KfsFuse {
         if is_past(ino.0) {
             return self.release_past(fh, reply);
         }
-        empty_reply(reply, self.router.nearest(ino.0).releasedir(fh.0).map_err(|e| logged("releasedir", e)));
-        self.linger.for_next_call();
+        empty_reply(reply, self.router.nearest(ino.0).releasedir(fh.0).map_err(|e| log_errno("releasedir", e)));
+        self.busy_poll.wait_for_call();
     }
 
     fn fsyncdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
@@ -822,26 +828,26 @@ impl Filesystem for KfsFuse {
             return reply.ok();
         }
         let fs = routed!(reply, self.router.readable(ino.0));
-        let patience = self.fsync_patience(&fs, req);
+        let wait_limit = self.fsync_wait_limit(&fs, req);
         let router = self.router.clone();
-        self.answer("fsyncdir", reply, async move { router.fsyncdir((ino.0, fh.0), &patience).await }, empty_reply);
+        self.run_call("fsyncdir", reply, async move { router.fsyncdir((ino.0, fh.0), &wait_limit).await }, empty_reply);
     }
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
         let ino = self.inodes.to_fs(ino);
         let ino = if is_virtual(ino.0) { INodeNo::ROOT } else { ino };
         let fs = routed!(reply, self.router.readable(ino.0));
-        let patience = self.patience(&fs, req, Kind::Ordinary);
+        let wait_limit = self.wait_limit(&fs, req, Kind::Ordinary);
         let is_capped = self.compat32.is_some();
-        self.answer("statfs", reply, async move { fs.statfs_at(ino.0, &patience).await }, move |reply, result| {
+        self.run_call("statfs", reply, async move { fs.statfs_at(ino.0, &wait_limit).await }, move |reply, result| {
             match result {
-                Ok(full) => {
-                    let full = if is_capped { compat32::cap(full, STATFS_BLOCK_BYTES) } else { full };
-                    let blocks = full.bytes_total / STATFS_BLOCK_BYTES;
-                    let free = blocks.saturating_sub(full.bytes_used.div_ceil(STATFS_BLOCK_BYTES));
-                    let inodes_free = full.inodes_total.saturating_sub(full.inodes_used);
+                Ok(usage) => {
+                    let usage = if is_capped { compat32::cap(usage, STATFS_BLOCK_BYTES) } else { usage };
+                    let blocks = usage.bytes_total / STATFS_BLOCK_BYTES;
+                    let free = blocks.saturating_sub(usage.bytes_used.div_ceil(STATFS_BLOCK_BYTES));
+                    let inodes_free = usage.inodes_total.saturating_sub(usage.inodes_used);
                     let unit = STATFS_BLOCK_BYTES as u32;
-                    reply.statfs(blocks, free, free, full.inodes_total, inodes_free, unit, 255, unit);
+                    reply.statfs(blocks, free, free, usage.inodes_total, inodes_free, unit, 255, unit);
                 }
                 Err(errno) => reply.error(errno),
             }
@@ -864,26 +870,26 @@ impl Filesystem for KfsFuse {
             0 => XattrHow::Set,
             libc::XATTR_CREATE => XattrHow::Create,
             libc::XATTR_REPLACE => XattrHow::Replace,
-            _ => return reply.error(logged("setxattr", FsError::BadFlags)),
+            _ => return reply.error(log_errno("setxattr", FsError::BadFlags)),
         };
         let (name, value) = (name.to_owned(), value.to_vec());
-        let patience = self.patience(&fs, req, Kind::Ordinary);
+        let wait_limit = self.wait_limit(&fs, req, Kind::Ordinary);
         if let Some(which) = acl_kind(name.as_bytes()) {
-            let (tid, uid, keeps_setgid) = (req.pid(), caller_uid(req), in_group(req));
+            let (tid, uid, keeps_setgid) = (req.pid(), caller_uid(req), group_check(req));
             let work = async move {
-                fs.is_owner(ino.0, uid, &SetAttr::default(), || acts_as_owner(tid), &patience).await?;
-                fs.set_acl(ino.0, which, &value, keeps_setgid, &patience).await
+                fs.is_owner(ino.0, uid, &SetAttr::default(), || acts_as_owner(tid), &wait_limit).await?;
+                fs.set_acl(ino.0, which, &value, keeps_setgid, &wait_limit).await
             };
             let attempt = self.retries.attempt(req.pid());
             let work = async move { attempt.finish(attempt.step(&[ino.0], work.await, || Ok(())).await) };
-            return self.answer("setxattr", reply, work, empty_reply);
+            return self.run_call("setxattr", reply, work, empty_reply);
         }
         let attempt = self.retries.attempt(req.pid());
         let work = async move {
-            let result = fs.setxattr(ino.0, name.as_bytes(), &value, how, &patience).await;
+            let result = fs.setxattr(ino.0, name.as_bytes(), &value, how, &wait_limit).await;
             attempt.finish(attempt.step(&[ino.0], result, || Ok(())).await)
         };
-        self.answer("setxattr", reply, work, empty_reply);
+        self.run_call("setxattr", reply, work, empty_reply);
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
@@ -898,13 +904,13 @@ impl Filesystem for KfsFuse {
             return reply.error(Errno::ENODATA);
         }
         let fs = routed!(reply, self.router.readable(ino.0));
-        let (name, patience) = (name.to_owned(), self.patience(&fs, req, Kind::Ordinary));
+        let (name, wait_limit) = (name.to_owned(), self.wait_limit(&fs, req, Kind::Ordinary));
         let attempt = self.retries.attempt(req.pid());
         let work = async move {
-            let result = fs.getxattr(ino.0, name.as_bytes(), &patience).await;
+            let result = fs.getxattr(ino.0, name.as_bytes(), &wait_limit).await;
             attempt.step(&[ino.0], result, || fs.check_no_removed_xattrs(ino.0).and(Err(FsError::NoAttribute))).await
         };
-        self.answer("getxattr", reply, work, move |reply, result| xattr_reply(reply, result, size));
+        self.run_call("getxattr", reply, work, move |reply, result| xattr_reply(reply, result, size));
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
@@ -916,13 +922,13 @@ impl Filesystem for KfsFuse {
             return xattr_reply(reply, Ok(Bytes::new()), size);
         }
         let fs = routed!(reply, self.router.readable(ino.0));
-        let (patience, trusted) = (self.patience(&fs, req, Kind::Ordinary), caller_uid(req) == 0);
+        let (wait_limit, trusted) = (self.wait_limit(&fs, req, Kind::Ordinary), caller_uid(req) == 0);
         let attempt = self.retries.attempt(req.pid());
         let work = async move {
-            let result = fs.listxattr(ino.0, trusted, &patience).await.map(Bytes::from);
+            let result = fs.listxattr(ino.0, trusted, &wait_limit).await.map(Bytes::from);
             attempt.step(&[ino.0], result, || fs.check_no_removed_xattrs(ino.0).map(|()| Bytes::new())).await
         };
-        self.answer("listxattr", reply, work, move |reply, result| xattr_reply(reply, result, size));
+        self.run_call("listxattr", reply, work, move |reply, result| xattr_reply(reply, result, size));
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -931,13 +937,13 @@ impl Filesystem for KfsFuse {
             return reply.ok();
         }
         let fs = routed!(reply, self.router.writable(ino.0));
-        let (name, patience) = (name.to_owned(), self.patience(&fs, req, Kind::Ordinary));
+        let (name, wait_limit) = (name.to_owned(), self.wait_limit(&fs, req, Kind::Ordinary));
         let attempt = self.retries.attempt(req.pid());
         let work = async move {
-            let result = fs.removexattr(ino.0, name.as_bytes(), &patience).await;
+            let result = fs.removexattr(ino.0, name.as_bytes(), &wait_limit).await;
             attempt.step(&[ino.0], result, || Ok(())).await
         };
-        self.answer("removexattr", reply, work, empty_reply);
+        self.run_call("removexattr", reply, work, empty_reply);
     }
 
     /// The kernel checks mode bits itself (`default_permissions`) and does not ask.
@@ -965,7 +971,7 @@ impl Filesystem for KfsFuse {
         let Some(mode) = lock_mode(typ) else { return reply.error(Errno::EINVAL) };
         let call = range_call(lock_owner, pid, LockRange { start, end });
         let work = self.lock_request(fs, req, ino, fh, call, false).test(mode);
-        self.answer("getlk", reply, work, lock_reply);
+        self.run_call("getlk", reply, work, lock_reply);
     }
 
     fn setlk(
@@ -992,7 +998,7 @@ impl Filesystem for KfsFuse {
         }
         let call = range_call(lock_owner, pid, LockRange { start, end });
         let work = self.lock_request(fs, req, ino, fh, call, sleep).set(mode, sleep);
-        self.answer("setlk", reply, work, empty_reply);
+        self.run_call("setlk", reply, work, empty_reply);
     }
 
     fn flock(
@@ -1013,7 +1019,7 @@ impl Filesystem for KfsFuse {
         let fs = routed!(reply, self.router.readable(ino.0));
         let call = LockCall { owner: lock_owner.0, kind: Some(LockKind::Flock), pid, range: LockRange::WHOLE };
         let work = self.lock_request(fs, req, ino, fh, call, sleep).set(lock_mode(typ), sleep);
-        self.answer("flock", reply, work, empty_reply);
+        self.run_call("flock", reply, work, empty_reply);
     }
 
     /// There is no block device below.
@@ -1068,14 +1074,14 @@ impl Filesystem for KfsFuse {
             return reply.ok();
         }
         let fs = routed!(reply, self.router.writable(ino.0));
-        let Some(what) = allocate(mode) else { return reply.error(Errno::EOPNOTSUPP) };
-        let (patience, keeps_setid) = (self.patience(&fs, req, Kind::Ordinary), keeps(req));
-        let is_in_group = in_group(req);
+        let Some(what) = fallocate_mode(mode) else { return reply.error(Errno::EOPNOTSUPP) };
+        let (wait_limit, keeps_setid) = (self.wait_limit(&fs, req, Kind::Ordinary), setid_check(req));
+        let is_in_group = group_check(req);
         let work = async move {
-            fs.disarm_as(ino.0, keeps_setid, is_in_group, &patience).await?;
-            fs.fallocate(fh.0, offset, length, what, &patience).await
+            fs.disarm_as(ino.0, keeps_setid, is_in_group, &wait_limit).await?;
+            fs.fallocate(fh.0, offset, length, what, &wait_limit).await
         };
-        self.answer("fallocate", reply, work, empty_reply);
+        self.run_call("fallocate", reply, work, empty_reply);
     }
 
     /// The kernel asks for holes and data only.
@@ -1091,9 +1097,9 @@ impl Filesystem for KfsFuse {
             return self.lseek_past(req, (ino.0, fh.0), offset, what, reply);
         }
         let fs = routed!(reply, self.router.readable(ino.0));
-        let patience = self.patience(&fs, req, Kind::Ordinary);
-        let work = async move { fs.seek(fh.0, offset, what, &patience).await };
-        self.answer("lseek", reply, work, seek_reply);
+        let wait_limit = self.wait_limit(&fs, req, Kind::Ordinary);
+        let work = async move { fs.seek(fh.0, offset, what, &wait_limit).await };
+        self.run_call("lseek", reply, work, seek_reply);
     }
 
     fn copy_file_range(
@@ -1113,12 +1119,12 @@ impl Filesystem for KfsFuse {
         let fs = routed!(reply, self.router.writable_from(self.inodes.to_fs(ino_in).0, ino_out.0));
         // What the answer can tell.
         let len = len.min(u64::from(u32::MAX));
-        let (patience, keeps_setid) = (self.patience(&fs, req, Kind::Ordinary), keeps(req));
-        let is_in_group = in_group(req);
+        let (wait_limit, keeps_setid) = (self.wait_limit(&fs, req, Kind::Ordinary), setid_check(req));
+        let is_in_group = group_check(req);
         let work = async move {
-            fs.disarm_as(ino_out.0, keeps_setid, is_in_group, &patience).await?;
-            fs.copy_range((fh_in.0, offset_in), (fh_out.0, offset_out), len, &patience).await
+            fs.disarm_as(ino_out.0, keeps_setid, is_in_group, &wait_limit).await?;
+            fs.copy_range((fh_in.0, offset_in), (fh_out.0, offset_out), len, &wait_limit).await
         };
-        self.answer("copy_file_range", reply, work, copy_reply);
+        self.run_call("copy_file_range", reply, work, copy_reply);
     }
 }

@@ -47,11 +47,11 @@ use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
 
 /// How often a drain tells how much is left.
-const PROGRESS_EVERY: Duration = Duration::from_millis(250);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// For what was written while a mount was being detached there is this much time, however long the rest took.
-const LAST_WORD: Duration = Duration::from_secs(1);
+const MIN_FINAL_DRAIN: Duration = Duration::from_secs(1);
 /// How long the kernel's last requests may take after a detach before the daemon ends all the same.
-const GOODBYE: Duration = Duration::from_secs(5);
+const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A mount that serves.
 pub struct Mounted {
@@ -59,22 +59,22 @@ pub struct Mounted {
     notify: Option<Arc<Notifier>>,
     identity: MountIdentity,
     budget: Arc<UnmountBudget>,
-    over: oneshot::Receiver<std::io::Result<()>>,
+    session_end: oneshot::Receiver<std::io::Result<()>>,
 }
 
 /// The parts of a mount that start before it is attached.
-pub struct Served {
+pub struct MountServices {
     pub volumes: Arc<Volumes>,
     pub notify: Option<Arc<Notifier>>,
 }
 
 /// How a mount ended.
 #[derive(Debug, PartialEq, Eq)]
-pub enum End {
+pub enum MountExit {
     /// Nothing is left to be sent.
     Drained,
     /// This was not sent.
-    Left(Vec<Unsent>),
+    Unsent(Vec<Unsent>),
 }
 
 impl Mounted {
@@ -85,20 +85,20 @@ impl Mounted {
         dir: &Path,
         options: &MountOptions,
         umount_timeout: Duration,
-        guardian: &mut Guardian,
+        supervisor: &mut Guardian,
     ) -> anyhow::Result<Mounted> {
-        let served = Served { volumes, notify: None };
-        Mounted::start_with(served, source, dir, options, &ExtraOptions::default(), umount_timeout, guardian)
+        let services = MountServices { volumes, notify: None };
+        Mounted::start_with(services, source, dir, options, &ExtraOptions::default(), umount_timeout, supervisor)
     }
 
     pub(crate) fn start_with(
-        Served { volumes, notify }: Served,
+        MountServices { volumes, notify }: MountServices,
         source: &OsStr,
         dir: &Path,
         options: &MountOptions,
         extra: &ExtraOptions,
         umount_timeout: Duration,
-        guardian: &mut Guardian,
+        supervisor: &mut Guardian,
     ) -> anyhow::Result<Mounted> {
         if extra.offline_reads {
             volumes.root().enable_offline_reads();
@@ -112,7 +112,7 @@ impl Mounted {
             let _ = detach(&identity, How::Lazy);
             error
         };
-        guardian.watch(&identity).context("cannot supervise the mount").map_err(undo)?;
+        supervisor.watch(&identity).context("cannot supervise the mount").map_err(undo)?;
         let serving = fuse::serve_with(volumes.clone(), notify.clone(), attached, extra)
             .context("cannot serve the mount")
             .map_err(undo)?;
@@ -123,21 +123,27 @@ impl Mounted {
             // Plain users may not; the mount's own read-ahead carries them.
             tracing::debug!("{error}");
         }
-        let (ended, over) = oneshot::channel();
+        let (ended, session_end) = oneshot::channel();
         let joining = std::thread::Builder::new()
             .name("kfs-serving".to_owned())
             .spawn(move || drop(ended.send(serving.join())))
             .context("cannot start a thread")
             .map_err(undo)?;
         let budget = Arc::new(UnmountBudget::new(umount_timeout));
-        let mounted = Mounted { volumes, notify, identity: identity.clone(), budget, over };
-        mounted.answer_control(source, options, extra, joining);
+        let mounted = Mounted { volumes, notify, identity: identity.clone(), budget, session_end };
+        mounted.start_control_sockets(source, options, extra, joining);
         Ok(mounted)
     }
 
     /// Who may ask about the mount is told by the socket's own rules. Without a
     /// place for sockets the mount works all the same, only unasked.
-    fn answer_control(&self, source: &OsStr, options: &MountOptions, extra: &ExtraOptions, serving: JoinHandle<()>) {
+    fn start_control_sockets(
+        &self,
+        source: &OsStr,
+        options: &MountOptions,
+        extra: &ExtraOptions,
+        serving: JoinHandle<()>,
+    ) {
         let hello = Hello::new(&self.identity, source, self.budget.total());
         let hello = Hello { options: extra.of_daemon(options), ..hello };
         let controlled = Arc::new(Control {
@@ -164,34 +170,34 @@ impl Mounted {
 
     /// Serves until unmounted or told to stop, then sends what is left; or until `lost`, when
     /// there is nobody left to send it to. `say` is for a person who watches.
-    pub async fn until_end(
+    pub async fn run_until_stopped(
         mut self,
         signals: &mut Signals,
-        guardian: &mut Guardian,
-        lost: impl Future<Output = ()>,
-        say: impl Fn(&str),
-    ) -> End {
+        supervisor: &mut Guardian,
+        server_lost: impl Future<Output = ()>,
+        report: impl Fn(&str),
+    ) -> MountExit {
         let limit = tokio::select! {
-            () = lost => {
+            () = server_lost => {
                 if let Err(error) = detach(&self.identity, How::Lazy) {
-                    say(&error.to_string());
+                    report(&error.to_string());
                 }
-                return End::Left(self.left().await);
+                return MountExit::Unsent(self.unsent_now().await);
             }
-            ended = &mut self.over => {
+            ended = &mut self.session_end => {
                 if let Ok(Err(error)) = ended {
                     tracing::error!("the mount ended: {error}");
                 }
                 self.drain_limit()
             }
             stop = signals.next() => {
-                let begun = Instant::now();
+                let started_at = Instant::now();
                 let limit = self.drain_limit();
-                if stop == Stop::AtOnce || !self.stop(limit, signals, &say).await {
-                    return End::Left(self.left().await);
+                if stop == Stop::AtOnce || !self.stop(limit, signals, &report).await {
+                    return MountExit::Unsent(self.unsent_now().await);
                 }
                 // All of it together is what whoever stops it waits for.
-                limit.saturating_sub(begun.elapsed())
+                limit.saturating_sub(started_at.elapsed())
             }
         };
         let identity = self.identity.clone();
@@ -200,7 +206,7 @@ impl Mounted {
         };
         // One that was cut off from outside is still there, and to be mounted again.
         if !tokio::task::spawn_blocking(is_dead).await.unwrap_or(false) {
-            guardian.forget();
+            supervisor.forget();
         }
         self.stop_events().await;
         // Whatever was written until the very end.
@@ -209,13 +215,13 @@ impl Mounted {
                 self.volumes.save_refused().await;
                 self.volumes.unsent()
             }
-            () = at_once(signals) => self.left().await,
+            () = immediate_stop_signal(signals) => self.unsent_now().await,
         };
         if left.is_empty() {
             self.volumes.close().await;
-            return End::Drained;
+            return MountExit::Drained;
         }
-        End::Left(left)
+        MountExit::Unsent(left)
     }
 
     async fn stop_events(&self) {
@@ -232,11 +238,11 @@ impl Mounted {
 
     /// umount(2) does not wait for a FUSE daemon, so a slow drain after it is announced in the log.
     async fn drain_unmounted(&self, limit: Duration) -> Vec<Unsent> {
-        if limit <= LAST_WORD {
-            return drain(&self.volumes, LAST_WORD).await;
+        if limit <= MIN_FINAL_DRAIN {
+            return drain(&self.volumes, MIN_FINAL_DRAIN).await;
         }
         let mut draining = std::pin::pin!(drain(&self.volumes, limit));
-        if let Ok(left) = tokio::time::timeout(LAST_WORD, &mut draining).await {
+        if let Ok(left) = tokio::time::timeout(MIN_FINAL_DRAIN, &mut draining).await {
             return left;
         }
         let unsent = self.volumes.unsent();
@@ -254,7 +260,7 @@ impl Mounted {
     }
 
     /// Undoes a mount that nobody waits for.
-    pub async fn give_up(self) {
+    pub async fn abort(self) {
         if let Err(error) = detach(&self.identity, How::Lazy) {
             tracing::error!("{error}");
         }
@@ -262,19 +268,19 @@ impl Mounted {
     }
 
     /// Drains and detaches. `false` when it was told to end at once instead.
-    async fn stop(&mut self, limit: Duration, signals: &mut Signals, say: &impl Fn(&str)) -> bool {
+    async fn stop(&mut self, limit: Duration, signals: &mut Signals, report: &impl Fn(&str)) -> bool {
         // Memory-mapped files have only seconds to be written.
         self.volumes.home().set_bwlimit(0);
         let dir = self.identity.mountpoint().display().to_string();
-        say(&format!("stopping: sending pending changes in {dir} (press Ctrl-C again to exit immediately)"));
+        report(&format!("stopping: sending pending changes in {dir} (press Ctrl-C again to exit immediately)"));
         tokio::select! {
             // Whoever stops a service kills it, and its guardian, soon after.
             left = tokio::time::timeout(limit, drain(&self.volumes, limit)) => {
                 for unsent in left.unwrap_or_else(|_| self.volumes.unsent()) {
-                    say(&format!("not sent within {} s: {}", self.budget.total().as_secs(), unsent.what));
+                    report(&format!("not sent within {} s: {}", self.budget.total().as_secs(), unsent.what));
                 }
             }
-            () = at_once(signals) => return self.end_at_once(),
+            () = immediate_stop_signal(signals) => return self.detach_now(),
         }
         self.stop_events().await;
         match detach(&self.identity, How::Idle) {
@@ -282,42 +288,42 @@ impl Mounted {
             Err(DetachError::Busy(_)) => {
                 let identity = self.identity.clone();
                 // Looking at a process can take as long as it waits for a page of the mount.
-                let looking = tokio::task::spawn_blocking(move || users_of(&identity));
-                let users = tokio::time::timeout(2 * SCAN_TIMEOUT, looking).await.map(Result::unwrap_or_default);
+                let scan = tokio::task::spawn_blocking(move || users_of(&identity));
+                let users = tokio::time::timeout(2 * SCAN_TIMEOUT, scan).await.map(Result::unwrap_or_default);
                 let users = users.unwrap_or_default();
                 for user in &users {
-                    say(&format!("{dir} is still in use: {user}"));
+                    report(&format!("{dir} is still in use: {user}"));
                 }
                 // It may have been moved.
                 let now = self.identity.now();
                 tokio::select! {
                     written = write_mapped(now.as_ref().unwrap_or(&self.identity).mountpoint()) => if let Err(error) = written {
-                        say(&format!("unsynced writes to memory-mapped files in {dir} may be lost: {error}"));
+                        report(&format!("unsynced writes to memory-mapped files in {dir} may be lost: {error}"));
                     },
-                    () = at_once(signals) => return self.end_at_once(),
+                    () = immediate_stop_signal(signals) => return self.detach_now(),
                 }
-                say(&format!("detaching {dir} anyway; programs that use it will get errors"));
+                report(&format!("detaching {dir} anyway; programs that use it will get errors"));
                 if let Err(error) = detach(&self.identity, How::Lazy) {
-                    say(&error.to_string());
+                    report(&error.to_string());
                 }
             }
-            Err(error) => say(&error.to_string()),
+            Err(error) => report(&error.to_string()),
         }
         // A busy mount goes on until its last user leaves; nobody waits for that.
         tokio::select! {
-            _ = tokio::time::timeout(GOODBYE, &mut self.over) => true,
-            () = at_once(signals) => false,
+            _ = tokio::time::timeout(DETACH_TIMEOUT, &mut self.session_end) => true,
+            () = immediate_stop_signal(signals) => false,
         }
     }
 
     /// Gives what [`Self::stop`] does then.
-    fn end_at_once(&self) -> bool {
+    fn detach_now(&self) -> bool {
         // Lazily, since nobody waits for anything any more.
         let _ = detach(&self.identity, How::Lazy);
         false
     }
 
-    async fn left(&self) -> Vec<Unsent> {
+    async fn unsent_now(&self) -> Vec<Unsent> {
         drain(&self.volumes, Duration::ZERO).await
     }
 }
@@ -327,7 +333,7 @@ impl Mounted {
 async fn write_mapped(mountpoint: &Path) -> io::Result<()> {
     let mut sync = Command::new("sync");
     let mut sync = sync.arg("-f").arg(mountpoint).stdin(Stdio::null()).stderr(Stdio::null()).spawn()?;
-    let deadline = Instant::now() + GOODBYE;
+    let deadline = Instant::now() + DETACH_TIMEOUT;
     while Instant::now() < deadline {
         match sync.try_wait()? {
             Some(status) if status.success() => return Ok(()),
@@ -336,10 +342,10 @@ async fn write_mapped(mountpoint: &Path) -> io::Result<()> {
         }
     }
     // It ends with the mount at the latest.
-    Err(io::Error::other(format!("the kernel did not flush them within {} s", GOODBYE.as_secs())))
+    Err(io::Error::other(format!("the kernel did not flush them within {} s", DETACH_TIMEOUT.as_secs())))
 }
 
-async fn at_once(signals: &mut Signals) {
+async fn immediate_stop_signal(signals: &mut Signals) {
     while signals.next().await != Stop::AtOnce {}
 }
 
@@ -350,24 +356,24 @@ async fn drain(volumes: &Volumes, limit: Duration) -> Vec<Unsent> {
 }
 
 async fn drain_one(fs: &Fs, limit: Duration) {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let send = async {
         if let Err(error) = fs.sync_all(limit).await {
             tracing::debug!("{error}");
         }
-        fs.client().drain(limit.saturating_sub(begun.elapsed())).await;
+        fs.client().drain(limit.saturating_sub(started_at.elapsed())).await;
     };
     // Reads, releases and access times are not worth waiting for a silent server.
-    let only_upkeep_is_stuck = async {
+    let offline_without_changes = async {
         let is_silent = || fs.client().is_stalled() || fs.client().is_offline();
         while !(is_silent() && fs.dirty_bytes() == 0 && fs.unsent().is_empty()) {
-            tokio::time::sleep(PROGRESS_EVERY).await;
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
         }
     };
     tokio::select! {
         biased;
         () = send => {}
-        () = only_upkeep_is_stuck => {}
+        () = offline_without_changes => {}
     }
 }
 
@@ -389,10 +395,10 @@ struct Control {
 impl Control {
     fn status_with(&self, users: &[String], conflicts: Option<Conflicts>) -> serde_json::Value {
         let client = self.volumes.root().client().status();
-        let tier = self.volumes.root().tier().map(Tier::status);
+        let disk_cache = self.volumes.root().tier().map(Tier::status);
         let (dirty_bytes, unsent) =
             (self.volumes.all().iter().map(Fs::dirty_bytes).sum::<usize>(), self.volumes.unsent());
-        json!({ "client": client, "dirty_bytes": dirty_bytes, "unsent": unsent, "tier": tier, "used_by": users,
+        json!({ "client": client, "dirty_bytes": dirty_bytes, "unsent": unsent, "tier": disk_cache, "used_by": users,
             "shares": self.volumes.status(), "kafka": kfs_client::kafka::status(), "conflicts": conflicts, "offline_reads": self.volumes.root().has_offline_reads(),
             "failed_calls": self.volumes.failed_calls(),
             "serving_stale": self.volumes.root().serves_stale(), "login_refused": self.volumes.root().client().is_login_refused() })
@@ -442,13 +448,13 @@ impl Controlled for Control {
     }
 
     fn drain(&self, progress: mpsc::Sender<Pending>) -> Draining {
-        let (volumes, budget, begun) = (self.volumes.clone(), self.budget.clone(), Instant::now());
+        let (volumes, budget, started_at) = (self.volumes.clone(), self.budget.clone(), Instant::now());
         let notify = self.notify.clone();
         Box::pin(async move {
-            let tell = async {
+            let report_progress = async {
                 loop {
-                    tokio::time::sleep(PROGRESS_EVERY).await;
-                    budget.record(begun..Instant::now());
+                    tokio::time::sleep(PROGRESS_INTERVAL).await;
+                    budget.record(started_at..Instant::now());
                     // A listener that is slow misses a line.
                     let _ = progress.try_send(Control::pending(&volumes));
                 }
@@ -465,7 +471,7 @@ impl Controlled for Control {
                     }
                     _ => Ok(Control::pending(&volumes)),
                 },
-                () = tell => unreachable!("the loop never ends"),
+                () = report_progress => unreachable!("the loop never ends"),
             }
         })
     }

@@ -16,7 +16,7 @@ mod planner;
 mod script;
 
 pub use emitter::Emitter;
-pub use script::{Answer, is_placeholder};
+pub use script::{ScriptedReply, is_placeholder};
 
 use anyhow::Context;
 use follower::Follower;
@@ -115,12 +115,13 @@ impl Notifier {
     }
 
     async fn open_follower(self: &Arc<Self>, root: Ino, started: &watch::Sender<Start>) -> Follower {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
             match Follower::open(self.clone(), root).await {
                 Ok(follower) => {
                     // Programs may have added watches without waiting for the feed.
-                    if started.send_replace(Start::Tried) != Start::Pending || begun.elapsed() > START_TIMEOUT / 2 {
+                    if started.send_replace(Start::Tried) != Start::Pending || started_at.elapsed() > START_TIMEOUT / 2
+                    {
                         follower.touch_all().await;
                     }
                     return follower;

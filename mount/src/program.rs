@@ -6,9 +6,9 @@
 //! the forks, and only then threads, Kafka and the login. The caller hears `ready`
 //! when an authenticated look at the directory has succeeded and it is mounted.
 
-use crate::mounted::{End, MountMetrics, Mounted, Served};
+use crate::mounted::{MountExit, MountMetrics, MountServices, Mounted};
 use crate::notify::{self, Notifier};
-use crate::recovery::{send_first, send_what_others_left};
+use crate::recovery::{replay_before_mount, replay_periodically};
 use anyhow::Context;
 use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory, Parser};
@@ -46,7 +46,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a mount in the background waits after it has found nobody.
-pub(crate) const AGAIN: Duration = Duration::from_secs(5);
+pub(crate) const MOUNT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Mount a kfs file tree on a directory. Returns when the mount is usable.
 #[derive(Parser)]
@@ -73,7 +73,7 @@ pub(crate) struct Args {
 const OPTIONS_HELP: &str = kfs_sys::OPTIONS_HELP;
 
 /// What is to be mounted, whoever asked.
-struct Call {
+struct MountRequest {
     name: &'static str,
     source: OsString,
     dir: PathBuf,
@@ -82,7 +82,7 @@ struct Call {
     foreground: bool,
     verbose: bool,
     /// The exit code for anything that fails.
-    failed: u8,
+    failure_code: u8,
 }
 
 /// Runs the program under whichever name it was called.
@@ -90,7 +90,11 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     match helper::called_as(&args) {
         Some((kind, [flag])) if flag == "--help" || flag == "-h" => {
             let usage = if kind == Helper::Mount { helper::MOUNT_USAGE } else { umount::USAGE };
-            told("kfs-mount", proto::outln!("Usage: {usage}\nSee mount.kfs(8) and umount.fuse.kfs(8)."), helper::USAGE)
+            report_exit(
+                "kfs-mount",
+                proto::outln!("Usage: {usage}\nSee mount.kfs(8) and umount.fuse.kfs(8)."),
+                helper::USAGE,
+            )
         }
         Some((Helper::Mount, rest)) => mount_helper(rest),
         Some((Helper::Umount, rest)) => umount_helper(rest),
@@ -127,7 +131,7 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
         None if Source::parse(&args.source).is_ok() => None,
         None => match saved_source(&options, &extra) {
             Ok(source) => source.map(|source| (source, args.source.into())),
-            Err(error) => return told("kfs-mount", Err(error), 1),
+            Err(error) => return report_exit("kfs-mount", Err(error), 1),
         },
     };
     let Some((source, dir)) = target else {
@@ -136,7 +140,7 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
     };
     let (foreground, options) = (args.foreground, options.by_hand());
     run(
-        Call { name: "kfs-mount", source, dir, options, extra, foreground, verbose: false, failed: 1 },
+        MountRequest { name: "kfs-mount", source, dir, options, extra, foreground, verbose: false, failure_code: 1 },
         Launcher::Direct,
     )
 }
@@ -203,10 +207,19 @@ fn mount_helper(args: &[OsString]) -> ExitCode {
                 .with_context(|| format!("cannot open the credential {}", kfs_sys::text::shown(file))),
             None => Ok(()),
         });
-        return told("mount.kfs", checked, helper::FAILED);
+        return report_exit("mount.kfs", checked, helper::FAILED);
     }
     run(
-        Call { name: "mount.kfs", source, dir, options, extra, foreground: false, verbose, failed: helper::FAILED },
+        MountRequest {
+            name: "mount.kfs",
+            source,
+            dir,
+            options,
+            extra,
+            foreground: false,
+            verbose,
+            failure_code: helper::FAILED,
+        },
         Launcher::Mount8,
     )
 }
@@ -225,30 +238,30 @@ fn umount_helper(args: &[OsString]) -> ExitCode {
             proto::errln!("umount.fuse.kfs: {step}");
         }
     });
-    told("umount.fuse.kfs", done, helper::FAILED)
+    report_exit("umount.fuse.kfs", done, helper::FAILED)
 }
 
-fn remount(name: &str, dir: &Path, options: &MountOptions, extra: &ExtraOptions, failed: u8) -> ExitCode {
+fn remount(name: &str, dir: &Path, options: &MountOptions, extra: &ExtraOptions, failure_code: u8) -> ExitCode {
     let done = helper::remount(dir, options);
     let unchanged = if done.is_ok() { helper::unchanged_with(dir, options, extra) } else { Vec::new() };
     if !unchanged.is_empty() {
         proto::errln!("{name}: a remount does not change {}; for that, unmount and mount again", unchanged.join(", "));
     }
-    told(name, done, failed)
+    report_exit(name, done, failure_code)
 }
 
-fn told<E: std::fmt::Display>(name: &str, done: Result<(), E>, failed: u8) -> ExitCode {
+fn report_exit<E: std::fmt::Display>(name: &str, done: Result<(), E>, failure_code: u8) -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             proto::errln!("{name}: {error:#}");
-            ExitCode::from(failed)
+            ExitCode::from(failure_code)
         }
     }
 }
 
 /// Everything that a daemon needs and that is known before there is one.
-struct Prepared {
+struct PreparedMount {
     source: Source,
     dir: PathBuf,
     login: Login,
@@ -261,7 +274,7 @@ struct Prepared {
     at: Option<Moment>,
 }
 
-impl Prepared {
+impl PreparedMount {
     /// For a client that sends what other mounts have left: only one with a journal adopts theirs.
     fn recovery_login(&self) -> Login {
         let journal = self.journals.clone().map(|dir| JournalConfig::new(dir, self.config.mount.journal));
@@ -269,14 +282,14 @@ impl Prepared {
     }
 
     /// Fails if somebody has unmounted what was to be mounted again, or has been quicker.
-    fn is_wanted(&self) -> anyhow::Result<()> {
+    fn ensure_still_wanted(&self) -> anyhow::Result<()> {
         let is_wanted = self.dead.as_ref().is_none_or(|dead| dead.now().is_some());
         anyhow::ensure!(is_wanted, "not restarting the mount on {}: it was unmounted or replaced", self.dir.display());
         Ok(())
     }
 }
 
-fn prepare(call: &Call) -> anyhow::Result<Prepared> {
+fn prepare(call: &MountRequest) -> anyhow::Result<PreparedMount> {
     let source = Source::parse(&call.source)?;
     let dir = attach::preflight(&call.dir, &call.options)?;
     let mut layer = Options {
@@ -311,20 +324,20 @@ fn prepare(call: &Call) -> anyhow::Result<Prepared> {
         login.journal = Some(JournalConfig::new(journals, config.mount.journal));
     }
     // Said to whoever mounts, before there is a daemon.
-    if let Some(tier) = tier_config(&config) {
-        tier.is_outside(&dir)?;
-        tier.prepare()?;
+    if let Some(cache) = disk_cache_config(&config) {
+        cache.is_outside(&dir)?;
+        cache.prepare()?;
     }
     let journals = journal_dir().filter(|journals| !attach::covers(&dir, journals));
-    Ok(Prepared { source, dir, login, config, journals, dead: None, at: call.extra.at.clone().map(Moment::from) })
+    Ok(PreparedMount { source, dir, login, config, journals, dead: None, at: call.extra.at.clone().map(Moment::from) })
 }
 
-fn tier_config(config: &Config) -> Option<TierConfig> {
+fn disk_cache_config(config: &Config) -> Option<TierConfig> {
     let dir = config.mount.cache_dir.clone()?;
     Some(TierConfig { dir, max_bytes: config.mount.cache_dir_size })
 }
 
-fn run(mut call: Call, launcher: Launcher) -> ExitCode {
+fn run(mut call: MountRequest, launcher: Launcher) -> ExitCode {
     if call.extra.at.is_some() {
         // This overrides `rw`, which mount(8) passes by default.
         (call.options.read_only, call.options.journal_bytes) = (Some(true), Some(0));
@@ -339,7 +352,7 @@ fn run(mut call: Call, launcher: Launcher) -> ExitCode {
         {
             return ExitCode::SUCCESS;
         }
-        Err(error) => return told(call.name, Err(error), call.failed),
+        Err(error) => return report_exit(call.name, Err(error), call.failure_code),
     };
     kfs_sys::logs::journald::detect();
     let mut readiness = if call.foreground {
@@ -354,9 +367,9 @@ fn run(mut call: Call, launcher: Launcher) -> ExitCode {
                 } else if call.verbose {
                     proto::errln!("{}: {} mounted on {}", call.name, call.source.display(), call.dir.display());
                 }
-                return ExitCode::from(if outcome.code == 0 { 0 } else { call.failed });
+                return ExitCode::from(if outcome.code == 0 { 0 } else { call.failure_code });
             }
-            Err(error) => return told(call.name, Err(error), call.failed),
+            Err(error) => return report_exit(call.name, Err(error), call.failure_code),
         }
     };
     if !call.foreground
@@ -368,7 +381,7 @@ fn run(mut call: Call, launcher: Launcher) -> ExitCode {
             call.name
         );
     }
-    let guardian = loop {
+    let supervisor = loop {
         // Whoever watches a daemon in the foreground starts it again, or not.
         let watched = if call.foreground {
             Guardian::fork().map(Role::Watched)
@@ -376,7 +389,7 @@ fn run(mut call: Call, launcher: Launcher) -> ExitCode {
             Guardian::fork_successor(prepared.dead.clone())
         };
         match watched {
-            Ok(Role::Watched(guardian)) => break guardian,
+            Ok(Role::Watched(supervisor)) => break supervisor,
             Ok(Role::Successor(dead)) => {
                 if let Ok(Some((_, entry))) = MountIdentity::at(dead.mountpoint()) {
                     call.options.take_flags(&entry);
@@ -389,8 +402,8 @@ fn run(mut call: Call, launcher: Launcher) -> ExitCode {
                 call.options.background = true;
             }
             Err(error) => {
-                readiness.failed(call.failed, &error.to_string());
-                return ExitCode::from(call.failed);
+                readiness.failed(call.failure_code, &error.to_string());
+                return ExitCode::from(call.failure_code);
             }
         }
     };
@@ -398,25 +411,30 @@ fn run(mut call: Call, launcher: Launcher) -> ExitCode {
     if prepared.dead.is_some() {
         tracing::warn!("the process that served {} was killed; mounting again", prepared.dir.display());
     }
-    match serve(&call, prepared, readiness, guardian) {
-        Ok(End::Drained) => ExitCode::SUCCESS,
-        Ok(End::Left(left)) => {
+    match serve(&call, prepared, readiness, supervisor) {
+        Ok(MountExit::Drained) => ExitCode::SUCCESS,
+        Ok(MountExit::Unsent(left)) => {
             for unsent in left {
                 tracing::warn!("{unsent}");
             }
-            ExitCode::from(call.failed)
+            ExitCode::from(call.failure_code)
         }
-        Err(()) => ExitCode::from(call.failed),
+        Err(()) => ExitCode::from(call.failure_code),
     }
 }
 
 /// The daemon's life. An error has been told already.
-fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian: Guardian) -> Result<End, ()> {
+fn serve(
+    call: &MountRequest,
+    prepared: PreparedMount,
+    mut readiness: Readiness,
+    mut supervisor: Guardian,
+) -> Result<MountExit, ()> {
     proto::memory::give_back_when_idle();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            readiness.failed(call.failed, &format!("cannot start the runtime: {error}"));
+            readiness.failed(call.failure_code, &format!("cannot start the runtime: {error}"));
             return Err(());
         }
     };
@@ -426,10 +444,10 @@ fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian
             let mut signals = Signals::listen().context("cannot listen for signals")?;
             let metrics = call.extra.metrics.map(MountMetrics::serve).transpose()?;
             let (fs, has_waited) = tokio::select! {
-                opened = open_patiently(call, &prepared, &mut readiness) => opened?,
+                opened = open_with_retries(call, &prepared, &mut readiness) => opened?,
                 _ = signals.next() => anyhow::bail!("interrupted"),
             };
-            if let Err(error) = prepared.is_wanted() {
+            if let Err(error) = prepared.ensure_still_wanted() {
                 kfs_routing::close(fs.client()).await;
                 return Err(error);
             }
@@ -443,7 +461,7 @@ fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian
                 true => Some(Notifier::start(volumes.clone(), call.extra.share_dirs).await?),
                 false => None,
             };
-            let served = Served { volumes, notify };
+            let services = MountServices { volumes, notify };
             let (source, dir) = (&prepared.source.text, &prepared.dir);
             let mut options = call.options.clone();
             if has_waited && !options.nonempty {
@@ -457,14 +475,14 @@ fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian
                 }
             }
             let mounted =
-                Mounted::start_with(served, source, dir, &options, &call.extra, umount_timeout, &mut guardian)?;
-            tokio::spawn(send_what_others_left(client, prepared.recovery_login()));
+                Mounted::start_with(services, source, dir, &options, &call.extra, umount_timeout, &mut supervisor)?;
+            tokio::spawn(replay_periodically(client, prepared.recovery_login()));
             Ok((mounted, signals))
         };
         let (mounted, mut signals) = match started.await {
             Ok(started) => started,
             Err(error) => {
-                readiness.failed(call.failed, &format!("{error:#}"));
+                readiness.failed(call.failure_code, &format!("{error:#}"));
                 // What cannot come back must not stay dead: mount(8) would take it for mounted.
                 if let Some(dead) = &prepared.dead
                     // Its numbers may be a newer one's, which somebody else has mounted there.
@@ -472,7 +490,7 @@ fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian
                 {
                     let _ = detach(dead, How::Lazy);
                 }
-                guardian.forget();
+                supervisor.forget();
                 return Err(());
             }
         };
@@ -482,11 +500,11 @@ fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian
         }
         if readiness.ready(log_file(&prepared).as_ref().map(AsFd::as_fd)).is_err() {
             // Whoever started it has gone: signalled, or killed. Nothing is left behind.
-            mounted.give_up().await;
+            mounted.abort().await;
             return Err(());
         }
         Ok(mounted
-            .until_end(&mut signals, &mut guardian, std::future::pending(), |line| {
+            .run_until_stopped(&mut signals, &mut supervisor, std::future::pending(), |line| {
                 kfs_sys::logs::say(format_args!("{}: {line}", call.name))
             })
             .await)
@@ -498,20 +516,26 @@ fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian
 
 /// As [`open`]; with `bg`, and for a mount that was there before, for as long as a broker or server is away. Says whether it has
 /// had to wait for them, and has let its caller go.
-async fn open_patiently(call: &Call, prepared: &Prepared, readiness: &mut Readiness) -> anyhow::Result<(Fs, bool)> {
-    let (mut is_told, mut last, mut note) = (false, String::new(), None);
+async fn open_with_retries(
+    call: &MountRequest,
+    prepared: &PreparedMount,
+    readiness: &mut Readiness,
+) -> anyhow::Result<(Fs, bool)> {
+    let (mut has_waited, mut last, mut note) = (false, String::new(), None);
     loop {
-        prepared.is_wanted()?;
+        prepared.ensure_still_wanted()?;
         let error = match open(prepared, &call.options, &call.extra).await {
-            Err(error) if call.options.background && is_away(&error, is_told || prepared.dead.is_some()) => error,
-            done => return Ok((done?, is_told)),
+            Err(error) if call.options.background && is_transient(&error, has_waited || prepared.dead.is_some()) => {
+                error
+            }
+            done => return Ok((done?, has_waited)),
         };
-        let tell = || {
+        let warn = || {
             tracing::warn!("{error:#}; trying again in the background until {} is mounted", prepared.dir.display());
         };
-        if !std::mem::replace(&mut is_told, true) && !call.foreground {
+        if !std::mem::replace(&mut has_waited, true) && !call.foreground {
             // To whoever mounts; what follows goes to the log.
-            tell();
+            warn();
         }
         let waited = std::mem::replace(readiness, Readiness::foreground());
         waited.ready(log_file(prepared).as_ref().map(AsFd::as_fd))?;
@@ -526,41 +550,41 @@ async fn open_patiently(call: &Call, prepared: &Prepared, readiness: &mut Readin
             let _ = note.say(&Waits { source, mountpoint, pid: std::process::id(), why });
         }
         if std::mem::replace(&mut last, reason.clone()) != reason {
-            tell();
+            warn();
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(MOUNT_RETRY_INTERVAL).await;
     }
 }
 
 /// Whether it may pass by itself. `was_there`: the mount was there before, or its broker has been waited for; one that has
 /// just started may not know of its topics yet.
-fn is_away(error: &anyhow::Error, was_there: bool) -> bool {
-    let passes = |error: &LogError| match error {
+fn is_transient(error: &anyhow::Error, is_retry: bool) -> bool {
+    let is_transient_log_error = |error: &LogError| match error {
         LogError::Unreachable { .. } | LogError::NotAppended { .. } => true,
         // Nor may a certificate count yet, or a connection that broke have looked like a refusal.
-        LogError::NoTopic { .. } | LogError::Refused { .. } => was_there,
+        LogError::NoTopic { .. } | LogError::Refused { .. } => is_retry,
         _ => false,
     };
     match error.downcast_ref::<ConnectError>() {
         // Whoever guesses at a password keeps those waiting who know it.
         Some(ConnectError::NoServer { .. } | ConnectError::Left { .. } | ConnectError::SlowDown { .. }) => true,
-        Some(ConnectError::Log(error)) => passes(error),
+        Some(ConnectError::Log(error)) => is_transient_log_error(error),
         _ => {
-            error.downcast_ref::<LogError>().is_some_and(passes)
+            error.downcast_ref::<LogError>().is_some_and(is_transient_log_error)
                 || matches!(error.downcast_ref::<FsError>(), Some(FsError::Call(CallError::TimedOut { .. })))
         }
     }
 }
 
 /// Logs in and looks at the directory that is to be mounted.
-async fn open(prepared: &Prepared, options: &MountOptions, extra: &ExtraOptions) -> anyhow::Result<Fs> {
+async fn open(prepared: &PreparedMount, options: &MountOptions, extra: &ExtraOptions) -> anyhow::Result<Fs> {
     let (config, source, login) = (&prepared.config, &prepared.source, prepared.login.clone());
     let client_config = tokio::task::spawn_blocking(move || login.connect()).await??;
     let client = Client::connect_with_state(client_config, prepared.journals.clone())
         .await
         .map_err(kfs_client::kafka::root_cause)?;
     if prepared.login.journal.is_none()
-        && let Err(error) = send_first(&client, prepared.recovery_login()).await
+        && let Err(error) = replay_before_mount(&client, prepared.recovery_login()).await
     {
         client.close().await;
         return Err(error);
@@ -590,14 +614,14 @@ async fn open(prepared: &Prepared, options: &MountOptions, extra: &ExtraOptions)
         close_timeout: config.mount.timeout,
         relatime: !options.noatime && !options.is_read_only(),
         merge_from: (!options.is_read_only() && !client.has_bwlimit()).then(Default::default),
-        tier: tier_config(config).map(|tier| Tier::start(&tier)).transpose()?.map(Arc::new),
+        tier: disk_cache_config(config).map(|cache| Tier::start(&cache)).transpose()?.map(Arc::new),
         ..FsConfig::new(owners)
     };
     let fs_config =
         if client.namespace().is_share() { kfs_routing::share_config(&fs_config, &client) } else { fs_config };
     // `hard` is for a mount that is there: whoever mounts is told in time.
-    let patience = client.patience().bounded(client.timeout());
-    let opened = Fs::open_root(client.clone(), fs_config, &path, &patience).await.inspect(Fs::enable_bursts);
+    let wait_limit = client.patience().bounded(client.timeout());
+    let opened = Fs::open_root(client.clone(), fs_config, &path, &wait_limit).await.inspect(Fs::enable_bursts);
     match opened {
         Ok(fs) => Ok(fs),
         Err(error) => {
@@ -635,12 +659,12 @@ pub(crate) fn owners(options: &MountOptions, namespace_owner: (u32, u32)) -> Own
 }
 
 /// What the daemon logs once nobody watches its stderr, beside the journals.
-fn log_file(prepared: &Prepared) -> Option<File> {
-    log_in(prepared.journals.as_ref()?)
+fn log_file(prepared: &PreparedMount) -> Option<File> {
+    open_log(prepared.journals.as_ref()?)
 }
 
 /// Begun anew beyond 1 MiB. It names files, so it is the user's alone.
-fn log_in(dir: &Path) -> Option<File> {
+fn open_log(dir: &Path) -> Option<File> {
     const MAX_BYTES: u64 = 1 << 20;
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).ok()?;
     // Always appended to: other mounts write there as well.
@@ -669,14 +693,14 @@ mod tests {
     }
 
     #[test]
-    fn the_log_is_the_users_alone_and_begins_anew_when_it_is_large() {
+    fn the_log_is_private_and_truncated_when_large() {
         let above = tempfile::tempdir().expect("a temporary directory");
         let dir = above.path().join("state/kfs");
-        let mut one = log_in(&dir).expect("opens");
+        let mut one = open_log(&dir).expect("opens");
         let mode = |path: &Path| std::fs::metadata(path).expect("is there").permissions().mode() & 0o777;
         assert_eq!((mode(&dir), mode(&dir.join("mount.log"))), (0o700, 0o600));
         one.write_all(&vec![b'x'; (1 << 20) + 1]).expect("writes");
-        let other = log_in(&dir).expect("opens");
+        let other = open_log(&dir).expect("opens");
         // Each writes behind the other, whoever began anew.
         for (mut log, line) in [(&other, "1\n"), (&one, "2\n"), (&other, "3\n")] {
             log.write_all(line.as_bytes()).expect("writes");
@@ -685,18 +709,18 @@ mod tests {
     }
 
     #[test]
-    fn what_may_pass_is_waited_for_in_the_background() {
-        let late = FsError::Call(CallError::TimedOut { waited: AGAIN });
+    fn transient_errors_are_retried_in_the_background() {
+        let late = FsError::Call(CallError::TimedOut { waited: MOUNT_RETRY_INTERVAL });
         let late = Err::<(), _>(late).context("cannot mount / of the remote tree").expect_err("an error");
-        assert!(is_away(&late, false));
+        assert!(is_transient(&late, false));
         let no_topic = || LogError::NoTopic { topic: "kfs.requests".to_owned(), partitions: 16 };
         let of_new_broker = anyhow::Error::from(ConnectError::Log(no_topic()));
-        assert!(is_away(&of_new_broker, true));
-        assert!(!is_away(&of_new_broker, false), "the prefix may be misspelt");
+        assert!(is_transient(&of_new_broker, true));
+        assert!(!is_transient(&of_new_broker, false), "the prefix may be misspelt");
         let refused = LogError::Refused { tried: "let us in".to_owned(), reason: "broken off".to_owned() };
         let refused = anyhow::Error::from(ConnectError::Log(refused));
-        assert!(is_away(&refused, true) && !is_away(&refused, false));
+        assert!(is_transient(&refused, true) && !is_transient(&refused, false));
         let user = proto::message::UserName::new("anna").expect("a name");
-        assert!(!is_away(&ConnectError::WrongLogin { user }.into(), true));
+        assert!(!is_transient(&ConnectError::WrongLogin { user }.into(), true));
     }
 }

@@ -23,9 +23,9 @@ const SMALL_BYTES: usize = 4096;
 /// Of each write and read of the large file, in bytes.
 const BLOCK_BYTES: usize = 1 << 20;
 /// Appends that are synced one by one.
-const SYNCED: usize = 20;
+const SYNCED_APPENDS: usize = 20;
 /// How long the mount may take to send what a row has left with it, before records are no longer counted.
-const SENT_WITHIN: Duration = Duration::from_secs(60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(clap::Args)]
 pub(super) struct BenchArgs {
@@ -49,15 +49,15 @@ struct Row {
     steps: Vec<Duration>,
     /// What was moved, where that is what counts.
     bytes: Option<u64>,
-    took: Duration,
+    elapsed: Duration,
     /// Records that the mount has sent for it.
     records: Option<u64>,
 }
 
 /// The directory that is worked in; it goes with this.
-struct Place(PathBuf);
+struct ScratchDir(PathBuf);
 
-impl Drop for Place {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0)
             && error.kind() != io::ErrorKind::NotFound
@@ -68,7 +68,7 @@ impl Drop for Place {
 }
 
 struct Bench {
-    place: Place,
+    scratch: ScratchDir,
     /// Where a mount tells its counters, if DIR is one.
     mount: Option<Connection>,
     rows: Vec<Row>,
@@ -76,11 +76,11 @@ struct Bench {
 }
 
 pub(super) fn run(args: BenchArgs) -> anyhow::Result<()> {
-    let interrupted = listen().context("cannot listen for signals")?;
-    let place = args.dir.join(format!(".kfs-bench-{}", std::process::id()));
-    fs::create_dir(&place).with_context(|| format!("cannot create {}", place.display()))?;
+    let interrupted = listen_for_interrupt().context("cannot listen for signals")?;
+    let scratch = args.dir.join(format!(".kfs-bench-{}", std::process::id()));
+    fs::create_dir(&scratch).with_context(|| format!("cannot create {}", scratch.display()))?;
     let mount = control::connect_for(&args.dir).ok();
-    let mut bench = Bench { place: Place(place), mount, rows: Vec::new(), interrupted };
+    let mut bench = Bench { scratch: ScratchDir(scratch), mount, rows: Vec::new(), interrupted };
     bench.small_files(args.files)?;
     bench.large_file(args.size)?;
     if args.json {
@@ -96,15 +96,15 @@ pub(super) fn run(args: BenchArgs) -> anyhow::Result<()> {
 }
 
 /// A Ctrl-C ends the work and not the process, so that the directory goes; a second one ends that.
-fn listen() -> io::Result<Arc<AtomicBool>> {
+fn listen_for_interrupt() -> io::Result<Arc<AtomicBool>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut signals = runtime.block_on(async { Signals::listen() })?;
     let interrupted = Arc::new(AtomicBool::new(false));
-    let heard = interrupted.clone();
+    let flag = interrupted.clone();
     std::thread::Builder::new().name("kfs-signals".to_owned()).spawn(move || {
         runtime.block_on(async {
             signals.next().await;
-            heard.store(true, Ordering::Relaxed);
+            flag.store(true, Ordering::Relaxed);
             signals.next().await;
             proto::exit::now(std::process::ExitCode::FAILURE);
         })
@@ -114,32 +114,36 @@ fn listen() -> io::Result<Arc<AtomicBool>> {
 
 impl Bench {
     fn small_files(&mut self, count: u32) -> anyhow::Result<()> {
-        let dir = self.place.0.join("small");
+        let dir = self.scratch.0.join("small");
         fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let path = |number: u32| dir.join(format!("file-{number}"));
         let mut content = Noise(1);
-        self.row("create, write 4 KiB, close", count, |number| fs::write(path(number), content.bytes(SMALL_BYTES)))?;
-        self.row("stat", count, |number| fs::metadata(path(number)).map(drop))?;
-        self.row("stat of an absent name", count, |number| match fs::metadata(path(number + count)) {
+        self.measure("create, write 4 KiB, close", count, |number| {
+            fs::write(path(number), content.bytes(SMALL_BYTES))
+        })?;
+        self.measure("stat", count, |number| fs::metadata(path(number)).map(drop))?;
+        self.measure("stat of an absent name", count, |number| match fs::metadata(path(number + count)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             Err(error) => Err(error),
             Ok(_) => Err(io::Error::other("another program is using the benchmark directory")),
         })?;
-        self.row("list with attributes", 1, |_| fs::read_dir(&dir)?.try_for_each(|entry| entry?.metadata().map(drop)))?;
-        self.row("read 4 KiB", count, |number| fs::read(path(number)).map(drop))?;
-        self.row("rename", count, |number| fs::rename(path(number), dir.join(format!("renamed-{number}"))))?;
-        self.row("remove", count, |number| fs::remove_file(dir.join(format!("renamed-{number}"))))
+        self.measure("list with attributes", 1, |_| {
+            fs::read_dir(&dir)?.try_for_each(|entry| entry?.metadata().map(drop))
+        })?;
+        self.measure("read 4 KiB", count, |number| fs::read(path(number)).map(drop))?;
+        self.measure("rename", count, |number| fs::rename(path(number), dir.join(format!("renamed-{number}"))))?;
+        self.measure("remove", count, |number| fs::remove_file(dir.join(format!("renamed-{number}"))))
     }
 
     fn large_file(&mut self, size: u64) -> anyhow::Result<()> {
-        let path = self.place.0.join("large");
+        let path = self.scratch.0.join("large");
         let mut file = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
         let mut content = Noise(2);
-        self.row("append 4 KiB, fsync", SYNCED as u32, |_| {
+        self.measure("append 4 KiB, fsync", SYNCED_APPENDS as u32, |_| {
             file.write_all(&content.bytes(SMALL_BYTES))?;
             file.sync_data()
         })?;
-        self.moved("sequential write and fsync", size, |moved| {
+        self.measure_throughput("sequential write and fsync", size, |moved| {
             let block = content.bytes(BLOCK_BYTES);
             while *moved < size {
                 let len = (size - *moved).min(block.len() as u64);
@@ -149,7 +153,7 @@ impl Bench {
             file.sync_data()
         })?;
         drop(file);
-        self.moved("sequential read", size, |moved| {
+        self.measure_throughput("sequential read", size, |moved| {
             let mut file = OpenOptions::new().read(true).open(&path)?;
             // The kernel's pages; what the mount itself keeps stays.
             rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
@@ -164,37 +168,37 @@ impl Bench {
     }
 
     /// Does something `count` times.
-    fn row(
+    fn measure(
         &mut self,
         what: &'static str,
         count: u32,
         mut step: impl FnMut(u32) -> io::Result<()>,
     ) -> anyhow::Result<()> {
         let before = self.records();
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut steps = Vec::with_capacity(count as usize);
         for number in 0..count {
             anyhow::ensure!(!self.interrupted.load(Ordering::Relaxed), "interrupted");
             let since = Instant::now();
-            step(number).with_context(|| format!("cannot {what} in {}", self.place.0.display()))?;
+            step(number).with_context(|| format!("cannot {what} in {}", self.scratch.0.display()))?;
             steps.push(since.elapsed());
         }
-        let took = begun.elapsed();
+        let elapsed = started_at.elapsed();
         steps.sort_unstable();
         let records = self.records().zip(before).map(|(after, before)| after.saturating_sub(before));
-        self.rows.push(Row { what, steps, bytes: None, took, records });
+        self.rows.push(Row { what, steps, bytes: None, elapsed, records });
         Ok(())
     }
 
     /// Does something once, of which the bytes count that it has moved.
-    fn moved(
+    fn measure_throughput(
         &mut self,
         what: &'static str,
         size: u64,
         work: impl FnOnce(&mut u64) -> io::Result<()>,
     ) -> anyhow::Result<()> {
         let (mut moved, mut work) = (0, Some(work));
-        self.row(what, 1, |_| work.take().map_or(Ok(()), |work| work(&mut moved)))?;
+        self.measure(what, 1, |_| work.take().map_or(Ok(()), |work| work(&mut moved)))?;
         anyhow::ensure!(moved >= size, "{what}: {moved} of {size} bytes");
         if let Some(row) = self.rows.last_mut() {
             row.bytes = Some(moved);
@@ -206,7 +210,7 @@ impl Bench {
     fn records(&mut self) -> Option<u64> {
         let mount = self.mount.as_mut()?;
         // What was answered by the mount may not have left yet.
-        if mount.drain(SENT_WITHIN, |_| {}).is_err() {
+        if mount.drain(DRAIN_TIMEOUT, |_| {}).is_err() {
             self.mount = None;
             return None;
         }
@@ -219,25 +223,25 @@ impl Bench {
 impl Row {
     fn rate(&self) -> f64 {
         let done = self.bytes.map_or(self.steps.len() as f64, |bytes| bytes as f64 / 1e6);
-        done / self.took.as_secs_f64().max(1e-9)
+        done / self.elapsed.as_secs_f64().max(1e-9)
     }
 
     /// The time within which so many of a hundred steps were done.
-    fn within(&self, percent: usize) -> Duration {
+    fn percentile(&self, percent: usize) -> Duration {
         let last = self.steps.len().saturating_sub(1);
         self.steps.get(last * percent / 100).copied().unwrap_or_default()
     }
 
     fn line(&self) -> String {
         let rate = format!("{:.0} {}", self.rate(), if self.bytes.is_some() { "MB/s" } else { "/s" });
-        let ms = |percent| format!("{:.2} ms", self.within(percent).as_secs_f64() * 1000.0);
+        let ms = |percent| format!("{:.2} ms", self.percentile(percent).as_secs_f64() * 1000.0);
         let records = self.records.map_or("-".to_owned(), |records| records.to_string());
         format!("{:<28} {rate:>14} {:>10} {:>10} {records:>10}", self.what, ms(50), ms(99))
     }
 
     fn json(&self) -> Value {
-        json!({ "what": self.what, "count": self.steps.len(), "bytes": self.bytes, "seconds": self.took.as_secs_f64(),
-            "median_us": self.within(50).as_micros() as u64, "p99_us": self.within(99).as_micros() as u64,
+        json!({ "what": self.what, "count": self.steps.len(), "bytes": self.bytes, "seconds": self.elapsed.as_secs_f64(),
+            "median_us": self.percentile(50).as_micros() as u64, "p99_us": self.percentile(99).as_micros() as u64,
             "records": self.records })
     }
 }

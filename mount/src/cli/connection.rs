@@ -31,7 +31,7 @@ pub fn change_with_cleanup(
     clean_up: impl AsyncFnOnce(),
 ) -> Result<()> {
     let work = async |home: &Tree, paths: &[OsString]| {
-        paths.iter().for_each(|path| name_path(path));
+        paths.iter().for_each(|path| print_remote_path(path));
         work(home, paths).await
     };
     with_location(location.writable()?, work, clean_up)
@@ -65,12 +65,12 @@ pub fn with_config(
 pub async fn check_paths(home: &Tree, paths: &[OsString], intent: Intent) -> Result<()> {
     spelling::check(home, paths, intent, &Terminal::default()).await?;
     if let Intent::Change | Intent::Create = intent {
-        paths.iter().filter(|path| looks_local(path)).for_each(|path| name_path(path));
+        paths.iter().filter(|path| looks_local(path)).for_each(|path| print_remote_path(path));
     }
     Ok(())
 }
 
-fn name_path(path: &OsStr) {
+fn print_remote_path(path: &OsStr) {
     proto::errln!("kfs: the remote path is {}", shown(from_root(path)));
 }
 
@@ -90,9 +90,9 @@ fn with_location(
 
 /// Work that waits for a pipe or a local disk hears no signal; a while after one, the process ends without it.
 pub async fn end_if_stuck(mut signals: Signals) {
-    const HEARD_WITHIN: std::time::Duration = std::time::Duration::from_secs(5);
+    const GRACE_PERIOD: std::time::Duration = std::time::Duration::from_secs(5);
     signals.next().await;
-    tokio::time::sleep(HEARD_WITHIN).await;
+    tokio::time::sleep(GRACE_PERIOD).await;
     proto::exit::now(ExitCode::FAILURE);
 }
 

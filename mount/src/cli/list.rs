@@ -89,11 +89,11 @@ pub(super) async fn ls(remote: &Tree, args: &LsArgs) -> anyhow::Result<()> {
     }
     // Sorted where that is cheap; a directory too large to hold is shown as it comes.
     const SORTED_ENTRIES: usize = 100_000;
-    let mut held = Vec::new();
+    let mut buffered = Vec::new();
     if names.is_empty()
         && let Some(name) = remote.shares_entry().await?
     {
-        held.push(Listed { name, attr: virtual_dir(attr.clone()), target: None });
+        buffered.push(Listed { name, attr: virtual_dir(attr.clone()), target: None });
     }
     let mut streaming = false;
     remote
@@ -104,16 +104,16 @@ pub(super) async fn ls(remote: &Tree, args: &LsArgs) -> anyhow::Result<()> {
             if streaming {
                 return show(entry.name.as_bytes(), &entry.attr);
             }
-            held.push(entry);
-            if held.len() > SORTED_ENTRIES {
+            buffered.push(entry);
+            if buffered.len() > SORTED_ENTRIES {
                 streaming = true;
-                return held.drain(..).try_for_each(|entry| show(entry.name.as_bytes(), &entry.attr));
+                return buffered.drain(..).try_for_each(|entry| show(entry.name.as_bytes(), &entry.attr));
             }
             Ok(())
         })
         .await?;
-    held.sort_by(|a, b| a.name.cmp(&b.name));
-    held.iter().try_for_each(|entry| show(entry.name.as_bytes(), &entry.attr))
+    buffered.sort_by(|a, b| a.name.cmp(&b.name));
+    buffered.iter().try_for_each(|entry| show(entry.name.as_bytes(), &entry.attr))
 }
 
 /// The attributes shown for `/Shared` and the entries that lead to a share.
@@ -145,9 +145,9 @@ pub(super) async fn stat(remote: &Tree, args: &StatArgs) -> anyhow::Result<()> {
         outln!("  Kind: {}  Inode: {}  Links: {}", kind_name(attr.kind), attr.ino.0, attr.nlink)?;
         outln!("  Size: {}  Stored: {}", attr.size, attr.allocated)?;
         outln!("  Mode: {:04o}  Uid: {}  Gid: {}", shown_mode(attr.kind, attr.mode), owner(attr.uid), owner(attr.gid))?;
-        outln!("Access: {}", civil(attr.atime))?;
-        outln!("Modify: {}", civil(attr.mtime))?;
-        outln!("Change: {}", civil(attr.ctime))?;
+        outln!("Access: {}", format_utc(attr.atime))?;
+        outln!("Modify: {}", format_utc(attr.mtime))?;
+        outln!("Change: {}", format_utc(attr.ctime))?;
         outln!("Version: {}", attr.version)?;
     }
     Ok(())
@@ -209,7 +209,7 @@ pub(super) fn long_line(name: &[u8], attr: &Attr) -> String {
         owner(attr.uid),
         owner(attr.gid),
         attr.size,
-        civil(attr.mtime),
+        format_utc(attr.mtime),
         printable(name)
     )
 }
@@ -232,7 +232,7 @@ fn permissions(mode: u32) -> String {
 }
 
 /// UTC, to the second, as in RFC 3339; seconds since 1970 where no calendar reaches.
-pub(super) fn civil(time: Time) -> String {
+pub(super) fn format_utc(time: Time) -> String {
     match chrono::DateTime::from_timestamp(time.secs, time.nanos) {
         Some(date) => date.to_rfc3339_opts(chrono::SecondsFormat::Secs, true),
         None => format!("@{}", time.secs),
@@ -261,9 +261,9 @@ mod tests {
 
     #[test]
     fn times_are_shown_as_dates_before_and_after_1970() {
-        assert_eq!(civil(Time { secs: 0, nanos: 0 }), "1970-01-01T00:00:00Z");
-        assert_eq!(civil(Time { secs: -1, nanos: 0 }), "1969-12-31T23:59:59Z");
-        assert_eq!(civil(Time { secs: 1_709_210_096, nanos: 5 }), "2024-02-29T12:34:56Z");
+        assert_eq!(format_utc(Time { secs: 0, nanos: 0 }), "1970-01-01T00:00:00Z");
+        assert_eq!(format_utc(Time { secs: -1, nanos: 0 }), "1969-12-31T23:59:59Z");
+        assert_eq!(format_utc(Time { secs: 1_709_210_096, nanos: 5 }), "2024-02-29T12:34:56Z");
     }
 
     #[test]

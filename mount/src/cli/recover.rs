@@ -5,7 +5,7 @@ mod paths;
 mod tree;
 mod versions;
 
-use super::list::civil;
+use super::list::format_utc;
 use crate::program::journal_dir;
 use anyhow::Context;
 use kfs_client::connect::Access;
@@ -76,9 +76,9 @@ pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Resu
                 }
                 let namespace = origin.share.map(|share| share.namespace);
                 let (_, found) = changes.entry(namespace).or_insert((origin, BTreeMap::new()));
-                for aside in saved.changes {
-                    let (op, time, links) = (aside.op().clone(), aside.time(), aside.links().clone());
-                    let (order, salvaged) = (aside.order(), saved.damage.is_some().then_some(aside));
+                for conflict in saved.changes {
+                    let (op, time, links) = (conflict.op().clone(), conflict.time(), conflict.links().clone());
+                    let (order, salvaged) = (conflict.order(), saved.damage.is_some().then_some(conflict));
                     // An intact copy of the same change wins.
                     if salvaged.is_none() || !found.contains_key(&order) {
                         found.insert(order, Change { path: path.clone(), op, time, links, salvaged });
@@ -124,7 +124,7 @@ pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Resu
                 for Change { path, op, time, links, .. } in &changes {
                     outln!(
                         "{}  {}, in {}",
-                        civil(*time),
+                        format_utc(*time),
                         describe(op, |ino| Some(dir.join(links.path(ino)?))),
                         path.display()
                     )?;
@@ -133,7 +133,7 @@ pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Resu
         }
     }
     match args.to {
-        Some(_) => say(format_args!("the saved conflicts are kept until you delete them"))?,
+        Some(_) => print_line(format_args!("the saved conflicts are kept until you delete them"))?,
         None => outln!("run `kfs recover DIR` to write the saved content to DIR")?,
     }
     anyhow::ensure!(
@@ -148,16 +148,16 @@ pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Resu
 fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> anyhow::Result<usize> {
     let mut names = Names::default();
     for change in changes {
-        names.learn(&change.links);
-        names.follow(&change.op);
+        names.add_links(&change.links);
+        names.apply(&change.op);
     }
     std::fs::create_dir_all(to).with_context(|| format!("cannot create {}", to.display()))?;
     let named = names.still_named();
     let (mut tree, mut missing) = (Tree::new(to, names), 0);
-    let mut tell = |ino: Ino, done: anyhow::Result<(PathBuf, usize)>, remark: &str| match done {
-        Ok((path, lacks)) => {
-            missing += lacks;
-            say(format_args!("recovered {}{remark}", printable(path.as_os_str().as_bytes())))
+    let mut report = |ino: Ino, done: anyhow::Result<(PathBuf, usize)>, remark: &str| match done {
+        Ok((path, missing_pieces)) => {
+            missing += missing_pieces;
+            print_line(format_args!("recovered {}{remark}", printable(path.as_os_str().as_bytes())))
         }
         Err(error) => {
             missing += 1;
@@ -179,37 +179,38 @@ fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> anyhow::Result<us
                 target.and_then(|target| tree.make(*ino, |path| symlink(OsStr::from_bytes(&target), path)))
             }
             _ => {
-                say(format_args!("skipped {name:?}: a fifo, socket or device has no content"))?;
+                print_line(format_args!("skipped {name:?}: a fifo, socket or device has no content"))?;
                 continue;
             }
         };
-        tell(*ino, made.map(|path| (path, 0)), "")?;
+        report(*ino, made.map(|path| (path, 0)), "")?;
     }
-    let mut files = Vec::from_iter(versions::of(changes));
+    let mut files = Vec::from_iter(versions::by_file(changes));
     // A file that was replaced must not take its successor's name.
     files.sort_by_key(|(ino, _)| !named.contains(ino));
     for (ino, versions) in files {
         // The last one first, so that it gets the name.
         for version in versions.iter().rev() {
             // One that was made and removed with nothing in it is nobody's loss.
-            if !version.has_content() && version.is_made && !named.contains(&ino) {
+            if !version.has_content() && version.starts_with_create && !named.contains(&ino) {
                 continue;
             }
             let create = |path: &Path| OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map(drop);
             let written = tree.make(ino, create).and_then(|path| {
-                let lacks = version.write(&path, keys).with_context(|| format!("cannot write {}", path.display()))?;
-                Ok((path, lacks))
+                let missing_pieces =
+                    version.write(&path, keys).with_context(|| format!("cannot write {}", path.display()))?;
+                Ok((path, missing_pieces))
             });
-            tell(ino, written, version.remark())?;
+            report(ino, written, version.remark())?;
         }
     }
     Ok(missing)
 }
 
 /// That nobody reads what was recovered is no reason to leave the rest where it is.
-fn say(line: Arguments<'_>) -> Result<(), PrintError> {
+fn print_line(line: Arguments<'_>) -> Result<(), PrintError> {
     match print::out(line) {
         Err(PrintError::Closed) => Ok(()),
-        said => said,
+        result => result,
     }
 }

@@ -93,8 +93,8 @@ async fn execute(remote: &Remote, uploaders: &Uploaders, line: Line) -> anyhow::
             Ok(())
         }
         Line::Download { name, file } => {
-            let remote = &remote_file("DOWNLOAD", remote.enter(&name).await)?;
-            remote_file("DOWNLOAD", remote.resolve(&name).await)?;
+            let remote = &explain_error("DOWNLOAD", remote.enter(&name).await)?;
+            explain_error("DOWNLOAD", remote.resolve(&name).await)?;
             // A symlink that the user has not named may come from an earlier download.
             let (target, file) = match &file {
                 Some(file) => (transfer::followed(Path::new(file)), file.as_os_str()),
@@ -105,20 +105,20 @@ async fn execute(remote: &Remote, uploaders: &Uploaders, line: Line) -> anyhow::
             Ok(())
         }
         Line::Delete { name } => {
-            let remote = remote_file("DELETE", remote.enter_parent(&name).await)?;
-            remote_file("DELETE", remote.resolve(&name).await)?;
+            let remote = explain_error("DELETE", remote.enter_parent(&name).await)?;
+            explain_error("DELETE", remote.resolve(&name).await)?;
             remote.remove(&name, false).await?;
             outln!("deleted {}", name.display())?;
             Ok(())
         }
         Line::View { name } => {
-            list::print(remote, &name, true).await.or_else(|error| remote_file("VIEW", Err(error.downcast()?)))
+            list::print(remote, &name, true).await.or_else(|error| explain_error("VIEW", Err(error.downcast()?)))
         }
     }
 }
 
 /// The two things that go wrong with a remote name, in the shell's words.
-fn remote_file<T>(command: &str, found: Result<T, RemoteError>) -> anyhow::Result<T> {
+fn explain_error<T>(command: &str, found: Result<T, RemoteError>) -> anyhow::Result<T> {
     found.map_err(|error| match error {
         RemoteError::NotFound { path } => anyhow::anyhow!("{command}: there is no remote file {path}"),
         RemoteError::NotPermitted { path } => anyhow::anyhow!("{command}: no permission for {path}"),
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_lines_say_what_there_is() {
+    fn invalid_lines_get_a_usage_error() {
         assert!(parse("FETCH x").unwrap_err().contains("unknown command FETCH"));
         assert!(parse("DELETE").unwrap_err().contains("DELETE name"));
         assert!(parse("DELETE a b").is_err());

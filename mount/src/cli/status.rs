@@ -1,8 +1,8 @@
 //! `kfs status [DIR]`: what a running mount says of itself over its control socket.
 
-use super::list::civil;
+use super::list::format_utc;
 use crate::location::Origin;
-use crate::program::{AGAIN, journal_dir};
+use crate::program::{MOUNT_RETRY_INTERVAL, journal_dir};
 use anyhow::Context;
 use kfs_client::conflicts::{Conflict, Conflicts};
 use kfs_client::{set_aside, unheld_journals};
@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Between a mount's last word and the end of its process.
-const ENDING: Duration = Duration::from_millis(500);
+const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args)]
 pub(super) struct StatusArgs {
@@ -50,13 +50,13 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
         },
         None => control::connect_all(),
     };
-    let mute = if args.dir.is_none() { control::mute(&connections)? } else { Vec::new() };
-    if connections.is_empty() && mute.is_empty() && waiting.is_empty() && !args.json {
+    let unresponsive = if args.dir.is_none() { control::mute(&connections)? } else { Vec::new() };
+    if connections.is_empty() && unresponsive.is_empty() && waiting.is_empty() && !args.json {
         outln!("no kfs mount of yours is running")?;
     }
     if args.dir.is_none() && !args.json {
         // Whatever is wrong there, mounts are shown.
-        if let Some(Err(error)) = journal_dir().map(|dir| show_left(&dir)) {
+        if let Some(Err(error)) = journal_dir().map(|dir| print_leftovers(&dir)) {
             if error.is::<PrintError>() {
                 return Err(error);
             }
@@ -73,19 +73,19 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
             )?,
             false => outln!(
                 "{source} on {mountpoint} (pid {pid})\n  not mounted yet; retrying every {} s: {why}",
-                AGAIN.as_secs()
+                MOUNT_RETRY_INTERVAL.as_secs()
             )?,
         }
     }
     let mut failed = None;
-    for dir in mute {
+    for dir in unresponsive {
         proto::errln!("kfs: {}", control::ControlError::Mute(dir));
     }
     for mut connection in connections {
         match show(&mut connection, args.json) {
             Ok(text) => outln!("{text}")?,
             // Of all that there are one may end meanwhile.
-            Err(_) if args.dir.is_none() && connection.wait_for_end(ENDING) => {}
+            Err(_) if args.dir.is_none() && connection.wait_for_end(EXIT_TIMEOUT) => {}
             Err(error) => failed = Some(error),
         }
     }
@@ -93,15 +93,15 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
 }
 
 /// What mounts have left in the journals' directory.
-fn show_left(dir: &Path) -> anyhow::Result<()> {
-    let unread = || format!("cannot look for journals in {}", dir.display());
-    for journal in unheld_journals(dir).with_context(unread)? {
+fn print_leftovers(dir: &Path) -> anyhow::Result<()> {
+    let context = || format!("cannot look for journals in {}", dir.display());
+    for journal in unheld_journals(dir).with_context(context)? {
         outln!(
             "an earlier mount may have left unsent changes in {}; the next mount of the same user sends them",
             journal.display()
         )?;
     }
-    match set_aside(dir).with_context(unread)?.len() {
+    match set_aside(dir).with_context(context)?.len() {
         0 => {}
         changes => outln!("{changes} changes were not applied and are saved locally; list them with `kfs recover`")?,
     }
@@ -159,22 +159,22 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
             }
         }
     }
-    if let tier @ Value::Object(_) = &status["tier"] {
-        let (hits, misses) = (number(&tier["hits"]), number(&tier["misses"]));
+    if let disk_cache @ Value::Object(_) = &status["tier"] {
+        let (hits, misses) = (number(&disk_cache["hits"]), number(&disk_cache["misses"]));
         lines.push(format!(
             "  disk cache: {} of {}, in {}; had {hits} of {} pieces",
-            indicatif::BinaryBytes(number(&tier["bytes"])),
-            indicatif::BinaryBytes(number(&tier["max_bytes"])),
-            tier["dir"].as_str().unwrap_or("?"),
+            indicatif::BinaryBytes(number(&disk_cache["bytes"])),
+            indicatif::BinaryBytes(number(&disk_cache["max_bytes"])),
+            disk_cache["dir"].as_str().unwrap_or("?"),
             hits + misses
         ));
-        if let Some(why) = tier["broken"].as_str() {
+        if let Some(why) = disk_cache["broken"].as_str() {
             lines.push(format!("  cannot write to the disk cache: {why}"));
         }
     }
-    if let trouble @ Value::Object(_) = &client["last_trouble"] {
-        let ago = indicatif::HumanDuration(Duration::from_millis(number(&trouble["ago_ms"])));
-        lines.push(format!("  last error, {ago} ago: {}", trouble["what"].as_str().unwrap_or("?")));
+    if let last_error @ Value::Object(_) = &client["last_trouble"] {
+        let ago = indicatif::HumanDuration(Duration::from_millis(number(&last_error["ago_ms"])));
+        lines.push(format!("  last error, {ago} ago: {}", last_error["what"].as_str().unwrap_or("?")));
     }
     for share in shares() {
         let [path, access] = ["path", "access"].map(|key| kfs_sys::text::shown(share[key].as_str().unwrap_or("?")));
@@ -219,7 +219,7 @@ fn conflict_lines(conflicts: &Value) -> Vec<String> {
     lines.extend(
         listed
             .into_iter()
-            .map(|Conflict { time, what }| format!("    {}  {what}", civil(Time { secs: time, nanos: 0 }))),
+            .map(|Conflict { time, what }| format!("    {}  {what}", format_utc(Time { secs: time, nanos: 0 }))),
     );
     lines
 }

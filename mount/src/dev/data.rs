@@ -8,14 +8,14 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// The data directory, ours while this lives.
-pub(super) struct Data {
+pub(super) struct DataDir {
     dir: PathBuf,
     _lock: File,
 }
 
-impl Data {
+impl DataDir {
     /// Opens the directory, makes it if need be, and locks it.
-    pub fn open(dir: PathBuf) -> anyhow::Result<Data> {
+    pub fn open(dir: PathBuf) -> anyhow::Result<DataDir> {
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -49,7 +49,7 @@ impl Data {
         lock.set_len(0)?;
         lock.seek(SeekFrom::Start(0))?;
         writeln!(lock, "{}", std::process::id())?;
-        Ok(Data { dir, _lock: lock })
+        Ok(DataDir { dir, _lock: lock })
     }
 
     pub fn dir(&self) -> &Path {
@@ -102,7 +102,7 @@ impl Data {
 }
 
 /// Which directory it is: the given one, or the usual.
-pub(super) fn place(given: Option<PathBuf>) -> anyhow::Result<PathBuf> {
+pub(super) fn resolve_dir(given: Option<PathBuf>) -> anyhow::Result<PathBuf> {
     match given {
         Some(dir) => Ok(std::path::absolute(dir)?),
         None => default_dir(),
@@ -126,12 +126,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_dev_on_the_same_data_hears_who_has_it() {
+    fn a_locked_data_directory_reports_its_holder() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let first = Data::open(dir.path().join("data")).expect("nobody has it");
-        let refused = Data::open(dir.path().join("data")).err().expect("the first still has it").to_string();
+        let first = DataDir::open(dir.path().join("data")).expect("nobody has it");
+        let refused = DataDir::open(dir.path().join("data")).err().expect("the first still has it").to_string();
         assert!(refused.contains(&format!("pid {}", std::process::id())), "{refused}");
         drop(first);
-        Data::open(dir.path().join("data")).expect("the first has let go");
+        DataDir::open(dir.path().join("data")).expect("the first has let go");
     }
 }

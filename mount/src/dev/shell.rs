@@ -2,13 +2,13 @@
 //!
 //! All files are in the data directory. The user's own configuration and saved logins are neither read nor changed.
 
-use super::data::Data;
+use super::data::DataDir;
 use anyhow::Context;
 use kfs_sys::text::quoted;
 use std::path::Path;
 
 pub(super) struct Shell<'a> {
-    pub data: &'a Data,
+    pub data: &'a DataDir,
     /// The mountpoint.
     pub dir: &'a Path,
     pub brokers: &'a str,

@@ -21,7 +21,7 @@ const BLOCK_BYTES: u32 = 64 * 1024;
 pub(super) const GENERATION: Generation = Generation(0);
 
 /// The error's errno, with a word in the log if nobody expects it.
-pub(super) fn logged(op: &'static str, error: FsError) -> Errno {
+pub(super) fn log_errno(op: &'static str, error: FsError) -> Errno {
     match &error {
         FsError::Call(CallError::Refused { .. } | CallError::Interrupted) | FsError::NoAttribute => {
             tracing::trace!(op, %error);
@@ -51,7 +51,7 @@ pub(super) fn entry_reply(
 }
 
 /// The same where nothing may stand there, which the kernel keeps as well.
-pub(super) fn found_reply(reply: ReplyEntry, router: &Router, inodes: &InodeNumbers, result: Result<Entry, Errno>) {
+pub(super) fn lookup_reply(reply: ReplyEntry, router: &Router, inodes: &InodeNumbers, result: Result<Entry, Errno>) {
     match result {
         Ok(Entry { stat: Some(stat), attr_ttl, name_ttl }) => reply.entry_with_ttls(
             &attr_ttl,
@@ -121,7 +121,7 @@ pub(super) fn xattr_reply(reply: ReplyXattr, result: Result<Bytes, Errno>, size:
     match result {
         Ok(value) if size == 0 => reply.size(value.len() as u32),
         Ok(value) if value.len() > size as usize => {
-            reply.error(logged("getxattr", FsError::BufferTooSmall(value.len())));
+            reply.error(log_errno("getxattr", FsError::BufferTooSmall(value.len())));
         }
         Ok(value) => reply.data(&value),
         Err(errno) => reply.error(errno),
@@ -146,7 +146,7 @@ pub(super) fn copy_reply(reply: ReplyWrite, result: Result<u64, Errno>) {
 }
 
 /// What fallocate(2) asks for, if that is supported. Linux itself refuses a hole that is to make the file longer.
-pub(super) fn allocate(mode: i32) -> Option<FallocateHow> {
+pub(super) fn fallocate_mode(mode: i32) -> Option<FallocateHow> {
     match mode {
         0 => Some(FallocateHow::Extend),
         libc::FALLOC_FL_KEEP_SIZE => Some(FallocateHow::Keep),
@@ -276,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_survive_the_way_to_the_kernel_and_back() {
+    fn times_round_trip() {
         for at in [(0, 0), (1, 999_999_999), (-1, 1), (-1, 0), (1 << 40, 5), (-(1 << 33), 999_999_999)] {
             let at = Time { secs: at.0, nanos: at.1 };
             assert_eq!(time(system_time(at)), at);

@@ -14,31 +14,31 @@ use kfs_sys::interrupt::Kind;
 
 impl KfsFuse {
     pub(super) fn getattr_past(&self, req: &Request, ino: INodeNo, reply: ReplyAttr) {
-        let ((router, patience), inodes) = (self.opening(req, ino), self.inodes.clone());
+        let ((router, wait_limit), inodes) = (self.router_and_wait_limit(req, ino), self.inodes.clone());
         // Hashes of 32 bits would collide.
         let numbers_versions = self.compat32.is_none();
         let work = async move {
-            let (stat, ttl) = router.history().getattr(ino.0, &patience).await?;
+            let (stat, ttl) = router.history().getattr(ino.0, &wait_limit).await?;
             let mut attr = file_attr(&stat, &inodes);
             if numbers_versions && attr.kind != FileType::Directory {
-                attr.ino = INodeNo(router.history().version_number(ino.0, &patience).await?);
+                attr.ino = INodeNo(router.history().version_number(ino.0, &wait_limit).await?);
             }
             Ok((attr, past_attr_ttl(&stat, ttl)))
         };
-        self.answer("getattr", reply, work, |reply, result| match result {
+        self.run_call("getattr", reply, work, |reply, result| match result {
             Ok((attr, ttl)) => reply.attr(&ttl, &attr),
             Err(errno) => reply.error(errno),
         });
     }
 
     pub(super) fn open_past(&self, req: &Request, ino: INodeNo, reply: ReplyOpen) {
-        let (router, patience) = self.opening(req, ino);
-        self.answer("open", reply, async move { router.history().open(ino.0, &patience).await }, open_reply);
+        let (router, wait_limit) = self.router_and_wait_limit(req, ino);
+        self.run_call("open", reply, async move { router.history().open(ino.0, &wait_limit).await }, open_reply);
     }
 
     pub(super) fn opendir_past(&self, req: &Request, ino: INodeNo, reply: ReplyOpen) {
-        let (router, patience) = self.opening(req, ino);
-        self.answer("opendir", reply, async move { router.history().opendir(ino.0, &patience).await }, open_reply);
+        let (router, wait_limit) = self.router_and_wait_limit(req, ino);
+        self.run_call("opendir", reply, async move { router.history().opendir(ino.0, &wait_limit).await }, open_reply);
     }
 
     pub(super) fn release_past(&self, fh: FileHandle, reply: ReplyEmpty) {
@@ -48,35 +48,35 @@ impl KfsFuse {
 
     pub(super) fn read_past(&self, req: &Request, file: (u64, u64), offset: u64, size: u32, reply: ReplyData) {
         let router = self.router.clone();
-        let patience = self.patience_with_content(&router.nearest(file.0), req, Kind::BufferedRead);
-        self.answer(
+        let wait_limit = self.io_wait_limit(&router.nearest(file.0), req, Kind::BufferedRead);
+        self.run_call(
             "read",
             reply,
-            async move { router.history().read(file, offset, size, &patience).await },
+            async move { router.history().read(file, offset, size, &wait_limit).await },
             data_reply,
         );
     }
 
     pub(super) fn lseek_past(&self, req: &Request, file: (u64, u64), offset: u64, what: Seek, reply: ReplyLseek) {
-        let (router, patience) = self.opening(req, INodeNo(file.0));
-        self.answer(
+        let (router, wait_limit) = self.router_and_wait_limit(req, INodeNo(file.0));
+        self.run_call(
             "lseek",
             reply,
-            async move { router.history().seek(file, offset, what, &patience).await },
+            async move { router.history().seek(file, offset, what, &wait_limit).await },
             seek_reply,
         );
     }
 
     pub(super) fn getxattr_past(&self, req: &Request, ino: INodeNo, name: Vec<u8>, size: u32, reply: ReplyXattr) {
-        let (router, patience) = self.opening(req, ino);
-        let work = async move { router.history().getxattr(ino.0, &name, &patience).await };
-        self.answer("getxattr", reply, work, move |reply, result| xattr_reply(reply, result, size));
+        let (router, wait_limit) = self.router_and_wait_limit(req, ino);
+        let work = async move { router.history().getxattr(ino.0, &name, &wait_limit).await };
+        self.run_call("getxattr", reply, work, move |reply, result| xattr_reply(reply, result, size));
     }
 
     pub(super) fn listxattr_past(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        let ((router, patience), trusted) = (self.opening(req, ino), super::caller_uid(req) == 0);
-        let work = async move { router.history().listxattr(ino.0, trusted, &patience).await };
-        self.answer("listxattr", reply, work, move |reply, result| xattr_reply(reply, result, size));
+        let ((router, wait_limit), trusted) = (self.router_and_wait_limit(req, ino), super::caller_uid(req) == 0);
+        let work = async move { router.history().listxattr(ino.0, trusted, &wait_limit).await };
+        self.run_call("listxattr", reply, work, move |reply, result| xattr_reply(reply, result, size));
     }
 }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 /// An interrupt is needed for about [`PATIENCE`].
-const REMEMBERED: usize = 16_384;
+const MAX_RECENT_INTERRUPTS: usize = 16_384;
 
 /// The most recently interrupted requests. Requests do not register, so they cost nothing without a signal.
 #[derive(Default)]
@@ -19,7 +19,7 @@ pub(super) struct Interrupts(watch::Sender<VecDeque<RequestId>>);
 impl Interrupts {
     pub fn add(&self, request: RequestId) {
         self.0.send_modify(|recent| {
-            recent.truncate(REMEMBERED - 1);
+            recent.truncate(MAX_RECENT_INTERRUPTS - 1);
             recent.push_front(request);
         });
     }

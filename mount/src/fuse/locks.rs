@@ -16,9 +16,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// How long after a FLUSH its RELEASE is expected.
-const RELEASE_WITHIN: Duration = Duration::from_millis(200);
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How often an OFD lock is requested while the server sees a deadlock.
-const RETRY_EVERY: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An open file: its inode number and its handle.
 pub(super) type OpenFile = (u64, u64);
@@ -30,13 +30,13 @@ pub(super) struct LockRequest {
     pub file: OpenFile,
     pub call: LockCall,
     pub tid: u32,
-    pub patience: Patience,
+    pub wait_limit: Patience,
 }
 
 impl LockRequest {
     pub async fn test(self, mode: LockMode) -> Result<Option<LockHolder>, FsError> {
         let closing = self.handles.closing(self.file, None);
-        let test = || self.fs.test_lock(self.file.1, self.call, mode, &self.patience);
+        let test = || self.fs.test_lock(self.file.1, self.call, mode, &self.wait_limit);
         match test().await? {
             Some(_) if self.handles.wait_for_release(closing).await => test().await,
             holder => Ok(holder),
@@ -45,18 +45,18 @@ impl LockRequest {
 
     /// Takes a lock, or releases it if there is no `mode`.
     pub async fn set(self, mode: Option<LockMode>, wait: bool) -> Result<(), FsError> {
-        let LockRequest { fs, handles, file, call, tid, patience } = self;
-        let Some(mode) = mode else { return fs.unlock(file.1, call, &patience).await };
+        let LockRequest { fs, handles, file, call, tid, wait_limit } = self;
+        let Some(mode) = mode else { return fs.unlock(file.1, call, &wait_limit).await };
         // The kernel reuses a closed file's owner id, whose late RELEASE would end the new lock.
         handles.wait_for_release(handles.closing(file, Some(call.owner))).await;
         handles.add(file, call.owner);
         let mut closing = handles.closing(file, None);
         loop {
-            let Err(error) = fs.lock(file.1, call, mode, wait, &patience).await else { return Ok(()) };
+            let Err(error) = fs.lock(file.1, call, mode, wait, &wait_limit).await else { return Ok(()) };
             if error.is(Refusal::Deadlock) && lock_call::kind(tid).await == Some(LockKind::OpenFile) {
                 // Linux detects no deadlocks for these, because any thread may unlock.
-                patience.renew();
-                patience.wait(tokio::time::sleep(RETRY_EVERY)).await?;
+                wait_limit.renew();
+                wait_limit.wait(tokio::time::sleep(RETRY_INTERVAL)).await?;
             } else if !error.is(Refusal::WouldBlock) || !handles.wait_for_release(std::mem::take(&mut closing)).await {
                 return Err(error);
             }
@@ -81,7 +81,7 @@ impl LockHandles {
             for (open, handle) in handles.range_mut((file.0, 0)..=(file.0, u64::MAX)) {
                 handle.owners.remove(&owner);
                 if *open == file && !handle.owners.is_empty() {
-                    handle.release_by = Some(Instant::now() + RELEASE_WITHIN);
+                    handle.release_by = Some(Instant::now() + RELEASE_TIMEOUT);
                 }
             }
             false

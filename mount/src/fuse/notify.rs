@@ -2,7 +2,7 @@
 
 use super::KfsFuse;
 use super::convert::{empty_reply, file_attr, xattr_reply};
-use crate::notify::{Answer, Emitter, is_placeholder};
+use crate::notify::{Emitter, ScriptedReply, is_placeholder};
 use fuser::{
     Errno, FileAttr, FileHandle, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyEmpty, ReplyEntry, ReplyOpen,
     ReplyXattr, Request,
@@ -30,17 +30,17 @@ impl KfsFuse {
 
 impl HelperCall<'_> {
     pub fn lookup(&self, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let answer = self.emitter.script().lookup(dir.0, name.as_bytes(), &mut self.emitter.names());
-        self.entry(answer.map_err(errno), reply);
+        let response = self.emitter.script().lookup(dir.0, name.as_bytes(), &mut self.emitter.names());
+        self.entry(response.map_err(errno), reply);
     }
 
     pub fn getattr(&self, ino: INodeNo, reply: ReplyAttr) {
-        let answer = match is_placeholder(ino.0) {
+        let response = match is_placeholder(ino.0) {
             true => self.emitter.script().placeholder().ok(),
-            false => self.emitter.names().stat(ino.0).cloned().map(Answer::Held),
+            false => self.emitter.names().stat(ino.0).cloned().map(ScriptedReply::Held),
         };
-        match answer {
-            Some(answer) => reply.attr(&Duration::ZERO, &self.attributes(answer).0),
+        match response {
+            Some(response) => reply.attr(&Duration::ZERO, &self.attributes(response).0),
             None => reply.error(Errno::ENOENT),
         }
     }
@@ -85,17 +85,17 @@ impl HelperCall<'_> {
         self.emitter.script().change(dir.0, name.as_bytes()).map_err(errno)
     }
 
-    fn entry(&self, answer: Result<Answer, Errno>, reply: ReplyEntry) {
-        match answer.map(|answer| self.attributes(answer)) {
+    fn entry(&self, response: Result<ScriptedReply, Errno>, reply: ReplyEntry) {
+        match response.map(|response| self.attributes(response)) {
             Ok((attr, generation)) => reply.entry(&Duration::ZERO, &attr, generation),
             Err(errno) => reply.error(errno),
         }
     }
 
-    fn attributes(&self, answer: Answer) -> (FileAttr, Generation) {
-        let (generation, stat) = match answer {
-            Answer::Placeholder { stat, generation } => (generation, stat),
-            Answer::Held(held) => (self.fuse.router.generation(held.ino), self.latest(held)),
+    fn attributes(&self, response: ScriptedReply) -> (FileAttr, Generation) {
+        let (generation, stat) = match response {
+            ScriptedReply::Placeholder { stat, generation } => (generation, stat),
+            ScriptedReply::Held(held) => (self.fuse.router.generation(held.ino), self.latest(held)),
         };
         (file_attr(&stat, &self.fuse.inodes), Generation(generation))
     }

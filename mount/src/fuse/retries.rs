@@ -67,10 +67,10 @@ impl Attempt {
         fs: Fs,
         (dir, name): (u64, &[u8]),
         ordinary: impl FnOnce(Fs) -> F,
-        patience: &Patience,
+        wait_limit: &Patience,
     ) -> Result<Stat, FsError> {
         let is_known = self.threads().contains(&self.tid);
-        let opened = if is_known { Box::pin(fs.lookup_and_open(dir, name, patience)).await } else { Ok(None) };
+        let opened = if is_known { Box::pin(fs.lookup_and_open(dir, name, wait_limit)).await } else { Ok(None) };
         let result = match opened.transpose() {
             Some(opened) => opened.map(|(stat, open)| self.keep_open(stat, open)),
             None => ordinary(fs).await,
@@ -99,11 +99,11 @@ impl Attempt {
         {
             (stat.nlink, *ttl) = (1, Duration::ZERO);
         }
-        self.watch(result)
+        self.track_stale(result)
     }
 
     /// For a call that has no result without its inode.
-    pub fn watch<T>(&self, result: Result<T, FsError>) -> Result<T, FsError> {
+    pub fn track_stale<T>(&self, result: Result<T, FsError>) -> Result<T, FsError> {
         if is_stale(&result) {
             self.expect_retry(true);
         }
@@ -121,13 +121,13 @@ impl Attempt {
         // The kernel does not retry calls on a descriptor.
         let is_last = || self.is_retry() || inos.iter().all(|ino| router.nearest(*ino).is_open_dir(*ino));
         let is_deleted = is_stale(&result) && is_last() && Box::pin(router.were_deleted(inos)).await;
-        self.watch(if is_deleted { if_deleted() } else { result })
+        self.track_stale(if is_deleted { if_deleted() } else { result })
     }
 
     /// For the last call of a system call.
     pub fn finish<T>(&self, result: Result<T, FsError>) -> Result<T, FsError> {
         self.end_retry();
-        self.watch(result)
+        self.track_stale(result)
     }
 
     /// For a call that changes the entries of `dirs`.
@@ -135,10 +135,12 @@ impl Attempt {
         self.finish(self.step(dirs, result, not_found).await)
     }
 
-    pub async fn link(&self, fs: &Fs, ino: u64, dir: u64, name: &[u8], patience: &Patience) -> Result<Stat, FsError> {
+    pub async fn link(&self, fs: &Fs, ino: u64, dir: u64, name: &[u8], wait_limit: &Patience) -> Result<Stat, FsError> {
         let is_open = self.threads().peek(&self.tid).and_then(|retry| retry.open.as_ref()?.ino()) == Some(Ino(ino));
-        let result = match fs.link(ino, dir, name, patience).await {
-            Err(error) if error.is(Refusal::NotFound) && is_open => Box::pin(fs.relink(ino, dir, name, patience)).await,
+        let result = match fs.link(ino, dir, name, wait_limit).await {
+            Err(error) if error.is(Refusal::NotFound) && is_open => {
+                Box::pin(fs.relink(ino, dir, name, wait_limit)).await
+            }
             Err(error) if error.is(Refusal::NotFound) && !self.is_retry() => Err(FsError::refused(Refusal::Stale)),
             result => result,
         };
@@ -151,10 +153,10 @@ impl Attempt {
         who: Caller,
         (dir, name): (u64, &[u8]),
         (mode, flags, how): (u32, i32, CreateHow),
-        patience: &Patience,
+        wait_limit: &Patience,
     ) -> Result<(Stat, Opened), FsError> {
         for _ in 0..CREATE_ATTEMPTS {
-            match fs.create(who, dir, name, mode, how, patience).await {
+            match fs.create(who, dir, name, mode, how, wait_limit).await {
                 Err(error) if error.is(Refusal::Exists) && flags & libc::O_EXCL == 0 => {}
                 result => return self.finish_in(&[dir], result).await,
             }
@@ -162,7 +164,7 @@ impl Attempt {
             if !self.is_retry() {
                 break;
             }
-            match Box::pin(fs.open_instead_of_create(who.uid, (dir, name), flags, patience)).await {
+            match Box::pin(fs.open_instead_of_create(who.uid, (dir, name), flags, wait_limit)).await {
                 Err(error) if error.is(Refusal::NotFound) => {}
                 result => return self.finish(result),
             }

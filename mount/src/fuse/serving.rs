@@ -1,10 +1,10 @@
 //! The threads that serve a mount, and the way back to the kernel's caches.
 
 use super::KfsFuse;
-use super::forgetter::{self, Forgetter, KernelNames};
+use super::busy_poll::BusyPoll;
+use super::entry_invalidator::{self, EntryInvalidator, EntryQueue};
 use super::inodes::InodeNumbers;
-use super::invalidator::{self, Invalidator, KernelPages};
-use super::linger::Linger;
+use super::page_invalidator::{self, PageInvalidator, PageQueue};
 use super::retries::Retries;
 use fuser::{Config, Notifier, Session, SessionACL};
 use kfs_fs::{Fs, Kernel, KernelForget};
@@ -25,8 +25,8 @@ const THREADS: usize = 2;
 /// A mount that is being served.
 pub struct Serving {
     session: JoinHandle<io::Result<()>>,
-    _invalidator: Invalidator,
-    _forgetter: Forgetter,
+    _page_invalidator: PageInvalidator,
+    _entry_invalidator: EntryInvalidator,
     /// Gone with the mount, which would hang instead of failing if anything kept its descriptor.
     _notifier: Arc<Notifier>,
 }
@@ -58,13 +58,13 @@ pub(crate) fn serve_with(
     extra @ &ExtraOptions { compat32, .. }: &ExtraOptions,
 ) -> io::Result<Serving> {
     let inodes = Arc::new(if compat32 { InodeNumbers::of_32_bits() } else { InodeNumbers::of_53_bits() });
-    let forgets_names = Arc::new(AtomicBool::new(false));
+    let can_expire_entries = Arc::new(AtomicBool::new(false));
     let router = Arc::new(Router::new(volumes.clone(), extra));
     let filesystem = KfsFuse {
         retries: Retries::new(router.clone(), tokio::runtime::Handle::current()),
         router,
-        forgets_names: forgets_names.clone(),
-        maps_bypassed: false,
+        can_expire_entries: can_expire_entries.clone(),
+        can_mmap_direct_io: false,
         notify: notify.clone(),
         device: identity.device,
         runtime: tokio::runtime::Handle::current(),
@@ -73,22 +73,23 @@ pub(crate) fn serve_with(
         lock_handles: Arc::default(),
         inodes: inodes.clone(),
         compat32: compat32.then(Arc::default),
-        linger: Linger::on(File::from(fd.try_clone()?)),
+        busy_poll: BusyPoll::on(File::from(fd.try_clone()?)),
     };
     let mut config = Config::default();
     config.n_threads = Some(THREADS);
     // The kernel itself enforces allow_other by the mount's options.
     let session = Session::from_fd(filesystem, fd, SessionACL::All, config)?;
-    let (invalidator, pages) = invalidator::start(session.notifier())?;
-    let (forgetter, names) = forgetter::start(session.notifier())?;
+    let (page_worker, pages) = page_invalidator::start(session.notifier())?;
+    let (entry_worker, names) = entry_invalidator::start(session.notifier())?;
     let notifier = Arc::new(session.notifier());
-    let kernel = Arc::new(KernelCaches { inodes, pages, names, notifier: Arc::downgrade(&notifier), forgets_names });
+    let kernel =
+        Arc::new(KernelCaches { inodes, pages, names, notifier: Arc::downgrade(&notifier), can_expire_entries });
     volumes.set_kernel(kernel.clone());
     if let Some(notify) = notify {
         notify.emitter.attach(identity, kernel);
     }
     let session = std::thread::Builder::new().name("kfs-fuse".to_owned()).spawn(move || session.run())?;
-    Ok(Serving { session, _invalidator: invalidator, _forgetter: forgetter, _notifier: notifier })
+    Ok(Serving { session, _page_invalidator: page_worker, _entry_invalidator: entry_worker, _notifier: notifier })
 }
 
 /// Treats `ECONNABORTED` as the normal end of a session. fuser 0.18 reports it for a read that races with the unmount.
@@ -102,10 +103,10 @@ pub fn unless_gone(ended: io::Result<()>) -> io::Result<()> {
 /// What the kernel keeps.
 struct KernelCaches {
     inodes: Arc<InodeNumbers>,
-    pages: KernelPages,
-    names: KernelNames,
+    pages: PageQueue,
+    names: EntryQueue,
     notifier: Weak<Notifier>,
-    forgets_names: Arc<AtomicBool>,
+    can_expire_entries: Arc<AtomicBool>,
 }
 
 impl Kernel for KernelCaches {
@@ -132,6 +133,6 @@ impl Kernel for KernelCaches {
     }
 
     fn forgets_names(&self) -> bool {
-        self.forgets_names.load(Ordering::Relaxed)
+        self.can_expire_entries.load(Ordering::Relaxed)
     }
 }

@@ -12,30 +12,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Longer than a failover after a crash.
-const OUTAGE: Duration = Duration::from_secs(5);
+const OUTAGE_THRESHOLD: Duration = Duration::from_secs(5);
 
 impl KfsFuse {
     /// How long this caller waits, and which of its signals end the wait.
-    pub(super) fn patience(&self, fs: &Fs, req: &Request, kind: Kind) -> Patience {
-        bound_if_unwatched(self.patience_with_content(fs, req, kind), fs, req)
+    pub(super) fn wait_limit(&self, fs: &Fs, req: &Request, kind: Kind) -> Patience {
+        bound_if_unwatched(self.io_wait_limit(fs, req, kind), fs, req)
     }
 
     /// The same for reads and writes, where `hard` applies to every caller.
-    pub(super) fn patience_with_content(&self, fs: &Fs, req: &Request, kind: Kind) -> Patience {
+    pub(super) fn io_wait_limit(&self, fs: &Fs, req: &Request, kind: Kind) -> Patience {
         let (watcher, client, tid) = (self.watcher.clone(), fs.client().clone(), req.pid());
         fs.client().patience().or(Arc::new(move || Box::pin(interrupted(watcher.clone(), client.clone(), tid, kind))))
     }
 
-    pub(super) fn fsync_patience(&self, fs: &Fs, req: &Request) -> Patience {
+    pub(super) fn fsync_wait_limit(&self, fs: &Fs, req: &Request) -> Patience {
         let (watcher, tid) = (self.watcher.clone(), req.pid());
-        let patience = fs.client().patience().or(Arc::new(move || Box::pin(killed(watcher.clone(), tid))));
-        bound_if_unwatched(patience, fs, req)
+        let wait_limit = fs.client().patience().or(Arc::new(move || Box::pin(killed(watcher.clone(), tid))));
+        bound_if_unwatched(wait_limit, fs, req)
     }
 }
 
 /// The mount cannot see the signals of a caller outside its pid namespace, not even SIGKILL.
-fn bound_if_unwatched(patience: Patience, fs: &Fs, req: &Request) -> Patience {
-    if req.pid() == 0 { patience.bounded(fs.client().timeout()) } else { patience }
+fn bound_if_unwatched(wait_limit: Patience, fs: &Fs, req: &Request) -> Patience {
+    if req.pid() == 0 { wait_limit.bounded(fs.client().timeout()) } else { wait_limit }
 }
 
 async fn killed(watcher: Watcher, tid: u32) {
@@ -47,7 +47,7 @@ async fn interrupted(watcher: Watcher, client: Client, tid: u32, kind: Kind) {
         loop {
             // A handled signal stays pending during the call, so this polls once one has come.
             watcher.interrupted(tid, kind).await;
-            if client.silence() >= OUTAGE {
+            if client.silence() >= OUTAGE_THRESHOLD {
                 return;
             }
         }

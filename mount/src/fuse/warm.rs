@@ -18,10 +18,10 @@ impl KfsFuse {
             Ok(fs) => fs,
             Err(error) => return reply.error(route_errno(error)),
         };
-        let patience = self.patience(&fs, req, Kind::Ordinary);
-        let work = async move { fs.warm(fh.0, request, &patience).await };
-        self.answer("ioctl", reply, work, |reply, result| {
-            match result.and_then(|answer| encode(&answer).ok_or(Errno::EIO)) {
+        let wait_limit = self.wait_limit(&fs, req, Kind::Ordinary);
+        let work = async move { fs.warm(fh.0, request, &wait_limit).await };
+        self.run_call("ioctl", reply, work, |reply, result| {
+            match result.and_then(|response| encode(&response).ok_or(Errno::EIO)) {
                 Ok(buffer) => reply.ioctl(0, &buffer),
                 Err(errno) => reply.error(errno),
             }

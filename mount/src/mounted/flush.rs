@@ -28,9 +28,9 @@ async fn flush(volumes: &Arc<Volumes>, identity: MountIdentity) -> Result<()> {
     );
     let is_in_use = volumes.all().iter().any(Fs::has_open_files);
     let mapped = if is_in_use { spawn_blocking(move || write_mapped(&identity)).await? } else { Ok(()) };
-    let (all, patience) = (volumes.all(), volumes.root().client().patience().without_timeout());
-    let replies = join_all(all.iter().map(|fs| fs.wait_for_replies(&patience))).await;
-    volumes.fsync_all(&patience).await?;
+    let (all, wait_limit) = (volumes.all(), volumes.root().client().patience().without_timeout());
+    let replies = join_all(all.iter().map(|fs| fs.wait_for_replies(&wait_limit))).await;
+    volumes.fsync_all(&wait_limit).await?;
     join_all(all.iter().map(|fs| fs.client().save_conflicts())).await;
     let conflicts = check_conflicts(volumes.clone()).await;
     let failures = Vec::from_iter(all.iter().filter_map(|fs| fs.losses().report().err()));

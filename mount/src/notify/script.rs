@@ -39,7 +39,7 @@ pub enum EventKind {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum ScriptedReply {
     Held(Stat),
     Placeholder { stat: Stat, generation: u64 },
 }
@@ -56,12 +56,12 @@ pub struct Script {
 struct Step {
     place: Place,
     held: Option<u64>,
-    shown: Shown,
+    result: LookupResult,
     is_seen: bool,
 }
 
 #[derive(Clone, Copy)]
-enum Shown {
+enum LookupResult {
     Held,
     Absent,
     Placeholder,
@@ -75,30 +75,30 @@ impl Script {
         let is_outdated = held.is_some_and(|held| Some(held.ino) == event.outdated);
         let (is_free, is_file) = (held.is_none() || is_outdated, held.is_some_and(|held| held.kind == FileKind::File));
         let (dir, file) = (Some(FileKind::Dir), Some(FileKind::File));
-        let (operation, shown, placeholder) = match &event.kind {
-            EventKind::Create(FileKind::Dir) if is_free => (Operation::Mkdir, Shown::Absent, dir),
-            EventKind::Create(_) if is_free => (Operation::Mknod, Shown::Absent, file),
-            EventKind::DeleteSelf if is_outdated => (Operation::Rmdir, Shown::Held, None),
+        let (operation, result, placeholder) = match &event.kind {
+            EventKind::Create(FileKind::Dir) if is_free => (Operation::Mkdir, LookupResult::Absent, dir),
+            EventKind::Create(_) if is_free => (Operation::Mknod, LookupResult::Absent, file),
+            EventKind::DeleteSelf if is_outdated => (Operation::Rmdir, LookupResult::Held, None),
             EventKind::Delete(FileKind::Dir) | EventKind::DeleteSelf if is_free => {
-                (Operation::Rmdir, Shown::Placeholder, dir)
+                (Operation::Rmdir, LookupResult::Placeholder, dir)
             }
-            EventKind::Delete(_) if is_free => (Operation::Unlink, Shown::Placeholder, file),
+            EventKind::Delete(_) if is_free => (Operation::Unlink, LookupResult::Placeholder, file),
             EventKind::MoveTo(to) if is_outdated && names.get(to.0, &to.1).is_none() => {
-                (Operation::Rename(self.reach(to, Shown::Absent, names)?), Shown::Held, None)
+                (Operation::Rename(self.add_path(to, LookupResult::Absent, names)?), LookupResult::Held, None)
             }
-            EventKind::Close if is_file => (Operation::Write, Shown::Held, None),
-            EventKind::Close if is_free => (Operation::Write, Shown::Placeholder, file),
+            EventKind::Close if is_file => (Operation::Write, LookupResult::Held, None),
+            EventKind::Close if is_free => (Operation::Write, LookupResult::Placeholder, file),
             EventKind::ClosePlaceholder(kind) if is_free || is_file => {
-                (Operation::Write, Shown::Placeholder, Some(*kind))
+                (Operation::Write, LookupResult::Placeholder, Some(*kind))
             }
-            EventKind::Touch => (Operation::Touch, Shown::Held, None),
+            EventKind::Touch => (Operation::Touch, LookupResult::Held, None),
             _ => return None,
         };
         self.placeholder = placeholder;
-        Some(Call { operation, target: self.reach(&event.place, shown, names)? })
+        Some(Call { operation, target: self.add_path(&event.place, result, names)? })
     }
 
-    pub fn lookup(&mut self, dir: u64, name: &[u8], names: &mut KernelNames) -> Result<Answer, Errno> {
+    pub fn lookup(&mut self, dir: u64, name: &[u8], names: &mut KernelNames) -> Result<ScriptedReply, Errno> {
         if name == PROBE_NAME && self.dirs.contains(&dir) {
             return Err(PROBE_ERRNO);
         }
@@ -106,19 +106,19 @@ impl Script {
         let step = self.step(dir, name).filter(|step| step.held == held.as_ref().map(|held| held.ino));
         let step = step.ok_or(RACE_ERRNO)?;
         step.is_seen = true;
-        match (step.shown, held) {
-            (Shown::Held, Some(held)) => {
+        match (step.result, held) {
+            (LookupResult::Held, Some(held)) => {
                 names.add(dir, name, &held);
-                Ok(Answer::Held(held))
+                Ok(ScriptedReply::Held(held))
             }
-            (Shown::Placeholder, _) => self.placeholder(),
+            (LookupResult::Placeholder, _) => self.placeholder(),
             _ => Err(Errno::NOENT),
         }
     }
 
-    pub fn placeholder(&self) -> Result<Answer, Errno> {
+    pub fn placeholder(&self) -> Result<ScriptedReply, Errno> {
         let stat = placeholder(self.serial, self.placeholder.ok_or(RACE_ERRNO)?);
-        Ok(Answer::Placeholder { stat, generation: self.serial })
+        Ok(ScriptedReply::Placeholder { stat, generation: self.serial })
     }
 
     /// The kernel may change an entry only if it has that entry from this script.
@@ -130,12 +130,14 @@ impl Script {
         self.steps.iter_mut().find(|step| step.place.0 == dir && step.place.1 == name)
     }
 
-    fn reach(&mut self, place: &Place, shown: Shown, names: &KernelNames) -> Option<Target> {
+    fn add_path(&mut self, place: &Place, result: LookupResult, names: &KernelNames) -> Option<Target> {
         let path = names.path(place.0)?;
         let dir = Vec::from_iter(path.iter().map(|(_, name)| &name[..])).join(&b'/').into();
-        for (place, shown) in path.into_iter().map(|above| (above, Shown::Held)).chain([(place.clone(), shown)]) {
+        for (place, result) in
+            path.into_iter().map(|above| (above, LookupResult::Held)).chain([(place.clone(), result)])
+        {
             let held = names.get(place.0, &place.1).map(|held| held.ino);
-            self.steps.push(Step { place, held, shown, is_seen: false });
+            self.steps.push(Step { place, held, result, is_seen: false });
         }
         self.dirs.push(place.0);
         Some(Target { dir, name: place.1.clone() })
@@ -193,7 +195,7 @@ mod tests {
         let (names, mut script) = (&mut nested(), Script::default());
         let event = Event { kind: EventKind::Create(FileKind::Dir), place: (2, "new".into()), outdated: None };
         script.prepare(&event, names).unwrap();
-        assert_eq!(script.lookup(ROOT, b"a", names), Ok(Answer::Held(dir(2))));
+        assert_eq!(script.lookup(ROOT, b"a", names), Ok(ScriptedReply::Held(dir(2))));
         assert_eq!(script.lookup(ROOT, PROBE_NAME, names), Err(RACE_ERRNO));
         assert_eq!(script.lookup(2, PROBE_NAME, names), Err(PROBE_ERRNO));
         names.add(2, b"new", &dir(4));

@@ -31,12 +31,13 @@ pub(super) async fn complete(client: &Client, changes: &mut [Change]) -> Result<
 
 /// An inode's directory and name, unless it is gone or has names in several directories.
 async fn locate(client: &Client, ino: Ino) -> Result<Option<(Ino, Name)>, CallError> {
-    let Some(Outcome::Entry(Attr { parent: Some(dir), .. })) = view(client, View::Getattr { ino }).await? else {
+    let Some(Outcome::Entry(Attr { parent: Some(dir), .. })) = read_metadata(client, View::Getattr { ino }).await?
+    else {
         return Ok(None);
     };
     let mut after = None;
     loop {
-        let page = view(client, View::Readdir { dir, after, limit: PAGE_ENTRIES }).await?;
+        let page = read_metadata(client, View::Readdir { dir, after, limit: PAGE_ENTRIES }).await?;
         let Some(Outcome::Listing(Listing { entries, end, .. })) = page else { return Ok(None) };
         after = entries.last().map(Listed::cursor);
         let entry = entries.into_iter().find(|entry| entry.attr.ino == ino);
@@ -46,7 +47,7 @@ async fn locate(client: &Client, ino: Ino) -> Result<Option<(Ino, Name)>, CallEr
     }
 }
 
-async fn view(client: &Client, view: View) -> Result<Option<Outcome>, CallError> {
+async fn read_metadata(client: &Client, view: View) -> Result<Option<Outcome>, CallError> {
     match client.call(Op::View(view), Bytes::new(), &client.patience()).await {
         Err(CallError::Refused { .. }) => Ok(None),
         reply => Ok(Some(reply?.outcome)),

@@ -24,7 +24,7 @@ pub(super) struct Names {
 }
 
 impl Names {
-    pub fn learn(&mut self, links: &Links) {
+    pub fn add_links(&mut self, links: &Links) {
         for (ino, dir, name) in links.iter() {
             if self.recorded.insert(ino, (dir, name.clone())).is_none() {
                 self.current.insert((dir, name), ino);
@@ -36,7 +36,7 @@ impl Names {
         self.current.values().copied().collect()
     }
 
-    pub fn follow(&mut self, op: &Op) {
+    pub fn apply(&mut self, op: &Op) {
         match op {
             Op::Upload(Upload::Create { dir, name, new }) => {
                 self.recorded.extend(new.ino.map(|ino| (ino, (*dir, name.clone()))));
@@ -76,17 +76,17 @@ impl Tree<'_> {
 
     /// Where this directory is; it is made if need be, with those above it.
     pub fn dir(&mut self, ino: Ino) -> anyhow::Result<PathBuf> {
-        let (mut unmade, mut next) = (Vec::new(), Some(ino));
+        let (mut missing, mut next) = (Vec::new(), Some(ino));
         // Where only some of its renames were set aside, a directory may seem to be within itself.
-        while let Some(dir) = next.filter(|dir| self.made(*dir).is_none() && !unmade.contains(dir)) {
-            unmade.push(dir);
+        while let Some(dir) = next.filter(|dir| self.created_path(*dir).is_none() && !missing.contains(dir)) {
+            missing.push(dir);
             next = self.names.get(&dir).map(|(above, _)| *above);
         }
-        for dir in unmade.into_iter().rev() {
-            let path = self.place(dir, |path| DirBuilder::new().mode(0o700).create(path))?;
+        for dir in missing.into_iter().rev() {
+            let path = self.create_with_fallback(dir, |path| DirBuilder::new().mode(0o700).create(path))?;
             self.dirs.insert(dir, path);
         }
-        Ok(self.made(ino).unwrap_or(self.top).to_owned())
+        Ok(self.created_path(ino).unwrap_or(self.top).to_owned())
     }
 
     /// Has something made where it belongs. `make` must fail on a name that is taken.
@@ -94,29 +94,30 @@ impl Tree<'_> {
         if let Some((dir, _)) = self.names.get(&ino) {
             self.dir(*dir)?;
         }
-        self.place(ino, make)
+        self.create_with_fallback(ino, make)
     }
 
-    fn made(&self, dir: Ino) -> Option<&Path> {
+    fn created_path(&self, dir: Ino) -> Option<&Path> {
         if dir == Ino::root(dir.namespace()) { Some(self.top) } else { self.dirs.get(&dir).map(PathBuf::as_path) }
     }
 
     /// This disk may not take a name, or no suffix behind it, or no path so long.
-    fn place(&self, ino: Ino, make: impl Fn(&Path) -> io::Result<()>) -> anyhow::Result<PathBuf> {
+    fn create_with_fallback(&self, ino: Ino, make: impl Fn(&Path) -> io::Result<()>) -> anyhow::Result<PathBuf> {
         let number = OsString::from(format!("inode-{}", ino.0));
         if let Some((dir, name)) = self.names.get(&ino) {
-            let dir = self.made(*dir).unwrap_or(self.top);
-            let named = anew(dir, OsStr::from_bytes(name.as_bytes()), &make);
-            if let Ok(path) = named.or_else(|_| anew(dir, &number, &make)) {
+            let dir = self.created_path(*dir).unwrap_or(self.top);
+            let named = create_unique(dir, OsStr::from_bytes(name.as_bytes()), &make);
+            if let Ok(path) = named.or_else(|_| create_unique(dir, &number, &make)) {
                 return Ok(path);
             }
         }
-        anew(self.top, &number, &make).with_context(|| format!("cannot create {}", self.top.join(&number).display()))
+        create_unique(self.top, &number, &make)
+            .with_context(|| format!("cannot create {}", self.top.join(&number).display()))
     }
 }
 
 /// Makes `name`, or else the first of `name.2`, `name.3` and so on that is free.
-fn anew(dir: &Path, name: &OsStr, make: impl Fn(&Path) -> io::Result<()>) -> io::Result<PathBuf> {
+fn create_unique(dir: &Path, name: &OsStr, make: impl Fn(&Path) -> io::Result<()>) -> io::Result<PathBuf> {
     let mut another = 1;
     loop {
         let mut name = name.to_owned();
@@ -137,7 +138,7 @@ mod tests {
     use proto::message::{FileKind, NewInode, Owner};
 
     #[test]
-    fn files_are_called_as_they_were_last() {
+    fn files_get_their_latest_names() {
         let (dir, ino) = (Ino(1), Ino(2));
         let name = |name: &str| Name::new(name.as_bytes()).expect("a name");
         let new = NewInode {
@@ -155,11 +156,11 @@ mod tests {
             Op::Upload(Upload::Rename { from_dir: dir, from: name(from), to_dir: dir, to: name(to), how })
         };
         let mut names = Names::default();
-        names.follow(&Op::Upload(Upload::Create { dir, name: name("unfinished"), new }));
-        names.follow(&rename("unfinished", "draft", RenameHow::Replace));
-        names.follow(&rename("report", "draft", RenameHow::Exchange));
+        names.apply(&Op::Upload(Upload::Create { dir, name: name("unfinished"), new }));
+        names.apply(&rename("unfinished", "draft", RenameHow::Replace));
+        names.apply(&rename("report", "draft", RenameHow::Exchange));
         assert_eq!(names.current, BTreeMap::from([((dir, name("report")), ino)]));
-        names.follow(&Op::Delete(Delete::Unlink { dir, name: name("report") }));
+        names.apply(&Op::Delete(Delete::Unlink { dir, name: name("report") }));
         assert!(names.current.is_empty());
     }
 }

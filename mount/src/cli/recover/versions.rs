@@ -12,7 +12,7 @@ use std::path::Path;
 
 /// How much of a file is known.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Known {
+enum Coverage {
     /// All since it was made or emptied.
     Whole,
     Ranges,
@@ -22,44 +22,46 @@ enum Known {
 
 /// What becomes one local file.
 pub(super) struct Version<'a> {
-    known: Known,
+    coverage: Coverage,
     /// It begins with the making of the file.
-    pub is_made: bool,
+    pub starts_with_create: bool,
     /// The file was emptied afterwards.
     is_earlier: bool,
     changes: Vec<&'a Change>,
 }
 
 /// Those of each file, the oldest first, but for those that have nothing to tell.
-pub(super) fn of(changes: &[Change]) -> BTreeMap<Ino, Vec<Version<'_>>> {
+pub(super) fn by_file(changes: &[Change]) -> BTreeMap<Ino, Vec<Version<'_>>> {
     let mut files: BTreeMap<Ino, Vec<Version>> = BTreeMap::new();
     for change in changes {
         let Op::Upload(upload) = &change.op else { continue };
-        let (ino, known) = match upload {
+        let (ino, coverage) = match upload {
             Upload::Create { new: NewInode { kind: FileKind::File, ino: Some(ino), .. }, .. }
-            | Upload::Setattr { ino, change: AttrChange { size: Some(0), .. } } => (ino, Known::Whole),
-            Upload::Write { ino, at: WriteAt::End, .. } => (ino, Known::Appended),
+            | Upload::Setattr { ino, change: AttrChange { size: Some(0), .. } } => (ino, Coverage::Whole),
+            Upload::Write { ino, at: WriteAt::End, .. } => (ino, Coverage::Appended),
             Upload::Write { ino, .. }
             | Upload::Setattr { ino, change: AttrChange { size: Some(_), .. } }
             | Upload::Fallocate { ino, .. }
-            | Upload::Clone { to: ino, .. } => (ino, Known::Ranges),
+            | Upload::Clone { to: ino, .. } => (ino, Coverage::Ranges),
             _ => continue,
         };
         let versions = files.entry(*ino).or_default();
-        if known == Known::Whole {
+        if coverage == Coverage::Whole {
             versions.iter_mut().for_each(|version| version.is_earlier = true);
         }
-        let goes_on = |version: &&mut Version| !version.is_earlier && [Known::Whole, known].contains(&version.known);
-        match versions.iter_mut().rfind(goes_on) {
+        let continues =
+            |version: &&mut Version| !version.is_earlier && [Coverage::Whole, coverage].contains(&version.coverage);
+        match versions.iter_mut().rfind(continues) {
             Some(version) => version.changes.push(change),
             None => {
-                let is_made = matches!(upload, Upload::Create { .. });
-                versions.push(Version { known, is_made, is_earlier: false, changes: vec![change] });
+                let starts_with_create = matches!(upload, Upload::Create { .. });
+                versions.push(Version { coverage, starts_with_create, is_earlier: false, changes: vec![change] });
             }
         }
     }
     for versions in files.values_mut() {
-        versions.retain(|version| version.has_content() || (version.known == Known::Whole && !version.is_earlier));
+        versions
+            .retain(|version| version.has_content() || (version.coverage == Coverage::Whole && !version.is_earlier));
     }
     files
 }
@@ -71,35 +73,35 @@ impl Version<'_> {
 
     /// What to say behind its name, so that nobody takes it for more than it is.
     pub fn remark(&self) -> &'static str {
-        match (self.known, self.is_earlier) {
-            (Known::Whole, false) => "",
-            (Known::Whole, true) => ": an earlier version",
-            (Known::Ranges, false) => ": only the ranges that were changed, with zeros for the rest",
-            (Known::Ranges, true) => {
+        match (self.coverage, self.is_earlier) {
+            (Coverage::Whole, false) => "",
+            (Coverage::Whole, true) => ": an earlier version",
+            (Coverage::Ranges, false) => ": only the ranges that were changed, with zeros for the rest",
+            (Coverage::Ranges, true) => {
                 ": only the ranges that were changed in an earlier version, with zeros for the rest"
             }
-            (Known::Appended, false) => ": only the appended data",
-            (Known::Appended, true) => ": only the data appended to an earlier version",
+            (Coverage::Appended, false) => ": only the appended data",
+            (Coverage::Appended, true) => ": only the data appended to an earlier version",
         }
     }
 
     /// Writes it into an empty file. Gives how many pieces that lacks, each of which has been told.
     pub fn write(&self, path: &Path, keys: &ContentKeys) -> anyhow::Result<usize> {
         let (file, mut missing) = (OpenOptions::new().write(true).open(path)?, 0);
-        let mut lacks = |what: std::fmt::Arguments| {
+        let mut report_missing = |what: std::fmt::Arguments| {
             missing += 1;
             proto::errln!("kfs: {} lacks {what}", path.display());
         };
         for change in &self.changes {
             match &change.op {
                 Op::Upload(Upload::Write { at, pieces, .. }) => {
-                    let mut aside = change.open(keys)?;
+                    let mut conflict = change.open(keys)?;
                     let from = if *at == WriteAt::End { file.metadata()?.len() } else { 0 };
                     for piece in pieces {
                         let offset = from + piece.offset;
-                        match aside.content(piece, keys) {
+                        match conflict.content(piece, keys) {
                             Ok(content) => file.write_all_at(&content, offset)?,
-                            Err(error) => lacks(format_args!("{} bytes at {offset}: {error}", piece.len)),
+                            Err(error) => report_missing(format_args!("{} bytes at {offset}: {error}", piece.len)),
                         }
                     }
                 }
@@ -111,14 +113,17 @@ impl Version<'_> {
                     if how.clears()
                         && let Err(error) = fallocate(&file, hole, *offset, *len)
                     {
-                        lacks(format_args!("a hole of {len} bytes at {offset}: {error}"));
+                        report_missing(format_args!("a hole of {len} bytes at {offset}: {error}"));
                     }
                     if how.extends() {
                         file.set_len(file.metadata()?.len().max(offset.saturating_add(*len)))?;
                     }
                 }
                 Op::Upload(Upload::Clone { from, to_offset, .. }) => {
-                    lacks(format_args!("up to {} bytes at {to_offset}, copied from inode {}", from.len, from.ino.0));
+                    report_missing(format_args!(
+                        "up to {} bytes at {to_offset}, copied from inode {}",
+                        from.len, from.ino.0
+                    ));
                 }
                 _ => {}
             }

@@ -17,32 +17,32 @@ type Done = Box<dyn FnOnce() + Send>;
 /// What waits; each recall is taken once, and what it concerns is bounded where it was noted.
 type Recalls = VecDeque<(KernelForget, Done)>;
 
-pub(super) type Forgetter = Worker<Recalls>;
+pub(super) type EntryInvalidator = Worker<Recalls>;
 
 /// The queue's end that [`kfs_fs::Fs`] writes to.
-pub(super) struct KernelNames(Tasks<Recalls>);
+pub(super) struct EntryQueue(Tasks<Recalls>);
 
-impl KernelNames {
+impl EntryQueue {
     pub fn forget(&self, forget: KernelForget, done: Done) {
         self.0.add(|recalls| recalls.push_back((forget, done)));
     }
 }
 
-pub(super) fn start(notifier: Notifier) -> io::Result<(Forgetter, KernelNames)> {
+pub(super) fn start(notifier: Notifier) -> io::Result<(EntryInvalidator, EntryQueue)> {
     let (worker, tasks) = Worker::start("kfs-forget", Recalls::pop_front, move |(forget, done)| {
         for ino in forget.inodes {
             // Attributes alone: what is negative names no pages.
-            told(notifier.inval_inode(INodeNo(ino), -1, 0), ino);
+            log_failure(notifier.inval_inode(INodeNo(ino), -1, 0), ino);
         }
         for (dir, name) in forget.names {
-            told(notifier.expire_entry(INodeNo(dir), OsStr::from_bytes(name.as_bytes())), dir);
+            log_failure(notifier.expire_entry(INodeNo(dir), OsStr::from_bytes(name.as_bytes())), dir);
         }
         done();
     })?;
-    Ok((worker, KernelNames(tasks)))
+    Ok((worker, EntryQueue(tasks)))
 }
 
-fn told(result: io::Result<()>, ino: u64) {
+fn log_failure(result: io::Result<()>, ino: u64) {
     match result {
         // The kernel does not have it.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
