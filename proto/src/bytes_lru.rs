@@ -1,11 +1,11 @@
-//! A least-recently-used map bounded in bytes, not in entries: caches are made of it, so that
-//! none grows with the size of what is stored.
+//! A least-recently-used map with a limit in bytes, so that a cache's memory does not depend on the size of its
+//! entries.
 
 use lru::LruCache;
 use std::borrow::Borrow;
 use std::hash::Hash;
 
-/// Entries whose bytes, as told at insertion, sum up to at most `limit`.
+/// An LRU map whose entries take at most `limit` bytes together. The caller gives each entry's size.
 pub struct BytesLru<K: Hash + Eq, V> {
     map: LruCache<K, Entry<V>>,
     bytes: usize,
@@ -22,7 +22,7 @@ impl<K: Hash + Eq, V> BytesLru<K, V> {
         BytesLru { map: LruCache::unbounded(), bytes: 0, limit }
     }
 
-    /// What all entries together take, in bytes.
+    /// The total size of all entries.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -31,7 +31,7 @@ impl<K: Hash + Eq, V> BytesLru<K, V> {
         self.limit
     }
 
-    /// The value, which becomes the most recently used.
+    /// Returns the value and marks it as the most recently used.
     pub fn get<Q: Hash + Eq + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
     where
         K: Borrow<Q>,
@@ -39,7 +39,7 @@ impl<K: Hash + Eq, V> BytesLru<K, V> {
         self.map.get_mut(key).map(|e| &mut e.value)
     }
 
-    /// The value, without using it.
+    /// Returns the value without changing the eviction order.
     pub fn peek<Q: Hash + Eq + ?Sized>(&self, key: &Q) -> Option<&V>
     where
         K: Borrow<Q>,
@@ -47,7 +47,7 @@ impl<K: Hash + Eq, V> BytesLru<K, V> {
         self.map.peek(key).map(|e| &e.value)
     }
 
-    /// Whether it is there, without using it.
+    /// Whether the key is present. Does not change the eviction order.
     pub fn contains<Q: Hash + Eq + ?Sized>(&self, key: &Q) -> bool
     where
         K: Borrow<Q>,
@@ -55,8 +55,8 @@ impl<K: Hash + Eq, V> BytesLru<K, V> {
         self.map.contains(key)
     }
 
-    /// Puts a value of that many bytes in, then drops the least recently used
-    /// until all fit; one larger than the limit does not stay.
+    /// Inserts a value of size `bytes`, then evicts the least recently used entries until the rest fit. A value above
+    /// the limit empties the map.
     pub fn insert(&mut self, key: K, value: V, bytes: usize) {
         if let Some(old) = self.map.put(key, Entry { value, bytes }) {
             self.bytes -= old.bytes;
@@ -65,7 +65,7 @@ impl<K: Hash + Eq, V> BytesLru<K, V> {
         self.shrink();
     }
 
-    /// Says that the value under `key` takes that many bytes now.
+    /// Updates the size of the entry under `key`, and evicts entries if the map exceeds its limit.
     pub fn resize<Q: Hash + Eq + ?Sized>(&mut self, key: &Q, bytes: usize)
     where
         K: Borrow<Q>,

@@ -1,14 +1,11 @@
-//! Content: how a client seals it, how a chunk is named, how its key travels.
+//! Encrypts file content, names chunks and wraps their keys.
 //!
-//! Content is compressed if that helps, then sealed once, by the client that
-//! wrote it, under a key used for nothing else; it stays sealed in Kafka, on
-//! the server's disk and in disk caches. Its key travels wrapped in each extent
-//! that quotes it ([`WrappedKey`]), so content is cloned and re-keyed without
-//! being touched. Small values (xattrs, symlink targets) are sealed directly
-//! under the namespace's key ([`SealedValue`]).
+//! The writing client compresses content if that helps, and encrypts it once under a single-use key. The content stays
+//! encrypted in Kafka, on the server's disk and in disk caches. Each extent that references a chunk carries its key
+//! ([`WrappedKey`]), so cloning and key rotation do not rewrite content. Small values (xattrs, symlink targets) are
+//! encrypted directly under the namespace's key ([`SealedValue`]).
 //!
-//! Nothing is decompressed before it is authentic, and nothing is allocated for
-//! more than [`CHUNK_BYTES`].
+//! Content is authenticated before it is decompressed, and never decompresses to more than [`CHUNK_BYTES`].
 
 mod blocks;
 mod excerpt;
@@ -35,29 +32,28 @@ use std::fmt;
 use std::sync::LazyLock;
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
-/// The most plain content in one chunk, in bytes.
+/// The maximum plaintext size of a chunk.
 pub const CHUNK_BYTES: usize = 512 * 1024;
 
-/// The most plain content that travels inside the request itself, in bytes. What is larger is uploaded first, and what
-/// follows on its file waits for that.
+/// The maximum plaintext size of content that is sent inside its request. Larger content is uploaded first, and later
+/// changes to the file wait for that upload.
 pub const INLINE_BYTES: usize = 256 * 1024;
 
-/// What sealing adds at most: the format byte and the tag.
+/// The maximum overhead of encryption: the format byte and the tag.
 pub const SEALED_OVERHEAD_BYTES: usize = 1 + TAG_BYTES;
 
-/// The largest sealed content, in bytes.
+/// The maximum size of an encrypted chunk.
 pub const SEALED_MAX_BYTES: usize = CHUNK_BYTES + SEALED_OVERHEAD_BYTES;
 
-/// The smallest sealed content, in bytes: that of no content at all.
+/// The size of an encrypted empty chunk.
 pub const SEALED_MIN_BYTES: usize = SEALED_OVERHEAD_BYTES;
 
 const _: () = assert!(SEALED_MAX_BYTES + 1024 < MAX_RECORD_BYTES);
 
-/// A piece of sealed content: where in the log it lies, who put it there, and
-/// the BLAKE3 of its sealed bytes. It can be quoted by whoever knows the name,
-/// and nothing else can be passed off as it.
+/// Identifies an encrypted chunk by its log position, its uploader and its BLAKE3 hash. Extents reference a chunk by
+/// this name, and the hash prevents substitution.
 ///
-/// Written as [`ChunkName::BYTES`] bytes that sort like the names themselves.
+/// The encoding has [`ChunkName::BYTES`] bytes and sorts in the same order as the names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(
     try_from = "serde_bytes::ByteArray<{ ChunkName::BYTES }>",
@@ -69,16 +65,16 @@ pub struct ChunkName {
     pub epoch: Epoch,
     pub partition: u32,
     pub offset: u64,
-    /// Tells apart what came in one record: as in a [`Position`], its frame, and below that the piece within
-    /// the frame's payload. 0 in `chunks`.
+    /// Distinguishes the inline chunks of one record. As in a [`Position`], the high bits are the frame; the low bits
+    /// are the piece within its payload. 0 in the `chunks` topic.
     pub index: u32,
-    /// Who uploaded it.
+    /// The session that uploaded the chunk.
     pub session: SessionId,
     /// BLAKE3 of the sealed content.
     pub hash: [u8; 32],
 }
 
-/// Bytes that are no chunk's name.
+/// The bytes do not encode a [`ChunkName`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid chunk name: the topic {topic} holds no content")]
 pub struct ChunkNameError {
@@ -86,13 +82,14 @@ pub struct ChunkNameError {
 }
 
 impl ChunkName {
-    /// The name of a piece of content that came in the payload of the request that stands there.
+    /// The name of inline content: piece number `piece` in the payload of the request at position `request`.
     pub fn inline(request: Position, piece: u32, session: SessionId, hash: [u8; 32]) -> ChunkName {
         let Position { epoch, partition, offset, index } = request;
         ChunkName { topic: Topic::Requests, epoch, partition, offset, index: index + piece, session, hash }
     }
 
-    /// Topic 1, epoch 4, partition 4, offset 8, index 4, session 16, hash 32; numbers big-endian.
+    /// The encoded size. Bytes per field: topic 1, epoch 4, partition 4, offset 8, index 4, session 16, hash 32.
+    /// Numbers are big-endian.
     pub const BYTES: usize = 1 + 4 + 4 + 8 + 4 + 16 + 32;
 
     pub fn to_bytes(self) -> [u8; ChunkName::BYTES] {
@@ -125,7 +122,7 @@ impl ChunkName {
         })
     }
 
-    /// The position that the name begins with. Only within one topic does it order anything.
+    /// The chunk's log position. Positions are comparable only within one topic.
     pub fn position(&self) -> Position {
         Position { epoch: self.epoch, partition: self.partition, offset: self.offset, index: self.index }
     }
@@ -150,7 +147,7 @@ impl fmt::Display for ChunkName {
     }
 }
 
-/// The key of one piece of content. Used once, then only to open or compare.
+/// The key of one chunk. It encrypts once, and afterwards only decrypts or compares content.
 #[derive(Clone, Zeroize, ZeroizeOnDrop)]
 pub struct ContentKey([u8; 32]);
 
@@ -160,14 +157,14 @@ impl fmt::Debug for ContentKey {
     }
 }
 
-/// Why content or its key cannot be opened, or is not sealed.
+/// Why content or its key cannot be encrypted or decrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ContentError {
     #[error("{bytes} bytes exceed the chunk size limit of {CHUNK_BYTES}")]
     TooLarge { bytes: usize },
     #[error("the content failed authentication: it is damaged, was replaced, or uses another key")]
     Forged,
-    /// Authentic, but not content: its writer is broken, or of another version.
+    /// Authentic but not decodable: the writer is faulty or has another version.
     #[error("the content is authentic but malformed: {reason}")]
     Malformed { reason: &'static str },
     #[error("encrypted under namespace key epoch {needed}, but the available key is for epoch {have}")]
@@ -181,11 +178,11 @@ const FORMAT_ZSTD: u8 = 1;
 const ZSTD_PREFIX_BYTES: usize = 1 + 4;
 const ZSTD_LEVEL: i32 = 1;
 
-/// Compressing this much tells cheaply whether compressing all of it is worth it.
+/// The size of the sample that is compressed first, to skip incompressible content cheaply.
 const SAMPLE_BYTES: usize = 16 * 1024;
 
-/// Every nonce of content. AES-GCM needs each pair of key and nonce to be used
-/// once; the key is random and seals a single text, so the nonce may be fixed.
+/// The nonce of all content. AES-GCM forbids reusing a pair of key and nonce. Each key is random and encrypts a single
+/// message, so the nonce can be fixed.
 const CONTENT_NONCE: [u8; 12] = [0; 12];
 
 /// Seals at most [`CHUNK_BYTES`] of content under a fresh key, compressed if that saves a sixteenth.
@@ -213,7 +210,7 @@ fn seal_with(key: &ContentKey, plain: &[u8]) -> Vec<u8> {
     sealed.expect("the cipher takes any text of a chunk's size")
 }
 
-/// Opens content; the result has at most [`CHUNK_BYTES`].
+/// Decrypts and decompresses a chunk. The result has at most [`CHUNK_BYTES`].
 pub fn open_content(key: &ContentKey, sealed: &[u8]) -> Result<Bytes, ContentError> {
     if sealed.len() > SEALED_MAX_BYTES {
         return Err(ContentError::TooLarge { bytes: sealed.len() });
@@ -227,10 +224,10 @@ pub fn open_content(key: &ContentKey, sealed: &[u8]) -> Result<Bytes, ContentErr
     }
 }
 
-// AES-256-GCM by OpenSSL, which the Kafka client brings along: five times as fast
-// as the pure-Rust one on content of this size.
+// Content uses the AES-256-GCM of OpenSSL, which the Kafka client already links. On chunks it is five times as fast as
+// the pure-Rust implementation.
 
-/// Looked up once: otherwise OpenSSL does that for each key, which takes longer than sealing 4 KiB.
+/// The cipher is fetched once. OpenSSL would otherwise look it up for each key, which is slower than encrypting 4 KiB.
 static AES_GCM: LazyLock<Cipher> =
     LazyLock::new(|| Cipher::fetch(None, "AES-256-GCM", None).expect("the OpenSSL that is built in has it"));
 
@@ -267,7 +264,7 @@ fn append_output(cipher: &mut CipherCtx, input: &[u8], output: &mut Vec<u8>) -> 
 }
 
 thread_local! {
-    // A context costs more to make than a small chunk to compress.
+    // Reused, because creating a zstd context costs more than compressing a small chunk.
     static COMPRESSOR: RefCell<zstd::bulk::Compressor<'static>> =
         RefCell::new(zstd::bulk::Compressor::new(ZSTD_LEVEL).expect("only a lack of memory prevents it"));
     static DECOMPRESSOR: RefCell<zstd::bulk::Decompressor<'static>> =
@@ -277,7 +274,7 @@ thread_local! {
 /// The compressed plaintext with its prefix, or `None` if
 /// that would save less than a sixteenth.
 fn compressed(plain: &[u8]) -> Option<Vec<u8>> {
-    // Where compressed data must fit to be worth it; compression stops when it does not.
+    // The largest output that is worth keeping. zstd stops when its output buffer is full.
     let max_output = |bytes: usize| (bytes - bytes / 16).saturating_sub(ZSTD_PREFIX_BYTES);
     COMPRESSOR.with_borrow_mut(|zstd| {
         if plain.len() > 2 * SAMPLE_BYTES {
@@ -300,7 +297,7 @@ fn compressed(plain: &[u8]) -> Option<Vec<u8>> {
     })
 }
 
-/// The content of an authentic plaintext in the zstd format.
+/// Decompresses an authenticated plaintext that starts with [`FORMAT_ZSTD`].
 fn decompressed(text: &[u8]) -> Result<Vec<u8>, ContentError> {
     let (prefix, frame) = text
         .split_first_chunk::<ZSTD_PREFIX_BYTES>()
@@ -317,11 +314,11 @@ fn decompressed(text: &[u8]) -> Result<Vec<u8>, ContentError> {
     }
 }
 
-/// A [`ContentKey`] under one key epoch of a namespace.
+/// A [`ContentKey`], encrypted under one key generation of a namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct WrappedKey {
     pub key_epoch: u32,
-    /// Nonce 24, key 32, tag 16.
+    /// The nonce (24 bytes), the encrypted key (32) and the tag (16).
     #[serde(with = "serde_bytes")]
     pub wrapped: [u8; WrappedKey::BYTES],
 }
@@ -331,8 +328,8 @@ impl WrappedKey {
 
     const PURPOSE: &str = "kfs content key v1";
 
-    /// Wraps a content's key for extents of this namespace. Bound to the sealed
-    /// content's BLAKE3, so it cannot be moved to other content.
+    /// Encrypts a chunk's key for extents of this namespace. The result is bound to the chunk's hash, so it cannot be
+    /// used for another chunk.
     pub fn wrap(under: &NamespaceKey, namespace: NamespaceId, hash: &[u8; 32], key: &ContentKey) -> WrappedKey {
         let data = WrappedKey::associated_data(namespace, under.epoch, hash);
         let wrapped = seal_blob(&under.wrapping_key(), WrappedKey::PURPOSE, &data, &key.0);
@@ -342,7 +339,7 @@ impl WrappedKey {
         }
     }
 
-    /// The content's key; `under` must be of [`WrappedKey::key_epoch`].
+    /// Decrypts the chunk's key. `under` must have the generation [`WrappedKey::key_epoch`].
     pub fn unwrap(
         &self,
         under: &NamespaceKey,
@@ -365,7 +362,7 @@ impl WrappedKey {
     }
 }
 
-/// What a [`SealedValue`] is, so that one cannot be passed off as another.
+/// The kind of a [`SealedValue`]. It is authenticated, so a value cannot be presented as another kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValuePurpose {
     Xattr,
@@ -381,17 +378,17 @@ impl ValuePurpose {
     }
 }
 
-/// A small value sealed directly under a key epoch of a namespace.
+/// A small value, encrypted directly under one key generation of a namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SealedValue {
     pub key_epoch: u32,
-    /// Nonce 24, value, tag 16.
+    /// The nonce (24 bytes), the encrypted value and the tag (16 bytes).
     #[serde(with = "serde_bytes")]
     pub sealed: Vec<u8>,
 }
 
 impl SealedValue {
-    /// What sealing adds to a value, in bytes.
+    /// The size that encryption adds to a value.
     pub const OVERHEAD_BYTES: usize = BLOB_OVERHEAD_BYTES;
 
     pub fn seal(under: &NamespaceKey, namespace: NamespaceId, purpose: ValuePurpose, plain: &[u8]) -> SealedValue {
@@ -399,7 +396,7 @@ impl SealedValue {
         SealedValue { key_epoch: under.epoch, sealed: seal_blob(&under.value_key(), purpose.name(), &data, plain) }
     }
 
-    /// The value; `under` must be of [`SealedValue::key_epoch`].
+    /// Decrypts the value. `under` must have the generation [`SealedValue::key_epoch`].
     pub fn open(
         &self,
         under: &NamespaceKey,
@@ -414,7 +411,7 @@ impl SealedValue {
         }
     }
 
-    /// The plain value's length in bytes; 0 for what is too short to be sealed.
+    /// The length of the plaintext, or 0 if the ciphertext is too short to be valid.
     pub fn plain_bytes(&self) -> usize {
         self.sealed.len().saturating_sub(SealedValue::OVERHEAD_BYTES)
     }
@@ -434,23 +431,22 @@ fn check_key_epoch(needed: u32, key: &NamespaceKey) -> Result<(), ContentError> 
     }
 }
 
-/// The body of a chunk's record: nothing yet, but with room for named fields.
+/// The body of a chunk's record. It is an empty struct so that later versions can add fields.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct ChunkBody {}
 
-/// Who uploads a chunk, and whereto.
+/// The session that uploads a chunk, and the chunk's destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Uploader {
     pub session: SessionId,
     pub namespace: NamespaceId,
     pub epoch: Epoch,
-    /// Of `chunks`: the namespace's.
+    /// The namespace's partition of the `chunks` topic.
     pub partition: u32,
 }
 
-/// The record that uploads sealed content to `chunks`. `chunk_key` is what
-/// [`ClusterKey::chunk_key`] gave for the session. The result's payload hash is
-/// the name's; the rest of the name is known when the record's offset is.
+/// Builds the record that uploads encrypted content to `chunks`. `chunk_key` is the session's
+/// [`ClusterKey::chunk_key`]. The chunk's name needs the payload hash and the offset that Kafka assigns.
 pub fn chunk_record(chunk_key: &Key, uploader: &Uploader, sealed: &[u8], hash: [u8; 32]) -> Result<Sealed, SealError> {
     let head = Head {
         kind: Kind::Chunk,
@@ -462,8 +458,8 @@ pub fn chunk_record(chunk_key: &Key, uploader: &Uploader, sealed: &[u8], hash: [
     seal_hashed(chunk_key, &head, &chunk_context(uploader.partition), &ChunkBody {}, sealed, hash)
 }
 
-/// Checks a record of `chunks` that stands in this partition, and gives the
-/// hash for its name. Needs no state: who may quote the chunk is decided later.
+/// Authenticates a record from this partition of `chunks`, and returns the hash for its name. Needs no state, because
+/// the state machine decides later who may reference the chunk.
 pub fn verify_chunk(frame: &Frame, cluster: &ClusterKey, partition: u32) -> Result<[u8; 32], SealError> {
     verify_chunk_blocks(frame, cluster, partition).map(|(hash, _)| hash)
 }

@@ -1,23 +1,22 @@
-//! Civil time, as a client or a server is given it.
+//! Wall-clock and monotonic time for clients and servers.
 //!
-//! Whoever wants to know what time it is asks the [`Clock`] of its configuration,
-//! so that a simulated machine can be wrong about it. Durations are measured by
-//! `tokio::time::Instant` and by [`monotonic_ms`].
+//! Code reads the wall clock through the [`Clock`] in its configuration, so that a simulation can skew it. Durations
+//! are measured with `tokio::time::Instant` or [`monotonic_ms`].
 
 use crate::ids::Time;
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Gives nanoseconds since 1970.
+/// Returns nanoseconds since 1970.
 type Source = Arc<dyn Fn() -> i128 + Send + Sync>;
 
-/// A clock of civil time; by default this machine's.
+/// A wall clock. The default is the system's.
 #[derive(Clone, Default)]
 pub struct Clock(Option<Source>);
 
 impl Clock {
-    /// A clock that shows what `source` says, in nanoseconds since 1970.
+    /// A clock that reads `source`, which returns nanoseconds since 1970.
     pub fn new(source: impl Fn() -> i128 + Send + Sync + 'static) -> Clock {
         Clock(Some(Arc::new(source)))
     }
@@ -30,8 +29,8 @@ impl Clock {
         }
     }
 
-    /// Nanoseconds since some moment before this one, as [`monotonic_ms`] counts: whoever sets the clock does not move
-    /// it. Of a given clock only what is below a millisecond is its own.
+    /// [`monotonic_ms`] in nanoseconds: setting the wall clock does not affect it. A custom source supplies only the
+    /// fraction of a millisecond.
     pub fn steady_nanos(&self) -> i128 {
         match &self.0 {
             Some(source) => i128::from(monotonic_ms()) * 1_000_000 + source().rem_euclid(1_000_000),
@@ -55,9 +54,8 @@ impl fmt::Debug for Clock {
     }
 }
 
-/// Milliseconds since some moment before this one: monotonic, and going on while
-/// the machine is suspended. A laptop that wakes up must not rely on what it was
-/// promised before.
+/// Monotonic milliseconds since an arbitrary start. Includes time spent suspended, so that a laptop does not trust
+/// expired leases when it wakes up.
 pub fn monotonic_ms() -> u64 {
     #[cfg(feature = "simulation")]
     if let Some(ms) = crate::virtual_world::monotonic_ms() {
@@ -66,7 +64,7 @@ pub fn monotonic_ms() -> u64 {
     boot_time().as_millis() as u64
 }
 
-/// Since the machine was started, also what it was suspended for.
+/// The time since boot, including time spent suspended.
 fn boot_time() -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is a valid timespec to write to, and the call does nothing else.

@@ -14,20 +14,20 @@ impl CipherSuite for Suite {
     type Ksf = Argon2<'static>;
 }
 
-/// Which of a user's credentials: a user has one password and any number of devices.
+/// Identifies one of a user's credentials. A user has one password and any number of devices.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum CredentialId {
     Password,
-    /// A machine's own, by its id: any string.
+    /// A device's credential. The id can be any string.
     Device(String),
 }
 
 impl CredentialId {
-    /// How the secret is stretched. Part of what is stored: a changed parameter
-    /// would lock out everyone who registered before.
+    /// The key-stretching parameters. They are part of the stored format: a change would invalidate every registered
+    /// credential.
     pub(crate) fn stretching(&self) -> Argon2<'static> {
         let (memory_kib, passes) = match self {
-            // RFC 9106's second recommendation, on one lane: a tenth of a second.
+            // RFC 9106's second recommendation with a parallelism of 1. It takes about 0.1 s.
             CredentialId::Password => (64 * 1024, 3),
             // 32 random bytes cannot be guessed, so there is nothing to slow down.
             CredentialId::Device(_) => (Params::MIN_M_COST, 1),
@@ -46,7 +46,7 @@ impl fmt::Display for CredentialId {
     }
 }
 
-/// User and credential as one unambiguous string of bytes, for whatever is bound to both.
+/// Encodes a user and a credential unambiguously, to bind logins and wrapped keys to both.
 pub(crate) fn bound_identity(user: &str, credential: &CredentialId) -> Vec<u8> {
     let (number, id) = match credential {
         CredentialId::Password => (0, ""),

@@ -1,12 +1,11 @@
-//! A queue in which nobody waits for all that somebody else has queued: those who wait take turns, and each gets its own
-//! in order (round robin, as in J. Nagle's fair queueing, RFC 970).
+//! A round-robin queue, so that one key's backlog does not delay the other keys (J. Nagle's fair queueing, RFC 970).
 
 use std::collections::VecDeque;
 
-/// What waits, by whom it is for. How much that is, is the caller's business.
+/// One FIFO queue per key, served in rotation. The caller must bound the number of items.
 #[derive(Debug)]
 pub struct FairQueue<K, T> {
-    /// None of the queues is empty. The first one's turn is next.
+    /// No queue is empty. The first queue is served next.
     queues: VecDeque<(K, VecDeque<T>)>,
 }
 
@@ -20,7 +19,7 @@ impl<K, T> Default for FairQueue<K, T> {
 }
 
 impl<K: PartialEq, T> FairQueue<K, T> {
-    /// Behind all that waits for the same one.
+    /// Appends an item to the queue of `key`.
     pub fn push(&mut self, key: K, item: T) {
         match self.queues.iter_mut().find(|(queue_key, _)| *queue_key == key) {
             Some((_, items)) => items.push_back(item),
@@ -28,7 +27,7 @@ impl<K: PartialEq, T> FairQueue<K, T> {
         }
     }
 
-    /// The next one.
+    /// Takes the oldest item of the next key in the rotation.
     pub fn pop(&mut self) -> Option<T> {
         let (key, mut items) = self.queues.pop_front()?;
         let item = items.pop_front();

@@ -1,13 +1,10 @@
-//! A record's value: `header | body | payload`, and of what a session says, or is told, several of these one behind
-//! the other.
+//! The frame format: `header | body | payload`. A Kafka record holds one frame, or several from or to one session.
 //!
-//! The header has a fixed size, little-endian numbers and no secrets, so any
-//! reader can route, count and skip records without a key. It is associated
-//! data of the body's seal (`seal.rs`): once opened, every bit of it is
-//! authentic; before that nothing in it may be believed.
+//! The header has a fixed size, little-endian numbers and no secrets, so any reader can route, count and skip records
+//! without a key. It is associated data of the body's encryption (`seal.rs`), so it can be trusted only after the body
+//! has been decrypted.
 //!
-//! Everything about sizes is checked here, before anything is allocated, and
-//! parsing copies nothing. What the body means is not known here.
+//! This module checks all sizes before anything is allocated. It copies nothing and does not interpret the body.
 
 use crate::ids::{Epoch, NamespaceId, Position};
 use crate::log::MAX_RECORD_BYTES;
@@ -18,63 +15,62 @@ use bytes::Bytes;
 /// namespace, 4 body length, 4 payload length, 4 epoch, 16 sender, 8 number, 24 nonce.
 pub const HEADER_BYTES: usize = 72;
 
-/// Bytes that a seal adds to a body.
+/// The size of a body's authentication tag.
 pub const TAG_BYTES: usize = 16;
 
-/// Frames in one record, at most: a position tells apart no more.
+/// The maximum number of frames in a record. A [`Position`] cannot address more.
 pub const MAX_FRAMES: usize = 1 << Position::FRAME_BITS;
 
-/// What is gathered for one record leaves before it has more bytes or frames than this: as little as somebody may be kept
-/// waiting for, and as much as makes the cost of a record, to broker and reader, small beside that of what is in it. Of
-/// requests it is a quarter of what a server lets a session have under way, so that some are being answered while
-/// others gather.
+/// The size limit for a batch of frames in one record. It is small enough to add little latency, and large enough to
+/// amortise the cost of a record for broker and reader.
 pub const GROUP_BYTES: usize = 64 << 10;
-/// See [`GROUP_BYTES`].
+/// The frame limit for a batch; see [`GROUP_BYTES`]. It is a quarter of a session's request window, so that the server
+/// processes some requests while the client batches others.
 pub const GROUP_FRAMES: usize = 64;
 
 const _: () = assert!(GROUP_FRAMES <= MAX_FRAMES && GROUP_BYTES < MAX_RECORD_BYTES);
 
-/// The format's mark; the last byte is its version.
+/// The magic number. Its last byte is the format version.
 const MAGIC: [u8; 4] = *b"KFS\x01";
 
 const _: () = assert!(4 + 1 + 1 + 2 + 4 + 4 + 4 + 4 + 16 + 8 + 24 == HEADER_BYTES);
 const _: () = assert!(MAX_RECORD_BYTES <= u32::MAX as usize);
 
 numbered! {
-    /// What a record is. The numbers are part of the format.
+    /// The type of a frame. The numbers are part of the format.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
     pub enum Kind {
         /// A session's first record in a partition.
         Open = 1,
         /// A session's numbered request.
         Request = 2,
-        /// A server's own record in the log: incarnation, heartbeat, tick, admin decision.
+        /// A server's record in the log: the start of a run, a heartbeat, a clock tick or an administrative decision.
         Server = 3,
-        /// The answer to a request, an open or a read.
+        /// The reply to a request, an open or a read.
         Answer = 4,
-        /// What a session is told unasked.
+        /// A notification from the server to a session.
         Push = 5,
-        /// Sealed content, on its way up.
+        /// An uploaded chunk.
         Chunk = 6,
         /// A download's request.
         Read = 7,
-        /// Sealed content, on its way down.
+        /// A downloaded chunk.
         Served = 8,
         /// A step of a login, from the client.
         Login = 9,
         /// The server's side of a login.
         LoginAnswer = 10,
-        /// The answer to an admin command.
+        /// The reply to an administrative command.
         AdminAnswer = 11,
     }
 }
 
-/// Which frames share records.
+/// Frames can share a record only if they have the same class.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BatchClass {
-    /// What a session says.
+    /// The requests of a session.
     Requests,
-    /// What it is told.
+    /// The replies and notifications to a session.
     Replies,
 }
 
@@ -88,8 +84,7 @@ impl Kind {
     }
 }
 
-/// A record's header. `body_bytes` counts the body as it stands in the record,
-/// its seal's tag included.
+/// A frame's header. `body_bytes` is the size of the encrypted body, including its tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     pub kind: Kind,
@@ -98,17 +93,16 @@ pub struct Header {
     pub body_bytes: u32,
     pub payload_bytes: u32,
     pub epoch: Epoch,
-    /// The session or server incarnation that speaks, or that is spoken to in
-    /// answers and pushes.
+    /// The sending session or server run. In replies and notifications, the receiving session.
     pub sender: [u8; 16],
-    /// The request's or push's number; an incarnation's record number.
+    /// The sequence number of the request, the notification or the server run's record.
     pub number: u64,
-    /// Fresh and random for each seal.
+    /// Random for each encryption.
     pub nonce: [u8; 24],
 }
 
 impl Header {
-    /// Writes the header as it stands in a record.
+    /// Encodes the header in the wire format.
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut out = [0; HEADER_BYTES];
         out[0..4].copy_from_slice(&MAGIC);
@@ -124,8 +118,7 @@ impl Header {
         out
     }
 
-    /// Reads a header and checks all that can be checked without its record:
-    /// mark, version, kind, reserved bits, and that the sizes can be true.
+    /// Decodes a header and checks its magic number, version, kind, reserved bits and size limits.
     pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Header, FrameError> {
         if bytes[0..3] != MAGIC[0..3] {
             return Err(FrameError::Foreign);
@@ -156,7 +149,7 @@ impl Header {
         Ok(header)
     }
 
-    /// Bytes of the whole record, by the header's word; does not overflow.
+    /// The size of the whole frame according to the header. Cannot overflow.
     pub fn record_bytes(&self) -> u64 {
         HEADER_BYTES as u64 + u64::from(self.body_bytes) + u64::from(self.payload_bytes)
     }
@@ -187,16 +180,16 @@ pub enum FrameError {
     Mixed,
 }
 
-/// A well-formed frame; whether it is authentic is for `seal::open` to say.
+/// A well-formed frame that is not yet authenticated; `seal::open` does that.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
     header: Header,
     record: Bytes,
 }
 
-/// Takes apart the value of a record that may have several frames: requests of one session, or answers and pushes to
-/// one, in the order of their sending. How they are put together into records means nothing. Copies nothing; what does not hold together to
-/// the last byte holds nothing at all.
+/// Splits a record into its frames, in sending order and without copying. Several frames must be all requests of one
+/// session, or all replies and notifications to one. The batching itself has no meaning. If any part is malformed, the
+/// whole record is rejected.
 pub fn frames(mut record: Bytes) -> Result<Vec<Frame>, FrameError> {
     if record.len() > MAX_RECORD_BYTES {
         return Err(FrameError::TooLarge { bytes: record.len() as u64 });
@@ -226,8 +219,8 @@ pub fn frames(mut record: Bytes) -> Result<Vec<Frame>, FrameError> {
     Ok(frames)
 }
 
-/// The value of the record that has these frames, each as it was sealed: what [`frames`] takes apart. At most
-/// [`MAX_FRAMES`], which the caller sees to, as to the record's size.
+/// Concatenates encrypted frames into a record; the inverse of [`frames`]. The caller must respect [`MAX_FRAMES`] and
+/// the record size limit.
 pub fn join(frames: &[Bytes]) -> Bytes {
     match frames {
         [alone] => alone.clone(),
@@ -241,7 +234,7 @@ fn leading_header(record: &[u8]) -> Result<Header, FrameError> {
 }
 
 impl Frame {
-    /// Takes the value of a record with a single frame apart, without copying.
+    /// Parses a record that holds a single frame, without copying.
     pub fn parse(record: Bytes) -> Result<Frame, FrameError> {
         if record.len() > MAX_RECORD_BYTES {
             return Err(FrameError::TooLarge { bytes: record.len() as u64 });
@@ -257,7 +250,7 @@ impl Frame {
         &self.header
     }
 
-    /// The header as it stands in the record.
+    /// The encoded header.
     pub fn header_bytes(&self) -> &[u8] {
         &self.record[..HEADER_BYTES]
     }
@@ -272,14 +265,13 @@ impl Frame {
         self.record.slice(self.payload_start()..)
     }
 
-    /// The whole frame: a record's value, or its part of one.
+    /// The bytes of the whole frame, which may be only a part of its Kafka record.
     pub fn record(&self) -> &Bytes {
         &self.record
     }
 
-    /// BLAKE3 of the whole frame: what an answer binds itself to, and what the
-    /// machine remembers of a number. A resent request is therefore resent as
-    /// the same bytes, never sealed anew under the same number.
+    /// The BLAKE3 of the whole frame. A reply is bound to this hash, and the state machine stores it with the request
+    /// number. A client must therefore resend the same bytes, and never encrypt a request again under the same number.
     pub fn hash(&self) -> [u8; 32] {
         record_hash(&self.record)
     }
@@ -294,7 +286,7 @@ pub fn record_hash(record: &[u8]) -> [u8; 32] {
     *blake3::hash(record).as_bytes()
 }
 
-/// The array in a slice of exactly its length.
+/// Converts a slice of exactly `N` bytes to an array.
 fn array<const N: usize>(bytes: &[u8]) -> [u8; N] {
     bytes.try_into().expect("the caller's range has the array's length")
 }
@@ -372,7 +364,7 @@ mod tests {
         assert_eq!(frame.payload().as_ptr(), record[HEADER_BYTES + 0x0102..].as_ptr());
     }
 
-    /// A frame as it stands in a record.
+    /// Encodes a frame with a dummy body and payload.
     fn framed(kind: Kind, sender: u8, number: u64, body: usize, payload: usize) -> Bytes {
         let (body_bytes, payload_bytes) = (body as u32, payload as u32);
         let header = Header { kind, sender: [sender; 16], number, body_bytes, payload_bytes, ..sample() };
@@ -420,10 +412,10 @@ mod tests {
             let record = join(&sealed);
             let apart = frames(record.clone()).expect("well-formed");
             prop_assert_eq!(apart.iter().map(|frame| frame.record().clone()).collect::<Vec<_>>(), sealed);
-            // No copies.
+            // The frames share the record's memory.
             let ends: Vec<*const u8> = apart.iter().map(|frame| frame.record().as_ptr_range().end).collect();
             prop_assert_eq!(*ends.last().expect("one at least"), record.as_ptr_range().end);
-            // What is cut off or added makes all of it void.
+            // Missing or extra bytes invalidate the whole record.
             prop_assert!(frames(record.slice(..record.len() - more)).is_err());
             prop_assert!(frames([&record[..], &vec![0; more]].concat().into()).is_err());
         }
@@ -441,7 +433,7 @@ mod tests {
 
         #[test]
         fn random_bytes_never_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..300), genuine: bool, kind in 0..=13u8) {
-            // Half of them begin like a frame, else nothing would get past the mark.
+            // Half of the inputs start like a frame, or none would pass the check of the magic number.
             if genuine && bytes.len() > 8 {
                 bytes[..4].copy_from_slice(&MAGIC);
                 bytes[4] = kind;

@@ -1,5 +1,4 @@
-//! The numbers of kfs, each with a type of its own, so that an inode cannot be
-//! passed where a request number is meant.
+//! Newtypes for ids, positions and times, so that an inode number cannot be passed as a request number.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -8,26 +7,25 @@ use std::fmt;
 #[doc(hidden)]
 pub use self::{NotificationNo as PushNo, RunId as IncarnationId};
 
-/// The generation of all topics together: it grows when they are recreated,
-/// truncated or rolled back, so that offsets of different lives never meet.
+/// The generation of the log. It increases when the topics are recreated, truncated or rolled back, so that reused
+/// offsets stay distinct.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Epoch(pub u32);
 
-/// Where an effect stands in a partition's order. Orders every effect in a
-/// namespace: epochs first, then offsets, then the effects of one record.
+/// A position in a partition's log. It orders all changes in a namespace: by epoch, then by offset, then by the index
+/// within the record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
 pub struct Position {
     pub epoch: Epoch,
     pub partition: u32,
     pub offset: u64,
-    /// Tells apart the effects of one record: which of its frames in the high [`Position::FRAME_BITS`],
-    /// counted from 0, and below that which of the frame's effects. 0 is what the frame itself asks for;
-    /// requests that had to wait for it come after.
+    /// Orders the effects of one record. The high [`Position::FRAME_BITS`] count its frames from 0, and the low bits
+    /// count that frame's effects. Effect 0 is the frame's own request; the queued requests that it unblocks follow.
     pub index: u32,
 }
 
-/// Without names, as a [`Time`].
+/// Serialised as an array without field names, like [`Time`].
 impl Serialize for Position {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         (self.epoch, self.partition, self.offset, self.index).serialize(serializer)
@@ -35,33 +33,33 @@ impl Serialize for Position {
 }
 
 impl Position {
-    /// What tells apart the frames of a record.
+    /// The number of bits in `index` that identify the frame.
     pub const FRAME_BITS: u32 = 8;
     const EFFECT_BITS: u32 = u32::BITS - Position::FRAME_BITS;
 
-    /// The place of one of this record's frames.
+    /// The position of frame number `frame` in this record.
     pub fn of_frame(self, frame: u8) -> Position {
         Position { index: u32::from(frame) << Position::EFFECT_BITS, ..self }
     }
 
-    /// Where the frame begins that this place is in.
+    /// The position of the first effect of this frame.
     pub fn frame_start(self) -> Position {
         self.of_frame(self.frame())
     }
 
-    /// The place by which content is named that came with a frame's change of this number, from 0; of each there are at
-    /// most 256 pieces.
+    /// The position that names the inline content of the frame's change number `change`, counted from 0. Each change
+    /// has at most 256 pieces.
     pub fn of_change(self, change: u8) -> Position {
         let frame = self.frame_start();
         Position { index: frame.index + (u32::from(change) << 8), ..frame }
     }
 
-    /// Which of the record's frames it belongs to.
+    /// The number of the frame within its record.
     pub fn frame(&self) -> u8 {
         (self.index >> Position::EFFECT_BITS) as u8
     }
 
-    /// Which of the frame's effects it is.
+    /// The number of the effect within its frame.
     pub fn effect(&self) -> u32 {
         self.index & (u32::MAX >> Position::FRAME_BITS)
     }
@@ -77,20 +75,20 @@ impl fmt::Display for Position {
     }
 }
 
-/// Log time in milliseconds: moved by ticks in the log only, so it is the same
-/// on every replica and stands still while no server lives.
+/// The state machine's clock, in milliseconds. Only tick records advance it, so it is the same on every server and
+/// stops while no server runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct LogTime(pub u64);
 
 impl LogTime {
-    /// This moment `ms` milliseconds later, at most the end of time.
+    /// Adds `ms` milliseconds, saturating.
     pub fn plus_ms(self, ms: u64) -> LogTime {
         LogTime(self.0.saturating_add(ms))
     }
 }
 
-/// A point in civil time, in nanoseconds since 1970; negative before.
+/// A wall-clock time relative to 1970, with nanosecond resolution. `secs` is negative before 1970.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
 pub struct Time {
     pub secs: i64,
@@ -98,7 +96,7 @@ pub struct Time {
     pub nanos: u32,
 }
 
-/// Without the names of its fields, which will get no others: each entry of a listing has three times.
+/// Serialised without field names to save space: each entry of a listing has three times. No field can be added.
 impl Serialize for Time {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         (self.secs, self.nanos).serialize(serializer)
@@ -110,12 +108,12 @@ impl Time {
         Time { secs: ms.div_euclid(1000), nanos: (ms.rem_euclid(1000) * 1_000_000) as u32 }
     }
 
-    /// So many nanoseconds since 1970.
+    /// Converts nanoseconds since 1970.
     pub fn from_nanos(nanos: i128) -> Time {
         Time { secs: nanos.div_euclid(1_000_000_000) as i64, nanos: nanos.rem_euclid(1_000_000_000) as u32 }
     }
 
-    /// The next point in time that can be told apart.
+    /// One nanosecond later.
     pub fn just_after(self) -> Time {
         match self.nanos {
             999_999_999.. => Time { secs: self.secs.saturating_add(1), nanos: 0 },
@@ -124,8 +122,8 @@ impl Time {
     }
 }
 
-/// A user's tree. Fixed for its life to one partition of the request log.
-/// At most [`NamespaceId::MAX`], since it is the upper part of its inode numbers.
+/// Identifies a user's home or a share. A namespace never changes its partition of the request log. The id is at most
+/// [`NamespaceId::MAX`], because it forms the high bits of inode numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct NamespaceId(pub u32);
@@ -174,12 +172,12 @@ impl Ino {
 #[serde(transparent)]
 pub struct SessionId(#[serde(with = "serde_bytes")] pub [u8; 16]);
 
-/// A server, for as long as its data directory lives.
+/// Identifies a server for the lifetime of its data directory.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ServerId(#[serde(with = "serde_bytes")] pub [u8; 16]);
 
-/// One start of a server. A new one ends the one before.
+/// Identifies a server run: one server process from start to exit. A new run ends the server's previous run.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct RunId(#[serde(with = "serde_bytes")] pub [u8; 16]);
@@ -197,7 +195,7 @@ macro_rules! hex_id {
             }
         }
         impl $name {
-            /// A fresh one from the system's random source.
+            /// Generates a random id.
             pub fn random() -> Self {
                 let mut id = [0; 16];
                 crate::random::fill(&mut id);
@@ -208,7 +206,7 @@ macro_rules! hex_id {
 }
 hex_id!(SessionId, ServerId, RunId);
 
-/// A request's number: dense per (session, partition), from 1. The open itself is 0.
+/// Numbers a session's requests in one partition, from 1 and without gaps. The session's open is 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct RequestNo(pub u64);
@@ -219,7 +217,7 @@ impl RequestNo {
     }
 }
 
-/// A push's number: dense per (session, partition), from 1.
+/// Numbers a session's notifications in one partition, from 1 and without gaps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct NotificationNo(pub u64);

@@ -1,9 +1,8 @@
-//! Tasks that go on where what they wait for happens.
+//! Tasks that resume on the thread that wakes them.
 //!
-//! A waiting system call is mostly woken by the thread that has just read its answer. To
-//! hand it to a runtime's thread costs two wake-ups, on a small machine a tenth of the
-//! whole round trip; so a [`Task`] that is woken inside [`run_woken`] goes on there, right
-//! after the step that woke it. Woken elsewhere, it goes on in its runtime.
+//! A waiting system call is usually woken by the thread that has just read its reply. Passing it to a runtime thread
+//! costs two wake-ups, a tenth of the round trip on a small machine. So a [`Task`] that is woken inside [`run_woken`]
+//! resumes on that thread, right after the step that woke it. A task that is woken elsewhere resumes in its runtime.
 
 use crate::task::spawn_on;
 use std::cell::RefCell;
@@ -19,20 +18,20 @@ use tokio::runtime::Handle;
 type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 thread_local! {
-    /// What was woken during the step under way; `None` outside of one.
+    /// The tasks woken during the current [`run_woken`]; `None` outside of it.
     static WOKEN: RefCell<Option<VecDeque<Arc<Task>>>> = const { RefCell::new(None) };
 }
 
-/// Work that is polled wherever it is woken.
+/// A future that is polled by the thread that wakes it.
 pub struct Task {
-    /// `None` once it is done.
+    /// `None` once the future has finished.
     work: Mutex<Option<Work>>,
     runtime: Handle,
-    /// It was woken and has not begun its next poll.
+    /// The task was woken, and its next poll has not started.
     is_woken: AtomicBool,
 }
 
-/// Polls `work` at once, here, and lets it go on by itself if it has to wait.
+/// Polls `work` on this thread. If it is pending, it continues as a detached [`Task`].
 pub fn start(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
     let work: Work = Box::pin(work);
     #[cfg(feature = "simulation")]
@@ -44,7 +43,7 @@ pub fn start(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) 
     Arc::new(task).poll();
 }
 
-/// Does `step`, then everything that it has woken, on this thread.
+/// Runs `step`, then polls the tasks that it woke on this thread.
 pub fn run_woken<T>(step: impl FnOnce() -> T) -> T {
     let is_outer = WOKEN.with_borrow_mut(|woken| woken.is_none() && woken.replace(VecDeque::new()).is_none());
     let _scope = is_outer.then_some(WakeScope);
@@ -57,7 +56,7 @@ pub fn run_woken<T>(step: impl FnOnce() -> T) -> T {
     out
 }
 
-/// Wakes are no longer collected, however the step ends.
+/// Stops collecting woken tasks when dropped, even on a panic, and passes the remaining ones to their runtime.
 struct WakeScope;
 
 impl Drop for WakeScope {
@@ -70,17 +69,17 @@ impl Drop for WakeScope {
 
 impl Task {
     fn poll(self: Arc<Self>) {
-        // Timers and tasks that the work makes belong to the runtime.
+        // The future needs the runtime's context to create timers and tasks.
         let _inside = self.runtime.enter();
-        // Only one thread polls at a time; one that comes meanwhile waits for the poll's end.
+        // The lock serialises polls from different threads.
         let mut work = self.work.lock().unwrap_or_else(PoisonError::into_inner);
-        // From here on a wake asks for another poll.
+        // Cleared before the poll, so that a wake-up during it schedules another.
         self.is_woken.store(false, Ordering::SeqCst);
         let Some(future) = work.as_mut() else { return };
         let waker = Waker::from(Arc::clone(&self));
         let polled =
             std::panic::catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(&mut Context::from_waker(&waker))));
-        // A panic ends this work alone, as in a runtime, which has told of it; dropping the work answers its caller.
+        // A panic ends only this task, and the panic hook has reported it. Dropping the future unblocks its caller.
         if !matches!(polled, Ok(Poll::Pending)) {
             *work = None;
         }
@@ -120,7 +119,7 @@ mod tests {
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime")
     }
 
-    /// A task that waits twice and tells on which thread it ended.
+    /// Starts a task that waits twice and then reports the thread on which it finished.
     fn start_waiting_task(runtime: &Handle) -> (oneshot::Sender<()>, oneshot::Sender<()>, oneshot::Receiver<ThreadId>) {
         let ((first, a), (second, b), (done, finished)) = (oneshot::channel(), oneshot::channel(), oneshot::channel());
         start(runtime, async move {

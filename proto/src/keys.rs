@@ -1,16 +1,16 @@
-//! Who holds which key, and what is derived from it.
+//! The key hierarchy.
 //!
-//! * [`ClusterKey`]: the servers'. Seals tickets, server records and logins'
-//!   half-states; opens no content.
-//! * [`SessionSecret`]: of one login, known to the client and to whoever holds
-//!   the cluster key. One key per partition comes from it.
-//! * [`KeyPair`]: a user's, its private half wrapped under the OPAQUE export
-//!   key; or the cluster's recovery pair, its private half in a file kept offline.
-//! * [`NamespaceKey`]: opens a namespace's content, in key epochs; sealed to key
-//!   pairs by HPKE, so servers keep it and cannot read it.
+//! * [`ClusterKey`]: held by servers. Encrypts tickets, server records and the state of unfinished logins. It cannot
+//!   decrypt content.
+//! * [`SessionSecret`]: the result of one login, known to the client and to holders of the cluster key. It derives one
+//!   key per partition.
+//! * [`KeyPair`]: a user's pair, whose private key is encrypted under the OPAQUE export key, or the cluster's recovery
+//!   pair, whose private key is kept offline.
+//! * [`NamespaceKey`]: one generation of the key to a namespace's content. HPKE encrypts it to key pairs, so servers
+//!   store it but cannot read it.
 //!
-//! Derivation is BLAKE3's, each with a context of its own. Every context string
-//! and every layout here is part of what is stored, and never changes.
+//! Keys are derived with BLAKE3, each with its own context string. The context strings and layouts are part of the
+//! stored format and must never change.
 
 mod cluster;
 mod file;
@@ -26,7 +26,7 @@ pub use user::{ExportKey, KeyError, KeyPair, NamespaceKey, PublicKey};
 use crate::seal::{Key, derive_key};
 use std::fmt;
 
-/// What a login leaves both ends with: the root of the session's keys.
+/// The secret that client and server share after a login. The session's keys derive from it.
 #[derive(Clone)]
 pub struct SessionSecret(Key);
 
@@ -36,12 +36,12 @@ impl SessionSecret {
         SessionSecret(derive_key("kfs 2026-11 session secret v1", &[session_key]))
     }
 
-    /// What seals the session's requests, answers and pushes in one partition of the request log.
+    /// The key for the session's requests, replies and notifications in one partition of the request log.
     pub fn partition_key(&self, partition: u32) -> Key {
         self.0.derive("kfs 2026-11 session partition key v1", &partition.to_le_bytes())
     }
 
-    /// What seals the last message of the login.
+    /// The key for the last message of the login.
     pub fn login_key(&self) -> Key {
         self.0.derive("kfs 2026-11 session login key v1", &[])
     }

@@ -1,20 +1,20 @@
-//! The locks on one file, and who waits for one: two spaces in one list, since a lock
-//! of unknown kind may stand in both. The server keeps one for each file, and a mount for what it may answer for itself.
+//! The lock table of one file. The server keeps a table for each file, and a mount keeps one for each delegated file.
 //!
-//! What a session's owner has never overlaps itself within one kind, and what touches and is of
-//! one mode is one lock, as in Linux.
+//! Range locks and `flock` locks do not conflict. They share one list because a lock of unknown kind can count as both.
+//!
+//! The locks of one owner never overlap, and adjacent locks of the same mode merge, as in Linux.
 
 use crate::message::{Lock, LockHolder, LockKind, LockMode, LockOwner, LockRange};
 use crate::planted::{Bug, planted};
 use crate::{RequestNo, SessionId};
 use serde::{Deserialize, Serialize};
 
-/// Locks on one file.
+/// The maximum number of locks on one file.
 pub const MAX_HELD_ON_FILE: usize = 4096;
-/// Locks of one session.
+/// The maximum number of locks that one session holds.
 pub const MAX_HELD_BY_SESSION: usize = 16_384;
 
-/// A lock that a session has or wants.
+/// A lock that a session holds or requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
     pub session: SessionId,
@@ -26,7 +26,7 @@ impl Held {
         self.session == session && self.lock.owner == owner
     }
 
-    /// Whether both cannot be had at once.
+    /// Whether the two locks exclude each other.
     pub fn conflicts(&self, other: &Held) -> bool {
         let (one, two) = (&self.lock, &other.lock);
         let is_shared = match planted(Bug::SharedBesideExclusive) {
@@ -47,7 +47,7 @@ impl Held {
     }
 }
 
-/// Whether a lock counts among ranges, and among flocks.
+/// Returns whether the lock counts as a range lock, and whether it counts as a `flock` lock.
 fn lock_classes(lock: &Lock) -> (bool, bool) {
     match lock.owner.kind {
         LockKind::Process | LockKind::OpenFile => (true, false),
@@ -63,12 +63,12 @@ pub struct Waiter {
     pub wants: Held,
 }
 
-/// All of one file.
+/// The held locks and the waiting lock requests of one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileLocks {
-    /// By where they begin.
+    /// Sorted by start offset.
     held: Vec<Held>,
-    /// In the order in which they came.
+    /// In arrival order.
     waiting: Vec<Waiter>,
 }
 
@@ -85,17 +85,17 @@ impl FileLocks {
         &self.waiting
     }
 
-    /// How many locks a session has here.
+    /// The number of locks that `session` holds on this file.
     pub fn held_by(&self, session: SessionId) -> usize {
         self.held.iter().filter(|held| held.session == session).count()
     }
 
-    /// Who stands in the way of this.
+    /// The held locks that conflict with `wants`.
     pub fn blockers<'a>(&'a self, wants: &'a Held) -> impl Iterator<Item = &'a Held> + 'a {
         self.held.iter().filter(|held| held.conflicts(wants))
     }
 
-    /// As F_GETLK tells it.
+    /// The first conflicting lock, as `F_GETLK` reports it.
     pub fn holder(&self, wants: &Held) -> Option<LockHolder> {
         self.blockers(wants).next().map(|held| LockHolder {
             range: held.lock.range,
@@ -104,7 +104,7 @@ impl FileLocks {
         })
     }
 
-    /// Whether taking this gives up something: an exclusive lock becomes a shared one.
+    /// Whether `wants` turns an exclusive lock of its owner into a shared lock.
     pub fn is_downgrade(&self, wants: &Held) -> bool {
         let is_own_exclusive = |held: &Held| {
             held.is_of(wants.session, wants.lock.owner)
@@ -114,7 +114,7 @@ impl FileLocks {
         wants.lock.mode == LockMode::Shared && self.held.iter().any(is_own_exclusive)
     }
 
-    /// Gives a lock to its owner, whatever others have, in the place of what it had there.
+    /// Grants a lock without checking for conflicts. It replaces the owner's locks in that range.
     pub fn take(&mut self, wants: Held) {
         let Held { session, lock } = wants;
         self.give_up(session, lock.owner, lock.range);
@@ -132,7 +132,8 @@ impl FileLocks {
         self.insert(Held { session, lock: Lock { range, ..lock } });
     }
 
-    /// Ends what an owner has within a range; what reaches beyond it stays. Says whether there was anything.
+    /// Unlocks `range` for an owner, and keeps the parts of its locks outside the range. Returns whether anything was
+    /// unlocked.
     pub fn give_up(&mut self, session: SessionId, owner: LockOwner, range: LockRange) -> bool {
         let mut rest = Vec::new();
         let before = self.held.len();
@@ -171,7 +172,7 @@ impl FileLocks {
         self.waiting.retain(|waiter| (waiter.wants.session, waiter.number) != (session, number));
     }
 
-    /// A session has ended.
+    /// Removes the locks and waiting requests of an ended session.
     pub fn forget(&mut self, session: SessionId) {
         self.held.retain(|held| held.session != session);
         self.waiting.retain(|waiter| waiter.wants.session != session);

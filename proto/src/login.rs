@@ -1,13 +1,13 @@
-//! Logging in by OPAQUE (RFC 9807): ristretto255, triple Diffie-Hellman, SHA-512,
-//! Argon2id. Both ends as functions; what carries their messages is elsewhere.
+//! The client and server steps of an OPAQUE login (RFC 9807: ristretto255, triple Diffie-Hellman, SHA-512, Argon2id).
+//! This module sends no messages.
 //!
-//! The password never leaves the client, both ends authenticate each other, and
-//! what the servers keep helps to guess it only at Argon2's price a guess. The
-//! server remembers nothing between its two steps: its half-state travels
-//! sealed under the cluster key and is good for [`HALF_STATE_MS`] of log time. An
-//! unknown user is answered like a known one, and fails at the same step.
+//! The password never leaves the client, and both ends authenticate each other. Each guess against a stored record
+//! costs one Argon2 evaluation. An unknown user gets the same replies as a known user with a wrong password.
 //!
-//! User names come here as plain strings; who may be a user is not this file's business.
+//! The server stores nothing between its two steps. It sends its state, the *half-state*, to the client, encrypted
+//! under the cluster key and valid for [`HALF_STATE_MS`] of log time.
+//!
+//! Callers validate user names.
 
 mod device;
 mod registration;
@@ -41,7 +41,7 @@ fn identifiers(identity: &[u8]) -> Identifiers<'_> {
     Identifiers { client: Some(identity), server: Some(SERVER) }
 }
 
-/// Why a login or a registration does not come about.
+/// Why a login or a registration failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LoginError {
     /// To a client, unknown users, removed ones and another cluster's servers look the same.
@@ -51,7 +51,7 @@ pub enum LoginError {
     PasswordTooLong,
     #[error("the login took longer than {} s; try again", HALF_STATE_MS / 1000)]
     Expired,
-    /// Another server began it, and this one has not got so far in the log: it cannot say who may log in by now.
+    /// Another server started the login. This server is behind it in the log, so its user list may be outdated.
     #[error("the login was started by a server that is further ahead in the log")]
     Ahead,
     #[error("invalid login {0}: damaged, forged, or from another login or cluster")]
@@ -61,16 +61,16 @@ pub enum LoginError {
     Record,
 }
 
-/// What a registration gives.
+/// The result of a registration.
 #[derive(Debug)]
 pub struct Registered {
-    /// What the servers keep.
+    /// The OPAQUE record that servers store.
     pub record: Vec<u8>,
-    /// The client's alone; wraps the user's private key.
+    /// Known only to the client. It encrypts the user's private key.
     pub export_key: ExportKey,
 }
 
-/// Registers a credential, both ends at once, by whoever holds the cluster key. Takes as long as a login.
+/// Registers a credential by running both the client's and the server's steps. Takes as long as a login.
 pub fn register(
     cluster: &ClusterKey,
     user: &str,
@@ -87,14 +87,14 @@ pub struct ClientLogin {
     ke1: Vec<u8>,
 }
 
-/// A login as the client sees it done; the server has still to accept `ke3`.
+/// The client's result of a login. The server must still accept `ke3`.
 #[derive(Debug)]
 pub struct ClientDone {
-    /// To the server.
+    /// The last OPAQUE message, for the server.
     pub ke3: Vec<u8>,
     pub session: SessionId,
     pub session_secret: SessionSecret,
-    /// Opens the user's private key.
+    /// Decrypts the user's private key.
     pub export_key: ExportKey,
 }
 
@@ -108,8 +108,7 @@ impl ClientLogin {
         Ok((ClientLogin { state: started.state, ke1: ke1.clone() }, ke1))
     }
 
-    /// Answers the server's `ke2`. For a password this takes a tenth of a second
-    /// of one core, and 64 MiB; not for a thread that must not wait.
+    /// Processes the server's `ke2`. For a password this blocks for about 0.1 s and uses 64 MiB.
     pub fn finish(
         self,
         password: &[u8],
@@ -133,36 +132,36 @@ impl ClientLogin {
     }
 }
 
-/// A credential as the servers know it.
+/// A credential as servers store it.
 #[derive(Clone, Copy, Debug)]
 pub struct Known<'a> {
-    /// Of [`Registered`].
+    /// See [`Registered::record`].
     pub record: &'a [u8],
     /// Changes whenever the credential does, so that a login begun with an old one can be refused.
     pub version: u64,
 }
 
-/// The server's first step, done.
+/// The result of the server's first step.
 #[derive(Debug)]
 pub struct ServerStarted {
-    /// To the client.
+    /// The second OPAQUE message, for the client.
     pub ke2: Vec<u8>,
-    /// To the client too, which returns it with `ke3`.
+    /// The server's encrypted state. The client returns it with `ke3`.
     pub half_state: Vec<u8>,
 }
 
-/// How far a server has come in partition 0, which has the users.
+/// A server's progress in partition 0, which holds the user accounts.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AsOf {
-    /// It stands still while nothing there can expire.
+    /// The partition's log time. It stops while nothing in the partition can expire.
     pub time: LogTime,
     pub epoch: crate::Epoch,
-    /// The first offset that it has not applied.
+    /// The first offset that the server has not applied.
     pub applied: u64,
 }
 
-/// What the server has to know again at its second step. Everything of a fixed
-/// length but the names that the client sent, so that it tells nothing by its length.
+/// The state that the server needs for its second step. All fields but the names that the client sent have a fixed
+/// length, so the ciphertext's length reveals nothing.
 #[derive(Serialize, Deserialize)]
 struct HalfState {
     user: String,
@@ -185,8 +184,7 @@ struct HalfState {
 
 const HALF_STATE_PURPOSE: &str = "kfs login half-state v1";
 
-/// The server's first step. `known` is `None` for a user or credential that
-/// does not exist; the answer then looks like any other.
+/// The server's first step. `known` is `None` if the user or credential does not exist; the reply does not reveal that.
 pub fn server_start(
     cluster: &ClusterKey,
     user: &str,
@@ -221,7 +219,7 @@ pub fn server_start(
     Ok(ServerStarted { ke2, half_state })
 }
 
-/// A login that is proven. Whether the credential still has this version is for the caller to check.
+/// A verified login. The caller must check that the credential still has this version.
 #[derive(Debug)]
 pub struct ServerDone {
     pub user: String,
@@ -266,13 +264,12 @@ pub fn server_finish(
     })
 }
 
-/// What seals the frames of logins: anyone can derive it, so it only tells
-/// damaged frames from whole ones. OPAQUE brings the security.
+/// The key for login frames. Anyone can derive it, so it only detects corruption; OPAQUE provides the security.
 pub fn public_key() -> Key {
     derive_key("kfs 2026-11 login frames v1", &[])
 }
 
-/// The session is named by its login's transcript, so nobody can choose a name.
+/// Derives the session id from the login's transcript, so that neither side can choose it.
 fn session_id(ke1_hash: &[u8; 32], ke2_hash: &[u8; 32], ke3_hash: &[u8; 32]) -> SessionId {
     let hash = derive_key("kfs 2026-11 session id v1", &[ke1_hash, ke2_hash, ke3_hash]);
     SessionId(hash.as_bytes()[..16].try_into().expect("16 bytes"))

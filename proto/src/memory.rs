@@ -1,12 +1,12 @@
-//! Where all programs of kfs have their memory from.
+//! The memory allocator of all kfs programs.
 //!
-//! Content passes in buffers of half a megabyte. glibc's allocator maps each of them anew, and then a quarter of all time is the
-//! kernel's, which clears pages; or, told to keep them, it never gives them back. jemalloc keeps what was freed for a while
-//! (Evans, "A Scalable Concurrent malloc(3) Implementation for FreeBSD", 2006). librdkafka's and OpenSSL's memory comes from it
-//! too. Huge pages would gain little speed and make an idle mount four times as large.
+//! Content passes through buffers of 512 KiB. glibc either maps each buffer afresh, so that the kernel spends a quarter
+//! of all CPU time zeroing pages, or is tuned to keep them and then never releases them. jemalloc keeps freed memory
+//! for a limited time (Evans, "A Scalable Concurrent malloc(3) Implementation for FreeBSD", 2006). librdkafka and
+//! OpenSSL allocate from it too. Huge pages would gain little speed and make an idle mount four times as large.
 //!
-//! It takes pages to be as large as on the machine that builds it, and does not start where they are larger. Whoever builds for
-//! other ARM machines sets `JEMALLOC_SYS_WITH_LG_PAGE=16`.
+//! jemalloc assumes the page size of the build machine, and fails to start with larger pages. To build for other ARM
+//! machines, set `JEMALLOC_SYS_WITH_LG_PAGE=16`.
 
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
@@ -18,12 +18,12 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 #[unsafe(export_name = "malloc_conf")] // SAFETY: jemalloc looks for this name, and for a pointer to a string that ends in 0.
 static SETTINGS: &[u8; 20] = b"dirty_decay_ms:8000\0";
 
-/// Has a thread give back what a program that is idle has freed: without it only who allocates looks what has lain for long
-/// enough. For programs that run for months, once they do not fork any more.
+/// Starts a background thread that returns freed memory to the kernel. Without it, jemalloc does that only during
+/// allocations. Long-running programs call this after their last fork.
 pub fn give_back_when_idle() {
     #[cfg(feature = "jemalloc")]
     if let Err(error) = tikv_jemalloc_ctl::background_thread::write(true) {
-        // It costs memory only.
+        // The program still works, but keeps more memory.
         tracing::debug!("cannot enable the release of unused memory while idle: {error}");
     }
 }

@@ -1,8 +1,9 @@
-//! What a frame's body says. Bodies are MessagePack with named fields, so that
-//! old and new versions can talk: fields are only ever added, with a default.
+//! The bodies of frames. They are MessagePack with named fields, so that old and new versions interoperate: a field can
+//! only be added, and needs a default.
 //!
-//! Requests come in four families, [`View`], [`Download`], [`Upload`] and
-//! [`Delete`]; beside them [`LockOp`], around them [`SessionOp`], [`ServerRecord`] and [`Admin`].
+//! File requests are [`View`] (metadata reads), [`Download`], [`Upload`] (changes), [`Delete`] and [`LockOp`].
+//! [`SessionOp`], [`ServerRecord`] and [`Admin`] manage sessions and the cluster. In a request's comment, "→" names the
+//! result.
 
 mod account;
 mod acl;
@@ -85,45 +86,47 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     pub acked: Acked,
-    /// The client's time for what the request changes; at most 10 s ahead of the
-    /// record's own append time, else that is taken.
+    /// The client's timestamp for the change. If the broker timestamps records and this is more than 10 s ahead, the
+    /// server uses the broker's time.
     pub time: Time,
     pub op: Op,
-    /// Its program has been answered already, under a delegation. `NotDelegated` once one of the session's has ended
-    /// otherwise than by its own word.
+    /// The mount has already completed the change locally, under a delegation. The request fails with `NotDelegated` if
+    /// the server has revoked one of the session's delegations.
     #[serde(default, skip_serializing_if = "is_false")]
     pub local: bool,
-    /// Changes that came right behind it, answered too: as if each had come in a request of its own, but for the answer, which
-    /// is one ([`Outcome::Each`]). At most [`Request::MAX_THEN`], and only where it is `local`.
+    /// Further locally completed changes. Each is applied like a separate request, but they share one reply
+    /// ([`Outcome::Each`]). At most [`Request::MAX_THEN`], and only if `local` is set.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub then: Vec<BatchedChange>,
-    /// It was made in an earlier session: the highest position that its mount had heard of then. `Overtaken` if it would undo what
-    /// others have done behind that.
+    /// Set on a change that is replayed from an earlier session: the highest position that the mount had seen then. The
+    /// request fails with `Overtaken` if it would undo a later change by another client.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seen: Option<Position>,
-    /// It may have been applied already, in this session or one that it follows: a power cut has taken from the journal what was
-    /// written there last. So what these have done behind it counts as if others had.
+    /// Set on a replayed change that the given session or a predecessor may have applied already, because a power
+    /// failure lost the end of the journal. Changes by those sessions after `seen` then count as changes by another
+    /// client.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub done_in: Option<SessionId>,
 }
 
 impl Request {
-    /// Changes that go along with one.
+    /// The maximum length of [`Request::then`].
     pub const MAX_THEN: usize = 63;
 
-    /// One by itself, of now, whose program waits.
+    /// A request with a single operation that is neither completed locally nor replayed.
     pub fn bare(acked: Acked, time: Time, op: Op) -> Request {
         Request { acked, time, op, local: false, then: Vec::new(), seen: None, done_in: None }
     }
 }
 
-/// See [`Request::then`].
+/// A further change in a request; see [`Request::then`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchedChange {
     /// As [`Request::time`].
     pub time: Time,
     pub op: Op,
-    /// How much of the payload is its own, behind what is that of those before it; the first one's comes first.
+    /// The size of this change's part of the payload. The parts are in order, starting with that of the request's own
+    /// operation.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub payload_bytes: u32,
 }
@@ -136,12 +139,12 @@ fn is_false(flag: &bool) -> bool {
     !flag
 }
 
-/// Which answers the client has taken: the machine forgets those results.
+/// The replies that the client has received. The state machine can drop their stored results.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acked {
-    /// Every number up to and including this one.
+    /// All requests up to and including this number are acknowledged.
     pub floor: RequestNo,
-    /// Further ones above the floor; at most [`Acked::MAX_ALSO`].
+    /// Acknowledged requests above `floor`; at most [`Acked::MAX_ALSO`].
     pub also: Vec<RequestNo>,
 }
 
@@ -160,30 +163,30 @@ pub enum Op {
 }
 
 impl Op {
-    /// Whether a repeat must be answered from the remembered result, since
-    /// executing it again would change something twice.
+    /// Whether the operation changes state, so that a duplicate must get the stored result instead of being executed
+    /// again.
     pub fn is_change(&self) -> bool {
         matches!(self, Op::Upload(_) | Op::Delete(_) | Op::Lock(LockOp::Lock { .. } | LockOp::Unlock { .. }))
     }
 
-    /// Whether it is about the tree or content, and so means the same in a later session.
+    /// Whether the operation changes the tree or content, and so can be replayed in a later session.
     pub fn outlives_session(&self) -> bool {
         matches!(self, Op::Upload(_) | Op::Delete(_)) && !self.is_merge()
     }
 
-    /// Whether it takes space on the server that no reservation covers.
+    /// Whether the operation takes space on the server that no quota reservation covers.
     pub fn adds_unreserved_metadata(&self) -> bool {
         matches!(self, Op::Upload(Upload::Link { .. } | Upload::SetXattr { .. } | Upload::SetAcl { acl: Some(_), .. }))
     }
 
-    /// Whether it is an [`Upload::Merge`], which nobody would miss.
+    /// Whether this is an [`Upload::Merge`], an optimisation that can be dropped without loss.
     pub fn is_merge(&self) -> bool {
         matches!(self, Op::Upload(Upload::Merge { .. }))
     }
 
-    /// Whether it may share its request with others ([`Request::then`]): a change of the tree or of content, which quotes nothing
-    /// that was uploaded by itself. Of when something was read nobody is told in this way; and a copy may be thousands of extents,
-    /// all of which would have to be applied at once.
+    /// Whether the operation can be batched in [`Request::then`]: a change of the tree or of content that references no
+    /// separately uploaded chunk. Access times are excluded because a batch sends no notifications for them. Clones are
+    /// excluded because each can have thousands of extents, and a batch is applied in one step.
     pub fn may_share(&self) -> bool {
         match self {
             Op::Upload(Upload::Write { pieces, .. }) => {
@@ -197,8 +200,8 @@ impl Op {
         }
     }
 
-    /// The inodes that a change names. Changes of one session that name the same one take effect in their order, also where the
-    /// earlier one has to wait.
+    /// The inodes that a change names. A session's changes to the same inode take effect in order, even if the earlier
+    /// change is queued.
     pub fn named(&self) -> impl Iterator<Item = Ino> + use<> {
         let (first, second) = match self {
             Op::Upload(upload) => match upload {
@@ -212,7 +215,7 @@ impl Op {
                 | Upload::SetAcl { ino, .. }
                 | Upload::Fallocate { ino, .. } => (Some(*ino), None),
                 Upload::Clone { from, to, .. } => (Some(from.ino), Some(*to)),
-                // When something was read is in nobody's way.
+                // Access times and merges need no ordering.
                 Upload::Accessed { .. } | Upload::Merge { .. } => (None, None),
             },
             Op::Delete(Delete::Unlink { dir, .. } | Delete::Rmdir { dir, .. }) => (Some(*dir), None),
@@ -221,7 +224,7 @@ impl Op {
         first.into_iter().chain(second)
     }
 
-    /// Bytes that it takes in a request, without its payload.
+    /// The encoded size of the operation, without its payload.
     pub fn bytes(&self) -> usize {
         let mut counter = ByteCounter(0);
         rmp_serde::encode::write_named(&mut counter, self).expect("an operation has an encoding");
@@ -229,7 +232,7 @@ impl Op {
     }
 }
 
-/// Counts what is written, and drops it.
+/// A writer that only counts bytes.
 struct ByteCounter(usize);
 
 impl std::io::Write for ByteCounter {

@@ -98,7 +98,7 @@ impl Scrape {
         values.into_iter().for_each(|(label, value)| series.with_label_values(&[label]).set(value));
     }
 
-    /// A count that something else keeps.
+    /// Reports a counter whose value the caller maintains.
     pub fn counter(&self, name: &str, help: &str, count: u64) {
         register(&self.0, prometheus::IntCounter::new(name, help)).inc_by(count);
     }

@@ -1,7 +1,6 @@
-//! Enumerations whose numbers are part of a format: the number of each value is
-//! written beside it, once, and never changes its meaning.
+//! Enums whose discriminants are part of a format and must never change.
 
-/// Declares such an enumeration with all its values and the way back from a number.
+/// Declares a `u8` enum with the list `ALL` and the conversion `from_number`.
 macro_rules! numbered {
     ($(#[$about:meta])* pub enum $name:ident { $($(#[$doc:meta])* $value:ident = $number:literal,)+ }) => {
         $(#[$about])*
@@ -13,7 +12,7 @@ macro_rules! numbered {
         impl $name {
             pub const ALL: [$name; [$($number),+].len()] = [$($name::$value),+];
 
-            /// The one with this number.
+            /// The variant with this discriminant.
             pub fn from_number(number: u8) -> Option<$name> {
                 match number {
                     $($number => Some($name::$value),)+

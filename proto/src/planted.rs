@@ -1,11 +1,11 @@
-//! Bugs that a simulation plants, one at a time, to see whether its checks find them.
+//! Bugs that a simulation injects, one at a time, to test that its checkers find them.
 //!
-//! Each is one line where it would be made: `planted(Bug::X)`. Without the feature
-//! `simulation` that is the constant `false`, and the program is as if it were not there.
+//! Product code guards each bug with `planted(Bug::X)`. Without the feature `simulation`, that is the constant `false`
+//! and compiles away.
 
 macro_rules! bugs {
     ($($(#[doc = $text:literal])* $name:ident,)*) => {
-        /// What may be planted.
+        /// A bug that a simulation can inject.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Bug {
             $($(#[doc = $text])* $name,)*
@@ -14,7 +14,7 @@ macro_rules! bugs {
         impl Bug {
             pub const ALL: &[Bug] = &[$(Bug::$name,)*];
 
-            /// What it does, for people.
+            /// The bug's description, from its doc comment.
             pub fn text(self) -> &'static str {
                 match self {
                     $(Bug::$name => concat!($($text),*),)*
@@ -25,219 +25,219 @@ macro_rules! bugs {
 }
 
 bugs! {
-    /// machine: a repeated change is executed again instead of answered from memory
+    /// machine: a duplicate change is executed again instead of getting its stored result
     SkipDedup,
-    /// machine: a repeated view is answered behind later changes of its session
+    /// machine: a duplicate metadata read sees later changes of its session
     RepeatedViewShowsLater,
-    /// machine: a request is admitted though one before it is missing
+    /// machine: a request is admitted although an earlier request is missing
     ApplyAcrossGap,
-    /// machine: all requests of one record stand at the same place
+    /// machine: all requests of one record get the same position
     FramesShareAPlace,
-    /// machine: a change does not find what the one before it in its request has left
+    /// machine: a change does not see the effects of the previous change in its batch
     ChangesUnsettled,
-    /// machine: a result leaves before others have confirmed the push about it
+    /// machine: the reply to a change is sent before other sessions confirm its invalidations
     AnswerBeforeConfirmed,
-    /// machine: a view of something changed leaves before its pushes are confirmed
+    /// machine: a metadata read shows a change before its invalidations are confirmed
     ViewBeforeConfirmed,
-    /// machine: nobody is told of a change to an inode with several names
+    /// machine: a change to an inode with several names invalidates no lease
     ForgetInodeInvalidation,
-    /// machine: nobody is told of a change to a file's content
+    /// machine: a change to a file's content invalidates no lease
     ForgetContentInvalidation,
-    /// machine: only the first holder of a promise is told that it is broken
+    /// machine: only the first holder of a lease gets its invalidation
     TellOneHolder,
-    /// machine: a lease counts a second from its last record
+    /// machine: a lease expires one second after the session's last request
     LeaseTooShort,
-    /// machine: after a restart nobody is known to have been promised anything
+    /// machine: a restart forgets all lease holders
     RestoreForgetsHolders,
-    /// machine: log time goes by the broker's clock
+    /// machine: log time follows the broker's clock
     TickByBrokerClock,
-    /// machine: an epoch gives out the numbers of inodes again that its state lacks
+    /// machine: a new epoch reuses inode numbers that were lost with the log
     EpochReusesNumbers,
-    /// machine: a replaced session is said to have applied nothing
+    /// machine: a replaced session is reported to have applied no request
     ReplacedAppliedNothing,
-    /// machine: a replaced session goes on
+    /// machine: a replaced session stays open
     ReplacedGoesOn,
-    /// machine: a rename leaves the old name where it was
+    /// machine: a rename keeps the old name
     RenameKeepsName,
-    /// machine: a link does not count
+    /// machine: a link does not increment the link count
     LinkDoesNotCount,
-    /// machine: what is done in a directory does not move its times
+    /// machine: changing a directory's entries does not update its times
     DirKeepsTimes,
     /// machine: a directory that is not empty can be removed
     RemoveFullDirectory,
-    /// machine: what a truncation cuts off comes back when the file grows
+    /// machine: truncated content reappears when the file grows
     TruncateKeepsContent,
-    /// machine: new content does not end the extents that it covers
+    /// machine: a write keeps the extents that it overwrites
     WriteKeepsExtents,
-    /// machine: small extents are merged though others stand there by now
+    /// machine: a merge of small extents overwrites newer extents
     MergeOverNewer,
-    /// machine: a write into the middle of an extent drops what stood behind it
+    /// machine: a write into the middle of an extent drops the rest of that extent
     CutLosesTail,
-    /// machine: what stays of an extent that is cut does not count as a reference
+    /// machine: the remainder of a truncated extent does not count as a chunk reference
     CutPartNotCounted,
-    /// machine: taking a name away does not count
+    /// machine: an unlink does not decrement the link count
     UnlinkDoesNotCount,
-    /// machine: a file without a name is freed while it is open
+    /// machine: an unlinked file is freed while it is open
     FreeOpenFile,
-    /// machine: content at the end is put where the file ended for its writer
+    /// machine: an append writes at offset 0
     AppendAtZero,
-    /// machine: a write is let in though nothing was reserved for it and it does not fit
+    /// machine: a write without a reservation is accepted beyond the quota
     WriteBeyondQuota,
-    /// machine: a create is let in though there are as many inodes as the quota allows
+    /// machine: a create is accepted beyond the inode quota
     CreateBeyondQuota,
-    /// machine: a request does not use up what was reserved for it
+    /// machine: a request does not consume its quota reservation
     ReserveNotSpent,
-    /// machine: what a closed session had reserved stays reserved
+    /// machine: a closed session keeps its quota reservation
     ReserveOutlivesSession,
-    /// machine: what a session had reserved is not its successor's
+    /// machine: a session does not inherit its predecessor's quota reservation
     ReserveNotInherited,
-    /// machine: a shared lock is given beside an exclusive one
+    /// machine: a shared lock is granted despite an exclusive lock
     SharedBesideExclusive,
     /// machine: a lock outlives its session
     LockOutlivesSession,
-    /// machine: whoever waits is not woken when a lock is given up
+    /// machine: an unlock wakes no waiting request
     UnlockWakesNobody,
-    /// machine: who has given up waiting for a lock gets it all the same
+    /// machine: a cancelled lock request is still granted
     CancelForgotten,
-    /// machine: a lock is given though another session answers for locks on that file
+    /// machine: a lock is granted although the file is delegated to another session
     LockIgnoresDelegation,
     /// machine: a file's content is delegated though another session has locked it
     DelegateLocked,
-    /// machine: a request does not wait for what is delegated to another session
+    /// machine: a request does not wait for another session's delegation
     IgnoreDelegations,
-    /// machine: a directory is delegated though another session is promised it
+    /// machine: a directory is delegated although another session has a lease on it
     DelegateShared,
-    /// machine: what a session makes is not delegated to it while others have to do with what is around it
+    /// machine: a new inode is not delegated to its creator while other sessions use its directory
     MadeNotDelegated,
-    /// machine: a delegation is over as soon as it is asked back
+    /// machine: a recall ends a delegation without waiting for its return
     RecallDoesNotWait,
-    /// machine: what a session has answered itself is taken though it has forfeited its delegations
+    /// machine: locally completed changes are accepted after the session's delegations were revoked
     ForfeitedGoesOn,
     /// machine: a change overtakes an earlier one of its session that waits for a delegation
     WaitingOvertaken,
-    /// machine: what is entered again undoes what others have done since
+    /// machine: a replayed change undoes later changes of other clients
     OvertakenApplied,
-    /// machine: what is entered again removes a file though the copy of it was refused
+    /// machine: a replayed change removes a file although its copy was rejected
     RemovedAfterRefused,
-    /// machine: what is entered again overtakes an earlier change of that kind which waits
+    /// machine: a replayed change overtakes an earlier replayed change that is queued
     AgainOvertaken,
-    /// loop: a checkpoint says that it holds one record more than it does
+    /// loop: a checkpoint's offset is one record too high
     CheckpointOffByOne,
-    /// loop: a record that a replayed server has applied already is applied again
+    /// loop: a restarted server applies one record twice
     ReplayOneTwice,
-    /// loop: what was applied is not brought to disk when the log is lost
+    /// loop: the applied state is not checkpointed when the log is lost
     LostLogUnsaved,
     /// store: a checkpoint does not write deleted rows
     CheckpointKeepsDeleted,
     /// store: a checkpoint leaves out one row
     CheckpointLosesRow,
-    /// store: a checkpoint's rows are committed before the offset that they are of
+    /// store: a checkpoint commits its rows before their offset
     CheckpointInTwoSteps,
-    /// store: rows that are being written are not seen
+    /// store: reads miss the rows that a checkpoint is writing
     FrozenUnseen,
-    /// store: after a checkpoint the old rows are read on
+    /// store: reads still see the old rows after a checkpoint
     ThawReadsOld,
-    /// packs: how far content was ingested is one too high
+    /// packs: the offset of stored chunks is one too high
     IngestOffByOne,
-    /// servers: the log is trimmed up to what the fastest has checkpointed
+    /// servers: the log is trimmed up to the fastest server's checkpoint
     TrimIgnoresSlowest,
-    /// servers: content is trimmed that one has not ingested
+    /// servers: chunks are trimmed from the log before every server has stored them
     TrimUningested,
-    /// servers: nobody takes over
+    /// servers: no failover happens
     NeverTakesOver,
-    /// servers: of two that answer neither yields
+    /// servers: of two active servers, neither becomes a standby
     NeverYields,
-    /// servers: nobody takes over from one that reads the heartbeats and not all requests
+    /// servers: no failover happens if the active server reads heartbeats but lags in other partitions
     LagInPartitionZeroOnly,
-    /// servers: a new answerer does not say what the old one may not have said
+    /// servers: after a failover, replies that the old server may not have sent are not resent
     TakeoverSaysNothing,
-    /// servers: one is given up by the broker's clock alone
+    /// servers: a server is deregistered by the broker's clock alone
     DeregisterByClock,
-    /// servers: the version is raised as soon as one of them supports it
+    /// servers: the machine version is raised as soon as one server supports it
     VersionTooEarly,
     /// servers: the version is raised in partition 0 only
     VersionInOnePartition,
-    /// servers: a snapshot leaves out one row
+    /// servers: a state copy omits one row
     SnapshotLosesRow,
-    /// servers: a snapshot says that it reaches one record further than it does
+    /// servers: a state copy's offset is one record too high
     SnapshotOffByOne,
-    /// servers: a snapshot leaves out content
+    /// servers: a state copy omits chunks
     SnapshotLosesContent,
-    /// packs: a checkpoint is written without them
+    /// packs: a checkpoint is written without its pack files
     CheckpointWithoutPacks,
-    /// packs: uploads are swept though they are quoted
+    /// packs: referenced uploads are garbage-collected
     SweepQuoted,
     /// packs: damaged content is served
     ServeDamaged,
-    /// packs: damaged content is not healed
+    /// packs: damaged content is not repaired
     NeverHeal,
-    /// client: after a session's end everything is sent again without asking what was applied
+    /// client: after a session ends, all requests are resent without checking which were applied
     ResendWithoutAsking,
     /// client: a request that is sent again gets a new number
     ResendRenumbered,
-    /// client: what a session has uploaded is quoted however long ago it has ended
+    /// client: a session's uploads are referenced however long ago it ended
     QuotedForEver,
-    /// client: a push is confirmed, and what it broke is relied on
+    /// client: an invalidation is confirmed, but its leases stay in use
     IgnorePush,
-    /// client: a recall is confirmed while the kernel still keeps what it was shown there
+    /// client: a recall is confirmed while the kernel still caches the affected entries
     KernelKeepsRecalled,
-    /// client: an answer older than the last push grants promises
+    /// client: a reply older than the last notification grants leases
     GrantFromOldAnswer,
-    /// client: promises count although nothing renews them
+    /// client: leases stay valid without renewal
     LeaseForever,
-    /// client: a late answer revives promises that had run out
+    /// client: a late reply revives expired leases
     LateAnswerRevives,
-    /// client: the lease is counted from the answer, not from what it answers
+    /// client: a lease is timed from the reply instead of the request
     LeaseFromAnswer,
-    /// client: a view goes before a change of what it looks at
+    /// client: a metadata read overtakes an earlier change to the same object
     ViewOvertakesAll,
-    /// client: a change is answered here behind one that has to wait in the server
+    /// client: a change is completed locally after a change that is queued on the server
     AnsweredBehindParked,
-    /// client: content is buffered beyond what is reserved for it
+    /// client: content is buffered beyond the quota reservation
     WriteUnreserved,
-    /// client: something is made beyond what is reserved for it
+    /// client: an inode is created beyond the quota reservation
     MakeUnreserved,
-    /// client: what was written before a quota was set is not told of
+    /// client: data that was written before a quota was set is not reported
     QuotaForgetsWritten,
-    /// client: room that is given back is used all the same
+    /// client: a returned quota reservation is still used
     GiveBackKeeps,
-    /// journal: a sending is not noted
+    /// journal: sending a request is not recorded
     JournalForgetsSending,
-    /// journal: what was sent is sent again whatever became of it
+    /// journal: all sent requests are replayed, even those that were applied
     JournalResendsAll,
-    /// fs: a name once absent stays absent
+    /// fs: a negative lookup is cached for ever
     AbsentForEver,
-    /// fs: a name is taken for absent though the fingerprints that have come do not reach it
+    /// fs: a name counts as absent although the fetched fingerprints do not cover it
     AbsentBeyondFingerprints,
-    /// fs: names that a large directory has no more room for are taken for absent
+    /// fs: names evicted from a large directory's cache count as absent
     DroppedNamesAbsent,
-    /// fs: attributes once known are shown for ever
+    /// fs: attributes are cached for ever
     AttributesForEver,
-    /// fs: the content map once known is used for ever
+    /// fs: an extent map is cached for ever
     ContentForEver,
-    /// fs: a rename does not forget what stood at its target
+    /// fs: a rename keeps the replaced entry in the cache
     RenameForgetsTarget,
-    /// fs: a name is not found for its removal if its attributes are not at hand
+    /// fs: a removal does not find a name whose attributes are not cached
     RemovedNotFound,
-    /// client: an fsync returns before the log has what was written
+    /// client: an fsync returns before the written data is in the log
     SyncedBeforeStored,
-    /// fs: close returns before what was written is answered for
+    /// fs: close returns before its writes are acknowledged
     CloseDoesNotWait,
-    /// fs: a lock is given up before what was written under it is answered for
+    /// fs: a lock is released before the writes under it are acknowledged
     UnlockDoesNotWait,
     /// fs: of two overlapping writes the older one wins
     OlderWriteWins,
-    /// fs: what was written and not sent is not read
+    /// fs: a read misses dirty data
     ReadMissesWritten,
-    /// fs: what was cut or copied here is read before the answer says what there is
+    /// fs: a read does not wait for the reply to a pending truncate or clone
     ReadMissesCut,
-    /// fs: what was written here is read over what others have written behind it
+    /// fs: a read prefers this mount's write to another client's later write
     ReadOverOthers,
-    /// fs: a read that has waited for one cut misses the next, but not what is written behind that
+    /// fs: a read that waited for one truncate misses the next truncate, but sees the writes after it
     ReadWaitsOnce,
-    /// fs: what was just written loses its time to a change behind it
+    /// fs: a later change discards the timestamp of a buffered write
     WrittenLosesTime,
-    /// fs: extended attributes once known are shown for ever
+    /// fs: extended attributes are cached for ever
     XattrsForEver,
 }
 
@@ -258,7 +258,7 @@ pub fn planted(bug: Bug) -> bool {
     PLANTED.get() == Some(bug)
 }
 
-/// Whether this bug is planted on this thread: never.
+/// Always `false` without the feature `simulation`.
 #[cfg(not(feature = "simulation"))]
 pub const fn planted(_bug: Bug) -> bool {
     false

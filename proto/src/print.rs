@@ -1,7 +1,7 @@
-//! What commands say on stdout and stderr, either of which may be closed or on a full disk: std's own macros panic there.
+//! Printing that tolerates a closed or full stdout or stderr, where std's macros panic.
 //!
-//! [`outln!`](crate::outln) gives a [`PrintError`], so that a command ends as soon as nobody reads it any more (`kfs ls |
-//! head -1`): quietly, but in its own way, with its session closed. [`errln!`](crate::errln) loses the line.
+//! [`outln!`](crate::outln) returns a [`PrintError`], so that a command can close its session and exit quietly when its
+//! reader has gone (`kfs ls | head -1`). [`errln!`](crate::errln) ignores errors.
 
 pub mod report;
 
@@ -11,14 +11,14 @@ use std::io::{self, Write};
 /// Why a line could not be printed.
 #[derive(Debug, thiserror::Error)]
 pub enum PrintError {
-    /// Whoever read it has had enough, or is gone. That is no failure of the command.
+    /// The reader has closed the pipe. The command has not failed.
     #[error("standard output is closed")]
     Closed,
     #[error("cannot print: {0}")]
     Failed(io::Error),
 }
 
-/// Prints a line to stdout, as `println!` does, and gives a `Result<(), PrintError>`.
+/// Like `println!`, but returns a `Result<(), PrintError>`.
 #[macro_export]
 macro_rules! outln {
     ($($words:tt)*) => { $crate::print::out(format_args!($($words)*)) };

@@ -1,7 +1,7 @@
-//! All randomness of kfs: keys, nonces, ids, and what OPAQUE and HPKE draw.
+//! The only source of randomness in kfs: for keys, nonces, ids, OPAQUE and HPKE.
 //!
-//! It comes from the kernel. Nothing else may draw random numbers, so that a
-//! simulation (the feature `simulation`) can put a seed in the kernel's place.
+//! The bytes come from the kernel. No other module may draw random numbers, so that the feature `simulation` can
+//! substitute a seeded generator.
 
 /// Fills `bytes` at random.
 pub fn fill(bytes: &mut [u8]) {
@@ -19,7 +19,7 @@ pub fn random<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// The same source as libraries want to see it.
+/// Adapts [`fill`] to the random generator traits of other crates.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Source;
 

@@ -1,14 +1,12 @@
-//! Sealing: XChaCha20-Poly1305 with a fresh random nonce every time.
+//! Authenticated encryption ("sealing") with XChaCha20-Poly1305.
 //!
-//! A record's body is encrypted; its header, its payload (by hash) and where it
-//! travels are bound to it, and an answer binds the request that it answers. So
-//! a record can be neither forged nor altered nor moved to another topic,
-//! partition or request. Nonces are never derived from numbers: a resent number
-//! may carry other content. With 24 random bytes, collisions are out of reach.
+//! A record's body is encrypted. Its header, payload hash, direction, topic and partition are associated data, and so
+//! is the request's hash in a reply. A record therefore cannot be forged, altered or moved to another topic, partition
+//! or request. Nonces are 24 random bytes, which makes collisions negligible. They never derive from sequence numbers,
+//! because a resent number may carry other content.
 //!
-//! The payload stays as it is: it is content that a client has sealed before
-//! (`chunk.rs`), or a blob that protects itself. [`seal_blob`] is for such
-//! small things that travel or rest outside a record.
+//! The payload is only authenticated: it is an encrypted chunk (`chunk.rs`) or blob already. [`seal_blob`] encrypts
+//! small values outside a record's body.
 
 use crate::frame::{Frame, FrameError, HEADER_BYTES, Header, Kind, TAG_BYTES};
 use crate::ids::{Epoch, NamespaceId};
@@ -24,11 +22,11 @@ use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 /// Bytes of a nonce.
 pub const NONCE_BYTES: usize = 24;
 
-/// What [`seal_blob`] adds to its plaintext.
+/// The size that [`seal_blob`] adds to its plaintext.
 pub const BLOB_OVERHEAD_BYTES: usize = NONCE_BYTES + TAG_BYTES;
 
-/// A 32-byte symmetric key. Wiped when dropped, never shown. Serializing it is
-/// for tickets and other bodies that are sealed themselves, and for the server's own state.
+/// A 32-byte symmetric key. It is wiped when dropped and hidden from `Debug`. Serialise it only into encrypted bodies,
+/// such as tickets, or into the server's state.
 #[derive(Clone, Zeroize, ZeroizeOnDrop, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Key(#[serde(with = "serde_bytes")] [u8; 32]);
@@ -38,7 +36,7 @@ impl Key {
         Key(bytes)
     }
 
-    /// A fresh one from the system's random source.
+    /// Generates a random key.
     pub fn random() -> Key {
         Key(random())
     }
@@ -47,9 +45,8 @@ impl Key {
         &self.0
     }
 
-    /// A key for one purpose, from this one. `context` is a constant of the
-    /// program, unique to the purpose; `input` may vary and must have a fixed
-    /// length for each context.
+    /// Derives a subkey. `context` must be unique to the purpose, and `input` must have a fixed length for each
+    /// context.
     pub fn derive(&self, context: &'static str, input: &[u8]) -> Key {
         derive_key(context, &[&self.0, input])
     }
@@ -70,7 +67,7 @@ pub(crate) fn derive_key(context: &'static str, material: &[&[u8]]) -> Key {
     Key(*hasher.finalize().as_bytes())
 }
 
-/// Which way a record travels, so that none can be turned round.
+/// A record's direction. It is authenticated, so a record cannot be reflected to its sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Direction {
@@ -80,13 +77,13 @@ pub enum Direction {
     ServerToLog = 3,
 }
 
-/// Where a record stands, as its reader knows it without reading the record.
+/// The associated data that a reader knows independently of the record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Context {
     pub direction: Direction,
     pub topic: Topic,
     pub partition: u32,
-    /// [`Frame::hash`] of the request that this record answers; `None` if it answers none.
+    /// In a reply, the [`Frame::hash`] of its request.
     pub answers: Option<[u8; 32]>,
 }
 
@@ -116,17 +113,17 @@ pub struct Opened<T> {
     pub payload_hash: [u8; 32],
 }
 
-/// Why something could not be sealed or opened.
+/// Why encryption or decryption failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SealError {
-    /// The record is malformed, and so of nobody who follows the protocol.
+    /// The record is not a well-formed frame.
     #[error(transparent)]
     Malformed(#[from] FrameError),
     /// Forged, damaged, moved from elsewhere, or under another key. Such records
     /// are counted and skipped.
     #[error("failed authentication: forged, damaged, misplaced, or encrypted with another key")]
     Forged,
-    /// Whoever holds the key wrote it, and this program does not understand it. Must not be skipped.
+    /// The record is authentic, but this program cannot decode it. It must not be skipped.
     #[error("authentic, but cannot be decoded (written by another version of kfs?): {reason}")]
     Unreadable { reason: String },
     #[error("the encrypted record would have {bytes} bytes; the limit is {MAX_RECORD_BYTES}")]
@@ -136,9 +133,8 @@ pub enum SealError {
     Unwritable { reason: String },
 }
 
-/// Seals a record. The body is written as MessagePack with named fields, the
-/// payload goes along as it is. Fails only if the record would be too large or
-/// the body is one that MessagePack cannot express.
+/// Builds a record from an encrypted body, as MessagePack with named fields, and an unchanged payload. Fails only if
+/// the record is too large or the body cannot be encoded.
 pub fn seal<T: Serialize + ?Sized>(
     key: &Key,
     head: &Head,
@@ -150,7 +146,7 @@ pub fn seal<T: Serialize + ?Sized>(
 }
 
 /// [`seal`] for a payload whose BLAKE3 is known already, which halves the work for content.
-/// With a wrong `payload_hash` the record will not open.
+/// With a wrong `payload_hash`, the record fails authentication.
 pub fn seal_hashed<T: Serialize + ?Sized>(
     key: &Key,
     head: &Head,
@@ -171,8 +167,7 @@ fn seal_with_nonce<T: Serialize + ?Sized>(
     payload_hash: [u8; 32],
     nonce: [u8; NONCE_BYTES],
 ) -> Result<Sealed, SealError> {
-    // One buffer: the body is written and encrypted where it stays, and the
-    // payload is copied once, behind it.
+    // The body is encoded and encrypted in place, and the payload is copied only once.
     let mut record = Vec::with_capacity(HEADER_BYTES + INITIAL_BODY_CAPACITY + TAG_BYTES + payload.len());
     record.resize(HEADER_BYTES, 0);
     rmp_serde::encode::write_named(&mut record, body)
@@ -180,8 +175,7 @@ fn seal_with_nonce<T: Serialize + ?Sized>(
     encrypt_record(key, head, context, record, payload, payload_hash, nonce)
 }
 
-/// `record` holds room for the header, then the body. Not generic, so that the cipher is compiled only in this crate,
-/// which test builds optimise.
+/// `record` holds space for the header, then the body. Not generic, so that it is compiled once for all body types.
 fn encrypt_record(
     key: &Key,
     head: &Head,
@@ -214,11 +208,10 @@ fn encrypt_record(
     Ok(Sealed { record: record.into(), payload_hash })
 }
 
-/// Room for a body before it is written; a larger one costs a reallocation.
+/// The initial capacity for a body. A larger body costs a reallocation.
 const INITIAL_BODY_CAPACITY: usize = 512;
 
-/// Opens a record: checks that it is authentic in this context, payload
-/// included, and decodes its body.
+/// Authenticates a record and its payload in `context`, then decrypts and decodes its body.
 pub fn open<T: DeserializeOwned>(key: &Key, frame: &Frame, context: &Context) -> Result<Opened<T>, SealError> {
     decrypt_hashed(key, frame, context, hash_of(&frame.payload()))
 }
@@ -249,7 +242,7 @@ fn decrypt_record(
     Ok(Zeroizing::new(body))
 }
 
-/// Parses and opens a record in one go.
+/// Parses a record and decrypts it with [`open`].
 pub fn open_record<T: DeserializeOwned>(
     key: &Key,
     record: Bytes,
@@ -269,8 +262,8 @@ fn read_body<T: DeserializeOwned>(mut bytes: &[u8]) -> Result<T, SealError> {
 
 const ASSOCIATED_BYTES: usize = HEADER_BYTES + 1 + 1 + 4 + 32 + 32;
 
-/// header 72 | direction 1 | topic 1 | partition 4 | payload's BLAKE3 32 | hash
-/// of the request answered 32, or zeros.
+/// The layout in bytes: header 72, direction 1, topic 1, partition 4, payload hash 32, request hash 32 (zeros unless
+/// the record is a reply).
 fn associated_data(header: &[u8; HEADER_BYTES], context: &Context, payload_hash: &[u8; 32]) -> [u8; ASSOCIATED_BYTES] {
     let mut out = [0; ASSOCIATED_BYTES];
     out[..72].copy_from_slice(header);
@@ -287,8 +280,8 @@ pub fn hash_of(payload: &[u8]) -> [u8; 32] {
     *blake3::hash(payload).as_bytes()
 }
 
-/// Seals a small thing on its own: `nonce 24 | ciphertext | tag 16`. It opens
-/// only for the same purpose (a constant of the program) and associated data.
+/// Encrypts a small value as `nonce 24 | ciphertext | tag 16`. Decryption needs the same constant `purpose` and the
+/// same associated data.
 pub fn seal_blob(key: &Key, purpose: &str, associated: &[u8], plain: &[u8]) -> Vec<u8> {
     blob_with_nonce(key, purpose, associated, plain, random())
 }
@@ -308,7 +301,7 @@ pub(crate) fn blob_with_nonce(
     blob
 }
 
-/// Opens what [`seal_blob`] sealed; anything else is [`SealError::Forged`].
+/// Decrypts the result of [`seal_blob`]. Any other input gives [`SealError::Forged`].
 pub fn open_blob(key: &Key, purpose: &str, associated: &[u8], blob: &[u8]) -> Result<Zeroizing<Vec<u8>>, SealError> {
     let (nonce, rest) = blob.split_first_chunk::<NONCE_BYTES>().ok_or(SealError::Forged)?;
     let (text, tag) = rest.split_last_chunk::<TAG_BYTES>().ok_or(SealError::Forged)?;
@@ -331,7 +324,7 @@ pub fn seal_blob_of<T: Serialize>(
     Ok(seal_blob(key, purpose, associated, &plain))
 }
 
-/// Opens what [`seal_blob_of`] sealed.
+/// Decrypts and decodes the result of [`seal_blob_of`].
 pub fn open_blob_of<T: DeserializeOwned>(
     key: &Key,
     purpose: &str,
@@ -341,7 +334,7 @@ pub fn open_blob_of<T: DeserializeOwned>(
     read_body(&open_blob(key, purpose, associated, blob)?)
 }
 
-/// The purpose carries its length, so that no part of it can be taken for associated data.
+/// Prefixes the purpose with its length, so that its boundary with the associated data is unambiguous.
 fn blob_associated_data(purpose: &str, associated: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(4 + purpose.len() + associated.len());
     out.extend_from_slice(&(purpose.len() as u32).to_le_bytes());

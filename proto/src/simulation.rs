@@ -1,10 +1,7 @@
-//! What a simulation puts in the place of the world (the feature `simulation`,
-//! which nothing but tests switches on): a seed for the kernel's random source, virtual
-//! time for the machine's clock, and [`Node`]s, machines whose tasks can be
-//! paused and killed.
+//! Hooks for deterministic simulation: seeded randomness, virtual time, and [`Node`]s, simulated hosts whose tasks can
+//! be paused and killed. Only tests enable the feature `simulation`.
 //!
-//! Everything holds for one thread, the one that a [`Simulation`] was begun on:
-//! others in the same process live in the real world.
+//! A [`Simulation`] affects only the thread that started it.
 
 use crate::ids::{NamespaceId, Position, RequestNo, SessionId, Time};
 use crate::message::{Op, Outcome, PerResource, Quota, Refusal};
@@ -20,11 +17,11 @@ thread_local! {
     static OBSERVER: RefCell<Option<Observer>> = const { RefCell::new(None) };
 }
 
-/// While it lives, this thread is simulated.
+/// A guard that keeps the current thread in simulation mode until it is dropped.
 pub struct Simulation(PhantomData<*const ()>);
 
 impl Simulation {
-    /// Begins one. Its random numbers follow from `seed`.
+    /// Starts a simulation whose random numbers derive from `seed`.
     pub fn begin(seed: u64) -> Simulation {
         virtual_world::reset(Some(seed));
         Simulation(PhantomData)
@@ -44,45 +41,44 @@ pub fn plant(bug: Bug) {
     planted::set(Some(bug));
 }
 
-/// What the real code tells a simulation as it happens.
+/// An event that product code reports to the simulation's checkers.
 pub enum Observation<'a> {
-    /// A machine has executed an admitted request.
+    /// A state machine has executed an admitted request.
     Applied {
         at: Position,
         session: SessionId,
         number: RequestNo,
-        /// The number was admitted before, and this executes it once more.
+        /// The request is a duplicate that was executed again.
         again: bool,
-        /// Its program was answered before ([`Request::local`](crate::message::Request)).
+        /// The change was completed locally ([`Request::local`](crate::message::Request)).
         local: bool,
         /// See [`Request::seen`](crate::message::Request).
         seen: Option<Position>,
-        /// The client's own time, which goes with the request for good.
+        /// The client's timestamp, which stays the same across resends and replays.
         sent: Time,
-        /// The time that counts for the change.
+        /// The timestamp that the state machine gave the change.
         time: Time,
         op: &'a Op,
         payload: &'a Bytes,
         result: &'a Result<Outcome, Refusal>,
     },
-    /// A machine lets an admitted change wait for what others have been delegated. With its session that may end,
-    /// and the change comes once more.
+    /// A state machine has queued a change behind another session's delegation. If its own session ends first, the
+    /// client sends the change again.
     Waits { sent: Time, op: &'a Op },
-    /// What a namespace holds and has reserved after a record.
+    /// A namespace's usage and reservations after a record.
     Room {
         at: Position,
         namespace: NamespaceId,
         quota: Quota,
         used: PerResource<u64>,
         reserved: PerResource<u64>,
-        /// Some session may not have heard of the quota.
+        /// The quota may be exceeded, because some session may not know of it yet.
         is_free: PerResource<bool>,
     },
-    /// A machine has taken a record in, skipped or not; its state now has this hash.
+    /// The hash of a state machine's state after it applied or skipped a record.
     Hash { at: Position, hash: [u8; 32] },
-    /// A client has entered a request into its session's order. `time` is the client's own
-    /// and goes with the request for good. `is_bound`: it may be applied in one session only; `is_local`: whoever asked is
-    /// answered already.
+    /// A client has queued a request in its session. `time` is the client's timestamp, which never changes. `is_bound`:
+    /// the request is valid in one session only. `is_local`: it was completed locally.
     Entered { time: Time, op: &'a Op, is_bound: bool, is_local: bool },
 }
 
@@ -91,12 +87,12 @@ pub use Observation as Seen;
 
 type Observer = Box<dyn FnMut(&Observation<'_>)>;
 
-/// Tells `observer` from now on, until the simulation of this thread ends.
+/// Sends all events to `observer` until the simulation of this thread ends.
 pub fn observe(observer: impl FnMut(&Observation<'_>) + 'static) {
     OBSERVER.set(Some(Box::new(observer)));
 }
 
-/// Tells the observer, if there is one.
+/// Reports an event to the observer, if there is one.
 pub fn seen(seen: &Observation<'_>) {
     OBSERVER.with_borrow_mut(|observer| {
         if let Some(observer) = observer {

@@ -1,8 +1,7 @@
-//! Where work is handed to tasks and to other threads.
+//! Spawns tasks and blocking work.
 //!
-//! Everything that runs beside its caller is begun here, so that a simulation (the
-//! feature `simulation`) can stop all tasks of one machine at once, and has nothing
-//! that runs at a moment which its seed does not decide.
+//! All concurrent work starts here, so that a simulation can stop all tasks of one host at once, and so that its seed
+//! determines the schedule.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -10,7 +9,7 @@ use std::task::{Context, Poll};
 use tokio::runtime::Handle;
 use tokio::task::{JoinError, JoinHandle};
 
-/// A task of the runtime that this is called in.
+/// Spawns a task on the current runtime.
 pub fn spawn<F>(future: F) -> JoinHandle<F::Output>
 where
     F: Future<Output: Send + 'static> + Send + 'static,
@@ -18,7 +17,7 @@ where
     spawn_on(&Handle::current(), future)
 }
 
-/// A task of a runtime; also from threads outside of it.
+/// Spawns a task on `runtime`, from any thread.
 pub fn spawn_on<F>(runtime: &Handle, future: F) -> JoinHandle<F::Output>
 where
     F: Future<Output: Send + 'static> + Send + 'static,
@@ -32,17 +31,17 @@ where
     runtime.spawn(future)
 }
 
-/// Work on its way on a thread that may block or compute for long; it goes on when this is dropped.
+/// The future result of [`offload`]. Dropping it does not cancel the work.
 pub struct Offloaded<T>(Execution<T>);
 
 enum Execution<T> {
     Thread(JoinHandle<T>),
-    /// Done already, by the caller.
+    /// A simulation has already run the work on the calling thread.
     #[cfg(feature = "simulation")]
     Inline(Option<T>),
 }
 
-/// Begins `work` on another thread. Must be called inside a runtime.
+/// Runs blocking or CPU-heavy `work` on another thread. Must be called inside a runtime.
 pub fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Offloaded<T> {
     #[cfg(feature = "simulation")]
     if crate::virtual_world::is_on() {

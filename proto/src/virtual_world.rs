@@ -1,4 +1,4 @@
-//! The random seed, clock and machines of a simulated thread.
+//! The random seed, clock and hosts of a simulated thread.
 //!
 //! This module imports nothing from the crate, so the lowest layers can use it.
 
@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 
-/// Monotonic clocks show this at the beginning, so that nothing falls below zero.
+/// The initial value of the monotonic clock. It is high enough that subtracting a duration does not underflow.
 const INITIAL_CLOCK_MS: u64 = 1_000_000;
 
 thread_local! {
@@ -32,7 +32,7 @@ pub fn is_on() -> bool {
     SEED.get().is_some()
 }
 
-/// Virtual time, while this thread is simulated: what tokio's paused clock shows.
+/// The virtual time from tokio's paused clock. `None` if this thread is not simulated.
 pub(crate) fn monotonic_ms() -> Option<u64> {
     if !is_on() {
         return None;
@@ -65,7 +65,7 @@ pub fn split_mix(state: &mut u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// One simulated machine: the tasks that are begun by its tasks. Clones are the same machine.
+/// A simulated host. It owns its tasks and all tasks that they spawn. Clones refer to the same host.
 #[derive(Clone)]
 pub struct Node {
     inner: Arc<NodeInner>,
@@ -75,7 +75,7 @@ struct NodeInner {
     is_dead: AtomicBool,
     is_paused: AtomicBool,
     tasks: Mutex<Vec<AbortHandle>>,
-    /// Tasks that were woken while the machine stood still.
+    /// Tasks that were woken while the host was paused.
     waiting: Mutex<Vec<Waker>>,
 }
 
@@ -97,12 +97,12 @@ impl Node {
         }
     }
 
-    /// The machine whose task is running.
+    /// The host whose task is running.
     pub fn current() -> Option<Node> {
         NODE.with_borrow(Clone::clone)
     }
 
-    /// Begins a task of this machine.
+    /// Spawns a task on this host.
     pub fn spawn<F>(&self, runtime: &Handle, future: F) -> JoinHandle<F::Output>
     where
         F: Future<Output: Send + 'static> + Send + 'static,
@@ -119,12 +119,12 @@ impl Node {
         task
     }
 
-    /// Work that stands still with this machine and does not go on after its death, whoever polls it.
+    /// Wraps a future so that it makes no progress while this host is paused or dead, whichever task polls it.
     pub(crate) fn bind<F: Future>(&self, future: F) -> impl Future<Output = F::Output> + use<F> {
         NodeFuture { node: self.clone(), future: Some(Box::pin(future)) }
     }
 
-    /// Runs `work` as this machine.
+    /// Runs `work` with this host as [`Node::current`].
     pub fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
         let before = NODE.replace(Some(self.clone()));
         let done = work();
@@ -136,7 +136,7 @@ impl Node {
         self.inner.is_dead.load(Ordering::Relaxed)
     }
 
-    /// Nothing of it runs any more, as after a kill -9. Its tasks are dropped soon.
+    /// Stops all tasks of the host, like `kill -9`. The runtime drops them later.
     pub fn kill(&self) {
         self.inner.is_dead.store(true, Ordering::Relaxed);
         for task in lock(&self.inner.tasks).drain(..) {
@@ -144,7 +144,7 @@ impl Node {
         }
     }
 
-    /// Stands still, as a stopped or suspended machine, until [`Node::resume`].
+    /// Suspends the host's tasks until [`Node::resume`].
     pub fn pause(&self) {
         self.inner.is_paused.store(true, Ordering::Relaxed);
     }
@@ -157,7 +157,7 @@ impl Node {
     }
 }
 
-/// A machine's task.
+/// A future that belongs to a simulated host.
 struct NodeFuture<F> {
     node: Node,
     future: Option<Pin<Box<F>>>,
@@ -169,7 +169,7 @@ impl<F: Future> Future for NodeFuture<F> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let node = self.node.clone();
         if node.is_dead() {
-            // Its abort is on its way.
+            // `kill` has aborted the task, and the runtime will drop it.
             return Poll::Pending;
         }
         if node.inner.is_paused.load(Ordering::Relaxed) {

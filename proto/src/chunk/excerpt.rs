@@ -56,7 +56,7 @@ impl Encoding {
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Excerpt {
-    /// Each with its offset in the chunk.
+    /// Runs of adjacent blocks, each with its offset in the chunk.
     runs: Vec<(usize, Bytes)>,
 }
 
@@ -72,7 +72,7 @@ impl Excerpt {
         rest.is_empty().then_some(Excerpt { runs })
     }
 
-    /// `None` without [`BlockSet::FIRST`].
+    /// Reads the chunk's encoding. `None` if the excerpt lacks [`BlockSet::FIRST`].
     pub fn encoding(&self, key: &ContentKey) -> Option<Encoding> {
         const _: () = assert!(HEAD_BYTES + TAG_BYTES <= BLOCK_BYTES);
         let head = self.decrypt(key, 0..HEAD_BYTES)?;

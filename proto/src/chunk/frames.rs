@@ -6,7 +6,7 @@
 use std::ops::Range;
 use zstd::bulk::Compressor;
 
-/// The plain content of each frame but the last.
+/// The plaintext size of each frame but the last.
 pub(super) const FRAME_BYTES: usize = 64 << 10;
 const SKIPPABLE_MAGIC: [u8; 4] = 0x184D_2A50_u32.to_le_bytes();
 /// The magic number and the size of the index.

@@ -1,4 +1,4 @@
-//! Content comes back whole or not at all.
+//! Tests that content round-trips, and that altered content is rejected.
 
 use super::*;
 use crate::seal::hash_of;
@@ -16,7 +16,7 @@ pub(super) fn words(bytes: usize) -> Vec<u8> {
     (0..).flat_map(|i: u32| format!("line {} of text\n", i * 7).into_bytes()).take(bytes).collect()
 }
 
-/// Seals a plaintext as it stands, format byte included.
+/// Encrypts a plaintext that already has its format byte.
 fn seal_text(text: &[u8]) -> (ContentKey, Vec<u8>) {
     let key = ContentKey([9; 32]);
     let sealed = encrypt(&key, &[text]).expect("small");

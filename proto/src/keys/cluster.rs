@@ -1,4 +1,4 @@
-//! The cluster key: what every server of a cluster holds, and nobody else.
+//! The cluster key, which only the servers of a cluster hold.
 
 use super::file::{KeyFileError, SecretFile, encode};
 use crate::credential::Suite;
@@ -21,10 +21,10 @@ const FILE: SecretFile = SecretFile {
     ],
 };
 
-/// A cluster's secret and its side of OPAQUE.
+/// A cluster's secret and its OPAQUE server setup.
 ///
-/// Which derived key seals what is part of the format; each is used with
-/// contexts or purposes that tell apart what it seals.
+/// The use of each derived key is part of the format. Where a key encrypts several kinds of data, a context or purpose
+/// string separates them.
 #[derive(Clone)]
 pub struct ClusterKey {
     secret: Key,
@@ -34,7 +34,7 @@ pub struct ClusterKey {
 }
 
 impl ClusterKey {
-    /// A new cluster's.
+    /// Generates the key of a new cluster with the standard partition counts.
     pub fn generate() -> ClusterKey {
         ClusterKey::generate_with_layout(Layout::Standard)
     }
@@ -49,7 +49,7 @@ impl ClusterKey {
         self.layout
     }
 
-    /// Writes the key file, mode 0600; never over an existing one.
+    /// Writes the key file with mode 0600. Fails if the file exists.
     pub fn write(&self, path: &Path) -> Result<(), KeyFileError> {
         let opaque = Zeroizing::new(self.opaque.serialize().to_vec());
         let (secret, opaque, layout) = (encode(self.secret.as_bytes()), encode(&opaque), self.stored_layout());
@@ -68,7 +68,7 @@ impl ClusterKey {
         Ok(ClusterKey { secret: Key::from_bytes(*fields.array("secret")?), opaque, layout })
     }
 
-    /// Says which cluster this is without telling anything of its secret.
+    /// Identifies the cluster without revealing its secret.
     pub fn id(&self) -> ClusterId {
         // The id covers the layout, so a data directory refuses a key file whose layout was edited.
         let hash = self.derive("kfs 2026-11 cluster id v1", self.stored_layout().unwrap_or_default().as_bytes());
@@ -91,19 +91,18 @@ impl ClusterKey {
         self.derive("kfs 2026-11 cluster server key v1", &epoch.0.to_le_bytes())
     }
 
-    /// Seals answers to admin programs.
+    /// Seals replies to administrative commands.
     pub fn admin_key(&self) -> Key {
         self.derive("kfs 2026-11 cluster admin key v1", &[])
     }
 
-    /// Seals logins' half-states.
+    /// Seals the server's state between the two steps of a login.
     pub(crate) fn half_state_key(&self) -> Key {
         self.derive("kfs 2026-11 cluster login key v1", &[])
     }
 
-    /// Seals the headers of the chunks that a session uploads; given to it at
-    /// login, and needs no state to be known again. A server that uploads takes
-    /// its incarnation for the session.
+    /// Authenticates the chunk records that a session uploads. The session receives this key at login, and servers
+    /// derive it without state. A server that uploads uses its run id as the session.
     pub fn chunk_key(&self, session: SessionId) -> Key {
         self.derive("kfs 2026-11 cluster chunk key v1", &session.0)
     }
@@ -128,7 +127,7 @@ impl fmt::Debug for ClusterKey {
     }
 }
 
-/// Tells clusters apart; public.
+/// The public identifier of a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClusterId(#[serde(with = "serde_bytes")] pub [u8; 16]);

@@ -1,7 +1,6 @@
-//! Secrets in small text files: a title line, remarks, `name = value` lines.
+//! Secrets in small text files: a title line with the format version, comments, and `name = value` lines.
 //!
-//! Written once with mode 0600 and never over another file; read only if
-//! nobody but the owner can. The title carries the format's version.
+//! A file is created with mode 0600 and never overwritten. Reading fails if anyone but its owner has access.
 
 use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, Write};
@@ -32,11 +31,11 @@ pub enum KeyFileError {
 pub(crate) struct SecretFile {
     /// The first line, version included.
     pub title: &'static str,
-    /// Remarks for whoever opens it, without their `# `.
+    /// Comment lines for the user, without their `# `.
     pub comments: &'static [&'static str],
 }
 
-/// What a secret file says, in the file's order.
+/// The parsed fields of a secret file, in the file's order.
 pub(crate) struct Fields {
     path: PathBuf,
     title: &'static str,
@@ -44,7 +43,7 @@ pub(crate) struct Fields {
 }
 
 impl SecretFile {
-    /// Writes a new file and makes it last; values must be single lines.
+    /// Creates the file and syncs it to disk. Values must be single lines.
     pub fn write(&self, path: &Path, fields: &[(&str, &str)]) -> Result<(), KeyFileError> {
         let io = |tried, why| KeyFileError::Io { tried, path: path.to_owned(), why };
         let mut file = match OpenOptions::new().write(true).create_new(true).mode(0o600).open(path) {
@@ -55,7 +54,7 @@ impl SecretFile {
         };
         let written = file.write_all(self.text(fields).as_bytes()).and_then(|()| file.sync_all());
         if let Err(error) = written {
-            // Half a key must not be taken for one, nor keep the place.
+            // A partial file could be mistaken for a key, and would block the next attempt.
             let _ = std::fs::remove_file(path);
             return Err(io("write", error));
         }
@@ -67,7 +66,7 @@ impl SecretFile {
     pub fn read(&self, path: &Path) -> Result<Fields, KeyFileError> {
         let io = |tried, why| KeyFileError::Io { tried, path: path.to_owned(), why };
         let file = File::open(path).map_err(|e| io("open", e))?;
-        // Of the open file, so that it cannot be exchanged in between.
+        // Checks the open descriptor, so that the file cannot be swapped between the check and the read.
         let mode = file.metadata().map_err(|e| io("examine", e))?.mode() & 0o7777;
         // Before the mode check, so that nobody is told to chmod a file that they named by mistake.
         let text = crate::text::read(file, MAX_BYTES).map_err(|error| match error.kind() {
@@ -116,8 +115,8 @@ impl SecretFile {
     }
 }
 
-/// systemd keeps credentials in a directory of the service's own; there an ACL's
-/// mask shows as group bits although no group may read.
+/// systemd keeps credentials in a private directory of the service. There the ACL mask shows as group bits, although no
+/// group has access.
 fn is_systemd_credential(path: &Path) -> bool {
     std::env::var_os("CREDENTIALS_DIRECTORY")
         .is_some_and(|dir| !dir.is_empty() && path.parent() == Some(Path::new(&dir)))

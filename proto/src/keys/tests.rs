@@ -1,4 +1,4 @@
-//! Derived keys stay what they are, files stay closed, wrapped keys open only where they belong.
+//! Tests that key derivation is stable, key files are private, and wrapped keys decrypt only in their own context.
 
 use super::*;
 use crate::ids::{Epoch, NamespaceId, SessionId};
@@ -10,7 +10,7 @@ fn samples() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("samples")
 }
 
-/// A copy of a pinned file with the mode that it is read with.
+/// Copies a sample file and gives it mode 0600, which reading a key requires.
 fn private_copy(dir: &Path, name: &str) -> PathBuf {
     let path = dir.join(name);
     std::fs::copy(samples().join(name), &path).expect("the sample is there");
@@ -161,7 +161,7 @@ fn a_namespace_key_is_bound_to_recipient_namespace_and_generation() {
         assert!(ann.open_namespace_key(NamespaceId(7), 2, &sealed[..len]).is_err());
     }
     assert_ne!(sealed, key.seal_to(&ann.public(), NamespaceId(7)).expect("again"));
-    // The neutral element: whatever is sealed to it, everyone can open.
+    // Anyone could decrypt a message to the curve's neutral element.
     assert_eq!(key.seal_to(&PublicKey([0; 32]), NamespaceId(7)).err(), Some(KeyError::PublicKey));
     assert_eq!(PublicKey::from_slice(&[0; 31]).err(), Some(KeyError::PublicKey));
 }

@@ -1,5 +1,4 @@
-//! The keys that open content: key pairs of users and of the recovery, and
-//! namespaces' keys in their epochs.
+//! The keys that give access to content: user and recovery key pairs, and the generations of namespace keys.
 
 use super::file::{KeyFileError, SecretFile, encode};
 use crate::credential::{CredentialId, bound_identity};
@@ -15,7 +14,7 @@ use std::fmt;
 use std::path::Path;
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
-/// What OPAQUE gives to the client alone, the same at each login with one password.
+/// OPAQUE's export key. Only the client learns it, and every login with one credential gives the same key.
 #[derive(Clone, Zeroize, ZeroizeOnDrop)]
 pub struct ExportKey([u8; 64]);
 
@@ -35,7 +34,7 @@ impl fmt::Debug for ExportKey {
     }
 }
 
-/// Why a key cannot be opened or sealed to.
+/// Why a key cannot be encrypted or decrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     #[error("cannot decrypt the user's private key: it is damaged, or belongs to another user or credential")]
@@ -52,7 +51,7 @@ pub enum KeyError {
 pub struct PublicKey(#[serde(with = "serde_bytes")] pub [u8; 32]);
 
 impl PublicKey {
-    /// From bytes that came from elsewhere.
+    /// Fails unless there are exactly 32 bytes.
     pub fn from_slice(bytes: &[u8]) -> Result<PublicKey, KeyError> {
         bytes.try_into().map(PublicKey).map_err(|_| KeyError::PublicKey)
     }
@@ -119,8 +118,8 @@ impl KeyPair {
         if blake3::hash(bound) == hash_of(&commitment) { Ok(self) } else { Err(KeyError::Sealed) }
     }
 
-    /// The private half under a key from the login, bound to the user and the
-    /// credential: the servers keep it, and only that login opens it.
+    /// Encrypts the private key under the login's export key, bound to the user and the credential. Servers store the
+    /// result, and only a login with that credential can decrypt it.
     pub fn wrap(&self, export_key: &ExportKey, user: &str, credential: &CredentialId) -> Vec<u8> {
         let identity = bound_identity(user, credential);
         let mut nonce: [u8; NONCE_BYTES] = random();
@@ -131,7 +130,7 @@ impl KeyPair {
         blob_with_nonce(&export_key.wrapping_key(), PRIVATE_KEY_PURPOSE, &identity, &self.private, nonce)
     }
 
-    /// The pair whose private half [`KeyPair::wrap`] wrapped.
+    /// Decrypts the result of [`KeyPair::wrap`].
     pub fn unwrap(
         wrapped: &[u8],
         export_key: &ExportKey,
@@ -146,7 +145,7 @@ impl KeyPair {
         Ok(pair)
     }
 
-    /// A namespace's key that [`NamespaceKey::seal_to`] sealed to this pair.
+    /// Decrypts a namespace key that [`NamespaceKey::seal_to`] encrypted to this pair.
     pub fn open_namespace_key(
         &self,
         namespace: NamespaceId,
@@ -158,7 +157,7 @@ impl KeyPair {
         Ok(NamespaceKey { epoch: key_epoch, key: Key::from_bytes(key) })
     }
 
-    /// Writes a recovery pair's file, mode 0600; never over an existing one.
+    /// Writes a recovery key file with mode 0600. Fails if the file exists.
     pub fn write_recovery(&self, path: &Path) -> Result<(), KeyFileError> {
         let public = self.public.to_string();
         RECOVERY_FILE.write(path, &[("public", &public), ("private", &encode(&self.private))])
@@ -215,10 +214,10 @@ impl fmt::Debug for KeyPair {
     }
 }
 
-/// One key epoch of a namespace. Old epochs stay, for what was sealed under them.
+/// One generation of a namespace's key. Old generations are kept to decrypt older content.
 #[derive(Clone, Debug)]
 pub struct NamespaceKey {
-    /// Rises by one when someone is to be shut out of what comes after.
+    /// The key generation. It increases when a user must lose access to future content.
     pub epoch: u32,
     pub(crate) key: Key,
 }
@@ -228,9 +227,8 @@ impl NamespaceKey {
         NamespaceKey { epoch, key: Key::random() }
     }
 
-    /// Seals the key by HPKE (RFC 9180: X25519, HKDF-SHA256, ChaCha20-Poly1305) so
-    /// that only the recipient opens it, for this namespace and key epoch.
-    /// Gives 32 bytes of encapsulated key, then 48 of sealed key.
+    /// Encrypts the key to `recipient` with HPKE (RFC 9180: X25519, HKDF-SHA256, ChaCha20-Poly1305), bound to this
+    /// namespace and key generation. Returns 32 bytes of encapsulated key, then 48 bytes of ciphertext.
     pub fn seal_to(&self, recipient: &PublicKey, namespace: NamespaceId) -> Result<Vec<u8>, KeyError> {
         hpke_seal(&OpModeS::Base, recipient, &namespace_info(namespace, self.epoch), self.key.as_bytes())
     }
@@ -240,8 +238,8 @@ impl NamespaceKey {
         self.key.derive("kfs 2026-11 namespace wrapping key v1", &[])
     }
 
-    /// What seals the journals that mounts of `user` keep on their own machines. Unlike a key pair this outlives a
-    /// change of the password, so what lies there can still be read and sent.
+    /// The key for the local journals of `user`'s mounts. Unlike a key pair it survives a password reset, so existing
+    /// journals can still be replayed.
     pub fn journal_key(&self, user: &str) -> Key {
         self.key.derive("kfs 2026-12 journal key v1", user.as_bytes())
     }
@@ -267,7 +265,7 @@ fn hpke_seal(
     Ok([encapped.to_bytes().to_vec(), text].concat())
 }
 
-/// What HPKE binds a sealed namespace key to.
+/// The HPKE `info` that binds an encrypted key to its namespace and generation.
 fn namespace_info(namespace: NamespaceId, key_epoch: u32) -> Vec<u8> {
     let mut info = b"kfs namespace key v1".to_vec();
     info.extend_from_slice(&namespace.0.to_le_bytes());

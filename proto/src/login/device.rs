@@ -24,7 +24,7 @@ impl DeviceSecret {
         DeviceSecret(random())
     }
 
-    /// What is registered and logged in with.
+    /// The secret as the password for OPAQUE registration and login.
     pub fn as_password(&self) -> &[u8] {
         &self.0
     }
@@ -36,14 +36,14 @@ impl fmt::Debug for DeviceSecret {
     }
 }
 
-/// What a device credential's file says.
+/// The contents of a device credential file.
 #[derive(Clone, Debug)]
 pub struct DeviceCredential {
     pub user: String,
-    /// Of [`CredentialId::Device`].
+    /// The id in [`CredentialId::Device`].
     pub device: String,
     pub secret: DeviceSecret,
-    /// Where the cluster is reached, if the file says so: `HOST:PORT[,HOST:PORT]`.
+    /// The cluster's brokers, as `HOST:PORT[,HOST:PORT]`.
     pub brokers: Option<String>,
 }
 
@@ -52,8 +52,8 @@ impl DeviceCredential {
         CredentialId::Device(self.device.clone())
     }
 
-    /// Writes the file, mode 0600; never over an existing one. Fails as well if
-    /// a field is empty or would not come back the same from a line of text.
+    /// Writes the file with mode 0600. Fails if the file exists, or if a field is empty or would not round-trip as a
+    /// line of text.
     pub fn write(&self, path: &Path) -> Result<(), KeyFileError> {
         let (secret, checksum) = (encode(&self.secret.0), self.checksum());
         let mut fields =
@@ -77,14 +77,14 @@ impl DeviceCredential {
             secret: DeviceSecret(*fields.array("secret")?),
             brokers: fields.find("brokers").map(str::to_owned),
         };
-        // Releases up to 0.1.2 write none.
+        // Releases up to 0.1.2 write no checksum.
         if fields.find("checksum").is_some_and(|saved| saved != credential.checksum().as_str()) {
             return Err(fields.malformed("its checksum does not match, so it is damaged".to_owned()));
         }
         Ok(credential)
     }
 
-    /// Tells damage from a revoked device. It omits the brokers, which users may edit.
+    /// Distinguishes a damaged file from a revoked device. It omits the brokers, which users may edit.
     fn checksum(&self) -> Zeroizing<String> {
         let hashes = [self.user.as_bytes(), self.device.as_bytes(), &self.secret.0].map(hash_of);
         encode(&hash_of(hashes.as_flattened())[..6])

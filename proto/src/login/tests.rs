@@ -1,4 +1,4 @@
-//! Logins that succeed, and the ways in which they must not.
+//! Tests of accepted and rejected logins.
 
 use super::*;
 use crate::keys::KeyFileError;
@@ -12,7 +12,7 @@ fn device(id: &str) -> CredentialId {
     CredentialId::Device(id.into())
 }
 
-/// The client's and the server's end of a whole login of ann by one device credential.
+/// Runs both sides of a login of the user `ann` with a device credential.
 fn log_in(known: Option<Known<'_>>, secret: &[u8]) -> Result<(ClientDone, ServerDone), LoginError> {
     let (client, ke1) = ClientLogin::start(secret)?;
     let server = server_start(&CLUSTER, "ann", &device("d"), known, &ke1, NOW)?;

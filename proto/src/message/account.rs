@@ -122,7 +122,7 @@ impl Device {
     }
 }
 
-/// What a client needs to open one session in a share.
+/// The ticket and keys with which a client opens one session in a share.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ShareLogin {

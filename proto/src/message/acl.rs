@@ -1,18 +1,18 @@
-//! POSIX access control lists: who may do what, beyond what the permission bits can say.
+//! POSIX access control lists.
 //!
-//! The machine knows them as it knows modes and owners, since it has to change them with those: a new inode
-//! inherits from its directory in the very step that makes it. An access list stands beside the mode and always
-//! agrees with it: its owner's, its mask's and everybody else's bits are the mode's.
+//! The state machine interprets ACLs because they change atomically with modes and owners: a new inode inherits from
+//! its directory as it is created. An access ACL always agrees with the mode: its owner, mask and other entries equal
+//! the mode's bits.
 
 use serde::{Deserialize, Serialize};
 
-/// What decides about rights beside mode and owners. Nearly no inode has any, so it costs nothing where it is absent.
+/// An inode's ACLs and file capability flag. Few inodes have any, so attributes omit this when it is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rights {
     pub access: Option<Acl>,
-    /// What is made in this directory begins with it. For directories only.
+    /// The ACL that new inodes in this directory inherit. For directories only.
     pub default: Option<Acl>,
-    /// There is an extended attribute [`Rights::CAPABILITY`]: who writes takes it away.
+    /// The inode has the extended attribute [`Rights::CAPABILITY`], which a write must remove.
     pub capability: bool,
 }
 
@@ -20,16 +20,17 @@ pub struct Rights {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acl {
     pub user: u8,
-    /// Named users with what each may do, in the order given.
+    /// The uid and permissions of each named user, in the order given.
     pub users: Vec<(u32, u8)>,
     pub group: u8,
     pub groups: Vec<(u32, u8)>,
-    /// The most that named users, the group and named groups may do; there has to be one if anyone is named.
+    /// The upper bound for the permissions of named users, the owning group and named groups. Required if there is a
+    /// named entry.
     pub mask: Option<u8>,
     pub other: u8,
 }
 
-/// Which of an inode's two lists.
+/// Selects one of an inode's two ACLs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AclKind {
     Access,
@@ -37,10 +38,10 @@ pub enum AclKind {
 }
 
 impl Rights {
-    /// The extended attribute that `capability` tells of.
+    /// The extended attribute that holds file capabilities.
     pub const CAPABILITY: &[u8] = b"security.capability";
 
-    /// As attributes have it.
+    /// Converts to the form that attributes store: `None` if empty.
     pub fn some(self) -> Option<Box<Rights>> {
         (self != Rights::default()).then(|| Box::new(self))
     }
@@ -52,16 +53,16 @@ impl Rights {
         }
     }
 
-    /// Named users and groups in both lists.
+    /// The number of named users and groups in both ACLs.
     pub fn named(&self) -> usize {
         [&self.access, &self.default].into_iter().flatten().map(Acl::named).sum()
     }
 }
 
 impl Acl {
-    /// Users and groups that one list may name: what the kernel takes within a page.
+    /// The maximum number of named entries: as many as fit in one kernel page.
     pub const MAX_NAMED: usize = 507;
-    /// The permission bits that a list stands for.
+    /// The mode bits that an ACL determines.
     const MODE: u32 = 0o777;
 
     pub fn named(&self) -> usize {
@@ -75,18 +76,18 @@ impl Acl {
         is_masked && self.named() <= Acl::MAX_NAMED && all.into_iter().all(|perm| perm <= 7)
     }
 
-    /// Whether permission bits say the same.
+    /// Whether mode bits alone can express this ACL.
     pub fn is_mode(&self) -> bool {
         self.mask.is_none()
     }
 
-    /// A mode with the bits that it shows for this list.
+    /// Returns `mode` with its permission bits taken from this ACL.
     pub fn shown(&self, mode: u32) -> u32 {
         let group = self.mask.unwrap_or(self.group);
         mode & !Acl::MODE | u32::from(self.user) << 6 | u32::from(group) << 3 | u32::from(self.other)
     }
 
-    /// What chmod makes of it: the group's bits are the mask, if there is one.
+    /// Applies a chmod. The group bits set the mask, if there is one.
     pub fn chmod(&mut self, mode: u32) {
         let perm = |shift: u32| (mode >> shift & 7) as u8;
         self.user = perm(6);
@@ -94,7 +95,8 @@ impl Acl {
         self.other = perm(0);
     }
 
-    /// What is left of a default list for an inode that is made with this mode: no more than both allow.
+    /// The access ACL that a new inode with `mode` inherits from this default ACL: only the permissions that both
+    /// allow.
     pub fn inherited(&self, mode: u32) -> Acl {
         let mut acl = self.clone();
         acl.chmod(self.shown(0) & mode);

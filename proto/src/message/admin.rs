@@ -1,5 +1,5 @@
-//! Users and cluster administration: records in partition 0, written by programs
-//! that hold the cluster key, answered on `replies` in frames of kind `AdminAnswer`.
+//! User and cluster administration. Programs that hold the cluster key write these requests to partition 0, and get
+//! frames of kind `AdminAnswer` on `replies`.
 
 use super::quota::{Quota, Usage};
 use super::refusal::Refusal;
@@ -74,20 +74,18 @@ pub struct AdminRequest {
 pub enum Admin {
     /// → `State`.
     State,
-    /// Users of an import that is larger than a record; kept until this
-    /// incarnation's `UserAdd` takes them, or its end. → `Done`.
+    /// Stages part of an import that exceeds one record. The users are kept until the sender's run sends `UserAdd` or
+    /// ends. → `Done`.
     UserStage { users: Vec<NewUser> },
-    /// Adds the staged users, then these, all or none. Namespaces are numbered
-    /// from `first_namespace` in that order; `Conflict` if that is not the next
-    /// free one, `UserExists` if one is taken. → `Done`.
-    /// From machine version 2 on, `first_namespace` may be higher and leave a gap.
+    /// Atomically adds the staged users and then `users`, and numbers their namespaces from `first_namespace`.
+    /// `Conflict` if that is not the next free number; from machine version 2 it may be higher. `UserExists` if a name
+    /// is taken. → `Done`.
     UserAdd { first_namespace: NamespaceId, users: Vec<NewUser> },
-    /// Replaces the user's password, and key pair if its private half had to be
-    /// made anew (`public_key` given, with the namespace's keys sealed to it; then every
-    /// other credential of the user is gone). Ends the user's sessions. → `Done`.
+    /// Replaces the user's password and ends the user's sessions. If `public_key` is given, also replaces the key pair
+    /// and removes all other credentials; `namespace_keys` are then encrypted to the new key. → `Done`.
     UserPasswd {
         user: UserName,
-        /// The user as seen by `User`; `Conflict` if changed since.
+        /// The position that `User` returned. `Conflict` if the user has changed since.
         seen: Position,
         credential: NewCredential,
         #[serde(with = "serde_bytes")]
@@ -96,11 +94,11 @@ pub enum Admin {
     },
     /// Adds a device credential. → `Done`.
     DeviceAdd { user: UserName, seen: Position, credential: NewCredential },
-    /// The user can log in no more; sessions end. The content stays. → `Done`.
+    /// Removes the user's login and ends their sessions. Their content stays. → `Done`.
     UserRemove { user: UserName },
-    /// Sets what the user's namespace may hold; `Conflict` if the user has changed since `seen`. → `Done`.
+    /// Sets the user's quota. `Conflict` if the user has changed since `seen`. → `Done`.
     UserQuota { user: UserName, seen: Position, quota: Quota },
-    /// To the partition of these namespaces, at most [`Admin::MAX_USAGES`]: what they hold. → `Usages`.
+    /// Reads the usage of at most [`Admin::MAX_USAGES`] namespaces. Must be sent to their partition. → `Usages`.
     Usage { namespaces: Vec<NamespaceId> },
     /// → `User`.
     User { user: UserName },
@@ -117,7 +115,7 @@ impl Admin {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewUser {
     pub name: UserName,
-    /// The numbers that a root mount shows for what the user's plain mounts own.
+    /// `uid` and `gid` are the owner that a root mount shows for files from the user's unprivileged mounts.
     pub uid: u32,
     pub gid: u32,
     pub credentials: Vec<NewCredential>,
@@ -126,8 +124,7 @@ pub struct NewUser {
     pub namespace_keys: Vec<SealedNamespaceKey>,
 }
 
-/// What the servers keep of a password or device: nothing that helps to guess it
-/// without trying each guess at the full price.
+/// A password or device credential as servers store it. It gives no shortcut for guessing the secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewCredential {
     pub id: CredentialId,
@@ -139,7 +136,7 @@ pub struct NewCredential {
     pub wrapped_private_key: Vec<u8>,
 }
 
-/// One key epoch of a namespace, sealed by HPKE to one recipient.
+/// One generation of a namespace's key, encrypted to one recipient with HPKE.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedNamespaceKey {
     pub key_epoch: u32,
@@ -174,9 +171,9 @@ pub enum AdminOutcome {
         users: Vec<UserInfo>,
         end: bool,
     },
-    /// In the order asked for.
+    /// In the order of the request's namespaces.
     Usages(Vec<Usage>),
-    /// `now_ms` counts as the times in them do; `version` is the machine's.
+    /// `now_ms` uses the same clock as the times in `servers`. `version` is the cluster's machine version.
     Servers {
         servers: Vec<ServerInfo>,
         now_ms: i64,
@@ -188,19 +185,18 @@ pub enum AdminOutcome {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerInfo {
     pub server: ServerId,
-    /// The newest machine version that it can run.
+    /// The newest machine version that the server supports.
     pub supports: u32,
-    /// Whether that heartbeat claimed to answer.
+    /// Whether the server claimed to be active.
     pub answers: bool,
-    /// Whether it said that the server does not run.
+    /// Whether the server reported that it is not running.
     #[serde(default)]
     pub ended: bool,
-    /// When it was heard last, in milliseconds of the broker's time (of log time where
-    /// the broker stamps no records).
+    /// The time of the last heartbeat, by the broker's clock, or in log time if the broker does not timestamp records.
     pub heard_ms: i64,
-    /// When it last said that it had brought more to disk.
+    /// When the server last reported new data on its disk.
     pub progressed_ms: i64,
-    /// By rising partition.
+    /// Sorted by partition.
     pub partitions: Vec<Progress>,
 }
 

@@ -4,7 +4,7 @@ use super::acl::Rights;
 use crate::ids::{Ino, Position, Time};
 use serde::{Deserialize, Serialize};
 
-/// What an inode is. The numbers are stored; they never change their meaning.
+/// The type of an inode. The variants are stored, so their meaning must never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum FileKind {
     File,
@@ -16,8 +16,8 @@ pub enum FileKind {
     BlockDevice,
 }
 
-/// Who owns an inode. A plain user's mount stores "the namespace's owner", shown
-/// as whoever mounts; a root mount stores numbers as they are.
+/// An inode's user or group. An unprivileged mount stores `Namespace`, which it shows as the mounting user. A root
+/// mount stores numeric ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Owner {
     Namespace,
@@ -35,20 +35,19 @@ pub struct Attr {
     pub nlink: u32,
     /// Bytes; for a symlink the length of its target.
     pub size: u64,
-    /// Bytes that extents cover: what `st_blocks` tells, times 512.
+    /// The bytes that extents cover. `st_blocks` reports this in units of 512.
     pub allocated: u64,
     pub atime: Time,
     pub mtime: Time,
     pub ctime: Time,
     pub rdev: u32,
-    /// The position of the last change to the content: the version of a file's
-    /// content map, or of a directory's entries.
+    /// The position of the last change to a file's extent map or a directory's entries.
     pub version: Position,
-    /// The directory in which all of its names stand. `None` for what has no name, and for what has, or has once
-    /// had, names in several directories: then its attributes are covered by a promise of its own.
+    /// The directory that holds all of the inode's names. `None` if the inode is unlinked, or has ever had names in
+    /// several directories. Its attributes then have their own lease instead of the directory's.
     pub parent: Option<Ino>,
     pub has_xattrs: bool,
-    /// Last, since it is left out where there is nothing: rows have no fields' names.
+    /// Must be the last field, because it is omitted when empty and stored rows have no field names.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rights: Option<Box<Rights>>,
 }

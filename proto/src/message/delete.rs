@@ -1,4 +1,4 @@
-//! Requests that take a name away.
+//! Requests that remove a directory entry.
 
 use crate::ids::{Ino, Name};
 use serde::{Deserialize, Serialize};

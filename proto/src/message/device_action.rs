@@ -1,4 +1,4 @@
-//! What a device has done that restoring files does not undo. Servers record this from machine version 4.
+//! Actions of a device that restoring files does not undo. Servers record them from machine version 4.
 
 use super::{MarkId, Role, UserName};
 use crate::ids::Time;

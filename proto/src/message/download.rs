@@ -1,11 +1,11 @@
-//! Chunks by name: no order, nothing to keep. Asked on `reads` in frames of kind
-//! `Read`, each chunk served as one frame of kind `Served` on `bulk`.
+//! Chunk downloads, which are unordered and stateless. A client sends a `Read` frame on `reads`, and gets one `Served`
+//! frame per chunk on `bulk`.
 
 use crate::chunk::{BlockSet, ChunkName};
 use serde::{Deserialize, Serialize};
 
-/// The body of a `Read` frame. Its number tells the client which read a served
-/// chunk belongs to; it is not part of the dense request numbers.
+/// The body of a `Read` frame. The frame's number matches chunks to this download, and is independent of the session's
+/// request numbers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Download {
     /// At most [`Download::MAX_CHUNKS`].
@@ -44,11 +44,11 @@ impl PartialDownload {
     }
 }
 
-/// The body of a `Served` frame; the payload is the chunk's sealed content. Its
-/// number is the `Read` frame's, its seal binds that frame's hash.
+/// The body of a `Served` frame, whose payload is the encrypted chunk. The frame has the number of the `Read` frame and
+/// is bound to its hash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Served {
     Chunk(ChunkName),
-    /// It was not ingested within the server's patience, or is gone.
+    /// The chunk did not reach the server before its timeout, or was deleted.
     Missing(ChunkName),
 }

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Envelope {
-    /// Decides ordering, retries and parking. It must be neither `local` nor a session operation.
+    /// Decides ordering, retries and queueing. It must be neither `local` nor a session operation.
     pub request: Request,
     pub extension: Extension,
 }
@@ -36,7 +36,7 @@ impl Envelope {
 pub enum Extension {
     /// Call: versions, snapshots and retention.
     History(HistoryRequest),
-    /// Modifier: a view reads the tree at `mark`, or fails with `Stale` if the mark has expired. With `cache`, the
+    /// Modifier: a [`View`] reads the tree at `mark`, or fails with `Stale` if the mark has expired. With `cache`, the
     /// reply grants leases that the server never invalidates; such a client must read no other tree.
     At { mark: Mark, cache: bool },
     /// Modifier: a rename or removal fails with `Conflict` unless its target is as expected.
@@ -61,8 +61,8 @@ pub enum Extension {
     Whiteout { uid: Owner, gid: Owner },
     /// A step of a burst of creates.
     Burst(super::Burst),
-    /// Modifier, from machine version 3: a view ignores delegations and grants no lease. It can therefore lack changes
-    /// that a mount has completed locally.
+    /// Modifier, from machine version 3: a metadata read ignores delegations and grants no lease. It can therefore lack
+    /// changes that a mount has completed locally.
     NoRecall,
     /// Modifier: a create makes a complete, closed file, or nothing if any part of it is refused.
     Content(Box<super::InitialContent>),
@@ -82,7 +82,7 @@ impl Extension {
     pub const CARRIER: Op = Op::View(View::Statfs);
 }
 
-/// The result of a call. It is the payload of an answer with the outcome `Done`.
+/// The result of a call. It is the payload of a reply with the outcome `Done`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Response {
@@ -105,7 +105,7 @@ impl Response {
         kfs_codec::msgpack::decode(payload).ok()
     }
 
-    /// Encrypts an answer's payload if it is a response: frames only authenticate payloads, and responses contain names.
+    /// Encrypts a reply's payload if it is a response: frames only authenticate payloads, and responses contain names.
     pub fn encrypt_payload(key: &Key, reply: &Reply, payload: Bytes) -> Bytes {
         if is_response(reply, &payload) { seal_blob(key, Response::PURPOSE, &[], &payload).into() } else { payload }
     }

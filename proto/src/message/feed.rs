@@ -16,8 +16,8 @@ use std::str::FromStr;
 pub enum FeedRequest {
     /// → `Head`, if the feed contains `since`.
     Head { since: Option<FeedCursor> },
-    /// → `Page`: the changes after a cursor that affect `path`. With `wait`, the request parks while there are no
-    /// changes at all. It cancels the session's previous parked request.
+    /// → `Page`: the changes after a cursor that affect `path`. With `wait`, the request is queued while there are no
+    /// changes at all. It cancels the session's previous queued request.
     Changes { after: FeedCursor, path: Bytes, wait: bool },
     /// `Changes`, with [`ChangeKind::Close`] and [`Change::is_unclosed`].
     ChangesAndCloses { after: FeedCursor, path: Bytes, wait: bool },
@@ -81,12 +81,12 @@ pub enum FeedResponse {
     Files(Vec<Ino>),
 }
 
-/// What a mount has done to a file that it has not closed yet.
+/// The state of a file that a mount has written and not yet closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct UnclosedFile {
     pub kind: WriteKind,
-    /// The time since it got this kind.
+    /// The time since `kind` last changed.
     pub age_ms: u64,
     /// The time since the last write.
     pub idle_ms: u64,

@@ -52,7 +52,7 @@ pub enum When {
 pub enum HistoryRequest {
     /// → `Mark`, or `NotFound`. Sets a mark if the current tree is selected and has none.
     Resolve(When),
-    /// What a path has named, oldest first, from a position on. → `Versions`.
+    /// The versions of a path, oldest first, starting at a position. → `Versions`.
     Versions { path: Vec<Name>, from: Position },
     /// The names removed from a directory, in listing order. → `Deleted`.
     Deleted { dir: Ino, after: Option<Name> },
@@ -168,7 +168,7 @@ impl FormerEntry {
     }
 }
 
-/// An inode as a run of marks shows it.
+/// A state of an inode that is the same at all marks from `first` to `last`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Version {
@@ -290,7 +290,7 @@ impl fmt::Display for ExpiryReason {
     }
 }
 
-/// What a name must refer to.
+/// The inode that a name must refer to for a conditional change to succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Expected {

@@ -1,4 +1,4 @@
-//! Cache leases (promises) and the notifications that invalidate them, so that clients can cache without polling.
+//! Cache leases and the notifications that invalidate them, so that clients can cache without polling.
 
 use super::attr::FileKind;
 use super::quota::Resource;
@@ -7,7 +7,7 @@ use super::reply::Outcome;
 use crate::ids::{Ino, Position, RequestNo, Time};
 use serde::{Deserialize, Serialize};
 
-/// What a session has been promised to hear about before anyone sees a change.
+/// The object of a cache lease. The server notifies the holder of a change to it before any client can see that change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Lease {
     /// A directory: its own attributes, its entries, and the attributes of entries
@@ -15,12 +15,12 @@ pub enum Lease {
     Dir(Ino),
     /// The attributes of a non-directory that has no name, or that has, or had, names in several directories.
     Inode(Ino),
-    /// A file's content map, its size and its times.
+    /// A file's extent map, its size and its times.
     Content(Ino),
 }
 
 impl Lease {
-    /// What covers what is inside of an inode: a directory's entries, a file's content.
+    /// The lease that covers a directory's entries or a file's content.
     pub fn inside(ino: Ino, kind: FileKind) -> Option<Lease> {
         match kind {
             FileKind::Dir => Some(Lease::Dir(ino)),
@@ -30,7 +30,7 @@ impl Lease {
     }
 }
 
-/// The body of a frame of kind `Push`, whose number is the push's.
+/// The body of a frame of kind `Push`, which has the notification's number.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotificationBody {
     /// The position of the change.
@@ -40,19 +40,20 @@ pub struct NotificationBody {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Notification {
-    /// These promises are over; what they covered has changed. An empty list is the flush request of a
+    /// These leases have ended because their objects have changed. An empty list is the flush request of a
     /// [`Burst`](super::Burst).
     Invalidate(Vec<Lease>),
     /// The inode has lost its last name. It is kept for this session until it
     /// sends `Release` for it or ends.
     LastNameGone(Ino),
-    /// These have been read, and their atime is now this. What was promised goes on.
+    /// These inodes have a new atime. Their leases stay valid.
     Accessed(Vec<(Ino, Time)>),
-    /// A quota has been set. What the session has added so far will be taken however much it is; from its next
-    /// [`SessionOp::Reserve`](super::SessionOp::Reserve) on room must be reserved.
+    /// A quota has been set. The server accepts everything that the session has written so far. From its next
+    /// [`SessionOp::Reserve`](super::SessionOp::Reserve), the session needs reservations.
     Limited(Resource),
-    /// Somebody needs the room that the session has reserved and does not use.
+    /// Recalls the unused part of the session's quota reservation, which another session needs.
     GiveBack(Resource),
-    /// How a request that was answered with [`Outcome::Waiting`] has ended. Told again until it is confirmed.
+    /// The result of a request whose reply was [`Outcome::Waiting`]. The server resends it until the client confirms
+    /// it.
     Outcome { number: RequestNo, result: Result<Outcome, Refusal> },
 }

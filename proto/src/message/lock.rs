@@ -1,34 +1,33 @@
 //! Locks on files: byte ranges (fcntl, open-file-description locks) and whole files (flock).
 //!
-//! The two kinds are two spaces: a range never conflicts with a flock. Locks belong to a
-//! session and end with it.
+//! A range lock never conflicts with a `flock` lock. Locks belong to a session and end with it.
 
 use crate::ids::{Ino, Position};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockOp {
-    /// Takes a lock, or gives one that the owner has there another mode. Where others' locks
-    /// conflict: `WouldBlock`, or `Waiting` if it may wait, and then the outcome is a push
-    /// ([`super::Push::Outcome`]). → `Locked`, `Waiting`, `Deadlock` or `NoLocks`.
+    /// Takes a lock, or changes the mode of the owner's lock in that range. On a conflict the result is `WouldBlock`,
+    /// or with `wait` it is `Waiting` and a [`super::Notification::Outcome`] follows. → `Locked`, `Waiting`, `Deadlock`
+    /// or `NoLocks`.
     Lock { ino: Ino, lock: Lock, wait: bool },
-    /// Gives up what the owner has within the range. → `Done`.
+    /// Releases the owner's locks within the range. → `Done`.
     Unlock { ino: Ino, owner: LockOwner, range: LockRange },
-    /// A lock that stands in this one's way. → `Holder`.
+    /// Finds a lock that conflicts with `lock`. → `Holder`.
     Test { ino: Ino, lock: Lock },
 }
 
-/// A lock that somebody has or wants.
+/// A held or requested lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {
     pub owner: LockOwner,
-    /// The process, as its mount knows it; 0 if it does not.
+    /// The process id on the mount's host, or 0 if unknown.
     pub pid: u32,
     pub range: LockRange,
     pub mode: LockMode,
 }
 
-/// What a lock belongs to within its session.
+/// Identifies a lock's owner within its session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LockOwner {
     pub id: u64,
@@ -37,14 +36,14 @@ pub struct LockOwner {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum LockKind {
-    /// A process's range (`F_SETLK`). With [`LockKind::Unknown`] the only kind that is looked after for deadlocks.
+    /// A range lock of a process (`F_SETLK`). Deadlock detection covers only this kind and [`LockKind::Unknown`].
     Process,
-    /// An open file's range (`F_OFD_SETLK`).
+    /// A range lock of an open file description (`F_OFD_SETLK`).
     OpenFile,
-    /// An open file's whole file (`flock`).
+    /// A whole-file lock of an open file description (`flock`).
     Flock,
-    /// The mount cannot tell. It is a range, and a flock too where it is the whole file; it does not
-    /// conflict with other locks of the same process of its session.
+    /// The mount cannot determine the kind. The lock counts as a range lock, and also as a `flock` lock if it covers
+    /// the whole file. It never conflicts with locks of the same process and session.
     Unknown,
 }
 
@@ -79,18 +78,18 @@ impl LockRange {
     }
 }
 
-/// Who stands in a lock's way.
+/// A conflicting lock, as `F_GETLK` reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockHolder {
     pub range: LockRange,
     pub mode: LockMode,
-    /// 0 if it is a process of another session's.
+    /// 0 if the process belongs to another session.
     pub pid: u32,
 }
 
 /// A lock was granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Locked {
-    /// Which version the file's content was of at that moment.
+    /// The version of the file's content when the lock was granted.
     pub version: Position,
 }

@@ -1,12 +1,11 @@
-//! Logging in over `auth`, before there is a session. OPAQUE in four messages;
-//! the server keeps nothing between them (its half-state travels sealed).
+//! The four messages of an OPAQUE login on the `auth` topic. The server stores nothing between them: the client carries
+//! its encrypted state (the half-state).
 //!
-//! Frames of kind `Login` and `LoginAnswer` carry the attempt's random id as
-//! sender, and 1 or 2 as number. Their seal is under a key that everyone can
-//! derive ([`crate::login::public_key`]) and so is only a checksum; OPAQUE brings
-//! the security, and [`LoginAnswer::Done`] is sealed once more under it. Their
-//! header has epoch 0 and namespace 0 (a client knows neither yet), and an answer's
-//! seal binds the hash of the `Login` frame that it answers.
+//! Frames of kind `Login` and `LoginAnswer` have the attempt's random id as sender, and the number 1 or 2. Their epoch
+//! and namespace are 0, because the client knows neither yet. A reply is bound to the hash of its `Login` frame.
+//!
+//! Anyone can derive the frames' key ([`crate::login::public_key`]), so their encryption is only a checksum. OPAQUE
+//! provides the security, and [`LoginReply::Done`] is encrypted again under the key that it establishes.
 
 use super::admin::{SealedNamespaceKey, UserName};
 use crate::ids::{Epoch, LogTime, NamespaceId, Position, SessionId};
@@ -16,14 +15,14 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LoginRequest {
-    /// Number 1.
+    /// Sent as frame number 1.
     Start {
         user: UserName,
         credential: CredentialId,
         #[serde(with = "serde_bytes")]
         ke1: Vec<u8>,
     },
-    /// Number 2.
+    /// Sent as frame number 2.
     Finish {
         #[serde(with = "serde_bytes")]
         half_state: Vec<u8>,
@@ -42,11 +41,11 @@ pub enum LoginReply {
         #[serde(with = "serde_bytes")]
         half_state: Vec<u8>,
     },
-    /// Too many attempts failed: not before this many milliseconds.
+    /// Too many attempts have failed. The client must wait `retry_ms`.
     SlowDown {
         retry_ms: u64,
     },
-    /// What [`LoginDone::seal`] gave.
+    /// The login succeeded. Holds the result of [`LoginDone::seal`].
     Done {
         #[serde(with = "serde_bytes")]
         sealed: Vec<u8>,
@@ -54,13 +53,13 @@ pub enum LoginReply {
     Refused,
 }
 
-/// What a login gives.
+/// The session parameters and keys that a successful login returns.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LoginDone {
     pub session: SessionId,
     pub epoch: Epoch,
     pub namespace: NamespaceId,
-    /// Of the request log (and of chunks and reads), where the namespace lives.
+    /// The namespace's partition of `requests`, `chunks` and `reads`.
     pub partition: u32,
     pub replies_partition: u32,
     pub bulk_partition: u32,
@@ -72,19 +71,19 @@ pub struct LoginDone {
     /// The user's private key, wrapped under a key from the OPAQUE export key.
     #[serde(with = "serde_bytes")]
     pub wrapped_private_key: Vec<u8>,
-    /// Every key epoch of the namespace, sealed to the user's public key.
+    /// Every generation of the namespace's key, encrypted to the user's public key.
     pub namespace_keys: Vec<SealedNamespaceKey>,
-    /// The numbers that a root mount shows for [`super::Owner::Namespace`].
+    /// `uid` and `gid` are the ids that a root mount shows for [`super::Owner::Namespace`].
     pub uid: u32,
     pub gid: u32,
-    /// The log may forget: sync waits for a checkpoint, and bytes under way are few.
+    /// The broker can lose acknowledged records. A sync then waits for a checkpoint, and the transfer window is small.
     pub volatile: bool,
-    /// Requests that may be unanswered at once.
+    /// The maximum number of requests in flight.
     pub window_requests: u32,
-    /// Bytes of chunks that may be uploaded and not yet quoted by an answered
-    /// request, and likewise asked for and not yet served.
+    /// The maximum bytes of uploaded chunks that no acknowledged request references yet. Also limits the downloads in
+    /// flight.
     pub window_bytes: u64,
-    /// For so many milliseconds after a session's end its successors may quote what it has uploaded.
+    /// How long after a session's end its successors may still reference the chunks that it uploaded.
     pub quote_ms: u64,
     /// The server's clock, in milliseconds since 1970.
     pub server_time_ms: i64,
@@ -93,12 +92,13 @@ pub struct LoginDone {
 impl LoginDone {
     const PURPOSE: &str = "kfs login done v1";
 
-    /// For [`LoginAnswer::Done`], under [`SessionSecret::login_key`](crate::keys::SessionSecret::login_key).
+    /// Encrypts this for [`LoginReply::Done`], under
+    /// [`SessionSecret::login_key`](crate::keys::SessionSecret::login_key).
     pub fn seal(&self, login_key: &Key) -> Result<Vec<u8>, SealError> {
         seal_blob_of(login_key, LoginDone::PURPOSE, &self.session.0, self)
     }
 
-    /// Opens what the server sealed for the login that gave this session.
+    /// Decrypts the result of [`LoginDone::seal`], and checks that it belongs to `session`.
     pub fn open(login_key: &Key, session: SessionId, sealed: &[u8]) -> Result<LoginDone, SealError> {
         let done: LoginDone = open_blob_of(login_key, LoginDone::PURPOSE, &session.0, sealed)?;
         if done.session != session {
@@ -116,12 +116,12 @@ pub struct Ticket {
     pub namespace: NamespaceId,
     pub partition: u32,
     pub epoch: Epoch,
-    /// What seals the session's requests and answers on this partition.
+    /// The key for the session's requests and replies on this partition.
     pub key: Key,
-    /// The partition's log time at issue; good for 60 s of it, once.
+    /// The partition's log time when the ticket was issued. A ticket is valid once, within 60 s of log time.
     pub issued: LogTime,
-    /// The last change of the user in partition 0 that the login took account of: a
-    /// decision behind it that ends the user's sessions voids the ticket.
+    /// The position in partition 0 of the last change to the user that the login saw. A later decision to end the
+    /// user's sessions invalidates the ticket.
     #[serde(default)]
     pub user_seen: Position,
     pub replies_partition: u32,

@@ -1,9 +1,9 @@
-//! What a namespace may hold, and holds.
+//! The quota and usage of a namespace.
 
 use serde::{Deserialize, Serialize};
 use std::ops::{Index, IndexMut};
 
-/// What a quota limits.
+/// A resource that a quota limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Resource {
     /// Bytes of content, without history.
@@ -16,7 +16,7 @@ impl Resource {
     pub const ALL: [Resource; 2] = [Resource::Bytes, Resource::Inodes];
 }
 
-/// One of each resource.
+/// One value for each [`Resource`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PerResource<T> {
     pub bytes: T,
@@ -24,7 +24,7 @@ pub struct PerResource<T> {
 }
 
 impl<T> PerResource<T> {
-    /// What `of` says of each.
+    /// Calls `of` for each resource.
     pub fn of(mut of: impl FnMut(Resource) -> T) -> PerResource<T> {
         PerResource { bytes: of(Resource::Bytes), inodes: of(Resource::Inodes) }
     }
@@ -50,14 +50,14 @@ impl<T> IndexMut<Resource> for PerResource<T> {
     }
 }
 
-/// What a namespace may hold; `None` is no limit.
+/// A namespace's limits. `None` means unlimited.
 pub type Quota = PerResource<Option<u64>>;
 
-/// What a namespace holds.
+/// The resources that a namespace uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
     pub bytes: u64,
     pub inodes: u64,
-    /// What is in force there.
+    /// The quota that the namespace's partition currently enforces.
     pub quota: Quota,
 }

@@ -1,4 +1,4 @@
-//! The server's considered no.
+//! The reasons for which the server rejects a request.
 
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +29,7 @@ pub enum Refusal {
     TooLarge,
     #[error("permission denied for this session")]
     NotPermitted,
-    /// A write quotes a chunk that its session did not upload.
+    /// A write references a chunk that its session did not upload.
     #[error("the chunk is not available to this session")]
     ForeignChunk,
     #[error("no space is left on the server")]
@@ -39,32 +39,33 @@ pub enum Refusal {
     /// The number was used before with other content.
     #[error("the request number was already used for another request")]
     NumberReused,
-    /// Authentic, but its body is none that this version of the cluster reads.
+    /// The request is authentic, but the cluster's machine version cannot decode it.
     #[error("the server cannot decode the request: it is older than the client, or the client is faulty")]
     NotUnderstood,
     /// The session has ended (expired, replaced, closed, revoked); log in again.
     #[error("the session has ended")]
     SessionEnded,
-    /// Others have locks there.
+    /// Another owner holds a conflicting lock.
     #[error("locked by someone else")]
     WouldBlock,
-    /// Whoever has a lock there waits for the one who asks.
+    /// The holder of a conflicting lock is waiting for the requester.
     #[error("waiting for the lock would be a deadlock")]
     Deadlock,
-    /// The file or the session has as many as there may be.
+    /// The file or the session has reached its limit of locks.
     #[error("too many locks")]
     NoLocks,
-    /// The request says that it was answered already, but what the session had been delegated had ended by then.
+    /// The request was completed locally, but the session's delegation had ended before it arrived.
     #[error("the delegation has ended")]
     NotDelegated,
-    /// It has not been executed, since it had to wait for what another session is delegated and is not kept so long, or
-    /// its own session has ended meanwhile, or since it is a view that came again behind changes: it is to be asked again.
+    /// The request was not executed, and the client must send it again. It could not stay queued for another session's
+    /// delegation, or its session ended meanwhile, or it is a duplicate metadata read that arrived after later changes.
     #[error("the request must be retried")]
     Again,
-    /// Others have changed what it was done to, since its mount last heard of them ([`super::Request::seen`]).
+    /// Another client has changed the target since the position in [`super::Request::seen`].
     #[error("conflicts with another client's change")]
     Overtaken,
-    /// It would remove or replace something, and a change that its program made before that was refused: maybe the copy of it.
+    /// The request would remove or replace data after an earlier change was rejected. That change may have been the
+    /// copy of this data.
     #[error("rejected because an earlier change failed")]
     NotWithoutEarlier,
     /// The session has given up waiting ([`super::SessionOp::Cancel`]).
@@ -74,7 +75,7 @@ pub enum Refusal {
     UserExists,
     #[error("no such user")]
     NoSuchUser,
-    /// What the administrator's program assumed has changed meanwhile; ask and try again.
+    /// The state that the request was based on has changed. Read it again and retry.
     #[error("changed concurrently; try again")]
     Conflict,
 }

@@ -50,7 +50,7 @@ impl Relocate {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Preflight {
-    /// What deleting these inodes would add to history, from a byte of the first one on. → `Cost`.
+    /// Measures how much deleting these inodes would add to history, from byte `from` of the first inode. → `Cost`.
     Measure { inodes: Vec<Ino>, from: u64 },
     /// Asks the other sessions which files they have open for writing. → `Done`, once each has replied or lost its
     /// lease. A new `round` discards the earlier replies.
@@ -63,7 +63,7 @@ pub enum Preflight {
 
 impl Preflight {
     pub const MACHINE_VERSION: u32 = 4;
-    /// Per request or response.
+    /// The maximum number of inodes in a request or response.
     pub const MAX_INODES: usize = 1024;
 
     /// The server asks for writers by invalidating this lease, which it never grants. Older clients just confirm that.
@@ -83,7 +83,7 @@ pub enum PreflightResponse {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RelocationCost {
-    /// Without the inodes' names.
+    /// The growth of history, not counting the inodes' names.
     pub history_bytes: u64,
     /// The index of the inode and the byte at which the next request continues.
     pub next: Option<(u32, u64)>,

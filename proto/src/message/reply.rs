@@ -1,4 +1,4 @@
-//! What the machine answers.
+//! The state machine's replies to requests.
 
 use super::attr::Attr;
 use super::lease::Lease;
@@ -11,34 +11,34 @@ use crate::chunk::{ChunkName, SealedValue, WrappedKey};
 use crate::ids::{Ino, LogTime, Name, NotificationNo, Position, RequestNo, Time};
 use serde::{Deserialize, Serialize};
 
-/// The body of a frame of kind `Answer`, whose number is the request's.
+/// The reply to a request: the body of a frame of kind `Answer`, which has the request's number.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reply {
-    /// Where the request stands in the log: the answer is true as of there.
+    /// The request's log position. The reply reflects the state at that position.
     pub at: Position,
-    /// The highest push number of the session at that position: a lost push shows.
+    /// The session's highest notification number at that position, from which the client detects a lost notification.
     pub pushed: NotificationNo,
     pub result: Result<Outcome, Refusal>,
-    /// What the session has been promised by this answer.
+    /// The leases that this reply grants.
     pub granted: Vec<Lease>,
-    /// Those of them that nobody else has to do with: the session may answer for them itself.
+    /// The granted leases that are also delegations: the session may complete changes to those objects locally.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub delegated: Vec<Lease>,
 }
 
 impl Reply {
-    /// One that promises nothing.
+    /// A reply that grants no lease.
     pub fn bare(at: Position, pushed: NotificationNo, result: Result<Outcome, Refusal>) -> Reply {
         Reply { at, pushed, result, granted: Vec::new(), delegated: Vec::new() }
     }
 
-    /// Whether nothing has come of the request and it is to be sent again: it waited for what others were
-    /// delegated, or came too late for what its session was.
+    /// Whether the request had no effect and must be sent again. It either waited for another session's delegation, or
+    /// arrived after its own delegation had ended.
     pub fn is_void(&self) -> bool {
         matches!(self.result, Err(Refusal::Again | Refusal::NotDelegated))
     }
 
-    /// Why it was refused, or the first of its changes that was.
+    /// Why the request was rejected. For a batch, the reason of the first rejected change.
     pub fn refusal(&self) -> Option<Refusal> {
         match &self.result {
             Err(refusal) => Some(*refusal),
@@ -47,7 +47,7 @@ impl Reply {
         }
     }
 
-    /// Whether the outcome comes later, by a push.
+    /// Whether the request is queued, so that its outcome arrives later in a notification.
     pub fn is_waiting(&self) -> bool {
         self.result == Ok(Outcome::Waiting)
     }
@@ -56,24 +56,24 @@ impl Reply {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     Done,
-    /// Of a request with several changes, in their order. Each is as of a place of its own, one behind the other from the
-    /// answer's.
+    /// The results of a batch of changes, in order. They have consecutive positions, starting at the reply's.
     Each(Vec<Result<Outcome, Refusal>>),
     Entry(Attr),
-    /// So many inode numbers from this one on are the session's to give.
+    /// The session may assign `count` inode numbers, starting at `first`.
     Inodes {
         first: Ino,
         count: u32,
     },
-    /// Those whose atime has moved, and what it is now.
+    /// The inodes whose atime changed, with the new atime.
     Accessed(Vec<(Ino, Time)>),
     Listing(Listing),
-    /// `busy` are directories that somebody would have to be waited for; for others there may have been no room.
+    /// `busy` lists the directories that were skipped to avoid waiting for another session. Others may be missing
+    /// because the reply was full.
     Listings {
         listings: Vec<Listing>,
         busy: Vec<Ino>,
     },
-    /// `end` says that no name has a higher one than the last.
+    /// `end` is set if the directory has no higher fingerprint.
     Fingerprints {
         fingerprints: Vec<u32>,
         end: bool,
@@ -92,39 +92,39 @@ pub enum Outcome {
         extents: Vec<StoredExtent>,
         end: bool,
     },
-    /// The moved inode; and what stood at its new name: replaced (`nlink` 0 means that this was
-    /// its last name), moved the other way, or the same inode, and then nothing has changed.
+    /// `other` is the inode that had the target name. It was replaced (`nlink` 0 if that was its last link) or
+    /// exchanged. If it is the same inode as `moved`, nothing has changed.
     Renamed {
         moved: Attr,
         other: Option<Box<Attr>>,
     },
-    /// The file that was given something, and how many bytes: fewer than asked for if there were no more.
+    /// The target file and the number of bytes cloned, which can be fewer than requested.
     Cloned {
         to: Attr,
         len: u64,
     },
-    /// What was removed; `nlink` 0 means that this was its last name.
+    /// The inode whose name was removed. `nlink` is 0 if that was its last link.
     Removed(Attr),
     Locked(Locked),
-    /// The request has been admitted and waits; how it ends is told by [`super::Push::Outcome`].
+    /// The request is queued. Its result arrives in a [`super::Notification::Outcome`].
     Waiting,
-    /// `None` if nothing stands in the lock's way.
+    /// A conflicting lock, if there is one.
     Holder(Option<LockHolder>),
     Opened {
         root: Attr,
-        /// What became of the sessions that this one replaces, in the order named.
+        /// The final state of the replaced sessions, in the order of the request.
         ended: Vec<Ended>,
         now: LogTime,
-        /// What there is a quota of: room for it must be reserved.
+        /// The resources that have a quota, and so need reservations.
         limited: PerResource<bool>,
     },
-    /// So much more is reserved. `more` says that what is missing may come: others hold room that they have
-    /// been asked for, or files that have no name any more.
+    /// `amount` was added to the reservation. `more` is set if the rest may become available: it is held by
+    /// reservations that are being recalled, or by unlinked open files.
     Reserved {
         amount: u64,
         more: bool,
     },
-    /// Requests are missing before this one: send again from here.
+    /// Earlier requests are missing. The client must resend from `expected`.
     Gap {
         expected: RequestNo,
     },
@@ -142,7 +142,7 @@ pub struct Listing {
 pub struct Listed {
     pub name: Name,
     pub attr: Attr,
-    /// A symlink's, unless there was no room for it: `ls -l` asks for each.
+    /// A symlink's target, if it fits the reply. It saves `ls -l` one request per link.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<SealedValue>,
 }
@@ -153,7 +153,7 @@ impl Listed {
     }
 }
 
-/// "File bytes `offset..offset+len` are bytes `chunk_from..` of this chunk's content."
+/// Maps the file range `offset..offset + len` to a chunk's plaintext, starting at `chunk_from`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredExtent {
     pub offset: u64,
@@ -161,6 +161,6 @@ pub struct StoredExtent {
     pub chunk: ChunkName,
     pub chunk_from: u32,
     pub key: WrappedKey,
-    /// Where the chunk's sealed content stands in this answer's payload, if it came along.
+    /// The location of the encrypted chunk in the reply's payload, if it is included.
     pub inline: Option<(u32, u32)>,
 }

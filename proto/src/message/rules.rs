@@ -1,4 +1,4 @@
-//! What a change makes of attributes. The machine decides so, and whoever answers for it under a delegation.
+//! How each change updates attributes. The state machine and mounts that complete changes locally share these rules.
 
 use super::acl::{Acl, AclKind, Rights};
 use super::attr::{Attr, FileKind, Owner};
@@ -8,7 +8,7 @@ use crate::ids::{Ino, Position, Time};
 
 const SETGID: u32 = 0o2000;
 
-/// What a new inode is of its own and of its directory.
+/// The attributes of a new inode that depend on its directory.
 struct Inherited {
     mode: u32,
     gid: Owner,
@@ -41,10 +41,10 @@ impl Inherited {
 }
 
 impl Attr {
-    /// What a directory says of its own size, in bytes.
+    /// The size that every directory reports.
     pub const DIR_BYTES: u64 = 4096;
 
-    /// Those of a new inode in the directory `parent`.
+    /// The attributes of a new inode in the directory `parent`.
     pub fn made(ino: Ino, parent: &Attr, new: &NewInode, time: Time, version: Position) -> Attr {
         let Inherited { mode, gid, rights } = Inherited::of(parent, new);
         let is_dir = new.kind == FileKind::Dir;
@@ -69,7 +69,7 @@ impl Attr {
         }
     }
 
-    /// Makes the change, all but that of the size, with which content goes.
+    /// Applies a `setattr` except for the size, which the caller changes together with the content.
     pub fn set(&mut self, change: &AttrChange, time: Time) {
         if let Some(mode) = change.mode {
             self.chmod(mode);
@@ -81,42 +81,42 @@ impl Attr {
         self.ctime = time;
     }
 
-    /// Its content is another one from then on. What was written is sent later, with its own time, and others may have
-    /// changed the file since: times go forward none the less, so that whoever remembers them sees it.
+    /// Updates the times after a write. A buffered write keeps its original time and can arrive after another client's
+    /// later change. The times advance even then, so that programs that compare them notice the write.
     pub fn written(&mut self, time: Time) {
         let time = if time < self.ctime { self.ctime.just_after() } else { time };
         (self.mtime, self.ctime) = (time, time);
     }
 
-    /// A non-directory gets one more name, in that directory.
+    /// Records a new hard link in `dir`.
     pub fn link(&mut self, dir: Ino, time: Time) {
         self.nlink += 1;
         self.parent = self.parent.filter(|parent| *parent == dir);
         self.ctime = time;
     }
 
-    /// One of its names moves to that directory.
+    /// Records that one of the inode's names has moved to `dir`.
     pub fn rename(&mut self, dir: Ino, time: Time) {
         self.parent = match self.parent {
-            // The others stay where they are.
+            // The other hard links stay behind, so the inode no longer has a single parent.
             Some(parent) if self.kind != FileKind::Dir && self.nlink > 1 && parent != dir => None,
             parent => parent.map(|_| dir),
         };
         self.ctime = time;
     }
 
-    /// It loses one of its names; a directory has only one.
+    /// Records the removal of one name. A directory has only one.
     pub fn unlink(&mut self, time: Time) {
         self.nlink = if self.kind == FileKind::Dir { 0 } else { self.nlink.saturating_sub(1) };
         if self.nlink == 0 && self.kind != FileKind::Dir {
-            // No directory covers it any more.
+            // No directory's lease covers an unlinked inode.
             self.parent = None;
         }
         self.ctime = time;
     }
 
-    /// An extended attribute was set or taken away, and some are left or none. `capability` tells of
-    /// [`Rights::CAPABILITY`] whether it is there, if it is that one.
+    /// Records that an extended attribute was set or removed. `has_xattrs` is whether any remain. If the attribute is
+    /// [`Rights::CAPABILITY`], `capability` is whether it now exists.
     pub fn xattrs_changed(&mut self, has_xattrs: bool, capability: Option<bool>, time: Time) {
         self.has_xattrs = has_xattrs;
         if let Some(capability) = capability {
@@ -126,8 +126,8 @@ impl Attr {
         self.ctime = time;
     }
 
-    /// Sets an access control list or takes it away. The mode then says the same as the list, with the setgid bit only
-    /// if that stays.
+    /// Sets or removes an ACL. Setting an access ACL also updates the mode, and with `clear_setgid` clears its setgid
+    /// bit.
     pub fn set_acl(&mut self, which: AclKind, acl: Option<&Acl>, clear_setgid: bool, time: Time) {
         let mut rights = self.rights.take().map_or_else(Rights::default, |rights| *rights);
         match which {
@@ -144,7 +144,7 @@ impl Attr {
         self.ctime = time;
     }
 
-    /// Sets the permission bits; the access control list then says the same.
+    /// Sets the mode and updates the access ACL to match.
     fn chmod(&mut self, mode: u32) {
         self.mode = mode & 0o7777;
         if let Some(access) = self.rights.as_mut().and_then(|rights| rights.access.as_mut()) {

@@ -1,4 +1,4 @@
-//! What servers write to the request log, sealed under the cluster key.
+//! The records that servers write to the request log, encrypted under the cluster key.
 
 use super::admin::{AdminRequest, UserName};
 use super::quota::Quota;
@@ -6,21 +6,21 @@ use crate::ids::{NamespaceId, Position, ServerId};
 use crate::login::CredentialId;
 use serde::{Deserialize, Serialize};
 
-/// The body of a frame of kind `Server`. Its sender is an incarnation; its number
-/// rises by at least 1 from 0, the record that opens the incarnation.
+/// The body of a frame of kind `Server`. The sender is a server run. Its first record has the number 0, and later
+/// numbers increase, possibly with gaps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerBody {
     pub record: ServerRecord,
 }
 
-/// What room is left on a server's disk.
+/// The level of free space on a server's disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DiskSpace {
     #[default]
     Enough,
-    /// History goes, the oldest first.
+    /// Space is low, so history expires early, oldest first.
     Short,
-    /// What is left is the server's own: nothing more is taken that adds inodes or content.
+    /// The server needs the remaining space itself, and rejects requests that add inodes or content.
     Full,
 }
 
@@ -32,15 +32,14 @@ impl DiskSpace {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServerRecord {
-    /// Number 0: a start of a server (or an administrator's program); ends that
-    /// server's incarnation before it.
+    /// Starts a run of a server or an administrative command, and ends that server's previous run. Has the number 0.
     Incarnation {
         server: ServerId,
         /// The newest machine version that this server can run; 0 for a program that runs none.
         supports: u32,
     },
-    /// Number 0 as well, and an incarnation as well: begins the epoch of its own
-    /// header, which is above the one before. Ends every session and promise.
+    /// Starts a run like `Incarnation`, and also starts the higher epoch in its frame header. Ends all sessions and
+    /// leases.
     Epoch {
         server: ServerId,
         supports: u32,
@@ -48,97 +47,93 @@ pub enum ServerRecord {
         append_time: bool,
         /// Whether an acknowledged record can be lost with the broker's process.
         volatile: bool,
-        /// The hash of the state that the epoch begins from. A server whose state is
-        /// another one must not go on: it takes a snapshot of one that has this one.
-        /// `None` where the partition's log is intact: whoever has applied it has that state.
+        /// The hash of the state at which the epoch starts. A server with a different state must stop and fetch a state
+        /// copy. `None` if the partition's log is intact, so that applying it gives the right state.
         #[serde(default)]
         from: Option<[u8; 32]>,
-        /// The partition's uploads are not what `server` has ingested. Another one may come to the same state and lack content
-        /// that this refers to, so it takes a snapshot.
+        /// The partition of `chunks` no longer matches the uploads that `server` has stored. Another server could reach
+        /// the same state but lack referenced chunks, so it must fetch a state copy.
         #[serde(default)]
         uploads_lost: bool,
     },
-    /// Log time may move by at most this much: the server's monotonic time since
-    /// its previous tick in this incarnation.
+    /// Advances log time by at most `elapsed_ms`, the monotonic time since this run's previous tick.
     Tick {
         elapsed_ms: u64,
-        /// On the server's disk.
+        /// The free space on the sender's disk.
         #[serde(default, skip_serializing_if = "DiskSpace::is_enough")]
         disk: DiskSpace,
     },
-    /// The machine behaves as this version from here on.
+    /// Switches the state machine to this version.
     Version { version: u32 },
-    /// Partition 0: a login begins. The machine decides whether it is answered now.
+    /// Partition 0: a login starts. The state machine decides whether to throttle it.
     LoginAttempt { attempt: [u8; 16], user: UserName, credential: CredentialId },
     /// Partition 0: that login succeeded; the user's failures are forgotten.
     LoginSuccess { attempt: [u8; 16], user: UserName, credential: CredentialId },
     /// Partition 0; in the others only [`Admin::Usage`](super::Admin::Usage).
     Admin(AdminRequest),
-    /// To a namespace's partition: every session of this user ends whose login took
-    /// no account of `decision`, the place in partition 0 that said so; tickets of
-    /// such logins are void from now on.
+    /// Sent to a namespace's partition. Ends the user's sessions and invalidates their tickets, if the login predates
+    /// `decision`, a position in partition 0.
     UserEnded { user: UserName, decision: Position },
-    /// To a namespace's partition: what it may hold from here on, unless a later decision has come before.
+    /// Sent to a namespace's partition. Sets its quota, unless a later decision has already arrived.
     Quota { namespace: NamespaceId, quota: Quota, decision: Position },
-    /// Partition 0: the decision has landed in its partition.
+    /// Partition 0: the `UserEnded` or `Quota` record for this decision has reached its partition.
     Landed { decision: Position },
-    /// Partition 0: how far the server has come, and whether it answers. The first one
-    /// registers the server: nothing that it has not checkpointed is trimmed from then on.
+    /// Partition 0: a server's progress, and whether it is active. The first heartbeat registers the server. From then
+    /// on, the log is not trimmed beyond its checkpoints.
     Heartbeat(Heartbeat),
-    /// Partition 0: this server is waited for no longer. Its next heartbeat would register it again.
+    /// Partition 0: the cluster no longer waits for this server. Its next heartbeat would register it again.
     Deregister { server: ServerId },
 }
 
-/// What servers tell each other: twice a second while there are sessions, else every 10 s.
+/// A server's status for the other servers. Sent twice a second while there are sessions, and otherwise every 10 s.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
-    /// The server answers clients, or begins to with this record.
+    /// The server is active, or becomes active with this record.
     pub answers: bool,
-    /// The server stops now, in good order, or takes a snapshot and does not run yet: nobody is to count on it.
+    /// The server is unavailable: it is shutting down cleanly, or is still fetching a state copy.
     #[serde(default)]
     pub ends: bool,
-    /// The partitions where something has changed since this incarnation's heartbeat
-    /// before, by rising number; every few seconds all of them, since one can be lost.
+    /// The partitions that have changed since this run's previous heartbeat, sorted by number. Every few seconds it
+    /// lists all partitions, because a heartbeat can be lost.
     pub partitions: Vec<Progress>,
 }
 
-/// How far a server has come in one partition. Offsets are of `requests` unless said
-/// otherwise, and the first ones that are *not* covered.
+/// A server's progress in one partition. Offsets are exclusive, and refer to `requests` unless stated otherwise.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     pub partition: u32,
     pub applied: u64,
-    /// Everything before it has been answered, by this server or by one before it.
+    /// This server or a previously active one has replied to all requests before this offset.
     pub answered: u64,
-    /// On disk: a restart needs nothing before the record at `checkpointed` - 1.
+    /// The end of the last checkpoint. A restart needs no record before `checkpointed` - 1.
     pub checkpointed: u64,
-    /// Of `chunks`: content before it is on disk.
+    /// An offset of `chunks`. All chunks before it are on disk.
     pub ingested: u64,
-    /// The state's hash when everything before `hash_at` had been applied: the highest
-    /// such multiple of [`Progress::HASH_EVERY`], or `applied` where nothing moves.
+    /// The offset at which the state had `hash`: the last applied multiple of [`Progress::HASH_EVERY`], or `applied` if
+    /// the partition is idle.
     pub hash_at: u64,
     #[serde(with = "serde_bytes")]
     pub hash: [u8; 32],
-    /// The server's hash at this offset was the same as the answering server's; 0 if never compared.
+    /// The offset at which this server's hash last matched the active server's; 0 if never compared.
     pub agreed: u64,
     pub activity: Activity,
 }
 
-/// What goes on in a partition, for administrators: as of the same moment as the progress beside it.
+/// A partition's statistics for administrators, taken at the same time as its [`Progress`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Activity {
-    /// Sessions that are open.
+    /// Open sessions.
     pub sessions: u64,
-    /// Locks that they have.
+    /// Held locks.
     pub locks: u64,
-    /// Requests that wait.
+    /// Queued requests.
     pub waiting: u64,
-    /// Bytes reserved under quotas, for ended sessions' successors too.
+    /// Quota reservations, including those kept for the successors of ended sessions.
     pub reserved_bytes: u64,
 }
 
 impl Progress {
-    /// Hashes are told of at multiples of this, so that servers that are not equally
-    /// far have some in common.
+    /// Servers report hashes at multiples of this offset, so that they can compare them although their progress
+    /// differs.
     pub const HASH_EVERY: u64 = 64;
 }

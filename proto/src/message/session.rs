@@ -1,4 +1,4 @@
-//! What a session says about itself.
+//! Requests that open, maintain and close a session.
 
 use super::quota::Resource;
 use super::reply::Reply;
@@ -12,7 +12,7 @@ pub struct Open {
     /// Sessions that this one replaces, oldest first: the machine ends them here.
     /// At most [`Open::MAX_PREDECESSORS`].
     pub predecessors: Vec<SessionId>,
-    /// It can answer for what it is delegated.
+    /// The client accepts delegations.
     #[serde(default)]
     pub delegable: bool,
 }
@@ -21,20 +21,19 @@ impl Open {
     pub const MAX_PREDECESSORS: usize = 64;
 }
 
-/// What became of a replaced session.
+/// The final state of a replaced session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ended {
     pub session: SessionId,
-    /// Whether the machine knew it as a session of this user. If not, nothing of
-    /// it can have been applied in this epoch.
+    /// Whether the state machine knew the session as this user's. If not, none of its requests was applied in this
+    /// epoch.
     pub known: bool,
-    /// The last request that was admitted: all up to it were applied, but those whose result is `Again`, which waited
-    /// for what others were delegated. None of those and none after it ever will be.
+    /// The last admitted request. All requests up to it were applied, except those with the result `Again`, which were
+    /// waiting for another session's delegation. Those and all later requests will never be applied.
     pub last: RequestNo,
-    /// Results that the session had not acknowledged, and outcomes of requests that had waited and that it had not
-    /// confirmed.
+    /// The replies that the session had not acknowledged, and the unconfirmed outcomes of its queued requests.
     pub results: Vec<(RequestNo, Reply)>,
-    /// Where it ended.
+    /// The position at which the session ended.
     pub at: Position,
 }
 
@@ -42,27 +41,27 @@ pub struct Ended {
 pub enum SessionOp {
     /// Renews the lease, as every admitted request does. → `Done`.
     Renew,
-    /// These pushes have been acted on. → `Done`.
+    /// Confirms that the client has processed these notifications. → `Done`.
     Confirm { pushes: Vec<NotificationNo> },
-    /// Send every unconfirmed push from this one on again. → `Done`.
+    /// Requests all unconfirmed notifications again, starting at `from`. → `Done`.
     Repeat { from: NotificationNo },
-    /// Nothing here is open any more: nameless ones may be freed. → `Done`.
+    /// The session no longer has these inodes open, so the server may free those that are unlinked. → `Done`.
     Release { inos: Vec<Ino> },
-    /// Answered when all before it is as safe as the cluster makes it: at once, or
-    /// with a volatile log once a checkpoint holds it. → `Done`.
+    /// Completes when all earlier requests are durable: at once, or after a checkpoint if the log is volatile.
+    /// → `Done`.
     Sync,
-    /// Room under the namespace's quota. Of what the session has reserved it keeps at most `keep`, and
-    /// gives back the rest; it needs `need` more, all or (with `part`) what there is, and can use `extra` beside that, of
-    /// which it gets a small share of what is left. Without a quota all is granted and nothing counted. → `Reserved`.
+    /// Adjusts the session's quota reservation. The session keeps at most `keep` and returns the rest. It then gets
+    /// `need` more: all or nothing, or with `part` as much as is available. It also gets up to `extra`, limited to a
+    /// small share of the free quota. Without a quota, everything is granted and nothing is counted. → `Reserved`.
     Reserve { of: Resource, keep: u64, need: u64, extra: u64, part: bool },
-    /// Inode numbers for what the session makes itself; at most [`SessionOp::MAX_INODES`]. → `Inodes`.
+    /// Preallocates at most [`SessionOp::MAX_INODES`] inode numbers for locally completed creates. → `Inodes`.
     Inodes { count: u32 },
-    /// The session relies on no delegation granted before this, and all that it answered itself stands before it. → `Done`.
+    /// The session no longer uses any earlier delegation, and has sent all its locally completed changes. → `Done`.
     Undelegated,
-    /// The request with this number waits no longer, if it still does. Either way its outcome is told
-    /// by one push: `Cancelled`, or what came before. → `Done`.
+    /// Cancels a queued request. Exactly one notification reports its outcome: `Cancelled`, or its result if it had
+    /// already completed. → `Done`.
     Cancel { number: RequestNo },
-    /// The results of these ended sessions have been taken. → `Done`.
+    /// The client has received the results of these ended sessions, so the server can drop them. → `Done`.
     Forget { ended: Vec<SessionId> },
     /// Ends the session: its last record. → `Done`.
     Close,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// What a user may do in a namespace. Each role includes the ones before it.
+/// A user's access to a namespace. Each role includes the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Role {
@@ -104,7 +104,7 @@ pub struct Member {
     pub user: UserKey,
     pub role: Role,
     pub key_epoch: u32,
-    /// The share's key of `key_epoch`, encrypted to the member. Earlier epochs derive from it.
+    /// The share's key of generation `key_epoch`, encrypted to the member. Earlier generations derive from it.
     pub key: Bytes,
     /// The owner's MAC of `user` and `key_epoch`. It keeps a server from adding a recipient to the next rotation.
     #[serde(with = "serde_bytes")]

@@ -1,58 +1,57 @@
-//! How a server without a usable state takes a snapshot of another one while both
-//! work: it pulls, piece by piece, and asks again for what does not come.
+//! The messages of a state copy. A server without usable state fetches the state of a running server in parts, and
+//! repeats requests that get no reply.
 //!
-//! Both bodies are sealed under the cluster's key for administrators' programs: rows
-//! hold names and the machine's dump holds session keys.
+//! Requests and replies are encrypted under the cluster's admin key, because rows hold file names and the state
+//! machine's dump holds session keys.
 
 use crate::chunk::ChunkName;
 use crate::ids::{Epoch, NamespaceId, ServerId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// The body of a frame of kind `Read` of namespace 0, in partition 0 of `reads`. Its
-/// sender is the asking server's id for this snapshot.
+/// The body of a `Read` frame with namespace 0, in partition 0 of `reads`. The sender is an id that the receiving
+/// server uses for this copy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateCopyRequest {
-    /// The server that is asked.
+    /// The source server.
     pub of: ServerId,
-    /// The partition of `bulk` that the asking server reads.
+    /// The partition of `bulk` for the reply.
     pub bulk_partition: u32,
-    /// What `Begun` called the checkpoints that are wanted; anything with `Begin`.
+    /// The id of the pinned checkpoints, from `Begun`. `Begin` ignores it.
     pub hold: u64,
     pub what: StateCopyPart,
 }
 
-/// What is asked for. A cursor names the last thing had; `None` begins.
+/// The requested part of a state copy. A cursor names the last item received; an empty cursor starts at the beginning.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StateCopyPart {
-    /// Holds fast the last checkpoint of every partition; asked again by the same sender, it is
-    /// the same one. → `Begun`.
+    /// Pins the last checkpoint of every partition. A repeat from the same sender gets the same checkpoints. → `Begun`.
     Begin,
-    /// The machine's dump from this byte on. → `Dump`.
+    /// The state machine's serialised memory state, starting at byte `from`. → `Dump`.
     Dump { partition: u32, from: u64 },
-    /// Rows after a key; with `value_from` above 0 the row of that very key, from that
-    /// byte of its value on. → `Rows`.
+    /// The rows after the key `after`. If `value_from` is above 0, continues that key's own value at that byte.
+    /// → `Rows`.
     Rows {
         partition: u32,
         #[serde(with = "serde_bytes")]
         after: Vec<u8>,
         value_from: u64,
     },
-    /// Content after this name. → `Content`.
+    /// The chunks after this name. → `Content`.
     Content { after: Option<ChunkName> },
-    /// Nothing more is wanted. → `Ended`.
+    /// Ends the copy. → `Ended`.
     End,
 }
 
-/// The body of a frame of kind `Served` that answers a [`Pull`].
+/// The body of the `Served` frame that replies to a [`StateCopyRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StateCopyReply {
     Begun {
-        /// Tells these checkpoints apart from others.
+        /// Identifies this set of pinned checkpoints.
         hold: u64,
-        /// Every partition, by rising number.
+        /// All partitions, sorted by number.
         partitions: Vec<PinnedCheckpoint>,
-        /// By partition of `chunks`: the epoch, and the first offset whose content is not in the packs.
+        /// For each partition of `chunks`: the epoch, and the first offset that is not yet stored in pack files.
         ingested: Vec<(u32, Epoch, u64)>,
     },
     Dump(#[serde(with = "serde_bytes")] Vec<u8>),
@@ -65,22 +64,22 @@ pub enum StateCopyReply {
         end: bool,
     },
     Ended,
-    /// The server has not checkpointed every partition yet: it will soon.
+    /// The source has not checkpointed every partition yet. Retry shortly.
     NotYet,
-    /// Nothing is held for this sender: it was too slow, or the server has been
-    /// started again. It begins anew.
+    /// No checkpoints are pinned for this sender, because it timed out or the source restarted. The copy must start
+    /// over.
     Unknown,
-    /// The server cannot do this now.
+    /// The source cannot serve the request now.
     Failed {
         reason: String,
     },
 }
 
-/// A partition's checkpoint.
+/// A partition's checkpoint that the source keeps for a state copy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PinnedCheckpoint {
     pub epoch: Epoch,
-    /// The first offset that is not applied in it.
+    /// The first offset that the checkpoint does not cover.
     pub next_offset: u64,
     /// BLAKE3 of the last applied record.
     pub last_hash: Option<[u8; 32]>,
@@ -94,22 +93,22 @@ pub struct Row {
     pub key: Vec<u8>,
     #[serde(with = "serde_bytes")]
     pub value: Vec<u8>,
-    /// The value ends here.
+    /// This is the last part of the value.
     pub whole: bool,
 }
 
-/// Content, sealed as its writer sealed it.
+/// A chunk in a state copy, still encrypted by its writer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stored {
     pub name: ChunkName,
-    /// Its session may still quote it; the namespace that it is for.
+    /// The chunk's namespace, if it is a recent upload that its session may still reference.
     pub fresh: Option<NamespaceId>,
-    /// `None`: the giving server cannot read it, and the log has it no longer.
+    /// `None` if the source cannot read the chunk and the log no longer has it.
     pub content: Option<Bytes>,
 }
 
 impl StateCopyRequest {
-    /// Bytes of keys, values and content in one answer, at most. With names and what
-    /// surrounds them that stays below a record.
+    /// The maximum size of the keys, values and content in one reply. It leaves space for names and framing in a
+    /// record.
     pub const MAX_BYTES: usize = 800_000;
 }

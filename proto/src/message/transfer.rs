@@ -41,7 +41,7 @@ pub enum TransferProof {
         #[serde(with = "serde_bytes")]
         tag: [u8; 48],
     },
-    /// Under the recipient's home key, which the recovery key opens.
+    /// A MAC under the recipient's home key, which the recovery key decrypts.
     Administrator {
         #[serde(with = "serde_bytes")]
         mac: [u8; 32],

@@ -1,4 +1,4 @@
-//! Requests that add or change something.
+//! Requests that create or change files and directories.
 
 use super::acl::{Acl, AclKind};
 use super::attr::{FileKind, Owner};
@@ -11,20 +11,20 @@ pub enum Upload {
     /// A new inode under a new name: file, directory, symlink, fifo, socket or
     /// device. `Exists` if the name is taken. → `Entry`.
     Create { dir: Ino, name: Name, new: NewInode },
-    /// A further name for a non-directory. → `Entry`.
+    /// Creates a hard link to a non-directory. → `Entry`.
     Link { ino: Ino, dir: Ino, name: Name },
     /// → `Renamed`.
     Rename { from_dir: Ino, from: Name, to_dir: Ino, to: Name, how: RenameHow },
     /// → `Entry`.
     Setattr { ino: Ino, change: AttrChange },
-    /// Puts content into a file; bytes that no piece covers stay. → `Entry`.
+    /// Writes content to a file. Ranges that no piece covers are unchanged. → `Entry`.
     Write {
         ino: Ino,
         at: WriteAt,
-        /// In rising order, not overlapping; at most [`Upload::MAX_PIECES`].
+        /// Sorted by offset and not overlapping; at most [`Upload::MAX_PIECES`].
         pieces: Vec<Piece>,
-        /// The session has reserved room for all of it ([`SessionOp::Reserve`](super::SessionOp::Reserve)). Else
-        /// `QuotaExceeded` if what it adds does not fit.
+        /// The session has reserved quota for the whole write ([`SessionOp::Reserve`](super::SessionOp::Reserve)).
+        /// Otherwise the write fails with `QuotaExceeded` if the added bytes do not fit.
         reserved: bool,
     },
     /// → `Entry`.
@@ -41,26 +41,26 @@ pub enum Upload {
         #[serde(with = "serde_bytes")]
         name: Vec<u8>,
     },
-    /// Gives an inode an access control list, or takes it away. An access list moves the mode with it, and where the
-    /// mode says the same none is kept. → `Entry`.
+    /// Sets or removes an ACL. An access ACL also updates the mode, and is not stored if the mode alone expresses it.
+    /// → `Entry`.
     SetAcl {
         ino: Ino,
         which: AclKind,
         acl: Option<Acl>,
-        /// Whoever asks is not of the inode's group: its setgid bit goes.
+        /// Set if the caller is not in the inode's group.
         clear_setgid: bool,
     },
-    /// When inodes were last read, at most [`Upload::MAX_ACCESSED`] of them. Moves their atime alone, if nothing has
-    /// changed them since. → `Accessed`.
+    /// Updates the atime of at most [`Upload::MAX_ACCESSED`] inodes. Skips an inode that has changed since it was read.
+    /// → `Accessed`.
     Accessed { inodes: Vec<Access> },
-    /// Sees to `offset..offset + len` of a file, without content. `Invalid` if `len` is 0. → `Entry`.
+    /// Applies fallocate(2) to `offset..offset + len`. `Invalid` if `len` is 0. → `Entry`.
     Fallocate { ino: Ino, offset: u64, len: u64, how: FallocateHow },
-    /// Gives a file what another one has, or it has elsewhere itself: both refer to the same chunks. Ends at the first
-    /// one's end, or after [`Upload::MAX_CLONED`] extents. `Invalid` if the ranges overlap. → `Cloned`.
+    /// Copies a range between files or within a file by referencing the same chunks. Stops at the end of the source, or
+    /// after [`Upload::MAX_CLONED`] extents. `Invalid` if the ranges overlap. → `Cloned`.
     Clone { from: Range, to: Ino, to_offset: u64 },
-    /// Puts one piece in the place of many small extents that have the same bytes, at most [`Upload::MAX_PIECES`]. Programs see no
-    /// difference, so neither times nor version move, and no promise is broken. `Overtaken` unless exactly those stand
-    /// there that `of` is the [`Upload::digest`] of; `NoSpace` where disk or history have none to spare. → `Done`.
+    /// Replaces at most [`Upload::MAX_PIECES`] small extents with one piece that has the same bytes. Times, version and
+    /// leases are unaffected. `Overtaken` unless `of` is the [`Upload::digest`] of the current extents; `NoSpace` if
+    /// the disk or history is short of space. → `Done`.
     Merge {
         ino: Ino,
         piece: Box<Piece>,
@@ -69,17 +69,17 @@ pub enum Upload {
     },
 }
 
-/// That an inode was read.
+/// Reports that an inode was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {
     pub ino: Ino,
     pub atime: Time,
-    /// As its reader knew it: if it is another one by now, the inode has changed since. Clocks of different mounts
-    /// would not tell.
+    /// The ctime that the reader saw. A different ctime shows a later change, without comparing the clocks of different
+    /// mounts.
     pub ctime: Time,
 }
 
-/// Some bytes of a file.
+/// A byte range of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Range {
     pub ino: Ino,
@@ -88,7 +88,7 @@ pub struct Range {
 }
 
 impl Upload {
-    /// Names the bytes of extents that follow each other, each by its chunk, where it begins in that, and its length.
+    /// Hashes consecutive extents, each given as its chunk, its offset in the chunk and its length.
     pub fn digest(extents: impl Iterator<Item = (ChunkName, u32, u32)>) -> [u8; 32] {
         let mut digest = blake3::Hasher::new();
         for (chunk, from, len) in extents {
@@ -98,17 +98,17 @@ impl Upload {
     }
 
     pub const MAX_PIECES: usize = 256;
-    /// Of one [`Upload::Clone`]: 4 GiB of a file written in sequence.
+    /// The maximum number of extents in one [`Upload::Clone`]: 4 GiB of a sequentially written file.
     pub const MAX_CLONED: usize = 8192;
     /// The kernel's own limit for an attribute's name, in bytes.
     pub const MAX_XATTR_NAME_BYTES: usize = 255;
     /// The kernel's own limit for a value, in bytes before it is sealed.
     pub const MAX_XATTR_VALUE_BYTES: usize = 64 * 1024;
-    /// All of one inode's attributes, sealed: they are answered in one record.
+    /// The maximum encrypted size of all extended attributes of an inode. They must fit one reply.
     pub const MAX_XATTRS_BYTES: usize = 256 * 1024;
-    /// Of one [`Upload::Accessed`].
+    /// The maximum number of inodes in one [`Upload::Accessed`].
     pub const MAX_ACCESSED: usize = 512;
-    /// Links to one inode.
+    /// The maximum number of hard links to one inode.
     pub const MAX_LINKS: u32 = 1_000_000;
     /// The largest file, in bytes.
     pub const MAX_FILE_BYTES: u64 = 1 << 50;
@@ -117,9 +117,9 @@ impl Upload {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewInode {
     pub kind: FileKind,
-    /// Permission bits as the program asks for them.
+    /// The requested permission bits, before the umask.
     pub mode: u32,
-    /// What of them it does not mean, unless the directory has a default access control list, which then decides.
+    /// Ignored if the directory has a default ACL.
     pub umask: u32,
     pub uid: Owner,
     /// In a setgid directory the directory's group is taken instead.
@@ -128,12 +128,12 @@ pub struct NewInode {
     pub rdev: u32,
     /// A symlink's target, for symlinks only.
     pub target: Option<SealedValue>,
-    /// Its number, of those that a session has been given; else the next one. `Exists` if there is such an inode, `Invalid`
-    /// if it has been given to nobody.
+    /// A preallocated inode number, or `None` for the next free number. `Exists` if it is in use, `Invalid` if it was
+    /// never allocated to a session.
     #[serde(default)]
     pub ino: Option<Ino>,
-    /// The session has reserved an inode for it ([`SessionOp::Reserve`](super::SessionOp::Reserve)). Else
-    /// `QuotaExceeded` if there is none left.
+    /// The session has reserved inode quota for the create ([`SessionOp::Reserve`](super::SessionOp::Reserve)).
+    /// Otherwise the create fails with `QuotaExceeded` if no quota is left.
     #[serde(default, skip_serializing_if = "super::is_false")]
     pub reserved: bool,
 }
@@ -145,16 +145,16 @@ pub enum RenameHow {
     Exchange,
 }
 
-/// What becomes of a range, as fallocate(2) has it. Nothing is set aside for what will be written there.
+/// The mode of fallocate(2). No mode reserves space for later writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FallocateHow {
-    /// Nothing but its times changes.
+    /// Changes only the file's times.
     Keep,
-    /// The file reaches to its end at least.
+    /// Extends the file to at least the end of the range.
     Extend,
-    /// It reads as zeros: a hole. The file's size stays.
+    /// Punches a hole and keeps the file's size.
     Clear,
-    /// Both.
+    /// Punches a hole and extends the file.
     ClearAndExtend,
 }
 
@@ -168,7 +168,7 @@ impl FallocateHow {
     }
 }
 
-/// What `setattr` changes; `None` stays as it is. `ctime` becomes the request's time.
+/// The attributes that `setattr` changes; `None` keeps the current value. `ctime` becomes the request's time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttrChange {
     pub mode: Option<u32>,
@@ -181,13 +181,13 @@ pub struct AttrChange {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteAt {
-    /// Pieces stand at their own offsets.
+    /// The pieces' offsets are absolute.
     Offsets,
-    /// Pieces' offsets count from the file's end as it is at this request's position.
+    /// An append: the pieces' offsets are relative to the file's size when the request is applied.
     End,
 }
 
-/// "File bytes `offset..offset+len` are bytes `chunk_from..` of this chunk's content."
+/// One extent of a write. It maps the file range `offset..offset + len` to a part of a chunk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Piece {
     pub offset: u64,

@@ -1,11 +1,11 @@
-//! Requests that read the namespace's state, at their place in the log.
+//! Metadata reads. Each sees the namespace's state at its own position in the log.
 
 use crate::ids::{Ino, Name};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum View {
-    /// → [`Outcome::Entry`](super::Outcome::Entry), or `NotFound`, itself promised.
+    /// → [`Outcome::Entry`](super::Outcome::Entry), or `NotFound`. A lease covers the negative result too.
     Lookup { dir: Ino, name: Name },
     /// → `Entry`.
     Getattr { ino: Ino },
@@ -13,24 +13,25 @@ pub enum View {
     Readdir {
         dir: Ino,
         after: Option<Cursor>,
-        /// Entries wanted; the server gives fewer when they would not fit one record.
+        /// The maximum number of entries. The server returns fewer if they would not fit one record.
         limit: u32,
     },
-    /// Listings of these directories and of what is below them, in the order of a walk: what is inside a directory comes right
-    /// behind it. What is no directory is left out, and what has to be waited for. → `Listings`.
+    /// Lists these directories recursively, depth first. Skips non-directories, and directories for which the request
+    /// would have to wait. → `Listings`.
     Walk {
         dirs: Vec<Ino>,
-        /// After so many entries no further directory is begun; each counts as one itself.
+        /// The server starts no further directory after this many entries. Each directory also counts as an entry.
         limit: u32,
     },
-    /// Those of these names that are there, in this order. → `Listing`, whose `end` says that there was room to look at all of them.
+    /// Looks up several names and returns those that exist, in order. → `Listing`, with `end` set if the reply covers
+    /// all names.
     Lookups { dir: Ino, names: Vec<Name> },
-    /// The [`Cursor::fingerprint`]s of a directory's names from this one on, rising: a name whose own is not among them is absent.
-    /// → `Fingerprints`.
+    /// The [`Cursor::fingerprint`]s of a directory's names, ascending from `from`. A name whose fingerprint is missing
+    /// does not exist. → `Fingerprints`.
     Fingerprints {
         dir: Ino,
         from: u32,
-        /// Names wanted; the server gives fewer where that would take it too long.
+        /// The maximum number of names. The server may return fewer to bound its work.
         limit: u32,
     },
     /// → `Link`.
@@ -39,18 +40,18 @@ pub enum View {
     Xattrs { ino: Ino },
     /// → `Statfs`.
     Statfs,
-    /// A file's attributes and extents from byte `from` on; content that the state
-    /// itself holds comes in the payload. → `Extents`.
+    /// A file's attributes, and its extents from byte `from`. The payload carries the content that is stored with the
+    /// metadata. → `Extents`.
     Extents {
         ino: Ino,
         from: u64,
-        /// Extents wanted; fewer come when they would not fit one record.
+        /// The maximum number of extents. The server returns fewer if they would not fit one record.
         limit: u32,
     },
 }
 
-/// Where a listing stands: entries are ordered by the hash of their name, then
-/// by name, so a place stays valid while the directory changes around it.
+/// A position in a listing. Entries are ordered by the hash of their name and then by name, so a cursor stays valid
+/// while the directory changes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Cursor {
     pub hash: u64,
@@ -58,15 +59,15 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// The place of `name`: the first 63 bits of its BLAKE3, so that it fits the
-    /// kernel's signed offset, and never below [`Cursor::FIRST`].
+    /// The cursor of `name`. Its hash is the first 63 bits of BLAKE3, to fit the kernel's signed offset, and at least
+    /// [`Cursor::FIRST`].
     pub fn of(name: &Name) -> Cursor {
         let hash = blake3::hash(name.as_bytes());
         let bytes: [u8; 8] = hash.as_bytes()[..8].try_into().expect("a hash has 32 bytes");
         Cursor { hash: (u64::from_be_bytes(bytes) >> 1).max(Cursor::FIRST), name: name.clone() }
     }
 
-    /// The first 32 bits of a name's hash. Among a million names one absent name in 4,000 shares them with one that is there.
+    /// The first 32 bits of a name's hash. With a million names, one in 4,000 absent names is a false positive.
     pub fn fingerprint(hash: u64) -> u32 {
         (hash >> 31) as u32
     }

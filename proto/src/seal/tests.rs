@@ -1,4 +1,4 @@
-//! Nothing but the very record opens, and only where it belongs.
+//! Tests that a record decrypts only if it is unaltered and in its own context.
 
 use super::*;
 use proptest::prelude::*;
@@ -134,7 +134,7 @@ fn another_key_fails_authentication() {
 #[test]
 fn authentic_and_not_understood_is_not_forged() {
     #[derive(Debug, Deserialize)]
-    #[allow(dead_code)] // What matters is that it cannot be decoded.
+    #[allow(dead_code)] // The test only needs decoding to fail.
     struct Newer {
         word: String,
         added: u8,
@@ -207,7 +207,7 @@ proptest! {
         prop_assert_eq!(frame.hash(), crate::frame::record_hash(&sealed.record));
     }
 
-    /// Whoever holds a key can send any body: decoding must not panic.
+    /// Any client with a key can send an arbitrary body, so decoding must not panic.
     #[test]
     fn random_bodies_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         let _ = read_body::<Body>(&bytes);
