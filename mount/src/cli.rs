@@ -132,7 +132,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     let args = match Args::try_parse_from(args).map_err(with_advice) {
         Ok(args) => args,
         Err(error) => {
-            // A closed stdout is the reader's wish to hear no more.
+            // A closed stdout is not an error.
             let _ = error.print();
             return ExitCode::from(if error.use_stderr() { 2 } else { 0 });
         }

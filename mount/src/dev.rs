@@ -1,13 +1,11 @@
-//! `kfs dev`: embedded broker, server and mount in one process, to try everything
-//! with one command. The only place of this crate that knows the server.
+//! `kfs dev`: an embedded broker, a server and a mount in one process, for evaluation. No other module of this crate
+//! runs a server.
 //!
-//! * Files and keys are in the data directory and stay; the broker's log is in
-//!   memory and new at each start, which begins a new epoch.
-//! * The first start adds a user of the caller's name and a guest, each with a device credential; a
-//!   start that finds a user missing (killed before the first checkpoint) adds
-//!   it again.
-//! * The end is the mount's: drained, detached; then the server's: a checkpoint. If the
-//!   server ends first, by a disk error for one, so does everything, and says why.
+//! * Files and keys persist in the data directory. The broker's log is in memory, so each start begins a new epoch.
+//! * The first start adds a user with the caller's name and a guest, each with a device credential. A later start adds
+//!   them again if the process was killed before its first checkpoint.
+//! * On exit, the mount drains and detaches, and then the server writes a checkpoint. If the server fails first, for
+//!   example on a disk error, the command reports that and exits.
 
 mod data;
 mod shell;
@@ -41,7 +39,7 @@ use zeroize::Zeroizing;
 
 /// The topics' prefix on the embedded broker, which `kfs` and `kfs-mount` take when none is given.
 const PREFIX: &str = "kfs";
-/// Everything is on this machine; what takes longer is broken.
+/// All components are local, so a longer wait means a failure.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const JOURNAL_BYTES: u64 = 256 << 20;
 
@@ -60,7 +58,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
     let dir = std::path::absolute(&args.dir)?;
     let data_dir = data::resolve_dir(args.data)?;
     let (real, real_data_dir) = (resolve_symlinks(&dir), resolve_symlinks(&data_dir));
-    // Before anything is made there.
+    // Checked before either directory is created.
     anyhow::ensure!(
         !real_data_dir.starts_with(&real) && !real.starts_with(&real_data_dir),
         "the mountpoint {} and the data directory {} must not contain each other",
@@ -100,14 +98,14 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
             let journals = fs.client().journal_config().cloned();
             anyhow::Ok((shell, Volumes::start(fs, journals).await))
         };
-        // After a crash this takes as long as the mounts of before may have relied on what they were promised.
+        // After a crash, this waits until the leases of earlier mounts have expired.
         let (shell, volumes) = tokio::select! {
             opened = opening => opened?,
             _ = signals.next() => return Ok(MountExit::Drained),
         };
         let source = OsString::from(shell.source());
         let mounted = Mounted::start(volumes, &source, &dir, &options, UMOUNT_TIMEOUT_DEFAULT, &mut supervisor)?;
-        // The mount goes on, whether or not anybody reads that.
+        // A closed stdout must not stop the mount.
         let _ = proto::outln!("{}", shell.greeting(std::io::stdout().is_terminal()));
         let report = |line: &str| kfs_sys::logs::say(format_args!("kfs dev: {line}"));
         let server_lost = async {
@@ -117,7 +115,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
         };
         anyhow::Ok(mounted.run_until_stopped(&mut signals, &mut supervisor, server_lost, report).await)
     });
-    // Kernel requests that still wait have nobody to wait for.
+    // Pending FUSE calls can no longer complete, so do not wait for them.
     runtime.shutdown_background();
     let stopped = server.stop();
     if let MountExit::Unsent(left) = ended? {
@@ -129,19 +127,19 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
     Ok(stopped?)
 }
 
-/// The path without symbolic links, as far as it is there.
+/// Resolves the symlinks in the part of `path` that exists.
 fn resolve_symlinks(path: &Path) -> PathBuf {
     let real = |there: &Path| Some(there.canonicalize().ok()?.join(path.strip_prefix(there).ok()?));
     path.ancestors().find_map(real).unwrap_or_else(|| path.to_owned())
 }
 
-/// Makes the directory if it is missing, and checks all that can be checked of it.
+/// Creates the mountpoint if it is missing, and checks that it is usable.
 fn prepare(dir: &Path, options: &MountOptions) -> anyhow::Result<PathBuf> {
     match std::fs::symlink_metadata(dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             std::fs::create_dir_all(dir).with_context(|| format!("cannot create the directory {}", dir.display()))?;
         }
-        // What is wrong with it is said below, a dead mount of ours is mended there.
+        // `preflight` reports other problems, and cleans up a dead kfs mount.
         _ => {}
     }
     attach::preflight(dir, options).map_err(|error| match error {
@@ -156,13 +154,13 @@ fn connect(brokers: &str) -> anyhow::Result<Arc<dyn Log>> {
     Ok(Arc::new(KafkaLog::connect(KafkaSettings::new(brokers, PREFIX))?))
 }
 
-/// The caller's own name if it can be a user's, else `dev`.
+/// `$USER` if it is a valid kfs user name, or else `dev`.
 fn user_name() -> UserName {
     let own = std::env::var("USER").ok().and_then(|name| UserName::new(&name).ok());
     own.unwrap_or_else(|| UserName::new("dev").expect("a constant and a valid name"))
 }
 
-/// The credentials of the caller's user and of the guest, who both exist from now on.
+/// Adds the caller's user and the guest if they are missing, and returns their credentials.
 async fn ensure_users(data: &DataDir, log: Arc<dyn Log>) -> anyhow::Result<[DeviceCredential; 2]> {
     let own = ensure_credential(&data.credential(), user_name().as_str())?;
     let guest = ensure_credential(&data.guest_credential(), if own.user == "guest" { "guest2" } else { "guest" })?;
@@ -173,7 +171,7 @@ async fn ensure_users(data: &DataDir, log: Arc<dyn Log>) -> anyhow::Result<[Devi
     let (uid, gid) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
     for device in [&own, &guest].into_iter().filter(|device| known.iter().all(|user| user.name.as_str() != device.user))
     {
-        // Nobody needs to know it: the credential is what logs in.
+        // The password is never used, because these users log in with device credentials.
         let password = Zeroizing::new(DeviceSecret::random().as_password().to_vec());
         missing.push(UserSpec { name: UserName::new(&device.user)?, uid, gid, password, device: Some(device.clone()) });
     }

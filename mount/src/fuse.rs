@@ -1,13 +1,13 @@
-//! Translates kernel calls into [`Fs`] calls, and nothing else.
+//! Translates FUSE calls into [`Fs`] calls.
 //!
-//! * Outside this file, its own modules and `error.rs`, no module names a `fuser` type.
-//! * A callback never waits. What the caches can answer is answered here, on the
-//!   kernel's thread; the rest goes on as a task and is answered from there.
+//! * Only this module and its submodules use `fuser`'s requests and replies.
+//! * A callback never blocks. It replies on the FUSE thread if the caches have the result, and otherwise continues as a
+//!   task.
 //! * A callback first maps the kernel's inode numbers to those of [`Fs`]; replies map them back.
 //! * The [`Router`] then picks the filesystem: the mount's root, or a share.
-//! * Each reply is answered once. A dropped one reaches the program as `EIO`.
-//! * The kernel keeps names and attributes only as long as [`Showing`] says, which is not at all where others may
-//!   change them: then the mount's own caches answer. It keeps pages.
+//! * Each call gets exactly one reply. A dropped reply reaches the program as `EIO`.
+//! * The kernel caches pages. It caches names and attributes only while no other client can change them; otherwise the
+//!   mount's own caches serve them.
 
 mod busy_poll;
 mod compat32;
@@ -72,9 +72,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-/// The largest write that the kernel sends, in bytes; its own limit by default.
+/// The largest write that the kernel sends. This equals the kernel's default limit.
 const MAX_WRITE_BYTES: u32 = 1 << 20;
-/// Read-ahead and other background requests that the kernel keeps under way.
+/// The maximum number of read-ahead and other background requests in flight.
 const MAX_BACKGROUND: u16 = 64;
 /// The unit of `statfs`, in bytes.
 const STATFS_BLOCK_BYTES: u64 = 4096;
@@ -92,11 +92,11 @@ macro_rules! routed {
 struct KfsFuse {
     router: Arc<Router>,
     retries: Arc<Retries>,
-    /// The kernel can be told to ask for a name again.
+    /// The kernel can expire a directory entry without dropping it (`FUSE_HAS_EXPIRE_ONLY`).
     can_expire_entries: Arc<AtomicBool>,
-    /// What is opened past the kernel's pages can be mapped.
+    /// The kernel allows mmap on handles that bypass the page cache (`FUSE_DIRECT_IO_ALLOW_MMAP`).
     can_mmap_direct_io: bool,
-    /// As mountinfo has it.
+    /// The mount's major and minor device number, as in mountinfo.
     device: (u32, u32),
     runtime: tokio::runtime::Handle,
     watcher: Watcher,
@@ -111,12 +111,12 @@ struct KfsFuse {
 }
 
 impl KfsFuse {
-    /// For the calls that open a share if it is closed.
+    /// For calls that go through the router, which opens a share on demand.
     fn router_and_wait_limit(&self, req: &Request, ino: INodeNo) -> (Arc<Router>, Patience) {
         (self.router.clone(), self.wait_limit(&self.router.nearest(ino.0), req, Kind::Ordinary))
     }
 
-    /// Answers with what stands under a name from now on; to be called before it is made.
+    /// Returns the function that replies with a newly created entry. Call this before creating the entry.
     fn new_entry_replier(
         &self,
         showing: Showing,
@@ -170,7 +170,8 @@ impl KfsFuse {
         LockRequest { fs, handles, file: (ino.0, fh.0), call, tid: req.pid(), wait_limit }
     }
 
-    /// Answers with what `work` comes to: at once if it need not wait, else from where it is woken.
+    /// Runs `work` and passes its result to `done`: on this thread if it is ready at once, and otherwise on the thread
+    /// that wakes it.
     fn run_call<T, R>(
         &self,
         op: &'static str,
@@ -181,7 +182,7 @@ impl KfsFuse {
         T: Send + 'static,
         R: Send + 'static,
     {
-        // An async block stores a future that it captures and awaits twice, and these have several KiB.
+        // Boxed because an async block would store the captured future twice, and these futures have several KiB.
         let work = Box::pin(work);
         inline::start(&self.runtime, async move {
             let _timer = crate::metrics::CALLS.start(op);
@@ -200,19 +201,21 @@ fn caller_uid(req: &Request) -> u32 {
     req.uid().unwrap_or(u32::MAX)
 }
 
-/// Whether the caller may keep setuid and setgid bits of what it changes; to be asked while it waits.
+/// Returns a check whether the caller may keep setuid and setgid bits. It is valid only while the caller waits for the
+/// reply.
 fn setid_check(req: &Request) -> impl FnOnce() -> bool + Send + use<> {
     let (tid, uid) = (req.pid(), caller_uid(req));
     move || keeps_setid(tid, uid)
 }
 
-/// Whether the caller is in a group, or privileged enough to keep its setgid bit; to be asked while it waits.
+/// Returns a check whether the caller is in a group, or privileged enough to keep its setgid bit. It is valid only
+/// while the caller waits for the reply.
 fn group_check(req: &Request) -> impl Fn(u32) -> bool + Send + use<> {
     let (tid, uid, gid) = (req.pid(), caller_uid(req), req.gid().unwrap_or(u32::MAX));
     move |group| keeps_setgid(tid, uid, gid, group)
 }
 
-/// An `fcntl` lock. Those of open file descriptions look the same.
+/// An `fcntl` lock. FUSE does not distinguish open file description locks from process locks.
 fn range_call(owner: LockOwner, pid: u32, range: LockRange) -> LockCall {
     LockCall { owner: owner.0, kind: Some(LockKind::Process), pid, range }
 }
@@ -220,9 +223,9 @@ fn range_call(owner: LockOwner, pid: u32, range: LockRange) -> LockCall {
 /// Looks a name up in one filesystem of the mount on `device`.
 async fn lookup_in(fs: Fs, dir: u64, name: &[u8], device: (u32, u32), wait_limit: &Patience) -> Result<Stat, FsError> {
     match fs.lookup_on_the_way(dir, name, wait_limit).await {
-        // The kernel takes any error but that of no memory for the end of the name: it detaches what is mounted there or
-        // below, and programs that work there have no directory any more. Whatever they do there asks again. A file may be
-        // another one by now, and would be opened when the server is back.
+        // On any error but `ENOMEM`, the kernel drops the entry. That detaches the mounts below it and breaks working
+        // directories there. So during an outage, return the last known directory; calls inside it still go to the
+        // server. Avoid that for a file, which may have been replaced and would be opened when the server returns.
         Err(error) if error.is_silence() => match fs.last_known(dir, name) {
             Some(known) if known.kind == FileKind::Dir || carries_mounts(device) => Ok(known),
             None if carries_mounts(device) => Err(FsError::NotLookedUp),
@@ -234,10 +237,10 @@ async fn lookup_in(fs: Fs, dir: u64, name: &[u8], device: (u32, u32), wait_limit
 
 impl Filesystem for KfsFuse {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // Not requested: write-back, and the automatic invalidation that mtime changes would cause; nor asynchronous direct I/O: the
-        // parts of one large append would come in any order, and pages stay that are read before a write has come.
+        // Not requested: write-back caching, automatic invalidation on mtime changes, and asynchronous direct I/O. The
+        // last would reorder the parts of a large append, and keep stale pages that were read before a write arrived.
         for wanted in [
-            // The kernel obeys access control lists, and leaves the umask to whoever knows of default ones.
+            // The kernel enforces ACLs. kfs applies the umask itself, because a default ACL overrides it.
             InitFlags::FUSE_POSIX_ACL,
             InitFlags::FUSE_DONT_MASK,
             InitFlags::FUSE_PARALLEL_DIROPS,
@@ -245,7 +248,7 @@ impl Filesystem for KfsFuse {
             // Since Linux 5.11; before, the kernel clears setuid bits itself.
             InitFlags::FUSE_HANDLE_KILLPRIV_V2,
         ] {
-            // A kernel without it works as well, only slower.
+            // Each capability is optional.
             let _ = config.add_capabilities(wanted);
         }
         // A mount of the past leaves locks to the kernel, so that they cannot block the live files.
@@ -262,7 +265,7 @@ impl Filesystem for KfsFuse {
         // Since Linux 6.2.
         let can_expire_entries = caches_names && config.add_capabilities(InitFlags::FUSE_HAS_EXPIRE_ONLY).is_ok();
         self.can_expire_entries.store(can_expire_entries, Ordering::Relaxed);
-        // Since Linux 6.6: whoever opens what is being written past the pages can map it.
+        // Since Linux 6.6.
         self.can_mmap_direct_io = config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok();
         let _ = config.set_max_write(MAX_WRITE_BYTES);
         if let Err(max) = config.set_max_readahead(u32::MAX) {
@@ -298,7 +301,7 @@ impl Filesystem for KfsFuse {
         self.run_call("lookup", reply, work, move |reply, result| lookup_reply(reply, &router, &inodes, result));
     }
 
-    /// Only `notify` counts lookups: what still has a name may be looked up again at any time.
+    /// Only `notify` counts lookups. Otherwise an inode stays valid for as long as it has a name.
     fn forget(&self, _req: &Request, ino: INodeNo, nlookup: u64) {
         let ino = self.inodes.to_fs(ino);
         if let Some(notify) = &self.notify {
@@ -669,7 +672,7 @@ impl Filesystem for KfsFuse {
         let ino = self.inodes.to_fs(ino);
         let fs = routed!(reply, self.router.writable(ino.0));
         let how = WriteHow { appends: flags.0 & libc::O_APPEND != 0, syncs: flags.0 & libc::O_DSYNC != 0 };
-        // What was mapped and comes late is no program's write any more.
+        // Write-back of a memory mapping has no calling process, so it does not clear setuid bits.
         let clears_privileges = !write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) && fs.is_armed(ino.0);
         if !clears_privileges {
             let timer = crate::metrics::CALLS.start("write");
@@ -693,7 +696,7 @@ impl Filesystem for KfsFuse {
                 fs.disarm_as(ino.0, keeps_setid, is_in_group, &wait_limit).await?;
             }
             let mut written = fs.write_as(fh.0, offset, &data, how, &wait_limit).await?;
-            // Of its own pages the kernel believes all to be written that is not refused.
+            // The kernel treats a short write-back of its cached pages as complete, so write all of the data.
             while is_cached && (written as usize) < data.len() {
                 let rest = &data[written as usize..];
                 written += fs.write_as(fh.0, offset + u64::from(written), rest, how, &wait_limit).await?;
@@ -773,7 +776,7 @@ impl Filesystem for KfsFuse {
         self.run_call("readdir", reply, work, move |mut reply, result| match result {
             Ok(entries) => {
                 for DirEntry { name, ino, kind, offset, .. } in &entries {
-                    // Full: the kernel asks again from there.
+                    // The reply is full. The kernel continues from the last offset.
                     if reply.add(inodes.to_kernel(*ino), *offset, file_type(*kind), OsStr::from_bytes(name)) {
                         break;
                     }
@@ -792,7 +795,7 @@ impl Filesystem for KfsFuse {
         self.run_call("readdirplus", reply, work, move |mut reply, result| match result {
             Ok(entries) => {
                 for entry in &entries {
-                    // Of `.` and `..` the kernel takes nothing but name, kind and offset.
+                    // For `.` and `..`, the kernel uses only the name, type and offset.
                     let attr =
                         entry.stat.as_ref().map_or_else(|| dot_attr(entry, &inodes), |stat| file_attr(stat, &inodes));
                     let keep = |stat| past_ttl.unwrap_or_else(|| showing.entry(ino.0, &entry.name, stat));
@@ -946,7 +949,7 @@ impl Filesystem for KfsFuse {
         self.run_call("removexattr", reply, work, empty_reply);
     }
 
-    /// The kernel checks mode bits itself (`default_permissions`) and does not ask.
+    /// The kernel checks permissions itself (`default_permissions`) and never sends this call.
     fn access(&self, _req: &Request, _ino: INodeNo, _mask: AccessFlags, reply: ReplyEmpty) {
         reply.ok();
     }
@@ -1022,12 +1025,12 @@ impl Filesystem for KfsFuse {
         self.run_call("flock", reply, work, empty_reply);
     }
 
-    /// There is no block device below.
+    /// kfs has no block device.
     fn bmap(&self, _req: &Request, _ino: INodeNo, _blocksize: u32, _idx: u64, reply: ReplyBmap) {
         reply.error(Errno::EINVAL);
     }
 
-    /// Programs try other ioctls to find out what a file is; `ENOTTY` says "not that".
+    /// Programs probe files with other ioctls, and expect `ENOTTY` for an unsupported one.
     fn ioctl(
         &self,
         req: &Request,
@@ -1045,7 +1048,7 @@ impl Filesystem for KfsFuse {
         reply.error(Errno::ENOTTY);
     }
 
-    /// The kernel remembers this and takes files as always ready, as everywhere.
+    /// After `ENOSYS`, the kernel treats all files as always ready, as on a local filesystem.
     fn poll(
         &self,
         _req: &Request,
@@ -1084,7 +1087,7 @@ impl Filesystem for KfsFuse {
         self.run_call("fallocate", reply, work, empty_reply);
     }
 
-    /// The kernel asks for holes and data only.
+    /// The kernel sends only `SEEK_DATA` and `SEEK_HOLE`.
     fn lseek(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
         let ino = self.inodes.to_fs(ino);
         let what = match whence {
@@ -1117,7 +1120,7 @@ impl Filesystem for KfsFuse {
     ) {
         let ino_out = self.inodes.to_fs(ino_out);
         let fs = routed!(reply, self.router.writable_from(self.inodes.to_fs(ino_in).0, ino_out.0));
-        // What the answer can tell.
+        // The reply's byte count has 32 bits.
         let len = len.min(u64::from(u32::MAX));
         let (wait_limit, keeps_setid) = (self.wait_limit(&fs, req, Kind::Ordinary), setid_check(req));
         let is_in_group = group_check(req);

@@ -38,9 +38,8 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// Runs `kfs`, or, under the name `kfs-mount` or one of the helpers' for mount(8)
-/// and umount(8), that program. Both binaries are this function, so a link with
-/// another name is all that the other program needs.
+/// Runs `kfs`, `kfs-mount`, or the helper for mount(8) or umount(8), depending on the program's name. Both binaries
+/// call this function, so a link with another name provides any of these programs.
 pub fn main() -> ExitCode {
     // SAFETY: every command loads its configuration before it starts a thread that calls a C library.
     unsafe { proto::config::ticket_cache::enable() };

@@ -1,13 +1,10 @@
-//! A running mount: from a filesystem to a directory that works, and back:
-//! drained, detached, its session closed. `kfs-mount` and `kfs dev` differ in
-//! what stands before and after it.
+//! The life cycle of a running mount: attach, serve, drain (send pending changes), detach and close the session.
+//! `kfs-mount` and `kfs dev` share it.
 //!
-//! * SIGINT, SIGTERM and a request over the control socket drain while the mount
-//!   goes on serving; then it is detached, lazily if someone still uses it, who
-//!   is named.
-//! * After a bare umount(2), or `umount -l`, the daemon drains what is left in the
-//!   background, and can be asked about it.
-//! * A second signal ends at once; what was not sent stays in the journal, and is said.
+//! * SIGINT, SIGTERM and a request on the control socket drain the mount while it still serves calls. It is then
+//!   detached. If it is busy, its users are reported and the detach is lazy.
+//! * After a direct umount(2) or `umount -l`, the daemon drains in the background and still reports its status.
+//! * A second signal exits at once. Unsent changes stay in the journal and are reported.
 
 mod budget;
 mod flush;
@@ -46,14 +43,14 @@ use std::time::{Duration, Instant};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
 
-/// How often a drain tells how much is left.
+/// How often a drain reports its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
-/// For what was written while a mount was being detached there is this much time, however long the rest took.
+/// The minimum time for sending changes that were written during the detach, even if the unmount timeout has passed.
 const MIN_FINAL_DRAIN: Duration = Duration::from_secs(1);
-/// How long the kernel's last requests may take after a detach before the daemon ends all the same.
+/// How long the daemon waits for the kernel's last calls around a detach.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A mount that serves.
+/// An attached mount that is serving calls.
 pub struct Mounted {
     volumes: Arc<Volumes>,
     notify: Option<Arc<Notifier>>,
@@ -71,9 +68,9 @@ pub struct MountServices {
 /// How a mount ended.
 #[derive(Debug, PartialEq, Eq)]
 pub enum MountExit {
-    /// Nothing is left to be sent.
+    /// All changes were sent.
     Drained,
-    /// This was not sent.
+    /// These changes were not sent.
     Unsent(Vec<Unsent>),
 }
 
@@ -108,7 +105,7 @@ impl Mounted {
         let attached = attach::attach_with(source, dir, options, &extra.labels)?;
         let identity = attached.identity.clone();
         let undo = |error: anyhow::Error| {
-            // What failed is told; a mount that cannot be undone is the guardian's.
+            // The caller reports the original error. If the detach fails too, the supervisor cleans up.
             let _ = detach(&identity, How::Lazy);
             error
         };
@@ -120,7 +117,7 @@ impl Mounted {
         if !volumes.home().has_bwlimit()
             && let Err(error) = attach::set_read_ahead(&identity)
         {
-            // Plain users may not; the mount's own read-ahead carries them.
+            // Unprivileged users may not set it, and rely on the mount's own read-ahead.
             tracing::debug!("{error}");
         }
         let (ended, session_end) = oneshot::channel();
@@ -135,8 +132,8 @@ impl Mounted {
         Ok(mounted)
     }
 
-    /// Who may ask about the mount is told by the socket's own rules. Without a
-    /// place for sockets the mount works all the same, only unasked.
+    /// Starts the control sockets, which check access themselves. If that fails, the mount works but commands cannot
+    /// find it.
     fn start_control_sockets(
         &self,
         source: &OsStr,
@@ -168,8 +165,8 @@ impl Mounted {
         }
     }
 
-    /// Serves until unmounted or told to stop, then sends what is left; or until `lost`, when
-    /// there is nobody left to send it to. `say` is for a person who watches.
+    /// Serves until an unmount or a signal, then sends the pending changes. If `server_lost` completes first, detaches
+    /// without waiting for them. `report` prints a progress message for the user.
     pub async fn run_until_stopped(
         mut self,
         signals: &mut Signals,
@@ -196,7 +193,7 @@ impl Mounted {
                 if stop == Stop::AtOnce || !self.stop(limit, signals, &report).await {
                     return MountExit::Unsent(self.unsent_now().await);
                 }
-                // All of it together is what whoever stops it waits for.
+                // The timeout covers the whole shutdown, including the final drain.
                 limit.saturating_sub(started_at.elapsed())
             }
         };
@@ -204,12 +201,12 @@ impl Mounted {
         let is_dead = move || {
             identity.now().is_some_and(|there| matches!(probe(there.mountpoint(), PROBE_TIMEOUT), Ok(Answers::Dead)))
         };
-        // One that was cut off from outside is still there, and to be mounted again.
+        // A mount whose FUSE connection was aborted is still attached, and the supervisor must restart it.
         if !tokio::task::spawn_blocking(is_dead).await.unwrap_or(false) {
             supervisor.forget();
         }
         self.stop_events().await;
-        // Whatever was written until the very end.
+        // Sends the changes that were written just before the detach.
         let left = tokio::select! {
             _ = self.drain_unmounted(limit) => {
                 self.volumes.save_refused().await;
@@ -230,7 +227,7 @@ impl Mounted {
         }
     }
 
-    /// The helper's wait counts only if giving up loses nothing.
+    /// The time left for draining. The umount helper's wait is deducted only if all unsent changes are in the journal.
     fn drain_limit(&self) -> Duration {
         let is_journaled = self.volumes.unsent().iter().all(|unsent| unsent.is_kept);
         if is_journaled { self.budget.remaining(Instant::now()) } else { self.budget.total() }
@@ -259,7 +256,7 @@ impl Mounted {
         left
     }
 
-    /// Undoes a mount that nobody waits for.
+    /// Detaches a new mount whose caller has exited.
     pub async fn abort(self) {
         if let Err(error) = detach(&self.identity, How::Lazy) {
             tracing::error!("{error}");
@@ -267,14 +264,14 @@ impl Mounted {
         self.volumes.close().await;
     }
 
-    /// Drains and detaches. `false` when it was told to end at once instead.
+    /// Drains and detaches. Returns `false` if a second signal demands an immediate exit.
     async fn stop(&mut self, limit: Duration, signals: &mut Signals, report: &impl Fn(&str)) -> bool {
-        // Memory-mapped files have only seconds to be written.
+        // Lifts the bandwidth limit, because memory-mapped files have only seconds to be written.
         self.volumes.home().set_bwlimit(0);
         let dir = self.identity.mountpoint().display().to_string();
         report(&format!("stopping: sending pending changes in {dir} (press Ctrl-C again to exit immediately)"));
         tokio::select! {
-            // Whoever stops a service kills it, and its guardian, soon after.
+            // The limit is strict, because a service manager kills the mount and its supervisor soon after it.
             left = tokio::time::timeout(limit, drain(&self.volumes, limit)) => {
                 for unsent in left.unwrap_or_else(|_| self.volumes.unsent()) {
                     report(&format!("not sent within {} s: {}", self.budget.total().as_secs(), unsent.what));
@@ -287,14 +284,14 @@ impl Mounted {
             Ok(_) => {}
             Err(DetachError::Busy(_)) => {
                 let identity = self.identity.clone();
-                // Looking at a process can take as long as it waits for a page of the mount.
+                // Inspecting a process blocks while that process waits for a page of this mount.
                 let scan = tokio::task::spawn_blocking(move || users_of(&identity));
                 let users = tokio::time::timeout(2 * SCAN_TIMEOUT, scan).await.map(Result::unwrap_or_default);
                 let users = users.unwrap_or_default();
                 for user in &users {
                     report(&format!("{dir} is still in use: {user}"));
                 }
-                // It may have been moved.
+                // The mount may have been moved.
                 let now = self.identity.now();
                 tokio::select! {
                     written = write_mapped(now.as_ref().unwrap_or(&self.identity).mountpoint()) => if let Err(error) = written {
@@ -309,16 +306,16 @@ impl Mounted {
             }
             Err(error) => report(&error.to_string()),
         }
-        // A busy mount goes on until its last user leaves; nobody waits for that.
+        // A lazily detached mount lives until its last user leaves, so bound the wait.
         tokio::select! {
             _ = tokio::time::timeout(DETACH_TIMEOUT, &mut self.session_end) => true,
             () = immediate_stop_signal(signals) => false,
         }
     }
 
-    /// Gives what [`Self::stop`] does then.
+    /// Detaches without draining. Returns `false`, the result of [`Self::stop`] for this case.
     fn detach_now(&self) -> bool {
-        // Lazily, since nobody waits for anything any more.
+        // A lazy detach succeeds even if the mount is busy.
         let _ = detach(&self.identity, How::Lazy);
         false
     }
@@ -328,8 +325,8 @@ impl Mounted {
     }
 }
 
-/// Has the kernel write what programs have stored through mappings, which it would do when nobody takes it any more. By another
-/// process: a thread that waits in the kernel for this very daemon could keep that from ending.
+/// Makes the kernel write out memory-mapped files while the daemon still serves calls. Uses another process, because a
+/// thread that is blocked on its own mount could keep the daemon from exiting.
 async fn write_mapped(mountpoint: &Path) -> io::Result<()> {
     let mut sync = Command::new("sync");
     let mut sync = sync.arg("-f").arg(mountpoint).stdin(Stdio::null()).stderr(Stdio::null()).spawn()?;
@@ -341,7 +338,7 @@ async fn write_mapped(mountpoint: &Path) -> io::Result<()> {
             None => tokio::time::sleep(Duration::from_millis(10)).await,
         }
     }
-    // It ends with the mount at the latest.
+    // The `sync` process ends with the mount at the latest.
     Err(io::Error::other(format!("the kernel did not flush them within {} s", DETACH_TIMEOUT.as_secs())))
 }
 
@@ -349,7 +346,7 @@ async fn immediate_stop_signal(signals: &mut Signals) {
     while signals.next().await != Stop::AtOnce {}
 }
 
-/// Sends everything that is held, within `limit`. Gives what is left.
+/// Sends all pending changes within `limit`, and returns those that remain unsent.
 async fn drain(volumes: &Volumes, limit: Duration) -> Vec<Unsent> {
     join_all(volumes.all().iter().map(|fs| drain_one(fs, limit))).await;
     volumes.unsent()
@@ -377,18 +374,18 @@ async fn drain_one(fs: &Fs, limit: Duration) {
     }
 }
 
-/// Reads the disk.
+/// Lists the saved conflicts. Blocks on disk I/O.
 fn conflicts(volumes: &Volumes) -> Option<Conflicts> {
     Some(kfs_client::conflicts::status(volumes.home(), &volumes.shares(), &crate::program::journal_dir()?))
 }
 
-/// What the control socket tells and does.
+/// Handles the requests on the control socket.
 struct Control {
     volumes: Arc<Volumes>,
     notify: Option<Arc<Notifier>>,
     identity: MountIdentity,
     budget: Arc<UnmountBudget>,
-    /// Ends when the kernel has let go of the filesystem.
+    /// This thread ends when the kernel releases the filesystem.
     serving: JoinHandle<()>,
 }
 
@@ -455,12 +452,12 @@ impl Controlled for Control {
                 loop {
                     tokio::time::sleep(PROGRESS_INTERVAL).await;
                     budget.record(started_at..Instant::now());
-                    // A listener that is slow misses a line.
+                    // A slow receiver only misses a progress update.
                     let _ = progress.try_send(Control::pending(&volumes));
                 }
             };
             tokio::select! {
-                // The one who asked decides how long to wait, and hangs up.
+                // The requester has its own timeout, and disconnects when it expires.
                 left = drain(&volumes, Duration::from_secs(24 * 3600)) => match left.as_slice() {
                     [] => {
                         budget.reset();

@@ -1,7 +1,7 @@
 //! The mount option `notify`: inotify events for the changes of other clients.
 //!
 //! The kernel creates events only for system calls. So a helper process repeats each change as a call on the mount, and
-//! the mount answers that process from memory.
+//! the mount replies to that process from memory.
 //!
 //! * The kernel caches no names on such a mount, so no other process can use an entry that was made for the helper.
 //! * The feed is the queue: a follower reads one page at a time, on a session that holds no leases and recalls nothing.
@@ -43,7 +43,7 @@ pub struct Notifier {
     volumes: Arc<Volumes>,
     own_times: Arc<RequestTimes>,
     has_share_dirs: bool,
-    /// With the end of the wait for each start.
+    /// The start state of each namespace's follower, and the deadline for waiting for it.
     followed: Mutex<BTreeMap<NamespaceId, (watch::Receiver<Start>, Instant)>>,
     is_stopped: watch::Sender<bool>,
 }

@@ -1,10 +1,8 @@
-//! `kfs-mount`, also under the names by which mount(8) and umount(8) call it:
-//! from the command line to a daemon that serves the mount.
+//! `kfs-mount` and the helpers for mount(8) and umount(8): parses the command line and starts the mount's daemon.
 //!
-//! The order is what matters (see [`kfs_sys`]): everything that can be refused
-//! without a broker comes first, then the password while there is a terminal, then
-//! the forks, and only then threads, Kafka and the login. The caller hears `ready`
-//! when an authenticated look at the directory has succeeded and it is mounted.
+//! The order of the steps matters (see [`kfs_sys`]): first all checks that need no broker, then the password prompt
+//! while there is a terminal, then the forks, and only then threads, Kafka and the login. The daemon reports readiness
+//! once it has read the remote directory and mounted it.
 
 use crate::mounted::{MountExit, MountMetrics, MountServices, Mounted};
 use crate::notify::{self, Notifier};
@@ -45,7 +43,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a mount in the background waits after it has found nobody.
+/// The delay before a background mount retries an unreachable broker or server.
 pub(crate) const MOUNT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Mount a kfs file tree on a directory. Returns when the mount is usable.
@@ -72,7 +70,7 @@ pub(crate) struct Args {
 
 const OPTIONS_HELP: &str = kfs_sys::OPTIONS_HELP;
 
-/// What is to be mounted, whoever asked.
+/// A mount request from `kfs-mount` or mount(8).
 struct MountRequest {
     name: &'static str,
     source: OsString,
@@ -107,7 +105,7 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
     let args = match Args::try_parse_from(args).map_err(with_advice) {
         Ok(args) => args,
         Err(error) => {
-            // A closed stdout is the reader's wish to hear no more.
+            // A closed stdout is not an error.
             let _ = error.print();
             return ExitCode::from(if error.use_stderr() { 2 } else { 0 });
         }
@@ -167,7 +165,7 @@ fn saved_source(options: &MountOptions, extra: &ExtraOptions) -> anyhow::Result<
 }
 
 fn mount_helper(args: &[OsString]) -> ExitCode {
-    // mount(8) takes it away, and settings may be there. The user database has it.
+    // mount(8) unsets HOME, which is needed to find the configuration. Restore it from the user database.
     if std::env::var_os("HOME").is_none()
         && let Some(home) = std::env::home_dir()
     {
@@ -260,28 +258,28 @@ fn report_exit<E: std::fmt::Display>(name: &str, done: Result<(), E>, failure_co
     }
 }
 
-/// Everything that a daemon needs and that is known before there is one.
+/// The daemon's settings and login, collected before the fork.
 struct PreparedMount {
     source: Source,
     dir: PathBuf,
     login: Login,
     config: Config,
-    /// Where journals and the log are, also for a mount that keeps no journal; that one does without if there is no such place.
+    /// The directory for journals and the log file. Optional for a mount without a journal.
     journals: Option<PathBuf>,
-    /// The dead mount that this one is to take the place of.
+    /// The dead mount that this mount replaces.
     dead: Option<MountIdentity>,
-    /// For a mount of the past.
+    /// The time to show, from the option `at=`.
     at: Option<Moment>,
 }
 
 impl PreparedMount {
-    /// For a client that sends what other mounts have left: only one with a journal adopts theirs.
+    /// The login for replaying other mounts' journals. It has a journal, because only such a client adopts others.
     fn recovery_login(&self) -> Login {
         let journal = self.journals.clone().map(|dir| JournalConfig::new(dir, self.config.mount.journal));
         Login { journal, ..self.login.clone() }
     }
 
-    /// Fails if somebody has unmounted what was to be mounted again, or has been quicker.
+    /// Fails if the dead mount that is being restarted was unmounted or replaced meanwhile.
     fn ensure_still_wanted(&self) -> anyhow::Result<()> {
         let is_wanted = self.dead.as_ref().is_none_or(|dead| dead.now().is_some());
         anyhow::ensure!(is_wanted, "not restarting the mount on {}: it was unmounted or replaced", self.dir.display());
@@ -323,7 +321,7 @@ fn prepare(call: &MountRequest) -> anyhow::Result<PreparedMount> {
         );
         login.journal = Some(JournalConfig::new(journals, config.mount.journal));
     }
-    // Said to whoever mounts, before there is a daemon.
+    // Checked before the fork, so that the user sees the error.
     if let Some(cache) = disk_cache_config(&config) {
         cache.is_outside(&dir)?;
         cache.prepare()?;
@@ -382,7 +380,7 @@ fn run(mut call: MountRequest, launcher: Launcher) -> ExitCode {
         );
     }
     let supervisor = loop {
-        // Whoever watches a daemon in the foreground starts it again, or not.
+        // The supervisor does not restart a foreground mount; that is up to its caller.
         let watched = if call.foreground {
             Guardian::fork().map(Role::Watched)
         } else {
@@ -397,7 +395,8 @@ fn run(mut call: MountRequest, launcher: Launcher) -> ExitCode {
                 dead.mountpoint().clone_into(&mut prepared.dir);
                 prepared.dead = Some(dead);
                 readiness = readiness.of_successor(log_file(&prepared));
-                // It was empty, or was to be hidden: whatever is there now must not keep the mount away.
+                // The first mount already checked the mountpoint. Files that have appeared since must not prevent the
+                // restart.
                 call.options.nonempty = true;
                 call.options.background = true;
             }
@@ -423,7 +422,7 @@ fn run(mut call: MountRequest, launcher: Launcher) -> ExitCode {
     }
 }
 
-/// The daemon's life. An error has been told already.
+/// Runs the daemon until the mount ends. On `Err`, the failure has already been reported.
 fn serve(
     call: &MountRequest,
     prepared: PreparedMount,
@@ -456,7 +455,7 @@ fn serve(
             if let Some(metrics) = metrics {
                 metrics.attach(&volumes);
             }
-            // The past does not change.
+            // A mount of the past has no changes to report.
             let notify = match call.extra.notify && prepared.at.is_none() {
                 true => Some(Notifier::start(volumes.clone(), call.extra.share_dirs).await?),
                 false => None,
@@ -465,7 +464,7 @@ fn serve(
             let (source, dir) = (&prepared.source.text, &prepared.dir);
             let mut options = call.options.clone();
             if has_waited && !options.nonempty {
-                // Whoever mounted has long been told that it will be there.
+                // The caller has already been told of success, so new files must not fail the mount.
                 options.nonempty = true;
                 if std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
                     let dir = dir.display();
@@ -483,9 +482,9 @@ fn serve(
             Ok(started) => started,
             Err(error) => {
                 readiness.failed(call.failure_code, &format!("{error:#}"));
-                // What cannot come back must not stay dead: mount(8) would take it for mounted.
+                // Detach a dead mount that cannot be restarted, or mount(8) would consider it mounted.
                 if let Some(dead) = &prepared.dead
-                    // Its numbers may be a newer one's, which somebody else has mounted there.
+                    // A newer mount on this directory may have reused the dead mount's ids.
                     && matches!(probe(dead.mountpoint(), PROBE_TIMEOUT), Ok(Answers::Dead))
                 {
                     let _ = detach(dead, How::Lazy);
@@ -499,7 +498,7 @@ fn serve(
             kfs_sys::logs::say(format_args!("{}: {source} mounted on {dir}", call.name));
         }
         if readiness.ready(log_file(&prepared).as_ref().map(AsFd::as_fd)).is_err() {
-            // Whoever started it has gone: signalled, or killed. Nothing is left behind.
+            // The process that started the mount was interrupted or killed, so undo the mount.
             mounted.abort().await;
             return Err(());
         }
@@ -509,13 +508,13 @@ fn serve(
             })
             .await)
     });
-    // Kernel requests that still wait have nobody to wait for.
+    // Pending FUSE calls can no longer complete, so do not wait for them.
     runtime.shutdown_background();
     ended
 }
 
-/// As [`open`]; with `bg`, and for a mount that was there before, for as long as a broker or server is away. Says whether it has
-/// had to wait for them, and has let its caller go.
+/// Calls [`open`]. With `bg` or on a restart, retries while the broker or server is unavailable. Also returns whether
+/// it retried, in which case it has already reported readiness to the caller.
 async fn open_with_retries(
     call: &MountRequest,
     prepared: &PreparedMount,
@@ -534,14 +533,14 @@ async fn open_with_retries(
             tracing::warn!("{error:#}; trying again in the background until {} is mounted", prepared.dir.display());
         };
         if !std::mem::replace(&mut has_waited, true) && !call.foreground {
-            // To whoever mounts; what follows goes to the log.
+            // This warning still reaches the caller's stderr. Later ones go to the log.
             warn();
         }
         let waited = std::mem::replace(readiness, Readiness::foreground());
         waited.ready(log_file(prepared).as_ref().map(AsFd::as_fd))?;
         let why = format!("{error:#}");
         let reason = kfs_client::without_numbers(&why);
-        // Without a note only `kfs status` lacks it.
+        // The note is optional: it only shows the waiting mount in `kfs status`.
         if note.is_none() {
             note = Note::begin().ok();
         }
@@ -556,17 +555,17 @@ async fn open_with_retries(
     }
 }
 
-/// Whether it may pass by itself. `was_there`: the mount was there before, or its broker has been waited for; one that has
-/// just started may not know of its topics yet.
+/// Whether a retry may succeed. `is_retry` is set for a restarted mount, or after an earlier attempt has failed. The
+/// broker may then be starting, and not know its topics yet.
 fn is_transient(error: &anyhow::Error, is_retry: bool) -> bool {
     let is_transient_log_error = |error: &LogError| match error {
         LogError::Unreachable { .. } | LogError::NotAppended { .. } => true,
-        // Nor may a certificate count yet, or a connection that broke have looked like a refusal.
+        // A certificate may also not be valid yet, and a broken connection can look like a refusal.
         LogError::NoTopic { .. } | LogError::Refused { .. } => is_retry,
         _ => false,
     };
     match error.downcast_ref::<ConnectError>() {
-        // Whoever guesses at a password keeps those waiting who know it.
+        // Someone else's password guesses can throttle a valid login.
         Some(ConnectError::NoServer { .. } | ConnectError::Left { .. } | ConnectError::SlowDown { .. }) => true,
         Some(ConnectError::Log(error)) => is_transient_log_error(error),
         _ => {
@@ -576,7 +575,7 @@ fn is_transient(error: &anyhow::Error, is_retry: bool) -> bool {
     }
 }
 
-/// Logs in and looks at the directory that is to be mounted.
+/// Logs in and opens the remote directory to mount.
 async fn open(prepared: &PreparedMount, options: &MountOptions, extra: &ExtraOptions) -> anyhow::Result<Fs> {
     let (config, source, login) = (&prepared.config, &prepared.source, prepared.login.clone());
     let client_config = tokio::task::spawn_blocking(move || login.connect()).await??;
@@ -619,7 +618,7 @@ async fn open(prepared: &PreparedMount, options: &MountOptions, extra: &ExtraOpt
     };
     let fs_config =
         if client.namespace().is_share() { kfs_routing::share_config(&fs_config, &client) } else { fs_config };
-    // `hard` is for a mount that is there: whoever mounts is told in time.
+    // `hard` applies only after mounting. The mount command itself must time out.
     let wait_limit = client.patience().bounded(client.timeout());
     let opened = Fs::open_root(client.clone(), fs_config, &path, &wait_limit).await.inspect(Fs::enable_bursts);
     match opened {
@@ -644,7 +643,7 @@ async fn pin(client: &Client, at: &Moment) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Who is shown as owner. A root mount keeps numbers; anyone else sees themselves.
+/// Decides which owners the mount shows. A root mount shows the stored ids; an unprivileged mount shows its own user.
 pub(crate) fn owners(options: &MountOptions, namespace_owner: (u32, u32)) -> Owners {
     let (me, my_group) = (rustix::process::geteuid(), rustix::process::getegid());
     let (uid, gid) = if me.is_root() { namespace_owner } else { (me.as_raw(), my_group.as_raw()) };
@@ -658,16 +657,17 @@ pub(crate) fn owners(options: &MountOptions, namespace_owner: (u32, u32)) -> Own
     }
 }
 
-/// What the daemon logs once nobody watches its stderr, beside the journals.
+/// Opens the file beside the journals that replaces the daemon's stderr.
 fn log_file(prepared: &PreparedMount) -> Option<File> {
     open_log(prepared.journals.as_ref()?)
 }
 
-/// Begun anew beyond 1 MiB. It names files, so it is the user's alone.
+/// Opens `mount.log` in `dir`, and empties it if it exceeds 1 MiB. It contains file names, so only the user may read
+/// it.
 fn open_log(dir: &Path) -> Option<File> {
     const MAX_BYTES: u64 = 1 << 20;
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).ok()?;
-    // Always appended to: other mounts write there as well.
+    // Append mode, because other mounts write to the same file.
     let log = std::fs::OpenOptions::new().create(true).append(true).mode(0o600).open(dir.join("mount.log")).ok()?;
     if log.metadata().is_ok_and(|meta| meta.len() > MAX_BYTES) {
         log.set_len(0).ok()?;
@@ -701,7 +701,7 @@ mod tests {
         assert_eq!((mode(&dir), mode(&dir.join("mount.log"))), (0o700, 0o600));
         one.write_all(&vec![b'x'; (1 << 20) + 1]).expect("writes");
         let other = open_log(&dir).expect("opens");
-        // Each writes behind the other, whoever began anew.
+        // Both handles append, even after one of them truncated the file.
         for (mut log, line) in [(&other, "1\n"), (&one, "2\n"), (&other, "3\n")] {
             log.write_all(line.as_bytes()).expect("writes");
         }

@@ -8,27 +8,28 @@ use kfs_client::{CallError, Client, ConnectError, set_aside};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// How often a mount looks. A journal that was there at two looks is nobody's: a killed mount's successor is quicker.
+/// How often a mount scans for journals. A journal that two scans find is orphaned, because a killed mount restarts
+/// sooner.
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long it is not tried again after the server has refused the password: each try counts as a guess, and whoever has the new one
-/// may be kept waiting for them.
+/// The delay after the server rejects the password. Each attempt counts as a guess, and could throttle logins with the
+/// new password.
 const REJECTED_LOGIN_DELAY: Duration = Duration::from_secs(15 * 60);
 
-/// The longest that it waits when the server asks it to slow down.
+/// The maximum delay when the server throttles logins.
 const MAX_THROTTLE_DELAY: Duration = Duration::from_secs(60);
 
-/// How long the client that sends it may take at a time. What is left then stays for the next look.
+/// The time limit for one replay. A later scan picks up the remaining changes.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Sends what is left by now in the directory of `login`'s journal: what `client` does would else come before it.
+/// Replays the orphaned journals in `login`'s journal directory now, so that `client`'s changes cannot overtake them.
 ///
 /// # Errors
-/// [`ConnectError::Left`] if that is not done within the timeout, or why there is no client for it.
+/// [`ConnectError::Left`] if the replay times out, or the error of its login.
 pub async fn replay_before_mount(client: &Client, login: Login) -> anyhow::Result<()> {
     let Some(journals) = &login.journal else { return Ok(()) };
     loop {
-        // A journal that another client is sending does not show as left.
+        // Waits for other clients first, because a journal that is being replayed does not show as orphaned.
         let replay_lock = client.turn(journals).await?;
         let left = orphaned_journals(client, &login).await.unwrap_or_default();
         drop(replay_lock);
@@ -42,9 +43,9 @@ pub async fn replay_before_mount(client: &Client, login: Login) -> anyhow::Resul
     }
 }
 
-/// Looks in the directory of `login`'s journal as long as the mount runs.
+/// Scans `login`'s journal directory and replays orphaned journals, for as long as the mount runs.
 pub async fn replay_periodically(client: Client, login: Login) {
-    // Those of the last look, and those that have been seen to and are there still: they cannot be read.
+    // The journals of the previous scan, and those that survived a replay and so are unreadable.
     let (mut before, mut tried): (Vec<PathBuf>, Vec<PathBuf>) = Default::default();
     loop {
         tokio::time::sleep(SCAN_INTERVAL).await;
@@ -57,10 +58,10 @@ pub async fn replay_periodically(client: Client, login: Login) {
                         Vec::from_iter(removed_journals(all).into_iter().inspect(|journal| log_replay(journal)))
                     };
                     let gone = tokio::task::spawn_blocking(report).await.unwrap_or_default();
-                    // One client takes only so many: as long as some go, the rest may be next.
+                    // A client adopts a limited number of journals, so keep trying while replays make progress.
                     tried = if gone.is_empty() { left.clone() } else { Vec::new() };
                 }
-                // The mount itself tells of brokers and servers that are away.
+                // Only at info level, because the mount itself reports outages.
                 Err(error) => {
                     tracing::info!("cannot replay the journal in {} yet: {error:#}", journal.display());
                     match error.downcast_ref() {
@@ -77,20 +78,20 @@ pub async fn replay_periodically(client: Client, login: Login) {
     }
 }
 
-/// The journals that nobody sends; `None` if that cannot be told.
+/// The journals that no client holds. `None` if they cannot be listed.
 async fn orphaned_journals(client: &Client, login: &Login) -> Option<Vec<PathBuf>> {
     let (client, dir) = (client.clone(), login.journal.as_ref()?.dir.clone());
     // The disk may hang.
     tokio::task::spawn_blocking(move || client.left_journals(&dir)).await.ok()?.ok()
 }
 
-/// Those that are not there any more: a client passes over what it cannot take.
+/// Keeps the journals that no longer exist. A replay leaves those that it cannot adopt.
 fn removed_journals(mut journals: Vec<PathBuf>) -> Vec<PathBuf> {
     journals.retain(|journal| journal.try_exists().is_ok_and(|is_there| !is_there));
     journals
 }
 
-/// A damaged journal is gone too, but to the conflicts.
+/// Logs a successful replay, unless the journal was damaged and moved to the conflicts.
 fn log_replay(journal: &Path) {
     let conflicts = journal.parent().and_then(|dir| set_aside(dir).ok()).unwrap_or_default();
     if !conflicts.iter().any(|kept| kept.with_extension("").file_stem() == journal.file_stem()) {
@@ -100,7 +101,7 @@ fn log_replay(journal: &Path) {
 
 async fn replay(login: Login, limit: Duration) -> anyhow::Result<()> {
     let config = tokio::task::spawn_blocking(move || login.connect()).await??;
-    // It adopts all that nobody holds.
+    // Connecting adopts the journals that no other client holds.
     let client = Client::connect(config).await?;
     client.drain(limit).await;
     let left = client.unanswered();

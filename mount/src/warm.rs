@@ -17,7 +17,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Their steps together fill the largest download window.
+/// Enough concurrent steps to fill the largest download window.
 const THREADS: usize = 32;
 /// Each cached chunk takes up to this much beyond its content.
 const DISK_OVERHEAD_BYTES: u64 = 4096;

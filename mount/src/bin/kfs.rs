@@ -1,4 +1,4 @@
-//! `kfs`: see `mount::cli`. Linked to as `kfs-mount` (as `kfs dev` does) it is that program.
+//! `kfs`: see `mount::cli`. Through a link named `kfs-mount`, such as `kfs dev` creates, it runs that program.
 
 use std::process::ExitCode;
 

@@ -1,9 +1,7 @@
-//! `kfs bench DIR`: how fast a directory is at what people do with one, and, on a kfs
-//! mount, how many records that costs. Works on any directory, for comparison.
+//! `kfs bench DIR`: times common file operations in any directory. On a kfs mount it also counts Kafka records.
 //!
-//! * It makes one directory of its own below DIR and takes it away again; nothing else
-//!   is read or changed. What it writes is bounded by `--files` and `--size`.
-//! * Content does not compress, so that nothing looks faster than it is.
+//! * It works only in a scratch directory below DIR, which it removes. `--files` and `--size` bound the data written.
+//! * The content is incompressible, so that compression does not inflate the results.
 
 use anyhow::Context;
 use kfs_sys::control::{self, Connection};
@@ -18,13 +16,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// Of each small file, in bytes.
+/// The size of each small file.
 const SMALL_BYTES: usize = 4096;
-/// Of each write and read of the large file, in bytes.
+/// The size of each write and read of the large file.
 const BLOCK_BYTES: usize = 1 << 20;
-/// Appends that are synced one by one.
+/// The number of appends that are each followed by an fsync.
 const SYNCED_APPENDS: usize = 20;
-/// How long the mount may take to send what a row has left with it, before records are no longer counted.
+/// How long the mount may take to send its pending changes. After a timeout, records are no longer counted.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(clap::Args)]
@@ -45,16 +43,16 @@ pub(super) struct BenchArgs {
 /// One row of the table.
 struct Row {
     what: &'static str,
-    /// How long each single step took, in order of length.
+    /// The duration of each step, sorted.
     steps: Vec<Duration>,
-    /// What was moved, where that is what counts.
+    /// The bytes transferred, for a row that measures throughput.
     bytes: Option<u64>,
     elapsed: Duration,
-    /// Records that the mount has sent for it.
+    /// The records that the mount sent during this row.
     records: Option<u64>,
 }
 
-/// The directory that is worked in; it goes with this.
+/// The benchmark's directory, which is removed on drop.
 struct ScratchDir(PathBuf);
 
 impl Drop for ScratchDir {
@@ -69,7 +67,7 @@ impl Drop for ScratchDir {
 
 struct Bench {
     scratch: ScratchDir,
-    /// Where a mount tells its counters, if DIR is one.
+    /// The control socket for reading counters, if DIR is in a kfs mount.
     mount: Option<Connection>,
     rows: Vec<Row>,
     interrupted: Arc<AtomicBool>,
@@ -95,7 +93,7 @@ pub(super) fn run(args: BenchArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A Ctrl-C ends the work and not the process, so that the directory goes; a second one ends that.
+/// The first Ctrl-C sets the returned flag, so that the benchmark stops and removes its directory. The second exits.
 fn listen_for_interrupt() -> io::Result<Arc<AtomicBool>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut signals = runtime.block_on(async { Signals::listen() })?;
@@ -155,7 +153,7 @@ impl Bench {
         drop(file);
         self.measure_throughput("sequential read", size, |moved| {
             let mut file = OpenOptions::new().read(true).open(&path)?;
-            // The kernel's pages; what the mount itself keeps stays.
+            // Drops only the kernel's page cache, not the mount's own cache.
             rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
             let mut block = vec![0; BLOCK_BYTES];
             loop {
@@ -167,7 +165,7 @@ impl Bench {
         })
     }
 
-    /// Does something `count` times.
+    /// Times `count` calls of `step` and adds a row.
     fn measure(
         &mut self,
         what: &'static str,
@@ -190,7 +188,7 @@ impl Bench {
         Ok(())
     }
 
-    /// Does something once, of which the bytes count that it has moved.
+    /// Times one call of `work`, which counts the bytes that it transfers, and adds a row.
     fn measure_throughput(
         &mut self,
         what: &'static str,
@@ -206,10 +204,10 @@ impl Bench {
         Ok(())
     }
 
-    /// What the mount has sent of all that was done so far: records of requests, reads and chunks.
+    /// The number of request, read and chunk records that the mount has sent so far.
     fn records(&mut self) -> Option<u64> {
         let mount = self.mount.as_mut()?;
-        // What was answered by the mount may not have left yet.
+        // Locally completed changes may still be unsent.
         if mount.drain(DRAIN_TIMEOUT, |_| {}).is_err() {
             self.mount = None;
             return None;
@@ -226,7 +224,7 @@ impl Row {
         done / self.elapsed.as_secs_f64().max(1e-9)
     }
 
-    /// The time within which so many of a hundred steps were done.
+    /// A percentile of the steps' durations.
     fn percentile(&self, percent: usize) -> Duration {
         let last = self.steps.len().saturating_sub(1);
         self.steps.get(last * percent / 100).copied().unwrap_or_default()
@@ -246,7 +244,7 @@ impl Row {
     }
 }
 
-/// Bytes that no compression makes smaller: xorshift64*.
+/// Generates incompressible bytes with xorshift64*.
 struct Noise(u64);
 
 impl Noise {

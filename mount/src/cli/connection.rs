@@ -88,7 +88,7 @@ fn with_location(
     .map_err(|error| location.explain(error))
 }
 
-/// Work that waits for a pipe or a local disk hears no signal; a while after one, the process ends without it.
+/// Exits the process 5 s after a signal, because a command that is blocked on a pipe or a local disk cannot handle it.
 pub async fn end_if_stuck(mut signals: Signals) {
     const GRACE_PERIOD: std::time::Duration = std::time::Duration::from_secs(5);
     signals.next().await;
@@ -96,8 +96,8 @@ pub async fn end_if_stuck(mut signals: Signals) {
     proto::exit::now(ExitCode::FAILURE);
 }
 
-/// Logs in, works, and logs out again, so that nothing of the session stays behind: else others might have to wait until it
-/// has expired. A Ctrl-C ends the work and not the process; a second one ends that.
+/// Logs in, runs `work` and logs out, so that other clients need not wait for the session to expire. The first Ctrl-C
+/// cancels `work`; the second skips the logout.
 pub fn with_remote(access: Access, work: impl AsyncFnOnce(&Remote) -> Result<()>) -> Result<()> {
     with_uploads(&load_config(&access.options())?, async |remote, _| work(remote).await)
 }

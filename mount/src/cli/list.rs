@@ -1,4 +1,4 @@
-//! `kfs ls`, `stat` and `du`: views, printed for people or, with `--json`, for programs.
+//! `kfs ls`, `stat` and `du`: print metadata as text or JSON.
 
 use super::terminal::Terminal;
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -87,7 +87,7 @@ pub(super) async fn ls(remote: &Tree, args: &LsArgs) -> anyhow::Result<()> {
     if attr.kind != FileKind::Dir {
         return show(args.path().as_bytes(), &attr);
     }
-    // Sorted where that is cheap; a directory too large to hold is shown as it comes.
+    // Listings up to this size are sorted. Larger ones are streamed, to bound memory.
     const SORTED_ENTRIES: usize = 100_000;
     let mut buffered = Vec::new();
     if names.is_empty()
@@ -121,7 +121,7 @@ fn virtual_dir(root: Attr) -> Attr {
     Attr { ino: Ino(0), mode: 0o755, nlink: 1, ..root }
 }
 
-/// What the shell's VIEW shows.
+/// Prints a listing for the VIEW command of `kfs shell`.
 pub(super) async fn print(remote: &Tree, path: &OsStr, long: bool) -> anyhow::Result<()> {
     let args = LsArgs {
         access: Access::default(),
@@ -231,7 +231,7 @@ fn permissions(mode: u32) -> String {
     text
 }
 
-/// UTC, to the second, as in RFC 3339; seconds since 1970 where no calendar reaches.
+/// Formats a time as RFC 3339 in UTC, to the second. A time outside the calendar's range prints as seconds since 1970.
 pub(super) fn format_utc(time: Time) -> String {
     match chrono::DateTime::from_timestamp(time.secs, time.nanos) {
         Some(date) => date.to_rfc3339_opts(chrono::SecondsFormat::Secs, true),

@@ -1,5 +1,7 @@
-//! `kfs recover`: what mounts had answered for, and could not store any more because others had changed what it was for, lies
-//! sealed beside their journals. This says what that is, and gives written content back as files.
+//! `kfs recover`: lists conflicts and writes their content to local files.
+//!
+//! A conflict is a change that a mount had acknowledged and the server then rejected, for example because another
+//! client had changed its target. Mounts save conflicts encrypted, beside their journals.
 
 mod paths;
 mod tree;
@@ -35,7 +37,7 @@ pub(super) struct RecoverArgs {
     to: Option<PathBuf>,
 }
 
-/// What one file says. Its content is read when it is wanted: all of it may be more than there is memory for.
+/// One saved conflict. Its content is read on demand, because all conflicts together may not fit in memory.
 struct Change {
     path: PathBuf,
     op: Op,
@@ -111,7 +113,7 @@ pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Resu
     }
     for (origin, changes) in changes.into_values() {
         let dir = origin.dir();
-        // In the order in which they were made.
+        // Sorted in the order in which the changes were made.
         let mut changes: Vec<Change> = changes.into_values().collect();
         if origin.share.is_none()
             && let Err(error) = paths::complete(&remote.client, &mut changes).await
@@ -144,7 +146,8 @@ pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Resu
     Ok(())
 }
 
-/// Makes what the changes tell of. Gives how much of it is missing; what fails costs only what it concerns.
+/// Recreates the files, directories and symlinks of `changes` below `to`. Continues after a failed item, and returns
+/// the number of missing items.
 fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> anyhow::Result<usize> {
     let mut names = Names::default();
     for change in changes {
@@ -189,9 +192,9 @@ fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> anyhow::Result<us
     // A file that was replaced must not take its successor's name.
     files.sort_by_key(|(ino, _)| !named.contains(ino));
     for (ino, versions) in files {
-        // The last one first, so that it gets the name.
+        // The newest version is written first, so that it gets the name without a suffix.
         for version in versions.iter().rev() {
-            // One that was made and removed with nothing in it is nobody's loss.
+            // Skips a file that was created and removed without any content.
             if !version.has_content() && version.starts_with_create && !named.contains(&ino) {
                 continue;
             }
@@ -207,7 +210,7 @@ fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> anyhow::Result<us
     Ok(missing)
 }
 
-/// That nobody reads what was recovered is no reason to leave the rest where it is.
+/// Prints a line. A closed stdout must not stop the recovery.
 fn print_line(line: Arguments<'_>) -> Result<(), PrintError> {
     match print::out(line) {
         Err(PrintError::Closed) => Ok(()),

@@ -1,6 +1,5 @@
-//! `kfs shell`: one command a line, from a terminal or a script. A command that
-//! fails says why and the shell goes on; what it was told on stdin decides
-//! nothing about the files but what it names.
+//! `kfs shell`: runs one command per line, from a terminal or a script. A failed command prints its error, and the
+//! shell continues. A command affects only the files that it names.
 
 use super::connection::check_paths;
 use super::list;
@@ -25,7 +24,7 @@ pub(super) struct ShellArgs {
 
 const COMMANDS: &str = "UPLOAD file [name], DOWNLOAD name [file], DELETE name, VIEW [name], EXIT";
 
-/// One line, understood.
+/// A parsed input line.
 #[derive(Debug, PartialEq, Eq)]
 enum Line {
     Nothing,
@@ -36,8 +35,8 @@ enum Line {
     Exit,
 }
 
-/// Reads commands until EXIT or the end of the input. Fails if any command
-/// failed and nobody was there to see it (stdin is no terminal).
+/// Runs commands until EXIT or the end of the input. If stdin is not a terminal, fails at the end if any command
+/// failed.
 pub(super) async fn run(remote: &Remote, uploaders: &Uploaders) -> anyhow::Result<()> {
     let prompt = std::io::stdin().is_terminal();
     let mut failed = 0_u32;
@@ -46,7 +45,7 @@ pub(super) async fn run(remote: &Remote, uploaders: &Uploaders) -> anyhow::Resul
             let mut out = std::io::stdout();
             write!(out, "kfs> ").and_then(|()| out.flush())?;
         }
-        // A blocking read on a thread of its own: the session's renewals go on meanwhile.
+        // Reads on another thread, so that the session keeps renewing its lease.
         let read = tokio::task::spawn_blocking(|| {
             let mut line = Vec::new();
             std::io::stdin().lock().read_until(b'\n', &mut line).map(|bytes| (bytes, line))
@@ -60,7 +59,7 @@ pub(super) async fn run(remote: &Remote, uploaders: &Uploaders) -> anyhow::Resul
             Ok(line) => execute(remote, uploaders, line).await,
             Err(reason) => Err(anyhow::anyhow!(reason)),
         };
-        // That nobody reads what was done is no reason to leave the rest undone.
+        // A closed stdout does not count as a failed command.
         if let Err(error) = done
             && !matches!(error.downcast_ref(), Some(PrintError::Closed))
         {
@@ -117,7 +116,7 @@ async fn execute(remote: &Remote, uploaders: &Uploaders, line: Line) -> anyhow::
     }
 }
 
-/// The two things that go wrong with a remote name, in the shell's words.
+/// Rewords "not found" and "not permitted" for the shell, and adds the command's name to any error.
 fn explain_error<T>(command: &str, found: Result<T, RemoteError>) -> anyhow::Result<T> {
     found.map_err(|error| match error {
         RemoteError::NotFound { path } => anyhow::anyhow!("{command}: there is no remote file {path}"),
@@ -126,7 +125,7 @@ fn explain_error<T>(command: &str, found: Result<T, RemoteError>) -> anyhow::Res
     })
 }
 
-/// Words are separated by blanks; one with blanks in it stands in double quotes.
+/// Whitespace separates words, except inside double quotes.
 fn parse(line: &str) -> Result<Line, String> {
     let words = words(line)?;
     let mut words = words.into_iter();

@@ -1,4 +1,4 @@
-//! `kfs status [DIR]`: what a running mount says of itself over its control socket.
+//! `kfs status [DIR]`: prints the status that running mounts report over their control sockets.
 
 use super::list::format_utc;
 use crate::location::Origin;
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Between a mount's last word and the end of its process.
+/// How long a mount's process may take to exit after it stops replying.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args)]
@@ -55,7 +55,7 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
         outln!("no kfs mount of yours is running")?;
     }
     if args.dir.is_none() && !args.json {
-        // Whatever is wrong there, mounts are shown.
+        // An unreadable journal directory must not prevent listing the mounts.
         if let Some(Err(error)) = journal_dir().map(|dir| print_leftovers(&dir)) {
             if error.is::<PrintError>() {
                 return Err(error);
@@ -84,7 +84,7 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
     for mut connection in connections {
         match show(&mut connection, args.json) {
             Ok(text) => outln!("{text}")?,
-            // Of all that there are one may end meanwhile.
+            // A mount may exit while all mounts are being listed.
             Err(_) if args.dir.is_none() && connection.wait_for_end(EXIT_TIMEOUT) => {}
             Err(error) => failed = Some(error),
         }
@@ -92,7 +92,7 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
     failed.map_or(Ok(()), Err)
 }
 
-/// What mounts have left in the journals' directory.
+/// Reports the journals and conflicts that earlier mounts have left in `dir`.
 fn print_leftovers(dir: &Path) -> anyhow::Result<()> {
     let context = || format!("cannot look for journals in {}", dir.display());
     for journal in unheld_journals(dir).with_context(context)? {

@@ -1,5 +1,5 @@
-//! Where `kfs dev` keeps what outlives it: `$XDG_DATA_HOME/kfs/dev`, one process
-//! at a time. Never in the directory that it mounts.
+//! The data directory of `kfs dev`, by default `$XDG_DATA_HOME/kfs/dev`. Only one process can use it at a time, and it
+//! is never inside the mountpoint.
 
 use anyhow::Context;
 use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
@@ -7,14 +7,14 @@ use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// The data directory, ours while this lives.
+/// The data directory, locked until this is dropped.
 pub(super) struct DataDir {
     dir: PathBuf,
     _lock: File,
 }
 
 impl DataDir {
-    /// Opens the directory, makes it if need be, and locks it.
+    /// Creates the directory if needed, and locks it.
     pub fn open(dir: PathBuf) -> anyhow::Result<DataDir> {
         DirBuilder::new()
             .recursive(true)
@@ -34,7 +34,7 @@ impl DataDir {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 let mut pid = String::new();
-                // The holder's pid is for people; the lock itself is what counts.
+                // The pid is only for the error message.
                 let _ = lock.read_to_string(&mut pid);
                 anyhow::bail!(
                     "another `kfs dev` (pid {}) uses {}; stop it, or choose another directory with --data",
@@ -84,8 +84,7 @@ impl DataDir {
         self.dir.join("shell")
     }
 
-    /// Programs of this very build under their own names, so that the commands
-    /// printed work wherever `kfs` was started from.
+    /// Links `bin/NAME` to the running executable, so that the printed commands work wherever `kfs` is installed.
     pub fn link_program(&self, name: &str) -> anyhow::Result<()> {
         let program = std::env::current_exe().context("cannot find the path of this program")?;
         let bin = self.bin();
@@ -101,7 +100,7 @@ impl DataDir {
     }
 }
 
-/// Which directory it is: the given one, or the usual.
+/// The absolute path of the given data directory, or the default.
 pub(super) fn resolve_dir(given: Option<PathBuf>) -> anyhow::Result<PathBuf> {
     match given {
         Some(dir) => Ok(std::path::absolute(dir)?),

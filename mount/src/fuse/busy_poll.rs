@@ -1,17 +1,16 @@
-//! Takes the kernel's next call without sleeping in between: a program that has its answer mostly calls again within some
-//! 20 us, and to wake a thread takes longer than that. Guests of KVM wait in the same way (`haltpoll`) before they give a
-//! processor back.
+//! Busy-polls briefly for the next FUSE call, like KVM's `haltpoll`. A program usually makes its next call within about
+//! 20 µs of a reply, and waking a sleeping thread takes longer than that.
 
 use super::standby::{self, Standby};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::fs::File;
 use std::time::{Duration, Instant};
 
-/// For how long a thread looks out for the next call.
+/// How long a thread polls for the next call.
 const POLL_DURATION: Duration = Duration::from_micros(30);
 
 pub(super) struct BusyPoll {
-    /// The mount's `/dev/fuse`; none where there is one processor, which the program needs.
+    /// The mount's `/dev/fuse`. `None` on a single CPU, where polling would delay the calling program.
     device: Option<File>,
     standby: Standby,
 }
@@ -22,13 +21,13 @@ impl BusyPoll {
         BusyPoll { device: has_several_cpus.then_some(device), standby: Standby::default() }
     }
 
-    /// Returns when there is a call to be taken, or after [`LINGER`]. Whoever else wants to work goes first, which may take longer.
-    /// A spare thread stays here for up to a second, so this must be a callback's last step.
+    /// Returns when a call is ready, or after [`POLL_DURATION`]. It yields to other threads, so it can take longer. A
+    /// spare thread stays here for up to a second, so this must be a callback's last step.
     pub fn wait_for_call(&self) {
         let Some(device) = &self.device else { return };
         let started_at = Instant::now();
         let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
-        // An error is for whoever reads.
+        // An error counts as ready, so that the next read reports it.
         let has_call = || poll(&mut [PollFd::new(device, PollFlags::IN)], Some(&at_once)) != Ok(0);
         let mut is_ready = has_call();
         self.standby.after_call(is_ready, || std::thread::sleep(standby::INTERVAL));

@@ -5,7 +5,7 @@ use kfs_fs::{DirEntry, Statfs};
 use proto::message::Cursor;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Leaves 30 of an offset's 63 bits, and so room for collisions below 2^31.
+/// Keeps 30 of an offset's 63 bits, which leaves space below 2^31 to resolve collisions.
 const DROPPED_BITS: u32 = 33;
 const MAX_COUNT: u64 = i32::MAX as u64;
 

@@ -1,5 +1,5 @@
-//! What the kernel is told, from what [`kfs_fs`] says: attributes, times and
-//! the replies that several operations share. Nothing here waits or decides.
+//! Converts between the types of [`kfs_fs`] and FUSE, and builds the replies that several calls share. Nothing here
+//! blocks.
 
 use super::inodes::InodeNumbers;
 use bytes::Bytes;
@@ -15,12 +15,12 @@ use proto::Time;
 use proto::message::{FallocateHow, FileKind, LockHolder, LockMode};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// What programs are told to read and write at once, in bytes.
+/// The preferred I/O size (`st_blksize`).
 const BLOCK_BYTES: u32 = 64 * 1024;
 /// Inode numbers are never used twice, so they need no generation.
 pub(super) const GENERATION: Generation = Generation(0);
 
-/// The error's errno, with a word in the log if nobody expects it.
+/// Logs and counts an error, and returns its errno. Expected errors are logged only at trace level.
 pub(super) fn log_errno(op: &'static str, error: FsError) -> Errno {
     match &error {
         FsError::Call(CallError::Refused { .. } | CallError::Interrupted) | FsError::NoAttribute => {
@@ -33,7 +33,7 @@ pub(super) fn log_errno(op: &'static str, error: FsError) -> Errno {
     Errno::from_i32(errno)
 }
 
-/// What stands under a name in a directory.
+/// Replies with the directory entry `name` in `dir`.
 pub(super) fn entry_reply(
     reply: ReplyEntry,
     showing: &Showing,
@@ -50,7 +50,7 @@ pub(super) fn entry_reply(
     }
 }
 
-/// The same where nothing may stand there, which the kernel keeps as well.
+/// Replies to a lookup. The kernel can cache a negative result too.
 pub(super) fn lookup_reply(reply: ReplyEntry, router: &Router, inodes: &InodeNumbers, result: Result<Entry, Errno>) {
     match result {
         Ok(Entry { stat: Some(stat), attr_ttl, name_ttl }) => reply.entry_with_ttls(
@@ -76,7 +76,7 @@ pub(super) fn route_errno(error: RouteError) -> Errno {
     errno
 }
 
-/// What a lock call asks for; `None` if it gives up a lock.
+/// The mode that a lock call requests; `None` for an unlock.
 pub(super) fn lock_mode(typ: i32) -> Option<LockMode> {
     match typ {
         libc::F_RDLCK => Some(LockMode::Shared),
@@ -130,7 +130,7 @@ pub(super) fn xattr_reply(reply: ReplyXattr, result: Result<Bytes, Errno>, size:
 
 pub(super) fn seek_reply(reply: ReplyLseek, result: Result<Option<u64>, Errno>) {
     match result {
-        // No file is that long.
+        // File offsets always fit an `i64`.
         Ok(Some(offset)) => reply.offset(i64::try_from(offset).unwrap_or(i64::MAX)),
         Ok(None) => reply.error(Errno::ENXIO),
         Err(errno) => reply.error(errno),
@@ -139,13 +139,13 @@ pub(super) fn seek_reply(reply: ReplyLseek, result: Result<Option<u64>, Errno>) 
 
 pub(super) fn copy_reply(reply: ReplyWrite, result: Result<u64, Errno>) {
     match result {
-        // No more was asked for.
+        // The requested length was capped at `u32::MAX`.
         Ok(len) => reply.written(u32::try_from(len).unwrap_or(u32::MAX)),
         Err(errno) => reply.error(errno),
     }
 }
 
-/// What fallocate(2) asks for, if that is supported. Linux itself refuses a hole that is to make the file longer.
+/// Converts a supported mode of fallocate(2). Linux itself rejects `PUNCH_HOLE` without `KEEP_SIZE`.
 pub(super) fn fallocate_mode(mode: i32) -> Option<FallocateHow> {
     match mode {
         0 => Some(FallocateHow::Extend),
@@ -246,7 +246,7 @@ pub(super) fn dot_attr(entry: &DirEntry, inodes: &InodeNumbers) -> FileAttr {
     placeholder(inodes.to_kernel(entry.ino).0)
 }
 
-/// The number 0 says that there is nothing.
+/// Inode number 0 marks a negative entry.
 fn absent_attr() -> FileAttr {
     placeholder(0)
 }

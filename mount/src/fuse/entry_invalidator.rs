@@ -1,8 +1,9 @@
-//! Has the kernel ask again for names and attributes that it was told it may keep, from a thread of its own: it takes a
-//! name back only when no lookup, create or rename in that directory is under way, and those may wait for the server.
+//! Invalidates the kernel's cached directory entries and attributes.
 //!
-//! What stands under a name is not dropped, it is only asked for again: dropping it would take mounts away that stand
-//! there.
+//! This needs its own thread: the kernel blocks the invalidation while a lookup, create or rename is in flight in that
+//! directory, and those may wait for the server.
+//!
+//! Entries are expired instead of dropped, because dropping an entry detaches the mounts below it.
 
 use fuser::{INodeNo, Notifier};
 use kfs_fs::KernelForget;
@@ -14,12 +15,12 @@ use std::os::unix::ffi::OsStrExt;
 
 type Done = Box<dyn FnOnce() + Send>;
 
-/// What waits; each recall is taken once, and what it concerns is bounded where it was noted.
+/// The pending invalidations. Each recall is queued once, and the filesystem bounds its size.
 type Recalls = VecDeque<(KernelForget, Done)>;
 
 pub(super) type EntryInvalidator = Worker<Recalls>;
 
-/// The queue's end that [`kfs_fs::Fs`] writes to.
+/// The sending end of the queue, for [`kfs_fs::Fs`].
 pub(super) struct EntryQueue(Tasks<Recalls>);
 
 impl EntryQueue {
@@ -31,7 +32,7 @@ impl EntryQueue {
 pub(super) fn start(notifier: Notifier) -> io::Result<(EntryInvalidator, EntryQueue)> {
     let (worker, tasks) = Worker::start("kfs-forget", Recalls::pop_front, move |(forget, done)| {
         for ino in forget.inodes {
-            // Attributes alone: what is negative names no pages.
+            // A negative offset invalidates only the attributes, not the pages.
             log_failure(notifier.inval_inode(INodeNo(ino), -1, 0), ino);
         }
         for (dir, name) in forget.names {
@@ -44,7 +45,7 @@ pub(super) fn start(notifier: Notifier) -> io::Result<(EntryInvalidator, EntryQu
 
 fn log_failure(result: io::Result<()>, ino: u64) {
     match result {
-        // The kernel does not have it.
+        // The kernel has not cached the inode or entry.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => tracing::debug!(ino, %error, "cannot invalidate the kernel's cached metadata"),
         Ok(()) => {}

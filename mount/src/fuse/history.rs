@@ -15,7 +15,7 @@ use kfs_sys::interrupt::Kind;
 impl KfsFuse {
     pub(super) fn getattr_past(&self, req: &Request, ino: INodeNo, reply: ReplyAttr) {
         let ((router, wait_limit), inodes) = (self.router_and_wait_limit(req, ino), self.inodes.clone());
-        // Hashes of 32 bits would collide.
+        // Version numbers are hashes, which would collide in 32 bits.
         let numbers_versions = self.compat32.is_none();
         let work = async move {
             let (stat, ttl) = router.history().getattr(ino.0, &wait_limit).await?;

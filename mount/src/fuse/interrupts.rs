@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// An interrupt is needed for about [`PATIENCE`].
+/// The number of interrupts that are kept. Each is needed for about [`PATIENCE`].
 const MAX_RECENT_INTERRUPTS: usize = 16_384;
 
 /// The most recently interrupted requests. Requests do not register, so they cost nothing without a signal.

@@ -116,7 +116,7 @@ impl LockHandles {
             .collect()
     }
 
-    /// Returns whether any of them was released.
+    /// Waits for the RELEASE of each handle until its deadline. Returns whether any handle was released.
     async fn wait_for_release(&self, closing: Vec<(OpenFile, Instant)>) -> bool {
         let mut is_released = false;
         for (file, deadline) in closing {

@@ -1,4 +1,4 @@
-//! Answers the calls of the `notify` helper from memory. None reaches the server, and the kernel may cache no reply.
+//! Replies to the calls of the `notify` helper from memory. None reaches the server, and the kernel may cache no reply.
 
 use super::KfsFuse;
 use super::convert::{empty_reply, file_attr, xattr_reply};
@@ -13,7 +13,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
-/// Of each file that the helper opens. A release names no process.
+/// The handle of every file that the helper opens. It identifies the helper in RELEASE, which has no pid.
 pub(super) const HELPER_HANDLE: FileHandle = FileHandle(u64::MAX);
 
 pub(super) struct HelperCall<'a> {

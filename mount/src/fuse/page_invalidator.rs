@@ -1,6 +1,7 @@
-//! Drops the kernel's pages of inodes that others have changed, from threads of
-//! their own: the kernel lets the caller wait for pages that are just being read, so
-//! no operation, no promise's confirmation and no other inode may wait for it.
+//! Invalidates the kernel's cached pages of files that other clients have changed.
+//!
+//! This needs its own threads: the kernel blocks the invalidation while a page is being read, and that must not delay
+//! file operations, the confirmation of a lease invalidation, or other inodes.
 
 use fuser::{INodeNo, Notifier};
 use kfs_sys::worker::{Tasks, Worker};
@@ -8,17 +9,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use tokio::sync::oneshot;
 
-/// Inodes whose pages are dropped side by side.
+/// The number of inodes that can be invalidated concurrently.
 const THREADS: usize = 4;
 
 type Waiters = Vec<oneshot::Sender<()>>;
 
-/// Inodes that wait for it, each at most once, so it is bounded by the open files.
+/// The inodes to invalidate. Each is queued at most once, so the number of open files bounds the queue.
 #[derive(Default)]
 pub(super) struct PendingInodes {
-    /// Each with those who want to know when it is done.
+    /// The queued inodes, each with the callers to notify on completion.
     waiting: BTreeMap<u64, Waiters>,
-    /// These are being seen to. What is asked for meanwhile comes behind that.
+    /// The inodes that a thread is invalidating. A new request for one of them waits until that thread finishes.
     in_flight: BTreeSet<u64>,
 }
 
@@ -32,11 +33,11 @@ impl PendingInodes {
 
 pub(super) type PageInvalidator = Worker<PendingInodes>;
 
-/// The queue's end that [`kfs_fs::Fs`] writes to.
+/// The sending end of the queue, for [`kfs_fs::Fs`].
 pub(super) struct PageQueue(Tasks<PendingInodes>);
 
 impl PageQueue {
-    /// Asks for it; somebody wants to know when it is done.
+    /// Queues the invalidation of an inode's pages. `done` is notified when it has finished.
     pub fn drop_pages(&self, ino: u64, done: Option<oneshot::Sender<()>>) {
         self.0.add(|inodes| inodes.waiting.entry(ino).or_default().extend(done));
     }
@@ -51,7 +52,7 @@ pub(super) fn start(notifier: Notifier) -> io::Result<(PageInvalidator, PageQueu
                 tracing::debug!(ino, %error, "cannot invalidate the kernel's cached pages");
             }
             for done in waiters {
-                // Whoever has given up does not look.
+                // The caller may have stopped waiting.
                 let _ = done.send(());
             }
             tasks.add(|inodes| {

@@ -102,7 +102,7 @@ impl Attempt {
         self.track_stale(result)
     }
 
-    /// For a call that has no result without its inode.
+    /// Passes a result through, and prepares for the kernel's retry if it is `ESTALE`.
     pub fn track_stale<T>(&self, result: Result<T, FsError>) -> Result<T, FsError> {
         if is_stale(&result) {
             self.expect_retry(true);
@@ -110,7 +110,8 @@ impl Attempt {
         result
     }
 
-    /// For a call on `inos`. `if_deleted` gives the result of a local disk, where no further retry would follow.
+    /// Handles the result of a call on `inos`. If they were deleted and the kernel will not retry, returns
+    /// `if_deleted`, the result that a local disk would give.
     pub async fn step<T>(
         &self,
         inos: &[u64],
@@ -124,13 +125,13 @@ impl Attempt {
         self.track_stale(if is_deleted { if_deleted() } else { result })
     }
 
-    /// For the last call of a system call.
+    /// Handles the result of the last FUSE call of a system call, which ends the thread's retry.
     pub fn finish<T>(&self, result: Result<T, FsError>) -> Result<T, FsError> {
         self.end_retry();
         self.track_stale(result)
     }
 
-    /// For a call that changes the entries of `dirs`.
+    /// [`Attempt::finish`] for a call that changes the entries of `dirs`.
     pub async fn finish_in<T>(&self, dirs: &[u64], result: Result<T, FsError>) -> Result<T, FsError> {
         self.finish(self.step(dirs, result, not_found).await)
     }

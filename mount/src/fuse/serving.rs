@@ -1,4 +1,4 @@
-//! The threads that serve a mount, and the way back to the kernel's caches.
+//! Starts the threads that serve a mount, and connects the filesystem to the kernel's caches.
 
 use super::KfsFuse;
 use super::busy_poll::BusyPoll;
@@ -19,7 +19,7 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use tokio::sync::oneshot;
 
-/// Threads that take the kernel's requests.
+/// The number of threads that read FUSE calls.
 const THREADS: usize = 2;
 
 /// A mount that is being served.
@@ -27,12 +27,12 @@ pub struct Serving {
     session: JoinHandle<io::Result<()>>,
     _page_invalidator: PageInvalidator,
     _entry_invalidator: EntryInvalidator,
-    /// Gone with the mount, which would hang instead of failing if anything kept its descriptor.
+    /// The only strong reference. If the descriptor outlived the mount, calls would hang instead of failing.
     _notifier: Arc<Notifier>,
 }
 
 impl Serving {
-    /// Waits until the mount is gone. Fails with what ended it before its time.
+    /// Waits until the mount is gone. Returns the error if the FUSE session failed.
     pub fn join(self) -> io::Result<()> {
         self.session.join().map_err(|_| io::Error::other("a FUSE thread panicked"))?
     }
@@ -43,9 +43,8 @@ impl Serving {
     }
 }
 
-/// Serves `fs` on an open `/dev/fuse` that belongs to a mount. When this returns
-/// the handshake with the kernel is done. Must be called inside the runtime that
-/// is to run what waits.
+/// Serves `fs` on a mount's open `/dev/fuse`. Returns after the handshake with the kernel. Must be called inside the
+/// runtime that will run the waiting calls.
 pub fn serve(fs: Fs, attached: Attached) -> io::Result<Serving> {
     serve_with(Volumes::new(fs, None), None, attached, &ExtraOptions::default())
 }
@@ -100,7 +99,7 @@ pub fn unless_gone(ended: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// What the kernel keeps.
+/// Invalidates the kernel's caches for the filesystem.
 struct KernelCaches {
     inodes: Arc<InodeNumbers>,
     pages: PageQueue,
@@ -116,7 +115,8 @@ impl Kernel for KernelCaches {
 
     fn forget(&self, mut forget: KernelForget, done: Box<dyn FnOnce() + Send>) {
         if !self.forgets_names() {
-            // It keeps none, and would drop what it has there with all that is mounted below.
+            // This kernel was given no names to cache. It would drop an entry instead of expiring it, and detach the
+            // mounts below it.
             forget.names.clear();
         }
         for ino in forget.inodes.iter_mut().chain(forget.names.iter_mut().map(|(dir, _)| dir)) {
@@ -127,7 +127,7 @@ impl Kernel for KernelCaches {
 
     fn attributes_changed(&self, ino: u64) {
         if let Some(notifier) = self.notifier.upgrade() {
-            // What is negative names no pages, and so takes no lock. The kernel may not have the inode.
+            // A negative offset invalidates no pages, so it takes no lock. The call fails if the inode is not cached.
             let _ = notifier.inval_inode(self.inodes.to_kernel(ino), -1, 0);
         }
     }

@@ -11,7 +11,7 @@ use kfs_sys::interrupt::{Kind, Watcher};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Longer than a failover after a crash.
+/// The server's silence counts as an outage after this long, which exceeds a failover after a crash.
 const OUTAGE_THRESHOLD: Duration = Duration::from_secs(5);
 
 impl KfsFuse {
@@ -20,7 +20,7 @@ impl KfsFuse {
         bound_if_unwatched(self.io_wait_limit(fs, req, kind), fs, req)
     }
 
-    /// The same for reads and writes, where `hard` applies to every caller.
+    /// The wait limit for reads and writes, where the option `hard` applies to every caller.
     pub(super) fn io_wait_limit(&self, fs: &Fs, req: &Request, kind: Kind) -> Patience {
         let (watcher, client, tid) = (self.watcher.clone(), fs.client().clone(), req.pid());
         fs.client().patience().or(Arc::new(move || Box::pin(interrupted(watcher.clone(), client.clone(), tid, kind))))

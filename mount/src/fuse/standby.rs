@@ -9,11 +9,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 pub(super) const INTERVAL: Duration = Duration::from_millis(5);
-/// Per interval. With fewer calls, there are few wake-ups to save.
+/// The minimum calls per interval for a thread to keep standing by. With fewer calls, there are few wake-ups to save.
 const MIN_CALLS: u64 = 8;
-/// The thread is still inside a callback, which keeps its filesystem open.
+/// Bounds the time on standby, because the thread is inside a callback, which keeps its filesystem open.
 const MAX_INTERVALS: usize = 200;
-/// The calls until the next attempt, and the same after one thread was too few.
+/// The number of calls before a thread tries to stand by again. The second value applies after a backlog.
 const RETRY_CALLS: u64 = 64;
 const BACKLOG_RETRY_CALLS: u64 = 1024;
 

@@ -44,7 +44,8 @@ async fn flush(volumes: &Arc<Volumes>, identity: MountIdentity) -> Result<()> {
     mapped
 }
 
-/// Has the kernel write out memory-mapped files. A thread of the mount itself could block its exit by that.
+/// Makes the kernel write out memory-mapped files. Uses another process, because a thread that is blocked on its own
+/// mount could keep the daemon from exiting.
 fn write_mapped(identity: &MountIdentity) -> Result<()> {
     let Some(mount) = identity.now() else { return Ok(()) };
     let status = Command::new("sync").arg("-f").arg(mount.mountpoint()).stdin(Stdio::null()).status();

@@ -67,7 +67,7 @@ impl Dirs {
         self.place_below(Change::relative(&self.root_path, path).filter(|below| !below.is_empty())?)
     }
 
-    /// Asks the server.
+    /// Looks a name up on the server.
     pub async fn lookup(&self, (dir, name): Place) -> Result<Option<Attr>, RemoteError> {
         let (path, dir) = (OsStr::from_bytes(&name), if dir == ROOT { self.tree.root } else { Ino(dir) });
         let Ok(name) = Name::new(&name) else { return Ok(None) };

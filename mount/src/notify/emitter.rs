@@ -1,4 +1,4 @@
-//! Has the helper produce events, one at a time, and holds the state from which the mount answers it.
+//! Has the helper produce events, one at a time, and holds the state from which the mount replies to the helper.
 
 use super::helper::{Helper, UNREACHABLE_ERRNO};
 use super::lock;
@@ -76,7 +76,7 @@ impl Emitter {
         let _ = timeout(UNMOUNT_PAUSE / 2, self.helper.lock()).await;
     }
 
-    /// A task, so that a cancelled caller leaves no call half done.
+    /// Emits the events in a separate task, so that a cancelled caller leaves no call half done.
     pub(super) async fn emit(self: &Arc<Self>, events: Vec<Event>) {
         let emitter = self.clone();
         let emit_all = async move {

@@ -18,9 +18,9 @@ use tokio::net::UnixStream;
 
 /// The only argument of `kfs-mount` as the helper.
 pub const FLAG: &str = "--notify-helper";
-/// Too long for a real file.
+/// The helper looks this name up to confirm that a directory is in the mount. It is too long for a real file.
 pub(super) const PROBE_NAME: &[u8] = &[b'?'; 256];
-/// No other lookup fails with this.
+/// The mount's reply to [`PROBE_NAME`]. No other lookup fails with this error.
 pub(super) const PROBE_ERRNO: Errno = Errno::ISCONN;
 /// The path does not lead to the expected directory.
 pub(super) const UNREACHABLE_ERRNO: Errno = Errno::XDEV;
@@ -50,7 +50,7 @@ pub struct Target {
     pub name: Bytes,
 }
 
-/// The mount's side.
+/// The mount's handle to the helper process.
 pub(super) struct Helper {
     child: Child,
     socket: UnixStream,
@@ -82,7 +82,7 @@ impl Helper {
         })
     }
 
-    /// Afterwards none of its calls is in the kernel.
+    /// Kills the helper and waits for it, so that none of its calls remains in the kernel.
     pub async fn kill(mut self) {
         let _ = self.child.kill();
         let _ = tokio::task::spawn_blocking(move || self.child.wait()).await;

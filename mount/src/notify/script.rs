@@ -1,4 +1,4 @@
-//! Decides the helper's call for one event, and the mount's answers to that call.
+//! Decides the helper's system call for one event, and the mount's replies to that call.
 //!
 //! A lookup that contradicts the kernel's entry drops it, with the mounts and working directories below it. So the
 //! helper is shown what the kernel holds. It gets a placeholder or "no such file" only for a name that the kernel does
@@ -13,7 +13,8 @@ use rustix::io::Errno;
 
 /// After this error, the kernel keeps the entry that it was checking.
 pub const RACE_ERRNO: Errno = Errno::NOMEM;
-/// They fit one block of `compat32`. The generation tells reused numbers apart.
+/// The number of placeholder inode numbers. They fit one block of `compat32`; the generation distinguishes reused
+/// numbers.
 const PLACEHOLDERS: u64 = 1 << 16;
 
 #[derive(Clone, Debug)]

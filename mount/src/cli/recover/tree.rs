@@ -1,7 +1,7 @@
-//! Where what is recovered goes: into the directories and under the names that the changes tell of, else under `inode-N`.
+//! Chooses the local paths of recovered files: the names that the conflicts record, or else `inode-N`.
 //!
-//! Everything is made under a name that nothing had, and only in directories that were made here: so nothing is written over,
-//! and no symbolic link leads out. A [`Name`] cannot, either.
+//! Every entry gets an unused name, and every subdirectory is newly created. So nothing is overwritten, and no symlink
+//! leads out of the target directory. A [`Name`] cannot contain `/` or be `..`.
 
 use anyhow::Context;
 use kfs_client::Links;
@@ -15,7 +15,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-/// What files would be called if the conflicts had been applied.
+/// The names that files would have if the conflicts had been applied.
 #[derive(Default)]
 pub(super) struct Names {
     current: BTreeMap<(Ino, Name), Ino>,
@@ -59,10 +59,10 @@ impl Names {
     }
 }
 
-/// What is made in the local directory.
+/// The local tree that receives the recovered files.
 pub(super) struct Tree<'a> {
     top: &'a Path,
-    /// One directory and name of each that has any.
+    /// One parent directory and name for each inode that has a known name.
     pub names: BTreeMap<Ino, (Ino, Name)>,
     dirs: BTreeMap<Ino, PathBuf>,
 }
@@ -74,10 +74,10 @@ impl Tree<'_> {
         Tree { top, names, dirs: BTreeMap::new() }
     }
 
-    /// Where this directory is; it is made if need be, with those above it.
+    /// Returns a directory's local path. Creates the directory and its parents if needed.
     pub fn dir(&mut self, ino: Ino) -> anyhow::Result<PathBuf> {
         let (mut missing, mut next) = (Vec::new(), Some(ino));
-        // Where only some of its renames were set aside, a directory may seem to be within itself.
+        // The parents can form a cycle if only some renames became conflicts.
         while let Some(dir) = next.filter(|dir| self.created_path(*dir).is_none() && !missing.contains(dir)) {
             missing.push(dir);
             next = self.names.get(&dir).map(|(above, _)| *above);
@@ -89,7 +89,7 @@ impl Tree<'_> {
         Ok(self.created_path(ino).unwrap_or(self.top).to_owned())
     }
 
-    /// Has something made where it belongs. `make` must fail on a name that is taken.
+    /// Creates the inode's parents, then calls `make` with its path. `make` must fail if the path exists.
     pub fn make(&mut self, ino: Ino, make: impl Fn(&Path) -> io::Result<()>) -> anyhow::Result<PathBuf> {
         if let Some((dir, _)) = self.names.get(&ino) {
             self.dir(*dir)?;
@@ -101,7 +101,8 @@ impl Tree<'_> {
         if dir == Ino::root(dir.namespace()) { Some(self.top) } else { self.dirs.get(&dir).map(PathBuf::as_path) }
     }
 
-    /// This disk may not take a name, or no suffix behind it, or no path so long.
+    /// Creates the inode under its name. Falls back to `inode-N`, and then to the top directory, because the local
+    /// filesystem may reject the name or the path's length.
     fn create_with_fallback(&self, ino: Ino, make: impl Fn(&Path) -> io::Result<()>) -> anyhow::Result<PathBuf> {
         let number = OsString::from(format!("inode-{}", ino.0));
         if let Some((dir, name)) = self.names.get(&ino) {

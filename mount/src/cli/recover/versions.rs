@@ -1,4 +1,4 @@
-//! What was set aside of a file's content, version by version: each time that it was emptied another one begins.
+//! Groups a file's conflicts into versions. Each truncation to size 0 starts a new version.
 
 use super::Change;
 use kfs_client::ContentKeys;
@@ -10,27 +10,27 @@ use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// How much of a file is known.
+/// How much of a file's content the conflicts hold.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Coverage {
-    /// All since it was made or emptied.
+    /// All changes since the file was created or emptied.
     Whole,
     Ranges,
-    /// It is not known at which offset that was.
+    /// Only appended data, whose offset is unknown.
     Appended,
 }
 
-/// What becomes one local file.
+/// The changes that are recovered into one local file.
 pub(super) struct Version<'a> {
     coverage: Coverage,
-    /// It begins with the making of the file.
+    /// The first change creates the file.
     pub starts_with_create: bool,
     /// The file was emptied afterwards.
     is_earlier: bool,
     changes: Vec<&'a Change>,
 }
 
-/// Those of each file, the oldest first, but for those that have nothing to tell.
+/// The versions of each file, oldest first. A version without content is omitted, unless the file ended up empty.
 pub(super) fn by_file(changes: &[Change]) -> BTreeMap<Ino, Vec<Version<'_>>> {
     let mut files: BTreeMap<Ino, Vec<Version>> = BTreeMap::new();
     for change in changes {
@@ -71,7 +71,7 @@ impl Version<'_> {
         self.changes.iter().any(|change| matches!(change.op, Op::Upload(Upload::Write { .. } | Upload::Clone { .. })))
     }
 
-    /// What to say behind its name, so that nobody takes it for more than it is.
+    /// The note after the file's name, which warns that it is partial or outdated.
     pub fn remark(&self) -> &'static str {
         match (self.coverage, self.is_earlier) {
             (Coverage::Whole, false) => "",
@@ -85,7 +85,7 @@ impl Version<'_> {
         }
     }
 
-    /// Writes it into an empty file. Gives how many pieces that lacks, each of which has been told.
+    /// Writes the version to the empty file at `path`. Reports each missing piece on stderr, and returns their number.
     pub fn write(&self, path: &Path, keys: &ContentKeys) -> anyhow::Result<usize> {
         let (file, mut missing) = (OpenOptions::new().write(true).open(path)?, 0);
         let mut report_missing = |what: std::fmt::Arguments| {
