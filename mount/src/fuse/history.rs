@@ -4,6 +4,7 @@
 
 use super::KfsFuse;
 use super::convert::{data_reply, file_attr, seek_reply, xattr_reply};
+use super::credentials::caller_uid;
 use fuser::{
     Errno, FileHandle, FileType, FopenFlags, INodeNo, ReplyAttr, ReplyData, ReplyEmpty, ReplyLseek, ReplyOpen,
     ReplyXattr, Request,
@@ -74,7 +75,7 @@ impl KfsFuse {
     }
 
     pub(super) fn listxattr_past(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        let ((router, wait_limit), trusted) = (self.router_and_wait_limit(req, ino), super::caller_uid(req) == 0);
+        let ((router, wait_limit), trusted) = (self.router_and_wait_limit(req, ino), caller_uid(req) == 0);
         let work = async move { router.history().listxattr(ino.0, trusted, &wait_limit).await };
         self.run_call("listxattr", reply, work, move |reply, result| xattr_reply(reply, result, size));
     }

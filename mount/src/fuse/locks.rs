@@ -4,9 +4,14 @@
 //! * `close` waits for FLUSH but not for RELEASE, and FLUSH does not say whether it is the last. So a call that finds a
 //!   conflict just after a FLUSH waits briefly for the RELEASE, and tries again.
 
+use super::convert::{empty_reply, lock_mode, lock_reply};
+use super::{KfsFuse, routed};
+use fuser::{Errno, FileHandle, INodeNo, ReplyEmpty, ReplyLock, Request};
 use kfs_client::Patience;
 use kfs_fs::error::FsError;
 use kfs_fs::{Fs, LockCall};
+use kfs_routing::is_past;
+use kfs_sys::interrupt::Kind;
 use kfs_sys::lock_call;
 use proto::message::{LockHolder, LockKind, LockMode, Refusal};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,18 +28,92 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// An open file: its inode number and its handle.
 pub(super) type OpenFile = (u64, u64);
 
+impl KfsFuse {
+    pub(super) fn on_getlk(
+        &self,
+        req: &Request,
+        (ino, fh): (INodeNo, FileHandle),
+        call: LockCall,
+        typ: i32,
+        reply: ReplyLock,
+    ) {
+        if is_past(ino.0) {
+            return lock_reply(reply, Ok(None));
+        }
+        let fs = routed!(reply, self.router.readable(ino.0));
+        let Some(mode) = lock_mode(typ) else { return reply.error(Errno::EINVAL) };
+        let work = self.lock_request(fs, req, ino, fh, call, false).test(mode);
+        self.run_call("getlk", reply, work, lock_reply);
+    }
+
+    pub(super) fn on_setlk(
+        &self,
+        req: &Request,
+        (ino, fh): (INodeNo, FileHandle),
+        call: LockCall,
+        typ: i32,
+        sleep: bool,
+        reply: ReplyEmpty,
+    ) {
+        if is_past(ino.0) {
+            return reply.ok();
+        }
+        let fs = routed!(reply, self.router.readable(ino.0));
+        let mode = lock_mode(typ);
+        if mode.is_none() && typ != libc::F_UNLCK {
+            return reply.error(Errno::EINVAL);
+        }
+        let work = self.lock_request(fs, req, ino, fh, call, sleep).set(mode, sleep);
+        self.run_call("setlk", reply, work, empty_reply);
+    }
+
+    pub(super) fn on_flock(
+        &self,
+        req: &Request,
+        (ino, fh): (INodeNo, FileHandle),
+        call: LockCall,
+        typ: i32,
+        sleep: bool,
+        reply: ReplyEmpty,
+    ) {
+        if is_past(ino.0) {
+            return reply.ok();
+        }
+        let fs = routed!(reply, self.router.readable(ino.0));
+        let work = self.lock_request(fs, req, ino, fh, call, sleep).set(lock_mode(typ), sleep);
+        self.run_call("flock", reply, work, empty_reply);
+    }
+
+    fn lock_request(
+        &self,
+        fs: Fs,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        call: LockCall,
+        waits: bool,
+    ) -> LockRequest {
+        let wait_limit = match waits {
+            true => fs.client().patience().or(self.interrupts.of(req.request_id())),
+            false => self.wait_limit(&fs, req, Kind::Ordinary),
+        };
+        let handles = self.lock_handles.clone();
+        LockRequest { fs, handles, file: (ino.0, fh.0), call, tid: req.pid(), wait_limit }
+    }
+}
+
 /// One lock call of the thread `tid`.
-pub(super) struct LockRequest {
-    pub fs: Fs,
-    pub handles: Arc<LockHandles>,
-    pub file: OpenFile,
-    pub call: LockCall,
-    pub tid: u32,
-    pub wait_limit: Patience,
+struct LockRequest {
+    fs: Fs,
+    handles: Arc<LockHandles>,
+    file: OpenFile,
+    call: LockCall,
+    tid: u32,
+    wait_limit: Patience,
 }
 
 impl LockRequest {
-    pub async fn test(self, mode: LockMode) -> Result<Option<LockHolder>, FsError> {
+    async fn test(self, mode: LockMode) -> Result<Option<LockHolder>, FsError> {
         let closing = self.handles.closing(self.file, None);
         let test = || self.fs.test_lock(self.file.1, self.call, mode, &self.wait_limit);
         match test().await? {
@@ -44,7 +123,7 @@ impl LockRequest {
     }
 
     /// Takes a lock, or releases it if there is no `mode`.
-    pub async fn set(self, mode: Option<LockMode>, wait: bool) -> Result<(), FsError> {
+    async fn set(self, mode: Option<LockMode>, wait: bool) -> Result<(), FsError> {
         let LockRequest { fs, handles, file, call, tid, wait_limit } = self;
         let Some(mode) = mode else { return fs.unlock(file.1, call, &wait_limit).await };
         // The kernel reuses a closed file's owner id, whose late RELEASE would end the new lock.

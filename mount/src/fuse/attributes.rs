@@ -1,0 +1,186 @@
+//! Translates the calls on attributes, extended attributes, symlink targets and filesystem usage.
+
+use super::convert::{attr_reply, data_reply, empty_reply, file_attr, log_errno, xattr_reply};
+use super::credentials::{caller_uid, group_check};
+use super::{KfsFuse, compat32, routed};
+use bytes::Bytes;
+use fuser::{Errno, FileHandle, INodeNo, ReplyAttr, ReplyData, ReplyEmpty, ReplyStatfs, ReplyXattr, Request};
+use kfs_fs::error::FsError;
+use kfs_fs::{SetAttr, acl_kind};
+use kfs_routing::{is_past, is_virtual};
+use kfs_sys::group::acts_as_owner;
+use kfs_sys::interrupt::Kind;
+use proto::message::XattrHow;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+
+/// The unit of `statfs`, in bytes.
+const STATFS_BLOCK_BYTES: u64 = 4096;
+
+impl KfsFuse {
+    pub(super) fn on_getattr(&self, req: &Request, ino: INodeNo, reply: ReplyAttr) {
+        if let Some(call) = self.helper_call(req) {
+            return call.getattr(ino, reply);
+        }
+        if is_past(ino.0) {
+            return self.getattr_past(req, ino, reply);
+        }
+        let ((router, wait_limit), inodes) = (self.router_and_wait_limit(req, ino), self.inodes.clone());
+        let attempt = self.retries.attempt(req.pid());
+        let work = async move { attempt.getattr(router.getattr(ino.0, &wait_limit).await).await };
+        self.run_call("getattr", reply, work, move |reply, result| match result {
+            Ok((stat, ttl)) => reply.attr(&ttl, &file_attr(&stat, &inodes)),
+            Err(errno) => reply.error(errno),
+        });
+    }
+
+    pub(super) fn on_setattr(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        set: SetAttr,
+        fh: Option<FileHandle>,
+        kill_suid_gid: bool,
+        reply: ReplyAttr,
+    ) {
+        if self.helper_call(req).is_some() {
+            return reply.error(Errno::EPERM);
+        }
+        let fs = routed!(reply, self.router.writable(ino.0));
+        let wait_limit = self.wait_limit(&fs, req, Kind::Ordinary);
+        let (showing, inodes, is_in_group) = (fs.showing(), self.inodes.clone(), group_check(req));
+        let (tid, uid, needs_owner) = (req.pid(), caller_uid(req), set.is_owners());
+        let (router, attempt) = (self.router.clone(), self.retries.attempt(req.pid()));
+        let truncates_by_path = set.size == Some(0) && fh.is_none();
+        let work = async move {
+            let change = async {
+                if needs_owner {
+                    fs.is_owner(ino.0, uid, &set, || acts_as_owner(tid), &wait_limit).await?;
+                }
+                let set = fs.disarming_as(ino.0, set, || !kill_suid_gid, is_in_group, &wait_limit).await?;
+                // The kernel sends `O_TRUNC` after the open, and without its handle.
+                let stat = match truncates_by_path && fs.is_open_for_writing(ino.0) {
+                    true => Box::pin(fs.truncate_on_open(ino.0, set, &wait_limit)).await,
+                    false => fs.setattr(ino.0, set, &wait_limit).await,
+                };
+                stat.map(|stat| router.adjusted(stat))
+            };
+            attempt.finish(attempt.step(&[ino.0], change.await, || fs.removed_stat(ino.0)).await)
+        };
+        self.run_call("setattr", reply, work, move |reply, result| attr_reply(reply, &showing, &inodes, result));
+    }
+
+    pub(super) fn on_readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
+        let (router, wait_limit) = self.router_and_wait_limit(req, ino);
+        let attempt = self.retries.attempt(req.pid());
+        let work = async move { attempt.track_stale(router.readlink(ino.0, &wait_limit).await) };
+        self.run_call("readlink", reply, work, data_reply);
+    }
+
+    pub(super) fn on_statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
+        let ino = if is_virtual(ino.0) { INodeNo::ROOT } else { ino };
+        let fs = routed!(reply, self.router.readable(ino.0));
+        let wait_limit = self.wait_limit(&fs, req, Kind::Ordinary);
+        let is_capped = self.compat32.is_some();
+        self.run_call("statfs", reply, async move { fs.statfs_at(ino.0, &wait_limit).await }, move |reply, result| {
+            match result {
+                Ok(usage) => {
+                    let usage = if is_capped { compat32::cap(usage, STATFS_BLOCK_BYTES) } else { usage };
+                    let blocks = usage.bytes_total / STATFS_BLOCK_BYTES;
+                    let free = blocks.saturating_sub(usage.bytes_used.div_ceil(STATFS_BLOCK_BYTES));
+                    let inodes_free = usage.inodes_total.saturating_sub(usage.inodes_used);
+                    let unit = STATFS_BLOCK_BYTES as u32;
+                    reply.statfs(blocks, free, free, usage.inodes_total, inodes_free, unit, 255, unit);
+                }
+                Err(errno) => reply.error(errno),
+            }
+        });
+    }
+
+    pub(super) fn on_setxattr(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        name: &OsStr,
+        value: &[u8],
+        flags: i32,
+        reply: ReplyEmpty,
+    ) {
+        let fs = routed!(reply, self.router.writable(ino.0));
+        let how = match flags {
+            0 => XattrHow::Set,
+            libc::XATTR_CREATE => XattrHow::Create,
+            libc::XATTR_REPLACE => XattrHow::Replace,
+            _ => return reply.error(log_errno("setxattr", FsError::BadFlags)),
+        };
+        let (name, value) = (name.to_owned(), value.to_vec());
+        let wait_limit = self.wait_limit(&fs, req, Kind::Ordinary);
+        if let Some(which) = acl_kind(name.as_bytes()) {
+            let (tid, uid, keeps_setgid) = (req.pid(), caller_uid(req), group_check(req));
+            let work = async move {
+                fs.is_owner(ino.0, uid, &SetAttr::default(), || acts_as_owner(tid), &wait_limit).await?;
+                fs.set_acl(ino.0, which, &value, keeps_setgid, &wait_limit).await
+            };
+            let attempt = self.retries.attempt(req.pid());
+            let work = async move { attempt.finish(attempt.step(&[ino.0], work.await, || Ok(())).await) };
+            return self.run_call("setxattr", reply, work, empty_reply);
+        }
+        let attempt = self.retries.attempt(req.pid());
+        let work = async move {
+            let result = fs.setxattr(ino.0, name.as_bytes(), &value, how, &wait_limit).await;
+            attempt.finish(attempt.step(&[ino.0], result, || Ok(())).await)
+        };
+        self.run_call("setxattr", reply, work, empty_reply);
+    }
+
+    pub(super) fn on_getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        if let Some(call) = self.helper_call(req) {
+            return call.getxattr(ino, name, size, reply);
+        }
+        if is_past(ino.0) {
+            return self.getxattr_past(req, ino, name.as_bytes().to_vec(), size, reply);
+        }
+        if is_virtual(ino.0) {
+            return reply.error(Errno::ENODATA);
+        }
+        let fs = routed!(reply, self.router.readable(ino.0));
+        let (name, wait_limit) = (name.to_owned(), self.wait_limit(&fs, req, Kind::Ordinary));
+        let attempt = self.retries.attempt(req.pid());
+        let work = async move {
+            let result = fs.getxattr(ino.0, name.as_bytes(), &wait_limit).await;
+            attempt.step(&[ino.0], result, || fs.check_no_removed_xattrs(ino.0).and(Err(FsError::NoAttribute))).await
+        };
+        self.run_call("getxattr", reply, work, move |reply, result| xattr_reply(reply, result, size));
+    }
+
+    pub(super) fn on_listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
+        if is_past(ino.0) {
+            return self.listxattr_past(req, ino, size, reply);
+        }
+        if is_virtual(ino.0) {
+            return xattr_reply(reply, Ok(Bytes::new()), size);
+        }
+        let fs = routed!(reply, self.router.readable(ino.0));
+        let (wait_limit, trusted) = (self.wait_limit(&fs, req, Kind::Ordinary), caller_uid(req) == 0);
+        let attempt = self.retries.attempt(req.pid());
+        let work = async move {
+            let result = fs.listxattr(ino.0, trusted, &wait_limit).await.map(Bytes::from);
+            attempt.step(&[ino.0], result, || fs.check_no_removed_xattrs(ino.0).map(|()| Bytes::new())).await
+        };
+        self.run_call("listxattr", reply, work, move |reply, result| xattr_reply(reply, result, size));
+    }
+
+    pub(super) fn on_removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        if self.helper_call(req).is_some() {
+            return reply.ok();
+        }
+        let fs = routed!(reply, self.router.writable(ino.0));
+        let (name, wait_limit) = (name.to_owned(), self.wait_limit(&fs, req, Kind::Ordinary));
+        let attempt = self.retries.attempt(req.pid());
+        let work = async move {
+            let result = fs.removexattr(ino.0, name.as_bytes(), &wait_limit).await;
+            attempt.step(&[ino.0], result, || Ok(())).await
+        };
+        self.run_call("removexattr", reply, work, empty_reply);
+    }
+}

@@ -1,0 +1,148 @@
+//! Translates the calls that read and change an open file's content.
+
+use super::convert::{copy_reply, data_reply, empty_reply, fallocate_mode, log_errno, seek_reply};
+use super::credentials::{group_check, setid_check};
+use super::notify::HELPER_HANDLE;
+use super::{KfsFuse, routed};
+use fuser::{
+    Errno, FileHandle, INodeNo, OpenFlags, ReplyData, ReplyEmpty, ReplyLseek, ReplyWrite, Request, WriteFlags,
+};
+use kfs_fs::{Seek, WriteHow};
+use kfs_routing::is_past;
+use kfs_sys::interrupt::Kind;
+
+impl KfsFuse {
+    pub(super) fn on_read(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        size: u32,
+        reply: ReplyData,
+    ) {
+        if is_past(ino.0) {
+            return self.read_past(req, (ino.0, fh.0), offset, size, reply);
+        }
+        let fs = routed!(reply, self.router.readable(ino.0));
+        let wait_limit = self.io_wait_limit(&fs, req, Kind::BufferedRead);
+        let work = async move { fs.read(fh.0, offset, size, &wait_limit).await };
+        self.run_call("read", reply, work, data_reply);
+    }
+
+    pub(super) fn on_write(
+        &self,
+        req: &Request,
+        (ino, fh): (INodeNo, FileHandle),
+        offset: u64,
+        data: &[u8],
+        (write_flags, flags): (WriteFlags, OpenFlags),
+        reply: ReplyWrite,
+    ) {
+        let fs = routed!(reply, self.router.writable(ino.0));
+        let how = WriteHow { appends: flags.0 & libc::O_APPEND != 0, syncs: flags.0 & libc::O_DSYNC != 0 };
+        // Write-back of a memory mapping has no calling process, so it does not clear setuid bits.
+        let clears_privileges = !write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) && fs.is_armed(ino.0);
+        if !clears_privileges {
+            let timer = crate::metrics::CALLS.start("write");
+            // The common case copies straight from the kernel's buffer.
+            match fs.write_now(fh.0, offset, data, how) {
+                Ok(Some(written)) => {
+                    reply.written(written);
+                    drop(timer);
+                    return self.busy_poll.wait_for_call();
+                }
+                Err(error) => return reply.error(log_errno("write", error)),
+                Ok(None) => _ = timer.map(|timer| timer.stop_and_discard()),
+            }
+        }
+        let is_cached = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let (data, wait_limit) = (data.to_vec(), self.io_wait_limit(&fs, req, Kind::Ordinary));
+        let is_in_group = group_check(req);
+        let work = async move {
+            if clears_privileges {
+                let keeps_setid = || !write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
+                fs.disarm_as(ino.0, keeps_setid, is_in_group, &wait_limit).await?;
+            }
+            let mut written = fs.write_as(fh.0, offset, &data, how, &wait_limit).await?;
+            // The kernel treats a short write-back of its cached pages as complete, so write all of the data.
+            while is_cached && (written as usize) < data.len() {
+                let rest = &data[written as usize..];
+                written += fs.write_as(fh.0, offset + u64::from(written), rest, how, &wait_limit).await?;
+            }
+            Ok(written)
+        };
+        self.run_call("write", reply, work, |reply, result| match result {
+            Ok(written) => reply.written(written),
+            Err(errno) => reply.error(errno),
+        });
+    }
+
+    pub(super) fn on_fallocate(
+        &self,
+        req: &Request,
+        (ino, fh): (INodeNo, FileHandle),
+        offset: u64,
+        length: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
+        if fh == HELPER_HANDLE {
+            return reply.ok();
+        }
+        let fs = routed!(reply, self.router.writable(ino.0));
+        let Some(what) = fallocate_mode(mode) else { return reply.error(Errno::EOPNOTSUPP) };
+        let (wait_limit, keeps_setid) = (self.wait_limit(&fs, req, Kind::Ordinary), setid_check(req));
+        let is_in_group = group_check(req);
+        let work = async move {
+            fs.disarm_as(ino.0, keeps_setid, is_in_group, &wait_limit).await?;
+            fs.fallocate(fh.0, offset, length, what, &wait_limit).await
+        };
+        self.run_call("fallocate", reply, work, empty_reply);
+    }
+
+    /// The kernel sends only `SEEK_DATA` and `SEEK_HOLE`.
+    pub(super) fn on_lseek(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: i64,
+        whence: i32,
+        reply: ReplyLseek,
+    ) {
+        let what = match whence {
+            libc::SEEK_DATA => Seek::Data,
+            libc::SEEK_HOLE => Seek::Hole,
+            _ => return reply.error(Errno::EINVAL),
+        };
+        let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
+        if is_past(ino.0) {
+            return self.lseek_past(req, (ino.0, fh.0), offset, what, reply);
+        }
+        let fs = routed!(reply, self.router.readable(ino.0));
+        let wait_limit = self.wait_limit(&fs, req, Kind::Ordinary);
+        let work = async move { fs.seek(fh.0, offset, what, &wait_limit).await };
+        self.run_call("lseek", reply, work, seek_reply);
+    }
+
+    pub(super) fn on_copy_file_range(
+        &self,
+        req: &Request,
+        (ino_in, fh_in, offset_in): (INodeNo, FileHandle, u64),
+        (ino_out, fh_out, offset_out): (INodeNo, FileHandle, u64),
+        len: u64,
+        reply: ReplyWrite,
+    ) {
+        let fs = routed!(reply, self.router.writable_from(ino_in.0, ino_out.0));
+        // The reply's byte count has 32 bits.
+        let len = len.min(u64::from(u32::MAX));
+        let (wait_limit, keeps_setid) = (self.wait_limit(&fs, req, Kind::Ordinary), setid_check(req));
+        let is_in_group = group_check(req);
+        let work = async move {
+            fs.disarm_as(ino_out.0, keeps_setid, is_in_group, &wait_limit).await?;
+            fs.copy_range((fh_in.0, offset_in), (fh_out.0, offset_out), len, &wait_limit).await
+        };
+        self.run_call("copy_file_range", reply, work, copy_reply);
+    }
+}
