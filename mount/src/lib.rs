@@ -9,6 +9,22 @@
 //! The package is `kfs-mount`. Its default feature `jemalloc` sets the global allocator and replaces `malloc`. To keep
 //! your own, set `default-features = false` on every kfs package that you depend on. The features `kerberos` and
 //! `oidc` add those Kafka logins.
+//!
+//! # Working on this crate
+//!
+//! The crate also holds the programs `kfs` and `kfs-mount`. It connects the command line and the kernel to the inner
+//! crates, which implement the filesystem, the protocol client and the commands. Its invariants:
+//!
+//! * The library never prompts, and does not depend on the command line's modules.
+//! * A FUSE callback never blocks on the server, and each call gets exactly one reply.
+//! * A mount forks before it starts a thread or a Kafka client.
+//! * A mount that stops sends its pending changes, or reports those that it could not send.
+//!
+//! Read these files first:
+//!
+//! 1. `library.rs`: the calls of [`Kfs`].
+//! 2. `program.rs`: how a mount starts.
+//! 3. `fuse.rs`: how a kernel call reaches the filesystem.
 
 #[doc(hidden)]
 pub mod cli;
