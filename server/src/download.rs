@@ -100,7 +100,7 @@ pub(crate) struct Downloads {
     /// Where other servers' pulls of a snapshot go, whether or not this server answers.
     pub pulls: mpsc::Sender<Frame>,
     /// Whether this server is the one that answers.
-    pub speaks: watch::Receiver<bool>,
+    pub is_active: watch::Receiver<bool>,
 }
 
 /// One read frame's common part.
@@ -166,7 +166,7 @@ pub(crate) async fn serve(downloads: Downloads) {
         epoch,
         mut asks,
         pulls,
-        mut speaks,
+        mut is_active,
         server,
         balancer,
         tuning,
@@ -192,12 +192,12 @@ pub(crate) async fn serve(downloads: Downloads) {
     loop {
         let records = tokio::select! {
             biased;
-            changed = speaks.changed() => {
+            changed = is_active.changed() => {
                 // The loop has ended, and with it the server.
                 if changed.is_err() {
                     return;
                 }
-                if !*speaks.borrow_and_update() {
+                if !*is_active.borrow_and_update() {
                     continue;
                 }
                 seen.take(Instant::now()).collect()
@@ -215,7 +215,7 @@ pub(crate) async fn serve(downloads: Downloads) {
                 if filter.is_stale(&record, monotonic_ms()) {
                     continue;
                 }
-                if !*speaks.borrow() {
+                if !*is_active.borrow() {
                     seen.keep(record, Instant::now());
                     continue;
                 }

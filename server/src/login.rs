@@ -94,7 +94,7 @@ pub(crate) struct Logins {
     pub asks: Live,
     pub clock: Clock,
     /// Whether this server is the one that answers.
-    pub speaks: watch::Receiver<bool>,
+    pub is_active: watch::Receiver<bool>,
 }
 
 struct Service {
@@ -115,7 +115,7 @@ struct Service {
 
 /// Answers logins until the server's runtime ends.
 pub(crate) async fn serve(logins: Logins) {
-    let Logins { log, cluster, own, asker, router, health, attempts, epoch, mut asks, clock, speaks } = logins;
+    let Logins { log, cluster, own, asker, router, health, attempts, epoch, mut asks, clock, is_active } = logins;
     let proven = Mutex::new(LruCache::new(PROVEN_MAX));
     let audit = Audit::default();
     let service = Arc::new(Service { log, cluster, own, asker, router, health, attempts, epoch, clock, proven, audit });
@@ -129,7 +129,7 @@ pub(crate) async fn serve(logins: Logins) {
         let Ok(frame) = Frame::parse(record.value) else { continue };
         // Answers stand in the same topic. What another server may have left unanswered
         // is asked again within a second.
-        if frame.header().kind != Kind::Login || !*speaks.borrow() {
+        if frame.header().kind != Kind::Login || !*is_active.borrow() {
             continue;
         }
         let Ok(turn) = at_once.clone().acquire_owned().await else { return };

@@ -3,7 +3,7 @@
 //! are applied; out come heartbeats to send and the role to play.
 //!
 //! * The one that answers keeps it. When no heartbeat that claims to answer has been
-//!   heard for [`Rules::silence_ms`], the live server with the lowest id claims it, and
+//!   heard for [`ReplicaTiming::silence_ms`], the live server with the lowest id claims it, and
 //!   answers once its claim has come back in the log. Of two that claim the higher
 //!   yields. Two at once say the same at the same positions, so it does no harm.
 //! * One that applies nothing (a disk that hangs, a consumer that gives nothing) answers nothing, whatever it claims, and
@@ -12,15 +12,15 @@
 //!   goes for one that is as far behind, since it was cut off, however fast it comes on: until it has, it answers what is long over.
 //!   One partition is enough for that: its leader may be a broker that only this server cannot reach. Who hears that it is
 //!   so far behind yields, whatever its id: its tickets would be out of date, and its sessions too.
-//! * What a quiet server would have said waits in [`unsaid`], to be said at a takeover;
+//! * What a quiet server would have said waits in [`reply_buffer`], to be said at a takeover;
 //!   [`hashes`] finds servers that differ; [`upkeep`] is what only the answering one does.
 //! * A server that was paused has not *observed* the silence: time counts only as far
 //!   as it was looked at when it should have been.
 
 pub mod hashes;
 pub(crate) mod lag;
+pub mod reply_buffer;
 mod resignation;
-pub mod unsaid;
 pub mod upkeep;
 
 #[cfg(test)]
@@ -33,11 +33,22 @@ use proto::{IncarnationId, ServerId};
 use resignation::Resignation;
 use std::collections::{BTreeMap, VecDeque};
 
+#[doc(hidden)]
+pub use AppliedHeartbeat as Heard;
+#[doc(hidden)]
+pub use PollResult as Look;
+#[doc(hidden)]
+pub use ReplicaTiming as Rules;
+#[doc(hidden)]
+pub use RoleChange as Turn;
+#[doc(hidden)]
+pub use reply_buffer as unsaid;
+
 /// How much later than planned a look may come and still count whole.
-const LATE_MS: u64 = 500;
+const MAX_POLL_DELAY_MS: u64 = 500;
 
 /// For how long something done or learned makes heartbeats frequent.
-const ACTIVE_MS: u64 = 5_000;
+const BUSY_PERIOD_MS: u64 = 5_000;
 
 /// A server has stalled whose heartbeats show no progress for this long: more than a checkpoint may hold up applying on a busy
 /// disk, or a consumer take to go on after an outage.
@@ -47,14 +58,14 @@ const STALLED_MS: u64 = 10_000;
 pub type Offsets = [Option<u64>; REQUEST_PARTITIONS as usize];
 
 /// Whether somebody has not come as far as that in some partition.
-fn lacks(applied: &Offsets, of: &Offsets) -> bool {
+fn trails(applied: &Offsets, of: &Offsets) -> bool {
     let compared = if planted(Bug::LagInPartitionZeroOnly) { 1 } else { applied.len() };
     applied.iter().zip(of).take(compared).any(|(applied, of)| applied.is_some() && applied < of)
 }
 
 /// Failover timing: a timeout spans several heartbeats, so one late heartbeat causes no failover. Only tests change it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rules {
+pub struct ReplicaTiming {
     /// Between heartbeats while there are sessions, or something is happening.
     pub heartbeat_ms: u64,
     /// Between heartbeats otherwise.
@@ -72,9 +83,9 @@ pub struct Rules {
     pub watch_before_ms: u64,
 }
 
-impl Default for Rules {
-    fn default() -> Rules {
-        Rules {
+impl Default for ReplicaTiming {
+    fn default() -> ReplicaTiming {
+        ReplicaTiming {
             heartbeat_ms: 500,
             idle_heartbeat_ms: 10_000,
             silence_ms: 2_000,
@@ -99,7 +110,7 @@ pub enum Role {
 
 /// What has changed by something heard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Turn {
+pub enum RoleChange {
     /// From here on this server answers; what is unsaid is said first.
     Begin,
     /// Another server answers.
@@ -108,8 +119,8 @@ pub enum Turn {
 
 /// What to do now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Look {
-    /// Send a heartbeat, which claims or not, and tell [`Replica::sent`] of it.
+pub struct PollResult {
+    /// Send a heartbeat, which claims or not, and tell [`Replica::heartbeat_sent_at`] of it.
     pub heartbeat: Option<bool>,
     /// Look again at this time at the latest.
     pub next_ms: u64,
@@ -117,20 +128,20 @@ pub struct Look {
 
 /// Another server, as far as it has been heard. Times are observed ones.
 #[derive(Clone, Copy, Debug)]
-struct Other {
-    incarnation: IncarnationId,
-    heard: u64,
-    answers: bool,
+struct PeerState {
+    run_id: IncarnationId,
+    last_heartbeat_at: u64,
+    claims_active: bool,
     /// How far it has come in the partition of the heartbeats, and when it was first heard to be there.
     applied: Option<u64>,
-    moved: u64,
+    progressed_at: u64,
     /// When it was first heard to be where this server has not come yet, and where that is.
     ahead: Option<(u64, Offsets)>,
 }
 
 /// A heartbeat that has been applied.
 #[derive(Clone, Copy, Debug)]
-pub struct Heard {
+pub struct AppliedHeartbeat {
     pub server: ServerId,
     pub incarnation: IncarnationId,
     pub number: u64,
@@ -144,24 +155,24 @@ pub struct Heard {
 /// One server's view of who answers. It begins once the server is open everywhere.
 pub struct Replica {
     me: ServerId,
-    incarnation: IncarnationId,
-    rules: Rules,
+    run_id: IncarnationId,
+    rules: ReplicaTiming,
     role: Role,
-    others: BTreeMap<ServerId, Other>,
-    /// When heartbeats were applied, and how far this server had come then: one of each [`LATE_MS`], up to the first before
+    others: BTreeMap<ServerId, PeerState>,
+    /// When heartbeats were applied, and how far this server had come then: one of each [`MAX_POLL_DELAY_MS`], up to the first before
     /// [`STALLED_MS`].
-    stood: VecDeque<(u64, Offsets)>,
+    offset_history: VecDeque<(u64, Offsets)>,
     /// How much time has been observed, and the clock's and the planned next look.
     observed: u64,
-    looked_ms: u64,
-    planned_ms: u64,
+    polled_ms: u64,
+    next_poll_ms: u64,
     /// When frequent heartbeats began to be due, if they are.
     busy_since: Option<u64>,
-    active_until: u64,
-    sent: Option<u64>,
-    urgent: bool,
+    busy_until: u64,
+    heartbeat_sent_at: Option<u64>,
+    is_heartbeat_due: bool,
     /// Somebody is known to answer.
-    settled: bool,
+    is_active_known: bool,
     resignation: Resignation,
 }
 
@@ -169,35 +180,35 @@ impl Replica {
     /// `known` are the registered servers as of the state.
     pub fn new(
         me: ServerId,
-        incarnation: IncarnationId,
-        rules: Rules,
+        run_id: IncarnationId,
+        rules: ReplicaTiming,
         known: &BTreeMap<ServerId, Registered>,
         now_ms: u64,
     ) -> Replica {
-        let other = |known: &Registered| Other {
-            incarnation: known.incarnation,
-            heard: 0,
-            answers: known.answers,
+        let other = |known: &Registered| PeerState {
+            run_id: known.incarnation,
+            last_heartbeat_at: 0,
+            claims_active: known.answers,
             applied: known.applied()[0],
-            moved: 0,
+            progressed_at: 0,
             ahead: None,
         };
         Replica {
             me,
-            incarnation,
+            run_id,
             rules,
             role: Role::Quiet,
             others: known.iter().filter(|(id, _)| **id != me).map(|(id, known)| (*id, other(known))).collect(),
-            stood: VecDeque::new(),
+            offset_history: VecDeque::new(),
             observed: 0,
-            looked_ms: now_ms,
-            planned_ms: now_ms,
+            polled_ms: now_ms,
+            next_poll_ms: now_ms,
             busy_since: Some(0),
             // Whoever hears this one's first heartbeat says at once that it answers.
-            active_until: ACTIVE_MS,
-            sent: None,
-            urgent: false,
-            settled: false,
+            busy_until: BUSY_PERIOD_MS,
+            heartbeat_sent_at: None,
+            is_heartbeat_due: false,
+            is_active_known: false,
             resignation: Resignation::default(),
         }
     }
@@ -212,7 +223,7 @@ impl Replica {
 
     /// Whether it is known who answers: this server, or another that has been heard.
     pub fn is_settled(&self) -> bool {
-        self.settled
+        self.is_active_known
     }
 
     /// Whether another server would answer if this one ended: it keeps quiet, and has been heard lately.
@@ -222,19 +233,22 @@ impl Replica {
 
     pub(crate) fn can_be_replaced_by(&self, is_suitable: impl Fn(&ServerId) -> bool) -> bool {
         // What the state knew at the start counts as heard at 0, and may be long dead.
-        let is_near = |other: &Other| other.heard > 0 && self.observed - other.heard < self.rules.idle_silence_ms;
-        self.is_answering() && self.others.iter().any(|(id, other)| !other.answers && is_near(other) && is_suitable(id))
+        let is_alive = |other: &PeerState| {
+            other.last_heartbeat_at > 0 && self.observed - other.last_heartbeat_at < self.rules.idle_silence_ms
+        };
+        self.is_answering()
+            && self.others.iter().any(|(id, other)| !other.claims_active && is_alive(other) && is_suitable(id))
     }
 
     /// Whether the heartbeat that was just applied came from a standby that keeps up with the log.
     pub(crate) fn is_current_standby(&self, server: ServerId) -> bool {
-        self.others.get(&server).is_some_and(|other| !other.answers && other.heard == self.observed)
+        self.others.get(&server).is_some_and(|other| !other.claims_active && other.last_heartbeat_at == self.observed)
     }
 
     /// Gives up the active role. The next heartbeat is due at once.
     pub(crate) fn resign(&mut self) {
         self.role = Role::Quiet;
-        self.urgent = true;
+        self.is_heartbeat_due = true;
         self.resignation = Resignation::at(self.observed);
     }
 
@@ -245,59 +259,69 @@ impl Replica {
 
     /// The other server that claims to answer, as far as is known.
     pub fn answering_other(&self) -> Option<ServerId> {
-        let claims = self.others.iter().filter(|(_, other)| other.answers);
-        claims.max_by_key(|(id, other)| (other.heard, std::cmp::Reverse(**id))).map(|(id, _)| *id)
+        let claims = self.others.iter().filter(|(_, other)| other.claims_active);
+        claims.max_by_key(|(id, other)| (other.last_heartbeat_at, std::cmp::Reverse(**id))).map(|(id, _)| *id)
     }
 
     /// Somebody asks for something, so it matters that somebody answers.
     pub fn active(&mut self, now_ms: u64) {
         self.observe(now_ms);
-        self.active_until = self.observed + ACTIVE_MS;
+        self.busy_until = self.observed + BUSY_PERIOD_MS;
     }
 
     /// A heartbeat has been applied, this server's own ones too.
-    pub fn heard(&mut self, now_ms: u64, heard: Heard) -> Option<Turn> {
-        let Heard { server, incarnation, number, answers, there, here } = heard;
+    pub fn heard(&mut self, now_ms: u64, heard: AppliedHeartbeat) -> Option<RoleChange> {
+        let AppliedHeartbeat { server, incarnation, number, answers, there, here } = heard;
         self.observe(now_ms);
         let (applied, is_behind) = (there[0], self.is_behind(&there, here));
         if server == self.me {
-            if incarnation == self.incarnation
+            if incarnation == self.run_id
                 && answers
                 && let Role::Claiming { since_number: Some(since) } = self.role
                 && number >= since
             {
                 self.role = Role::Answering;
-                self.settled = true;
-                return Some(Turn::Begin);
+                self.is_active_known = true;
+                return Some(RoleChange::Begin);
             }
             return None;
         }
 
-        let before = self.others.get(&server).filter(|before| before.incarnation == incarnation).copied();
-        let stands_since = before.filter(|before| before.applied == applied).map(|before| before.moved);
-        if is_behind || stands_since.is_some_and(|since| self.observed >= since + STALLED_MS) {
+        let before = self.others.get(&server).filter(|before| before.run_id == incarnation).copied();
+        let stalled_since = before.filter(|before| before.applied == applied).map(|before| before.progressed_at);
+        if is_behind || stalled_since.is_some_and(|since| self.observed >= since + STALLED_MS) {
             return None;
         }
-        let moved = stands_since.unwrap_or(self.observed);
-        let not_reached = |ahead: &(u64, Offsets)| lacks(&here, &ahead.1);
+        let progressed_at = stalled_since.unwrap_or(self.observed);
+        let not_reached = |ahead: &(u64, Offsets)| trails(&here, &ahead.1);
         let ahead = before.and_then(|before| before.ahead).filter(not_reached);
         let ahead = ahead.or(Some((self.observed, there)).filter(not_reached));
         let lags = ahead.is_some_and(|(since, _)| self.observed >= since + STALLED_MS);
-        self.others.insert(server, Other { incarnation, heard: self.observed, answers, applied, moved, ahead });
+        self.others.insert(
+            server,
+            PeerState {
+                run_id: incarnation,
+                last_heartbeat_at: self.observed,
+                claims_active: answers,
+                applied,
+                progressed_at,
+                ahead,
+            },
+        );
         if before.is_none() {
             // A start of a server: it wants to know who answers.
-            self.active_until = self.observed + ACTIVE_MS;
+            self.busy_until = self.observed + BUSY_PERIOD_MS;
         }
         if !answers {
             return None;
         }
-        self.settled = true;
+        self.is_active_known = true;
         match self.role {
             Role::Quiet => None,
-            _ if stands_since.is_some() => None,
+            _ if stalled_since.is_some() => None,
             Role::Claiming { .. } | Role::Answering if server > self.me && !lags || planted(Bug::NeverYields) => {
                 // It yields as soon as it hears this.
-                self.urgent = true;
+                self.is_heartbeat_due = true;
                 None
             }
             Role::Claiming { .. } => {
@@ -306,7 +330,7 @@ impl Replica {
             }
             Role::Answering => {
                 self.role = Role::Quiet;
-                Some(Turn::End { to: server })
+                Some(RoleChange::End { to: server })
             }
         }
     }
@@ -314,12 +338,12 @@ impl Replica {
     /// Whether somebody who says that now has somewhere not come as far as this server had long ago.
     fn is_behind(&mut self, there: &Offsets, here: Offsets) -> bool {
         let is_old = |(at, _): &(u64, Offsets)| self.observed >= at + STALLED_MS;
-        while self.stood.get(1).is_some_and(is_old) {
-            self.stood.pop_front();
+        while self.offset_history.get(1).is_some_and(is_old) {
+            self.offset_history.pop_front();
         }
-        let is_behind = self.stood.front().is_some_and(|first| is_old(first) && lacks(there, &first.1));
-        if self.stood.back().is_none_or(|(at, _)| self.observed >= at + LATE_MS) {
-            self.stood.push_back((self.observed, here));
+        let is_behind = self.offset_history.front().is_some_and(|first| is_old(first) && trails(there, &first.1));
+        if self.offset_history.back().is_none_or(|(at, _)| self.observed >= at + MAX_POLL_DELAY_MS) {
+            self.offset_history.push_back((self.observed, here));
         }
         is_behind
     }
@@ -331,54 +355,56 @@ impl Replica {
 
     /// What is due. `busy` says that there are sessions, or anything else that time
     /// in the log matters to.
-    pub fn look(&mut self, now_ms: u64, busy: bool) -> Look {
+    pub fn look(&mut self, now_ms: u64, busy: bool) -> PollResult {
         self.observe(now_ms);
-        let busy = busy || self.observed < self.active_until;
+        let busy = busy || self.observed < self.busy_until;
         self.busy_since = if busy { self.busy_since.or(Some(self.observed)) } else { None };
 
-        let is_vacant = self.role == Role::Quiet && self.observed >= self.silent_at() && self.is_lowest();
+        let is_vacant = self.role == Role::Quiet && self.observed >= self.failover_at() && self.has_lowest_live_id();
         if self.resignation.allows_claim(self.observed, is_vacant) {
             self.role = Role::Claiming { since_number: None };
-            self.urgent = true;
+            self.is_heartbeat_due = true;
         }
         let every = if busy { self.rules.heartbeat_ms } else { self.rules.idle_heartbeat_ms };
-        let due = self.sent.map_or(self.observed, |sent| sent + every);
-        let heartbeat = (self.urgent || due <= self.observed).then_some(self.role != Role::Quiet);
+        let due = self.heartbeat_sent_at.map_or(self.observed, |heartbeat_sent_at| heartbeat_sent_at + every);
+        let heartbeat = (self.is_heartbeat_due || due <= self.observed).then_some(self.role != Role::Quiet);
 
         let mut next = if heartbeat.is_some() { self.observed + every } else { due };
-        if self.observed < self.active_until {
+        if self.observed < self.busy_until {
             // It may be idle from then on.
-            next = next.min(self.active_until + 1);
+            next = next.min(self.busy_until + 1);
         }
         if self.role == Role::Quiet {
             // One that waits for a lower server looks again soon.
-            let silent = self.silent_at();
-            next = next.min(if silent > self.observed { silent } else { self.observed + LATE_MS });
+            let failover_at = self.failover_at();
+            next = next.min(if failover_at > self.observed { failover_at } else { self.observed + MAX_POLL_DELAY_MS });
         }
-        self.planned_ms = now_ms + (next - self.observed);
-        Look { heartbeat, next_ms: self.planned_ms }
+        self.next_poll_ms = now_ms + (next - self.observed);
+        PollResult { heartbeat, next_ms: self.next_poll_ms }
     }
 
     /// The heartbeat that was due has left, with this number.
     pub fn sent(&mut self, number: u64) {
-        self.sent = Some(self.observed);
-        self.urgent = false;
+        self.heartbeat_sent_at = Some(self.observed);
+        self.is_heartbeat_due = false;
         if let Role::Claiming { since_number: since @ None } = &mut self.role {
             *since = Some(number);
         }
     }
 
     fn observe(&mut self, now_ms: u64) {
-        let passed = now_ms.saturating_sub(self.looked_ms);
-        let planned = self.planned_ms.saturating_sub(self.looked_ms);
-        self.observed += passed.min(planned + LATE_MS);
-        self.looked_ms = self.looked_ms.max(now_ms);
+        let passed = now_ms.saturating_sub(self.polled_ms);
+        let planned = self.next_poll_ms.saturating_sub(self.polled_ms);
+        self.observed += passed.min(planned + MAX_POLL_DELAY_MS);
+        self.polled_ms = self.polled_ms.max(now_ms);
     }
 
     /// When the silence about who answers has lasted long enough; at once where
     /// nobody is known to claim it.
-    fn silent_at(&self) -> u64 {
-        let Some(claimed) = self.others.values().filter(|other| other.answers).map(|other| other.heard).max() else {
+    fn failover_at(&self) -> u64 {
+        let Some(claimed) =
+            self.others.values().filter(|other| other.claims_active).map(|other| other.last_heartbeat_at).max()
+        else {
             return 0;
         };
         if planted(Bug::NeverTakesOver) {
@@ -389,13 +415,13 @@ impl Replica {
     }
 
     /// Whether no server with a lower id has been heard lately.
-    fn is_lowest(&self) -> bool {
-        let patience = match self.busy_since {
+    fn has_lowest_live_id(&self) -> bool {
+        let timeout_ms = match self.busy_since {
             Some(since) if self.observed - since >= self.rules.silence_ms => self.rules.silence_ms,
-            _ if self.others.values().any(|other| other.answers) => self.rules.idle_silence_ms,
+            _ if self.others.values().any(|other| other.claims_active) => self.rules.idle_silence_ms,
             // Nobody has ever answered, or the one that did has said that it ends.
             _ => self.rules.silence_ms,
         };
-        !self.others.range(..self.me).any(|(_, other)| self.observed < other.heard + patience)
+        !self.others.range(..self.me).any(|(_, other)| self.observed < other.last_heartbeat_at + timeout_ms)
     }
 }

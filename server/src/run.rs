@@ -36,13 +36,13 @@ use crate::keeper::{self, Keeper};
 use crate::live::Live;
 use crate::login;
 use crate::packs::Packs;
-use crate::replica::Rules;
+use crate::replica::ReplicaTiming;
 use crate::routing::Router;
 use crate::s3::Bucket;
 use crate::snapshot::give;
 use crate::store::Written;
 use answers::Answers;
-use apply::{Answering, Apply, Opening};
+use apply::{Apply, Failover, Opening};
 use checkpoints::Checkpoints;
 use kfs_machine::MACHINE_VERSION;
 use kfs_machine::effect::Peer;
@@ -84,7 +84,7 @@ pub struct ServerConfig {
     /// The newest version of the machine to run and to offer, at most what this program knows.
     pub supports: u32,
     /// How several servers agree on which one answers.
-    pub rules: Rules,
+    pub rules: ReplicaTiming,
     /// What rows and content stand on.
     pub disk: Disk,
     /// Replaces the data directory's bucket.
@@ -104,7 +104,7 @@ impl ServerConfig {
             cache_bytes: 512 << 20,
             clock: Clock::default(),
             supports: MACHINE_VERSION,
-            rules: Rules::default(),
+            rules: ReplicaTiming::default(),
             disk: Disk::default(),
             #[cfg(test)]
             bucket: None,
@@ -368,7 +368,7 @@ impl Parts {
         let (halt, halted) = watch::channel(Halt::No);
         let (control, controlled) = mpsc::channel(CONTROL_QUEUE);
         let (epoch, epoch_known) = oneshot::channel();
-        let (speaking, speaks) = watch::channel(false);
+        let (active_sender, is_active) = watch::channel(false);
         let own = Arc::new(OwnRecords::new(log.clone(), cluster.clone(), IncarnationId::random()));
         let (checkpoints, checkpoints_wanted) = mpsc::unbounded_channel();
         let uploads_lost = plan.uploads.partitions.clone();
@@ -389,7 +389,7 @@ impl Parts {
             begins_epoch: plan.new_epoch,
             uploads_changed: plan.uploads,
             clock: config.clock.clone(),
-            speaks,
+            is_active,
             runtime,
         };
         let written = Checkpoints {
@@ -425,7 +425,7 @@ impl Parts {
                 volatile: config.volatile,
                 epoch: Some(epoch),
             },
-            answering: Answering::new(server, config.rules, speaking, health, balancer),
+            failover: Failover::new(server, config.rules, active_sender, health, balancer),
             inline: config.disk.is_inline(),
             state: apply::State::default(),
         };
@@ -490,7 +490,7 @@ struct Services {
     uploads_changed: ingest::Changed,
     clock: Clock,
     /// Whether this server is the one that answers.
-    speaks: watch::Receiver<bool>,
+    is_active: watch::Receiver<bool>,
     runtime: tokio::runtime::Handle,
 }
 
@@ -556,7 +556,7 @@ impl Services {
             asks: reads,
             health: self.health.clone(),
             pulls,
-            speaks: self.speaks.clone(),
+            is_active: self.is_active.clone(),
         });
         task::spawn_on(&self.runtime, downloads);
         let logins = login::serve(login::Logins {
@@ -569,7 +569,7 @@ impl Services {
             epoch,
             asks: auth,
             health: self.health.clone(),
-            speaks: self.speaks.clone(),
+            is_active: self.is_active.clone(),
             clock: self.clock.clone(),
         });
         task::spawn_on(&self.runtime, logins);

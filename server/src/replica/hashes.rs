@@ -4,15 +4,18 @@
 use proto::message::Progress;
 use std::collections::{BTreeMap, VecDeque};
 
+#[doc(hidden)]
+pub use HashMismatch as Differs;
+
 /// Hashes kept for each partition: those of the last 65,536 records.
-const KEPT: usize = 1024;
+const MAX_RECENT_HASHES: usize = 1024;
 
 /// Hashes told of that this server has not reached yet, for each partition.
-const AHEAD: usize = 1024;
+const MAX_PENDING_HASHES: usize = 1024;
 
 /// Two states of one partition that should be the same.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Differs {
+pub struct HashMismatch {
     pub partition: u32,
     /// After everything before this offset.
     pub at: u64,
@@ -30,7 +33,7 @@ struct Partition {
     /// The state as of now.
     applied: (u64, [u8; 32]),
     /// At multiples of [`Progress::HASH_EVERY`], rising.
-    reached: VecDeque<(u64, [u8; 32])>,
+    recent: VecDeque<(u64, [u8; 32])>,
     /// What the answering server has told of, beyond `applied`.
     ahead: BTreeMap<u64, [u8; 32]>,
     agreed: u64,
@@ -40,14 +43,14 @@ struct Partition {
 
 impl Hashes {
     /// Everything before `next` has been applied and has given this hash.
-    pub fn applied(&mut self, partition: u32, next: u64, hash: [u8; 32]) -> Result<(), Differs> {
+    pub fn applied(&mut self, partition: u32, next: u64, hash: [u8; 32]) -> Result<(), HashMismatch> {
         let of = self.partitions.entry(partition).or_default();
         of.applied = (next, hash);
         if next.is_multiple_of(Progress::HASH_EVERY) {
-            if of.reached.len() == KEPT {
-                of.reached.pop_front();
+            if of.recent.len() == MAX_RECENT_HASHES {
+                of.recent.pop_front();
             }
-            of.reached.push_back((next, hash));
+            of.recent.push_back((next, hash));
         }
         while let Some(first) = of.ahead.first_entry()
             && *first.key() <= next
@@ -61,14 +64,14 @@ impl Hashes {
     }
 
     /// The answering server has told of its hash at `at`.
-    pub fn told(&mut self, partition: u32, at: u64, there: [u8; 32]) -> Result<(), Differs> {
+    pub fn told(&mut self, partition: u32, at: u64, there: [u8; 32]) -> Result<(), HashMismatch> {
         let of = self.partitions.entry(partition).or_default();
         if at == 0 {
             return Ok(());
         }
         if at > of.applied.0 {
             of.ahead.insert(at, there);
-            if of.ahead.len() > AHEAD {
+            if of.ahead.len() > MAX_PENDING_HASHES {
                 of.ahead.pop_first();
             }
             return Ok(());
@@ -76,7 +79,7 @@ impl Hashes {
         let here = if at == of.applied.0 {
             Some(of.applied.1)
         } else {
-            of.reached.binary_search_by_key(&at, |(at, _)| *at).ok().map(|found| of.reached[found].1)
+            of.recent.binary_search_by_key(&at, |(at, _)| *at).ok().map(|found| of.recent[found].1)
         };
         here.map_or(Ok(()), |here| of.compare(partition, at, here, there))
     }
@@ -85,8 +88,8 @@ impl Hashes {
     /// (0, zeros) if there is none yet.
     pub fn report(&mut self, partition: u32) -> (u64, [u8; 32]) {
         let of = self.partitions.entry(partition).or_default();
-        let still = of.reported.replace(of.applied.0) == Some(of.applied.0);
-        if still { of.applied } else { of.reached.back().copied().unwrap_or_default() }
+        let is_idle = of.reported.replace(of.applied.0) == Some(of.applied.0);
+        if is_idle { of.applied } else { of.recent.back().copied().unwrap_or_default() }
     }
 
     /// Up to where this server's state was the same as the answering one's; 0 if never compared.
@@ -96,9 +99,9 @@ impl Hashes {
 }
 
 impl Partition {
-    fn compare(&mut self, partition: u32, at: u64, here: [u8; 32], there: [u8; 32]) -> Result<(), Differs> {
+    fn compare(&mut self, partition: u32, at: u64, here: [u8; 32], there: [u8; 32]) -> Result<(), HashMismatch> {
         if here != there {
-            return Err(Differs { partition, at, here, there });
+            return Err(HashMismatch { partition, at, here, there });
         }
         self.agreed = self.agreed.max(at);
         Ok(())
@@ -144,8 +147,8 @@ mod tests {
     #[test]
     fn a_difference_is_told_of() {
         let mut hashes = at(130);
-        let differs = hashes.told(3, 128, [9; 32]).expect_err("another state");
-        assert_eq!((differs.at, differs.here, differs.there), (128, hash(128), [9; 32]));
+        let mismatch = hashes.told(3, 128, [9; 32]).expect_err("another state");
+        assert_eq!((mismatch.at, mismatch.here, mismatch.there), (128, hash(128), [9; 32]));
         hashes.told(3, 192, [9; 32]).expect("not reached yet");
         for next in 131..192 {
             hashes.applied(3, next, hash(next)).expect("nothing told of it");

@@ -9,7 +9,7 @@ const MAX_STEP_MS: u64 = 10_000;
 pub(crate) struct Lag {
     targets: Vec<u64>,
     waited_ms: u64,
-    looked_ms: u64,
+    updated_ms: u64,
     is_lagging: bool,
 }
 
@@ -19,8 +19,8 @@ impl Lag {
     }
 
     /// Each pair has this server's position in one stream, and the furthest position that is known there.
-    pub fn look(&mut self, now_ms: u64, streams: &[(u64, u64)]) {
-        self.waited_ms += now_ms.saturating_sub(std::mem::replace(&mut self.looked_ms, now_ms)).min(MAX_STEP_MS);
+    pub fn update(&mut self, now_ms: u64, streams: &[(u64, u64)]) {
+        self.waited_ms += now_ms.saturating_sub(std::mem::replace(&mut self.updated_ms, now_ms)).min(MAX_STEP_MS);
         let is_slow = self.waited_ms >= LAG_MS;
         if streams.iter().zip(&self.targets).any(|((here, furthest), target)| here < target.min(furthest)) {
             self.is_lagging |= is_slow;
@@ -40,10 +40,10 @@ mod tests {
         for (distance, expected) in [(5, false), (40, true)] {
             let mut lag = Lag::default();
             for second in 0..200 {
-                lag.look(second * 1000, &[(7, 7), (second, second + distance)]);
+                lag.update(second * 1000, &[(7, 7), (second, second + distance)]);
                 assert_eq!(lag.is_lagging(), expected && second >= 30, "{distance} at {second}");
             }
-            (200..202).for_each(|second| lag.look(second * 1000, &[(7, 7), (500, 501 - second % 2)]));
+            (200..202).for_each(|second| lag.update(second * 1000, &[(7, 7), (500, 501 - second % 2)]));
             assert!(!lag.is_lagging());
         }
     }
@@ -51,7 +51,7 @@ mod tests {
     #[test]
     fn an_outage_is_no_lag() {
         let mut lag = Lag::default();
-        [0, 600_000].into_iter().for_each(|ms| lag.look(ms, &[(1, 2)]));
+        [0, 600_000].into_iter().for_each(|ms| lag.update(ms, &[(1, 2)]));
         assert!(!lag.is_lagging());
     }
 }

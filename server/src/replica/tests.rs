@@ -2,7 +2,7 @@
 //! lost, servers read late, pause, crash and come back. Checked is how long nobody
 //! answers, that everything is said by somebody, and that in the end exactly one answers.
 
-use super::unsaid::Unsaid;
+use super::reply_buffer::ReplyBuffer;
 use super::*;
 use proptest::prelude::*;
 use proto::message::Progress;
@@ -18,13 +18,13 @@ enum Record {
 
 /// How bad the world is.
 #[derive(Clone, Copy, Debug)]
-struct Trouble {
+struct Faults {
     /// An append takes up to this long, and a server reads up to this late.
     delay_ms: u64,
     /// Appends lost, of 100.
     lost: u64,
     /// Of 1000 steps, how many crash the answering server, crash any server, pause one, or let one apply nothing.
-    crash_answering: u64,
+    crash_active: u64,
     crash_any: u64,
     pause: u64,
     stall: u64,
@@ -34,45 +34,45 @@ struct Node {
     id: ServerId,
     incarnation: u8,
     /// `None` while it is down.
-    up: Option<Up>,
+    up: Option<RunningServer>,
     back_at_ms: u64,
     paused_until_ms: u64,
     /// It applies nothing until then, and does everything else.
     stalled_until_ms: u64,
     /// Records that it can apply in one step.
-    at_once: usize,
+    records_per_step: usize,
 }
 
-struct Up {
+struct RunningServer {
     replica: Replica,
-    unsaid: Unsaid<u64>,
+    reply_buffer: ReplyBuffer<u64>,
     known: BTreeMap<ServerId, Registered>,
     applied: usize,
-    said_to: u64,
-    said_at_heartbeat: Option<u64>,
+    replied_to: u64,
+    applied_at_heartbeat: Option<u64>,
     number: u64,
-    look_at_ms: u64,
+    poll_at_ms: u64,
     lag_ms: u64,
 }
 
 struct World {
     now_ms: u64,
     seed: u64,
-    trouble: Trouble,
+    faults: Faults,
     log: Vec<(u64, Record)>,
-    under_way: Vec<(u64, Record)>,
+    in_flight: Vec<(u64, Record)>,
     nodes: Vec<Node>,
     requests: u64,
-    said: BTreeSet<u64>,
-    looks: u64,
+    replied: BTreeSet<u64>,
+    polls: u64,
     busy: bool,
     /// Since when nobody that is up answers, and the longest such time.
-    nobody_since: Option<u64>,
-    longest_ms: u64,
+    vacant_since: Option<u64>,
+    longest_vacancy_ms: u64,
 }
 
 impl World {
-    fn new(servers: u8, seed: u64, trouble: Trouble) -> World {
+    fn new(servers: u8, seed: u64, faults: Faults) -> World {
         let node = |n: u8| Node {
             id: ServerId([n; 16]),
             incarnation: 0,
@@ -80,21 +80,21 @@ impl World {
             back_at_ms: u64::from(n) * 30,
             paused_until_ms: 0,
             stalled_until_ms: 0,
-            at_once: usize::MAX,
+            records_per_step: usize::MAX,
         };
         World {
             now_ms: 1_000_000,
             seed: seed | 1,
-            trouble,
+            faults,
             log: Vec::new(),
-            under_way: Vec::new(),
+            in_flight: Vec::new(),
             nodes: (1..=servers).map(node).collect(),
             requests: 0,
-            said: BTreeSet::new(),
-            looks: 0,
+            replied: BTreeSet::new(),
+            polls: 0,
             busy: true,
-            nobody_since: None,
-            longest_ms: 0,
+            vacant_since: None,
+            longest_vacancy_ms: 0,
         }
     }
 
@@ -104,14 +104,14 @@ impl World {
     }
 
     fn append(&mut self, record: Record) {
-        if self.random(100) < self.trouble.lost {
+        if self.random(100) < self.faults.lost {
             return;
         }
-        let at = self.now_ms + self.random(self.trouble.delay_ms + 1);
-        self.under_way.push((at, record));
+        let at = self.now_ms + self.random(self.faults.delay_ms + 1);
+        self.in_flight.push((at, record));
     }
 
-    fn answering(&self) -> Vec<usize> {
+    fn active(&self) -> Vec<usize> {
         let is = |node: &Node| node.up.as_ref().is_some_and(|up| up.replica.is_answering());
         (0..self.nodes.len()).filter(|n| is(&self.nodes[*n])).collect()
     }
@@ -127,20 +127,20 @@ impl World {
         let node = &mut self.nodes[n];
         node.incarnation += 1;
         let incarnation = IncarnationId([node.incarnation; 16]);
-        let (mut known, mut unsaid) = (BTreeMap::new(), Unsaid::default());
+        let (mut known, mut reply_buffer) = (BTreeMap::new(), ReplyBuffer::default());
         for (offset, (_, record)) in self.log.iter().enumerate() {
-            apply(&mut known, &mut unsaid, offset as u64, record, None);
+            apply(&mut known, &mut reply_buffer, offset as u64, record, None);
         }
-        let replica = Replica::new(node.id, incarnation, Rules::default(), &known, self.now_ms);
-        node.up = Some(Up {
+        let replica = Replica::new(node.id, incarnation, ReplicaTiming::default(), &known, self.now_ms);
+        node.up = Some(RunningServer {
             replica,
-            unsaid,
+            reply_buffer,
             known,
             applied: self.log.len(),
-            said_to: 0,
-            said_at_heartbeat: None,
+            replied_to: 0,
+            applied_at_heartbeat: None,
             number: 0,
-            look_at_ms: self.now_ms,
+            poll_at_ms: self.now_ms,
             lag_ms: 0,
         });
     }
@@ -151,12 +151,12 @@ impl World {
         if self.busy && self.random(3) == 0 {
             self.requests += 1;
             // A client's own retries see to it that it gets there.
-            let at = now_ms + self.random(self.trouble.delay_ms + 1);
-            self.under_way.push((at, Record::Request(self.requests)));
+            let at = now_ms + self.random(self.faults.delay_ms + 1);
+            self.in_flight.push((at, Record::Request(self.requests)));
         }
-        let Trouble { crash_answering, crash_any, pause, stall, .. } = self.trouble;
-        if self.random(1000) < crash_answering
-            && let Some(n) = self.answering().first().copied()
+        let Faults { crash_active, crash_any, pause, stall, .. } = self.faults;
+        if self.random(1000) < crash_active
+            && let Some(n) = self.active().first().copied()
         {
             self.crash(n);
         }
@@ -171,7 +171,7 @@ impl World {
             self.nodes[n].stalled_until_ms = now_ms + self.random(20_000);
         }
 
-        let mut arrived: Vec<_> = self.under_way.extract_if(.., |(at, _)| *at <= now_ms).collect();
+        let mut arrived: Vec<_> = self.in_flight.extract_if(.., |(at, _)| *at <= now_ms).collect();
         arrived.sort_by_key(|(at, _)| *at);
         self.log.extend(arrived.into_iter().map(|(_, record)| (now_ms, record)));
         for n in 0..self.nodes.len() {
@@ -179,12 +179,12 @@ impl World {
         }
 
         let up = self.nodes.iter().any(|node| node.up.is_some() && node.paused_until_ms <= now_ms);
-        let answered = self.answering().iter().any(|n| self.nodes[*n].paused_until_ms <= now_ms);
+        let answered = self.active().iter().any(|n| self.nodes[*n].paused_until_ms <= now_ms);
         if up && !answered {
-            let since = *self.nobody_since.get_or_insert(now_ms);
-            self.longest_ms = self.longest_ms.max(now_ms - since);
+            let since = *self.vacant_since.get_or_insert(now_ms);
+            self.longest_vacancy_ms = self.longest_vacancy_ms.max(now_ms - since);
         } else {
-            self.nobody_since = None;
+            self.vacant_since = None;
         }
     }
 
@@ -200,14 +200,14 @@ impl World {
         if self.nodes[n].paused_until_ms > now_ms {
             return;
         }
-        let lag_ms = self.random(self.trouble.delay_ms + 1);
+        let lag_ms = self.random(self.faults.delay_ms + 1);
         let new_lag = self.random(20) == 0;
         let node = &mut self.nodes[n];
         let Some(up) = &mut node.up else { return };
         if new_lag {
             up.lag_ms = lag_ms;
         }
-        let mut left = node.at_once;
+        let mut left = node.records_per_step;
         while node.stalled_until_ms <= now_ms
             && left > 0
             && let Some((at, record)) = self.log.get(up.applied)
@@ -216,38 +216,38 @@ impl World {
             let offset = up.applied as u64;
             up.applied += 1;
             left -= 1;
-            let answering = up.replica.is_answering().then_some(&mut self.said);
-            apply(&mut up.known, &mut up.unsaid, offset, record, answering);
+            let active = up.replica.is_answering().then_some(&mut self.replied);
+            apply(&mut up.known, &mut up.reply_buffer, offset, record, active);
             let &Record::Heartbeat { server, incarnation, number, answers, applied, .. } = record else { continue };
             let (there, here) = (at_offset(applied), at_offset(offset + 1));
-            match up.replica.heard(now_ms, Heard { server, incarnation, number, answers, there, here }) {
-                Some(Turn::Begin) => {
-                    self.said.extend(std::iter::from_fn(|| up.unsaid.pop().map(|(_, request)| request)));
-                    up.said_at_heartbeat = None;
+            match up.replica.heard(now_ms, AppliedHeartbeat { server, incarnation, number, answers, there, here }) {
+                Some(RoleChange::Begin) => {
+                    self.replied.extend(std::iter::from_fn(|| up.reply_buffer.pop().map(|(_, request)| request)));
+                    up.applied_at_heartbeat = None;
                 }
-                Some(Turn::End { to }) => assert!(to < node.id, "the higher one yields"),
+                Some(RoleChange::End { to }) => assert!(to < node.id, "the higher one yields"),
                 None => {}
             }
         }
-        let look_now = up.look_at_ms <= now_ms;
-        if !look_now {
+        let is_poll_due = up.poll_at_ms <= now_ms;
+        if !is_poll_due {
             return;
         }
-        self.looks += 1;
+        self.polls += 1;
         let look = up.replica.look(now_ms, self.busy);
         assert!(look.next_ms > now_ms, "it does not spin");
-        up.look_at_ms = look.next_ms;
+        up.poll_at_ms = look.next_ms;
         if let Some(answers) = look.heartbeat {
             up.replica.sent(up.number);
             let other = up.replica.answering_other().and_then(|id| up.known.get(&id));
             if up.replica.is_answering() {
-                if let Some(said) = up.said_at_heartbeat.replace(up.applied as u64) {
-                    up.said_to = said;
+                if let Some(replied) = up.applied_at_heartbeat.replace(up.applied as u64) {
+                    up.replied_to = replied;
                 }
             } else if let Some(progress) = other.and_then(|other| other.progress.get(&0)) {
-                up.said_to = progress.answered;
+                up.replied_to = progress.answered;
             }
-            let (server, number, answered, applied) = (node.id, up.number, up.said_to, up.applied as u64);
+            let (server, number, answered, applied) = (node.id, up.number, up.replied_to, up.applied as u64);
             up.number += 1;
             let incarnation = IncarnationId([node.incarnation; 16]);
             self.append(Record::Heartbeat { server, incarnation, number, answers, answered, applied });
@@ -263,10 +263,10 @@ impl World {
 
 fn apply(
     known: &mut BTreeMap<ServerId, Registered>,
-    unsaid: &mut Unsaid<u64>,
+    reply_buffer: &mut ReplyBuffer<u64>,
     offset: u64,
     record: &Record,
-    answering: Option<&mut BTreeSet<u64>>,
+    active: Option<&mut BTreeSet<u64>>,
 ) {
     match record {
         Record::Heartbeat { server, incarnation, answers, answered, applied, .. } => {
@@ -282,12 +282,12 @@ fn apply(
             };
             known.insert(*server, registered);
             if *answers {
-                unsaid.answered(0, *answered);
+                reply_buffer.answered(0, *answered);
             }
         }
-        Record::Request(request) => match answering {
-            Some(said) => drop(said.insert(*request)),
-            None => unsaid.keep(0, offset, 1, *request),
+        Record::Request(request) => match active {
+            Some(replied) => drop(replied.insert(*request)),
+            None => reply_buffer.keep(0, offset, 1, *request),
         },
     }
 }
@@ -297,112 +297,119 @@ fn at_offset(next: u64) -> Offsets {
     std::array::from_fn(|partition| (partition == 0).then_some(next))
 }
 
-const CALM: Trouble = Trouble { delay_ms: 40, lost: 0, crash_answering: 0, crash_any: 0, pause: 0, stall: 0 };
+const NO_FAULTS: Faults = Faults { delay_ms: 40, lost: 0, crash_active: 0, crash_any: 0, pause: 0, stall: 0 };
 
 #[test]
 fn a_server_alone_answers_at_once_also_after_a_crash() {
-    let mut world = World::new(1, 7, CALM);
+    let mut world = World::new(1, 7, NO_FAULTS);
     world.run_for(300);
-    assert_eq!(world.answering(), [0]);
+    assert_eq!(world.active(), [0]);
     world.crash(0);
     world.nodes[0].back_at_ms = world.now_ms + 100;
     world.run_for(500);
-    assert_eq!(world.answering(), [0]);
-    assert_eq!(world.said.len() as u64, world.requests - world.under_way.len() as u64);
+    assert_eq!(world.active(), [0]);
+    assert_eq!(world.replied.len() as u64, world.requests - world.in_flight.len() as u64);
 }
 
 #[test]
 fn the_one_that_answers_keeps_it_when_a_lower_one_comes() {
-    let mut world = World::new(2, 7, CALM);
+    let mut world = World::new(2, 7, NO_FAULTS);
     world.nodes[0].back_at_ms = u64::MAX;
     world.run_for(3_000);
-    assert_eq!(world.answering(), [1]);
+    assert_eq!(world.active(), [1]);
     world.nodes[0].back_at_ms = 0;
     world.run_for(60_000);
-    assert_eq!(world.answering(), [1]);
+    assert_eq!(world.active(), [1]);
 }
 
 #[test]
 fn idle_servers_say_little_and_take_over_all_the_same() {
-    let mut world = World::new(2, 7, CALM);
+    let mut world = World::new(2, 7, NO_FAULTS);
     world.busy = false;
     world.run_for(20_000);
     let before = world.log.len();
     world.run_for(100_000);
     assert!(world.log.len() - before <= 22, "{} in 100 s", world.log.len() - before);
-    let n = world.answering()[0];
+    let n = world.active()[0];
     world.crash(n);
     world.nodes[n].back_at_ms = u64::MAX;
     world.run_for(13_000);
-    assert_eq!(world.answering(), [1 - n]);
+    assert_eq!(world.active(), [1 - n]);
 }
 
 #[test]
 fn busy_servers_look_no_more_often_than_they_must() {
-    let mut world = World::new(2, 7, CALM);
+    let mut world = World::new(2, 7, NO_FAULTS);
     world.run_for(20_000);
-    world.looks = 0;
+    world.polls = 0;
     world.run_for(100_000);
-    assert!(world.looks <= 1000, "{} looks of two servers in 100 s", world.looks);
+    assert!(world.polls <= 1000, "{} looks of two servers in 100 s", world.polls);
 }
 
 #[test]
 fn one_that_says_that_it_ends_is_followed_at_once() {
     let (a, b) = (ServerId([1; 16]), ServerId([2; 16]));
     let inc = IncarnationId([1; 16]);
-    let mut quiet = Replica::new(b, inc, Rules::default(), &BTreeMap::new(), 0);
-    quiet.heard(
+    let mut standby = Replica::new(b, inc, ReplicaTiming::default(), &BTreeMap::new(), 0);
+    standby.heard(
         10,
-        Heard { server: a, incarnation: inc, number: 1, answers: true, there: at_offset(5), here: at_offset(7) },
+        AppliedHeartbeat {
+            server: a,
+            incarnation: inc,
+            number: 1,
+            answers: true,
+            there: at_offset(5),
+            here: at_offset(7),
+        },
     );
-    quiet.look(20, true);
-    quiet.sent(1);
-    quiet.ended(a);
-    assert_eq!(quiet.look(30, true).heartbeat, Some(true));
+    standby.look(20, true);
+    standby.sent(1);
+    standby.ended(a);
+    assert_eq!(standby.look(30, true).heartbeat, Some(true));
 }
 
 /// Two servers of which the one with this number answers.
-fn two_with(answering: usize) -> World {
-    let mut world = World::new(2, 7, CALM);
-    world.nodes[1 - answering].back_at_ms = 3_000 + world.now_ms;
+fn pair_with_active(active: usize) -> World {
+    let mut world = World::new(2, 7, NO_FAULTS);
+    world.nodes[1 - active].back_at_ms = 3_000 + world.now_ms;
     world.run_for(10_000);
-    assert_eq!(world.answering(), [answering]);
+    assert_eq!(world.active(), [active]);
     world
 }
 
 #[test]
 fn another_takes_over_from_one_that_applies_nothing() {
     for stalled in [0, 1] {
-        let mut world = two_with(stalled);
+        let mut world = pair_with_active(stalled);
         world.nodes[stalled].stalled_until_ms = world.now_ms + 60_000;
         world.run_for(STALLED_MS + 4_000);
-        assert!(world.answering().contains(&(1 - stalled)));
-        let asked = world.requests;
+        assert!(world.active().contains(&(1 - stalled)));
+        let requested = world.requests;
         world.run_for(30_000);
-        assert!((asked..world.requests - 20).all(|n| world.said.contains(&n)));
+        assert!((requested..world.requests - 20).all(|n| world.replied.contains(&n)));
         world.run_for(20_000);
-        assert_eq!(world.answering().len(), 1, "it goes on, and one yields");
+        assert_eq!(world.active().len(), 1, "it goes on, and one yields");
     }
 }
 
 /// It hears of nobody that answers, and has the lower id.
 #[test]
 fn nobody_yields_to_a_quiet_one_that_applies_nothing_and_claims() {
-    let mut world = two_with(1);
+    let mut world = pair_with_active(1);
     world.nodes[0].stalled_until_ms = world.now_ms + 40_000;
     for _ in 0..390 {
         world.run_for(100);
-        assert_eq!(world.answering(), [1]);
+        assert_eq!(world.active(), [1]);
     }
 }
 
 /// It was cut off, has the lower id, and comes on by twice what is asked meanwhile.
 #[test]
 fn nobody_yields_to_one_that_is_far_behind() {
-    for answering in [0, 1] {
-        let mut world = two_with(answering);
+    for active in [0, 1] {
+        let mut world = pair_with_active(active);
         world.nodes[0].stalled_until_ms = world.now_ms + 60_000;
-        world.nodes[0].at_once = 1;
+        world.nodes[0].records_per_step = 1;
         world.run_for(60_000);
         let is_behind = |world: &World, ms| {
             let long_there = world.log.partition_point(|(at, _)| *at + ms < world.now_ms);
@@ -411,10 +418,10 @@ fn nobody_yields_to_one_that_is_far_behind() {
         assert!(is_behind(&world, 50_000));
         while is_behind(&world, STALLED_MS + 1_000) {
             world.run_for(100);
-            assert!(world.answering().contains(&1));
+            assert!(world.active().contains(&1));
         }
         world.run_for(30_000);
-        assert_eq!(world.answering().len(), 1, "it has come, and one yields");
+        assert_eq!(world.active().len(), 1, "it has come, and one yields");
     }
 }
 
@@ -424,15 +431,16 @@ fn who_hears_that_it_is_far_behind_in_one_partition_yields_to_a_higher_one() {
     let [me, other] = [1, 2].map(|id| ServerId([id; 16]));
     let incarnation = IncarnationId([1; 16]);
     for reads in [true, false] {
-        let mut replica = Replica::new(me, incarnation, Rules::default(), &BTreeMap::new(), 0);
+        let mut replica = Replica::new(me, incarnation, ReplicaTiming::default(), &BTreeMap::new(), 0);
         replica.role = Role::Answering;
         let yields_at = (1..100).find(|number| {
             let [mut there, mut here] = [*number, number + 1].map(at_offset);
             (there[3], here[3]) = (Some(*number), Some(if reads { number - 1 } else { 0 }));
             replica.look(number * 500, true);
-            replica
-                .heard(number * 500, Heard { server: other, incarnation, number: *number, answers: true, there, here })
-                == Some(Turn::End { to: other })
+            replica.heard(
+                number * 500,
+                AppliedHeartbeat { server: other, incarnation, number: *number, answers: true, there, here },
+            ) == Some(RoleChange::End { to: other })
         });
         assert_eq!(yields_at, (!reads).then_some(1 + STALLED_MS / 500));
     }
@@ -444,50 +452,50 @@ proptest! {
     /// Only the answering one crashes, nothing is lost: nobody ever has to ask again.
     #[test]
     fn a_takeover_loses_nothing_and_is_quick(seed: u64, servers in 2..4_u8, delay_ms in 0..120_u64) {
-        let trouble = Trouble { crash_answering: 3, delay_ms, ..CALM };
-        let mut world = World::new(servers, seed, trouble);
+        let faults = Faults { crash_active: 3, delay_ms, ..NO_FAULTS };
+        let mut world = World::new(servers, seed, faults);
         world.run_for(60_000);
-        world.trouble = Trouble { crash_answering: 0, ..trouble };
+        world.faults = Faults { crash_active: 0, ..faults };
         world.run_for(15_000);
         world.busy = false;
         world.run_for(1_000);
-        prop_assert_eq!(world.answering().len(), 1);
-        let missing: Vec<u64> = (1..=world.requests).filter(|n| !world.said.contains(n)).collect();
+        prop_assert_eq!(world.active().len(), 1);
+        let missing: Vec<u64> = (1..=world.requests).filter(|n| !world.replied.contains(n)).collect();
         prop_assert!(missing.is_empty(), "never said: {:?}", missing);
     }
 
     /// The longest time without anyone, with one crash at a time.
     #[test]
     fn nobody_answers_for_at_most_the_silence_and_one_interval(seed: u64, delay_ms in 0..60_u64, after in 0..3_000_u64) {
-        let mut world = World::new(3, seed, Trouble { delay_ms, ..CALM });
+        let mut world = World::new(3, seed, Faults { delay_ms, ..NO_FAULTS });
         world.run_for(5_000 + after);
-        world.longest_ms = 0;
-        let first = world.answering()[0];
+        world.longest_vacancy_ms = 0;
+        let first = world.active()[0];
         world.crash(first);
         world.nodes[first].back_at_ms = u64::MAX;
         world.run_for(10_000);
-        prop_assert_eq!(world.answering().len(), 1);
+        prop_assert_eq!(world.active().len(), 1);
         let bound = 2_000 + 500 + 3 * (delay_ms + STEP_MS);
-        prop_assert!(world.longest_ms <= bound, "{} ms", world.longest_ms);
+        prop_assert!(world.longest_vacancy_ms <= bound, "{} ms", world.longest_vacancy_ms);
     }
 
     /// Everything at once; afterwards one answers, and says what is asked.
     #[test]
     fn whatever_happens_in_the_end_exactly_one_answers(seed: u64, servers in 2..4_u8, delay_ms in 0..900_u64) {
-        let trouble = Trouble { delay_ms, lost: 20, crash_answering: 2, crash_any: 4, pause: 6, stall: 1 };
-        let mut world = World::new(servers, seed, trouble);
+        let faults = Faults { delay_ms, lost: 20, crash_active: 2, crash_any: 4, pause: 6, stall: 1 };
+        let mut world = World::new(servers, seed, faults);
         world.run_for(60_000);
-        world.trouble = Trouble { delay_ms: delay_ms.min(200), ..CALM };
+        world.faults = Faults { delay_ms: delay_ms.min(200), ..NO_FAULTS };
         world.nodes.iter_mut().for_each(|node| node.stalled_until_ms = 0);
         world.run_for(20_000);
-        let answering = world.answering();
-        prop_assert_eq!(answering.len(), 1, "{:?}", answering);
-        let asked = world.requests;
+        let active = world.active();
+        prop_assert_eq!(active.len(), 1, "{:?}", active);
+        let requested = world.requests;
         world.run_for(5_000);
-        prop_assert_eq!(world.answering(), answering);
+        prop_assert_eq!(world.active(), active);
         world.busy = false;
         world.run_for(1_000);
-        prop_assert!((asked + 50..=world.requests).all(|n| world.said.contains(&n)));
+        prop_assert!((requested + 50..=world.requests).all(|n| world.replied.contains(&n)));
     }
 }
 
@@ -504,20 +512,28 @@ fn a_server_that_is_only_registered_replaces_nobody() {
         progress: BTreeMap::new(),
         ended: false,
     };
-    let mut replica = Replica::new(me, incarnation, Rules::default(), &BTreeMap::from([(other, dead)]), 0);
+    let mut replica = Replica::new(me, incarnation, ReplicaTiming::default(), &BTreeMap::from([(other, dead)]), 0);
     replica.role = Role::Answering;
     replica.look(0, true);
     assert!(!replica.can_be_replaced());
     replica.heard(
         100,
-        Heard { server: other, incarnation, number: 1, answers: false, there: at_offset(1), here: at_offset(2) },
+        AppliedHeartbeat {
+            server: other,
+            incarnation,
+            number: 1,
+            answers: false,
+            there: at_offset(1),
+            here: at_offset(2),
+        },
     );
     assert!(replica.can_be_replaced());
 }
 
 #[test]
 fn a_resigned_server_claims_again_if_no_standby_does() {
-    let mut replica = Replica::new(ServerId([1; 16]), IncarnationId([1; 16]), Rules::default(), &BTreeMap::new(), 0);
+    let mut replica =
+        Replica::new(ServerId([1; 16]), IncarnationId([1; 16]), ReplicaTiming::default(), &BTreeMap::new(), 0);
     replica.role = Role::Answering;
     replica.resign();
     for now_ms in (0..5_000).step_by(500) {

@@ -1,13 +1,18 @@
 //! What only the answering server does, now and then: which of the log nobody needs
 //! any more, whom to wait for no longer, and which version all can run.
 
-use super::Rules;
+use super::ReplicaTiming;
 use kfs_machine::Registered;
 use proto::ServerId;
 use proto::log::{REQUEST_PARTITIONS, Topic};
 use proto::message::Progress;
 use proto::planted::{Bug, planted};
 use std::collections::BTreeMap;
+
+#[doc(hidden)]
+pub use ClusterState as Known;
+#[doc(hidden)]
+pub use DueTasks as Due;
 
 /// Between words about servers that hold up the trimming.
 const WARN_EVERY_MS: u64 = 3_600_000;
@@ -17,11 +22,11 @@ const RETRIM_EVERY_MS: u64 = 3_600_000;
 
 /// A log that brings nothing of this server's own for so long was away; more than an idle
 /// heartbeat and the time between two looks.
-const AWAY_MS: u64 = 60_000;
+const KAFKA_OUTAGE_MS: u64 = 60_000;
 
 /// What is to be done.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Due {
+pub struct DueTasks {
     /// Records of the topic's partition before this offset can go.
     pub trims: Vec<(Topic, u32, u64)>,
     pub deregister: Vec<ServerId>,
@@ -43,7 +48,7 @@ pub struct Upkeep {
 }
 
 /// The state's part in it, partition 0's.
-pub struct Known<'a> {
+pub struct ClusterState<'a> {
     pub me: ServerId,
     pub servers: &'a BTreeMap<ServerId, Registered>,
     /// On the scale of [`Registered::progressed_ms`].
@@ -56,27 +61,27 @@ pub struct Known<'a> {
 
 impl Upkeep {
     /// When there is something to be done next.
-    pub fn due_ms(&self, rules: &Rules) -> u64 {
+    pub fn due_ms(&self, rules: &ReplicaTiming) -> u64 {
         self.done_ms.map_or(0, |done| done + rules.upkeep_every_ms)
     }
 
     /// What is due now; nothing if it was done lately.
-    pub fn due(&mut self, now_ms: u64, rules: &Rules, known: &Known) -> Due {
+    pub fn due(&mut self, now_ms: u64, rules: &ReplicaTiming, known: &ClusterState) -> DueTasks {
         if now_ms < self.due_ms(rules) {
-            return Due::default();
+            return DueTasks::default();
         }
         if self.done_ms.is_some_and(|done_ms| done_ms / RETRIM_EVERY_MS != now_ms / RETRIM_EVERY_MS) {
             self.trimmed.clear();
         }
         self.done_ms = Some(now_ms);
-        let mut due = Due::default();
+        let mut due = DueTasks::default();
         // Without its own word there is nothing to go by.
         if !known.servers.contains_key(&known.me) {
             return due;
         }
         self.watched.retain(|id, _| known.servers.contains_key(id));
         let seen = self.log_time.get_or_insert((known.time_ms, now_ms));
-        if now_ms > seen.1 + AWAY_MS {
+        if now_ms > seen.1 + KAFKA_OUTAGE_MS {
             // Nobody could show progress, or start, meanwhile.
             self.watched.values_mut().for_each(|(_, since_ms)| *since_ms = now_ms);
         }
@@ -105,7 +110,7 @@ impl Upkeep {
         due.version = supported.filter(|supported| *supported > known.version);
         if known.trims {
             for partition in 0..REQUEST_PARTITIONS {
-                for (topic, before) in needed(known.servers, partition) {
+                for (topic, before) in first_needed_offsets(known.servers, partition) {
                     let done = self.trimmed.entry((topic, partition)).or_insert(0);
                     if before > *done {
                         *done = before;
@@ -119,7 +124,7 @@ impl Upkeep {
 }
 
 /// The first offsets of a partition that some registered server still needs.
-fn needed(servers: &BTreeMap<ServerId, Registered>, partition: u32) -> [(Topic, u64); 2] {
+fn first_needed_offsets(servers: &BTreeMap<ServerId, Registered>, partition: u32) -> [(Topic, u64); 2] {
     let progress = |server: &Registered| server.progress.get(&partition).cloned().unwrap_or_default();
     let least = |ignored: Bug, of: fn(Progress) -> u64| {
         let all = servers.values().map(|server| of(progress(server)));
@@ -159,16 +164,21 @@ mod tests {
             (me, server(2, 1000, &[(0, 100, 50), (1, 10, 0)])),
             (slow, server(1, 1000, &[(0, 20, 70)])),
         ]);
-        let rules = Rules { upkeep_every_ms: 30, deregister_after_ms: 500, watch_before_ms: 30, ..Rules::default() };
+        let rules = ReplicaTiming {
+            upkeep_every_ms: 30,
+            deregister_after_ms: 500,
+            watch_before_ms: 30,
+            ..ReplicaTiming::default()
+        };
         let mut upkeep = Upkeep::default();
         let due = |upkeep: &mut Upkeep, servers: &BTreeMap<_, _>, now_ms: u64, time_ms| {
-            upkeep.due(now_ms, &rules, &Known { me, servers, time_ms, version: 1, trims: true })
+            upkeep.due(now_ms, &rules, &ClusterState { me, servers, time_ms, version: 1, trims: true })
         };
         let first = due(&mut upkeep, &servers, 0, 1400);
         assert_eq!(first.warn, [(slow, 100)]);
         assert_eq!(first.trims, [(Topic::Requests, 0, 19), (Topic::Chunks, 0, 49)]);
         assert_eq!((first.deregister, first.version), (vec![], None));
-        assert_eq!(due(&mut upkeep, &servers, 29, 9999), Due::default(), "too soon");
+        assert_eq!(due(&mut upkeep, &servers, 29, 9999), DueTasks::default(), "too soon");
         let second = due(&mut upkeep, &servers, 30, 1500);
         assert_eq!((second.trims, second.deregister), (vec![], vec![slow]));
         servers.remove(&slow);
@@ -181,26 +191,26 @@ mod tests {
         assert_eq!(jumped.deregister, vec![]);
         assert_eq!(due(&mut upkeep, &servers, 120, 9_999_999).deregister, vec![slow]);
         servers.clear();
-        assert_eq!(due(&mut upkeep, &servers, 150, 99_999), Due::default());
+        assert_eq!(due(&mut upkeep, &servers, 150, 99_999), DueTasks::default());
     }
 
     #[test]
     fn while_the_log_is_away_nobody_is_given_up() {
         let (me, slow) = (ServerId([1; 16]), ServerId([2; 16]));
         let servers = BTreeMap::from([(me, server(1, 0, &[])), (slow, server(1, 0, &[]))]);
-        let rules = Rules::default();
+        let rules = ReplicaTiming::default();
         let mut upkeep = Upkeep::default();
         // In looks, of half a minute each.
-        let mut due = |look: u64, log_look: u64| {
-            let time_ms = log_look as i64 * 30_000;
-            let known = Known { me, servers: &servers, time_ms, version: 1, trims: true };
-            upkeep.due(look * 30_000, &rules, &known).deregister
+        let mut due = |poll: u64, log_poll: u64| {
+            let time_ms = log_poll as i64 * 30_000;
+            let known = ClusterState { me, servers: &servers, time_ms, version: 1, trims: true };
+            upkeep.due(poll * 30_000, &rules, &known).deregister
         };
         let (hour, day) = (120, 24 * 120);
-        assert!((0..=50).all(|look| due(look, look).is_empty()));
-        assert!((51..=50 + day).all(|look| due(look, 50).is_empty()), "Kafka is away for a day");
+        assert!((0..=50).all(|poll| due(poll, poll).is_empty()));
+        assert!((51..=50 + day).all(|poll| due(poll, 50).is_empty()), "Kafka is away for a day");
         // It is back, and they have an hour to show progress.
-        assert!((51 + day..50 + day + hour).all(|look| due(look, look).is_empty()));
+        assert!((51 + day..50 + day + hour).all(|poll| due(poll, poll).is_empty()));
         assert_eq!(due(51 + day + hour, 51 + day + hour), [slow]);
     }
 }

@@ -8,12 +8,12 @@
 //!   holds the lock has the state.
 //! * What the log had at the start is applied first. Then this incarnation opens in
 //!   every partition; the server is ready when all of these records have come back and it
-//!   is known which server answers ([`Answering`]).
+//!   is known which server answers ([`Failover`]).
 
 mod accounts;
-mod answering;
 mod drain;
 mod durability;
+mod failover;
 mod fitness;
 mod history;
 mod mirrors;
@@ -22,7 +22,7 @@ pub(super) mod progress;
 mod removed_users;
 mod revocations;
 
-pub use answering::Answering;
+pub use failover::Failover;
 
 use super::answers::Answers;
 use super::own::{OwnRecords, Sent};
@@ -80,7 +80,7 @@ pub struct Apply {
     pub attempts: Arc<Attempts>,
     pub phases: Arc<Phases>,
     pub opening: Opening,
-    pub answering: Answering,
+    pub failover: Failover,
     /// Whoever waits does so on the caller's thread.
     pub inline: bool,
     pub state: State,
@@ -171,7 +171,7 @@ pub async fn run(
     mut halted: watch::Receiver<Halt>,
 ) -> Result<(), ServerError> {
     apply.register_sessions();
-    apply.answering.ingested = apply.packs.ingested()?;
+    apply.failover.ingested = apply.packs.ingested()?;
     let shared = Arc::new(Shared { apply: Mutex::new(apply), room: Condvar::new(), wake: Notify::new() });
     let reading = tail.hand_to("kfs-apply", Records(shared.clone()))?;
     let ended = match attend(&shared, &mut control, &reports, &mut halted).await {
@@ -361,7 +361,7 @@ impl Apply {
 
     /// Whether this server is active, and has not sent its last record.
     pub(super) fn may_append(&self) -> bool {
-        self.answering.is_answering() && !self.state.stopping
+        self.failover.is_active() && !self.state.stopping
     }
 
     fn measure_disk(&mut self, now: Instant) {
@@ -372,7 +372,7 @@ impl Apply {
     /// Who reads files waits for as long as this server's disk gives or takes nothing, though the log goes on:
     /// another server is to answer.
     fn leave_a_hanging_disk(&self, now: Instant) -> Result<(), ServerError> {
-        let Some(waited) = self.packs.hangs_for(now).filter(|_| self.answering.can_be_replaced()) else {
+        let Some(waited) = self.packs.hangs_for(now).filter(|_| self.failover.can_be_replaced()) else {
             return Ok(());
         };
         let error = ServerError::DiskHangs { seconds: waited.as_secs() };
@@ -450,9 +450,9 @@ impl Apply {
         if self.state.opening_sent && epoch > self.own.epoch(record.partition) {
             return Err(ServerError::EpochOver { epoch });
         }
-        self.answering.applied(record.partition, partition.next_offset, partition.machine.state_hash())?;
+        self.failover.applied(record.partition, partition.next_offset, partition.machine.state_hash())?;
         if header.as_ref().is_some_and(|header| header.kind == Kind::Open) {
-            self.answering.active(now);
+            self.failover.note_activity(now);
         }
         self.handle_notices(record.partition, &mut applied.effects, now)?;
         for effect in applied.effects {
@@ -488,27 +488,27 @@ impl Apply {
             Effect::SessionOpened { to } => self.sessions.opened(partition, to),
             Effect::SessionOver { session } => self.sessions.over(partition, session),
             Effect::Heartbeat { server, incarnation, number, answers, ends } => {
-                self.heard(server, incarnation, number, (answers, ends), now)?;
+                self.on_heartbeat(server, incarnation, number, (answers, ends), now)?;
             }
             Effect::Deregistered { server } => self.deregistered(server),
             Effect::Deliver { partition, decision, record } => self.deliver(partition, decision, record, now),
             Effect::Decision { attempt, verdict } => {
-                self.answering.active(now);
+                self.failover.note_activity(now);
                 self.attempts.decided(attempt, verdict);
             }
             Effect::Admin { .. } => {
-                self.answering.active(now);
-                self.say(partition, offset, epoch, effect, now);
+                self.failover.note_activity(now);
+                self.send_or_buffer(partition, offset, epoch, effect, now);
             }
             Effect::Answer { .. } | Effect::Push { .. } | Effect::SessionEnded { .. } => {
-                self.say(partition, offset, epoch, effect, now);
+                self.send_or_buffer(partition, offset, epoch, effect, now);
             }
         }
         Ok(())
     }
 
     /// Sends what only speaks to clients.
-    fn speak(&mut self, epoch: Epoch, effect: Effect) {
+    fn send_effect(&mut self, epoch: Epoch, effect: Effect) {
         match effect {
             Effect::Answer { to, number, request, mut answer, payload, .. } => {
                 // Free space differs between servers, so the state machine cannot report it.
@@ -560,13 +560,13 @@ impl Apply {
         }
         if number == 0 {
             self.tell_epoch();
-            self.watch_when_open(now);
+            self.join_election_when_open(now);
         }
     }
 
     fn deliver(&mut self, partition: u32, decision: Position, record: ServerRecord, now: Instant) {
         // Whoever takes over asks for those that have not landed.
-        if self.answering.is_answering() && !self.state.deliveries.contains_key(&decision) {
+        if self.failover.is_active() && !self.state.deliveries.contains_key(&decision) {
             let Sent { number, .. } = self.own.append(partition, record.clone());
             self.state.deliveries.insert(decision, Delivery { partition, record, sent: now, number });
         }
@@ -602,10 +602,10 @@ impl Apply {
         if self.state.stopping {
             return next;
         }
-        next = self.look_at_servers(now).map_or(next, |look| next.min(look));
-        let (answering, disk) = (self.answering.is_answering(), self.packs.disk_room());
+        next = self.poll_failover(now).map_or(next, |look| next.min(look));
+        let (is_active, disk) = (self.failover.is_active(), self.packs.disk_room());
         let (is_bucket_unwritable, has_standby) =
-            (self.packs.is_bucket_unwritable(now), self.answering.can_be_replaced());
+            (self.packs.is_bucket_unwritable(now), self.failover.can_be_replaced());
         for partition in &mut self.partitions {
             // A standby gets its chance first.
             let lacks_bucket = is_bucket_unwritable && (!has_standby || partition.machine.is_disk_full());
@@ -617,7 +617,7 @@ impl Apply {
             // More ticks would change the schedule of the simulator's recorded seeds.
             let is_urgent = disk == DiskRoom::Full && !partition.machine.is_disk_full() && !self.inline;
             let interval = if is_urgent { URGENT_TICK_EVERY } else { TICK_EVERY };
-            if !answering || !(is_urgent || partition.needs_ticks(disk)) {
+            if !is_active || !(is_urgent || partition.needs_ticks(disk)) {
                 // The next tick's time begins when ticking does.
                 partition.ticked = None;
                 continue;
@@ -643,21 +643,21 @@ impl Apply {
             }
             next = next.min(delivery.sent + DELIVER_AGAIN_AFTER);
         }
-        if answering && let Some(due) = self.state.revocations.deliver(&mut self.partitions, &self.own, now) {
+        if is_active && let Some(due) = self.state.revocations.deliver(&mut self.partitions, &self.own, now) {
             next = next.min(due);
         }
-        if answering && let Some(due) = self.state.mirrors.update(&mut self.partitions, &self.own, now) {
+        if is_active && let Some(due) = self.state.mirrors.update(&mut self.partitions, &self.own, now) {
             next = next.min(due);
         }
-        if answering && let Some(due) = self.state.removed_users.erase(&mut self.partitions, &self.own, now) {
+        if is_active && let Some(due) = self.state.removed_users.erase(&mut self.partitions, &self.own, now) {
             next = next.min(due);
         }
-        if answering && self.state.ready && !disk.is_enough() && self.state.fitness.may_thin() {
+        if is_active && self.state.ready && !disk.is_enough() && self.state.fitness.may_thin() {
             next = next.min(self.state.low_disk.shrink(&mut self.partitions, &self.own, disk, now));
         }
         self.state.expiry_log.write_if_due(now);
         // Decisions made before this server answered, by anyone.
-        if answering && !self.state.deliveries_known {
+        if is_active && !self.state.deliveries_known {
             self.state.deliveries_known = true;
             let zero = &mut self.partitions[0];
             for effect in zero.machine.deliveries(&mut zero.store) {
@@ -693,22 +693,22 @@ impl Apply {
                 let epoch = partition.machine.epoch();
                 let (answers, cut) = partition.end_checkpoint(written?, with_uploads);
                 for answer in answers {
-                    self.speak(epoch, answer);
+                    self.send_effect(epoch, answer);
                 }
                 self.answers.leave();
                 // A checkpoint has brought the content to disk as well.
-                self.answering.ingested = self.packs.ingested()?;
+                self.failover.ingested = self.packs.ingested()?;
                 let now = Instant::now();
                 if let Some(cut) = cut {
                     self.packs.covered(cut, now);
                 }
-                self.watch_when_open(now);
+                self.join_election_when_open(now);
             }
             Control::Failed(error) => return Err(error),
             Control::OpenAgain(partition) => self.open_partition(partition),
             Control::Serving => {
                 self.state.serving = true;
-                self.watch_when_open(Instant::now());
+                self.join_election_when_open(Instant::now());
             }
             Control::Ask(ask) => self.asked(ask)?,
         }

@@ -213,7 +213,7 @@ impl Partition {
     }
 
     /// Everything before it is answered, once what was said has arrived.
-    pub fn answered_to(&self) -> u64 {
+    pub fn replied_to(&self) -> u64 {
         self.awaiting.first().map_or(self.next_offset, |(offset, _)| offset.saturating_sub(1))
     }
 

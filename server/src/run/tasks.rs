@@ -16,7 +16,7 @@ use tokio::sync::watch;
 pub struct Tasks {
     phases: Arc<Phases>,
     halt: watch::Sender<Halt>,
-    speaks: watch::Receiver<bool>,
+    is_active: watch::Receiver<bool>,
 }
 
 impl Tasks {
@@ -37,7 +37,7 @@ impl Tasks {
         let Parts { data, apply, mut services, epoch, checkpoints, halt } =
             Parts::open(config, &log, tokio::runtime::Handle::current())?;
         services.tuning = tuning;
-        let (phases, speaks) = (services.phases.clone(), services.speaks.clone());
+        let (phases, is_active) = (services.phases.clone(), services.is_active.clone());
         task::spawn(checkpoints.write());
         task::spawn(services.serve(epoch));
         task::spawn({
@@ -49,12 +49,12 @@ impl Tasks {
                 phases.ended(ended);
             }
         });
-        Ok(Tasks { phases, halt, speaks })
+        Ok(Tasks { phases, halt, is_active })
     }
 
     /// Whether it is the one that answers.
     pub fn is_answering(&self) -> bool {
-        *self.speaks.borrow() && self.phases.lock().ended.is_none()
+        *self.is_active.borrow() && self.phases.lock().ended.is_none()
     }
 
     /// Whether it has caught up, and somebody answers.

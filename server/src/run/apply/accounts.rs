@@ -35,7 +35,7 @@ impl Apply {
     ) -> Result<(), ServerError> {
         let machine = &mut self.partitions[partition as usize].machine;
         let (notices, at) = (machine.take_notices(), machine.last_applied().unwrap_or_default());
-        let is_active = self.answering.is_answering();
+        let is_active = self.failover.is_active();
         for notice in notices {
             match notice {
                 Notice::Call { caller, frame, request: call } if is_active => {

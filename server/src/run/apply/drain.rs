@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Sends the last heartbeat and waits until the consumer has applied every record of this server.
 pub(super) async fn drain(shared: &Shared, control: &mut mpsc::Receiver<Control>) -> Result<(), ServerError> {
-    shared.lock().say_that_it_ends();
+    shared.lock().send_final_heartbeat();
     let deadline = Instant::now() + DRAIN_TIMEOUT;
     while !shared.lock().is_drained() {
         if Instant::now() >= deadline {

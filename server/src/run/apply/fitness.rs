@@ -69,7 +69,7 @@ impl Apply {
             streams.push((partition.next_offset, furthest(|progress| progress.applied)));
             streams.push((self.packs.next_to_ingest(partition.number), furthest(|progress| progress.ingested)));
         }
-        self.state.fitness.lag.look(now_ms, &streams);
+        self.state.fitness.lag.update(now_ms, &streams);
         Ok(())
     }
 }

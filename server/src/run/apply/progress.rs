@@ -59,7 +59,7 @@ impl Apply {
         let unsaved = self.partitions.iter().filter_map(|partition| partition.changed_since()).min();
         Progress {
             is_ready: self.state.ready,
-            is_active: self.answering.is_answering(),
+            is_active: self.failover.is_active(),
             is_storage_stuck: self.packs.is_stalled(tokio::time::Instant::now()),
             disk: if self.metadata_disk.is_full() { DiskRoom::Full } else { self.packs.disk_room() },
             condition: self.condition(tokio::time::Instant::now()),

@@ -8,7 +8,7 @@ mod impaired;
 use super::*;
 use crate::admin::servers::{Agreement, Role, ServerStatus};
 use crate::packs::TAIL_BYTES;
-use crate::replica::Rules;
+use crate::replica::ReplicaTiming;
 use crate::run::own::OwnRecords;
 use crate::snapshot::take::{SnapshotError, Taken, take};
 use kfs_machine::MACHINE_VERSION;
@@ -38,7 +38,7 @@ impl Place {
 
     /// As a program would that knows this version of the machine.
     fn try_run_version(&self, data: PathBuf, supports: u32) -> Result<Server, ServerError> {
-        let rules = Rules { upkeep_every_ms: 200, watch_before_ms: 500, ..Rules::default() };
+        let rules = ReplicaTiming { upkeep_every_ms: 200, watch_before_ms: 500, ..ReplicaTiming::default() };
         let config = ServerConfig { rules, supports, ..ServerConfig::new(data) };
         let server = Server::start(config, Arc::new(self.log.clone()))?;
         server.ready()?;
@@ -365,7 +365,7 @@ async fn the_log_is_kept_for_who_takes_a_snapshot_for_days() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let answering = place.servers().await.remove(0).server;
-    let rules = Rules { deregister_after_ms: 2_400, ..Rules::default() };
+    let rules = ReplicaTiming { deregister_after_ms: 2_400, ..ReplicaTiming::default() };
     let config = ServerConfig { rules, ..ServerConfig::new(&new) };
     let far = |log: &Arc<dyn Log>, topic, partition, value| -> Appended {
         let appended = log.append(topic, partition, value);

@@ -11,10 +11,10 @@ use crate::download::Balancer;
 use crate::error::ServerError;
 use crate::health::{Health, explain};
 use crate::packs::Reached;
-use crate::replica::hashes::{Differs, Hashes};
-use crate::replica::unsaid::Unsaid;
-use crate::replica::upkeep::{Due, Known, Upkeep};
-use crate::replica::{Heard, Replica, Rules, Turn};
+use crate::replica::hashes::{HashMismatch, Hashes};
+use crate::replica::reply_buffer::ReplyBuffer;
+use crate::replica::upkeep::{ClusterState, DueTasks, Upkeep};
+use crate::replica::{AppliedHeartbeat, Replica, ReplicaTiming, RoleChange};
 use crate::run::partition::Partition;
 use kfs_machine::Problem;
 use kfs_machine::effect::Effect;
@@ -31,57 +31,57 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// A heartbeat tells of all partitions at least this often, since one can be lost.
-const WHOLE_EVERY: Duration = Duration::from_secs(10);
+const FULL_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the loop remembers about servers.
-pub struct Answering {
+pub struct Failover {
     server: ServerId,
-    rules: Rules,
+    rules: ReplicaTiming,
     /// Where the replica's milliseconds begin.
     began: Instant,
     /// Once this incarnation is open everywhere.
     replica: Option<Replica>,
-    unsaid: Unsaid<(Epoch, Effect)>,
+    reply_buffer: ReplyBuffer<(Epoch, Effect)>,
     hashes: Hashes,
     upkeep: Upkeep,
     /// By partition: before which offset everything has been answered, by anyone.
-    answered: Vec<u64>,
+    replied_to: Vec<u64>,
     /// By partition: what had been applied when the last heartbeat was sent, if this server answered then.
-    said: Option<Vec<u64>>,
+    replied_at_last_heartbeat: Option<Vec<u64>>,
     reported: Vec<Option<Progress>>,
-    whole: Option<Instant>,
+    last_full_heartbeat: Option<Instant>,
     /// How much of `chunks` is on disk.
     pub ingested: BTreeMap<u32, Reached>,
     trimming: Arc<AtomicBool>,
     /// Whether this server answers, for logins and downloads.
-    speaking: watch::Sender<bool>,
+    active_sender: watch::Sender<bool>,
     health: Arc<Health>,
     balancer: Arc<Balancer>,
 }
 
-impl Answering {
+impl Failover {
     pub fn new(
         server: ServerId,
-        rules: Rules,
-        speaking: watch::Sender<bool>,
+        rules: ReplicaTiming,
+        active_sender: watch::Sender<bool>,
         health: Arc<Health>,
         balancer: Arc<Balancer>,
-    ) -> Answering {
-        Answering {
+    ) -> Failover {
+        Failover {
             server,
             rules,
             began: Instant::now(),
             replica: None,
-            unsaid: Unsaid::default(),
+            reply_buffer: ReplyBuffer::default(),
             hashes: Hashes::default(),
             upkeep: Upkeep::default(),
-            answered: vec![0; REQUEST_PARTITIONS as usize],
-            said: None,
+            replied_to: vec![0; REQUEST_PARTITIONS as usize],
+            replied_at_last_heartbeat: None,
             reported: vec![None; REQUEST_PARTITIONS as usize],
-            whole: None,
+            last_full_heartbeat: None,
             ingested: BTreeMap::new(),
             trimming: Arc::default(),
-            speaking,
+            active_sender,
             health,
             balancer,
         }
@@ -96,12 +96,12 @@ impl Answering {
         self.replica.as_ref().is_some_and(Replica::can_be_replaced)
     }
 
-    pub fn is_answering(&self) -> bool {
+    pub fn is_active(&self) -> bool {
         self.replica.as_ref().is_some_and(Replica::is_answering)
     }
 
     /// Somebody asks for something.
-    pub fn active(&mut self, now: Instant) {
+    pub fn note_activity(&mut self, now: Instant) {
         let ms = self.ms(now);
         if let Some(replica) = &mut self.replica {
             replica.active(ms);
@@ -110,21 +110,21 @@ impl Answering {
 
     /// Everything before `next` has been applied in a partition.
     pub fn applied(&mut self, partition: u32, next: u64, hash: [u8; 32]) -> Result<(), ServerError> {
-        self.hashes.applied(partition, next, hash).map_err(|differs| self.differs(differs, None))
+        self.hashes.applied(partition, next, hash).map_err(|mismatch| self.mismatch(mismatch, None))
     }
 
-    fn differs(&self, differs: Differs, by: Option<ServerId>) -> ServerError {
-        let Differs { partition, at, here, there } = differs;
+    fn mismatch(&self, mismatch: HashMismatch, by: Option<ServerId>) -> ServerError {
+        let HashMismatch { partition, at, here, there } = mismatch;
         let by = by.or_else(|| self.replica.as_ref()?.answering_other()).unwrap_or_default();
         ServerError::Differs { partition, at, here, there, by }
     }
 
     /// Takes in how far others say that everything has been answered.
-    fn learn(&mut self, progress: &BTreeMap<u32, Progress>) {
+    fn note_replied_offsets(&mut self, progress: &BTreeMap<u32, Progress>) {
         for (partition, progress) in progress {
-            let known = &mut self.answered[*partition as usize];
+            let known = &mut self.replied_to[*partition as usize];
             *known = (*known).max(progress.answered);
-            self.unsaid.answered(*partition, *known);
+            self.reply_buffer.answered(*partition, *known);
         }
     }
 
@@ -135,19 +135,19 @@ impl Answering {
         (answers, ends): (bool, bool),
         now: Instant,
     ) -> Heartbeat {
-        if self.is_answering() {
-            let applied = partitions.iter().map(Partition::answered_to).collect();
-            if let Some(said) = self.said.replace(applied) {
-                self.answered = said;
+        if self.is_active() {
+            let applied = partitions.iter().map(Partition::replied_to).collect();
+            if let Some(replied_at_last_heartbeat) = self.replied_at_last_heartbeat.replace(applied) {
+                self.replied_to = replied_at_last_heartbeat;
             }
         } else {
-            servers.values().for_each(|known| self.learn(&known.progress));
+            servers.values().for_each(|known| self.note_replied_offsets(&known.progress));
         }
-        let whole = self.whole.is_none_or(|whole| now.duration_since(whole) >= WHOLE_EVERY);
-        if whole {
-            self.whole = Some(now);
+        let is_full = self.last_full_heartbeat.is_none_or(|last| now.duration_since(last) >= FULL_HEARTBEAT_INTERVAL);
+        if is_full {
+            self.last_full_heartbeat = Some(now);
         }
-        let mut told = Vec::new();
+        let mut report = Vec::new();
         for partition in partitions {
             let number = partition.number;
             let (hash_at, hash) = self.hashes.report(number);
@@ -155,7 +155,7 @@ impl Answering {
             let progress = Progress {
                 partition: number,
                 applied: partition.next_offset,
-                answered: self.answered[number as usize],
+                answered: self.replied_to[number as usize],
                 checkpointed: partition.safe_offset(),
                 ingested: ingested.map_or(0, |reached| reached.next_offset),
                 hash_at,
@@ -164,26 +164,26 @@ impl Answering {
                 activity: partition.machine.activity(),
             };
             let before = self.reported[number as usize].replace(progress.clone());
-            if whole || before.as_ref() != Some(&progress) {
-                told.push(progress);
+            if is_full || before.as_ref() != Some(&progress) {
+                report.push(progress);
             }
         }
-        Heartbeat { answers, ends, partitions: told }
+        Heartbeat { answers, ends, partitions: report }
     }
 }
 
 impl Apply {
     /// Says something, or keeps it while another server answers. It comes from the
     /// record at `offset`.
-    pub(super) fn say(&mut self, partition: u32, offset: u64, epoch: Epoch, effect: Effect, now: Instant) {
-        if self.answering.is_answering() {
-            self.voice(partition, epoch, effect, now);
+    pub(super) fn send_or_buffer(&mut self, partition: u32, offset: u64, epoch: Epoch, effect: Effect, now: Instant) {
+        if self.failover.is_active() {
+            self.send_when_durable(partition, epoch, effect, now);
         } else {
-            self.answering.unsaid.keep(partition, offset, effect.weight(), (epoch, effect));
+            self.failover.reply_buffer.keep(partition, offset, effect.weight(), (epoch, effect));
         }
     }
 
-    fn voice(&mut self, partition: u32, epoch: Epoch, effect: Effect, now: Instant) {
+    fn send_when_durable(&mut self, partition: u32, epoch: Epoch, effect: Effect, now: Instant) {
         let waits = match &effect {
             Effect::Answer { after_checkpoint, .. } => after_checkpoint.is_some() || self.lacks_content(partition),
             // Where the log itself may be lost, a user who was told of must be safe: one added
@@ -194,7 +194,7 @@ impl Apply {
         if waits {
             self.partitions[partition as usize].await_checkpoint(effect, now);
         } else {
-            self.speak(epoch, effect);
+            self.send_effect(epoch, effect);
         }
     }
 
@@ -208,19 +208,19 @@ impl Apply {
     /// Once this incarnation is open in every partition: looks who answers. Nothing is said in
     /// an epoch that the next start of this server would not know of, nor by one that does not
     /// ingest yet: answers let clients upload more, and the embedded broker forgets.
-    pub(super) fn watch_when_open(&mut self, now: Instant) {
+    pub(super) fn join_election_when_open(&mut self, now: Instant) {
         let is_open = self.partitions.iter().all(|partition| partition.opened && partition.is_of_this_log());
-        if !is_open || !self.state.serving || self.answering.replica.is_some() {
+        if !is_open || !self.state.serving || self.failover.replica.is_some() {
             return;
         }
-        let answering = &mut self.answering;
+        let failover = &mut self.failover;
         let servers = self.partitions[0].machine.servers();
-        let (ms, incarnation) = (answering.ms(now), self.own.incarnation());
-        answering.replica = Some(Replica::new(answering.server, incarnation, answering.rules, servers, ms));
+        let (ms, incarnation) = (failover.ms(now), self.own.incarnation());
+        failover.replica = Some(Replica::new(failover.server, incarnation, failover.rules, servers, ms));
     }
 
     /// A heartbeat has been applied, own ones too.
-    pub(super) fn heard(
+    pub(super) fn on_heartbeat(
         &mut self,
         server: ServerId,
         incarnation: IncarnationId,
@@ -228,45 +228,45 @@ impl Apply {
         (answers, ends): (bool, bool),
         now: Instant,
     ) -> Result<(), ServerError> {
-        if self.answering.replica.is_some() {
-            self.update_fitness(self.answering.ms(now))?;
+        if self.failover.replica.is_some() {
+            self.update_fitness(self.failover.ms(now))?;
         }
         let known = self.partitions[0].machine.servers().get(&server);
-        let answering = &mut self.answering;
-        let ms = answering.ms(now);
+        let failover = &mut self.failover;
+        let ms = failover.ms(now);
         if answers && let Some(known) = known {
-            answering.learn(&known.progress);
+            failover.note_replied_offsets(&known.progress);
             // Hashes are chained, so that later ones tell as much. What the log holds from before this server was open
             // may be of an epoch that is over, in offsets that other records have now.
-            if self.partitions[0].opened && server != answering.server && !answering.is_answering() {
+            if self.partitions[0].opened && server != failover.server && !failover.is_active() {
                 for progress in known.progress.values() {
-                    let told = answering.hashes.told(progress.partition, progress.hash_at, progress.hash);
-                    told.map_err(|differs| answering.differs(differs, Some(server)))?;
+                    let report = failover.hashes.told(progress.partition, progress.hash_at, progress.hash);
+                    report.map_err(|mismatch| failover.mismatch(mismatch, Some(server)))?;
                 }
             }
         }
-        let Some(replica) = answering.replica.as_mut().filter(|_| !self.state.stopping) else { return Ok(()) };
-        let own = self.partitions[0].machine.servers().get(&answering.server);
-        let [there, mut here] = [known, own].map(|told| told.map(Registered::applied).unwrap_or_default());
+        let Some(replica) = failover.replica.as_mut().filter(|_| !self.state.stopping) else { return Ok(()) };
+        let own = self.partitions[0].machine.servers().get(&failover.server);
+        let [there, mut here] = [known, own].map(|report| report.map(Registered::applied).unwrap_or_default());
         here[0] = Some(self.partitions[0].next_offset);
-        let turn = replica.heard(ms, Heard { server, incarnation, number, answers, there, here });
+        let change = replica.heard(ms, AppliedHeartbeat { server, incarnation, number, answers, there, here });
         if ends {
             replica.ended(server);
         }
-        if server != answering.server {
+        if server != failover.server {
             let understands = Feature::ForwardedDownloads.is_in(self.partitions[0].machine.version());
-            answering.balancer.heartbeat(server, understands && replica.is_current_standby(server), now);
+            failover.balancer.heartbeat(server, understands && replica.is_current_standby(server), now);
         }
-        match turn {
-            Some(Turn::Begin) => self.begin_answering(now),
-            Some(Turn::End { to }) => {
+        match change {
+            Some(RoleChange::Begin) => self.become_active(now),
+            Some(RoleChange::End { to }) => {
                 tracing::info!("the server {to} is now active");
-                self.end_answering();
+                self.become_standby();
             }
             None if incarnation == self.own.incarnation() => self.resign_if_impaired(now),
             None => {}
         }
-        if !self.state.ready && self.answering.replica.as_ref().is_some_and(Replica::is_settled) {
+        if !self.state.ready && self.failover.replica.as_ref().is_some_and(Replica::is_settled) {
             self.state.ready = true;
             self.phases.ready();
         }
@@ -274,42 +274,42 @@ impl Apply {
     }
 
     pub(super) fn deregistered(&mut self, server: ServerId) {
-        if server == self.answering.server {
+        if server == self.failover.server {
             tracing::warn!("this server was deregistered; its next heartbeat registers it again");
         } else {
             tracing::info!("the server {server} was deregistered: the log is no longer retained for it");
         }
-        if let Some(replica) = &mut self.answering.replica {
+        if let Some(replica) = &mut self.failover.replica {
             replica.ended(server);
         }
     }
 
-    fn begin_answering(&mut self, now: Instant) {
-        let answering = &mut self.answering;
+    fn become_active(&mut self, now: Instant) {
+        let failover = &mut self.failover;
         let servers = self.partitions[0].machine.servers();
-        servers.values().for_each(|known| answering.learn(&known.progress));
-        answering.said = None;
+        servers.values().for_each(|known| failover.note_replied_offsets(&known.progress));
+        failover.replied_at_last_heartbeat = None;
         tracing::info!(
             "this server is now active; resending {} buffered replies ({} were dropped from the buffer)",
-            answering.unsaid.len(),
-            answering.unsaid.dropped(),
+            failover.reply_buffer.len(),
+            failover.reply_buffer.dropped(),
         );
-        while let Some((partition, (epoch, effect))) = self.answering.unsaid.pop() {
+        while let Some((partition, (epoch, effect))) = self.failover.reply_buffer.pop() {
             if !planted(Bug::TakeoverSaysNothing) {
-                self.voice(partition, epoch, effect, now);
+                self.send_when_durable(partition, epoch, effect, now);
             }
         }
         // Those that nobody has delivered yet are asked for again.
         self.state.deliveries_known = false;
-        self.answering.speaking.send_replace(true);
+        self.failover.active_sender.send_replace(true);
     }
 
     /// Leaves the active role to a standby if this server is full, lags, or cannot use a topic or its bucket.
     fn resign_if_impaired(&mut self, now: Instant) {
         let condition = self.condition(now);
-        let Some(replica) = self.answering.replica.as_mut().filter(|replica| replica.can_be_replaced()) else { return };
+        let Some(replica) = self.failover.replica.as_mut().filter(|replica| replica.can_be_replaced()) else { return };
         let in_use = self.partitions.iter().filter(|partition| partition.machine.sessions().next().is_some());
-        let fault = self.answering.health.check(in_use.map(|partition| partition.number).collect(), now);
+        let fault = self.failover.health.check(in_use.map(|partition| partition.number).collect(), now);
         // A bucket outage also stops the consumer of `chunks`.
         let has_outage = self.packs.bucket().is_some_and(|bucket| bucket.has_outage());
         if self.packs.is_bucket_stalled(now) || (has_outage && fault.is_some()) {
@@ -326,12 +326,12 @@ impl Apply {
             return;
         }
         replica.resign();
-        self.end_answering();
+        self.become_standby();
     }
 
-    fn end_answering(&mut self) {
-        self.answering.said = None;
-        self.answering.speaking.send_replace(false);
+    fn become_standby(&mut self) {
+        self.failover.replied_at_last_heartbeat = None;
+        self.failover.active_sender.send_replace(false);
         self.state.deliveries.clear();
         for partition in &mut self.partitions {
             (partition.ticked, partition.tick_under_way) = (None, None);
@@ -340,57 +340,57 @@ impl Apply {
 
     /// Sends a heartbeat if one is due, and does what only the answering server does now
     /// and then. Gives the time when to look again.
-    pub(super) fn look_at_servers(&mut self, now: Instant) -> Option<Instant> {
+    pub(super) fn poll_failover(&mut self, now: Instant) -> Option<Instant> {
         let busy = self.partitions.iter().any(|partition| partition.machine.needs_ticks());
-        let ms = self.answering.ms(now);
-        let replica = self.answering.replica.as_mut()?;
-        let look = replica.look(ms, busy);
-        if let Some(answers) = look.heartbeat {
+        let ms = self.failover.ms(now);
+        let replica = self.failover.replica.as_mut()?;
+        let poll = replica.look(ms, busy);
+        if let Some(answers) = poll.heartbeat {
             // Servers of every version stop waiting for one whose heartbeat has `ends`.
             let ends = replica.has_resigned();
             self.send_heartbeat(answers, ends, now);
         }
-        let mut next_ms = look.next_ms;
-        if self.answering.is_answering() {
-            self.keep_up(ms);
-            next_ms = next_ms.min(self.answering.upkeep.due_ms(&self.answering.rules));
+        let mut next_ms = poll.next_ms;
+        if self.failover.is_active() {
+            self.run_upkeep(ms);
+            next_ms = next_ms.min(self.failover.upkeep.due_ms(&self.failover.rules));
         }
-        Some(self.answering.began + Duration::from_millis(next_ms))
+        Some(self.failover.began + Duration::from_millis(next_ms))
     }
 
     fn send_heartbeat(&mut self, answers: bool, ends: bool, now: Instant) {
         // It says how far has been answered.
         self.answers.leave();
         let servers = self.partitions[0].machine.servers();
-        let heartbeat = self.answering.heartbeat(&self.partitions, servers, (answers, ends), now);
+        let heartbeat = self.failover.heartbeat(&self.partitions, servers, (answers, ends), now);
         let (body, report) = (ServerBody { record: ServerRecord::Heartbeat(heartbeat) }, self.condition(now).payload());
         let is_stored = Feature::ServerConditions.is_in(self.partitions[0].machine.version());
         let sent = self.own.append_with_payload(0, &body, if is_stored { &report } else { &[] });
-        if let Some(replica) = &mut self.answering.replica {
+        if let Some(replica) = &mut self.failover.replica {
             replica.sent(sent.number);
         }
     }
 
     /// Says that this server ends, so that nobody waits for its silence.
-    pub(super) fn say_that_it_ends(&mut self) {
+    pub(super) fn send_final_heartbeat(&mut self) {
         self.state.stopping = true;
-        if self.answering.replica.is_some() {
+        if self.failover.replica.is_some() {
             self.send_heartbeat(false, true, Instant::now());
-            self.answering.speaking.send_replace(false);
+            self.failover.active_sender.send_replace(false);
         }
     }
 
-    fn keep_up(&mut self, ms: u64) {
+    fn run_upkeep(&mut self, ms: u64) {
         let zero = &self.partitions[0].machine;
-        let me = self.answering.server;
-        let known = Known {
+        let me = self.failover.server;
+        let known = ClusterState {
             me,
             servers: zero.servers(),
             time_ms: zero.servers().get(&me).map_or(0, |own| own.heard_ms),
             version: self.partitions.iter().map(|partition| partition.machine.version()).min().unwrap_or(0),
-            trims: zero.append_time() && !zero.volatile() && !self.answering.trimming.load(Ordering::Acquire),
+            trims: zero.append_time() && !zero.volatile() && !self.failover.trimming.load(Ordering::Acquire),
         };
-        let Due { trims, deregister, warn, version } = self.answering.upkeep.due(ms, &self.answering.rules, &known);
+        let DueTasks { trims, deregister, warn, version } = self.failover.upkeep.due(ms, &self.failover.rules, &known);
         for (server, left_ms) in warn {
             tracing::warn!(
                 "the server {server} has no recent checkpoint, which prevents log trimming; start it, or run \
@@ -402,7 +402,7 @@ impl Apply {
             tracing::warn!(
                 "the server {server} has written no checkpoint for {} h; deregistering it; it needs `kfs-server \
                  bootstrap` to rejoin",
-                self.answering.rules.deregister_after_ms / 3_600_000
+                self.failover.rules.deregister_after_ms / 3_600_000
             );
             drop(self.own.append(0, ServerRecord::Deregister { server }));
         }
@@ -422,8 +422,8 @@ impl Apply {
 
     /// Forgets records that nobody needs, on a thread of its own: Kafka may take its time.
     fn trim(&self, trims: Vec<(Topic, u32, u64)>) {
-        let (log, under_way) = (self.own.log(), self.answering.trimming.clone());
-        under_way.store(true, Ordering::Release);
+        let (log, trimming) = (self.own.log(), self.failover.trimming.clone());
+        trimming.store(true, Ordering::Release);
         let work = move || {
             for (topic, partition, before) in trims {
                 match log.trim(topic, partition, before) {
@@ -431,12 +431,12 @@ impl Apply {
                     Err(error) => tracing::warn!("cannot trim {}/{partition}: {error}", topic.suffix()),
                 }
             }
-            under_way.store(false, Ordering::Release);
+            trimming.store(false, Ordering::Release);
         };
         if self.inline {
             work();
         } else if let Err(error) = std::thread::Builder::new().name("kfs-trim".into()).spawn(work) {
-            self.answering.trimming.store(false, Ordering::Release);
+            self.failover.trimming.store(false, Ordering::Release);
             tracing::warn!("cannot trim the log: {error}");
         }
     }

@@ -4,12 +4,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+#[doc(hidden)]
+pub use ReplyBuffer as Unsaid;
+
 /// Kept at once, over all partitions.
 const MAX_ENTRIES: usize = 65_536;
 const MAX_BYTES: usize = 32 << 20;
 
 /// Things to say, each with the offset of the record that gave rise to it.
-pub struct Unsaid<T> {
+pub struct ReplyBuffer<T> {
     partitions: BTreeMap<u32, VecDeque<Entry<T>>>,
     entries: usize,
     bytes: usize,
@@ -21,24 +24,24 @@ struct Entry<T> {
     order: u64,
     offset: u64,
     bytes: usize,
-    what: T,
+    item: T,
 }
 
-impl<T> Default for Unsaid<T> {
-    fn default() -> Unsaid<T> {
-        Unsaid { partitions: BTreeMap::new(), entries: 0, bytes: 0, next: 0, dropped: 0 }
+impl<T> Default for ReplyBuffer<T> {
+    fn default() -> ReplyBuffer<T> {
+        ReplyBuffer { partitions: BTreeMap::new(), entries: 0, bytes: 0, next: 0, dropped: 0 }
     }
 }
 
-impl<T> Unsaid<T> {
+impl<T> ReplyBuffer<T> {
     /// Keeps something of about `bytes`; the oldest goes if there is too much. In one
     /// partition offsets never fall.
-    pub fn keep(&mut self, partition: u32, offset: u64, bytes: usize, what: T) {
+    pub fn keep(&mut self, partition: u32, offset: u64, bytes: usize, item: T) {
         let order = self.next;
         self.next += 1;
         self.entries += 1;
         self.bytes += bytes;
-        self.partitions.entry(partition).or_default().push_back(Entry { order, offset, bytes, what });
+        self.partitions.entry(partition).or_default().push_back(Entry { order, offset, bytes, item });
         while self.entries > MAX_ENTRIES || self.bytes > MAX_BYTES {
             self.pop();
             self.dropped += 1;
@@ -63,7 +66,7 @@ impl<T> Unsaid<T> {
         let entry = self.partitions.get_mut(&partition)?.pop_front()?;
         self.entries -= 1;
         self.bytes -= entry.bytes;
-        Some((partition, entry.what))
+        Some((partition, entry.item))
     }
 
     pub fn len(&self) -> usize {
@@ -91,27 +94,27 @@ mod tests {
 
     #[test]
     fn what_is_answered_goes_and_the_rest_comes_in_order() {
-        let mut unsaid = Unsaid::default();
+        let mut reply_buffer = ReplyBuffer::default();
         for (partition, offset) in [(1, 5), (2, 1), (1, 6), (1, 6), (2, 9)] {
-            unsaid.keep(partition, offset, 10, (partition, offset));
+            reply_buffer.keep(partition, offset, 10, (partition, offset));
         }
-        unsaid.answered(1, 6);
-        unsaid.answered(7, 100);
-        let rest: Vec<_> = std::iter::from_fn(|| unsaid.pop().map(|(_, what)| what)).collect();
+        reply_buffer.answered(1, 6);
+        reply_buffer.answered(7, 100);
+        let rest: Vec<_> = std::iter::from_fn(|| reply_buffer.pop().map(|(_, item)| item)).collect();
         assert_eq!(rest, [(2, 1), (1, 6), (1, 6), (2, 9)]);
-        assert_eq!((unsaid.len(), unsaid.dropped(), unsaid.bytes), (0, 0, 0));
+        assert_eq!((reply_buffer.len(), reply_buffer.dropped(), reply_buffer.bytes), (0, 0, 0));
     }
 
     #[test]
     fn it_is_bounded_and_drops_the_oldest() {
-        let mut unsaid = Unsaid::default();
+        let mut reply_buffer = ReplyBuffer::default();
         for offset in 0..(MAX_ENTRIES as u64 + 10) {
-            unsaid.keep((offset % 3) as u32, offset, 1, offset);
+            reply_buffer.keep((offset % 3) as u32, offset, 1, offset);
         }
-        assert_eq!((unsaid.len(), unsaid.dropped()), (MAX_ENTRIES, 10));
-        assert_eq!(unsaid.pop().map(|(_, what)| what), Some(10));
-        unsaid.keep(0, u64::MAX, MAX_BYTES, 7);
-        assert_eq!(unsaid.pop(), Some((0, 7)));
-        assert_eq!(unsaid.bytes, 0);
+        assert_eq!((reply_buffer.len(), reply_buffer.dropped()), (MAX_ENTRIES, 10));
+        assert_eq!(reply_buffer.pop().map(|(_, item)| item), Some(10));
+        reply_buffer.keep(0, u64::MAX, MAX_BYTES, 7);
+        assert_eq!(reply_buffer.pop(), Some((0, 7)));
+        assert_eq!(reply_buffer.bytes, 0);
     }
 }
