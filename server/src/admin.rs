@@ -17,7 +17,7 @@ pub mod users;
 
 use crate::data::Identity;
 use crate::live::next_frame;
-use crate::run::own::{OwnRecords, Sent};
+use crate::run::own::{OwnRecords, QueuedRecord};
 use proto::frame::{Frame, Kind, record_hash};
 use proto::keys::{ClusterKey, PublicKey};
 use proto::log::{Log, LogError, Start, Tail, Topic};
@@ -91,9 +91,9 @@ async fn epoch_in_last(cluster: &ClusterKey, log: &dyn Log, last: u64) -> Result
     let (first, next) = log.bounds(Topic::Requests, 0)?;
     let mut at = first.max(next.saturating_sub(last));
     let mut epoch = None;
-    let mut tail = log.read_from(&[(Topic::Requests, 0, Start::At(at))])?;
+    let mut consumer = log.read_from(&[(Topic::Requests, 0, Start::At(at))])?;
     while at < next {
-        let Some(record) = tail.next().await else { break };
+        let Some(record) = consumer.next().await else { break };
         let record = record?;
         at = record.offset + 1;
         let Ok(frame) = Frame::parse(record.value) else { continue };
@@ -174,7 +174,7 @@ impl Admin {
     /// Waits for a reply as [`Admin::send`] does.
     async fn reply_to<T: DeserializeOwned>(
         &mut self,
-        Sent { number, record, appended }: Sent,
+        QueuedRecord { number, record, appended }: QueuedRecord,
         asked: &mut Vec<(u64, [u8; 32])>,
         until: Instant,
     ) -> Result<Option<T>, AdminError> {
@@ -186,7 +186,7 @@ impl Admin {
         asked.push((number, record_hash(&record)));
         while let Some(frame) = next_frame(&mut self.replies, until).await {
             let header = frame.header();
-            if header.kind != Kind::AdminAnswer || header.sender != self.own.incarnation().0 {
+            if header.kind != Kind::AdminAnswer || header.sender != self.own.run_id().0 {
                 continue;
             }
             let Some((_, request)) = asked.iter().find(|(number, _)| *number == header.number) else { continue };

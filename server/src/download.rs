@@ -24,7 +24,7 @@ use crate::live::Live;
 use crate::login::share_of;
 use crate::packs::{PackError, Packs};
 use crate::routing::Router;
-use crate::run::{Ask, Asker, Sessions};
+use crate::run::{Query, QuerySender, Sessions};
 use crate::snapshot::repair;
 use crate::stale::StaleFilter;
 use asked::Asked;
@@ -91,7 +91,7 @@ pub(crate) struct Downloads {
     pub log: Arc<dyn Log>,
     pub packs: Arc<Packs>,
     pub sessions: Arc<Sessions>,
-    pub asker: Asker,
+    pub queries: QuerySender,
     pub health: Arc<Health>,
     pub keeper: Keeper,
     pub epoch: Epoch,
@@ -125,7 +125,7 @@ impl Reader {
 struct Serving {
     log: Arc<dyn Log>,
     packs: Arc<Packs>,
-    asker: Asker,
+    queries: QuerySender,
     health: Arc<Health>,
     keeper: Keeper,
     epoch: Epoch,
@@ -160,7 +160,7 @@ pub(crate) async fn serve(downloads: Downloads) {
         log,
         packs,
         sessions,
-        asker,
+        queries,
         health,
         keeper,
         epoch,
@@ -176,7 +176,7 @@ pub(crate) async fn serve(downloads: Downloads) {
     let reads = Budget::new(if packs.bucket().is_some() { BUCKET_READ_BYTES } else { DISK_READ_BYTES }, MAX_READS);
     let sends = Budget::new(SEND_BYTES, tuning.max_sends);
     let (ends, excerpts) = (Ends::default(), Excerpts::new());
-    let serving = Arc::new(Serving { log, packs, asker, health, keeper, epoch, reads, sends, ends, excerpts });
+    let serving = Arc::new(Serving { log, packs, queries, health, keeper, epoch, reads, sends, ends, excerpts });
     let forwarder = Arc::new(Forwarder {
         server,
         key: serving.keeper.cluster.server_key(epoch),
@@ -300,7 +300,7 @@ impl Serving {
                 tracing::error!("{error}");
                 // Without a reply, the client asks again.
                 if self.packs.is_unavailable(&error)
-                    || error.is_of_content() && repair::is_pending(&self.packs, &self.asker, &name).await
+                    || error.is_of_content() && repair::is_pending(&self.packs, &self.queries, &name).await
                 {
                     return false;
                 }
@@ -323,10 +323,10 @@ impl Serving {
         let mut permit = self.reserve_chunk(reader.peer.session).await;
         let found = match self.packs.read(&name).await {
             Ok(None) if name.topic == Topic::Requests => {
-                let ask = |reply| Ask::Content { partition: name.partition, name, reply };
+                let ask = |reply| Query::Content { partition: name.partition, name, reply };
                 // A busy apply loop must not block reads from packs.
                 drop(permit);
-                let content = self.asker.ask(ask).await.and_then(|(content, _)| content);
+                let content = self.queries.send(ask).await.and_then(|(content, _)| content);
                 permit = self.reserve_chunk(reader.peer.session).await;
                 content
             }
@@ -406,8 +406,8 @@ impl Serving {
         }
         let has_come = if name.topic == Topic::Requests {
             // Small content lives in the rows.
-            let ask = |reply| Ask::Content { partition: name.partition, name: *name, reply };
-            match self.asker.ask(ask).await {
+            let ask = |reply| Query::Content { partition: name.partition, name: *name, reply };
+            match self.queries.send(ask).await {
                 Some((Some(content), _)) => return Some((self.reserve_chunk(session).await, Ok(Some(content)))),
                 Some((None, has_come)) => has_come,
                 None => false,

@@ -7,7 +7,7 @@
 
 use crate::error::ServerError;
 use crate::packs::{Packs, Reached, VerifiedChunk};
-use crate::run::last;
+use crate::run::last_record;
 use proto::chunk::{ChunkName, verify_chunk_blocks};
 use proto::frame::Frame;
 use proto::keys::ClusterKey;
@@ -25,7 +25,7 @@ const SPACE_POLL: Duration = Duration::from_millis(100);
 
 /// What is to be ingested.
 pub(crate) struct Uploads {
-    tail: Tail,
+    consumer: Tail,
     /// Where an earlier epoch was ingested last: which, and where the partition ended when this
     /// one began to be. Before that it may hold what was uploaded in either.
     earlier: BTreeMap<u32, (Epoch, u64)>,
@@ -66,7 +66,7 @@ pub(crate) fn changed(log: &dyn Log, packs: &Packs) -> Result<Changed, ServerErr
             (Ok(()), _) => {}
         }
     }
-    errors.extend(last::compare(log, Topic::Chunks, lasts, mark)?);
+    errors.extend(last_record::compare(log, Topic::Chunks, lasts, fingerprint)?);
     let is_unexpected = |(partition, error): &(&u32, &ServerError)| {
         Some(ingested[*partition].epoch) == newest || matches!(error, ServerError::RecordsGone { .. })
     };
@@ -76,9 +76,9 @@ pub(crate) fn changed(log: &dyn Log, packs: &Packs) -> Result<Changed, ServerErr
 }
 
 /// What tells a record apart from any other: of a chunk what is sealed, which names its content.
-fn mark(record: &Record) -> [u8; 32] {
+fn fingerprint(record: &Record) -> [u8; 32] {
     let payload = Frame::parse(record.value.clone()).map_or(0, |frame| frame.payload().len());
-    last::mark(record.append_time_ms, &record.value[..record.value.len() - payload])
+    last_record::fingerprint(record.append_time_ms, &record.value[..record.value.len() - payload])
 }
 
 /// Whether a partition holds what comes next.
@@ -144,12 +144,12 @@ pub(crate) fn start(
         };
         starts.push((Topic::Chunks, partition, Start::At(next)));
     }
-    Ok(Uploads { tail: log.read_from(&starts)?, earlier, keeps_reserve: false })
+    Ok(Uploads { consumer: log.read_from(&starts)?, earlier, keeps_reserve: false })
 }
 
 /// Ingests until `stop`. For a thread of its own: it waits for the packs' writer.
 pub(crate) async fn run(
-    Uploads { mut tail, mut earlier, keeps_reserve }: Uploads,
+    Uploads { mut consumer, mut earlier, keeps_reserve }: Uploads,
     packs: &Packs,
     cluster: &ClusterKey,
     epoch: Epoch,
@@ -161,7 +161,7 @@ pub(crate) async fn run(
         let record = tokio::select! {
             biased;
             () = &mut stop => return Ok(()),
-            record = tail.next() => record,
+            record = consumer.next() => record,
         };
         match record {
             Some(Ok(record)) => {
@@ -185,7 +185,7 @@ pub(crate) async fn run(
                 if let Err(reason) = &chunk {
                     skipped.tell(&record, reason);
                 }
-                let reached = Reached { epoch: reached, next_offset: next, last: Some(mark(&record)) };
+                let reached = Reached { epoch: reached, next_offset: next, last: Some(fingerprint(&record)) };
                 packs.ingest_verified(record.partition, reached, chunk.ok())?;
                 if keeps_reserve {
                     packs.notice_full_disk();

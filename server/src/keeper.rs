@@ -12,7 +12,7 @@ pub(crate) mod unused;
 use crate::error::ServerError;
 use crate::ingest;
 use crate::packs::{PackError, Packs, Scrubber};
-use crate::run::{Ask, Asker};
+use crate::run::{Query, QuerySender};
 use bytes::Bytes;
 use kfs_machine::limits::limits;
 use kfs_machine::quotes_over;
@@ -50,7 +50,7 @@ pub(crate) struct Keeper {
     pub log: Arc<dyn Log>,
     pub packs: Arc<Packs>,
     pub cluster: Arc<ClusterKey>,
-    pub asker: Asker,
+    pub queries: QuerySender,
 }
 
 /// Keeps house until the server's runtime ends, or something cannot be written;
@@ -136,8 +136,8 @@ impl Keeper {
         let ids: Vec<SessionId> = sessions.iter().map(|(session, _)| *session).collect();
         let until = Instant::now() + APPLY_WAIT;
         let (now, live) = loop {
-            let ask = |reply| Ask::Live { partition, applied: end, sessions: ids.clone(), reply };
-            match self.asker.ask(ask).await {
+            let ask = |reply| Query::LiveSessions { partition, applied: end, sessions: ids.clone(), reply };
+            match self.queries.send(ask).await {
                 None => return Ok(None),
                 Some(Some(answer)) => break answer,
                 Some(None) if Instant::now() < until => sleep(APPLY_LOOK).await,
@@ -159,8 +159,8 @@ impl Keeper {
             let (mut done, mut settled, mut more) = (Vec::new(), Vec::new(), Vec::new());
             for session in due {
                 let uploads = self.packs.fresh_of(session, UPLOADS_AT_ONCE)?;
-                let ask = |reply| Ask::Unquoted { partition, chunks: uploads.clone(), reply };
-                let Some(quoted) = self.asker.ask(ask).await else { return Ok(None) };
+                let ask = |reply| Query::FreeUnreferenced { partition, chunks: uploads.clone(), reply };
+                let Some(quoted) = self.queries.send(ask).await else { return Ok(None) };
                 let is_last = uploads.len() < UPLOADS_AT_ONCE;
                 // What is not quoted stays listed until it is dropped, so that a crash forgets nothing.
                 if is_last && quoted.iter().all(|quoted| *quoted) {
@@ -203,7 +203,7 @@ impl Keeper {
     }
 
     async fn heal_from_peers(&self, mut damaged: BTreeSet<ChunkName>) -> Result<(), ServerError> {
-        if let Some(peers) = self.asker.ask(Ask::Peers).await.flatten() {
+        if let Some(peers) = self.queries.send(Query::Peers).await.flatten() {
             let mut wanted = damaged.clone();
             self.packs.extend_to_packs(&mut wanted).await?;
             let all_replied = peers.repair(&self.log, &self.cluster, &self.packs, &mut wanted).await;
@@ -243,13 +243,13 @@ impl Keeper {
 
     /// The content of a chunk of `bytes` bytes, as the log has it.
     pub(crate) async fn logged(&self, name: &ChunkName, bytes: usize) -> Logged {
-        let tail = match self.log.bounds(name.topic, name.partition) {
+        let consumer = match self.log.bounds(name.topic, name.partition) {
             Ok((first, end)) if !(first..end).contains(&name.offset) => return Logged::Gone,
             Ok(_) => self.log.read_from(&[(name.topic, name.partition, Start::At(name.offset))]),
             Err(error) => Err(error),
         };
-        let record = match tail {
-            Ok(mut tail) => timeout(HEAL_WAIT, tail.next()).await,
+        let record = match consumer {
+            Ok(mut consumer) => timeout(HEAL_WAIT, consumer.next()).await,
             Err(error) => return Logged::Unknown(error.to_string()),
         };
         let record = match record {

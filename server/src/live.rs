@@ -16,7 +16,7 @@ const AGAIN_AFTER: Duration = Duration::from_secs(1);
 pub(crate) struct Live {
     log: Arc<dyn Log>,
     starts: Vec<(Topic, u32, Start)>,
-    tail: Tail,
+    consumer: Tail,
     topic: Topic,
     health: Arc<Health>,
 }
@@ -25,14 +25,14 @@ impl Live {
     /// Blocks as [`Log::read_from`].
     pub fn open(log: Arc<dyn Log>, layout: Layout, topic: Topic, health: Arc<Health>) -> Result<Live, LogError> {
         let starts: Vec<_> = (0..layout.partitions(topic)).map(|partition| (topic, partition, Start::End)).collect();
-        let tail = log.read_from(&starts)?;
-        Ok(Live { log, starts, tail, topic, health })
+        let consumer = log.read_from(&starts)?;
+        Ok(Live { log, starts, consumer, topic, health })
     }
 
     /// The next record.
     pub async fn next(&mut self) -> Record {
         loop {
-            match self.tail.next().await {
+            match self.consumer.next().await {
                 Some(Ok(record)) => {
                     self.health.consumed(&record);
                     return record;
@@ -48,8 +48,8 @@ impl Live {
         tokio::time::sleep(AGAIN_AFTER).await;
         let (log, starts) = (self.log.clone(), self.starts.clone());
         match offload(move || log.read_from(&starts)).await {
-            Ok(Ok(tail)) => {
-                self.tail = tail;
+            Ok(Ok(consumer)) => {
+                self.consumer = consumer;
                 self.health.skipped_to_end(self.topic);
             }
             Ok(Err(error)) => tracing::warn!("{error}; trying again"),
@@ -59,9 +59,9 @@ impl Live {
 }
 
 /// The next frame, if one comes by then.
-pub(crate) async fn next_frame(tail: &mut Tail, until: Instant) -> Option<Frame> {
+pub(crate) async fn next_frame(consumer: &mut Tail, until: Instant) -> Option<Frame> {
     loop {
-        match timeout_at(until, tail.next()).await {
+        match timeout_at(until, consumer.next()).await {
             Err(_) | Ok(None) => return None,
             Ok(Some(Ok(record))) => {
                 if let Ok(frame) = Frame::parse(record.value) {

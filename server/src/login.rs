@@ -14,7 +14,7 @@ use crate::health::Health;
 use crate::live::Live;
 use crate::routing::Router;
 use crate::run::own::OwnRecords;
-use crate::run::{Ask, Asker, LoginView, UserView};
+use crate::run::{LoginState, Query, QuerySender, UserHome};
 use crate::stale::StaleFilter;
 use audit::Audit;
 use kfs_machine::effect::Verdict;
@@ -85,7 +85,7 @@ pub(crate) struct Logins {
     pub log: Arc<dyn Log>,
     pub cluster: Arc<ClusterKey>,
     pub own: Arc<OwnRecords>,
-    pub asker: Asker,
+    pub queries: QuerySender,
     pub router: Arc<Router>,
     pub health: Arc<Health>,
     pub attempts: Arc<Attempts>,
@@ -101,7 +101,7 @@ struct Service {
     log: Arc<dyn Log>,
     cluster: Arc<ClusterKey>,
     own: Arc<OwnRecords>,
-    asker: Asker,
+    queries: QuerySender,
     router: Arc<Router>,
     health: Arc<Health>,
     attempts: Arc<Attempts>,
@@ -115,10 +115,11 @@ struct Service {
 
 /// Answers logins until the server's runtime ends.
 pub(crate) async fn serve(logins: Logins) {
-    let Logins { log, cluster, own, asker, router, health, attempts, epoch, mut asks, clock, is_active } = logins;
+    let Logins { log, cluster, own, queries, router, health, attempts, epoch, mut asks, clock, is_active } = logins;
     let proven = Mutex::new(LruCache::new(PROVEN_MAX));
     let audit = Audit::default();
-    let service = Arc::new(Service { log, cluster, own, asker, router, health, attempts, epoch, clock, proven, audit });
+    let service =
+        Arc::new(Service { log, cluster, own, queries, router, health, attempts, epoch, clock, proven, audit });
     let at_once = Arc::new(Semaphore::new(AT_ONCE));
     let mut filter = StaleFilter::new(STALE_AFTER);
     loop {
@@ -234,7 +235,7 @@ impl Service {
             }
         };
         let user = UserName::new(&done.user).ok()?;
-        let LoginView { home: Some(home), is_disabled, .. } = self.view(&user).await? else {
+        let LoginState { home: Some(home), is_disabled, .. } = self.view(&user).await? else {
             return Some(LoginAnswer::Refused);
         };
         let Some(found) = home.user.credential(&done.credential) else { return Some(LoginAnswer::Refused) };
@@ -273,11 +274,11 @@ impl Service {
     fn grant(
         &self,
         done: &ServerDone,
-        home: UserView,
+        home: UserHome,
         wrapped: Vec<u8>,
         (replies_partition, bulk_partition): (u32, u32),
     ) -> Result<LoginAnswer, proto::seal::SealError> {
-        let UserView { user, log_time, volatile } = home;
+        let UserHome { user, log_time, volatile } = home;
         let StoredUser { name, uid, gid, namespace, partition, public_key, namespace_keys, seen, .. } = user;
         let ticket = Ticket {
             session: done.session,
@@ -304,8 +305,8 @@ impl Service {
         Ok(LoginAnswer::Done { sealed: answer.seal(&done.session_secret.login_key())? })
     }
 
-    async fn view(&self, user: &UserName) -> Option<LoginView> {
-        self.asker.ask(|reply| Ask::User { user: user.clone(), reply }).await
+    async fn view(&self, user: &UserName) -> Option<LoginState> {
+        self.queries.send(|reply| Query::User { user: user.clone(), reply }).await
     }
 }
 

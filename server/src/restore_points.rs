@@ -10,7 +10,7 @@ pub(crate) mod restore;
 use crate::backup::age::{self, Kind, unix_now_s};
 use crate::data::{self, Identity};
 use crate::packs::Packs;
-use crate::run::{Ask, StateAccess};
+use crate::run::{Query, StateAccess};
 use crate::s3::{Bucket, block_on};
 use anyhow::{Context, Result};
 use format::{Listing, PointId, PointWriter};
@@ -76,7 +76,7 @@ impl Scheduler {
         while server.waiter.ready().is_ok() {
             let round = self.round(server);
             let have_failed = round.is_err() || self.has_undeleted;
-            block_on(server.asker.ask(|reply| Ask::RestorePoints { have_failed, reply }));
+            block_on(server.queries.send(|reply| Query::RestorePoints { have_failed, reply }));
             match round {
                 Ok(_) if self.schedule.count == 0 && self.has_undeleted => std::thread::sleep(RETRY_INTERVAL),
                 Ok(_) if self.schedule.count == 0 => return,
@@ -118,7 +118,7 @@ impl Scheduler {
             PointId { number: newest.map_or(1, |point| point.number + 1), unix_s: unix_now_s(), is_damaged: false };
         let mut writer = PointWriter::new(&self.bucket, id, &self.identity.recovery)?;
         let lost =
-            capture::capture(&server.asker, &packs, log.as_ref(), self.identity.cluster_key.layout(), &mut writer)?;
+            capture::capture(&server.queries, &packs, log.as_ref(), self.identity.cluster_key.layout(), &mut writer)?;
         writer.finish(&self.key_file, lost > 0)?;
         self.is_requested = false;
         self.prune(&packs)?;

@@ -7,7 +7,7 @@
 mod usage;
 
 use crate::login::share_of;
-use crate::run::{Ask, Asker, Sessions};
+use crate::run::{Query, QuerySender, Sessions};
 use kfs_machine::Feature;
 use kfs_machine::effect::Peer;
 use proto::SessionId;
@@ -39,7 +39,7 @@ pub(crate) struct Router {
     log: Arc<dyn Log>,
     layout: Layout,
     sessions: Arc<Sessions>,
-    asker: Asker,
+    queries: QuerySender,
     /// Kafka's latest partition counts, newest first.
     counts: Mutex<VecDeque<u32>>,
     usage: Mutex<Usage>,
@@ -47,10 +47,10 @@ pub(crate) struct Router {
 }
 
 impl Router {
-    pub fn new(log: Arc<dyn Log>, layout: Layout, sessions: Arc<Sessions>, asker: Asker) -> Arc<Router> {
+    pub fn new(log: Arc<dyn Log>, layout: Layout, sessions: Arc<Sessions>, queries: QuerySender) -> Arc<Router> {
         let (counts, usage) = Default::default();
         let moves = Arc::new(Semaphore::new(MAX_PENDING_MOVES));
-        Arc::new(Router { log, layout, sessions, asker, counts, usage, moves })
+        Arc::new(Router { log, layout, sessions, queries, counts, usage, moves })
     }
 
     /// Follows Kafka's partition counts until the runtime ends.
@@ -138,7 +138,7 @@ impl Router {
     }
 
     async fn is_upgraded(&self) -> bool {
-        self.asker.ask(Ask::MachineVersion).await.is_some_and(|version| Feature::Routing.is_in(version))
+        self.queries.send(Query::MachineVersion).await.is_some_and(|version| Feature::Routing.is_in(version))
     }
 }
 

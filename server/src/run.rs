@@ -5,25 +5,25 @@
 //!   one that attends to timers and questions.
 //! * A thread writes checkpoints, one ingests `chunks`, one writes packs; logins and
 //!   downloads are tasks of the server's own small runtime. They ask the loop for
-//!   what they need of the state ([`Ask`]), so only the loop touches it.
+//!   what they need of the state ([`Query`]), so only the loop touches it.
 //! * Only metrics are global: several servers can run in one process.
 //!
 
-mod answers;
 mod apply;
-mod asks;
 mod checkpoints;
-pub(crate) mod last;
+mod last_heartbeats;
+pub(crate) mod last_record;
 pub(crate) mod own;
 pub(crate) mod partition;
+mod queries;
+mod replies;
 pub(crate) mod restored;
 mod start;
 #[cfg(feature = "simulation")]
 pub mod tasks;
-mod told;
 
 pub(crate) use apply::progress::{Offsets, Probe, Progress};
-pub(crate) use asks::{Ask, Asker, LoginView, UserView};
+pub(crate) use queries::{LoginState, Query, QuerySender, UserHome};
 
 use crate::data::DataDir;
 use crate::disk::Disk;
@@ -41,9 +41,8 @@ use crate::routing::Router;
 use crate::s3::Bucket;
 use crate::snapshot::give;
 use crate::store::Written;
-use answers::Answers;
 use apply::{Apply, Failover, Opening};
-use checkpoints::Checkpoints;
+use checkpoints::CheckpointWriter;
 use kfs_machine::MACHINE_VERSION;
 use kfs_machine::effect::Peer;
 use own::OwnRecords;
@@ -51,6 +50,7 @@ use proto::clock::Clock;
 use proto::keys::ClusterKey;
 use proto::log::{Log, Tail, Topic};
 use proto::{Epoch, IncarnationId, SessionId, task};
+use replies::ReplySender;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, RwLock, Weak};
@@ -63,7 +63,7 @@ use tokio::time::Instant;
 const CONTROL_QUEUE: usize = 1024;
 
 /// How long tasks may take to notice that the server has ended.
-const TASKS_END_WITHIN: Duration = Duration::from_secs(5);
+const TASK_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a server is started with.
 #[derive(Clone)]
@@ -134,35 +134,35 @@ pub enum NewLog {
 
 /// A server in this process. Dropping it stops it as [`Server::stop`] does.
 pub struct Server {
-    phases: Arc<Phases>,
+    lifecycle: Arc<Lifecycle>,
     halt: watch::Sender<Halt>,
     loop_thread: Option<JoinHandle<()>>,
     services_thread: Option<JoinHandle<()>>,
-    runtime: Option<Background>,
+    runtime: Option<BackgroundRuntime>,
     probe: Probe,
     access: StateAccess,
     bucket: Option<Arc<Bucket>>,
     #[cfg(test)]
     packs: Arc<Packs>,
     #[cfg(test)]
-    asker: Asker,
+    queries: QuerySender,
 }
 
 /// Lets another thread read a server's state without keeping its files open.
 #[derive(Clone)]
 pub(crate) struct StateAccess {
     pub waiter: Waiter,
-    pub asker: Asker,
+    pub queries: QuerySender,
     pub packs: Weak<Packs>,
     pub log: Weak<dyn Log>,
 }
 
 /// A runtime that may be ended from inside another one, as whoever stops a server
 /// may well be; ended, its tasks are gone, and what they held is released.
-struct Background(Option<tokio::runtime::Runtime>);
+struct BackgroundRuntime(Option<tokio::runtime::Runtime>);
 
-impl Background {
-    fn start() -> Result<Background, ServerError> {
+impl BackgroundRuntime {
+    fn start() -> Result<BackgroundRuntime, ServerError> {
         proto::memory::give_back_when_idle();
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
@@ -170,7 +170,7 @@ impl Background {
             .enable_all()
             .build()
             .map_err(|e| ServerError::System { tried: "start the runtime", reason: e.to_string() })?;
-        Ok(Background(Some(runtime)))
+        Ok(BackgroundRuntime(Some(runtime)))
     }
 
     fn handle(&self) -> tokio::runtime::Handle {
@@ -178,10 +178,10 @@ impl Background {
     }
 }
 
-impl Drop for Background {
+impl Drop for BackgroundRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
-            let end = move || runtime.shutdown_timeout(TASKS_END_WITHIN);
+            let end = move || runtime.shutdown_timeout(TASK_SHUTDOWN_TIMEOUT);
             if let Ok(thread) = std::thread::Builder::new().spawn(end) {
                 // A panic there leaves nothing to do here.
                 let _ = thread.join();
@@ -205,26 +205,26 @@ impl Server {
     /// Blocks until that comparison is done, at most a few of the log's timeouts;
     /// [`Server::ready`] says when the server answers.
     pub fn start(config: ServerConfig, log: Arc<dyn Log>) -> Result<Server, ServerError> {
-        let runtime = Background::start()?;
+        let runtime = BackgroundRuntime::start()?;
         let Parts { data, apply, services, epoch, checkpoints, halt } = Parts::open(&config, &log, runtime.handle())?;
-        let phases = services.phases.clone();
+        let lifecycle = services.lifecycle.clone();
         let bucket = services.packs.bucket().cloned();
         let access = StateAccess {
-            waiter: Waiter { phases: phases.clone() },
-            asker: Asker { control: services.control.clone() },
+            waiter: Waiter { lifecycle: lifecycle.clone() },
+            queries: QuerySender { control: services.control.clone() },
             packs: Arc::downgrade(&services.packs),
             log: Arc::downgrade(&log),
         };
         let probe = Probe::new(services.control.clone());
         #[cfg(test)]
-        let (packs, asker) = (services.packs.clone(), Asker { control: services.control.clone() });
+        let (packs, queries) = (services.packs.clone(), QuerySender { control: services.control.clone() });
         let checkpoint_thread = spawn("kfs-checkpoint", {
             let runtime = runtime.handle();
             move || runtime.block_on(checkpoints.write())
         })?;
         let services_thread = spawn("kfs-ingest", move || services.run(epoch))?;
         let loop_thread = spawn("kfs-attend", {
-            let (phases, bucket) = (phases.clone(), bucket.clone());
+            let (lifecycle, bucket) = (lifecycle.clone(), bucket.clone());
             move || {
                 let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| apply.run()));
                 if let Some(bucket) = bucket {
@@ -233,13 +233,13 @@ impl Server {
                 // The sender of checkpoints has gone with the loop, so the writer ends too.
                 let _ = checkpoint_thread.join();
                 drop(data);
-                phases.ended(ended.unwrap_or_else(|panic| {
+                lifecycle.ended(ended.unwrap_or_else(|panic| {
                     Err(ServerError::Bug { during: "applied the log", reason: panic_reason(&*panic) })
                 }));
             }
         })?;
         Ok(Server {
-            phases,
+            lifecycle,
             halt,
             loop_thread: Some(loop_thread),
             services_thread: Some(services_thread),
@@ -250,7 +250,7 @@ impl Server {
             #[cfg(test)]
             packs,
             #[cfg(test)]
-            asker,
+            queries,
         })
     }
 
@@ -262,7 +262,7 @@ impl Server {
 
     /// For a thread that watches the server while another one may stop it.
     pub fn waiter(&self) -> Waiter {
-        Waiter { phases: self.phases.clone() }
+        Waiter { lifecycle: self.lifecycle.clone() }
     }
 
     pub(crate) fn state_access(&self) -> StateAccess {
@@ -275,7 +275,7 @@ impl Server {
 
     /// What stopped the server, if anything has.
     pub fn failure(&self) -> Option<ServerError> {
-        self.phases.lock().ended.clone()?.err()
+        self.lifecycle.lock().ended.clone()?.err()
     }
 
     /// Applies no more, checkpoints everything applied, and ends.
@@ -301,7 +301,7 @@ impl Server {
             }
         }
         self.runtime = None;
-        self.phases.lock().ended.clone().unwrap_or(Ok(()))
+        self.lifecycle.lock().ended.clone().unwrap_or(Ok(()))
     }
 }
 
@@ -318,18 +318,18 @@ impl Drop for Server {
 /// Waits for what becomes of a [`Server`].
 #[derive(Clone)]
 pub struct Waiter {
-    phases: Arc<Phases>,
+    lifecycle: Arc<Lifecycle>,
 }
 
 impl Waiter {
     /// As [`Server::ready`].
     pub fn ready(&self) -> Result<(), ServerError> {
-        self.phases.wait(|phase| phase.ready)
+        self.lifecycle.wait(|phase| phase.ready)
     }
 
     /// Blocks until the server has ended, and says why: [`ServerError::Stopped`] if it was told to.
     pub fn failed(&self) -> ServerError {
-        match self.phases.wait(|_| false) {
+        match self.lifecycle.wait(|_| false) {
             Err(error) => error,
             Ok(()) => ServerError::Stopped,
         }
@@ -342,7 +342,7 @@ struct Parts {
     apply: ApplyParts,
     services: Services,
     epoch: oneshot::Receiver<Epoch>,
-    checkpoints: Checkpoints,
+    checkpoints: CheckpointWriter,
     halt: watch::Sender<Halt>,
 }
 
@@ -360,7 +360,7 @@ impl Parts {
         packs.recover(&plan.checkpoints, &waiting)?;
         packs.make_room(Instant::now())?;
 
-        let phases = Arc::new(Phases::default());
+        let lifecycle = Arc::new(Lifecycle::default());
         let sessions = Arc::new(Sessions::default());
         let attempts = Arc::new(login::Attempts::default());
         let health = Arc::new(Health::default());
@@ -370,7 +370,7 @@ impl Parts {
         let (epoch, epoch_known) = oneshot::channel();
         let (active_sender, is_active) = watch::channel(false);
         let own = Arc::new(OwnRecords::new(log.clone(), cluster.clone(), IncarnationId::random()));
-        let (checkpoints, checkpoints_wanted) = mpsc::unbounded_channel();
+        let (checkpoints, pending_checkpoints) = mpsc::unbounded_channel();
         let uploads_lost = plan.uploads.partitions.clone();
         let services = Services {
             data: data.clone(),
@@ -382,7 +382,7 @@ impl Parts {
             health: health.clone(),
             balancer: balancer.clone(),
             tuning: download::Tuning::default(),
-            phases: phases.clone(),
+            lifecycle: lifecycle.clone(),
             control: control.clone(),
             own: own.clone(),
             halted: halted.clone(),
@@ -392,14 +392,14 @@ impl Parts {
             is_active,
             runtime,
         };
-        let written = Checkpoints {
+        let written = CheckpointWriter {
             packs: packs.clone(),
-            wanted: checkpoints_wanted,
+            pending: pending_checkpoints,
             control: control.clone(),
             volatile: config.volatile.then(|| log.clone()),
             in_simulation: config.disk.is_inline(),
         };
-        let start::Plan { partitions, tail, new_epoch, begun, .. } = plan;
+        let start::StartupPlan { partitions, consumer, new_epoch, begun, .. } = plan;
         // Recovery must not raise a version that the operator has held back.
         let is_recovery = matches!(config.on_new_log, NewLog::NewEpochOnly | NewLog::NewEpochAnyway);
         let current = partitions.iter().map(|partition| partition.machine.version()).max();
@@ -408,12 +408,12 @@ impl Parts {
             partitions,
             checkpoints,
             own,
-            answers: Answers::new(log.clone(), cluster, health.clone()),
+            replies: ReplySender::new(log.clone(), cluster, health.clone()),
             packs: packs.clone(),
             metadata_disk,
             sessions,
             attempts,
-            phases,
+            lifecycle,
             opening: Opening {
                 server,
                 supports,
@@ -429,7 +429,7 @@ impl Parts {
             inline: config.disk.is_inline(),
             state: apply::State::default(),
         };
-        let apply = ApplyParts { apply, tail, control: controlled, reports: control, halted };
+        let apply = ApplyParts { apply, consumer, control: controlled, reports: control, halted };
         Ok(Parts { data, apply, services, epoch: epoch_known, checkpoints: written, halt })
     }
 }
@@ -451,7 +451,7 @@ fn open_packs(data: &DataDir, config: &ServerConfig, runtime: tokio::runtime::Ha
 /// The loop, and what it is told by.
 struct ApplyParts {
     apply: Apply,
-    tail: Tail,
+    consumer: Tail,
     control: mpsc::Receiver<Control>,
     reports: mpsc::Sender<Control>,
     halted: watch::Receiver<Halt>,
@@ -463,11 +463,11 @@ impl ApplyParts {
             .enable_time()
             .build()
             .map_err(|e| ServerError::System { tried: "start the apply loop", reason: e.to_string() })?;
-        runtime.block_on(self.attend())
+        runtime.block_on(self.control_loop())
     }
 
-    async fn attend(self) -> Result<(), ServerError> {
-        apply::run(self.apply, self.tail, self.control, self.reports, self.halted).await
+    async fn control_loop(self) -> Result<(), ServerError> {
+        apply::run(self.apply, self.consumer, self.control, self.reports, self.halted).await
     }
 }
 
@@ -482,7 +482,7 @@ struct Services {
     health: Arc<Health>,
     balancer: Arc<download::Balancer>,
     tuning: download::Tuning,
-    phases: Arc<Phases>,
+    lifecycle: Arc<Lifecycle>,
     control: mpsc::Sender<Control>,
     own: Arc<OwnRecords>,
     halted: watch::Receiver<Halt>,
@@ -520,7 +520,7 @@ impl Services {
 
     /// Starts logins and downloads; gives the content that is to be ingested.
     fn begin(&self, epoch: Epoch) -> Result<ingest::Uploads, ServerError> {
-        let asker = Asker { control: self.control.clone() };
+        let queries = QuerySender { control: self.control.clone() };
         let layout = self.cluster.layout();
         let reads = Live::open(self.log.clone(), layout, Topic::Reads, self.health.clone())?;
         let auth = Live::open(self.log.clone(), layout, Topic::Auth, self.health.clone())?;
@@ -531,7 +531,7 @@ impl Services {
             log: self.log.clone(),
             packs: self.packs.clone(),
             cluster: self.cluster.clone(),
-            asker: asker.clone(),
+            queries: queries.clone(),
         };
         let giver = give::Giver {
             server: self.data.identity.server,
@@ -540,7 +540,7 @@ impl Services {
             data: self.data.path().into(),
         };
         task::spawn_on(&self.runtime, give::serve(giver, pulled));
-        let router = Router::new(self.log.clone(), layout, self.sessions.clone(), asker.clone());
+        let router = Router::new(self.log.clone(), layout, self.sessions.clone(), queries.clone());
         task::spawn_on(&self.runtime, router.clone().discover());
         let downloads = download::serve(download::Downloads {
             router: router.clone(),
@@ -550,7 +550,7 @@ impl Services {
             log: self.log.clone(),
             packs: self.packs.clone(),
             sessions: self.sessions.clone(),
-            asker: asker.clone(),
+            queries: queries.clone(),
             epoch,
             keeper: keeper.clone(),
             asks: reads,
@@ -564,7 +564,7 @@ impl Services {
             log: self.log.clone(),
             cluster: self.cluster.clone(),
             own: self.own.clone(),
-            asker,
+            queries,
             attempts: self.attempts.clone(),
             epoch,
             asks: auth,
@@ -604,9 +604,9 @@ pub(crate) enum Control {
         /// Whether everything that answers may wait for is on disk: see [`checkpoints`].
         with_uploads: bool,
     },
-    Ask(Ask),
+    Query(Query),
     /// The record that opens this incarnation in a partition may not have been appended.
-    OpenAgain(u32),
+    RetryOpen(u32),
     /// Content is ingested, downloads and logins are served.
     Serving,
     Failed(ServerError),
@@ -635,25 +635,25 @@ impl Sessions {
         self.live.write().expect("nobody panics while holding it").insert((partition, peer.session), peer);
     }
 
-    fn over(&self, partition: u32, session: SessionId) {
+    fn ended(&self, partition: u32, session: SessionId) {
         self.live.write().expect("nobody panics while holding it").remove(&(partition, session));
     }
 }
 
 /// How far the server has come, for those who wait for it.
 #[derive(Default)]
-pub(crate) struct Phases {
-    phase: Mutex<Phase>,
+pub(crate) struct Lifecycle {
+    phase: Mutex<LifecycleState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct Phase {
+struct LifecycleState {
     ready: bool,
     ended: Option<Result<(), ServerError>>,
 }
 
-impl Phases {
+impl Lifecycle {
     fn ready(&self) {
         self.lock().ready = true;
         self.changed.notify_all();
@@ -665,7 +665,7 @@ impl Phases {
         self.changed.notify_all();
     }
 
-    fn wait(&self, until: impl Fn(&Phase) -> bool) -> Result<(), ServerError> {
+    fn wait(&self, until: impl Fn(&LifecycleState) -> bool) -> Result<(), ServerError> {
         let mut phase = self.lock();
         loop {
             match &phase.ended {
@@ -677,7 +677,7 @@ impl Phases {
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Phase> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, LifecycleState> {
         self.phase.lock().expect("nobody panics while holding it")
     }
 }

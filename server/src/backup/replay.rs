@@ -79,10 +79,10 @@ async fn apply_to_end(partitions: &mut [Partition], packs: &Packs, log: &dyn Log
     if starts.is_empty() {
         return Ok(true);
     }
-    let mut tail = log.read_from(&starts)?;
+    let mut consumer = log.read_from(&starts)?;
     let (mut is_consistent, mut deadline) = (true, Instant::now() + RECORD_TIMEOUT);
     while !partitions.iter().all(Partition::is_caught_up) {
-        let record = timeout_at(deadline, next_record(&mut tail)).await.context(KAFKA_STALLED)??;
+        let record = timeout_at(deadline, next_record(&mut consumer)).await.context(KAFKA_STALLED)??;
         let partition = &mut partitions[record.partition as usize];
         if !partition.is_caught_up() {
             let undelivered = undelivered_decisions(partition);
@@ -95,9 +95,9 @@ async fn apply_to_end(partitions: &mut [Partition], packs: &Packs, log: &dyn Log
     Ok(is_consistent)
 }
 
-async fn next_record(tail: &mut Tail) -> Result<Record> {
+async fn next_record(consumer: &mut Tail) -> Result<Record> {
     loop {
-        match tail.next().await.context(KAFKA_STALLED)? {
+        match consumer.next().await.context(KAFKA_STALLED)? {
             Ok(record) => return Ok(record),
             Err(error @ LogError::OutOfRange { .. }) => return Err(error.into()),
             Err(error) => tracing::warn!("{error}; waiting for Kafka"),
@@ -124,10 +124,10 @@ fn apply(partition: &mut Partition, packs: &Packs, record: &Record) -> Result<()
 }
 
 fn checkpoint(partition: &mut Partition, packs: &Packs) -> Result<()> {
-    let Some(begun) = partition.begin_checkpoint() else { return Ok(()) };
-    packs.cut(begun.cut, |name| partition.machine.is_waiting(name.position()));
+    let Some(checkpoint) = partition.begin_checkpoint() else { return Ok(()) };
+    packs.cut(checkpoint.cut, |name| partition.machine.is_waiting(name.position()));
     packs.flush()?;
-    partition.end_checkpoint(begun.write()?, true);
+    partition.end_checkpoint(checkpoint.write()?, true);
     Ok(())
 }
 

@@ -142,9 +142,9 @@ impl Reading {
         if nexts.is_empty() {
             return Ok(());
         }
-        let mut tail = self.tail(&mut nexts)?;
+        let mut consumer = self.consumer(&mut nexts)?;
         while follow || !ends.is_empty() {
-            let record = match tail.blocking_next() {
+            let record = match consumer.blocking_next() {
                 Some(Ok(record)) => record,
                 // Trimmed between two looks: it goes on with what is left.
                 Some(Err(LogError::OutOfRange { .. })) | None => {
@@ -154,7 +154,7 @@ impl Reading {
                     if ends.is_empty() && !follow {
                         break;
                     }
-                    tail = self.tail(&mut nexts)?;
+                    consumer = self.consumer(&mut nexts)?;
                     continue;
                 }
                 Some(Err(error)) => {
@@ -175,7 +175,7 @@ impl Reading {
     }
 
     /// Reads on from these places, or from what the log still has after them.
-    fn tail(&self, nexts: &mut BTreeMap<u32, u64>) -> anyhow::Result<Tail> {
+    fn consumer(&self, nexts: &mut BTreeMap<u32, u64>) -> anyhow::Result<Tail> {
         /// A log that is trimmed faster than it can be looked at has nothing to show.
         const TRIES: usize = 10;
         for _ in 0..TRIES {
@@ -190,7 +190,7 @@ impl Reading {
                 nexts.iter().map(|(partition, next)| (Topic::Requests, *partition, Start::At(*next))).collect();
             match self.log.read_from(&starts) {
                 Err(LogError::OutOfRange { .. }) => {}
-                tail => return Ok(tail?),
+                consumer => return Ok(consumer?),
             }
         }
         bail!("the log is trimmed faster than it can be read; try again, with --partition");

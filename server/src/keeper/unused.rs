@@ -5,7 +5,7 @@
 
 use super::{Keeper, SESSIONS_AT_ONCE, UPLOADS_AT_ONCE};
 use crate::error::ServerError;
-use crate::run::Ask;
+use crate::run::Query;
 use proto::chunk::ChunkName;
 use proto::log::REQUEST_PARTITIONS;
 use proto::{NamespaceId, SessionId};
@@ -64,7 +64,7 @@ impl UnusedUploads {
         }
         for ((partition, session), chunks) in excess {
             for chunks in chunks.chunks(UPLOADS_AT_ONCE).map(<[ChunkName]>::to_vec) {
-                keeper.asker.ask(|reply| Ask::Discard { partition, session, chunks, reply }).await;
+                keeper.queries.send(|reply| Query::Discard { partition, session, chunks, reply }).await;
             }
         }
         Ok(())
@@ -81,7 +81,7 @@ impl UnusedUploads {
             after = Some(*last);
             for (session, partition, _) in sessions {
                 let unused = async |chunks| {
-                    keeper.asker.ask(|reply| Ask::Unused { partition, session, chunks, reply }).await.flatten()
+                    keeper.queries.send(|reply| Query::Unused { partition, session, chunks, reply }).await.flatten()
                 };
                 let mut scan = earlier.remove(&session).unwrap_or_default();
                 let Some((home, is_live, still)) = unused(scan.unused.keys().copied().collect()).await else {

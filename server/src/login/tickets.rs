@@ -1,6 +1,6 @@
 //! Issues tickets: for a home namespace after a login, and for a share on request of a home session.
 
-use crate::run::UserView;
+use crate::run::UserHome;
 use bytes::Bytes;
 use kfs_machine::effect::Peer;
 use kfs_machine::limits::limits;
@@ -31,7 +31,7 @@ pub(crate) fn share_login(
     home: &Peer,
     at: Position,
     share: &ShareInfo,
-    view: UserView,
+    view: UserHome,
 ) -> Result<Bytes, AccountRefusal> {
     let role = share.role.ok_or(AccountRefusal::NoSuchShare)?;
     let request = hash_of(format!("{} {at}", home.session).as_bytes());

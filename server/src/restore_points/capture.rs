@@ -6,7 +6,7 @@
 use super::format::{Item, PointWriter};
 use crate::packs::{Needed, Packs, Reached};
 use crate::run::partition::Fork;
-use crate::run::{Ask, Asker};
+use crate::run::{Query, QuerySender};
 use crate::s3::block_on;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
@@ -24,7 +24,7 @@ const VERSION_WAIT_S: u32 = 15;
 
 /// Returns the number of referenced chunks that are missing or known to be beyond repair.
 pub(super) fn capture(
-    asker: &Asker,
+    queries: &QuerySender,
     packs: &Packs,
     log: &dyn Log,
     layout: Layout,
@@ -35,10 +35,10 @@ pub(super) fn capture(
         "the bucket refuses uploads. If it is full, enlarge it or lower --restore-point-count: existing points keep \
          the space of deleted files"
     );
-    let epoch = wait_for_version(asker, log)?;
+    let epoch = wait_for_version(queries, log)?;
     let (export, mut needed) = (packs.begin_export(), Needed::default());
     let (mut referenced, mut present) = (0_usize, 0_usize);
-    let forks = (0..layout.request_partitions()).map(|partition| fork(asker, log, partition));
+    let forks = (0..layout.request_partitions()).map(|partition| fork(queries, log, partition));
     for mut fork in forks.collect::<Result<Vec<_>>>()? {
         fork.rows.for_each_row(|key, value| {
             if let Some(name) = counted_chunk(key) {
@@ -67,9 +67,9 @@ pub(super) fn capture(
     Ok(referenced.saturating_sub(present))
 }
 
-fn wait_for_version(asker: &Asker, log: &dyn Log) -> Result<Epoch> {
+fn wait_for_version(queries: &QuerySender, log: &dyn Log) -> Result<Epoch> {
     for _ in 0..VERSION_WAIT_S {
-        let Fork { version, epoch, .. } = fork(asker, log, 0)?;
+        let Fork { version, epoch, .. } = fork(queries, log, 0)?;
         if Feature::RestorePoints.is_in(version) {
             return Ok(epoch);
         }
@@ -79,9 +79,9 @@ fn wait_for_version(asker: &Asker, log: &dyn Log) -> Result<Epoch> {
     bail!("they need machine version {needed}; upgrade all servers and run them without --machine-version")
 }
 
-fn fork(asker: &Asker, log: &dyn Log, partition: u32) -> Result<Fork> {
+fn fork(queries: &QuerySender, log: &dyn Log, partition: u32) -> Result<Fork> {
     let (_, applied) = log.bounds(Topic::Requests, partition)?;
-    catch_up(|| block_on(asker.ask(|reply| Ask::Fork { partition, applied, reply })).context(STOPPED))
+    catch_up(|| block_on(queries.send(|reply| Query::Fork { partition, applied, reply })).context(STOPPED))
 }
 
 fn catch_up<T>(mut poll: impl FnMut() -> Result<Option<T>>) -> Result<T> {

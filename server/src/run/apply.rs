@@ -4,7 +4,7 @@
 //!   queued before the next one is looked at. Nothing here waits for the disk, except
 //!   when a checkpoint cannot keep up with changes (`Partition::is_full`).
 //! * Whatever else concerns the state (timers, checkpoints done, questions by logins and
-//!   downloads) is done by another thread, [`attend`], one at a time with records: whoever
+//!   downloads) is done by another thread, [`control_loop`], one at a time with records: whoever
 //!   holds the lock has the state.
 //! * What the log had at the start is applied first. Then this incarnation opens in
 //!   every partition; the server is ready when all of these records have come back and it
@@ -24,10 +24,10 @@ mod revocations;
 
 pub use failover::Failover;
 
-use super::answers::Answers;
-use super::own::{OwnRecords, Sent};
-use super::partition::{Begun, Partition};
-use super::{Control, Halt, Phases, Sessions};
+use super::own::{OwnRecords, QueuedRecord};
+use super::partition::{Partition, PendingCheckpoint};
+use super::replies::ReplySender;
+use super::{Control, Halt, Lifecycle, Sessions};
 use crate::data::DataDir;
 use crate::disk::metadata::{MetadataDisk, Unsaved};
 use crate::error::ServerError;
@@ -49,7 +49,7 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 /// A record that opens this incarnation and may not have been appended is appended again after this long.
-const OPEN_AGAIN_AFTER: Duration = Duration::from_millis(500);
+const OPEN_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 const TICK_EVERY: Duration = Duration::from_millis(500);
 
@@ -60,25 +60,25 @@ const URGENT_TICK_EVERY: Duration = Duration::from_millis(10);
 const TICK_LOST_AFTER: Duration = Duration::from_secs(5);
 
 /// A decision that has not landed is appended again after this long.
-const DELIVER_AGAIN_AFTER: Duration = Duration::from_secs(5);
+const DELIVERY_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Skipped records are told of at most this often.
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
 /// How long a clean stop waits for the last answer to be sent.
-const LAST_ANSWER_WAIT: Duration = Duration::from_secs(2);
+const LAST_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What the loop has and knows.
 pub struct Apply {
     pub partitions: Vec<Partition>,
-    pub checkpoints: mpsc::UnboundedSender<Begun>,
+    pub checkpoints: mpsc::UnboundedSender<PendingCheckpoint>,
     pub own: Arc<OwnRecords>,
-    pub answers: Answers,
+    pub replies: ReplySender,
     pub packs: Arc<Packs>,
     pub metadata_disk: MetadataDisk,
     pub sessions: Arc<Sessions>,
     pub attempts: Arc<Attempts>,
-    pub phases: Arc<Phases>,
+    pub lifecycle: Arc<Lifecycle>,
     pub opening: Opening,
     pub failover: Failover,
     /// Whoever waits does so on the caller's thread.
@@ -124,23 +124,23 @@ pub struct State {
     serving: bool,
     ready: bool,
     skipped: u64,
-    skipped_told: Option<Instant>,
+    skip_logged_at: Option<Instant>,
     /// Appends of the records that open this incarnation: if one fails, so does the server.
     opening: Vec<(u32, Appended)>,
     /// The epoch that it opens in.
     opening_epoch: Epoch,
-    /// What [`attend`] sleeps until.
-    armed: Option<Instant>,
+    /// What [`control_loop`] sleeps until.
+    wakeup_at: Option<Instant>,
     /// By partition: the highest number among this incarnation's records that were read back.
     own_read: BTreeMap<u32, u64>,
     /// A clean stop has begun: no more heartbeats or ticks are sent.
     stopping: bool,
     /// What reading has met since the last record.
-    trouble: Option<LogError>,
+    last_read_error: Option<LogError>,
     /// What has stopped the reading of records.
     failed: Option<ServerError>,
     /// No record is applied any more.
-    over: bool,
+    has_ended: bool,
 }
 
 /// A decision of partition 0 on its way to another partition.
@@ -156,8 +156,8 @@ struct Delivery {
 struct Shared {
     apply: Mutex<Apply>,
     /// A checkpoint was taken in, or the loop is over.
-    room: Condvar,
-    /// Something is due earlier than [`attend`] thinks.
+    checkpoint_done: Condvar,
+    /// Something is due earlier than [`control_loop`] thinks.
     wake: Notify,
 }
 
@@ -165,21 +165,21 @@ struct Shared {
 /// other end of `control`, for what this itself has under way.
 pub async fn run(
     mut apply: Apply,
-    tail: Tail,
+    consumer: Tail,
     mut control: mpsc::Receiver<Control>,
     reports: mpsc::Sender<Control>,
     mut halted: watch::Receiver<Halt>,
 ) -> Result<(), ServerError> {
     apply.register_sessions();
     apply.failover.ingested = apply.packs.ingested()?;
-    let shared = Arc::new(Shared { apply: Mutex::new(apply), room: Condvar::new(), wake: Notify::new() });
-    let reading = tail.hand_to("kfs-apply", Records(shared.clone()))?;
-    let ended = match attend(&shared, &mut control, &reports, &mut halted).await {
+    let shared = Arc::new(Shared { apply: Mutex::new(apply), checkpoint_done: Condvar::new(), wake: Notify::new() });
+    let reading = consumer.hand_to("kfs-apply", RecordSink(shared.clone()))?;
+    let ended = match control_loop(&shared, &mut control, &reports, &mut halted).await {
         Ok(Halt::Clean) => drain::drain(&shared, &mut control).await.map(|()| Halt::Clean),
         ended => ended,
     };
-    shared.lock().state.over = true;
-    shared.room.notify_all();
+    shared.lock().state.has_ended = true;
+    shared.checkpoint_done.notify_all();
     reading.end();
     // A record that failed during the stop may be half applied, and must not reach a checkpoint.
     let ended = match ended {
@@ -203,7 +203,7 @@ pub async fn run(
 }
 
 /// Does everything but applying records, until told to stop.
-async fn attend(
+async fn control_loop(
     shared: &Shared,
     control: &mut mpsc::Receiver<Control>,
     reports: &mpsc::Sender<Control>,
@@ -215,8 +215,8 @@ async fn attend(
             if let Some(error) = apply.state.failed.take() {
                 return Err(error);
             }
-            let due = apply.settle(Instant::now())?;
-            apply.state.armed = Some(due);
+            let due = apply.run_due_work(Instant::now())?;
+            apply.state.wakeup_at = Some(due);
             (due, std::mem::take(&mut apply.state.opening))
         };
         for (partition, appended) in opening {
@@ -226,8 +226,8 @@ async fn attend(
                     Ok(_) => return,
                     // It may stand in the log all the same, and will be read there then.
                     Err(LogError::NotAppended { .. } | LogError::Unreachable { .. }) => {
-                        tokio::time::sleep(OPEN_AGAIN_AFTER).await;
-                        Control::OpenAgain(partition)
+                        tokio::time::sleep(OPEN_RETRY_DELAY).await;
+                        Control::RetryOpen(partition)
                     }
                     Err(error) => Control::Failed(error.into()),
                 };
@@ -250,13 +250,13 @@ async fn attend(
 
 /// A clean end: everything applied is checkpointed, what waited for that is answered.
 async fn finish(shared: &Shared, control: &mut mpsc::Receiver<Control>) -> Result<(), ServerError> {
-    shared.lock().tell_epoch_at_the_end();
+    shared.lock().publish_epoch_at_shutdown();
     checkpoint_all(shared, control).await?;
     shared.lock().end_epoch()?;
-    let latest = shared.lock().answers.latest();
+    let latest = shared.lock().replies.latest();
     if let Some(latest) = latest {
         // Its failure is nothing to a server that ends.
-        let _ = tokio::time::timeout(LAST_ANSWER_WAIT, latest).await;
+        let _ = tokio::time::timeout(LAST_REPLY_TIMEOUT, latest).await;
     }
     Ok(())
 }
@@ -282,15 +282,15 @@ impl Shared {
 
     fn control(&self, control: Control) -> Result<(), ServerError> {
         self.lock().control(control)?;
-        self.room.notify_all();
+        self.checkpoint_done.notify_all();
         Ok(())
     }
 }
 
 /// Applies records on the thread that reads them.
-struct Records(Arc<Shared>);
+struct RecordSink(Arc<Shared>);
 
-impl Records {
+impl RecordSink {
     fn step(&self, apply: &mut Apply, step: impl FnOnce(&mut Apply) -> Result<(), ServerError>) -> ControlFlow<()> {
         match step(apply) {
             Ok(()) => ControlFlow::Continue(()),
@@ -303,24 +303,24 @@ impl Records {
     }
 }
 
-impl Sink for Records {
+impl Sink for RecordSink {
     fn take(&mut self, item: Result<Record, LogError>) -> ControlFlow<()> {
         let mut apply = self.0.lock();
-        while apply.is_full() && !apply.state.over {
-            apply = self.0.room.wait(apply).expect("applying the log has panicked");
+        while apply.must_wait_for_checkpoint() && !apply.state.has_ended {
+            apply = self.0.checkpoint_done.wait(apply).expect("applying the log has panicked");
         }
-        if apply.state.over {
+        if apply.state.has_ended {
             return ControlFlow::Break(());
         }
-        self.step(&mut apply, |apply| apply.item(item, Instant::now()))
+        self.step(&mut apply, |apply| apply.on_consumed(item, Instant::now()))
     }
 
     fn rest(&mut self) -> ControlFlow<()> {
         let mut apply = self.0.lock();
         self.step(&mut apply, |apply| {
-            let due = apply.settle(Instant::now())?;
-            if apply.state.armed.is_some_and(|armed| due < armed) || !apply.state.opening.is_empty() {
-                apply.state.armed = None;
+            let due = apply.run_due_work(Instant::now())?;
+            if apply.state.wakeup_at.is_some_and(|wakeup_at| due < wakeup_at) || !apply.state.opening.is_empty() {
+                apply.state.wakeup_at = None;
                 self.0.wake.notify_one();
             }
             Ok(())
@@ -328,15 +328,15 @@ impl Sink for Records {
     }
 }
 
-impl Drop for Records {
+impl Drop for RecordSink {
     fn drop(&mut self) {
         {
             // It may run because applying has panicked.
             let mut apply = self.0.apply.lock().unwrap_or_else(PoisonError::into_inner);
-            let State { over, trouble, failed, .. } = &mut apply.state;
-            if !*over {
+            let State { has_ended, last_read_error, failed, .. } = &mut apply.state;
+            if !*has_ended {
                 // Without records heartbeats would go on, and no other server would take over.
-                let reason = trouble.take().map_or_else(|| "unknown reason".into(), |error| error.to_string());
+                let reason = last_read_error.take().map_or_else(|| "unknown reason".into(), |error| error.to_string());
                 failed.get_or_insert(ServerError::ReadingEnded { reason });
             }
         }
@@ -346,9 +346,9 @@ impl Drop for Records {
 
 impl Apply {
     /// What is due, now that nothing more is at hand. Gives the time when something is due next.
-    fn settle(&mut self, now: Instant) -> Result<Instant, ServerError> {
+    fn run_due_work(&mut self, now: Instant) -> Result<Instant, ServerError> {
         self.open_when_caught_up()?;
-        self.leave_a_hanging_disk(now)?;
+        self.stop_if_disk_hangs(now)?;
         // Others would else take this server for one that can answer, until its next checkpoint.
         self.packs.failure()?;
         if self.metadata_disk.is_measurement_due(now) {
@@ -356,7 +356,7 @@ impl Apply {
         }
         self.take_due_checkpoints(now);
         let due = self.send_due_records(now);
-        Ok(self.answers.leave_due(now).map_or(due, |answers| answers.min(due)))
+        Ok(self.replies.flush_if_due(now).map_or(due, |replies| replies.min(due)))
     }
 
     /// Whether this server is active, and has not sent its last record.
@@ -371,7 +371,7 @@ impl Apply {
 
     /// Who reads files waits for as long as this server's disk gives or takes nothing, though the log goes on:
     /// another server is to answer.
-    fn leave_a_hanging_disk(&self, now: Instant) -> Result<(), ServerError> {
+    fn stop_if_disk_hangs(&self, now: Instant) -> Result<(), ServerError> {
         let Some(waited) = self.packs.hangs_for(now).filter(|_| self.failover.can_be_replaced()) else {
             return Ok(());
         };
@@ -381,22 +381,22 @@ impl Apply {
         Err(error)
     }
 
-    fn item(&mut self, item: Result<Record, LogError>, now: Instant) -> Result<(), ServerError> {
+    fn on_consumed(&mut self, item: Result<Record, LogError>, now: Instant) -> Result<(), ServerError> {
         match item {
             Ok(record) => {
-                if self.state.trouble.take().is_some() {
+                if self.state.last_read_error.take().is_some() {
                     tracing::info!("Kafka is reachable again; resuming");
                 }
                 let _timer = WORK.start("apply");
-                let done = self.record(record, now);
-                self.answers.end_record(*done.as_ref().unwrap_or(&Urgency::Awaited), now);
+                let done = self.apply_record(record, now);
+                self.replies.end_record(*done.as_ref().unwrap_or(&Urgency::Awaited), now);
                 done.map(drop)
             }
             Err(error @ LogError::OutOfRange { .. }) => Err(ServerError::not_read_on(Topic::Requests, error)),
             // It passes and reading goes on by itself, or this was the last word.
             Err(error) => {
                 // Some come again several times a second.
-                let known = self.state.trouble.replace(error.clone());
+                let known = self.state.last_read_error.replace(error.clone());
                 if known.is_none_or(|known| known.to_string() != error.to_string()) {
                     tracing::warn!("{error}; waiting for Kafka");
                 }
@@ -406,15 +406,15 @@ impl Apply {
     }
 
     /// Whether applying must wait for a checkpoint under way.
-    fn is_full(&self) -> bool {
-        self.partitions.iter().any(Partition::is_full)
+    fn must_wait_for_checkpoint(&self) -> bool {
+        self.partitions.iter().any(Partition::must_wait_for_checkpoint)
     }
 
-    fn record(&mut self, record: Record, now: Instant) -> Result<Urgency, ServerError> {
+    fn apply_record(&mut self, record: Record, now: Instant) -> Result<Urgency, ServerError> {
         // The first frame's. Whoever writes several frames into one record is no server.
         let header = record.value.first_chunk::<HEADER_BYTES>().and_then(|bytes| Header::decode(bytes).ok());
         let by_server = header.as_ref().is_some_and(|header| header.kind == Kind::Server);
-        let own = header.filter(|header| by_server && header.sender == self.own.incarnation().0);
+        let own = header.filter(|header| by_server && header.sender == self.own.run_id().0);
         if own.is_some() && self.opening.append_time && record.append_time_ms == 0 {
             // Of older records it is no matter: the topic may have been set right since.
             return Err(ServerError::NoAppendTime { topic: Topic::Requests.suffix() });
@@ -427,10 +427,10 @@ impl Apply {
             self.compare_with_servers()?;
         }
         let partition = &mut self.partitions[record.partition as usize];
-        if partition.is_foreign && !partition.opened && own.is_none() {
+        if partition.is_log_replaced && !partition.opened && own.is_none() {
             // The epoch begins from the state that this server has, not from what others
             // still write to the one that is over.
-            partition.pass(&record, now);
+            partition.skip(&record, now);
             return Ok(Urgency::Awaited);
         }
         let applied = match partition.apply(&record, now, !by_server) {
@@ -438,7 +438,7 @@ impl Apply {
             Err(ServerError::NotApplied(NotApplied::OtherState { by, .. } | NotApplied::Unproven { by, .. }))
                 if self.opening.new_epoch && by == self.opening.server =>
             {
-                partition.pass(&record, now);
+                partition.skip(&record, now);
                 return Ok(Urgency::Awaited);
             }
             applied => applied?,
@@ -456,7 +456,7 @@ impl Apply {
         }
         self.handle_notices(record.partition, &mut applied.effects, now)?;
         for effect in applied.effects {
-            self.effect(record.partition, record.offset, epoch, effect, now)?;
+            self.handle_effect(record.partition, record.offset, epoch, effect, now)?;
         }
         match (own, applied.skipped) {
             (Some(header), None) => self.own_record_applied(record.partition, header.number, now),
@@ -464,13 +464,13 @@ impl Apply {
             (None, _) => {}
         }
         if let Some(reason) = applied.skipped {
-            self.skipped(&record, reason, now);
+            self.log_skipped(&record, reason, now);
         }
         Ok(applied.urgency)
     }
 
     /// `offset` is the record's that it comes from.
-    fn effect(
+    fn handle_effect(
         &mut self,
         partition: u32,
         offset: u64,
@@ -486,7 +486,7 @@ impl Apply {
             }
             Effect::Unreferenced { name } => self.packs.freed(partition, name),
             Effect::SessionOpened { to } => self.sessions.opened(partition, to),
-            Effect::SessionOver { session } => self.sessions.over(partition, session),
+            Effect::SessionOver { session } => self.sessions.ended(partition, session),
             Effect::Heartbeat { server, incarnation, number, answers, ends } => {
                 self.on_heartbeat(server, incarnation, number, (answers, ends), now)?;
             }
@@ -522,14 +522,14 @@ impl Apply {
                     Ok(_) => REPLIES.add("Ok", 1),
                     Err(refusal) => REPLIES.add_variant(refusal),
                 }
-                self.answers.answer(epoch, &to, number, request, &answer, &payload);
+                self.replies.reply(epoch, &to, number, request, &answer, &payload);
             }
-            Effect::Push { to, number, body } => self.answers.push(epoch, &to, number, &body),
+            Effect::Push { to, number, body } => self.replies.notify(epoch, &to, number, &body),
             Effect::SessionEnded { session, replies_partition, number, request, at } => {
-                self.answers.session_ended(session, replies_partition, number, request, at);
+                self.replies.session_ended(session, replies_partition, number, request, at);
             }
             Effect::Admin { to, replies_partition, number, request, answer } => {
-                self.answers.admin(epoch, to, replies_partition, number, request, &answer);
+                self.replies.admin(epoch, to, replies_partition, number, request, &answer);
             }
             Effect::Keep { .. }
             | Effect::Unreferenced { .. }
@@ -549,17 +549,17 @@ impl Apply {
             // A new epoch is made to last before anything is named by it.
             at.checkpoint_soon(now);
         }
-        if at.tick_under_way == Some(number) {
-            at.tick_under_way = None;
+        if at.tick_in_flight == Some(number) {
+            at.tick_in_flight = None;
         }
-        let landed =
+        let is_delivered =
             |(_, delivery): &(&Position, &Delivery)| delivery.partition == partition && delivery.number == number;
-        if let Some(decision) = self.state.deliveries.iter().find(landed).map(|(decision, _)| *decision) {
+        if let Some(decision) = self.state.deliveries.iter().find(is_delivered).map(|(decision, _)| *decision) {
             self.state.deliveries.remove(&decision);
             drop(self.own.append(0, ServerRecord::Landed { decision }));
         }
         if number == 0 {
-            self.tell_epoch();
+            self.publish_epoch();
             self.join_election_when_open(now);
         }
     }
@@ -567,15 +567,15 @@ impl Apply {
     fn deliver(&mut self, partition: u32, decision: Position, record: ServerRecord, now: Instant) {
         // Whoever takes over asks for those that have not landed.
         if self.failover.is_active() && !self.state.deliveries.contains_key(&decision) {
-            let Sent { number, .. } = self.own.append(partition, record.clone());
+            let QueuedRecord { number, .. } = self.own.append(partition, record.clone());
             self.state.deliveries.insert(decision, Delivery { partition, record, sent: now, number });
         }
     }
 
-    fn skipped(&mut self, record: &Record, reason: &str, now: Instant) {
+    fn log_skipped(&mut self, record: &Record, reason: &str, now: Instant) {
         self.state.skipped += 1;
-        if self.state.skipped_told.is_none_or(|told| now.duration_since(told) >= WARN_EVERY) {
-            self.state.skipped_told = Some(now);
+        if self.state.skip_logged_at.is_none_or(|told| now.duration_since(told) >= WARN_EVERY) {
+            self.state.skip_logged_at = Some(now);
             let hash = blake3::hash(&record.value).to_hex();
             tracing::warn!(
                 "skipped the record at {}/{}@{} (BLAKE3 {}): {reason}; {} skipped since the start",
@@ -623,25 +623,26 @@ impl Apply {
                 continue;
             }
             let due = partition.ticked.map_or(now, |ticked| {
-                ticked + if partition.tick_under_way.is_some() { TICK_LOST_AFTER } else { interval }
+                ticked + if partition.tick_in_flight.is_some() { TICK_LOST_AFTER } else { interval }
             });
             if due > now {
                 next = next.min(due);
                 continue;
             }
             let elapsed_ms = partition.ticked.map_or(0, |ticked| now.duration_since(ticked).as_millis() as u64);
-            let Sent { number, .. } = self.own.append(partition.number, ServerRecord::Tick { elapsed_ms, disk });
+            let QueuedRecord { number, .. } =
+                self.own.append(partition.number, ServerRecord::Tick { elapsed_ms, disk });
             partition.ticked = Some(now);
-            partition.tick_under_way = Some(number);
+            partition.tick_in_flight = Some(number);
             next = next.min(now + interval);
         }
 
         for delivery in self.state.deliveries.values_mut() {
-            if now.duration_since(delivery.sent) >= DELIVER_AGAIN_AFTER {
+            if now.duration_since(delivery.sent) >= DELIVERY_RETRY_DELAY {
                 delivery.number = self.own.append(delivery.partition, delivery.record.clone()).number;
                 delivery.sent = now;
             }
-            next = next.min(delivery.sent + DELIVER_AGAIN_AFTER);
+            next = next.min(delivery.sent + DELIVERY_RETRY_DELAY);
         }
         if is_active && let Some(due) = self.state.revocations.deliver(&mut self.partitions, &self.own, now) {
             next = next.min(due);
@@ -691,11 +692,11 @@ impl Apply {
             Control::Checkpointed { partition, written, with_uploads } => {
                 let partition = &mut self.partitions[partition as usize];
                 let epoch = partition.machine.epoch();
-                let (answers, cut) = partition.end_checkpoint(written?, with_uploads);
-                for answer in answers {
+                let (replies, cut) = partition.end_checkpoint(written?, with_uploads);
+                for answer in replies {
                     self.send_effect(epoch, answer);
                 }
-                self.answers.leave();
+                self.replies.flush();
                 // A checkpoint has brought the content to disk as well.
                 self.failover.ingested = self.packs.ingested()?;
                 let now = Instant::now();
@@ -705,12 +706,12 @@ impl Apply {
                 self.join_election_when_open(now);
             }
             Control::Failed(error) => return Err(error),
-            Control::OpenAgain(partition) => self.open_partition(partition),
+            Control::RetryOpen(partition) => self.open_partition(partition),
             Control::Serving => {
                 self.state.serving = true;
                 self.join_election_when_open(Instant::now());
             }
-            Control::Ask(ask) => self.asked(ask)?,
+            Control::Query(query) => self.handle_query(query)?,
         }
         Ok(())
     }

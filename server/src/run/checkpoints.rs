@@ -1,7 +1,7 @@
 //! Writes checkpoints: content first, then the rows that refer to it.
 
 use super::Control;
-use super::partition::Begun;
+use super::partition::PendingCheckpoint;
 use crate::error::{ServerError, panic_reason};
 use crate::packs::Packs;
 use proto::Epoch;
@@ -14,15 +14,15 @@ use tokio::sync::mpsc;
 
 /// How long a checkpoint waits for the next piece of content to be ingested, on a volatile log:
 /// longer than a slow disk takes to write a pack.
-const UPLOAD_WITHIN: Duration = Duration::from_secs(30);
+const INGEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a simulated disk takes for a half of a checkpoint, in which a crash can come.
-const SIMULATED_HALF: Duration = Duration::from_millis(3);
+const SIMULATED_STEP_DELAY: Duration = Duration::from_millis(3);
 
 /// Writes what the loop has begun.
-pub struct Checkpoints {
+pub struct CheckpointWriter {
     pub packs: Arc<Packs>,
-    pub wanted: mpsc::UnboundedReceiver<Begun>,
+    pub pending: mpsc::UnboundedReceiver<PendingCheckpoint>,
     pub control: mpsc::Sender<Control>,
     /// Of a log that is lost with its broker.
     pub volatile: Option<Arc<dyn Log>>,
@@ -30,18 +30,18 @@ pub struct Checkpoints {
     pub in_simulation: bool,
 }
 
-impl Checkpoints {
+impl CheckpointWriter {
     /// One checkpoint at a time, until the loop ends.
     pub async fn write(mut self) {
-        while let Some(begun) = self.wanted.recv().await {
+        while let Some(checkpoint) = self.pending.recv().await {
             let _timer = crate::metrics::WORK.start("checkpoint");
-            let cut = begun.cut;
-            self.pass_time().await;
+            let cut = checkpoint.cut;
+            self.simulate_delay().await;
             let with_uploads = self.await_uploads(cut.partition, cut.epoch).await;
             let flushed = if planted(Bug::CheckpointWithoutPacks) { Ok(()) } else { self.packs.flush() };
-            self.pass_time().await;
+            self.simulate_delay().await;
             // The store's library can panic on a damaged file, and a server that saves nothing must not go on.
-            let write = || match std::panic::catch_unwind(AssertUnwindSafe(|| begun.write())) {
+            let write = || match std::panic::catch_unwind(AssertUnwindSafe(|| checkpoint.write())) {
                 Ok(written) => Ok(written?),
                 Err(panic) => Err(ServerError::Bug { during: "wrote a checkpoint", reason: panic_reason(&*panic) }),
             };
@@ -52,9 +52,9 @@ impl Checkpoints {
         }
     }
 
-    async fn pass_time(&self) {
+    async fn simulate_delay(&self) {
         if self.in_simulation {
-            tokio::time::sleep(SIMULATED_HALF).await;
+            tokio::time::sleep(SIMULATED_STEP_DELAY).await;
         }
     }
 
@@ -73,7 +73,7 @@ impl Checkpoints {
             }
         };
         loop {
-            match tokio::time::timeout(UPLOAD_WITHIN, self.packs.ingested_before(partition, epoch, end)).await {
+            match tokio::time::timeout(INGEST_TIMEOUT, self.packs.ingested_before(partition, epoch, end)).await {
                 Ok(Ok(true)) => return true,
                 Ok(Ok(false)) => {}
                 // A disk that is full: whoever waited here would keep the server from ending, while mounts upload again and

@@ -12,7 +12,7 @@ use serde::Serialize;
 use std::sync::{Arc, Mutex};
 
 /// A record on its way into the log.
-pub struct Sent {
+pub struct QueuedRecord {
     pub number: u64,
     /// As it will stand in the log: an answer binds its hash.
     pub record: Bytes,
@@ -24,20 +24,20 @@ pub struct Sent {
 pub struct OwnRecords {
     log: Arc<dyn Log>,
     cluster: Arc<ClusterKey>,
-    incarnation: IncarnationId,
+    run_id: IncarnationId,
     /// By partition: the epoch and the next number. The lock is held until the record
     /// is queued, so that numbers stand in the log in rising order.
     next: Vec<Mutex<(Epoch, u64)>>,
 }
 
 impl OwnRecords {
-    pub fn new(log: Arc<dyn Log>, cluster: Arc<ClusterKey>, incarnation: IncarnationId) -> OwnRecords {
+    pub fn new(log: Arc<dyn Log>, cluster: Arc<ClusterKey>, run_id: IncarnationId) -> OwnRecords {
         let next = (0..REQUEST_PARTITIONS).map(|_| Mutex::default()).collect();
-        OwnRecords { log, cluster, incarnation, next }
+        OwnRecords { log, cluster, run_id, next }
     }
 
-    pub fn incarnation(&self) -> IncarnationId {
-        self.incarnation
+    pub fn run_id(&self) -> IncarnationId {
+        self.run_id
     }
 
     pub fn cluster(&self) -> &ClusterKey {
@@ -59,7 +59,7 @@ impl OwnRecords {
     }
 
     /// The incarnation's first record in a partition, `Incarnation` or `Epoch`.
-    pub fn open(&self, partition: u32, epoch: Epoch, record: ServerRecord) -> Sent {
+    pub fn open(&self, partition: u32, epoch: Epoch, record: ServerRecord) -> QueuedRecord {
         {
             // Where it is sent again, numbers given meanwhile are not given once more.
             let mut next = self.lock(partition);
@@ -71,35 +71,42 @@ impl OwnRecords {
     }
 
     /// Queues a record.
-    pub fn append(&self, partition: u32, record: ServerRecord) -> Sent {
+    pub fn append(&self, partition: u32, record: ServerRecord) -> QueuedRecord {
         self.append_body(partition, &ServerBody { record })
     }
 
     /// Queues a `ServerBody` or an `AccountRecord`.
-    pub fn append_body(&self, partition: u32, body: &impl Serialize) -> Sent {
+    pub fn append_body(&self, partition: u32, body: &impl Serialize) -> QueuedRecord {
         self.append_with_payload(partition, body, &[])
     }
 
     /// The payload is authenticated, but not encrypted.
-    pub fn append_with_payload(&self, partition: u32, body: &impl Serialize, payload: &[u8]) -> Sent {
+    pub fn append_with_payload(&self, partition: u32, body: &impl Serialize, payload: &[u8]) -> QueuedRecord {
         let mut next = self.lock(partition);
         let (epoch, number) = *next;
         next.1 += 1;
         self.append_as(partition, epoch, number, body, payload)
     }
 
-    fn append_as(&self, partition: u32, epoch: Epoch, number: u64, body: &impl Serialize, payload: &[u8]) -> Sent {
-        let head = Head { kind: Kind::Server, namespace: NamespaceId(0), epoch, sender: self.incarnation.0, number };
+    fn append_as(
+        &self,
+        partition: u32,
+        epoch: Epoch,
+        number: u64,
+        body: &impl Serialize,
+        payload: &[u8],
+    ) -> QueuedRecord {
+        let head = Head { kind: Kind::Server, namespace: NamespaceId(0), epoch, sender: self.run_id.0, number };
         let context = Context { direction: Direction::ServerToLog, topic: Topic::Requests, partition, answers: None };
         match seal(&self.cluster.server_key(epoch), &head, &context, body, payload) {
             Ok(sealed) => {
                 let appended = self.log.append(Topic::Requests, partition, sealed.record.clone());
-                Sent { number, record: sealed.record, appended }
+                QueuedRecord { number, record: sealed.record, appended }
             }
             Err(error) => {
                 let reason = error.to_string();
                 let failed = LogError::NotAppended { topic: Topic::Requests.suffix().into(), partition, reason };
-                Sent { number, record: Bytes::new(), appended: Box::pin(std::future::ready(Err(failed))) }
+                QueuedRecord { number, record: Bytes::new(), appended: Box::pin(std::future::ready(Err(failed))) }
             }
         }
     }

@@ -1,7 +1,7 @@
 //! One partition of the request log as the loop sees it: its rows, its machine,
 //! how far both have come, and when the next tick and checkpoint are due.
 
-use super::last;
+use super::last_record;
 use crate::error::{ServerError, panic_reason};
 use crate::packs::Cut;
 use crate::store::{Checkpoint, Frozen, PartitionStore, StoreError, Written};
@@ -27,11 +27,11 @@ const CHECKPOINT_EVERY_IDLE: Duration = Duration::from_secs(60);
 const SYNC_COALESCE: Duration = Duration::from_millis(10);
 
 /// Changed bytes at which a checkpoint is taken at once.
-const CHANGED_BYTES: usize = 32 << 20;
+const CHECKPOINT_THRESHOLD_BYTES: usize = 32 << 20;
 
 /// Changed bytes at which applying waits for the checkpoint under way. With what
 /// that one writes, a partition's changes take at most about twice this.
-const CHANGED_BYTES_MAX: usize = 64 << 20;
+const MAX_CHANGED_BYTES: usize = 64 << 20;
 
 pub struct Partition {
     pub number: u32,
@@ -48,25 +48,25 @@ pub struct Partition {
     /// client's record was among them, or one that freed content.
     changed: Option<(Instant, bool)>,
     /// The offset that the last written checkpoint, and the one being written, has reached.
-    safe_offset: u64,
+    checkpointed_offset: u64,
     writing: Option<Cut>,
     /// Answers that leave when a checkpoint covers their offset, in rising order.
-    awaiting: Vec<(u64, Effect)>,
+    deferred_replies: Vec<(u64, Effect)>,
     sync_since: Option<Instant>,
     /// The log is not the one that was applied: what it holds before an epoch begins concerns nobody.
-    pub is_foreign: bool,
+    pub is_log_replaced: bool,
     /// Whether this incarnation is open here, and whether it had to try twice.
     pub opened: bool,
-    pub opened_again: bool,
+    pub has_retried_open: bool,
     /// When the last tick was sent, and its number while it has not been applied.
     pub ticked: Option<Instant>,
-    pub tick_under_way: Option<u64>,
+    pub tick_in_flight: Option<u64>,
     /// Whether the rows have history, if that was looked up since the last record.
     has_history: Option<bool>,
 }
 
 /// A checkpoint of one partition, to be written beside the loop.
-pub struct Begun {
+pub struct PendingCheckpoint {
     /// Up to where it reaches.
     pub cut: Cut,
     last_hash: Option<[u8; 32]>,
@@ -74,7 +74,7 @@ pub struct Begun {
     rows: Frozen,
 }
 
-impl Begun {
+impl PendingCheckpoint {
     /// Writes it and waits until it is safe; the content that it refers to is safe already.
     pub fn write(self) -> Result<Written, StoreError> {
         self.rows.write(Checkpoint {
@@ -111,7 +111,7 @@ impl Partition {
         next_offset: u64,
         last_hash: Option<[u8; 32]>,
         existing_end: u64,
-        is_foreign: bool,
+        is_log_replaced: bool,
     ) -> Partition {
         Partition {
             number,
@@ -123,15 +123,15 @@ impl Partition {
             last_hash,
             changed: None,
             // Of a log that is not the one applied nothing is on disk before the epoch's first checkpoint.
-            safe_offset: if is_foreign { 0 } else { next_offset },
+            checkpointed_offset: if is_log_replaced { 0 } else { next_offset },
             writing: None,
-            awaiting: Vec::new(),
+            deferred_replies: Vec::new(),
             sync_since: None,
-            is_foreign,
+            is_log_replaced,
             opened: false,
-            opened_again: false,
+            has_retried_open: false,
             ticked: None,
-            tick_under_way: None,
+            tick_in_flight: None,
             has_history: None,
         }
     }
@@ -156,11 +156,11 @@ impl Partition {
 
         let changes = self.store.changes();
         let (machine, store) = (&mut self.machine, &mut self.store);
-        let turn =
+        let transaction =
             std::panic::AssertUnwindSafe(|| machine.apply(store, record.offset, record.append_time_ms, &record.value));
         // A row that cannot be read looks absent to the machine, which may give up;
         // the store's own error is the better one to tell.
-        let applied = std::panic::catch_unwind(turn);
+        let applied = std::panic::catch_unwind(transaction);
         self.store.check()?;
         let applied = applied.map_err(|panic| ServerError::Bug {
             during: "applied a record",
@@ -193,34 +193,34 @@ impl Partition {
     }
 
     /// Moves on by a record that the state is to know nothing of.
-    pub fn pass(&mut self, record: &Record, now: Instant) {
+    pub fn skip(&mut self, record: &Record, now: Instant) {
         self.next_offset = record.offset + 1;
         self.last = Some((record.append_time_ms, record.value.clone()));
         // The state of another log must not be kept as if it had come from this one.
-        if self.opened || !self.is_foreign {
+        if self.opened || !self.is_log_replaced {
             self.changed.get_or_insert((now, false));
         }
     }
 
     /// Whether a restart would go on in this log.
-    pub fn is_of_this_log(&self) -> bool {
-        !self.is_foreign || self.safe_offset > 0
+    pub fn can_restart_on_this_log(&self) -> bool {
+        !self.is_log_replaced || self.checkpointed_offset > 0
     }
 
     /// A restart begins here: the first offset that the last checkpoint does not cover.
-    pub fn safe_offset(&self) -> u64 {
-        self.safe_offset
+    pub fn checkpointed_offset(&self) -> u64 {
+        self.checkpointed_offset
     }
 
     /// Everything before it is answered, once what was said has arrived.
     pub fn replied_to(&self) -> u64 {
-        self.awaiting.first().map_or(self.next_offset, |(offset, _)| offset.saturating_sub(1))
+        self.deferred_replies.first().map_or(self.next_offset, |(offset, _)| offset.saturating_sub(1))
     }
 
     /// Keeps an answer until a checkpoint covers what has been applied up to now, and on a
     /// volatile log what had been uploaded.
-    pub fn await_checkpoint(&mut self, answer: Effect, now: Instant) {
-        self.awaiting.push((self.next_offset, answer));
+    pub fn await_checkpoint(&mut self, reply: Effect, now: Instant) {
+        self.deferred_replies.push((self.next_offset, reply));
         self.checkpoint_soon(now);
     }
 
@@ -240,7 +240,7 @@ impl Partition {
             return None;
         }
         let (since, client) = self.changed?;
-        if self.store.changed_bytes() >= CHANGED_BYTES {
+        if self.store.changed_bytes() >= CHECKPOINT_THRESHOLD_BYTES {
             return Some(since);
         }
         // Partitions differ a little, so that their checkpoints do not coincide.
@@ -255,8 +255,8 @@ impl Partition {
     }
 
     /// Whether applying here must wait for the checkpoint under way.
-    pub fn is_full(&self) -> bool {
-        self.store.is_frozen() && self.store.changed_bytes() >= CHANGED_BYTES_MAX
+    pub fn must_wait_for_checkpoint(&self) -> bool {
+        self.store.is_frozen() && self.store.changed_bytes() >= MAX_CHANGED_BYTES
     }
 
     pub fn fork(&self) -> Result<Fork, StoreError> {
@@ -265,25 +265,29 @@ impl Partition {
             version: self.machine.version(),
             epoch: self.machine.epoch(),
             next_offset: self.next_offset,
-            last_hash: self.last.as_ref().map(|(time, value)| last::mark(*time, value)).or(self.last_hash),
+            last_hash: self
+                .last
+                .as_ref()
+                .map(|(time, value)| last_record::fingerprint(*time, value))
+                .or(self.last_hash),
             machine: self.machine.image(),
         })
     }
 
     /// Begins a checkpoint of everything applied, unless nothing was or one is under way.
-    pub fn begin_checkpoint(&mut self) -> Option<Begun> {
+    pub fn begin_checkpoint(&mut self) -> Option<PendingCheckpoint> {
         if self.store.is_frozen() {
             return None;
         }
         self.changed.take()?;
         self.sync_since = None;
         if let Some(last) = self.last.take() {
-            self.last_hash = Some(last::mark(last.0, &last.1));
+            self.last_hash = Some(last_record::fingerprint(last.0, &last.1));
         }
         let cut = Cut { partition: self.number, epoch: self.machine.epoch(), upto: self.next_offset };
         self.writing = Some(cut);
         let (last_hash, machine) = (self.last_hash, self.machine.image());
-        Some(Begun { cut, last_hash, machine, rows: self.store.freeze() })
+        Some(PendingCheckpoint { cut, last_hash, machine, rows: self.store.freeze() })
     }
 
     /// Ends it; gives the answers that waited for it, and up to where it reaches. Where uploads
@@ -291,14 +295,14 @@ impl Partition {
     pub fn end_checkpoint(&mut self, written: Written, with_uploads: bool) -> (Vec<Effect>, Option<Cut>) {
         self.store.thaw(written);
         let cut = self.writing.take();
-        self.safe_offset = cut.map_or(self.safe_offset, |cut| cut.upto);
-        let covered = self.awaiting.partition_point(|(offset, _)| *offset <= self.safe_offset);
-        let answers = self.awaiting.drain(..covered).map(|(_, answer)| answer);
-        (answers.filter(|_| with_uploads).collect(), cut)
+        self.checkpointed_offset = cut.map_or(self.checkpointed_offset, |cut| cut.upto);
+        let covered = self.deferred_replies.partition_point(|(offset, _)| *offset <= self.checkpointed_offset);
+        let replies = self.deferred_replies.drain(..covered).map(|(_, reply)| reply);
+        (replies.filter(|_| with_uploads).collect(), cut)
     }
 
     /// Takes a checkpoint in its time though no record has changed anything.
-    pub fn checkpoint_sometime(&mut self, now: Instant) {
+    pub fn schedule_checkpoint(&mut self, now: Instant) {
         self.changed.get_or_insert((now, false));
     }
 }

@@ -21,7 +21,7 @@ pub(crate) fn has_had_server(cluster: &ClusterKey, log: &dyn Log) -> Result<bool
     }
     let visit =
         |record| if is_from_server(cluster, record) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
-    Ok(super::told::scan(log, first..end, visit)?.is_break())
+    Ok(super::last_heartbeats::scan(log, first..end, visit)?.is_break())
 }
 
 fn is_from_server(cluster: &ClusterKey, record: Record) -> bool {
@@ -30,7 +30,7 @@ fn is_from_server(cluster: &ClusterKey, record: Record) -> bool {
     };
     // An admin command supports no version, and its account requests are no `ServerBody`.
     !matches!(
-        super::told::open_server_frame(cluster, &frame),
+        super::last_heartbeats::open_server_frame(cluster, &frame),
         Ok(ServerBody {
             record: ServerRecord::Incarnation { supports: 0, .. }
                 | ServerRecord::Admin(_)

@@ -1,10 +1,10 @@
 //! Before the loop: opens every partition at its checkpoint and compares it with
 //! the log. A log that is not the one applied before is never applied on top of it.
 
-use super::last;
+use super::last_heartbeats;
+use super::last_record;
 use super::partition::Partition;
 use super::restored::highest_unknown_epoch;
-use super::told::told;
 use super::{NewLog, ServerConfig};
 use crate::data::{DataDir, DataError};
 use crate::error::ServerError;
@@ -19,10 +19,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// What the loop begins with.
-pub struct Plan {
+pub struct StartupPlan {
     pub partitions: Vec<Partition>,
     /// All request partitions, each from its next offset.
-    pub tail: Tail,
+    pub consumer: Tail,
     /// The log is another one than before, and that was to be expected.
     pub new_epoch: bool,
     /// A new epoch must exceed this one, which may have begun without the state knowing it.
@@ -40,7 +40,7 @@ pub fn plan(
     cluster: &Arc<ClusterKey>,
     packs: &Packs,
     log: &dyn Log,
-) -> Result<Plan, ServerError> {
+) -> Result<StartupPlan, ServerError> {
     let (dir, begun) = (data.state(), data.half_an_epoch()?);
     let count = cluster.layout().request_partitions();
     let cache_bytes = config.cache_bytes / count as usize;
@@ -84,17 +84,17 @@ pub fn plan(
     }
     let begun = match config.on_new_log {
         NewLog::NewEpochOnly | NewLog::NewEpochAnyway => {
-            let told = told(cluster, log)?;
+            let heartbeats = last_heartbeats::read(cluster, log)?;
             let here = reached.values().map(|(_, next)| next).sum();
             // Where one has begun from here, offsets may be those of the new log.
             if config.on_new_log == NewLog::NewEpochOnly
                 && begun.is_none()
-                && let Some((there, at_ms)) = told.most.filter(|(there, _)| *there > here)
+                && let Some((there, at_ms)) = heartbeats.max_checkpointed.filter(|(there, _)| *there > here)
             {
                 return Err(ServerError::OtherHadMore { there, here, at_ms });
             }
             // Another one may have begun here already, of which this server knows nothing.
-            begun.max(told.epoch)
+            begun.max(heartbeats.epoch)
         }
         NewLog::Refuse | NewLog::BeginEpoch => begun,
     };
@@ -111,7 +111,7 @@ pub fn plan(
             return Err(ServerError::Restore { partition: number, reason });
         }
         let machine = machine.knowing(config.supports);
-        let is_foreign = changed.contains_key(&number);
+        let is_log_replaced = changed.contains_key(&number);
         // Who begins an epoch knows what it begins from.
         let is_trimmed = checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.next_offset == first);
         let machine = match config.on_new_log {
@@ -121,11 +121,11 @@ pub fn plan(
         };
         let (next, last_hash) = match checkpoint {
             // Nothing that such a log holds already belongs to the epoch that begins.
-            _ if is_foreign => (end, None),
+            _ if is_log_replaced => (end, None),
             Some(checkpoint) => (checkpoint.next_offset, checkpoint.last_hash),
             None => (first, None),
         };
-        partitions.push(Partition::new(number, store, machine, next, last_hash, end, is_foreign));
+        partitions.push(Partition::new(number, store, machine, next, last_hash, end, is_log_replaced));
     }
     let zero = &partitions[0].machine;
     let begun = begun.max(highest_unknown_epoch(data, config, zero.epoch(), zero.version()));
@@ -133,8 +133,8 @@ pub fn plan(
         .iter()
         .map(|partition| (Topic::Requests, partition.number, Start::At(partition.next_offset)))
         .collect();
-    let tail = log.read_from(&starts)?;
-    Ok(Plan { partitions, tail, new_epoch, begun, checkpoints: reached, uploads })
+    let consumer = log.read_from(&starts)?;
+    Ok(StartupPlan { partitions, consumer, new_epoch, begun, checkpoints: reached, uploads })
 }
 
 /// The partitions whose log does not hold any more what was applied: it does not reach as far,
@@ -162,8 +162,8 @@ fn compare(
         }
     }
 
-    changed.extend(last::compare(log, Topic::Requests, hashes, |record| {
-        last::mark(record.append_time_ms, &record.value)
+    changed.extend(last_record::compare(log, Topic::Requests, hashes, |record| {
+        last_record::fingerprint(record.append_time_ms, &record.value)
     })?);
     Ok(changed)
 }

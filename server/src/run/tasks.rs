@@ -4,7 +4,7 @@
 //! It is built of the same parts as [`super::Server`]. A crash is the machine's:
 //! its tasks are gone, and nothing here is told.
 
-use super::{ApplyParts, Halt, Parts, Phases, ServerConfig};
+use super::{ApplyParts, Halt, Lifecycle, Parts, ServerConfig};
 use crate::download::Tuning;
 use crate::error::ServerError;
 use proto::log::Log;
@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 /// A server whose parts are tasks.
 pub struct Tasks {
-    phases: Arc<Phases>,
+    lifecycle: Arc<Lifecycle>,
     halt: watch::Sender<Halt>,
     is_active: watch::Receiver<bool>,
 }
@@ -37,35 +37,35 @@ impl Tasks {
         let Parts { data, apply, mut services, epoch, checkpoints, halt } =
             Parts::open(config, &log, tokio::runtime::Handle::current())?;
         services.tuning = tuning;
-        let (phases, is_active) = (services.phases.clone(), services.is_active.clone());
+        let (lifecycle, is_active) = (services.lifecycle.clone(), services.is_active.clone());
         task::spawn(checkpoints.write());
         task::spawn(services.serve(epoch));
         task::spawn({
-            let (phases, halt) = (phases.clone(), halt.clone());
+            let (lifecycle, halt) = (lifecycle.clone(), halt.clone());
             async move {
-                let ended = ApplyParts::attend(apply).await;
+                let ended = ApplyParts::control_loop(apply).await;
                 halt.send_replace(Halt::Now);
                 drop(data);
-                phases.ended(ended);
+                lifecycle.ended(ended);
             }
         });
-        Ok(Tasks { phases, halt, is_active })
+        Ok(Tasks { lifecycle, halt, is_active })
     }
 
     /// Whether it is the one that answers.
     pub fn is_answering(&self) -> bool {
-        *self.is_active.borrow() && self.phases.lock().ended.is_none()
+        *self.is_active.borrow() && self.lifecycle.lock().ended.is_none()
     }
 
     /// Whether it has caught up, and somebody answers.
     pub fn is_ready(&self) -> bool {
-        let phase = self.phases.lock();
+        let phase = self.lifecycle.lock();
         phase.ready && phase.ended.is_none()
     }
 
     /// How it ended, if it has.
     pub fn ended(&self) -> Option<Result<(), ServerError>> {
-        self.phases.lock().ended.clone()
+        self.lifecycle.lock().ended.clone()
     }
 
     /// Applies no more, checkpoints everything applied, and ends some time later.

@@ -37,18 +37,18 @@ use zeroize::Zeroizing;
 
 const WAIT: Duration = Duration::from_secs(20);
 
-struct Place {
-    dir: Checked,
+struct Fixture {
+    dir: CheckedDir,
     log: MemoryLog,
 }
 
-impl Place {
-    fn new() -> Place {
+impl Fixture {
+    fn new() -> Fixture {
         // Shown when a test fails.
         let _ = tracing_subscriber::fmt().with_test_writer().try_init();
-        let dir = Checked(tempfile::tempdir().expect("a temporary directory"));
+        let dir = CheckedDir(tempfile::tempdir().expect("a temporary directory"));
         data::init(&dir.path().join("data"), &dir.path().join("recovery.key")).expect("initialises");
-        Place { dir, log: stamping_log() }
+        Fixture { dir, log: stamping_log() }
     }
 
     fn data(&self) -> std::path::PathBuf {
@@ -84,9 +84,9 @@ impl Place {
 
 /// What stopped a server that has to stop by itself.
 fn stopped(server: &Server) -> ServerError {
-    let (told, why) = std::sync::mpsc::channel();
+    let (sender, why) = std::sync::mpsc::channel();
     let waiter = server.waiter();
-    std::thread::spawn(move || told.send(waiter.failed()));
+    std::thread::spawn(move || sender.send(waiter.failed()));
     why.recv_timeout(WAIT).expect("it stops")
 }
 
@@ -98,9 +98,9 @@ fn stamping_log() -> MemoryLog {
 }
 
 /// A directory for data directories.
-struct Checked(tempfile::TempDir);
+struct CheckedDir(tempfile::TempDir);
 
-impl std::ops::Deref for Checked {
+impl std::ops::Deref for CheckedDir {
     type Target = tempfile::TempDir;
 
     fn deref(&self) -> &tempfile::TempDir {
@@ -108,7 +108,7 @@ impl std::ops::Deref for Checked {
     }
 }
 
-impl Drop for Checked {
+impl Drop for CheckedDir {
     /// Whatever a test has done, what its servers leave behind is sound.
     fn drop(&mut self) {
         if std::thread::panicking() {
@@ -129,32 +129,32 @@ fn spec(name: &str, password: &[u8]) -> UserSpec {
     UserSpec { name: UserName::new(name).expect("a name"), uid: 1, gid: 2, password, device: None }
 }
 
-async fn next(tail: &mut Tail) -> Record {
-    tokio::time::timeout(WAIT, tail.next()).await.expect("in time").expect("a record").expect("no trouble")
+async fn next(consumer: &mut Tail) -> Record {
+    tokio::time::timeout(WAIT, consumer.next()).await.expect("in time").expect("a record").expect("no trouble")
 }
 
 /// What a client is told, frame by frame.
-struct Told {
-    tail: Tail,
-    at_hand: VecDeque<Frame>,
+struct FrameReader {
+    consumer: Tail,
+    buffered: VecDeque<Frame>,
 }
 
-impl Told {
-    fn new(tail: Tail) -> Told {
-        Told { tail, at_hand: VecDeque::new() }
+impl FrameReader {
+    fn new(consumer: Tail) -> FrameReader {
+        FrameReader { consumer, buffered: VecDeque::new() }
     }
 
     async fn next(&mut self) -> Frame {
-        while self.at_hand.is_empty() {
-            self.at_hand.extend(frames(next(&mut self.tail).await.value).expect("frames"));
+        while self.buffered.is_empty() {
+            self.buffered.extend(frames(next(&mut self.consumer).await.value).expect("frames"));
         }
-        self.at_hand.pop_front().expect("there is one")
+        self.buffered.pop_front().expect("there is one")
     }
 }
 
 /// The next frame that opens as an answer of this kind.
-async fn opened<T: DeserializeOwned>(
-    told: &mut Told,
+async fn next_reply<T: DeserializeOwned>(
+    reader: &mut FrameReader,
     kind: Kind,
     key: &proto::seal::Key,
     topic: Topic,
@@ -162,7 +162,7 @@ async fn opened<T: DeserializeOwned>(
     answers: [u8; 32],
 ) -> (T, Bytes) {
     loop {
-        let frame = told.next().await;
+        let frame = reader.next().await;
         let context = Context { direction: Direction::ToClient, topic, partition, answers: Some(answers) };
         if frame.header().kind == kind
             && let Ok(opened) = open::<T>(key, &frame, &context)
@@ -177,13 +177,13 @@ struct Client {
     log: MemoryLog,
     done: LoginDone,
     key: proto::seal::Key,
-    replies: Told,
-    bulk: Told,
+    replies: FrameReader,
+    bulk: FrameReader,
     number: u64,
 }
 
 async fn login_step(log: &MemoryLog, attempt: [u8; 16], number: u64, request: &LoginRequest) -> LoginAnswer {
-    let mut auth = Told::new(log.read_from(&[(Topic::Auth, 0, Start::End)]).expect("reads"));
+    let mut auth = FrameReader::new(log.read_from(&[(Topic::Auth, 0, Start::End)]).expect("reads"));
     let head = Head { kind: Kind::Login, namespace: NamespaceId(0), epoch: Epoch(0), sender: attempt, number };
     let context = Context { direction: Direction::ToServer, topic: Topic::Auth, partition: 0, answers: None };
     let sealed = seal(&public_key(), &head, &context, request, &[]).expect("seals");
@@ -192,20 +192,20 @@ async fn login_step(log: &MemoryLog, attempt: [u8; 16], number: u64, request: &L
     // This log's clock stands still, so late in a test the server skips a message as stale. Real clients repeat it too.
     for _ in 0..4 {
         log.append(Topic::Auth, 0, sealed.record.clone()).await.expect("appends");
-        let answer = opened::<LoginAnswer>(&mut auth, Kind::LoginAnswer, &key, Topic::Auth, 0, hash);
-        if let Ok((answer, _)) = tokio::time::timeout(WAIT / 4, answer).await {
-            return answer;
+        let reply = next_reply::<LoginAnswer>(&mut auth, Kind::LoginAnswer, &key, Topic::Auth, 0, hash);
+        if let Ok((reply, _)) = tokio::time::timeout(WAIT / 4, reply).await {
+            return reply;
         }
     }
     panic!("the login got no reply")
 }
 
 async fn login(log: &MemoryLog, user: &str, password: &[u8]) -> Result<(ClientDone, LoginDone), LoginAnswer> {
-    login_by(log, user, password).await.map(|(done, given, _)| (done, given))
+    login_with_last_message(log, user, password).await.map(|(done, given, _)| (done, given))
 }
 
 /// The same, with the message that ended it.
-async fn login_by(
+async fn login_with_last_message(
     log: &MemoryLog,
     user: &str,
     password: &[u8],
@@ -242,11 +242,11 @@ impl Client {
         let replies = log.read_from(&[(Topic::Replies, done.replies_partition, Start::End)]).expect("reads");
         let bulk = log.read_from(&[(Topic::Bulk, done.bulk_partition, Start::End)]).expect("reads");
         let key = proof.session_secret.partition_key(done.partition);
-        let (replies, bulk) = (Told::new(replies), Told::new(bulk));
+        let (replies, bulk) = (FrameReader::new(replies), FrameReader::new(bulk));
         let mut client = Client { log: log.clone(), done, key, replies, bulk, number: 0 };
         let ticket = client.done.ticket.clone();
-        let answer = client.send(Kind::Open, 0, &Open { predecessors: Vec::new(), delegable: false }, &ticket).await;
-        assert!(matches!(answer.result, Ok(Outcome::Opened { .. })), "{answer:?}");
+        let reply = client.send(Kind::Open, 0, &Open { predecessors: Vec::new(), delegable: false }, &ticket).await;
+        assert!(matches!(reply.result, Ok(Outcome::Opened { .. })), "{reply:?}");
         client
     }
 
@@ -260,7 +260,7 @@ impl Client {
     async fn send<T: Serialize>(&mut self, kind: Kind, number: u64, body: &T, payload: &[u8]) -> Answer {
         let hash = self.append(kind, Topic::Requests, number, body, payload).await;
         let partition = self.done.replies_partition;
-        opened(&mut self.replies, Kind::Answer, &self.key, Topic::Replies, partition, hash).await.0
+        next_reply(&mut self.replies, Kind::Answer, &self.key, Topic::Replies, partition, hash).await.0
     }
 
     async fn append<T: Serialize>(&self, kind: Kind, topic: Topic, number: u64, body: &T, payload: &[u8]) -> [u8; 32] {
@@ -289,7 +289,8 @@ impl Client {
         let mut answers = Vec::new();
         for frame in frames {
             let (hash, partition) = (record_hash(&frame), self.done.replies_partition);
-            answers.push(opened(&mut self.replies, Kind::Answer, &self.key, Topic::Replies, partition, hash).await.0);
+            answers
+                .push(next_reply(&mut self.replies, Kind::Answer, &self.key, Topic::Replies, partition, hash).await.0);
         }
         answers
     }
@@ -306,7 +307,7 @@ impl Client {
     async fn download(&mut self, name: ChunkName) -> (Served, Bytes) {
         let hash = self.append(Kind::Read, Topic::Reads, 1, &Download { chunks: vec![name] }, &[]).await;
         let partition = self.done.bulk_partition;
-        opened(&mut self.bulk, Kind::Served, &self.key, Topic::Bulk, partition, hash).await
+        next_reply(&mut self.bulk, Kind::Served, &self.key, Topic::Bulk, partition, hash).await
     }
 
     async fn root(&mut self) -> Answer {
@@ -333,10 +334,10 @@ fn make(dir: Ino, name: &str, kind: FileKind, mode: u32) -> Op {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_login_a_view_a_chunk_and_a_restart() {
-    let place = Place::new();
-    let server = place.start();
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let fixture = Fixture::new();
+    let server = fixture.start();
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     assert!(matches!(client.root().await.result, Ok(Outcome::Entry(_))));
     let root = Ino::root(client.done.namespace);
     assert!(matches!(client.call(mkdir(root, "a")).await.result, Ok(Outcome::Entry(_))));
@@ -346,7 +347,7 @@ async fn a_login_a_view_a_chunk_and_a_restart() {
 
     // A clean stop loses nothing, and the session goes on.
     server.stop().expect("stops cleanly");
-    let server = place.start();
+    let server = fixture.start();
     let again = client.call(mkdir(root, "a")).await;
     assert_eq!(again.result, Err(proto::message::Refusal::Exists));
     assert_eq!(client.download(name).await.0, Served::Chunk(name));
@@ -356,7 +357,7 @@ async fn a_login_a_view_a_chunk_and_a_restart() {
     let late = client.upload(&[8; 1000]).await;
     assert_eq!(client.download(late).await.0, Served::Chunk(late));
     server.crash();
-    let server = place.start();
+    let server = fixture.start();
     assert_eq!(client.call(mkdir(root, "b")).await.result, Err(proto::message::Refusal::Exists));
     assert_eq!(client.download(late).await, (Served::Chunk(late), Bytes::from(vec![8; 1000])));
     server.stop().expect("stops cleanly");
@@ -364,43 +365,43 @@ async fn a_login_a_view_a_chunk_and_a_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sync_on_a_volatile_log_waits_for_a_checkpoint() {
-    let place = Place::new();
-    let server = place.start();
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let fixture = Fixture::new();
+    let server = fixture.start();
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     assert!(client.done.volatile);
     let root = Ino::root(client.done.namespace);
     client.call(mkdir(root, "a")).await;
-    let answer = client.call(Op::Session(SessionOp::Sync)).await;
-    assert_eq!(answer.result, Ok(Outcome::Done));
+    let reply = client.call(Op::Session(SessionOp::Sync)).await;
+    assert_eq!(reply.result, Ok(Outcome::Done));
     server.crash();
 
     let partition = client.done.partition;
-    let cluster = Identity::read(&place.data(), None).expect("reads").cluster_key.id().0;
-    let state = place.data().join("state");
+    let cluster = Identity::read(&fixture.data(), None).expect("reads").cluster_key.id().0;
+    let state = fixture.data().join("state");
     let opened = crate::store::PartitionStore::open(&state, partition, cluster, 1 << 20, &Disk::default());
     let (_, checkpoint) = opened.expect("opens");
-    assert!(checkpoint.expect("taken").next_offset > answer.at.offset);
+    assert!(checkpoint.expect("taken").next_offset > reply.at.offset);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn passwords_are_checked_changed_and_guessing_is_slowed() {
-    let place = Place::new();
-    let server = start_with_frozen_clock(&place);
-    place.add_user("ann", b"secret").await;
-    assert_eq!(login(&place.log, "ann", b"wrong").await.err(), Some(LoginAnswer::Refused));
-    assert_eq!(login(&place.log, "nobody", b"secret").await.err(), Some(LoginAnswer::Refused));
+    let fixture = Fixture::new();
+    let server = start_with_frozen_clock(&fixture);
+    fixture.add_user("ann", b"secret").await;
+    assert_eq!(login(&fixture.log, "ann", b"wrong").await.err(), Some(LoginAnswer::Refused));
+    assert_eq!(login(&fixture.log, "nobody", b"secret").await.err(), Some(LoginAnswer::Refused));
 
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
-    let recovery = KeyPair::read_recovery(&place.dir.path().join("recovery.key")).expect("reads");
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
+    let recovery = KeyPair::read_recovery(&fixture.dir.path().join("recovery.key")).expect("reads");
     let name = UserName::new("ann").expect("a name");
-    place.admin().await.user_passwd(&name, b"new secret", &recovery).await.expect("changes");
-    assert_eq!(login(&place.log, "ann", b"secret").await.err(), Some(LoginAnswer::Refused));
+    fixture.admin().await.user_passwd(&name, b"new secret", &recovery).await.expect("changes");
+    assert_eq!(login(&fixture.log, "ann", b"secret").await.err(), Some(LoginAnswer::Refused));
     // Good at once: log time need not have moved since the change.
-    Client::open(&place.log, "ann", b"new secret").await;
+    Client::open(&fixture.log, "ann", b"new secret").await;
     // The sessions of the old password end once the decision has landed in their
     // partition; a renewal before that is answered under the session's own key.
-    let told = async {
+    let ended_reply = async {
         loop {
             let chunk_key = client.done.chunk_key.clone();
             client.number += 1;
@@ -410,26 +411,26 @@ async fn passwords_are_checked_changed_and_guessing_is_slowed() {
             let hash = client.append(Kind::Request, Topic::Requests, client.number, &request, &[]).await;
             let partition = client.done.replies_partition;
             let ended =
-                opened::<Answer>(&mut client.replies, Kind::Answer, &chunk_key, Topic::Replies, partition, hash);
-            if let Ok((answer, ..)) = tokio::time::timeout(Duration::from_millis(500), ended).await {
-                return answer;
+                next_reply::<Answer>(&mut client.replies, Kind::Answer, &chunk_key, Topic::Replies, partition, hash);
+            if let Ok((reply, ..)) = tokio::time::timeout(Duration::from_millis(500), ended).await {
+                return reply;
             }
         }
     };
-    let told = tokio::time::timeout(WAIT, told).await.expect("in time");
-    assert_eq!(told.result, Err(proto::message::Refusal::SessionEnded));
+    let ended_reply = tokio::time::timeout(WAIT, ended_reply).await.expect("in time");
+    assert_eq!(ended_reply.result, Err(proto::message::Refusal::SessionEnded));
 
     let mut answers = Vec::new();
     for _ in 0..7 {
-        answers.push(login(&place.log, "ann", b"guess").await.err());
+        answers.push(login(&fixture.log, "ann", b"guess").await.err());
     }
     assert!(matches!(answers.last(), Some(Some(LoginAnswer::SlowDown { .. }))), "{answers:?}");
     server.stop().expect("stops cleanly");
 }
 
 /// This server follows the log's clock, which stands still, so no delay expires between two guesses.
-fn start_with_frozen_clock(place: &Place) -> Server {
-    let server = Server::start(ServerConfig::new(place.data()), Arc::new(place.log.clone())).expect("starts");
+fn start_with_frozen_clock(fixture: &Fixture) -> Server {
+    let server = Server::start(ServerConfig::new(fixture.data()), Arc::new(fixture.log.clone())).expect("starts");
     server.ready().expect("becomes ready");
     server
 }
@@ -437,15 +438,15 @@ fn start_with_frozen_clock(place: &Place) -> Server {
 /// Everyone who may log in reads what others say while they do.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_login_sent_once_more_forgives_no_guesses() {
-    let place = Place::new();
-    let server = start_with_frozen_clock(&place);
-    place.add_user("ann", b"secret").await;
-    let (.., finish) = login_by(&place.log, "ann", b"secret").await.expect("logs in");
+    let fixture = Fixture::new();
+    let server = start_with_frozen_clock(&fixture);
+    fixture.add_user("ann", b"secret").await;
+    let (.., finish) = login_with_last_message(&fixture.log, "ann", b"secret").await.expect("logs in");
     let mut slowed = false;
     for _ in 0..7 {
-        let guess = login(&place.log, "ann", b"guess").await.err();
+        let guess = login(&fixture.log, "ann", b"guess").await.err();
         slowed |= matches!(guess, Some(LoginAnswer::SlowDown { .. }));
-        let again = login_step(&place.log, random(), 2, &finish).await;
+        let again = login_step(&fixture.log, random(), 2, &finish).await;
         assert!(matches!(again, LoginAnswer::Done { .. }), "whoever lost the answer gets it: {again:?}");
     }
     assert!(slowed);
@@ -454,10 +455,10 @@ async fn a_login_sent_once_more_forgives_no_guesses() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_that_kafka_has_not_acknowledged_is_judged_by_its_answer() {
-    let place = Place::new();
-    let server = place.start();
+    let fixture = Fixture::new();
+    let server = fixture.start();
     let is_unsure = Arc::new(std::sync::atomic::AtomicBool::new(false));
-    let log = Altered::new(Arc::new(place.log.clone())).appends({
+    let log = Altered::new(Arc::new(fixture.log.clone())).appends({
         let is_unsure = is_unsure.clone();
         move |log, topic, partition, value| {
             let appended = log.append(topic, partition, value);
@@ -466,7 +467,7 @@ async fn a_change_that_kafka_has_not_acknowledged_is_judged_by_its_answer() {
             Box::pin(async move { appended.await.and_then(|offset| if is_unsure { Err(unsure) } else { Ok(offset) }) })
         }
     });
-    let identity = Identity::read(&place.data(), None).expect("reads");
+    let identity = Identity::read(&fixture.data(), None).expect("reads");
     let mut admin = Admin::connect(&identity, Epoch(1), Arc::new(log), WAIT).await.expect("connects");
     is_unsure.store(true, std::sync::atomic::Ordering::Relaxed);
     admin.user_add(&[spec("ann", b"secret")]).await.expect("adds");
@@ -475,9 +476,9 @@ async fn a_change_that_kafka_has_not_acknowledged_is_judged_by_its_answer() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn users_are_imported_all_or_none() {
-    let place = Place::new();
-    let server = place.start();
-    let mut admin = place.admin().await;
+    let fixture = Fixture::new();
+    let server = fixture.start();
+    let mut admin = fixture.admin().await;
     assert_eq!(admin.user_import("f", "ann:a\nbob:b\n", |_| (1, 2)).await.expect("imports"), 2);
     let error = admin.user_import("f", "carl:c\nbob:b\n", |_| (1, 2)).await.expect_err("bob exists").to_string();
     assert!(error.contains("line 2: the user bob exists already"), "{error}");
@@ -487,27 +488,27 @@ async fn users_are_imported_all_or_none() {
     assert_eq!(names(admin.user_list().await.expect("lists")), ["ann", "bob"]);
     admin.user_remove(&UserName::new("ann").expect("a name")).await.expect("removes");
     assert_eq!(names(admin.user_list().await.expect("lists")), ["bob"]);
-    assert_eq!(login(&place.log, "ann", b"a").await.err(), Some(LoginAnswer::Refused));
+    assert_eq!(login(&fixture.log, "ann", b"a").await.err(), Some(LoginAnswer::Refused));
     server.stop().expect("stops cleanly");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn another_log_is_refused_or_begins_an_epoch() {
-    let mut place = Place::new();
-    let server = place.start();
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let mut fixture = Fixture::new();
+    let server = fixture.start();
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let root = Ino::root(client.done.namespace);
     client.call(mkdir(root, "a")).await;
     let before = client.done.epoch;
     server.stop().expect("stops cleanly");
 
-    place.log = stamping_log();
-    let error = place.try_start(NewLog::Refuse).err().expect("refused").to_string();
+    fixture.log = stamping_log();
+    let error = fixture.try_start(NewLog::Refuse).err().expect("refused").to_string();
     assert!(error.contains("recreated, truncated"), "{error}");
-    let server = place.try_start(NewLog::BeginEpoch).expect("starts");
+    let server = fixture.try_start(NewLog::BeginEpoch).expect("starts");
     server.ready().expect("becomes ready");
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     assert_eq!(client.done.epoch, Epoch(before.0 + 1));
     assert_eq!(client.call(mkdir(root, "a")).await.result, Err(proto::message::Refusal::Exists));
     let name = client.upload(&[9; 1000]).await;
@@ -517,13 +518,13 @@ async fn another_log_is_refused_or_begins_an_epoch() {
 
 #[test]
 fn anothers_topics_and_a_directory_in_use_are_refused() {
-    let place = Place::new();
-    let server = place.start();
-    let error = place.try_start(NewLog::Refuse).err().expect("refused").to_string();
+    let fixture = Fixture::new();
+    let server = fixture.start();
+    let error = fixture.try_start(NewLog::Refuse).err().expect("refused").to_string();
     assert!(error.contains("in use"), "{error}");
     server.stop().expect("stops cleanly");
 
-    let other = Place { log: place.log.clone(), ..Place::new() };
+    let other = Fixture { log: fixture.log.clone(), ..Fixture::new() };
     let server = other.try_start(NewLog::Refuse).expect("starts");
     let error = server.ready().expect_err("refused").to_string();
     assert!(error.contains("another kfs cluster"), "{error}");
@@ -532,18 +533,18 @@ fn anothers_topics_and_a_directory_in_use_are_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_epoch_is_found_in_a_log_that_is_trimmed_meanwhile() {
-    let place = Place::new();
-    let server = place.start();
+    let fixture = Fixture::new();
+    let server = fixture.start();
     for name in ["one", "two", "three"] {
-        place.add_user(name, b"password of theirs").await;
+        fixture.add_user(name, b"password of theirs").await;
     }
     server.stop().expect("stops cleanly");
-    let identity = Identity::read(&place.data(), None).expect("reads");
-    let epoch = data::epoch(&place.data()).expect("known");
+    let identity = Identity::read(&fixture.data(), None).expect("reads");
+    let epoch = data::epoch(&fixture.data()).expect("known");
     // Trimmed whenever somebody has just asked where it begins, so many times.
     let find = async |trims| {
         let left = AtomicU32::new(trims);
-        let log = Altered::new(Arc::new(place.log.clone())).tells(move |log, topic, partition| {
+        let log = Altered::new(Arc::new(fixture.log.clone())).tells(move |log, topic, partition| {
             let bounds = log.bounds(topic, partition)?;
             if left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok() {
                 log.trim(topic, partition, bounds.0 + 1)?;

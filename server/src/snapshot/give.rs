@@ -8,7 +8,7 @@ use crate::data::salvage;
 use crate::error::ServerError;
 use crate::keeper::{Keeper, Logged};
 use crate::packs::{Needed, PackError};
-use crate::run::Ask;
+use crate::run::Query;
 use crate::store::snapshot::{HeldRows, StoreReader};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -322,7 +322,7 @@ impl Giver {
 
     /// Holds every partition's last checkpoint; `None` if one has none yet.
     async fn hold(&self) -> Result<Option<Vec<HeldRows>>, ServerError> {
-        let readers: Option<Vec<Option<StoreReader>>> = self.keeper.asker.ask(Ask::Stores).await;
+        let readers: Option<Vec<Option<StoreReader>>> = self.keeper.queries.send(Query::Stores).await;
         let Some(readers) = readers else { return Ok(None) };
         let hold = offload(move || -> Result<Option<Vec<HeldRows>>, ServerError> {
             let mut held = Vec::new();

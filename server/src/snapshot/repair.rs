@@ -2,7 +2,7 @@
 
 use super::take::{Pulls, SnapshotError, begin};
 use crate::packs::Packs;
-use crate::run::{Ask, Asker};
+use crate::run::{Query, QuerySender};
 use anyhow::Result;
 use kfs_machine::Registered;
 use proto::chunk::ChunkName;
@@ -99,6 +99,6 @@ impl Peers {
 }
 
 /// Whether a peer may still supply this damaged chunk, so that its reader should wait instead of failing.
-pub(crate) async fn is_pending(packs: &Packs, asker: &Asker, name: &ChunkName) -> bool {
-    !packs.is_given_up(name) && asker.ask(Ask::Peers).await.flatten().is_some()
+pub(crate) async fn is_pending(packs: &Packs, queries: &QuerySender, name: &ChunkName) -> bool {
+    !packs.is_given_up(name) && queries.send(Query::Peers).await.flatten().is_some()
 }

@@ -10,7 +10,7 @@ use super::Apply;
 use super::history::log_pressure;
 use crate::error::ServerError;
 use crate::login::share_login;
-use crate::run::UserView;
+use crate::run::UserHome;
 use crate::run::partition::Partition;
 use bytes::Bytes;
 use kfs_machine::effect::{Effect, Peer};
@@ -53,26 +53,26 @@ impl Apply {
                 Notice::AdminCall { to, replies_partition, number, frame, user, request } if is_active => {
                     let result = self.stored_user(&user).and_then(|user| self.credentials(user, None, &request, now));
                     self.check_stores()?;
-                    self.answers.admin(at.epoch, to, replies_partition, number, frame, &result);
+                    self.replies.admin(at.epoch, to, replies_partition, number, frame, &result);
                 }
                 Notice::PolicyCall { to, replies_partition, number, frame, usage, changed } if is_active => {
                     let is_durable = !needs_checkpoint(&mut self.partitions[partition as usize], changed, now);
-                    self.answers.admin(at.epoch, to, replies_partition, number, frame, &is_durable.then_some(usage));
+                    self.replies.admin(at.epoch, to, replies_partition, number, frame, &is_durable.then_some(usage));
                 }
                 Notice::StatusCall { to, replies_partition, number, frame, request } if is_active => {
                     let result = self.user_status(request, now);
                     self.check_stores()?;
-                    self.answers.admin(at.epoch, to, replies_partition, number, frame, &result);
+                    self.replies.admin(at.epoch, to, replies_partition, number, frame, &result);
                 }
                 Notice::ConditionsCall { to, replies_partition, number, frame } if is_active => {
                     let conditions = self.conditions()?;
-                    self.answers.admin(at.epoch, to, replies_partition, number, frame, &conditions);
+                    self.replies.admin(at.epoch, to, replies_partition, number, frame, &conditions);
                 }
                 Notice::StatusCall { .. } | Notice::ConditionsCall { .. } => {}
                 Notice::SharesCall { to, replies_partition, number, frame, request } if is_active => {
                     let result = self.administer_shares(&request, now);
                     self.check_stores()?;
-                    self.answers.admin(at.epoch, to, replies_partition, number, frame, &result);
+                    self.replies.admin(at.epoch, to, replies_partition, number, frame, &result);
                 }
                 Notice::Discarded(name) => self.packs.skip_grace(name),
                 Notice::SharesChanged(home) => {
@@ -126,11 +126,11 @@ impl Apply {
                 }
                 Ok(AccountResponse::Share(Box::new(info)))
             }
-            AccountRequest::LeaveShare { share, key } => self.leave(caller, *share, key, now),
+            AccountRequest::LeaveShare { share, key } => self.flush(caller, *share, key, now),
             AccountRequest::Ticket { share } => {
                 let share = Box::new(self.share(caller, *share)?);
                 let machine = &self.partition_of(share.namespace).machine;
-                let view = UserView { user, log_time: machine.log_time(), volatile: machine.volatile() };
+                let view = UserHome { user, log_time: machine.log_time(), volatile: machine.volatile() };
                 let login = share_login(self.own.cluster(), caller, peer, at, &share, view)?;
                 Ok(AccountResponse::Ticket { share, login })
             }
@@ -139,7 +139,7 @@ impl Apply {
     }
 
     /// Each grant encrypts the key anew, so a replayed request cannot end a later membership.
-    fn leave(&mut self, caller: &Caller, share: NamespaceId, key: &Bytes, now: Instant) -> AccountResult {
+    fn flush(&mut self, caller: &Caller, share: NamespaceId, key: &Bytes, now: Instant) -> AccountResult {
         let (info, row) = (self.share(caller, share)?, self.share_row(share)?);
         match info.role {
             Some(Role::Owner) => Err(AccountRefusal::Invalid),
@@ -234,7 +234,7 @@ impl Apply {
 
 /// Requests a checkpoint unless one covers `change`. No client would replay such a change if Kafka lost it.
 fn needs_checkpoint(partition: &mut Partition, change: Position, now: Instant) -> bool {
-    let is_needed = (change.epoch, change.offset) >= (partition.machine.epoch(), partition.safe_offset());
+    let is_needed = (change.epoch, change.offset) >= (partition.machine.epoch(), partition.checkpointed_offset());
     if is_needed && !partition.store.is_frozen() {
         partition.checkpoint_soon(now);
     }

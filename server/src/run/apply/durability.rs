@@ -53,12 +53,12 @@ fn report(
     let states = states.collect::<Result<Vec<ChunkState>, ServerError>>()?;
     // While more chunks arrive, full buffers reach the disk without a checkpoint.
     let needs_flush = states.contains(&ChunkState::Buffered) && !states.contains(&ChunkState::Unread);
-    let is_wanted = query.checkpoint.is_some_and(|offset| offset >= partition.safe_offset() || needs_flush);
+    let is_wanted = query.checkpoint.is_some_and(|offset| offset >= partition.checkpointed_offset() || needs_flush);
     // The client asks again if the running checkpoint is not enough.
     if is_wanted && !partition.store.is_frozen() {
         partition.checkpoint_soon(now);
     }
-    let mut report = Report::new(partition.safe_offset(), packs.next_to_ingest(partition.number), states);
+    let mut report = Report::new(partition.checkpointed_offset(), packs.next_to_ingest(partition.number), states);
     report.is_full = partition.machine.is_disk_full();
     Ok(report)
 }

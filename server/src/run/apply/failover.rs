@@ -156,7 +156,7 @@ impl Failover {
                 partition: number,
                 applied: partition.next_offset,
                 answered: self.replied_to[number as usize],
-                checkpointed: partition.safe_offset(),
+                checkpointed: partition.checkpointed_offset(),
                 ingested: ingested.map_or(0, |reached| reached.next_offset),
                 hash_at,
                 hash,
@@ -209,13 +209,13 @@ impl Apply {
     /// an epoch that the next start of this server would not know of, nor by one that does not
     /// ingest yet: answers let clients upload more, and the embedded broker forgets.
     pub(super) fn join_election_when_open(&mut self, now: Instant) {
-        let is_open = self.partitions.iter().all(|partition| partition.opened && partition.is_of_this_log());
+        let is_open = self.partitions.iter().all(|partition| partition.opened && partition.can_restart_on_this_log());
         if !is_open || !self.state.serving || self.failover.replica.is_some() {
             return;
         }
         let failover = &mut self.failover;
         let servers = self.partitions[0].machine.servers();
-        let (ms, incarnation) = (failover.ms(now), self.own.incarnation());
+        let (ms, incarnation) = (failover.ms(now), self.own.run_id());
         failover.replica = Some(Replica::new(failover.server, incarnation, failover.rules, servers, ms));
     }
 
@@ -263,12 +263,12 @@ impl Apply {
                 tracing::info!("the server {to} is now active");
                 self.become_standby();
             }
-            None if incarnation == self.own.incarnation() => self.resign_if_impaired(now),
+            None if incarnation == self.own.run_id() => self.resign_if_impaired(now),
             None => {}
         }
         if !self.state.ready && self.failover.replica.as_ref().is_some_and(Replica::is_settled) {
             self.state.ready = true;
-            self.phases.ready();
+            self.lifecycle.ready();
         }
         Ok(())
     }
@@ -334,7 +334,7 @@ impl Apply {
         self.failover.active_sender.send_replace(false);
         self.state.deliveries.clear();
         for partition in &mut self.partitions {
-            (partition.ticked, partition.tick_under_way) = (None, None);
+            (partition.ticked, partition.tick_in_flight) = (None, None);
         }
     }
 
@@ -360,7 +360,7 @@ impl Apply {
 
     fn send_heartbeat(&mut self, answers: bool, ends: bool, now: Instant) {
         // It says how far has been answered.
-        self.answers.leave();
+        self.replies.flush();
         let servers = self.partitions[0].machine.servers();
         let heartbeat = self.failover.heartbeat(&self.partitions, servers, (answers, ends), now);
         let (body, report) = (ServerBody { record: ServerRecord::Heartbeat(heartbeat) }, self.condition(now).payload());

@@ -43,31 +43,31 @@ impl Apply {
         for partition in 0..self.partitions.len() as u32 {
             self.open_partition(partition);
         }
-        self.tell_epoch();
-        tracing::info!("replayed the log; starting server run {} in epoch {}", self.own.incarnation(), epoch.0);
+        self.publish_epoch();
+        tracing::info!("replayed the log; starting server run {} in epoch {}", self.own.run_id(), epoch.0);
         Ok(())
     }
 
     /// Lets content be ingested and logins be served as soon as the epoch has begun in all partitions: before that requests of
     /// the one before are taken, and may quote what is uploaded in it.
-    pub(super) fn tell_epoch(&mut self) {
+    pub(super) fn publish_epoch(&mut self) {
         let epoch = self.state.opening_epoch;
         if self.partitions.iter().all(|partition| partition.machine.epoch() == epoch)
-            && let Some(told) = self.opening.epoch.take()
+            && let Some(sender) = self.opening.epoch.take()
         {
             // The ingesting side may have failed already, which it says itself.
-            let _ = told.send(epoch);
+            let _ = sender.send(epoch);
         }
     }
 
     /// Likewise of a server that ends before it has: on a volatile log its last checkpoints wait for content. Nothing of an epoch
     /// before can be in such a log.
-    pub(super) fn tell_epoch_at_the_end(&mut self) {
+    pub(super) fn publish_epoch_at_shutdown(&mut self) {
         if self.state.opening_sent
             && self.opening.volatile
-            && let Some(told) = self.opening.epoch.take()
+            && let Some(sender) = self.opening.epoch.take()
         {
-            let _ = told.send(self.state.opening_epoch);
+            let _ = sender.send(self.state.opening_epoch);
         }
     }
 
@@ -101,7 +101,7 @@ impl Apply {
             ServerRecord::Incarnation { server, supports }
         } else {
             // Where the log is still what was applied, the epoch follows all that stands before it.
-            let foreign = Some(&self.partitions[partition as usize]).filter(|partition| partition.is_foreign);
+            let foreign = Some(&self.partitions[partition as usize]).filter(|partition| partition.is_log_replaced);
             let from = foreign.map(|partition| partition.machine.dump_hash());
             let uploads_lost = self.opening.uploads_lost.contains(&partition);
             ServerRecord::Epoch { server, supports, append_time, volatile, from, uploads_lost }
@@ -117,8 +117,8 @@ impl Apply {
         if reason == kfs_machine::OF_NO_INCARNATION && at.opened {
             return Err(ServerError::Superseded { server: self.opening.server });
         }
-        if at.tick_under_way == Some(number) {
-            at.tick_under_way = None;
+        if at.tick_in_flight == Some(number) {
+            at.tick_in_flight = None;
         }
         if number > 0 || at.opened {
             return Ok(());
@@ -126,7 +126,7 @@ impl Apply {
         if epoch != self.own.epoch(partition) {
             return Err(ServerError::NotOpened { partition, epoch, reason: reason.to_owned() });
         }
-        if !std::mem::replace(&mut at.opened_again, true) {
+        if !std::mem::replace(&mut at.has_retried_open, true) {
             // Another server has begun the same epoch just before.
             self.open_partition(partition);
         }

@@ -1,7 +1,7 @@
 //! Tells monitoring how far the apply loop has come.
 
 use super::Apply;
-use crate::run::{Ask, Control};
+use crate::run::{Control, Query};
 use kfs_machine::Condition;
 use proto::log::Topic;
 use proto::message::DiskRoom;
@@ -42,7 +42,7 @@ impl Probe {
     /// Blocks. `None` if the loop is stuck or has ended.
     pub fn progress(&self) -> Option<Progress> {
         let (reply, replied) = std::sync::mpsc::sync_channel(1);
-        self.control.try_send(Control::Ask(Ask::Progress(reply))).ok()?;
+        self.control.try_send(Control::Query(Query::Progress(reply))).ok()?;
         replied.recv_timeout(REPLY_TIMEOUT).ok()
     }
 }

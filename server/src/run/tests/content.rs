@@ -11,7 +11,7 @@ use proto::log::LogError;
 use proto::message::{AttrChange, FallocateHow, Piece, Source, Upload, WriteAt};
 use std::path::PathBuf;
 
-pub(super) fn quote(ino: Ino, offset: u64, name: ChunkName) -> Op {
+pub(super) fn reference(ino: Ino, offset: u64, name: ChunkName) -> Op {
     let key = WrappedKey { key_epoch: 1, wrapped: [7; WrappedKey::BYTES] };
     let piece = Piece { offset, len: 1000, source: Source::Chunk(name), chunk_from: 0, key };
     Op::Upload(Upload::Write { ino, at: WriteAt::Offsets, pieces: vec![piece], reserved: false })
@@ -36,21 +36,21 @@ pub(super) fn collect(server: &Server) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn freed_content_goes_when_a_checkpoint_is_past_it() {
-    let place = Place::new();
-    let server = place.start();
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let fixture = Fixture::new();
+    let server = fixture.start();
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let ino = file(&mut client).await;
     let (gone, kept) = (client.upload(&[7; 100_000]).await, client.upload(&[8; 100_000]).await);
     for (offset, name) in [(0, gone), (5000, kept)] {
-        assert!(client.call(quote(ino, offset, name)).await.result.is_ok());
+        assert!(client.call(reference(ino, offset, name)).await.result.is_ok());
         assert_eq!(client.download(name).await.0, Served::Chunk(name));
     }
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
     assert_eq!(collect(&server), 0, "everything is in use");
 
     // Within a minute history keeps nothing. The sync's answer tells of a checkpoint.
-    assert!(client.call(quote(ino, 0, kept)).await.result.is_ok());
+    assert!(client.call(reference(ino, 0, kept)).await.result.is_ok());
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
     let deadline = Instant::now() + WAIT;
     while collect(&server) == 0 {
@@ -64,9 +64,9 @@ async fn freed_content_goes_when_a_checkpoint_is_past_it() {
     let punch = Upload::Fallocate { ino, offset: 0, len: 6000, how: FallocateHow::Clear };
     assert!(client.call(Op::Upload(punch)).await.result.is_ok());
     server.crash();
-    let report = crate::check::check(&place.data(), None, &Disk::default()).expect("checks");
+    let report = crate::check::check(&fixture.data(), None, &Disk::default()).expect("checks");
     assert_eq!(report.violations().told, Vec::<String>::new());
-    let server = place.start();
+    let server = fixture.start();
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
     let deadline = Instant::now() + WAIT;
     while collect(&server) == 0 {
@@ -79,17 +79,17 @@ async fn freed_content_goes_when_a_checkpoint_is_past_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_stops_the_server_and_nothing_is_lost() {
-    let place = Place::new();
+    let fixture = Fixture::new();
     let full = Full::default();
     let start = || {
-        let config = ServerConfig { disk: full.disk(), ..ServerConfig::embedded(place.data()) };
-        let server = Server::start(config, Arc::new(place.log.clone())).expect("starts");
+        let config = ServerConfig { disk: full.disk(), ..ServerConfig::embedded(fixture.data()) };
+        let server = Server::start(config, Arc::new(fixture.log.clone())).expect("starts");
         server.ready().expect("becomes ready");
         server
     };
     let server = start();
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let root = Ino::root(client.done.namespace);
     assert!(client.call(mkdir(root, "a")).await.result.is_ok());
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
@@ -117,24 +117,24 @@ async fn a_full_disk_stops_the_server_and_nothing_is_lost() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn history_makes_room_where_nobody_has_a_session() {
-    let mut place = Place::new();
-    let server = place.start();
-    place.add_user("ann", b"secret").await;
-    let mut writer = Client::open(&place.log, "ann", b"secret").await;
+    let mut fixture = Fixture::new();
+    let server = fixture.start();
+    fixture.add_user("ann", b"secret").await;
+    let mut writer = Client::open(&fixture.log, "ann", b"secret").await;
     let (ino, name) = (file(&mut writer).await, writer.upload(&[7; 100_000]).await);
-    assert!(writer.call(quote(ino, 0, name)).await.result.is_ok());
+    assert!(writer.call(reference(ino, 0, name)).await.result.is_ok());
     // What another session has written stays in history.
-    let mut cutter = Client::open(&place.log, "ann", b"secret").await;
-    assert!(cutter.call(truncate(ino)).await.result.is_ok());
-    for client in [&mut writer, &mut cutter] {
+    let mut truncator = Client::open(&fixture.log, "ann", b"secret").await;
+    assert!(truncator.call(truncate(ino)).await.result.is_ok());
+    for client in [&mut writer, &mut truncator] {
         assert!(client.call(Op::Session(SessionOp::Close)).await.result.is_ok());
     }
     server.stop().expect("stops cleanly");
 
     // A new epoch forgets sessions that have ended, as a day does.
-    place.log = stamping_log();
-    let config = ServerConfig { on_new_log: NewLog::BeginEpoch, ..ServerConfig::embedded(place.data()) };
-    let server = Server::start(ServerConfig { disk: Short::disk(), ..config }, Arc::new(place.log.clone()));
+    fixture.log = stamping_log();
+    let config = ServerConfig { on_new_log: NewLog::BeginEpoch, ..ServerConfig::embedded(fixture.data()) };
+    let server = Server::start(ServerConfig { disk: Short::disk(), ..config }, Arc::new(fixture.log.clone()));
     let server = server.expect("starts");
     let deadline = Instant::now() + WAIT;
     while server.packs.read(&name).await.expect("reads").is_some() {
@@ -148,19 +148,19 @@ async fn history_makes_room_where_nobody_has_a_session() {
 /// An answer lets the mount upload more, and a log in memory has room for a few MiB.
 #[tokio::test(flavor = "multi_thread")]
 async fn content_that_a_volatile_log_may_forget_is_ingested_before_its_request_is_answered() {
-    let place = Place::new();
+    let fixture = Fixture::new();
     // Content is given out once that is allowed.
     let (give, gives) = watch::channel(false);
-    let log = Altered::new(Arc::new(place.log.clone())).reads(move |log, starts| {
-        let mut tail = log.read_from(starts)?;
+    let log = Altered::new(Arc::new(fixture.log.clone())).reads(move |log, starts| {
+        let mut consumer = log.read_from(starts)?;
         if starts.iter().all(|(topic, ..)| *topic != Topic::Chunks) {
-            return Ok(tail);
+            return Ok(consumer);
         }
         let (queue, items) = mpsc::channel(Tail::QUEUE_BULK_RECORDS);
         let mut gives = gives.clone();
         tokio::spawn(async move {
             let _ = gives.wait_for(|gives| *gives).await;
-            while let Some(item) = tail.next().await {
+            while let Some(item) = consumer.next().await {
                 if queue.send(item).await.is_err() {
                     return;
                 }
@@ -168,47 +168,47 @@ async fn content_that_a_volatile_log_may_forget_is_ingested_before_its_request_i
         });
         Ok(Tail::queue(items))
     });
-    let server = Server::start(ServerConfig::embedded(place.data()), Arc::new(log)).expect("starts");
+    let server = Server::start(ServerConfig::embedded(fixture.data()), Arc::new(log)).expect("starts");
     server.ready().expect("becomes ready");
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let ino = file(&mut client).await;
     let name = client.upload(&[7; 100_000]).await;
     {
-        let written = client.call(quote(ino, 0, name));
+        let written = client.call(reference(ino, 0, name));
         tokio::pin!(written);
         assert!(tokio::time::timeout(Duration::from_secs(1), &mut written).await.is_err());
         give.send_replace(true);
         assert!(written.await.result.is_ok());
     }
     server.crash();
-    let report = crate::check::check(&place.data(), None, &Disk::default()).expect("checks");
+    let report = crate::check::check(&fixture.data(), None, &Disk::default()).expect("checks");
     assert_eq!(report.violations().told, Vec::<String>::new());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_with_content_that_is_not_mounted_is_missed() {
-    let place = Place::new();
-    place.start().stop().expect("stops cleanly");
-    let (packs, elsewhere) = (place.data().join("packs"), place.data().join("elsewhere"));
+    let fixture = Fixture::new();
+    fixture.start().stop().expect("stops cleanly");
+    let (packs, elsewhere) = (fixture.data().join("packs"), fixture.data().join("elsewhere"));
     std::fs::rename(&packs, &elsewhere).expect("is there");
     std::fs::create_dir(&packs).expect("a mountpoint");
     for _ in 0..2 {
-        let error = place.try_start(NewLog::Refuse).err().expect("refused").to_string();
+        let error = fixture.try_start(NewLog::Refuse).err().expect("refused").to_string();
         assert!(error.contains("check that the content disk is mounted"), "{error}");
     }
     std::fs::remove_dir(&packs).expect("nothing was put there");
     std::fs::rename(&elsewhere, &packs).expect("is there");
-    place.start().stop().expect("stops cleanly");
+    fixture.start().stop().expect("stops cleanly");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_asks_for_what_never_comes_keeps_nobody_else_waiting() {
-    let place = Place::new();
-    let server = place.start();
-    place.add_user("ann", b"secret").await;
+    let fixture = Fixture::new();
+    let server = fixture.start();
+    fixture.add_user("ann", b"secret").await;
     let (greedy, mut other) =
-        (Client::open(&place.log, "ann", b"secret").await, Client::open(&place.log, "ann", b"secret").await);
+        (Client::open(&fixture.log, "ann", b"secret").await, Client::open(&fixture.log, "ann", b"secret").await);
     let name = other.upload(&[7; 100_000]).await;
     for read in 2..100 {
         let absent = |offset| ChunkName { offset: 1000 * read + offset, ..name };
@@ -220,27 +220,27 @@ async fn who_asks_for_what_never_comes_keeps_nobody_else_waiting() {
     server.stop().expect("stops cleanly");
 }
 
-pub(super) fn keeper(place: &Place, server: &Server) -> Keeper {
+pub(super) fn keeper(fixture: &Fixture, server: &Server) -> Keeper {
     Keeper {
-        log: Arc::new(place.log.clone()),
+        log: Arc::new(fixture.log.clone()),
         packs: server.packs.clone(),
-        cluster: Arc::new(Identity::read(&place.data(), None).expect("reads").cluster_key),
-        asker: server.asker.clone(),
+        cluster: Arc::new(Identity::read(&fixture.data(), None).expect("reads").cluster_key),
+        queries: server.queries.clone(),
     }
 }
 
 #[tokio::test]
 async fn uploads_that_nothing_quotes_go_after_their_session() {
-    let place = Place::new();
-    let server = place.start();
-    place.add_user("ann", b"secret").await;
+    let fixture = Fixture::new();
+    let server = fixture.start();
+    fixture.add_user("ann", b"secret").await;
     let (mut client, mut other) =
-        (Client::open(&place.log, "ann", b"secret").await, Client::open(&place.log, "ann", b"secret").await);
-    let keeper = keeper(&place, &server);
+        (Client::open(&fixture.log, "ann", b"secret").await, Client::open(&fixture.log, "ann", b"secret").await);
+    let keeper = keeper(&fixture, &server);
     let ino = file(&mut client).await;
-    let (quoted, gone) = (client.upload(&[7; 100_000]).await, client.upload(&[8; 100_000]).await);
+    let (referenced, gone) = (client.upload(&[7; 100_000]).await, client.upload(&[8; 100_000]).await);
     let living = other.upload(&[9; 100_000]).await;
-    assert!(client.call(quote(ino, 0, quoted)).await.result.is_ok());
+    assert!(client.call(reference(ino, 0, referenced)).await.result.is_ok());
     assert!(client.call(Op::Session(SessionOp::Close)).await.result.is_ok());
     assert!(other.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
 
@@ -261,27 +261,27 @@ async fn uploads_that_nothing_quotes_go_after_their_session() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(server.packs.read(&gone).await.expect("reads"), None);
-    for name in [quoted, living] {
+    for name in [referenced, living] {
         assert!(server.packs.read(&name).await.expect("reads").is_some());
     }
     keeper.sweep().await.expect("sweeps");
     let left = server.packs.fresh_sessions(None, 9).expect("reads");
     assert_eq!(left.iter().map(|(session, ..)| *session).collect::<Vec<_>>(), [other.done.session]);
     // Whoever asks for what has gone is told so at once.
-    let asked = Instant::now();
+    let started = Instant::now();
     assert_eq!(other.download(gone).await.0, Served::Missing(gone));
-    assert!(asked.elapsed() < Duration::from_secs(5));
+    assert!(started.elapsed() < Duration::from_secs(5));
     server.stop().expect("stops cleanly");
 }
 
 /// Chunks that a file quotes, just enough for a pack: it has all of them, whenever content is written.
-pub(super) async fn a_pack_of(client: &mut Client) -> Vec<(ChunkName, Vec<u8>)> {
+pub(super) async fn upload_one_pack(client: &mut Client) -> Vec<(ChunkName, Vec<u8>)> {
     let ino = file(client).await;
     let mut names = Vec::new();
     for n in 0..9 {
         let content: Vec<u8> = (0..500_000_u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8 ^ n).collect();
         let name = client.upload(&content).await;
-        assert!(client.call(quote(ino, u64::from(n) * 1000, name)).await.result.is_ok());
+        assert!(client.call(reference(ino, u64::from(n) * 1000, name)).await.result.is_ok());
         names.push((name, content));
     }
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
@@ -289,14 +289,14 @@ pub(super) async fn a_pack_of(client: &mut Client) -> Vec<(ChunkName, Vec<u8>)> 
 }
 
 /// Damages the first chunk of the first pack.
-pub(super) fn first_pack(place: &Place) -> PathBuf {
-    let packs = place.data().join("packs");
+pub(super) fn first_pack(fixture: &Fixture) -> PathBuf {
+    let packs = fixture.data().join("packs");
     let pack = std::fs::read_dir(packs).expect("reads").map(|entry| entry.expect("an entry").path());
     pack.filter(|path| path.extension().is_some_and(|end| end == "pack")).min().expect("a pack")
 }
 
-pub(super) fn flip_a_bit(place: &Place) {
-    flip_a_bit_in(&place.data());
+pub(super) fn flip_a_bit(fixture: &Fixture) {
+    flip_a_bit_in(&fixture.data());
 }
 
 pub(super) fn flip_a_bit_in(data: &Path) {
@@ -308,13 +308,13 @@ pub(super) fn flip_a_bit_in(data: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_is_healed_from_the_log_and_never_served() {
-    let place = Place::new();
-    let server = place.start();
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
-    let keeper = keeper(&place, &server);
-    let names = a_pack_of(&mut client).await;
-    flip_a_bit(&place);
+    let fixture = Fixture::new();
+    let server = fixture.start();
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
+    let keeper = keeper(&fixture, &server);
+    let names = upload_one_pack(&mut client).await;
+    flip_a_bit(&fixture);
     let (name, content) = &names[0];
     assert_eq!(client.download(*name).await.0, Served::Missing(*name));
     keeper.heal().await.expect("heals");
@@ -326,10 +326,10 @@ async fn damage_is_healed_from_the_log_and_never_served() {
 /// Mounts send several ranges of a file in one request, each its own piece.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_piece_of_a_request_is_healed() {
-    let place = Place::new();
-    let server = place.start();
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let fixture = Fixture::new();
+    let server = fixture.start();
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let ino = file(&mut client).await;
     let payload: Vec<u8> = (0..33_000_u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     let (mut pieces, mut parts) = (Vec::new(), Vec::new());
@@ -342,11 +342,11 @@ async fn every_piece_of_a_request_is_healed() {
     let write = Op::Upload(Upload::Write { ino, at: WriteAt::Offsets, pieces, reserved: false });
     client.number += 1;
     let request = Request::bare(Acked::default(), Time::from_millis(0), write);
-    let answer = client.send(Kind::Request, client.number, &request, &payload).await;
-    assert!(answer.result.is_ok(), "{answer:?}");
-    let Position { epoch, partition, offset, .. } = answer.at;
+    let reply = client.send(Kind::Request, client.number, &request, &payload).await;
+    assert!(reply.result.is_ok(), "{reply:?}");
+    let Position { epoch, partition, offset, .. } = reply.at;
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
-    let keeper = keeper(&place, &server);
+    let keeper = keeper(&fixture, &server);
     for (index, part) in (0..).zip(parts) {
         let (topic, session, hash) = (Topic::Requests, client.done.session, hash_of(&part));
         let name = ChunkName { topic, epoch, partition, offset, index, session, hash };
@@ -361,10 +361,10 @@ async fn every_piece_of_a_request_is_healed() {
 /// What several requests of one record bring is told apart by their frames, also after a crash.
 #[tokio::test(flavor = "multi_thread")]
 async fn content_of_every_request_in_a_record_is_served_and_healed() {
-    let place = Place::new();
-    let server = place.start();
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let fixture = Fixture::new();
+    let server = fixture.start();
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let ino = file(&mut client).await;
     // One that lives in the state, and two that go to the packs.
     let contents: Vec<Vec<u8>> = [(100, 1), (9000, 2), (9000, 3)].map(|(len, byte)| vec![byte; len]).into();
@@ -376,17 +376,17 @@ async fn content_of_every_request_in_a_record_is_served_and_healed() {
         (Op::Upload(write), content.clone())
     };
     let replies = client.done.replies_partition;
-    let before = place.log.bounds(Topic::Replies, replies).expect("a partition").1;
+    let before = fixture.log.bounds(Topic::Replies, replies).expect("a partition").1;
     let answers = client.call_together(contents.iter().enumerate().map(write).collect()).await;
-    let told = place.log.bounds(Topic::Replies, replies).expect("a partition").1 - before;
-    assert_eq!(told, 1, "what came together is answered together");
-    assert!(answers.iter().all(|answer| answer.result.is_ok()), "{answers:?}");
+    let reply_records = fixture.log.bounds(Topic::Replies, replies).expect("a partition").1 - before;
+    assert_eq!(reply_records, 1, "what came together is answered together");
+    assert!(answers.iter().all(|reply| reply.result.is_ok()), "{answers:?}");
     server.crash();
-    let server = place.start();
+    let server = fixture.start();
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
-    let keeper = keeper(&place, &server);
-    for (answer, content) in answers.iter().zip(&contents) {
-        let name = ChunkName::inline(answer.at, 0, client.done.session, hash_of(content));
+    let keeper = keeper(&fixture, &server);
+    for (reply, content) in answers.iter().zip(&contents) {
+        let name = ChunkName::inline(reply.at, 0, client.done.session, hash_of(content));
         assert_eq!(client.download(name).await, (Served::Chunk(name), content.clone().into()));
         assert_eq!(keeper.logged(&name, content.len()).await, Logged::Content(content.clone().into()));
         let elsewhere = ChunkName { index: name.index ^ 1 << 24, ..name };
@@ -396,27 +396,27 @@ async fn content_of_every_request_in_a_record_is_served_and_healed() {
 }
 
 /// A log that is away.
-struct Away;
+struct UnreachableLog;
 
-impl Log for Away {
+impl Log for UnreachableLog {
     fn append(&self, _: Topic, _: u32, _: Bytes) -> proto::log::Appended {
-        Box::pin(std::future::ready(Err(Away::error())))
+        Box::pin(std::future::ready(Err(UnreachableLog::error())))
     }
 
     fn read_from(&self, _: &[(Topic, u32, Start)]) -> Result<Tail, LogError> {
-        Err(Away::error())
+        Err(UnreachableLog::error())
     }
 
     fn bounds(&self, _: Topic, _: u32) -> Result<(u64, u64), LogError> {
-        Err(Away::error())
+        Err(UnreachableLog::error())
     }
 
     fn trim(&self, _: Topic, _: u32, _: u64) -> Result<(), LogError> {
-        Err(Away::error())
+        Err(UnreachableLog::error())
     }
 }
 
-impl Away {
+impl UnreachableLog {
     fn error() -> LogError {
         LogError::Unreachable { brokers: "kafka".into(), reason: "nobody answers".into() }
     }
@@ -424,17 +424,17 @@ impl Away {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_is_not_given_up_while_the_log_is_away() {
-    let place = Place::new();
-    let server = place.start();
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
-    let names: Vec<_> = a_pack_of(&mut client).await.into_iter().map(|(name, _)| name).collect();
+    let fixture = Fixture::new();
+    let server = fixture.start();
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
+    let names: Vec<_> = upload_one_pack(&mut client).await.into_iter().map(|(name, _)| name).collect();
     let is_packed = |name: &&ChunkName| server.packs.packed_bytes(name).expect("reads").is_some();
     let packed: Vec<_> = names.iter().filter(is_packed).take(2).copied().collect();
     assert_eq!(packed.len(), 2);
     packed.iter().for_each(|name| server.packs.note_damaged(*name));
-    let there = keeper(&place, &server);
-    let away = Keeper { log: Arc::new(Away), ..keeper(&place, &server) };
+    let there = keeper(&fixture, &server);
+    let away = Keeper { log: Arc::new(UnreachableLog), ..keeper(&fixture, &server) };
     away.heal().await.expect("tries");
     assert_eq!(server.packs.take_damaged(), packed, "all are still to be healed");
     assert!(packed.iter().all(|name| !server.packs.is_given_up(name)));
@@ -446,22 +446,22 @@ async fn damage_is_not_given_up_while_the_log_is_away() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_upgrade_frees_the_content_of_users_removed_before_it() {
-    let place = Place::new();
-    let server = super::restart::start(&place, NewLog::Refuse, 2);
+    let fixture = Fixture::new();
+    let server = super::restart::start(&fixture, NewLog::Refuse, 2);
     let mut chunks = Vec::new();
     for user in ["gone", "kept"] {
-        place.add_user(user, b"secret").await;
-        let mut client = Client::open(&place.log, user, b"secret").await;
+        fixture.add_user(user, b"secret").await;
+        let mut client = Client::open(&fixture.log, user, b"secret").await;
         let (ino, chunk) = (file(&mut client).await, client.upload(&[7; 100_000]).await);
-        assert!(client.call(quote(ino, 0, chunk)).await.result.is_ok());
+        assert!(client.call(reference(ino, 0, chunk)).await.result.is_ok());
         client.call(Op::Session(SessionOp::Close)).await;
         chunks.push(chunk);
     }
-    place.admin().await.user_remove(&UserName::new("gone").expect("valid")).await.expect("removes");
-    place.add_user("gone", b"another person").await;
+    fixture.admin().await.user_remove(&UserName::new("gone").expect("valid")).await.expect("removes");
+    fixture.add_user("gone", b"another person").await;
     server.stop().expect("stops cleanly");
 
-    let server = super::restart::start(&place, NewLog::Refuse, MACHINE_VERSION);
+    let server = super::restart::start(&fixture, NewLog::Refuse, MACHINE_VERSION);
     let deadline = Instant::now() + 3 * WAIT;
     while collect(&server) == 0 {
         assert!(Instant::now() < deadline);
@@ -474,11 +474,11 @@ async fn an_upgrade_frees_the_content_of_users_removed_before_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_transfers_oldest_unused_uploads_go_early() {
     use crate::keeper::unused::{MAX_UNUSED_CHUNKS, UnusedUploads};
-    let place = Place::new();
-    let server = place.start();
-    place.add_user("ann", b"secret").await;
-    let mount = Client::open(&place.log, "ann", b"secret").await;
-    let mut transfer = Client::open(&place.log, "ann", b"secret").await;
+    let fixture = Fixture::new();
+    let server = fixture.start();
+    fixture.add_user("ann", b"secret").await;
+    let mount = Client::open(&fixture.log, "ann", b"secret").await;
+    let mut transfer = Client::open(&fixture.log, "ann", b"secret").await;
     let created =
         transfer.call(create(Ino::root(transfer.done.namespace), ".kfs-part-0123456789ab-7-0123456789ab")).await;
     let Ok(Outcome::Entry(attr)) = created.result else { panic!("{created:?}") };
@@ -486,11 +486,11 @@ async fn only_a_transfers_oldest_unused_uploads_go_early() {
     for _ in 0..MAX_UNUSED_CHUNKS + 3 {
         chunks.push(transfer.upload(&[7; 1000]).await);
     }
-    assert!(transfer.call(quote(attr.ino, 0, chunks[1])).await.result.is_ok());
+    assert!(transfer.call(reference(attr.ino, 0, chunks[1])).await.result.is_ok());
     server.packs.read_when_there(chunks.last().unwrap()).await.unwrap();
     server.packs.flush().unwrap();
 
-    let (keeper, mut unused) = (keeper(&place, &server), UnusedUploads::default());
+    let (keeper, mut unused) = (keeper(&fixture, &server), UnusedUploads::default());
     for expected in [&[], &chunks[2..4]] {
         unused.round(&keeper).await.unwrap();
         for _ in 0..2 {
@@ -501,5 +501,8 @@ async fn only_a_transfers_oldest_unused_uploads_go_early() {
             assert_eq!(server.packs.read(name).await.unwrap().is_none(), expected.contains(name), "{name}");
         }
     }
-    assert_eq!(transfer.call(quote(attr.ino, 0, chunks[2])).await.result, Err(proto::message::Refusal::ForeignChunk));
+    assert_eq!(
+        transfer.call(reference(attr.ino, 0, chunks[2])).await.result,
+        Err(proto::message::Refusal::ForeignChunk)
+    );
 }

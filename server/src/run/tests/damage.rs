@@ -14,8 +14,8 @@ const NAME: &str = "a name to find in the database";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_to_a_data_directory_is_harmless_or_named_with_a_remedy() {
-    let (place, partition) = filled().await;
-    let (data, rows) = (place.data(), format!("state/{partition}.redb"));
+    let (fixture, partition) = filled().await;
+    let (data, rows) = (fixture.data(), format!("state/{partition}.redb"));
     let files =
         ["server.toml", "cluster.key", "recovery.pub", "epoch", &rows, "packs/index.redb", "packs/000000000001.pack"];
     let expected = contents(&data, partition).expect("is intact");
@@ -27,9 +27,9 @@ async fn damage_to_a_data_directory_is_harmless_or_named_with_a_remedy() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_to_a_backup_is_harmless_or_named_with_a_remedy() {
-    let (place, partition) = filled().await;
-    let (server, dir, progress) = (place.start(), place.dir.path().join("backup"), Arc::new(Progress::new()));
-    let backup = Backup::open(&dir, &place.data(), None, Arc::new(place.log.clone())).expect("opens");
+    let (fixture, partition) = filled().await;
+    let (server, dir, progress) = (fixture.start(), fixture.dir.path().join("backup"), Arc::new(Progress::new()));
+    let backup = Backup::open(&dir, &fixture.data(), None, Arc::new(fixture.log.clone())).expect("opens");
     let expected = format!("{:?}", backup.run(None, &progress).await.expect("copies"));
     server.stop().expect("stops");
     let rows = format!("state/{partition}.redb");
@@ -43,9 +43,10 @@ async fn damage_to_a_backup_is_harmless_or_named_with_a_remedy() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flipped_bit_in_a_row_reaches_no_copy_and_no_restarted_server() {
-    let (place, partition) = filled().await;
+    let (fixture, partition) = filled().await;
     let name = format!("{partition}.redb");
-    let (store, path) = (open_rows(&place.data(), partition).expect("opens"), place.data().join("state").join(&name));
+    let (store, path) =
+        (open_rows(&fixture.data(), partition).expect("opens"), fixture.data().join("state").join(&name));
     let held = store.reader().expect("has a file").hold().expect("reads").expect("has a checkpoint");
     let intact = fs::read(&path).expect("reads");
     let mut damaged = intact.clone();
@@ -55,7 +56,7 @@ async fn a_flipped_bit_in_a_row_reaches_no_copy_and_no_restarted_server() {
     fs::write(&path, &damaged).expect("writes");
     let copied = held.rows(&[], 0, usize::MAX).map(drop).expect_err("the copy fails").to_string();
     drop((held, store));
-    let started = place.try_start(NewLog::Refuse).map(drop).expect_err("the start fails").to_string();
+    let started = fixture.try_start(NewLog::Refuse).map(drop).expect_err("the start fails").to_string();
     for error in [copied, started] {
         assert!(error.contains(&name) && error.contains("kfs-server bootstrap"), "{error}");
     }
@@ -64,35 +65,36 @@ async fn a_flipped_bit_in_a_row_reaches_no_copy_and_no_restarted_server() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_start_adds_checksums_to_an_older_directory() {
-    let place = Place::new();
-    let path = place.data().join("server.toml");
+    let fixture = Fixture::new();
+    let path = fixture.data().join("server.toml");
     let text = fs::read_to_string(&path).expect("reads");
     fs::write(&path, text.split_once('\n').expect("has lines").1).expect("writes");
-    place.start().stop().expect("stops");
+    fixture.start().stop().expect("stops");
     assert_eq!(fs::read_to_string(&path).expect("reads"), text);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_salvaged_directory_passes_no_check_and_gives_no_backup() {
-    let place = Place::new();
-    data::salvage::mark(&DataDir::open(&place.data(), None).expect("opens")).expect("marks");
-    let (server, dir) = (place.start(), tempfile::tempdir().expect("creates"));
-    let backup = Backup::open(dir.path(), &place.data(), None, Arc::new(place.log.clone())).expect("opens");
+    let fixture = Fixture::new();
+    data::salvage::mark(&DataDir::open(&fixture.data(), None).expect("opens")).expect("marks");
+    let (server, dir) = (fixture.start(), tempfile::tempdir().expect("creates"));
+    let backup = Backup::open(dir.path(), &fixture.data(), None, Arc::new(fixture.log.clone())).expect("opens");
     let copied = backup.run(None, &Arc::new(Progress::new())).await.expect_err("is refused").to_string();
     server.stop().expect("stops");
-    let checked = crate::check::check(&place.data(), None, &Disk::default()).expect_err("is refused").to_string();
+    let checked = crate::check::check(&fixture.data(), None, &Disk::default()).expect_err("is refused").to_string();
     assert!(copied.contains("--salvage") && checked.contains("--salvage"), "{copied}; {checked}");
-    let data = DataDir::open(&place.data(), None).expect("opens");
+    let data = DataDir::open(&fixture.data(), None).expect("opens");
     data.begin_snapshot().and_then(|()| data.end_snapshot()).expect("clears the marker for the final check");
 }
 
 /// A stopped server with rows and a pack file, and the partition of those rows.
-async fn filled() -> (Place, u32) {
-    let place = Place { dir: Checked(tempfile::tempdir().expect("creates")), log: stamping_log() };
-    data::init_with_layout(&place.data(), &place.dir.path().join("recovery.key"), Layout::Small).expect("initialises");
-    let server = place.start();
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+async fn filled() -> (Fixture, u32) {
+    let fixture = Fixture { dir: CheckedDir(tempfile::tempdir().expect("creates")), log: stamping_log() };
+    data::init_with_layout(&fixture.data(), &fixture.dir.path().join("recovery.key"), Layout::Small)
+        .expect("initialises");
+    let server = fixture.start();
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let root = Ino::root(client.done.namespace);
     client.call_together((0..50).map(|n| (mkdir(root, &format!("{NAME} {n}")), Vec::new())).collect()).await;
     let ino = content::file(&mut client).await;
@@ -101,11 +103,11 @@ async fn filled() -> (Place, u32) {
         names.push(client.upload(&vec![n; 500_000]).await);
     }
     for (offset, name) in (0..).step_by(1000).zip(names) {
-        assert!(client.call(content::quote(ino, offset, name)).await.result.is_ok());
+        assert!(client.call(content::reference(ino, offset, name)).await.result.is_ok());
         assert_eq!(client.download(name).await.0, Served::Chunk(name));
     }
     server.stop().expect("stops");
-    (place, client.done.partition)
+    (fixture, client.done.partition)
 }
 
 /// Without a cache, so that every read reaches the file.

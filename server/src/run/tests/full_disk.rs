@@ -1,6 +1,6 @@
 //! Uploads that reach Kafka although the disk or bucket has no space for them.
 
-use super::content::{file, quote};
+use super::content::{file, reference};
 use super::*;
 use crate::disk::{Databases, Files, Space};
 use crate::packs::TAIL_BYTES;
@@ -34,9 +34,9 @@ async fn report_on(client: &mut Client, query: Query) -> Report {
     let request = Request::bare(Acked::default(), Time::from_millis(0), Op::Session(SessionOp::Renew));
     let hash = client.append(Kind::Request, Topic::Requests, client.number, &request, &query.encode()).await;
     let partition = client.done.replies_partition;
-    let reply = opened::<Answer>(&mut client.replies, Kind::Answer, &client.key, Topic::Replies, partition, hash);
-    let (answer, payload) = reply.await;
-    let payload = Response::decrypt_payload(&client.key, &answer, payload).expect("decrypts");
+    let reply = next_reply::<Answer>(&mut client.replies, Kind::Answer, &client.key, Topic::Replies, partition, hash);
+    let (reply, payload) = reply.await;
+    let payload = Response::decrypt_payload(&client.key, &reply, payload).expect("decrypts");
     Report::decode(&payload).expect("a report")
 }
 
@@ -51,31 +51,31 @@ async fn wait_until_writes_get(client: &mut Client, refusal: Option<Refusal>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_upload_without_space_stays_readable_and_is_stored_later() {
-    let (place, gauge) = (Place::new(), Arc::new(Gauge(TOTAL_BYTES.into())));
+    let (fixture, gauge) = (Fixture::new(), Arc::new(Gauge(TOTAL_BYTES.into())));
     let start = || {
         let disk = Disk { databases: gauge.clone(), ..Disk::default() };
-        let config = ServerConfig { disk, append_time: false, ..ServerConfig::new(place.data()) };
-        let server = Server::start(config, Arc::new(place.log.clone())).expect("starts");
+        let config = ServerConfig { disk, append_time: false, ..ServerConfig::new(fixture.data()) };
+        let server = Server::start(config, Arc::new(fixture.log.clone())).expect("starts");
         server.ready().expect("becomes ready");
         server
     };
     let server = start();
-    place.add_user("ann", b"secret").await;
-    let mut writer = Client::open(&place.log, "ann", b"secret").await;
+    fixture.add_user("ann", b"secret").await;
+    let mut writer = Client::open(&fixture.log, "ann", b"secret").await;
     let (dir, ino) = (Ino::root(writer.done.namespace), file(&mut writer).await);
     assert!(writer.call(mkdir(dir, "old")).await.result.is_ok());
 
     gauge.0.store(1 << 20, Ordering::SeqCst);
     let content = Bytes::from(vec![7; 100_000]);
     let chunk = writer.upload(&content).await;
-    assert!(writer.call(quote(ino, 0, chunk)).await.result.is_ok(), "the writer has not heard of the full disk");
+    assert!(writer.call(reference(ino, 0, chunk)).await.result.is_ok(), "the writer has not heard of the full disk");
     let states = report_on(&mut writer, Query::repairing(chunk, content.clone())).await.chunks;
     assert_eq!(states, [ChunkState::Buffered], "the writer must keep its copy");
     writer.call(Op::Session(SessionOp::Close)).await;
     server.stop().expect("stops while the upload waits");
 
     let server = start();
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     assert_eq!(client.download(chunk).await, (Served::Chunk(chunk), content.clone()));
     assert_eq!(server.packs.chunk_state(&chunk).expect("reads"), ChunkState::Unread);
     wait_until_writes_get(&mut client, Some(Refusal::NoSpace)).await;
@@ -89,17 +89,18 @@ async fn an_upload_without_space_stays_readable_and_is_stored_later() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_bucket_refuses_writes_until_a_standby_takes_over() {
-    let (place, mock) = (Place::new(), MockS3::start());
+    let (fixture, mock) = (Fixture::new(), MockS3::start());
     mock.state().quota_bytes = Some(0);
     let start = |data: PathBuf, bucket| {
         let config = ServerConfig { bucket, append_time: false, ..ServerConfig::new(data) };
-        let server = Server::start(config, Arc::new(Altered::untrimmed(Arc::new(place.log.clone())))).expect("starts");
+        let server =
+            Server::start(config, Arc::new(Altered::untrimmed(Arc::new(fixture.log.clone())))).expect("starts");
         server.ready().expect("becomes ready");
         server
     };
-    let full = start(place.data(), Some(mock.bucket()));
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let full = start(fixture.data(), Some(mock.bucket()));
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let dir = Ino::root(client.done.namespace);
     assert!(client.call(mkdir(dir, "old")).await.result.is_ok());
     let content = Bytes::from(vec![7; CHUNK_BYTES]);
@@ -116,7 +117,7 @@ async fn a_full_bucket_refuses_writes_until_a_standby_takes_over() {
     let name = proto::Name::new(b"old").expect("valid");
     assert!(client.call(Op::Delete(Delete::Rmdir { dir, name })).await.result.is_ok());
 
-    let _standby = start(place.joined(2), None);
+    let _standby = start(fixture.joined(2), None);
     wait_until_writes_get(&mut client, None).await;
     assert!(client.download(chunk).await.1 == content);
     assert!(full.probe().progress().is_some_and(|progress| !progress.is_active && progress.is_storage_stuck));
@@ -125,43 +126,44 @@ async fn a_full_bucket_refuses_writes_until_a_standby_takes_over() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_standby_keeps_history_and_gives_the_active_role_back() {
-    let (place, gauge) = (Place::new(), Arc::new(Gauge(TOTAL_BYTES.into())));
+    let (fixture, gauge) = (Fixture::new(), Arc::new(Gauge(TOTAL_BYTES.into())));
     let start = |data: PathBuf, disk: Disk| {
         let config = ServerConfig { disk, append_time: false, ..ServerConfig::new(data) };
-        let server = Server::start(config, Arc::new(Altered::untrimmed(Arc::new(place.log.clone())))).expect("starts");
+        let server =
+            Server::start(config, Arc::new(Altered::untrimmed(Arc::new(fixture.log.clone())))).expect("starts");
         server.ready().expect("becomes ready");
         server
     };
     let roomy = || Disk { databases: Arc::new(Gauge(TOTAL_BYTES.into())), ..Disk::default() };
-    let healthy = start(place.data(), roomy());
-    let full = start(place.joined(2), Disk { databases: gauge.clone(), ..Disk::default() });
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let healthy = start(fixture.data(), roomy());
+    let full = start(fixture.joined(2), Disk { databases: gauge.clone(), ..Disk::default() });
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let (dir, name) = (Ino::root(client.done.namespace), proto::Name::new(b"old").expect("valid"));
     assert!(client.call(mkdir(dir, "old")).await.result.is_ok());
     assert!(client.call(Op::Delete(Delete::Rmdir { dir, name })).await.result.is_ok());
     let history_bytes = async || {
         let user = proto::message::UserName::new("ann").expect("valid");
-        place.admin().await.user_history(&user, Default::default()).await.expect("replies").bytes
+        fixture.admin().await.user_history(&user, Default::default()).await.expect("replies").bytes
     };
     let before = history_bytes().await;
     assert!(before > 0);
 
     gauge.0.store(1 << 20, Ordering::SeqCst);
     full.packs.look_at_disk();
-    let warns = async |place: &Place| {
-        let (_, warnings) = place.admin().await.status_with_warnings(&place.log).await.expect("replies");
+    let warns = async |fixture: &Fixture| {
+        let (_, warnings) = fixture.admin().await.status_with_warnings(&fixture.log).await.expect("replies");
         warnings.iter().any(|warning| warning.message.contains("no space"))
     };
-    place.until("status warns", warns).await;
+    fixture.until("status warns", warns).await;
     assert!(healthy.probe().progress().is_some_and(|progress| progress.has_troubled_peer));
     healthy.stop().expect("stops cleanly");
     wait_until_writes_get(&mut client, Some(Refusal::NoSpace)).await;
-    let healthy = start(place.data(), roomy());
+    let healthy = start(fixture.data(), roomy());
     wait_until_writes_get(&mut client, None).await;
     assert_eq!(history_bytes().await, before);
 
     healthy.stop().expect("stops cleanly");
-    assert!(place.admin().await.deregister(place.id(&place.data())).await.expect("replies"));
-    place.until("the only server thins history", async |_| history_bytes().await < before).await;
+    assert!(fixture.admin().await.deregister(fixture.id(&fixture.data())).await.expect("replies"));
+    fixture.until("the only server thins history", async |_| history_bytes().await < before).await;
 }

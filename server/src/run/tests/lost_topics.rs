@@ -1,29 +1,29 @@
 //! Not all of the log is lost: a new epoch keeps what the rest of it holds.
 
-use super::content::{a_pack_of, file, first_pack, flip_a_bit, quote};
+use super::content::{file, first_pack, flip_a_bit, reference, upload_one_pack};
 use super::replicas::while_time_passes;
 use super::*;
 use crate::packs::{Packs, Reached};
 
 /// The log with all that it holds but these partitions, which begin anew.
-async fn without(log: &MemoryLog, is_lost: impl Fn(Topic, u32) -> bool) -> MemoryLog {
-    only(log, |record| !is_lost(record.topic, record.partition)).await
+async fn log_without(log: &MemoryLog, is_lost: impl Fn(Topic, u32) -> bool) -> MemoryLog {
+    filtered_log(log, |record| !is_lost(record.topic, record.partition)).await
 }
 
 /// A client sends again what nobody has answered: what is lost comes to stand where it stood, behind other records.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_very_last_record_that_came_once_more_is_not_taken_for_itself() {
-    let mut place = Place::new();
-    let server = place.start();
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let mut fixture = Fixture::new();
+    let server = fixture.start();
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let (topic, partition) = (Topic::Requests, client.done.partition);
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
     server.stop().expect("stops cleanly");
 
-    let records = place.log.records(topic, partition);
+    let records = fixture.log.records(topic, partition);
     let [.., before, last] = &records[..] else { panic!("{} records", records.len()) };
-    let rest = only(&place.log, |record| {
+    let rest = filtered_log(&fixture.log, |record| {
         (record.topic, record.partition) != (topic, partition) || record.offset < before.offset
     })
     .await;
@@ -31,13 +31,13 @@ async fn the_very_last_record_that_came_once_more_is_not_taken_for_itself() {
         rest.set_time(time_ms);
         rest.append(topic, partition, last.value.clone()).await.expect("appended");
     }
-    place.log = rest;
-    let error = place.try_start(NewLog::Refuse).err().expect("refused").to_string();
+    fixture.log = rest;
+    let error = fixture.try_start(NewLog::Refuse).err().expect("refused").to_string();
     assert!(error.contains("has changed since it was read"), "{error}");
 }
 
 /// The log with these records, of which each partition must keep the first ones.
-async fn only(log: &MemoryLog, is_kept: impl Fn(&Record) -> bool) -> MemoryLog {
+async fn filtered_log(log: &MemoryLog, is_kept: impl Fn(&Record) -> bool) -> MemoryLog {
     let rest = stamping_log();
     for topic in Topic::ALL {
         for partition in 0..topic.partitions() {
@@ -52,39 +52,39 @@ async fn only(log: &MemoryLog, is_kept: impl Fn(&Record) -> bool) -> MemoryLog {
 }
 
 /// With the rules of production, on a log that is never trimmed.
-fn run(place: &Place, dir: &Path, on_new_log: NewLog) -> Result<Server, ServerError> {
-    let log = Altered::untrimmed(Arc::new(place.log.clone()));
+fn run(fixture: &Fixture, dir: &Path, on_new_log: NewLog) -> Result<Server, ServerError> {
+    let log = Altered::untrimmed(Arc::new(fixture.log.clone()));
     let server = Server::start(ServerConfig { on_new_log, ..ServerConfig::new(dir) }, Arc::new(log))?;
     server.ready()?;
     Ok(server)
 }
 
-fn begin_epoch(place: &Place) -> Result<(), ServerError> {
-    let server = place.try_start(NewLog::NewEpochOnly)?;
+fn begin_epoch(fixture: &Fixture) -> Result<(), ServerError> {
+    let server = fixture.try_start(NewLog::NewEpochOnly)?;
     server.ready()?;
     server.stop()
 }
 
 /// The log as it is now needs a new epoch; then the server works, with that content and with more.
-async fn goes_on_in_a_new_epoch(place: &Place, ino: Ino, kept: ChunkName) {
-    let error = place.try_start(NewLog::Refuse).err().expect("refused").to_string();
+async fn assert_recovers_in_a_new_epoch(fixture: &Fixture, ino: Ino, kept: ChunkName) {
+    let error = fixture.try_start(NewLog::Refuse).err().expect("refused").to_string();
     assert!(error.contains("kfs-server epoch --from"), "{error}");
-    begin_epoch(place).expect("begins");
+    begin_epoch(fixture).expect("begins");
 
-    let server = place.start();
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let server = fixture.start();
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     assert_eq!(client.download(kept).await.0, Served::Chunk(kept));
     let later = client.upload(&[8; 100_000]).await;
-    assert!(client.call(quote(ino, 0, later)).await.result.is_ok());
+    assert!(client.call(reference(ino, 0, later)).await.result.is_ok());
     assert_eq!(client.download(later).await.0, Served::Chunk(later));
     server.stop().expect("stops cleanly");
 }
 
 /// A client with an empty file, whose server has stopped.
-async fn with_a_file(place: &Place) -> (Client, Ino) {
-    let server = place.start();
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+async fn with_a_file(fixture: &Fixture) -> (Client, Ino) {
+    let server = fixture.start();
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let ino = file(&mut client).await;
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
     server.stop().expect("stops cleanly");
@@ -93,80 +93,80 @@ async fn with_a_file(place: &Place) -> (Client, Ino) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn content_that_no_server_has_ingested_is_kept_where_only_requests_are_lost() {
-    let mut place = Place::new();
-    let (mut client, ino) = with_a_file(&place).await;
+    let mut fixture = Fixture::new();
+    let (mut client, ino) = with_a_file(&fixture).await;
 
     // Nobody is there to ingest or to answer.
     let name = client.upload(&[7; 100_000]).await;
-    let unanswered = client.call(quote(ino, 0, name));
-    assert!(tokio::time::timeout(Duration::from_millis(200), unanswered).await.is_err());
+    let pending = client.call(reference(ino, 0, name));
+    assert!(tokio::time::timeout(Duration::from_millis(200), pending).await.is_err());
     let other = (client.done.partition + 1) % Topic::Requests.partitions();
-    place.log = without(&place.log, |topic, partition| topic == Topic::Requests && partition == other).await;
-    goes_on_in_a_new_epoch(&place, ino, name).await;
+    fixture.log = log_without(&fixture.log, |topic, partition| topic == Topic::Requests && partition == other).await;
+    assert_recovers_in_a_new_epoch(&fixture, ino, name).await;
 }
 
 /// The epoch has begun elsewhere, and not where a client of the one before uploads and quotes.
 #[tokio::test(flavor = "multi_thread")]
 async fn content_is_kept_that_comes_before_the_epoch_has_begun_in_its_partition() {
-    let mut place = Place::new();
-    let (mut client, ino) = with_a_file(&place).await;
+    let mut fixture = Fixture::new();
+    let (mut client, ino) = with_a_file(&fixture).await;
 
     let partition = client.done.partition;
     let other = (partition + 1) % Topic::Requests.partitions();
-    place.log = without(&place.log, |topic, partition| topic == Topic::Requests && partition == other).await;
-    client.log = place.log.clone();
+    fixture.log = log_without(&fixture.log, |topic, partition| topic == Topic::Requests && partition == other).await;
+    client.log = fixture.log.clone();
     let (hold, is_held) = watch::channel(true);
     let is_meant = move |topic, of| (topic, of) == (Topic::Requests, partition);
-    let log = Arc::new(Altered::held(Arc::new(place.log.clone()), is_meant, is_held));
-    let config = ServerConfig { on_new_log: NewLog::NewEpochOnly, ..ServerConfig::embedded(place.data()) };
+    let log = Arc::new(Altered::held(Arc::new(fixture.log.clone()), is_meant, is_held));
+    let config = ServerConfig { on_new_log: NewLog::NewEpochOnly, ..ServerConfig::embedded(fixture.data()) };
     let server = Server::start(config, log).expect("starts");
     let deadline = Instant::now() + WAIT;
-    while place.log.records(Topic::Requests, other).is_empty() {
+    while fixture.log.records(Topic::Requests, other).is_empty() {
         assert!(Instant::now() < deadline, "the epoch does not begin");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     // Whoever begins to ingest now has begun.
     tokio::time::sleep(Duration::from_millis(300)).await;
     let name = client.upload(&[7; 100_000]).await;
-    let unanswered = client.call(quote(ino, 0, name));
-    assert!(tokio::time::timeout(Duration::from_millis(200), unanswered).await.is_err());
+    let pending = client.call(reference(ino, 0, name));
+    assert!(tokio::time::timeout(Duration::from_millis(200), pending).await.is_err());
     hold.send_replace(false);
     server.ready().expect("begins");
     server.stop().expect("stops cleanly");
 
-    let server = place.start();
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let server = fixture.start();
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     assert_eq!(client.download(name).await.0, Served::Chunk(name));
     server.stop().expect("stops cleanly");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_epoch_goes_on_where_only_uploads_are_lost() {
-    let mut place = Place::new();
-    let server = place.start();
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let mut fixture = Fixture::new();
+    let server = fixture.start();
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let ino = file(&mut client).await;
     let kept = client.upload(&[7; 100_000]).await;
-    assert!(client.call(quote(ino, 0, kept)).await.result.is_ok());
+    assert!(client.call(reference(ino, 0, kept)).await.result.is_ok());
     assert_eq!(client.download(kept).await.0, Served::Chunk(kept));
     server.stop().expect("stops cleanly");
 
-    place.log = without(&place.log, |topic, _| topic == Topic::Chunks).await;
-    goes_on_in_a_new_epoch(&place, ino, kept).await;
+    fixture.log = log_without(&fixture.log, |topic, _| topic == Topic::Chunks).await;
+    assert_recovers_in_a_new_epoch(&fixture, ino, kept).await;
 }
 
 /// Uploads content, and has a file quote it.
-async fn a_file_with_content(place: &Place) -> ChunkName {
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+async fn a_file_with_content(fixture: &Fixture) -> ChunkName {
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let (ino, name) = (file(&mut client).await, client.upload(&[7; 100_000]).await);
-    assert!(client.call(quote(ino, 0, name)).await.result.is_ok());
+    assert!(client.call(reference(ino, 0, name)).await.result.is_ok());
     assert_eq!(client.download(name).await.0, Served::Chunk(name));
     name
 }
 
-async fn has(server: &Server, name: ChunkName) {
+async fn assert_has_chunk(server: &Server, name: ChunkName) {
     let read = tokio::time::timeout(WAIT, server.packs.read_when_there(&name)).await;
     read.expect("the content comes").expect("it is whole");
 }
@@ -174,95 +174,95 @@ async fn has(server: &Server, name: ChunkName) {
 /// It would come to the same state, and lack content that the state refers to.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_was_away_does_not_follow_an_epoch_whose_log_lacks_uploads() {
-    let mut place = Place::new();
-    let dirs = [place.data(), place.joined(2)];
-    let [a, b] = dirs.each_ref().map(|dir| run(&place, dir, NewLog::Refuse).expect("becomes ready"));
+    let mut fixture = Fixture::new();
+    let dirs = [fixture.data(), fixture.joined(2)];
+    let [a, b] = dirs.each_ref().map(|dir| run(&fixture, dir, NewLog::Refuse).expect("becomes ready"));
     b.stop().expect("stops cleanly");
-    let name = a_file_with_content(&place).await;
+    let name = a_file_with_content(&fixture).await;
     a.stop().expect("stops cleanly");
-    place.log = without(&place.log, |topic, _| topic == Topic::Chunks).await;
-    run(&place, &dirs[0], NewLog::NewEpochOnly).expect("begins").stop().expect("stops cleanly");
+    fixture.log = log_without(&fixture.log, |topic, _| topic == Topic::Chunks).await;
+    run(&fixture, &dirs[0], NewLog::NewEpochOnly).expect("begins").stop().expect("stops cleanly");
 
-    let error = run(&place, &dirs[1], NewLog::Refuse).err().expect("refused").to_string();
+    let error = run(&fixture, &dirs[1], NewLog::Refuse).err().expect("refused").to_string();
     assert!(error.contains("lost uploads") && error.contains("kfs-server bootstrap"), "{error}");
-    let a = run(&place, &dirs[0], NewLog::Refuse).expect("becomes ready");
-    place.bootstrap(&dirs[1]).await.expect("takes it");
-    let b = run(&place, &dirs[1], NewLog::Refuse).expect("becomes ready");
-    has(&b, name).await;
+    let a = run(&fixture, &dirs[0], NewLog::Refuse).expect("becomes ready");
+    fixture.bootstrap(&dirs[1]).await.expect("takes it");
+    let b = run(&fixture, &dirs[1], NewLog::Refuse).expect("becomes ready");
+    assert_has_chunk(&b, name).await;
     b.stop().expect("stops cleanly");
     a.stop().expect("stops cleanly");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_server_that_replays_a_whole_log_has_the_content_of_all_its_epochs() {
-    let place = Place::new();
-    let a = run(&place, &place.data(), NewLog::Refuse).expect("becomes ready");
-    let name = a_file_with_content(&place).await;
+    let fixture = Fixture::new();
+    let a = run(&fixture, &fixture.data(), NewLog::Refuse).expect("becomes ready");
+    let name = a_file_with_content(&fixture).await;
     a.stop().expect("stops cleanly");
-    run(&place, &place.data(), NewLog::NewEpochAnyway).expect("begins").stop().expect("stops cleanly");
+    run(&fixture, &fixture.data(), NewLog::NewEpochAnyway).expect("begins").stop().expect("stops cleanly");
 
-    let b = run(&place, &place.joined(2), NewLog::Refuse).expect("becomes ready");
-    has(&b, name).await;
+    let b = run(&fixture, &fixture.joined(2), NewLog::Refuse).expect("becomes ready");
+    assert_has_chunk(&b, name).await;
     b.stop().expect("stops cleanly");
 }
 
 /// It would begin from its own state where the other one's record has not come yet.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_starts_meanwhile_does_not_finish_anothers_epoch() {
-    let place = Place::new();
-    let dirs = [place.data(), place.joined(2)];
+    let fixture = Fixture::new();
+    let dirs = [fixture.data(), fixture.joined(2)];
     for dir in &dirs {
-        run(&place, dir, NewLog::Refuse).expect("becomes ready").stop().expect("stops cleanly");
+        run(&fixture, dir, NewLog::Refuse).expect("becomes ready").stop().expect("stops cleanly");
     }
     let (hold, is_held) = watch::channel(true);
-    let log = Arc::new(Altered::untrimmed(Arc::new(place.log.clone())));
+    let log = Arc::new(Altered::untrimmed(Arc::new(fixture.log.clone())));
     let log = Altered::held(log, |topic, of| (topic, of) == (Topic::Requests, 1), is_held);
     let config = ServerConfig { on_new_log: NewLog::NewEpochAnyway, ..ServerConfig::new(&dirs[0]) };
-    let before = place.log.records(Topic::Requests, 0).len();
+    let before = fixture.log.records(Topic::Requests, 0).len();
     let a = Server::start(config, Arc::new(log)).expect("starts");
     let deadline = Instant::now() + WAIT;
-    while place.log.records(Topic::Requests, 0).len() == before {
+    while fixture.log.records(Topic::Requests, 0).len() == before {
         assert!(Instant::now() < deadline, "the epoch does not begin");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 
-    let error = run(&place, &dirs[1], NewLog::Refuse).err().expect("refused").to_string();
+    let error = run(&fixture, &dirs[1], NewLog::Refuse).err().expect("refused").to_string();
     assert!(error.contains("has started in some partitions only"), "{error}");
     hold.send_replace(false);
     a.ready().expect("begins");
     a.stop().expect("stops cleanly");
-    run(&place, &dirs[1], NewLog::Refuse).expect("follows").stop().expect("stops cleanly");
+    run(&fixture, &dirs[1], NewLog::Refuse).expect("follows").stop().expect("stops cleanly");
 }
 
 /// The other server had applied what is lost, this one had not.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_that_has_lost_its_end_is_known_by_what_another_server_has_said() {
-    let mut place = Place::new();
-    let dirs = [place.data(), place.joined(2)];
-    let [a, b] = dirs.each_ref().map(|dir| run(&place, dir, NewLog::Refuse).expect("becomes ready"));
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let mut fixture = Fixture::new();
+    let dirs = [fixture.data(), fixture.joined(2)];
+    let [a, b] = dirs.each_ref().map(|dir| run(&fixture, dir, NewLog::Refuse).expect("becomes ready"));
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let (root, partition) = (Ino::root(client.done.namespace), client.done.partition);
     b.stop().expect("stops cleanly");
-    let end = place.log.records(Topic::Requests, partition).len() as u64;
+    let end = fixture.log.records(Topic::Requests, partition).len() as u64;
     assert!(client.call(mkdir(root, "a")).await.result.is_ok());
     a.stop().expect("stops cleanly");
 
     let is_lost = |record: &Record| (record.topic, record.partition) == (Topic::Requests, partition);
-    place.log = only(&place.log, |record| !is_lost(record) || record.offset < end).await;
-    let refused = |on_new_log: NewLog| run(&place, &dirs[1], on_new_log).err().expect("refused").to_string();
+    fixture.log = filtered_log(&fixture.log, |record| !is_lost(record) || record.offset < end).await;
+    let refused = |on_new_log: NewLog| run(&fixture, &dirs[1], on_new_log).err().expect("refused").to_string();
     let error = refused(NewLog::Refuse);
-    assert!(error.contains(&format!("the server {} has applied it", place.id(&dirs[0]))), "{error}");
+    assert!(error.contains(&format!("the server {} has applied it", fixture.id(&dirs[0]))), "{error}");
     assert!(error.contains("kfs-server epoch --from DIR --anyway"), "{error}");
     let error = refused(NewLog::NewEpochOnly);
     assert!(error.contains("--anyway"), "{error}");
-    run(&place, &dirs[1], NewLog::NewEpochAnyway).expect("begins").stop().expect("stops cleanly");
+    run(&fixture, &dirs[1], NewLog::NewEpochAnyway).expect("begins").stop().expect("stops cleanly");
 
-    let b = run(&place, &dirs[1], NewLog::Refuse).expect("becomes ready");
-    assert!(run(&place, &dirs[0], NewLog::Refuse).is_err());
-    place.bootstrap(&dirs[0]).await.expect("takes it");
-    let a = run(&place, &dirs[0], NewLog::Refuse).expect("becomes ready");
-    let mut client = while_time_passes(&place.log, Client::open(&place.log, "ann", b"secret")).await;
+    let b = run(&fixture, &dirs[1], NewLog::Refuse).expect("becomes ready");
+    assert!(run(&fixture, &dirs[0], NewLog::Refuse).is_err());
+    fixture.bootstrap(&dirs[0]).await.expect("takes it");
+    let a = run(&fixture, &dirs[0], NewLog::Refuse).expect("becomes ready");
+    let mut client = while_time_passes(&fixture.log, Client::open(&fixture.log, "ann", b"secret")).await;
     assert!(client.call(mkdir(root, "a")).await.result.is_ok());
     b.stop().expect("stops cleanly");
     a.stop().expect("stops cleanly");
@@ -271,83 +271,83 @@ async fn a_log_that_has_lost_its_end_is_known_by_what_another_server_has_said() 
 /// What comes after the loss stands where other content has been ingested from.
 #[tokio::test(flavor = "multi_thread")]
 async fn content_at_the_place_of_lost_content_is_not_taken_for_it() {
-    let mut place = Place::new();
-    let server = place.start();
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let mut fixture = Fixture::new();
+    let server = fixture.start();
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let ino = file(&mut client).await;
     let lost = client.upload(&[7; 100_000]).await;
     assert_eq!(client.download(lost).await.0, Served::Chunk(lost));
     server.stop().expect("stops cleanly");
 
     let later = client.upload(&[8; 100_000]).await;
-    let record = place.log.records(Topic::Chunks, later.partition).pop().expect("uploaded").value;
+    let record = fixture.log.records(Topic::Chunks, later.partition).pop().expect("uploaded").value;
     let name = ChunkName { offset: lost.offset, ..later };
-    let unanswered = client.call(quote(ino, 0, name));
-    assert!(tokio::time::timeout(Duration::from_millis(200), unanswered).await.is_err());
-    place.log = without(&place.log, |topic, _| topic == Topic::Chunks).await;
-    assert_eq!(place.log.append(Topic::Chunks, later.partition, record).await.expect("appended"), lost.offset);
-    goes_on_in_a_new_epoch(&place, ino, name).await;
+    let pending = client.call(reference(ino, 0, name));
+    assert!(tokio::time::timeout(Duration::from_millis(200), pending).await.is_err());
+    fixture.log = log_without(&fixture.log, |topic, _| topic == Topic::Chunks).await;
+    assert_eq!(fixture.log.append(Topic::Chunks, later.partition, record).await.expect("appended"), lost.offset);
+    assert_recovers_in_a_new_epoch(&fixture, ino, name).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_nobody_can_heal_is_left_out_of_snapshots() {
-    left_out_of_a_snapshot(flip_a_bit, |chunks| chunks - 1).await;
+    assert_omitted_from_state_copy(flip_a_bit, |chunks| chunks - 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pack_that_cannot_be_read_is_left_out_of_snapshots() {
-    left_out_of_a_snapshot(|place| std::fs::write(first_pack(place), "").expect("cut"), |_| 0).await;
+    assert_omitted_from_state_copy(|fixture| std::fs::write(first_pack(fixture), "").expect("cut"), |_| 0).await;
 }
 
-async fn left_out_of_a_snapshot(damage: fn(&Place), left: fn(u64) -> u64) {
-    let mut place = Place::new();
-    let server = place.start();
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
-    let chunks = a_pack_of(&mut client).await;
+async fn assert_omitted_from_state_copy(damage: fn(&Fixture), left: fn(u64) -> u64) {
+    let mut fixture = Fixture::new();
+    let server = fixture.start();
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
+    let chunks = upload_one_pack(&mut client).await;
     server.stop().expect("stops cleanly");
-    place.log = without(&place.log, |topic, _| topic == Topic::Chunks).await;
-    begin_epoch(&place).expect("begins");
-    let whole = std::fs::read(first_pack(&place)).expect("reads");
-    damage(&place);
+    fixture.log = log_without(&fixture.log, |topic, _| topic == Topic::Chunks).await;
+    begin_epoch(&fixture).expect("begins");
+    let whole = std::fs::read(first_pack(&fixture)).expect("reads");
+    damage(&fixture);
 
-    let server = place.start();
-    let new = place.joined(2);
-    let taken = place.bootstrap(&new).await.expect("takes the rest");
+    let server = fixture.start();
+    let new = fixture.joined(2);
+    let taken = fixture.bootstrap(&new).await.expect("takes the rest");
     let all = chunks.len() as u64;
     assert_eq!((taken.chunks, taken.left_out), (left(all), all - left(all)));
     server.stop().expect("stops cleanly");
     // What is left is checked to be whole.
-    std::fs::write(first_pack(&place), whole).expect("restored");
+    std::fs::write(first_pack(&fixture), whole).expect("restored");
     std::fs::remove_dir_all(new).expect("removed");
 }
 
 /// The one that gives the snapshot has lost it, and so has the log.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_keeps_content_that_only_its_taker_still_has() {
-    let mut place = Place::new();
-    let dirs = [place.data(), place.joined(2)];
-    let [a, b] = dirs.each_ref().map(|dir| run(&place, dir, NewLog::Refuse).expect("becomes ready"));
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
-    let chunks = a_pack_of(&mut client).await;
+    let mut fixture = Fixture::new();
+    let dirs = [fixture.data(), fixture.joined(2)];
+    let [a, b] = dirs.each_ref().map(|dir| run(&fixture, dir, NewLog::Refuse).expect("becomes ready"));
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
+    let chunks = upload_one_pack(&mut client).await;
     for (name, _) in &chunks {
         b.packs.read_when_there(name).await.expect("the other one has it too");
     }
     b.stop().expect("stops cleanly");
     a.stop().expect("stops cleanly");
-    place.log = without(&place.log, |topic, _| topic == Topic::Chunks).await;
-    begin_epoch(&place).expect("begins");
-    flip_a_bit(&place);
+    fixture.log = log_without(&fixture.log, |topic, _| topic == Topic::Chunks).await;
+    begin_epoch(&fixture).expect("begins");
+    flip_a_bit(&fixture);
 
-    let a = run(&place, &dirs[0], NewLog::Refuse).expect("becomes ready");
-    let taken = place.bootstrap(&dirs[1]).await.expect("takes it");
+    let a = run(&fixture, &dirs[0], NewLog::Refuse).expect("becomes ready");
+    let taken = fixture.bootstrap(&dirs[1]).await.expect("takes it");
     assert_eq!((taken.chunks, taken.left_out), (chunks.len() as u64, 0));
     assert!(taken.bytes < chunks[0].1.len() as u64, "no chunk is transferred: {taken:?}");
     a.stop().expect("stops cleanly");
     // What the other one has is checked to be whole.
-    flip_a_bit(&place);
+    flip_a_bit(&fixture);
     let report = crate::check::check(&dirs[1], None, &Disk::default()).expect("checks");
     assert_eq!((report.violations().count, report.packs.orphans), (0, 0), "{report}");
 }

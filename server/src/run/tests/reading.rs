@@ -4,13 +4,13 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_can_read_no_more_stops_and_says_why() {
-    let place = Place::new();
+    let fixture = Fixture::new();
     // Its requests can be read until that is refused, for good.
     let (refuse, refused) = watch::channel(false);
-    let log = Altered::new(Arc::new(place.log.clone())).reads(move |log, starts| {
-        let mut tail = log.read_from(starts)?;
+    let log = Altered::new(Arc::new(fixture.log.clone())).reads(move |log, starts| {
+        let mut consumer = log.read_from(starts)?;
         if starts.iter().all(|(topic, ..)| *topic != Topic::Requests) {
-            return Ok(tail);
+            return Ok(consumer);
         }
         let (queue, items) = mpsc::channel(Tail::QUEUE_RECORDS);
         let mut refused = refused.clone();
@@ -18,7 +18,7 @@ async fn a_server_that_can_read_no_more_stops_and_says_why() {
             loop {
                 let item = tokio::select! {
                     _ = refused.wait_for(|refused| *refused) => break,
-                    item = tail.next() => item,
+                    item = consumer.next() => item,
                 };
                 let Some(item) = item else { return };
                 if queue.send(item).await.is_err() {
@@ -30,7 +30,7 @@ async fn a_server_that_can_read_no_more_stops_and_says_why() {
         });
         Ok(Tail::queue(items))
     });
-    let server = Server::start(ServerConfig::embedded(place.data()), Arc::new(log)).expect("starts");
+    let server = Server::start(ServerConfig::embedded(fixture.data()), Arc::new(log)).expect("starts");
     server.ready().expect("becomes ready");
     refuse.send_replace(true);
     let error = stopped(&server).to_string();
@@ -39,15 +39,15 @@ async fn a_server_that_can_read_no_more_stops_and_says_why() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_topic_without_append_times_is_refused_until_it_has_them() {
-    let place = Place::new();
-    let start = || Server::start(ServerConfig::new(place.data()), Arc::new(place.log.clone())).expect("starts");
-    place.log.set_time(0);
+    let fixture = Fixture::new();
+    let start = || Server::start(ServerConfig::new(fixture.data()), Arc::new(fixture.log.clone())).expect("starts");
+    fixture.log.set_time(0);
     let error = start().ready().expect_err("refused").to_string();
     assert!(
         error.contains("--entity-name PREFIX.requests --add-config message.timestamp.type=LogAppendTime"),
         "{error}"
     );
-    place.log.set_time(1);
+    fixture.log.set_time(1);
     let server = start();
     server.ready().expect("becomes ready");
     server.stop().expect("stops cleanly");

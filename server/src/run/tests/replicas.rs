@@ -20,9 +20,9 @@ use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 /// A takeover takes the silence, an interval, and what tests on a busy machine take.
-const TAKEOVER: Duration = Duration::from_millis(2_000 + 500 + 1_500);
+const FAILOVER_TIMEOUT: Duration = Duration::from_millis(2_000 + 500 + 1_500);
 
-impl Place {
+impl Fixture {
     /// The data directory of the n-th server, made by joining the first one's cluster.
     pub(super) fn joined(&self, n: u32) -> PathBuf {
         let dir = self.dir.path().join(format!("data-{n}"));
@@ -53,10 +53,10 @@ impl Place {
         self.admin().await.status(&self.log).await.expect("a server answers").servers
     }
 
-    async fn answering(&self) -> ServerId {
+    async fn active_server(&self) -> ServerId {
         let servers = self.servers().await;
-        let answering = servers.iter().find(|server| server.role == Role::Answering).expect("one answers");
-        data::unhex(&answering.server).map(ServerId).expect("an id")
+        let active_server = servers.iter().find(|server| server.role == Role::Answering).expect("one answers");
+        data::unhex(&active_server.server).map(ServerId).expect("an id")
     }
 
     pub(super) fn id(&self, data: &Path) -> ServerId {
@@ -64,7 +64,7 @@ impl Place {
     }
 
     /// Waits until something holds.
-    pub(super) async fn until(&self, what: &str, holds: impl AsyncFn(&Place) -> bool) {
+    pub(super) async fn until(&self, what: &str, holds: impl AsyncFn(&Fixture) -> bool) {
         let deadline = Instant::now() + WAIT;
         while !holds(self).await {
             assert!(Instant::now() < deadline, "{what}");
@@ -75,13 +75,13 @@ impl Place {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn when_the_answering_server_dies_the_other_one_answers_what_it_left() {
-    let place = Place::new();
-    let (first, second) = (place.data(), place.joined(2));
-    let a = place.run(first.clone());
-    let b = place.run(second.clone());
-    place.add_user("ann", b"secret").await;
-    assert_eq!(place.answering().await, place.id(&first));
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let fixture = Fixture::new();
+    let (first, second) = (fixture.data(), fixture.joined(2));
+    let a = fixture.run(first.clone());
+    let b = fixture.run(second.clone());
+    fixture.add_user("ann", b"secret").await;
+    assert_eq!(fixture.active_server().await, fixture.id(&first));
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let root = Ino::root(client.done.namespace);
     assert!(matches!(client.call(mkdir(root, "a")).await.result, Ok(Outcome::Entry(_))));
     let chunk = client.upload(&[7; 100_000]).await;
@@ -90,53 +90,54 @@ async fn when_the_answering_server_dies_the_other_one_answers_what_it_left() {
     // Nothing is asked twice here: what nobody has answered is answered after the takeover.
     a.crash();
     let crashed = Instant::now();
-    let answer = client.call(mkdir(root, "b")).await;
-    assert!(matches!(answer.result, Ok(Outcome::Entry(_))), "{answer:?}");
-    assert!(crashed.elapsed() < TAKEOVER, "{:?}", crashed.elapsed());
-    assert_eq!(place.answering().await, place.id(&second));
+    let reply = client.call(mkdir(root, "b")).await;
+    assert!(matches!(reply.result, Ok(Outcome::Entry(_))), "{reply:?}");
+    assert!(crashed.elapsed() < FAILOVER_TIMEOUT, "{:?}", crashed.elapsed());
+    assert_eq!(fixture.active_server().await, fixture.id(&second));
     assert_eq!(client.download(chunk).await.0, Served::Chunk(chunk));
-    assert!(login(&place.log, "ann", b"secret").await.is_ok());
+    assert!(login(&fixture.log, "ann", b"secret").await.is_ok());
     let is_request =
         |record: &Record| Frame::parse(record.value.clone()).is_ok_and(|f| f.header().kind == Kind::Request);
-    let records = place.log.records(Topic::Requests, client.done.partition);
+    let records = fixture.log.records(Topic::Requests, client.done.partition);
     let repeated = records.into_iter().rfind(is_request).expect("the last request").value;
     let hash = record_hash(&repeated);
-    place.log.append(Topic::Requests, client.done.partition, repeated).await.expect("appends");
+    fixture.log.append(Topic::Requests, client.done.partition, repeated).await.expect("appends");
     let (key, partition) = (client.key.clone(), client.done.replies_partition);
-    let again: (Answer, Bytes) = opened(&mut client.replies, Kind::Answer, &key, Topic::Replies, partition, hash).await;
+    let again: (Answer, Bytes) =
+        next_reply(&mut client.replies, Kind::Answer, &key, Topic::Replies, partition, hash).await;
     assert!(matches!(again.0.result, Ok(Outcome::Entry(_))), "a repeat is answered as before: {:?}", again.0);
 
     // The first one comes back and keeps quiet, until the other one says that it ends.
-    let a = place.run(first.clone());
-    assert_eq!(place.answering().await, place.id(&second));
-    let same = async |place: &Place| place.servers().await.iter().any(|server| server.state == Agreement::Same);
-    place.until("their states are compared", same).await;
+    let a = fixture.run(first.clone());
+    assert_eq!(fixture.active_server().await, fixture.id(&second));
+    let same = async |fixture: &Fixture| fixture.servers().await.iter().any(|server| server.state == Agreement::Same);
+    fixture.until("their states are compared", same).await;
     b.stop().expect("stops cleanly");
     let ended = Instant::now();
     assert!(matches!(client.call(mkdir(root, "c")).await.result, Ok(Outcome::Entry(_))));
     assert!(ended.elapsed() < Duration::from_millis(1_500), "nobody waits for silence: {:?}", ended.elapsed());
-    assert_eq!(place.answering().await, place.id(&first));
+    assert_eq!(fixture.active_server().await, fixture.id(&first));
     a.stop().expect("stops cleanly");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn servers_that_begin_an_empty_log_together_agree() {
-    let place = Place::new();
-    let dirs = [place.data(), place.joined(2), place.joined(3)];
+    let fixture = Fixture::new();
+    let dirs = [fixture.data(), fixture.joined(2), fixture.joined(3)];
     let servers: Vec<Server> = std::thread::scope(|scope| {
-        let started: Vec<_> = dirs.iter().map(|dir| scope.spawn(|| place.run(dir.clone()))).collect();
+        let started: Vec<_> = dirs.iter().map(|dir| scope.spawn(|| fixture.run(dir.clone()))).collect();
         started.into_iter().map(|started| started.join().expect("no panic")).collect()
     });
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     assert!(client.root().await.result.is_ok());
-    let settled = async |place: &Place| {
-        let servers = place.servers().await;
+    let settled = async |fixture: &Fixture| {
+        let servers = fixture.servers().await;
         let count = |role| servers.iter().filter(|server| server.role == role).count();
         let agreed = servers.iter().filter(|server| server.state == Agreement::Same).count();
         (count(Role::Answering), count(Role::Quiet), agreed) == (1, 2, 2)
     };
-    place.until("one answers and all agree", settled).await;
+    fixture.until("one answers and all agree", settled).await;
     for server in servers {
         server.stop().expect("stops cleanly");
     }
@@ -144,15 +145,15 @@ async fn servers_that_begin_an_empty_log_together_agree() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_whose_state_differs_stops() {
-    let place = Place::new();
-    let a = place.run(place.data());
-    let epoch = data::epoch(&place.data()).expect("known");
-    let cluster = Arc::new(Identity::read(&place.data(), None).expect("reads").cluster_key.clone());
-    let other = OwnRecords::new(Arc::new(place.log.clone()), cluster, IncarnationId::random());
+    let fixture = Fixture::new();
+    let a = fixture.run(fixture.data());
+    let epoch = data::epoch(&fixture.data()).expect("known");
+    let cluster = Arc::new(Identity::read(&fixture.data(), None).expect("reads").cluster_key.clone());
+    let other = OwnRecords::new(Arc::new(fixture.log.clone()), cluster, IncarnationId::random());
     // The lowest id there is, so the real one yields to it.
     let server = ServerId([0; 16]);
     other.open(0, epoch, ServerRecord::Incarnation { server, supports: 1 }).appended.await.expect("appends");
-    let (_, end) = place.log.bounds(Topic::Requests, 3).expect("bounds");
+    let (_, end) = fixture.log.bounds(Topic::Requests, 3).expect("bounds");
     let wrong = Progress { partition: 3, hash_at: end, hash: [9; 32], ..Progress::default() };
     for partitions in [vec![], vec![wrong]] {
         let heartbeat = Heartbeat { answers: true, ends: false, partitions };
@@ -167,36 +168,36 @@ async fn a_server_whose_state_differs_stops() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn server_records_stored_twice_change_nothing() {
-    let place = Place::new();
-    let a = place.run(place.data());
-    let b = place.run(place.joined(2));
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let fixture = Fixture::new();
+    let a = fixture.run(fixture.data());
+    let b = fixture.run(fixture.joined(2));
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     for partition in [0, client.done.partition] {
-        for record in place.log.records(Topic::Requests, partition) {
+        for record in fixture.log.records(Topic::Requests, partition) {
             let is_server = Frame::parse(record.value.clone()).is_ok_and(|f| f.header().kind == Kind::Server);
             if is_server {
-                place.log.append(Topic::Requests, partition, record.value).await.expect("appends");
+                fixture.log.append(Topic::Requests, partition, record.value).await.expect("appends");
             }
         }
     }
     assert!(client.root().await.result.is_ok());
-    let same = async |place: &Place| place.servers().await.iter().any(|server| server.state == Agreement::Same);
-    place.until("their states are compared", same).await;
+    let same = async |fixture: &Fixture| fixture.servers().await.iter().any(|server| server.state == Agreement::Same);
+    fixture.until("their states are compared", same).await;
     a.stop().expect("stops cleanly");
     b.stop().expect("stops cleanly");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn of_two_servers_with_one_id_the_earlier_one_stops() {
-    let place = Place::new();
-    let a = place.run(place.data());
-    let copy = place.dir.path().join("copy");
+    let fixture = Fixture::new();
+    let a = fixture.run(fixture.data());
+    let copy = fixture.dir.path().join("copy");
     std::fs::create_dir(&copy).expect("a directory");
     for file in ["cluster.key", "recovery.pub", "server.toml"] {
-        std::fs::copy(place.data().join(file), copy.join(file)).expect("copies");
+        std::fs::copy(fixture.data().join(file), copy.join(file)).expect("copies");
     }
-    let b = place.run(copy);
+    let b = fixture.run(copy);
     let error = stopped(&a).to_string();
     assert!(error.contains("with a copy of this data directory"), "{error}");
     assert!(b.failure().is_none());
@@ -205,13 +206,13 @@ async fn of_two_servers_with_one_id_the_earlier_one_stops() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_log_is_trimmed_behind_all_registered_servers_and_no_further() {
-    let place = Place::new();
-    place.log.set_time(1_000_000);
-    let dirs = [place.data(), place.joined(2)];
-    let a = place.run(dirs[0].clone());
-    let b = place.run(dirs[1].clone());
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let fixture = Fixture::new();
+    fixture.log.set_time(1_000_000);
+    let dirs = [fixture.data(), fixture.joined(2)];
+    let a = fixture.run(dirs[0].clone());
+    let b = fixture.run(dirs[1].clone());
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let root = Ino::root(client.done.namespace);
     let partition = client.done.partition;
     for n in 0..40 {
@@ -221,49 +222,49 @@ async fn the_log_is_trimmed_behind_all_registered_servers_and_no_further() {
     for chunk in [chunk, last] {
         assert_eq!(client.download(chunk).await.0, Served::Chunk(chunk));
     }
-    let first = |place: &Place, topic| place.log.bounds(topic, partition).expect("bounds").0;
-    assert!(first(&place, Topic::Requests) < 10, "only their openings are checkpointed yet");
+    let first = |fixture: &Fixture, topic| fixture.log.bounds(topic, partition).expect("bounds").0;
+    assert!(first(&fixture, Topic::Requests) < 10, "only their openings are checkpointed yet");
     // A clean end is a checkpoint.
     b.stop().expect("stops cleanly");
     a.stop().expect("stops cleanly");
-    let a = place.run(dirs[0].clone());
-    let b = place.run(dirs[1].clone());
-    let trimmed = async |place: &Place| first(place, Topic::Requests) > 40 && first(place, Topic::Chunks) > 0;
-    place.until("the log is trimmed", trimmed).await;
+    let a = fixture.run(dirs[0].clone());
+    let b = fixture.run(dirs[1].clone());
+    let trimmed = async |fixture: &Fixture| first(fixture, Topic::Requests) > 40 && first(fixture, Topic::Chunks) > 0;
+    fixture.until("the log is trimmed", trimmed).await;
 
     // Both start again, also after a crash, and content that has left the log is there.
     a.crash();
     b.crash();
-    let a = place.run(dirs[0].clone());
-    let b = place.run(dirs[1].clone());
+    let a = fixture.run(dirs[0].clone());
+    let b = fixture.run(dirs[1].clone());
     assert_eq!(client.download(chunk).await.0, Served::Chunk(chunk));
     assert_eq!(client.call(mkdir(root, "d7")).await.result, Err(proto::message::Refusal::Exists));
 
     // One that is away is waited for, until it is given up.
     b.stop().expect("stops cleanly");
-    let at = first(&place, Topic::Requests);
+    let at = first(&fixture, Topic::Requests);
     for n in 0..40 {
         assert!(client.call(mkdir(root, &format!("e{n}"))).await.result.is_ok());
     }
     a.stop().expect("stops cleanly");
-    let a = place.run(dirs[0].clone());
+    let a = fixture.run(dirs[0].clone());
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert!(first(&place, Topic::Requests) < at + 30, "the other one needs what came after");
-    place.log.set_time(1_000_000 + 25 * 3_600_000);
-    place.until("it is deregistered", async |place| place.servers().await.len() == 1).await;
-    place.until("the log is trimmed", async |place| first(place, Topic::Requests) >= at + 39).await;
-    let error = place.try_run(dirs[1].clone()).err().expect("it cannot go on").to_string();
+    assert!(first(&fixture, Topic::Requests) < at + 30, "the other one needs what came after");
+    fixture.log.set_time(1_000_000 + 25 * 3_600_000);
+    fixture.until("it is deregistered", async |fixture| fixture.servers().await.len() == 1).await;
+    fixture.until("the log is trimmed", async |fixture| first(fixture, Topic::Requests) >= at + 39).await;
+    let error = fixture.try_run(dirs[1].clone()).err().expect("it cannot go on").to_string();
     assert!(error.contains("snapshot"), "{error}");
     // Nor does a new one begin, least of all an epoch: everybody else would have to forget all that there is.
     for on_new_log in [NewLog::Refuse, NewLog::NewEpochOnly, NewLog::NewEpochAnyway] {
-        let config = ServerConfig { on_new_log, ..ServerConfig::new(place.joined(3)) };
-        let error = Server::start(config, Arc::new(place.log.clone())).err().expect("it cannot begin").to_string();
+        let config = ServerConfig { on_new_log, ..ServerConfig::new(fixture.joined(3)) };
+        let error = Server::start(config, Arc::new(fixture.log.clone())).err().expect("it cannot begin").to_string();
         assert!(error.contains("this server is new") && error.contains("bootstrap"), "{error}");
     }
     a.stop().expect("stops cleanly");
 }
 
-impl Place {
+impl Fixture {
     pub(super) async fn bootstrap(&self, data: &Path) -> Result<Taken, SnapshotError> {
         let (config, log) = (ServerConfig::new(data), Arc::new(self.log.clone()));
         take(&config, log, tokio::runtime::Handle::current(), |_| ()).await
@@ -282,11 +283,11 @@ fn inline_write(ino: Ino, len: u32) -> Op {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_server_takes_a_snapshot_while_the_others_work_and_then_takes_over() {
-    let place = Place::new();
-    let (first, new) = (place.data(), place.joined(2));
-    let a = place.run(first.clone());
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let fixture = Fixture::new();
+    let (first, new) = (fixture.data(), fixture.joined(2));
+    let a = fixture.run(first.clone());
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let root = Ino::root(client.done.namespace);
     for n in 0..200 {
         assert!(client.call(mkdir(root, &format!("{n:0>200}"))).await.result.is_ok());
@@ -304,26 +305,26 @@ async fn a_new_server_takes_a_snapshot_while_the_others_work_and_then_takes_over
         chunks.push(name);
     }
     a.stop().expect("stops cleanly");
-    let a = place.run(first.clone());
+    let a = fixture.run(first.clone());
     let partition = client.done.partition;
-    let gone = async |place: &Place| place.log.bounds(Topic::Requests, partition).expect("bounds").0 > 200;
-    place.until("the log is trimmed", gone).await;
-    let error = place.try_run(new.clone()).err().expect("it has nothing to begin with").to_string();
+    let gone = async |fixture: &Fixture| fixture.log.bounds(Topic::Requests, partition).expect("bounds").0 > 200;
+    fixture.until("the log is trimmed", gone).await;
+    let error = fixture.try_run(new.clone()).err().expect("it has nothing to begin with").to_string();
     assert!(error.contains("kfs-server bootstrap"), "{error}");
 
     // The cluster works on meanwhile, and what comes is in the log for the new one.
-    let (taken, ()) = tokio::join!(place.bootstrap(&new), async {
+    let (taken, ()) = tokio::join!(fixture.bootstrap(&new), async {
         for n in 0..20 {
             assert!(client.call(mkdir(root, &format!("meanwhile-{n}"))).await.result.is_ok());
         }
     });
     let taken = taken.expect("takes it");
-    assert_eq!(taken.of, place.id(&first));
+    assert_eq!(taken.of, fixture.id(&first));
     assert!(taken.chunks >= 31 && taken.rows > 200, "{taken:?}");
     let late = client.upload(&[77; 20_000]).await;
-    let b = place.run(new.clone());
-    let same = async |place: &Place| place.servers().await.iter().any(|server| server.state == Agreement::Same);
-    place.until("their states are compared", same).await;
+    let b = fixture.run(new.clone());
+    let same = async |fixture: &Fixture| fixture.servers().await.iter().any(|server| server.state == Agreement::Same);
+    fixture.until("their states are compared", same).await;
     a.crash();
     let again = client.call(mkdir(root, "meanwhile-19")).await;
     assert_eq!(again.result, Err(proto::message::Refusal::Exists));
@@ -348,23 +349,23 @@ async fn a_new_server_takes_a_snapshot_while_the_others_work_and_then_takes_over
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_log_is_kept_for_who_takes_a_snapshot_for_days() {
-    let place = Place::new();
-    let (first, new) = (place.data(), place.joined(2));
-    let a = place.run(first);
+    let fixture = Fixture::new();
+    let (first, new) = (fixture.data(), fixture.joined(2));
+    let a = fixture.run(first);
     // The new one can show as much progress as it finds checkpointed: these are two records each, and a new user is on disk soon.
     for _ in 0..50 {
-        place.servers().await;
+        fixture.servers().await;
     }
-    place.add_user("ann", b"secret").await;
+    fixture.add_user("ann", b"secret").await;
     // Somebody who works there lets the servers speak often.
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let begun = Instant::now();
-    while place.servers().await[0].partitions[0].checkpointed < 100 {
+    while fixture.servers().await[0].partitions[0].checkpointed < 100 {
         assert!(client.root().await.result.is_ok());
-        assert!(begun.elapsed() < Duration::from_secs(300), "{:?}", place.servers().await);
+        assert!(begun.elapsed() < Duration::from_secs(300), "{:?}", fixture.servers().await);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let answering = place.servers().await.remove(0).server;
+    let active_server = fixture.servers().await.remove(0).server;
     let rules = ReplicaTiming { deregister_after_ms: 2_400, ..ReplicaTiming::default() };
     let config = ServerConfig { rules, ..ServerConfig::new(&new) };
     let far = |log: &Arc<dyn Log>, topic, partition, value| -> Appended {
@@ -374,19 +375,19 @@ async fn the_log_is_kept_for_who_takes_a_snapshot_for_days() {
             appended.await
         })
     };
-    let log = Arc::new(Altered::new(Arc::new(place.log.clone())).appends(far));
+    let log = Arc::new(Altered::new(Arc::new(fixture.log.clone())).appends(far));
     let has_begun = AtomicBool::new(false);
     let told = |_: &Taken| has_begun.store(true, Ordering::Relaxed);
     let mut hours = 0;
     // Time goes on as long as the new server has been heard half a day ago, however fast this machine is.
     let clock = async {
         loop {
-            let servers = place.servers().await;
-            let new = servers.iter().find(|server| server.server != answering);
+            let servers = fixture.servers().await;
+            let new = servers.iter().find(|server| server.server != active_server);
             let is_heard = new.is_none_or(|new| new.checkpoint_age_ms < 12 * 3_600_000);
             if has_begun.load(Ordering::Relaxed) && is_heard {
                 hours += 2;
-                place.log.set_time(1 + hours * 3_600_000);
+                fixture.log.set_time(1 + hours * 3_600_000);
             }
         }
     };
@@ -395,50 +396,50 @@ async fn the_log_is_kept_for_who_takes_a_snapshot_for_days() {
         () = clock => unreachable!("it goes on for ever"),
     }
     assert!(hours > 48, "{hours}");
-    assert_eq!(place.servers().await.len(), 2, "it would find the log trimmed");
+    assert_eq!(fixture.servers().await.len(), 2, "it would find the log trimmed");
     a.stop().expect("stops cleanly");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn half_a_snapshot_is_no_state_to_start_from() {
-    let place = Place::new();
-    let a = place.run(place.data());
-    let dir = place.joined(2);
+    let fixture = Fixture::new();
+    let a = fixture.run(fixture.data());
+    let dir = fixture.joined(2);
     data::DataDir::open(&dir, None).and_then(|data| data.begin_snapshot()).expect("begins");
-    let error = place.try_run(dir.clone()).err().expect("refused").to_string();
+    let error = fixture.try_run(dir.clone()).err().expect("refused").to_string();
     assert!(error.contains("kfs-server bootstrap"), "{error}");
-    place.bootstrap(&dir).await.expect("takes it");
-    let b = place.run(dir.clone());
+    fixture.bootstrap(&dir).await.expect("takes it");
+    let b = fixture.run(dir.clone());
     b.stop().expect("stops cleanly");
     a.stop().expect("stops cleanly");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_snapshot_is_asked_of_who_has_stopped_or_only_taken_one() {
-    let place = Place::new();
-    let a = place.run(place.data());
-    place.run(place.joined(2)).stop().expect("stops cleanly");
+    let fixture = Fixture::new();
+    let a = fixture.run(fixture.data());
+    fixture.run(fixture.joined(2)).stop().expect("stops cleanly");
     for new in [3, 4] {
-        assert_eq!(place.bootstrap(&place.joined(new)).await.expect("takes it").of, place.id(&place.data()));
+        assert_eq!(fixture.bootstrap(&fixture.joined(new)).await.expect("takes it").of, fixture.id(&fixture.data()));
     }
-    assert_eq!(place.servers().await.iter().filter(|server| server.role == Role::Down).count(), 3);
+    assert_eq!(fixture.servers().await.iter().filter(|server| server.role == Role::Down).count(), 3);
     a.stop().expect("stops cleanly");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_is_given_nothing_keeps_what_there_is() {
-    let place = Place::new();
-    let a = place.run(place.data());
-    let dir = place.joined(2);
-    place.run(dir.clone()).stop().expect("stops cleanly");
-    let unread = Altered::new(Arc::new(place.log.clone())).reads(|log, starts| match starts[0].0 {
+    let fixture = Fixture::new();
+    let a = fixture.run(fixture.data());
+    let dir = fixture.joined(2);
+    fixture.run(dir.clone()).stop().expect("stops cleanly");
+    let unread = Altered::new(Arc::new(fixture.log.clone())).reads(|log, starts| match starts[0].0 {
         Topic::Bulk => Err(LogError::Refused { tried: "read it".into(), reason: "no right to".into() }),
         _ => log.read_from(starts),
     });
     let config = ServerConfig::new(&dir);
     let error = take(&config, Arc::new(unread), tokio::runtime::Handle::current(), |_| ()).await.err();
     assert!(matches!(error, Some(SnapshotError::Log(LogError::Refused { .. }))), "{error:?}");
-    place.run(dir).stop().expect("stops cleanly");
+    fixture.run(dir).stop().expect("stops cleanly");
     a.stop().expect("stops cleanly");
 }
 
@@ -457,25 +458,25 @@ pub(super) async fn while_time_passes<T>(log: &MemoryLog, work: impl Future<Outp
 /// Should the log be lost, a user's files would else be there without the user, and be the next one's.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_user_is_on_disk_soon() {
-    let place = Place::new();
-    let server = place.run(place.data());
-    let checkpointed = async |place: &Place| place.servers().await[0].partitions[0].checkpointed;
-    place.until("its opening is on disk", async |place| checkpointed(place).await > 0).await;
-    let (_, before) = place.log.bounds(Topic::Requests, 0).expect("bounds");
-    place.add_user("ann", b"secret").await;
-    place.until("the user is on disk", async |place| checkpointed(place).await > before).await;
+    let fixture = Fixture::new();
+    let server = fixture.run(fixture.data());
+    let checkpointed = async |fixture: &Fixture| fixture.servers().await[0].partitions[0].checkpointed;
+    fixture.until("its opening is on disk", async |fixture| checkpointed(fixture).await > 0).await;
+    let (_, before) = fixture.log.bounds(Topic::Requests, 0).expect("bounds");
+    fixture.add_user("ann", b"secret").await;
+    fixture.until("the user is on disk", async |fixture| checkpointed(fixture).await > before).await;
     server.stop().expect("stops cleanly");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_epoch_begins_unasked_from_a_server_that_was_away_while_another_worked() {
-    begins_from_who_was_away(|_| NewLog::NewEpochAnyway).await;
+    start_epoch_from_outdated_server(|_| NewLog::NewEpochAnyway).await;
 }
 
 /// Where it has begun, offsets are those of another log: what it had before cannot be compared any more.
 #[tokio::test(flavor = "multi_thread")]
 async fn half_an_epoch_is_finished_whatever_others_had() {
-    begins_from_who_was_away(|dir| {
+    start_epoch_from_outdated_server(|dir| {
         data::DataDir::open(dir, None).expect("opens").begin_epoch(proto::Epoch(2)).expect("noted");
         NewLog::NewEpochOnly
     })
@@ -483,12 +484,12 @@ async fn half_an_epoch_is_finished_whatever_others_had() {
 }
 
 /// It is refused, and then begun `how` that says for its directory.
-async fn begins_from_who_was_away(how: fn(&Path) -> NewLog) {
-    let place = Place::new();
-    let dirs = [place.data(), place.joined(2)];
-    let (a, b) = (place.run(dirs[0].clone()), place.run(dirs[1].clone()));
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+async fn start_epoch_from_outdated_server(how: fn(&Path) -> NewLog) {
+    let fixture = Fixture::new();
+    let dirs = [fixture.data(), fixture.joined(2)];
+    let (a, b) = (fixture.run(dirs[0].clone()), fixture.run(dirs[1].clone()));
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     b.stop().expect("stops cleanly");
     let root = Ino::root(client.done.namespace);
     for n in 0..50 {
@@ -496,13 +497,13 @@ async fn begins_from_who_was_away(how: fn(&Path) -> NewLog) {
     }
     a.stop().expect("stops cleanly");
     // A second time, since it says at its start what it had on disk at its end.
-    place.run(dirs[0].clone()).stop().expect("stops cleanly");
+    fixture.run(dirs[0].clone()).stop().expect("stops cleanly");
     let partition = client.done.partition;
-    let (_, end) = place.log.bounds(Topic::Requests, partition).expect("bounds");
-    place.log.trim(Topic::Requests, partition, end).expect("trimmed");
+    let (_, end) = fixture.log.bounds(Topic::Requests, partition).expect("bounds");
+    fixture.log.trim(Topic::Requests, partition, end).expect("trimmed");
 
     let begin = |on_new_log| {
-        Server::start(ServerConfig { on_new_log, ..ServerConfig::new(&dirs[1]) }, Arc::new(place.log.clone()))
+        Server::start(ServerConfig { on_new_log, ..ServerConfig::new(&dirs[1]) }, Arc::new(fixture.log.clone()))
     };
     let error = begin(NewLog::NewEpochOnly).err().expect("refused").to_string();
     assert!(error.contains("another server had more") && error.contains("--anyway"), "{error}");
@@ -513,83 +514,83 @@ async fn begins_from_who_was_away(how: fn(&Path) -> NewLog) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_the_log_was_lost_one_begins_an_epoch_and_the_other_follows_by_a_snapshot() {
-    let mut place = Place::new();
-    let dirs = [place.data(), place.joined(2)];
-    let (a, b) = (place.run(dirs[0].clone()), place.run(dirs[1].clone()));
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let mut fixture = Fixture::new();
+    let dirs = [fixture.data(), fixture.joined(2)];
+    let (a, b) = (fixture.run(dirs[0].clone()), fixture.run(dirs[1].clone()));
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let root = Ino::root(client.done.namespace);
     client.call(mkdir(root, "a")).await;
     b.stop().expect("stops cleanly");
     a.stop().expect("stops cleanly");
-    let begin = |place: &Place| -> Result<Server, ServerError> {
-        let config = ServerConfig { on_new_log: NewLog::NewEpochOnly, ..ServerConfig::new(place.data()) };
-        let server = Server::start(config, Arc::new(place.log.clone()))?;
+    let begin = |fixture: &Fixture| -> Result<Server, ServerError> {
+        let config = ServerConfig { on_new_log: NewLog::NewEpochOnly, ..ServerConfig::new(fixture.data()) };
+        let server = Server::start(config, Arc::new(fixture.log.clone()))?;
         server.ready()?;
         Ok(server)
     };
-    let error = begin(&place).err().expect("needs none").to_string();
+    let error = begin(&fixture).err().expect("needs none").to_string();
     assert!(error.contains("no new epoch is needed"), "{error}");
 
-    place.log = stamping_log();
-    let error = place.try_run(dirs[0].clone()).err().expect("refused").to_string();
+    fixture.log = stamping_log();
+    let error = fixture.try_run(dirs[0].clone()).err().expect("refused").to_string();
     assert!(error.contains("kfs-server epoch --from"), "{error}");
-    begin(&place).expect("begins").stop().expect("stops cleanly");
+    begin(&fixture).expect("begins").stop().expect("stops cleanly");
 
     // One that was killed meanwhile is finished first, under a number of its own.
     let mark = dirs[0].join("epoch.begun");
     assert!(!mark.exists());
     std::fs::write(&mark, "6\n").expect("written");
-    let error = place.try_run(dirs[0].clone()).err().expect("refused").to_string();
+    let error = fixture.try_run(dirs[0].clone()).err().expect("refused").to_string();
     assert!(error.contains("kfs-server epoch --from"), "{error}");
-    begin(&place).expect("begins").stop().expect("stops cleanly");
+    begin(&fixture).expect("begins").stop().expect("stops cleanly");
     assert_eq!(crate::data::epoch(&dirs[0]).expect("noted"), proto::Epoch(7));
     assert!(!mark.exists());
 
-    let a = place.run(dirs[0].clone());
-    assert!(place.try_run(dirs[1].clone()).is_err());
-    place.bootstrap(&dirs[1]).await.expect("takes it");
-    let b = place.run(dirs[1].clone());
+    let a = fixture.run(dirs[0].clone());
+    assert!(fixture.try_run(dirs[1].clone()).is_err());
+    fixture.bootstrap(&dirs[1]).await.expect("takes it");
+    let b = fixture.run(dirs[1].clone());
     // Nobody is told that a session is open before those of the epoch before have lapsed.
-    let mut client = while_time_passes(&place.log, Client::open(&place.log, "ann", b"secret")).await;
+    let mut client = while_time_passes(&fixture.log, Client::open(&fixture.log, "ann", b"secret")).await;
     assert_eq!(client.call(mkdir(root, "a")).await.result, Err(proto::message::Refusal::Exists));
-    let same = async |place: &Place| place.servers().await.iter().any(|server| server.state == Agreement::Same);
-    place.until("their states are compared", same).await;
+    let same = async |fixture: &Fixture| fixture.servers().await.iter().any(|server| server.state == Agreement::Same);
+    fixture.until("their states are compared", same).await;
     b.stop().expect("stops cleanly");
     a.stop().expect("stops cleanly");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rolling_upgrade_raises_the_version_after_the_last_server() {
-    let place = Place::new();
-    let dirs = [place.data(), place.joined(2)];
+    let fixture = Fixture::new();
+    let dirs = [fixture.data(), fixture.joined(2)];
     let (old, new) = (MACHINE_VERSION, MACHINE_VERSION + 1);
-    let run = |n: usize, version| place.try_run_version(dirs[n].clone(), version).expect("becomes ready");
+    let run = |n: usize, version| fixture.try_run_version(dirs[n].clone(), version).expect("becomes ready");
     let (a, b) = (run(0, old), run(1, old));
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let root = Ino::root(client.done.namespace);
-    let version = async |place: &Place| place.admin().await.status(&place.log).await.expect("answers").version;
+    let version = async |fixture: &Fixture| fixture.admin().await.status(&fixture.log).await.expect("answers").version;
 
     b.stop().expect("stops cleanly");
     let b = run(1, new);
     assert!(client.call(mkdir(root, "a")).await.result.is_ok());
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(version(&place).await, old, "one of them cannot run it yet");
+    assert_eq!(version(&fixture).await, old, "one of them cannot run it yet");
     a.stop().expect("stops cleanly");
     let a = run(0, new);
-    place.until("the version is raised", async |place| version(place).await == new).await;
-    let before = place.servers().await.iter().flat_map(|server| &server.partitions).map(|of| of.agreed).sum::<u64>();
+    fixture.until("the version is raised", async |fixture| version(fixture).await == new).await;
+    let before = fixture.servers().await.iter().flat_map(|server| &server.partitions).map(|of| of.agreed).sum::<u64>();
     assert!(client.call(mkdir(root, "b")).await.result.is_ok());
-    let compared = async |place: &Place| {
-        let servers = place.servers().await;
+    let compared = async |fixture: &Fixture| {
+        let servers = fixture.servers().await;
         servers.iter().flat_map(|server| &server.partitions).map(|of| of.agreed).sum::<u64>() > before
     };
-    place.until("they still agree", compared).await;
+    fixture.until("they still agree", compared).await;
 
     // A state of the new version is not for the old program.
     a.stop().expect("stops cleanly");
-    let error = place.try_run_version(dirs[0].clone(), old).err().expect("it cannot run it").to_string();
+    let error = fixture.try_run_version(dirs[0].clone(), old).err().expect("it cannot run it").to_string();
     assert!(error.contains("run a newer kfs-server"), "{error}");
     b.stop().expect("stops cleanly");
 }

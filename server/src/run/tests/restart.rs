@@ -5,37 +5,37 @@ use crate::admin::AdminError;
 use proto::message::{Quota, Refusal, ServerRecord};
 use proto::{Position, ServerId};
 
-pub(super) fn start(place: &Place, on_new_log: NewLog, supports: u32) -> Server {
-    let config = ServerConfig { on_new_log, supports, ..ServerConfig::new(place.data()) };
-    let server = Server::start(config, Arc::new(place.log.clone())).expect("starts");
+pub(super) fn start(fixture: &Fixture, on_new_log: NewLog, supports: u32) -> Server {
+    let config = ServerConfig { on_new_log, supports, ..ServerConfig::new(fixture.data()) };
+    let server = Server::start(config, Arc::new(fixture.log.clone())).expect("starts");
     server.ready().expect("becomes ready");
     server
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cleanly_stopped_server_starts_on_an_emptied_log() {
-    let place = Place::new();
-    let mut server = start(&place, NewLog::Refuse, MACHINE_VERSION);
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let fixture = Fixture::new();
+    let mut server = start(&fixture, NewLog::Refuse, MACHINE_VERSION);
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let root = Ino::root(client.done.namespace);
     for name in ["a", "b"] {
         assert!(client.call(mkdir(root, name)).await.result.is_ok());
         server.stop().expect("stops cleanly");
         for partition in 0..Topic::Requests.partitions() {
-            let (_, end) = place.log.bounds(Topic::Requests, partition).expect("bounds");
-            place.log.trim(Topic::Requests, partition, end).expect("trims");
+            let (_, end) = fixture.log.bounds(Topic::Requests, partition).expect("bounds");
+            fixture.log.trim(Topic::Requests, partition, end).expect("trims");
         }
-        server = start(&place, NewLog::Refuse, MACHINE_VERSION);
+        server = start(&fixture, NewLog::Refuse, MACHINE_VERSION);
         assert_eq!(client.call(mkdir(root, name)).await.result, Err(Refusal::Exists));
     }
     server.stop().expect("stops cleanly");
 }
 
 /// Creates namespaces that partition 0 does not know, as a lost import leaves them.
-async fn create_orphaned_namespaces(place: &Place, numbers: [u32; 2]) {
-    let cluster = Arc::new(Identity::read(&place.data(), None).expect("reads").cluster_key);
-    let own = OwnRecords::new(Arc::new(place.log.clone()), cluster.clone(), IncarnationId::random());
+async fn create_orphaned_namespaces(fixture: &Fixture, numbers: [u32; 2]) {
+    let cluster = Arc::new(Identity::read(&fixture.data(), None).expect("reads").cluster_key);
+    let own = OwnRecords::new(Arc::new(fixture.log.clone()), cluster.clone(), IncarnationId::random());
     let decision = Position { epoch: Epoch(1), partition: 0, offset: 1000, index: 0 };
     for namespace in numbers.map(NamespaceId) {
         let partition = cluster.layout().partition_of(namespace);
@@ -48,19 +48,19 @@ async fn create_orphaned_namespaces(place: &Place, numbers: [u32; 2]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_users_never_get_the_namespaces_of_a_lost_import() {
-    let place = Place::new();
-    start(&place, NewLog::Refuse, 1).stop().expect("stops cleanly");
+    let fixture = Fixture::new();
+    start(&fixture, NewLog::Refuse, 1).stop().expect("stops cleanly");
     // The epoch skips 256 namespaces, so the second new user would get 258.
-    create_orphaned_namespaces(&place, [258, 700]).await;
-    let server = start(&place, NewLog::NewEpochAnyway, 1);
+    create_orphaned_namespaces(&fixture, [258, 700]).await;
+    let server = start(&fixture, NewLog::NewEpochAnyway, 1);
     let users = [spec("ann", b"secret"), spec("bob", b"secret")];
-    let refused = place.admin().await.user_add(&users).await;
+    let refused = fixture.admin().await.user_add(&users).await;
     assert!(matches!(refused, Err(AdminError::Refused { reason: Refusal::Exists, .. })), "{refused:?}");
     server.stop().expect("stops cleanly");
 
-    let server = start(&place, NewLog::Refuse, MACHINE_VERSION);
-    let mut admin = place.admin().await;
-    let upgraded = async { while admin.status(&place.log).await.expect("replies").version < MACHINE_VERSION {} };
+    let server = start(&fixture, NewLog::Refuse, MACHINE_VERSION);
+    let mut admin = fixture.admin().await;
+    let upgraded = async { while admin.status(&fixture.log).await.expect("replies").version < MACHINE_VERSION {} };
     tokio::time::timeout(3 * WAIT, upgraded).await.expect("the version is raised");
     admin.user_add(&users).await.expect("adds");
     let namespaces: Vec<u32> = admin.user_list().await.expect("lists").iter().map(|user| user.namespace.0).collect();

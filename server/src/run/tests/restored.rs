@@ -8,24 +8,24 @@ use proto::ServerId;
 use proto::message::ServerRecord;
 
 /// Restores a stopped server onto an empty log, and returns the epoch, a new inode and a new user's namespace.
-async fn restore_at(backup: &Place, unix_s: i128) -> (Epoch, Ino, NamespaceId) {
-    let place = Place { dir: Checked(tempfile::tempdir().expect("a directory")), log: stamping_log() };
-    let copied = std::process::Command::new("cp").arg("-a").args([backup.data(), place.data()]).status();
+async fn restore_at(backup: &Fixture, unix_s: i128) -> (Epoch, Ino, NamespaceId) {
+    let fixture = Fixture { dir: CheckedDir(tempfile::tempdir().expect("a directory")), log: stamping_log() };
+    let copied = std::process::Command::new("cp").arg("-a").args([backup.data(), fixture.data()]).status();
     assert!(copied.expect("runs").success());
-    std::fs::write(place.data().join(data::RESTORED), "").expect("writes");
+    std::fs::write(fixture.data().join(data::RESTORED), "").expect("writes");
     let clock = Clock::new(move || unix_s * 1_000_000_000);
-    let config = ServerConfig { on_new_log: NewLog::NewEpochAnyway, clock, ..ServerConfig::embedded(place.data()) };
-    let server = Server::start(config, Arc::new(place.log.clone())).expect("starts");
+    let config = ServerConfig { on_new_log: NewLog::NewEpochAnyway, clock, ..ServerConfig::embedded(fixture.data()) };
+    let server = Server::start(config, Arc::new(fixture.log.clone())).expect("starts");
     server.ready().expect("becomes ready");
-    place.add_user("bob", b"secret").await;
-    let home = place.admin().await.user_list().await.expect("lists")[1].namespace;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    fixture.add_user("bob", b"secret").await;
+    let home = fixture.admin().await.user_list().await.expect("lists")[1].namespace;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     (client.done.epoch, file(&mut client).await, home)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_restores_of_one_backup_share_no_numbers() {
-    let backup = Place::new();
+    let backup = Fixture::new();
     let server = start(&backup, NewLog::Refuse, 1);
     backup.add_user("ann", b"secret").await;
     server.stop().expect("stops cleanly");

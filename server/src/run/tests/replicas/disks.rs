@@ -7,12 +7,12 @@ use crate::packs::PACK_BYTES;
 /// Its heartbeats go on, since nothing that the log brings needs the disk at once.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_whose_disk_hangs_leaves_it_to_another_one_to_answer() {
-    let place = Place::new();
-    let (first, second) = (place.data(), place.joined(2));
-    let a = place.run(first.clone());
-    let b = place.run(second.clone());
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let fixture = Fixture::new();
+    let (first, second) = (fixture.data(), fixture.joined(2));
+    let a = fixture.run(first.clone());
+    let b = fixture.run(second.clone());
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let mut chunk = client.upload(&[0; CHUNK_BYTES]).await;
     for n in 1..=(TAIL_BYTES / CHUNK_BYTES) as u8 {
         chunk = client.upload(&[n; CHUNK_BYTES]).await;
@@ -24,23 +24,23 @@ async fn a_server_whose_disk_hangs_leaves_it_to_another_one_to_answer() {
     let files = std::fs::read_dir(first.join("packs")).expect("reads").map(|entry| entry.expect("reads").path());
     let packs: Vec<PathBuf> = files.filter(|path| path.extension().is_none_or(|end| end != "redb")).collect();
     assert!(!packs.is_empty());
-    let aside = |pack: &Path| place.dir.path().join(pack.file_name().expect("a name"));
+    let aside = |pack: &Path| fixture.dir.path().join(pack.file_name().expect("a name"));
     for pack in &packs {
         std::fs::rename(pack, aside(pack)).expect("moves away");
         let mode = rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR;
         rustix::fs::mknodat(rustix::fs::CWD, pack, rustix::fs::FileType::Fifo, mode, 0).expect("makes a pipe");
     }
-    let a = place.run(first.clone());
+    let a = fixture.run(first.clone());
     b.stop().expect("stops cleanly");
-    let _b = place.run(second.clone());
-    assert_eq!(place.answering().await, place.id(&first));
+    let _b = fixture.run(second.clone());
+    assert_eq!(fixture.active_server().await, fixture.id(&first));
     let served = async {
         let again = Duration::from_secs(2);
         while tokio::time::timeout(again, client.download(chunk)).await.is_err() {}
     };
     tokio::time::timeout(WAIT, served).await.expect("the other one serves it");
     // The standby may serve a forwarded request before it takes over.
-    place.until("the standby takes over", async |place| place.answering().await == place.id(&second)).await;
+    fixture.until("the standby takes over", async |fixture| fixture.active_server().await == fixture.id(&second)).await;
     // The disk goes on, so that the server can end: who waits is woken, and looks once more.
     for pack in &packs {
         let pipe = std::fs::OpenOptions::new().read(true).write(true).open(pack).expect("opens");
@@ -54,20 +54,20 @@ async fn a_server_whose_disk_hangs_leaves_it_to_another_one_to_answer() {
 /// Until its next checkpoint, a minute later, it would count as one that can take over (seed 61023047 of `sim-many`).
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_whose_packs_cannot_be_written_stops_though_nothing_more_comes() {
-    let (place, disk) = (Place::new(), Full::default());
-    let before = place.run(place.data());
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let (fixture, disk) = (Fixture::new(), Full::default());
+    let before = fixture.run(fixture.data());
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     before.stop().expect("no checkpoint is due any more");
 
-    let config = ServerConfig { disk: disk.disk(), ..ServerConfig::new(place.data()) };
-    let server = Server::start(config, Arc::new(place.log.clone())).expect("starts");
+    let config = ServerConfig { disk: disk.disk(), ..ServerConfig::new(fixture.data()) };
+    let server = Server::start(config, Arc::new(fixture.log.clone())).expect("starts");
     server.ready().expect("becomes ready");
-    let has_opened = async |place: &Place| {
-        let servers = place.servers().await;
+    let has_opened = async |fixture: &Fixture| {
+        let servers = fixture.servers().await;
         servers[0].partitions.last().is_some_and(|last| last.checkpointed == last.applied)
     };
-    place.until("its opening is on disk", has_opened).await;
+    fixture.until("its opening is on disk", has_opened).await;
     for _ in 1..PACK_BYTES / CHUNK_BYTES {
         let chunk = client.upload(&[7; CHUNK_BYTES]).await;
         assert_eq!(client.download(chunk).await.0, Served::Chunk(chunk));

@@ -28,13 +28,13 @@ fn impaired(log: &MemoryLog, impairment: Impairment, is_on: Arc<AtomicBool>) -> 
 }
 
 async fn fails_over(impairment: Impairment) {
-    let (place, is_on) = (Place::new(), Arc::new(AtomicBool::new(false)));
-    let log = Altered::untrimmed(Arc::new(impaired(&place.log, impairment, is_on.clone())));
-    let active = Server::start(ServerConfig::new(place.data()), Arc::new(log)).expect("starts");
+    let (fixture, is_on) = (Fixture::new(), Arc::new(AtomicBool::new(false)));
+    let log = Altered::untrimmed(Arc::new(impaired(&fixture.log, impairment, is_on.clone())));
+    let active = Server::start(ServerConfig::new(fixture.data()), Arc::new(log)).expect("starts");
     active.ready().expect("becomes ready");
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
-    let standby = place.run(place.joined(2));
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
+    let standby = fixture.run(fixture.joined(2));
 
     is_on.store(true, Ordering::Relaxed);
     let chunk = client.upload(&[7; 1000]).await;

@@ -22,60 +22,67 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// After so many records in a row that only write, their answers may gather; and for so long at most.
-const WRITES_IN_A_ROW: u32 = 8;
-const GATHER: Duration = Duration::from_millis(8);
+const WRITES_BEFORE_BATCHING: u32 = 8;
+const MAX_BATCH_DELAY: Duration = Duration::from_millis(8);
 
 /// Frames for one session that have not left.
 #[derive(Default)]
-struct Group {
+struct ReplyBatch {
     sender: [u8; 16],
     partition: u32,
     frames: Vec<Bytes>,
     bytes: usize,
     /// Others wait until that is confirmed.
-    has_push: bool,
+    has_notification: bool,
     /// When it leaves, if it has outlasted a record.
     due: Option<Instant>,
 }
 
-impl Group {
-    fn takes(&self, head: &Head, partition: u32, bytes: usize) -> bool {
+impl ReplyBatch {
+    fn accepts(&self, head: &Head, partition: u32, bytes: usize) -> bool {
         let is_same = (self.sender, self.partition) == (head.sender, partition);
         is_same && self.frames.len() < GROUP_FRAMES && self.bytes + bytes <= GROUP_BYTES
     }
 }
 
-pub struct Answers {
+pub struct ReplySender {
     log: Arc<dyn Log>,
     cluster: Arc<ClusterKey>,
-    group: Group,
+    batch: ReplyBatch,
     /// The session that was answered last, and how many of its records in a row have only written.
-    writes: ([u8; 16], u32),
+    write_streak: ([u8; 16], u32),
     /// The latest append and its partition, to be waited for at a clean stop.
     latest: Option<(u32, Appended)>,
     health: Arc<Health>,
 }
 
-impl Answers {
-    pub fn new(log: Arc<dyn Log>, cluster: Arc<ClusterKey>, health: Arc<Health>) -> Answers {
-        Answers { log, cluster, group: Group::default(), writes: Default::default(), latest: None, health }
+impl ReplySender {
+    pub fn new(log: Arc<dyn Log>, cluster: Arc<ClusterKey>, health: Arc<Health>) -> ReplySender {
+        ReplySender {
+            log,
+            cluster,
+            batch: ReplyBatch::default(),
+            write_streak: Default::default(),
+            latest: None,
+            health,
+        }
     }
 
-    pub fn answer(
+    pub fn reply(
         &mut self,
         epoch: Epoch,
         to: &Peer,
         number: RequestNo,
         request: [u8; 32],
-        answer: &Answer,
+        reply: &Answer,
         payload: &Bytes,
     ) {
         let head = Head { kind: Kind::Answer, namespace: to.namespace, epoch, sender: to.session.0, number: number.0 };
-        let payload = Response::encrypt_payload(&to.key, answer, payload.clone());
-        self.send(&to.key, &head, to.replies_partition, Some(request), answer, &payload);
+        let payload = Response::encrypt_payload(&to.key, reply, payload.clone());
+        self.send(&to.key, &head, to.replies_partition, Some(request), reply, &payload);
     }
 
-    pub fn push(&mut self, epoch: Epoch, to: &Peer, number: PushNo, body: &PushBody) {
+    pub fn notify(&mut self, epoch: Epoch, to: &Peer, number: PushNo, body: &PushBody) {
         let head = Head { kind: Kind::Push, namespace: to.namespace, epoch, sender: to.session.0, number: number.0 };
         self.send(&to.key, &head, to.replies_partition, None, body, &[]);
     }
@@ -89,7 +96,7 @@ impl Answers {
         request: [u8; 32],
         at: Position,
     ) {
-        let answer = Answer::bare(at, PushNo(0), Err(Refusal::SessionEnded));
+        let reply = Answer::bare(at, PushNo(0), Err(Refusal::SessionEnded));
         let head = Head {
             kind: Kind::Answer,
             namespace: NamespaceId(0),
@@ -97,7 +104,7 @@ impl Answers {
             sender: session.0,
             number: number.0,
         };
-        self.send(&self.cluster.chunk_key(session), &head, replies_partition, Some(request), &answer, &[]);
+        self.send(&self.cluster.chunk_key(session), &head, replies_partition, Some(request), &reply, &[]);
     }
 
     pub fn admin(
@@ -107,38 +114,40 @@ impl Answers {
         replies_partition: u32,
         number: u64,
         request: [u8; 32],
-        answer: &impl Serialize,
+        reply: &impl Serialize,
     ) {
         let head = Head { kind: Kind::AdminAnswer, namespace: NamespaceId(0), epoch, sender: to.0, number };
         // Such answers share records with nothing.
-        self.leave();
-        self.send(&self.cluster.admin_key(), &head, replies_partition, Some(request), answer, &[]);
-        self.leave();
+        self.flush();
+        self.send(&self.cluster.admin_key(), &head, replies_partition, Some(request), reply, &[]);
+        self.flush();
     }
 
     /// All has been said that a record brought forth.
     pub fn end_record(&mut self, urgency: Urgency, now: Instant) {
-        let goes_on = urgency != Urgency::Awaited && self.writes.0 == self.group.sender && !self.group.has_push;
-        self.writes = (self.group.sender, if goes_on { self.writes.1.saturating_add(1) } else { 0 });
-        if urgency == Urgency::Ahead && self.writes.1 >= WRITES_IN_A_ROW && !self.group.frames.is_empty() {
-            self.group.due.get_or_insert(now + GATHER);
-            self.leave_due(now);
+        let continues_streak =
+            urgency != Urgency::Awaited && self.write_streak.0 == self.batch.sender && !self.batch.has_notification;
+        self.write_streak =
+            (self.batch.sender, if continues_streak { self.write_streak.1.saturating_add(1) } else { 0 });
+        if urgency == Urgency::Ahead && self.write_streak.1 >= WRITES_BEFORE_BATCHING && !self.batch.frames.is_empty() {
+            self.batch.due.get_or_insert(now + MAX_BATCH_DELAY);
+            self.flush_if_due(now);
         } else {
-            self.leave();
+            self.flush();
         }
     }
 
     /// What has gathered for long enough leaves. Gives when the rest is to.
-    pub fn leave_due(&mut self, now: Instant) -> Option<Instant> {
-        if self.group.due.is_some_and(|due| due <= now) {
-            self.leave();
+    pub fn flush_if_due(&mut self, now: Instant) -> Option<Instant> {
+        if self.batch.due.is_some_and(|due| due <= now) {
+            self.flush();
         }
-        self.group.due
+        self.batch.due
     }
 
     /// What has gathered leaves.
-    pub fn leave(&mut self) {
-        let Group { partition, frames, .. } = std::mem::take(&mut self.group);
+    pub fn flush(&mut self) {
+        let ReplyBatch { partition, frames, .. } = std::mem::take(&mut self.batch);
         if !frames.is_empty() {
             let appended = self.log.append(Topic::Replies, partition, join(&frames));
             if let Some((partition, previous)) = self.latest.replace((partition, appended)) {
@@ -149,7 +158,7 @@ impl Answers {
 
     /// The latest append, if any is left to wait for.
     pub fn latest(&mut self) -> Option<Appended> {
-        self.leave();
+        self.flush();
         self.latest.take().map(|(_, appended)| appended)
     }
 
@@ -168,12 +177,12 @@ impl Answers {
             // The machine keeps answers within a record; the client would wait in vain.
             Err(error) => return tracing::error!("cannot encrypt the {:?} {}: {error}", head.kind, head.number),
         };
-        if !self.group.takes(head, partition, frame.len()) {
-            self.leave();
-            (self.group.sender, self.group.partition) = (head.sender, partition);
+        if !self.batch.accepts(head, partition, frame.len()) {
+            self.flush();
+            (self.batch.sender, self.batch.partition) = (head.sender, partition);
         }
-        self.group.has_push |= head.kind == Kind::Push;
-        self.group.bytes += frame.len();
-        self.group.frames.push(frame);
+        self.batch.has_notification |= head.kind == Kind::Push;
+        self.batch.bytes += frame.len();
+        self.batch.frames.push(frame);
     }
 }

@@ -15,24 +15,24 @@ const LAST_RECORDS: u64 = 1 << 12;
 
 /// The newest of it.
 #[derive(Default)]
-pub struct Told {
+pub struct LastHeartbeats {
     /// The latest epoch that any was of.
     pub epoch: Option<Epoch>,
     /// How many records the one with most had on disk, over all partitions, and when it last said so by the broker's clock.
-    pub most: Option<(u64, i64)>,
+    pub max_checkpointed: Option<(u64, i64)>,
 }
 
 /// Reads it. Blocks while Kafka is away.
-pub fn told(cluster: &ClusterKey, log: &dyn Log) -> Result<Told, ServerError> {
+pub fn read(cluster: &ClusterKey, log: &dyn Log) -> Result<LastHeartbeats, ServerError> {
     let (first, end) = log.bounds(Topic::Requests, 0)?;
-    let mut told = Told::default();
+    let mut heartbeats = LastHeartbeats::default();
     // By incarnation.
     let mut servers: BTreeMap<[u8; 16], (BTreeMap<u32, u64>, i64)> = BTreeMap::new();
     let _ = scan(log, first.max(end.saturating_sub(LAST_RECORDS))..end, |record| {
         if let Some(frame) = Frame::parse(record.value).ok().filter(|frame| frame.header().kind == Kind::Server)
             && let Ok(body) = open_server_frame(cluster, &frame)
         {
-            told.epoch = told.epoch.max(Some(frame.header().epoch));
+            heartbeats.epoch = heartbeats.epoch.max(Some(frame.header().epoch));
             if let ServerRecord::Heartbeat(Heartbeat { partitions, .. }) = body.record {
                 let (reached, at_ms) = servers.entry(frame.header().sender).or_default();
                 reached.extend(partitions.iter().map(|progress| (progress.partition, progress.checkpointed)));
@@ -41,8 +41,8 @@ pub fn told(cluster: &ClusterKey, log: &dyn Log) -> Result<Told, ServerError> {
         }
         ControlFlow::Continue(())
     })?;
-    told.most = servers.into_values().map(|(reached, at_ms)| (reached.values().sum(), at_ms)).max();
-    Ok(told)
+    heartbeats.max_checkpointed = servers.into_values().map(|(reached, at_ms)| (reached.values().sum(), at_ms)).max();
+    Ok(heartbeats)
 }
 
 /// Visits records of partition 0. Also breaks if the consumer stops early.
@@ -55,9 +55,9 @@ pub fn scan(
     if offsets.is_empty() {
         return Ok(flow);
     }
-    let mut tail = log.read_from(&[(Topic::Requests, 0, Start::At(offsets.start))])?;
+    let mut consumer = log.read_from(&[(Topic::Requests, 0, Start::At(offsets.start))])?;
     while !offsets.is_empty() && flow.is_continue() {
-        match tail.blocking_next() {
+        match consumer.blocking_next() {
             Some(Ok(record)) => {
                 offsets.start = record.offset + 1;
                 flow = visit(record);

@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 /// What logins and downloads ask the loop, which alone has the state.
-pub(crate) enum Ask {
+pub(crate) enum Query {
     Progress(std::sync::mpsc::SyncSender<Progress>),
     /// What reads each partition's store as it is on disk; `None` for one without a checkpoint.
     Stores(oneshot::Sender<Vec<Option<StoreReader>>>),
@@ -37,11 +37,11 @@ pub(crate) enum Ask {
     MachineVersion(oneshot::Sender<u32>),
     User {
         user: UserName,
-        reply: oneshot::Sender<LoginView>,
+        reply: oneshot::Sender<LoginState>,
     },
     /// When it is and which of these sessions live, once everything before `applied`
     /// has been; until then `None`.
-    Live {
+    LiveSessions {
         partition: u32,
         applied: u64,
         sessions: Vec<SessionId>,
@@ -49,7 +49,7 @@ pub(crate) enum Ask {
     },
     /// Which of these uploads are quoted, each in its namespace; the others never
     /// will be, and are dropped.
-    Unquoted {
+    FreeUnreferenced {
         partition: u32,
         chunks: Vec<(NamespaceId, ChunkName)>,
         reply: oneshot::Sender<Vec<bool>>,
@@ -78,16 +78,16 @@ pub(crate) enum Ask {
 }
 
 /// What a login needs to know of the state.
-pub(crate) struct LoginView {
+pub(crate) struct LoginState {
     /// What logins are bound to.
     pub now: AsOf,
     /// `None` if there is no such user.
-    pub home: Option<UserView>,
+    pub home: Option<UserHome>,
     pub is_disabled: bool,
 }
 
 /// A user, and the partition where its namespace lives.
-pub(crate) struct UserView {
+pub(crate) struct UserHome {
     pub user: StoredUser,
     /// Log time of the namespace's partition.
     pub log_time: LogTime,
@@ -96,25 +96,25 @@ pub(crate) struct UserView {
 
 /// Asks the loop.
 #[derive(Clone)]
-pub(crate) struct Asker {
+pub(crate) struct QuerySender {
     pub control: mpsc::Sender<Control>,
 }
 
-impl Asker {
+impl QuerySender {
     /// `None` when the server ends.
-    pub async fn ask<T>(&self, ask: impl FnOnce(oneshot::Sender<T>) -> Ask) -> Option<T> {
+    pub async fn send<T>(&self, query: impl FnOnce(oneshot::Sender<T>) -> Query) -> Option<T> {
         let (reply, replied) = oneshot::channel();
-        self.control.send(Control::Ask(ask(reply))).await.ok()?;
+        self.control.send(Control::Query(query(reply))).await.ok()?;
         replied.await.ok()
     }
 }
 
 impl Apply {
     /// Answers a question. Whoever asked may have given up, so a lost answer is nothing.
-    pub(super) fn asked(&mut self, ask: Ask) -> Result<(), ServerError> {
-        match ask {
-            Ask::Progress(reply) => drop(reply.try_send(self.progress())),
-            Ask::User { user, reply } => {
+    pub(super) fn handle_query(&mut self, query: Query) -> Result<(), ServerError> {
+        match query {
+            Query::Progress(reply) => drop(reply.try_send(self.progress())),
+            Query::User { user, reply } => {
                 let zero = &self.partitions[0];
                 let now =
                     AsOf { time: zero.machine.log_time(), epoch: zero.machine.epoch(), applied: zero.next_offset };
@@ -123,33 +123,33 @@ impl Apply {
                     home.as_ref().is_some_and(|home| kfs_machine::is_disabled(store, home.user.namespace));
                 // An unreadable row looks absent, which would let a disabled user in.
                 store.check()?;
-                let _ = reply.send(LoginView { now, home, is_disabled });
+                let _ = reply.send(LoginState { now, home, is_disabled });
             }
-            Ask::Live { partition, applied, sessions, reply } => {
+            Query::LiveSessions { partition, applied, sessions, reply } => {
                 let found = self.partitions.get(partition as usize).filter(|found| found.next_offset >= applied);
-                let answer = found.map(|partition| {
+                let result = found.map(|partition| {
                     let live = sessions.iter().map(|session| partition.machine.is_live(*session)).collect();
                     (partition.machine.log_time(), live)
                 });
-                let _ = reply.send(answer);
+                let _ = reply.send(result);
             }
-            Ask::Unquoted { partition, chunks, reply } => {
+            Query::FreeUnreferenced { partition, chunks, reply } => {
                 let Some(partition) = self.partitions.get_mut(partition as usize) else { return Ok(()) };
-                let mut quoted = Vec::with_capacity(chunks.len());
+                let mut referenced = Vec::with_capacity(chunks.len());
                 for (namespace, name) in &chunks {
-                    let is_quoted = kfs_machine::is_referenced(&mut partition.store, *namespace, name);
-                    quoted.push(is_quoted && !planted(Bug::SweepQuoted));
+                    let is_referenced = kfs_machine::is_referenced(&mut partition.store, *namespace, name);
+                    referenced.push(is_referenced && !planted(Bug::SweepQuoted));
                 }
                 // What cannot be read looks as if it were not there.
                 partition.store.check()?;
                 // As if this partition's last record had freed them.
-                for ((_, name), _) in chunks.iter().zip(&quoted).filter(|(_, quoted)| !**quoted) {
+                for ((_, name), _) in chunks.iter().zip(&referenced).filter(|(_, referenced)| !**referenced) {
                     self.packs.freed(partition.number, *name);
-                    partition.checkpoint_sometime(Instant::now());
+                    partition.schedule_checkpoint(Instant::now());
                 }
-                let _ = reply.send(quoted);
+                let _ = reply.send(referenced);
             }
-            Ask::Unused { partition, session, mut chunks, reply } => {
+            Query::Unused { partition, session, mut chunks, reply } => {
                 let Some(Partition { store, machine, .. }) = self.partitions.get_mut(partition as usize) else {
                     return Ok(());
                 };
@@ -159,31 +159,31 @@ impl Apply {
                 });
                 let _ = reply.send(unused);
             }
-            Ask::Discard { partition, session, chunks, reply } => {
+            Query::Discard { partition, session, chunks, reply } => {
                 if self.may_append() {
                     drop(self.own.append_body(partition, &AccountRecord::DiscardUploads { session, chunks }));
                 }
                 let _ = reply.send(());
             }
-            Ask::Fork { partition, applied, reply } => {
+            Query::Fork { partition, applied, reply } => {
                 let found = self.partitions.get(partition as usize).filter(|found| found.next_offset >= applied);
                 let _ = reply.send(found.map(Partition::fork).transpose()?);
             }
-            Ask::RestorePoints { have_failed, reply } => {
+            Query::RestorePoints { have_failed, reply } => {
                 self.note_restore_points(have_failed);
                 let _ = reply.send(());
             }
-            Ask::MachineVersion(reply) => {
+            Query::MachineVersion(reply) => {
                 let _ = reply.send(self.partitions[0].machine.version());
             }
-            Ask::Peers(reply) => {
+            Query::Peers(reply) => {
                 let zero = &self.partitions[0].machine;
                 let _ = reply.send(Peers::of(self.opening.server, zero.epoch(), zero.servers()));
             }
-            Ask::Stores(reply) => {
+            Query::Stores(reply) => {
                 let _ = reply.send(self.partitions.iter().map(|partition| partition.store.reader()).collect());
             }
-            Ask::Content { partition, name, reply } => {
+            Query::Content { partition, name, reply } => {
                 let Some(partition) = self.partitions.get_mut(partition as usize) else { return Ok(()) };
                 let content: Option<Bytes> = kfs_machine::content(&mut partition.store, &name);
                 let (at, next) = ((name.epoch, name.offset), (partition.machine.epoch(), partition.next_offset));
@@ -193,10 +193,10 @@ impl Apply {
         Ok(())
     }
 
-    fn user(&mut self, user: &UserName) -> Option<UserView> {
+    fn user(&mut self, user: &UserName) -> Option<UserHome> {
         let zero = &mut self.partitions[0];
         let user = kfs_machine::user(&mut zero.store, user)?;
         let home = self.partitions.get(user.partition as usize)?;
-        Some(UserView { log_time: home.machine.log_time(), volatile: home.machine.volatile(), user })
+        Some(UserHome { log_time: home.machine.log_time(), volatile: home.machine.volatile(), user })
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 /// What tells a record apart from any other that could stand in its place. The very same request may come once more and
 /// stand where it stood before the log has lost its end, behind others than before; but it came at another time.
-pub(crate) fn mark(append_time_ms: i64, bytes: &[u8]) -> [u8; 32] {
+pub(crate) fn fingerprint(append_time_ms: i64, bytes: &[u8]) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&append_time_ms.to_le_bytes()).update(bytes);
     *hasher.finalize().as_bytes()
@@ -18,7 +18,7 @@ pub(crate) fn compare(
     log: &dyn Log,
     topic: Topic,
     mut lasts: BTreeMap<u32, (u64, [u8; 32])>,
-    mark: impl Fn(&Record) -> [u8; 32],
+    fingerprint: impl Fn(&Record) -> [u8; 32],
 ) -> Result<BTreeMap<u32, ServerError>, ServerError> {
     let mut changed = BTreeMap::new();
     if lasts.is_empty() {
@@ -26,9 +26,9 @@ pub(crate) fn compare(
     }
     let starts: Vec<_> = lasts.iter().map(|(partition, (offset, _))| (topic, *partition, Start::At(*offset))).collect();
     let topic = topic.suffix();
-    let mut tail = log.read_from(&starts)?;
+    let mut consumer = log.read_from(&starts)?;
     while !lasts.is_empty() {
-        let record = match tail.blocking_next() {
+        let record = match consumer.blocking_next() {
             Some(Ok(record)) => record,
             Some(Err(error)) => {
                 tracing::warn!("{error}; waiting for Kafka");
@@ -42,8 +42,8 @@ pub(crate) fn compare(
             }
         };
         // Later records of partitions that are compared already.
-        let Some((offset, marked)) = lasts.remove(&record.partition) else { continue };
-        if record.offset != offset || mark(&record) != marked {
+        let Some((offset, expected)) = lasts.remove(&record.partition) else { continue };
+        if record.offset != offset || fingerprint(&record) != expected {
             let reason = format!("the record at offset {offset} has changed since it was read");
             let partition = record.partition;
             changed.insert(partition, ServerError::LogChanged { topic, partition, reason });
