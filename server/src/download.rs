@@ -19,9 +19,9 @@ mod forward;
 pub(crate) use balancer::Balancer;
 
 use crate::health::Health;
-use crate::keeper::{Keeper, Logged};
 use crate::live::Live;
 use crate::login::share_of;
+use crate::maintenance::{LogLookup, Maintenance};
 use crate::packs::{PackError, Packs};
 use crate::routing::Router;
 use crate::run::{Query, QuerySender, Sessions};
@@ -93,7 +93,7 @@ pub(crate) struct Downloads {
     pub sessions: Arc<Sessions>,
     pub queries: QuerySender,
     pub health: Arc<Health>,
-    pub keeper: Keeper,
+    pub maintenance: Maintenance,
     pub epoch: Epoch,
     /// The topic `reads`.
     pub asks: Live,
@@ -127,7 +127,7 @@ struct Serving {
     packs: Arc<Packs>,
     queries: QuerySender,
     health: Arc<Health>,
-    keeper: Keeper,
+    maintenance: Maintenance,
     epoch: Epoch,
     reads: Arc<Budget>,
     sends: Arc<Budget>,
@@ -162,7 +162,7 @@ pub(crate) async fn serve(downloads: Downloads) {
         sessions,
         queries,
         health,
-        keeper,
+        maintenance,
         epoch,
         mut asks,
         pulls,
@@ -176,10 +176,10 @@ pub(crate) async fn serve(downloads: Downloads) {
     let reads = Budget::new(if packs.bucket().is_some() { BUCKET_READ_BYTES } else { DISK_READ_BYTES }, MAX_READS);
     let sends = Budget::new(SEND_BYTES, tuning.max_sends);
     let (ends, excerpts) = (Ends::default(), Excerpts::new());
-    let serving = Arc::new(Serving { log, packs, queries, health, keeper, epoch, reads, sends, ends, excerpts });
+    let serving = Arc::new(Serving { log, packs, queries, health, maintenance, epoch, reads, sends, ends, excerpts });
     let forwarder = Arc::new(Forwarder {
         server,
-        key: serving.keeper.cluster.server_key(epoch),
+        key: serving.maintenance.cluster.server_key(epoch),
         busy_bytes: tuning.busy_bytes,
         balancer,
         serving: serving.clone(),
@@ -300,7 +300,7 @@ impl Serving {
                 tracing::error!("{error}");
                 // Without a reply, the client asks again.
                 if self.packs.is_unavailable(&error)
-                    || error.is_of_content() && repair::is_pending(&self.packs, &self.queries, &name).await
+                    || error.is_pack_unreadable() && repair::is_pending(&self.packs, &self.queries, &name).await
                 {
                     return false;
                 }
@@ -352,7 +352,7 @@ impl Serving {
     }
 
     async fn reply_with(&self, reader: &Reader, read: Permit, name: ChunkName, content: Bytes) -> bool {
-        let Some(excerpt) = self.excerpts.cut(&name, &content, reader.blocks) else {
+        let Some(excerpt) = self.excerpts.extract(&name, &content, reader.blocks) else {
             return self.reply(reader, read, Served::Chunk(name), &content, name.hash).await;
         };
         // The send budget covers only the excerpt.
@@ -436,9 +436,9 @@ impl Serving {
 
     /// Reads an upload that waits in Kafka for disk space. Opening a consumer blocks, so this takes a thread.
     async fn read_deferred(&self, name: ChunkName) -> Option<Bytes> {
-        let (keeper, runtime) = (self.keeper.clone(), tokio::runtime::Handle::current());
-        match proto::task::offload(move || runtime.block_on(keeper.logged(&name, 0))).await {
-            Ok(Logged::Content(content)) => Some(content),
+        let (maintenance, runtime) = (self.maintenance.clone(), tokio::runtime::Handle::current());
+        match proto::task::offload(move || runtime.block_on(maintenance.read_from_log(&name, 0))).await {
+            Ok(LogLookup::Content(content)) => Some(content),
             _ => None,
         }
     }

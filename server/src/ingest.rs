@@ -6,7 +6,7 @@
 //! partition has been ingested is kept with the packs' index.
 
 use crate::error::ServerError;
-use crate::packs::{Packs, Reached, VerifiedChunk};
+use crate::packs::{IngestPosition, Packs, VerifiedChunk};
 use crate::run::last_record;
 use proto::chunk::{ChunkName, verify_chunk_blocks};
 use proto::frame::Frame;
@@ -41,21 +41,21 @@ impl Uploads {
 
 /// The partitions that cannot be those which were ingested, and why.
 #[derive(Default)]
-pub(crate) struct Changed {
+pub(crate) struct ChangedPartitions {
     pub partitions: BTreeSet<u32>,
     /// The first one where that was not to be expected: it was ingested in the newest epoch, or records have gone unread.
     pub unexpected: Option<ServerError>,
 }
 
 /// Compares the log with what was ingested.
-pub(crate) fn changed(log: &dyn Log, packs: &Packs) -> Result<Changed, ServerError> {
+pub(crate) fn changed(log: &dyn Log, packs: &Packs) -> Result<ChangedPartitions, ServerError> {
     let ingested = packs.ingested()?;
     let newest = ingested.values().map(|reached| reached.epoch).max();
     let mut errors = BTreeMap::new();
     let mut lasts = BTreeMap::new();
     for (partition, reached) in &ingested {
         let (first, end) = log.bounds(Topic::Chunks, *partition)?;
-        match (holds(*partition, (first, end), reached.next_offset), reached.last) {
+        match (ensure_in_bounds(*partition, (first, end), reached.next_offset), reached.last) {
             (Err(error), _) => {
                 errors.insert(*partition, error);
             }
@@ -72,7 +72,7 @@ pub(crate) fn changed(log: &dyn Log, packs: &Packs) -> Result<Changed, ServerErr
     };
     let first = errors.iter().find(is_unexpected).map(|(partition, _)| *partition);
     let partitions = errors.keys().copied().collect();
-    Ok(Changed { partitions, unexpected: first.and_then(|first| errors.remove(&first)) })
+    Ok(ChangedPartitions { partitions, unexpected: first.and_then(|first| errors.remove(&first)) })
 }
 
 /// What tells a record apart from any other: of a chunk what is sealed, which names its content.
@@ -82,7 +82,7 @@ fn fingerprint(record: &Record) -> [u8; 32] {
 }
 
 /// Whether a partition holds what comes next.
-fn holds(partition: u32, (first, end): (u64, u64), next: u64) -> Result<(), ServerError> {
+fn ensure_in_bounds(partition: u32, (first, end): (u64, u64), next: u64) -> Result<(), ServerError> {
     let topic = Topic::Chunks.suffix();
     if next < first {
         return Err(ServerError::RecordsGone { topic, partition, first, wanted: next });
@@ -104,7 +104,7 @@ pub(crate) fn start(
     packs: &Packs,
     epoch: Epoch,
     begins: bool,
-    changed: &Changed,
+    changed: &ChangedPartitions,
 ) -> Result<Uploads, ServerError> {
     let ingested = packs.ingested()?;
     let mut starts = Vec::new();
@@ -113,32 +113,32 @@ pub(crate) fn start(
         let (first, end) = log.bounds(Topic::Chunks, partition)?;
         let next = match ingested.get(&partition) {
             Some(reached) if reached.epoch == epoch => {
-                holds(partition, (first, end), reached.next_offset)?;
+                ensure_in_bounds(partition, (first, end), reached.next_offset)?;
                 reached.next_offset
             }
             Some(reached) => {
                 let mut reached = *reached;
                 if changed.partitions.contains(&partition) {
-                    reached = Reached { next_offset: first, last: None, ..reached };
+                    reached = IngestPosition { next_offset: first, last: None, ..reached };
                     packs.ingest(partition, reached, None)?;
                 }
                 if reached.next_offset < end {
                     earlier.insert(partition, (reached.epoch, end));
                 } else {
-                    packs.ingest(partition, Reached { epoch, ..reached }, None)?;
+                    packs.ingest(partition, IngestPosition { epoch, ..reached }, None)?;
                 }
                 reached.next_offset
             }
             None => {
                 if !begins {
-                    holds(partition, (first, end), 0)?;
+                    ensure_in_bounds(partition, (first, end), 0)?;
                 }
                 // A log that was never trimmed holds what was uploaded in all of its epochs.
                 let since = if first < end { Epoch(1) } else { epoch };
                 if since < epoch {
                     earlier.insert(partition, (since, end));
                 }
-                packs.ingest(partition, Reached { epoch: since, next_offset: first, last: None }, None)?;
+                packs.ingest(partition, IngestPosition { epoch: since, next_offset: first, last: None }, None)?;
                 first
             }
         };
@@ -183,9 +183,9 @@ pub(crate) async fn run(
                 };
                 let chunk = verified(&record, cluster, since..=epoch);
                 if let Err(reason) = &chunk {
-                    skipped.tell(&record, reason);
+                    skipped.log(&record, reason);
                 }
-                let reached = Reached { epoch: reached, next_offset: next, last: Some(fingerprint(&record)) };
+                let reached = IngestPosition { epoch: reached, next_offset: next, last: Some(fingerprint(&record)) };
                 packs.ingest_verified(record.partition, reached, chunk.ok())?;
                 if keeps_reserve {
                     packs.notice_full_disk();
@@ -245,15 +245,15 @@ pub(crate) fn verified(
 #[derive(Default)]
 struct Skipped {
     count: u64,
-    told: Option<Instant>,
+    logged_at: Option<Instant>,
 }
 
 impl Skipped {
-    fn tell(&mut self, record: &Record, reason: &str) {
+    fn log(&mut self, record: &Record, reason: &str) {
         self.count += 1;
         let now = Instant::now();
-        if self.told.is_none_or(|told| now.duration_since(told) >= WARN_EVERY) {
-            self.told = Some(now);
+        if self.logged_at.is_none_or(|logged_at| now.duration_since(logged_at) >= WARN_EVERY) {
+            self.logged_at = Some(now);
             tracing::warn!(
                 "skipped the record at {}/{}@{}: {reason}; {} skipped since the start",
                 Topic::Chunks.suffix(),

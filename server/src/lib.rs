@@ -20,9 +20,9 @@ mod download;
 mod error;
 mod health;
 mod ingest;
-mod keeper;
 mod live;
 mod login;
+mod maintenance;
 mod metrics;
 #[doc(hidden)]
 pub mod packs;

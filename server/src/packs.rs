@@ -27,6 +27,7 @@ mod discarded;
 pub(crate) mod export;
 mod garbage;
 mod hot;
+mod in_flight;
 mod index;
 mod objects;
 mod rewrite;
@@ -34,26 +35,26 @@ mod scrub;
 mod scrubber;
 mod snapshot;
 mod space;
-mod under_way;
 mod uploads;
 mod writer;
 
-pub use buffers::Reached;
+pub use buffers::IngestPosition;
 pub(crate) use check::check_with_bucket;
 pub use check::{PacksReport, check};
-pub use index::Cut;
+pub use index::CheckpointBoundary;
 pub(crate) use index::FILE as INDEX_FILE;
 pub(crate) use scrubber::Scrubber;
 pub(crate) use snapshot::SpareUploads;
-pub use snapshot::{Needed, reuse};
+pub use snapshot::{NeededChunks, reuse};
 
 use crate::disk::{Disk, Wait};
 use crate::s3::Bucket;
-use buffers::{Buffers, Chore};
+use buffers::{Buffers, IndexTask};
 use bytes::Bytes;
-use garbage::Covered;
-use hot::Hot;
-use index::{Index, Where};
+use garbage::CheckpointedBoundaries;
+use hot::HotCache;
+use in_flight::InFlightIo;
+use index::{ChunkLocation, Index};
 use object_store::path::Path as ObjectPath;
 use objects::Objects;
 use proto::chunk::{BlockHashes, ChunkName};
@@ -69,16 +70,22 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use under_way::UnderWay;
 use uploads::Uploads;
 
 pub use kfs_machine::limits::{PACK_BYTES, TAIL_BYTES};
 
+#[doc(hidden)]
+pub use CheckpointBoundary as Cut;
+#[doc(hidden)]
+pub use IngestPosition as Reached;
+#[doc(hidden)]
+pub use NeededChunks as Needed;
+
 /// A disk that has given nothing for so long is taken to hang. Half a megabyte is read at a time, 16 times side by side.
-const READS_WITHIN: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The same of one that takes nothing while the buffers are full: a pack in this time is a megabyte a second.
-const WRITES_WITHIN: Duration = Duration::from_secs(30);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why content cannot be kept or read.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -97,7 +104,7 @@ pub enum PackError {
 
 impl PackError {
     /// Whether one pack cannot be read, or not as it was written. The disk goes on: the index is on it as well.
-    pub(crate) fn is_of_content(&self) -> bool {
+    pub(crate) fn is_pack_unreadable(&self) -> bool {
         matches!(self, PackError::Read { .. } | PackError::Damaged { .. })
     }
 }
@@ -130,7 +137,7 @@ struct Shared {
     stop: AtomicBool,
     has_writer: bool,
     /// Freed before these, and since when a checkpoint is past them.
-    covered: Mutex<Covered>,
+    covered: Mutex<CheckpointedBoundaries>,
     discarded: Mutex<discarded::Discarded>,
     /// There was no room to write packs anew: not before then again.
     no_rewrite_before: Mutex<Option<Instant>>,
@@ -138,18 +145,18 @@ struct Shared {
     dir: PathBuf,
     disk: Disk,
     /// When it was last looked at.
-    room: Mutex<DiskRoom>,
+    space_level: Mutex<DiskRoom>,
     /// Mostly dead packs that stay for a chunk that is damaged, and how many bytes of each were used then.
     stuck: Mutex<BTreeMap<u64, u64>>,
-    hot: Hot,
+    hot: HotCache,
     /// What is waited for of the disk.
-    awaited: UnderWay,
+    in_flight: InFlightIo,
     uploads: Uploads,
     /// Chunks that were found damaged and are to be healed, and those that nobody could.
     damaged: Mutex<BTreeSet<ChunkName>>,
-    given_up: Mutex<BTreeSet<ChunkName>>,
+    unrepairable: Mutex<BTreeSet<ChunkName>>,
     /// For the writer: a buffer is full, a flush is wanted, or it should stop.
-    wanted: Condvar,
+    work_ready: Condvar,
     /// For those who wait for the writer.
     written: Condvar,
     /// For downloads that wait for a chunk.
@@ -181,7 +188,7 @@ impl Packs {
         if disk.objects.is_none() {
             remove_unfinished(dir);
         }
-        let buffers = Mutex::new(Buffers::new(index.tail()?, index.ingested()?));
+        let buffers = Mutex::new(Buffers::new(index.staged()?, index.ingested()?));
         let shared = Arc::new(Shared {
             first_pack: index.next_pack()?,
             index,
@@ -195,14 +202,14 @@ impl Packs {
             no_rewrite_before: Mutex::default(),
             dir: dir.to_path_buf(),
             disk: disk.clone(),
-            room: Mutex::default(),
+            space_level: Mutex::default(),
             stuck: Mutex::default(),
-            hot: Hot::new(),
-            awaited: UnderWay::default(),
+            hot: HotCache::new(),
+            in_flight: InFlightIo::default(),
             uploads: Uploads::default(),
             damaged: Mutex::default(),
-            given_up: Mutex::default(),
-            wanted: Condvar::new(),
+            unrepairable: Mutex::default(),
+            work_ready: Condvar::new(),
             written: Condvar::new(),
             arrived: Notify::new(),
         });
@@ -226,9 +233,9 @@ impl Packs {
     pub fn keep(&self, name: ChunkName, content: Bytes) -> Result<(), PackError> {
         // A part of its record would hold all of that.
         let content = Bytes::copy_from_slice(&content);
-        let mut buffers = self.room(Buffers::is_overfull)?;
-        buffers.note_kept(&name);
-        self.keep_in(buffers, name, content, None)
+        let mut buffers = self.lock_with_capacity(Buffers::is_overfull)?;
+        buffers.note_inline_chunk(&name);
+        self.add_to_buffer(buffers, name, content, None)
     }
 
     /// Notes how far a partition of `chunks` has been ingested, with what its last
@@ -236,7 +243,7 @@ impl Packs {
     pub fn ingest(
         &self,
         partition: u32,
-        reached: Reached,
+        reached: IngestPosition,
         chunk: Option<(NamespaceId, ChunkName, Bytes)>,
     ) -> Result<(), PackError> {
         let chunk = chunk.map(|(namespace, name, content)| VerifiedChunk { namespace, name, content, hashes: None });
@@ -246,15 +253,15 @@ impl Packs {
     pub(crate) fn ingest_verified(
         &self,
         partition: u32,
-        reached: Reached,
+        reached: IngestPosition,
         chunk: Option<VerifiedChunk>,
     ) -> Result<(), PackError> {
-        let mut buffers = self.room(Buffers::is_full)?;
+        let mut buffers = self.lock_with_capacity(Buffers::is_full)?;
         buffers.note_ingested(partition, reached);
         match chunk {
             Some(VerifiedChunk { namespace, name, content, hashes }) => {
                 buffers.note_fresh(namespace, name);
-                self.keep_in(buffers, name, content, hashes)?;
+                self.add_to_buffer(buffers, name, content, hashes)?;
             }
             None => drop(buffers),
         }
@@ -281,7 +288,7 @@ impl Packs {
     }
 
     /// How far each partition of `chunks` had been ingested at the last flush.
-    pub fn ingested(&self) -> Result<BTreeMap<u32, Reached>, PackError> {
+    pub fn ingested(&self) -> Result<BTreeMap<u32, IngestPosition>, PackError> {
         self.shared.index.ingested()
     }
 
@@ -302,10 +309,10 @@ impl Packs {
     /// Waits until everything kept before the call is safe.
     pub fn flush(&self) -> Result<(), PackError> {
         let mut buffers = self.shared.lock();
-        let wanted = buffers.want_flush();
+        let sequence = buffers.request_flush();
         loop {
             buffers.failure()?;
-            if buffers.is_safe(wanted) {
+            if buffers.is_durable(sequence) {
                 return Ok(());
             }
             buffers = self.shared.write_some(buffers);
@@ -320,21 +327,21 @@ impl Packs {
             if let Some(content) = self.shared.lock().find(name) {
                 return Ok(Some(content));
             }
-            let _reading = self.shared.awaited.begin(READS_WITHIN);
-            let Some(place) = self.shared.index.find(name)? else { return Ok(None) };
+            let _reading = self.shared.in_flight.begin(READ_TIMEOUT);
+            let Some(location) = self.shared.index.find(name)? else { return Ok(None) };
             // Behind the index, which alone says whether it is still kept.
             if let Some(content) = self.shared.hot.find(name) {
                 return Ok(Some(content));
             }
-            match self.shared.content(name, place).await {
+            match self.shared.content(name, location).await {
                 // Its pack may have been rewritten just now; then it stands elsewhere.
-                Err(error) if tried == Some(place) => {
-                    if error.is_of_content() {
+                Err(error) if tried == Some(location) => {
+                    if error.is_pack_unreadable() {
                         self.note_damaged(*name);
                     }
                     return Err(error);
                 }
-                Err(_) => tried = Some(place),
+                Err(_) => tried = Some(location),
                 Ok(content) => {
                     self.shared.hot.was_read(*name, &content);
                     return Ok(Some(content));
@@ -350,7 +357,7 @@ impl Packs {
 
     /// How long the disk has been waited for, if that is so long that it is taken to hang.
     pub fn hangs_for(&self, now: Instant) -> Option<Duration> {
-        self.shared.awaited.overdue(now).filter(|_| self.bucket().is_none())
+        self.shared.in_flight.overdue(now).filter(|_| self.bucket().is_none())
     }
 
     /// As [`Packs::read`], but waits for a chunk that is not here yet; whoever
@@ -372,19 +379,19 @@ impl Packs {
     }
 
     /// The lock, when there is room for one more record.
-    fn room(&self, is_full: fn(&Buffers) -> bool) -> Result<MutexGuard<'_, Buffers>, PackError> {
+    fn lock_with_capacity(&self, is_full: fn(&Buffers) -> bool) -> Result<MutexGuard<'_, Buffers>, PackError> {
         let mut buffers = self.shared.lock();
         loop {
             buffers.failure()?;
             if !is_full(&buffers) {
                 return Ok(buffers);
             }
-            let _writing = self.shared.awaited.begin(WRITES_WITHIN);
+            let _writing = self.shared.in_flight.begin(WRITE_TIMEOUT);
             buffers = self.shared.write_some(buffers);
         }
     }
 
-    fn keep_in(
+    fn add_to_buffer(
         &self,
         mut buffers: MutexGuard<'_, Buffers>,
         name: ChunkName,
@@ -399,7 +406,7 @@ impl Packs {
             buffers.add_hashes(name, hashes);
         }
         if buffers.is_full() {
-            self.shared.wanted.notify_one();
+            self.shared.work_ready.notify_one();
         }
         drop(buffers);
         self.shared.arrived.notify_waiters();
@@ -407,12 +414,12 @@ impl Packs {
     }
 
     /// Lets the writer do a chore, and waits until it is done.
-    fn want(&self, chore: Chore) -> Result<(), PackError> {
+    fn run_task(&self, task: IndexTask) -> Result<(), PackError> {
         let mut buffers = self.shared.lock();
-        let wanted = buffers.want(chore);
+        let sequence = buffers.queue_task(task);
         loop {
             buffers.failure()?;
-            if buffers.is_done(wanted) {
+            if buffers.is_done(sequence) {
                 return Ok(());
             }
             buffers = self.shared.write_some(buffers);
@@ -430,7 +437,7 @@ impl Drop for Packs {
             let _buffers = self.shared.lock();
             self.shared.stop.store(true, Ordering::Relaxed);
         }
-        self.shared.wanted.notify_one();
+        self.shared.work_ready.notify_one();
         if let Some(writer) = self.writer.take() {
             // A panic of the writer has been reported on its own thread.
             let _ = writer.join();
@@ -444,21 +451,21 @@ impl Shared {
     }
 
     /// What stands at a place, if it has its name's hash.
-    async fn content(&self, name: &ChunkName, place: Where) -> Result<Bytes, PackError> {
-        let pack = place.pack;
-        let content = self.objects.get_range(&pack_path(pack), place.range()).await.map_err(|e| PackError::Read {
-            pack,
-            objects: self.objects.to_string(),
-            reason: e.to_string(),
-        })?;
-        self.whole(name, pack, content)
+    async fn content(&self, name: &ChunkName, location: ChunkLocation) -> Result<Bytes, PackError> {
+        let pack = location.pack;
+        let content = self
+            .objects
+            .get_range(&pack_path(pack), location.range())
+            .await
+            .map_err(|e| PackError::Read { pack, objects: self.objects.to_string(), reason: e.to_string() })?;
+        self.verify(name, pack, content)
     }
 
     /// The same of many chunks of one pack, which is opened once.
-    async fn contents(&self, pack: u64, held: &[(ChunkName, Where)]) -> Vec<Result<Bytes, PackError>> {
-        let ranges: Vec<_> = held.iter().map(|(_, place)| place.range()).collect();
+    async fn contents(&self, pack: u64, held: &[(ChunkName, ChunkLocation)]) -> Vec<Result<Bytes, PackError>> {
+        let ranges: Vec<_> = held.iter().map(|(_, location)| location.range()).collect();
         match self.objects.get_ranges(&pack_path(pack), &ranges).await {
-            Ok(all) => all.into_iter().zip(held).map(|(content, (name, _))| self.whole(name, pack, content)).collect(),
+            Ok(all) => all.into_iter().zip(held).map(|(content, (name, _))| self.verify(name, pack, content)).collect(),
             // An object has no bad sectors, and a request per chunk could take minutes.
             Err(error) if self.objects.bucket().is_some() => {
                 let (objects, reason) = (self.objects.to_string(), error.to_string());
@@ -467,15 +474,15 @@ impl Shared {
             // One of them cannot be read; which one is found by reading each.
             Err(_) => {
                 let mut all = Vec::with_capacity(held.len());
-                for (name, place) in held {
-                    all.push(self.content(name, *place).await);
+                for (name, location) in held {
+                    all.push(self.content(name, *location).await);
                 }
                 all
             }
         }
     }
 
-    fn whole(&self, name: &ChunkName, pack: u64, content: Bytes) -> Result<Bytes, PackError> {
+    fn verify(&self, name: &ChunkName, pack: u64, content: Bytes) -> Result<Bytes, PackError> {
         if *blake3::hash(&content).as_bytes() == name.hash || planted(Bug::ServeDamaged) {
             return Ok(content);
         }

@@ -32,9 +32,9 @@ use crate::download;
 use crate::error::{ServerError, panic_reason};
 use crate::health::{Health, Monitor};
 use crate::ingest;
-use crate::keeper::{self, Keeper};
 use crate::live::Live;
 use crate::login;
+use crate::maintenance::{self, Maintenance};
 use crate::packs::Packs;
 use crate::replica::ReplicaTiming;
 use crate::routing::Router;
@@ -487,7 +487,7 @@ struct Services {
     own: Arc<OwnRecords>,
     halted: watch::Receiver<Halt>,
     begins_epoch: bool,
-    uploads_changed: ingest::Changed,
+    uploads_changed: ingest::ChangedPartitions,
     clock: Clock,
     /// Whether this server is the one that answers.
     is_active: watch::Receiver<bool>,
@@ -527,7 +527,7 @@ impl Services {
         let chunks =
             ingest::start(self.log.as_ref(), layout, &self.packs, epoch, self.begins_epoch, &self.uploads_changed)?;
         let (pulls, pulled) = mpsc::channel(give::PULLS_WAITING);
-        let keeper = Keeper {
+        let maintenance = Maintenance {
             log: self.log.clone(),
             packs: self.packs.clone(),
             cluster: self.cluster.clone(),
@@ -536,7 +536,7 @@ impl Services {
         let giver = give::Giver {
             server: self.data.identity.server,
             epoch,
-            keeper: keeper.clone(),
+            maintenance: maintenance.clone(),
             data: self.data.path().into(),
         };
         task::spawn_on(&self.runtime, give::serve(giver, pulled));
@@ -552,7 +552,7 @@ impl Services {
             sessions: self.sessions.clone(),
             queries: queries.clone(),
             epoch,
-            keeper: keeper.clone(),
+            maintenance: maintenance.clone(),
             asks: reads,
             health: self.health.clone(),
             pulls,
@@ -573,7 +573,7 @@ impl Services {
             clock: self.clock.clone(),
         });
         task::spawn_on(&self.runtime, logins);
-        task::spawn_on(&self.runtime, keeper::run(keeper, self.clock.clone()));
+        task::spawn_on(&self.runtime, maintenance::run(maintenance, self.clock.clone()));
         task::spawn_on(&self.runtime, Monitor::new(self.health.clone(), self.log.clone(), self.packs.clone()).run());
         self.data.note_epoch(epoch)?;
         Ok(chunks)

@@ -125,7 +125,7 @@ fn apply(partition: &mut Partition, packs: &Packs, record: &Record) -> Result<()
 
 fn checkpoint(partition: &mut Partition, packs: &Packs) -> Result<()> {
     let Some(checkpoint) = partition.begin_checkpoint() else { return Ok(()) };
-    packs.cut(checkpoint.cut, |name| partition.machine.is_waiting(name.position()));
+    packs.cut(checkpoint.boundary, |name| partition.machine.is_waiting(name.position()));
     packs.flush()?;
     partition.end_checkpoint(checkpoint.write()?, true);
     Ok(())
@@ -135,7 +135,7 @@ fn checkpoint(partition: &mut Partition, packs: &Packs) -> Result<()> {
 async fn ingest_to_end(packs: &Packs, log: &dyn Log, cluster: &ClusterKey, epoch: Epoch) -> Result<()> {
     let numbers = 0..cluster.layout().partitions(Topic::Chunks);
     let bounds = numbers.map(|number| log.bounds(Topic::Chunks, number)).collect::<Result<Vec<_>, _>>()?;
-    let uploads = ingest::start(log, cluster.layout(), packs, epoch, false, &ingest::Changed::default())?;
+    let uploads = ingest::start(log, cluster.layout(), packs, epoch, false, &ingest::ChangedPartitions::default())?;
     let mut reached = Ok(());
     ingest::run(uploads, packs, cluster, epoch, async { reached = wait_for_ends(packs, epoch, &bounds).await }).await?;
     reached

@@ -32,7 +32,7 @@ impl Excerpts {
     }
 
     /// `content` must match its name's hash. `None` if it is to be sent whole.
-    pub fn cut(&self, name: &ChunkName, content: &[u8], blocks: BlockSet) -> Option<Bytes> {
+    pub fn extract(&self, name: &ChunkName, content: &[u8], blocks: BlockSet) -> Option<Bytes> {
         if blocks.is_empty() || content.len() <= PartialDownload::WHOLE_BYTES {
             return None;
         }
@@ -73,7 +73,7 @@ mod tests {
 
         let (excerpts, two_runs) = (Excerpts::new(), blocks(0b1101));
         assert_eq!(excerpts.read(&packs, &name, two_runs).await, None);
-        let expected = excerpts.cut(&name, &content, two_runs).unwrap();
+        let expected = excerpts.extract(&name, &content, two_runs).unwrap();
         assert_eq!(excerpts.read(&packs, &name, two_runs).await, Some(expected));
     }
 }

@@ -4,8 +4,8 @@
 //! all other readers, including older servers, skip them. A trailer is verified against the chunk's name before use. It is
 //! redundant: if it is damaged or absent, the chunk is read whole.
 
-use super::index::Where;
-use super::{Packs, READS_WITHIN, Shared, pack_path};
+use super::index::ChunkLocation;
+use super::{Packs, READ_TIMEOUT, Shared, pack_path};
 use bytes::Bytes;
 use proto::chunk::{BlockHashes, BlockSet, ChunkName};
 use proto::message::PartialDownload;
@@ -34,13 +34,13 @@ impl Packs {
             (buffers.find(name), cached.or_else(|| buffers.hashes(name)))
         };
         if let Some(content) = buffered {
-            return Blocks::cut(&content, blocks, known?);
+            return Blocks::extract(&content, blocks, known?);
         }
-        let _reading = self.shared.awaited.begin(READS_WITHIN);
-        let place = self.shared.index.find(name).ok()??;
+        let _reading = self.shared.in_flight.begin(READ_TIMEOUT);
+        let location = self.shared.index.find(name).ok()??;
         match (self.shared.hot.find(name), known) {
-            (Some(content), Some(hashes)) => Blocks::cut(&content, blocks, hashes),
-            (_, known) => self.shared.read_blocks(name, place, blocks, known).await,
+            (Some(content), Some(hashes)) => Blocks::extract(&content, blocks, hashes),
+            (_, known) => self.shared.read_blocks(name, location, blocks, known).await,
         }
     }
 }
@@ -56,14 +56,14 @@ impl Shared {
     async fn read_blocks(
         &self,
         name: &ChunkName,
-        place: Where,
+        location: ChunkLocation,
         blocks: BlockSet,
         known: Option<Arc<BlockHashes>>,
     ) -> Option<Blocks> {
-        let chunk_bytes = place.bytes as usize;
+        let chunk_bytes = location.bytes as usize;
         let trailer = chunk_bytes..chunk_bytes + trailer_bytes(chunk_bytes)?;
         let mut runs = blocks.runs(chunk_bytes);
-        if runs.len() > MAX_RUNS || (known.is_none() && !self.index.has_trailers(place.pack).ok()?) {
+        if runs.len() > MAX_RUNS || (known.is_none() && !self.index.has_trailers(location.pack).ok()?) {
             return None;
         }
         let data_bytes: usize = runs.iter().map(|run| run.len()).sum();
@@ -71,9 +71,9 @@ impl Shared {
             let start = runs.pop_if(|run| run.end == trailer.start).map_or(trailer.start, |run| run.start);
             runs.push(start..trailer.end);
         }
-        let start = place.range().start;
+        let start = location.range().start;
         let ranges: Vec<_> = runs.iter().map(|run| start + run.start as u64..start + run.end as u64).collect();
-        let mut data = self.objects.get_scattered(&pack_path(place.pack), &ranges).await.ok()?.concat();
+        let mut data = self.objects.get_scattered(&pack_path(location.pack), &ranges).await.ok()?.concat();
         let hashes = match known {
             Some(hashes) => hashes,
             None => Arc::new(BlockHashes::decode(data.get(data_bytes..)?, &name.hash)?.0),
@@ -84,7 +84,7 @@ impl Shared {
 }
 
 impl Blocks {
-    fn cut(content: &[u8], blocks: BlockSet, hashes: Arc<BlockHashes>) -> Option<Blocks> {
+    fn extract(content: &[u8], blocks: BlockSet, hashes: Arc<BlockHashes>) -> Option<Blocks> {
         trailer_bytes(content.len())?;
         let runs: Vec<&[u8]> = blocks.runs(content.len()).into_iter().map(|run| &content[run]).collect();
         Blocks { hashes, data: runs.concat() }.verified(blocks, content.len())

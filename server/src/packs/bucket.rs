@@ -25,7 +25,7 @@ impl Packs {
         let uploads = &self.shared.uploads;
         // An upload that is merely slow is no fault until somebody waits for it.
         let is_failing = uploads.is_refused() || self.bucket().is_some_and(|bucket| bucket.has_outage());
-        self.shared.awaited.overdue(now).is_some()
+        self.shared.in_flight.overdue(now).is_some()
             || (is_failing && uploads.is_overdue(now))
             || self.is_bucket_unwritable(now)
     }
@@ -58,8 +58,8 @@ impl Packs {
         if self.bucket().is_none() {
             return Ok(true);
         }
-        let Some(place) = self.shared.index.find(name)? else { return Ok(false) };
-        Ok(self.shared.content(name, place).await.is_err_and(|error| !self.is_unavailable(&error)))
+        let Some(location) = self.shared.index.find(name)? else { return Ok(false) };
+        Ok(self.shared.content(name, location).await.is_err_and(|error| !self.is_unavailable(&error)))
     }
 
     /// Fails if the bucket has packs that are newer than the index. Nothing overrides this: they may belong to a server

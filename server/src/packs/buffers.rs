@@ -2,7 +2,7 @@
 //! of the writer, and what it does next. No thread, no lock, no I/O; whoever writes
 //! asks [`Buffers::next`], does it, and tells [`Buffers::done`].
 
-use super::{Cut, PackError};
+use super::{CheckpointBoundary, PackError};
 use bytes::Bytes;
 use kfs_machine::limits::limits;
 use proto::chunk::{BlockHashes, ChunkName};
@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 /// How far a partition of `chunks` has been ingested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Reached {
+pub struct IngestPosition {
     /// The epoch in which its records are.
     pub epoch: Epoch,
     /// The first offset that is not ingested.
@@ -24,14 +24,14 @@ pub struct Reached {
     pub last: Option<[u8; 32]>,
 }
 
-impl Reached {
+impl IngestPosition {
     pub fn is_before(&self, epoch: Epoch, next_offset: u64) -> bool {
         (self.epoch, self.next_offset) < (epoch, next_offset)
     }
 }
 
 /// By partition.
-pub(super) type Ingested = BTreeMap<u32, Reached>;
+pub(super) type Ingested = BTreeMap<u32, IngestPosition>;
 
 /// Full buffers that may wait for a bucket. Content in requests cannot stay in Kafka without delaying deletions.
 const REFUSED_BUFFERS: usize = 8;
@@ -55,25 +55,25 @@ pub(super) struct Buffers {
     /// Being written as a pack.
     writing: Option<Arc<Buffer>>,
     /// To go into the index with what is written next.
-    notes: Notes,
+    updates: IndexUpdates,
     /// How far partitions have been ingested, safely or not.
     reached: Ingested,
     /// What records of a partition have freed since its last cut.
     freed: BTreeMap<u32, Vec<ChunkName>>,
     /// What an earlier run has kept of requests that a partition's last checkpoint has not executed, and that has not come again:
     /// of at most what is applied between two checkpoints. Once a cut is behind it, the log has lost it.
-    ahead: BTreeMap<u32, BTreeSet<ChunkName>>,
+    awaiting_replay: BTreeMap<u32, BTreeSet<ChunkName>>,
     /// By partition, where the last request stands that has brought content since the start.
-    kept: BTreeMap<u32, Position>,
+    last_inline: BTreeMap<u32, Position>,
     /// Counts what has been added; it is safe up to `safe`.
     added: u64,
-    safe: u64,
-    flush_wanted: u64,
-    chores: VecDeque<Chore>,
-    chores_wanted: u64,
-    chores_done: u64,
+    durable: u64,
+    flush_target: u64,
+    tasks: VecDeque<IndexTask>,
+    tasks_queued: u64,
+    tasks_done: u64,
     /// A pack has been written while chores wait: one of them is next, however fast content comes.
-    chore_is_due: bool,
+    is_task_due: bool,
     scrubbed: Option<(u64, u32)>,
     failed: Option<PackError>,
 }
@@ -87,67 +87,67 @@ pub(super) struct Buffer {
     hashes: BTreeMap<ChunkName, Arc<BlockHashes>>,
     bytes: usize,
     /// The first of `order` that does not stand in the index database's tail.
-    untailed: usize,
+    staged_count: usize,
     /// Some of it does not have its hash. That is looked for, and healed, in packs.
     is_damaged: bool,
 }
 
 /// What goes into the index together with content.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Notes {
+pub(super) struct IndexUpdates {
     pub ingested: Ingested,
     /// Uploads that nothing has quoted yet, as far as is known here.
     pub fresh: Vec<(NamespaceId, ChunkName)>,
     /// Chunks that nothing refers to once everything before the cut is applied.
-    pub freed: Vec<(Cut, ChunkName)>,
+    pub freed: Vec<(CheckpointBoundary, ChunkName)>,
     /// Where the scrub stands.
     pub scrubbed: Option<(u64, u32)>,
 }
 
 /// What the writer does next, whole or not at all.
 pub(super) struct Job {
-    pub what: What,
-    pub notes: Notes,
+    pub kind: JobKind,
+    pub updates: IndexUpdates,
     /// The chunks of a pack that the writer has put in the tail instead.
     pub refused: Vec<(ChunkName, Bytes)>,
     /// What counts as safe afterwards, if it does.
     upto: Option<u64>,
 }
 
-pub(super) enum What {
+pub(super) enum JobKind {
     /// All of it becomes one pack.
     Pack(Arc<Buffer>),
     /// These go into the index database until more has come.
-    Tail(Vec<(ChunkName, Bytes)>),
-    Chore(Chore),
+    Stage(Vec<(ChunkName, Bytes)>),
+    IndexTask(IndexTask),
 }
 
 /// Housekeeping that changes the index, and so is the writer's.
 #[derive(Clone)]
-pub(super) enum Chore {
+pub(super) enum IndexTask {
     /// These chunks are no longer needed, and were freed before the cut.
-    Drop { cut: Cut, names: Vec<ChunkName> },
+    Drop { boundary: CheckpointBoundary, names: Vec<ChunkName> },
     /// What was freed before the cut will be said again.
-    Forget(Cut),
+    Forget(CheckpointBoundary),
     /// What these packs still hold becomes a pack of its own.
     Rewrite { from: Vec<u64>, chunks: Vec<(ChunkName, Bytes)> },
     /// Objects of packs that are no longer used go.
     Delete,
     /// Sessions that were seen to be over, those of which nothing is fresh any more,
     /// and uploads that are quoted.
-    Over { seen: Vec<(SessionId, LogTime)>, done: Vec<SessionId>, settled: Vec<ChunkName> },
+    UpdateEndedSessions { seen: Vec<(SessionId, LogTime)>, done: Vec<SessionId>, settled: Vec<ChunkName> },
 }
 
 impl Buffers {
     /// With the tail that an earlier run has left in the index database, and how far that has ingested. A damaged tail
     /// becomes a pack by the next flush.
-    pub fn new(tail: Vec<(ChunkName, Bytes)>, reached: Ingested) -> Buffers {
+    pub fn new(staged: Vec<(ChunkName, Bytes)>, reached: Ingested) -> Buffers {
         let mut filling = Buffer::default();
-        for (name, content) in tail {
+        for (name, content) in staged {
             filling.is_damaged |= *blake3::hash(&content).as_bytes() != name.hash;
             filling.insert(name, content);
         }
-        filling.untailed = filling.order.len();
+        filling.staged_count = filling.order.len();
         let packing = if filling.bytes >= limits().pack_bytes { Packing::Unstarted } else { Packing::Open };
         Buffers { added: filling.is_damaged.into(), filling, packing, reached, ..Buffers::default() }
     }
@@ -205,7 +205,7 @@ impl Buffers {
     /// Where an uploaded chunk is, unless a pack has it.
     pub fn chunk_state(&self, name: &ChunkName) -> ChunkState {
         match self.find(name) {
-            Some(_) if self.filling.tailed().contains(name) => ChunkState::Durable,
+            Some(_) if self.filling.staged().contains(name) => ChunkState::Durable,
             Some(_) => ChunkState::Buffered,
             None if self.has_passed(name) => ChunkState::Missing,
             None => ChunkState::Unread,
@@ -230,10 +230,10 @@ impl Buffers {
         self.filling.hashes.get(name).or_else(|| self.writing.as_ref()?.hashes.get(name)).cloned()
     }
 
-    pub fn note_ingested(&mut self, partition: u32, reached: Reached) {
+    pub fn note_ingested(&mut self, partition: u32, reached: IngestPosition) {
         let next_offset = reached.next_offset + u64::from(planted(Bug::IngestOffByOne));
-        let reached = Reached { next_offset, ..reached };
-        self.notes.ingested.insert(partition, reached);
+        let reached = IngestPosition { next_offset, ..reached };
+        self.updates.ingested.insert(partition, reached);
         self.reached.insert(partition, reached);
         self.added += 1;
     }
@@ -246,7 +246,7 @@ impl Buffers {
     /// Whether the log has been gone through up to where this would have come, or it is here.
     pub fn has_passed(&self, name: &ChunkName) -> bool {
         let has_passed = match name.topic {
-            Topic::Requests => self.kept.get(&name.partition).is_some_and(|last| *last >= name.position()),
+            Topic::Requests => self.last_inline.get(&name.partition).is_some_and(|last| *last >= name.position()),
             _ => self.has_ingested(name.partition, name.epoch, name.offset.saturating_add(1)),
         };
         has_passed || self.find(name).is_some()
@@ -254,13 +254,13 @@ impl Buffers {
 
     /// Notes that an upload has been added, by a session in this namespace.
     pub fn note_fresh(&mut self, namespace: NamespaceId, name: ChunkName) {
-        self.notes.fresh.push((namespace, name));
+        self.updates.fresh.push((namespace, name));
         self.added += 1;
     }
 
-    pub fn note_scrubbed(&mut self, place: (u64, u32)) {
-        self.notes.scrubbed = Some(place);
-        self.scrubbed = Some(place);
+    pub fn note_scrubbed(&mut self, location: (u64, u32)) {
+        self.updates.scrubbed = Some(location);
+        self.scrubbed = Some(location);
     }
 
     /// Where the scrub stands, if it has come further than the index says.
@@ -274,54 +274,55 @@ impl Buffers {
     }
 
     /// An earlier run has kept these, which came in requests that a partition's last checkpoint has not executed.
-    pub fn note_ahead(&mut self, partition: u32, names: BTreeSet<ChunkName>) {
-        self.ahead.insert(partition, names);
+    pub fn note_awaiting_replay(&mut self, partition: u32, names: BTreeSet<ChunkName>) {
+        self.awaiting_replay.insert(partition, names);
     }
 
     /// The log holds this one still.
-    pub fn note_kept(&mut self, name: &ChunkName) {
-        let last = self.kept.entry(name.partition).or_default();
+    pub fn note_inline_chunk(&mut self, name: &ChunkName) {
+        let last = self.last_inline.entry(name.partition).or_default();
         *last = name.position().max(*last);
-        if let Some(ahead) = self.ahead.get_mut(&name.partition) {
-            ahead.remove(name);
+        if let Some(awaiting_replay) = self.awaiting_replay.get_mut(&name.partition) {
+            awaiting_replay.remove(name);
         }
     }
 
     /// All that has been freed in a partition was freed before this. Says whether anything was. What `waits` to be executed is not lost.
-    pub fn cut(&mut self, cut: Cut, waits: impl Fn(&ChunkName) -> bool) -> bool {
-        let mut names = self.freed.remove(&cut.partition).unwrap_or_default();
-        if let Some(ahead) = self.ahead.get_mut(&cut.partition) {
-            let may_come = |name: &ChunkName| (name.epoch, name.offset) >= (cut.epoch, cut.upto) || waits(name);
-            names.extend(ahead.iter().filter(|name| !may_come(name)));
-            ahead.retain(may_come);
+    pub fn assign_boundary(&mut self, boundary: CheckpointBoundary, waits: impl Fn(&ChunkName) -> bool) -> bool {
+        let mut names = self.freed.remove(&boundary.partition).unwrap_or_default();
+        if let Some(awaiting_replay) = self.awaiting_replay.get_mut(&boundary.partition) {
+            let may_come =
+                |name: &ChunkName| (name.epoch, name.offset) >= (boundary.epoch, boundary.upto) || waits(name);
+            names.extend(awaiting_replay.iter().filter(|name| !may_come(name)));
+            awaiting_replay.retain(may_come);
         }
         if names.is_empty() {
             return false;
         }
-        self.notes.freed.extend(names.into_iter().map(|name| (cut, name)));
+        self.updates.freed.extend(names.into_iter().map(|name| (boundary, name)));
         self.added += 1;
         true
     }
 
-    /// Wants everything added until now to be safe. Gives what to pass to [`Buffers::is_safe`].
-    pub fn want_flush(&mut self) -> u64 {
-        self.flush_wanted = self.flush_wanted.max(self.added);
+    /// Wants everything added until now to be safe. Gives what to pass to [`Buffers::is_durable`].
+    pub fn request_flush(&mut self) -> u64 {
+        self.flush_target = self.flush_target.max(self.added);
         self.added
     }
 
-    pub fn is_safe(&self, wanted: u64) -> bool {
-        self.safe >= wanted
+    pub fn is_durable(&self, sequence: u64) -> bool {
+        self.durable >= sequence
     }
 
     /// Wants a chore done. Gives what to pass to [`Buffers::is_done`].
-    pub fn want(&mut self, chore: Chore) -> u64 {
-        self.chores.push_back(chore);
-        self.chores_wanted += 1;
-        self.chores_wanted
+    pub fn queue_task(&mut self, task: IndexTask) -> u64 {
+        self.tasks.push_back(task);
+        self.tasks_queued += 1;
+        self.tasks_queued
     }
 
-    pub fn is_done(&self, wanted: u64) -> bool {
-        self.chores_done >= wanted
+    pub fn is_done(&self, sequence: u64) -> bool {
+        self.tasks_done >= sequence
     }
 
     /// What is to be written now. Until it is [`Buffers::done`] nothing else is.
@@ -334,23 +335,25 @@ impl Buffers {
             Packing::Unstarted | Packing::Refused => (false, false),
             Packing::RetryDue => (true, true),
         };
-        let has_time = !must_pack && self.flush_wanted <= self.safe;
-        if std::mem::take(&mut self.chore_is_due) || has_time {
+        let has_time = !must_pack && self.flush_target <= self.durable;
+        if std::mem::take(&mut self.is_task_due) || has_time {
             // A chore says nothing of content that is not written yet.
-            match self.chores.pop_front().map(What::Chore) {
-                Some(what) => return Some(Job { what, notes: Notes::default(), refused: Vec::new(), upto: None }),
+            match self.tasks.pop_front().map(JobKind::IndexTask) {
+                Some(kind) => {
+                    return Some(Job { kind, updates: IndexUpdates::default(), refused: Vec::new(), upto: None });
+                }
                 None if has_time => return None,
                 None => {}
             }
         }
-        let what = if may_pack {
+        let kind = if may_pack {
             let full = Arc::new(std::mem::take(&mut self.filling));
             self.writing = Some(full.clone());
-            What::Pack(full)
+            JobKind::Pack(full)
         } else {
-            What::Tail(self.filling.untailed().collect())
+            JobKind::Stage(self.filling.unstaged().collect())
         };
-        Some(Job { what, notes: std::mem::take(&mut self.notes), refused: Vec::new(), upto: Some(self.added) })
+        Some(Job { kind, updates: std::mem::take(&mut self.updates), refused: Vec::new(), upto: Some(self.added) })
     }
 
     pub fn done(&mut self, job: Job, outcome: Result<(), PackError>) {
@@ -359,26 +362,26 @@ impl Buffers {
             self.failed = Some(error);
             return;
         }
-        match job.what {
-            What::Pack(_) => {
+        match job.kind {
+            JobKind::Pack(_) => {
                 self.writing = None;
-                self.chore_is_due = true;
+                self.is_task_due = true;
                 self.packing = Packing::Open;
                 if !job.refused.is_empty() {
                     self.packing = Packing::Refused;
-                    self.filling.prepend_tailed(job.refused);
+                    self.filling.prepend_staged(job.refused);
                 }
             }
             // Only the writer takes from the buffer, so they are still its first ones.
-            What::Tail(chunks) => self.filling.untailed += chunks.len(),
-            What::Chore(chore) => {
-                if let Chore::Drop { names, .. } = chore {
+            JobKind::Stage(chunks) => self.filling.staged_count += chunks.len(),
+            JobKind::IndexTask(task) => {
+                if let IndexTask::Drop { names, .. } = task {
                     self.filling.remove(&names.into_iter().collect());
                 }
-                self.chores_done += 1;
+                self.tasks_done += 1;
             }
         }
-        self.safe = job.upto.unwrap_or(self.safe);
+        self.durable = job.upto.unwrap_or(self.durable);
     }
 }
 
@@ -389,11 +392,11 @@ impl Buffer {
         self.chunks.insert(name, content);
     }
 
-    fn prepend_tailed(&mut self, chunks: Vec<(ChunkName, Bytes)>) {
+    fn prepend_staged(&mut self, chunks: Vec<(ChunkName, Bytes)>) {
         let count = chunks.len();
         chunks.into_iter().for_each(|(name, content)| self.insert(name, content));
         self.order.rotate_right(count);
-        self.untailed += count;
+        self.staged_count += count;
     }
 
     fn remove(&mut self, names: &BTreeSet<ChunkName>) {
@@ -402,17 +405,17 @@ impl Buffer {
             return;
         }
         self.bytes -= gone.map(|content| content.len()).sum::<usize>();
-        self.untailed -= self.tailed().iter().filter(|name| names.contains(name)).count();
+        self.staged_count -= self.staged().iter().filter(|name| names.contains(name)).count();
         self.hashes.retain(|name, _| !names.contains(name));
         self.order.retain(|name| !names.contains(name));
     }
 
     /// Those at the front of `order` that stand in the index database's tail.
-    pub fn tailed(&self) -> &[ChunkName] {
-        &self.order[..self.untailed]
+    pub fn staged(&self) -> &[ChunkName] {
+        &self.order[..self.staged_count]
     }
 
-    fn untailed(&self) -> impl Iterator<Item = (ChunkName, Bytes)> {
-        self.order[self.untailed..].iter().map(|name| (*name, self.chunks[name].clone()))
+    fn unstaged(&self) -> impl Iterator<Item = (ChunkName, Bytes)> {
+        self.order[self.staged_count..].iter().map(|name| (*name, self.chunks[name].clone()))
     }
 }

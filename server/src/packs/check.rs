@@ -1,7 +1,7 @@
 //! Whether packs hold what is referred to, whole: every object is read, every
 //! chunk's hash compared, and what the index counts is counted again.
 
-use super::index::{Index, Where};
+use super::index::{ChunkLocation, Index};
 use super::objects::Objects;
 use super::{PackError, pack_path};
 use crate::disk::{Disk, Wait};
@@ -37,8 +37,8 @@ pub struct PacksReport {
 }
 
 /// Checks the packs in `dir` against the chunks that are referred to, in rising order.
-pub fn check(dir: &Path, cluster: [u8; 16], disk: &Disk, referred: &[ChunkName]) -> Result<PacksReport, PackError> {
-    check_with_bucket(dir, cluster, disk, None, referred, &|_| false)
+pub fn check(dir: &Path, cluster: [u8; 16], disk: &Disk, referenced: &[ChunkName]) -> Result<PacksReport, PackError> {
+    check_with_bucket(dir, cluster, disk, None, referenced, &|_| false)
 }
 
 pub(crate) fn check_with_bucket(
@@ -46,12 +46,13 @@ pub(crate) fn check_with_bucket(
     cluster: [u8; 16],
     disk: &Disk,
     bucket: Option<Arc<Bucket>>,
-    referred: &[ChunkName],
+    referenced: &[ChunkName],
     is_verified: &(dyn Fn(u64) -> bool + Sync),
 ) -> Result<PacksReport, PackError> {
     let index = Index::open(dir, cluster, disk)?;
     let objects = Objects::open(dir, disk, bucket)?;
-    let check = |wait: Wait| Check { index, objects, wait, referred, report: PacksReport::default() }.run(is_verified);
+    let check =
+        |wait: Wait| Check { index, objects, wait, referenced, report: PacksReport::default() }.run(is_verified);
     #[cfg(any(test, feature = "simulation"))]
     if disk.inline {
         return check(Wait::Never);
@@ -75,28 +76,31 @@ struct Check<'a> {
     index: Index,
     objects: Objects,
     wait: Wait,
-    referred: &'a [ChunkName],
+    referenced: &'a [ChunkName],
     report: PacksReport,
 }
 
 impl Check<'_> {
     fn run(mut self, is_verified: &dyn Fn(u64) -> bool) -> Result<PacksReport, PackError> {
-        let mut found = vec![false; self.referred.len()];
-        for (name, content) in self.index.tail()? {
+        let mut found = vec![false; self.referenced.len()];
+        for (name, content) in self.index.staged()? {
             self.report.tail_chunks += 1;
             self.report.tail_bytes += content.len() as u64;
-            let whole = *blake3::hash(&content).as_bytes() == name.hash;
-            self.report.violations.check(whole, || format!("the chunk {name} in the index does not match its hash"));
+            let is_intact = *blake3::hash(&content).as_bytes() == name.hash;
+            self.report
+                .violations
+                .check(is_intact, || format!("the chunk {name} in the index does not match its hash"));
             self.count(&name, content.len() as u64, &mut found);
         }
-        let mut by_pack: BTreeMap<u64, Vec<(ChunkName, Where)>> = BTreeMap::new();
-        self.index.each(|name, place| by_pack.entry(place.pack).or_default().push((name, place)))?;
+        let mut by_pack: BTreeMap<u64, Vec<(ChunkName, ChunkLocation)>> = BTreeMap::new();
+        self.index.each(|name, location| by_pack.entry(location.pack).or_default().push((name, location)))?;
         let counted: BTreeMap<u64, (u64, u64)> =
             self.index.packs()?.into_iter().map(|(pack, bytes, used)| (pack, (bytes, used))).collect();
         for (pack, (bytes, used)) in &counted {
             self.report.packs += 1;
             self.report.pack_bytes += bytes;
-            let held = by_pack.get(pack).map_or(0, |held| held.iter().map(|(_, place)| u64::from(place.bytes)).sum());
+            let held =
+                by_pack.get(pack).map_or(0, |held| held.iter().map(|(_, location)| u64::from(location.bytes)).sum());
             self.report.violations.check(held == *used, || {
                 format!("the pack {pack} holds {held} bytes in use, and the index counts {used}")
             });
@@ -105,10 +109,10 @@ impl Check<'_> {
             self.report
                 .violations
                 .check(counted.contains_key(&pack), || format!("the index does not count pack {pack}"));
-            held.sort_unstable_by_key(|(_, place)| place.offset);
-            for (name, place) in &held {
+            held.sort_unstable_by_key(|(_, location)| location.offset);
+            for (name, location) in &held {
                 self.report.chunks += 1;
-                self.count(name, u64::from(place.bytes), &mut found);
+                self.count(name, u64::from(location.bytes), &mut found);
             }
             if !is_verified(pack) {
                 self.pack(pack, &held)?;
@@ -120,7 +124,7 @@ impl Check<'_> {
 
     /// Notes that a chunk is kept.
     fn count(&mut self, name: &ChunkName, bytes: u64, found: &mut [bool]) {
-        match self.referred.binary_search(name) {
+        match self.referenced.binary_search(name) {
             Ok(at) => found[at] = true,
             Err(_) => {
                 self.report.orphans += 1;
@@ -130,7 +134,7 @@ impl Check<'_> {
     }
 
     /// Reads a pack and compares what stands in it.
-    fn pack(&mut self, pack: u64, held: &[(ChunkName, Where)]) -> Result<(), PackError> {
+    fn pack(&mut self, pack: u64, held: &[(ChunkName, ChunkLocation)]) -> Result<(), PackError> {
         let content = match self.wait.wait(self.objects.get(&pack_path(pack))) {
             Ok(content) => content,
             Err(error) if self.objects.bucket().is_some_and(|bucket| !bucket.has_lost(&pack_path(pack))) => {
@@ -143,10 +147,10 @@ impl Check<'_> {
             }
         };
         let mut end = 0;
-        for (name, place) in held {
-            let (from, to) = (place.offset as usize, place.offset as usize + place.bytes as usize);
-            let whole = content.get(from..to).is_some_and(|part| *blake3::hash(part).as_bytes() == name.hash);
-            if !whole {
+        for (name, location) in held {
+            let (from, to) = (location.offset as usize, location.offset as usize + location.bytes as usize);
+            let is_intact = content.get(from..to).is_some_and(|part| *blake3::hash(part).as_bytes() == name.hash);
+            if !is_intact {
                 self.report
                     .violations
                     .add(|| format!("the chunk {name} in {} does not match its hash", pack_path(pack)));
@@ -161,7 +165,7 @@ impl Check<'_> {
     /// What is referred to and not kept must be still to come.
     fn absent(&mut self, found: &[bool]) -> Result<(), PackError> {
         let ingested = self.index.ingested()?;
-        for (name, _) in self.referred.iter().zip(found).filter(|(_, found)| !**found) {
+        for (name, _) in self.referenced.iter().zip(found).filter(|(_, found)| !**found) {
             let reached = ingested.get(&name.partition);
             let to_come = name.topic == Topic::Chunks
                 && reached.is_none_or(|reached| reached.is_before(name.epoch, name.offset.saturating_add(1)));

@@ -2,7 +2,7 @@
 //!
 //! The list is only in memory. A chunk that it misses is dropped after the usual grace period.
 
-use super::Cut;
+use super::CheckpointBoundary;
 use proto::chunk::ChunkName;
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ const MAX_CHUNKS: usize = 1 << 16;
 
 /// Each chunk, with the first cut after it was freed.
 #[derive(Default)]
-pub(super) struct Discarded(BTreeMap<ChunkName, Option<Cut>>);
+pub(super) struct Discarded(BTreeMap<ChunkName, Option<CheckpointBoundary>>);
 
 impl Discarded {
     pub fn add(&mut self, name: ChunkName) {
@@ -19,18 +19,21 @@ impl Discarded {
         }
     }
 
-    pub fn cut(&mut self, cut: Cut) {
-        for (_, first) in self.0.iter_mut().filter(|(name, _)| name.partition == cut.partition) {
-            first.get_or_insert(cut);
+    pub fn assign_boundary(&mut self, boundary: CheckpointBoundary) {
+        for (_, first) in self.0.iter_mut().filter(|(name, _)| name.partition == boundary.partition) {
+            first.get_or_insert(boundary);
         }
     }
 
     /// Takes the chunks whose cut is `covered` by a checkpoint.
-    pub fn take(&mut self, covered: impl Fn(&Cut) -> bool) -> BTreeMap<Cut, Vec<ChunkName>> {
-        let mut due: BTreeMap<Cut, Vec<ChunkName>> = BTreeMap::new();
-        self.0.retain(|name, cut| {
-            let Some(cut) = cut.filter(&covered) else { return true };
-            due.entry(cut).or_default().push(*name);
+    pub fn take(
+        &mut self,
+        covered: impl Fn(&CheckpointBoundary) -> bool,
+    ) -> BTreeMap<CheckpointBoundary, Vec<ChunkName>> {
+        let mut due: BTreeMap<CheckpointBoundary, Vec<ChunkName>> = BTreeMap::new();
+        self.0.retain(|name, boundary| {
+            let Some(boundary) = boundary.filter(&covered) else { return true };
+            due.entry(boundary).or_default().push(*name);
             false
         });
         due

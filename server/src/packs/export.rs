@@ -3,7 +3,7 @@
 //! During an export, no chunk leaves the index and no pack is deleted. Afterwards the index records for each pack the
 //! newest point that needs it. The pack stays while that point or an older one exists.
 
-use super::{Needed, PackError, Packs};
+use super::{NeededChunks, PackError, Packs};
 use anyhow::Result;
 use bytes::Bytes;
 use proto::NamespaceId;
@@ -58,7 +58,12 @@ impl Packs {
 
 impl Export<'_> {
     /// Visits the flushed content, and pins its packs for `point`.
-    pub fn finish(self, point: u64, needed: &Needed, mut visit: impl FnMut(Exported) -> Result<()>) -> Result<()> {
+    pub fn finish(
+        self,
+        point: u64,
+        needed: &NeededChunks,
+        mut visit: impl FnMut(Exported) -> Result<()>,
+    ) -> Result<()> {
         let (index, mut packs) = (&self.0.shared.index, Vec::new());
         index.export(needed, &mut |exported| {
             if let Exported::Pack { number, .. } = &exported {

@@ -2,7 +2,7 @@
 //!
 //! * A record that frees a chunk is told of ([`Packs::freed`]). When its partition's
 //!   state is set aside for a checkpoint, what was freed until then is *cut off*
-//!   ([`Packs::cut`]) and flushed together with content, before the checkpoint is
+//!   ([`Packs::boundary`]) and flushed together with content, before the checkpoint is
 //!   written. Once it is ([`Packs::covered`]), no replay begins before the freeing,
 //!   so nothing can ask for the chunk again; after some grace (`limits.rs`) it is dropped.
 //! * After a crash, what was cut off and covered goes on; what was cut off before a
@@ -14,8 +14,8 @@
 //!   fresh uploads, and somebody who knows the state looks at those whose session is
 //!   over (`keeper.rs`).
 
-use super::buffers::Chore;
-use super::{Cut, PackError, Packs};
+use super::buffers::IndexTask;
+use super::{CheckpointBoundary, PackError, Packs};
 use kfs_machine::limits::limits;
 use proto::chunk::ChunkName;
 use proto::log::{REQUEST_PARTITIONS, Topic};
@@ -25,10 +25,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Chunks dropped in one transaction.
-const AT_ONCE: usize = 1000;
+const DROPS_PER_TRANSACTION: usize = 1000;
 
 /// Cuts that checkpoints are past, and since when; `None` for before this start.
-pub(super) type Covered = BTreeMap<Cut, Option<Instant>>;
+pub(super) type CheckpointedBoundaries = BTreeMap<CheckpointBoundary, Option<Instant>>;
 
 impl Packs {
     /// Nothing refers to this chunk any more, since a record of this partition that
@@ -44,15 +44,15 @@ impl Packs {
 
     /// The partition's state is set aside, with everything before the cut applied but for changes that wait: `waits`
     /// says whether content has come with one of these.
-    pub fn cut(&self, cut: Cut, waits: impl Fn(&ChunkName) -> bool) {
-        self.shared.lock().cut(cut, waits);
-        self.shared.discarded.lock().expect("nobody panics while holding it").cut(cut);
+    pub fn cut(&self, boundary: CheckpointBoundary, waits: impl Fn(&ChunkName) -> bool) {
+        self.shared.lock().assign_boundary(boundary, waits);
+        self.shared.discarded.lock().expect("nobody panics while holding it").assign_boundary(boundary);
     }
 
     /// A checkpoint that reaches up to the cut is safe.
-    pub fn covered(&self, cut: Cut, now: Instant) {
+    pub fn covered(&self, boundary: CheckpointBoundary, now: Instant) {
         let mut covered = self.shared.covered.lock().expect("nobody panics while holding it");
-        covered.entry(cut).or_insert(Some(now));
+        covered.entry(boundary).or_insert(Some(now));
     }
 
     /// At a start: what was cut off before these checkpoints, one for each partition
@@ -63,45 +63,45 @@ impl Packs {
         checkpoints: &BTreeMap<u32, (Epoch, u64)>,
         waiting: &BTreeSet<Position>,
     ) -> Result<(), PackError> {
-        for cut in self.shared.index.cuts()? {
-            if checkpoints.get(&cut.partition).is_some_and(|reached| (cut.epoch, cut.upto) <= *reached) {
-                self.shared.covered.lock().expect("nobody panics while holding it").insert(cut, None);
+        for boundary in self.shared.index.boundaries()? {
+            if checkpoints.get(&boundary.partition).is_some_and(|reached| (boundary.epoch, boundary.upto) <= *reached) {
+                self.shared.covered.lock().expect("nobody panics while holding it").insert(boundary, None);
             } else {
-                self.want(Chore::Forget(cut))?;
+                self.run_task(IndexTask::Forget(boundary))?;
             }
         }
         for partition in 0..REQUEST_PARTITIONS {
             let reached = checkpoints.get(&partition).copied().unwrap_or_default();
             let waits = waiting.iter().filter(|at| at.partition == partition);
             let (epoch, offset) = waits.map(|at| (at.epoch, at.offset)).fold(reached, Ord::min);
-            let mut ahead = self.shared.index.of_requests(partition, epoch, offset)?;
-            ahead.retain(|name| {
+            let mut awaiting_replay = self.shared.index.inline_chunks_from(partition, epoch, offset)?;
+            awaiting_replay.retain(|name| {
                 let at = name.position();
                 (at.epoch, at.offset) >= reached || waiting.contains(&at.frame_start())
             });
-            self.shared.lock().note_ahead(partition, ahead);
+            self.shared.lock().note_awaiting_replay(partition, awaiting_replay);
         }
         Ok(())
     }
 
     /// Drops chunks whose time has come, at most `limit` or a few more. Gives how many.
     pub fn collect(&self, limit: usize, now: Instant) -> Result<usize, PackError> {
-        let grace = if self.is_short() || self.is_bucket_full(now) { Duration::ZERO } else { limits().grace };
+        let grace = if self.is_disk_low() || self.is_bucket_full(now) { Duration::ZERO } else { limits().grace };
         let mut dropped = self.drop_discarded()?;
         // What is still to come of these is looked for by a later call.
         let mut passed = BTreeSet::new();
         while dropped < limit {
             let due = {
                 let covered = self.shared.covered.lock().expect("nobody panics while holding it");
-                let due = covered.iter().find(|(cut, since)| {
-                    !passed.contains(*cut) && since.is_none_or(|since| now.duration_since(since) >= grace)
+                let due = covered.iter().find(|(boundary, since)| {
+                    !passed.contains(*boundary) && since.is_none_or(|since| now.duration_since(since) >= grace)
                 });
-                due.map(|(cut, _)| *cut)
+                due.map(|(boundary, _)| *boundary)
             };
-            let Some(cut) = due.filter(|_| !self.shared.index.is_exporting()) else { break };
-            let names = self.shared.index.freed(cut, AT_ONCE)?;
+            let Some(boundary) = due.filter(|_| !self.shared.index.is_exporting()) else { break };
+            let names = self.shared.index.freed(boundary, DROPS_PER_TRANSACTION)?;
             if names.is_empty() {
-                self.shared.covered.lock().expect("nobody panics while holding it").remove(&cut);
+                self.shared.covered.lock().expect("nobody panics while holding it").remove(&boundary);
                 continue;
             }
             // What is still to come would be kept, and nobody would know any more that it was freed.
@@ -110,12 +110,12 @@ impl Packs {
                 names.into_iter().filter(|name| name.topic != Topic::Chunks || buffers.has_passed(name)).collect()
             };
             if names.is_empty() {
-                passed.insert(cut);
-                self.shared.covered.lock().expect("nobody panics while holding it").insert(cut, Some(now));
+                passed.insert(boundary);
+                self.shared.covered.lock().expect("nobody panics while holding it").insert(boundary, Some(now));
                 continue;
             }
             dropped += names.len();
-            self.want(Chore::Drop { cut, names })?;
+            self.run_task(IndexTask::Drop { boundary, names })?;
         }
         Ok(dropped)
     }
@@ -124,27 +124,28 @@ impl Packs {
         let due = {
             let covered = self.shared.covered.lock().expect("nobody panics while holding it");
             // Finished cuts leave the map, so a later one counts too.
-            let is_covered =
-                |cut: &Cut| covered.range(cut..).next().is_some_and(|(later, _)| later.partition == cut.partition);
+            let is_covered = |boundary: &CheckpointBoundary| {
+                covered.range(boundary..).next().is_some_and(|(later, _)| later.partition == boundary.partition)
+            };
             self.shared.discarded.lock().expect("nobody panics while holding it").take(is_covered)
         };
         let mut dropped = 0;
-        for (cut, mut names) in due.into_iter().filter(|_| !self.shared.index.is_exporting()) {
+        for (boundary, mut names) in due.into_iter().filter(|_| !self.shared.index.is_exporting()) {
             names.retain(|name| self.shared.lock().has_passed(name));
             dropped += names.len();
-            self.want(Chore::Drop { cut, names })?;
+            self.run_task(IndexTask::Drop { boundary, names })?;
         }
         Ok(dropped)
     }
 
-    fn is_short(&self) -> bool {
+    fn is_disk_low(&self) -> bool {
         !self.disk_room().is_enough()
     }
 
     /// At a start, before anything new is kept: on a disk that is running full all that may go goes.
     pub fn make_room(&self, now: Instant) -> Result<(), PackError> {
         self.look_at_disk();
-        if self.is_short() {
+        if self.is_disk_low() {
             self.collect(usize::MAX, now)?;
             while let Some(empty) = self.empty()? {
                 self.rewrite(empty)?;
@@ -185,6 +186,6 @@ impl Packs {
         done: Vec<SessionId>,
         settled: Vec<ChunkName>,
     ) -> Result<(), PackError> {
-        self.want(Chore::Over { seen, done, settled })
+        self.run_task(IndexTask::UpdateEndedSessions { seen, done, settled })
     }
 }

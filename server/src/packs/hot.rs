@@ -17,16 +17,16 @@ const ENTRY_BYTES: usize = 200;
 /// Chunks of which it is remembered that they were read.
 const READ_ONCE: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
-pub(super) struct Hot(Mutex<Chunks>);
+pub(super) struct HotCache(Mutex<Chunks>);
 
 struct Chunks {
     kept: BytesLru<ChunkName, Bytes>,
     read_once: LruCache<ChunkName, ()>,
 }
 
-impl Hot {
-    pub fn new() -> Hot {
-        Hot(Mutex::new(Chunks { kept: BytesLru::new(HOT_BYTES), read_once: LruCache::new(READ_ONCE) }))
+impl HotCache {
+    pub fn new() -> HotCache {
+        HotCache(Mutex::new(Chunks { kept: BytesLru::new(HOT_BYTES), read_once: LruCache::new(READ_ONCE) }))
     }
 
     pub fn find(&self, name: &ChunkName) -> Option<Bytes> {

@@ -10,14 +10,14 @@ mod keys;
 mod scrub;
 mod sparse;
 
-pub use keys::Cut;
-pub(super) use keys::Where;
+pub use keys::CheckpointBoundary;
+pub(super) use keys::ChunkLocation;
 pub(super) use scrub::ScrubPass;
 pub(super) use sparse::Fill;
 
 use super::PackError;
-use super::buffers::{Notes, Reached};
-use super::snapshot::Listed;
+use super::buffers::{IndexUpdates, IngestPosition};
+use super::snapshot::ListedChunk;
 use crate::disk::Disk;
 use crate::disk::verified::is_damage;
 use crate::error::panic_reason;
@@ -36,33 +36,33 @@ use std::sync::atomic::AtomicBool;
 /// Name -> pack, offset, bytes.
 const CHUNKS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("chunks");
 /// Content that waits for company to become a pack.
-const TAIL: TableDefinition<&[u8], &[u8]> = TableDefinition::new("tail");
+const STAGED: TableDefinition<&[u8], &[u8]> = TableDefinition::new("tail");
 /// Partition of `chunks` -> epoch and first offset not ingested.
 const INGESTED: TableDefinition<u32, (u32, u64)> = TableDefinition::new("ingested");
-/// Partition of `chunks` -> [`Reached::last`].
-const LAST: TableDefinition<u32, [u8; 32]> = TableDefinition::new("last ingested");
+/// Partition of `chunks` -> [`IngestPosition::last`].
+const LAST_INGESTED: TableDefinition<u32, [u8; 32]> = TableDefinition::new("last ingested");
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
 /// Pack and offset -> the name that stands there.
-const PLACES: TableDefinition<(u64, u32), &[u8]> = TableDefinition::new("places");
+const LOCATIONS: TableDefinition<(u64, u32), &[u8]> = TableDefinition::new("places");
 /// Pack -> its bytes, and how many of them are of chunks in [`CHUNKS`].
 const PACKS: TableDefinition<u64, (u64, u64)> = TableDefinition::new("packs");
 /// Packs that store block hashes after their chunks. Older servers write none.
 const WITH_TRAILERS: TableDefinition<u64, ()> = TableDefinition::new("with trailers");
 /// Packs that are no longer used and may still be there.
-const DOOMED: TableDefinition<u64, ()> = TableDefinition::new("doomed");
+const OBSOLETE_PACKS: TableDefinition<u64, ()> = TableDefinition::new("doomed");
 /// Pack -> the newest restore point that needs it.
 const PINS: TableDefinition<u64, u64> = TableDefinition::new("pins");
 /// Session and name -> namespace: uploads of sessions that may still quote them.
 const FRESH: TableDefinition<&[u8], u32> = TableDefinition::new("fresh");
 /// Sessions with fresh uploads that were seen to be over -> when, in log time.
-const OVER: TableDefinition<&[u8], u64> = TableDefinition::new("over");
-/// [`Cut`] and name: what a partition's records have freed.
+const ENDED_SESSIONS: TableDefinition<&[u8], u64> = TableDefinition::new("over");
+/// [`CheckpointBoundary`] and name: what a partition's records have freed.
 const FREED: TableDefinition<&[u8], ()> = TableDefinition::new("freed");
 
 const CLUSTER: &str = "cluster";
 const NEXT_PACK: &str = "next pack";
-/// Present once [`PLACES`] and [`PACKS`] tell of every chunk.
-const PLACED: &str = "placed";
+/// Present once [`LOCATIONS`] and [`PACKS`] tell of every chunk.
+const HAS_LOCATIONS: &str = "placed";
 /// Where the last scrub stands: pack and offset.
 const SCRUBBED: &str = "scrubbed";
 
@@ -78,7 +78,7 @@ const CACHE_BYTES: usize = 32 << 20;
 /// A pack that is written, for the index.
 pub(super) struct NewPack {
     pub pack: u64,
-    pub places: Vec<(ChunkName, Where)>,
+    pub locations: Vec<(ChunkName, ChunkLocation)>,
 }
 
 pub(super) struct Index {
@@ -97,16 +97,16 @@ impl Index {
             write.set_quick_repair(true);
             // So that later readers find every table.
             write.open_table(CHUNKS)?;
-            write.open_table(TAIL)?;
+            write.open_table(STAGED)?;
             write.open_table(INGESTED)?;
-            write.open_table(LAST)?;
-            write.open_table(PLACES)?;
+            write.open_table(LAST_INGESTED)?;
+            write.open_table(LOCATIONS)?;
             write.open_table(PACKS)?;
             write.open_table(WITH_TRAILERS)?;
-            write.open_table(DOOMED)?;
+            write.open_table(OBSOLETE_PACKS)?;
             write.open_table(PINS)?;
             write.open_table(FRESH)?;
-            write.open_table(OVER)?;
+            write.open_table(ENDED_SESSIONS)?;
             write.open_table(FREED)?;
             let stored = {
                 let mut meta = write.open_table(META)?;
@@ -116,7 +116,7 @@ impl Index {
                 }
                 stored
             };
-            place_all(&write)?;
+            backfill_locations(&write)?;
             sparse::reconcile(&write)?;
             write.commit()?;
             Ok(stored)
@@ -131,13 +131,14 @@ impl Index {
         }
     }
 
-    pub fn find(&self, name: &ChunkName) -> Result<Option<Where>, PackError> {
+    pub fn find(&self, name: &ChunkName) -> Result<Option<ChunkLocation>, PackError> {
         self.read(|read| {
             let chunks = read.open_table(CHUNKS)?;
-            Ok(chunks.get(name.to_bytes().as_slice())?.map(|value| Where::decode(value.value())))
+            Ok(chunks.get(name.to_bytes().as_slice())?.map(|value| ChunkLocation::decode(value.value())))
         })?
-        .map(|place| {
-            place.ok_or_else(|| self.error("understand", &"an entry has an unexpected length; run a newer kfs-server"))
+        .map(|location| {
+            location
+                .ok_or_else(|| self.error("understand", &"an entry has an unexpected length; run a newer kfs-server"))
         })
         .transpose()
     }
@@ -147,11 +148,11 @@ impl Index {
     }
 
     /// The tail's chunks with their content, in order.
-    pub fn tail(&self) -> Result<Vec<(ChunkName, Bytes)>, PackError> {
+    pub fn staged(&self) -> Result<Vec<(ChunkName, Bytes)>, PackError> {
         let rows = self.read(|read| {
-            let tail = read.open_table(TAIL)?;
+            let staged = read.open_table(STAGED)?;
             let rows =
-                tail.iter()?.map(|row| row.map(|(name, content)| (name.value().to_vec(), content.value().to_vec())));
+                staged.iter()?.map(|row| row.map(|(name, content)| (name.value().to_vec(), content.value().to_vec())));
             Ok(rows.collect::<Result<Vec<_>, _>>()?)
         })?;
         rows.into_iter().map(|(name, content)| Ok((self.name(&name)?, Bytes::from(content)))).collect()
@@ -160,13 +161,13 @@ impl Index {
     /// Names after this one, each with its namespace if it is a fresh upload: of about `bytes` of content and at least one,
     /// and whether they are the last ones. Those in packs and those in the tail come in one order: content goes from one to the
     /// other at any time, and whoever lists all of it is to miss none.
-    pub fn names(&self, after: Option<&ChunkName>, bytes: usize) -> Result<(Vec<Listed>, bool), PackError> {
+    pub fn names(&self, after: Option<&ChunkName>, bytes: usize) -> Result<(Vec<ListedChunk>, bool), PackError> {
         let after = after.map(|name| name.to_bytes());
         let (rows, end) = self.read(|read| {
             let from = after.as_ref().map_or(Bound::Unbounded, |after| Bound::Excluded(after.as_slice()));
-            let (chunks, tail) = (read.open_table(CHUNKS)?, read.open_table(TAIL)?);
+            let (chunks, staged) = (read.open_table(CHUNKS)?, read.open_table(STAGED)?);
             let range = (from, Bound::Unbounded);
-            let (mut packed, mut waiting) = (chunks.range::<&[u8]>(range)?, tail.range::<&[u8]>(range)?);
+            let (mut packed, mut waiting) = (chunks.range::<&[u8]>(range)?, staged.range::<&[u8]>(range)?);
             let (mut next_packed, mut next_waiting) = (packed.next().transpose()?, waiting.next().transpose()?);
             let (mut rows, mut sum) = (Vec::new(), 0);
             loop {
@@ -179,8 +180,8 @@ impl Index {
                 let (source, next) =
                     if is_packed { (&mut packed, &mut next_packed) } else { (&mut waiting, &mut next_waiting) };
                 let Some((name, value)) = std::mem::replace(next, source.next().transpose()?) else { continue };
-                let place = is_packed.then(|| Where::decode(value.value())).flatten();
-                sum += place.map_or(value.value().len(), |place| place.bytes as usize);
+                let location = is_packed.then(|| ChunkLocation::decode(value.value())).flatten();
+                sum += location.map_or(value.value().len(), |location| location.bytes as usize);
                 if sum > bytes && !rows.is_empty() {
                     return Ok((rows, false));
                 }
@@ -200,11 +201,16 @@ impl Index {
     }
 
     /// What came in a partition's requests from this offset of this epoch on, and in later epochs.
-    pub fn of_requests(&self, partition: u32, epoch: Epoch, offset: u64) -> Result<BTreeSet<ChunkName>, PackError> {
+    pub fn inline_chunks_from(
+        &self,
+        partition: u32,
+        epoch: Epoch,
+        offset: u64,
+    ) -> Result<BTreeSet<ChunkName>, PackError> {
         let names = self.read(|read| {
-            let (chunks, tail) = (read.open_table(CHUNKS)?, read.open_table(TAIL)?);
+            let (chunks, staged) = (read.open_table(CHUNKS)?, read.open_table(STAGED)?);
             let mut found = Vec::new();
-            for table in [chunks, tail] {
+            for table in [chunks, staged] {
                 let mut from = Some((epoch, offset));
                 // An epoch's partition after the other, leaving out what lies between.
                 while let Some((epoch, offset)) = from.take() {
@@ -227,15 +233,15 @@ impl Index {
         names.iter().map(|name| self.name(name)).collect()
     }
 
-    pub fn ingested(&self) -> Result<BTreeMap<u32, Reached>, PackError> {
+    pub fn ingested(&self) -> Result<BTreeMap<u32, IngestPosition>, PackError> {
         self.read(|read| {
-            let (ingested, lasts) = (read.open_table(INGESTED)?, read.open_table(LAST)?);
+            let (ingested, lasts) = (read.open_table(INGESTED)?, read.open_table(LAST_INGESTED)?);
             let mut all = BTreeMap::new();
             for row in ingested.iter()? {
                 let (partition, at) = row?;
                 let (partition, (epoch, next_offset)) = (partition.value(), at.value());
                 let last = lasts.get(partition)?.map(|last| last.value());
-                all.insert(partition, Reached { epoch: Epoch(epoch), next_offset, last });
+                all.insert(partition, IngestPosition { epoch: Epoch(epoch), next_offset, last });
             }
             Ok(all)
         })
@@ -260,14 +266,14 @@ impl Index {
     }
 
     /// The unused packs that no restore point needs.
-    pub fn doomed(&self) -> Result<Vec<u64>, PackError> {
+    pub fn obsolete(&self) -> Result<Vec<u64>, PackError> {
         // Checked before the transaction begins, because an export writes its pins before it ends.
         if self.is_exporting() {
             return Ok(Vec::new());
         }
         self.read(|read| {
-            let (doomed, pins, mut packs) = (read.open_table(DOOMED)?, read.open_table(PINS)?, Vec::new());
-            for row in doomed.iter()? {
+            let (obsolete, pins, mut packs) = (read.open_table(OBSOLETE_PACKS)?, read.open_table(PINS)?, Vec::new());
+            for row in obsolete.iter()? {
                 let pack = row?.0.value();
                 packs.extend(pins.get(pack)?.is_none().then_some(pack));
             }
@@ -277,17 +283,17 @@ impl Index {
 
     /// Chunks in the order in which they stand, from a place on: up to `bytes` of
     /// them, and at least one, all of one pack.
-    pub fn places(&self, from: (u64, u32), bytes: u64) -> Result<Vec<(ChunkName, Where)>, PackError> {
+    pub fn locations(&self, from: (u64, u32), bytes: u64) -> Result<Vec<(ChunkName, ChunkLocation)>, PackError> {
         let rows = self.read(|read| {
-            let (places, chunks) = (read.open_table(PLACES)?, read.open_table(CHUNKS)?);
-            let (mut found, mut sum): (Vec<(Vec<u8>, Where)>, u64) = (Vec::new(), 0);
-            for row in places.range(from..)? {
-                let (place, name) = row?;
-                let (pack, _) = place.value();
+            let (locations, chunks) = (read.open_table(LOCATIONS)?, read.open_table(CHUNKS)?);
+            let (mut found, mut sum): (Vec<(Vec<u8>, ChunkLocation)>, u64) = (Vec::new(), 0);
+            for row in locations.range(from..)? {
+                let (location, name) = row?;
+                let (pack, _) = location.value();
                 if found.first().is_some_and(|(_, first)| first.pack != pack) || (sum >= bytes && !found.is_empty()) {
                     break;
                 }
-                if let Some(at) = chunks.get(name.value())?.and_then(|value| Where::decode(value.value())) {
+                if let Some(at) = chunks.get(name.value())?.and_then(|value| ChunkLocation::decode(value.value())) {
                     sum += u64::from(at.bytes);
                     found.push((name.value().to_vec(), at));
                 }
@@ -302,8 +308,8 @@ impl Index {
         self.read(|read| {
             let meta = read.open_table(META)?;
             let stored = meta.get(SCRUBBED)?;
-            let place = stored.and_then(|v| Where::decode(v.value()));
-            Ok(place.map_or((0, 0), |place| (place.pack, place.offset)))
+            let location = stored.and_then(|v| ChunkLocation::decode(v.value()));
+            Ok(location.map_or((0, 0), |location| (location.pack, location.offset)))
         })
     }
 
@@ -315,7 +321,7 @@ impl Index {
         limit: usize,
     ) -> Result<Vec<(SessionId, u32, Option<LogTime>)>, PackError> {
         self.read(|read| {
-            let (fresh, over) = (read.open_table(FRESH)?, read.open_table(OVER)?);
+            let (fresh, ended) = (read.open_table(FRESH)?, read.open_table(ENDED_SESSIONS)?);
             let mut from = after.map_or(Some(vec![0; 16]), next_session);
             let mut found = Vec::new();
             while let Some(start) = from.take()
@@ -324,8 +330,8 @@ impl Index {
                 let Some(row) = fresh.range(start.as_slice()..)?.next() else { break };
                 let (key, _) = row?;
                 let Some((session, name)) = split_fresh(key.value()) else { break };
-                let mark = over.get(session.0.as_slice())?.map(|at| LogTime(at.value()));
-                found.push((session, name.partition, mark));
+                let ended_at = ended.get(session.0.as_slice())?.map(|at| LogTime(at.value()));
+                found.push((session, name.partition, ended_at));
                 from = next_session(session);
             }
             Ok(found)
@@ -357,19 +363,19 @@ impl Index {
     }
 
     /// What was freed, by cuts; each cut once.
-    pub fn cuts(&self) -> Result<BTreeSet<Cut>, PackError> {
+    pub fn boundaries(&self) -> Result<BTreeSet<CheckpointBoundary>, PackError> {
         self.read(|read| {
             let freed = read.open_table(FREED)?;
-            let rows = freed.iter()?.map(|row| row.map(|(key, _)| Cut::decode(key.value())));
+            let rows = freed.iter()?.map(|row| row.map(|(key, _)| CheckpointBoundary::decode(key.value())));
             Ok(rows.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
         })
     }
 
     /// Chunks freed before this cut; at most `limit`.
-    pub fn freed(&self, cut: Cut, limit: usize) -> Result<Vec<ChunkName>, PackError> {
+    pub fn freed(&self, boundary: CheckpointBoundary, limit: usize) -> Result<Vec<ChunkName>, PackError> {
         let names = self.read(|read| {
             let freed = read.open_table(FREED)?;
-            let prefix = cut.encode();
+            let prefix = boundary.encode();
             let mut names = Vec::new();
             for row in freed.range(prefix.as_slice()..)? {
                 let (key, _) = row?;
@@ -384,14 +390,14 @@ impl Index {
     }
 
     /// Visits every chunk's name with its place.
-    pub fn each(&self, mut visit: impl FnMut(ChunkName, Where)) -> Result<(), PackError> {
+    pub fn each(&self, mut visit: impl FnMut(ChunkName, ChunkLocation)) -> Result<(), PackError> {
         self.read(|read| {
             for row in read.open_table(CHUNKS)?.iter()? {
-                let (name, place) = row?;
-                let place = Where::decode(place.value())
+                let (name, location) = row?;
+                let location = ChunkLocation::decode(location.value())
                     .ok_or_else(|| self.error("understand", &"a chunk location has an invalid length"));
-                match place.and_then(|place| Ok((self.name(name.value())?, place))) {
-                    Ok((name, place)) => visit(name, place),
+                match location.and_then(|location| Ok((self.name(name.value())?, location))) {
+                    Ok((name, location)) => visit(name, location),
                     Err(error) => return Ok(Err(error)),
                 }
             }
@@ -404,7 +410,7 @@ impl Index {
     pub fn keep_only(
         &self,
         mut after: Option<ChunkName>,
-        mut is_needed: impl FnMut(&Listed) -> bool,
+        mut is_needed: impl FnMut(&ListedChunk) -> bool,
         limit: usize,
     ) -> Result<Option<ChunkName>, PackError> {
         let mut gone = Vec::new();
@@ -416,20 +422,20 @@ impl Index {
                 break end;
             }
         };
-        self.change(&Notes::default(), |write| {
+        self.change(&IndexUpdates::default(), |write| {
             let mut tables = Tables::open(write)?;
-            let mut tail = write.open_table(TAIL)?;
+            let mut staged = write.open_table(STAGED)?;
             for name in &gone {
                 tables.forget(name)?;
-                tail.remove(name.to_bytes().as_slice())?;
+                staged.remove(name.to_bytes().as_slice())?;
             }
             write.open_table(INGESTED)?.retain(|_, _| false)?;
-            write.open_table(LAST)?.retain(|_, _| false)?;
+            write.open_table(LAST_INGESTED)?.retain(|_, _| false)?;
             // The next call still needs to recognise uploads.
             if end {
                 write.open_table(FRESH)?.retain(|_, _| false)?;
             }
-            write.open_table(OVER)?.retain(|_, _| false)?;
+            write.open_table(ENDED_SESSIONS)?.retain(|_, _| false)?;
             write.open_table(FREED)?.retain(|_, _| false)?;
             Ok(())
         })?;
@@ -438,108 +444,118 @@ impl Index {
 
     /// Durably marks the pack numbers below `next` as used.
     pub fn reserve_packs_below(&self, next: u64) -> Result<(), PackError> {
-        self.change(&Notes::default(), |write| set_next_pack(write, next))
+        self.change(&IndexUpdates::default(), |write| set_next_pack(write, next))
     }
 
     /// Notes packs that are safe in the object store. `tailed` are those of their
     /// chunks that stood in the tail until now.
-    pub fn add_packs(&self, packs: &[NewPack], tailed: &[ChunkName], notes: &Notes) -> Result<(), PackError> {
-        self.change(notes, |write| {
+    pub fn add_packs(
+        &self,
+        packs: &[NewPack],
+        were_staged: &[ChunkName],
+        updates: &IndexUpdates,
+    ) -> Result<(), PackError> {
+        self.change(updates, |write| {
             let mut tables = Tables::open(write)?;
             for new in packs {
-                for (name, place) in &new.places {
+                for (name, location) in &new.locations {
                     // Content that was damaged is kept anew: the old place is no longer its.
                     tables.forget(name)?;
-                    tables.place(name, *place)?;
+                    tables.set_location(name, *location)?;
                 }
-                let bytes = new.places.iter().map(|(_, place)| u64::from(place.bytes)).sum();
+                let bytes = new.locations.iter().map(|(_, location)| u64::from(location.bytes)).sum();
                 tables.set_usage(new.pack, Some((bytes, bytes)))?;
                 write.open_table(WITH_TRAILERS)?.insert(new.pack, ())?;
                 set_next_pack(write, new.pack + 1)?;
             }
-            let mut tail = write.open_table(TAIL)?;
-            for name in tailed {
-                tail.remove(name.to_bytes().as_slice())?;
+            let mut staged = write.open_table(STAGED)?;
+            for name in were_staged {
+                staged.remove(name.to_bytes().as_slice())?;
             }
             Ok(())
         })
     }
 
     /// Keeps content itself, for now.
-    pub fn add_tail(&self, chunks: &[(ChunkName, Bytes)], notes: &Notes) -> Result<(), PackError> {
-        self.change(notes, |write| {
+    pub fn stage(&self, chunks: &[(ChunkName, Bytes)], updates: &IndexUpdates) -> Result<(), PackError> {
+        self.change(updates, |write| {
             let mut tables = Tables::open(write)?;
-            let mut tail = write.open_table(TAIL)?;
+            let mut staged = write.open_table(STAGED)?;
             for (name, content) in chunks {
                 // Content that was damaged is kept anew: the old place is no longer its.
                 tables.forget(name)?;
-                tail.insert(name.to_bytes().as_slice(), &content[..])?;
+                staged.insert(name.to_bytes().as_slice(), &content[..])?;
             }
             Ok(())
         })
     }
 
     /// Chunks of `from` now stand in new packs, as far as they are still used; the old ones can go.
-    pub fn replace_packs(&self, from: &[u64], packs: &[NewPack], notes: &Notes) -> Result<(), PackError> {
-        self.change(notes, |write| {
+    pub fn replace_packs(&self, from: &[u64], packs: &[NewPack], updates: &IndexUpdates) -> Result<(), PackError> {
+        self.change(updates, |write| {
             let mut tables = Tables::open(write)?;
             for new in packs {
                 let (mut bytes, mut used) = (0, 0);
-                for (name, place) in &new.places {
-                    bytes += u64::from(place.bytes);
+                for (name, location) in &new.locations {
+                    bytes += u64::from(location.bytes);
                     if tables.find(name)?.is_some_and(|at| from.contains(&at.pack)) {
                         tables.forget(name)?;
-                        tables.place(name, *place)?;
-                        used += u64::from(place.bytes);
+                        tables.set_location(name, *location)?;
+                        used += u64::from(location.bytes);
                     }
                 }
                 tables.set_usage(new.pack, Some((bytes, used)))?;
                 write.open_table(WITH_TRAILERS)?.insert(new.pack, ())?;
                 set_next_pack(write, new.pack + 1)?;
             }
-            let mut doomed = write.open_table(DOOMED)?;
+            let mut obsolete = write.open_table(OBSOLETE_PACKS)?;
             for pack in from {
                 tables.set_usage(*pack, None)?;
                 write.open_table(WITH_TRAILERS)?.remove(pack)?;
-                doomed.insert(pack, ())?;
+                obsolete.insert(pack, ())?;
             }
             Ok(())
         })
     }
 
     /// Objects of these packs are gone.
-    pub fn forget_doomed(&self, packs: &[u64], notes: &Notes) -> Result<(), PackError> {
-        self.change(notes, |write| {
-            let mut doomed = write.open_table(DOOMED)?;
+    pub fn forget_obsolete(&self, packs: &[u64], updates: &IndexUpdates) -> Result<(), PackError> {
+        self.change(updates, |write| {
+            let mut obsolete = write.open_table(OBSOLETE_PACKS)?;
             for pack in packs {
-                doomed.remove(pack)?;
+                obsolete.remove(pack)?;
             }
             Ok(())
         })
     }
 
     /// Drops chunks, and that they were freed before `cut`.
-    pub fn drop_chunks(&self, names: &[ChunkName], cut: Cut, notes: &Notes) -> Result<(), PackError> {
-        self.change(notes, |write| {
+    pub fn drop_chunks(
+        &self,
+        names: &[ChunkName],
+        boundary: CheckpointBoundary,
+        updates: &IndexUpdates,
+    ) -> Result<(), PackError> {
+        self.change(updates, |write| {
             let mut tables = Tables::open(write)?;
-            let mut tail = write.open_table(TAIL)?;
+            let mut staged = write.open_table(STAGED)?;
             let mut fresh = write.open_table(FRESH)?;
             let mut freed = write.open_table(FREED)?;
             for name in names {
                 tables.forget(name)?;
-                tail.remove(name.to_bytes().as_slice())?;
+                staged.remove(name.to_bytes().as_slice())?;
                 fresh.remove(fresh_key(name).as_slice())?;
-                freed.remove(freed_key(cut, name).as_slice())?;
+                freed.remove(freed_key(boundary, name).as_slice())?;
             }
             Ok(())
         })
     }
 
     /// Forgets that these were freed before `cut`: it will be said again.
-    pub fn forget_cut(&self, cut: Cut, notes: &Notes) -> Result<(), PackError> {
-        self.change(notes, |write| {
+    pub fn forget_boundary(&self, boundary: CheckpointBoundary, updates: &IndexUpdates) -> Result<(), PackError> {
+        self.change(updates, |write| {
             let mut freed = write.open_table(FREED)?;
-            let prefix = cut.encode();
+            let prefix = boundary.encode();
             let keys: Vec<Vec<u8>> = freed
                 .range(prefix.as_slice()..)?
                 .map(|row| row.map(|(key, _)| key.value().to_vec()))
@@ -553,20 +569,20 @@ impl Index {
     }
 
     /// These were seen to be over at a log time; of the others there is nothing fresh any more.
-    pub fn mark_over(
+    pub fn update_ended_sessions(
         &self,
         seen: &[(SessionId, LogTime)],
         done: &[SessionId],
         settled: &[ChunkName],
-        notes: &Notes,
+        updates: &IndexUpdates,
     ) -> Result<(), PackError> {
-        self.change(notes, |write| {
-            let mut over = write.open_table(OVER)?;
+        self.change(updates, |write| {
+            let mut ended = write.open_table(ENDED_SESSIONS)?;
             for (session, at) in seen {
-                over.insert(session.0.as_slice(), at.0)?;
+                ended.insert(session.0.as_slice(), at.0)?;
             }
             for session in done {
-                over.remove(session.0.as_slice())?;
+                ended.remove(session.0.as_slice())?;
             }
             let mut fresh = write.open_table(FRESH)?;
             for name in settled {
@@ -578,7 +594,7 @@ impl Index {
 
     fn change(
         &self,
-        notes: &Notes,
+        updates: &IndexUpdates,
         change: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
     ) -> Result<(), PackError> {
         self.run("write to", || {
@@ -587,8 +603,8 @@ impl Index {
             write.set_quick_repair(true);
             change(&write)?;
             {
-                let (mut ingested, mut lasts) = (write.open_table(INGESTED)?, write.open_table(LAST)?);
-                for (partition, reached) in &notes.ingested {
+                let (mut ingested, mut lasts) = (write.open_table(INGESTED)?, write.open_table(LAST_INGESTED)?);
+                for (partition, reached) in &updates.ingested {
                     ingested.insert(partition, (reached.epoch.0, reached.next_offset))?;
                     match reached.last {
                         Some(last) => lasts.insert(partition, last)?,
@@ -596,16 +612,16 @@ impl Index {
                     };
                 }
                 let mut fresh = write.open_table(FRESH)?;
-                for (namespace, name) in &notes.fresh {
+                for (namespace, name) in &updates.fresh {
                     fresh.insert(fresh_key(name).as_slice(), namespace.0)?;
                 }
                 let mut freed = write.open_table(FREED)?;
-                for (cut, name) in &notes.freed {
-                    freed.insert(freed_key(*cut, name).as_slice(), ())?;
+                for (boundary, name) in &updates.freed {
+                    freed.insert(freed_key(*boundary, name).as_slice(), ())?;
                 }
-                if let Some((pack, offset)) = notes.scrubbed {
-                    let place = Where { pack, offset, bytes: 0 };
-                    write.open_table(META)?.insert(SCRUBBED, place.encode().as_slice())?;
+                if let Some((pack, offset)) = updates.scrubbed {
+                    let location = ChunkLocation { pack, offset, bytes: 0 };
+                    write.open_table(META)?.insert(SCRUBBED, location.encode().as_slice())?;
                 }
             }
             write.commit()?;
@@ -663,27 +679,28 @@ fn guarded<T>(path: &Path, tried: &'static str, work: impl FnOnce() -> Result<T,
 /// The tables that tell where chunks are, which change together.
 struct Tables<'a> {
     chunks: redb::Table<'a, &'static [u8], &'static [u8]>,
-    places: redb::Table<'a, (u64, u32), &'static [u8]>,
+    locations: redb::Table<'a, (u64, u32), &'static [u8]>,
     packs: redb::Table<'a, u64, (u64, u64)>,
     sparse: redb::Table<'a, sparse::SparseKey, u64>,
 }
 
 impl<'a> Tables<'a> {
     fn open(write: &'a WriteTransaction) -> Result<Tables<'a>, redb::Error> {
-        let (chunks, places, packs) = (write.open_table(CHUNKS)?, write.open_table(PLACES)?, write.open_table(PACKS)?);
-        Ok(Tables { chunks, places, packs, sparse: write.open_table(sparse::SPARSE)? })
+        let (chunks, locations, packs) =
+            (write.open_table(CHUNKS)?, write.open_table(LOCATIONS)?, write.open_table(PACKS)?);
+        Ok(Tables { chunks, locations, packs, sparse: write.open_table(sparse::SPARSE)? })
     }
 
-    fn find(&self, name: &ChunkName) -> Result<Option<Where>, redb::Error> {
+    fn find(&self, name: &ChunkName) -> Result<Option<ChunkLocation>, redb::Error> {
         let found = self.chunks.get(name.to_bytes().as_slice())?;
-        Ok(found.and_then(|value| Where::decode(value.value())))
+        Ok(found.and_then(|value| ChunkLocation::decode(value.value())))
     }
 
     /// The chunk stands nowhere any more.
     fn forget(&mut self, name: &ChunkName) -> Result<(), redb::Error> {
         let Some(at) = self.find(name)? else { return Ok(()) };
         self.chunks.remove(name.to_bytes().as_slice())?;
-        self.places.remove((at.pack, at.offset))?;
+        self.locations.remove((at.pack, at.offset))?;
         let of = self.packs.get(at.pack)?.map(|of| of.value());
         if let Some((bytes, used)) = of {
             self.set_usage(at.pack, Some((bytes, used.saturating_sub(u64::from(at.bytes)))))?;
@@ -692,26 +709,26 @@ impl<'a> Tables<'a> {
     }
 
     /// The chunk stands here. The pack's own row is the caller's.
-    fn place(&mut self, name: &ChunkName, at: Where) -> Result<(), redb::Error> {
+    fn set_location(&mut self, name: &ChunkName, at: ChunkLocation) -> Result<(), redb::Error> {
         let name = name.to_bytes();
         self.chunks.insert(name.as_slice(), at.encode().as_slice())?;
-        self.places.insert((at.pack, at.offset), name.as_slice())?;
+        self.locations.insert((at.pack, at.offset), name.as_slice())?;
         Ok(())
     }
 }
 
 /// Fills the tables that came later, once.
-fn place_all(write: &WriteTransaction) -> Result<(), redb::Error> {
+fn backfill_locations(write: &WriteTransaction) -> Result<(), redb::Error> {
     let mut meta = write.open_table(META)?;
-    if meta.get(PLACED)?.is_some() {
+    if meta.get(HAS_LOCATIONS)?.is_some() {
         return Ok(());
     }
-    let (chunks, mut places) = (write.open_table(CHUNKS)?, write.open_table(PLACES)?);
+    let (chunks, mut locations) = (write.open_table(CHUNKS)?, write.open_table(LOCATIONS)?);
     let mut sums: BTreeMap<u64, u64> = BTreeMap::new();
     for row in chunks.iter()? {
         let (name, at) = row?;
-        if let Some(at) = Where::decode(at.value()) {
-            places.insert((at.pack, at.offset), name.value())?;
+        if let Some(at) = ChunkLocation::decode(at.value()) {
+            locations.insert((at.pack, at.offset), name.value())?;
             *sums.entry(at.pack).or_default() += u64::from(at.bytes);
         }
     }
@@ -719,6 +736,6 @@ fn place_all(write: &WriteTransaction) -> Result<(), redb::Error> {
     for (pack, bytes) in sums {
         packs.insert(pack, (bytes, bytes))?;
     }
-    meta.insert(PLACED, [1].as_slice())?;
+    meta.insert(HAS_LOCATIONS, [1].as_slice())?;
     Ok(())
 }

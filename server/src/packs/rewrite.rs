@@ -3,7 +3,7 @@
 //! safely, before the old ones are deleted; a crash in between leaves at most an
 //! object that is replaced or deleted later.
 
-use super::buffers::Chore;
+use super::buffers::IndexTask;
 use super::index::Fill;
 use super::{PackError, Packs};
 use bytes::Bytes;
@@ -12,10 +12,10 @@ use proto::message::DiskRoom;
 use tokio::time::Instant;
 
 /// Packs of which nothing is used that go at once.
-const EMPTY_AT_ONCE: usize = 256;
+const MAX_EMPTY_PER_ROUND: usize = 256;
 
 /// The packs of each class that one round considers for rewriting.
-const SPARSE_AT_ONCE: usize = 1024;
+const MAX_SPARSE_PER_ROUND: usize = 1024;
 
 /// What one round has done.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl Packs {
             return Ok(None);
         }
         let mut stuck = std::mem::take(&mut *self.shared.stuck.lock().expect("nobody panics while holding it"));
-        let limit = SPARSE_AT_ONCE + stuck.len();
+        let limit = MAX_SPARSE_PER_ROUND + stuck.len();
         let mut sparse = self.shared.index.sparse(Fill::BelowHalf, limit)?;
         // On a low disk, copying more is better than expiring history or refusing writes.
         if self.disk_room() != DiskRoom::Enough {
@@ -61,21 +61,21 @@ impl Packs {
             if rewritten.bytes + used > self.rewrite_limit_bytes() {
                 break;
             }
-            let mut places = self.shared.index.places((pack, 0), u64::MAX)?;
-            places.retain(|(_, place)| place.pack == pack);
-            let contents = self.shared.contents(pack, &places).await;
-            let (mut held, mut whole) = (Vec::new(), true);
-            for ((name, _), content) in places.into_iter().zip(contents) {
+            let mut locations = self.shared.index.locations((pack, 0), u64::MAX)?;
+            locations.retain(|(_, location)| location.pack == pack);
+            let contents = self.shared.contents(pack, &locations).await;
+            let (mut held, mut is_intact) = (Vec::new(), true);
+            for ((name, _), content) in locations.into_iter().zip(contents) {
                 match content {
                     Ok(content) => held.push((name, content)),
                     Err(error) => {
                         tracing::error!("{error}");
                         self.note_damaged(name);
-                        whole = false;
+                        is_intact = false;
                     }
                 }
             }
-            if whole {
+            if is_intact {
                 from.push(pack);
                 chunks.append(&mut held);
                 rewritten.packs += 1;
@@ -91,7 +91,7 @@ impl Packs {
 
     /// Packs that hold nothing any more.
     pub(super) fn empty(&self) -> Result<Option<Sparse>, PackError> {
-        let packs = self.shared.index.sparse(Fill::Empty, EMPTY_AT_ONCE)?.into_iter();
+        let packs = self.shared.index.sparse(Fill::Empty, MAX_EMPTY_PER_ROUND)?.into_iter();
         let (from, bytes): (Vec<u64>, Vec<u64>) = packs.map(|(pack, bytes, _)| (pack, bytes)).unzip();
         let rewritten = Rewritten { packs: from.len(), bytes: 0, freed: bytes.iter().sum() };
         Ok((!from.is_empty()).then_some(Sparse { from, chunks: Vec::new(), rewritten }))
@@ -100,12 +100,12 @@ impl Packs {
     /// Writes anew what [`Packs::sparse`] has read, and lets the packs go. Waits until it is done.
     pub fn rewrite(&self, sparse: Sparse) -> Result<Rewritten, PackError> {
         let Sparse { from, chunks, rewritten } = sparse;
-        self.want(Chore::Rewrite { from, chunks })?;
+        self.run_task(IndexTask::Rewrite { from, chunks })?;
         Ok(rewritten)
     }
 
     /// Deletes objects that an earlier run had done with.
     pub fn delete_unused(&self) -> Result<(), PackError> {
-        if self.shared.index.doomed()?.is_empty() { Ok(()) } else { self.want(Chore::Delete) }
+        if self.shared.index.obsolete()?.is_empty() { Ok(()) } else { self.run_task(IndexTask::Delete) }
     }
 }

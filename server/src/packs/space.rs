@@ -15,13 +15,15 @@ const MAX_COST_BYTES: usize = 128;
 impl Packs {
     /// Looks whether the disk is running full. While it is, what may go goes at once.
     pub fn look_at_disk(&self) {
-        self.set_room(self.space().map_or_else(|| self.shared.disk.databases.room(&self.shared.dir), Space::room));
+        self.set_space_level(
+            self.space().map_or_else(|| self.shared.disk.databases.room(&self.shared.dir), Space::room),
+        );
     }
 
     /// Runs for every chunk, so that no upload outruns it. Only [`Packs::look_at_disk`] ends the state.
     pub(crate) fn notice_full_disk(&self) {
         if self.space().is_some_and(|space| space.room() == DiskRoom::Full) {
-            self.set_room(DiskRoom::Full);
+            self.set_space_level(DiskRoom::Full);
         }
     }
 
@@ -42,9 +44,10 @@ impl Packs {
         self.space().map_or(u64::MAX, |space| space.free_bytes / 2).min(limits().pack_bytes as u64)
     }
 
-    fn set_room(&self, room: DiskRoom) {
+    fn set_space_level(&self, room: DiskRoom) {
         let dir = self.shared.dir.display();
-        let before = std::mem::replace(&mut *self.shared.room.lock().expect("nobody panics while holding it"), room);
+        let before =
+            std::mem::replace(&mut *self.shared.space_level.lock().expect("nobody panics while holding it"), room);
         match (before, room) {
             (DiskRoom::Enough, DiskRoom::Short) => {
                 tracing::warn!(
@@ -65,7 +68,7 @@ impl Packs {
 
     /// What room the disk had when it was last looked at.
     pub fn disk_room(&self) -> DiskRoom {
-        *self.shared.room.lock().expect("nobody panics while holding it")
+        *self.shared.space_level.lock().expect("nobody panics while holding it")
     }
 
     /// The content that still fits on the disk. `None` if that is unknown, as with an object store.

@@ -30,12 +30,12 @@ fn open(dir: &Path) -> Packs {
 }
 
 /// Partition 3 is ingested up to there.
-fn at(next_offset: u64) -> Reached {
-    Reached { epoch: Epoch(1), next_offset, last: Some([next_offset as u8; 32]) }
+fn at(next_offset: u64) -> IngestPosition {
+    IngestPosition { epoch: Epoch(1), next_offset, last: Some([next_offset as u8; 32]) }
 }
 
 /// As it is ingested.
-fn up((name, content): &(ChunkName, Bytes)) -> (NamespaceId, ChunkName, Bytes) {
+fn as_upload((name, content): &(ChunkName, Bytes)) -> (NamespaceId, ChunkName, Bytes) {
     (NamespaceId(3), *name, content.clone())
 }
 
@@ -66,13 +66,13 @@ async fn flushed_content_survives_and_unflushed_does_not() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let (small, large, lost) = (chunk(1, 10), chunk(2, TAIL_BYTES), chunk(3, 10));
     let packs = open(dir.path());
-    packs.ingest(3, at(2), Some(up(&small))).expect("kept");
+    packs.ingest(3, at(2), Some(as_upload(&small))).expect("kept");
     packs.flush().expect("flushed");
     assert_eq!(packs_in(dir.path()), 0, "little content waits in the index");
-    packs.ingest(3, at(3), Some(up(&large))).expect("kept");
+    packs.ingest(3, at(3), Some(as_upload(&large))).expect("kept");
     packs.flush().expect("flushed");
     assert_eq!(packs_in(dir.path()), 1);
-    packs.ingest(3, at(4), Some(up(&lost))).expect("kept");
+    packs.ingest(3, at(4), Some(as_upload(&lost))).expect("kept");
     assert_eq!(packs.read(&lost.0).await.expect("reads"), Some(lost.1), "readable before it is flushed");
     drop(packs);
 
@@ -112,7 +112,7 @@ async fn the_tail_survives_and_joins_a_pack_later() {
     packs.keep(small.0, small.1.clone()).expect("known already");
     packs.keep(large.0, large.1).expect("kept");
     packs.flush().expect("flushed");
-    assert_eq!(packs.shared.index.tail().expect("reads"), []);
+    assert_eq!(packs.shared.index.staged().expect("reads"), []);
     assert_eq!(packs.read(&small.0).await.expect("reads"), Some(small.1));
 }
 
@@ -141,7 +141,7 @@ async fn full_buffers_become_packs_by_themselves_and_memory_stays_bounded() {
     let hashes: Vec<_> = (0..count)
         .map(|offset| {
             let (name, content) = chunk(offset, bytes);
-            packs.ingest(3, at(offset + 1), Some(up(&(name, content)))).expect("kept");
+            packs.ingest(3, at(offset + 1), Some(as_upload(&(name, content)))).expect("kept");
             let buffers = packs.shared.lock();
             assert!(buffers.filling_bytes() <= PACK_BYTES + bytes);
             name
@@ -161,18 +161,18 @@ async fn what_comes_in_requests_does_not_wait_for_a_slow_disk_as_uploads_do() {
     let packs = Packs::open(dir.path(), CLUSTER, &slow.disk(), tokio::runtime::Handle::current()).expect("opens");
     let packs = Arc::new(packs);
     // While a database makes its file larger nobody reads it.
-    packs.ingest(3, at(1), Some(up(&chunk(0, TAIL_BYTES)))).expect("kept");
+    packs.ingest(3, at(1), Some(as_upload(&chunk(0, TAIL_BYTES)))).expect("kept");
     packs.flush().expect("flushed");
     let stuck = slow.stick();
     // The writer takes the first of these, the other one fills the next buffer.
     for offset in 1..3 {
-        packs.ingest(3, at(offset + 1), Some(up(&chunk(offset, PACK_BYTES)))).expect("kept");
+        packs.ingest(3, at(offset + 1), Some(as_upload(&chunk(offset, PACK_BYTES)))).expect("kept");
         while offset == 1 && packs.shared.lock().is_full() {
             std::thread::yield_now();
         }
     }
     let uploads = packs.clone();
-    let upload = std::thread::spawn(move || uploads.ingest(3, at(4), Some(up(&chunk(3, 10)))));
+    let upload = std::thread::spawn(move || uploads.ingest(3, at(4), Some(as_upload(&chunk(3, 10)))));
     for small in 100..200 {
         let (name, content) = chunk(small, 10);
         packs.keep(name, content).expect("kept");
@@ -219,7 +219,7 @@ async fn without_a_writer_the_caller_writes() {
     let bytes = 512 << 10;
     let count = (2 * PACK_BYTES / bytes) as u64;
     for offset in 0..count {
-        packs.ingest(3, at(offset + 1), Some(up(&chunk(offset, bytes)))).expect("kept");
+        packs.ingest(3, at(offset + 1), Some(as_upload(&chunk(offset, bytes)))).expect("kept");
     }
     packs.keep(chunk(count, 10).0, chunk(count, 10).1).expect("kept");
     packs.flush().expect("flushed");
@@ -236,7 +236,7 @@ async fn of_what_is_here_a_snapshot_keeps_what_it_needs() {
     let packs = open(dir.path());
     // Enough for a pack, and two that wait for company, one of them in front.
     let chunks: Vec<_> = (1..=20).map(|offset| chunk(offset, 300_000)).collect();
-    chunks.iter().for_each(|one| packs.ingest(3, at(one.0.offset + 1), Some(up(one))).expect("kept"));
+    chunks.iter().for_each(|one| packs.ingest(3, at(one.0.offset + 1), Some(as_upload(one))).expect("kept"));
     packs.flush().expect("written");
     let late = [chunk(0, 10), chunk(30, 10)];
     late.iter().for_each(|one| packs.keep(one.0, one.1.clone()).expect("kept"));
@@ -256,7 +256,7 @@ async fn of_what_is_here_a_snapshot_keeps_what_it_needs() {
     assert_eq!([1, 700_000, usize::MAX].map(|bytes| offsets(&packs, bytes)), [all.clone(), all.clone(), all]);
     drop(packs);
 
-    let mut needed = Needed::default();
+    let mut needed = NeededChunks::default();
     chunks.iter().chain(&late).filter(|(name, _)| name.offset % 3 == 0).for_each(|(name, _)| needed.add(name));
     assert_eq!(reuse(dir.path(), CLUSTER, &Disk::default(), &needed, None).expect("it is sound"), None);
     let packs = open(dir.path());
@@ -303,17 +303,17 @@ async fn a_disk_that_takes_nothing_while_uploads_wait_is_seen_to_hang() {
         let begun = Instant::now();
         let ingests = scope.spawn(|| {
             for chunk in &chunks {
-                packs.ingest(3, at(chunk.0.offset + 1), Some(up(chunk))).expect("kept");
+                packs.ingest(3, at(chunk.0.offset + 1), Some(as_upload(chunk))).expect("kept");
             }
         });
         loop {
             assert!(!ingests.is_finished(), "it is not seen");
             std::thread::sleep(Duration::from_millis(10));
-            assert!(!hangs_at(begun + 2 * READS_WITHIN), "writing may take longer than reading");
-            if hangs_at(Instant::now() + WRITES_WITHIN) {
+            assert!(!hangs_at(begun + 2 * READ_TIMEOUT), "writing may take longer than reading");
+            if hangs_at(Instant::now() + WRITE_TIMEOUT) {
                 break;
             }
         }
     });
-    assert!(!hangs_at(Instant::now() + WRITES_WITHIN));
+    assert!(!hangs_at(Instant::now() + WRITE_TIMEOUT));
 }

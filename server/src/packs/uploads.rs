@@ -3,7 +3,7 @@
 //! The writer does not wait for a full bucket, because deletions need the writer and a checkpoint. It keeps refused
 //! content in the index's tail, and further uploads wait in Kafka once the buffer is full.
 
-use super::{PackError, WRITES_WITHIN};
+use super::{PackError, WRITE_TIMEOUT};
 use crate::s3::reports_no_space;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -63,7 +63,7 @@ impl Uploads {
     }
 
     pub fn is_overdue(&self, now: Instant) -> bool {
-        self.lock().pending_since.is_some_and(|since| now >= since + WRITES_WITHIN)
+        self.lock().pending_since.is_some_and(|since| now >= since + WRITE_TIMEOUT)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

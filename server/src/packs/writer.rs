@@ -1,7 +1,7 @@
 //! Writes: what the buffers say is next, with or without a thread of its own.
 
-use super::buffers::{Buffer, Buffers, Chore, Job, Notes, What};
-use super::index::{NewPack, Where};
+use super::buffers::{Buffer, Buffers, IndexTask, IndexUpdates, Job, JobKind};
+use super::index::{ChunkLocation, NewPack};
 use super::{PackError, Shared, pack_path};
 use crate::error::panic_reason;
 use crate::s3::Upload;
@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long packs are not written anew after there was no room for it: the little that there is may be needed for what is kept.
-const REWRITE_AGAIN: Duration = Duration::from_secs(600);
+const REWRITE_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// One connection to S3 is slow, so a full buffer becomes four packs of this size, uploaded in parallel.
 const BUCKET_PACK_BYTES: usize = 8 << 20;
@@ -43,9 +43,9 @@ impl Shared {
             buffers = match (buffers.next(), retry_in) {
                 (Some(job), _) => self.write(buffers, job),
                 (None, Some(pause)) => {
-                    self.wanted.wait_timeout(buffers, pause).expect("nobody panics while holding the buffers").0
+                    self.work_ready.wait_timeout(buffers, pause).expect("nobody panics while holding the buffers").0
                 }
-                (None, None) => self.wanted.wait(buffers).expect("nobody panics while holding the buffers"),
+                (None, None) => self.work_ready.wait(buffers).expect("nobody panics while holding the buffers"),
             };
         }
     }
@@ -54,7 +54,7 @@ impl Shared {
     pub(super) fn write_some<'a>(&'a self, mut buffers: MutexGuard<'a, Buffers>) -> MutexGuard<'a, Buffers> {
         buffers.start_packing();
         if self.has_writer {
-            self.wanted.notify_one();
+            self.work_ready.notify_one();
             return self.written.wait(buffers).expect("the writer does not panic while holding the lock");
         }
         match buffers.next() {
@@ -80,66 +80,68 @@ impl Shared {
     }
 
     fn do_job(&self, job: &mut Job) -> Result<(), PackError> {
-        match &job.what {
-            What::Pack(buffer) => {
-                job.refused = self.pack(buffer, &job.notes)?;
+        match &job.kind {
+            JobKind::Pack(buffer) => {
+                job.refused = self.pack(buffer, &job.updates)?;
                 Ok(())
             }
-            What::Tail(chunks) => self.index.add_tail(chunks, &job.notes),
-            What::Chore(chore) => self.do_chore(chore, &job.notes),
+            JobKind::Stage(chunks) => self.index.stage(chunks, &job.updates),
+            JobKind::IndexTask(task) => self.do_task(task, &job.updates),
         }
     }
 
     /// Makes a buffer durable. Returns the chunks that the bucket refused, which are in the tail now.
-    fn pack(&self, buffer: &Buffer, notes: &Notes) -> Result<Vec<(ChunkName, Bytes)>, PackError> {
+    fn pack(&self, buffer: &Buffer, updates: &IndexUpdates) -> Result<Vec<(ChunkName, Bytes)>, PackError> {
         let mut chunks: Vec<_> = buffer.order.iter().map(|name| (*name, buffer.chunks[name].clone())).collect();
         self.uploads.begin();
         let Written { packs, refusal } = self.write_packs(&chunks)?;
         let Some(refusal) = refusal else {
             self.uploads.stored();
-            return self.index.add_packs(&packs, buffer.tailed(), notes).map(|()| Vec::new());
+            return self.index.add_packs(&packs, buffer.staged(), updates).map(|()| Vec::new());
         };
         self.uploads.refused(&refusal);
-        let packed: BTreeSet<ChunkName> = packs.iter().flat_map(|new| &new.places).map(|(name, _)| *name).collect();
-        let moved: Vec<ChunkName> = buffer.tailed().iter().copied().filter(|name| packed.contains(name)).collect();
+        let packed: BTreeSet<ChunkName> = packs.iter().flat_map(|new| &new.locations).map(|(name, _)| *name).collect();
+        let moved: Vec<ChunkName> = buffer.staged().iter().copied().filter(|name| packed.contains(name)).collect();
         chunks.retain(|(name, _)| !packed.contains(name));
         // The notes say that all of the buffer is durable, so they go last.
-        self.index.add_packs(&packs, &moved, &Notes::default())?;
-        self.index.add_tail(&chunks[buffer.tailed().len() - moved.len()..], notes)?;
+        self.index.add_packs(&packs, &moved, &IndexUpdates::default())?;
+        self.index.stage(&chunks[buffer.staged().len() - moved.len()..], updates)?;
         Ok(chunks)
     }
 
-    fn do_chore(&self, chore: &Chore, notes: &Notes) -> Result<(), PackError> {
-        match chore {
-            Chore::Drop { cut, names } => self.index.drop_chunks(names, *cut, notes),
-            Chore::Forget(cut) => self.index.forget_cut(*cut, notes),
-            Chore::Rewrite { from, chunks } if chunks.is_empty() => {
-                self.index.replace_packs(from, &[], notes)?;
-                self.delete_doomed(notes)
+    fn do_task(&self, task: &IndexTask, updates: &IndexUpdates) -> Result<(), PackError> {
+        match task {
+            IndexTask::Drop { boundary, names } => self.index.drop_chunks(names, *boundary, updates),
+            IndexTask::Forget(boundary) => self.index.forget_boundary(*boundary, updates),
+            IndexTask::Rewrite { from, chunks } if chunks.is_empty() => {
+                self.index.replace_packs(from, &[], updates)?;
+                self.delete_obsolete(updates)
             }
-            Chore::Rewrite { from, chunks } => match self.write_all_or_none(chunks) {
+            IndexTask::Rewrite { from, chunks } => match self.write_all_or_none(chunks) {
                 Ok(new) => {
-                    self.index.replace_packs(from, &new, notes)?;
-                    self.delete_doomed(notes)
+                    self.index.replace_packs(from, &new, updates)?;
+                    self.delete_obsolete(updates)
                 }
                 // Nothing is lost by that, and a disk that has no room for it may have some for what is to be kept.
                 Err(error) => {
                     tracing::warn!("{error}; keeping the old pack files until there is disk space to rewrite them");
-                    let again = Instant::now() + REWRITE_AGAIN;
+                    let again = Instant::now() + REWRITE_RETRY_DELAY;
                     *self.no_rewrite_before.lock().expect("nobody panics while holding it") = Some(again);
                     Ok(())
                 }
             },
-            Chore::Delete => self.delete_doomed(notes),
-            Chore::Over { seen, done, settled } => self.index.mark_over(seen, done, settled, notes),
+            IndexTask::Delete => self.delete_obsolete(updates),
+            IndexTask::UpdateEndedSessions { seen, done, settled } => {
+                self.index.update_ended_sessions(seen, done, settled, updates)
+            }
         }
     }
 
     fn write_all_or_none(&self, chunks: &[(ChunkName, Bytes)]) -> Result<Vec<NewPack>, PackError> {
         let Written { packs, refusal } = self.write_packs(chunks)?;
         let Some(refusal) = refusal else { return Ok(packs) };
-        self.index.replace_packs(&Vec::from_iter(packs.iter().map(|new| new.pack)), &[], &Notes::default())?;
-        self.delete_doomed(&Notes::default())?;
+        self.index.replace_packs(&Vec::from_iter(packs.iter().map(|new| new.pack)), &[], &IndexUpdates::default())?;
+        self.delete_obsolete(&IndexUpdates::default())?;
         Err(refusal)
     }
 
@@ -169,11 +171,11 @@ impl Shared {
     }
 
     async fn write_pack(&self, pack: u64, chunks: &[(ChunkName, Bytes)]) -> Result<(NewPack, Upload), PackError> {
-        let mut places = Vec::with_capacity(chunks.len());
+        let mut locations = Vec::with_capacity(chunks.len());
         let (mut parts, mut offset) = (Vec::new(), 0u32);
         for (name, content) in chunks {
             let bytes = content.len() as u32;
-            places.push((*name, Where { pack, offset, bytes }));
+            locations.push((*name, ChunkLocation { pack, offset, bytes }));
             for part in std::iter::once(content.clone()).chain(self.trailer(name, content)) {
                 offset += part.len() as u32;
                 parts.push(part);
@@ -184,7 +186,7 @@ impl Shared {
         let payload: PutPayload = parts.into_iter().collect();
         let upload =
             self.objects.put(&pack_path(pack), payload).await.map_err(|error| self.write_error(pack, &error))?;
-        Ok((NewPack { pack, places }, upload))
+        Ok((NewPack { pack, locations }, upload))
     }
 
     fn write_error(&self, pack: u64, reason: &dyn std::fmt::Display) -> PackError {
@@ -193,9 +195,9 @@ impl Shared {
 
     /// Deletes objects that the index has done with. One that cannot be deleted now
     /// is only space: it is tried again with the next.
-    fn delete_doomed(&self, notes: &Notes) -> Result<(), PackError> {
+    fn delete_obsolete(&self, updates: &IndexUpdates) -> Result<(), PackError> {
         let mut gone = Vec::new();
-        for batch in self.index.doomed()?.chunks(PARALLEL_DELETES) {
+        for batch in self.index.obsolete()?.chunks(PARALLEL_DELETES) {
             let deletes = batch.iter().map(|&pack| async move { (pack, self.objects.delete(&pack_path(pack)).await) });
             let before = gone.len();
             for (pack, result) in self.wait.wait(join_all(deletes)) {
@@ -219,7 +221,7 @@ impl Shared {
         };
         match synced {
             Err(error) => tracing::warn!("cannot sync {}: {error}", self.dir.display()),
-            Ok(()) => self.index.forget_doomed(&gone, notes)?,
+            Ok(()) => self.index.forget_obsolete(&gone, updates)?,
         }
         Ok(())
     }

@@ -4,7 +4,7 @@
 //! quota and revocation that it regards as delivered. The content comes last, so it covers all rows.
 
 use super::format::{Item, PointWriter};
-use crate::packs::{Needed, Packs, Reached};
+use crate::packs::{IngestPosition, NeededChunks, Packs};
 use crate::run::partition::Fork;
 use crate::run::{Query, QuerySender};
 use crate::s3::block_on;
@@ -36,7 +36,7 @@ pub(super) fn capture(
          the space of deleted files"
     );
     let epoch = wait_for_version(queries, log)?;
-    let (export, mut needed) = (packs.begin_export(), Needed::default());
+    let (export, mut needed) = (packs.begin_export(), NeededChunks::default());
     let (mut referenced, mut present) = (0_usize, 0_usize);
     let forks = (0..layout.request_partitions()).map(|partition| fork(queries, log, partition));
     for mut fork in forks.collect::<Result<Vec<_>>>()? {
@@ -56,12 +56,12 @@ pub(super) fn capture(
         catch_up(|| Ok(packs.has_ingested(partition, epoch, end).then_some(())))?;
     }
     packs.flush()?;
-    for (partition, Reached { epoch, next_offset, last }) in packs.ingested()? {
+    for (partition, IngestPosition { epoch, next_offset, last }) in packs.ingested()? {
         writer.add(&Item::Ingested { partition, epoch, next_offset, last })?;
     }
     export.finish(writer.id().number, &needed, |content| {
         let names = content.chunks().iter().map(|chunk| chunk.name);
-        present += names.filter(|name| needed.contains(name) && !packs.is_given_up(name)).count();
+        present += names.filter(|name| needed.contains(name) && !packs.is_unrepairable(name)).count();
         writer.add(&Item::Content(content))
     })?;
     Ok(referenced.saturating_sub(present))

@@ -8,7 +8,7 @@ use crate::backup::restore::{OUTAGE_LIMIT, Restore, create_private};
 use crate::check::check_except;
 use crate::disk::Disk;
 use crate::packs::export::{Exported, ExportedChunk};
-use crate::packs::{Packs, Reached, pack_number, pack_path};
+use crate::packs::{IngestPosition, Packs, pack_number, pack_path};
 use crate::s3::{Bucket, Location};
 use crate::store::snapshot::StoreWriter;
 use anyhow::{Context, Result, bail, ensure};
@@ -223,7 +223,7 @@ impl Sink {
                 self.partition += 1;
             }
             Item::Ingested { partition, epoch, next_offset, last } => {
-                self.packs.ingest(partition, Reached { epoch, next_offset, last }, None)?;
+                self.packs.ingest(partition, IngestPosition { epoch, next_offset, last }, None)?;
             }
             Item::Content(_) => unreachable!("the caller fetches content"),
         }

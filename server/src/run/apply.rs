@@ -680,7 +680,7 @@ impl Apply {
         }
         for partition in self.partitions.iter_mut().filter(|partition| wanted(partition)) {
             if let Some(begun) = partition.begin_checkpoint() {
-                self.packs.cut(begun.cut, |name| partition.machine.is_waiting(name.position()));
+                self.packs.cut(begun.boundary, |name| partition.machine.is_waiting(name.position()));
                 // Whoever writes them ends only with the loop, or after an error that stops it.
                 let _ = self.checkpoints.send(begun);
             }
@@ -692,7 +692,7 @@ impl Apply {
             Control::Checkpointed { partition, written, with_uploads } => {
                 let partition = &mut self.partitions[partition as usize];
                 let epoch = partition.machine.epoch();
-                let (replies, cut) = partition.end_checkpoint(written?, with_uploads);
+                let (replies, boundary) = partition.end_checkpoint(written?, with_uploads);
                 for answer in replies {
                     self.send_effect(epoch, answer);
                 }
@@ -700,8 +700,8 @@ impl Apply {
                 // A checkpoint has brought the content to disk as well.
                 self.failover.ingested = self.packs.ingested()?;
                 let now = Instant::now();
-                if let Some(cut) = cut {
-                    self.packs.covered(cut, now);
+                if let Some(boundary) = boundary {
+                    self.packs.covered(boundary, now);
                 }
                 self.join_election_when_open(now);
             }

@@ -35,9 +35,9 @@ impl CheckpointWriter {
     pub async fn write(mut self) {
         while let Some(checkpoint) = self.pending.recv().await {
             let _timer = crate::metrics::WORK.start("checkpoint");
-            let cut = checkpoint.cut;
+            let boundary = checkpoint.boundary;
             self.simulate_delay().await;
-            let with_uploads = self.await_uploads(cut.partition, cut.epoch).await;
+            let with_uploads = self.await_uploads(boundary.partition, boundary.epoch).await;
             let flushed = if planted(Bug::CheckpointWithoutPacks) { Ok(()) } else { self.packs.flush() };
             self.simulate_delay().await;
             // The store's library can panic on a damaged file, and a server that saves nothing must not go on.
@@ -47,7 +47,7 @@ impl CheckpointWriter {
             };
             let written = flushed.map_err(ServerError::from).and_then(|()| write());
             // The loop may have ended without waiting for it.
-            let done = Control::Checkpointed { partition: cut.partition, written, with_uploads };
+            let done = Control::Checkpointed { partition: boundary.partition, written, with_uploads };
             let _ = self.control.send(done).await;
         }
     }

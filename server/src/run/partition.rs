@@ -3,7 +3,7 @@
 
 use super::last_record;
 use crate::error::{ServerError, panic_reason};
-use crate::packs::Cut;
+use crate::packs::CheckpointBoundary;
 use crate::store::{Checkpoint, Frozen, PartitionStore, StoreError, Written};
 use bytes::Bytes;
 use kfs_machine::effect::{Applied, Effect};
@@ -49,7 +49,7 @@ pub struct Partition {
     changed: Option<(Instant, bool)>,
     /// The offset that the last written checkpoint, and the one being written, has reached.
     checkpointed_offset: u64,
-    writing: Option<Cut>,
+    writing: Option<CheckpointBoundary>,
     /// Answers that leave when a checkpoint covers their offset, in rising order.
     deferred_replies: Vec<(u64, Effect)>,
     sync_since: Option<Instant>,
@@ -68,7 +68,7 @@ pub struct Partition {
 /// A checkpoint of one partition, to be written beside the loop.
 pub struct PendingCheckpoint {
     /// Up to where it reaches.
-    pub cut: Cut,
+    pub boundary: CheckpointBoundary,
     last_hash: Option<[u8; 32]>,
     machine: Image,
     rows: Frozen,
@@ -78,8 +78,8 @@ impl PendingCheckpoint {
     /// Writes it and waits until it is safe; the content that it refers to is safe already.
     pub fn write(self) -> Result<Written, StoreError> {
         self.rows.write(Checkpoint {
-            epoch: self.cut.epoch,
-            next_offset: self.cut.upto + u64::from(planted(Bug::CheckpointOffByOne)),
+            epoch: self.boundary.epoch,
+            next_offset: self.boundary.upto + u64::from(planted(Bug::CheckpointOffByOne)),
             last_hash: self.last_hash,
             machine: self.machine.dump(),
         })
@@ -284,21 +284,26 @@ impl Partition {
         if let Some(last) = self.last.take() {
             self.last_hash = Some(last_record::fingerprint(last.0, &last.1));
         }
-        let cut = Cut { partition: self.number, epoch: self.machine.epoch(), upto: self.next_offset };
-        self.writing = Some(cut);
+        let boundary =
+            CheckpointBoundary { partition: self.number, epoch: self.machine.epoch(), upto: self.next_offset };
+        self.writing = Some(boundary);
         let (last_hash, machine) = (self.last_hash, self.machine.image());
-        Some(PendingCheckpoint { cut, last_hash, machine, rows: self.store.freeze() })
+        Some(PendingCheckpoint { boundary, last_hash, machine, rows: self.store.freeze() })
     }
 
     /// Ends it; gives the answers that waited for it, and up to where it reaches. Where uploads
     /// are missing in it those answers are dropped: whoever waits asks again.
-    pub fn end_checkpoint(&mut self, written: Written, with_uploads: bool) -> (Vec<Effect>, Option<Cut>) {
+    pub fn end_checkpoint(
+        &mut self,
+        written: Written,
+        with_uploads: bool,
+    ) -> (Vec<Effect>, Option<CheckpointBoundary>) {
         self.store.thaw(written);
-        let cut = self.writing.take();
-        self.checkpointed_offset = cut.map_or(self.checkpointed_offset, |cut| cut.upto);
+        let boundary = self.writing.take();
+        self.checkpointed_offset = boundary.map_or(self.checkpointed_offset, |boundary| boundary.upto);
         let covered = self.deferred_replies.partition_point(|(offset, _)| *offset <= self.checkpointed_offset);
         let replies = self.deferred_replies.drain(..covered).map(|(_, reply)| reply);
-        (replies.filter(|_| with_uploads).collect(), cut)
+        (replies.filter(|_| with_uploads).collect(), boundary)
     }
 
     /// Takes a checkpoint in its time though no record has changed anything.

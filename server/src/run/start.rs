@@ -28,7 +28,7 @@ pub struct StartupPlan {
     /// A new epoch must exceed this one, which may have begun without the state knowing it.
     pub begun: Option<Epoch>,
     /// Where `chunks` is not what was ingested.
-    pub uploads: ingest::Changed,
+    pub uploads: ingest::ChangedPartitions,
     /// Epoch and next offset of every partition's last checkpoint.
     pub checkpoints: BTreeMap<u32, (Epoch, u64)>,
 }

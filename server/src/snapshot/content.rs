@@ -5,7 +5,7 @@
 
 use super::PARALLEL_READS;
 use super::take::{Pulls, SnapshotError, Taken};
-use crate::packs::{Needed, PackError, Packs, SpareUploads};
+use crate::packs::{NeededChunks, PackError, Packs, SpareUploads};
 use futures_util::future::join_all;
 use proto::Epoch;
 use proto::chunk::ChunkName;
@@ -37,7 +37,7 @@ pub(super) async fn copy(
     let mut until_rewrite = 0;
     loop {
         local.advance(packs, verified, after).await?;
-        let fingerprints: Vec<u8> = local.intact.iter().flat_map(Needed::mark).collect();
+        let fingerprints: Vec<u8> = local.intact.iter().flat_map(NeededChunks::fingerprint).collect();
         let Pulled::Content { chunks, end } = pulls.pull_ahead(PullPiece::Content { after }, &fingerprints).await?
         else {
             return Err(pulls.unusable("it did not send content"));

@@ -6,8 +6,8 @@ use super::{PARALLEL_READS, head, notice, pull_context, pulled_context};
 use crate::backup::age;
 use crate::data::salvage;
 use crate::error::ServerError;
-use crate::keeper::{Keeper, Logged};
-use crate::packs::{Needed, PackError};
+use crate::maintenance::{LogLookup, Maintenance};
+use crate::packs::{NeededChunks, PackError};
 use crate::run::Query;
 use crate::store::snapshot::{HeldRows, StoreReader};
 use bytes::Bytes;
@@ -46,7 +46,7 @@ const MAX_PAGES_VOLATILE: u32 = 2;
 pub(crate) struct Giver {
     pub server: ServerId,
     pub epoch: Epoch,
-    pub keeper: Keeper,
+    pub maintenance: Maintenance,
     pub data: PathBuf,
 }
 
@@ -90,7 +90,9 @@ pub(crate) async fn serve(giver: Giver, mut pulls: mpsc::Receiver<Frame>) {
                 continue;
             }
         };
-        let Ok(pull) = open::<BatchPull>(&giver.keeper.cluster.admin_key(), &frame, &pull_context()) else { continue };
+        let Ok(pull) = open::<BatchPull>(&giver.maintenance.cluster.admin_key(), &frame, &pull_context()) else {
+            continue;
+        };
         let pull = pull.body;
         if let Some(unix_s) = notice::parse(&pull, &frame.payload()) {
             age::record(&giver.data, age::Kind::Directory, unix_s);
@@ -111,8 +113,9 @@ impl Giver {
             holdings.iter_mut().find(|holding| holding.sender == sender && holding.last_request < number)
         {
             holding.last_request = number;
-            pages_left =
-                pull.pages.clamp(1, if self.keeper.packs.is_log_volatile() { MAX_PAGES_VOLATILE } else { MAX_PAGES });
+            pages_left = pull
+                .pages
+                .clamp(1, if self.maintenance.packs.is_log_volatile() { MAX_PAGES_VOLATILE } else { MAX_PAGES });
         }
         let deadline = Instant::now() + BATCH_TIME;
         let mut appends: VecDeque<Appended> = VecDeque::new();
@@ -125,7 +128,7 @@ impl Giver {
                 });
             pages_left -= 1;
             next = pipeline::successor(&piece, &page, &present).filter(|_| pages_left > 0 && Instant::now() < deadline);
-            let tags = pipeline::payload(&self.keeper.cluster.admin_key(), frame.hash(), &piece, next.as_ref());
+            let tags = pipeline::payload(&self.maintenance.cluster.admin_key(), frame.hash(), &piece, next.as_ref());
             appends.extend(self.answer(frame, pull.bulk_partition, &page, &tags));
             while (appends.len() >= MAX_UNACKNOWLEDGED || next.is_none())
                 && let Some(append) = appends.pop_front()
@@ -158,7 +161,7 @@ impl Giver {
             PullPiece::Begin => {
                 salvage::ensure_unmarked(&self.data)?;
                 // Before the rows: content that came in after this is asked of the log.
-                let ingested = self.keeper.packs.ingested()?;
+                let ingested = self.maintenance.packs.ingested()?;
                 let Some(stores) = self.hold().await? else { return Ok(Pulled::NotYet) };
                 tracing::info!("sending a snapshot to another server");
                 let held = |held: &HeldRows| Held {
@@ -169,7 +172,7 @@ impl Giver {
                 };
                 let partitions: Vec<Held> = stores.iter().map(held).collect();
                 let reached: Vec<_> = partitions.iter().map(|held| (held.epoch, held.next_offset)).collect();
-                let freed = self.keeper.packs.freed_before(&reached)?;
+                let freed = self.maintenance.packs.freed_before(&reached)?;
                 let ingested =
                     ingested.into_iter().map(|(partition, reached)| (partition, reached.epoch, reached.next_offset));
                 let ingested: Vec<_> = ingested.collect();
@@ -234,14 +237,14 @@ impl Giver {
     ) -> Result<Pulled, ServerError> {
         let (mut chunks, mut bytes) = (Vec::<Stored>::new(), 0);
         loop {
-            let (names, end) = self.keeper.packs.list(after, Pull::MAX_BYTES)?;
+            let (names, end) = self.maintenance.packs.list(after, Pull::MAX_BYTES)?;
             let mut is_present = false;
             for (name, fresh) in names {
                 let previous = after.replace(name);
                 if holding.freed.contains(&name) || planted(Bug::SnapshotLosesContent) {
                     continue;
                 }
-                let fingerprint = Needed::mark(&name);
+                let fingerprint = NeededChunks::fingerprint(&name);
                 is_present = present.contains(&fingerprint);
                 let content = match is_present {
                     true => None,
@@ -275,7 +278,7 @@ impl Giver {
         previous: Option<ChunkName>,
         name: &ChunkName,
     ) -> Result<Option<Bytes>, PackError> {
-        let packs = &self.keeper.packs;
+        let packs = &self.maintenance.packs;
         if packs.bucket().is_some() && !holding.prefetched.contains_key(name) {
             let (mut next, _) = packs.list(previous, PARALLEL_READS * CHUNK_BYTES)?;
             next.truncate(PARALLEL_READS);
@@ -291,30 +294,30 @@ impl Giver {
     /// What to send for a chunk that cannot be read.
     async fn replacement(&self, name: ChunkName, error: PackError) -> Result<Option<Bytes>, ServerError> {
         match self.mended(name, &error).await? {
-            Logged::Content(content) => Ok(Some(content)),
+            LogLookup::Content(content) => Ok(Some(content)),
             // Else no server could ever be set up from this one again.
-            Logged::Gone => {
+            LogLookup::Gone => {
                 tracing::warn!("omitting a chunk from the snapshot: {error}");
                 Ok(None)
             }
-            Logged::Unknown(_) => Err(error.into()),
+            LogLookup::Unknown(_) => Err(error.into()),
         }
     }
 
     /// What the log has of a chunk that cannot be read here, or is damaged.
-    async fn mended(&self, name: ChunkName, error: &PackError) -> Result<Logged, ServerError> {
-        if self.keeper.packs.is_given_up(&name) {
-            return Ok(Logged::Gone);
+    async fn mended(&self, name: ChunkName, error: &PackError) -> Result<LogLookup, ServerError> {
+        if self.maintenance.packs.is_unrepairable(&name) {
+            return Ok(LogLookup::Gone);
         }
-        if !error.is_of_content() {
-            return Ok(Logged::Unknown(error.to_string()));
+        if !error.is_pack_unreadable() {
+            return Ok(LogLookup::Unknown(error.to_string()));
         }
-        Ok(match self.keeper.heal_one(name).await? {
+        Ok(match self.maintenance.repair_from_log(name).await? {
             // It may have been healed just now.
-            Logged::Gone => match self.keeper.packs.read(&name).await {
-                Ok(Some(content)) => Logged::Content(content),
-                Err(error) if self.keeper.packs.is_unavailable(&error) => Logged::Unknown(error.to_string()),
-                _ => Logged::Gone,
+            LogLookup::Gone => match self.maintenance.packs.read(&name).await {
+                Ok(Some(content)) => LogLookup::Content(content),
+                Err(error) if self.maintenance.packs.is_unavailable(&error) => LogLookup::Unknown(error.to_string()),
+                _ => LogLookup::Gone,
             },
             logged => logged,
         })
@@ -322,7 +325,7 @@ impl Giver {
 
     /// Holds every partition's last checkpoint; `None` if one has none yet.
     async fn hold(&self) -> Result<Option<Vec<HeldRows>>, ServerError> {
-        let readers: Option<Vec<Option<StoreReader>>> = self.keeper.queries.send(Query::Stores).await;
+        let readers: Option<Vec<Option<StoreReader>>> = self.maintenance.queries.send(Query::Stores).await;
         let Some(readers) = readers else { return Ok(None) };
         let hold = offload(move || -> Result<Option<Vec<HeldRows>>, ServerError> {
             let mut held = Vec::new();
@@ -340,10 +343,10 @@ impl Giver {
         let header = frame.header();
         let head = head(Kind::Served, self.epoch, header.sender, header.number);
         let context = pulled_context(bulk_partition, frame.hash());
-        let sealed = seal(&self.keeper.cluster.admin_key(), &head, &context, pulled, tags);
+        let sealed = seal(&self.maintenance.cluster.admin_key(), &head, &context, pulled, tags);
         let sealed =
             sealed.inspect_err(|error| tracing::error!("cannot encrypt a part of a snapshot: {error}")).ok()?;
-        Some(self.keeper.log.append(Topic::Bulk, bulk_partition, sealed.record))
+        Some(self.maintenance.log.append(Topic::Bulk, bulk_partition, sealed.record))
     }
 }
 

@@ -3,7 +3,7 @@
 //! The source continues from each page as the receiver would. Each reply's payload identifies the piece that it
 //! answers, so lost, repeated or reordered replies cannot leave a gap. An older source sends one page without a payload.
 
-use crate::packs::Needed;
+use crate::packs::NeededChunks;
 use proto::ServerId;
 use proto::message::{PullPiece, Pulled};
 use proto::seal::{Key, hash_of};
@@ -35,7 +35,7 @@ pub(super) fn successor(piece: &PullPiece, page: &Pulled, present: &[u8]) -> Opt
         }
         (PullPiece::Content { .. }, Pulled::Content { chunks, end: false }) => {
             // After its last fingerprint, the receiver may have more chunks to list.
-            let last = chunks.last().filter(|last| !present.ends_with(&Needed::mark(&last.name)))?;
+            let last = chunks.last().filter(|last| !present.ends_with(&NeededChunks::fingerprint(&last.name)))?;
             Some(PullPiece::Content { after: Some(last.name) })
         }
         _ => None,

@@ -100,5 +100,5 @@ impl Peers {
 
 /// Whether a peer may still supply this damaged chunk, so that its reader should wait instead of failing.
 pub(crate) async fn is_pending(packs: &Packs, queries: &QuerySender, name: &ChunkName) -> bool {
-    !packs.is_given_up(name) && queries.send(Query::Peers).await.flatten().is_some()
+    !packs.is_unrepairable(name) && queries.send(Query::Peers).await.flatten().is_some()
 }

@@ -10,7 +10,7 @@ use crate::admin::servers::{Role, ServerStatus};
 use crate::admin::{self, Admin, AdminError};
 use crate::data::{self, DataDir, DataError};
 use crate::live::next_frame;
-use crate::packs::{INDEX_FILE, Needed, PackError, Packs, Reached, SpareUploads};
+use crate::packs::{INDEX_FILE, IngestPosition, NeededChunks, PackError, Packs, SpareUploads};
 use crate::routing::snapshot_partitions;
 use crate::run::ServerConfig;
 use crate::run::own::OwnRecords;
@@ -147,7 +147,7 @@ pub(crate) async fn take_avoiding(
     let (partitions, ingested) = begin(&mut pulls).await?;
 
     let mut taken = Taken { of, epoch, rows: 0, chunks: 0, left_out: 0, bytes: 0 };
-    let mut needed = Needed::default();
+    let mut needed = NeededChunks::default();
     for (partition, held) in (0..).zip(&partitions) {
         take_partition(config, &data, &cluster, &mut pulls, partition, held, (&mut taken, &mut needed)).await?;
         told(&taken);
@@ -176,7 +176,7 @@ pub(crate) async fn take_avoiding(
     packs.expect_no_newer_packs()?;
     for (partition, epoch, next) in &ingested {
         // What stands before it this server has not seen.
-        packs.ingest(*partition, Reached { epoch: *epoch, next_offset: *next, last: None }, None)?;
+        packs.ingest(*partition, IngestPosition { epoch: *epoch, next_offset: *next, last: None }, None)?;
     }
     let starts = log_starts(&partitions, &ingested);
     let copied = content::copy(&packs, verified, spare, &mut pulls, &starts, &mut taken, &mut told).await;
@@ -389,7 +389,7 @@ async fn take_partition(
     pulls: &mut Pulls,
     partition: u32,
     held: &Held,
-    (taken, needed): (&mut Taken, &mut Needed),
+    (taken, needed): (&mut Taken, &mut NeededChunks),
 ) -> Result<(), SnapshotError> {
     let (dump, _) = pulls.machine(partition, held).await?;
     taken.bytes += dump.len() as u64;

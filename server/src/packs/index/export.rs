@@ -1,9 +1,9 @@
 //! Reads the whole index in one transaction, and pins the packs that restore points need.
 
 use super::keys::fresh_key;
-use super::{CHUNKS, FRESH, Index, Notes, PINS, PLACES, TAIL, Where};
+use super::{CHUNKS, ChunkLocation, FRESH, Index, IndexUpdates, LOCATIONS, PINS, STAGED};
 use crate::packs::export::{Exported, ExportedChunk};
-use crate::packs::{Needed, PackError};
+use crate::packs::{NeededChunks, PackError};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use proto::NamespaceId;
@@ -20,30 +20,30 @@ impl Index {
     }
 
     /// Visits the chunks that are `needed`, or that a later request may still reference.
-    pub fn export(&self, needed: &Needed, visit: &mut dyn FnMut(Exported) -> Result<()>) -> Result<()> {
+    pub fn export(&self, needed: &NeededChunks, visit: &mut dyn FnMut(Exported) -> Result<()>) -> Result<()> {
         let read = self.database.begin_read()?;
-        let (located, places) = (read.open_table(CHUNKS)?, read.open_table(PLACES)?);
-        let (uploads, tail) = (read.open_table(FRESH)?, read.open_table(TAIL)?);
+        let (located, locations) = (read.open_table(CHUNKS)?, read.open_table(LOCATIONS)?);
+        let (uploads, staged) = (read.open_table(FRESH)?, read.open_table(STAGED)?);
         let select = |key: &[u8], offset: u32, bytes: u32| -> Result<Option<ExportedChunk>> {
             let name = self.name(key)?;
             let fresh = uploads.get(fresh_key(&name).as_slice())?.map(|namespace| NamespaceId(namespace.value()));
             Ok((fresh.is_some() || needed.contains(&name)).then_some(ExportedChunk { name, fresh, offset, bytes }))
         };
         let (mut number, mut chunks) = (0, Vec::new());
-        for row in places.iter()? {
+        for row in locations.iter()? {
             let (_, key) = row?;
-            let place = located.get(key.value())?.and_then(|place| Where::decode(place.value()));
-            let place = place.context("the pack index is damaged; run `kfs-server check`")?;
-            if place.pack != number && !chunks.is_empty() {
+            let location = located.get(key.value())?.and_then(|location| ChunkLocation::decode(location.value()));
+            let location = location.context("the pack index is damaged; run `kfs-server check`")?;
+            if location.pack != number && !chunks.is_empty() {
                 visit(Exported::Pack { number, chunks: std::mem::take(&mut chunks) })?;
             }
-            number = place.pack;
-            chunks.extend(select(key.value(), place.offset, place.bytes)?);
+            number = location.pack;
+            chunks.extend(select(key.value(), location.offset, location.bytes)?);
         }
         if !chunks.is_empty() {
             visit(Exported::Pack { number, chunks })?;
         }
-        for row in tail.iter()? {
+        for row in staged.iter()? {
             let (key, content) = row?;
             if let Some(chunk) = select(key.value(), 0, content.value().len() as u32)? {
                 visit(Exported::Unpacked { chunk, content: Bytes::copy_from_slice(content.value()) })?;
@@ -53,14 +53,16 @@ impl Index {
     }
 
     pub fn pin(&self, packs: &[u64], point: u64) -> Result<(), PackError> {
-        self.change(&Notes::default(), |write| {
+        self.change(&IndexUpdates::default(), |write| {
             let mut pins = write.open_table(PINS)?;
             Ok(packs.iter().try_for_each(|pack| pins.insert(pack, point).map(drop))?)
         })
     }
 
     pub fn unpin_before(&self, point: u64) -> Result<(), PackError> {
-        self.change(&Notes::default(), |write| Ok(write.open_table(PINS)?.retain(|_, newest| newest >= point)?))
+        self.change(&IndexUpdates::default(), |write| {
+            Ok(write.open_table(PINS)?.retain(|_, newest| newest >= point)?)
+        })
     }
 
     pub fn is_pinned(&self, pack: u64) -> Result<bool, PackError> {

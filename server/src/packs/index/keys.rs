@@ -6,7 +6,7 @@ use proto::{Epoch, SessionId};
 
 /// Where a chunk's content stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Where {
+pub struct ChunkLocation {
     pub pack: u64,
     pub offset: u32,
     pub bytes: u32,
@@ -14,7 +14,7 @@ pub struct Where {
 
 /// A place in a partition's log: everything before `upto` in `epoch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Cut {
+pub struct CheckpointBoundary {
     pub partition: u32,
     pub epoch: Epoch,
     pub upto: u64,
@@ -48,34 +48,34 @@ pub fn next_session(session: SessionId) -> Option<Vec<u8>> {
     u128::from_be_bytes(session.0).checked_add(1).map(|next| next.to_be_bytes().to_vec())
 }
 
-pub fn freed_key(cut: Cut, name: &ChunkName) -> Vec<u8> {
-    [&cut.encode()[..], &name.to_bytes()].concat()
+pub fn freed_key(boundary: CheckpointBoundary, name: &ChunkName) -> Vec<u8> {
+    [&boundary.encode()[..], &name.to_bytes()].concat()
 }
 
-impl Cut {
+impl CheckpointBoundary {
     const BYTES: usize = 4 + 4 + 8;
 
     /// partition 4 | epoch 4 | upto 8, big-endian.
-    pub fn encode(&self) -> [u8; Cut::BYTES] {
-        let mut key = [0; Cut::BYTES];
+    pub fn encode(&self) -> [u8; CheckpointBoundary::BYTES] {
+        let mut key = [0; CheckpointBoundary::BYTES];
         key[0..4].copy_from_slice(&self.partition.to_be_bytes());
         key[4..8].copy_from_slice(&self.epoch.0.to_be_bytes());
         key[8..16].copy_from_slice(&self.upto.to_be_bytes());
         key
     }
 
-    pub fn decode(key: &[u8]) -> Option<Cut> {
+    pub fn decode(key: &[u8]) -> Option<CheckpointBoundary> {
         let (partition, rest) = key.split_first_chunk()?;
         let (epoch, rest) = rest.split_first_chunk()?;
         let (upto, _) = rest.split_first_chunk()?;
         let epoch = Epoch(u32::from_be_bytes(*epoch));
-        Some(Cut { partition: u32::from_be_bytes(*partition), epoch, upto: u64::from_be_bytes(*upto) })
+        Some(CheckpointBoundary { partition: u32::from_be_bytes(*partition), epoch, upto: u64::from_be_bytes(*upto) })
     }
 }
 
 const VALUE_BYTES: usize = 8 + 4 + 4;
 
-impl Where {
+impl ChunkLocation {
     /// Which bytes of its pack.
     pub fn range(&self) -> std::ops::Range<u64> {
         u64::from(self.offset)..u64::from(self.offset) + u64::from(self.bytes)
@@ -90,10 +90,10 @@ impl Where {
         value
     }
 
-    pub fn decode(value: &[u8]) -> Option<Where> {
+    pub fn decode(value: &[u8]) -> Option<ChunkLocation> {
         let (pack, rest) = value.split_first_chunk()?;
         let (offset, rest) = rest.split_first_chunk()?;
-        Some(Where {
+        Some(ChunkLocation {
             pack: u64::from_be_bytes(*pack),
             offset: u32::from_be_bytes(*offset),
             bytes: u32::from_be_bytes(rest.try_into().ok()?),

@@ -1,6 +1,6 @@
 //! Stores the progress of the scrub.
 
-use super::{Index, META, Notes, PACKS};
+use super::{Index, IndexUpdates, META, PACKS};
 use crate::packs::PackError;
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +25,7 @@ impl Index {
 
     pub fn save_scrub_pass(&self, pass: Option<ScrubPass>) -> Result<(), PackError> {
         let row = pass.map(|pass| rmp_serde::to_vec_named(&pass).expect("integers can be encoded"));
-        self.change(&Notes::default(), |write| {
+        self.change(&IndexUpdates::default(), |write| {
             let mut meta = write.open_table(META)?;
             match &row {
                 Some(row) => meta.insert(SCRUB_PASS, row.as_slice())?,

@@ -89,7 +89,7 @@ fn sparse_row(pack: u64, (bytes, used): (u64, u64)) -> Option<(SparseKey, u64)> 
 mod tests {
     use super::*;
     use crate::disk::Disk;
-    use crate::packs::buffers::Notes;
+    use crate::packs::buffers::IndexUpdates;
 
     #[test]
     fn only_sparse_packs_are_listed_also_after_a_downgrade() {
@@ -107,7 +107,7 @@ mod tests {
             }
             tables.set_usage(6, None)
         };
-        index.change(&Notes::default(), current).unwrap();
+        index.change(&IndexUpdates::default(), current).unwrap();
         assert_eq!(listed(&index), [vec![5], vec![4, 3], vec![2]]);
 
         let older = |write: &WriteTransaction| -> Result<(), redb::Error> {
@@ -117,7 +117,7 @@ mod tests {
             packs.insert(2, (100, 0))?;
             Ok(())
         };
-        index.change(&Notes::default(), older).unwrap();
+        index.change(&IndexUpdates::default(), older).unwrap();
         drop(index);
         assert_eq!(listed(&open()), [vec![2], vec![4, 3], vec![1]]);
     }

@@ -73,9 +73,9 @@ async fn exported_packs_outlive_rewriting_and_a_restart_until_their_last_point_e
     let fixture = Fixture::new().await;
     let packs = fixture.open("index");
     let chunks = filled(&packs);
-    packs.begin_export().finish(1, &Needed::default(), |_| Ok(())).unwrap();
+    packs.begin_export().finish(1, &NeededChunks::default(), |_| Ok(())).unwrap();
     free(&packs, &chunks[..2], 40);
-    packs.begin_export().finish(2, &Needed::default(), |_| Ok(())).unwrap();
+    packs.begin_export().finish(2, &NeededChunks::default(), |_| Ok(())).unwrap();
     free(&packs, &chunks[2..4], 41);
     packs.rewrite(packs.sparse().await.unwrap().unwrap()).unwrap();
     drop(packs);
@@ -161,15 +161,15 @@ async fn a_full_bucket_is_a_fault_until_deletions_make_room() {
     mock.state().quota_bytes = Some(TAIL_BYTES);
     let packs = serve(dir.path(), &mock);
     let [old, refused] = [0, 1].map(|offset| write_pack(&packs, offset).unwrap());
-    let later = Instant::now() + 2 * WRITES_WITHIN;
+    let later = Instant::now() + 2 * WRITE_TIMEOUT;
     assert!(packs.is_bucket_stalled(later));
 
-    let cut = Cut { partition: 3, epoch: Epoch(1), upto: 9 };
+    let boundary = CheckpointBoundary { partition: 3, epoch: Epoch(1), upto: 9 };
     packs.ingest(3, at(2), None).unwrap();
     packs.freed(3, old.0);
-    packs.cut(cut, |_| false);
+    packs.cut(boundary, |_| false);
     packs.flush().unwrap();
-    packs.covered(cut, later);
+    packs.covered(boundary, later);
     assert_eq!(packs.collect(10, later).unwrap(), 1, "a full bucket ends the grace period");
     packs.rewrite(packs.sparse().await.unwrap().unwrap()).unwrap();
     while packs.is_bucket_stalled(later) {
@@ -190,7 +190,7 @@ async fn refused_content_survives_restarts_and_is_uploaded_once() {
         assert_eq!(packs.ingested().unwrap()[&3], at(8));
         packs.shared.lock().note_ingested(3, at(8));
         packs.flush().unwrap();
-        let tail_bytes: usize = packs.shared.index.tail().unwrap().iter().map(|(_, content)| content.len()).sum();
+        let tail_bytes: usize = packs.shared.index.staged().unwrap().iter().map(|(_, content)| content.len()).sum();
         let bucket_bytes: usize = mock.state().objects.values().map(Vec::len).sum();
         assert_eq!(packs.defers_uploads(), quota == 0, "clients must not resend into a full buffer");
         assert_eq!((bucket_bytes, tail_bytes), (quota, PACK_BYTES - quota));
@@ -231,7 +231,7 @@ async fn a_rejected_key_fails_writes_only_after_a_while_and_with_a_full_buffer()
     mock.state().failing = Some(("PUT", 403, "InvalidAccessKeyId"));
     let (packs, start) = (serve(dir.path(), &mock), Instant::now());
     write_pack(&packs, 100).unwrap();
-    let is_unwritable = || [start, Instant::now() + WRITES_WITHIN].map(|now| packs.is_bucket_unwritable(now));
+    let is_unwritable = || [start, Instant::now() + WRITE_TIMEOUT].map(|now| packs.is_bucket_unwritable(now));
     assert_eq!(is_unwritable(), [false, false]);
     packs.keep(chunk(0, 1).0, Bytes::from(vec![0; PACK_BYTES])).unwrap();
     assert_eq!(is_unwritable(), [false, true]);

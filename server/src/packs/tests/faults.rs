@@ -4,12 +4,12 @@
 use super::garbage::{filled, free};
 use super::*;
 use crate::disk::full::Full;
-use crate::packs::buffers::What;
+use crate::packs::buffers::JobKind;
 use std::time::Duration;
 
-fn up_to(packs: &Packs, from: u64, to: u64, bytes: usize) -> Result<(), PackError> {
+fn ingest_range(packs: &Packs, from: u64, to: u64, bytes: usize) -> Result<(), PackError> {
     for offset in from..to {
-        packs.ingest(3, at(offset + 1), Some(up(&chunk(offset, bytes))))?;
+        packs.ingest(3, at(offset + 1), Some(as_upload(&chunk(offset, bytes))))?;
     }
     packs.flush()
 }
@@ -24,11 +24,11 @@ async fn objects_that_cannot_be_written_stop_the_packs() {
     let open = || Packs::open(dir.path(), CLUSTER, &disk, tokio::runtime::Handle::current()).expect("opens");
 
     let packs = open();
-    up_to(&packs, 0, 2, TAIL_BYTES).expect("kept");
+    ingest_range(&packs, 0, 2, TAIL_BYTES).expect("kept");
     // As if the disk were gone: also root cannot write below a file.
     std::fs::rename(&place, dir.path().join("away")).expect("renames");
     std::fs::write(&place, "").expect("writes");
-    assert!(matches!(up_to(&packs, 2, 4, TAIL_BYTES), Err(PackError::Write { .. })));
+    assert!(matches!(ingest_range(&packs, 2, 4, TAIL_BYTES), Err(PackError::Write { .. })));
     assert!(packs.keep(chunk(9, 10).0, chunk(9, 10).1).is_err(), "nothing is taken any more");
     drop(packs);
 
@@ -36,7 +36,7 @@ async fn objects_that_cannot_be_written_stop_the_packs() {
     std::fs::rename(dir.path().join("away"), &place).expect("renames");
     let packs = open();
     assert_eq!(packs.ingested().expect("reads")[&3], at(2));
-    up_to(&packs, 2, 4, TAIL_BYTES).expect("kept");
+    ingest_range(&packs, 2, 4, TAIL_BYTES).expect("kept");
     drop(packs);
     let names: Vec<_> = (0..4).map(|offset| chunk(offset, TAIL_BYTES).0).collect();
     let report = check(dir.path(), CLUSTER, &disk, &names).expect("checks");
@@ -89,22 +89,22 @@ fn housekeeping_has_its_turn_however_fast_content_comes() {
         count += 1;
         buffers.add(chunk(count, 0).0, Bytes::from(vec![0; PACK_BYTES]));
     };
-    buffers.want(Chore::Delete);
+    buffers.queue_task(IndexTask::Delete);
     for _ in 0..2 {
         come(&mut buffers);
         let pack = buffers.next().expect("there is enough");
-        assert!(matches!(pack.what, What::Pack(_)));
+        assert!(matches!(pack.kind, JobKind::Pack(_)));
         come(&mut buffers);
         buffers.done(pack, Ok(()));
-        let chore = buffers.next().expect("it waits");
-        assert!(matches!(chore.what, What::Chore(Chore::Delete)));
-        buffers.done(chore, Ok(()));
-        buffers.want(Chore::Delete);
+        let task = buffers.next().expect("it waits");
+        assert!(matches!(task.kind, JobKind::IndexTask(IndexTask::Delete)));
+        buffers.done(task, Ok(()));
+        buffers.queue_task(IndexTask::Delete);
         let pack = buffers.next().expect("there is enough");
         buffers.done(pack, Ok(()));
-        let chore = buffers.next().expect("it waits");
-        buffers.done(chore, Ok(()));
-        buffers.want(Chore::Delete);
+        let task = buffers.next().expect("it waits");
+        buffers.done(task, Ok(()));
+        buffers.queue_task(IndexTask::Delete);
     }
 }
 
@@ -114,11 +114,11 @@ async fn an_index_that_cannot_be_written_stops_the_packs() {
     let full = Full::default();
     let open = || Packs::open(dir.path(), CLUSTER, &full.disk(), tokio::runtime::Handle::current()).expect("opens");
     let mut packs = open();
-    up_to(&packs, 0, 2, 100).expect("kept");
+    ingest_range(&packs, 0, 2, 100).expect("kept");
     // Little content goes into the index, much into a pack that the index must know of.
     for bytes in [100, TAIL_BYTES] {
         full.set(true);
-        assert!(matches!(up_to(&packs, 2, 4, bytes), Err(PackError::Index { .. })));
+        assert!(matches!(ingest_range(&packs, 2, 4, bytes), Err(PackError::Index { .. })));
         assert!(packs.flush().is_err());
         drop(packs);
         full.set(false);
@@ -126,7 +126,7 @@ async fn an_index_that_cannot_be_written_stops_the_packs() {
         assert_eq!(packs.ingested().expect("reads")[&3], at(2));
         assert_eq!(packs.read(&chunk(2, bytes).0).await.expect("reads"), None);
     }
-    up_to(&packs, 2, 4, TAIL_BYTES).expect("kept");
+    ingest_range(&packs, 2, 4, TAIL_BYTES).expect("kept");
     drop(packs);
     let names: Vec<_> = (0..4).map(|offset| chunk(offset, if offset < 2 { 100 } else { TAIL_BYTES }).0).collect();
     let report = check(dir.path(), CLUSTER, &Disk::default(), &names).expect("checks");
@@ -145,6 +145,6 @@ async fn who_waits_for_content_hears_that_nothing_can_be_written() {
         async move { while let Ok(false) = packs.ingested_before(3, Epoch(1), 9).await {} }
     });
     full.set(true);
-    assert!(up_to(&packs, 0, 2, TAIL_BYTES).is_err());
+    assert!(ingest_range(&packs, 0, 2, TAIL_BYTES).is_err());
     tokio::time::timeout(Duration::from_secs(10), waits).await.expect("at once").expect("no panic");
 }

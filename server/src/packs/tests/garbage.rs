@@ -9,15 +9,15 @@ use tokio::time::Instant;
 
 const MIB: usize = 1 << 20;
 
-fn cut(upto: u64) -> Cut {
-    Cut { partition: 3, epoch: Epoch(1), upto }
+fn boundary(upto: u64) -> CheckpointBoundary {
+    CheckpointBoundary { partition: 3, epoch: Epoch(1), upto }
 }
 
 /// Eight chunks of 4 MiB in one pack.
 pub(super) fn filled(packs: &Packs) -> Vec<(ChunkName, Bytes)> {
     let chunks: Vec<_> = (0..8).map(|offset| chunk(offset, 4 * MIB)).collect();
     for (offset, chunk) in (0..).zip(&chunks) {
-        packs.ingest(3, at(offset + 1), Some(up(chunk))).expect("kept");
+        packs.ingest(3, at(offset + 1), Some(as_upload(chunk))).expect("kept");
     }
     packs.flush().expect("flushed");
     chunks
@@ -28,10 +28,10 @@ pub(super) fn free(packs: &Packs, chunks: &[(ChunkName, Bytes)], upto: u64) {
     for (name, _) in chunks {
         packs.freed(3, *name);
     }
-    packs.cut(cut(upto), |_| false);
+    packs.cut(boundary(upto), |_| false);
     packs.flush().expect("flushed");
     let now = Instant::now();
-    packs.covered(cut(upto), now);
+    packs.covered(boundary(upto), now);
     assert_eq!(packs.collect(1000, now).expect("collects"), 0, "readers have their time");
     assert_eq!(packs.collect(1000, now + limits().grace).expect("collects"), chunks.len());
 }
@@ -54,7 +54,7 @@ async fn what_was_freed_goes_once_a_checkpoint_is_past_it() {
 
     // Without a checkpoint nothing goes, however long it takes.
     packs.freed(3, chunks[0].0);
-    packs.cut(cut(30), |_| false);
+    packs.cut(boundary(30), |_| false);
     packs.flush().expect("flushed");
     assert_eq!(packs.collect(1000, Instant::now() + 2 * limits().grace).expect("collects"), 0);
     free(&packs, &[chunks[1].clone(), small.clone(), late.clone()], 40);
@@ -79,12 +79,12 @@ async fn what_was_freed_before_it_has_come_goes_after_that() {
     let late = chunk(50, 10);
     packs.ingest(3, at(10), None).expect("noted");
     packs.freed(3, late.0);
-    packs.cut(cut(60), |_| false);
+    packs.cut(boundary(60), |_| false);
     packs.flush().expect("flushed");
     let (now, grace) = (Instant::now(), limits().grace);
-    packs.covered(cut(60), now);
+    packs.covered(boundary(60), now);
     assert_eq!(packs.collect(1000, now + grace).expect("collects"), 0);
-    packs.ingest(3, at(51), Some(up(&late))).expect("kept");
+    packs.ingest(3, at(51), Some(as_upload(&late))).expect("kept");
     packs.flush().expect("flushed");
     assert_eq!(packs.collect(1000, now + 2 * grace).expect("collects"), 1);
     assert_eq!(packs.read(&late.0).await.expect("reads"), None);
@@ -100,7 +100,7 @@ async fn a_full_disk_does_not_wait_for_what_has_not_come() {
     packs.ingest(3, at(10), None).expect("noted");
     for (name, upto) in [(late.0, 60), (chunks[0].0, 70)] {
         packs.freed(3, name);
-        packs.cut(cut(upto), |_| false);
+        packs.cut(boundary(upto), |_| false);
     }
     packs.flush().expect("flushed");
     drop(packs);
@@ -109,7 +109,7 @@ async fn a_full_disk_does_not_wait_for_what_has_not_come() {
     packs.recover(&BTreeMap::from([(3, (Epoch(1), 70))]), &BTreeSet::new()).expect("recovers");
     packs.make_room(Instant::now()).expect("ends");
     assert_eq!(packs.read(&chunks[0].0).await.expect("reads"), None);
-    packs.ingest(3, at(51), Some(up(&late))).expect("kept");
+    packs.ingest(3, at(51), Some(as_upload(&late))).expect("kept");
     packs.flush().expect("flushed");
     packs.collect(1000, Instant::now()).expect("collects");
     assert_eq!(packs.read(&late.0).await.expect("reads"), None);
@@ -121,9 +121,9 @@ async fn a_crash_before_the_checkpoint_forgets_the_freeing_and_one_after_it_does
     let packs = open(dir.path());
     let chunks = filled(&packs);
     packs.freed(3, chunks[0].0);
-    packs.cut(cut(40), |_| false);
+    packs.cut(boundary(40), |_| false);
     packs.freed(3, chunks[1].0);
-    packs.cut(cut(50), |_| false);
+    packs.cut(boundary(50), |_| false);
     packs.flush().expect("flushed");
     drop(packs);
 
@@ -152,8 +152,9 @@ async fn what_came_in_requests_that_the_log_has_lost_goes_after_the_replay() {
     let covered = [inline(3, 1, 39), inline(2, 1, 70), inline(4, 1, 50)];
     let waited = inline(3, 1, 30);
     let waiting = BTreeSet::from([waited.0.position()]);
-    let ahead = [inline(3, 1, 40), inline(3, 1, 41), inline(3, 2, 5), inline(3, 4, 1), waited, inline(5, 1, 0)];
-    for (name, content) in covered.iter().chain(&ahead) {
+    let awaiting_replay =
+        [inline(3, 1, 40), inline(3, 1, 41), inline(3, 2, 5), inline(3, 4, 1), waited, inline(5, 1, 0)];
+    for (name, content) in covered.iter().chain(&awaiting_replay) {
         packs.keep(*name, content.clone()).expect("kept");
     }
     packs.flush().expect("flushed");
@@ -164,19 +165,19 @@ async fn what_came_in_requests_that_the_log_has_lost_goes_after_the_replay() {
     let checkpoints = BTreeMap::from([(2, (Epoch(1), 71)), (3, (Epoch(1), 40)), (4, (Epoch(1), 51))]);
     packs.recover(&checkpoints, &waiting).expect("recovers");
     // Of partition 3 the log has one of them still, and another record where a lost one was.
-    packs.keep(ahead[0].0, ahead[0].1.clone()).expect("kept already");
-    let other = (ChunkName { session: SessionId([2; 16]), ..ahead[1].0 }, ahead[1].1.clone());
+    packs.keep(awaiting_replay[0].0, awaiting_replay[0].1.clone()).expect("kept already");
+    let other = (ChunkName { session: SessionId([2; 16]), ..awaiting_replay[1].0 }, awaiting_replay[1].1.clone());
     packs.keep(other.0, other.1.clone()).expect("kept");
     for partition in 2..=4 {
-        packs.cut(Cut { partition, epoch: Epoch(5), upto: 60 }, |_| false);
-        packs.covered(Cut { partition, epoch: Epoch(5), upto: 60 }, now);
+        packs.cut(CheckpointBoundary { partition, epoch: Epoch(5), upto: 60 }, |_| false);
+        packs.covered(CheckpointBoundary { partition, epoch: Epoch(5), upto: 60 }, now);
     }
     packs.flush().expect("flushed");
     assert_eq!(packs.collect(1000, now + limits().grace).expect("collects"), 4);
-    for (name, content) in covered.iter().chain([&ahead[0], &other, &ahead[5]]) {
+    for (name, content) in covered.iter().chain([&awaiting_replay[0], &other, &awaiting_replay[5]]) {
         assert_eq!(packs.read(name).await.expect("reads"), Some(content.clone()), "{name}");
     }
-    for (name, _) in &ahead[1..5] {
+    for (name, _) in &awaiting_replay[1..5] {
         assert_eq!(packs.read(name).await.expect("reads"), None, "{name}");
     }
 }
@@ -194,15 +195,15 @@ async fn what_the_log_seemed_to_have_lost_stays_if_it_comes_once_more() {
     packs.recover(&BTreeMap::from([(3, (Epoch(1), 40))]), &BTreeSet::new()).expect("recovers");
     // Its client sends it again, and it comes to stand where it stood; there it has to wait.
     for (upto, waits) in [(41, false), (50, true)] {
-        let cut = Cut { partition: 3, epoch: Epoch(1), upto };
-        packs.cut(cut, |_| waits);
-        packs.covered(cut, Instant::now());
+        let boundary = CheckpointBoundary { partition: 3, epoch: Epoch(1), upto };
+        packs.cut(boundary, |_| waits);
+        packs.covered(boundary, Instant::now());
     }
     packs.keep(name, content.clone()).expect("kept already");
-    let (now, cut) = (Instant::now(), Cut { partition: 3, epoch: Epoch(1), upto: 60 });
-    packs.cut(cut, |_| false);
+    let (now, boundary) = (Instant::now(), CheckpointBoundary { partition: 3, epoch: Epoch(1), upto: 60 });
+    packs.cut(boundary, |_| false);
     packs.flush().expect("flushed");
-    packs.covered(cut, now);
+    packs.covered(boundary, now);
     assert_eq!(packs.collect(1000, now + limits().grace).expect("collects"), 0);
     assert_eq!(packs.read(&name).await.expect("reads"), Some(content));
 }
@@ -213,7 +214,7 @@ async fn a_restart_drops_what_was_due_before_anything_new_is_kept() {
     let packs = open(dir.path());
     let chunks = filled(&packs);
     packs.freed(3, chunks[0].0);
-    packs.cut(cut(40), |_| false);
+    packs.cut(boundary(40), |_| false);
     packs.flush().expect("flushed");
     drop(packs);
 
@@ -363,7 +364,7 @@ async fn a_low_disk_rewrites_packs_that_are_mostly_used() {
     free(&packs, &chunks[..2], 40);
     assert!(packs.sparse().await.expect("reads").is_none());
 
-    *packs.shared.room.lock().expect("not poisoned") = proto::message::DiskRoom::Short;
+    *packs.shared.space_level.lock().expect("not poisoned") = proto::message::DiskRoom::Short;
     let sparse = packs.sparse().await.expect("reads").expect("a quarter is unused");
     assert_eq!(packs.rewrite(sparse).expect("rewrites").packs, 1);
     assert_eq!(packs.read(&chunks[2].0).await.expect("reads"), Some(chunks[2].1.clone()));

@@ -10,7 +10,7 @@ use super::Apply;
 use crate::download::Balancer;
 use crate::error::ServerError;
 use crate::health::{Health, explain};
-use crate::packs::Reached;
+use crate::packs::IngestPosition;
 use crate::replica::hashes::{HashMismatch, Hashes};
 use crate::replica::reply_buffer::ReplyBuffer;
 use crate::replica::upkeep::{ClusterState, DueTasks, Upkeep};
@@ -51,7 +51,7 @@ pub struct Failover {
     reported: Vec<Option<Progress>>,
     last_full_heartbeat: Option<Instant>,
     /// How much of `chunks` is on disk.
-    pub ingested: BTreeMap<u32, Reached>,
+    pub ingested: BTreeMap<u32, IngestPosition>,
     trimming: Arc<AtomicBool>,
     /// Whether this server answers, for logins and downloads.
     active_sender: watch::Sender<bool>,

@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::disk::full::{Full, Short};
-use crate::keeper::{Keeper, Logged};
+use crate::maintenance::{LogLookup, Maintenance};
 use kfs_machine::limits::{Limits, limits, set_limits};
 use proto::Position;
 use proto::chunk::WrappedKey;
@@ -220,8 +220,8 @@ async fn who_asks_for_what_never_comes_keeps_nobody_else_waiting() {
     server.stop().expect("stops cleanly");
 }
 
-pub(super) fn keeper(fixture: &Fixture, server: &Server) -> Keeper {
-    Keeper {
+pub(super) fn maintenance(fixture: &Fixture, server: &Server) -> Maintenance {
+    Maintenance {
         log: Arc::new(fixture.log.clone()),
         packs: server.packs.clone(),
         cluster: Arc::new(Identity::read(&fixture.data(), None).expect("reads").cluster_key),
@@ -236,7 +236,7 @@ async fn uploads_that_nothing_quotes_go_after_their_session() {
     fixture.add_user("ann", b"secret").await;
     let (mut client, mut other) =
         (Client::open(&fixture.log, "ann", b"secret").await, Client::open(&fixture.log, "ann", b"secret").await);
-    let keeper = keeper(&fixture, &server);
+    let maintenance = maintenance(&fixture, &server);
     let ino = file(&mut client).await;
     let (referenced, gone) = (client.upload(&[7; 100_000]).await, client.upload(&[8; 100_000]).await);
     let living = other.upload(&[9; 100_000]).await;
@@ -245,13 +245,13 @@ async fn uploads_that_nothing_quotes_go_after_their_session() {
     assert!(other.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
 
     // Seen to be over, and its time has not come.
-    keeper.sweep().await.expect("sweeps");
-    keeper.sweep().await.expect("sweeps");
+    maintenance.sweep().await.expect("sweeps");
+    maintenance.sweep().await.expect("sweeps");
     assert_eq!(collect(&server), 0);
     assert_eq!(server.packs.fresh_sessions(None, 9).expect("reads").len(), 2);
     // On this thread it has.
     set_limits(Limits { quote_ms: 0, ..limits() });
-    keeper.sweep().await.expect("sweeps");
+    maintenance.sweep().await.expect("sweeps");
     assert_eq!(collect(&server), 0, "no checkpoint is past it");
     assert!(other.call(mkdir(Ino::root(other.done.namespace), "a")).await.result.is_ok());
     assert!(other.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
@@ -264,7 +264,7 @@ async fn uploads_that_nothing_quotes_go_after_their_session() {
     for name in [referenced, living] {
         assert!(server.packs.read(&name).await.expect("reads").is_some());
     }
-    keeper.sweep().await.expect("sweeps");
+    maintenance.sweep().await.expect("sweeps");
     let left = server.packs.fresh_sessions(None, 9).expect("reads");
     assert_eq!(left.iter().map(|(session, ..)| *session).collect::<Vec<_>>(), [other.done.session]);
     // Whoever asks for what has gone is told so at once.
@@ -312,12 +312,12 @@ async fn damage_is_healed_from_the_log_and_never_served() {
     let server = fixture.start();
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
-    let keeper = keeper(&fixture, &server);
+    let maintenance = maintenance(&fixture, &server);
     let names = upload_one_pack(&mut client).await;
     flip_a_bit(&fixture);
     let (name, content) = &names[0];
     assert_eq!(client.download(*name).await.0, Served::Missing(*name));
-    keeper.heal().await.expect("heals");
+    maintenance.repair_damaged().await.expect("heals");
     assert_eq!(client.download(*name).await, (Served::Chunk(*name), Bytes::from(content.clone())));
     server.packs.flush().expect("flushed");
     server.stop().expect("stops cleanly");
@@ -346,14 +346,14 @@ async fn every_piece_of_a_request_is_healed() {
     assert!(reply.result.is_ok(), "{reply:?}");
     let Position { epoch, partition, offset, .. } = reply.at;
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
-    let keeper = keeper(&fixture, &server);
+    let maintenance = maintenance(&fixture, &server);
     for (index, part) in (0..).zip(parts) {
         let (topic, session, hash) = (Topic::Requests, client.done.session, hash_of(&part));
         let name = ChunkName { topic, epoch, partition, offset, index, session, hash };
         assert_eq!(client.download(name).await.1, part);
-        assert_eq!(keeper.logged(&name, part.len()).await, Logged::Content(part.into()));
+        assert_eq!(maintenance.read_from_log(&name, part.len()).await, LogLookup::Content(part.into()));
         let other = ChunkName { hash: hash_of(b"other"), ..name };
-        assert_eq!(keeper.logged(&other, 7000).await, Logged::Gone);
+        assert_eq!(maintenance.read_from_log(&other, 7000).await, LogLookup::Gone);
     }
     server.stop().expect("stops cleanly");
 }
@@ -384,13 +384,13 @@ async fn content_of_every_request_in_a_record_is_served_and_healed() {
     server.crash();
     let server = fixture.start();
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
-    let keeper = keeper(&fixture, &server);
+    let maintenance = maintenance(&fixture, &server);
     for (reply, content) in answers.iter().zip(&contents) {
         let name = ChunkName::inline(reply.at, 0, client.done.session, hash_of(content));
         assert_eq!(client.download(name).await, (Served::Chunk(name), content.clone().into()));
-        assert_eq!(keeper.logged(&name, content.len()).await, Logged::Content(content.clone().into()));
+        assert_eq!(maintenance.read_from_log(&name, content.len()).await, LogLookup::Content(content.clone().into()));
         let elsewhere = ChunkName { index: name.index ^ 1 << 24, ..name };
-        assert_eq!(keeper.logged(&elsewhere, content.len()).await, Logged::Gone);
+        assert_eq!(maintenance.read_from_log(&elsewhere, content.len()).await, LogLookup::Gone);
     }
     server.stop().expect("stops cleanly");
 }
@@ -433,13 +433,13 @@ async fn damage_is_not_given_up_while_the_log_is_away() {
     let packed: Vec<_> = names.iter().filter(is_packed).take(2).copied().collect();
     assert_eq!(packed.len(), 2);
     packed.iter().for_each(|name| server.packs.note_damaged(*name));
-    let there = keeper(&fixture, &server);
-    let away = Keeper { log: Arc::new(UnreachableLog), ..keeper(&fixture, &server) };
-    away.heal().await.expect("tries");
+    let there = maintenance(&fixture, &server);
+    let away = Maintenance { log: Arc::new(UnreachableLog), ..maintenance(&fixture, &server) };
+    away.repair_damaged().await.expect("tries");
     assert_eq!(server.packs.take_damaged(), packed, "all are still to be healed");
-    assert!(packed.iter().all(|name| !server.packs.is_given_up(name)));
+    assert!(packed.iter().all(|name| !server.packs.is_unrepairable(name)));
     packed.iter().for_each(|name| server.packs.note_damaged(*name));
-    there.heal().await.expect("heals");
+    there.repair_damaged().await.expect("heals");
     assert!(server.packs.take_damaged().is_empty());
     server.stop().expect("stops cleanly");
 }
@@ -473,7 +473,7 @@ async fn an_upgrade_frees_the_content_of_users_removed_before_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_transfers_oldest_unused_uploads_go_early() {
-    use crate::keeper::unused::{MAX_UNUSED_CHUNKS, UnusedUploads};
+    use crate::maintenance::unused::{MAX_UNUSED_CHUNKS, UnusedUploads};
     let fixture = Fixture::new();
     let server = fixture.start();
     fixture.add_user("ann", b"secret").await;
@@ -490,9 +490,9 @@ async fn only_a_transfers_oldest_unused_uploads_go_early() {
     server.packs.read_when_there(chunks.last().unwrap()).await.unwrap();
     server.packs.flush().unwrap();
 
-    let (keeper, mut unused) = (keeper(&fixture, &server), UnusedUploads::default());
+    let (maintenance, mut unused) = (maintenance(&fixture, &server), UnusedUploads::default());
     for expected in [&[], &chunks[2..4]] {
-        unused.round(&keeper).await.unwrap();
+        unused.round(&maintenance).await.unwrap();
         for _ in 0..2 {
             assert!(transfer.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
         }

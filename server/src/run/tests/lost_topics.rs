@@ -3,7 +3,7 @@
 use super::content::{file, first_pack, flip_a_bit, reference, upload_one_pack};
 use super::replicas::while_time_passes;
 use super::*;
-use crate::packs::{Packs, Reached};
+use crate::packs::{IngestPosition, Packs};
 
 /// The log with all that it holds but these partitions, which begin anew.
 async fn log_without(log: &MemoryLog, is_lost: impl Fn(Topic, u32) -> bool) -> MemoryLog {
@@ -358,7 +358,7 @@ async fn uploads_that_were_trimmed_unread_are_missed_in_whichever_epoch() {
     let (dir, log) = (tempfile::tempdir().expect("a temporary directory"), stamping_log());
     let packs = Packs::open(dir.path(), [1; 16], &Disk::default(), tokio::runtime::Handle::current()).expect("opens");
     for (partition, epoch) in [(0, Epoch(1)), (1, Epoch(2))] {
-        packs.ingest(partition, Reached { epoch, next_offset: 0, last: None }, None).expect("noted");
+        packs.ingest(partition, IngestPosition { epoch, next_offset: 0, last: None }, None).expect("noted");
     }
     packs.flush().expect("flushed");
     log.append(Topic::Chunks, 0, Bytes::from_static(b"an upload")).await.expect("appended");

@@ -1,6 +1,8 @@
 //! Copying between servers: resumed snapshots, repairs and backups.
 
-use super::super::content::{collect, file, first_pack, flip_a_bit, flip_a_bit_in, keeper, reference, upload_one_pack};
+use super::super::content::{
+    collect, file, first_pack, flip_a_bit, flip_a_bit_in, maintenance, reference, upload_one_pack,
+};
 use super::*;
 use crate::backup::manifest::Manifest;
 use crate::backup::restore::Restore;
@@ -69,12 +71,12 @@ async fn a_reader_waits_while_a_lost_pack_is_repaired_from_the_standby() {
     let ([active, _standby], mut client, chunks) = trimmed_pair(&fixture).await;
     flip_a_bit_in(&fixture.joined(2));
     fs::remove_file(first_pack(&fixture)).unwrap();
-    let keeper = keeper(&fixture, &active);
+    let maintenance = maintenance(&fixture, &active);
     let mut download = async |name: ChunkName| {
         for _ in 0..60 {
             match tokio::time::timeout(Duration::from_millis(500), client.download(name)).await {
                 Ok(reply) => return reply,
-                Err(_) => keeper.heal().await.unwrap(),
+                Err(_) => maintenance.repair_damaged().await.unwrap(),
             }
         }
         panic!("no reply for {name}");
@@ -85,7 +87,8 @@ async fn a_reader_waits_while_a_lost_pack_is_repaired_from_the_standby() {
     let (first, _) = chunks[0];
     assert_eq!(download(first).await.0, Served::Missing(first), "both copies are damaged");
     flip_a_bit_in(&fixture.joined(2));
-    let is_repaired = async |_: &Fixture| keeper.heal().await.is_ok() && active.packs.read(&first).await.is_ok();
+    let is_repaired =
+        async |_: &Fixture| maintenance.repair_damaged().await.is_ok() && active.packs.read(&first).await.is_ok();
     fixture.until("a later attempt repairs it", is_repaired).await;
     active.packs.flush().unwrap();
 }

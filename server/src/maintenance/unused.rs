@@ -3,7 +3,7 @@
 //! A chunk counts once two rounds have found it unused. Beyond the bound, the active server asks the state machine to
 //! free the oldest, so all servers drop the same ones.
 
-use super::{Keeper, SESSIONS_AT_ONCE, UPLOADS_AT_ONCE};
+use super::{Maintenance, SESSIONS_PER_QUERY, UPLOADS_PER_QUERY};
 use crate::error::ServerError;
 use crate::run::Query;
 use proto::chunk::ChunkName;
@@ -45,8 +45,8 @@ struct Candidate {
 }
 
 impl UnusedUploads {
-    pub async fn round(&mut self, keeper: &Keeper) -> Result<(), ServerError> {
-        let ingested: u64 = (0..REQUEST_PARTITIONS).map(|partition| keeper.packs.next_to_ingest(partition)).sum();
+    pub async fn round(&mut self, maintenance: &Maintenance) -> Result<(), ServerError> {
+        let ingested: u64 = (0..REQUEST_PARTITIONS).map(|partition| maintenance.packs.next_to_ingest(partition)).sum();
         let has_new = self.ingested != ingested && ingested > MAX_UNUSED_CHUNKS as u64;
         // New uploads reach the index only with a checkpoint, so one more round follows them.
         if !std::mem::replace(&mut self.has_work, has_new) && !has_new {
@@ -54,7 +54,7 @@ impl UnusedUploads {
         }
         (self.ingested, self.rounds) = (ingested, self.rounds + 1);
         let mut excess: BTreeMap<(u32, SessionId), Vec<ChunkName>> = BTreeMap::new();
-        for mut chunks in self.scan_all(keeper).await?.into_values() {
+        for mut chunks in self.scan_all(maintenance).await?.into_values() {
             self.has_work |= chunks.len() > MAX_UNUSED_CHUNKS;
             chunks.retain(|chunk| chunk.round < self.rounds);
             chunks.sort_unstable();
@@ -63,25 +63,32 @@ impl UnusedUploads {
             }
         }
         for ((partition, session), chunks) in excess {
-            for chunks in chunks.chunks(UPLOADS_AT_ONCE).map(<[ChunkName]>::to_vec) {
-                keeper.queries.send(|reply| Query::Discard { partition, session, chunks, reply }).await;
+            for chunks in chunks.chunks(UPLOADS_PER_QUERY).map(<[ChunkName]>::to_vec) {
+                maintenance.queries.send(|reply| Query::Discard { partition, session, chunks, reply }).await;
             }
         }
         Ok(())
     }
 
     /// The unused chunks by their user's home.
-    async fn scan_all(&mut self, keeper: &Keeper) -> Result<BTreeMap<NamespaceId, Vec<Candidate>>, ServerError> {
+    async fn scan_all(
+        &mut self,
+        maintenance: &Maintenance,
+    ) -> Result<BTreeMap<NamespaceId, Vec<Candidate>>, ServerError> {
         let (mut earlier, mut after) = (std::mem::take(&mut self.sessions), None);
-        let mut room = MAX_TRACKED_CHUNKS.saturating_sub(earlier.values().map(|scan| scan.unused.len()).sum());
+        let mut capacity = MAX_TRACKED_CHUNKS.saturating_sub(earlier.values().map(|scan| scan.unused.len()).sum());
         let mut by_user: BTreeMap<NamespaceId, Vec<Candidate>> = BTreeMap::new();
         loop {
-            let sessions = keeper.packs.fresh_sessions(after, SESSIONS_AT_ONCE)?;
+            let sessions = maintenance.packs.fresh_sessions(after, SESSIONS_PER_QUERY)?;
             let Some((last, ..)) = sessions.last() else { return Ok(by_user) };
             after = Some(*last);
             for (session, partition, _) in sessions {
                 let unused = async |chunks| {
-                    keeper.queries.send(|reply| Query::Unused { partition, session, chunks, reply }).await.flatten()
+                    maintenance
+                        .queries
+                        .send(|reply| Query::Unused { partition, session, chunks, reply })
+                        .await
+                        .flatten()
                 };
                 let mut scan = earlier.remove(&session).unwrap_or_default();
                 let Some((home, is_live, still)) = unused(scan.unused.keys().copied().collect()).await else {
@@ -89,13 +96,13 @@ impl UnusedUploads {
                 };
                 scan.unused.retain(|name, _| still.binary_search(name).is_ok());
                 for _ in 0..MAX_PAGES {
-                    let page = keeper.packs.fresh_after(session, scan.last, UPLOADS_AT_ONCE.min(room))?;
+                    let page = maintenance.packs.fresh_after(session, scan.last, UPLOADS_PER_QUERY.min(capacity))?;
                     let Some((_, last)) = page.last() else { break };
                     (scan.last, self.has_work) = (Some(*last), true);
                     let Some((.., found)) = unused(page.into_iter().map(|(_, name)| name).collect()).await else {
                         break;
                     };
-                    room -= found.len();
+                    capacity -= found.len();
                     scan.unused.extend(found.into_iter().map(|name| (name, self.rounds)));
                 }
                 by_user.entry(home).or_default().extend(scan.unused.iter().map(|(&name, &round)| Candidate {
