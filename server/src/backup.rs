@@ -19,8 +19,8 @@ use crate::data::{self, DataDir, Identity};
 use crate::disk::Disk;
 use crate::packs::Packs;
 use crate::run::own::OwnRecords;
-use crate::snapshot::notice;
-use crate::snapshot::take::{SnapshotError, Taken, take_avoiding};
+use crate::state_copy::notice;
+use crate::state_copy::receive::{CopyStats, StateCopyError, receive_avoiding};
 use anyhow::{Context, Result, bail, ensure};
 use base::Base;
 use manifest::Manifest;
@@ -77,7 +77,7 @@ impl Backup {
         Ok(Backup { dir: dir.to_owned(), identity, log, _lock: lock })
     }
 
-    /// Blocks at times, like [`take_avoiding`]. Call [`Backup::deregister`] if it fails or is cancelled.
+    /// Blocks at times, like [`receive_avoiding`]. Call [`Backup::deregister`] if it fails or is cancelled.
     pub async fn run(&self, base: Option<Base>, progress: &Arc<Progress>) -> Result<Manifest> {
         let (dir, seeding) = (self.dir.clone(), progress.clone());
         let inherited = offload(move || base::seed(&dir, base.as_ref(), &seeding)).await??;
@@ -139,13 +139,14 @@ impl Backup {
     }
 
     async fn copy(&self, verified: &BTreeSet<u64>, progress: &Progress) -> Result<()> {
-        use SnapshotError::{LetGo, NoCluster, NoServer, Refused, Silent, Trimmed};
+        use StateCopyError::{LetGo, NoCluster, NoServer, Refused, Silent, Trimmed};
         let (config, mut failed, mut attempts) = (ServerConfig::new(&self.dir), Vec::new(), 0);
         loop {
             attempts += 1;
             progress.start("copying", None);
-            let report = |taken: &Taken| progress.set(taken.bytes);
-            let result = take_avoiding(&config, self.log.clone(), Handle::current(), &failed, verified, report).await;
+            let report = |stats: &CopyStats| progress.set(stats.bytes);
+            let result =
+                receive_avoiding(&config, self.log.clone(), Handle::current(), &failed, verified, report).await;
             match result {
                 Err(Silent { of } | Refused { of, .. }) if attempts < COPY_ATTEMPTS => failed.push(of),
                 Err(LetGo { .. } | Trimmed { .. }) if attempts < COPY_ATTEMPTS => {}

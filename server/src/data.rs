@@ -344,45 +344,45 @@ impl DataDir {
         Ok(DataDir { path: path.into(), identity, _lock: lock })
     }
 
-    /// From here until [`DataDir::end_snapshot`] no server starts in it.
-    pub(crate) fn begin_snapshot(&self) -> Result<(), DataError> {
-        let mark = self.path.join("snapshot");
-        if !mark.exists() {
-            write_new(&mark, "")?;
+    /// From here until [`DataDir::end_state_copy`] no server starts in it.
+    pub(crate) fn begin_state_copy(&self) -> Result<(), DataError> {
+        let marker = self.path.join("snapshot");
+        if !marker.exists() {
+            write_new(&marker, "")?;
         }
         self.make_durable()
     }
 
     /// What the directory holds is whole.
-    pub(crate) fn end_snapshot(&self) -> Result<(), DataError> {
+    pub(crate) fn end_state_copy(&self) -> Result<(), DataError> {
         salvage::clear(self)?;
-        self.remove_mark("snapshot")
+        self.remove_marker("snapshot")
     }
 
     /// The epoch that was begun from here, if it is not known to have been finished.
-    pub(crate) fn half_an_epoch(&self) -> Result<Option<Epoch>, DataError> {
+    pub(crate) fn unfinished_epoch(&self) -> Result<Option<Epoch>, DataError> {
         epoch_in(&self.path.join("epoch.begun"))
     }
 
     /// From here until [`DataDir::end_epoch`] nothing but beginning an epoch goes on from here.
     pub(crate) fn begin_epoch(&self, epoch: Epoch) -> Result<(), DataError> {
-        let (new, mark) = (self.path.join("epoch.begun.new"), self.path.join("epoch.begun"));
+        let (new, marker) = (self.path.join("epoch.begun.new"), self.path.join("epoch.begun"));
         let written = File::create(&new).and_then(|mut file| {
             writeln!(file, "{}", epoch.0)?;
             file.sync_all()
         });
-        written.and_then(|()| std::fs::rename(&new, &mark)).map_err(|e| io("write", &mark, &e))?;
+        written.and_then(|()| std::fs::rename(&new, &marker)).map_err(|e| io("write", &marker, &e))?;
         self.make_durable()
     }
 
     /// The epoch is on disk, in all partitions.
     pub(crate) fn end_epoch(&self) -> Result<(), DataError> {
-        self.remove_mark("epoch.begun")
+        self.remove_marker("epoch.begun")
     }
 
-    fn remove_mark(&self, name: &str) -> Result<(), DataError> {
-        let mark = self.path.join(name);
-        std::fs::remove_file(&mark).map_err(|e| io("remove", &mark, &e))?;
+    fn remove_marker(&self, name: &str) -> Result<(), DataError> {
+        let marker = self.path.join(name);
+        std::fs::remove_file(&marker).map_err(|e| io("remove", &marker, &e))?;
         self.make_durable()
     }
 
@@ -405,7 +405,7 @@ impl DataDir {
     /// Tells administrators' programs the epoch. Replaced whole, so that it is never half read.
     pub(crate) fn note_epoch(&self, epoch: Epoch) -> Result<(), DataError> {
         if self.is_restored() {
-            self.remove_mark(RESTORED)?;
+            self.remove_marker(RESTORED)?;
         }
         let (new, file) = (self.path.join("epoch.new"), self.path.join("epoch"));
         // A full disk may have no room for another file.
@@ -582,10 +582,10 @@ mod tests {
         let second = dir.path().join("second");
         assert!(matches!(init(&second, &recovery), Err(DataError::Key(_))));
         assert!(matches!(DataDir::open(&second, None), Err(DataError::NotInitialised { .. })));
-        let taken = dir.path().join("taken");
-        std::fs::create_dir(&taken).expect("a directory");
-        std::fs::write(taken.join("file"), "mine").expect("writes");
-        assert!(matches!(init(&taken, &elsewhere), Err(DataError::NotEmpty { .. })));
+        let stats = dir.path().join("taken");
+        std::fs::create_dir(&stats).expect("a directory");
+        std::fs::write(stats.join("file"), "mine").expect("writes");
+        assert!(matches!(init(&stats, &elsewhere), Err(DataError::NotEmpty { .. })));
     }
 
     #[test]

@@ -40,7 +40,7 @@ pub trait Databases: Send + Sync {
     /// What room is left on the disk that this directory is on. One that cannot say so has enough.
     fn room(&self, dir: &Path) -> DiskRoom {
         let Ok(disk) = rustix::fs::statvfs(dir) else { return DiskRoom::Enough };
-        room(disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize))
+        space_level(disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize))
     }
 
     /// The bytes that users can add before this directory's disk counts as full, if that is known.
@@ -71,8 +71,8 @@ pub struct Space {
 }
 
 impl Space {
-    pub(crate) fn room(self) -> DiskRoom {
-        room(self.free_bytes, self.total_bytes)
+    pub(crate) fn level(self) -> DiskRoom {
+        space_level(self.free_bytes, self.total_bytes)
     }
 
     pub(crate) fn without(self, bytes: u64) -> Space {
@@ -92,11 +92,11 @@ impl Space {
 
 /// What is kept free of a disk for the server itself, beside a fortieth of it: what it has in memory comes to be written, and what
 /// mounts have answered for comes to be sent.
-const OWN_BYTES: u64 = 256 << 20;
+const MIN_RESERVE_BYTES: u64 = 256 << 20;
 
-/// Full is a disk of which less is free than a fortieth, and than [`OWN_BYTES`] or, of a small one, an eighth. It is short below twice
+/// Full is a disk of which less is free than a fortieth, and than [`MIN_RESERVE_BYTES`] or, of a small one, an eighth. It is short below twice
 /// as much.
-fn room(free: u64, total: u64) -> DiskRoom {
+fn space_level(free: u64, total: u64) -> DiskRoom {
     let own = reserve_bytes(total);
     match free {
         _ if free < own => DiskRoom::Full,
@@ -106,7 +106,7 @@ fn room(free: u64, total: u64) -> DiskRoom {
 }
 
 fn reserve_bytes(total: u64) -> u64 {
-    (total / 40).max(OWN_BYTES.min(total / 8))
+    (total / 40).max(MIN_RESERVE_BYTES.min(total / 8))
 }
 
 /// Databases that are files.
@@ -249,11 +249,11 @@ mod tests {
     #[test]
     fn a_disk_keeps_room_for_what_the_server_has_still_to_write() {
         const GB: u64 = 1 << 30;
-        let rooms = |total: u64, free: [u64; 3]| free.map(|free| room(free, total));
+        let levels = |total: u64, free: [u64; 3]| free.map(|free| space_level(free, total));
         let all = [DiskRoom::Full, DiskRoom::Short, DiskRoom::Enough];
-        assert_eq!(rooms(1000 * GB, [24 * GB, 49 * GB, 51 * GB]), all);
-        assert_eq!(rooms(4 * GB, [GB / 5, GB / 3, GB]), all);
-        assert_eq!(rooms(GB / 8, [GB / 65, GB / 33, GB / 31]), all);
+        assert_eq!(levels(1000 * GB, [24 * GB, 49 * GB, 51 * GB]), all);
+        assert_eq!(levels(4 * GB, [GB / 5, GB / 3, GB]), all);
+        assert_eq!(levels(GB / 8, [GB / 65, GB / 33, GB / 31]), all);
     }
 
     #[test]

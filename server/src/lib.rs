@@ -32,9 +32,9 @@ mod restore_points;
 mod routing;
 mod run;
 mod s3;
-#[doc(hidden)]
-pub mod snapshot;
 mod stale;
+#[doc(hidden)]
+pub mod state_copy;
 #[doc(hidden)]
 pub mod store;
 #[doc(hidden)]
@@ -46,6 +46,9 @@ pub use kfs_machine::limits;
 #[cfg(feature = "simulation")]
 pub use run::tasks::Tasks;
 pub use run::{NewLog, Server, ServerConfig, Waiter};
+
+#[doc(hidden)]
+pub use state_copy as snapshot;
 
 /// Released paths of items that `kfs_machine` defines. Add nothing here.
 #[doc(hidden)]

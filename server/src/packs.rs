@@ -33,8 +33,8 @@ mod objects;
 mod rewrite;
 mod scrub;
 mod scrubber;
-mod snapshot;
 mod space;
+mod state_copy;
 mod uploads;
 mod writer;
 
@@ -44,8 +44,8 @@ pub use check::{PacksReport, check};
 pub use index::CheckpointBoundary;
 pub(crate) use index::FILE as INDEX_FILE;
 pub(crate) use scrubber::Scrubber;
-pub(crate) use snapshot::SpareUploads;
-pub use snapshot::{NeededChunks, reuse};
+pub(crate) use state_copy::SpareUploads;
+pub use state_copy::{NeededChunks, reuse};
 
 use crate::disk::{Disk, Wait};
 use crate::s3::Bucket;

@@ -30,7 +30,7 @@ const SIGHTINGS: usize = 3;
 const MAX_PENDING_MOVES: usize = 64;
 
 /// The partitions of `bulk` that only backups, bootstraps and repairs use. Older servers accept these numbers too.
-pub(crate) fn snapshot_partitions(layout: Layout) -> Range<u32> {
+pub(crate) fn state_copy_partitions(layout: Layout) -> Range<u32> {
     let count = layout.reply_partitions();
     count - count.div_ceil(16)..count
 }
@@ -134,7 +134,7 @@ impl Router {
     }
 
     fn choices(&self, count: u32) -> Choices {
-        Choices { count, reserved: snapshot_partitions(self.layout), first: u32::from_le_bytes(random()) % count }
+        Choices { count, reserved: state_copy_partitions(self.layout), first: u32::from_le_bytes(random()) % count }
     }
 
     async fn is_upgraded(&self) -> bool {

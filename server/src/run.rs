@@ -39,8 +39,8 @@ use crate::packs::Packs;
 use crate::replica::ReplicaTiming;
 use crate::routing::Router;
 use crate::s3::Bucket;
-use crate::snapshot::give;
-use crate::store::Written;
+use crate::state_copy::send;
+use crate::store::WrittenCheckpoint;
 use apply::{Apply, Failover, Opening};
 use checkpoints::CheckpointWriter;
 use kfs_machine::MACHINE_VERSION;
@@ -526,20 +526,20 @@ impl Services {
         let auth = Live::open(self.log.clone(), layout, Topic::Auth, self.health.clone())?;
         let chunks =
             ingest::start(self.log.as_ref(), layout, &self.packs, epoch, self.begins_epoch, &self.uploads_changed)?;
-        let (pulls, pulled) = mpsc::channel(give::PULLS_WAITING);
+        let (pulls, pulled) = mpsc::channel(send::MAX_QUEUED_PULLS);
         let maintenance = Maintenance {
             log: self.log.clone(),
             packs: self.packs.clone(),
             cluster: self.cluster.clone(),
             queries: queries.clone(),
         };
-        let giver = give::Giver {
+        let source = send::CopySource {
             server: self.data.identity.server,
             epoch,
             maintenance: maintenance.clone(),
             data: self.data.path().into(),
         };
-        task::spawn_on(&self.runtime, give::serve(giver, pulled));
+        task::spawn_on(&self.runtime, send::serve(source, pulled));
         let router = Router::new(self.log.clone(), layout, self.sessions.clone(), queries.clone());
         task::spawn_on(&self.runtime, router.clone().discover());
         let downloads = download::serve(download::Downloads {
@@ -600,7 +600,7 @@ fn spawn(name: &'static str, run: impl FnOnce() + Send + 'static) -> Result<Join
 pub(crate) enum Control {
     Checkpointed {
         partition: u32,
-        written: Result<Written, ServerError>,
+        written: Result<WrittenCheckpoint, ServerError>,
         /// Whether everything that answers may wait for is on disk: see [`checkpoints`].
         with_uploads: bool,
     },

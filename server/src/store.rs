@@ -5,14 +5,14 @@
 //!   after a crash the database stands at its last one, from where the log is
 //!   applied again. A checkpoint is one transaction with rows, machine and place.
 //! * A checkpoint is taken in three steps so that applying never waits for the disk:
-//!   [`PartitionStore::freeze`] sets the changed rows aside, [`Frozen::write`] puts
+//!   [`PartitionStore::freeze`] sets the changed rows aside, [`FrozenRows::write`] puts
 //!   them into the database on another thread, [`PartitionStore::thaw`] reads from
 //!   the new state. Meanwhile reads see changed, frozen and stored rows, in that order.
 //! * [`Kv`] cannot fail, so the first error is kept; whoever applies asks
 //!   [`PartitionStore::check`] after each record and stops the server on an error.
 
 mod overlay;
-pub mod snapshot;
+pub mod state_copy;
 
 use crate::disk::Disk;
 use crate::disk::verified::{REPAIR, is_damage};
@@ -25,6 +25,13 @@ use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+#[doc(hidden)]
+pub use FrozenRows as Frozen;
+#[doc(hidden)]
+pub use WrittenCheckpoint as Written;
+#[doc(hidden)]
+pub use state_copy as snapshot;
+
 const ROWS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("rows");
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
 const CHECKPOINT: &str = "checkpoint";
@@ -33,7 +40,7 @@ const CHECKPOINT: &str = "checkpoint";
 const FORMAT: u32 = 1;
 
 /// Freeing this many bytes of small rows takes milliseconds, which the applying thread does not have.
-const DROP_ELSEWHERE_BYTES: usize = 1 << 20;
+const BACKGROUND_DROP_BYTES: usize = 1 << 20;
 
 /// Why a partition's rows cannot be read or kept. The server stops applying.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -67,7 +74,7 @@ struct StoredCheckpoint {
 
 /// Where a partition's database stands and how it is opened.
 #[derive(Clone, Debug)]
-struct Place {
+struct DatabaseFile {
     path: PathBuf,
     cluster: [u8; 16],
     cache_bytes: usize,
@@ -76,7 +83,7 @@ struct Place {
 
 /// The rows of one partition.
 pub struct PartitionStore {
-    place: Place,
+    file: DatabaseFile,
     /// `None` until the first checkpoint makes the file.
     database: Option<Arc<Database>>,
     /// The rows as of the last checkpoint.
@@ -91,14 +98,14 @@ pub struct PartitionStore {
 }
 
 /// The rows of a checkpoint, to be written wherever waiting is harmless.
-pub struct Frozen {
-    place: Place,
+pub struct FrozenRows {
+    file: DatabaseFile,
     database: Option<Arc<Database>>,
     rows: Arc<Overlay>,
 }
 
 /// A checkpoint that is on disk.
-pub struct Written {
+pub struct WrittenCheckpoint {
     database: Arc<Database>,
     base: ReadOnlyTable<&'static [u8], &'static [u8]>,
 }
@@ -114,9 +121,9 @@ impl PartitionStore {
         cache_bytes: usize,
         disk: &Disk,
     ) -> Result<(PartitionStore, Option<Checkpoint>), StoreError> {
-        let place = Place::new(dir, partition, cluster, cache_bytes, disk);
+        let file = DatabaseFile::new(dir, partition, cluster, cache_bytes, disk);
         let mut store = PartitionStore {
-            place,
+            file,
             database: None,
             base: None,
             frozen: None,
@@ -125,16 +132,16 @@ impl PartitionStore {
             changes: 0,
             failed: None,
         };
-        if !disk.databases.exists(&store.place.path) {
+        if !disk.databases.exists(&store.file.path) {
             return Ok((store, None));
         }
 
-        let database = store.place.open()?;
-        let Some(checkpoint) = store.place.checkpoint(&database)? else {
+        let database = store.file.open()?;
+        let Some(checkpoint) = store.file.checkpoint(&database)? else {
             store.database = Some(database);
             return Ok((store, None));
         };
-        store.base = Some(store.place.snapshot(&database)?);
+        store.base = Some(store.file.read_rows(&database)?);
         store.database = Some(database);
         Ok((store, Some(checkpoint)))
     }
@@ -155,21 +162,21 @@ impl PartitionStore {
     }
 
     /// Sets the changed rows aside for a checkpoint of what has been applied up to now.
-    pub fn freeze(&mut self) -> Frozen {
+    pub fn freeze(&mut self) -> FrozenRows {
         assert!(self.frozen.is_none(), "a checkpoint begins only when the one before it is thawed");
         let rows = Arc::new(std::mem::take(&mut self.changed));
         self.frozen = Some(rows.clone());
-        Frozen { place: self.place.clone(), database: self.database.clone(), rows }
+        FrozenRows { file: self.file.clone(), database: self.database.clone(), rows }
     }
 
     /// Reads from the written checkpoint from here on.
-    pub fn thaw(&mut self, written: Written) {
+    pub fn thaw(&mut self, written: WrittenCheckpoint) {
         if !planted(Bug::ThawReadsOld) || self.base.is_none() {
             self.base = Some(written.base);
         }
         self.database = Some(written.database);
         let rows = self.frozen.take();
-        if !self.place.disk.is_inline() && rows.as_ref().is_some_and(|rows| rows.bytes() >= DROP_ELSEWHERE_BYTES) {
+        if !self.file.disk.is_inline() && rows.as_ref().is_some_and(|rows| rows.bytes() >= BACKGROUND_DROP_BYTES) {
             // Without a thread it is dropped here after all.
             let _ = std::thread::Builder::new().spawn(move || drop(rows));
         }
@@ -193,7 +200,7 @@ impl PartitionStore {
 
     fn fail(&mut self, error: redb::Error) {
         if self.failed.is_none() {
-            self.failed = Some(self.place.database_error("read", &error));
+            self.failed = Some(self.file.database_error("read", &error));
         }
     }
 }
@@ -243,17 +250,17 @@ impl Kv for PartitionStore {
     }
 }
 
-impl Frozen {
+impl FrozenRows {
     /// Writes the checkpoint and waits until it is safe. Every record before
     /// `checkpoint.next_offset` was applied when the rows were frozen, and none after. Only content that these
     /// rows refer to and that is safe itself may be referred to, so packs are flushed first.
-    pub fn write(self, checkpoint: Checkpoint) -> Result<Written, StoreError> {
+    pub fn write(self, checkpoint: Checkpoint) -> Result<WrittenCheckpoint, StoreError> {
         let database = match self.database {
             Some(database) => database,
-            None => self.place.open()?,
+            None => self.file.open()?,
         };
-        let stored = StoredCheckpoint { format: FORMAT, cluster: self.place.cluster.to_vec(), checkpoint };
-        let stored = rmp_serde::to_vec(&stored).map_err(|e| self.place.error("encode the checkpoint of", &e))?;
+        let stored = StoredCheckpoint { format: FORMAT, cluster: self.file.cluster.to_vec(), checkpoint };
+        let stored = rmp_serde::to_vec(&stored).map_err(|e| self.file.error("encode the checkpoint of", &e))?;
 
         let commit = || -> Result<(), redb::Error> {
             let mut write = database.begin_write()?;
@@ -280,15 +287,15 @@ impl Frozen {
             write.commit()?;
             Ok(())
         };
-        commit().map_err(|e| self.place.database_error("write a checkpoint to", &e))?;
-        let base = self.place.snapshot(&database)?;
-        Ok(Written { database, base })
+        commit().map_err(|e| self.file.database_error("write a checkpoint to", &e))?;
+        let base = self.file.read_rows(&database)?;
+        Ok(WrittenCheckpoint { database, base })
     }
 }
 
-impl Place {
-    fn new(dir: &Path, partition: u32, cluster: [u8; 16], cache_bytes: usize, disk: &Disk) -> Place {
-        Place { path: dir.join(format!("{partition}.redb")), cluster, cache_bytes, disk: disk.clone() }
+impl DatabaseFile {
+    fn new(dir: &Path, partition: u32, cluster: [u8; 16], cache_bytes: usize, disk: &Disk) -> DatabaseFile {
+        DatabaseFile { path: dir.join(format!("{partition}.redb")), cluster, cache_bytes, disk: disk.clone() }
     }
 
     fn open(&self) -> Result<Arc<Database>, StoreError> {
@@ -296,7 +303,7 @@ impl Place {
         Ok(Arc::new(opened.map_err(|e| self.database_error("open", &e.into()))?))
     }
 
-    fn snapshot(&self, database: &Database) -> Result<ReadOnlyTable<&'static [u8], &'static [u8]>, StoreError> {
+    fn read_rows(&self, database: &Database) -> Result<ReadOnlyTable<&'static [u8], &'static [u8]>, StoreError> {
         let open = || -> Result<_, redb::Error> { Ok(database.begin_read()?.open_table(ROWS)?) };
         open().map_err(|e| self.database_error("read", &e))
     }

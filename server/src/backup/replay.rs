@@ -9,7 +9,7 @@ use crate::disk::Disk;
 use crate::ingest;
 use crate::packs::Packs;
 use crate::run::partition::Partition;
-use crate::snapshot::repair::Peers;
+use crate::state_copy::repair::Peers;
 use crate::store::PartitionStore;
 use anyhow::{Context, Result, bail, ensure};
 use kfs_machine::Machine;

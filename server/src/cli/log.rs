@@ -8,7 +8,7 @@
 use super::{Cluster, Setting};
 use crate::data::{DataDir, DataError, Identity};
 use crate::disk::Disk;
-use crate::snapshot::take::machines;
+use crate::state_copy::receive::machines;
 use crate::store::PartitionStore;
 use crate::trace::{Line, Said, Trace};
 use anyhow::bail;

@@ -5,7 +5,7 @@ use super::{Cluster, connected, connected_by, start, topic_guard};
 use crate::admin::servers::{ServerWarning, Status};
 use crate::data::{self, Identity};
 use crate::s3::Location;
-use crate::snapshot::take::{Taken, take};
+use crate::state_copy::receive::{CopyStats, take};
 use crate::{NewLog, ServerConfig};
 use anyhow::bail;
 use kfs_machine::MACHINE_VERSION;
@@ -25,11 +25,11 @@ pub fn join(data: &Path, from: &Path, key_file: Option<&Path>, objects: Option<&
 }
 
 /// How long an answering server may take to say so.
-const HEARD_WITHIN: Duration = Duration::from_secs(5);
+const ACTIVE_SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub fn epoch(from: PathBuf, anyway: bool, cluster: Cluster) -> anyhow::Result<()> {
     let mut setting = Cluster { data: Some(from), ..cluster }.setting()?;
-    let timeout = std::mem::replace(&mut setting.kafka.timeout, HEARD_WITHIN);
+    let timeout = std::mem::replace(&mut setting.kafka.timeout, ACTIVE_SERVER_TIMEOUT);
     if connected(&setting, async |mut admin| Ok(admin.user_list().await?)).is_ok() {
         bail!(
             "a server of this cluster is active, and a new epoch would discard all changes that {} lacks. To start \
@@ -92,16 +92,16 @@ pub fn bootstrap(cluster: &Cluster) -> anyhow::Result<()> {
     let config = ServerConfig { key_file: setting.key_file.clone(), ..ServerConfig::new(&setting.data) };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let shown = std::io::stderr().is_terminal();
-    let told = |taken: &Taken| {
+    let on_progress = |stats: &CopyStats| {
         if shown {
-            eprint!("\r{} rows, {} chunks, {} MB", taken.rows, taken.chunks, taken.bytes / 1_000_000);
+            eprint!("\r{} rows, {} chunks, {} MB", stats.rows, stats.chunks, stats.bytes / 1_000_000);
         }
     };
-    let taken = runtime.block_on(take(&config, log, runtime.handle().clone(), told));
+    let stats = runtime.block_on(take(&config, log, runtime.handle().clone(), on_progress));
     if shown {
         proto::errln!("");
     }
-    let Taken { of, rows, chunks, left_out, bytes, .. } = taken?;
+    let CopyStats { of, rows, chunks, left_out, bytes, .. } = stats?;
     outln!(
         "took a snapshot of the server {of} for {}: {rows} rows, {chunks} chunks, {} MB",
         identity.server,

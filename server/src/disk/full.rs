@@ -12,13 +12,13 @@ use std::sync::{Arc, RwLock, RwLockWriteGuard};
 
 /// Clones are the same disk.
 #[derive(Clone, Debug, Default)]
-pub struct Full {
+pub struct FaultyDisk {
     full: Arc<AtomicBool>,
     /// Held for reading while what was written is brought to disk.
-    goes: Arc<RwLock<()>>,
+    sync_gate: Arc<RwLock<()>>,
 }
 
-impl Full {
+impl FaultyDisk {
     pub fn disk(&self) -> Disk {
         Disk { databases: Arc::new(self.clone()), ..Disk::default() }
     }
@@ -29,16 +29,16 @@ impl Full {
     }
 
     /// Until this is dropped nothing comes to disk.
-    pub fn stick(&self) -> RwLockWriteGuard<'_, ()> {
-        self.goes.write().expect("nobody panics while writing")
+    pub fn block_syncs(&self) -> RwLockWriteGuard<'_, ()> {
+        self.sync_gate.write().expect("nobody panics while writing")
     }
 
-    fn room(&self) -> io::Result<()> {
+    fn ensure_space(&self) -> io::Result<()> {
         if self.full.load(Ordering::SeqCst) { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 }
 
-impl Databases for Full {
+impl Databases for FaultyDisk {
     fn exists(&self, path: &Path) -> bool {
         path.exists()
     }
@@ -52,15 +52,15 @@ impl Databases for Full {
 }
 
 /// A disk that is running full.
-pub struct Short;
+pub struct LowDisk;
 
-impl Short {
+impl LowDisk {
     pub fn disk() -> Disk {
-        Disk { databases: Arc::new(Short), ..Disk::default() }
+        Disk { databases: Arc::new(LowDisk), ..Disk::default() }
     }
 }
 
-impl Databases for Short {
+impl Databases for LowDisk {
     fn exists(&self, path: &Path) -> bool {
         Files.exists(path)
     }
@@ -77,7 +77,7 @@ impl Databases for Short {
 #[derive(Debug)]
 struct Backend {
     file: FileBackend,
-    disk: Full,
+    disk: FaultyDisk,
 }
 
 impl StorageBackend for Backend {
@@ -90,18 +90,18 @@ impl StorageBackend for Backend {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.disk.room()?;
+        self.disk.ensure_space()?;
         self.file.set_len(len)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let _goes = self.disk.goes.read();
-        self.disk.room()?;
+        let _gate = self.disk.sync_gate.read();
+        self.disk.ensure_space()?;
         self.file.sync_data()
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.disk.room()?;
+        self.disk.ensure_space()?;
         self.file.write(offset, data)
     }
 

@@ -63,14 +63,14 @@ impl MetadataDisk {
         self.measured = Some(now);
         let Some(space) = self.databases.space(&self.state_dir) else { return };
         let space = space.without(unsaved.row_bytes);
-        let was_full = std::mem::replace(&mut self.is_full, space.room() == DiskRoom::Full);
+        let was_full = std::mem::replace(&mut self.is_full, space.level() == DiskRoom::Full);
         if self.is_full && !was_full {
             let dir = self.state_dir.display();
             tracing::error!("the disk of {dir} is full, so writes fail; delete files or enlarge the disk");
         }
         let space = space.without(unsaved.content_bytes);
         self.release_ballast_if_needed(space);
-        if space.without(ballast_bytes(space)).room().is_enough()
+        if space.without(ballast_bytes(space)).level().is_enough()
             && std::mem::take(&mut self.needs_ballast)
             && let Err(error) = self.allocate_ballast(ballast_bytes(space))
         {

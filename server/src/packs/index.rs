@@ -17,7 +17,7 @@ pub(super) use sparse::Fill;
 
 use super::PackError;
 use super::buffers::{IndexUpdates, IngestPosition};
-use super::snapshot::ListedChunk;
+use super::state_copy::ListedChunk;
 use crate::disk::Disk;
 use crate::disk::verified::is_damage;
 use crate::error::panic_reason;

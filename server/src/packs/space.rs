@@ -16,13 +16,13 @@ impl Packs {
     /// Looks whether the disk is running full. While it is, what may go goes at once.
     pub fn look_at_disk(&self) {
         self.set_space_level(
-            self.space().map_or_else(|| self.shared.disk.databases.room(&self.shared.dir), Space::room),
+            self.space().map_or_else(|| self.shared.disk.databases.room(&self.shared.dir), Space::level),
         );
     }
 
     /// Runs for every chunk, so that no upload outruns it. Only [`Packs::look_at_disk`] ends the state.
     pub(crate) fn notice_full_disk(&self) {
-        if self.space().is_some_and(|space| space.room() == DiskRoom::Full) {
+        if self.space().is_some_and(|space| space.level() == DiskRoom::Full) {
             self.set_space_level(DiskRoom::Full);
         }
     }

@@ -7,7 +7,7 @@ mod garbage;
 
 use super::*;
 use crate::disk::Databases;
-use crate::disk::full::Full;
+use crate::disk::full::FaultyDisk;
 use object_store::memory::InMemory;
 use object_store::throttle::{ThrottleConfig, ThrottledStore};
 use proto::SessionId;
@@ -157,13 +157,13 @@ async fn full_buffers_become_packs_by_themselves_and_memory_stays_bounded() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_comes_in_requests_does_not_wait_for_a_slow_disk_as_uploads_do() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let slow = Full::default();
+    let slow = FaultyDisk::default();
     let packs = Packs::open(dir.path(), CLUSTER, &slow.disk(), tokio::runtime::Handle::current()).expect("opens");
     let packs = Arc::new(packs);
     // While a database makes its file larger nobody reads it.
     packs.ingest(3, at(1), Some(as_upload(&chunk(0, TAIL_BYTES)))).expect("kept");
     packs.flush().expect("flushed");
-    let stuck = slow.stick();
+    let stuck = slow.block_syncs();
     // The writer takes the first of these, the other one fills the next buffer.
     for offset in 1..3 {
         packs.ingest(3, at(offset + 1), Some(as_upload(&chunk(offset, PACK_BYTES)))).expect("kept");

@@ -10,7 +10,7 @@ use crate::disk::Disk;
 use crate::packs::export::{Exported, ExportedChunk};
 use crate::packs::{IngestPosition, Packs, pack_number, pack_path};
 use crate::s3::{Bucket, Location};
-use crate::store::snapshot::StoreWriter;
+use crate::store::state_copy::StoreWriter;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use chrono::SecondsFormat;

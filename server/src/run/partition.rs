@@ -4,7 +4,7 @@
 use super::last_record;
 use crate::error::{ServerError, panic_reason};
 use crate::packs::CheckpointBoundary;
-use crate::store::{Checkpoint, Frozen, PartitionStore, StoreError, Written};
+use crate::store::{Checkpoint, FrozenRows, PartitionStore, StoreError, WrittenCheckpoint};
 use bytes::Bytes;
 use kfs_machine::effect::{Applied, Effect};
 use kfs_machine::limits::limits;
@@ -71,12 +71,12 @@ pub struct PendingCheckpoint {
     pub boundary: CheckpointBoundary,
     last_hash: Option<[u8; 32]>,
     machine: Image,
-    rows: Frozen,
+    rows: FrozenRows,
 }
 
 impl PendingCheckpoint {
     /// Writes it and waits until it is safe; the content that it refers to is safe already.
-    pub fn write(self) -> Result<Written, StoreError> {
+    pub fn write(self) -> Result<WrittenCheckpoint, StoreError> {
         self.rows.write(Checkpoint {
             epoch: self.boundary.epoch,
             next_offset: self.boundary.upto + u64::from(planted(Bug::CheckpointOffByOne)),
@@ -295,7 +295,7 @@ impl Partition {
     /// are missing in it those answers are dropped: whoever waits asks again.
     pub fn end_checkpoint(
         &mut self,
-        written: Written,
+        written: WrittenCheckpoint,
         with_uploads: bool,
     ) -> (Vec<Effect>, Option<CheckpointBoundary>) {
         self.store.thaw(written);

@@ -41,7 +41,7 @@ pub fn plan(
     packs: &Packs,
     log: &dyn Log,
 ) -> Result<StartupPlan, ServerError> {
-    let (dir, begun) = (data.state(), data.half_an_epoch()?);
+    let (dir, begun) = (data.state(), data.unfinished_epoch()?);
     let count = cluster.layout().request_partitions();
     let cache_bytes = config.cache_bytes / count as usize;
     let opened: Result<Vec<_>, ServerError> = (0..count)

@@ -16,7 +16,7 @@ pub(super) struct Overlay {
 }
 
 /// Where there are no rows any more, known from looking: what is taken away from the front of a table one by one, until the next
-/// checkpoint, would else be passed over each time. At most [`Gaps::MOST`].
+/// checkpoint, would else be passed over each time. At most [`Gaps::MAX_GAPS`].
 #[derive(Default)]
 pub(super) struct Gaps(Vec<Gap>);
 
@@ -26,7 +26,7 @@ struct Gap {
 }
 
 impl Gaps {
-    const MOST: usize = 16;
+    const MAX_GAPS: usize = 16;
 
     /// The first place from there on where a row may be.
     pub fn after<'a>(&'a self, from: &'a [u8]) -> &'a [u8] {
@@ -36,7 +36,7 @@ impl Gaps {
     /// There is no row in `from..to`.
     pub fn add(&mut self, from: &[u8], to: Vec<u8>) {
         self.0.retain(|gap| gap.from != from);
-        if self.0.len() == Gaps::MOST {
+        if self.0.len() == Gaps::MAX_GAPS {
             self.0.remove(0);
         }
         self.0.push(Gap { from: from.to_vec(), to });

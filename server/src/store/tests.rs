@@ -96,7 +96,7 @@ proptest! {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let open = || PartitionStore::open(dir.path(), 0, CLUSTER, CACHE, &Disk::default()).expect("opens").0;
         let (mut store, mut model) = (open(), MemoryKv::default());
-        let mut under_way = None;
+        let mut in_flight = None;
         for step in steps {
             match step {
                 Step::Put(key, value) => {
@@ -107,15 +107,15 @@ proptest! {
                     store.delete(&[key]);
                     model.delete(&[key]);
                 }
-                Step::Freeze if under_way.is_none() => under_way = Some(store.freeze().write(at(1)).expect("writes")),
+                Step::Freeze if in_flight.is_none() => in_flight = Some(store.freeze().write(at(1)).expect("writes")),
                 Step::Freeze => {}
                 Step::Thaw => {
-                    if let Some(written) = under_way.take() {
+                    if let Some(written) = in_flight.take() {
                         store.thaw(written);
                     }
                 }
                 Step::Reopen => {
-                    if let Some(written) = under_way.take() {
+                    if let Some(written) = in_flight.take() {
                         store.thaw(written);
                     }
                     let written = store.freeze().write(at(2)).expect("writes");
@@ -140,7 +140,7 @@ proptest! {
 #[test]
 fn a_full_disk_stops_a_checkpoint_and_the_one_before_stays() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let full = crate::disk::full::Full::default();
+    let full = crate::disk::full::FaultyDisk::default();
     let open = || PartitionStore::open(dir.path(), 3, CLUSTER, CACHE, &full.disk()).expect("opens");
     let (mut store, _) = open();
     store.put(b"a", b"1");

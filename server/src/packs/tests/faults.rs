@@ -3,7 +3,7 @@
 
 use super::garbage::{filled, free};
 use super::*;
-use crate::disk::full::Full;
+use crate::disk::full::FaultyDisk;
 use crate::packs::buffers::JobKind;
 use std::time::Duration;
 
@@ -111,7 +111,7 @@ fn housekeeping_has_its_turn_however_fast_content_comes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_index_that_cannot_be_written_stops_the_packs() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let full = Full::default();
+    let full = FaultyDisk::default();
     let open = || Packs::open(dir.path(), CLUSTER, &full.disk(), tokio::runtime::Handle::current()).expect("opens");
     let mut packs = open();
     ingest_range(&packs, 0, 2, 100).expect("kept");
@@ -137,7 +137,7 @@ async fn an_index_that_cannot_be_written_stops_the_packs() {
 #[tokio::test(flavor = "multi_thread")]
 async fn who_waits_for_content_hears_that_nothing_can_be_written() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let full = Full::default();
+    let full = FaultyDisk::default();
     let packs = Packs::open(dir.path(), CLUSTER, &full.disk(), tokio::runtime::Handle::current()).expect("opens");
     let packs = Arc::new(packs);
     let waits = tokio::spawn({

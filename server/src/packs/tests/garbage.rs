@@ -2,7 +2,7 @@
 //! is left is written anew, read again, and healed.
 
 use super::*;
-use crate::disk::full::Short;
+use crate::disk::full::LowDisk;
 use kfs_machine::limits::limits;
 use proto::LogTime;
 use tokio::time::Instant;
@@ -93,7 +93,7 @@ async fn what_was_freed_before_it_has_come_goes_after_that() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_does_not_wait_for_what_has_not_come() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let disk = Short::disk();
+    let disk = LowDisk::disk();
     let open = || Packs::open(dir.path(), CLUSTER, &disk, tokio::runtime::Handle::current()).expect("opens");
     let (packs, late) = (open(), chunk(50, 10));
     let chunks = filled(&packs);

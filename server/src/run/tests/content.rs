@@ -2,7 +2,7 @@
 //! what happens when the disk is full.
 
 use super::*;
-use crate::disk::full::{Full, Short};
+use crate::disk::full::{FaultyDisk, LowDisk};
 use crate::maintenance::{LogLookup, Maintenance};
 use kfs_machine::limits::{Limits, limits, set_limits};
 use proto::Position;
@@ -80,7 +80,7 @@ async fn freed_content_goes_when_a_checkpoint_is_past_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_stops_the_server_and_nothing_is_lost() {
     let fixture = Fixture::new();
-    let full = Full::default();
+    let full = FaultyDisk::default();
     let start = || {
         let config = ServerConfig { disk: full.disk(), ..ServerConfig::embedded(fixture.data()) };
         let server = Server::start(config, Arc::new(fixture.log.clone())).expect("starts");
@@ -134,7 +134,7 @@ async fn history_makes_room_where_nobody_has_a_session() {
     // A new epoch forgets sessions that have ended, as a day does.
     fixture.log = stamping_log();
     let config = ServerConfig { on_new_log: NewLog::BeginEpoch, ..ServerConfig::embedded(fixture.data()) };
-    let server = Server::start(ServerConfig { disk: Short::disk(), ..config }, Arc::new(fixture.log.clone()));
+    let server = Server::start(ServerConfig { disk: LowDisk::disk(), ..config }, Arc::new(fixture.log.clone()));
     let server = server.expect("starts");
     let deadline = Instant::now() + WAIT;
     while server.packs.read(&name).await.expect("reads").is_some() {

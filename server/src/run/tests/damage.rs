@@ -84,7 +84,7 @@ async fn a_salvaged_directory_passes_no_check_and_gives_no_backup() {
     let checked = crate::check::check(&fixture.data(), None, &Disk::default()).expect_err("is refused").to_string();
     assert!(copied.contains("--salvage") && checked.contains("--salvage"), "{copied}; {checked}");
     let data = DataDir::open(&fixture.data(), None).expect("opens");
-    data.begin_snapshot().and_then(|()| data.end_snapshot()).expect("clears the marker for the final check");
+    data.begin_state_copy().and_then(|()| data.end_state_copy()).expect("clears the marker for the final check");
 }
 
 /// A stopped server with rows and a pack file, and the partition of those rows.

@@ -314,9 +314,9 @@ async fn assert_omitted_from_state_copy(damage: fn(&Fixture), left: fn(u64) -> u
 
     let server = fixture.start();
     let new = fixture.joined(2);
-    let taken = fixture.bootstrap(&new).await.expect("takes the rest");
+    let stats = fixture.bootstrap(&new).await.expect("takes the rest");
     let all = chunks.len() as u64;
-    assert_eq!((taken.chunks, taken.left_out), (left(all), all - left(all)));
+    assert_eq!((stats.chunks, stats.left_out), (left(all), all - left(all)));
     server.stop().expect("stops cleanly");
     // What is left is checked to be whole.
     std::fs::write(first_pack(&fixture), whole).expect("restored");
@@ -342,9 +342,9 @@ async fn a_snapshot_keeps_content_that_only_its_taker_still_has() {
     flip_a_bit(&fixture);
 
     let a = run(&fixture, &dirs[0], NewLog::Refuse).expect("becomes ready");
-    let taken = fixture.bootstrap(&dirs[1]).await.expect("takes it");
-    assert_eq!((taken.chunks, taken.left_out), (chunks.len() as u64, 0));
-    assert!(taken.bytes < chunks[0].1.len() as u64, "no chunk is transferred: {taken:?}");
+    let stats = fixture.bootstrap(&dirs[1]).await.expect("takes it");
+    assert_eq!((stats.chunks, stats.left_out), (chunks.len() as u64, 0));
+    assert!(stats.bytes < chunks[0].1.len() as u64, "no chunk is transferred: {stats:?}");
     a.stop().expect("stops cleanly");
     // What the other one has is checked to be whole.
     flip_a_bit(&fixture);

@@ -10,7 +10,7 @@ use crate::admin::servers::{Agreement, Role, ServerStatus};
 use crate::packs::TAIL_BYTES;
 use crate::replica::ReplicaTiming;
 use crate::run::own::OwnRecords;
-use crate::snapshot::take::{SnapshotError, Taken, take};
+use crate::state_copy::receive::{CopyStats, StateCopyError, take};
 use kfs_machine::MACHINE_VERSION;
 use proto::ServerId;
 use proto::chunk::CHUNK_BYTES;
@@ -265,7 +265,7 @@ async fn the_log_is_trimmed_behind_all_registered_servers_and_no_further() {
 }
 
 impl Fixture {
-    pub(super) async fn bootstrap(&self, data: &Path) -> Result<Taken, SnapshotError> {
+    pub(super) async fn bootstrap(&self, data: &Path) -> Result<CopyStats, StateCopyError> {
         let (config, log) = (ServerConfig::new(data), Arc::new(self.log.clone()));
         take(&config, log, tokio::runtime::Handle::current(), |_| ()).await
     }
@@ -313,14 +313,14 @@ async fn a_new_server_takes_a_snapshot_while_the_others_work_and_then_takes_over
     assert!(error.contains("kfs-server bootstrap"), "{error}");
 
     // The cluster works on meanwhile, and what comes is in the log for the new one.
-    let (taken, ()) = tokio::join!(fixture.bootstrap(&new), async {
+    let (stats, ()) = tokio::join!(fixture.bootstrap(&new), async {
         for n in 0..20 {
             assert!(client.call(mkdir(root, &format!("meanwhile-{n}"))).await.result.is_ok());
         }
     });
-    let taken = taken.expect("takes it");
-    assert_eq!(taken.of, fixture.id(&first));
-    assert!(taken.chunks >= 31 && taken.rows > 200, "{taken:?}");
+    let stats = stats.expect("takes it");
+    assert_eq!(stats.of, fixture.id(&first));
+    assert!(stats.chunks >= 31 && stats.rows > 200, "{stats:?}");
     let late = client.upload(&[77; 20_000]).await;
     let b = fixture.run(new.clone());
     let same = async |fixture: &Fixture| fixture.servers().await.iter().any(|server| server.state == Agreement::Same);
@@ -377,7 +377,7 @@ async fn the_log_is_kept_for_who_takes_a_snapshot_for_days() {
     };
     let log = Arc::new(Altered::new(Arc::new(fixture.log.clone())).appends(far));
     let has_begun = AtomicBool::new(false);
-    let told = |_: &Taken| has_begun.store(true, Ordering::Relaxed);
+    let on_progress = |_: &CopyStats| has_begun.store(true, Ordering::Relaxed);
     let mut hours = 0;
     // Time goes on as long as the new server has been heard half a day ago, however fast this machine is.
     let clock = async {
@@ -392,7 +392,7 @@ async fn the_log_is_kept_for_who_takes_a_snapshot_for_days() {
         }
     };
     tokio::select! {
-        taken = take(&config, log, tokio::runtime::Handle::current(), told) => drop(taken.expect("takes it")),
+        stats = take(&config, log, tokio::runtime::Handle::current(), on_progress) => drop(stats.expect("takes it")),
         () = clock => unreachable!("it goes on for ever"),
     }
     assert!(hours > 48, "{hours}");
@@ -405,7 +405,7 @@ async fn half_a_snapshot_is_no_state_to_start_from() {
     let fixture = Fixture::new();
     let a = fixture.run(fixture.data());
     let dir = fixture.joined(2);
-    data::DataDir::open(&dir, None).and_then(|data| data.begin_snapshot()).expect("begins");
+    data::DataDir::open(&dir, None).and_then(|data| data.begin_state_copy()).expect("begins");
     let error = fixture.try_run(dir.clone()).err().expect("refused").to_string();
     assert!(error.contains("kfs-server bootstrap"), "{error}");
     fixture.bootstrap(&dir).await.expect("takes it");
@@ -438,7 +438,7 @@ async fn who_is_given_nothing_keeps_what_there_is() {
     });
     let config = ServerConfig::new(&dir);
     let error = take(&config, Arc::new(unread), tokio::runtime::Handle::current(), |_| ()).await.err();
-    assert!(matches!(error, Some(SnapshotError::Log(LogError::Refused { .. }))), "{error:?}");
+    assert!(matches!(error, Some(StateCopyError::Log(LogError::Refused { .. }))), "{error:?}");
     fixture.run(dir).stop().expect("stops cleanly");
     a.stop().expect("stops cleanly");
 }

@@ -50,19 +50,19 @@ async fn an_interrupted_bootstrap_fetches_only_missing_and_damaged_chunks() {
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
 
     let (config, interrupt) = (ServerConfig::new(fixture.joined(2)), Notify::new());
-    let watch = |taken: &Taken| {
-        if taken.chunks > PER_PACK {
+    let watch = |stats: &CopyStats| {
+        if stats.chunks > PER_PACK {
             interrupt.notify_one();
         }
     };
     tokio::select! {
         biased;
         () = interrupt.notified() => {}
-        taken = take(&config, Arc::new(fixture.log.clone()), tokio::runtime::Handle::current(), watch) => panic!("{taken:?}"),
+        stats = take(&config, Arc::new(fixture.log.clone()), tokio::runtime::Handle::current(), watch) => panic!("{stats:?}"),
     }
     flip_a_bit_in(&config.data);
-    let taken = fixture.bootstrap(&config.data).await.unwrap();
-    assert_eq!((taken.chunks, taken.left_out, taken.bytes / CHUNK_BYTES as u64), (PER_PACK + REST, 0, REST + 1));
+    let stats = fixture.bootstrap(&config.data).await.unwrap();
+    assert_eq!((stats.chunks, stats.left_out, stats.bytes / CHUNK_BYTES as u64), (PER_PACK + REST, 0, REST + 1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -172,8 +172,8 @@ async fn a_bootstrap_batches_pages_on_a_reserved_partition_and_survives_a_lost_o
         Ok(Tail::queue(records))
     });
     let config = ServerConfig::new(fixture.joined(2));
-    let taken = take(&config, Arc::new(lossy), tokio::runtime::Handle::current(), |_| ()).await.unwrap();
-    assert_eq!((taken.chunks, taken.left_out), (24, 0));
+    let stats = take(&config, Arc::new(lossy), tokio::runtime::Handle::current(), |_| ()).await.unwrap();
+    assert_eq!((stats.chunks, stats.left_out), (24, 0));
     let reserved = (60..64).flat_map(|partition| fixture.log.records(Topic::Bulk, partition));
     let pages = reserved.filter(|record| record.value.len() > CHUNK_BYTES);
     let mut requests: Vec<u64> = pages.map(|page| Frame::parse(page.value).unwrap().header().number).collect();
@@ -192,8 +192,8 @@ async fn an_unreferenced_upload_is_copied_once_and_kept_while_the_source_has_it(
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
     let copy = fixture.joined(2);
     for transferred in [1, 0, 0] {
-        let taken = fixture.bootstrap(&copy).await.unwrap();
-        assert_eq!((taken.chunks, taken.bytes / CHUNK_BYTES as u64), (1, transferred));
+        let stats = fixture.bootstrap(&copy).await.unwrap();
+        assert_eq!((stats.chunks, stats.bytes / CHUNK_BYTES as u64), (1, transferred));
     }
 
     let other = client.upload(&[8; 100_000]).await;

@@ -1,7 +1,7 @@
 //! Servers whose disks hang or fail make way for others.
 
 use super::*;
-use crate::disk::full::Full;
+use crate::disk::full::FaultyDisk;
 use crate::packs::PACK_BYTES;
 
 /// Its heartbeats go on, since nothing that the log brings needs the disk at once.
@@ -54,7 +54,7 @@ async fn a_server_whose_disk_hangs_leaves_it_to_another_one_to_answer() {
 /// Until its next checkpoint, a minute later, it would count as one that can take over (seed 61023047 of `sim-many`).
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_whose_packs_cannot_be_written_stops_though_nothing_more_comes() {
-    let (fixture, disk) = (Fixture::new(), Full::default());
+    let (fixture, disk) = (Fixture::new(), FaultyDisk::default());
     let before = fixture.run(fixture.data());
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;

@@ -1,6 +1,6 @@
 //! Fetches single chunks from other servers. It uses the snapshot requests, which every version serves.
 
-use super::take::{Pulls, SnapshotError, begin};
+use super::receive::{PullClient, StateCopyError, begin};
 use crate::packs::Packs;
 use crate::run::{Query, QuerySender};
 use anyhow::Result;
@@ -50,7 +50,7 @@ impl Peers {
             if let Err(error) = self.fetch(peer, log.clone(), cluster.clone(), packs, wanted).await {
                 all_replied = false;
                 // That error's advice is for `bootstrap`.
-                let is_silent = matches!(error.downcast_ref(), Some(SnapshotError::Silent { .. }));
+                let is_silent = matches!(error.downcast_ref(), Some(StateCopyError::Silent { .. }));
                 let reason = if is_silent { "it does not reply".to_owned() } else { error.to_string() };
                 tracing::warn!("cannot fetch unreadable chunks from the server {peer}: {reason}");
             }
@@ -70,7 +70,7 @@ impl Peers {
         wanted: &mut BTreeSet<ChunkName>,
     ) -> Result<()> {
         let epoch = self.epoch;
-        let mut pulls = offload(move || Pulls::open(log, cluster, epoch, peer).map(Box::new)).await??;
+        let mut pulls = offload(move || PullClient::open(log, cluster, epoch, peer).map(Box::new)).await??;
         begin(&mut pulls).await?;
         for next in wanted.clone() {
             // One reply can hold many small chunks.

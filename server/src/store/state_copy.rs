@@ -2,12 +2,15 @@
 //! the two ends of a snapshot.
 
 use super::overlay::Gaps;
-use super::{CHECKPOINT, Checkpoint, FORMAT, META, PartitionStore, Place, ROWS, StoreError, StoredCheckpoint};
+use super::{CHECKPOINT, Checkpoint, DatabaseFile, FORMAT, META, PartitionStore, ROWS, StoreError, StoredCheckpoint};
 use crate::disk::Disk;
 use kfs_machine::kv::Kv;
 use redb::{Database, Durability, ReadOnlyTable, ReadableDatabase};
 use std::path::Path;
 use std::sync::Arc;
+
+#[doc(hidden)]
+pub use PinnedCheckpoint as HeldRows;
 
 /// Bytes of rows that one transaction writes.
 const WRITE_BYTES: usize = 8 << 20;
@@ -15,13 +18,13 @@ const WRITE_BYTES: usize = 8 << 20;
 /// Reads what is on disk, whatever the loop does meanwhile.
 #[derive(Clone)]
 pub struct StoreReader {
-    place: Place,
+    file: DatabaseFile,
     database: Arc<Database>,
 }
 
 /// A checkpoint that stays as it is for as long as this lives, however many follow it.
-pub struct HeldRows {
-    place: Place,
+pub struct PinnedCheckpoint {
+    file: DatabaseFile,
     rows: ReadOnlyTable<&'static [u8], &'static [u8]>,
     pub checkpoint: Checkpoint,
 }
@@ -32,16 +35,16 @@ pub type RowPart = (Vec<u8>, Vec<u8>, bool);
 impl PartitionStore {
     /// `None` before the first checkpoint.
     pub fn reader(&self) -> Option<StoreReader> {
-        Some(StoreReader { place: self.place.clone(), database: self.database.clone()? })
+        Some(StoreReader { file: self.file.clone(), database: self.database.clone()? })
     }
 
     /// The current rows, for reading on another thread. Later changes do not affect them.
     pub(crate) fn fork(&self) -> Result<PartitionStore, StoreError> {
         // The database may already have the frozen rows, which is harmless.
         let database = self.database.clone().filter(|_| self.base.is_some());
-        let base = database.as_ref().map(|database| self.place.snapshot(database)).transpose()?;
-        let (place, frozen, changed) = (self.place.clone(), self.frozen.clone(), self.changed.clone());
-        Ok(PartitionStore { place, database, base, frozen, changed, gaps: Gaps::default(), changes: 0, failed: None })
+        let base = database.as_ref().map(|database| self.file.read_rows(database)).transpose()?;
+        let (file, frozen, changed) = (self.file.clone(), self.frozen.clone(), self.changed.clone());
+        Ok(PartitionStore { file, database, base, frozen, changed, gaps: Gaps::default(), changes: 0, failed: None })
     }
 
     pub(crate) fn for_each_row(
@@ -61,7 +64,7 @@ impl PartitionStore {
 
 impl StoreReader {
     /// Holds the last checkpoint; `None` if there is none yet.
-    pub fn hold(&self) -> Result<Option<HeldRows>, StoreError> {
+    pub fn hold(&self) -> Result<Option<PinnedCheckpoint>, StoreError> {
         let open = || -> Result<_, redb::Error> {
             let read = self.database.begin_read()?;
             let meta = match read.open_table(META) {
@@ -72,16 +75,16 @@ impl StoreReader {
             let stored = meta.get(CHECKPOINT)?.map(|v| v.value().to_vec());
             Ok(Some((stored, read.open_table(ROWS)?)))
         };
-        let Some((Some(stored), rows)) = open().map_err(|e| self.place.database_error("read", &e))? else {
+        let Some((Some(stored), rows)) = open().map_err(|e| self.file.database_error("read", &e))? else {
             return Ok(None);
         };
         let stored: StoredCheckpoint =
-            proto::msgpack::decode(&stored).map_err(|e| self.place.error("understand", &e))?;
-        Ok(Some(HeldRows { place: self.place.clone(), rows, checkpoint: stored.checkpoint }))
+            proto::msgpack::decode(&stored).map_err(|e| self.file.error("understand", &e))?;
+        Ok(Some(PinnedCheckpoint { file: self.file.clone(), rows, checkpoint: stored.checkpoint }))
     }
 }
 
-impl HeldRows {
+impl PinnedCheckpoint {
     /// Rows after a key, of about `bytes`, and whether they are the last ones. With
     /// `value_from` above 0 that very row comes first, from that byte of its value on.
     pub fn rows(&self, after: &[u8], value_from: u64, bytes: usize) -> Result<(Vec<RowPart>, bool), StoreError> {
@@ -112,14 +115,14 @@ impl HeldRows {
             }
             Ok((parts, true))
         };
-        read().map_err(|e| self.place.database_error("read", &e))
+        read().map_err(|e| self.file.database_error("read", &e))
     }
 }
 
 /// Writes another server's rows. Without [`StoreWriter::finish`] the database has no
 /// checkpoint, so nobody takes it for a whole one.
 pub struct StoreWriter {
-    place: Place,
+    file: DatabaseFile,
     database: Arc<Database>,
     rows: Vec<(Vec<u8>, Vec<u8>)>,
     bytes: usize,
@@ -134,9 +137,9 @@ impl StoreWriter {
         cache_bytes: usize,
         disk: &Disk,
     ) -> Result<StoreWriter, StoreError> {
-        let place = Place::new(dir, partition, cluster, cache_bytes, disk);
-        let database = place.open()?;
-        Ok(StoreWriter { place, database, rows: Vec::new(), bytes: 0 })
+        let file = DatabaseFile::new(dir, partition, cluster, cache_bytes, disk);
+        let database = file.open()?;
+        Ok(StoreWriter { file, database, rows: Vec::new(), bytes: 0 })
     }
 
     pub fn add(&mut self, key: Vec<u8>, value: Vec<u8>) -> Result<(), StoreError> {
@@ -147,13 +150,13 @@ impl StoreWriter {
 
     /// All rows are there: makes them last, together with their place in the log.
     pub fn finish(mut self, checkpoint: Checkpoint) -> Result<(), StoreError> {
-        let cluster = self.place.cluster.to_vec();
+        let cluster = self.file.cluster.to_vec();
         self.write(Some(&StoredCheckpoint { format: FORMAT, cluster, checkpoint }))
     }
 
     fn write(&mut self, checkpoint: Option<&StoredCheckpoint>) -> Result<(), StoreError> {
         let stored = checkpoint.map(rmp_serde::to_vec).transpose();
-        let stored = stored.map_err(|e| self.place.error("encode the checkpoint of", &e))?;
+        let stored = stored.map_err(|e| self.file.error("encode the checkpoint of", &e))?;
         let rows = std::mem::take(&mut self.rows);
         self.bytes = 0;
         let commit = || -> Result<(), redb::Error> {
@@ -172,6 +175,6 @@ impl StoreWriter {
             write.commit()?;
             Ok(())
         };
-        commit().map_err(|e| self.place.error("write a snapshot to", &e))
+        commit().map_err(|e| self.file.error("write a snapshot to", &e))
     }
 }

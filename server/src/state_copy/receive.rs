@@ -11,10 +11,10 @@ use crate::admin::{self, Admin, AdminError};
 use crate::data::{self, DataDir, DataError};
 use crate::live::next_frame;
 use crate::packs::{INDEX_FILE, IngestPosition, NeededChunks, PackError, Packs, SpareUploads};
-use crate::routing::snapshot_partitions;
+use crate::routing::state_copy_partitions;
 use crate::run::ServerConfig;
 use crate::run::own::OwnRecords;
-use crate::store::snapshot::StoreWriter;
+use crate::store::state_copy::StoreWriter;
 use crate::store::{Checkpoint, StoreError};
 use kfs_machine::{Machine, counted_chunk};
 use proto::frame::{Kind, record_hash};
@@ -29,20 +29,25 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
+#[doc(hidden)]
+pub use CopyStats as Taken;
+#[doc(hidden)]
+pub use StateCopyError as SnapshotError;
+
 /// A piece that has not come after this long is asked for again, or after twice as long as the one before has taken: each
 /// that is asked for is given, one after the other.
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(2);
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// A server that gives nothing for this long is given up.
-const PATIENCE: Duration = Duration::from_secs(30);
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long it may take until the answering server has seen this one registered.
-const REGISTERED_WITHIN: Duration = Duration::from_secs(30);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whoever shows no progress for a day is waited for no longer, and a snapshot may take longer: progress is shown so often
 /// meanwhile, and at most so many times.
-const SHOWN_A_DAY: u32 = 24;
-const SHOWN_MOST: u64 = 1000;
+const REPORTS_PER_DAY: u32 = 24;
+const MAX_PROGRESS_REPORTS: u64 = 1000;
 
 /// Bytes of rows cached in memory while writing, for each partition in turn.
 const CACHE_BYTES: usize = 32 << 20;
@@ -50,7 +55,7 @@ const CACHE_BYTES: usize = 32 << 20;
 /// Why no snapshot was taken. What there is of it is no state to start from; taking one
 /// again reuses its content.
 #[derive(Debug, thiserror::Error)]
-pub enum SnapshotError {
+pub enum StateCopyError {
     #[error(transparent)]
     Data(#[from] DataError),
     #[error(transparent)]
@@ -69,7 +74,7 @@ pub enum SnapshotError {
     NoServer,
     #[error("the server {of} cannot serve a snapshot: {reason}")]
     Refused { of: ServerId, reason: String },
-    #[error("the server {of} has sent nothing for {} s; check that it is running, then take the snapshot again", PATIENCE.as_secs())]
+    #[error("the server {of} has sent nothing for {} s; check that it is running, then take the snapshot again", SOURCE_TIMEOUT.as_secs())]
     Silent { of: ServerId },
     #[error(
         "the server {of} dropped the snapshot because it restarted or the transfer was too slow; take the snapshot \
@@ -82,7 +87,7 @@ pub enum SnapshotError {
         "{topic}/{partition} was trimmed to offset {first} while the snapshot of offset {needed} was taken; take it again"
     )]
     Trimmed { topic: &'static str, partition: u32, first: u64, needed: u64 },
-    #[error("the active server did not register this server within {} s; take the snapshot again", REGISTERED_WITHIN.as_secs())]
+    #[error("the active server did not register this server within {} s; take the snapshot again", REGISTRATION_TIMEOUT.as_secs())]
     NotRegistered,
 }
 
@@ -91,7 +96,7 @@ type Ingested = Vec<(u32, Epoch, u64)>;
 
 /// What came.
 #[derive(Clone, Copy, Debug)]
-pub struct Taken {
+pub struct CopyStats {
     pub of: ServerId,
     pub epoch: Epoch,
     pub rows: u64,
@@ -109,48 +114,48 @@ pub async fn take(
     config: &ServerConfig,
     log: Arc<dyn Log>,
     runtime: tokio::runtime::Handle,
-    told: impl FnMut(&Taken),
-) -> Result<Taken, SnapshotError> {
-    take_avoiding(config, log, runtime, &[], &BTreeSet::new(), told).await
+    on_progress: impl FnMut(&CopyStats),
+) -> Result<CopyStats, StateCopyError> {
+    receive_avoiding(config, log, runtime, &[], &BTreeSet::new(), on_progress).await
 }
 
 /// As [`take`], but asks a server in `failed` only if no other one runs. Local packs in `verified` are not read.
-pub(crate) async fn take_avoiding(
+pub(crate) async fn receive_avoiding(
     config: &ServerConfig,
     log: Arc<dyn Log>,
     runtime: tokio::runtime::Handle,
     failed: &[ServerId],
     verified: &BTreeSet<u64>,
-    mut told: impl FnMut(&Taken),
-) -> Result<Taken, SnapshotError> {
+    mut on_progress: impl FnMut(&CopyStats),
+) -> Result<CopyStats, StateCopyError> {
     let identity = data::Identity::read(&config.data, config.key_file.as_deref())?;
     let cluster = Arc::new(identity.cluster_key.clone());
     let me = identity.server;
-    let epoch = admin::epoch_of(&cluster, log.as_ref()).await?.ok_or(SnapshotError::NoCluster)?;
-    let mut admin = Admin::connect(&identity, epoch, log.clone(), PATIENCE).await?;
+    let epoch = admin::epoch_of(&cluster, log.as_ref()).await?.ok_or(StateCopyError::NoCluster)?;
+    let mut admin = Admin::connect(&identity, epoch, log.clone(), SOURCE_TIMEOUT).await?;
     let servers = admin.status(log.as_ref()).await?.servers;
-    let of = giver(&servers, me, failed).ok_or(SnapshotError::NoServer)?;
+    let of = choose_source(&servers, me, failed).ok_or(StateCopyError::NoServer)?;
 
     let data = DataDir::open_unfinished(&config.data, config.key_file.as_deref())?;
     let bucket = data.bucket()?;
-    let mut pulls = Pulls::open(log.clone(), cluster.clone(), epoch, of)?;
+    let mut pulls = PullClient::open(log.clone(), cluster.clone(), epoch, of)?;
     let (partitions, ingested) = begin(&mut pulls).await?;
     let own = OwnRecords::new(log.clone(), cluster.clone(), IncarnationId::random());
-    let mut needs = Needs::new(config, me, own, epoch, &partitions, &ingested);
-    register(&mut admin, &log, epoch, config.supports, &mut needs).await?;
-    pulls.needs = Some(needs);
-    is_kept(log.as_ref(), &partitions, &ingested)?;
+    let mut retention = LogRetention::new(config, me, own, epoch, &partitions, &ingested);
+    register(&mut admin, &log, epoch, config.supports, &mut retention).await?;
+    pulls.retention = Some(retention);
+    ensure_log_retained(log.as_ref(), &partitions, &ingested)?;
     // Until somebody gives what is to take its place, what is here stays.
-    data.begin_snapshot()?;
-    forget_rows(config, &data)?;
+    data.begin_state_copy()?;
+    delete_rows(config, &data)?;
     // That may have taken longer than anything is held for. What is given now is no older.
     let (partitions, ingested) = begin(&mut pulls).await?;
 
-    let mut taken = Taken { of, epoch, rows: 0, chunks: 0, left_out: 0, bytes: 0 };
+    let mut stats = CopyStats { of, epoch, rows: 0, chunks: 0, left_out: 0, bytes: 0 };
     let mut needed = NeededChunks::default();
     for (partition, held) in (0..).zip(&partitions) {
-        take_partition(config, &data, &cluster, &mut pulls, partition, held, (&mut taken, &mut needed)).await?;
-        told(&taken);
+        receive_partition(config, &data, &cluster, &mut pulls, partition, held, (&mut stats, &mut needed)).await?;
+        on_progress(&stats);
     }
     let (mut after, mut spare) = (None, SpareUploads::default());
     loop {
@@ -163,7 +168,7 @@ pub(crate) async fn take_avoiding(
             }
             Err(error @ PackError::IndexDamaged { .. }) => {
                 tracing::warn!("{error}; existing local content will not be reused");
-                forget_content(config, &data)?;
+                delete_content(config, &data)?;
                 // New packs would get the numbers of verified ones.
                 if !verified.is_empty() {
                     return Err(error.into());
@@ -179,19 +184,19 @@ pub(crate) async fn take_avoiding(
         packs.ingest(*partition, IngestPosition { epoch: *epoch, next_offset: *next, last: None }, None)?;
     }
     let starts = log_starts(&partitions, &ingested);
-    let copied = content::copy(&packs, verified, spare, &mut pulls, &starts, &mut taken, &mut told).await;
+    let copied = content::copy(&packs, verified, spare, &mut pulls, &starts, &mut stats, &mut on_progress).await;
     // Also after a failure, so that the next attempt finds what has arrived.
-    copied.and(packs.flush().map_err(SnapshotError::from))?;
+    copied.and(packs.flush().map_err(StateCopyError::from))?;
     drop(packs);
     pulls.pull(PullPiece::End).await?;
-    is_kept(log.as_ref(), &partitions, &ingested)?;
+    ensure_log_retained(log.as_ref(), &partitions, &ingested)?;
     data.note_epoch(epoch)?;
-    if data.half_an_epoch()?.is_some() {
+    if data.unfinished_epoch()?.is_some() {
         // Nothing is left of what that was to begin from.
         data.end_epoch()?;
     }
-    data.end_snapshot()?;
-    Ok(taken)
+    data.end_state_copy()?;
+    Ok(stats)
 }
 
 /// Only the machines of a running server's last checkpoints, by partition. Nothing is kept for who asks, so it may be anybody who has
@@ -199,14 +204,14 @@ pub(crate) async fn take_avoiding(
 pub(crate) async fn machines(
     identity: &data::Identity,
     log: Arc<dyn Log>,
-    patience: Duration,
-) -> Result<Vec<Machine>, SnapshotError> {
+    timeout: Duration,
+) -> Result<Vec<Machine>, StateCopyError> {
     let cluster = Arc::new(identity.cluster_key.clone());
-    let epoch = admin::epoch_of(&cluster, log.as_ref()).await?.ok_or(SnapshotError::NoCluster)?;
-    let servers = Admin::connect(identity, epoch, log.clone(), patience).await?.status(log.as_ref()).await?.servers;
+    let epoch = admin::epoch_of(&cluster, log.as_ref()).await?.ok_or(StateCopyError::NoCluster)?;
+    let servers = Admin::connect(identity, epoch, log.clone(), timeout).await?.status(log.as_ref()).await?.servers;
     // It has just answered; a quiet one may have been dead for some seconds.
-    let answering = with_role(&servers, Role::Answering).next();
-    let mut pulls = Pulls::open(log, cluster, epoch, answering.ok_or(SnapshotError::NoServer)?)?;
+    let active = with_role(&servers, Role::Answering).next();
+    let mut pulls = PullClient::open(log, cluster, epoch, active.ok_or(StateCopyError::NoServer)?)?;
     let (partitions, _) = begin(&mut pulls).await?;
     let mut machines = Vec::new();
     for (partition, held) in (0..).zip(&partitions) {
@@ -217,8 +222,8 @@ pub(crate) async fn machines(
     Ok(machines)
 }
 
-pub(super) async fn begin(pulls: &mut Pulls) -> Result<(Vec<Held>, Ingested), SnapshotError> {
-    let deadline = Instant::now() + PATIENCE;
+pub(super) async fn begin(pulls: &mut PullClient) -> Result<(Vec<Held>, Ingested), StateCopyError> {
+    let deadline = Instant::now() + SOURCE_TIMEOUT;
     while Instant::now() < deadline {
         match pulls.pull(PullPiece::Begin).await? {
             Pulled::Begun { hold, partitions, ingested } => {
@@ -234,11 +239,11 @@ pub(super) async fn begin(pulls: &mut Pulls) -> Result<(Vec<Held>, Ingested), Sn
         }
     }
     let reason = "it has not checkpointed every partition yet".into();
-    Err(SnapshotError::Refused { of: pulls.of, reason })
+    Err(StateCopyError::Refused { of: pulls.of, reason })
 }
 
 /// A running server, best one that has nothing else to say.
-fn giver(servers: &[ServerStatus], me: ServerId, failed: &[ServerId]) -> Option<ServerId> {
+fn choose_source(servers: &[ServerStatus], me: ServerId, failed: &[ServerId]) -> Option<ServerId> {
     let running = with_role(servers, Role::Quiet).chain(with_role(servers, Role::Answering));
     running.filter(|id| *id != me).min_by_key(|id| failed.contains(id))
 }
@@ -249,7 +254,7 @@ fn with_role(servers: &[ServerStatus], role: Role) -> impl Iterator<Item = Serve
 }
 
 /// Forgets the rows that an earlier life or an earlier snapshot has left.
-fn forget_rows(config: &ServerConfig, data: &DataDir) -> Result<(), SnapshotError> {
+fn delete_rows(config: &ServerConfig, data: &DataDir) -> Result<(), StateCopyError> {
     for partition in 0..data.identity.cluster_key.layout().request_partitions() {
         let path = data.state().join(format!("{partition}.redb"));
         config.disk.databases.remove(&path).map_err(|e| remove_error(&path, &e))?;
@@ -258,7 +263,7 @@ fn forget_rows(config: &ServerConfig, data: &DataDir) -> Result<(), SnapshotErro
 }
 
 /// Forgets the content.
-fn forget_content(config: &ServerConfig, data: &DataDir) -> Result<(), SnapshotError> {
+fn delete_content(config: &ServerConfig, data: &DataDir) -> Result<(), StateCopyError> {
     let index = data.packs().join(INDEX_FILE);
     config.disk.databases.remove(&index).map_err(|e| remove_error(&index, &e))?;
     if config.disk.objects.is_none() {
@@ -273,22 +278,22 @@ fn forget_content(config: &ServerConfig, data: &DataDir) -> Result<(), SnapshotE
     Ok(())
 }
 
-fn remove_error(path: &Path, error: &std::io::Error) -> SnapshotError {
-    SnapshotError::Remove { path: path.display().to_string(), reason: error.to_string() }
+fn remove_error(path: &Path, error: &std::io::Error) -> StateCopyError {
+    StateCopyError::Remove { path: path.display().to_string(), reason: error.to_string() }
 }
 
 /// What this server needs of the log, as it tells the others. There is no progress while a snapshot is taken: it asks for some
 /// records of partition 0 more than it needs, and for one less each time.
-struct Needs {
+struct LogRetention {
     server: ServerId,
     /// Of one incarnation: what comes late of it is void once the server runs.
     own: OwnRecords,
     partitions: Vec<Progress>,
-    told: Instant,
-    tell_every: Duration,
+    reported_at: Instant,
+    report_interval: Duration,
 }
 
-impl Needs {
+impl LogRetention {
     fn new(
         config: &ServerConfig,
         server: ServerId,
@@ -296,42 +301,42 @@ impl Needs {
         epoch: Epoch,
         partitions: &[Held],
         ingested: &[(u32, Epoch, u64)],
-    ) -> Needs {
+    ) -> LogRetention {
         let progress = |(partition, held): (u32, &Held)| {
             let next = held.next_offset;
             let of_chunks = ingested.iter().find(|(of, in_epoch, _)| *of == partition && *in_epoch == epoch);
             Progress {
                 partition,
                 applied: next,
-                checkpointed: if partition == 0 { next.saturating_sub(SHOWN_MOST) } else { next },
+                checkpointed: if partition == 0 { next.saturating_sub(MAX_PROGRESS_REPORTS) } else { next },
                 ingested: of_chunks.map_or(0, |(_, _, next)| *next),
                 ..Progress::default()
             }
         };
-        Needs {
+        LogRetention {
             server,
             own,
             partitions: (0..).zip(partitions).map(progress).collect(),
-            told: Instant::now(),
-            tell_every: Duration::from_millis(config.rules.deregister_after_ms) / SHOWN_A_DAY,
+            reported_at: Instant::now(),
+            report_interval: Duration::from_millis(config.rules.deregister_after_ms) / REPORTS_PER_DAY,
         }
     }
 
-    async fn tell(&mut self) -> Result<(), LogError> {
-        self.told = Instant::now();
+    async fn report(&mut self) -> Result<(), LogError> {
+        self.reported_at = Instant::now();
         let heartbeat = Heartbeat { answers: false, ends: true, partitions: self.partitions.clone() };
         self.own.append(0, ServerRecord::Heartbeat(heartbeat)).appended.await?;
         Ok(())
     }
 
-    async fn tell_again(&mut self) {
-        if self.told.elapsed() < self.tell_every {
+    async fn report_if_due(&mut self) {
+        if self.reported_at.elapsed() < self.report_interval {
             return;
         }
         if let Some(zero) = self.partitions.first_mut() {
             zero.checkpointed = zero.applied.min(zero.checkpointed + 1);
         }
-        if let Err(error) = self.tell().await {
+        if let Err(error) = self.report().await {
             tracing::warn!("cannot report snapshot progress to the other servers: {error}; will retry");
         }
     }
@@ -343,27 +348,29 @@ async fn register(
     log: &Arc<dyn Log>,
     epoch: Epoch,
     supports: u32,
-    needs: &mut Needs,
-) -> Result<(), SnapshotError> {
-    let opened = needs.own.open(0, epoch, ServerRecord::Incarnation { server: needs.server, supports });
+    retention: &mut LogRetention,
+) -> Result<(), StateCopyError> {
+    let opened = retention.own.open(0, epoch, ServerRecord::Incarnation { server: retention.server, supports });
     opened.appended.await?;
-    needs.tell().await?;
-    let deadline = Instant::now() + REGISTERED_WITHIN;
+    retention.report().await?;
+    let deadline = Instant::now() + REGISTRATION_TIMEOUT;
     while Instant::now() < deadline {
         let servers = admin.status(log.as_ref()).await?.servers;
-        let known = servers.iter().find(|server| data::unhex(&server.server).map(ServerId) == Some(needs.server));
+        let known = servers.iter().find(|server| data::unhex(&server.server).map(ServerId) == Some(retention.server));
         let has = |progress: &Progress| {
             known.is_some_and(|known| {
-                let mut told = known.partitions.iter();
-                told.any(|told| told.partition == progress.partition && told.checkpointed == progress.checkpointed)
+                let mut reported = known.partitions.iter();
+                reported.any(|reported| {
+                    reported.partition == progress.partition && reported.checkpointed == progress.checkpointed
+                })
             })
         };
-        if needs.partitions.iter().all(has) {
+        if retention.partitions.iter().all(has) {
             return Ok(());
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    Err(SnapshotError::NotRegistered)
+    Err(StateCopyError::NotRegistered)
 }
 
 fn log_starts(partitions: &[Held], ingested: &[(u32, Epoch, u64)]) -> content::LogStarts {
@@ -372,27 +379,31 @@ fn log_starts(partitions: &[Held], ingested: &[(u32, Epoch, u64)]) -> content::L
 }
 
 /// Whether the log still has everything from the snapshot on. The record before may be gone, where Kafka has emptied a partition.
-fn is_kept(log: &dyn Log, partitions: &[Held], ingested: &[(u32, Epoch, u64)]) -> Result<(), SnapshotError> {
+fn ensure_log_retained(
+    log: &dyn Log,
+    partitions: &[Held],
+    ingested: &[(u32, Epoch, u64)],
+) -> Result<(), StateCopyError> {
     for ((topic, partition), (_, needed)) in log_starts(partitions, ingested) {
         let (first, _) = log.bounds(topic, partition)?;
         if first > needed {
-            return Err(SnapshotError::Trimmed { topic: topic.suffix(), partition, first, needed });
+            return Err(StateCopyError::Trimmed { topic: topic.suffix(), partition, first, needed });
         }
     }
     Ok(())
 }
 
-async fn take_partition(
+async fn receive_partition(
     config: &ServerConfig,
     data: &DataDir,
     cluster: &Arc<ClusterKey>,
-    pulls: &mut Pulls,
+    pulls: &mut PullClient,
     partition: u32,
     held: &Held,
-    (taken, needed): (&mut Taken, &mut NeededChunks),
-) -> Result<(), SnapshotError> {
+    (stats, needed): (&mut CopyStats, &mut NeededChunks),
+) -> Result<(), StateCopyError> {
     let (dump, _) = pulls.machine(partition, held).await?;
-    taken.bytes += dump.len() as u64;
+    stats.bytes += dump.len() as u64;
 
     let mut writer = StoreWriter::create(&data.state(), partition, cluster.id().0, CACHE_BYTES, &config.disk)?;
     let (mut after, mut value) = (Vec::new(), Vec::new());
@@ -408,11 +419,11 @@ async fn take_partition(
             if !value.is_empty() && row.key != after {
                 return Err(pulls.unusable("it sent a truncated row"));
             }
-            taken.bytes += (row.key.len() + row.value.len()) as u64;
+            stats.bytes += (row.key.len() + row.value.len()) as u64;
             value.extend_from_slice(&row.value);
             after = row.key;
             if row.whole {
-                taken.rows += 1;
+                stats.rows += 1;
                 counted_chunk(&after).iter().for_each(|name| needed.add(name));
                 writer.add(after.clone(), std::mem::take(&mut value))?;
             }
@@ -426,7 +437,7 @@ async fn take_partition(
 }
 
 /// Asks for pieces, one after the other.
-pub(super) struct Pulls {
+pub(super) struct PullClient {
     log: Arc<dyn Log>,
     cluster: Arc<ClusterKey>,
     epoch: Epoch,
@@ -436,20 +447,25 @@ pub(super) struct Pulls {
     hold: u64,
     bulk_partition: u32,
     bulk: Tail,
-    again_after: Duration,
+    retry_delay: Duration,
     batch: Batch,
     /// Once the others have been told of it.
-    needs: Option<Needs>,
+    retention: Option<LogRetention>,
 }
 
-impl Pulls {
-    pub fn open(log: Arc<dyn Log>, cluster: Arc<ClusterKey>, epoch: Epoch, of: ServerId) -> Result<Pulls, LogError> {
-        let reserved = snapshot_partitions(cluster.layout());
+impl PullClient {
+    pub fn open(
+        log: Arc<dyn Log>,
+        cluster: Arc<ClusterKey>,
+        epoch: Epoch,
+        of: ServerId,
+    ) -> Result<PullClient, LogError> {
+        let reserved = state_copy_partitions(cluster.layout());
         let bulk_partition = reserved.start + u32::from_le_bytes(random()) % (reserved.end - reserved.start);
         let bulk = log.read_from(&[(Topic::Bulk, bulk_partition, Start::End)])?;
         let (sender, number, hold) = (random(), 0, 0);
-        let (again_after, batch) = (ASK_AGAIN_AFTER, Batch::new([0; 32], 1, Instant::now()));
-        Ok(Pulls {
+        let (retry_delay, batch) = (MIN_RETRY_DELAY, Batch::new([0; 32], 1, Instant::now()));
+        Ok(PullClient {
             log,
             cluster,
             epoch,
@@ -459,18 +475,18 @@ impl Pulls {
             hold,
             bulk_partition,
             bulk,
-            again_after,
+            retry_delay,
             batch,
-            needs: None,
+            retention: None,
         })
     }
 
-    pub fn unusable(&self, reason: &str) -> SnapshotError {
-        SnapshotError::Unusable { of: self.of, reason: reason.to_owned() }
+    pub fn unusable(&self, reason: &str) -> StateCopyError {
+        StateCopyError::Unusable { of: self.of, reason: reason.to_owned() }
     }
 
     /// A partition's machine, as its dump and restored from that.
-    async fn machine(&mut self, partition: u32, held: &Held) -> Result<(Vec<u8>, Machine), SnapshotError> {
+    async fn machine(&mut self, partition: u32, held: &Held) -> Result<(Vec<u8>, Machine), StateCopyError> {
         let mut dump = Vec::new();
         while (dump.len() as u64) < held.dump_bytes {
             match self.pull(PullPiece::Dump { partition, from: dump.len() as u64 }).await? {
@@ -482,16 +498,16 @@ impl Pulls {
         Ok((dump, machine.map_err(|e| self.unusable(&e.to_string()))?))
     }
 
-    pub async fn pull(&mut self, what: PullPiece) -> Result<Pulled, SnapshotError> {
+    pub async fn pull(&mut self, what: PullPiece) -> Result<Pulled, StateCopyError> {
         self.request(what, &[], 1).await
     }
 
-    /// As [`Pulls::pull`], for a caller that will want the following pages too.
-    pub async fn pull_ahead(&mut self, what: PullPiece, payload: &[u8]) -> Result<Pulled, SnapshotError> {
+    /// As [`PullClient::pull`], for a caller that will want the following pages too.
+    pub async fn pull_ahead(&mut self, what: PullPiece, payload: &[u8]) -> Result<Pulled, StateCopyError> {
         if self.batch.announces(self.tag(&what)) {
             // Buffered pages must not delay a cancellation.
             tokio::task::yield_now().await;
-            if let Some(page) = self.answer(&what, Instant::now() + self.again_after).await? {
+            if let Some(page) = self.next_page(&what, Instant::now() + self.retry_delay).await? {
                 return Ok(page);
             }
         }
@@ -502,9 +518,9 @@ impl Pulls {
         pipeline::tag(&self.cluster.admin_key(), self.batch.request, piece)
     }
 
-    async fn request(&mut self, what: PullPiece, payload: &[u8], pages: u32) -> Result<Pulled, SnapshotError> {
-        if let Some(needs) = &mut self.needs {
-            needs.tell_again().await;
+    async fn request(&mut self, what: PullPiece, payload: &[u8], pages: u32) -> Result<Pulled, StateCopyError> {
+        if let Some(retention) = &mut self.retention {
+            retention.report_if_due().await;
         }
         self.number += 1;
         let pull = BatchPull { of: self.of, bulk_partition: self.bulk_partition, hold: self.hold, what, pages };
@@ -513,25 +529,25 @@ impl Pulls {
         let record = sealed.map_err(|error: SealError| self.unusable(&error.to_string()))?.record;
         let begun = Instant::now();
         // On a link that has slowed down, the rest of an abandoned batch arrives first.
-        let deadline = begun + PATIENCE + ASK_AGAIN_AFTER * self.batch.outstanding();
+        let deadline = begun + SOURCE_TIMEOUT + MIN_RETRY_DELAY * self.batch.outstanding();
         self.batch = Batch::new(record_hash(&record), pages, begun);
         while Instant::now() < deadline {
             // One that fails is asked again, as one that is lost.
             if let Err(error) = self.log.append(Topic::Reads, PARTITION, record.clone()).await {
                 tracing::warn!("{error}");
             }
-            let until = deadline.min(Instant::now() + self.again_after);
-            let answer = self.answer(&pull.what, until).await?;
+            let until = deadline.min(Instant::now() + self.retry_delay);
+            let reply = self.next_page(&pull.what, until).await?;
             // Twice within its patience at least: a question can be lost.
-            self.again_after = ASK_AGAIN_AFTER.max(begun.elapsed() * 2).min(PATIENCE / 3);
-            if let Some(page) = answer {
+            self.retry_delay = MIN_RETRY_DELAY.max(begun.elapsed() * 2).min(SOURCE_TIMEOUT / 3);
+            if let Some(page) = reply {
                 return Ok(page);
             }
         }
-        Err(SnapshotError::Silent { of: self.of })
+        Err(StateCopyError::Silent { of: self.of })
     }
 
-    async fn answer(&mut self, piece: &PullPiece, until: Instant) -> Result<Option<Pulled>, SnapshotError> {
+    async fn next_page(&mut self, piece: &PullPiece, until: Instant) -> Result<Option<Pulled>, StateCopyError> {
         let (request, wanted) = (self.batch.request, self.tag(piece));
         while let Some(frame) = next_frame(&mut self.bulk, until).await {
             let header = frame.header();
@@ -541,8 +557,8 @@ impl Pulls {
             match open::<Pulled>(&self.cluster.admin_key(), &frame, &pulled_context(self.bulk_partition, request)) {
                 Ok(opened) if self.batch.accept(wanted, &frame.payload()) => {
                     return match opened.body {
-                        Pulled::Unknown => Err(SnapshotError::LetGo { of: self.of }),
-                        Pulled::Failed { reason } => Err(SnapshotError::Refused { of: self.of, reason }),
+                        Pulled::Unknown => Err(StateCopyError::LetGo { of: self.of }),
+                        Pulled::Failed { reason } => Err(StateCopyError::Refused { of: self.of, reason }),
                         page => Ok(Some(page)),
                     };
                 }

@@ -9,7 +9,7 @@ use crate::error::ServerError;
 use crate::maintenance::{LogLookup, Maintenance};
 use crate::packs::{NeededChunks, PackError};
 use crate::run::Query;
-use crate::store::snapshot::{HeldRows, StoreReader};
+use crate::store::state_copy::{PinnedCheckpoint, StoreReader};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use proto::chunk::{CHUNK_BYTES, ChunkName};
@@ -28,14 +28,14 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
 /// Pulls that wait to be answered; what is lost beyond them is asked again.
-pub(crate) const PULLS_WAITING: usize = 16;
+pub(crate) const MAX_QUEUED_PULLS: usize = 16;
 
 /// A checkpoint is held for this long after the last pull: meanwhile the databases
 /// cannot use again what changes free. So each partition's is let go as soon as the next one is asked for.
-const HELD_FOR: Duration = Duration::from_secs(60);
+const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Servers that take a snapshot of this one at once; further ones ask again.
-const TAKERS: usize = 4;
+const MAX_RECEIVERS: usize = 4;
 
 /// Pages that await Kafka's acknowledgement. Downloads share the producer, and wait behind them.
 const MAX_UNACKNOWLEDGED: usize = 8;
@@ -43,7 +43,7 @@ const MAX_UNACKNOWLEDGED: usize = 8;
 /// The embedded broker keeps only 5 MiB of a partition.
 const MAX_PAGES_VOLATILE: u32 = 2;
 
-pub(crate) struct Giver {
+pub(crate) struct CopySource {
     pub server: ServerId,
     pub epoch: Epoch,
     pub maintenance: Maintenance,
@@ -51,13 +51,13 @@ pub(crate) struct Giver {
 }
 
 /// What is held for one asking server.
-struct Holding {
+struct Transfer {
     sender: [u8; 16],
     hold: u64,
     /// What it was told of it.
-    begun: Pulled,
+    begin_reply: Pulled,
     /// By partition, those that may still be asked for.
-    stores: BTreeMap<u32, Arc<HeldRows>>,
+    stores: BTreeMap<u32, Arc<PinnedCheckpoint>>,
     /// Still here, but nothing of what is held refers to it.
     freed: BTreeSet<ChunkName>,
     /// At most [`PARALLEL_READS`] chunks.
@@ -68,11 +68,11 @@ struct Holding {
 }
 
 /// Answers pulls until the server's runtime ends.
-pub(crate) async fn serve(giver: Giver, mut pulls: mpsc::Receiver<Frame>) {
-    let mut holdings: Vec<Holding> = Vec::new();
+pub(crate) async fn serve(source: CopySource, mut pulls: mpsc::Receiver<Frame>) {
+    let mut transfers: Vec<Transfer> = Vec::new();
     loop {
-        let until = holdings.iter().map(|holding| holding.until).min();
-        let let_go = async move {
+        let until = transfers.iter().map(|transfer| transfer.until).min();
+        let expiry = async move {
             match until {
                 Some(until) => sleep_until(until).await,
                 None => std::future::pending().await,
@@ -84,35 +84,35 @@ pub(crate) async fn serve(giver: Giver, mut pulls: mpsc::Receiver<Frame>) {
                 Some(frame) => frame,
                 None => return,
             },
-            () = let_go => {
+            () = expiry => {
                 let now = Instant::now();
-                holdings.retain(|holding| holding.until > now);
+                transfers.retain(|transfer| transfer.until > now);
                 continue;
             }
         };
-        let Ok(pull) = open::<BatchPull>(&giver.maintenance.cluster.admin_key(), &frame, &pull_context()) else {
+        let Ok(pull) = open::<BatchPull>(&source.maintenance.cluster.admin_key(), &frame, &pull_context()) else {
             continue;
         };
         let pull = pull.body;
         if let Some(unix_s) = notice::parse(&pull, &frame.payload()) {
-            age::record(&giver.data, age::Kind::Directory, unix_s);
+            age::record(&source.data, age::Kind::Directory, unix_s);
         }
-        if pull.of != giver.server || pull.bulk_partition >= REPLY_PARTITIONS || frame.header().epoch != giver.epoch {
+        if pull.of != source.server || pull.bulk_partition >= REPLY_PARTITIONS || frame.header().epoch != source.epoch {
             continue;
         }
-        giver.send_batch(&mut holdings, &frame, pull).await;
+        source.send_batch(&mut transfers, &frame, pull).await;
     }
 }
 
-impl Giver {
-    async fn send_batch(&self, holdings: &mut Vec<Holding>, frame: &Frame, pull: BatchPull) {
+impl CopySource {
+    async fn send_batch(&self, transfers: &mut Vec<Transfer>, frame: &Frame, pull: BatchPull) {
         let (sender, number, present) = (frame.header().sender, frame.header().number, frame.payload());
         // A repeated request gets one page, because its first batch may only be late.
         let mut pages_left = 1;
-        if let Some(holding) =
-            holdings.iter_mut().find(|holding| holding.sender == sender && holding.last_request < number)
+        if let Some(transfer) =
+            transfers.iter_mut().find(|transfer| transfer.sender == sender && transfer.last_request < number)
         {
-            holding.last_request = number;
+            transfer.last_request = number;
             pages_left = pull
                 .pages
                 .clamp(1, if self.maintenance.packs.is_log_volatile() { MAX_PAGES_VOLATILE } else { MAX_PAGES });
@@ -122,14 +122,14 @@ impl Giver {
         let mut next = Some(pull.what);
         while let Some(piece) = next {
             let page =
-                self.pulled(holdings, sender, pull.hold, piece.clone(), &present).await.unwrap_or_else(|error| {
+                self.read_page(transfers, sender, pull.hold, piece.clone(), &present).await.unwrap_or_else(|error| {
                     tracing::error!("cannot serve a snapshot: {error}");
                     Pulled::Failed { reason: error.to_string() }
                 });
             pages_left -= 1;
             next = pipeline::successor(&piece, &page, &present).filter(|_| pages_left > 0 && Instant::now() < deadline);
             let tags = pipeline::payload(&self.maintenance.cluster.admin_key(), frame.hash(), &piece, next.as_ref());
-            appends.extend(self.answer(frame, pull.bulk_partition, &page, &tags));
+            appends.extend(self.send_page(frame, pull.bulk_partition, &page, &tags));
             while (appends.len() >= MAX_UNACKNOWLEDGED || next.is_none())
                 && let Some(append) = appends.pop_front()
             {
@@ -141,30 +141,30 @@ impl Giver {
         }
     }
 
-    async fn pulled(
+    async fn read_page(
         &self,
-        holdings: &mut Vec<Holding>,
+        transfers: &mut Vec<Transfer>,
         sender: [u8; 16],
         hold: u64,
         piece: PullPiece,
         payload: &[u8],
     ) -> Result<Pulled, ServerError> {
-        let until = Instant::now() + HELD_FOR;
-        let known = holdings.iter().position(|holding| holding.sender == sender);
+        let until = Instant::now() + PIN_TIMEOUT;
+        let known = transfers.iter().position(|transfer| transfer.sender == sender);
         match piece {
             // Asked again, since no answer had come: but one may come yet, and must fit what is given.
             PullPiece::Begin if let Some(known) = known => {
-                holdings[known].until = until;
-                return Ok(holdings[known].begun.clone());
+                transfers[known].until = until;
+                return Ok(transfers[known].begin_reply.clone());
             }
-            PullPiece::Begin if holdings.len() >= TAKERS => return Ok(Pulled::NotYet),
+            PullPiece::Begin if transfers.len() >= MAX_RECEIVERS => return Ok(Pulled::NotYet),
             PullPiece::Begin => {
                 salvage::ensure_unmarked(&self.data)?;
                 // Before the rows: content that came in after this is asked of the log.
                 let ingested = self.maintenance.packs.ingested()?;
-                let Some(stores) = self.hold().await? else { return Ok(Pulled::NotYet) };
+                let Some(stores) = self.pin_checkpoints().await? else { return Ok(Pulled::NotYet) };
                 tracing::info!("sending a snapshot to another server");
-                let held = |held: &HeldRows| Held {
+                let held = |held: &PinnedCheckpoint| Held {
                     epoch: held.checkpoint.epoch,
                     next_offset: held.checkpoint.next_offset + u64::from(planted(Bug::SnapshotOffByOne)),
                     last_hash: held.checkpoint.last_hash,
@@ -176,41 +176,41 @@ impl Giver {
                 let ingested =
                     ingested.into_iter().map(|(partition, reached)| (partition, reached.epoch, reached.next_offset));
                 let ingested: Vec<_> = ingested.collect();
-                let hold = name_of(&partitions, &ingested);
-                let begun = Pulled::Begun { hold, partitions, ingested };
+                let hold = checkpoint_set_id(&partitions, &ingested);
+                let begin_reply = Pulled::Begun { hold, partitions, ingested };
                 let stores = (0..).zip(stores.into_iter().map(Arc::new)).collect();
-                holdings.push(Holding {
+                transfers.push(Transfer {
                     sender,
                     hold,
-                    begun: begun.clone(),
+                    begin_reply: begin_reply.clone(),
                     stores,
                     freed,
                     prefetched: BTreeMap::new(),
                     until,
                     last_request: 0,
                 });
-                return Ok(begun);
+                return Ok(begin_reply);
             }
             PullPiece::End => {
-                holdings.retain(|holding| holding.sender != sender);
+                transfers.retain(|transfer| transfer.sender != sender);
                 return Ok(Pulled::Ended);
             }
             _ => {}
         }
-        let Some(holding) = known.map(|known| &mut holdings[known]).filter(|holding| holding.hold == hold) else {
+        let Some(transfer) = known.map(|known| &mut transfers[known]).filter(|transfer| transfer.hold == hold) else {
             return Ok(Pulled::Unknown);
         };
-        holding.until = until;
+        transfer.until = until;
         match piece {
             PullPiece::Dump { partition, from } => {
                 // One after the other is taken.
-                holding.stores = holding.stores.split_off(&partition);
-                let Some(held) = holding.stores.get(&partition) else { return Ok(Pulled::Unknown) };
+                transfer.stores = transfer.stores.split_off(&partition);
+                let Some(held) = transfer.stores.get(&partition) else { return Ok(Pulled::Unknown) };
                 let rest = held.checkpoint.machine.get(usize::try_from(from).unwrap_or(usize::MAX)..).unwrap_or(&[]);
                 Ok(Pulled::Dump(rest[..rest.len().min(Pull::MAX_BYTES)].to_vec()))
             }
             PullPiece::Rows { partition, after, value_from } => {
-                let Some(held) = holding.stores.get(&partition).cloned() else { return Ok(Pulled::Unknown) };
+                let Some(held) = transfer.stores.get(&partition).cloned() else { return Ok(Pulled::Unknown) };
                 let read = offload(move || held.rows(&after, value_from, Pull::MAX_BYTES));
                 let (mut rows, end) = read.await.map_err(|e| panicked(&e))??;
                 if planted(Bug::SnapshotLosesRow) && rows.len() > 1 {
@@ -221,8 +221,8 @@ impl Giver {
             }
             PullPiece::Content { after } => {
                 // Behind all rows, and none is looked at for it.
-                holding.stores.clear();
-                self.content(holding, after, payload.as_chunks().0).await
+                transfer.stores.clear();
+                self.content(transfer, after, payload.as_chunks().0).await
             }
             PullPiece::Begin | PullPiece::End => Ok(Pulled::Ended),
         }
@@ -231,7 +231,7 @@ impl Giver {
     /// The chunks that follow `after`. Those with a fingerprint in `present` come without content: the receiver has them.
     async fn content(
         &self,
-        holding: &mut Holding,
+        transfer: &mut Transfer,
         mut after: Option<ChunkName>,
         present: &[[u8; 8]],
     ) -> Result<Pulled, ServerError> {
@@ -241,14 +241,14 @@ impl Giver {
             let mut is_present = false;
             for (name, fresh) in names {
                 let previous = after.replace(name);
-                if holding.freed.contains(&name) || planted(Bug::SnapshotLosesContent) {
+                if transfer.freed.contains(&name) || planted(Bug::SnapshotLosesContent) {
                     continue;
                 }
                 let fingerprint = NeededChunks::fingerprint(&name);
                 is_present = present.contains(&fingerprint);
                 let content = match is_present {
                     true => None,
-                    false => match self.read(holding, previous, &name).await {
+                    false => match self.read(transfer, previous, &name).await {
                         Ok(Some(content)) => Some(content),
                         // Dropped since it was listed: nobody needs it.
                         Ok(None) => continue,
@@ -274,18 +274,18 @@ impl Giver {
     /// Reads a chunk. From a bucket it also prefetches the next ones.
     async fn read(
         &self,
-        holding: &mut Holding,
+        transfer: &mut Transfer,
         previous: Option<ChunkName>,
         name: &ChunkName,
     ) -> Result<Option<Bytes>, PackError> {
         let packs = &self.maintenance.packs;
-        if packs.bucket().is_some() && !holding.prefetched.contains_key(name) {
+        if packs.bucket().is_some() && !transfer.prefetched.contains_key(name) {
             let (mut next, _) = packs.list(previous, PARALLEL_READS * CHUNK_BYTES)?;
             next.truncate(PARALLEL_READS);
             let reads = next.into_iter().map(|(name, _)| async move { Some((name, packs.read(&name).await.ok()??)) });
-            holding.prefetched = join_all(reads).await.into_iter().flatten().collect();
+            transfer.prefetched = join_all(reads).await.into_iter().flatten().collect();
         }
-        match holding.prefetched.get(name) {
+        match transfer.prefetched.get(name) {
             Some(content) => Ok(Some(content.clone())),
             None => packs.read(name).await,
         }
@@ -293,7 +293,7 @@ impl Giver {
 
     /// What to send for a chunk that cannot be read.
     async fn replacement(&self, name: ChunkName, error: PackError) -> Result<Option<Bytes>, ServerError> {
-        match self.mended(name, &error).await? {
+        match self.try_repair(name, &error).await? {
             LogLookup::Content(content) => Ok(Some(content)),
             // Else no server could ever be set up from this one again.
             LogLookup::Gone => {
@@ -305,7 +305,7 @@ impl Giver {
     }
 
     /// What the log has of a chunk that cannot be read here, or is damaged.
-    async fn mended(&self, name: ChunkName, error: &PackError) -> Result<LogLookup, ServerError> {
+    async fn try_repair(&self, name: ChunkName, error: &PackError) -> Result<LogLookup, ServerError> {
         if self.maintenance.packs.is_unrepairable(&name) {
             return Ok(LogLookup::Gone);
         }
@@ -324,10 +324,10 @@ impl Giver {
     }
 
     /// Holds every partition's last checkpoint; `None` if one has none yet.
-    async fn hold(&self) -> Result<Option<Vec<HeldRows>>, ServerError> {
+    async fn pin_checkpoints(&self) -> Result<Option<Vec<PinnedCheckpoint>>, ServerError> {
         let readers: Option<Vec<Option<StoreReader>>> = self.maintenance.queries.send(Query::Stores).await;
         let Some(readers) = readers else { return Ok(None) };
-        let hold = offload(move || -> Result<Option<Vec<HeldRows>>, ServerError> {
+        let hold = offload(move || -> Result<Option<Vec<PinnedCheckpoint>>, ServerError> {
             let mut held = Vec::new();
             for reader in readers {
                 let Some(reader) = reader else { return Ok(None) };
@@ -339,7 +339,7 @@ impl Giver {
         hold.await.map_err(|e| panicked(&e))?
     }
 
-    fn answer(&self, frame: &Frame, bulk_partition: u32, pulled: &Pulled, tags: &[u8]) -> Option<Appended> {
+    fn send_page(&self, frame: &Frame, bulk_partition: u32, pulled: &Pulled, tags: &[u8]) -> Option<Appended> {
         let header = frame.header();
         let head = head(Kind::Served, self.epoch, header.sender, header.number);
         let context = pulled_context(bulk_partition, frame.hash());
@@ -351,7 +351,7 @@ impl Giver {
 }
 
 /// Tells checkpoints apart by what they are of: an answer to an earlier beginning may be the one that arrives.
-fn name_of(partitions: &[Held], ingested: &[(u32, Epoch, u64)]) -> u64 {
+fn checkpoint_set_id(partitions: &[Held], ingested: &[(u32, Epoch, u64)]) -> u64 {
     let bytes = rmp_serde::to_vec(&(partitions, ingested)).expect("positions have an encoding");
     let [a, b, c, d, e, f, g, h, ..] = *blake3::hash(&bytes).as_bytes();
     u64::from_le_bytes([a, b, c, d, e, f, g, h])

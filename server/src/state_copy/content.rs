@@ -4,7 +4,7 @@
 //! of version 1 ignores the payload and sends everything.
 
 use super::PARALLEL_READS;
-use super::take::{Pulls, SnapshotError, Taken};
+use super::receive::{CopyStats, PullClient, StateCopyError};
 use crate::packs::{NeededChunks, PackError, Packs, SpareUploads};
 use futures_util::future::join_all;
 use proto::Epoch;
@@ -27,11 +27,11 @@ pub(super) async fn copy(
     packs: &Packs,
     verified: &BTreeSet<u64>,
     mut spare: SpareUploads,
-    pulls: &mut Pulls,
+    pulls: &mut PullClient,
     log_starts: &LogStarts,
-    taken: &mut Taken,
-    report: &mut impl FnMut(&Taken),
-) -> Result<(), SnapshotError> {
+    stats: &mut CopyStats,
+    report: &mut impl FnMut(&CopyStats),
+) -> Result<(), StateCopyError> {
     let mut after: Option<ChunkName> = None;
     let mut local = Window::default();
     let mut until_rewrite = 0;
@@ -50,13 +50,13 @@ pub(super) async fn copy(
             spare.confirm(packs, (name, fresh))?;
             match content {
                 Some(content) if *blake3::hash(&content).as_bytes() == name.hash => {
-                    taken.chunks += 1;
-                    taken.bytes += content.len() as u64;
+                    stats.chunks += 1;
+                    stats.bytes += content.len() as u64;
                     packs.adopt(name, fresh, content).await?;
                 }
                 Some(_) => return Err(pulls.unusable(&format!("the chunk {name} does not match its hash"))),
-                None if local.intact.contains(&name) || is_intact(packs, verified, &name).await => taken.chunks += 1,
-                None => taken.left_out += 1,
+                None if local.intact.contains(&name) || is_intact(packs, verified, &name).await => stats.chunks += 1,
+                None => stats.left_out += 1,
             }
         }
         if end {
@@ -70,7 +70,7 @@ pub(super) async fn copy(
         } else {
             until_rewrite = REWRITE_INTERVAL;
         }
-        report(taken);
+        report(stats);
         if end {
             return Ok(());
         }

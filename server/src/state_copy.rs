@@ -12,16 +12,19 @@
 //! store meanwhile. After an interruption the rows are copied again, but the content is not.
 
 mod content;
-pub(crate) mod give;
 pub(crate) mod notice;
 mod pipeline;
+pub mod receive;
 pub(crate) mod repair;
-pub mod take;
+pub(crate) mod send;
 
 use proto::frame::Kind;
 use proto::log::Topic;
 use proto::seal::{Context, Direction, Head};
 use proto::{Epoch, NamespaceId};
+
+#[doc(hidden)]
+pub use receive as take;
 
 /// The partition of `reads` that pulls stand in.
 const PARTITION: u32 = 0;
