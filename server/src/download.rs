@@ -3,13 +3,13 @@
 //!
 //! * Only a session that lives is served: its key opens the request and seals what
 //!   is served. Content itself stays sealed as its writer sealed it.
-//! * A chunk that is not ingested yet is waited for, at most [`PATIENCE`]. One that has
+//! * A chunk that is not ingested yet is waited for, at most [`CHUNK_TIMEOUT`]. One that has
 //!   come and gone is told of at once: whoever asks has seen an older state of its file. So is, after
-//!   [`LATE`], one that lies beyond the log's end ([`ends`]).
-//! * Reading and sending each have a [`budget`] of bytes, and a session may request only so many chunks ([`asked`]).
+//!   [`LOSS_CHECK_DELAY`], one that lies beyond the log's end ([`ends`]).
+//! * Reading and sending each have a [`budget`] of bytes, and a session may request only so many chunks ([`admission`]).
 //! * A busy active server lets standbys send a share of the chunks ([`forward`]).
 
-mod asked;
+mod admission;
 mod balancer;
 mod budget;
 mod ends;
@@ -19,7 +19,7 @@ mod forward;
 pub(crate) use balancer::Balancer;
 
 use crate::health::Health;
-use crate::live::Live;
+use crate::live::LiveConsumer;
 use crate::login::share_of;
 use crate::maintenance::{LogLookup, Maintenance};
 use crate::packs::{PackError, Packs};
@@ -27,10 +27,10 @@ use crate::routing::Router;
 use crate::run::{Query, QuerySender, Sessions};
 use crate::stale::StaleFilter;
 use crate::state_copy::repair;
-use asked::Asked;
+use admission::Admission;
 use budget::{Budget, Permit};
 use bytes::Bytes;
-use ends::Ends;
+use ends::EndOffsets;
 use excerpts::Excerpts;
 use forward::Forwarder;
 use kfs_machine::effect::Peer;
@@ -48,10 +48,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 
 /// How long a chunk that is not here is waited for.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// After so long a wait the broker is asked whether it has the chunk at all.
-const LATE: Duration = Duration::from_secs(1);
+const LOSS_CHECK_DELAY: Duration = Duration::from_secs(1);
 
 /// A client that still waits has sent a probe by then. The reply to that makes it request the rest again.
 const STALE_AFTER: Duration = Duration::from_secs(30);
@@ -66,8 +66,8 @@ const SEND_BYTES: usize = 8 << 20;
 
 /// A quiet server remembers this many requests, each for this long: what the answering
 /// one has not served when it dies is then not waited for until it is asked again.
-const SEEN_MAX: usize = 1024;
-const SEEN_FOR: Duration = Duration::from_secs(4);
+const MAX_STANDBY_REQUESTS: usize = 1024;
+const STANDBY_REQUEST_TTL: Duration = Duration::from_secs(4);
 
 /// Only the simulator changes these.
 #[derive(Clone, Copy)]
@@ -96,7 +96,7 @@ pub(crate) struct Downloads {
     pub maintenance: Maintenance,
     pub epoch: Epoch,
     /// The topic `reads`.
-    pub asks: Live,
+    pub requests: LiveConsumer,
     /// Where other servers' pulls of a snapshot go, whether or not this server answers.
     pub pulls: mpsc::Sender<Frame>,
     /// Whether this server is the one that answers.
@@ -104,14 +104,14 @@ pub(crate) struct Downloads {
 }
 
 /// One read frame's common part.
-struct Reader {
+struct ReadRequest {
     peer: Peer,
     number: u64,
     request: [u8; 32],
     blocks: BlockSet,
 }
 
-impl Reader {
+impl ReadRequest {
     /// The most content that the request can select of one chunk.
     fn max_bytes(&self) -> usize {
         if self.blocks.is_empty() {
@@ -122,7 +122,7 @@ impl Reader {
     }
 }
 
-struct Serving {
+struct ChunkServer {
     log: Arc<dyn Log>,
     packs: Arc<Packs>,
     queries: QuerySender,
@@ -131,26 +131,28 @@ struct Serving {
     epoch: Epoch,
     reads: Arc<Budget>,
     sends: Arc<Budget>,
-    ends: Ends,
+    ends: EndOffsets,
     excerpts: Excerpts,
 }
 
 /// Requests seen while another server answers, to be served after a takeover.
-struct Seen {
+struct StandbyRequests {
     records: VecDeque<(Instant, Record)>,
 }
 
-impl Seen {
+impl StandbyRequests {
     fn keep(&mut self, record: Record, now: Instant) {
         self.records.push_back((now, record));
-        while self.records.len() > SEEN_MAX || self.records.front().is_some_and(|(seen, _)| *seen + SEEN_FOR < now) {
+        while self.records.len() > MAX_STANDBY_REQUESTS
+            || self.records.front().is_some_and(|(seen, _)| *seen + STANDBY_REQUEST_TTL < now)
+        {
             self.records.pop_front();
         }
     }
 
     fn take(&mut self, now: Instant) -> impl Iterator<Item = Record> {
         let recent = std::mem::take(&mut self.records).into_iter();
-        recent.filter(move |(seen, _)| *seen + SEEN_FOR >= now).map(|(_, record)| record)
+        recent.filter(move |(seen, _)| *seen + STANDBY_REQUEST_TTL >= now).map(|(_, record)| record)
     }
 }
 
@@ -164,7 +166,7 @@ pub(crate) async fn serve(downloads: Downloads) {
         health,
         maintenance,
         epoch,
-        mut asks,
+        mut requests,
         pulls,
         mut is_active,
         server,
@@ -172,11 +174,12 @@ pub(crate) async fn serve(downloads: Downloads) {
         tuning,
         router,
     } = downloads;
-    let asked = Arc::new(Asked::default());
+    let admission = Arc::new(Admission::default());
     let reads = Budget::new(if packs.bucket().is_some() { BUCKET_READ_BYTES } else { DISK_READ_BYTES }, MAX_READS);
     let sends = Budget::new(SEND_BYTES, tuning.max_sends);
-    let (ends, excerpts) = (Ends::default(), Excerpts::new());
-    let serving = Arc::new(Serving { log, packs, queries, health, maintenance, epoch, reads, sends, ends, excerpts });
+    let (ends, excerpts) = (EndOffsets::default(), Excerpts::new());
+    let serving =
+        Arc::new(ChunkServer { log, packs, queries, health, maintenance, epoch, reads, sends, ends, excerpts });
     let forwarder = Arc::new(Forwarder {
         server,
         key: serving.maintenance.cluster.server_key(epoch),
@@ -184,10 +187,10 @@ pub(crate) async fn serve(downloads: Downloads) {
         balancer,
         serving: serving.clone(),
         sessions: sessions.clone(),
-        asked: asked.clone(),
+        admission: admission.clone(),
         waiters: Default::default(),
     });
-    let mut seen = Seen { records: VecDeque::new() };
+    let mut seen = StandbyRequests { records: VecDeque::new() };
     let mut filter = StaleFilter::new(STALE_AFTER);
     loop {
         let records = tokio::select! {
@@ -202,7 +205,7 @@ pub(crate) async fn serve(downloads: Downloads) {
                 }
                 seen.take(Instant::now()).collect()
             }
-            record = asks.next() => {
+            record = requests.next() => {
                 if let Some(frame) = server_frame(&record) {
                     match frame.header().kind {
                         // One too many is asked again.
@@ -223,20 +226,20 @@ pub(crate) async fn serve(downloads: Downloads) {
             }
         };
         for record in records {
-            let Some((reader, chunks)) = authentic(&record, &sessions, &router, epoch) else { continue };
+            let Some((reader, chunks)) = authenticate(&record, &sessions, &router, epoch) else { continue };
             let reader = Arc::new(reader);
             let (has_standby, mut shared) = (forwarder.has_standby(), Vec::new());
             for name in chunks {
-                let Some(asking) = asked.ask(reader.peer.session) else { break };
+                let Some(slot) = admission.admit(reader.peer.session) else { break };
                 let is_foreign = is_foreign(&name, record.partition, &reader.peer, &sessions);
                 if has_standby && !is_foreign {
-                    shared.push((name, asking));
+                    shared.push((name, slot));
                     continue;
                 }
                 let (serving, reader) = (serving.clone(), reader.clone());
                 proto::task::spawn(async move {
                     serving.serve(&reader, name, is_foreign).await;
-                    drop(asking);
+                    drop(slot);
                 });
             }
             forwarder.distribute(record.partition, &reader, shared);
@@ -251,12 +254,12 @@ fn server_frame(record: &Record) -> Option<Frame> {
 }
 
 /// What a record asks for, if a session that lives wrote it.
-fn authentic(
+fn authenticate(
     record: &Record,
     sessions: &Sessions,
     router: &Arc<Router>,
     epoch: Epoch,
-) -> Option<(Reader, Vec<ChunkName>)> {
+) -> Option<(ReadRequest, Vec<ChunkName>)> {
     let frame = Frame::parse(record.value.clone()).ok()?;
     let header = frame.header();
     if header.kind != Kind::Read || header.epoch != epoch {
@@ -269,7 +272,7 @@ fn authentic(
     peer.bulk_partition = router.route(&frame, &peer, &request)?;
     let PartialDownload { mut chunks, blocks, .. } = request;
     chunks.truncate(Download::MAX_CHUNKS);
-    Some((Reader { peer, number: header.number, request: frame.hash(), blocks }, chunks))
+    Some((ReadRequest { peer, number: header.number, request: frame.hash(), blocks }, chunks))
 }
 
 /// Whether a chunk is known to belong to another namespace. It always is if either namespace is a share.
@@ -279,9 +282,9 @@ fn is_foreign(name: &ChunkName, partition: u32, reader: &Peer, sessions: &Sessio
         || sessions.find(partition, name.session).is_some_and(|uploader| uploader.namespace != reader.namespace)
 }
 
-impl Serving {
+impl ChunkServer {
     /// Returns whether the content was sent.
-    async fn serve(&self, reader: &Reader, name: ChunkName, is_foreign: bool) -> bool {
+    async fn serve(&self, reader: &ReadRequest, name: ChunkName, is_foreign: bool) -> bool {
         let _timer = crate::metrics::WORK.start("download");
         let session = reader.peer.session;
         if !is_foreign && let Some(is_sent) = self.serve_blocks(reader, name).await {
@@ -314,8 +317,8 @@ impl Serving {
         self.reply_with(reader, permit, name, content).await
     }
 
-    /// [`Serving::serve`] for a standby, which neither waits for a chunk nor reports it as missing.
-    async fn serve_if_stored(&self, reader: &Reader, name: ChunkName) -> bool {
+    /// [`ChunkServer::serve`] for a standby, which neither waits for a chunk nor reports it as missing.
+    async fn serve_if_stored(&self, reader: &ReadRequest, name: ChunkName) -> bool {
         let _timer = crate::metrics::WORK.start("download");
         if let Some(is_sent) = self.serve_blocks(reader, name).await {
             return is_sent;
@@ -323,10 +326,10 @@ impl Serving {
         let mut permit = self.reserve_chunk(reader.peer.session).await;
         let found = match self.packs.read(&name).await {
             Ok(None) if name.topic == Topic::Requests => {
-                let ask = |reply| Query::Content { partition: name.partition, name, reply };
+                let query = |reply| Query::Content { partition: name.partition, name, reply };
                 // A busy apply loop must not block reads from packs.
                 drop(permit);
-                let content = self.queries.send(ask).await.and_then(|(content, _)| content);
+                let content = self.queries.send(query).await.and_then(|(content, _)| content);
                 permit = self.reserve_chunk(reader.peer.session).await;
                 content
             }
@@ -337,7 +340,7 @@ impl Serving {
     }
 
     /// `None` if the whole chunk must be read.
-    async fn serve_blocks(&self, reader: &Reader, name: ChunkName) -> Option<bool> {
+    async fn serve_blocks(&self, reader: &ReadRequest, name: ChunkName) -> Option<bool> {
         if reader.blocks.is_empty() {
             return None;
         }
@@ -351,7 +354,7 @@ impl Serving {
         self.reads.take(session, SEALED_MAX_BYTES).await
     }
 
-    async fn reply_with(&self, reader: &Reader, read: Permit, name: ChunkName, content: Bytes) -> bool {
+    async fn reply_with(&self, reader: &ReadRequest, read: Permit, name: ChunkName, content: Bytes) -> bool {
         let Some(excerpt) = self.excerpts.extract(&name, &content, reader.blocks) else {
             return self.reply(reader, read, Served::Chunk(name), &content, name.hash).await;
         };
@@ -361,7 +364,7 @@ impl Serving {
     }
 
     /// Returns whether Kafka has acknowledged the reply.
-    async fn reply(&self, reader: &Reader, read: Permit, body: Served, payload: &[u8], hash: [u8; 32]) -> bool {
+    async fn reply(&self, reader: &ReadRequest, read: Permit, body: Served, payload: &[u8], hash: [u8; 32]) -> bool {
         let _sending = self.sends.take(reader.peer.session, payload.len()).await;
         drop(read);
         let (Served::Chunk(name) | Served::Missing(name)) = &body;
@@ -404,34 +407,34 @@ impl Serving {
             Ok(None) => drop(permit),
             found => return Some((permit, found)),
         }
-        let has_come = if name.topic == Topic::Requests {
+        let was_consumed = if name.topic == Topic::Requests {
             // Small content lives in the rows.
-            let ask = |reply| Query::Content { partition: name.partition, name: *name, reply };
-            match self.queries.send(ask).await {
+            let query = |reply| Query::Content { partition: name.partition, name: *name, reply };
+            match self.queries.send(query).await {
                 Some((Some(content), _)) => return Some((self.reserve_chunk(session).await, Ok(Some(content)))),
-                Some((None, has_come)) => has_come,
+                Some((None, was_consumed)) => was_consumed,
                 None => false,
             }
         } else {
             self.packs.has_ingested(name.partition, name.epoch, name.offset.saturating_add(1))
         };
-        if !has_come && name.topic == Topic::Chunks && self.packs.defers_uploads() {
+        if !was_consumed && name.topic == Topic::Chunks && self.packs.defers_uploads() {
             let permit = self.reserve_chunk(session).await;
             if let Some(content) = self.read_deferred(*name).await {
                 return Some((permit, Ok(Some(content))));
             }
         }
-        let cannot_come = has_come
+        let cannot_arrive = was_consumed
             || tokio::select! {
                 biased;
                 // Whether it came in time shows when it is read.
-                _ = timeout(PATIENCE, self.packs.read_when_there(name)) => false,
+                _ = timeout(CHUNK_TIMEOUT, self.packs.read_when_there(name)) => false,
                 true = self.is_lost(name) => true,
             };
         // It may have come just now; what had come before and is not here has gone, and nothing brings it back.
         let permit = self.reserve_chunk(session).await;
         let found = self.packs.read(name).await;
-        (cannot_come || !matches!(found, Ok(None))).then_some((permit, found))
+        (cannot_arrive || !matches!(found, Ok(None))).then_some((permit, found))
     }
 
     /// Reads an upload that waits in Kafka for disk space. Opening a consumer blocks, so this takes a thread.
@@ -445,8 +448,9 @@ impl Serving {
 
     /// Whether the log has lost an upload that is late.
     async fn is_lost(&self, name: &ChunkName) -> bool {
-        let asked = Instant::now();
-        tokio::time::sleep(LATE).await;
-        (name.topic, name.epoch) == (Topic::Chunks, self.epoch) && self.ends.lack(&self.log, name, asked).await
+        let requested_at = Instant::now();
+        tokio::time::sleep(LOSS_CHECK_DELAY).await;
+        (name.topic, name.epoch) == (Topic::Chunks, self.epoch)
+            && self.ends.ends_before(&self.log, name, requested_at).await
     }
 }

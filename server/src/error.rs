@@ -79,7 +79,7 @@ pub enum ServerError {
         "another server had more of this log on disk ({there} records, this server {here}) at its last heartbeat, \
          {}. Start the epoch from that server's data directory. If that directory is lost, add --anyway to discard \
          its newer changes",
-        civil(*.at_ms)
+        format_utc(*.at_ms)
     )]
     OtherHadMore { there: u64, here: u64, at_ms: i64 },
     #[error(
@@ -127,7 +127,7 @@ impl From<PackError> for ServerError {
 
 impl ServerError {
     /// Why a topic cannot be read on: the last word of its tail, in the server's words.
-    pub(crate) fn not_read_on(topic: Topic, error: LogError) -> ServerError {
+    pub(crate) fn from_consumer_error(topic: Topic, error: LogError) -> ServerError {
         let LogError::OutOfRange { partition, offset, first, next, .. } = error else { return error.into() };
         let topic = topic.suffix();
         if offset < first {
@@ -162,7 +162,7 @@ fn with_fix(error: &impl ToString) -> String {
     format!("{error}; the server stopped and requests remain in Kafka; {fix} and restart kfs-server")
 }
 
-fn civil(ms: i64) -> String {
+fn format_utc(ms: i64) -> String {
     chrono::DateTime::from_timestamp_millis(ms)
         .map_or_else(|| "at an unknown time".to_owned(), |at| format!("{}", at.format("%F %T UTC")))
 }

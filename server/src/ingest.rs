@@ -192,7 +192,7 @@ pub(crate) async fn run(
                 }
             }
             Some(Err(error @ LogError::OutOfRange { .. })) => {
-                return Err(ServerError::not_read_on(Topic::Chunks, error));
+                return Err(ServerError::from_consumer_error(Topic::Chunks, error));
             }
             // It passes: reading goes on by itself.
             Some(Err(error)) => tracing::warn!("{error}; waiting for Kafka"),

@@ -10,10 +10,10 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 /// Between attempts to read a topic anew.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const REOPEN_DELAY: Duration = Duration::from_secs(1);
 
 /// All partitions of one topic.
-pub(crate) struct Live {
+pub(crate) struct LiveConsumer {
     log: Arc<dyn Log>,
     starts: Vec<(Topic, u32, Start)>,
     consumer: Tail,
@@ -21,12 +21,17 @@ pub(crate) struct Live {
     health: Arc<Health>,
 }
 
-impl Live {
+impl LiveConsumer {
     /// Blocks as [`Log::read_from`].
-    pub fn open(log: Arc<dyn Log>, layout: Layout, topic: Topic, health: Arc<Health>) -> Result<Live, LogError> {
+    pub fn open(
+        log: Arc<dyn Log>,
+        layout: Layout,
+        topic: Topic,
+        health: Arc<Health>,
+    ) -> Result<LiveConsumer, LogError> {
         let starts: Vec<_> = (0..layout.partitions(topic)).map(|partition| (topic, partition, Start::End)).collect();
         let consumer = log.read_from(&starts)?;
-        Ok(Live { log, starts, consumer, topic, health })
+        Ok(LiveConsumer { log, starts, consumer, topic, health })
     }
 
     /// The next record.
@@ -45,7 +50,7 @@ impl Live {
     }
 
     async fn reopen(&mut self) {
-        tokio::time::sleep(AGAIN_AFTER).await;
+        tokio::time::sleep(REOPEN_DELAY).await;
         let (log, starts) = (self.log.clone(), self.starts.clone());
         match offload(move || log.read_from(&starts)).await {
             Ok(Ok(consumer)) => {
@@ -83,14 +88,15 @@ mod tests {
     #[tokio::test]
     async fn a_topic_that_was_cut_is_read_on_from_its_end() {
         let log = MemoryLog::new();
-        let mut live = Live::open(Arc::new(log.clone()), Layout::Standard, Topic::Auth, Arc::default()).expect("opens");
+        let mut live =
+            LiveConsumer::open(Arc::new(log.clone()), Layout::Standard, Topic::Auth, Arc::default()).expect("opens");
         for n in 0..3 {
             log.append(Topic::Auth, 0, Bytes::from(vec![n])).await.expect("appends");
         }
         log.trim(Topic::Auth, 0, 2).expect("trims");
         let next = live.next();
         let later = async {
-            tokio::time::sleep(AGAIN_AFTER * 2).await;
+            tokio::time::sleep(REOPEN_DELAY * 2).await;
             log.append(Topic::Auth, 0, Bytes::from(vec![9])).await.expect("appends");
         };
         let (record, ()) = tokio::join!(next, later);

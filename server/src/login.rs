@@ -11,7 +11,7 @@ mod tickets;
 pub(crate) use tickets::{share_login, share_of};
 
 use crate::health::Health;
-use crate::live::Live;
+use crate::live::LiveConsumer;
 use crate::routing::Router;
 use crate::run::own::OwnRecords;
 use crate::run::{LoginState, Query, QuerySender, UserHome};
@@ -36,19 +36,19 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::timeout;
 
 /// Logins worked on at once; more wait in the topic.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT_LOGINS: usize = 64;
 
 /// Attempts whose decision is waited for; beyond it new ones are not answered.
-const ATTEMPTS_MAX: usize = 1024;
+const MAX_PENDING_ATTEMPTS: usize = 1024;
 
 /// How long an attempt's record may take to come back. The client asks again anyway.
-const DECISION_WAIT: Duration = Duration::from_secs(10);
+const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client that still waits repeats its message at least every 8 s.
 const STALE_AFTER: Duration = Duration::from_secs(15);
 
-/// Logins remembered in [`Service::proven`]. To have one forgotten takes that many logins, which is slower than guessing slowly.
-const PROVEN_MAX: NonZeroUsize = NonZeroUsize::new(65_536).expect("not zero");
+/// Logins remembered in [`Service::succeeded`]. To have one forgotten takes that many logins, which is slower than guessing slowly.
+const MAX_SUCCEEDED_LOGINS: NonZeroUsize = NonZeroUsize::new(65_536).expect("not zero");
 
 /// Who waits for the decision on a login attempt.
 #[derive(Default)]
@@ -60,10 +60,10 @@ impl Attempts {
     /// `None` when too many wait.
     fn wait_for(&self, attempt: [u8; 16]) -> Option<oneshot::Receiver<Verdict>> {
         let mut waiting = self.waiting.lock().expect("nobody panics while holding it");
-        if waiting.len() >= ATTEMPTS_MAX {
+        if waiting.len() >= MAX_PENDING_ATTEMPTS {
             waiting.retain(|_, waiting| !waiting.is_closed());
         }
-        if waiting.len() >= ATTEMPTS_MAX {
+        if waiting.len() >= MAX_PENDING_ATTEMPTS {
             return None;
         }
         let (decided, decision) = oneshot::channel();
@@ -91,7 +91,7 @@ pub(crate) struct Logins {
     pub attempts: Arc<Attempts>,
     pub epoch: Epoch,
     /// The topic `auth`.
-    pub asks: Live,
+    pub requests: LiveConsumer,
     pub clock: Clock,
     /// Whether this server is the one that answers.
     pub is_active: watch::Receiver<bool>,
@@ -109,21 +109,21 @@ struct Service {
     clock: Clock,
     /// Logins whose success has been told. Whoever reads the topic can send a login's last message once more, and it is
     /// answered again, of use to nobody but the one who logged in; but it must not forgive failed guesses again.
-    proven: Mutex<LruCache<SessionId, ()>>,
+    succeeded: Mutex<LruCache<SessionId, ()>>,
     audit: Audit,
 }
 
 /// Answers logins until the server's runtime ends.
 pub(crate) async fn serve(logins: Logins) {
-    let Logins { log, cluster, own, queries, router, health, attempts, epoch, mut asks, clock, is_active } = logins;
-    let proven = Mutex::new(LruCache::new(PROVEN_MAX));
+    let Logins { log, cluster, own, queries, router, health, attempts, epoch, mut requests, clock, is_active } = logins;
+    let succeeded = Mutex::new(LruCache::new(MAX_SUCCEEDED_LOGINS));
     let audit = Audit::default();
     let service =
-        Arc::new(Service { log, cluster, own, queries, router, health, attempts, epoch, clock, proven, audit });
-    let at_once = Arc::new(Semaphore::new(AT_ONCE));
+        Arc::new(Service { log, cluster, own, queries, router, health, attempts, epoch, clock, succeeded, audit });
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_LOGINS));
     let mut filter = StaleFilter::new(STALE_AFTER);
     loop {
-        let record = asks.next().await;
+        let record = requests.next().await;
         if filter.is_stale(&record, monotonic_ms()) {
             continue;
         }
@@ -133,17 +133,17 @@ pub(crate) async fn serve(logins: Logins) {
         if frame.header().kind != Kind::Login || !*is_active.borrow() {
             continue;
         }
-        let Ok(turn) = at_once.clone().acquire_owned().await else { return };
+        let Ok(permit) = permits.clone().acquire_owned().await else { return };
         let service = service.clone();
         proto::task::spawn(async move {
-            service.answer(&frame).await;
-            drop(turn);
+            service.handle(&frame).await;
+            drop(permit);
         });
     }
 }
 
 impl Service {
-    async fn answer(&self, frame: &Frame) {
+    async fn handle(&self, frame: &Frame) {
         let header = frame.header();
         let context = Context { direction: Direction::ToServer, topic: Topic::Auth, partition: 0, answers: None };
         let request = match open::<LoginRequest>(&public_key(), frame, &context) {
@@ -153,12 +153,12 @@ impl Service {
                 return;
             }
         };
-        let answer = match request.body {
+        let reply = match request.body {
             LoginRequest::Start { user, credential, ke1 } => self.start(header.sender, user, credential, &ke1).await,
             LoginRequest::Finish { half_state, ke1, ke3 } => self.finish(header.sender, &half_state, &ke1, &ke3).await,
         };
         // `None`: nothing can be said now, and the client asks again.
-        let Some(answer) = answer else { return };
+        let Some(reply) = reply else { return };
 
         let head = Head {
             kind: Kind::LoginAnswer,
@@ -168,7 +168,7 @@ impl Service {
             number: header.number,
         };
         let context = Context { direction: Direction::ToClient, answers: Some(frame.hash()), ..context };
-        match seal(&public_key(), &head, &context, &answer, &[]) {
+        match seal(&public_key(), &head, &context, &reply, &[]) {
             // A lost answer is asked for again.
             Ok(sealed) => self.health.sample(Topic::Auth, 0, self.log.append(Topic::Auth, 0, sealed.record)),
             Err(error) => tracing::error!("cannot reply to a login: {error}"),
@@ -190,18 +190,18 @@ impl Service {
             tracing::warn!("cannot process the login of {user}: {error}");
             return None;
         }
-        let verdict = timeout(DECISION_WAIT, decision).await.ok()?.ok()?;
+        let verdict = timeout(DECISION_TIMEOUT, decision).await.ok()?.ok()?;
         if let Verdict::SlowDown { retry_ms } = verdict {
             audit::failed(&user, &credential, "too many failed attempts");
             return Some(LoginAnswer::SlowDown { retry_ms });
         }
 
-        let view = self.view(&user).await?;
-        let found = view.home.as_ref().and_then(|home| home.user.credential(&credential));
+        let state = self.login_state(&user).await?;
+        let found = state.home.as_ref().and_then(|home| home.user.credential(&credential));
         let known = found.map(|found| Known { record: &found.record, version: version(&found.record) });
-        match server_start(&self.cluster, user.as_str(), &credential, known, ke1, view.now) {
+        match server_start(&self.cluster, user.as_str(), &credential, known, ke1, state.now) {
             Ok(started) => {
-                match (&view.home, found) {
+                match (&state.home, found) {
                     (None, _) => audit::failed(&user, &credential, "unknown user"),
                     (_, None) => audit::failed(&user, &credential, "unknown or revoked device"),
                     _ => self.audit.started(ke1, attempt, &user, &credential),
@@ -218,7 +218,7 @@ impl Service {
     async fn finish(&self, attempt: [u8; 16], half_state: &[u8], ke1: &[u8], ke3: &[u8]) -> Option<LoginAnswer> {
         // Its log time is needed before it is known who this is.
         let nobody = UserName::new("nobody").ok()?;
-        let now = self.view(&nobody).await?.now;
+        let now = self.login_state(&nobody).await?.now;
         let done = match server_finish(&self.cluster, half_state, ke1, ke3, now) {
             Ok(done) => done,
             // Whoever has begun it answers, or this server when the login is sent again.
@@ -235,7 +235,7 @@ impl Service {
             }
         };
         let user = UserName::new(&done.user).ok()?;
-        let LoginState { home: Some(home), is_disabled, .. } = self.view(&user).await? else {
+        let LoginState { home: Some(home), is_disabled, .. } = self.login_state(&user).await? else {
             return Some(LoginAnswer::Refused);
         };
         let Some(found) = home.user.credential(&done.credential) else { return Some(LoginAnswer::Refused) };
@@ -246,9 +246,9 @@ impl Service {
         let wrapped = found.wrapped_private_key.clone();
         let credential = done.credential.clone();
         let is_new = {
-            let mut proven = self.proven.lock().expect("nobody panics while holding it");
+            let mut succeeded = self.succeeded.lock().expect("nobody panics while holding it");
             // To look first keeps them in the order of their coming: else a login sent again would push out others.
-            !proven.contains(&done.session) && proven.put(done.session, ()).is_none()
+            !succeeded.contains(&done.session) && succeeded.put(done.session, ()).is_none()
         };
         if is_new {
             let attempt = attempt_id(attempt, &user, &credential, ke1);
@@ -295,17 +295,17 @@ impl Service {
             gid,
         };
         let scope = Scope { credential: Some(done.credential.clone()), member: None };
-        let answer = LoginDone {
+        let reply = LoginDone {
             wrapped_private_key: wrapped,
             // The recovery key's copies are of no use to the user.
             namespace_keys: namespace_keys.into_iter().filter(|key| key.recipient == public_key).collect(),
             server_time_ms: self.clock.now_ms(),
             ..tickets::issue(&self.cluster, &ticket, &scope, volatile)?
         };
-        Ok(LoginAnswer::Done { sealed: answer.seal(&done.session_secret.login_key())? })
+        Ok(LoginAnswer::Done { sealed: reply.seal(&done.session_secret.login_key())? })
     }
 
-    async fn view(&self, user: &UserName) -> Option<LoginState> {
+    async fn login_state(&self, user: &UserName) -> Option<LoginState> {
         self.queries.send(|reply| Query::User { user: user.clone(), reply }).await
     }
 }
@@ -313,8 +313,8 @@ impl Service {
 /// Names a login by all that it asks: a decision is about this very question, and whoever asks something else under the same number
 /// gets none by it.
 fn attempt_id(number: [u8; 16], user: &UserName, credential: &CredentialId, ke1: &[u8]) -> [u8; 16] {
-    let asked = rmp_serde::to_vec(&(number, user, credential, ke1)).expect("a question has an encoding");
-    *blake3::hash(&asked).as_bytes().first_chunk().expect("a hash has 32 bytes")
+    let encoded = rmp_serde::to_vec(&(number, user, credential, ke1)).expect("a question has an encoding");
+    *blake3::hash(&encoded).as_bytes().first_chunk().expect("a hash has 32 bytes")
 }
 
 /// Changes whenever the credential does.

@@ -32,7 +32,7 @@ use crate::download;
 use crate::error::{ServerError, panic_reason};
 use crate::health::{Health, Monitor};
 use crate::ingest;
-use crate::live::Live;
+use crate::live::LiveConsumer;
 use crate::login;
 use crate::maintenance::{self, Maintenance};
 use crate::packs::Packs;
@@ -522,8 +522,8 @@ impl Services {
     fn begin(&self, epoch: Epoch) -> Result<ingest::Uploads, ServerError> {
         let queries = QuerySender { control: self.control.clone() };
         let layout = self.cluster.layout();
-        let reads = Live::open(self.log.clone(), layout, Topic::Reads, self.health.clone())?;
-        let auth = Live::open(self.log.clone(), layout, Topic::Auth, self.health.clone())?;
+        let reads = LiveConsumer::open(self.log.clone(), layout, Topic::Reads, self.health.clone())?;
+        let auth = LiveConsumer::open(self.log.clone(), layout, Topic::Auth, self.health.clone())?;
         let chunks =
             ingest::start(self.log.as_ref(), layout, &self.packs, epoch, self.begins_epoch, &self.uploads_changed)?;
         let (pulls, pulled) = mpsc::channel(send::MAX_QUEUED_PULLS);
@@ -553,7 +553,7 @@ impl Services {
             queries: queries.clone(),
             epoch,
             maintenance: maintenance.clone(),
-            asks: reads,
+            requests: reads,
             health: self.health.clone(),
             pulls,
             is_active: self.is_active.clone(),
@@ -567,7 +567,7 @@ impl Services {
             queries,
             attempts: self.attempts.clone(),
             epoch,
-            asks: auth,
+            requests: auth,
             health: self.health.clone(),
             is_active: self.is_active.clone(),
             clock: self.clock.clone(),

@@ -130,8 +130,8 @@ impl State {
         let mut servers = vec![Some(local)];
         for (server, standby) in &self.standbys {
             if standby.suspended_until <= now && now < standby.ready_until {
-                let has_room = standby.load_bytes < standby.window_bytes;
-                servers.push(has_room.then_some((Target::Standby(*server), standby.load_bytes)));
+                let has_capacity = standby.load_bytes < standby.window_bytes;
+                servers.push(has_capacity.then_some((Target::Standby(*server), standby.load_bytes)));
             }
         }
         let (idlest, least_load) = servers.iter().flatten().copied().min_by_key(|(_, load)| *load).unwrap_or(local);

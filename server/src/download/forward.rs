@@ -4,9 +4,9 @@
 //! * A standby sends chunks or nothing. The active server serves whatever the standby has not confirmed in time, so only
 //!   it reports a missing chunk.
 
-use super::asked::{Asked, Asking};
+use super::admission::{Admission, AdmissionSlot};
 use super::balancer::{BATCH_BYTES, Balancer, Target};
-use super::{Reader, Serving};
+use super::{ChunkServer, ReadRequest};
 use crate::metrics::FORWARDED;
 use crate::run::Sessions;
 use bytes::Bytes;
@@ -52,9 +52,9 @@ pub(super) struct Forwarder {
     pub key: Key,
     pub busy_bytes: usize,
     pub balancer: Arc<Balancer>,
-    pub serving: Arc<Serving>,
+    pub serving: Arc<ChunkServer>,
     pub sessions: Arc<Sessions>,
-    pub asked: Arc<Asked>,
+    pub admission: Arc<Admission>,
     /// Bounded by the standbys' windows.
     pub waiters: Mutex<Waiters>,
 }
@@ -65,16 +65,21 @@ impl Forwarder {
     }
 
     /// Spreads chunks that the reader may download over the servers.
-    pub fn distribute(self: &Arc<Self>, partition: u32, reader: &Arc<Reader>, chunks: Vec<(ChunkName, Asking)>) {
+    pub fn distribute(
+        self: &Arc<Self>,
+        partition: u32,
+        reader: &Arc<ReadRequest>,
+        chunks: Vec<(ChunkName, AdmissionSlot)>,
+    ) {
         let mut chunks = chunks.into_iter().peekable();
         while chunks.peek().is_some() {
-            let (mut names, mut asking, mut bytes) = (Vec::new(), Vec::new(), 0);
+            let (mut names, mut slot, mut bytes) = (Vec::new(), Vec::new(), 0);
             while bytes < BATCH_BYTES
-                && let Some((name, admission)) = chunks.next()
+                && let Some((name, admitted)) = chunks.next()
             {
                 bytes += if name.topic == Topic::Requests { INLINE_ESTIMATE_BYTES } else { reader.max_bytes() };
                 names.push(name);
-                asking.push(admission);
+                slot.push(admitted);
             }
             let target = self.balancer.assign(partition, bytes, self.busy_bytes, Instant::now());
             let (this, reader) = (self.clone(), reader.clone());
@@ -88,7 +93,7 @@ impl Forwarder {
                     this.balancer.succeeded(target, bytes, started.elapsed(), Instant::now());
                 }
                 this.balancer.release(target, bytes);
-                drop(asking);
+                drop(slot);
             });
         }
     }
@@ -116,7 +121,7 @@ impl Forwarder {
     }
 
     /// Returns how many chunks were sent.
-    async fn serve_locally(&self, reader: &Arc<Reader>, names: &[ChunkName]) -> usize {
+    async fn serve_locally(&self, reader: &Arc<ReadRequest>, names: &[ChunkName]) -> usize {
         let mut tasks = Vec::new();
         for &name in names {
             let (serving, reader) = (self.serving.clone(), reader.clone());
@@ -134,7 +139,7 @@ impl Forwarder {
         &self,
         standby: ServerId,
         partition: u32,
-        reader: &Arc<Reader>,
+        reader: &Arc<ReadRequest>,
         names: &[ChunkName],
     ) -> bool {
         let batch = Batch {
@@ -182,11 +187,11 @@ impl Forwarder {
         let Batch { session, bulk_partition, number, request, blocks, chunks, .. } = batch;
         let Some(mut peer) = self.sessions.find(partition, session) else { return chunks };
         peer.bulk_partition = bulk_partition;
-        let reader = Arc::new(Reader { peer, number, request, blocks });
+        let reader = Arc::new(ReadRequest { peer, number, request, blocks });
         let (mut tasks, mut unsent) = (Vec::new(), Vec::new());
         for name in chunks {
-            let (serving, reader, asking) = (self.serving.clone(), reader.clone(), self.asked.ask(session));
-            let send = async move { asking.is_some() && serving.serve_if_stored(&reader, name).await };
+            let (serving, reader, slot) = (self.serving.clone(), reader.clone(), self.admission.admit(session));
+            let send = async move { slot.is_some() && serving.serve_if_stored(&reader, name).await };
             tasks.push((name, task::spawn(send)));
         }
         for (name, task) in tasks {

@@ -392,7 +392,7 @@ impl Apply {
                 self.replies.end_record(*done.as_ref().unwrap_or(&Urgency::Awaited), now);
                 done.map(drop)
             }
-            Err(error @ LogError::OutOfRange { .. }) => Err(ServerError::not_read_on(Topic::Requests, error)),
+            Err(error @ LogError::OutOfRange { .. }) => Err(ServerError::from_consumer_error(Topic::Requests, error)),
             // It passes and reading goes on by itself, or this was the last word.
             Err(error) => {
                 // Some come again several times a second.

@@ -6,46 +6,46 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Chunks that all sessions may have asked for and not been served.
-const ALL: usize = 4096;
+const MAX_PENDING_CHUNKS: usize = 4096;
 
 /// Of one session at least, however many there are: what a mount asks for at once.
-const LEAST: usize = 64;
+const MIN_PER_SESSION: usize = 64;
 
 /// Of one session at most: what it has given up and asked for again counts until it is served.
-const MOST: usize = 4 * LEAST;
+const MAX_PER_SESSION: usize = 4 * MIN_PER_SESSION;
 
 /// By session, of those that have asked for anything.
 #[derive(Default)]
-pub(super) struct Asked(Mutex<BTreeMap<SessionId, usize>>);
+pub(super) struct Admission(Mutex<BTreeMap<SessionId, usize>>);
 
 /// A chunk that is asked for, until this is dropped.
-pub(super) struct Asking {
-    asked: Arc<Asked>,
+pub(super) struct AdmissionSlot {
+    admission: Arc<Admission>,
     session: SessionId,
 }
 
-impl Asked {
+impl Admission {
     fn sessions(&self) -> MutexGuard<'_, BTreeMap<SessionId, usize>> {
         // Each step leaves it whole.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// `None` beyond the session's share.
-    pub fn ask(self: &Arc<Asked>, session: SessionId) -> Option<Asking> {
+    pub fn admit(self: &Arc<Admission>, session: SessionId) -> Option<AdmissionSlot> {
         let mut sessions = self.sessions();
-        let asks = sessions.get(&session).copied().unwrap_or(0);
-        let share = ALL / (sessions.len() + usize::from(asks == 0));
-        if asks >= share.clamp(LEAST, MOST) {
+        let pending = sessions.get(&session).copied().unwrap_or(0);
+        let share = MAX_PENDING_CHUNKS / (sessions.len() + usize::from(pending == 0));
+        if pending >= share.clamp(MIN_PER_SESSION, MAX_PER_SESSION) {
             return None;
         }
-        sessions.insert(session, asks + 1);
-        Some(Asking { asked: self.clone(), session })
+        sessions.insert(session, pending + 1);
+        Some(AdmissionSlot { admission: self.clone(), session })
     }
 }
 
-impl Drop for Asking {
+impl Drop for AdmissionSlot {
     fn drop(&mut self) {
-        let mut sessions = self.asked.sessions();
+        let mut sessions = self.admission.sessions();
         let left = sessions.remove(&self.session).unwrap_or(0).saturating_sub(1);
         if left > 0 {
             sessions.insert(self.session, left);
@@ -59,17 +59,20 @@ mod tests {
 
     #[test]
     fn each_session_has_a_share() {
-        let asked = Arc::new(Asked::default());
+        let admission = Arc::new(Admission::default());
         let session = |number: u8| SessionId([number; 16]);
-        let ask_all = |number| std::iter::from_fn(|| asked.ask(session(number))).collect::<Vec<_>>();
-        let mut all: Vec<_> = (0..100).map(ask_all).collect();
+        let admit_all = |number| std::iter::from_fn(|| admission.admit(session(number))).collect::<Vec<_>>();
+        let mut all: Vec<_> = (0..100).map(admit_all).collect();
         let counts: Vec<_> = all.iter().map(Vec::len).collect();
-        assert_eq!((counts[0], counts[15], counts[31], counts[99]), (MOST, MOST, ALL / 32, LEAST));
-        assert!(asked.ask(session(0)).is_none());
+        assert_eq!(
+            (counts[0], counts[15], counts[31], counts[99]),
+            (MAX_PER_SESSION, MAX_PER_SESSION, MAX_PENDING_CHUNKS / 32, MIN_PER_SESSION)
+        );
+        assert!(admission.admit(session(0)).is_none());
         all.truncate(1);
-        assert!(asked.ask(session(0)).is_none());
+        assert!(admission.admit(session(0)).is_none());
         drop(all);
-        assert!(asked.ask(session(0)).is_some());
-        assert!(asked.sessions().is_empty());
+        assert!(admission.admit(session(0)).is_some());
+        assert!(admission.sessions().is_empty());
     }
 }
