@@ -30,7 +30,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// A question that is not answered within this time is asked again.
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(2);
+const QUERY_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Why an administrator's command was not carried out.
 #[derive(Debug, thiserror::Error)]
@@ -75,7 +75,7 @@ pub async fn epoch_of(cluster: &ClusterKey, log: &dyn Log) -> Result<Option<Epoc
             tries += 1;
             match epoch_in_last(cluster, log, last).await {
                 Err(LogError::OutOfRange { .. }) if tries < TRIES => {}
-                looked => break looked?,
+                result => break result?,
             }
         };
         if epoch.is_some() {
@@ -130,18 +130,23 @@ impl Admin {
     }
 
     /// Asks something that changes nothing.
-    async fn ask(&mut self, tried: &str, admin: message::Admin) -> Result<AdminOutcome, AdminError> {
-        self.ask_in(0, tried, admin).await
+    async fn query(&mut self, tried: &str, admin: message::Admin) -> Result<AdminOutcome, AdminError> {
+        self.query_in(0, tried, admin).await
     }
 
     /// The same in another partition, where this program has opened.
-    async fn ask_in(&mut self, partition: u32, tried: &str, admin: message::Admin) -> Result<AdminOutcome, AdminError> {
+    async fn query_in(
+        &mut self,
+        partition: u32,
+        tried: &str,
+        admin: message::Admin,
+    ) -> Result<AdminOutcome, AdminError> {
         let deadline = Instant::now() + self.timeout;
-        let mut asked = Vec::new();
+        let mut attempts = Vec::new();
         loop {
-            let until = deadline.min(Instant::now() + ASK_AGAIN_AFTER);
-            if let Some(answer) = self.send(partition, admin.clone(), &mut asked, until).await? {
-                return answer.result.map_err(|reason| AdminError::Refused { tried: tried.into(), reason });
+            let until = deadline.min(Instant::now() + QUERY_RETRY_DELAY);
+            if let Some(reply) = self.send(partition, admin.clone(), &mut attempts, until).await? {
+                return reply.result.map_err(|reason| AdminError::Refused { tried: tried.into(), reason });
             }
             if Instant::now() >= deadline {
                 return Err(AdminError::NoServer { waited: self.timeout, change: false });
@@ -152,7 +157,7 @@ impl Admin {
     /// Has something changed. `Err(Refusal)` is for the caller to judge.
     async fn change(&mut self, admin: message::Admin) -> Result<Result<AdminOutcome, Refusal>, AdminError> {
         match self.send(0, admin, &mut Vec::new(), Instant::now() + self.timeout).await? {
-            Some(answer) => Ok(answer.result),
+            Some(reply) => Ok(reply.result),
             None => Err(AdminError::NoServer { waited: self.timeout, change: true }),
         }
     }
@@ -163,19 +168,19 @@ impl Admin {
         &mut self,
         partition: u32,
         admin: message::Admin,
-        asked: &mut Vec<(u64, [u8; 32])>,
+        attempts: &mut Vec<(u64, [u8; 32])>,
         until: Instant,
     ) -> Result<Option<AdminAnswer>, AdminError> {
         let request = AdminRequest { replies_partition: self.replies_partition, admin };
         let sent = self.own.append(partition, ServerRecord::Admin(request));
-        self.reply_to(sent, asked, until).await
+        self.reply_to(sent, attempts, until).await
     }
 
     /// Waits for a reply as [`Admin::send`] does.
     async fn reply_to<T: DeserializeOwned>(
         &mut self,
         QueuedRecord { number, record, appended }: QueuedRecord,
-        asked: &mut Vec<(u64, [u8; 32])>,
+        attempts: &mut Vec<(u64, [u8; 32])>,
         until: Instant,
     ) -> Result<Option<T>, AdminError> {
         match appended.await {
@@ -183,21 +188,21 @@ impl Admin {
             Err(error @ LogError::NotAppended { .. }) => tracing::warn!("{error}"),
             appended => drop(appended?),
         }
-        asked.push((number, record_hash(&record)));
+        attempts.push((number, record_hash(&record)));
         while let Some(frame) = next_frame(&mut self.replies, until).await {
             let header = frame.header();
             if header.kind != Kind::AdminAnswer || header.sender != self.own.run_id().0 {
                 continue;
             }
-            let Some((_, request)) = asked.iter().find(|(number, _)| *number == header.number) else { continue };
+            let Some((_, request)) = attempts.iter().find(|(number, _)| *number == header.number) else { continue };
             let context = Context {
                 direction: Direction::ToClient,
                 topic: Topic::Replies,
                 partition: self.replies_partition,
                 answers: Some(*request),
             };
-            if let Ok(answer) = open::<T>(&self.cluster.admin_key(), &frame, &context) {
-                return Ok(Some(answer.body));
+            if let Ok(reply) = open::<T>(&self.cluster.admin_key(), &frame, &context) {
+                return Ok(Some(reply.body));
             }
         }
         Ok(None)

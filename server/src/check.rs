@@ -73,14 +73,14 @@ pub(crate) fn check_except(
     let cluster = Arc::new(data.identity.cluster_key.clone());
     let bucket = data.bucket()?;
     let mut report = Report::default();
-    let mut referred: Vec<ChunkName> = Vec::new();
+    let mut referenced: Vec<ChunkName> = Vec::new();
     for partition in 0..cluster.layout().request_partitions() {
         let (mut store, checkpoint) =
             PartitionStore::open(&data.state(), partition, cluster.id().0, CACHE_BYTES, disk)?;
         let Some(checkpoint) = checkpoint else { continue };
         let machine = Machine::restore(partition, cluster.clone(), &checkpoint.machine)
             .map_err(|e| ServerError::Restore { partition, reason: e.to_string() })?;
-        let mut state = check_state(&machine, &mut store, &mut |_, name| referred.push(*name));
+        let mut state = check_state(&machine, &mut store, &mut |_, name| referenced.push(*name));
         store.check()?;
         // The last record of a partition that a new epoch leaves behind is not its state's.
         let applied = state.applied.map_or(0, |offset| offset + 1);
@@ -90,11 +90,11 @@ pub(crate) fn check_except(
         });
         report.partitions.push(state);
     }
-    referred.sort_unstable();
-    let twice = referred.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| pair[0]);
-    referred.dedup();
+    referenced.sort_unstable();
+    let twice = referenced.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| pair[0]);
+    referenced.dedup();
     report.packs =
-        crate::packs::check_with_bucket(&data.packs(), cluster.id().0, disk, bucket, &referred, is_verified)?;
+        crate::packs::check_with_bucket(&data.packs(), cluster.id().0, disk, bucket, &referenced, is_verified)?;
     report.packs.violations.check(twice.is_none(), || {
         format!("two namespaces refer to the chunk {}", twice.map_or_else(String::new, |name| name.to_string()))
     });

@@ -567,13 +567,13 @@ fn users(user: User) -> anyhow::Result<()> {
                     // First: a credential that cannot be written should not be registered.
                     device.write(file)?;
                 }
-                kept_if_used(admin.user_add(std::slice::from_ref(&spec)).await, credential.as_deref())
+                remove_credential_if_rejected(admin.user_add(std::slice::from_ref(&spec)).await, credential.as_deref())
             })?;
             outln!("added the user {name}; root mounts show uid {uid} and gid {gid} as the default owner")?;
             if let Some(warning) = accounts.root_warning([name.as_str()].into_iter()) {
                 errln!("kfs-server: {warning}");
             }
-            tell_credential(credential.as_deref())
+            print_credential_path(credential.as_deref())
         }
         User::Passwd { name, recovery, credential, password, cluster } => {
             let setting = cluster.setting()?;
@@ -593,7 +593,8 @@ fn users(user: User) -> anyhow::Result<()> {
                 shares::renew_keys(&mut admin, &name, &recovery).await;
                 user_status::warn_of_lost_shares(&mut admin, &name).await;
                 let Some(device) = &device else { return Ok(()) };
-                let added = kept_if_used(admin.device_add(&name, device, &pair).await, credential.as_deref());
+                let added =
+                    remove_credential_if_rejected(admin.device_add(&name, device, &pair).await, credential.as_deref());
                 added.map_err(|error| {
                     error.context(
                         "the password was changed and earlier credentials were revoked, but the new credential was \
@@ -602,7 +603,7 @@ fn users(user: User) -> anyhow::Result<()> {
                 })
             })?;
             outln!("changed the password of {name}; the user's sessions and earlier device credentials are revoked")?;
-            tell_credential(credential.as_deref())
+            print_credential_path(credential.as_deref())
         }
         User::Remove { name, yes, cluster } => remove::run(&name, yes, &cluster),
         User::Devices { name, args, cluster } => devices::run(&name, &args, &cluster),
@@ -634,7 +635,7 @@ fn users(user: User) -> anyhow::Result<()> {
                     user.gid,
                     user.namespace.0,
                     usages.get(&user.namespace).map_or(0, |usage| usage.bytes),
-                    quota::shown(user.quota.bytes),
+                    quota::format_limit(user.quota.bytes),
                 )?;
             }
             Ok(())
@@ -684,13 +685,13 @@ fn connected_by<T>(
 /// is enough; else as the directory's own server noted it. A server that has just been
 /// started may be about to write it.
 async fn epoch_of(setting: &Setting, identity: &Identity, log: &KafkaLog) -> anyhow::Result<Epoch> {
-    const LOOK_AGAIN: Duration = Duration::from_millis(200);
+    const POLL_INTERVAL: Duration = Duration::from_millis(200);
     let deadline = Instant::now() + setting.kafka.timeout;
     loop {
         match admin::epoch_of(&identity.cluster_key, log).await {
             // Or to make the topics.
             Err(LogError::NoTopic { .. }) if Instant::now() < deadline => {
-                tokio::time::sleep(LOOK_AGAIN).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
             known => {
@@ -701,7 +702,7 @@ async fn epoch_of(setting: &Setting, identity: &Identity, log: &KafkaLog) -> any
         }
         match data::epoch(&setting.data) {
             Err(DataError::NoEpoch { .. }) if Instant::now() < deadline => {
-                tokio::time::sleep(LOOK_AGAIN).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             known => return Ok(known?),
         }
@@ -709,7 +710,7 @@ async fn epoch_of(setting: &Setting, identity: &Identity, log: &KafkaLog) -> any
 }
 
 /// Removes a credential that has not been registered. Where that is not known it may be all that opens the files.
-fn kept_if_used(done: Result<(), AdminError>, credential: Option<&Path>) -> anyhow::Result<()> {
+fn remove_credential_if_rejected(done: Result<(), AdminError>, credential: Option<&Path>) -> anyhow::Result<()> {
     let Err(error) = done else { return Ok(()) };
     let Some(file) = credential else { return Err(error.into()) };
     if let AdminError::NoServer { change: true, .. } = error {
@@ -720,7 +721,7 @@ fn kept_if_used(done: Result<(), AdminError>, credential: Option<&Path>) -> anyh
     Err(error.into())
 }
 
-fn tell_credential(credential: Option<&Path>) -> anyhow::Result<()> {
+fn print_credential_path(credential: Option<&Path>) -> anyhow::Result<()> {
     match credential {
         Some(file) => Ok(outln!("the device credential is in {}", file.display())?),
         None => Ok(()),

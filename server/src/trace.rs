@@ -9,9 +9,9 @@
 //! A line says what a record asks for, not what became of it: whether it was admitted
 //! is the machine's to say.
 
-mod words;
+mod description;
 
-pub use words::{Part, Words};
+pub use description::{Description, FieldValue};
 
 use kfs_machine::open_ticket;
 use proto::frame::{self, Frame, Header, Kind};
@@ -25,33 +25,40 @@ use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
+#[doc(hidden)]
+pub use Description as Words;
+#[doc(hidden)]
+pub use FieldValue as Part;
+#[doc(hidden)]
+pub use LineBody as Said;
+
 /// Sessions whose keys are remembered; beyond them the one seen first is forgotten.
 const MAX_SESSIONS: usize = 1 << 20;
 
 /// Requests whose answers can be opened, likewise.
-const MAX_ASKED: usize = 1 << 16;
+const MAX_REQUESTS: usize = 1 << 16;
 
 /// Reads records of `requests` in their order, partition by partition or mixed, and
 /// answers and pushes after what they follow from.
 pub struct Trace {
     cluster: ClusterKey,
     /// By partition too, since a session has a key for each.
-    sessions: Recent<(u32, SessionId), Known>,
+    sessions: Recent<(u32, SessionId), SessionKey>,
     /// Hashes of the frames that an answer binds, by session and number. One number can
     /// stand for several: a repeat is another frame.
-    asked: Recent<(SessionId, u64, [u8; 32]), ()>,
+    requests: Recent<(SessionId, u64, [u8; 32]), ()>,
 }
 
 /// What was remembered last, up to a bound.
 struct Recent<K, V> {
-    most: usize,
+    capacity: usize,
     known: BTreeMap<K, V>,
     order: VecDeque<K>,
 }
 
 impl<K: Ord + Copy, V> Recent<K, V> {
-    fn new(most: usize) -> Recent<K, V> {
-        Recent { most, known: BTreeMap::new(), order: VecDeque::new() }
+    fn new(capacity: usize) -> Recent<K, V> {
+        Recent { capacity, known: BTreeMap::new(), order: VecDeque::new() }
     }
 
     fn remember(&mut self, key: K, value: V) {
@@ -59,7 +66,7 @@ impl<K: Ord + Copy, V> Recent<K, V> {
             return;
         }
         self.order.push_back(key);
-        if self.order.len() > self.most
+        if self.order.len() > self.capacity
             && let Some(first) = self.order.pop_front()
         {
             self.known.remove(&first);
@@ -67,7 +74,7 @@ impl<K: Ord + Copy, V> Recent<K, V> {
     }
 }
 
-struct Known {
+struct SessionKey {
     key: Key,
     user: Option<UserName>,
 }
@@ -87,7 +94,7 @@ pub struct Line {
     pub writer: Option<Writer>,
     /// What it says, or why that cannot be told.
     #[serde(flatten)]
-    pub said: Said,
+    pub said: LineBody,
     /// The frame's, or the record's if nothing in it can be read.
     pub bytes: usize,
     pub payload_bytes: u32,
@@ -109,19 +116,19 @@ pub struct Writer {
 
 #[derive(Clone, Debug, Serialize)]
 #[serde(untagged)]
-pub enum Said {
-    Words(Words),
+pub enum LineBody {
+    Words(Description),
     Unread { unread: String },
 }
 
 impl Trace {
     pub fn new(cluster: ClusterKey) -> Trace {
-        Trace { cluster, sessions: Recent::new(MAX_SESSIONS), asked: Recent::new(MAX_ASKED) }
+        Trace { cluster, sessions: Recent::new(MAX_SESSIONS), requests: Recent::new(MAX_REQUESTS) }
     }
 
     /// Makes a session readable whose open is not among the records, from a machine's dump.
     pub fn know(&mut self, partition: u32, session: SessionId, key: Key) {
-        self.sessions.remember((partition, session), Known { key, user: None });
+        self.sessions.remember((partition, session), SessionKey { key, user: None });
     }
 
     /// The record in words, one line for each of its frames, or for each change where a request has several. An open makes what follows of its session readable.
@@ -133,7 +140,7 @@ impl Trace {
             frame: 0,
             append_time_ms: record.append_time_ms,
             writer: None,
-            said: Said::Unread { unread: reason },
+            said: LineBody::Unread { unread: reason },
             bytes: record.value.len(),
             payload_bytes: 0,
         };
@@ -149,12 +156,14 @@ impl Trace {
             let Header { kind, namespace, epoch, sender, number: numbered, payload_bytes, .. } = *frame.header();
             let mut user = None;
             let read = match record.topic {
-                Topic::Replies => self.read_reply(record.partition, frame, &mut user).map(|words| vec![words]),
+                Topic::Replies => {
+                    self.read_reply(record.partition, frame, &mut user).map(|description| vec![description])
+                }
                 _ => self.read(record.partition, frame, &mut user),
             };
             let said = match read {
-                Ok(all) => all.into_iter().map(Said::Words).collect(),
-                Err(unread) => vec![Said::Unread { unread }],
+                Ok(all) => all.into_iter().map(LineBody::Words).collect(),
+                Err(unread) => vec![LineBody::Unread { unread }],
             };
             let writer = Some(Writer { kind, sender, user, namespace: namespace.0, number: numbered });
             let (epoch, bytes) = (epoch.0, frame.record().len());
@@ -174,50 +183,52 @@ impl Trace {
         Some((ticket.user, ticket.namespace))
     }
 
-    fn read(&mut self, partition: u32, frame: &Frame, user: &mut Option<UserName>) -> Result<Vec<Words>, String> {
+    fn read(&mut self, partition: u32, frame: &Frame, user: &mut Option<UserName>) -> Result<Vec<Description>, String> {
         let header = frame.header();
         let session = SessionId(header.sender);
         match header.kind {
             Kind::Server => {
                 let key = self.cluster.server_key(header.epoch);
-                let words = match said::<ServerBody>(&key, frame, partition, Direction::ServerToLog) {
-                    Ok(body) => Words::server(&body.record),
-                    Err(error) => {
-                        Words::account_record(&said(&key, frame, partition, Direction::ServerToLog).or(Err(error))?)
-                    }
+                let description = match decrypt::<ServerBody>(&key, frame, partition, Direction::ServerToLog) {
+                    Ok(body) => Description::server(&body.record),
+                    Err(error) => Description::account_record(
+                        &decrypt(&key, frame, partition, Direction::ServerToLog).or(Err(error))?,
+                    ),
                 };
-                Ok(vec![words])
+                Ok(vec![description])
             }
             Kind::Open => {
                 let ticket = open_ticket(&self.cluster, &frame.payload()).map_err(|error| unread(&error))?;
-                let body: Open = said(&ticket.key, frame, partition, Direction::ToServer)?;
-                let words = Words::open(&body, &ticket);
+                let body: Open = decrypt(&ticket.key, frame, partition, Direction::ToServer)?;
+                let description = Description::open(&body, &ticket);
                 let Ticket { key, user: name, .. } = ticket;
                 *user = Some(name.clone());
-                self.sessions.remember((partition, session), Known { key, user: Some(name) });
-                self.asked.remember((session, header.number, frame.hash()), ());
-                Ok(vec![words])
+                self.sessions.remember((partition, session), SessionKey { key, user: Some(name) });
+                self.requests.remember((session, header.number, frame.hash()), ());
+                Ok(vec![description])
             }
             Kind::Request => {
-                self.asked.remember((session, header.number, frame.hash()), ());
+                self.requests.remember((session, header.number, frame.hash()), ());
                 let Some(known) = self.sessions.known.get(&(partition, session)) else {
                     return Err("encrypted for a session whose first record is missing".to_owned());
                 };
-                let words = match said::<Request>(&known.key, frame, partition, Direction::ToServer) {
-                    Ok(request) => Words::request(&request),
+                let description = match decrypt::<Request>(&known.key, frame, partition, Direction::ToServer) {
+                    Ok(request) => Description::request(&request),
                     Err(error) => {
-                        vec![Words::envelope(&said(&known.key, frame, partition, Direction::ToServer).or(Err(error))?)]
+                        vec![Description::envelope(
+                            &decrypt(&known.key, frame, partition, Direction::ToServer).or(Err(error))?,
+                        )]
                     }
                 };
                 user.clone_from(&known.user);
-                Ok(words)
+                Ok(description)
             }
             _ => Err("invalid record kind for the request log".to_owned()),
         }
     }
 
     /// What a session is told: an answer to a request that was read, or a push.
-    fn read_reply(&self, partition: u32, frame: &Frame, user: &mut Option<UserName>) -> Result<Words, String> {
+    fn read_reply(&self, partition: u32, frame: &Frame, user: &mut Option<UserName>) -> Result<Description, String> {
         let header = frame.header();
         let session = SessionId(header.sender);
         // One without a namespace says that the session is over, under the key that outlives it.
@@ -233,14 +244,14 @@ impl Trace {
         let context = |answers| Context { direction: Direction::ToClient, topic: Topic::Replies, partition, answers };
         match header.kind {
             Kind::Push => open::<PushBody>(&key, frame, &context(None))
-                .map(|opened| Words::push(&opened.body.push))
+                .map(|opened| Description::push(&opened.body.push))
                 .map_err(|error| unread(&error)),
             Kind::Answer => {
                 let of_number = (session, header.number, [0; 32])..=(session, header.number, [0xff; 32]);
-                let asked = self.asked.known.range(of_number).map(|((_, _, hash), ())| *hash);
-                asked
+                let requests = self.requests.known.range(of_number).map(|((_, _, hash), ())| *hash);
+                requests
                     .filter_map(|hash| open::<Answer>(&key, frame, &context(Some(hash))).ok())
-                    .map(|opened| Words::answer(&opened.body))
+                    .map(|opened| Description::answer(&opened.body))
                     .next()
                     .ok_or_else(|| "reply to an unknown request".to_owned())
             }
@@ -249,7 +260,7 @@ impl Trace {
     }
 }
 
-fn said<T: DeserializeOwned>(key: &Key, frame: &Frame, partition: u32, direction: Direction) -> Result<T, String> {
+fn decrypt<T: DeserializeOwned>(key: &Key, frame: &Frame, partition: u32, direction: Direction) -> Result<T, String> {
     let context = Context { direction, topic: Topic::Requests, partition, answers: None };
     open(key, frame, &context).map(|opened| opened.body).map_err(|error| unread(&error))
 }
@@ -282,29 +293,29 @@ impl fmt::Display for Line {
     }
 }
 
-struct Told<'a>(&'a Line);
+struct Summary<'a>(&'a Line);
 
 impl Line {
     /// Who says what, without where and when.
     pub fn told(&self) -> impl fmt::Display + '_ {
-        Told(self)
+        Summary(self)
     }
 }
 
-impl fmt::Display for Told<'_> {
+impl fmt::Display for Summary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Told(line) = self;
+        let Summary(line) = self;
         if let Some(writer) = &line.writer {
             let who = match (&writer.user, writer.kind) {
                 (Some(user), _) => user.as_str(),
                 (None, Kind::Server) => "server",
                 (None, _) => "session",
             };
-            write!(f, "{who} {} #{} ", words::short(&writer.sender), writer.number)?;
+            write!(f, "{who} {} #{} ", description::short(&writer.sender), writer.number)?;
         }
         match &line.said {
-            Said::Words(words) => write!(f, "{words}")?,
-            Said::Unread { unread } => write!(f, "UNREAD ({unread}) bytes={}", line.bytes)?,
+            LineBody::Words(description) => write!(f, "{description}")?,
+            LineBody::Unread { unread } => write!(f, "UNREAD ({unread}) bytes={}", line.bytes)?,
         }
         if line.payload_bytes > 0 {
             write!(f, " payload={}", line.payload_bytes)?;

@@ -1,6 +1,6 @@
 //! Lists and revokes a user's devices.
 
-use super::{ASK_AGAIN_AFTER, Admin, AdminError};
+use super::{Admin, AdminError, QUERY_RETRY_DELAY};
 use anyhow::{bail, ensure};
 use kfs_machine::{AccountRecord, AccountResult, Feature};
 use proto::Position;
@@ -71,7 +71,7 @@ impl Admin {
     }
 
     pub(super) async fn has_version(&mut self, feature: Feature) -> Result<bool, AdminError> {
-        let state = self.ask("read the cluster's version", message::Admin::State).await?;
+        let state = self.query("read the cluster's version", message::Admin::State).await?;
         Ok(matches!(state, AdminOutcome::State { version, .. } if feature.is_in(version)))
     }
 
@@ -84,10 +84,10 @@ impl Admin {
         done: impl Fn(R) -> Option<T>,
     ) -> Result<T, AdminError> {
         let waited = self.timeout + LEASE;
-        let (deadline, mut asked) = (Instant::now() + waited, Vec::new());
+        let (deadline, mut attempts) = (Instant::now() + waited, Vec::new());
         while Instant::now() < deadline {
             let sent = self.own.append_body(partition, record);
-            match self.reply_to(sent, &mut asked, Instant::now() + ASK_AGAIN_AFTER).await?.and_then(&done) {
+            match self.reply_to(sent, &mut attempts, Instant::now() + QUERY_RETRY_DELAY).await?.and_then(&done) {
                 None => tokio::time::sleep(POLL).await,
                 Some(result) => return Ok(result),
             }

@@ -14,7 +14,8 @@ const LOOKAHEAD: u32 = 1024;
 impl Admin {
     /// The first of `count` consecutive unused namespaces. `tried` names the operation in errors.
     pub(super) async fn unused_namespaces(&mut self, tried: &str, count: usize) -> Result<NamespaceId, AdminError> {
-        let AdminOutcome::State { next_namespace, version, .. } = self.ask(tried, message::Admin::State).await? else {
+        let AdminOutcome::State { next_namespace, version, .. } = self.query(tried, message::Admin::State).await?
+        else {
             return Err(AdminError::WrongAnswer { tried: tried.into() });
         };
         if self.own.epoch(0) == Epoch(1) {

@@ -12,13 +12,13 @@ use tokio::time::Instant;
 const TRIES: usize = 5;
 
 /// Between looks whether a quota has landed.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Admin {
     /// A user with what the namespace holds.
     pub async fn usage(&mut self, name: &UserName) -> Result<(UserInfo, Usage), AdminError> {
         let tried = format!("show the quota of {name}");
-        let AdminOutcome::User { info, .. } = self.ask(&tried, message::Admin::User { user: name.clone() }).await?
+        let AdminOutcome::User { info, .. } = self.query(&tried, message::Admin::User { user: name.clone() }).await?
         else {
             return Err(AdminError::WrongAnswer { tried });
         };
@@ -35,14 +35,14 @@ impl Admin {
         let tried = format!("change the quota of {name}");
         let refused = |reason| AdminError::Refused { tried: tried.clone(), reason };
         for _ in 0..TRIES {
-            let asked = self.ask(&tried, message::Admin::User { user: name.clone() }).await?;
-            let AdminOutcome::User { info, seen, .. } = asked else {
+            let outcome = self.query(&tried, message::Admin::User { user: name.clone() }).await?;
+            let AdminOutcome::User { info, seen, .. } = outcome else {
                 return Err(AdminError::WrongAnswer { tried });
             };
             let quota = change(info.quota);
             let set = message::Admin::UserQuota { user: name.clone(), seen, quota };
             match self.change(set).await? {
-                Ok(_) => return Ok((quota, self.landed(&info, quota).await?)),
+                Ok(_) => return Ok((quota, self.wait_for_quota(&info, quota).await?)),
                 Err(Refusal::Conflict) => {}
                 Err(reason) => return Err(refused(reason)),
             }
@@ -50,7 +50,7 @@ impl Admin {
         Err(refused(Refusal::Conflict))
     }
 
-    async fn landed(&mut self, user: &UserInfo, quota: Quota) -> Result<Usage, AdminError> {
+    async fn wait_for_quota(&mut self, user: &UserInfo, quota: Quota) -> Result<Usage, AdminError> {
         let deadline = Instant::now() + self.timeout;
         loop {
             let usage = self.usages(std::slice::from_ref(user)).await?.remove(&user.namespace).unwrap_or_default();
@@ -60,7 +60,7 @@ impl Admin {
             if Instant::now() >= deadline {
                 return Err(AdminError::NoServer { waited: self.timeout, change: true });
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -83,8 +83,8 @@ impl Admin {
         for (partition, namespaces) in by_partition {
             self.open_in(partition).await?;
             for namespaces in namespaces.chunks(message::Admin::MAX_USAGES) {
-                let asked = message::Admin::Usage { namespaces: namespaces.to_vec() };
-                match self.ask_in(partition, tried, asked).await? {
+                let request = message::Admin::Usage { namespaces: namespaces.to_vec() };
+                match self.query_in(partition, tried, request).await? {
                     AdminOutcome::Usages(found) => usages.extend(namespaces.iter().copied().zip(found)),
                     _ => return Err(AdminError::WrongAnswer { tried: tried.into() }),
                 }

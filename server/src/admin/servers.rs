@@ -12,9 +12,12 @@ use proto::message::{self, Activity, AdminOutcome, Progress, ServerInfo, ServerR
 use serde::Serialize;
 use std::collections::BTreeMap;
 
+#[doc(hidden)]
+pub use PartitionProgress as Progressed;
+
 /// A server that has not been heard for longer than this is taken to be down: more
 /// than an idle server's heartbeat.
-const SILENT_MS: i64 = 15_000;
+const DOWN_AFTER_MS: i64 = 15_000;
 
 /// The cluster, for people and programs.
 #[derive(Clone, Debug, Serialize)]
@@ -49,7 +52,7 @@ pub struct ServerStatus {
     /// Records that it would apply again after a crash.
     pub unsaved: u64,
     pub state: Agreement,
-    pub partitions: Vec<Progressed>,
+    pub partitions: Vec<PartitionProgress>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -75,7 +78,7 @@ pub enum Agreement {
 }
 
 #[derive(Clone, Debug, Serialize)]
-pub struct Progressed {
+pub struct PartitionProgress {
     pub partition: u32,
     pub applied: u64,
     pub answered: u64,
@@ -104,7 +107,8 @@ impl Admin {
     /// The registered servers. Blocks on the log for its bounds.
     pub async fn status(&mut self, log: &dyn Log) -> Result<Status, AdminError> {
         let tried = "list the servers";
-        let AdminOutcome::Servers { servers, now_ms, version } = self.ask(tried, message::Admin::Servers).await? else {
+        let AdminOutcome::Servers { servers, now_ms, version } = self.query(tried, message::Admin::Servers).await?
+        else {
             return Err(AdminError::WrongAnswer { tried: tried.into() });
         };
         let mut partitions = Vec::new();
@@ -137,7 +141,7 @@ impl Admin {
     /// Has a server waited for no longer. `false` if it was not registered.
     pub async fn deregister(&mut self, server: ServerId) -> Result<bool, AdminError> {
         let tried = "list the servers";
-        let AdminOutcome::Servers { servers, .. } = self.ask(tried, message::Admin::Servers).await? else {
+        let AdminOutcome::Servers { servers, .. } = self.query(tried, message::Admin::Servers).await? else {
             return Err(AdminError::WrongAnswer { tried: tried.into() });
         };
         if !servers.iter().any(|info| info.server == server) {
@@ -151,11 +155,11 @@ impl Admin {
 fn server_status(info: ServerInfo, now_ms: i64, ends: &BTreeMap<u32, u64>) -> ServerStatus {
     let silent_ms = now_ms.saturating_sub(info.heard_ms).max(0);
     let role = match info.answers {
-        _ if info.ended || silent_ms > SILENT_MS => Role::Down,
+        _ if info.ended || silent_ms > DOWN_AFTER_MS => Role::Down,
         true => Role::Answering,
         false => Role::Quiet,
     };
-    let progressed = |progress: Progress| Progressed {
+    let progressed = |progress: Progress| PartitionProgress {
         partition: progress.partition,
         applied: progress.applied,
         answered: progress.answered,
@@ -167,7 +171,7 @@ fn server_status(info: ServerInfo, now_ms: i64, ends: &BTreeMap<u32, u64>) -> Se
         agreed: progress.agreed,
         activity: progress.activity,
     };
-    let partitions: Vec<Progressed> = info.partitions.into_iter().map(progressed).collect();
+    let partitions: Vec<PartitionProgress> = info.partitions.into_iter().map(progressed).collect();
     let state = match role {
         Role::Answering => Agreement::Reference,
         _ if partitions.iter().any(|of| of.agreed > 0) => Agreement::Same,
@@ -236,8 +240,8 @@ impl std::fmt::Display for Status {
             writeln!(f, "{:<32}  {applied:>12}  {hashed:>12}  {hash}", server.server)?;
         }
         // The same everywhere, but for who is behind.
-        let answering = self.servers.iter().find(|server| server.role == Role::Answering);
-        let partitions = answering.map_or(&[][..], |server| &server.partitions);
+        let active = self.servers.iter().find(|server| server.role == Role::Answering);
+        let partitions = active.map_or(&[][..], |server| &server.partitions);
         let mut busy = partitions.iter().filter(|of| of.activity != Activity::default()).peekable();
         if busy.peek().is_some() {
             writeln!(
@@ -246,7 +250,7 @@ impl std::fmt::Display for Status {
                 "PARTITION", "SESSIONS", "LOCKS", "WAITING", "RESERVED BYTES"
             )?;
         }
-        for Progressed { partition, activity, .. } in busy {
+        for PartitionProgress { partition, activity, .. } in busy {
             let Activity { sessions, locks, waiting, reserved_bytes } = activity;
             writeln!(f, "{partition:<9}  {sessions:>9}  {locks:>9}  {waiting:>9}  {reserved_bytes:>17}")?;
         }

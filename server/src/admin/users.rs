@@ -107,8 +107,8 @@ impl Admin {
         name: &UserName,
         recovery: &KeyPair,
     ) -> Result<(NamespaceKey, NamespaceId, Position), AdminError> {
-        let asked = self.ask(tried, message::Admin::User { user: name.clone() }).await?;
-        let AdminOutcome::User { info, seen, namespace_keys } = asked else {
+        let outcome = self.query(tried, message::Admin::User { user: name.clone() }).await?;
+        let AdminOutcome::User { info, seen, namespace_keys } = outcome else {
             return Err(AdminError::WrongAnswer { tried: tried.into() });
         };
         let failed = |reason: &str| AdminError::Keys { tried: tried.into(), reason: reason.into() };
@@ -129,8 +129,8 @@ impl Admin {
         let tried = format!("add a device credential for {name}");
         let credential = register_one(&self.cluster, name, device.id(), device.secret.as_password(), pair)?;
         for _ in 0..TRIES {
-            let asked = self.ask(&tried, message::Admin::User { user: name.clone() }).await?;
-            let AdminOutcome::User { seen, .. } = asked else { return Err(AdminError::WrongAnswer { tried }) };
+            let outcome = self.query(&tried, message::Admin::User { user: name.clone() }).await?;
+            let AdminOutcome::User { seen, .. } = outcome else { return Err(AdminError::WrongAnswer { tried }) };
             let add = message::Admin::DeviceAdd { user: name.clone(), seen, credential: credential.clone() };
             match self.change(add).await? {
                 Ok(_) => return Ok(()),
@@ -154,7 +154,7 @@ impl Admin {
         let mut all: Vec<UserInfo> = Vec::new();
         loop {
             let after = all.last().map(|user| user.name.clone());
-            match self.ask(tried, message::Admin::UserList { after }).await? {
+            match self.query(tried, message::Admin::UserList { after }).await? {
                 AdminOutcome::Users { users, end } => {
                     let end = end || users.is_empty();
                     all.extend(users);
@@ -178,7 +178,7 @@ impl Admin {
         let specs = read_import(text, owner, &existing).map_err(|problems| AdminError::Import {
             file: file.into(),
             problems: problems.len(),
-            list: told(&problems),
+            list: format_problems(&problems),
         })?;
         if !specs.is_empty() {
             self.user_add(&specs).await?;
@@ -224,7 +224,7 @@ fn read_import(
     if problems.is_empty() { Ok(specs) } else { Err(problems) }
 }
 
-fn told(problems: &[(usize, String)]) -> String {
+fn format_problems(problems: &[(usize, String)]) -> String {
     let mut lines: Vec<_> =
         problems.iter().take(PROBLEMS_SHOWN).map(|(line, what)| format!("  line {line}: {what}")).collect();
     if problems.len() > PROBLEMS_SHOWN {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 
 /// Names that are asked for at once.
-const AT_ONCE: usize = 500;
+const NAMES_PER_LOOKUP: usize = 500;
 
 /// Uids and gids by name.
 pub(super) struct Accounts {
@@ -20,11 +20,11 @@ impl Accounts {
         let mut found = BTreeMap::new();
         let names: Vec<&str> = names.filter(|name| UserName::new(name).is_ok()).collect();
         if uid.is_none() || gid.is_none() {
-            for names in names.chunks(AT_ONCE) {
-                let mut asked = Command::new("getent");
+            for names in names.chunks(NAMES_PER_LOOKUP) {
+                let mut getent = Command::new("getent");
                 // It says how many it has not found by its exit code.
-                let asked = asked.arg("passwd").args(names).stdin(Stdio::null()).stderr(Stdio::null()).output();
-                let text = asked.map(|asked| asked.stdout).unwrap_or_default();
+                let getent = getent.arg("passwd").args(names).stdin(Stdio::null()).stderr(Stdio::null()).output();
+                let text = getent.map(|getent| getent.stdout).unwrap_or_default();
                 found.extend(String::from_utf8_lossy(&text).lines().filter_map(account));
             }
         }

@@ -10,7 +10,7 @@ use crate::data::{DataDir, DataError, Identity};
 use crate::disk::Disk;
 use crate::state_copy::receive::machines;
 use crate::store::PartitionStore;
-use crate::trace::{Line, Said, Trace};
+use crate::trace::{Line, LineBody, Trace};
 use anyhow::bail;
 use clap::{Args, Subcommand};
 use kfs_machine::{Machine, user};
@@ -28,7 +28,7 @@ use std::time::Duration;
 const CACHE_BYTES: usize = 4 << 20;
 
 /// How long it takes to find that no server runs.
-const SERVER_ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+const SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Subcommand)]
 pub(super) enum LogCommand {
@@ -70,17 +70,17 @@ pub(super) fn run(command: LogCommand) -> anyhow::Result<()> {
     }
     let log: Arc<dyn Log> = Arc::new(KafkaLog::connect(setting.kafka.clone())?);
     let trace = Trace::new(identity.cluster_key.clone());
-    let kept = Kept { setting, identity, log: log.clone(), data: None, given: None };
-    let mut reading = Reading { trace, log, kept };
+    let checkpoints = CheckpointSource { setting, identity, log: log.clone(), data: None, remote_machines: None };
+    let mut reader = LogReader { trace, log, checkpoints };
 
-    let namespace = dump.namespace.as_deref().map(|wanted| reading.namespace(wanted)).transpose()?;
+    let namespace = dump.namespace.as_deref().map(|wanted| reader.namespace(wanted)).transpose()?;
     let partitions = match (namespace, dump.partition) {
         (Some(namespace), _) => vec![layout.partition_of(namespace)],
         (None, Some(partition)) => vec![partition],
         (None, None) => (0..layout.request_partitions()).collect(),
     };
     let mut out = std::io::stdout().lock();
-    let shown = reading.each(&partitions, dump.to, dump.follow, |trace, record| {
+    let shown = reader.each(&partitions, dump.to, dump.follow, |trace, record| {
         for line in trace.lines(record) {
             let wanted = record.offset >= dump.from && namespace.is_none_or(|namespace| concerns(&line, namespace));
             if wanted {
@@ -106,17 +106,18 @@ pub(super) fn run(command: LogCommand) -> anyhow::Result<()> {
 /// servers that are about more than the passing of time.
 fn concerns(line: &Line, namespace: NamespaceId) -> bool {
     let Some(writer) = &line.writer else { return false };
-    let is_beat = matches!(&line.said, Said::Words(words) if matches!(words.what, "tick" | "heartbeat"));
-    writer.namespace == namespace.0 || (writer.kind == Kind::Server && !is_beat)
+    let is_periodic =
+        matches!(&line.said, LineBody::Words(description) if matches!(description.what, "tick" | "heartbeat"));
+    writer.namespace == namespace.0 || (writer.kind == Kind::Server && !is_periodic)
 }
 
-struct Reading {
+struct LogReader {
     trace: Trace,
     log: Arc<dyn Log>,
-    kept: Kept,
+    checkpoints: CheckpointSource,
 }
 
-impl Reading {
+impl LogReader {
     /// Calls `show` with the partitions' records before `to`: those that are there now,
     /// or with `follow` all that ever come.
     fn each(
@@ -136,7 +137,7 @@ impl Reading {
                 ends.insert(*partition, end);
             }
             if first > 0 {
-                self.kept.tell_sessions(*partition, &mut self.trace);
+                self.checkpoints.load_session_keys(*partition, &mut self.trace);
             }
         }
         if nexts.is_empty() {
@@ -204,7 +205,7 @@ impl Reading {
         }
         let name = UserName::new(wanted)?;
         let mut found = None;
-        let all: Vec<u32> = (0..self.kept.identity.cluster_key.layout().request_partitions()).collect();
+        let all: Vec<u32> = (0..self.checkpoints.identity.cluster_key.layout().request_partitions()).collect();
         self.each(&all, None, false, |trace, record| {
             if let Some((user, namespace)) = trace.opened(record)
                 && user == name
@@ -213,7 +214,7 @@ impl Reading {
             }
             Ok(())
         })?;
-        match found.or_else(|| self.kept.namespace(&name)) {
+        match found.or_else(|| self.checkpoints.namespace(&name)) {
             Some(namespace) => Ok(namespace),
             None => {
                 bail!("cannot find the namespace of {name} in the log; give its number from `kfs-server user list`")
@@ -223,17 +224,17 @@ impl Reading {
 }
 
 /// What checkpoints can tell.
-struct Kept {
+struct CheckpointSource {
     setting: Setting,
     identity: Identity,
     log: Arc<dyn Log>,
     /// Held only from the first question on, and unless a server is using it.
     data: Option<Option<DataDir>>,
     /// By partition, once a running server has been asked.
-    given: Option<Vec<Machine>>,
+    remote_machines: Option<Vec<Machine>>,
 }
 
-impl Kept {
+impl CheckpointSource {
     fn data(&mut self) -> Option<&DataDir> {
         let Setting { data, key_file, .. } = &self.setting;
         let open = || match DataDir::open(data, key_file.as_deref()) {
@@ -248,10 +249,10 @@ impl Kept {
         self.data.get_or_insert_with(open).as_ref()
     }
 
-    fn given(&mut self, partition: u32) -> Option<&Machine> {
-        let ask = || {
+    fn remote_machines(&mut self, partition: u32) -> Option<&Machine> {
+        let fetch = || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            anyhow::Ok(runtime.block_on(machines(&self.identity, self.log.clone(), SERVER_ANSWERS_WITHIN))?)
+            anyhow::Ok(runtime.block_on(machines(&self.identity, self.log.clone(), SERVER_TIMEOUT))?)
         };
         let without = |error| {
             tracing::warn!(
@@ -260,7 +261,7 @@ impl Kept {
             );
             Vec::new()
         };
-        self.given.get_or_insert_with(|| ask().unwrap_or_else(without)).get(partition as usize)
+        self.remote_machines.get_or_insert_with(|| fetch().unwrap_or_else(without)).get(partition as usize)
     }
 
     fn store(&mut self, partition: u32) -> Option<(PartitionStore, Option<Machine>)> {
@@ -276,9 +277,9 @@ impl Kept {
         Some((store, machine))
     }
 
-    fn tell_sessions(&mut self, partition: u32, trace: &mut Trace) {
+    fn load_session_keys(&mut self, partition: u32, trace: &mut Trace) {
         let own = self.store(partition).and_then(|(_, machine)| machine);
-        if let Some(machine) = own.as_ref().or_else(|| self.given(partition)) {
+        if let Some(machine) = own.as_ref().or_else(|| self.remote_machines(partition)) {
             for (session, key) in machine.session_keys() {
                 trace.know(partition, session, key);
             }

@@ -43,17 +43,17 @@ pub fn run(name: &str, bytes: Option<Limit>, inodes: Option<Limit>, cluster: &Cl
         let (info, usage) = admin.usage(&name).await?;
         Ok((info.quota, usage))
     })?;
-    outln!("{name}: {}", told(quota, usage))?;
+    outln!("{name}: {}", format_usage(quota, usage))?;
     Ok(())
 }
 
-fn told(quota: Quota, usage: Usage) -> String {
+fn format_usage(quota: Quota, usage: Usage) -> String {
     let of = |limit: Option<u64>| limit.map_or_else(|| "no limit".to_owned(), |limit| format!("of {limit}"));
     format!("{} bytes ({}), {} inodes ({})", usage.bytes, of(quota.bytes), usage.inodes, of(quota.inodes))
 }
 
 /// A limit in a table.
-pub fn shown(limit: Option<u64>) -> String {
+pub fn format_limit(limit: Option<u64>) -> String {
     limit.map_or_else(|| "-".to_owned(), |limit| limit.to_string())
 }
 

@@ -15,15 +15,15 @@ const NAMESPACE: NamespaceId = NamespaceId(3);
 const PARTITION: u32 = 3;
 const SESSION: SessionId = SessionId([0xab; 16]);
 
-struct Writing {
+struct LogBuilder {
     cluster: ClusterKey,
     key: Key,
     offset: u64,
 }
 
-impl Writing {
-    fn new() -> Writing {
-        Writing { cluster: ClusterKey::generate(), key: Key::from_bytes([7; 32]), offset: 0 }
+impl LogBuilder {
+    fn new() -> LogBuilder {
+        LogBuilder { cluster: ClusterKey::generate(), key: Key::from_bytes([7; 32]), offset: 0 }
     }
 
     fn record(
@@ -40,10 +40,10 @@ impl Writing {
         let head = Head { kind, namespace, epoch: Epoch(1), sender, number };
         let context = Context { direction, topic: Topic::Requests, partition: PARTITION, answers: None };
         let value = seal(key, &head, &context, body, payload).expect("small").record;
-        self.kept(value)
+        self.raw_record(value)
     }
 
-    fn kept(&mut self, value: Bytes) -> Record {
+    fn raw_record(&mut self, value: Bytes) -> Record {
         self.offset += 1;
         let append_time_ms = 1_700_000_000_000;
         Record { topic: Topic::Requests, partition: PARTITION, offset: self.offset - 1, append_time_ms, value }
@@ -96,7 +96,7 @@ fn name(name: &[u8]) -> Name {
 
 #[test]
 fn a_log_reads_as_it_happened() {
-    let mut log = Writing::new();
+    let mut log = LogBuilder::new();
     let root = Ino::root(NAMESPACE);
     let server = ServerRecord::Incarnation { server: ServerId([1; 16]), supports: 1 };
     let server_key = log.cluster.server_key(Epoch(1));
@@ -130,7 +130,7 @@ fn a_log_reads_as_it_happened() {
         log.request(1, Op::Upload(Upload::Create { dir: root, name: name(b"a b"), new }), &[]),
         log.request(2, Op::Upload(write), b"secret"),
         log.request(3, Op::View(View::Lookup { dir: root, name: name(b"\xff\x1b[31m") }), &[]),
-        log.kept(Bytes::from_static(b"noise")),
+        log.raw_record(Bytes::from_static(b"noise")),
     ];
     let mut trace = Trace::new(log.cluster.clone());
     let lines: Vec<String> = records.iter().map(|record| line(&mut trace, record).to_string()).collect();
@@ -168,18 +168,18 @@ fn a_log_reads_as_it_happened() {
 
 #[test]
 fn without_its_open_a_session_is_unread_until_its_key_is_known() {
-    let mut log = Writing::new();
+    let mut log = LogBuilder::new();
     log.open();
     let record = log.request(1, Op::View(View::Statfs), &[]);
     let mut trace = Trace::new(log.cluster.clone());
-    let told = line(&mut trace, &record).to_string();
-    assert!(told.contains("session abababab #1 UNREAD (encrypted for a session"), "{told}");
+    let text = line(&mut trace, &record).to_string();
+    assert!(text.contains("session abababab #1 UNREAD (encrypted for a session"), "{text}");
     trace.know(PARTITION, SESSION, log.key.clone());
     assert!(line(&mut trace, &record).to_string().contains("#1 statfs"));
 
     // What it is told can be read as well, if what it asked is known.
     let request = Frame::parse(record.value.clone()).unwrap();
-    let answer = Answer {
+    let reply = Answer {
         at: Position { epoch: Epoch(1), partition: PARTITION, offset: 1, index: 0 },
         pushed: PushNo(2),
         result: Err(Refusal::NotFound),
@@ -189,10 +189,10 @@ fn without_its_open_a_session_is_unread_until_its_key_is_known() {
     let head = Head { kind: Kind::Answer, namespace: NAMESPACE, epoch: Epoch(1), sender: SESSION.0, number: 1 };
     let context =
         Context { direction: Direction::ToClient, topic: Topic::Replies, partition: 9, answers: Some(request.hash()) };
-    let value = seal(&log.key, &head, &context, &answer, &[]).expect("small").record;
+    let value = seal(&log.key, &head, &context, &reply, &[]).expect("small").record;
     let reply = Record { topic: Topic::Replies, partition: 9, offset: 5, append_time_ms: 0, value };
-    let told = line(&mut trace, &reply).to_string();
-    assert_eq!(told, "1/9@5 - session abababab #1 refused why=NotFound at=1/3@1.0 pushed=2 granted=[dir(3:1)]");
+    let text = line(&mut trace, &reply).to_string();
+    assert_eq!(text, "1/9@5 - session abababab #1 refused why=NotFound at=1/3@1.0 pushed=2 granted=[dir(3:1)]");
     let late = line(&mut trace, &Record { partition: 8, ..reply }).to_string();
     assert!(late.contains("UNREAD (reply to an unknown request)"), "{late}");
 
@@ -203,22 +203,22 @@ fn without_its_open_a_session_is_unread_until_its_key_is_known() {
 
 #[test]
 fn each_frame_of_a_record_has_a_line() {
-    let mut log = Writing::new();
+    let mut log = LogBuilder::new();
     let root = Ino::root(NAMESPACE);
     let open = log.open();
     let removed = [b"a", b"b"].map(|file| Op::Delete(Delete::Unlink { dir: root, name: name(file) }));
     let frames = [1, 2].map(|number| log.request(number, removed[number as usize - 1].clone(), &[]).value);
-    let both = log.kept(frame::join(&frames));
+    let both = log.raw_record(frame::join(&frames));
     let mut trace = Trace::new(log.cluster.clone());
     line(&mut trace, &open);
     let lines = trace.lines(&both);
-    let told: Vec<String> = lines.iter().map(Line::to_string).collect();
-    assert_eq!(told.len(), 2);
-    assert!(told[0].starts_with("1/3@3 ") && told[0].contains("ann abababab #1 unlink dir=3:1 name=a"), "{}", told[0]);
+    let text: Vec<String> = lines.iter().map(Line::to_string).collect();
+    assert_eq!(text.len(), 2);
+    assert!(text[0].starts_with("1/3@3 ") && text[0].contains("ann abababab #1 unlink dir=3:1 name=a"), "{}", text[0]);
     assert!(
-        told[1].starts_with("1/3@3+1 ") && told[1].contains("ann abababab #2 unlink dir=3:1 name=b"),
+        text[1].starts_with("1/3@3+1 ") && text[1].contains("ann abababab #2 unlink dir=3:1 name=b"),
         "{}",
-        told[1]
+        text[1]
     );
     assert_eq!(lines.iter().map(|line| line.bytes).sum::<usize>(), both.value.len());
 }
