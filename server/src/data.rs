@@ -510,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn what_init_makes_opens_once_at_a_time() {
+    fn a_data_directory_has_one_user_at_a_time() {
         let (_dir, data, recovery) = fresh();
         let made = init(&data, &recovery).expect("initialises");
         let open = DataDir::open(&data, None).expect("opens");

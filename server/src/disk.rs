@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_keeps_room_for_what_the_server_has_still_to_write() {
+    fn a_disk_reserves_space_for_pending_writes() {
         const GB: u64 = 1 << 30;
         let levels = |total: u64, free: [u64; 3]| free.map(|free| space_level(free, total));
         let all = [DiskRoom::Full, DiskRoom::Short, DiskRoom::Enough];
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_database_whose_making_was_cut_short_is_made_anew() {
+    fn a_partly_created_database_is_recreated() {
         let dir = tempfile::tempdir().unwrap();
         let (path, half) = (dir.path().join("rows.redb"), dir.path().join("rows.new"));
         std::fs::write(&half, [0; 4096]).unwrap();

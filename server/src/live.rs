@@ -86,7 +86,7 @@ mod tests {
     use proto::log::memory::MemoryLog;
 
     #[tokio::test]
-    async fn a_topic_that_was_cut_is_read_on_from_its_end() {
+    async fn a_trimmed_topic_is_reopened_at_its_end() {
         let log = MemoryLog::new();
         let mut live =
             LiveConsumer::open(Arc::new(log.clone()), Layout::Standard, Topic::Auth, Arc::default()).expect("opens");

@@ -57,7 +57,7 @@ impl Drop for IoGuard<'_> {
 }
 
 #[test]
-fn a_process_that_has_stood_still_gets_a_moment_before_its_disk_is_taken_to_hang() {
+fn a_paused_process_does_not_report_a_hung_disk_at_once() {
     let (in_flight, second) = (InFlightIo::default(), Duration::from_secs(1));
     let _guard = in_flight.begin(10 * second);
     let woken = Instant::now() + 60 * second;

@@ -84,7 +84,7 @@ async fn flushed_content_survives_and_unflushed_does_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_kill_leaves_of_a_pack_is_deleted() {
+async fn partly_written_packs_are_deleted_at_startup() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let large = chunk(1, TAIL_BYTES);
     let packs = open(dir.path());
@@ -99,7 +99,7 @@ async fn what_a_kill_leaves_of_a_pack_is_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_tail_survives_and_joins_a_pack_later() {
+async fn staged_chunks_survive_a_restart_and_join_a_pack_later() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let (small, large) = (chunk(1, 10), chunk(2, TAIL_BYTES));
     let packs = open(dir.path());
@@ -117,7 +117,7 @@ async fn the_tail_survives_and_joins_a_pack_later() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damage_in_the_tail_is_not_served() {
+async fn a_damaged_staged_chunk_is_not_served() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let ((damaged, _), whole) = (chunk(1, 10), chunk(2, 10));
     let packs = open(dir.path());
@@ -155,7 +155,7 @@ async fn full_buffers_become_packs_by_themselves_and_memory_stays_bounded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_comes_in_requests_does_not_wait_for_a_slow_disk_as_uploads_do() {
+async fn a_slow_disk_blocks_uploads_but_not_inline_chunks() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let slow = FaultyDisk::default();
     let packs = Packs::open(dir.path(), CLUSTER, &slow.disk(), tokio::runtime::Handle::current()).expect("opens");
@@ -231,7 +231,7 @@ async fn without_a_writer_the_caller_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_what_is_here_a_snapshot_keeps_what_it_needs() {
+async fn a_state_copy_keeps_only_the_local_chunks_that_it_needs() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let packs = open(dir.path());
     // Enough for a pack, and two that wait for company, one of them in front.
@@ -271,7 +271,7 @@ async fn of_what_is_here_a_snapshot_keeps_what_it_needs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_read_twice_is_served_without_its_pack() {
+async fn a_chunk_that_was_read_twice_is_served_from_memory() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let (twice, once) = (chunk(1, 10), chunk(2, TAIL_BYTES));
     let packs = open(dir.path());
@@ -290,7 +290,7 @@ async fn what_was_read_twice_is_served_without_its_pack() {
 
 /// What is uploaded from then on nobody could read, though another server has it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_that_takes_nothing_while_uploads_wait_is_seen_to_hang() {
+async fn a_stuck_write_that_blocks_uploads_counts_as_a_hung_disk() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     // Not the index: who waits for that holds the buffers, so the loop stands still too, and others take over for its silence.
     let slow = ThrottleConfig { wait_put_per_call: Duration::from_secs(3), ..ThrottleConfig::default() };

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_are_compared_whoever_is_ahead() {
+    fn hashes_are_compared_whichever_server_is_ahead() {
         let mut ahead = at(200);
         let mut behind = at(100);
         let (told, there) = ahead.report(3);
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_is_told_of() {
+    fn a_mismatch_is_reported() {
         let mut hashes = at(130);
         let mismatch = hashes.told(3, 128, [9; 32]).expect_err("another state");
         assert_eq!((mismatch.at, mismatch.here, mismatch.there), (128, hash(128), [9; 32]));

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_answered_goes_and_the_rest_comes_in_order() {
+    fn sent_replies_are_dropped_and_the_rest_stay_in_order() {
         let mut reply_buffer = ReplyBuffer::default();
         for (partition, offset) in [(1, 5), (2, 1), (1, 6), (1, 6), (2, 9)] {
             reply_buffer.keep(partition, offset, 10, (partition, offset));

@@ -300,7 +300,7 @@ fn at_offset(next: u64) -> Offsets {
 const NO_FAULTS: Faults = Faults { delay_ms: 40, lost: 0, crash_active: 0, crash_any: 0, pause: 0, stall: 0 };
 
 #[test]
-fn a_server_alone_answers_at_once_also_after_a_crash() {
+fn a_single_server_becomes_active_at_once_also_after_a_crash() {
     let mut world = World::new(1, 7, NO_FAULTS);
     world.run_for(300);
     assert_eq!(world.active(), [0]);
@@ -312,7 +312,7 @@ fn a_server_alone_answers_at_once_also_after_a_crash() {
 }
 
 #[test]
-fn the_one_that_answers_keeps_it_when_a_lower_one_comes() {
+fn the_active_server_stays_active_when_a_lower_id_joins() {
     let mut world = World::new(2, 7, NO_FAULTS);
     world.nodes[0].back_at_ms = u64::MAX;
     world.run_for(3_000);
@@ -323,7 +323,7 @@ fn the_one_that_answers_keeps_it_when_a_lower_one_comes() {
 }
 
 #[test]
-fn idle_servers_say_little_and_take_over_all_the_same() {
+fn idle_servers_send_few_heartbeats_and_still_fail_over() {
     let mut world = World::new(2, 7, NO_FAULTS);
     world.busy = false;
     world.run_for(20_000);
@@ -338,7 +338,7 @@ fn idle_servers_say_little_and_take_over_all_the_same() {
 }
 
 #[test]
-fn busy_servers_look_no_more_often_than_they_must() {
+fn busy_servers_poll_no_more_often_than_needed() {
     let mut world = World::new(2, 7, NO_FAULTS);
     world.run_for(20_000);
     world.polls = 0;
@@ -347,7 +347,7 @@ fn busy_servers_look_no_more_often_than_they_must() {
 }
 
 #[test]
-fn one_that_says_that_it_ends_is_followed_at_once() {
+fn a_clean_stop_causes_an_immediate_failover() {
     let (a, b) = (ServerId([1; 16]), ServerId([2; 16]));
     let inc = IncarnationId([1; 16]);
     let mut standby = Replica::new(b, inc, ReplicaTiming::default(), &BTreeMap::new(), 0);
@@ -378,7 +378,7 @@ fn pair_with_active(active: usize) -> World {
 }
 
 #[test]
-fn another_takes_over_from_one_that_applies_nothing() {
+fn a_standby_replaces_a_stalled_server() {
     for stalled in [0, 1] {
         let mut world = pair_with_active(stalled);
         world.nodes[stalled].stalled_until_ms = world.now_ms + 60_000;
@@ -394,7 +394,7 @@ fn another_takes_over_from_one_that_applies_nothing() {
 
 /// It hears of nobody that answers, and has the lower id.
 #[test]
-fn nobody_yields_to_a_quiet_one_that_applies_nothing_and_claims() {
+fn the_claim_of_a_stalled_standby_is_ignored() {
     let mut world = pair_with_active(1);
     world.nodes[0].stalled_until_ms = world.now_ms + 40_000;
     for _ in 0..390 {
@@ -405,7 +405,7 @@ fn nobody_yields_to_a_quiet_one_that_applies_nothing_and_claims() {
 
 /// It was cut off, has the lower id, and comes on by twice what is asked meanwhile.
 #[test]
-fn nobody_yields_to_one_that_is_far_behind() {
+fn the_claim_of_a_lagging_server_is_ignored() {
     for active in [0, 1] {
         let mut world = pair_with_active(active);
         world.nodes[0].stalled_until_ms = world.now_ms + 60_000;
@@ -427,7 +427,7 @@ fn nobody_yields_to_one_that_is_far_behind() {
 
 /// Both read the heartbeats; the lower one, which answers, reads no other partition.
 #[test]
-fn who_hears_that_it_is_far_behind_in_one_partition_yields_to_a_higher_one() {
+fn a_server_that_lags_in_one_partition_yields_to_a_higher_id() {
     let [me, other] = [1, 2].map(|id| ServerId([id; 16]));
     let incarnation = IncarnationId([1; 16]);
     for reads in [true, false] {
@@ -451,7 +451,7 @@ proptest! {
 
     /// Only the answering one crashes, nothing is lost: nobody ever has to ask again.
     #[test]
-    fn a_takeover_loses_nothing_and_is_quick(seed: u64, servers in 2..4_u8, delay_ms in 0..120_u64) {
+    fn a_failover_loses_no_reply(seed: u64, servers in 2..4_u8, delay_ms in 0..120_u64) {
         let faults = Faults { crash_active: 3, delay_ms, ..NO_FAULTS };
         let mut world = World::new(servers, seed, faults);
         world.run_for(60_000);
@@ -466,7 +466,7 @@ proptest! {
 
     /// The longest time without anyone, with one crash at a time.
     #[test]
-    fn nobody_answers_for_at_most_the_silence_and_one_interval(seed: u64, delay_ms in 0..60_u64, after in 0..3_000_u64) {
+    fn a_failover_takes_at_most_the_timeout_and_one_heartbeat(seed: u64, delay_ms in 0..60_u64, after in 0..3_000_u64) {
         let mut world = World::new(3, seed, Faults { delay_ms, ..NO_FAULTS });
         world.run_for(5_000 + after);
         world.longest_vacancy_ms = 0;
@@ -481,7 +481,7 @@ proptest! {
 
     /// Everything at once; afterwards one answers, and says what is asked.
     #[test]
-    fn whatever_happens_in_the_end_exactly_one_answers(seed: u64, servers in 2..4_u8, delay_ms in 0..900_u64) {
+    fn exactly_one_server_is_active_after_any_faults(seed: u64, servers in 2..4_u8, delay_ms in 0..900_u64) {
         let faults = Faults { delay_ms, lost: 20, crash_active: 2, crash_any: 4, pause: 6, stall: 1 };
         let mut world = World::new(servers, seed, faults);
         world.run_for(60_000);

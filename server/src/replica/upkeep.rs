@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slowest_registered_server_decides_until_it_is_waited_for_no_longer() {
+    fn the_slowest_server_limits_trimming_until_it_is_deregistered() {
         let (me, slow) = (ServerId([1; 16]), ServerId([2; 16]));
         let mut servers = BTreeMap::from([
             (me, server(2, 1000, &[(0, 100, 50), (1, 10, 0)])),
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn while_the_log_is_away_nobody_is_given_up() {
+    fn no_server_is_deregistered_during_a_kafka_outage() {
         let (me, slow) = (ServerId([1; 16]), ServerId([2; 16]));
         let servers = BTreeMap::from([(me, server(1, 0, &[])), (slow, server(1, 0, &[]))]);
         let rules = ReplicaTiming::default();

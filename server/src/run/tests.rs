@@ -333,7 +333,7 @@ fn make(dir: Ino, name: &str, kind: FileKind, mode: u32) -> Op {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_login_a_view_a_chunk_and_a_restart() {
+async fn sessions_metadata_and_chunks_survive_restarts() {
     let fixture = Fixture::new();
     let server = fixture.start();
     fixture.add_user("ann", b"secret").await;
@@ -437,7 +437,7 @@ fn start_with_frozen_clock(fixture: &Fixture) -> Server {
 
 /// Everyone who may log in reads what others say while they do.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_login_sent_once_more_forgives_no_guesses() {
+async fn a_replayed_login_does_not_reset_the_failure_count() {
     let fixture = Fixture::new();
     let server = start_with_frozen_clock(&fixture);
     fixture.add_user("ann", b"secret").await;
@@ -454,7 +454,7 @@ async fn a_login_sent_once_more_forgives_no_guesses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_that_kafka_has_not_acknowledged_is_judged_by_its_answer() {
+async fn the_reply_decides_a_change_that_kafka_has_not_acknowledged() {
     let fixture = Fixture::new();
     let server = fixture.start();
     let is_unsure = Arc::new(std::sync::atomic::AtomicBool::new(false));
@@ -517,7 +517,7 @@ async fn another_log_is_refused_or_begins_an_epoch() {
 }
 
 #[test]
-fn anothers_topics_and_a_directory_in_use_are_refused() {
+fn another_clusters_topics_and_a_directory_in_use_are_refused() {
     let fixture = Fixture::new();
     let server = fixture.start();
     let error = fixture.try_start(NewLog::Refuse).err().expect("refused").to_string();

@@ -51,7 +51,7 @@ fn another_clusters_database_is_refused() {
 }
 
 #[test]
-fn what_is_gone_from_the_front_is_not_passed_over_each_time() {
+fn repeated_scans_skip_a_deleted_prefix() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let (mut store, _) = PartitionStore::open(dir.path(), 0, CLUSTER, CACHE, &Disk::default()).expect("opens");
     let key = |number: u8| [b'a', number];

@@ -156,7 +156,7 @@ fn serve(dir: &Path, mock: &MockS3) -> Packs {
 }
 
 #[tokio::test]
-async fn a_full_bucket_is_a_fault_until_deletions_make_room() {
+async fn a_full_bucket_is_a_fault_until_deletions_free_space() {
     let (dir, mock) = (tempfile::tempdir().unwrap(), MockS3::start());
     mock.state().quota_bytes = Some(TAIL_BYTES);
     let packs = serve(dir.path(), &mock);

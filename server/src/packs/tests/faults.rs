@@ -45,7 +45,7 @@ async fn objects_that_cannot_be_written_stop_the_packs() {
 
 /// Space can be given back later.
 #[tokio::test(flavor = "multi_thread")]
-async fn packs_that_cannot_be_written_anew_stop_nothing() {
+async fn a_failed_rewrite_is_not_fatal() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let [place, away] = ["objects", "away"].map(|name| dir.path().join(name));
     std::fs::create_dir(&place).expect("a directory");
@@ -75,7 +75,7 @@ async fn packs_that_cannot_be_written_anew_stop_nothing() {
 
 /// Else it would take a lock with it that others need to hear of the damage.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_index_whose_library_gives_up_is_an_error() {
+async fn a_panic_in_the_index_becomes_an_error() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let packs = open(dir.path());
     let read = packs.shared.index.run("read", || -> Result<(), redb::Error> { panic!("a damaged page") });
@@ -83,7 +83,7 @@ async fn an_index_whose_library_gives_up_is_an_error() {
 }
 
 #[test]
-fn housekeeping_has_its_turn_however_fast_content_comes() {
+fn uploads_do_not_starve_index_tasks() {
     let (mut buffers, mut count) = (Buffers::default(), 0);
     let mut come = |buffers: &mut Buffers| {
         count += 1;
@@ -135,7 +135,7 @@ async fn an_index_that_cannot_be_written_stops_the_packs() {
 
 /// A server could not end otherwise before it has waited in vain.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_waits_for_content_hears_that_nothing_can_be_written() {
+async fn a_write_failure_wakes_tasks_that_wait_for_ingest() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let full = FaultyDisk::default();
     let packs = Packs::open(dir.path(), CLUSTER, &full.disk(), tokio::runtime::Handle::current()).expect("opens");

@@ -43,7 +43,7 @@ fn report(dir: &Path, referred: &[ChunkName]) -> PacksReport {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_freed_goes_once_a_checkpoint_is_past_it() {
+async fn freed_chunks_are_dropped_after_a_checkpoint() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let packs = open(dir.path());
     let chunks = filled(&packs);
@@ -73,7 +73,7 @@ async fn what_was_freed_goes_once_a_checkpoint_is_past_it() {
 
 /// A server that was away applies requests before it ingests what they quote.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_freed_before_it_has_come_goes_after_that() {
+async fn a_chunk_freed_before_its_ingest_is_dropped_afterwards() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let packs = open(dir.path());
     let late = chunk(50, 10);
@@ -91,7 +91,7 @@ async fn what_was_freed_before_it_has_come_goes_after_that() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_does_not_wait_for_what_has_not_come() {
+async fn collection_on_a_low_disk_skips_chunks_that_are_not_ingested() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let disk = LowDisk::disk();
     let open = || Packs::open(dir.path(), CLUSTER, &disk, tokio::runtime::Handle::current()).expect("opens");
@@ -146,7 +146,7 @@ fn inline(partition: u32, epoch: u32, offset: u64) -> (ChunkName, Bytes) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_came_in_requests_that_the_log_has_lost_goes_after_the_replay() {
+async fn inline_chunks_of_lost_requests_are_dropped_after_the_replay() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let packs = open(dir.path());
     let covered = [inline(3, 1, 39), inline(2, 1, 70), inline(4, 1, 50)];
@@ -183,7 +183,7 @@ async fn what_came_in_requests_that_the_log_has_lost_goes_after_the_replay() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_log_seemed_to_have_lost_stays_if_it_comes_once_more() {
+async fn an_inline_chunk_stays_if_its_lost_request_is_resent() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let (name, content) = inline(3, 1, 41);
     let packs = open(dir.path());
@@ -209,7 +209,7 @@ async fn what_the_log_seemed_to_have_lost_stays_if_it_comes_once_more() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restart_drops_what_was_due_before_anything_new_is_kept() {
+async fn a_restart_ends_the_grace_period() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let packs = open(dir.path());
     let chunks = filled(&packs);
@@ -224,7 +224,7 @@ async fn a_restart_drops_what_was_due_before_anything_new_is_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mostly_dead_packs_are_written_anew() {
+async fn sparse_packs_are_rewritten() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let packs = open(dir.path());
     let chunks = filled(&packs);
@@ -252,7 +252,7 @@ async fn mostly_dead_packs_are_written_anew() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_finds_what_is_rewritten_under_it() {
+async fn a_chunk_stays_readable_during_a_rewrite() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let packs = Arc::new(open(dir.path()));
     let chunks = filled(&packs);
@@ -306,7 +306,7 @@ async fn a_scrub_finds_damage_and_the_same_content_heals_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_check_tells_what_is_missing_damaged_and_in_nobodys_use() {
+async fn a_check_reports_missing_damaged_and_unreferenced_chunks() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let packs = open(dir.path());
     let chunks = filled(&packs);

@@ -35,7 +35,7 @@ pub(super) fn collect(server: &Server) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn freed_content_goes_when_a_checkpoint_is_past_it() {
+async fn freed_content_is_dropped_after_a_checkpoint() {
     let fixture = Fixture::new();
     let server = fixture.start();
     fixture.add_user("ann", b"secret").await;
@@ -116,7 +116,7 @@ async fn a_full_disk_stops_the_server_and_nothing_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn history_makes_room_where_nobody_has_a_session() {
+async fn a_low_disk_frees_history_in_a_partition_without_sessions() {
     let mut fixture = Fixture::new();
     let server = fixture.start();
     fixture.add_user("ann", b"secret").await;
@@ -147,7 +147,7 @@ async fn history_makes_room_where_nobody_has_a_session() {
 
 /// An answer lets the mount upload more, and a log in memory has room for a few MiB.
 #[tokio::test(flavor = "multi_thread")]
-async fn content_that_a_volatile_log_may_forget_is_ingested_before_its_request_is_answered() {
+async fn on_a_volatile_log_a_reply_waits_for_its_content_to_be_ingested() {
     let fixture = Fixture::new();
     // Content is given out once that is allowed.
     let (give, gives) = watch::channel(false);
@@ -187,7 +187,7 @@ async fn content_that_a_volatile_log_may_forget_is_ingested_before_its_request_i
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_with_content_that_is_not_mounted_is_missed() {
+async fn an_unmounted_content_disk_prevents_the_start() {
     let fixture = Fixture::new();
     fixture.start().stop().expect("stops cleanly");
     let (packs, elsewhere) = (fixture.data().join("packs"), fixture.data().join("elsewhere"));
@@ -203,7 +203,7 @@ async fn a_disk_with_content_that_is_not_mounted_is_missed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_asks_for_what_never_comes_keeps_nobody_else_waiting() {
+async fn requests_for_absent_chunks_do_not_block_other_sessions() {
     let fixture = Fixture::new();
     let server = fixture.start();
     fixture.add_user("ann", b"secret").await;
@@ -230,7 +230,7 @@ pub(super) fn maintenance(fixture: &Fixture, server: &Server) -> Maintenance {
 }
 
 #[tokio::test]
-async fn uploads_that_nothing_quotes_go_after_their_session() {
+async fn unreferenced_uploads_are_dropped_after_their_session_ends() {
     let fixture = Fixture::new();
     let server = fixture.start();
     fixture.add_user("ann", b"secret").await;
@@ -423,7 +423,7 @@ impl UnreachableLog {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damage_is_not_given_up_while_the_log_is_away() {
+async fn a_repair_is_retried_after_a_kafka_outage() {
     let fixture = Fixture::new();
     let server = fixture.start();
     fixture.add_user("ann", b"secret").await;

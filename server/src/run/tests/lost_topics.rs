@@ -12,7 +12,7 @@ async fn log_without(log: &MemoryLog, is_lost: impl Fn(Topic, u32) -> bool) -> M
 
 /// A client sends again what nobody has answered: what is lost comes to stand where it stood, behind other records.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_very_last_record_that_came_once_more_is_not_taken_for_itself() {
+async fn a_resent_record_at_the_same_offset_does_not_hide_tail_loss() {
     let mut fixture = Fixture::new();
     let server = fixture.start();
     fixture.add_user("ann", b"secret").await;
@@ -236,7 +236,7 @@ async fn a_server_that_starts_meanwhile_does_not_finish_anothers_epoch() {
 
 /// The other server had applied what is lost, this one had not.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_that_has_lost_its_end_is_known_by_what_another_server_has_said() {
+async fn another_servers_heartbeat_reveals_tail_loss() {
     let mut fixture = Fixture::new();
     let dirs = [fixture.data(), fixture.joined(2)];
     let [a, b] = dirs.each_ref().map(|dir| run(&fixture, dir, NewLog::Refuse).expect("becomes ready"));
@@ -270,7 +270,7 @@ async fn a_log_that_has_lost_its_end_is_known_by_what_another_server_has_said() 
 
 /// What comes after the loss stands where other content has been ingested from.
 #[tokio::test(flavor = "multi_thread")]
-async fn content_at_the_place_of_lost_content_is_not_taken_for_it() {
+async fn a_new_chunk_at_the_offset_of_a_lost_one_is_ingested() {
     let mut fixture = Fixture::new();
     let server = fixture.start();
     fixture.add_user("ann", b"secret").await;
@@ -291,12 +291,12 @@ async fn content_at_the_place_of_lost_content_is_not_taken_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_nobody_can_heal_is_left_out_of_snapshots() {
+async fn a_state_copy_omits_unrepairable_chunks() {
     assert_omitted_from_state_copy(flip_a_bit, |chunks| chunks - 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pack_that_cannot_be_read_is_left_out_of_snapshots() {
+async fn a_state_copy_omits_an_unreadable_pack() {
     assert_omitted_from_state_copy(|fixture| std::fs::write(first_pack(fixture), "").expect("cut"), |_| 0).await;
 }
 
@@ -325,7 +325,7 @@ async fn assert_omitted_from_state_copy(damage: fn(&Fixture), left: fn(u64) -> u
 
 /// The one that gives the snapshot has lost it, and so has the log.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_keeps_content_that_only_its_taker_still_has() {
+async fn a_state_copy_keeps_content_that_only_the_receiver_has() {
     let mut fixture = Fixture::new();
     let dirs = [fixture.data(), fixture.joined(2)];
     let [a, b] = dirs.each_ref().map(|dir| run(&fixture, dir, NewLog::Refuse).expect("becomes ready"));
@@ -354,7 +354,7 @@ async fn a_snapshot_keeps_content_that_only_its_taker_still_has() {
 
 /// It follows an epoch and is behind with one partition of uploads, which the other server trims before it has heard of this one.
 #[tokio::test(flavor = "multi_thread")]
-async fn uploads_that_were_trimmed_unread_are_missed_in_whichever_epoch() {
+async fn uploads_trimmed_before_their_ingest_are_detected_in_any_epoch() {
     let (dir, log) = (tempfile::tempdir().expect("a temporary directory"), stamping_log());
     let packs = Packs::open(dir.path(), [1; 16], &Disk::default(), tokio::runtime::Handle::current()).expect("opens");
     for (partition, epoch) in [(0, Epoch(1)), (1, Epoch(2))] {

@@ -74,7 +74,7 @@ impl Fixture {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn when_the_answering_server_dies_the_other_one_answers_what_it_left() {
+async fn a_standby_sends_the_outstanding_replies_of_a_crashed_server() {
     let fixture = Fixture::new();
     let (first, second) = (fixture.data(), fixture.joined(2));
     let a = fixture.run(first.clone());
@@ -282,7 +282,7 @@ fn inline_write(ino: Ino, len: u32) -> Op {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_server_takes_a_snapshot_while_the_others_work_and_then_takes_over() {
+async fn a_new_server_bootstraps_from_a_busy_cluster_and_becomes_active() {
     let fixture = Fixture::new();
     let (first, new) = (fixture.data(), fixture.joined(2));
     let a = fixture.run(first.clone());
@@ -348,7 +348,7 @@ async fn a_new_server_takes_a_snapshot_while_the_others_work_and_then_takes_over
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_log_is_kept_for_who_takes_a_snapshot_for_days() {
+async fn the_log_is_retained_during_a_state_copy_that_takes_days() {
     let fixture = Fixture::new();
     let (first, new) = (fixture.data(), fixture.joined(2));
     let a = fixture.run(first);
@@ -401,7 +401,7 @@ async fn the_log_is_kept_for_who_takes_a_snapshot_for_days() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn half_a_snapshot_is_no_state_to_start_from() {
+async fn an_incomplete_state_copy_prevents_the_start() {
     let fixture = Fixture::new();
     let a = fixture.run(fixture.data());
     let dir = fixture.joined(2);
@@ -415,7 +415,7 @@ async fn half_a_snapshot_is_no_state_to_start_from() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_snapshot_is_asked_of_who_has_stopped_or_only_taken_one() {
+async fn only_a_running_server_is_chosen_as_the_source() {
     let fixture = Fixture::new();
     let a = fixture.run(fixture.data());
     fixture.run(fixture.joined(2)).stop().expect("stops cleanly");
@@ -427,7 +427,7 @@ async fn no_snapshot_is_asked_of_who_has_stopped_or_only_taken_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_given_nothing_keeps_what_there_is() {
+async fn a_state_copy_that_cannot_start_keeps_the_local_state() {
     let fixture = Fixture::new();
     let a = fixture.run(fixture.data());
     let dir = fixture.joined(2);
@@ -469,13 +469,13 @@ async fn a_new_user_is_on_disk_soon() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_epoch_begins_unasked_from_a_server_that_was_away_while_another_worked() {
+async fn an_epoch_from_an_outdated_server_must_be_forced() {
     start_epoch_from_outdated_server(|_| NewLog::NewEpochAnyway).await;
 }
 
 /// Where it has begun, offsets are those of another log: what it had before cannot be compared any more.
 #[tokio::test(flavor = "multi_thread")]
-async fn half_an_epoch_is_finished_whatever_others_had() {
+async fn an_interrupted_epoch_is_finished_even_if_another_server_had_more() {
     start_epoch_from_outdated_server(|dir| {
         data::DataDir::open(dir, None).expect("opens").begin_epoch(proto::Epoch(2)).expect("noted");
         NewLog::NewEpochOnly
@@ -513,7 +513,7 @@ async fn start_epoch_from_outdated_server(how: fn(&Path) -> NewLog) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_the_log_was_lost_one_begins_an_epoch_and_the_other_follows_by_a_snapshot() {
+async fn after_log_loss_one_server_starts_an_epoch_and_the_other_bootstraps() {
     let mut fixture = Fixture::new();
     let dirs = [fixture.data(), fixture.joined(2)];
     let (a, b) = (fixture.run(dirs[0].clone()), fixture.run(dirs[1].clone()));

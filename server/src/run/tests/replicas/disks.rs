@@ -6,7 +6,7 @@ use crate::packs::PACK_BYTES;
 
 /// Its heartbeats go on, since nothing that the log brings needs the disk at once.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_whose_disk_hangs_leaves_it_to_another_one_to_answer() {
+async fn a_hung_disk_causes_a_failover() {
     let fixture = Fixture::new();
     let (first, second) = (fixture.data(), fixture.joined(2));
     let a = fixture.run(first.clone());
