@@ -1,21 +1,22 @@
-//! Who answers, of several servers that all apply the same log: decisions only. Time
-//! comes in as milliseconds of the server's own monotonic clock, heartbeats as they
-//! are applied; out come heartbeats to send and the role to play.
+//! Elects the active server among the servers that apply the same log.
 //!
-//! * The one that answers keeps it. When no heartbeat that claims to answer has been
-//!   heard for [`ReplicaTiming::silence_ms`], the live server with the lowest id claims it, and
-//!   answers once its claim has come back in the log. Of two that claim the higher
-//!   yields. Two at once say the same at the same positions, so it does no harm.
-//! * One that applies nothing (a disk that hangs, a consumer that gives nothing) answers nothing, whatever it claims, and
-//!   hears nobody. The others see it: each heartbeat is a record, so whoever applies has come further by the next one. To a
-//!   claim that shows no progress nobody yields, and after [`STALLED_MS`] of it nobody counts what that server says. The same
-//!   goes for one that is as far behind, since it was cut off, however fast it comes on: until it has, it answers what is long over.
-//!   One partition is enough for that: its leader may be a broker that only this server cannot reach. Who hears that it is
-//!   so far behind yields, whatever its id: its tickets would be out of date, and its sessions too.
-//! * What a quiet server would have said waits in [`reply_buffer`], to be said at a takeover;
-//!   [`hashes`] finds servers that differ; [`upkeep`] is what only the answering one does.
-//! * A server that was paused has not *observed* the silence: time counts only as far
-//!   as it was looked at when it should have been.
+//! This module does no I/O. Its inputs are the local monotonic time in milliseconds and the applied heartbeats. Its
+//! outputs are the heartbeats to send and the server's role.
+//!
+//! * The active server keeps its role. After [`ReplicaTiming::silence_ms`] without a heartbeat that claims the role,
+//!   the live server with the lowest id claims it, and becomes active when it reads its own claim from the log. Of two
+//!   claimants, the higher id yields. Two active servers are harmless, because they send the same replies.
+//! * A stalled server, such as one with a hung disk or consumer, may still send heartbeats. Each heartbeat is a record,
+//!   so a working server always shows progress by its next one. No server yields to a claim without progress, and after
+//!   [`STALLED_MS`] such heartbeats are ignored.
+//! * A server that lags by [`STALLED_MS`] is ignored too, however fast it catches up, because its replies are outdated.
+//!   One lagging partition is enough: its leader may be unreachable for this server alone. A server that finds itself
+//!   so far behind a claimant yields whatever its id, because its tickets and sessions would be out of date.
+//! * Timeouts use *observed* time, which leaves out pauses of this process. A paused server has not witnessed the
+//!   others' silence.
+//!
+//! [`reply_buffer`] holds a standby's replies for a failover, [`hashes`] detects diverged states, and [`upkeep`] plans
+//! the active server's periodic tasks.
 
 pub mod hashes;
 pub(crate) mod lag;
@@ -44,20 +45,20 @@ pub use RoleChange as Turn;
 #[doc(hidden)]
 pub use reply_buffer as unsaid;
 
-/// How much later than planned a look may come and still count whole.
+/// A poll may be this late. Any further delay is a pause of the process, and does not count towards timeouts.
 const MAX_POLL_DELAY_MS: u64 = 500;
 
-/// For how long something done or learned makes heartbeats frequent.
+/// How long heartbeats stay frequent after a request or a server's start.
 const BUSY_PERIOD_MS: u64 = 5_000;
 
-/// A server has stalled whose heartbeats show no progress for this long: more than a checkpoint may hold up applying on a busy
-/// disk, or a consumer take to go on after an outage.
+/// A server has stalled if its heartbeats show no progress for this long. It exceeds the delay from a checkpoint on a
+/// busy disk, or from a consumer's recovery after an outage.
 const STALLED_MS: u64 = 10_000;
 
-/// By partition: the first offset that a server has not applied, where it has told of that.
+/// By partition: the first offset that a server has not applied, if it has reported one.
 pub type Offsets = [Option<u64>; REQUEST_PARTITIONS as usize];
 
-/// Whether somebody has not come as far as that in some partition.
+/// Whether `applied` is behind `of` in any partition that it reports.
 fn trails(applied: &Offsets, of: &Offsets) -> bool {
     let compared = if planted(Bug::LagInPartitionZeroOnly) { 1 } else { applied.len() };
     applied.iter().zip(of).take(compared).any(|(applied, of)| applied.is_some() && applied < of)
@@ -66,20 +67,20 @@ fn trails(applied: &Offsets, of: &Offsets) -> bool {
 /// Failover timing: a timeout spans several heartbeats, so one late heartbeat causes no failover. Only tests change it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaTiming {
-    /// Between heartbeats while there are sessions, or something is happening.
+    /// The heartbeat interval while there are sessions or recent requests.
     pub heartbeat_ms: u64,
-    /// Between heartbeats otherwise.
+    /// The heartbeat interval of an idle cluster.
     pub idle_heartbeat_ms: u64,
-    /// Without a claim for this long while there are sessions, another one takes over.
+    /// While there are sessions, a failover starts after this long without a heartbeat from the active server.
     pub silence_ms: u64,
-    /// Likewise otherwise; more than one idle heartbeat.
+    /// The failover timeout of an idle cluster. It must exceed `idle_heartbeat_ms`.
     pub idle_silence_ms: u64,
     /// The log is trimmed, silent servers are deregistered and the version is raised at most this often.
     pub upkeep_every_ms: u64,
-    /// A server that has brought nothing to disk for this long is waited for no longer.
+    /// A server whose checkpoints have not advanced for this long is deregistered.
     pub deregister_after_ms: u64,
-    /// And the answering server must have watched it for this long itself: the broker's
-    /// clock, which tells the other time, can jump.
+    /// Before it deregisters a server, the active server must also see no progress for this long on its own clock,
+    /// because the broker's clock can jump.
     pub watch_before_ms: u64,
 }
 
@@ -99,43 +100,45 @@ impl Default for ReplicaTiming {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Applies, and keeps what it would have said.
+    /// Standby: applies the log and buffers its replies.
     Quiet,
-    /// Has claimed to answer, and waits for that claim to come back in the log. It
-    /// holds the number of the first record that says so, once one was sent.
+    /// Has claimed the active role, and waits to read that claim from the log. `since_number` is the number of the
+    /// first claiming heartbeat, once it is sent.
     Claiming { since_number: Option<u64> },
-    /// Speaks to clients, ticks, delivers, serves, trims.
+    /// Active: replies to clients, serves downloads, appends ticks, delivers decisions between partitions and trims the
+    /// log.
     Answering,
 }
 
-/// What has changed by something heard.
+/// A change of this server's role, caused by a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoleChange {
-    /// From here on this server answers; what is unsaid is said first.
+    /// This server becomes active. It must send its buffered replies first.
     Begin,
-    /// Another server answers.
+    /// This server becomes a standby, and `to` is active.
     End { to: ServerId },
 }
 
-/// What to do now.
+/// The actions that [`Replica::look`] asks of its caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PollResult {
-    /// Send a heartbeat, which claims or not, and tell [`Replica::heartbeat_sent_at`] of it.
+    /// If set, send a heartbeat and call [`Replica::sent`]. The value says whether the heartbeat claims the active
+    /// role.
     pub heartbeat: Option<bool>,
-    /// Look again at this time at the latest.
+    /// The latest time for the next call of [`Replica::look`].
     pub next_ms: u64,
 }
 
-/// Another server, as far as it has been heard. Times are observed ones.
+/// Another server's state according to its heartbeats. Times are on the scale of `Replica::observed`.
 #[derive(Clone, Copy, Debug)]
 struct PeerState {
     run_id: IncarnationId,
     last_heartbeat_at: u64,
     claims_active: bool,
-    /// How far it has come in the partition of the heartbeats, and when it was first heard to be there.
+    /// The peer's applied offset in partition 0, which it first reported at `progressed_at`.
     applied: Option<u64>,
     progressed_at: u64,
-    /// When it was first heard to be where this server has not come yet, and where that is.
+    /// When the peer first reported offsets that this server has not reached yet, and those offsets.
     ahead: Option<(u64, Offsets)>,
 }
 
@@ -146,38 +149,38 @@ pub struct AppliedHeartbeat {
     pub incarnation: IncarnationId,
     pub number: u64,
     pub answers: bool,
-    /// How far that server had come when it sent this.
+    /// The sender's applied offsets when it sent the heartbeat.
     pub there: Offsets,
-    /// How far this one had come by its own last heartbeat before that: also who reads heartbeats late compares like with like.
+    /// This server's applied offsets as of its own preceding heartbeat in the log. They stay comparable with `there`
+    /// even if heartbeats are read late.
     pub here: Offsets,
 }
 
-/// One server's view of who answers. It begins once the server is open everywhere.
+/// One server's state in the election. It is created once the server's run is open in all partitions.
 pub struct Replica {
     me: ServerId,
     run_id: IncarnationId,
     rules: ReplicaTiming,
     role: Role,
     others: BTreeMap<ServerId, PeerState>,
-    /// When heartbeats were applied, and how far this server had come then: one of each [`MAX_POLL_DELAY_MS`], up to the first before
-    /// [`STALLED_MS`].
+    /// Timed samples of this server's applied offsets, at most one per [`MAX_POLL_DELAY_MS`]. Only the first is older
+    /// than [`STALLED_MS`].
     offset_history: VecDeque<(u64, Offsets)>,
-    /// How much time has been observed, and the clock's and the planned next look.
+    /// Milliseconds since the start, without pauses of this process. The next two fields use the caller's clock.
     observed: u64,
     polled_ms: u64,
     next_poll_ms: u64,
-    /// When frequent heartbeats began to be due, if they are.
+    /// When the current period of frequent heartbeats began. `None` while the cluster is idle.
     busy_since: Option<u64>,
     busy_until: u64,
     heartbeat_sent_at: Option<u64>,
     is_heartbeat_due: bool,
-    /// Somebody is known to answer.
     is_active_known: bool,
     resignation: Resignation,
 }
 
 impl Replica {
-    /// `known` are the registered servers as of the state.
+    /// Starts as a standby. `known` holds the state machine's registered servers.
     pub fn new(
         me: ServerId,
         run_id: IncarnationId,
@@ -204,7 +207,7 @@ impl Replica {
             polled_ms: now_ms,
             next_poll_ms: now_ms,
             busy_since: Some(0),
-            // Whoever hears this one's first heartbeat says at once that it answers.
+            // Start with the short timeouts: the active server responds at once to a new server's first heartbeat.
             busy_until: BUSY_PERIOD_MS,
             heartbeat_sent_at: None,
             is_heartbeat_due: false,
@@ -221,18 +224,18 @@ impl Replica {
         self.role == Role::Answering
     }
 
-    /// Whether it is known who answers: this server, or another that has been heard.
+    /// Whether an active server is known: this one, or another whose heartbeat has claimed the role.
     pub fn is_settled(&self) -> bool {
         self.is_active_known
     }
 
-    /// Whether another server would answer if this one ended: it keeps quiet, and has been heard lately.
+    /// Whether this server is active and a standby with a recent heartbeat could replace it.
     pub fn can_be_replaced(&self) -> bool {
         self.can_be_replaced_by(|_| true)
     }
 
     pub(crate) fn can_be_replaced_by(&self, is_suitable: impl Fn(&ServerId) -> bool) -> bool {
-        // What the state knew at the start counts as heard at 0, and may be long dead.
+        // A server that is only known from the state at startup has time 0, and may be long dead.
         let is_alive = |other: &PeerState| {
             other.last_heartbeat_at > 0 && self.observed - other.last_heartbeat_at < self.rules.idle_silence_ms
         };
@@ -257,19 +260,19 @@ impl Replica {
         self.role == Role::Quiet && self.resignation.is_in_force(self.observed)
     }
 
-    /// The other server that claims to answer, as far as is known.
+    /// The other server that most recently claimed the active role.
     pub fn answering_other(&self) -> Option<ServerId> {
         let claims = self.others.iter().filter(|(_, other)| other.claims_active);
         claims.max_by_key(|(id, other)| (other.last_heartbeat_at, std::cmp::Reverse(**id))).map(|(id, _)| *id)
     }
 
-    /// Somebody asks for something, so it matters that somebody answers.
+    /// Records a request. Heartbeats become frequent for a while, so that a failover is quick.
     pub fn active(&mut self, now_ms: u64) {
         self.observe(now_ms);
         self.busy_until = self.observed + BUSY_PERIOD_MS;
     }
 
-    /// A heartbeat has been applied, this server's own ones too.
+    /// Handles an applied heartbeat, which may be this server's own.
     pub fn heard(&mut self, now_ms: u64, heard: AppliedHeartbeat) -> Option<RoleChange> {
         let AppliedHeartbeat { server, incarnation, number, answers, there, here } = heard;
         self.observe(now_ms);
@@ -309,7 +312,7 @@ impl Replica {
             },
         );
         if before.is_none() {
-            // A start of a server: it wants to know who answers.
+            // A server has just started, and needs a prompt heartbeat to learn which server is active.
             self.busy_until = self.observed + BUSY_PERIOD_MS;
         }
         if !answers {
@@ -320,7 +323,7 @@ impl Replica {
             Role::Quiet => None,
             _ if stalled_since.is_some() => None,
             Role::Claiming { .. } | Role::Answering if server > self.me && !lags || planted(Bug::NeverYields) => {
-                // It yields as soon as it hears this.
+                // The other claimant yields as soon as it reads this server's next heartbeat.
                 self.is_heartbeat_due = true;
                 None
             }
@@ -335,7 +338,7 @@ impl Replica {
         }
     }
 
-    /// Whether somebody who says that now has somewhere not come as far as this server had long ago.
+    /// Whether `there` trails the offsets that this server had [`STALLED_MS`] ago. Also adds `here` to the history.
     fn is_behind(&mut self, there: &Offsets, here: Offsets) -> bool {
         let is_old = |(at, _): &(u64, Offsets)| self.observed >= at + STALLED_MS;
         while self.offset_history.get(1).is_some_and(is_old) {
@@ -348,13 +351,13 @@ impl Replica {
         is_behind
     }
 
-    /// A server stops in good order, or is no longer registered: nobody waits for its silence.
+    /// Forgets a server that has stopped, resigned or been deregistered, so that a failover needs no timeout.
     pub fn ended(&mut self, server: ServerId) {
         self.others.remove(&server);
     }
 
-    /// What is due. `busy` says that there are sessions, or anything else that time
-    /// in the log matters to.
+    /// Polls the election, and returns whether a heartbeat is due and when to poll again. `busy` says that there are
+    /// sessions, or other state that depends on log time.
     pub fn look(&mut self, now_ms: u64, busy: bool) -> PollResult {
         self.observe(now_ms);
         let busy = busy || self.observed < self.busy_until;
@@ -371,11 +374,11 @@ impl Replica {
 
         let mut next = if heartbeat.is_some() { self.observed + every } else { due };
         if self.observed < self.busy_until {
-            // It may be idle from then on.
+            // Poll when the busy period ends, because the intervals may change then.
             next = next.min(self.busy_until + 1);
         }
         if self.role == Role::Quiet {
-            // One that waits for a lower server looks again soon.
+            // A standby that leaves the claim to a lower id polls again soon.
             let failover_at = self.failover_at();
             next = next.min(if failover_at > self.observed { failover_at } else { self.observed + MAX_POLL_DELAY_MS });
         }
@@ -383,7 +386,7 @@ impl Replica {
         PollResult { heartbeat, next_ms: self.next_poll_ms }
     }
 
-    /// The heartbeat that was due has left, with this number.
+    /// Records that the due heartbeat was sent with this record number.
     pub fn sent(&mut self, number: u64) {
         self.heartbeat_sent_at = Some(self.observed);
         self.is_heartbeat_due = false;
@@ -399,8 +402,7 @@ impl Replica {
         self.polled_ms = self.polled_ms.max(now_ms);
     }
 
-    /// When the silence about who answers has lasted long enough; at once where
-    /// nobody is known to claim it.
+    /// The observed time at which the active server times out, or 0 if no server claims the role.
     fn failover_at(&self) -> u64 {
         let Some(claimed) =
             self.others.values().filter(|other| other.claims_active).map(|other| other.last_heartbeat_at).max()
@@ -414,12 +416,12 @@ impl Replica {
         self.busy_since.map_or(idle, |since| idle.min(claimed.max(since) + self.rules.silence_ms))
     }
 
-    /// Whether no server with a lower id has been heard lately.
+    /// Whether no server with a lower id has sent a recent heartbeat.
     fn has_lowest_live_id(&self) -> bool {
         let timeout_ms = match self.busy_since {
             Some(since) if self.observed - since >= self.rules.silence_ms => self.rules.silence_ms,
             _ if self.others.values().any(|other| other.claims_active) => self.rules.idle_silence_ms,
-            // Nobody has ever answered, or the one that did has said that it ends.
+            // No server has been active yet, or the active one has announced its stop.
             _ => self.rules.silence_ms,
         };
         !self.others.range(..self.me).any(|(_, other)| self.observed < other.last_heartbeat_at + timeout_ms)

@@ -1,5 +1,4 @@
-//! Whether servers that apply the same log have the same state: the hashes of lately
-//! reached states, and those that the answering server has told of.
+//! Detects diverged replicas by comparing this server's recent state hashes with those that the active server reports.
 
 use proto::message::Progress;
 use std::collections::{BTreeMap, VecDeque};
@@ -10,14 +9,14 @@ pub use HashMismatch as Differs;
 /// Hashes kept for each partition: those of the last 65,536 records.
 const MAX_RECENT_HASHES: usize = 1024;
 
-/// Hashes told of that this server has not reached yet, for each partition.
+/// Per partition: the most reported hashes to keep for offsets that this server has not reached.
 const MAX_PENDING_HASHES: usize = 1024;
 
-/// Two states of one partition that should be the same.
+/// Two servers have different state hashes at the same offset of a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HashMismatch {
     pub partition: u32,
-    /// After everything before this offset.
+    /// Both hashes cover all records before this offset.
     pub at: u64,
     pub here: [u8; 32],
     pub there: [u8; 32],
@@ -30,19 +29,20 @@ pub struct Hashes {
 
 #[derive(Default)]
 struct Partition {
-    /// The state as of now.
+    /// The next offset to apply, and the current state hash.
     applied: (u64, [u8; 32]),
-    /// At multiples of [`Progress::HASH_EVERY`], rising.
+    /// Offsets and hashes at multiples of [`Progress::HASH_EVERY`], oldest first.
     recent: VecDeque<(u64, [u8; 32])>,
-    /// What the answering server has told of, beyond `applied`.
+    /// The active server's hashes for offsets beyond `applied`.
     ahead: BTreeMap<u64, [u8; 32]>,
     agreed: u64,
-    /// How far it had been applied at the last report.
+    /// The applied offset at the time of the last report.
     reported: Option<u64>,
 }
 
 impl Hashes {
-    /// Everything before `next` has been applied and has given this hash.
+    /// Records the state hash after all records before `next`, and compares it with the active server's if that is
+    /// known.
     pub fn applied(&mut self, partition: u32, next: u64, hash: [u8; 32]) -> Result<(), HashMismatch> {
         let of = self.partitions.entry(partition).or_default();
         of.applied = (next, hash);
@@ -63,7 +63,7 @@ impl Hashes {
         Ok(())
     }
 
-    /// The answering server has told of its hash at `at`.
+    /// Compares the active server's hash at offset `at` with the local one, now or when this server gets there.
     pub fn told(&mut self, partition: u32, at: u64, there: [u8; 32]) -> Result<(), HashMismatch> {
         let of = self.partitions.entry(partition).or_default();
         if at == 0 {
@@ -84,15 +84,15 @@ impl Hashes {
         here.map_or(Ok(()), |here| of.compare(partition, at, here, there))
     }
 
-    /// What to tell others: an offset that they can compare at, and the hash there.
-    /// (0, zeros) if there is none yet.
+    /// The offset and hash for the next heartbeat, chosen so that other servers can compare them. All zeros if there is
+    /// none yet.
     pub fn report(&mut self, partition: u32) -> (u64, [u8; 32]) {
         let of = self.partitions.entry(partition).or_default();
         let is_idle = of.reported.replace(of.applied.0) == Some(of.applied.0);
         if is_idle { of.applied } else { of.recent.back().copied().unwrap_or_default() }
     }
 
-    /// Up to where this server's state was the same as the answering one's; 0 if never compared.
+    /// The last offset at which the state hash matched the active server's, or 0 if none was compared.
     pub fn agreed(&self, partition: u32) -> u64 {
         self.partitions.get(&partition).map_or(0, |of| of.agreed)
     }
@@ -136,7 +136,7 @@ mod tests {
             behind.applied(3, next, hash(next)).expect("the same");
         }
         assert_eq!(behind.agreed(3), 192);
-        // The other way round, and where nothing moves.
+        // Now the receiver is ahead, and its partition is idle.
         ahead.told(3, 64, hash(64)).expect("the same");
         ahead.told(3, 65, [0; 32]).expect("forgotten, so not compared");
         assert_eq!(ahead.agreed(3), 64);

@@ -1,8 +1,8 @@
 //! Detects a server that takes long to get where the others already were. It has no clock of its own.
 
-/// A server lags if it needs this long.
+/// A server lags if it needs this long to reach the others' earlier position.
 const LAG_MS: u64 = 30_000;
-/// One idle heartbeat. A longer pause between two looks is an outage of Kafka, which stops every server.
+/// One idle heartbeat. A longer pause between two updates is an outage of Kafka, which stops every server.
 const MAX_STEP_MS: u64 = 10_000;
 
 #[derive(Default)]

@@ -1,17 +1,18 @@
-//! What a quiet server would have said since the answering one's "answered up to":
-//! kept to be said at a takeover. Bounded; what is dropped is asked for again by the
-//! clients, and answered from remembered results.
+//! Buffers a standby's replies until the active server reports them as sent, so that the standby can send the rest
+//! after a failover.
+//!
+//! The buffer is bounded. If a reply is dropped, the client retries and gets the stored result.
 
 use std::collections::{BTreeMap, VecDeque};
 
 #[doc(hidden)]
 pub use ReplyBuffer as Unsaid;
 
-/// Kept at once, over all partitions.
+/// The buffer's limits, over all partitions.
 const MAX_ENTRIES: usize = 65_536;
 const MAX_BYTES: usize = 32 << 20;
 
-/// Things to say, each with the offset of the record that gave rise to it.
+/// Unsent replies and notifications, each with the offset of the record that caused it.
 pub struct ReplyBuffer<T> {
     partitions: BTreeMap<u32, VecDeque<Entry<T>>>,
     entries: usize,
@@ -34,8 +35,8 @@ impl<T> Default for ReplyBuffer<T> {
 }
 
 impl<T> ReplyBuffer<T> {
-    /// Keeps something of about `bytes`; the oldest goes if there is too much. In one
-    /// partition offsets never fall.
+    /// Buffers an item of about `bytes`, dropping the oldest ones beyond the limits. A partition's offsets must not
+    /// decrease.
     pub fn keep(&mut self, partition: u32, offset: u64, bytes: usize, item: T) {
         let order = self.next;
         self.next += 1;
@@ -48,7 +49,7 @@ impl<T> ReplyBuffer<T> {
         }
     }
 
-    /// Everything before this offset has been answered by another server.
+    /// Drops the items before this offset, because another server has sent them.
     pub fn answered(&mut self, partition: u32, before: u64) {
         let Some(queue) = self.partitions.get_mut(&partition) else { return };
         while queue.front().is_some_and(|entry| entry.offset < before)
@@ -59,7 +60,7 @@ impl<T> ReplyBuffer<T> {
         }
     }
 
-    /// Takes out the oldest: its partition, and what it is.
+    /// Removes the oldest item, and returns it with its partition.
     pub fn pop(&mut self) -> Option<(u32, T)> {
         let fronts = self.partitions.iter().filter_map(|(partition, queue)| Some((queue.front()?.order, *partition)));
         let (_, partition) = fronts.min()?;
@@ -77,7 +78,7 @@ impl<T> ReplyBuffer<T> {
         self.entries == 0
     }
 
-    /// How many have been dropped for want of room, ever.
+    /// The total number of items that were dropped because the buffer was full.
     pub fn dropped(&self) -> u64 {
         self.dropped
     }

@@ -1,6 +1,5 @@
-//! A few servers over one log in a small world of its own: appends take a while or are
-//! lost, servers read late, pause, crash and come back. Checked is how long nobody
-//! answers, that everything is said by somebody, and that in the end exactly one answers.
+//! Simulates the election with delayed and lost appends, and servers that lag, pause, crash and restart. The tests
+//! check the failover time, that every request gets a reply, and that exactly one server ends up active.
 
 use super::reply_buffer::ReplyBuffer;
 use super::*;
@@ -16,14 +15,14 @@ enum Record {
     Request(u64),
 }
 
-/// How bad the world is.
+/// The fault rates of a simulation.
 #[derive(Clone, Copy, Debug)]
 struct Faults {
     /// An append takes up to this long, and a server reads up to this late.
     delay_ms: u64,
-    /// Appends lost, of 100.
+    /// The percentage of appends that are lost.
     lost: u64,
-    /// Of 1000 steps, how many crash the answering server, crash any server, pause one, or let one apply nothing.
+    /// This and the following rates count faults per 1,000 steps.
     crash_active: u64,
     crash_any: u64,
     pause: u64,
@@ -33,13 +32,12 @@ struct Faults {
 struct Node {
     id: ServerId,
     incarnation: u8,
-    /// `None` while it is down.
+    /// `None` while the server is down.
     up: Option<RunningServer>,
     back_at_ms: u64,
     paused_until_ms: u64,
-    /// It applies nothing until then, and does everything else.
+    /// Until this time the server applies no records, but still sends heartbeats.
     stalled_until_ms: u64,
-    /// Records that it can apply in one step.
     records_per_step: usize,
 }
 
@@ -66,7 +64,7 @@ struct World {
     replied: BTreeSet<u64>,
     polls: u64,
     busy: bool,
-    /// Since when nobody that is up answers, and the longest such time.
+    /// Since when servers have been running without an active one.
     vacant_since: Option<u64>,
     longest_vacancy_ms: u64,
 }
@@ -121,8 +119,7 @@ impl World {
         self.nodes[n].back_at_ms = self.now_ms + 200 + self.random(8_000);
     }
 
-    /// A server that is up again has applied the whole log, and kept nothing of what
-    /// it had to say but what it finds behind the last "answered up to".
+    /// Starts a server. It replays the whole log, and buffers the replies that no heartbeat has reported as sent.
     fn start(&mut self, n: usize) {
         let node = &mut self.nodes[n];
         node.incarnation += 1;
@@ -150,7 +147,7 @@ impl World {
         let now_ms = self.now_ms;
         if self.busy && self.random(3) == 0 {
             self.requests += 1;
-            // A client's own retries see to it that it gets there.
+            // Requests are never lost here, because clients retry them.
             let at = now_ms + self.random(self.faults.delay_ms + 1);
             self.in_flight.push((at, Record::Request(self.requests)));
         }
@@ -292,7 +289,7 @@ fn apply(
     }
 }
 
-/// In this world all records stand in partition 0.
+/// Offsets for this simulation, which uses only partition 0.
 fn at_offset(next: u64) -> Offsets {
     std::array::from_fn(|partition| (partition == 0).then_some(next))
 }
@@ -368,7 +365,7 @@ fn a_clean_stop_causes_an_immediate_failover() {
     assert_eq!(standby.look(30, true).heartbeat, Some(true));
 }
 
-/// Two servers of which the one with this number answers.
+/// Two servers, of which the one with index `active` is active.
 fn pair_with_active(active: usize) -> World {
     let mut world = World::new(2, 7, NO_FAULTS);
     world.nodes[1 - active].back_at_ms = 3_000 + world.now_ms;
@@ -392,7 +389,7 @@ fn a_standby_replaces_a_stalled_server() {
     }
 }
 
-/// It hears of nobody that answers, and has the lower id.
+/// The stalled standby reads no heartbeats and has the lower id, so it claims the role.
 #[test]
 fn the_claim_of_a_stalled_standby_is_ignored() {
     let mut world = pair_with_active(1);
@@ -403,7 +400,7 @@ fn the_claim_of_a_stalled_standby_is_ignored() {
     }
 }
 
-/// It was cut off, has the lower id, and comes on by twice what is asked meanwhile.
+/// The lagging server has the lower id, and catches up at about twice the rate of new records.
 #[test]
 fn the_claim_of_a_lagging_server_is_ignored() {
     for active in [0, 1] {
@@ -425,7 +422,7 @@ fn the_claim_of_a_lagging_server_is_ignored() {
     }
 }
 
-/// Both read the heartbeats; the lower one, which answers, reads no other partition.
+/// Both servers read heartbeats, but the active one, which has the lower id, reads no other partition.
 #[test]
 fn a_server_that_lags_in_one_partition_yields_to_a_higher_id() {
     let [me, other] = [1, 2].map(|id| ServerId([id; 16]));
@@ -449,7 +446,7 @@ fn a_server_that_lags_in_one_partition_yields_to_a_higher_id() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
-    /// Only the answering one crashes, nothing is lost: nobody ever has to ask again.
+    /// If only the active server crashes and no append is lost, no client needs to retry.
     #[test]
     fn a_failover_loses_no_reply(seed: u64, servers in 2..4_u8, delay_ms in 0..120_u64) {
         let faults = Faults { crash_active: 3, delay_ms, ..NO_FAULTS };
@@ -464,7 +461,7 @@ proptest! {
         prop_assert!(missing.is_empty(), "never said: {:?}", missing);
     }
 
-    /// The longest time without anyone, with one crash at a time.
+    /// Bounds the time without an active server after a single crash.
     #[test]
     fn a_failover_takes_at_most_the_timeout_and_one_heartbeat(seed: u64, delay_ms in 0..60_u64, after in 0..3_000_u64) {
         let mut world = World::new(3, seed, Faults { delay_ms, ..NO_FAULTS });
@@ -479,7 +476,7 @@ proptest! {
         prop_assert!(world.longest_vacancy_ms <= bound, "{} ms", world.longest_vacancy_ms);
     }
 
-    /// Everything at once; afterwards one answers, and says what is asked.
+    /// After all kinds of faults together, one server is active and replies to new requests.
     #[test]
     fn exactly_one_server_is_active_after_any_faults(seed: u64, servers in 2..4_u8, delay_ms in 0..900_u64) {
         let faults = Faults { delay_ms, lost: 20, crash_active: 2, crash_any: 4, pause: 6, stall: 1 };

@@ -1,5 +1,5 @@
-//! What only the answering server does, now and then: which of the log nobody needs
-//! any more, whom to wait for no longer, and which version all can run.
+//! Plans the active server's periodic tasks: trimming the log, deregistering dead servers and raising the state machine
+//! version.
 
 use super::ReplicaTiming;
 use kfs_machine::Registered;
@@ -14,23 +14,23 @@ pub use ClusterState as Known;
 #[doc(hidden)]
 pub use DueTasks as Due;
 
-/// Between words about servers that hold up the trimming.
+/// The interval between warnings about servers that prevent trimming.
 const WARN_EVERY_MS: u64 = 3_600_000;
 
 /// Trims are repeated, because an idle partition gets no later one to make up for a failure.
 const RETRIM_EVERY_MS: u64 = 3_600_000;
 
-/// A log that brings nothing of this server's own for so long was away; more than an idle
-/// heartbeat and the time between two looks.
+/// If no heartbeat of this server is applied for this long, Kafka was unavailable. It exceeds the idle heartbeat
+/// interval plus the upkeep interval.
 const KAFKA_OUTAGE_MS: u64 = 60_000;
 
-/// What is to be done.
+/// The tasks that the active server must run now.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DueTasks {
-    /// Records of the topic's partition before this offset can go.
+    /// Each topic and partition to trim, with the first offset to keep.
     pub trims: Vec<(Topic, u32, u64)>,
     pub deregister: Vec<ServerId>,
-    /// These hold up the trimming, and will be deregistered in so many milliseconds.
+    /// Servers that prevent trimming, each with the milliseconds until it is deregistered.
     pub warn: Vec<(ServerId, u64)>,
     /// The version that every partition below it is raised to.
     pub version: Option<u32>,
@@ -39,33 +39,33 @@ pub struct DueTasks {
 #[derive(Default)]
 pub struct Upkeep {
     done_ms: Option<u64>,
-    /// Which progress each server was seen with, and since when by this server's clock.
+    /// Each server's last `progressed_ms`, and the local time at which that value was first seen.
     watched: BTreeMap<ServerId, (i64, u64)>,
-    /// The log's time as last seen, and when it was first seen so by this server's clock.
+    /// The latest broker time, and the local time at which it was first seen.
     log_time: Option<(i64, u64)>,
     warned_ms: Option<u64>,
     trimmed: BTreeMap<(Topic, u32), u64>,
 }
 
-/// The state's part in it, partition 0's.
+/// The inputs for planning upkeep, mostly from the state of partition 0.
 pub struct ClusterState<'a> {
     pub me: ServerId,
     pub servers: &'a BTreeMap<ServerId, Registered>,
-    /// On the scale of [`Registered::progressed_ms`].
+    /// The current time, on the scale of [`Registered::progressed_ms`].
     pub time_ms: i64,
     /// The lowest version of any partition.
     pub version: u32,
-    /// The log can be trimmed: it is one that lasts.
+    /// Whether trimming is allowed now. A volatile log is never trimmed.
     pub trims: bool,
 }
 
 impl Upkeep {
-    /// When there is something to be done next.
+    /// The time of the next round of upkeep.
     pub fn due_ms(&self, rules: &ReplicaTiming) -> u64 {
         self.done_ms.map_or(0, |done| done + rules.upkeep_every_ms)
     }
 
-    /// What is due now; nothing if it was done lately.
+    /// Plans a round of upkeep. The result is empty before [`Upkeep::due_ms`].
     pub fn due(&mut self, now_ms: u64, rules: &ReplicaTiming, known: &ClusterState) -> DueTasks {
         if now_ms < self.due_ms(rules) {
             return DueTasks::default();
@@ -75,14 +75,14 @@ impl Upkeep {
         }
         self.done_ms = Some(now_ms);
         let mut due = DueTasks::default();
-        // Without its own word there is nothing to go by.
+        // Until this server's own heartbeat is applied, its progress and the broker's time are unknown.
         if !known.servers.contains_key(&known.me) {
             return due;
         }
         self.watched.retain(|id, _| known.servers.contains_key(id));
         let seen = self.log_time.get_or_insert((known.time_ms, now_ms));
         if now_ms > seen.1 + KAFKA_OUTAGE_MS {
-            // Nobody could show progress, or start, meanwhile.
+            // No server could start or report progress during the outage, so restart their timers.
             self.watched.values_mut().for_each(|(_, since_ms)| *since_ms = now_ms);
         }
         if seen.0 != known.time_ms {
@@ -132,7 +132,7 @@ fn first_needed_offsets(servers: &BTreeMap<ServerId, Registered>, partition: u32
     };
     let checkpointed = least(Bug::TrimIgnoresSlowest, |progress| progress.checkpointed);
     let ingested = least(Bug::TrimUningested, |progress| progress.ingested);
-    // The last record of each is read again, and compared, at a server's start.
+    // Keep the last consumed record of each topic, because a starting server rereads and compares it.
     [(Topic::Requests, checkpointed.saturating_sub(1)), (Topic::Chunks, ingested.saturating_sub(1))]
 }
 
@@ -185,7 +185,7 @@ mod tests {
         let third = due(&mut upkeep, &servers, 60, 99_999);
         assert_eq!(third.trims, [(Topic::Requests, 0, 99), (Topic::Requests, 1, 9)]);
         assert_eq!((third.deregister, third.version), (vec![], Some(2)));
-        // The broker's clock jumps: nobody is given up on its word alone.
+        // A jump of the broker's clock alone deregisters no server.
         servers.insert(slow, server(2, 1500, &[]));
         let jumped = due(&mut upkeep, &servers, 90, 9_999_999);
         assert_eq!(jumped.deregister, vec![]);
@@ -200,7 +200,7 @@ mod tests {
         let servers = BTreeMap::from([(me, server(1, 0, &[])), (slow, server(1, 0, &[]))]);
         let rules = ReplicaTiming::default();
         let mut upkeep = Upkeep::default();
-        // In looks, of half a minute each.
+        // Times are counted in polls of 30 s each.
         let mut due = |poll: u64, log_poll: u64| {
             let time_ms = log_poll as i64 * 30_000;
             let known = ClusterState { me, servers: &servers, time_ms, version: 1, trims: true };
@@ -209,7 +209,7 @@ mod tests {
         let (hour, day) = (120, 24 * 120);
         assert!((0..=50).all(|poll| due(poll, poll).is_empty()));
         assert!((51..=50 + day).all(|poll| due(poll, 50).is_empty()), "Kafka is away for a day");
-        // It is back, and they have an hour to show progress.
+        // After the outage, servers get an hour to show progress.
         assert!((51 + day..50 + day + hour).all(|poll| due(poll, poll).is_empty()));
         assert_eq!(due(51 + day + hour, 51 + day + hour), [slow]);
     }
