@@ -1,13 +1,10 @@
-//! A running server: reads the log, applies it, answers. Everything around the
-//! machine lives below here; see `README.md` for the picture.
+//! Starts, connects and stops the parts of a server. `README.md` has a diagram.
 //!
-//! * [`apply`](self::apply) is the loop over the request log, on the thread that reads it and
-//!   one that attends to timers and questions.
-//! * A thread writes checkpoints, one ingests `chunks`, one writes packs; logins and
-//!   downloads are tasks of the server's own small runtime. They ask the loop for
-//!   what they need of the state ([`Query`]), so only the loop touches it.
-//! * Only metrics are global: several servers can run in one process.
-//!
+//! * [`apply`](self::apply) is the apply loop. It runs on the request log's consumer thread, and a second thread
+//!   handles its timers and queries.
+//! * One thread each writes checkpoints, ingests `chunks` and writes packs. Logins and downloads are tasks on the
+//!   server's own runtime. They send a [`Query`] to read the state, so only the apply loop touches it.
+//! * Only metrics are global, so several servers can run in one process.
 
 mod apply;
 mod checkpoints;
@@ -59,13 +56,13 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-/// Questions and reports that may wait for the loop.
+/// The capacity of the apply loop's queue of queries and reports.
 const CONTROL_QUEUE: usize = 1024;
 
 /// How long tasks may take to notice that the server has ended.
 const TASK_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a server is started with.
+/// The settings for [`Server::start`].
 #[derive(Clone)]
 pub struct ServerConfig {
     /// The data directory, made by [`crate::data::init`].
@@ -73,19 +70,19 @@ pub struct ServerConfig {
     /// The cluster key, if it is not in the data directory.
     pub key_file: Option<PathBuf>,
     pub on_new_log: NewLog,
-    /// The log may forget what it has acknowledged: a sync waits for a checkpoint.
+    /// The log may lose acknowledged records, so a sync waits for a checkpoint.
     pub volatile: bool,
     /// The log stamps records with their append time.
     pub append_time: bool,
     /// Bytes of rows that are cached in memory, over all partitions.
     pub cache_bytes: usize,
-    /// What this machine takes for civil time.
+    /// The wall clock.
     pub clock: Clock,
-    /// The newest version of the machine to run and to offer, at most what this program knows.
+    /// The newest state machine version to run and advertise. It must not exceed what this program implements.
     pub supports: u32,
-    /// How several servers agree on which one answers.
+    /// The timing of heartbeats, failover and upkeep.
     pub rules: ReplicaTiming,
-    /// What rows and content stand on.
+    /// The storage for rows and content.
     pub disk: Disk,
     /// Replaces the data directory's bucket.
     #[cfg(test)]
@@ -93,7 +90,7 @@ pub struct ServerConfig {
 }
 
 impl ServerConfig {
-    /// For a log that keeps what it acknowledges, as real Kafka does.
+    /// The settings for a durable log, such as real Kafka.
     pub fn new(data: impl Into<PathBuf>) -> ServerConfig {
         ServerConfig {
             data: data.into(),
@@ -111,24 +108,23 @@ impl ServerConfig {
         }
     }
 
-    /// For the embedded broker, whose log is new at each start.
+    /// The settings for the embedded broker, whose log is new at each start.
     pub fn embedded(data: impl Into<PathBuf>) -> ServerConfig {
         ServerConfig { on_new_log: NewLog::BeginEpoch, volatile: true, append_time: false, ..ServerConfig::new(data) }
     }
 }
 
-/// What to do when the log is not the one that this server has applied.
+/// The startup policy when the log is not the one that this server has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NewLog {
-    /// Stop and explain.
+    /// Refuse to start, with an error that names the remedy.
     Refuse,
     /// Keep the files, begin a new epoch: for a log that is new by design.
     BeginEpoch,
-    /// Likewise, and stop if it is the same log: an administrator wants an epoch, and
-    /// needs none.
+    /// Begin a new epoch, but fail if the log is unchanged and none is needed.
     NewEpochOnly,
-    /// Begin a new epoch even if it looks like the same log: an administrator knows that
-    /// records are lost which this server had not on disk.
+    /// Begin a new epoch even if the log looks unchanged, because the administrator knows that Kafka lost records
+    /// beyond this server's checkpoints.
     NewEpochAnyway,
 }
 
@@ -157,8 +153,8 @@ pub(crate) struct StateAccess {
     pub log: Weak<dyn Log>,
 }
 
-/// A runtime that may be ended from inside another one, as whoever stops a server
-/// may well be; ended, its tasks are gone, and what they held is released.
+/// A runtime that can be dropped inside another runtime, where a caller may stop the server. Dropping it ends its tasks
+/// and releases their resources.
 struct BackgroundRuntime(Option<tokio::runtime::Runtime>);
 
 impl BackgroundRuntime {
@@ -183,7 +179,7 @@ impl Drop for BackgroundRuntime {
         if let Some(runtime) = self.0.take() {
             let end = move || runtime.shutdown_timeout(TASK_SHUTDOWN_TIMEOUT);
             if let Ok(thread) = std::thread::Builder::new().spawn(end) {
-                // A panic there leaves nothing to do here.
+                // Nothing can be done about a panic during shutdown.
                 let _ = thread.join();
             }
         }
@@ -194,16 +190,15 @@ impl Drop for BackgroundRuntime {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Halt {
     No,
-    /// With a checkpoint of everything applied.
+    /// Stop after checkpointing everything that was applied.
     Clean,
-    /// At once, as a kill would.
+    /// Stop at once without a checkpoint, like a killed process.
     Now,
 }
 
 impl Server {
-    /// Opens the data directory, compares it with the log and starts applying.
-    /// Blocks until that comparison is done, at most a few of the log's timeouts;
-    /// [`Server::ready`] says when the server answers.
+    /// Opens the data directory, compares it with the log and starts applying. Blocks until that comparison is done, at
+    /// most a few of the log's timeouts; [`Server::ready`] says when clients are served.
     pub fn start(config: ServerConfig, log: Arc<dyn Log>) -> Result<Server, ServerError> {
         let runtime = BackgroundRuntime::start()?;
         let Parts { data, apply, services, epoch, checkpoints, halt } = Parts::open(&config, &log, runtime.handle())?;
@@ -230,7 +225,7 @@ impl Server {
                 if let Some(bucket) = bucket {
                     bucket.stop_retrying_writes();
                 }
-                // The sender of checkpoints has gone with the loop, so the writer ends too.
+                // The apply loop has dropped the checkpoint channel, so the checkpoint writer ends too.
                 let _ = checkpoint_thread.join();
                 drop(data);
                 lifecycle.ended(ended.unwrap_or_else(|panic| {
@@ -254,13 +249,12 @@ impl Server {
         })
     }
 
-    /// Blocks until the server answers, however long the log's replay takes, or
-    /// until it has failed.
+    /// Blocks until the server has replayed the log and knows the active server, or has failed. There is no timeout.
     pub fn ready(&self) -> Result<(), ServerError> {
         self.waiter().ready()
     }
 
-    /// For a thread that watches the server while another one may stop it.
+    /// A handle with which one thread can wait for the server while another may stop it.
     pub fn waiter(&self) -> Waiter {
         Waiter { lifecycle: self.lifecycle.clone() }
     }
@@ -273,12 +267,12 @@ impl Server {
         self.probe.clone()
     }
 
-    /// What stopped the server, if anything has.
+    /// The error that stopped the server, if any.
     pub fn failure(&self) -> Option<ServerError> {
         self.lifecycle.lock().ended.clone()?.err()
     }
 
-    /// Applies no more, checkpoints everything applied, and ends.
+    /// Stops applying records, writes a final checkpoint and ends the server.
     pub fn stop(mut self) -> Result<(), ServerError> {
         self.end(Halt::Clean)
     }
@@ -292,11 +286,11 @@ impl Server {
         if let Some(bucket) = &self.bucket {
             bucket.stop_retrying_writes();
         }
-        // The last checkpoints may wait for content, so that is ingested until the loop has ended.
+        // Stop ingest after the apply loop, because the final checkpoints may wait for uploads.
         for (how, thread) in [(how, self.loop_thread.take()), (Halt::Now, self.services_thread.take())] {
             self.halt.send_replace(how);
             if let Some(thread) = thread {
-                // Panics have been caught and told of inside.
+                // A panic has already been reported on its own thread.
                 let _ = thread.join();
             }
         }
@@ -315,7 +309,7 @@ impl Drop for Server {
     }
 }
 
-/// Waits for what becomes of a [`Server`].
+/// Waits for a [`Server`] to become ready or to end.
 #[derive(Clone)]
 pub struct Waiter {
     lifecycle: Arc<Lifecycle>,
@@ -336,7 +330,7 @@ impl Waiter {
     }
 }
 
-/// A server that is open and compared with the log, before any of it runs.
+/// The parts of a server, opened and checked against the log but not yet running.
 struct Parts {
     data: Arc<DataDir>,
     apply: ApplyParts,
@@ -448,7 +442,7 @@ fn open_packs(data: &DataDir, config: &ServerConfig, runtime: tokio::runtime::Ha
     Ok(packs.with_volatile_log(config.volatile))
 }
 
-/// The loop, and what it is told by.
+/// The apply loop's state, consumer and control channels.
 struct ApplyParts {
     apply: Apply,
     consumer: Tail,
@@ -471,7 +465,7 @@ impl ApplyParts {
     }
 }
 
-/// What runs beside the loop, and what it shares.
+/// The shared state of the tasks outside the apply loop: ingest, logins, downloads and maintenance.
 struct Services {
     data: Arc<DataDir>,
     log: Arc<dyn Log>,
@@ -489,7 +483,7 @@ struct Services {
     begins_epoch: bool,
     uploads_changed: ingest::ChangedPartitions,
     clock: Clock,
-    /// Whether this server is the one that answers.
+    /// Whether this server is active.
     is_active: watch::Receiver<bool>,
     runtime: tokio::runtime::Handle,
 }
@@ -502,23 +496,23 @@ impl Services {
     }
 
     async fn serve(self, epoch: oneshot::Receiver<Epoch>) {
-        // The loop has ended before it came so far, and has said why.
+        // If the apply loop ends before the epoch is known, it reports the error itself.
         let Ok(epoch) = epoch.await else { return };
         let ended = match self.begin(epoch) {
             Ok(chunks) => {
-                // The loop may have ended already.
+                // The apply loop may have ended already.
                 let _ = self.control.send(Control::Serving).await;
                 self.ingest(chunks, epoch).await
             }
             Err(error) => Err(error),
         };
         if let Err(error) = ended {
-            // The loop may have ended already.
+            // The apply loop may have ended already.
             let _ = self.control.send(Control::Failed(error)).await;
         }
     }
 
-    /// Starts logins and downloads; gives the content that is to be ingested.
+    /// Spawns the background tasks, and returns the consumer for ingest.
     fn begin(&self, epoch: Epoch) -> Result<ingest::Uploads, ServerError> {
         let queries = QuerySender { control: self.control.clone() };
         let layout = self.cluster.layout();
@@ -596,23 +590,23 @@ fn spawn(name: &'static str, run: impl FnOnce() + Send + 'static) -> Result<Join
         .map_err(|e| ServerError::System { tried: "start a thread", reason: e.to_string() })
 }
 
-/// What the loop is told by the server's other parts.
+/// A message to the apply loop from another part of the server.
 pub(crate) enum Control {
     Checkpointed {
         partition: u32,
         written: Result<WrittenCheckpoint, ServerError>,
-        /// Whether everything that answers may wait for is on disk: see [`checkpoints`].
+        /// Whether the uploads that deferred replies depend on are durable too. See [`checkpoints`].
         with_uploads: bool,
     },
     Query(Query),
-    /// The record that opens this incarnation in a partition may not have been appended.
+    /// The append that opens this server run in a partition may have failed, and must be repeated.
     RetryOpen(u32),
-    /// Content is ingested, downloads and logins are served.
+    /// Ingest, downloads and logins have started.
     Serving,
     Failed(ServerError),
 }
 
-/// The sessions that live, by partition: what downloads are checked against.
+/// The live sessions by partition, for authenticating downloads outside the apply loop.
 #[derive(Default)]
 pub(crate) struct Sessions {
     live: RwLock<BTreeMap<(u32, SessionId), Peer>>,
@@ -640,7 +634,7 @@ impl Sessions {
     }
 }
 
-/// How far the server has come, for those who wait for it.
+/// Whether the server is ready or has ended, for threads that wait for either.
 #[derive(Default)]
 pub(crate) struct Lifecycle {
     phase: Mutex<LifecycleState>,
@@ -659,7 +653,7 @@ impl Lifecycle {
         self.changed.notify_all();
     }
 
-    /// The first end counts.
+    /// Records how the server ended. Only the first call counts.
     fn ended(&self, how: Result<(), ServerError>) {
         self.lock().ended.get_or_insert(how);
         self.changed.notify_all();

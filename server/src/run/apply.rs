@@ -1,14 +1,11 @@
-//! The loop: applies each record of all request partitions in order, and lets answers leave.
+//! The apply loop: applies each request partition's records in order and sends the replies.
 //!
-//! * Latency first: a record is applied on the very thread that reads it, its answer
-//!   queued before the next one is looked at. Nothing here waits for the disk, except
-//!   when a checkpoint cannot keep up with changes (`Partition::is_full`).
-//! * Whatever else concerns the state (timers, checkpoints done, questions by logins and
-//!   downloads) is done by another thread, [`control_loop`], one at a time with records: whoever
-//!   holds the lock has the state.
-//! * What the log had at the start is applied first. Then this incarnation opens in
-//!   every partition; the server is ready when all of these records have come back and it
-//!   is known which server answers ([`Failover`]).
+//! * For low latency, the consumer thread applies a record and queues its reply before it reads the next. It waits for
+//!   a checkpoint only if unsaved changes reach their limit (`Partition::must_wait_for_checkpoint`).
+//! * A second thread, [`control_loop`], handles timers, finished checkpoints and queries. One lock serialises the two
+//!   threads' access to the state.
+//! * A starting server first replays the existing log. It then *opens* its run by appending a record to every
+//!   partition. It is ready once those records are applied and the active server is known ([`Failover`]).
 
 mod accounts;
 mod drain;
@@ -48,7 +45,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-/// A record that opens this incarnation and may not have been appended is appended again after this long.
+/// The pause before retrying a failed append of the record that opens this server run.
 const OPEN_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 const TICK_EVERY: Duration = Duration::from_millis(500);
@@ -56,19 +53,19 @@ const TICK_EVERY: Duration = Duration::from_millis(500);
 /// Ticks announce a full disk, and uploads go on until one has.
 const URGENT_TICK_EVERY: Duration = Duration::from_millis(10);
 
-/// A tick that has not come back after this long is taken for lost.
+/// A tick that is not applied within this time counts as lost.
 const TICK_LOST_AFTER: Duration = Duration::from_secs(5);
 
-/// A decision that has not landed is appended again after this long.
+/// A decision of partition 0 is resent if its target partition has not applied it within this time.
 const DELIVERY_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Skipped records are told of at most this often.
+/// Skipped records are logged at most this often.
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
-/// How long a clean stop waits for the last answer to be sent.
+/// How long a clean stop waits for the last reply to be sent.
 const LAST_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the loop has and knows.
+/// The apply loop's partitions, state and connections to the rest of the server.
 pub struct Apply {
     pub partitions: Vec<Partition>,
     pub checkpoints: mpsc::UnboundedSender<PendingCheckpoint>,
@@ -81,12 +78,12 @@ pub struct Apply {
     pub lifecycle: Arc<Lifecycle>,
     pub opening: Opening,
     pub failover: Failover,
-    /// Whoever waits does so on the caller's thread.
+    /// Blocking work runs on the caller's thread, as in the simulator.
     pub inline: bool,
     pub state: State,
 }
 
-/// How this incarnation opens once everything is replayed.
+/// The settings for the records that open this server run after the replay.
 pub struct Opening {
     pub server: ServerId,
     /// The newest version of the machine that this server runs.
@@ -95,21 +92,21 @@ pub struct Opening {
     pub new_epoch: bool,
     /// A new epoch must exceed this one, which may have begun without the state knowing it.
     pub begun: Option<Epoch>,
-    /// The partitions whose uploads are not what was ingested.
+    /// The partitions of `chunks` whose records no longer match what was ingested.
     pub uploads_lost: BTreeSet<u32>,
     pub data: Arc<DataDir>,
     pub append_time: bool,
     pub volatile: bool,
-    /// Told the epoch when it is known: from then on content can be ingested.
+    /// Sends the epoch to the background services once it is known, which starts ingest.
     pub epoch: Option<oneshot::Sender<Epoch>>,
 }
 
-/// What the loop itself remembers.
+/// The apply loop's local state, which is neither replicated nor checkpointed.
 #[derive(Default)]
 pub struct State {
-    /// Decisions of partition 0 that have not landed yet.
+    /// Decisions of partition 0, such as quota changes, that their target partition has not applied yet.
     deliveries: BTreeMap<Position, Delivery>,
-    /// Whether those that were open when this server began to answer have been asked for.
+    /// Whether the undelivered decisions have been loaded from the state machine since this server became active.
     deliveries_known: bool,
     revocations: revocations::Revocations,
     mirrors: mirrors::Mirrors,
@@ -118,28 +115,28 @@ pub struct State {
     low_disk: history::LowDisk,
     expiry_log: history::ExpiryLog,
     opening_sent: bool,
-    /// What servers say that they have applied has been compared with the log.
+    /// Whether the servers' reported offsets have been checked against the log's end.
     compared: bool,
     /// Whether content is ingested, and downloads and logins are served.
     serving: bool,
     ready: bool,
     skipped: u64,
     skip_logged_at: Option<Instant>,
-    /// Appends of the records that open this incarnation: if one fails, so does the server.
+    /// Pending appends of the records that open this server run. A permanent failure stops the server.
     opening: Vec<(u32, Appended)>,
-    /// The epoch that it opens in.
+    /// The epoch in which this server run opens.
     opening_epoch: Epoch,
-    /// What [`control_loop`] sleeps until.
+    /// The time until which [`control_loop`] sleeps.
     wakeup_at: Option<Instant>,
-    /// By partition: the highest number among this incarnation's records that were read back.
+    /// By partition: the highest number among this server run's records that were read back.
     own_read: BTreeMap<u32, u64>,
     /// A clean stop has begun: no more heartbeats or ticks are sent.
     stopping: bool,
-    /// What reading has met since the last record.
+    /// The consumer's latest error since it last delivered a record.
     last_read_error: Option<LogError>,
-    /// What has stopped the reading of records.
+    /// The error that stopped the consumer thread.
     failed: Option<ServerError>,
-    /// No record is applied any more.
+    /// Once set, no further record is applied.
     has_ended: bool,
 }
 
@@ -148,21 +145,21 @@ struct Delivery {
     partition: u32,
     record: ServerRecord,
     sent: Instant,
-    /// The number of the record that carried it last.
+    /// The record number of the latest attempt.
     number: u64,
 }
 
-/// The state, and those who wait for it.
+/// The state that the consumer thread and the control thread share.
 struct Shared {
     apply: Mutex<Apply>,
-    /// A checkpoint was taken in, or the loop is over.
+    /// Wakes the consumer thread when a checkpoint has finished or the apply loop has ended.
     checkpoint_done: Condvar,
-    /// Something is due earlier than [`control_loop`] thinks.
+    /// Wakes [`control_loop`] when work is due before its planned wakeup.
     wake: Notify,
 }
 
-/// Runs until told to stop or something fails. A clean stop checkpoints. `reports` is the
-/// other end of `control`, for what this itself has under way.
+/// Runs the apply loop until it is halted or fails. A clean stop writes checkpoints. `reports` is the sender of
+/// `control`, for the loop's own tasks.
 pub async fn run(
     mut apply: Apply,
     consumer: Tail,
@@ -192,7 +189,7 @@ pub async fn run(
         Err(error @ (ServerError::LogChanged { .. } | ServerError::RecordsGone { .. }))
             if !planted(Bug::LostLogUnsaved) =>
         {
-            // What it has applied of a log that is no more may be nowhere else.
+            // Kafka has lost records, so this server's memory may hold the only copy of their changes.
             if let Err(unsaved) = checkpoint_all(&shared, &mut control).await {
                 tracing::error!("{unsaved}; changes applied since the last checkpoint are lost");
             }
@@ -202,7 +199,7 @@ pub async fn run(
     }
 }
 
-/// Does everything but applying records, until told to stop.
+/// Handles timers and control messages until the server is halted.
 async fn control_loop(
     shared: &Shared,
     control: &mut mpsc::Receiver<Control>,
@@ -224,14 +221,14 @@ async fn control_loop(
             task::spawn(async move {
                 let report = match appended.await {
                     Ok(_) => return,
-                    // It may stand in the log all the same, and will be read there then.
+                    // Kafka may have stored the record anyway. The retry does nothing if it is applied by then.
                     Err(LogError::NotAppended { .. } | LogError::Unreachable { .. }) => {
                         tokio::time::sleep(OPEN_RETRY_DELAY).await;
                         Control::RetryOpen(partition)
                     }
                     Err(error) => Control::Failed(error.into()),
                 };
-                // Nobody listens any more when the loop has ended.
+                // The receiver is gone if the apply loop has ended.
                 let _ = reports.send(report).await;
             });
         }
@@ -248,24 +245,24 @@ async fn control_loop(
     }
 }
 
-/// A clean end: everything applied is checkpointed, what waited for that is answered.
+/// Finishes a clean stop: checkpoints everything applied, and sends the replies that waited for that.
 async fn finish(shared: &Shared, control: &mut mpsc::Receiver<Control>) -> Result<(), ServerError> {
     shared.lock().publish_epoch_at_shutdown();
     checkpoint_all(shared, control).await?;
     shared.lock().end_epoch()?;
     let latest = shared.lock().replies.latest();
     if let Some(latest) = latest {
-        // Its failure is nothing to a server that ends.
+        // A stopping server can do nothing about a failed reply.
         let _ = tokio::time::timeout(LAST_REPLY_TIMEOUT, latest).await;
     }
     Ok(())
 }
 
-/// Brings everything applied to disk.
+/// Checkpoints all changed partitions and waits until they are durable.
 async fn checkpoint_all(shared: &Shared, control: &mut mpsc::Receiver<Control>) -> Result<(), ServerError> {
     while shared.lock().checkpoint_all() {
         match control.recv().await {
-            // Where the log is lost, other parts fail as well. That is no reason to lose what was applied of it.
+            // A lost log makes other tasks fail too. That must not prevent saving the applied changes.
             Some(Control::Failed(error)) => tracing::warn!("{error}"),
             Some(control) => shared.control(control)?,
             None => break,
@@ -276,7 +273,7 @@ async fn checkpoint_all(shared: &Shared, control: &mut mpsc::Receiver<Control>) 
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Apply> {
-        // A panic while applying has stopped the server; this one only says so.
+        // A poisoned lock means that applying a record has panicked, so pass the panic on.
         self.apply.lock().expect("applying the log has panicked")
     }
 
@@ -331,11 +328,11 @@ impl Sink for RecordSink {
 impl Drop for RecordSink {
     fn drop(&mut self) {
         {
-            // It may run because applying has panicked.
+            // This may run while a panic unwinds, so accept a poisoned lock.
             let mut apply = self.0.apply.lock().unwrap_or_else(PoisonError::into_inner);
             let State { has_ended, last_read_error, failed, .. } = &mut apply.state;
             if !*has_ended {
-                // Without records heartbeats would go on, and no other server would take over.
+                // Stop the server. Otherwise its heartbeats would continue without a consumer, and delay the failover.
                 let reason = last_read_error.take().map_or_else(|| "unknown reason".into(), |error| error.to_string());
                 failed.get_or_insert(ServerError::ReadingEnded { reason });
             }
@@ -345,11 +342,12 @@ impl Drop for RecordSink {
 }
 
 impl Apply {
-    /// What is due, now that nothing more is at hand. Gives the time when something is due next.
+    /// Runs the timed work that is due, while no record is waiting. Returns the next deadline.
     fn run_due_work(&mut self, now: Instant) -> Result<Instant, ServerError> {
         self.open_when_caught_up()?;
         self.stop_if_disk_hangs(now)?;
-        // Others would else take this server for one that can answer, until its next checkpoint.
+        // Stop as soon as the pack writer has failed. Otherwise this server would look healthy until its next
+        // checkpoint.
         self.packs.failure()?;
         if self.metadata_disk.is_measurement_due(now) {
             self.measure_disk(now);
@@ -369,14 +367,14 @@ impl Apply {
         self.metadata_disk.measure(Unsaved { row_bytes, content_bytes: self.packs.buffered_bytes() as u64 }, now);
     }
 
-    /// Who reads files waits for as long as this server's disk gives or takes nothing, though the log goes on:
-    /// another server is to answer.
+    /// Stops the server if its disk hangs and a standby can replace it. Downloads would otherwise block while
+    /// heartbeats continue.
     fn stop_if_disk_hangs(&self, now: Instant) -> Result<(), ServerError> {
         let Some(waited) = self.packs.hangs_for(now).filter(|_| self.failover.can_be_replaced()) else {
             return Ok(());
         };
         let error = ServerError::DiskHangs { seconds: waited.as_secs() };
-        // The process ends only when the disk lets go of it.
+        // Log now, because the process cannot exit until the hung I/O returns.
         tracing::error!("{error}");
         Err(error)
     }
@@ -393,9 +391,9 @@ impl Apply {
                 done.map(drop)
             }
             Err(error @ LogError::OutOfRange { .. }) => Err(ServerError::from_consumer_error(Topic::Requests, error)),
-            // It passes and reading goes on by itself, or this was the last word.
+            // The consumer retries by itself. If it ends instead, dropping the sink reports this error.
             Err(error) => {
-                // Some come again several times a second.
+                // Log only new errors, because some repeat several times a second.
                 let known = self.state.last_read_error.replace(error.clone());
                 if known.is_none_or(|known| known.to_string() != error.to_string()) {
                     tracing::warn!("{error}; waiting for Kafka");
@@ -405,18 +403,18 @@ impl Apply {
         }
     }
 
-    /// Whether applying must wait for a checkpoint under way.
+    /// Whether any partition has too many unsaved changes to continue before its running checkpoint ends.
     fn must_wait_for_checkpoint(&self) -> bool {
         self.partitions.iter().any(Partition::must_wait_for_checkpoint)
     }
 
     fn apply_record(&mut self, record: Record, now: Instant) -> Result<Urgency, ServerError> {
-        // The first frame's. Whoever writes several frames into one record is no server.
+        // The first frame's header is enough, because servers write one frame per record.
         let header = record.value.first_chunk::<HEADER_BYTES>().and_then(|bytes| Header::decode(bytes).ok());
         let by_server = header.as_ref().is_some_and(|header| header.kind == Kind::Server);
         let own = header.filter(|header| by_server && header.sender == self.own.run_id().0);
         if own.is_some() && self.opening.append_time && record.append_time_ms == 0 {
-            // Of older records it is no matter: the topic may have been set right since.
+            // Only this run's records are checked, because the topic may have been fixed since older ones were written.
             return Err(ServerError::NoAppendTime { topic: Topic::Requests.suffix() });
         }
         if let Some(header) = &own {
@@ -428,13 +426,12 @@ impl Apply {
         }
         let partition = &mut self.partitions[record.partition as usize];
         if partition.is_log_replaced && !partition.opened && own.is_none() {
-            // The epoch begins from the state that this server has, not from what others
-            // still write to the one that is over.
+            // The new epoch starts from this server's state, so skip what others still write in the old epoch.
             partition.skip(&record, now);
             return Ok(Urgency::Awaited);
         }
         let applied = match partition.apply(&record, now, !by_server) {
-            // Of an attempt of our own that was not finished.
+            // This epoch record is from an interrupted attempt of this same server.
             Err(ServerError::NotApplied(NotApplied::OtherState { by, .. } | NotApplied::Unproven { by, .. }))
                 if self.opening.new_epoch && by == self.opening.server =>
             {
@@ -469,7 +466,7 @@ impl Apply {
         Ok(applied.urgency)
     }
 
-    /// `offset` is the record's that it comes from.
+    /// Carries out one effect of the record at `offset`.
     fn handle_effect(
         &mut self,
         partition: u32,
@@ -479,7 +476,7 @@ impl Apply {
         now: Instant,
     ) -> Result<(), ServerError> {
         match effect {
-            // What the state depends on happens whether or not anyone is told.
+            // Effects on stored data and sessions run on standbys too.
             Effect::Keep { name, content } => {
                 self.packs.keep(name, content)?;
                 self.packs.notice_full_disk();
@@ -507,7 +504,7 @@ impl Apply {
         Ok(())
     }
 
-    /// Sends what only speaks to clients.
+    /// Sends a reply or notification. Ignores all other effects.
     fn send_effect(&mut self, epoch: Epoch, effect: Effect) {
         match effect {
             Effect::Answer { to, number, request, mut answer, payload, .. } => {
@@ -546,7 +543,7 @@ impl Apply {
         let at = &mut self.partitions[partition as usize];
         if number == 0 {
             at.opened = true;
-            // A new epoch is made to last before anything is named by it.
+            // A new epoch must be durable before any position or chunk name uses it.
             at.checkpoint_soon(now);
         }
         if at.tick_in_flight == Some(number) {
@@ -565,7 +562,7 @@ impl Apply {
     }
 
     fn deliver(&mut self, partition: u32, decision: Position, record: ServerRecord, now: Instant) {
-        // Whoever takes over asks for those that have not landed.
+        // A standby loads the undelivered decisions when it becomes active.
         if self.failover.is_active() && !self.state.deliveries.contains_key(&decision) {
             let QueuedRecord { number, .. } = self.own.append(partition, record.clone());
             self.state.deliveries.insert(decision, Delivery { partition, record, sent: now, number });
@@ -596,7 +593,7 @@ impl Apply {
         }
     }
 
-    /// Sends ticks and deliveries that are due. Gives the time when anything is due next.
+    /// Appends the heartbeats, ticks, deliveries and other server records that are due. Returns the next deadline.
     fn send_due_records(&mut self, now: Instant) -> Instant {
         let mut next = now + Duration::from_secs(60);
         if self.state.stopping {
@@ -607,9 +604,9 @@ impl Apply {
         let (is_bucket_unwritable, has_standby) =
             (self.packs.is_bucket_unwritable(now), self.failover.can_be_replaced());
         for partition in &mut self.partitions {
-            // A standby gets its chance first.
+            // If the bucket is unwritable, try a failover before refusing writes.
             let lacks_bucket = is_bucket_unwritable && (!has_standby || partition.machine.is_disk_full());
-            // Older machines would drop all history, which may cure neither cause.
+            // Older state machine versions would drop all history, which may cure neither cause.
             let refuses_writes = (lacks_bucket || self.metadata_disk.is_full())
                 && Feature::HistoryPolicy.is_in(partition.machine.version());
             let disk = if refuses_writes { DiskRoom::Full } else { disk };
@@ -618,7 +615,7 @@ impl Apply {
             let is_urgent = disk == DiskRoom::Full && !partition.machine.is_disk_full() && !self.inline;
             let interval = if is_urgent { URGENT_TICK_EVERY } else { TICK_EVERY };
             if !is_active || !(is_urgent || partition.needs_ticks(disk)) {
-                // The next tick's time begins when ticking does.
+                // The next tick must not count the time in which no ticks were needed.
                 partition.ticked = None;
                 continue;
             }
@@ -657,7 +654,7 @@ impl Apply {
             next = next.min(self.state.low_disk.shrink(&mut self.partitions, &self.own, disk, now));
         }
         self.state.expiry_log.write_if_due(now);
-        // Decisions made before this server answered, by anyone.
+        // Deliver the decisions that were pending when this server became active.
         if is_active && !self.state.deliveries_known {
             self.state.deliveries_known = true;
             let zero = &mut self.partitions[0];
@@ -681,7 +678,7 @@ impl Apply {
         for partition in self.partitions.iter_mut().filter(|partition| wanted(partition)) {
             if let Some(begun) = partition.begin_checkpoint() {
                 self.packs.cut(begun.boundary, |name| partition.machine.is_waiting(name.position()));
-                // Whoever writes them ends only with the loop, or after an error that stops it.
+                // The checkpoint writer ends only with the apply loop, or after an error that stops it.
                 let _ = self.checkpoints.send(begun);
             }
         }
@@ -697,7 +694,7 @@ impl Apply {
                     self.send_effect(epoch, answer);
                 }
                 self.replies.flush();
-                // A checkpoint has brought the content to disk as well.
+                // The checkpoint has flushed the packs, so the durable ingest positions have advanced.
                 self.failover.ingested = self.packs.ingested()?;
                 let now = Instant::now();
                 if let Some(boundary) = boundary {
@@ -716,7 +713,7 @@ impl Apply {
         Ok(())
     }
 
-    /// Everything is on disk: so is the epoch that has begun here.
+    /// Marks a newly started epoch as complete. All partitions must be checkpointed.
     fn end_epoch(&self) -> Result<(), ServerError> {
         if self.opening.new_epoch && self.state.ready {
             self.opening.data.end_epoch()?;
@@ -724,7 +721,7 @@ impl Apply {
         Ok(())
     }
 
-    /// Begins a checkpoint wherever one is left to take. Whether any is under way.
+    /// Begins a checkpoint in each changed partition. Returns whether any checkpoint is in flight.
     fn checkpoint_all(&mut self) -> bool {
         self.begin_checkpoints(|_| true);
         self.partitions.iter().any(|partition| partition.store.is_frozen())
@@ -732,6 +729,6 @@ impl Apply {
 }
 
 async fn wait_halt(halted: &mut watch::Receiver<Halt>) -> Halt {
-    // An error means that whoever started the server is gone.
+    // An error means that the `Server` was dropped.
     halted.wait_for(|halt| *halt != Halt::No).await.map_or(Halt::Now, |halt| *halt)
 }

@@ -16,22 +16,22 @@ use tokio::sync::mpsc;
 /// longer than a slow disk takes to write a pack.
 const INGEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a simulated disk takes for a half of a checkpoint, in which a crash can come.
+/// The simulated duration of each of a checkpoint's two steps, so that a crash can fall between them.
 const SIMULATED_STEP_DELAY: Duration = Duration::from_millis(3);
 
-/// Writes what the loop has begun.
+/// Writes the checkpoints that the apply loop has begun.
 pub struct CheckpointWriter {
     pub packs: Arc<Packs>,
     pub pending: mpsc::UnboundedReceiver<PendingCheckpoint>,
     pub control: mpsc::Sender<Control>,
-    /// Of a log that is lost with its broker.
+    /// The log, if it is volatile and loses its records when the broker stops.
     pub volatile: Option<Arc<dyn Log>>,
-    /// Nothing takes time by itself.
+    /// Adds artificial delays, because simulated I/O takes no time.
     pub in_simulation: bool,
 }
 
 impl CheckpointWriter {
-    /// One checkpoint at a time, until the loop ends.
+    /// Writes one checkpoint at a time until the apply loop ends.
     pub async fn write(mut self) {
         while let Some(checkpoint) = self.pending.recv().await {
             let _timer = crate::metrics::WORK.start("checkpoint");
@@ -40,13 +40,13 @@ impl CheckpointWriter {
             let with_uploads = self.await_uploads(boundary.partition, boundary.epoch).await;
             let flushed = if planted(Bug::CheckpointWithoutPacks) { Ok(()) } else { self.packs.flush() };
             self.simulate_delay().await;
-            // The store's library can panic on a damaged file, and a server that saves nothing must not go on.
+            // redb can panic on a damaged file, and a server that cannot write checkpoints must stop.
             let write = || match std::panic::catch_unwind(AssertUnwindSafe(|| checkpoint.write())) {
                 Ok(written) => Ok(written?),
                 Err(panic) => Err(ServerError::Bug { during: "wrote a checkpoint", reason: panic_reason(&*panic) }),
             };
             let written = flushed.map_err(ServerError::from).and_then(|()| write());
-            // The loop may have ended without waiting for it.
+            // The apply loop may have ended without waiting for this checkpoint.
             let done = Control::Checkpointed { partition: boundary.partition, written, with_uploads };
             let _ = self.control.send(done).await;
         }
@@ -58,10 +58,11 @@ impl CheckpointWriter {
         }
     }
 
-    /// Elsewhere a checkpoint may refer to content that is still to be ingested: the
-    /// log has it. What a volatile log has may be gone at the next start, so there
-    /// everything that was uploaded before is ingested first. Whether it has been; a checkpoint
-    /// is taken all the same, since a server must be able to end, but no answer relies on it.
+    /// On a volatile log, waits until all earlier uploads are ingested, because they may be gone at the next start. A
+    /// durable log keeps them, so no wait is needed.
+    ///
+    /// Returns `false` if the wait failed. The checkpoint is still written so that the server can stop, but no reply
+    /// may rely on it.
     async fn await_uploads(&self, partition: u32, epoch: Epoch) -> bool {
         let Some(log) = &self.volatile else { return true };
         let chunks = Topic::Chunks.suffix();
@@ -76,8 +77,8 @@ impl CheckpointWriter {
             match tokio::time::timeout(INGEST_TIMEOUT, self.packs.ingested_before(partition, epoch, end)).await {
                 Ok(Ok(true)) => return true,
                 Ok(Ok(false)) => {}
-                // A disk that is full: whoever waited here would keep the server from ending, while mounts upload again and
-                // the log forgets.
+                // The disk may be full. Waiting longer would keep the server from stopping, while mounts resend uploads
+                // and the log drops older ones.
                 Ok(Err(_)) | Err(_) => break,
             }
         }

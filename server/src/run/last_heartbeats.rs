@@ -1,4 +1,4 @@
-//! What servers have said of themselves last, in a log that is to go on in a new epoch: that should begin from the one that had most.
+//! Reads the servers' last heartbeats before a new epoch, which should start from the server with the newest state.
 
 use crate::error::ServerError;
 use proto::Epoch;
@@ -10,23 +10,23 @@ use proto::seal::{Context, Direction, SealError, open};
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 
-/// Records of partition 0 that are looked through: a server says all of it every few seconds.
+/// How many of the newest records of partition 0 are searched. Each server reports all partitions every few seconds.
 const LAST_RECORDS: u64 = 1 << 12;
 
-/// The newest of it.
+/// A summary of the newest server records in partition 0.
 #[derive(Default)]
 pub struct LastHeartbeats {
-    /// The latest epoch that any was of.
+    /// The highest epoch of any server record.
     pub epoch: Option<Epoch>,
-    /// How many records the one with most had on disk, over all partitions, and when it last said so by the broker's clock.
+    /// The largest sum of checkpointed offsets that a server reported, and the broker's time of its last heartbeat.
     pub max_checkpointed: Option<(u64, i64)>,
 }
 
-/// Reads it. Blocks while Kafka is away.
+/// Reads the last heartbeats. Blocks while Kafka is unreachable.
 pub fn read(cluster: &ClusterKey, log: &dyn Log) -> Result<LastHeartbeats, ServerError> {
     let (first, end) = log.bounds(Topic::Requests, 0)?;
     let mut heartbeats = LastHeartbeats::default();
-    // By incarnation.
+    // By server run: each partition's checkpointed offset, and the time of the last heartbeat.
     let mut servers: BTreeMap<[u8; 16], (BTreeMap<u32, u64>, i64)> = BTreeMap::new();
     let _ = scan(log, first.max(end.saturating_sub(LAST_RECORDS))..end, |record| {
         if let Some(frame) = Frame::parse(record.value).ok().filter(|frame| frame.header().kind == Kind::Server)
@@ -62,7 +62,7 @@ pub fn scan(
                 offsets.start = record.offset + 1;
                 flow = visit(record);
             }
-            // Trimmed meanwhile, so somebody lives who has more than this.
+            // The log was trimmed meanwhile, so a server with a newer state is running.
             Some(Err(error @ LogError::OutOfRange { .. })) => return Err(error.into()),
             Some(Err(error)) => tracing::warn!("{error}; waiting for Kafka"),
             None => flow = ControlFlow::Break(()),

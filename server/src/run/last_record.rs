@@ -1,19 +1,19 @@
-//! Whether the log still ends, or goes on, where it was read to: by the last record that was.
+//! Detects a changed log by rereading the last record that this server consumed.
 
 use crate::error::ServerError;
 use proto::log::{Log, Record, Start, Topic};
 use std::collections::BTreeMap;
 
-/// What tells a record apart from any other that could stand in its place. The very same request may come once more and
-/// stand where it stood before the log has lost its end, behind others than before; but it came at another time.
+/// Identifies a record. The append time is included because, after tail loss, a resent request can get its old offset
+/// with different records before it.
 pub(crate) fn fingerprint(append_time_ms: i64, bytes: &[u8]) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&append_time_ms.to_le_bytes()).update(bytes);
     *hasher.finalize().as_bytes()
 }
 
-/// Reads the record at each partition's offset again: where it is another one than was `marked`
-/// so, the log has changed.
+/// Rereads the record at each partition's offset in `lasts`. Returns an error for each partition whose fingerprint
+/// differs.
 pub(crate) fn compare(
     log: &dyn Log,
     topic: Topic,
@@ -41,7 +41,7 @@ pub(crate) fn compare(
                 });
             }
         };
-        // Later records of partitions that are compared already.
+        // Skip further records of partitions that were already compared.
         let Some((offset, expected)) = lasts.remove(&record.partition) else { continue };
         if record.offset != offset || fingerprint(&record) != expected {
             let reason = format!("the record at offset {offset} has changed since it was read");

@@ -1,5 +1,5 @@
-//! This server's own records in the request log: its incarnation, ticks, logins,
-//! deliveries. Numbers rise with the order of the appends in each partition.
+//! Appends this server's own records to the request log, such as ticks, heartbeats and login attempts. In each
+//! partition their numbers rise in append order.
 
 use bytes::Bytes;
 use proto::frame::Kind;
@@ -14,19 +14,19 @@ use std::sync::{Arc, Mutex};
 /// A record on its way into the log.
 pub struct QueuedRecord {
     pub number: u64,
-    /// As it will stand in the log: an answer binds its hash.
+    /// The encoded record. A reply is bound to its hash.
     pub record: Bytes,
-    /// Its offset, when it is acknowledged.
+    /// Resolves to the record's offset when Kafka acknowledges it.
     pub appended: Appended,
 }
 
-/// What one incarnation writes. Shared by the loop and the logins.
+/// Numbers, encrypts and appends the records of one server run. The apply loop and the login tasks share it.
 pub struct OwnRecords {
     log: Arc<dyn Log>,
     cluster: Arc<ClusterKey>,
     run_id: IncarnationId,
-    /// By partition: the epoch and the next number. The lock is held until the record
-    /// is queued, so that numbers stand in the log in rising order.
+    /// By partition: the epoch and the next number. The lock is held until the record is queued, so that numbers reach
+    /// the log in rising order.
     next: Vec<Mutex<(Epoch, u64)>>,
 }
 
@@ -48,7 +48,7 @@ impl OwnRecords {
         self.log.clone()
     }
 
-    /// The epoch that this incarnation has opened in, or means to; 0 before.
+    /// The epoch in which this run has opened or is opening the partition, or 0 before that.
     pub fn epoch(&self, partition: u32) -> Epoch {
         self.lock(partition).0
     }
@@ -58,10 +58,10 @@ impl OwnRecords {
         self.lock(partition).1.checked_sub(1)
     }
 
-    /// The incarnation's first record in a partition, `Incarnation` or `Epoch`.
+    /// Queues this run's first record in a partition, which must be `Incarnation` or `Epoch`.
     pub fn open(&self, partition: u32, epoch: Epoch, record: ServerRecord) -> QueuedRecord {
         {
-            // Where it is sent again, numbers given meanwhile are not given once more.
+            // A retry in the same epoch must not reset the counter, or numbers would be reused.
             let mut next = self.lock(partition);
             if next.0 != epoch {
                 *next = (epoch, 1);

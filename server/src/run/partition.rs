@@ -1,5 +1,5 @@
-//! One partition of the request log as the loop sees it: its rows, its machine,
-//! how far both have come, and when the next tick and checkpoint are due.
+//! The apply loop's state for one request partition: its rows, state machine and offsets, and when its next tick and
+//! checkpoint are due.
 
 use super::last_record;
 use crate::error::{ServerError, panic_reason};
@@ -16,11 +16,10 @@ use proto::planted::{Bug, planted};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often a changed partition is checkpointed where the log goes with this process,
-/// and a replay brings nothing back.
+/// The checkpoint interval on a volatile log, which ends with this process and cannot be replayed.
 const CHECKPOINT_EVERY_VOLATILE: Duration = Duration::from_millis(250);
 
-/// Likewise when nothing but servers' own records (ticks above all) has changed it.
+/// The checkpoint interval if only server records, mostly ticks, have changed the partition.
 const CHECKPOINT_EVERY_IDLE: Duration = Duration::from_secs(60);
 
 /// `Sync`s that come within this time share a checkpoint.
@@ -29,8 +28,8 @@ const SYNC_COALESCE: Duration = Duration::from_millis(10);
 /// Changed bytes at which a checkpoint is taken at once.
 const CHECKPOINT_THRESHOLD_BYTES: usize = 32 << 20;
 
-/// Changed bytes at which applying waits for the checkpoint under way. With what
-/// that one writes, a partition's changes take at most about twice this.
+/// At this many changed bytes, the apply loop waits for the running checkpoint. Including that checkpoint's rows, a
+/// partition holds at most about twice as much.
 const MAX_CHANGED_BYTES: usize = 64 << 20;
 
 pub struct Partition {
@@ -39,7 +38,7 @@ pub struct Partition {
     pub machine: Machine,
     /// The first offset that is not applied.
     pub next_offset: u64,
-    /// What the log had when the server started ends here.
+    /// The partition's end offset when the server started.
     pub existing_end: u64,
     /// When the last applied record was appended, and its value; they are hashed at checkpoints only.
     last: Option<(i64, Bytes)>,
@@ -47,15 +46,15 @@ pub struct Partition {
     /// When the first change since the last checkpoint was applied, and whether a
     /// client's record was among them, or one that freed content.
     changed: Option<(Instant, bool)>,
-    /// The offset that the last written checkpoint, and the one being written, has reached.
+    /// The first offset that the last durable checkpoint does not cover.
     checkpointed_offset: u64,
     writing: Option<CheckpointBoundary>,
-    /// Answers that leave when a checkpoint covers their offset, in rising order.
+    /// Replies that are sent once a checkpoint covers their offset, in offset order.
     deferred_replies: Vec<(u64, Effect)>,
     sync_since: Option<Instant>,
-    /// The log is not the one that was applied: what it holds before an epoch begins concerns nobody.
+    /// The log is not the one that this state was built from, so its records before the new epoch are skipped.
     pub is_log_replaced: bool,
-    /// Whether this incarnation is open here, and whether it had to try twice.
+    /// Whether the record that opens this server run has been applied in this partition.
     pub opened: bool,
     pub has_retried_open: bool,
     /// When the last tick was sent, and its number while it has not been applied.
@@ -65,9 +64,9 @@ pub struct Partition {
     has_history: Option<bool>,
 }
 
-/// A checkpoint of one partition, to be written beside the loop.
+/// A partition's frozen state, to be written as a checkpoint on another thread.
 pub struct PendingCheckpoint {
-    /// Up to where it reaches.
+    /// The log position that the checkpoint covers.
     pub boundary: CheckpointBoundary,
     last_hash: Option<[u8; 32]>,
     machine: Image,
@@ -75,7 +74,7 @@ pub struct PendingCheckpoint {
 }
 
 impl PendingCheckpoint {
-    /// Writes it and waits until it is safe; the content that it refers to is safe already.
+    /// Writes the checkpoint and blocks until it is durable. The packs must be flushed first.
     pub fn write(self) -> Result<WrittenCheckpoint, StoreError> {
         self.rows.write(Checkpoint {
             epoch: self.boundary.epoch,
@@ -86,7 +85,7 @@ impl PendingCheckpoint {
     }
 }
 
-/// A partition's state at one offset, for reading beside the loop.
+/// A partition's state at one offset, for reading outside the apply loop.
 pub struct Fork {
     pub rows: PartitionStore,
     pub version: u32,
@@ -122,7 +121,7 @@ impl Partition {
             last: None,
             last_hash,
             changed: None,
-            // Of a log that is not the one applied nothing is on disk before the epoch's first checkpoint.
+            // No checkpoint covers any part of a replaced log until the new epoch's first one.
             checkpointed_offset: if is_log_replaced { 0 } else { next_offset },
             writing: None,
             deferred_replies: Vec::new(),
@@ -158,8 +157,8 @@ impl Partition {
         let (machine, store) = (&mut self.machine, &mut self.store);
         let transaction =
             std::panic::AssertUnwindSafe(|| machine.apply(store, record.offset, record.append_time_ms, &record.value));
-        // A row that cannot be read looks absent to the machine, which may give up;
-        // the store's own error is the better one to tell.
+        // An unreadable row looks absent, which may make the state machine panic. Report the store's error first,
+        // because it is the cause.
         let applied = std::panic::catch_unwind(transaction);
         self.store.check()?;
         let applied = applied.map_err(|panic| ServerError::Bug {
@@ -173,36 +172,37 @@ impl Partition {
         }
         self.last = Some((record.append_time_ms, record.value.clone()));
         let (since, client) = self.changed.unwrap_or((now, false));
-        // What changes no row, such as that a session goes on, is soon said again.
+        // A request that changes no row, such as a session renewal, is soon repeated and needs no early checkpoint.
         let has_changed = self.store.changes() > changes;
-        // Content that a tick has freed gives room only behind a checkpoint.
+        // Chunks that a tick has freed release their space only after a checkpoint.
         let frees = || applied.effects.iter().any(|effect| matches!(effect, Effect::Unreferenced { .. }));
         self.changed = Some((since, client || (has_changed && (by_client || frees()))));
         self.has_history = None;
-        // A user must be on disk before what that user writes is: should the log be lost, the next one would get the namespace.
+        // A new user must be durable before that user's files. Otherwise, after a loss of the log, the next new user
+        // would get the same namespace.
         if has_changed && applied.effects.iter().any(|effect| matches!(effect, Effect::Admin { .. })) {
             self.checkpoint_soon(now);
         }
         Ok(Some(applied))
     }
 
-    /// Whether log time must move here: something can expire, or there is history that a disk needs the room of.
+    /// Whether log time must advance in this partition: something can expire, or a low disk needs history to be freed.
     pub fn needs_ticks(&mut self, disk: DiskRoom) -> bool {
         self.machine.needs_ticks()
             || !disk.is_enough() && *self.has_history.get_or_insert_with(|| Machine::has_history(&mut self.store))
     }
 
-    /// Moves on by a record that the state is to know nothing of.
+    /// Advances past a record without applying it.
     pub fn skip(&mut self, record: &Record, now: Instant) {
         self.next_offset = record.offset + 1;
         self.last = Some((record.append_time_ms, record.value.clone()));
-        // The state of another log must not be kept as if it had come from this one.
+        // Do not checkpoint a state from the old log with an offset of the new one.
         if self.opened || !self.is_log_replaced {
             self.changed.get_or_insert((now, false));
         }
     }
 
-    /// Whether a restart would go on in this log.
+    /// Whether the last checkpoint belongs to the current log.
     pub fn can_restart_on_this_log(&self) -> bool {
         !self.is_log_replaced || self.checkpointed_offset > 0
     }
@@ -212,13 +212,12 @@ impl Partition {
         self.checkpointed_offset
     }
 
-    /// Everything before it is answered, once what was said has arrived.
+    /// The offset before which no reply is still waiting for a checkpoint.
     pub fn replied_to(&self) -> u64 {
         self.deferred_replies.first().map_or(self.next_offset, |(offset, _)| offset.saturating_sub(1))
     }
 
-    /// Keeps an answer until a checkpoint covers what has been applied up to now, and on a
-    /// volatile log what had been uploaded.
+    /// Defers a reply until a checkpoint covers all records applied so far and, on a volatile log, all earlier uploads.
     pub fn await_checkpoint(&mut self, reply: Effect, now: Instant) {
         self.deferred_replies.push((self.next_offset, reply));
         self.checkpoint_soon(now);
@@ -254,7 +253,7 @@ impl Partition {
         Some(self.sync_since.map_or(regular, |since| regular.min(since + SYNC_COALESCE)))
     }
 
-    /// Whether applying here must wait for the checkpoint under way.
+    /// Whether there are too many unsaved changes to apply more before the running checkpoint ends.
     pub fn must_wait_for_checkpoint(&self) -> bool {
         self.store.is_frozen() && self.store.changed_bytes() >= MAX_CHANGED_BYTES
     }
@@ -274,7 +273,7 @@ impl Partition {
         })
     }
 
-    /// Begins a checkpoint of everything applied, unless nothing was or one is under way.
+    /// Begins a checkpoint of everything applied. Returns `None` if nothing has changed or a checkpoint is in flight.
     pub fn begin_checkpoint(&mut self) -> Option<PendingCheckpoint> {
         if self.store.is_frozen() {
             return None;
@@ -291,8 +290,8 @@ impl Partition {
         Some(PendingCheckpoint { boundary, last_hash, machine, rows: self.store.freeze() })
     }
 
-    /// Ends it; gives the answers that waited for it, and up to where it reaches. Where uploads
-    /// are missing in it those answers are dropped: whoever waits asks again.
+    /// Finishes a checkpoint, and returns the replies that waited for it and its boundary. Without `with_uploads` those
+    /// replies are dropped, and their clients retry.
     pub fn end_checkpoint(
         &mut self,
         written: WrittenCheckpoint,
@@ -306,7 +305,7 @@ impl Partition {
         (replies.filter(|_| with_uploads).collect(), boundary)
     }
 
-    /// Takes a checkpoint in its time though no record has changed anything.
+    /// Schedules a regular checkpoint even if no record has changed the partition.
     pub fn schedule_checkpoint(&mut self, now: Instant) {
         self.changed.get_or_insert((now, false));
     }

@@ -1,4 +1,4 @@
-//! Questions that other parts of the server ask of the state.
+//! Queries that other tasks send to the apply loop.
 
 use super::apply::Apply;
 use super::partition::{Fork, Partition};
@@ -16,18 +16,18 @@ use proto::{LogTime, NamespaceId, SessionId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-/// What logins and downloads ask the loop, which alone has the state.
+/// A request to the apply loop, which alone has access to the state.
 pub(crate) enum Query {
     Progress(std::sync::mpsc::SyncSender<Progress>),
-    /// What reads each partition's store as it is on disk; `None` for one without a checkpoint.
+    /// Returns a reader of each partition's last checkpoint, or `None` for a partition without one.
     Stores(oneshot::Sender<Vec<Option<StoreReader>>>),
-    /// `None` until everything before `applied` has been applied.
+    /// Returns a copy of the partition's state, or `None` until all records before `applied` are applied.
     Fork {
         partition: u32,
         applied: u64,
         reply: oneshot::Sender<Option<Fork>>,
     },
-    /// `None` if no other server is running.
+    /// Returns the other running servers, or `None` if there are none.
     Peers(oneshot::Sender<Option<Peers>>),
     /// Reports the last round of restore points.
     RestorePoints {
@@ -39,16 +39,15 @@ pub(crate) enum Query {
         user: UserName,
         reply: oneshot::Sender<LoginState>,
     },
-    /// When it is and which of these sessions live, once everything before `applied`
-    /// has been; until then `None`.
+    /// Returns the log time and whether each session is live, or `None` until all records before `applied` are applied.
     LiveSessions {
         partition: u32,
         applied: u64,
         sessions: Vec<SessionId>,
         reply: oneshot::Sender<Option<(LogTime, Vec<bool>)>>,
     },
-    /// Which of these uploads are quoted, each in its namespace; the others never
-    /// will be, and are dropped.
+    /// Returns whether each upload is referenced in its namespace, and frees the others. The caller ensures that they
+    /// can no longer be referenced.
     FreeUnreferenced {
         partition: u32,
         chunks: Vec<(NamespaceId, ChunkName)>,
@@ -69,7 +68,7 @@ pub(crate) enum Query {
         chunks: Vec<ChunkName>,
         reply: oneshot::Sender<()>,
     },
-    /// Content that the rows hold, and whether the request that it came in has been applied.
+    /// Returns a small chunk that is stored in the rows, and whether the request that carried it has been executed.
     Content {
         partition: u32,
         name: ChunkName,
@@ -77,9 +76,9 @@ pub(crate) enum Query {
     },
 }
 
-/// What a login needs to know of the state.
+/// The part of the state that a login needs.
 pub(crate) struct LoginState {
-    /// What logins are bound to.
+    /// The time and position of partition 0, to which a login's challenge is bound.
     pub now: AsOf,
     /// `None` if there is no such user.
     pub home: Option<UserHome>,
@@ -94,14 +93,14 @@ pub(crate) struct UserHome {
     pub volatile: bool,
 }
 
-/// Asks the loop.
+/// Sends queries to the apply loop.
 #[derive(Clone)]
 pub(crate) struct QuerySender {
     pub control: mpsc::Sender<Control>,
 }
 
 impl QuerySender {
-    /// `None` when the server ends.
+    /// Sends a query and waits for its result. Returns `None` if the server is stopping.
     pub async fn send<T>(&self, query: impl FnOnce(oneshot::Sender<T>) -> Query) -> Option<T> {
         let (reply, replied) = oneshot::channel();
         self.control.send(Control::Query(query(reply))).await.ok()?;
@@ -110,7 +109,7 @@ impl QuerySender {
 }
 
 impl Apply {
-    /// Answers a question. Whoever asked may have given up, so a lost answer is nothing.
+    /// Replies to a query. Send errors are ignored, because the caller may have stopped waiting.
     pub(super) fn handle_query(&mut self, query: Query) -> Result<(), ServerError> {
         match query {
             Query::Progress(reply) => drop(reply.try_send(self.progress())),
@@ -140,9 +139,9 @@ impl Apply {
                     let is_referenced = kfs_machine::is_referenced(&mut partition.store, *namespace, name);
                     referenced.push(is_referenced && !planted(Bug::SweepQuoted));
                 }
-                // What cannot be read looks as if it were not there.
+                // An unreadable row looks absent, which would free a referenced chunk.
                 partition.store.check()?;
-                // As if this partition's last record had freed them.
+                // Free the unreferenced uploads as if the partition's last record had done so.
                 for ((_, name), _) in chunks.iter().zip(&referenced).filter(|(_, referenced)| !**referenced) {
                     self.packs.freed(partition.number, *name);
                     partition.schedule_checkpoint(Instant::now());

@@ -1,11 +1,10 @@
-//! Speaking to clients: seals answers and pushes and puts them where their
-//! session reads. A lost one is asked for again, so nothing here is retried.
+//! Encrypts replies and notifications, and appends them to their session's partition of `replies`. Nothing is retried
+//! here, because clients request lost replies again.
 //!
-//! What one session is told share records, until the loop says that it leaves: many requests come in one record,
-//! and for each record of answers broker and client do again what costs them more than an answer itself.
+//! Consecutive frames for one session share a record, because the overhead of a record exceeds the cost of a reply.
 //!
-//! A program that writes and syncs again and again waits for the log alone. Its answers gather over several records, or they
-//! would take broker and processors from the next fsync.
+//! A program that writes and syncs in a loop waits only for Kafka. Its replies are batched across several request
+//! records, so that they do not compete with the next fsync for the broker and the CPU.
 
 use crate::health::Health;
 use bytes::Bytes;
@@ -21,20 +20,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// After so many records in a row that only write, their answers may gather; and for so long at most.
+/// After this many consecutive records with only writes, a session's replies may wait up to `MAX_BATCH_DELAY`.
 const WRITES_BEFORE_BATCHING: u32 = 8;
 const MAX_BATCH_DELAY: Duration = Duration::from_millis(8);
 
-/// Frames for one session that have not left.
+/// Unsent frames for one session, which will share a record.
 #[derive(Default)]
 struct ReplyBatch {
     sender: [u8; 16],
     partition: u32,
     frames: Vec<Bytes>,
     bytes: usize,
-    /// Others wait until that is confirmed.
+    /// A notification is never delayed, because other sessions wait for its confirmation.
     has_notification: bool,
-    /// When it leaves, if it has outlasted a record.
+    /// The deadline for sending the batch, if it is held beyond one request record.
     due: Option<Instant>,
 }
 
@@ -49,7 +48,7 @@ pub struct ReplySender {
     log: Arc<dyn Log>,
     cluster: Arc<ClusterKey>,
     batch: ReplyBatch,
-    /// The session that was answered last, and how many of its records in a row have only written.
+    /// The session that got the last reply, and its number of consecutive records with only writes.
     write_streak: ([u8; 16], u32),
     /// The latest append and its partition, to be waited for at a clean stop.
     latest: Option<(u32, Appended)>,
@@ -87,7 +86,7 @@ impl ReplySender {
         self.send(&to.key, &head, to.replies_partition, None, body, &[]);
     }
 
-    /// Tells a session that has ended so, under the key that outlives it.
+    /// Replies that the session has ended. The session key is gone, so this uses the session's chunk key.
     pub fn session_ended(
         &mut self,
         session: SessionId,
@@ -117,13 +116,13 @@ impl ReplySender {
         reply: &impl Serialize,
     ) {
         let head = Head { kind: Kind::AdminAnswer, namespace: NamespaceId(0), epoch, sender: to.0, number };
-        // Such answers share records with nothing.
+        // A reply to an administrator needs a record of its own.
         self.flush();
         self.send(&self.cluster.admin_key(), &head, replies_partition, Some(request), reply, &[]);
         self.flush();
     }
 
-    /// All has been said that a record brought forth.
+    /// Sends or delays the batch, after all replies to one request record have been added.
     pub fn end_record(&mut self, urgency: Urgency, now: Instant) {
         let continues_streak =
             urgency != Urgency::Awaited && self.write_streak.0 == self.batch.sender && !self.batch.has_notification;
@@ -137,7 +136,7 @@ impl ReplySender {
         }
     }
 
-    /// What has gathered for long enough leaves. Gives when the rest is to.
+    /// Sends the batch if its deadline has passed. Otherwise returns that deadline.
     pub fn flush_if_due(&mut self, now: Instant) -> Option<Instant> {
         if self.batch.due.is_some_and(|due| due <= now) {
             self.flush();
@@ -145,7 +144,7 @@ impl ReplySender {
         self.batch.due
     }
 
-    /// What has gathered leaves.
+    /// Sends the current batch.
     pub fn flush(&mut self) {
         let ReplyBatch { partition, frames, .. } = std::mem::take(&mut self.batch);
         if !frames.is_empty() {
@@ -156,7 +155,7 @@ impl ReplySender {
         }
     }
 
-    /// The latest append, if any is left to wait for.
+    /// Sends the current batch and returns the latest append, so that a clean stop can wait for it.
     pub fn latest(&mut self) -> Option<Appended> {
         self.flush();
         self.latest.take().map(|(_, appended)| appended)
@@ -174,7 +173,7 @@ impl ReplySender {
         let context = Context { direction: Direction::ToClient, topic: Topic::Replies, partition, answers };
         let frame = match seal(key, head, &context, body, payload) {
             Ok(sealed) => sealed.record,
-            // The machine keeps answers within a record; the client would wait in vain.
+            // The state machine keeps replies within the record size, so this is a bug. The client gets no reply.
             Err(error) => return tracing::error!("cannot encrypt the {:?} {}: {error}", head.kind, head.number),
         };
         if !self.batch.accepts(head, partition, frame.len()) {

@@ -1,5 +1,5 @@
-//! Before the loop: opens every partition at its checkpoint and compares it with
-//! the log. A log that is not the one applied before is never applied on top of it.
+//! Startup: opens each partition at its checkpoint and compares it with the log. A different log is never applied on
+//! top of the state.
 
 use super::last_heartbeats;
 use super::last_record;
@@ -18,22 +18,22 @@ use proto::log::{Log, LogError, Start, Tail, Topic};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// What the loop begins with.
+/// The opened partitions and the startup decisions that the apply loop begins with.
 pub struct StartupPlan {
     pub partitions: Vec<Partition>,
-    /// All request partitions, each from its next offset.
+    /// A consumer of all request partitions, each from its next offset.
     pub consumer: Tail,
-    /// The log is another one than before, and that was to be expected.
+    /// Whether to begin a new epoch, which the configuration has allowed or demanded.
     pub new_epoch: bool,
     /// A new epoch must exceed this one, which may have begun without the state knowing it.
     pub begun: Option<Epoch>,
-    /// Where `chunks` is not what was ingested.
+    /// The partitions of `chunks` that no longer match what was ingested.
     pub uploads: ingest::ChangedPartitions,
     /// Epoch and next offset of every partition's last checkpoint.
     pub checkpoints: BTreeMap<u32, (Epoch, u64)>,
 }
 
-/// Opens the stores in `dir` and says where in the log each goes on.
+/// Opens the partitions' stores, and decides where each resumes in the log.
 pub fn plan(
     data: &DataDir,
     config: &ServerConfig,
@@ -48,7 +48,8 @@ pub fn plan(
         .map(|number| Ok(PartitionStore::open(&dir, number, cluster.id().0, cache_bytes, &config.disk)?))
         .collect();
     let opened = opened?;
-    // Partition 0 first: what servers say there of the other partitions is compared with where these end.
+    // Read the end of partition 0 first, so that its heartbeats cannot report offsets beyond the other partitions'
+    // ends.
     let bounds: Result<Vec<_>, LogError> = (0..count).map(|number| log.bounds(Topic::Requests, number)).collect();
     let bounds = bounds?;
 
@@ -64,7 +65,7 @@ pub fn plan(
         ServerError::RecordsGone { topic, partition, first, .. } => Some(ServerError::New { topic, partition, first }),
         _ => None,
     });
-    // Nor is there anything here that an epoch could begin from.
+    // A new server cannot replay a trimmed log, and has no state from which to begin an epoch.
     if let Some(error) = gone.filter(|_| reached.is_empty() && config.on_new_log != NewLog::BeginEpoch) {
         return Err(error);
     }
@@ -86,14 +87,14 @@ pub fn plan(
         NewLog::NewEpochOnly | NewLog::NewEpochAnyway => {
             let heartbeats = last_heartbeats::read(cluster, log)?;
             let here = reached.values().map(|(_, next)| next).sum();
-            // Where one has begun from here, offsets may be those of the new log.
+            // After an interrupted epoch start, local offsets may belong to the new log and cannot be compared.
             if config.on_new_log == NewLog::NewEpochOnly
                 && begun.is_none()
                 && let Some((there, at_ms)) = heartbeats.max_checkpointed.filter(|(there, _)| *there > here)
             {
                 return Err(ServerError::OtherHadMore { there, here, at_ms });
             }
-            // Another one may have begun here already, of which this server knows nothing.
+            // The log may already hold a newer epoch than this server knows.
             begun.max(heartbeats.epoch)
         }
         NewLog::Refuse | NewLog::BeginEpoch => begun,
@@ -112,7 +113,8 @@ pub fn plan(
         }
         let machine = machine.knowing(config.supports);
         let is_log_replaced = changed.contains_key(&number);
-        // Who begins an epoch knows what it begins from.
+        // A log that is trimmed up to the checkpoint could not be verified. That matters only for following another
+        // server's epoch, not for beginning one.
         let is_trimmed = checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.next_offset == first);
         let machine = match config.on_new_log {
             NewLog::Refuse if is_trimmed => machine.of_server(data.identity.server).on_unproven_log(),
@@ -120,7 +122,7 @@ pub fn plan(
             _ => machine,
         };
         let (next, last_hash) = match checkpoint {
-            // Nothing that such a log holds already belongs to the epoch that begins.
+            // No existing record of a replaced log belongs to the new epoch.
             _ if is_log_replaced => (end, None),
             Some(checkpoint) => (checkpoint.next_offset, checkpoint.last_hash),
             None => (first, None),
@@ -137,8 +139,8 @@ pub fn plan(
     Ok(StartupPlan { partitions, consumer, new_epoch, begun, checkpoints: reached, uploads })
 }
 
-/// The partitions whose log does not hold any more what was applied: it does not reach as far,
-/// or the last applied record is another one.
+/// Finds the partitions whose log does not continue the checkpoint: it starts too late, ends too early, or has a
+/// different last applied record.
 fn compare(
     checkpoints: &[Option<&Checkpoint>],
     bounds: &[(u64, u64)],

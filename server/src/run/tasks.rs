@@ -1,8 +1,7 @@
-//! A server without threads, for simulations: every part is a task of the runtime
-//! that it is started in, and belongs to the simulated machine that starts it.
+//! A server without threads, for simulations: every part is a task of the runtime that it is started in, and belongs to
+//! the simulated machine that starts it.
 //!
-//! It is built of the same parts as [`super::Server`]. A crash is the machine's:
-//! its tasks are gone, and nothing here is told.
+//! It is built of the same parts as [`super::Server`]. A crash of the simulated machine drops its tasks without notice.
 
 use super::{ApplyParts, Halt, Lifecycle, Parts, ServerConfig};
 use crate::download::Tuning;
@@ -52,23 +51,23 @@ impl Tasks {
         Ok(Tasks { lifecycle, halt, is_active })
     }
 
-    /// Whether it is the one that answers.
+    /// Whether this server is running and active.
     pub fn is_answering(&self) -> bool {
         *self.is_active.borrow() && self.lifecycle.lock().ended.is_none()
     }
 
-    /// Whether it has caught up, and somebody answers.
+    /// Whether this server has replayed the log and knows the active server.
     pub fn is_ready(&self) -> bool {
         let phase = self.lifecycle.lock();
         phase.ready && phase.ended.is_none()
     }
 
-    /// How it ended, if it has.
+    /// The server's result, once it has ended.
     pub fn ended(&self) -> Option<Result<(), ServerError>> {
         self.lifecycle.lock().ended.clone()
     }
 
-    /// Applies no more, checkpoints everything applied, and ends some time later.
+    /// Starts a clean stop with a final checkpoint, and returns without waiting for it.
     pub fn stop(&self) {
         self.halt.send_replace(Halt::Clean);
     }

@@ -1,4 +1,4 @@
-//! Whole servers over the log in memory, spoken to as a client would.
+//! Tests of whole servers over an in-memory log, through the client protocol.
 
 mod content;
 mod damage;
@@ -44,7 +44,7 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Fixture {
-        // Shown when a test fails.
+        // The log output is shown when a test fails.
         let _ = tracing_subscriber::fmt().with_test_writer().try_init();
         let dir = CheckedDir(tempfile::tempdir().expect("a temporary directory"));
         data::init(&dir.path().join("data"), &dir.path().join("recovery.key")).expect("initialises");
@@ -82,7 +82,7 @@ impl Fixture {
     }
 }
 
-/// What stopped a server that has to stop by itself.
+/// Waits for a server to stop by itself, and returns its error.
 fn stopped(server: &Server) -> ServerError {
     let (sender, why) = std::sync::mpsc::channel();
     let waiter = server.waiter();
@@ -90,14 +90,14 @@ fn stopped(server: &Server) -> ServerError {
     why.recv_timeout(WAIT).expect("it stops")
 }
 
-/// A log that stamps its records, as Kafka's topics are to. Its time stands still until a test moves it.
+/// A log that sets append times, as Kafka must. Its clock advances only when a test sets it.
 fn stamping_log() -> MemoryLog {
     let log = MemoryLog::new();
     log.set_time(1);
     log
 }
 
-/// A directory for data directories.
+/// A temporary directory whose data directories are checked when it is dropped.
 struct CheckedDir(tempfile::TempDir);
 
 impl std::ops::Deref for CheckedDir {
@@ -109,7 +109,7 @@ impl std::ops::Deref for CheckedDir {
 }
 
 impl Drop for CheckedDir {
-    /// Whatever a test has done, what its servers leave behind is sound.
+    /// Every test must leave data directories that pass the offline check.
     fn drop(&mut self) {
         if std::thread::panicking() {
             return;
@@ -133,7 +133,7 @@ async fn next(consumer: &mut Tail) -> Record {
     tokio::time::timeout(WAIT, consumer.next()).await.expect("in time").expect("a record").expect("no trouble")
 }
 
-/// What a client is told, frame by frame.
+/// Reads a client's replies frame by frame.
 struct FrameReader {
     consumer: Tail,
     buffered: VecDeque<Frame>,
@@ -152,7 +152,7 @@ impl FrameReader {
     }
 }
 
-/// The next frame that opens as an answer of this kind.
+/// The next frame of this kind that decrypts as a reply to the request with the hash `answers`.
 async fn next_reply<T: DeserializeOwned>(
     reader: &mut FrameReader,
     kind: Kind,
@@ -172,7 +172,7 @@ async fn next_reply<T: DeserializeOwned>(
     }
 }
 
-/// A client with as little sense of its own as possible.
+/// A minimal protocol client without caches.
 struct Client {
     log: MemoryLog,
     done: LoginDone,
@@ -204,7 +204,7 @@ async fn login(log: &MemoryLog, user: &str, password: &[u8]) -> Result<(ClientDo
     login_with_last_message(log, user, password).await.map(|(done, given, _)| (done, given))
 }
 
-/// The same, with the message that ended it.
+/// Logs in, and also returns the login's last request.
 async fn login_with_last_message(
     log: &MemoryLog,
     user: &str,
@@ -277,7 +277,7 @@ impl Client {
         seal(&self.key, &head, &context, body, payload).expect("seals").record
     }
 
-    /// Sends requests in one record; gives their answers.
+    /// Sends several requests in one record, and returns their replies.
     async fn call_together(&mut self, requests: Vec<(Op, Vec<u8>)>) -> Vec<Answer> {
         let mut frames = Vec::new();
         for (op, payload) in requests {
@@ -352,7 +352,7 @@ async fn sessions_metadata_and_chunks_survive_restarts() {
     assert_eq!(again.result, Err(proto::message::Refusal::Exists));
     assert_eq!(client.download(name).await.0, Served::Chunk(name));
 
-    // Nor does a crash: what no checkpoint holds is applied again.
+    // A crash loses nothing either, because the records after the checkpoint are replayed.
     assert!(matches!(client.call(mkdir(root, "b")).await.result, Ok(Outcome::Entry(_))));
     let late = client.upload(&[8; 1000]).await;
     assert_eq!(client.download(late).await.0, Served::Chunk(late));
@@ -397,10 +397,10 @@ async fn passwords_are_checked_changed_and_guessing_is_slowed() {
     let name = UserName::new("ann").expect("a name");
     fixture.admin().await.user_passwd(&name, b"new secret", &recovery).await.expect("changes");
     assert_eq!(login(&fixture.log, "ann", b"secret").await.err(), Some(LoginAnswer::Refused));
-    // Good at once: log time need not have moved since the change.
+    // The new password works at once, even if log time has not advanced.
     Client::open(&fixture.log, "ann", b"new secret").await;
-    // The sessions of the old password end once the decision has landed in their
-    // partition; a renewal before that is answered under the session's own key.
+    // Old sessions end once the password change reaches their partition. Until then, a renewal gets a normal reply
+    // under the session key.
     let ended_reply = async {
         loop {
             let chunk_key = client.done.chunk_key.clone();
@@ -435,7 +435,7 @@ fn start_with_frozen_clock(fixture: &Fixture) -> Server {
     server
 }
 
-/// Everyone who may log in reads what others say while they do.
+/// Any client can read other users' login messages from the topic, and replay them.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replayed_login_does_not_reset_the_failure_count() {
     let fixture = Fixture::new();
@@ -541,7 +541,7 @@ async fn the_epoch_is_found_in_a_log_that_is_trimmed_meanwhile() {
     server.stop().expect("stops cleanly");
     let identity = Identity::read(&fixture.data(), None).expect("reads");
     let epoch = data::epoch(&fixture.data()).expect("known");
-    // Trimmed whenever somebody has just asked where it begins, so many times.
+    // The log is trimmed right after each of the first `trims` queries for its offsets.
     let find = async |trims| {
         let left = AtomicU32::new(trims);
         let log = Altered::new(Arc::new(fixture.log.clone())).tells(move |log, topic, partition| {

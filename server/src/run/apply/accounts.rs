@@ -153,7 +153,7 @@ impl Apply {
         }
     }
 
-    /// The requests that administrators send too.
+    /// Handles the requests about credentials and devices, from users or administrators.
     fn credentials(
         &mut self,
         user: StoredUser,
@@ -172,7 +172,7 @@ impl Apply {
             }
             _ => return Err(AccountRefusal::Invalid),
         };
-        // The caller's partition can be raised a moment before partition 0.
+        // The caller's partition can reach a new version a moment before partition 0.
         if !Feature::Accounts.is_in(zero.machine.version()) || zero.machine.is_revoking(&user.name) {
             return Ok(AccountResponse::Pending);
         }
@@ -223,7 +223,7 @@ impl Apply {
         &mut self.partitions[self.own.cluster().layout().partition_of(namespace) as usize]
     }
 
-    /// An unreadable row looks absent, so no response may leave before this.
+    /// Fails if any row read has failed. An unreadable row looks absent, so no response may be sent before this check.
     fn check_stores(&mut self) -> Result<(), ServerError> {
         for partition in &mut self.partitions {
             partition.store.check()?;

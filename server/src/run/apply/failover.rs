@@ -1,10 +1,9 @@
-//! The loop's part in who answers: hears and sends heartbeats, and lets only the
-//! answering server speak, tick, deliver and trim. Decisions are `crate::replica`'s.
+//! Connects the apply loop to the election in `crate::replica`. It sends and handles heartbeats, and lets only the
+//! active server reply, tick, deliver decisions and trim.
 //!
-//! * What a quiet server would have said is kept, and said when it takes over: at the
-//!   very record by which it does, so before anything that comes after.
-//! * "Answered up to" is where this server had come when it sent the heartbeat before:
-//!   what was said until then has long been acknowledged when the next one is written.
+//! * A standby buffers its replies. It sends them at the record that makes it active, before any later reply.
+//! * A heartbeat reports replies as sent only up to the offsets at the previous heartbeat, which gives Kafka a full
+//!   interval to acknowledge them.
 
 use super::Apply;
 use crate::download::Balancer;
@@ -30,30 +29,31 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// A heartbeat tells of all partitions at least this often, since one can be lost.
+/// Heartbeats omit unchanged partitions. One can be lost, so all partitions are reported at least this often.
 const FULL_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What the loop remembers about servers.
+/// The apply loop's state for heartbeats and failover.
 pub struct Failover {
     server: ServerId,
     rules: ReplicaTiming,
-    /// Where the replica's milliseconds begin.
+    /// The origin of the millisecond times that [`Replica`] gets.
     began: Instant,
-    /// Once this incarnation is open everywhere.
+    /// `None` until this server run is open in all partitions.
     replica: Option<Replica>,
     reply_buffer: ReplyBuffer<(Epoch, Effect)>,
     hashes: Hashes,
     upkeep: Upkeep,
-    /// By partition: before which offset everything has been answered, by anyone.
+    /// By partition: the offset before which some server has sent all replies.
     replied_to: Vec<u64>,
-    /// By partition: what had been applied when the last heartbeat was sent, if this server answered then.
+    /// By partition: the offset up to which replies were sent at the last heartbeat. `None` if this server was not
+    /// active then.
     replied_at_last_heartbeat: Option<Vec<u64>>,
     reported: Vec<Option<Progress>>,
     last_full_heartbeat: Option<Instant>,
     /// How much of `chunks` is on disk.
     pub ingested: BTreeMap<u32, IngestPosition>,
     trimming: Arc<AtomicBool>,
-    /// Whether this server answers, for logins and downloads.
+    /// Tells the login and download tasks whether this server is active.
     active_sender: watch::Sender<bool>,
     health: Arc<Health>,
     balancer: Arc<Balancer>,
@@ -100,7 +100,7 @@ impl Failover {
         self.replica.as_ref().is_some_and(Replica::is_answering)
     }
 
-    /// Somebody asks for something.
+    /// Records a request, which makes heartbeats frequent for a while.
     pub fn note_activity(&mut self, now: Instant) {
         let ms = self.ms(now);
         if let Some(replica) = &mut self.replica {
@@ -108,7 +108,7 @@ impl Failover {
         }
     }
 
-    /// Everything before `next` has been applied in a partition.
+    /// Records a partition's state hash at offset `next`. Fails if the active server reported a different one.
     pub fn applied(&mut self, partition: u32, next: u64, hash: [u8; 32]) -> Result<(), ServerError> {
         self.hashes.applied(partition, next, hash).map_err(|mismatch| self.mismatch(mismatch, None))
     }
@@ -119,7 +119,7 @@ impl Failover {
         ServerError::Differs { partition, at, here, there, by }
     }
 
-    /// Takes in how far others say that everything has been answered.
+    /// Records how far a heartbeat reports replies as sent, and drops those from the reply buffer.
     fn note_replied_offsets(&mut self, progress: &BTreeMap<u32, Progress>) {
         for (partition, progress) in progress {
             let known = &mut self.replied_to[*partition as usize];
@@ -173,8 +173,7 @@ impl Failover {
 }
 
 impl Apply {
-    /// Says something, or keeps it while another server answers. It comes from the
-    /// record at `offset`.
+    /// Sends a reply or notification of the record at `offset`, or buffers it on a standby.
     pub(super) fn send_or_buffer(&mut self, partition: u32, offset: u64, epoch: Epoch, effect: Effect, now: Instant) {
         if self.failover.is_active() {
             self.send_when_durable(partition, epoch, effect, now);
@@ -186,8 +185,8 @@ impl Apply {
     fn send_when_durable(&mut self, partition: u32, epoch: Epoch, effect: Effect, now: Instant) {
         let waits = match &effect {
             Effect::Answer { after_checkpoint, .. } => after_checkpoint.is_some() || self.lacks_content(partition),
-            // Where the log itself may be lost, a user who was told of must be safe: one added
-            // again after a crash has other keys, and could not open what the first one wrote.
+            // On a volatile log, a new user must be durable before the reply. A user who is added again after a crash
+            // gets other keys, and could not decrypt the earlier files.
             Effect::Admin { .. } => self.opening.volatile,
             _ => false,
         };
@@ -198,16 +197,17 @@ impl Apply {
         }
     }
 
-    /// Whether content that requests have quoted is still to be ingested, from a log that forgets:
-    /// an answer lets its client upload more.
+    /// Whether referenced chunks are still only in a volatile log. Replies wait then, because a reply lets its client
+    /// upload more.
     fn lacks_content(&self, partition: u32) -> bool {
         let (epoch, next_offset) = self.partitions[partition as usize].machine.quoted();
         self.opening.volatile && next_offset > 0 && !self.packs.has_ingested(partition, epoch, next_offset)
     }
 
-    /// Once this incarnation is open in every partition: looks who answers. Nothing is said in
-    /// an epoch that the next start of this server would not know of, nor by one that does not
-    /// ingest yet: answers let clients upload more, and the embedded broker forgets.
+    /// Joins the election once this server run is open in every partition.
+    ///
+    /// A new epoch must be checkpointed first, so that no reply uses an epoch that a restart would forget. Ingest must
+    /// be running, because replies let clients upload more and the embedded broker drops old records.
     pub(super) fn join_election_when_open(&mut self, now: Instant) {
         let is_open = self.partitions.iter().all(|partition| partition.opened && partition.can_restart_on_this_log());
         if !is_open || !self.state.serving || self.failover.replica.is_some() {
@@ -219,7 +219,7 @@ impl Apply {
         failover.replica = Some(Replica::new(failover.server, incarnation, failover.rules, servers, ms));
     }
 
-    /// A heartbeat has been applied, own ones too.
+    /// Handles an applied heartbeat, which may be this server's own.
     pub(super) fn on_heartbeat(
         &mut self,
         server: ServerId,
@@ -236,8 +236,8 @@ impl Apply {
         let ms = failover.ms(now);
         if answers && let Some(known) = known {
             failover.note_replied_offsets(&known.progress);
-            // Hashes are chained, so that later ones tell as much. What the log holds from before this server was open
-            // may be of an epoch that is over, in offsets that other records have now.
+            // Heartbeats from before this run opened may use the offsets of an earlier epoch. Skipping them misses
+            // nothing, because state hashes are chained.
             if self.partitions[0].opened && server != failover.server && !failover.is_active() {
                 for progress in known.progress.values() {
                     let report = failover.hashes.told(progress.partition, progress.hash_at, progress.hash);
@@ -299,7 +299,7 @@ impl Apply {
                 self.send_when_durable(partition, epoch, effect, now);
             }
         }
-        // Those that nobody has delivered yet are asked for again.
+        // Reload the undelivered decisions from the state machine.
         self.state.deliveries_known = false;
         self.failover.active_sender.send_replace(true);
     }
@@ -338,8 +338,7 @@ impl Apply {
         }
     }
 
-    /// Sends a heartbeat if one is due, and does what only the answering server does now
-    /// and then. Gives the time when to look again.
+    /// Sends a heartbeat if one is due, and runs the active server's upkeep. Returns when to poll again.
     pub(super) fn poll_failover(&mut self, now: Instant) -> Option<Instant> {
         let busy = self.partitions.iter().any(|partition| partition.machine.needs_ticks());
         let ms = self.failover.ms(now);
@@ -359,7 +358,7 @@ impl Apply {
     }
 
     fn send_heartbeat(&mut self, answers: bool, ends: bool, now: Instant) {
-        // It says how far has been answered.
+        // Send batched replies first, because the heartbeat counts them as sent.
         self.replies.flush();
         let servers = self.partitions[0].machine.servers();
         let heartbeat = self.failover.heartbeat(&self.partitions, servers, (answers, ends), now);
@@ -371,7 +370,7 @@ impl Apply {
         }
     }
 
-    /// Says that this server ends, so that nobody waits for its silence.
+    /// Announces that this server is stopping, so that the failover needs no timeout.
     pub(super) fn send_final_heartbeat(&mut self) {
         self.state.stopping = true;
         if self.failover.replica.is_some() {
@@ -420,7 +419,7 @@ impl Apply {
         }
     }
 
-    /// Forgets records that nobody needs, on a thread of its own: Kafka may take its time.
+    /// Trims the log on a separate thread, because Kafka may be slow.
     fn trim(&self, trims: Vec<(Topic, u32, u64)>) {
         let (log, trimming) = (self.own.log(), self.failover.trimming.clone());
         trimming.store(true, Ordering::Release);

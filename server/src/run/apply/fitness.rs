@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 #[derive(Default)]
 pub(super) struct Fitness {
-    /// As of the last heartbeat. Empty before machine version 4.
+    /// The other servers' conditions as of the last heartbeat. Empty before machine version 4.
     others: Conditions,
     lag: Lag,
     do_restore_points_fail: bool,

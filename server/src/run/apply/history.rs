@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 /// Long enough for a checkpoint and a garbage collection, so that a round sees the effect of the last one.
 const ROUND: Duration = Duration::from_secs(15);
-/// A round takes this part of one user's history.
+/// A round frees one eighth of one user's history.
 const ROUND_PART: u64 = 8;
 const MIN_ROUND_BYTES: u64 = 16 << 20;
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -30,7 +30,7 @@ impl LowDisk {
         if let Some(due) = self.next_round.filter(|due| now < *due) {
             return due;
         }
-        // Older machines do this at each tick.
+        // Older state machine versions free these files at each tick.
         for at in
             partitions.iter().filter(|at| disk == DiskRoom::Full && Feature::HistoryPolicy.is_in(at.machine.version()))
         {

@@ -1,5 +1,4 @@
-//! How this incarnation opens in every partition, and what becomes of its own records
-//! that take no effect.
+//! Opens this server run in every partition, and handles its own records that the state machine skips.
 
 use super::{Apply, Opening};
 use crate::error::ServerError;
@@ -9,7 +8,7 @@ use proto::log::Topic;
 use proto::message::ServerRecord;
 
 impl Apply {
-    /// Once everything that the log had is applied: opens this incarnation everywhere.
+    /// Chooses the epoch and opens this server run in every partition, once the existing log is replayed.
     pub(super) fn open_when_caught_up(&mut self) -> Result<(), ServerError> {
         if self.state.opening_sent || !self.partitions.iter().all(Partition::is_caught_up) {
             return Ok(());
@@ -29,7 +28,7 @@ impl Apply {
         let epoch = match known.max(self.opening.begun.unwrap_or_default()) {
             highest if self.opening.new_epoch => Epoch(highest.0 + 1),
             _ if known == Epoch(0) => Epoch(1),
-            // The first one begins from nothing, whoever begins it.
+            // Any server may complete epoch 1, because it starts from an empty state.
             _ if known > Epoch(1) && self.partitions.iter().any(|partition| partition.machine.epoch() < known) => {
                 return Err(ServerError::EpochHalfBegun { epoch: known });
             }
@@ -48,20 +47,20 @@ impl Apply {
         Ok(())
     }
 
-    /// Lets content be ingested and logins be served as soon as the epoch has begun in all partitions: before that requests of
-    /// the one before are taken, and may quote what is uploaded in it.
+    /// Starts ingest and logins once the epoch has begun in all partitions. Until then, requests of the previous epoch
+    /// are still accepted and may reference that epoch's uploads.
     pub(super) fn publish_epoch(&mut self) {
         let epoch = self.state.opening_epoch;
         if self.partitions.iter().all(|partition| partition.machine.epoch() == epoch)
             && let Some(sender) = self.opening.epoch.take()
         {
-            // The ingesting side may have failed already, which it says itself.
+            // If the services have already failed, they report that themselves.
             let _ = sender.send(epoch);
         }
     }
 
-    /// Likewise of a server that ends before it has: on a volatile log its last checkpoints wait for content. Nothing of an epoch
-    /// before can be in such a log.
+    /// Starts ingest for a server that stops before its epoch has begun everywhere, because checkpoints on a volatile
+    /// log wait for ingest. Such a log holds no earlier epoch.
     pub(super) fn publish_epoch_at_shutdown(&mut self) {
         if self.state.opening_sent
             && self.opening.volatile
@@ -71,8 +70,8 @@ impl Apply {
         }
     }
 
-    /// No server can have applied more than the log has. Of what they had said when this one started: later on
-    /// they may be ahead of it.
+    /// Detects tail loss: fails if a server has reported an offset beyond the log's end. Only heartbeats from before
+    /// this start count, because later ones may exceed the end that was measured then.
     pub(super) fn compare_with_servers(&mut self) -> Result<(), ServerError> {
         if std::mem::replace(&mut self.state.compared, true) || self.opening.new_epoch {
             return Ok(());
@@ -90,7 +89,7 @@ impl Apply {
         Ok(())
     }
 
-    /// Appends the record that opens this incarnation in a partition, unless it is open there.
+    /// Appends the record that opens this server run in a partition, unless it is open there.
     pub(super) fn open_partition(&mut self, partition: u32) {
         if self.partitions[partition as usize].opened {
             return;
@@ -100,7 +99,8 @@ impl Apply {
         let record = if self.partitions[partition as usize].machine.epoch() == epoch {
             ServerRecord::Incarnation { server, supports }
         } else {
-            // Where the log is still what was applied, the epoch follows all that stands before it.
+            // Only a replaced log needs the starting state's hash. In an intact log, the epoch follows from the
+            // preceding records.
             let foreign = Some(&self.partitions[partition as usize]).filter(|partition| partition.is_log_replaced);
             let from = foreign.map(|partition| partition.machine.dump_hash());
             let uploads_lost = self.opening.uploads_lost.contains(&partition);
@@ -109,11 +109,12 @@ impl Apply {
         self.state.opening.push((partition, self.own.open(partition, epoch, record).appended));
     }
 
-    /// One that Kafka has stored twice or late is nothing; whoever waits for it sends another.
+    /// Handles a record of this server that the state machine has skipped. A duplicate or late record is harmless,
+    /// because its sender retries.
     pub(super) fn own_record_skipped(&mut self, partition: u32, number: u64, reason: &str) -> Result<(), ServerError> {
         let at = &mut self.partitions[partition as usize];
         let epoch = at.machine.epoch();
-        // Before it is open, what opens it may have been lost, and will be sent again.
+        // Before the run is open, this reason may only mean that the opening record was lost and will be resent.
         if reason == kfs_machine::OF_NO_INCARNATION && at.opened {
             return Err(ServerError::Superseded { server: self.opening.server });
         }

@@ -1,5 +1,4 @@
-//! Content through a whole server: dropped when nothing needs it and not before, and
-//! what happens when the disk is full.
+//! Tests of content in a whole server: garbage collection, repair and full disks.
 
 use super::*;
 use crate::disk::full::{FaultyDisk, LowDisk};
@@ -29,7 +28,7 @@ pub(super) async fn file(client: &mut Client) -> Ino {
     }
 }
 
-/// Drops as if the readers' time had passed; gives how many.
+/// Drops freed chunks as if the grace period had passed, and returns their number.
 pub(super) fn collect(server: &Server) -> usize {
     server.packs.collect(1000, Instant::now() + limits().grace).expect("collects")
 }
@@ -49,7 +48,7 @@ async fn freed_content_is_dropped_after_a_checkpoint() {
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
     assert_eq!(collect(&server), 0, "everything is in use");
 
-    // Within a minute history keeps nothing. The sync's answer tells of a checkpoint.
+    // History keeps no version that is overwritten within a minute. The reply to the sync implies a checkpoint.
     assert!(client.call(reference(ino, 0, kept)).await.result.is_ok());
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
     let deadline = Instant::now() + WAIT;
@@ -60,7 +59,7 @@ async fn freed_content_is_dropped_after_a_checkpoint() {
     assert_eq!(server.packs.read(&gone).await.expect("reads"), None);
     assert_eq!(client.download(kept).await.0, Served::Chunk(kept));
 
-    // Freed, and the server crashes, with or without a checkpoint in between. A truncation would keep a version.
+    // Free a chunk and crash the server, with or without a checkpoint in between. A truncation would keep a version.
     let punch = Upload::Fallocate { ino, offset: 0, len: 6000, how: FallocateHow::Clear };
     assert!(client.call(Op::Upload(punch)).await.result.is_ok());
     server.crash();
@@ -96,7 +95,7 @@ async fn a_full_disk_stops_the_server_and_nothing_is_lost() {
 
     full.set(true);
     let name = client.upload(&[7; 100_000]).await;
-    // Applied, and in the log; but no sync is answered, since no checkpoint can be taken.
+    // The request is logged and applied, but the sync gets no reply, because the checkpoint fails.
     let made = client.call(mkdir(root, "b")).await;
     assert!(matches!(made.result, Ok(Outcome::Entry(_))), "{made:?}");
     let synced = client.call(Op::Session(SessionOp::Sync));
@@ -123,7 +122,7 @@ async fn a_low_disk_frees_history_in_a_partition_without_sessions() {
     let mut writer = Client::open(&fixture.log, "ann", b"secret").await;
     let (ino, name) = (file(&mut writer).await, writer.upload(&[7; 100_000]).await);
     assert!(writer.call(reference(ino, 0, name)).await.result.is_ok());
-    // What another session has written stays in history.
+    // Truncating from another session keeps the old content in history.
     let mut truncator = Client::open(&fixture.log, "ann", b"secret").await;
     assert!(truncator.call(truncate(ino)).await.result.is_ok());
     for client in [&mut writer, &mut truncator] {
@@ -131,7 +130,7 @@ async fn a_low_disk_frees_history_in_a_partition_without_sessions() {
     }
     server.stop().expect("stops cleanly");
 
-    // A new epoch forgets sessions that have ended, as a day does.
+    // A new epoch forgets ended sessions, which otherwise takes a day.
     fixture.log = stamping_log();
     let config = ServerConfig { on_new_log: NewLog::BeginEpoch, ..ServerConfig::embedded(fixture.data()) };
     let server = Server::start(ServerConfig { disk: LowDisk::disk(), ..config }, Arc::new(fixture.log.clone()));
@@ -145,11 +144,11 @@ async fn a_low_disk_frees_history_in_a_partition_without_sessions() {
     server.stop().expect("stops cleanly");
 }
 
-/// An answer lets the mount upload more, and a log in memory has room for a few MiB.
+/// A reply lets the mount upload more, and a volatile log holds only a few MiB.
 #[tokio::test(flavor = "multi_thread")]
 async fn on_a_volatile_log_a_reply_waits_for_its_content_to_be_ingested() {
     let fixture = Fixture::new();
-    // Content is given out once that is allowed.
+    // The consumer of `chunks` delivers nothing until the test allows it.
     let (give, gives) = watch::channel(false);
     let log = Altered::new(Arc::new(fixture.log.clone())).reads(move |log, starts| {
         let mut consumer = log.read_from(starts)?;
@@ -244,12 +243,12 @@ async fn unreferenced_uploads_are_dropped_after_their_session_ends() {
     assert!(client.call(Op::Session(SessionOp::Close)).await.result.is_ok());
     assert!(other.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
 
-    // Seen to be over, and its time has not come.
+    // The sweep notices the ended session, but its uploads may still be referenced for a while.
     maintenance.sweep().await.expect("sweeps");
     maintenance.sweep().await.expect("sweeps");
     assert_eq!(collect(&server), 0);
     assert_eq!(server.packs.fresh_sessions(None, 9).expect("reads").len(), 2);
-    // On this thread it has.
+    // End that period. The limits apply only to this thread.
     set_limits(Limits { quote_ms: 0, ..limits() });
     maintenance.sweep().await.expect("sweeps");
     assert_eq!(collect(&server), 0, "no checkpoint is past it");
@@ -267,14 +266,14 @@ async fn unreferenced_uploads_are_dropped_after_their_session_ends() {
     maintenance.sweep().await.expect("sweeps");
     let left = server.packs.fresh_sessions(None, 9).expect("reads");
     assert_eq!(left.iter().map(|(session, ..)| *session).collect::<Vec<_>>(), [other.done.session]);
-    // Whoever asks for what has gone is told so at once.
+    // A download of a dropped chunk is reported missing at once.
     let started = Instant::now();
     assert_eq!(other.download(gone).await.0, Served::Missing(gone));
     assert!(started.elapsed() < Duration::from_secs(5));
     server.stop().expect("stops cleanly");
 }
 
-/// Chunks that a file quotes, just enough for a pack: it has all of them, whenever content is written.
+/// Uploads and references just enough chunks for a pack, so one pack holds them all whenever flushes happen.
 pub(super) async fn upload_one_pack(client: &mut Client) -> Vec<(ChunkName, Vec<u8>)> {
     let ino = file(client).await;
     let mut names = Vec::new();
@@ -288,7 +287,7 @@ pub(super) async fn upload_one_pack(client: &mut Client) -> Vec<(ChunkName, Vec<
     names
 }
 
-/// Damages the first chunk of the first pack.
+/// The path of the pack file with the lowest number.
 pub(super) fn first_pack(fixture: &Fixture) -> PathBuf {
     let packs = fixture.data().join("packs");
     let pack = std::fs::read_dir(packs).expect("reads").map(|entry| entry.expect("an entry").path());
@@ -358,7 +357,7 @@ async fn every_piece_of_a_request_is_healed() {
     server.stop().expect("stops cleanly");
 }
 
-/// What several requests of one record bring is told apart by their frames, also after a crash.
+/// Inline chunks of requests in the same record are distinguished by their frame index, also after a crash.
 #[tokio::test(flavor = "multi_thread")]
 async fn content_of_every_request_in_a_record_is_served_and_healed() {
     let fixture = Fixture::new();
@@ -366,7 +365,7 @@ async fn content_of_every_request_in_a_record_is_served_and_healed() {
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let ino = file(&mut client).await;
-    // One that lives in the state, and two that go to the packs.
+    // One chunk is small enough for the rows, and two go to the packs.
     let contents: Vec<Vec<u8>> = [(100, 1), (9000, 2), (9000, 3)].map(|(len, byte)| vec![byte; len]).into();
     let write = |(number, content): (usize, &Vec<u8>)| {
         let key = WrappedKey { key_epoch: 1, wrapped: [7; WrappedKey::BYTES] };
@@ -395,7 +394,7 @@ async fn content_of_every_request_in_a_record_is_served_and_healed() {
     server.stop().expect("stops cleanly");
 }
 
-/// A log that is away.
+/// A log on which every operation fails.
 struct UnreachableLog;
 
 impl Log for UnreachableLog {

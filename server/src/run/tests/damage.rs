@@ -110,7 +110,7 @@ async fn filled() -> (Fixture, u32) {
     (fixture, client.done.partition)
 }
 
-/// Without a cache, so that every read reaches the file.
+/// Opens a partition's rows without a cache, so that every read reaches the file.
 fn open_rows(data: &Path, partition: u32) -> anyhow::Result<PartitionStore> {
     let cluster = Identity::read(data, None)?.cluster_key.id().0;
     Ok(PartitionStore::open(&data.join("state"), partition, cluster, 0, &Disk::default())?.0)

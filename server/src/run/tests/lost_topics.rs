@@ -1,16 +1,16 @@
-//! Not all of the log is lost: a new epoch keeps what the rest of it holds.
+//! Partial loss of the log: a new epoch keeps the data of the surviving partitions.
 
 use super::content::{file, first_pack, flip_a_bit, reference, upload_one_pack};
 use super::replicas::while_time_passes;
 use super::*;
 use crate::packs::{IngestPosition, Packs};
 
-/// The log with all that it holds but these partitions, which begin anew.
+/// A copy of the log in which the lost partitions are empty.
 async fn log_without(log: &MemoryLog, is_lost: impl Fn(Topic, u32) -> bool) -> MemoryLog {
     filtered_log(log, |record| !is_lost(record.topic, record.partition)).await
 }
 
-/// A client sends again what nobody has answered: what is lost comes to stand where it stood, behind other records.
+/// After tail loss, a resent request can get its old offset with different records before it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_resent_record_at_the_same_offset_does_not_hide_tail_loss() {
     let mut fixture = Fixture::new();
@@ -36,7 +36,7 @@ async fn a_resent_record_at_the_same_offset_does_not_hide_tail_loss() {
     assert!(error.contains("has changed since it was read"), "{error}");
 }
 
-/// The log with these records, of which each partition must keep the first ones.
+/// A copy of the log with the selected records, which must be a prefix of each partition.
 async fn filtered_log(log: &MemoryLog, is_kept: impl Fn(&Record) -> bool) -> MemoryLog {
     let rest = stamping_log();
     for topic in Topic::ALL {
@@ -51,7 +51,7 @@ async fn filtered_log(log: &MemoryLog, is_kept: impl Fn(&Record) -> bool) -> Mem
     rest
 }
 
-/// With the rules of production, on a log that is never trimmed.
+/// Starts a server with production settings, on a log that is never trimmed.
 fn run(fixture: &Fixture, dir: &Path, on_new_log: NewLog) -> Result<Server, ServerError> {
     let log = Altered::untrimmed(Arc::new(fixture.log.clone()));
     let server = Server::start(ServerConfig { on_new_log, ..ServerConfig::new(dir) }, Arc::new(log))?;
@@ -65,7 +65,7 @@ fn begin_epoch(fixture: &Fixture) -> Result<(), ServerError> {
     server.stop()
 }
 
-/// The log as it is now needs a new epoch; then the server works, with that content and with more.
+/// Asserts that the log needs a new epoch, and that the server then serves both `kept` and new uploads.
 async fn assert_recovers_in_a_new_epoch(fixture: &Fixture, ino: Ino, kept: ChunkName) {
     let error = fixture.try_start(NewLog::Refuse).err().expect("refused").to_string();
     assert!(error.contains("kfs-server epoch --from"), "{error}");
@@ -96,7 +96,7 @@ async fn content_that_no_server_has_ingested_is_kept_where_only_requests_are_los
     let mut fixture = Fixture::new();
     let (mut client, ino) = with_a_file(&fixture).await;
 
-    // Nobody is there to ingest or to answer.
+    // No server is running to ingest or reply.
     let name = client.upload(&[7; 100_000]).await;
     let pending = client.call(reference(ino, 0, name));
     assert!(tokio::time::timeout(Duration::from_millis(200), pending).await.is_err());
@@ -105,7 +105,7 @@ async fn content_that_no_server_has_ingested_is_kept_where_only_requests_are_los
     assert_recovers_in_a_new_epoch(&fixture, ino, name).await;
 }
 
-/// The epoch has begun elsewhere, and not where a client of the one before uploads and quotes.
+/// A client of the old epoch uploads and references a chunk while the new epoch has begun only in other partitions.
 #[tokio::test(flavor = "multi_thread")]
 async fn content_is_kept_that_comes_before_the_epoch_has_begun_in_its_partition() {
     let mut fixture = Fixture::new();
@@ -125,7 +125,7 @@ async fn content_is_kept_that_comes_before_the_epoch_has_begun_in_its_partition(
         assert!(Instant::now() < deadline, "the epoch does not begin");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    // Whoever begins to ingest now has begun.
+    // Leave time for an ingest that would wrongly start this early.
     tokio::time::sleep(Duration::from_millis(300)).await;
     let name = client.upload(&[7; 100_000]).await;
     let pending = client.call(reference(ino, 0, name));
@@ -156,7 +156,7 @@ async fn an_epoch_goes_on_where_only_uploads_are_lost() {
     assert_recovers_in_a_new_epoch(&fixture, ino, kept).await;
 }
 
-/// Uploads content, and has a file quote it.
+/// Uploads a chunk and references it from a new file.
 async fn a_file_with_content(fixture: &Fixture) -> ChunkName {
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
@@ -171,7 +171,7 @@ async fn assert_has_chunk(server: &Server, name: ChunkName) {
     read.expect("the content comes").expect("it is whole");
 }
 
-/// It would come to the same state, and lack content that the state refers to.
+/// The second server would reach the same metadata, but lack chunks that it references.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_was_away_does_not_follow_an_epoch_whose_log_lacks_uploads() {
     let mut fixture = Fixture::new();
@@ -206,7 +206,7 @@ async fn a_new_server_that_replays_a_whole_log_has_the_content_of_all_its_epochs
     b.stop().expect("stops cleanly");
 }
 
-/// It would begin from its own state where the other one's record has not come yet.
+/// The second server would start the epoch from its own state in the partitions that the first has not reached.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_starts_meanwhile_does_not_finish_anothers_epoch() {
     let fixture = Fixture::new();
@@ -234,7 +234,7 @@ async fn a_server_that_starts_meanwhile_does_not_finish_anothers_epoch() {
     run(&fixture, &dirs[1], NewLog::Refuse).expect("follows").stop().expect("stops cleanly");
 }
 
-/// The other server had applied what is lost, this one had not.
+/// Only the other server had applied the lost records.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_servers_heartbeat_reveals_tail_loss() {
     let mut fixture = Fixture::new();
@@ -268,7 +268,7 @@ async fn another_servers_heartbeat_reveals_tail_loss() {
     a.stop().expect("stops cleanly");
 }
 
-/// What comes after the loss stands where other content has been ingested from.
+/// After the loss, a new upload gets an offset that the server has already ingested.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_chunk_at_the_offset_of_a_lost_one_is_ingested() {
     let mut fixture = Fixture::new();
@@ -318,12 +318,12 @@ async fn assert_omitted_from_state_copy(damage: fn(&Fixture), left: fn(u64) -> u
     let all = chunks.len() as u64;
     assert_eq!((stats.chunks, stats.left_out), (left(all), all - left(all)));
     server.stop().expect("stops cleanly");
-    // What is left is checked to be whole.
+    // Undo the damage, because the fixture checks all remaining data directories.
     std::fs::write(first_pack(&fixture), whole).expect("restored");
     std::fs::remove_dir_all(new).expect("removed");
 }
 
-/// The one that gives the snapshot has lost it, and so has the log.
+/// Both the source server and the log have lost the chunk.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_state_copy_keeps_content_that_only_the_receiver_has() {
     let mut fixture = Fixture::new();
@@ -346,13 +346,14 @@ async fn a_state_copy_keeps_content_that_only_the_receiver_has() {
     assert_eq!((stats.chunks, stats.left_out), (chunks.len() as u64, 0));
     assert!(stats.bytes < chunks[0].1.len() as u64, "no chunk is transferred: {stats:?}");
     a.stop().expect("stops cleanly");
-    // What the other one has is checked to be whole.
+    // Undo the damage, because the fixture checks the source's data directory too.
     flip_a_bit(&fixture);
     let report = crate::check::check(&dirs[1], None, &Disk::default()).expect("checks");
     assert_eq!((report.violations().count, report.packs.orphans), (0, 0), "{report}");
 }
 
-/// It follows an epoch and is behind with one partition of uploads, which the other server trims before it has heard of this one.
+/// A server follows a new epoch but lags in one partition of `chunks`, which the active server trims before it knows of
+/// this server.
 #[tokio::test(flavor = "multi_thread")]
 async fn uploads_trimmed_before_their_ingest_are_detected_in_any_epoch() {
     let (dir, log) = (tempfile::tempdir().expect("a temporary directory"), stamping_log());

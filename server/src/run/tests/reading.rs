@@ -1,11 +1,11 @@
-//! Logs that a server cannot go on with.
+//! Logs on which a server must stop.
 
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_can_read_no_more_stops_and_says_why() {
     let fixture = Fixture::new();
-    // Its requests can be read until that is refused, for good.
+    // The consumer of `requests` works until the test makes it fail permanently.
     let (refuse, refused) = watch::channel(false);
     let log = Altered::new(Arc::new(fixture.log.clone())).reads(move |log, starts| {
         let mut consumer = log.read_from(starts)?;

@@ -1,5 +1,4 @@
-//! Several servers over one log: who answers, takeover, trimming, and servers that
-//! differ or come too late.
+//! Several servers on one log: election, failover, trimming, diverged states and bootstraps.
 
 mod copies;
 mod disks;
@@ -19,7 +18,7 @@ use proto::message::{Heartbeat, Progress, ServerRecord};
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
-/// A takeover takes the silence, an interval, and what tests on a busy machine take.
+/// The failover timeout, one heartbeat interval, and a margin for a busy machine.
 const FAILOVER_TIMEOUT: Duration = Duration::from_millis(2_000 + 500 + 1_500);
 
 impl Fixture {
@@ -36,7 +35,7 @@ impl Fixture {
         self.try_run_version(data, MACHINE_VERSION)
     }
 
-    /// As a program would that knows this version of the machine.
+    /// Starts a server that supports state machine versions up to `supports`.
     fn try_run_version(&self, data: PathBuf, supports: u32) -> Result<Server, ServerError> {
         let rules = ReplicaTiming { upkeep_every_ms: 200, watch_before_ms: 500, ..ReplicaTiming::default() };
         let config = ServerConfig { rules, supports, ..ServerConfig::new(data) };
@@ -63,7 +62,7 @@ impl Fixture {
         Identity::read(data, None).expect("reads").server
     }
 
-    /// Waits until something holds.
+    /// Polls until the condition holds, or panics with `what`.
     pub(super) async fn until(&self, what: &str, holds: impl AsyncFn(&Fixture) -> bool) {
         let deadline = Instant::now() + WAIT;
         while !holds(self).await {
@@ -87,7 +86,7 @@ async fn a_standby_sends_the_outstanding_replies_of_a_crashed_server() {
     let chunk = client.upload(&[7; 100_000]).await;
     assert_eq!(client.download(chunk).await.0, Served::Chunk(chunk));
 
-    // Nothing is asked twice here: what nobody has answered is answered after the takeover.
+    // This client never retries, so the reply must come from the standby's buffer.
     a.crash();
     let crashed = Instant::now();
     let reply = client.call(mkdir(root, "b")).await;
@@ -107,7 +106,7 @@ async fn a_standby_sends_the_outstanding_replies_of_a_crashed_server() {
         next_reply(&mut client.replies, Kind::Answer, &key, Topic::Replies, partition, hash).await;
     assert!(matches!(again.0.result, Ok(Outcome::Entry(_))), "a repeat is answered as before: {:?}", again.0);
 
-    // The first one comes back and keeps quiet, until the other one says that it ends.
+    // The first server returns as a standby, and becomes active when the second one stops.
     let a = fixture.run(first.clone());
     assert_eq!(fixture.active_server().await, fixture.id(&second));
     let same = async |fixture: &Fixture| fixture.servers().await.iter().any(|server| server.state == Agreement::Same);
@@ -150,7 +149,7 @@ async fn a_server_whose_state_differs_stops() {
     let epoch = data::epoch(&fixture.data()).expect("known");
     let cluster = Arc::new(Identity::read(&fixture.data(), None).expect("reads").cluster_key.clone());
     let other = OwnRecords::new(Arc::new(fixture.log.clone()), cluster, IncarnationId::random());
-    // The lowest id there is, so the real one yields to it.
+    // The fake server has the lowest possible id, so the real one yields to it.
     let server = ServerId([0; 16]);
     other.open(0, epoch, ServerRecord::Incarnation { server, supports: 1 }).appended.await.expect("appends");
     let (_, end) = fixture.log.bounds(Topic::Requests, 3).expect("bounds");
@@ -224,7 +223,7 @@ async fn the_log_is_trimmed_behind_all_registered_servers_and_no_further() {
     }
     let first = |fixture: &Fixture, topic| fixture.log.bounds(topic, partition).expect("bounds").0;
     assert!(first(&fixture, Topic::Requests) < 10, "only their openings are checkpointed yet");
-    // A clean end is a checkpoint.
+    // A clean stop writes checkpoints.
     b.stop().expect("stops cleanly");
     a.stop().expect("stops cleanly");
     let a = fixture.run(dirs[0].clone());
@@ -232,7 +231,7 @@ async fn the_log_is_trimmed_behind_all_registered_servers_and_no_further() {
     let trimmed = async |fixture: &Fixture| first(fixture, Topic::Requests) > 40 && first(fixture, Topic::Chunks) > 0;
     fixture.until("the log is trimmed", trimmed).await;
 
-    // Both start again, also after a crash, and content that has left the log is there.
+    // Both servers restart after a crash, and still serve chunks that were trimmed from the log.
     a.crash();
     b.crash();
     let a = fixture.run(dirs[0].clone());
@@ -240,7 +239,7 @@ async fn the_log_is_trimmed_behind_all_registered_servers_and_no_further() {
     assert_eq!(client.download(chunk).await.0, Served::Chunk(chunk));
     assert_eq!(client.call(mkdir(root, "d7")).await.result, Err(proto::message::Refusal::Exists));
 
-    // One that is away is waited for, until it is given up.
+    // The log is retained for a stopped server until it is deregistered.
     b.stop().expect("stops cleanly");
     let at = first(&fixture, Topic::Requests);
     for n in 0..40 {
@@ -255,7 +254,7 @@ async fn the_log_is_trimmed_behind_all_registered_servers_and_no_further() {
     fixture.until("the log is trimmed", async |fixture| first(fixture, Topic::Requests) >= at + 39).await;
     let error = fixture.try_run(dirs[1].clone()).err().expect("it cannot go on").to_string();
     assert!(error.contains("snapshot"), "{error}");
-    // Nor does a new one begin, least of all an epoch: everybody else would have to forget all that there is.
+    // A new server cannot start either. Above all it must not begin an epoch, which would discard all data.
     for on_new_log in [NewLog::Refuse, NewLog::NewEpochOnly, NewLog::NewEpochAnyway] {
         let config = ServerConfig { on_new_log, ..ServerConfig::new(fixture.joined(3)) };
         let error = Server::start(config, Arc::new(fixture.log.clone())).err().expect("it cannot begin").to_string();
@@ -312,7 +311,7 @@ async fn a_new_server_bootstraps_from_a_busy_cluster_and_becomes_active() {
     let error = fixture.try_run(new.clone()).err().expect("it has nothing to begin with").to_string();
     assert!(error.contains("kfs-server bootstrap"), "{error}");
 
-    // The cluster works on meanwhile, and what comes is in the log for the new one.
+    // The cluster keeps working during the copy, and the new server gets those changes from the log.
     let (stats, ()) = tokio::join!(fixture.bootstrap(&new), async {
         for n in 0..20 {
             assert!(client.call(mkdir(root, &format!("meanwhile-{n}"))).await.result.is_ok());
@@ -352,12 +351,13 @@ async fn the_log_is_retained_during_a_state_copy_that_takes_days() {
     let fixture = Fixture::new();
     let (first, new) = (fixture.data(), fixture.joined(2));
     let a = fixture.run(first);
-    // The new one can show as much progress as it finds checkpointed: these are two records each, and a new user is on disk soon.
+    // The receiver can report progress once per checkpointed record. Each status query adds two records, and a new user
+    // triggers a checkpoint.
     for _ in 0..50 {
         fixture.servers().await;
     }
     fixture.add_user("ann", b"secret").await;
-    // Somebody who works there lets the servers speak often.
+    // An open session makes heartbeats frequent.
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let begun = Instant::now();
     while fixture.servers().await[0].partitions[0].checkpointed < 100 {
@@ -379,7 +379,8 @@ async fn the_log_is_retained_during_a_state_copy_that_takes_days() {
     let has_begun = AtomicBool::new(false);
     let on_progress = |_: &CopyStats| has_begun.store(true, Ordering::Relaxed);
     let mut hours = 0;
-    // Time goes on as long as the new server has been heard half a day ago, however fast this machine is.
+    // Advance the log's clock only while the new server's last progress is under 12 hours old, so the machine's speed
+    // does not matter.
     let clock = async {
         loop {
             let servers = fixture.servers().await;
@@ -443,7 +444,7 @@ async fn a_state_copy_that_cannot_start_keeps_the_local_state() {
     a.stop().expect("stops cleanly");
 }
 
-/// The log's own time stands still otherwise.
+/// Runs `work` while advancing the log's clock, which otherwise stands still.
 pub(super) async fn while_time_passes<T>(log: &MemoryLog, work: impl Future<Output = T>) -> T {
     let begun = Instant::now();
     let mut work = std::pin::pin!(work);
@@ -455,7 +456,7 @@ pub(super) async fn while_time_passes<T>(log: &MemoryLog, work: impl Future<Outp
     }
 }
 
-/// Should the log be lost, a user's files would else be there without the user, and be the next one's.
+/// Otherwise a loss of the log could leave a user's files without the user, and the next new user would get them.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_user_is_on_disk_soon() {
     let fixture = Fixture::new();
@@ -473,7 +474,8 @@ async fn an_epoch_from_an_outdated_server_must_be_forced() {
     start_epoch_from_outdated_server(|_| NewLog::NewEpochAnyway).await;
 }
 
-/// Where it has begun, offsets are those of another log: what it had before cannot be compared any more.
+/// After an interrupted epoch start, the server's offsets may belong to the new log and cannot be compared with the
+/// others'.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_epoch_is_finished_even_if_another_server_had_more() {
     start_epoch_from_outdated_server(|dir| {
@@ -483,7 +485,7 @@ async fn an_interrupted_epoch_is_finished_even_if_another_server_had_more() {
     .await;
 }
 
-/// It is refused, and then begun `how` that says for its directory.
+/// Asserts that an epoch from an outdated server is refused, and then succeeds in the mode that `how` returns.
 async fn start_epoch_from_outdated_server(how: fn(&Path) -> NewLog) {
     let fixture = Fixture::new();
     let dirs = [fixture.data(), fixture.joined(2)];
@@ -496,7 +498,7 @@ async fn start_epoch_from_outdated_server(how: fn(&Path) -> NewLog) {
         assert!(client.call(mkdir(root, &n.to_string())).await.result.is_ok());
     }
     a.stop().expect("stops cleanly");
-    // A second time, since it says at its start what it had on disk at its end.
+    // Run the server again, because only its next start reports its final checkpoints.
     fixture.run(dirs[0].clone()).stop().expect("stops cleanly");
     let partition = client.done.partition;
     let (_, end) = fixture.log.bounds(Topic::Requests, partition).expect("bounds");
@@ -537,7 +539,7 @@ async fn after_log_loss_one_server_starts_an_epoch_and_the_other_bootstraps() {
     assert!(error.contains("kfs-server epoch --from"), "{error}");
     begin(&fixture).expect("begins").stop().expect("stops cleanly");
 
-    // One that was killed meanwhile is finished first, under a number of its own.
+    // An interrupted epoch start must be finished first, and gets a new epoch number.
     let mark = dirs[0].join("epoch.begun");
     assert!(!mark.exists());
     std::fs::write(&mark, "6\n").expect("written");
@@ -551,7 +553,7 @@ async fn after_log_loss_one_server_starts_an_epoch_and_the_other_bootstraps() {
     assert!(fixture.try_run(dirs[1].clone()).is_err());
     fixture.bootstrap(&dirs[1]).await.expect("takes it");
     let b = fixture.run(dirs[1].clone());
-    // Nobody is told that a session is open before those of the epoch before have lapsed.
+    // No session opens until the leases of the previous epoch have expired.
     let mut client = while_time_passes(&fixture.log, Client::open(&fixture.log, "ann", b"secret")).await;
     assert_eq!(client.call(mkdir(root, "a")).await.result, Err(proto::message::Refusal::Exists));
     let same = async |fixture: &Fixture| fixture.servers().await.iter().any(|server| server.state == Agreement::Same);
@@ -588,7 +590,7 @@ async fn a_rolling_upgrade_raises_the_version_after_the_last_server() {
     };
     fixture.until("they still agree", compared).await;
 
-    // A state of the new version is not for the old program.
+    // The old program refuses a state of the new version.
     a.stop().expect("stops cleanly");
     let error = fixture.try_run_version(dirs[0].clone(), old).err().expect("it cannot run it").to_string();
     assert!(error.contains("run a newer kfs-server"), "{error}");

@@ -31,7 +31,7 @@ impl Apply {
         Ok(if is_done { ShareResponse::Done } else { ShareResponse::Pending })
     }
 
-    /// Without a caller, an administrator asks.
+    /// Transfers a share. `by` is `None` for an administrator.
     pub(super) fn transfer(&mut self, by: Option<&Caller>, transfer: &ShareTransfer, now: Instant) -> AccountResult {
         let to = &transfer.to.entry.user;
         if self.user_key(&to.name)? != *to {
@@ -64,7 +64,8 @@ impl Apply {
         Ok(AccountResponse::Pending)
     }
 
-    /// Once the record is applied, the repeated request is refused like a resent one, and the client reads the share.
+    /// Forwards an owner's request to the share's partition. Once the record is applied, the repeated request is
+    /// refused like a resent one, and the client reads the share.
     pub(super) fn forward(&mut self, caller: &Caller, share: NamespaceId, request: &AccountRequest) -> AccountResult {
         let Partition { machine, store, .. } = self.partition_of(share);
         machine.check_forward(store, caller, request)?;

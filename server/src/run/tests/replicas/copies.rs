@@ -1,4 +1,4 @@
-//! Copying between servers: resumed snapshots, repairs and backups.
+//! Copying between servers: resumed state copies, repairs and backups.
 
 use super::super::content::{
     collect, file, first_pack, flip_a_bit, flip_a_bit_in, maintenance, reference, upload_one_pack,
@@ -101,7 +101,7 @@ async fn a_backup_reports_damage_only_if_no_server_has_the_chunk() {
     flip_a_bit_in(&fixture.joined(2));
     let damage = back_up(&fixture, &fixture.dir.path().join("damaged"), fixture.log.clone()).await.damage.unwrap();
     assert!(damage.starts_with("1 problems") && damage.contains("missing"), "{damage}");
-    // The standby, which serves the snapshot, stays damaged.
+    // The standby, which serves the state copy, stays damaged.
     flip_a_bit(&fixture);
     assert_eq!(back_up(&fixture, &fixture.dir.path().join("whole"), fixture.log.clone()).await.damage, None);
     flip_a_bit_in(&fixture.joined(2));

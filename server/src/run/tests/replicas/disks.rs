@@ -1,10 +1,10 @@
-//! Servers whose disks hang or fail make way for others.
+//! Failover from servers whose disks hang or fail.
 
 use super::*;
 use crate::disk::full::FaultyDisk;
 use crate::packs::PACK_BYTES;
 
-/// Its heartbeats go on, since nothing that the log brings needs the disk at once.
+/// The server's heartbeats continue, because applying the log does not need the pack files at once.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hung_disk_causes_a_failover() {
     let fixture = Fixture::new();
@@ -20,7 +20,7 @@ async fn a_hung_disk_causes_a_failover() {
     assert_eq!(client.download(chunk).await.0, Served::Chunk(chunk));
     a.stop().expect("stops cleanly");
 
-    // Whoever opens this waits until somebody writes to it.
+    // Replace the packs with FIFOs, so that opening them blocks.
     let files = std::fs::read_dir(first.join("packs")).expect("reads").map(|entry| entry.expect("reads").path());
     let packs: Vec<PathBuf> = files.filter(|path| path.extension().is_none_or(|end| end != "redb")).collect();
     assert!(!packs.is_empty());
@@ -41,7 +41,7 @@ async fn a_hung_disk_causes_a_failover() {
     tokio::time::timeout(WAIT, served).await.expect("the other one serves it");
     // The standby may serve a forwarded request before it takes over.
     fixture.until("the standby takes over", async |fixture| fixture.active_server().await == fixture.id(&second)).await;
-    // The disk goes on, so that the server can end: who waits is woken, and looks once more.
+    // Unblock the readers and restore the packs for their retry, so that the server can exit.
     for pack in &packs {
         let pipe = std::fs::OpenOptions::new().read(true).write(true).open(pack).expect("opens");
         std::fs::rename(aside(pack), pack).expect("moves back");
@@ -51,7 +51,8 @@ async fn a_hung_disk_causes_a_failover() {
     assert!(error.contains("stopped so that a standby can take over"), "{error}");
 }
 
-/// Until its next checkpoint, a minute later, it would count as one that can take over (seed 61023047 of `sim-many`).
+/// Otherwise the server would count as a usable standby until its next checkpoint, a minute later (seed 61023047 of
+/// `sim-many`).
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_whose_packs_cannot_be_written_stops_though_nothing_more_comes() {
     let (fixture, disk) = (Fixture::new(), FaultyDisk::default());
