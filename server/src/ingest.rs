@@ -1,9 +1,8 @@
-//! Takes uploaded content from `chunks` into the packs.
+//! Ingest: copies uploaded chunks from the topic `chunks` into the packs.
 //!
-//! A chunk's header authenticates under a key that follows from the cluster key and
-//! the session's id alone, so this needs no state and decides the same at any
-//! moment. Who may quote a chunk is decided later, by the machine. How far each
-//! partition has been ingested is kept with the packs' index.
+//! The key that authenticates a chunk derives from the cluster key and the session id alone, so ingest needs no state
+//! and always decides the same. The state machine decides later who may reference the chunk. The pack index stores each
+//! partition's ingest position.
 
 use crate::error::ServerError;
 use crate::packs::{IngestPosition, Packs, VerifiedChunk};
@@ -18,16 +17,16 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Skipped records are told of at most this often.
+/// Skipped records are logged at most this often.
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
 const SPACE_POLL: Duration = Duration::from_millis(100);
 
-/// What is to be ingested.
+/// The consumer of `chunks`, positioned where ingest resumes.
 pub(crate) struct Uploads {
     consumer: Tail,
-    /// Where an earlier epoch was ingested last: which, and where the partition ended when this
-    /// one began to be. Before that it may hold what was uploaded in either.
+    /// For each partition that was last ingested in an earlier epoch: that epoch, and the partition's end offset at
+    /// startup. Records before that offset may belong to any epoch since.
     earlier: BTreeMap<u32, (Epoch, u64)>,
     keeps_reserve: bool,
 }
@@ -39,11 +38,12 @@ impl Uploads {
     }
 }
 
-/// The partitions that cannot be those which were ingested, and why.
+/// The partitions of `chunks` whose records no longer match what was ingested.
 #[derive(Default)]
 pub(crate) struct ChangedPartitions {
     pub partitions: BTreeSet<u32>,
-    /// The first one where that was not to be expected: it was ingested in the newest epoch, or records have gone unread.
+    /// The first mismatch that a new epoch does not explain: the partition was ingested in the newest epoch, or unread
+    /// records were deleted.
     pub unexpected: Option<ServerError>,
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn changed(log: &dyn Log, packs: &Packs) -> Result<ChangedPartitions,
             (Ok(()), Some(last)) if reached.next_offset > first => {
                 lasts.insert(*partition, (reached.next_offset - 1, last));
             }
-            // What stood there before was trimmed, or not seen.
+            // The last ingested record was trimmed or has no fingerprint, so it cannot be compared.
             (Ok(()), _) => {}
         }
     }
@@ -75,13 +75,13 @@ pub(crate) fn changed(log: &dyn Log, packs: &Packs) -> Result<ChangedPartitions,
     Ok(ChangedPartitions { partitions, unexpected: first.and_then(|first| errors.remove(&first)) })
 }
 
-/// What tells a record apart from any other: of a chunk what is sealed, which names its content.
+/// Identifies a record of `chunks`. The payload is left out, because the sealed part already covers its hash.
 fn fingerprint(record: &Record) -> [u8; 32] {
     let payload = Frame::parse(record.value.clone()).map_or(0, |frame| frame.payload().len());
     last_record::fingerprint(record.append_time_ms, &record.value[..record.value.len() - payload])
 }
 
-/// Whether a partition holds what comes next.
+/// Fails unless ingest can resume at offset `next` of the partition.
 fn ensure_in_bounds(partition: u32, (first, end): (u64, u64), next: u64) -> Result<(), ServerError> {
     let topic = Topic::Chunks.suffix();
     if next < first {
@@ -94,10 +94,11 @@ fn ensure_in_bounds(partition: u32, (first, end): (u64, u64), next: u64) -> Resu
     Ok(())
 }
 
-/// All partitions of `chunks`, each from where it was ingested to, also in an earlier epoch:
-/// requests that stand before this one may quote what is not ingested yet. Where a partition
-/// has `changed`, it is read from its beginning. `begins` says that this server begins the
-/// epoch, and so with whatever there is.
+/// Opens a consumer of `chunks` at each partition's ingest position. A position from an earlier epoch counts too,
+/// because that epoch's requests may reference chunks that are not ingested yet.
+///
+/// A `changed` partition is read from its start. `begins` means that this server starts the epoch, and so accepts a
+/// trimmed partition.
 pub(crate) fn start(
     log: &dyn Log,
     layout: Layout,
@@ -147,7 +148,7 @@ pub(crate) fn start(
     Ok(Uploads { consumer: log.read_from(&starts)?, earlier, keeps_reserve: false })
 }
 
-/// Ingests until `stop`. For a thread of its own: it waits for the packs' writer.
+/// Ingests until `stop` completes. It blocks on the pack writer, so it needs its own thread.
 pub(crate) async fn run(
     Uploads { mut consumer, mut earlier, keeps_reserve }: Uploads,
     packs: &Packs,
@@ -194,7 +195,7 @@ pub(crate) async fn run(
             Some(Err(error @ LogError::OutOfRange { .. })) => {
                 return Err(ServerError::from_consumer_error(Topic::Chunks, error));
             }
-            // It passes: reading goes on by itself.
+            // The error is temporary, and the consumer retries by itself.
             Some(Err(error)) => tracing::warn!("{error}; waiting for Kafka"),
             None => {
                 return Err(ServerError::System {
@@ -217,8 +218,7 @@ async fn wait_for_space(packs: &Packs) {
     }
 }
 
-/// The chunk in a record, and the namespace that it says it is for, if it is
-/// authentic and of one of these epochs.
+/// Parses an uploaded chunk. Fails unless the record is authentic and belongs to one of `epochs`.
 pub(crate) fn verified(
     record: &Record,
     cluster: &ClusterKey,

@@ -1,11 +1,10 @@
-//! Housekeeping beside the loop: drops content that nothing needs, writes mostly dead
-//! packs anew, reads packs again for damage and repairs it from the log or from another server.
+//! Background maintenance: drops unreferenced chunks, rewrites sparse packs, scrubs, and repairs damage from the log or
+//! another server.
 //!
-//! * Slow on purpose: a round every [`ROUND_INTERVAL`], in which at most one pack's worth is
-//!   rewritten and the [`Scrubber`] verifies the chunks that are due.
-//! * Nothing is dropped on this task's word alone: what a record has freed is dropped
-//!   when a checkpoint is past it, and of uploads that nothing has quoted the loop is
-//!   asked, which has the state.
+//! * The work is throttled. Each [`ROUND_INTERVAL`], at most one pack's worth is rewritten and the [`Scrubber`]
+//!   verifies the chunks that are due.
+//! * This task never decides alone to drop a chunk. A freed chunk waits until a checkpoint covers the record that freed
+//!   it, and the apply loop decides whether an upload is unreferenced.
 
 pub(crate) mod unused;
 
@@ -27,21 +26,18 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Between rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Chunks dropped in one round.
 const MAX_DROPS_PER_ROUND: usize = 20_000;
 
-/// Sessions, and uploads of one session, that are asked about at a time.
+/// Batch sizes for queries to the apply loop.
 const SESSIONS_PER_QUERY: usize = 1000;
 const UPLOADS_PER_QUERY: usize = 1000;
 
-/// How long the log may take to give a record that content is to be healed from.
+/// How long a repair waits for Kafka to deliver the chunk's record.
 const LOG_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the loop may take to apply what is in the log: where much goes on, some of it is
-/// always on its way.
+/// How long a sweep waits for the apply loop to reach the log's end. A busy server is always slightly behind.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -53,8 +49,8 @@ pub(crate) struct Maintenance {
     pub queries: QuerySender,
 }
 
-/// Keeps house until the server's runtime ends, or something cannot be written;
-/// then the loop finds the same, and stops the server.
+/// Runs maintenance until the runtime ends or a write fails. The apply loop sees that failure too, and stops the
+/// server.
 pub(crate) async fn run(maintenance: Maintenance, clock: Clock) {
     if let Err(error) = maintenance.run_rounds(&clock).await {
         tracing::error!("{error}; garbage collection and scrubbing have stopped");
@@ -85,7 +81,7 @@ impl Maintenance {
                 offload(move || packs.rewrite(sparse)).await?;
             }
             scrubber.round(clock.now_ms()).await?;
-            // While the log still has it.
+            // Repair the damage that the scrub found before the log is trimmed.
             self.repair_damaged().await?;
             if bounded.elapsed() >= unused::INTERVAL {
                 unused.round(self).await?;
@@ -100,7 +96,8 @@ impl Maintenance {
         }
     }
 
-    /// Looks for uploads that nothing quotes and nothing will. `None` when the server ends.
+    /// Frees the unreferenced uploads of ended sessions once they can no longer be referenced. Returns `None` if the
+    /// server is stopping.
     pub(crate) async fn sweep(&self) -> Result<Option<()>, ServerError> {
         let mut after = None;
         loop {
@@ -124,8 +121,8 @@ impl Maintenance {
         partition: u32,
         sessions: &[(SessionId, Option<LogTime>)],
     ) -> Result<Option<()>, ServerError> {
-        // A session that the state does not know may be about to open. Whatever was in
-        // the log when its upload was seen here must have been applied first.
+        // An unknown session's `Open` record may not be applied yet, so the apply loop must first reach the log's
+        // present end.
         let (_, end) = match self.log.bounds(Topic::Requests, partition) {
             Ok(bounds) => bounds,
             Err(error) => {
@@ -141,7 +138,7 @@ impl Maintenance {
                 None => return Ok(None),
                 Some(Some(result)) => break result,
                 Some(None) if Instant::now() < until => sleep(APPLY_POLL_INTERVAL).await,
-                // Uploads are looked at later.
+                // The apply loop is behind, so leave these uploads to the next sweep.
                 Some(None) => return Ok(Some(())),
             }
         };
@@ -162,7 +159,7 @@ impl Maintenance {
                 let query = |reply| Query::FreeUnreferenced { partition, chunks: uploads.clone(), reply };
                 let Some(referenced) = self.queries.send(query).await else { return Ok(None) };
                 let is_last = uploads.len() < UPLOADS_PER_QUERY;
-                // What is not quoted stays listed until it is dropped, so that a crash forgets nothing.
+                // An unreferenced upload stays listed until it is dropped, so that a crash cannot leak it.
                 if is_last && referenced.iter().all(|referenced| *referenced) {
                     done.push(session);
                 }
@@ -232,7 +229,7 @@ impl Maintenance {
 
     /// Repairs one chunk from the log, and returns its content.
     pub(crate) async fn repair_from_log(&self, name: ChunkName) -> Result<LogLookup, ServerError> {
-        // It may have been dropped meanwhile.
+        // The chunk may have been dropped meanwhile.
         let Some(bytes) = self.packs.packed_bytes(&name)? else { return Ok(LogLookup::Gone) };
         let logged = self.read_from_log(&name, bytes).await;
         if let LogLookup::Content(content) = &logged {
@@ -277,32 +274,32 @@ impl Maintenance {
     }
 }
 
-/// What the log says of a chunk.
+/// The result of looking for a chunk in the log.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum LogLookup {
     Content(Bytes),
-    /// It does not hold it any more.
+    /// The log no longer has the chunk.
     Gone,
-    /// It cannot be asked now, for this reason.
+    /// The log cannot be read now, for this reason.
     Unknown(String),
 }
 
-/// The request that brought the content, of those in its record.
+/// The frame of `record` whose request carried this inline chunk.
 fn frame_of(name: &ChunkName, record: Bytes) -> Option<Frame> {
     frames(record).ok()?.into_iter().nth(name.position().frame().into())
 }
 
-/// The part of a request's payload that has this length and hash. Where it began only the
-/// request's session knew: one piece is all of it, the first of several is in front, and so on.
+/// Finds an inline chunk in a request's payload by its length and hash. Its offset is encrypted with the session key,
+/// so this tries the start, the end and then the offsets between.
 fn find_piece(payload: &Bytes, bytes: usize, hash: &[u8; 32]) -> Option<Bytes> {
     let last = payload.len().checked_sub(bytes)?;
-    // No mount puts more into a request; each place costs a hash of the piece.
+    // Each offset costs a hash, so search only payloads of a size that mounts send.
     let between = if payload.len() <= 2 * INLINE_BYTES { 1..last } else { 0..0 };
     let mut places = [0, last].into_iter().chain(between).map(|from| payload.slice(from..from + bytes));
     places.find(|part| blake3::hash(part) == *hash)
 }
 
-/// What waits for a disk does so elsewhere.
+/// Runs blocking disk work outside the runtime's worker threads.
 async fn offload<T: Send + Unpin + 'static>(
     work: impl FnOnce() -> Result<T, PackError> + Send + 'static,
 ) -> Result<T, ServerError> {

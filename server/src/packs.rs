@@ -1,23 +1,16 @@
-//! Content, kept in packs: objects of up to [`PACK_BYTES`] in an object store (a
-//! local directory unless told otherwise), and an index of which chunk stands where.
+//! Stores chunks in pack files of about [`PACK_BYTES`], in a directory or a bucket, with an index of their locations.
 //!
-//! * A chunk enters a buffer in memory, is readable from there at once, and safe
-//!   after the next [`Packs::flush`]. The state's checkpoints flush first, so a
-//!   checkpoint never refers to content that is not safe.
-//! * A pack is written once, whole, and never changed. A flush of less than
-//!   [`TAIL_BYTES`] goes into the index database instead and waits there for
-//!   company: many small flushes do not make many small objects.
-//! * How far the `chunks` topic has been ingested is kept in the same transaction
-//!   as the index, so ingesting goes on exactly where content is safe; what comes
-//!   twice is recognised by its name.
-//! * Memory: at most three buffers of [`PACK_BYTES`] and a record each. One is being
-//!   written, uploads fill another one; then they wait for the writer, and what comes in
-//!   requests has the third, so that a slow disk does not stop the loop at once.
-//!   Beside them stand chunks that several readers want (`hot.rs`). A full bucket raises the limit (`uploads.rs`).
+//! * A new chunk is buffered in memory. It is readable at once, and durable after the next [`Packs::flush`].
+//!   Checkpoints flush first, so they never rely on buffered content.
+//! * A pack is written once and never changed. A flush of less than [`TAIL_BYTES`] is *staged* in the index database
+//!   until there is enough for a pack, so small flushes do not create small objects.
+//! * The ingest position in `chunks` is committed together with the index, so ingest resumes exactly where durable
+//!   content ends. Duplicates are recognised by name.
+//! * Memory holds at most three buffers, each of [`PACK_BYTES`] plus one record. One is being written. Uploads fill the
+//!   second and then wait. *Inline* chunks, which arrive inside requests, may fill the third, so a slow disk does not
+//!   block the apply loop at once. A full bucket raises the limit (`uploads.rs`), and `hot.rs` adds a read cache.
 //!
-//! What nothing refers to any more is dropped from the index once a checkpoint is
-//! past its freeing (`garbage.rs`), mostly dead packs are written anew
-//! (`rewrite.rs`), and what stands there is read again now and then (`scrub.rs`).
+//! `garbage.rs` drops unreferenced chunks, `rewrite.rs` compacts sparse packs, and `scrub.rs` verifies stored content.
 
 mod blocks;
 mod bucket;
@@ -81,13 +74,13 @@ pub use IngestPosition as Reached;
 #[doc(hidden)]
 pub use NeededChunks as Needed;
 
-/// A disk that has given nothing for so long is taken to hang. Half a megabyte is read at a time, 16 times side by side.
+/// A read that takes this long means a hung disk. One chunk is at most half a megabyte.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same of one that takes nothing while the buffers are full: a pack in this time is a megabyte a second.
+/// A write that blocks full buffers for this long means a hung disk. One pack in this time is 1 MB/s.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why content cannot be kept or read.
+/// Why content cannot be stored or read.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum PackError {
     #[error("cannot {tried} the pack index {path}: {reason}")]
@@ -103,7 +96,7 @@ pub enum PackError {
 }
 
 impl PackError {
-    /// Whether one pack cannot be read, or not as it was written. The disk goes on: the index is on it as well.
+    /// Whether a single pack is unreadable or damaged. The disk still works then, because the index was readable.
     pub(crate) fn is_pack_unreadable(&self) -> bool {
         matches!(self, PackError::Read { .. } | PackError::Damaged { .. })
     }
@@ -118,10 +111,10 @@ pub(crate) struct VerifiedChunk {
     pub hashes: Option<BlockHashes>,
 }
 
-/// Every chunk that this server keeps outside its rows.
+/// The store for all chunks, except the small ones that live in metadata rows.
 pub struct Packs {
     shared: Arc<Shared>,
-    /// `None` where whoever wants something written writes it.
+    /// The writer thread. `None` if callers do the writing themselves, as in the simulator.
     writer: Option<JoinHandle<()>>,
     is_log_volatile: bool,
     scrub_period: OnceLock<Duration>,
@@ -136,37 +129,36 @@ struct Shared {
     buffers: Mutex<Buffers>,
     stop: AtomicBool,
     has_writer: bool,
-    /// Freed before these, and since when a checkpoint is past them.
+    /// The boundaries whose checkpoints are durable. Chunks freed before them may be dropped after the grace period.
     covered: Mutex<CheckpointedBoundaries>,
     discarded: Mutex<discarded::Discarded>,
-    /// There was no room to write packs anew: not before then again.
+    /// After a failed rewrite, usually for lack of space, the earliest time for the next one.
     no_rewrite_before: Mutex<Option<Instant>>,
-    /// Where packs are, if in files, and the databases beside them.
+    /// The directory of the index, and of the packs if they are local.
     dir: PathBuf,
     disk: Disk,
-    /// When it was last looked at.
+    /// How full the disk was at the last measurement.
     space_level: Mutex<DiskRoom>,
-    /// Mostly dead packs that stay for a chunk that is damaged, and how many bytes of each were used then.
+    /// Sparse packs that a damaged chunk kept from being rewritten, with their used bytes at that time.
     stuck: Mutex<BTreeMap<u64, u64>>,
     hot: HotCache,
-    /// What is waited for of the disk.
+    /// Reads and writes in flight, to detect a hung disk.
     in_flight: InFlightIo,
     uploads: Uploads,
-    /// Chunks that were found damaged and are to be healed, and those that nobody could.
+    /// Damaged chunks that wait for a repair. Those without any intact copy are in `unrepairable`.
     damaged: Mutex<BTreeSet<ChunkName>>,
     unrepairable: Mutex<BTreeSet<ChunkName>>,
-    /// For the writer: a buffer is full, a flush is wanted, or it should stop.
+    /// Wakes the writer: a buffer is full, a flush or task is requested, or it must stop.
     work_ready: Condvar,
-    /// For those who wait for the writer.
+    /// Signalled when the writer finishes a job.
     written: Condvar,
-    /// For downloads that wait for a chunk.
+    /// Wakes downloads that wait for a chunk.
     arrived: Notify,
 }
 
 impl Packs {
-    /// Opens `dir/index.redb` and, unless `disk` says otherwise, packs in `dir`
-    /// itself. `runtime` carries the object store's work; the writer is a thread,
-    /// unless `disk` leaves all waiting to the caller.
+    /// Opens `dir/index.redb`. Packs are in `dir` too, unless `disk` has an object store. `runtime` runs the object
+    /// store's futures. Starts the writer thread, unless `disk` does its I/O on the caller's thread.
     pub fn open(
         dir: &Path,
         cluster: [u8; 16],
@@ -223,23 +215,23 @@ impl Packs {
             reason: e.to_string(),
         })?;
         let packs = Packs { shared, writer, is_log_volatile: false, scrub_period: OnceLock::new() };
-        // What is in memory is served as it is.
+        // Buffered chunks are served unverified, so a damaged staged chunk must move to a pack first.
         packs.flush()?;
         Ok(packs)
     }
 
-    /// Keeps content that has come in a request; a name that is kept already changes
-    /// nothing. Waits while there is twice as much as would make a pack.
+    /// Stores a chunk that arrived inside a request, unless it is stored already. Blocks while two packs' worth is
+    /// buffered.
     pub fn keep(&self, name: ChunkName, content: Bytes) -> Result<(), PackError> {
-        // A part of its record would hold all of that.
+        // Copy, because a slice would keep the whole Kafka record in memory.
         let content = Bytes::copy_from_slice(&content);
         let mut buffers = self.lock_with_capacity(Buffers::is_overfull)?;
         buffers.note_inline_chunk(&name);
         self.add_to_buffer(buffers, name, content, None)
     }
 
-    /// Notes how far a partition of `chunks` has been ingested, with what its last
-    /// record held, and the namespace that it says it is for.
+    /// Advances the ingest position of a partition of `chunks`, and stores the record's chunk with its claimed
+    /// namespace.
     pub fn ingest(
         &self,
         partition: u32,
@@ -274,8 +266,8 @@ impl Packs {
         self.shared.lock().has_ingested(partition, epoch, next_offset)
     }
 
-    /// Waits until a partition of `chunks` has been ingested before this offset (`true`), or
-    /// anything else has arrived; whoever calls bounds the time. Fails when nothing can be written any more.
+    /// Waits for the next ingest progress, unless the partition has reached `next_offset`, and returns whether it has.
+    /// The caller sets the timeout. Fails once the writer has failed.
     pub async fn ingested_before(&self, partition: u32, epoch: Epoch, next_offset: u64) -> Result<bool, PackError> {
         let arrival = self.shared.arrived.notified();
         tokio::pin!(arrival);
@@ -306,7 +298,7 @@ impl Packs {
         Ok(if is_packed { ChunkState::Durable } else { state })
     }
 
-    /// Waits until everything kept before the call is safe.
+    /// Blocks until everything that was stored before the call is durable.
     pub fn flush(&self) -> Result<(), PackError> {
         let mut buffers = self.shared.lock();
         let sequence = buffers.request_flush();
@@ -323,18 +315,18 @@ impl Packs {
     pub async fn read(&self, name: &ChunkName) -> Result<Option<Bytes>, PackError> {
         let mut tried = None;
         loop {
-            // Buffers first: what leaves them is in the index before it does.
+            // Buffers first: a chunk enters the index before it leaves them.
             if let Some(content) = self.shared.lock().find(name) {
                 return Ok(Some(content));
             }
             let _reading = self.shared.in_flight.begin(READ_TIMEOUT);
             let Some(location) = self.shared.index.find(name)? else { return Ok(None) };
-            // Behind the index, which alone says whether it is still kept.
+            // Check the cache after the index, because the cache may hold dropped chunks.
             if let Some(content) = self.shared.hot.find(name) {
                 return Ok(Some(content));
             }
             match self.shared.content(name, location).await {
-                // Its pack may have been rewritten just now; then it stands elsewhere.
+                // A rewrite may have moved the chunk, so only a second failure at the same location counts.
                 Err(error) if tried == Some(location) => {
                     if error.is_pack_unreadable() {
                         self.note_damaged(*name);
@@ -350,35 +342,34 @@ impl Packs {
         }
     }
 
-    /// Fails once anything could not be written: nothing is from then on.
+    /// Returns the error that stopped the writer, if any. Nothing is written after such an error.
     pub fn failure(&self) -> Result<(), PackError> {
         self.shared.lock().failure()
     }
 
-    /// How long the disk has been waited for, if that is so long that it is taken to hang.
+    /// How long the oldest overdue disk operation has taken, if the disk counts as hung.
     pub fn hangs_for(&self, now: Instant) -> Option<Duration> {
         self.shared.in_flight.overdue(now).filter(|_| self.bucket().is_none())
     }
 
-    /// As [`Packs::read`], but waits for a chunk that is not here yet; whoever
-    /// calls bounds the time.
+    /// Like [`Packs::read`], but waits for the chunk to arrive. The caller sets the timeout.
     pub async fn read_when_there(&self, name: &ChunkName) -> Result<Bytes, PackError> {
         let mut may_be_there = true;
         loop {
             let arrival = self.shared.arrived.notified();
             tokio::pin!(arrival);
-            // From here on an arrival is noticed, so none is missed while reading.
+            // Subscribe before reading, so that no arrival is missed.
             arrival.as_mut().enable();
             if may_be_there && let Some(content) = self.read(name).await? {
                 return Ok(content);
             }
             arrival.await;
-            // Whatever arrives wakes all who wait, and the index is not asked by each of them.
+            // Each arrival wakes all waiters. This cheap check keeps them from all querying the index.
             may_be_there = self.shared.lock().has_passed(name);
         }
     }
 
-    /// The lock, when there is room for one more record.
+    /// Locks the buffers, blocking until they can take one more record.
     fn lock_with_capacity(&self, is_full: fn(&Buffers) -> bool) -> Result<MutexGuard<'_, Buffers>, PackError> {
         let mut buffers = self.shared.lock();
         loop {
@@ -413,7 +404,7 @@ impl Packs {
         Ok(())
     }
 
-    /// Lets the writer do a chore, and waits until it is done.
+    /// Queues a task for the writer, and blocks until it is done.
     fn run_task(&self, task: IndexTask) -> Result<(), PackError> {
         let mut buffers = self.shared.lock();
         let sequence = buffers.queue_task(task);
@@ -433,7 +424,7 @@ impl Drop for Packs {
             bucket.stop_retrying_writes();
         }
         {
-            // Under the lock, so that the writer does not miss it between looking and waiting.
+            // Set the flag under the lock, so that the writer cannot miss it between its check and its wait.
             let _buffers = self.shared.lock();
             self.shared.stop.store(true, Ordering::Relaxed);
         }
@@ -450,7 +441,7 @@ impl Shared {
         self.buffers.lock().expect("nobody panics while holding the buffers")
     }
 
-    /// What stands at a place, if it has its name's hash.
+    /// Reads a chunk from its pack and verifies its hash.
     async fn content(&self, name: &ChunkName, location: ChunkLocation) -> Result<Bytes, PackError> {
         let pack = location.pack;
         let content = self
@@ -461,7 +452,7 @@ impl Shared {
         self.verify(name, pack, content)
     }
 
-    /// The same of many chunks of one pack, which is opened once.
+    /// Reads and verifies several chunks of one pack, which is opened only once.
     async fn contents(&self, pack: u64, held: &[(ChunkName, ChunkLocation)]) -> Vec<Result<Bytes, PackError>> {
         let ranges: Vec<_> = held.iter().map(|(_, location)| location.range()).collect();
         match self.objects.get_ranges(&pack_path(pack), &ranges).await {
@@ -471,7 +462,7 @@ impl Shared {
                 let (objects, reason) = (self.objects.to_string(), error.to_string());
                 vec![Err(PackError::Read { pack, objects, reason }); held.len()]
             }
-            // One of them cannot be read; which one is found by reading each.
+            // Read the chunks one by one, to find out which are unreadable.
             Err(_) => {
                 let mut all = Vec::with_capacity(held.len());
                 for (name, location) in held {
@@ -490,8 +481,8 @@ impl Shared {
     }
 }
 
-/// Deletes what a kill has left of packs being written: the object store writes `N.pack#1`, and renames it when it is
-/// whole. Nobody else writes any here.
+/// Deletes the partly written packs that a crash has left. The object store writes `N.pack#1` and renames it when
+/// complete. No other process writes to this directory.
 fn remove_unfinished(dir: &Path) {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     for path in entries.map(|entry| entry.path()) {

@@ -32,7 +32,7 @@ pub(crate) struct UnusedUploads {
 #[derive(Default)]
 struct Scan {
     last: Option<ChunkName>,
-    /// Each with the round that found it.
+    /// The unused chunks, each with the round that found it.
     unused: BTreeMap<ChunkName, u64>,
 }
 

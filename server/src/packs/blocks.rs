@@ -11,7 +11,7 @@ use proto::chunk::{BlockHashes, BlockSet, ChunkName};
 use proto::message::PartialDownload;
 use std::sync::Arc;
 
-/// Each run may cost a request to the object store. Mounts ask for the first block and one range.
+/// Each run of consecutive blocks may cost a request to the object store. Mounts ask for the first block and one range.
 const MAX_RUNS: usize = 2;
 
 /// Verified blocks of one chunk.

@@ -1,6 +1,7 @@
-//! What is on its way into packs and out of them: content in memory, what is wanted
-//! of the writer, and what it does next. No thread, no lock, no I/O; whoever writes
-//! asks [`Buffers::next`], does it, and tells [`Buffers::done`].
+//! The pack writer's state: buffered chunks, pending index updates and queued tasks.
+//!
+//! This module has no threads, locks or I/O. The writer takes a job from [`Buffers::next`], runs it and reports to
+//! [`Buffers::done`].
 
 use super::{CheckpointBoundary, PackError};
 use bytes::Bytes;
@@ -16,11 +17,11 @@ use std::sync::Arc;
 /// How far a partition of `chunks` has been ingested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IngestPosition {
-    /// The epoch in which its records are.
+    /// The epoch of the ingested records.
     pub epoch: Epoch,
     /// The first offset that is not ingested.
     pub next_offset: u64,
-    /// What tells the record before that one, if it has been seen: see `ingest::mark`.
+    /// The fingerprint of the record before `next_offset`, if this server has read it. See `ingest::fingerprint`.
     pub last: Option<[u8; 32]>,
 }
 
@@ -30,7 +31,7 @@ impl IngestPosition {
     }
 }
 
-/// By partition.
+/// The ingest position of each partition.
 pub(super) type Ingested = BTreeMap<u32, IngestPosition>;
 
 /// Full buffers that may wait for a bucket. Content in requests cannot stay in Kafka without delaying deletions.
@@ -41,9 +42,10 @@ const REFUSED_BUFFERS: usize = 8;
 enum Packing {
     #[default]
     Open,
-    /// An earlier run left a full tail. It waits for the first caller, so that startup can examine the bucket first.
+    /// An earlier run left a pack's worth of staged chunks. Packing waits for the first caller, so that startup can
+    /// examine the bucket first.
     Unstarted,
-    /// The bucket refused the last pack, so flushes go to the tail.
+    /// The bucket refused the last pack, so flushes stage their chunks in the index.
     Refused,
     RetryDue,
 }
@@ -52,95 +54,97 @@ enum Packing {
 pub(super) struct Buffers {
     filling: Buffer,
     packing: Packing,
-    /// Being written as a pack.
+    /// The buffer that is being written as a pack.
     writing: Option<Arc<Buffer>>,
-    /// To go into the index with what is written next.
+    /// Index updates to commit with the next write of content.
     updates: IndexUpdates,
-    /// How far partitions have been ingested, safely or not.
+    /// The ingest positions, including chunks that are not durable yet.
     reached: Ingested,
-    /// What records of a partition have freed since its last cut.
+    /// By partition: the chunks freed since its last checkpoint began.
     freed: BTreeMap<u32, Vec<ChunkName>>,
-    /// What an earlier run has kept of requests that a partition's last checkpoint has not executed, and that has not come again:
-    /// of at most what is applied between two checkpoints. Once a cut is behind it, the log has lost it.
+    /// By partition: inline chunks that an earlier run stored for requests beyond the last checkpoint, and that the
+    /// replay has not delivered again. One checkpoint interval bounds their number. If a checkpoint passes such a
+    /// chunk, the log has lost its request.
     awaiting_replay: BTreeMap<u32, BTreeSet<ChunkName>>,
-    /// By partition, where the last request stands that has brought content since the start.
+    /// By partition: the position of the last request in this run that carried an inline chunk.
     last_inline: BTreeMap<u32, Position>,
-    /// Counts what has been added; it is safe up to `safe`.
+    /// A sequence number that counts additions. Those up to `durable` are on disk.
     added: u64,
     durable: u64,
     flush_target: u64,
     tasks: VecDeque<IndexTask>,
     tasks_queued: u64,
     tasks_done: u64,
-    /// A pack has been written while chores wait: one of them is next, however fast content comes.
+    /// Set after each pack, so that a queued task runs next and uploads cannot starve it.
     is_task_due: bool,
     scrubbed: Option<(u64, u32)>,
     failed: Option<PackError>,
 }
 
-/// Content in the order in which it came.
+/// Buffered chunks in order of arrival.
 #[derive(Default)]
 pub(super) struct Buffer {
     pub chunks: BTreeMap<ChunkName, Bytes>,
     pub order: Vec<ChunkName>,
-    /// Only for chunks whose ingest has computed them.
+    /// Block hashes, for the chunks whose ingest has computed them.
     hashes: BTreeMap<ChunkName, Arc<BlockHashes>>,
     bytes: usize,
-    /// The first of `order` that does not stand in the index database's tail.
+    /// How many chunks at the front of `order` are staged in the index database.
     staged_count: usize,
-    /// Some of it does not have its hash. That is looked for, and healed, in packs.
+    /// A staged chunk does not match its hash. The buffer must become a pack, because only packs are verified and
+    /// repaired.
     is_damaged: bool,
 }
 
-/// What goes into the index together with content.
+/// Index updates that are committed in the same transaction as content.
 #[derive(Clone, Debug, Default)]
 pub(super) struct IndexUpdates {
     pub ingested: Ingested,
-    /// Uploads that nothing has quoted yet, as far as is known here.
+    /// New uploads, which are not yet known to be referenced.
     pub fresh: Vec<(NamespaceId, ChunkName)>,
-    /// Chunks that nothing refers to once everything before the cut is applied.
+    /// Chunks that are unreferenced once the log is applied up to their boundary.
     pub freed: Vec<(CheckpointBoundary, ChunkName)>,
-    /// Where the scrub stands.
+    /// The pack and offset at which the scrub continues.
     pub scrubbed: Option<(u64, u32)>,
 }
 
-/// What the writer does next, whole or not at all.
+/// One unit of work for the pack writer, which succeeds or fails as a whole.
 pub(super) struct Job {
     pub kind: JobKind,
     pub updates: IndexUpdates,
-    /// The chunks of a pack that the writer has put in the tail instead.
+    /// The chunks that the bucket refused, which the writer has staged in the index instead.
     pub refused: Vec<(ChunkName, Bytes)>,
-    /// What counts as safe afterwards, if it does.
+    /// The sequence number that is durable after this job. `None` if the job flushes nothing.
     upto: Option<u64>,
 }
 
 pub(super) enum JobKind {
-    /// All of it becomes one pack.
+    /// Write the whole buffer as a pack.
     Pack(Arc<Buffer>),
-    /// These go into the index database until more has come.
+    /// Stage these chunks in the index database until there are enough for a pack.
     Stage(Vec<(ChunkName, Bytes)>),
     IndexTask(IndexTask),
 }
 
-/// Housekeeping that changes the index, and so is the writer's.
+/// Maintenance that changes the index, and therefore runs on the pack writer.
 #[derive(Clone)]
 pub(super) enum IndexTask {
-    /// These chunks are no longer needed, and were freed before the cut.
+    /// Drop these chunks, which were freed before `boundary`.
     Drop { boundary: CheckpointBoundary, names: Vec<ChunkName> },
-    /// What was freed before the cut will be said again.
+    /// Forget the list of chunks freed before this boundary. The replay of the log frees them again.
     Forget(CheckpointBoundary),
-    /// What these packs still hold becomes a pack of its own.
+    /// Write the live `chunks` of the packs in `from` to a new pack.
     Rewrite { from: Vec<u64>, chunks: Vec<(ChunkName, Bytes)> },
-    /// Objects of packs that are no longer used go.
+    /// Delete the files of obsolete packs.
     Delete,
-    /// Sessions that were seen to be over, those of which nothing is fresh any more,
-    /// and uploads that are quoted.
+    /// Record that the sessions in `seen` have ended, that those in `done` have no unreferenced uploads left, and that
+    /// the uploads in `settled` are referenced.
     UpdateEndedSessions { seen: Vec<(SessionId, LogTime)>, done: Vec<SessionId>, settled: Vec<ChunkName> },
 }
 
 impl Buffers {
-    /// With the tail that an earlier run has left in the index database, and how far that has ingested. A damaged tail
-    /// becomes a pack by the next flush.
+    /// Starts from an earlier run's staged chunks and ingest positions. If a staged chunk is damaged, the next flush
+    /// writes a pack.
     pub fn new(staged: Vec<(ChunkName, Bytes)>, reached: Ingested) -> Buffers {
         let mut filling = Buffer::default();
         for (name, content) in staged {
@@ -152,7 +156,7 @@ impl Buffers {
         Buffers { added: filling.is_damaged.into(), filling, packing, reached, ..Buffers::default() }
     }
 
-    /// A caller waits for the writer.
+    /// Allows the packing that startup has delayed, because a caller now waits for the writer.
     pub fn start_packing(&mut self) {
         if self.packing == Packing::Unstarted {
             self.retry_packing();
@@ -164,7 +168,7 @@ impl Buffers {
         self.packing = Packing::RetryDue;
     }
 
-    /// What stopped writing, for good.
+    /// Returns the error that stopped the writer permanently, if any.
     pub fn failure(&self) -> Result<(), PackError> {
         self.failed.clone().map_or(Ok(()), Err)
     }
@@ -174,7 +178,7 @@ impl Buffers {
         self.waiting_bytes() >= limits().pack_bytes
     }
 
-    /// Whether everybody waits for the writer.
+    /// Whether inline chunks must wait for the writer too, which blocks the apply loop.
     pub fn is_overfull(&self) -> bool {
         let buffers = if self.packing == Packing::Open { 2 } else { REFUSED_BUFFERS };
         self.waiting_bytes() >= buffers * limits().pack_bytes
@@ -216,7 +220,7 @@ impl Buffers {
         self.reached.get(&partition).map_or(0, |reached| reached.next_offset)
     }
 
-    /// Adds content that is not here.
+    /// Buffers a chunk, which must not be buffered already.
     pub fn add(&mut self, name: ChunkName, content: Bytes) {
         self.filling.insert(name, content);
         self.added += 1;
@@ -243,7 +247,7 @@ impl Buffers {
         self.reached.get(&partition).is_some_and(|reached| !reached.is_before(epoch, next_offset))
     }
 
-    /// Whether the log has been gone through up to where this would have come, or it is here.
+    /// Whether the chunk is buffered, or the log has been consumed past its position.
     pub fn has_passed(&self, name: &ChunkName) -> bool {
         let has_passed = match name.topic {
             Topic::Requests => self.last_inline.get(&name.partition).is_some_and(|last| *last >= name.position()),
@@ -252,7 +256,7 @@ impl Buffers {
         has_passed || self.find(name).is_some()
     }
 
-    /// Notes that an upload has been added, by a session in this namespace.
+    /// Lists a new upload as not yet known to be referenced.
     pub fn note_fresh(&mut self, namespace: NamespaceId, name: ChunkName) {
         self.updates.fresh.push((namespace, name));
         self.added += 1;
@@ -263,7 +267,7 @@ impl Buffers {
         self.scrubbed = Some(location);
     }
 
-    /// Where the scrub stands, if it has come further than the index says.
+    /// The pack and offset at which the scrub continues, if set in this run. The index may have an older position.
     pub fn scrubbed(&self) -> Option<(u64, u32)> {
         self.scrubbed
     }
@@ -273,12 +277,12 @@ impl Buffers {
         self.freed.entry(partition).or_default().push(name);
     }
 
-    /// An earlier run has kept these, which came in requests that a partition's last checkpoint has not executed.
+    /// Records the inline chunks that an earlier run stored for requests that the last checkpoint has not executed.
     pub fn note_awaiting_replay(&mut self, partition: u32, names: BTreeSet<ChunkName>) {
         self.awaiting_replay.insert(partition, names);
     }
 
-    /// The log holds this one still.
+    /// Records that the log has delivered this inline chunk, so its request was not lost.
     pub fn note_inline_chunk(&mut self, name: &ChunkName) {
         let last = self.last_inline.entry(name.partition).or_default();
         *last = name.position().max(*last);
@@ -287,7 +291,8 @@ impl Buffers {
         }
     }
 
-    /// All that has been freed in a partition was freed before this. Says whether anything was. What `waits` to be executed is not lost.
+    /// Assigns the partition's freed chunks to `boundary`, and returns whether there were any. Inline chunks that the
+    /// replay has passed without delivering count as freed, unless `waits` says that their request is queued.
     pub fn assign_boundary(&mut self, boundary: CheckpointBoundary, waits: impl Fn(&ChunkName) -> bool) -> bool {
         let mut names = self.freed.remove(&boundary.partition).unwrap_or_default();
         if let Some(awaiting_replay) = self.awaiting_replay.get_mut(&boundary.partition) {
@@ -304,7 +309,7 @@ impl Buffers {
         true
     }
 
-    /// Wants everything added until now to be safe. Gives what to pass to [`Buffers::is_durable`].
+    /// Requests a flush of everything added so far. Returns the sequence number for [`Buffers::is_durable`].
     pub fn request_flush(&mut self) -> u64 {
         self.flush_target = self.flush_target.max(self.added);
         self.added
@@ -314,7 +319,7 @@ impl Buffers {
         self.durable >= sequence
     }
 
-    /// Wants a chore done. Gives what to pass to [`Buffers::is_done`].
+    /// Queues a task. Returns the sequence number for [`Buffers::is_done`].
     pub fn queue_task(&mut self, task: IndexTask) -> u64 {
         self.tasks.push_back(task);
         self.tasks_queued += 1;
@@ -325,7 +330,7 @@ impl Buffers {
         self.tasks_done >= sequence
     }
 
-    /// What is to be written now. Until it is [`Buffers::done`] nothing else is.
+    /// The writer's next job. The writer must call [`Buffers::done`] before it takes another.
     pub fn next(&mut self) -> Option<Job> {
         if self.failed.is_some() {
             return None;
@@ -337,7 +342,7 @@ impl Buffers {
         };
         let has_time = !must_pack && self.flush_target <= self.durable;
         if std::mem::take(&mut self.is_task_due) || has_time {
-            // A chore says nothing of content that is not written yet.
+            // A task commits no pending updates, because they describe content that is not written yet.
             match self.tasks.pop_front().map(JobKind::IndexTask) {
                 Some(kind) => {
                     return Some(Job { kind, updates: IndexUpdates::default(), refused: Vec::new(), upto: None });
@@ -372,7 +377,7 @@ impl Buffers {
                     self.filling.prepend_staged(job.refused);
                 }
             }
-            // Only the writer takes from the buffer, so they are still its first ones.
+            // Only the writer removes chunks, so these still follow the ones that were staged before.
             JobKind::Stage(chunks) => self.filling.staged_count += chunks.len(),
             JobKind::IndexTask(task) => {
                 if let IndexTask::Drop { names, .. } = task {
@@ -410,7 +415,7 @@ impl Buffer {
         self.order.retain(|name| !names.contains(name));
     }
 
-    /// Those at the front of `order` that stand in the index database's tail.
+    /// The chunks that are staged in the index database.
     pub fn staged(&self) -> &[ChunkName] {
         &self.order[..self.staged_count]
     }

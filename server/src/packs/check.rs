@@ -1,5 +1,5 @@
-//! Whether packs hold what is referred to, whole: every object is read, every
-//! chunk's hash compared, and what the index counts is counted again.
+//! Checks that the packs hold every referenced chunk intact. It reads each pack, verifies each hash and recomputes the
+//! index's counters.
 
 use super::index::{ChunkLocation, Index};
 use super::objects::Objects;
@@ -14,29 +14,29 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-/// What was found in the packs.
+/// The result of checking the packs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct PacksReport {
     pub packs: u64,
     pub pack_bytes: u64,
-    /// In packs.
+    /// The number of chunks in pack files.
     pub chunks: u64,
-    /// In the index itself.
+    /// The number of chunks that are staged in the index database.
     pub tail_chunks: u64,
     pub tail_bytes: u64,
-    /// Kept, and nothing refers to them: not quoted yet, or not dropped yet.
+    /// Stored chunks without a reference: new uploads, or freed chunks that are not dropped yet.
     pub orphans: u64,
     pub orphan_bytes: u64,
-    /// Referred to, and still to be ingested from the log.
+    /// Referenced chunks that are not ingested from the log yet.
     pub awaited: u64,
-    /// Referred to, and neither kept nor to come: a violation each.
+    /// Referenced chunks that are neither stored nor still to be ingested. Each is a violation.
     pub missing: Vec<ChunkName>,
-    /// In a pack, and without their hash: a violation each. Also all chunks of an unreadable pack.
+    /// Packed chunks that do not match their hash, each a violation, and all chunks of an unreadable pack.
     pub damaged: Vec<ChunkName>,
     pub violations: Violations,
 }
 
-/// Checks the packs in `dir` against the chunks that are referred to, in rising order.
+/// Checks the packs in `dir` against the `referenced` chunks, which must be sorted.
 pub fn check(dir: &Path, cluster: [u8; 16], disk: &Disk, referenced: &[ChunkName]) -> Result<PacksReport, PackError> {
     check_with_bucket(dir, cluster, disk, None, referenced, &|_| false)
 }
@@ -122,7 +122,7 @@ impl Check<'_> {
         Ok(self.report)
     }
 
-    /// Notes that a chunk is kept.
+    /// Marks a stored chunk as found, or counts it as an orphan if it is unreferenced.
     fn count(&mut self, name: &ChunkName, bytes: u64, found: &mut [bool]) {
         match self.referenced.binary_search(name) {
             Ok(at) => found[at] = true,
@@ -133,7 +133,7 @@ impl Check<'_> {
         }
     }
 
-    /// Reads a pack and compares what stands in it.
+    /// Reads a pack and verifies its chunks.
     fn pack(&mut self, pack: u64, held: &[(ChunkName, ChunkLocation)]) -> Result<(), PackError> {
         let content = match self.wait.wait(self.objects.get(&pack_path(pack))) {
             Ok(content) => content,
@@ -162,7 +162,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// What is referred to and not kept must be still to come.
+    /// Reports each referenced chunk that is not stored, unless ingest has yet to reach it.
     fn absent(&mut self, found: &[bool]) -> Result<(), PackError> {
         let ingested = self.index.ingested()?;
         for (name, _) in self.referenced.iter().zip(found).filter(|(_, found)| !**found) {

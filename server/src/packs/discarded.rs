@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 const MAX_CHUNKS: usize = 1 << 16;
 
-/// Each chunk, with the first cut after it was freed.
+/// Each chunk, with the first checkpoint boundary after it was freed.
 #[derive(Default)]
 pub(super) struct Discarded(BTreeMap<ChunkName, Option<CheckpointBoundary>>);
 
@@ -25,7 +25,7 @@ impl Discarded {
         }
     }
 
-    /// Takes the chunks whose cut is `covered` by a checkpoint.
+    /// Takes the chunks whose boundary is `covered` by a checkpoint.
     pub fn take(
         &mut self,
         covered: impl Fn(&CheckpointBoundary) -> bool,

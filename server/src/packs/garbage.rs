@@ -1,18 +1,15 @@
-//! Dropping what nothing refers to any more.
+//! Drops unreferenced chunks.
 //!
-//! * A record that frees a chunk is told of ([`Packs::freed`]). When its partition's
-//!   state is set aside for a checkpoint, what was freed until then is *cut off*
-//!   ([`Packs::boundary`]) and flushed together with content, before the checkpoint is
-//!   written. Once it is ([`Packs::covered`]), no replay begins before the freeing,
-//!   so nothing can ask for the chunk again; after some grace (`limits.rs`) it is dropped.
-//! * After a crash, what was cut off and covered goes on; what was cut off before a
-//!   checkpoint that never came to be is forgotten: it will be freed again.
-//! * A log may lose its end, and records with it that were applied here. What those
-//!   brought is in the index and nothing frees it: what an earlier run has kept of requests
-//!   that the last checkpoint has not executed, and the replay does not bring again, counts as freed.
-//! * What was uploaded and never quoted is found by its session: the index lists
-//!   fresh uploads, and somebody who knows the state looks at those whose session is
-//!   over (`keeper.rs`).
+//! * The apply loop reports each freed chunk ([`Packs::freed`]). When a checkpoint begins, the chunks freed so far are
+//!   assigned to its *boundary* ([`Packs::cut`]), and that list is flushed before the checkpoint is written. Once the
+//!   checkpoint is durable ([`Packs::covered`]), no replay can need those chunks. They are dropped after a grace period
+//!   (`kfs_machine::limits`).
+//! * After a crash, the lists of durable checkpoints stay valid. The other lists are forgotten, because the replay
+//!   frees their chunks again.
+//! * Tail loss can remove applied requests, and nothing would free their inline chunks. So an inline chunk beyond the
+//!   last checkpoint counts as freed unless the replay delivers it again.
+//! * The index lists *fresh* uploads, those not known to be referenced, by session. `maintenance.rs` checks them after
+//!   their session has ended.
 
 use super::buffers::IndexTask;
 use super::{CheckpointBoundary, PackError, Packs};
@@ -24,40 +21,40 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Chunks dropped in one transaction.
 const DROPS_PER_TRANSACTION: usize = 1000;
 
-/// Cuts that checkpoints are past, and since when; `None` for before this start.
+/// The boundaries of durable checkpoints, with the time when each became durable; `None` if that was in an earlier run.
 pub(super) type CheckpointedBoundaries = BTreeMap<CheckpointBoundary, Option<Instant>>;
 
 impl Packs {
-    /// Nothing refers to this chunk any more, since a record of this partition that
-    /// has been applied and that no checkpoint covers yet.
+    /// Records that an applied record of this partition has freed a chunk. No checkpoint covers that record yet.
     pub fn freed(&self, partition: u32, name: ChunkName) {
         self.shared.lock().note_freed(partition, name);
     }
 
-    /// No reader can know this freed chunk.
+    /// Lets a freed chunk be dropped without the grace period, because no reader can know its name.
     pub(crate) fn skip_grace(&self, name: ChunkName) {
         self.shared.discarded.lock().expect("nobody panics while holding it").add(name);
     }
 
-    /// The partition's state is set aside, with everything before the cut applied but for changes that wait: `waits`
-    /// says whether content has come with one of these.
+    /// Assigns the chunks freed so far to a checkpoint that is beginning. All requests before `boundary` are executed,
+    /// except queued ones; `waits` says whether an inline chunk belongs to one of those.
     pub fn cut(&self, boundary: CheckpointBoundary, waits: impl Fn(&ChunkName) -> bool) {
         self.shared.lock().assign_boundary(boundary, waits);
         self.shared.discarded.lock().expect("nobody panics while holding it").assign_boundary(boundary);
     }
 
-    /// A checkpoint that reaches up to the cut is safe.
+    /// Records that the checkpoint at `boundary` is durable, which starts the grace period of its freed chunks.
     pub fn covered(&self, boundary: CheckpointBoundary, now: Instant) {
         let mut covered = self.shared.covered.lock().expect("nobody panics while holding it");
         covered.entry(boundary).or_insert(Some(now));
     }
 
-    /// At a start: what was cut off before these checkpoints, one for each partition
-    /// that has any, is due, since nobody reads on through a restart; what was cut off later is forgotten. What is kept of
-    /// requests behind a checkpoint, or of those that are `waiting` in it, is remembered until it comes again or a cut is behind it.
+    /// Recovers the lists of freed chunks at startup, given each partition's last checkpoint.
+    ///
+    /// Chunks freed before a checkpoint are due at once, because no read survives a restart. Later lists are forgotten.
+    /// Inline chunks of requests after a checkpoint, or queued in it (`waiting`), are tracked until the replay delivers
+    /// or passes them.
     pub fn recover(
         &self,
         checkpoints: &BTreeMap<u32, (Epoch, u64)>,
@@ -84,11 +81,11 @@ impl Packs {
         Ok(())
     }
 
-    /// Drops chunks whose time has come, at most `limit` or a few more. Gives how many.
+    /// Drops about `limit` of the freed chunks whose grace period is over. Returns how many were dropped.
     pub fn collect(&self, limit: usize, now: Instant) -> Result<usize, PackError> {
         let grace = if self.is_disk_low() || self.is_bucket_full(now) { Duration::ZERO } else { limits().grace };
         let mut dropped = self.drop_discarded()?;
-        // What is still to come of these is looked for by a later call.
+        // Boundaries whose remaining chunks are not ingested yet. A later call retries them.
         let mut passed = BTreeSet::new();
         while dropped < limit {
             let due = {
@@ -104,7 +101,7 @@ impl Packs {
                 self.shared.covered.lock().expect("nobody panics while holding it").remove(&boundary);
                 continue;
             }
-            // What is still to come would be kept, and nobody would know any more that it was freed.
+            // A chunk that is not ingested yet must stay listed, or it would be stored later and never dropped.
             let names: Vec<_> = {
                 let buffers = self.shared.lock();
                 names.into_iter().filter(|name| name.topic != Topic::Chunks || buffers.has_passed(name)).collect()
@@ -123,7 +120,7 @@ impl Packs {
     fn drop_discarded(&self) -> Result<usize, PackError> {
         let due = {
             let covered = self.shared.covered.lock().expect("nobody panics while holding it");
-            // Finished cuts leave the map, so a later one counts too.
+            // Finished boundaries leave the map, so a later one counts too.
             let is_covered = |boundary: &CheckpointBoundary| {
                 covered.range(boundary..).next().is_some_and(|(later, _)| later.partition == boundary.partition)
             };
@@ -142,7 +139,8 @@ impl Packs {
         !self.disk_room().is_enough()
     }
 
-    /// At a start, before anything new is kept: on a disk that is running full all that may go goes.
+    /// If the disk is low, drops all collectable chunks and deletes empty packs. Runs at startup, before anything is
+    /// stored.
     pub fn make_room(&self, now: Instant) -> Result<(), PackError> {
         self.look_at_disk();
         if self.is_disk_low() {
@@ -154,8 +152,8 @@ impl Packs {
         Ok(())
     }
 
-    /// Sessions with uploads that nothing is known to quote, after this one; each
-    /// with the partition of an upload, and when it was seen to be over.
+    /// Lists the sessions after `after` whose uploads are not all known to be referenced. Each comes with one upload's
+    /// partition, and the time when the session was found to have ended.
     pub fn fresh_sessions(
         &self,
         after: Option<SessionId>,
@@ -164,7 +162,7 @@ impl Packs {
         self.shared.index.fresh_sessions(after, limit)
     }
 
-    /// Such uploads of a session, each with its namespace.
+    /// A session's uploads that are not known to be referenced, each with its namespace.
     pub fn fresh_of(&self, session: SessionId, limit: usize) -> Result<Vec<(NamespaceId, ChunkName)>, PackError> {
         self.fresh_after(session, None, limit)
     }
@@ -178,8 +176,8 @@ impl Packs {
         self.shared.index.fresh_of(session, after, limit)
     }
 
-    /// Notes which sessions have been seen to be over and when, of which no upload is
-    /// in question any more, and which uploads are not.
+    /// Records when the sessions in `seen` were found to have ended, that those in `done` have no unreferenced uploads
+    /// left, and that the uploads in `settled` are referenced.
     pub fn note_over(
         &self,
         seen: Vec<(SessionId, LogTime)>,

@@ -1,7 +1,7 @@
-//! Chunks that several readers want, kept in memory: each costs neither the disk nor a hash again.
+//! Caches frequently read chunks in memory, which saves the disk read and the hash check.
 //!
-//! One is kept from its second reading on, so whoever reads through everything once (a backup, a snapshot) drives nothing out
-//! (the doorkeeper of Einziger, Friedman and Manes, "TinyLFU", 2017).
+//! A chunk is admitted on its second read, so a single scan such as a backup evicts nothing (the doorkeeper of
+//! Einziger, Friedman and Manes, "TinyLFU", 2017).
 
 use bytes::Bytes;
 use lru::LruCache;
@@ -10,11 +10,11 @@ use proto::chunk::ChunkName;
 use std::num::NonZeroUsize;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Content that is kept, with what it takes to find it.
+/// The cache's capacity, including `ENTRY_BYTES` of overhead per chunk.
 const HOT_BYTES: usize = 64 << 20;
 const ENTRY_BYTES: usize = 200;
 
-/// Chunks of which it is remembered that they were read.
+/// How many recently read chunk names are remembered, to recognise a second read.
 const READ_ONCE: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 pub(super) struct HotCache(Mutex<Chunks>);
@@ -33,7 +33,7 @@ impl HotCache {
         self.lock().kept.get(name).cloned()
     }
 
-    /// This has been read from its pack, and has its hash.
+    /// Records a verified read from a pack, and caches the chunk if it was read recently.
     pub fn was_read(&self, name: ChunkName, content: &Bytes) {
         let mut chunks = self.lock();
         if chunks.read_once.put(name, ()).is_some() {

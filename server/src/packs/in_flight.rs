@@ -1,27 +1,27 @@
-//! What has been asked of the disk and has not come. One that hangs gives no error, so somebody has to look.
+//! Tracks disk operations in flight. A hung disk returns no error, so only their age reveals it.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// What takes too long gets this much more from when that is seen: the whole process may have stood still.
+/// Extra time for an operation after it is first seen overdue, because the whole process may have been paused.
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
 
-/// Askings under way, in the order in which they began.
+/// The disk operations in flight, oldest first.
 #[derive(Default)]
 pub(super) struct InFlightIo(Mutex<Operations>);
 
 #[derive(Default)]
 struct Operations {
     last: u64,
-    /// When each began, and how long it may take.
+    /// Each operation's start time and timeout.
     since: BTreeMap<u64, (Instant, Duration)>,
-    /// The oldest one that was seen to take longer, and when that was first seen.
+    /// The oldest overdue operation, and when it was first seen overdue.
     late: Option<(u64, Instant)>,
 }
 
-/// Under way until this is dropped.
+/// Counts as an operation in flight until it is dropped.
 pub(super) struct IoGuard<'a> {
     of: &'a InFlightIo,
     number: u64,
@@ -36,7 +36,7 @@ impl InFlightIo {
         IoGuard { of: self, number }
     }
 
-    /// For how long the oldest one is that takes longer than it may.
+    /// The age of the oldest overdue operation, once [`CONFIRMATION_DELAY`] has passed.
     pub fn overdue(&self, now: Instant) -> Option<Duration> {
         let mut operations = self.lock();
         let (&number, &(since, _)) = operations.since.iter().find(|(_, (since, timeout))| *since + *timeout <= now)?;

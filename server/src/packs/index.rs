@@ -1,9 +1,7 @@
-//! The database beside the packs: which chunk stands where, what waits to become a
-//! pack, what nobody needs any more, and how far `chunks` was ingested.
+//! The pack index: a database of chunk locations, staged chunks, freed chunks and ingest positions.
 //!
-//! Chunks' keys are whole names. They begin with the position, so a partition's
-//! chunks arrive in rising order and lie together. Every change is one durable
-//! transaction of the writer's; readers see the last one.
+//! A chunk's key is its full name, which starts with its log position, so a partition's chunks are adjacent and are
+//! inserted in order. Each change is one durable transaction, and readers see the last committed one.
 
 mod export;
 mod keys;
@@ -35,47 +33,47 @@ use std::sync::atomic::AtomicBool;
 
 /// Name -> pack, offset, bytes.
 const CHUNKS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("chunks");
-/// Content that waits for company to become a pack.
+/// Name -> content, for chunks that are staged here until there are enough for a pack.
 const STAGED: TableDefinition<&[u8], &[u8]> = TableDefinition::new("tail");
 /// Partition of `chunks` -> epoch and first offset not ingested.
 const INGESTED: TableDefinition<u32, (u32, u64)> = TableDefinition::new("ingested");
 /// Partition of `chunks` -> [`IngestPosition::last`].
 const LAST_INGESTED: TableDefinition<u32, [u8; 32]> = TableDefinition::new("last ingested");
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
-/// Pack and offset -> the name that stands there.
+/// Pack and offset -> the name of the chunk at that location.
 const LOCATIONS: TableDefinition<(u64, u32), &[u8]> = TableDefinition::new("places");
-/// Pack -> its bytes, and how many of them are of chunks in [`CHUNKS`].
+/// Pack -> its total bytes, and the bytes of its chunks that are still in [`CHUNKS`].
 const PACKS: TableDefinition<u64, (u64, u64)> = TableDefinition::new("packs");
 /// Packs that store block hashes after their chunks. Older servers write none.
 const WITH_TRAILERS: TableDefinition<u64, ()> = TableDefinition::new("with trailers");
-/// Packs that are no longer used and may still be there.
+/// Unused packs whose files may not be deleted yet.
 const OBSOLETE_PACKS: TableDefinition<u64, ()> = TableDefinition::new("doomed");
 /// Pack -> the newest restore point that needs it.
 const PINS: TableDefinition<u64, u64> = TableDefinition::new("pins");
-/// Session and name -> namespace: uploads of sessions that may still quote them.
+/// Session and name -> namespace, for uploads that are not known to be referenced.
 const FRESH: TableDefinition<&[u8], u32> = TableDefinition::new("fresh");
-/// Sessions with fresh uploads that were seen to be over -> when, in log time.
+/// Session with uploads in [`FRESH`] -> the log time at which it was found to have ended.
 const ENDED_SESSIONS: TableDefinition<&[u8], u64> = TableDefinition::new("over");
-/// [`CheckpointBoundary`] and name: what a partition's records have freed.
+/// Freed chunks, keyed by [`CheckpointBoundary`] and name.
 const FREED: TableDefinition<&[u8], ()> = TableDefinition::new("freed");
 
 const CLUSTER: &str = "cluster";
 const NEXT_PACK: &str = "next pack";
-/// Present once [`LOCATIONS`] and [`PACKS`] tell of every chunk.
+/// This key exists once [`LOCATIONS`] and [`PACKS`] cover every chunk.
 const HAS_LOCATIONS: &str = "placed";
-/// Where the last scrub stands: pack and offset.
+/// The key for the pack and offset at which the scrub continues.
 const SCRUBBED: &str = "scrubbed";
 
-/// The index's file, among the packs.
+/// The index's file name in the packs directory.
 pub(crate) const FILE: &str = "index.redb";
 
-/// Content whose names are looked through at a time: some 100,000 chunks if all are small.
+/// One page of a listing covers this much content: about 100,000 chunks if all are small.
 const LISTED_BYTES: usize = 256 << 20;
 
 /// Bytes of the index kept in memory.
 const CACHE_BYTES: usize = 32 << 20;
 
-/// A pack that is written, for the index.
+/// A newly written pack, to be added to the index.
 pub(super) struct NewPack {
     pub pack: u64,
     pub locations: Vec<(ChunkName, ChunkLocation)>,
@@ -95,7 +93,7 @@ impl Index {
         let stored = index.run("open", || {
             let mut write = index.database.begin_write()?;
             write.set_quick_repair(true);
-            // So that later readers find every table.
+            // Create every table, so that read transactions can open them.
             write.open_table(CHUNKS)?;
             write.open_table(STAGED)?;
             write.open_table(INGESTED)?;
@@ -147,7 +145,7 @@ impl Index {
         self.read(|read| Ok(read.open_table(WITH_TRAILERS)?.get(pack)?.is_some()))
     }
 
-    /// The tail's chunks with their content, in order.
+    /// The staged chunks with their content, sorted by name.
     pub fn staged(&self) -> Result<Vec<(ChunkName, Bytes)>, PackError> {
         let rows = self.read(|read| {
             let staged = read.open_table(STAGED)?;
@@ -158,9 +156,10 @@ impl Index {
         rows.into_iter().map(|(name, content)| Ok((self.name(&name)?, Bytes::from(content)))).collect()
     }
 
-    /// Names after this one, each with its namespace if it is a fresh upload: of about `bytes` of content and at least one,
-    /// and whether they are the last ones. Those in packs and those in the tail come in one order: content goes from one to the
-    /// other at any time, and whoever lists all of it is to miss none.
+    /// Lists the chunks after `after`, up to about `bytes` of content but at least one, and whether the list ends
+    /// there.
+    ///
+    /// Packed and staged chunks are merged in name order, so a paged listing misses none that move to a pack meanwhile.
     pub fn names(&self, after: Option<&ChunkName>, bytes: usize) -> Result<(Vec<ListedChunk>, bool), PackError> {
         let after = after.map(|name| name.to_bytes());
         let (rows, end) = self.read(|read| {
@@ -200,7 +199,7 @@ impl Index {
         Ok((listed, end))
     }
 
-    /// What came in a partition's requests from this offset of this epoch on, and in later epochs.
+    /// A partition's inline chunks from this epoch and offset on, including later epochs.
     pub fn inline_chunks_from(
         &self,
         partition: u32,
@@ -212,7 +211,7 @@ impl Index {
             let mut found = Vec::new();
             for table in [chunks, staged] {
                 let mut from = Some((epoch, offset));
-                // An epoch's partition after the other, leaving out what lies between.
+                // Keys sort by epoch first, so seek to this partition within each epoch.
                 while let Some((epoch, offset)) = from.take() {
                     for row in table.range(requests_key(epoch, partition, offset).as_slice()..)? {
                         let (name, _) = row?;
@@ -256,7 +255,7 @@ impl Index {
         })
     }
 
-    /// Every pack with its bytes and those in use.
+    /// Each pack's number, total bytes and used bytes.
     pub fn packs(&self) -> Result<Vec<(u64, u64, u64)>, PackError> {
         self.read(|read| {
             let packs = read.open_table(PACKS)?;
@@ -281,8 +280,8 @@ impl Index {
         })
     }
 
-    /// Chunks in the order in which they stand, from a place on: up to `bytes` of
-    /// them, and at least one, all of one pack.
+    /// Chunks of a single pack in storage order, starting at the pack and offset `from`: about `bytes`, but at least
+    /// one.
     pub fn locations(&self, from: (u64, u32), bytes: u64) -> Result<Vec<(ChunkName, ChunkLocation)>, PackError> {
         let rows = self.read(|read| {
             let (locations, chunks) = (read.open_table(LOCATIONS)?, read.open_table(CHUNKS)?);
@@ -303,7 +302,7 @@ impl Index {
         rows.into_iter().map(|(name, at)| Ok((self.name(&name)?, at))).collect()
     }
 
-    /// Where the last scrub stands.
+    /// The saved pack and offset at which the scrub continues.
     pub fn scrubbed(&self) -> Result<(u64, u32), PackError> {
         self.read(|read| {
             let meta = read.open_table(META)?;
@@ -313,8 +312,8 @@ impl Index {
         })
     }
 
-    /// Sessions with fresh uploads after this one, each with a partition that it
-    /// uploaded to and the mark of its end; at most `limit`.
+    /// Up to `limit` sessions after `after` that have uploads in [`FRESH`]. Each comes with one upload's partition, and
+    /// the time when the session was found to have ended.
     pub fn fresh_sessions(
         &self,
         after: Option<SessionId>,
@@ -338,7 +337,7 @@ impl Index {
         })
     }
 
-    /// Fresh uploads of a session, each with its namespace; at most `limit`.
+    /// Up to `limit` of a session's uploads that are not known to be referenced, each with its namespace.
     pub fn fresh_of(
         &self,
         session: SessionId,
@@ -362,7 +361,7 @@ impl Index {
         })
     }
 
-    /// What was freed, by cuts; each cut once.
+    /// The checkpoint boundaries that have freed chunks.
     pub fn boundaries(&self) -> Result<BTreeSet<CheckpointBoundary>, PackError> {
         self.read(|read| {
             let freed = read.open_table(FREED)?;
@@ -371,7 +370,7 @@ impl Index {
         })
     }
 
-    /// Chunks freed before this cut; at most `limit`.
+    /// Up to `limit` of the freed chunks that are assigned to this boundary.
     pub fn freed(&self, boundary: CheckpointBoundary, limit: usize) -> Result<Vec<ChunkName>, PackError> {
         let names = self.read(|read| {
             let freed = read.open_table(FREED)?;
@@ -389,7 +388,7 @@ impl Index {
         names.iter().map(|name| self.name(name)).collect()
     }
 
-    /// Visits every chunk's name with its place.
+    /// Visits every chunk's name with its location.
     pub fn each(&self, mut visit: impl FnMut(ChunkName, ChunkLocation)) -> Result<(), PackError> {
         self.read(|read| {
             for row in read.open_table(CHUNKS)?.iter()? {
@@ -405,8 +404,8 @@ impl Index {
         })?
     }
 
-    /// Keeps of what is here after a name only the content that `is_needed`, as if nothing had been ingested, uploaded or freed.
-    /// Stops when `limit` chunks or more are dropped, and gives the name from which to go on.
+    /// Drops the chunks after `after` that fail `is_needed`, and clears the ingest positions and the lists of uploads
+    /// and freed chunks. Stops after about `limit` drops, and returns the name at which to resume.
     pub fn keep_only(
         &self,
         mut after: Option<ChunkName>,
@@ -447,8 +446,7 @@ impl Index {
         self.change(&IndexUpdates::default(), |write| set_next_pack(write, next))
     }
 
-    /// Notes packs that are safe in the object store. `tailed` are those of their
-    /// chunks that stood in the tail until now.
+    /// Adds packs that are durable in the object store, and removes the staged copies of the chunks in `were_staged`.
     pub fn add_packs(
         &self,
         packs: &[NewPack],
@@ -459,7 +457,7 @@ impl Index {
             let mut tables = Tables::open(write)?;
             for new in packs {
                 for (name, location) in &new.locations {
-                    // Content that was damaged is kept anew: the old place is no longer its.
+                    // A repaired chunk gives up the location of its damaged copy.
                     tables.forget(name)?;
                     tables.set_location(name, *location)?;
                 }
@@ -476,13 +474,13 @@ impl Index {
         })
     }
 
-    /// Keeps content itself, for now.
+    /// Stores chunks in the index database until there are enough for a pack.
     pub fn stage(&self, chunks: &[(ChunkName, Bytes)], updates: &IndexUpdates) -> Result<(), PackError> {
         self.change(updates, |write| {
             let mut tables = Tables::open(write)?;
             let mut staged = write.open_table(STAGED)?;
             for (name, content) in chunks {
-                // Content that was damaged is kept anew: the old place is no longer its.
+                // A repaired chunk gives up the location of its damaged copy.
                 tables.forget(name)?;
                 staged.insert(name.to_bytes().as_slice(), &content[..])?;
             }
@@ -490,7 +488,7 @@ impl Index {
         })
     }
 
-    /// Chunks of `from` now stand in new packs, as far as they are still used; the old ones can go.
+    /// Points the live chunks of the packs in `from` at their copies in `packs`, and marks the old packs as obsolete.
     pub fn replace_packs(&self, from: &[u64], packs: &[NewPack], updates: &IndexUpdates) -> Result<(), PackError> {
         self.change(updates, |write| {
             let mut tables = Tables::open(write)?;
@@ -518,7 +516,7 @@ impl Index {
         })
     }
 
-    /// Objects of these packs are gone.
+    /// Records that the files of these obsolete packs are deleted.
     pub fn forget_obsolete(&self, packs: &[u64], updates: &IndexUpdates) -> Result<(), PackError> {
         self.change(updates, |write| {
             let mut obsolete = write.open_table(OBSOLETE_PACKS)?;
@@ -529,7 +527,7 @@ impl Index {
         })
     }
 
-    /// Drops chunks, and that they were freed before `cut`.
+    /// Removes chunks from the index, including the freed list of `boundary`.
     pub fn drop_chunks(
         &self,
         names: &[ChunkName],
@@ -551,7 +549,7 @@ impl Index {
         })
     }
 
-    /// Forgets that these were freed before `cut`: it will be said again.
+    /// Clears the freed list of `boundary` but keeps its chunks. The replay of the log frees them again.
     pub fn forget_boundary(&self, boundary: CheckpointBoundary, updates: &IndexUpdates) -> Result<(), PackError> {
         self.change(updates, |write| {
             let mut freed = write.open_table(FREED)?;
@@ -568,7 +566,8 @@ impl Index {
         })
     }
 
-    /// These were seen to be over at a log time; of the others there is nothing fresh any more.
+    /// Stores the end times of the sessions in `seen`, forgets the sessions in `done`, and removes the referenced
+    /// uploads in `settled` from [`FRESH`].
     pub fn update_ended_sessions(
         &self,
         seen: &[(SessionId, LogTime)],
@@ -660,8 +659,8 @@ fn set_next_pack(write: &WriteTransaction, next: u64) -> Result<(), redb::Error>
     Ok(())
 }
 
-/// Works with a database that may be damaged. Its library can panic then, and whoever asks may hold a lock that others need to
-/// learn of it.
+/// Runs a database operation and turns a panic into an error. redb can panic on a damaged file, which would poison a
+/// lock that other threads need to see the failure.
 fn guarded<T>(path: &Path, tried: &'static str, work: impl FnOnce() -> Result<T, redb::Error>) -> Result<T, PackError> {
     let path = || path.display().to_string();
     let error = match std::panic::catch_unwind(AssertUnwindSafe(work)) {
@@ -676,7 +675,7 @@ fn guarded<T>(path: &Path, tried: &'static str, work: impl FnOnce() -> Result<T,
     })
 }
 
-/// The tables that tell where chunks are, which change together.
+/// The tables of chunk locations and pack usage, which must change together.
 struct Tables<'a> {
     chunks: redb::Table<'a, &'static [u8], &'static [u8]>,
     locations: redb::Table<'a, (u64, u32), &'static [u8]>,
@@ -696,7 +695,7 @@ impl<'a> Tables<'a> {
         Ok(found.and_then(|value| ChunkLocation::decode(value.value())))
     }
 
-    /// The chunk stands nowhere any more.
+    /// Removes a chunk's location, and subtracts its size from its pack's used bytes.
     fn forget(&mut self, name: &ChunkName) -> Result<(), redb::Error> {
         let Some(at) = self.find(name)? else { return Ok(()) };
         self.chunks.remove(name.to_bytes().as_slice())?;
@@ -708,7 +707,7 @@ impl<'a> Tables<'a> {
         Ok(())
     }
 
-    /// The chunk stands here. The pack's own row is the caller's.
+    /// Records a chunk's location. The caller updates the pack's usage.
     fn set_location(&mut self, name: &ChunkName, at: ChunkLocation) -> Result<(), redb::Error> {
         let name = name.to_bytes();
         self.chunks.insert(name.as_slice(), at.encode().as_slice())?;
@@ -717,7 +716,7 @@ impl<'a> Tables<'a> {
     }
 }
 
-/// Fills the tables that came later, once.
+/// Fills [`LOCATIONS`] and [`PACKS`] once, for an index that predates them.
 fn backfill_locations(write: &WriteTransaction) -> Result<(), redb::Error> {
     let mut meta = write.open_table(META)?;
     if meta.get(HAS_LOCATIONS)?.is_some() {

@@ -1,7 +1,7 @@
-//! Packs that are mostly dead are written anew: what they still hold is read,
-//! compared with its hash and put into a new pack. The index points to the new one,
-//! safely, before the old ones are deleted; a crash in between leaves at most an
-//! object that is replaced or deleted later.
+//! Compacts sparse packs: their live chunks are read, verified and written to a new pack.
+//!
+//! The index points durably to the new pack before the old ones are deleted. A crash in between leaves at most an
+//! unused object, which is replaced or deleted later.
 
 use super::buffers::IndexTask;
 use super::index::Fill;
@@ -11,24 +11,24 @@ use proto::chunk::ChunkName;
 use proto::message::DiskRoom;
 use tokio::time::Instant;
 
-/// Packs of which nothing is used that go at once.
+/// The most empty packs that one round deletes.
 const MAX_EMPTY_PER_ROUND: usize = 256;
 
 /// The packs of each class that one round considers for rewriting.
 const MAX_SPARSE_PER_ROUND: usize = 1024;
 
-/// What one round has done.
+/// The result of one rewrite.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rewritten {
-    /// Packs that are no more.
+    /// The number of packs that were removed.
     pub packs: usize,
-    /// Bytes that were read and written anew.
+    /// The bytes that were copied to a new pack.
     pub bytes: u64,
-    /// Bytes that are free now.
+    /// The bytes that were reclaimed.
     pub freed: u64,
 }
 
-/// Packs that are mostly dead, and what they still hold.
+/// Sparse packs that were chosen for a rewrite, with their live chunks.
 pub struct Sparse {
     from: Vec<u64>,
     chunks: Vec<(ChunkName, Bytes)>,
@@ -36,8 +36,8 @@ pub struct Sparse {
 }
 
 impl Packs {
-    /// Reads what mostly dead packs hold, at most one pack's worth of it. Packs that
-    /// hold nothing come first; one with content that is damaged stays, until that is healed or dropped.
+    /// Chooses sparse packs and reads up to one pack's worth of their live chunks. Empty packs come first. A pack with
+    /// a damaged chunk is skipped until that chunk is repaired or dropped.
     pub async fn sparse(&self) -> Result<Option<Sparse>, PackError> {
         if let Some(empty) = self.empty()? {
             return Ok(Some(empty));
@@ -89,7 +89,7 @@ impl Packs {
         Ok((!from.is_empty()).then_some(Sparse { from, chunks, rewritten }))
     }
 
-    /// Packs that hold nothing any more.
+    /// Chooses packs that have no live chunks.
     pub(super) fn empty(&self) -> Result<Option<Sparse>, PackError> {
         let packs = self.shared.index.sparse(Fill::Empty, MAX_EMPTY_PER_ROUND)?.into_iter();
         let (from, bytes): (Vec<u64>, Vec<u64>) = packs.map(|(pack, bytes, _)| (pack, bytes)).unzip();
@@ -97,14 +97,14 @@ impl Packs {
         Ok((!from.is_empty()).then_some(Sparse { from, chunks: Vec::new(), rewritten }))
     }
 
-    /// Writes anew what [`Packs::sparse`] has read, and lets the packs go. Waits until it is done.
+    /// Writes the chunks that [`Packs::sparse`] has read to a new pack, and deletes the old packs. Blocks until done.
     pub fn rewrite(&self, sparse: Sparse) -> Result<Rewritten, PackError> {
         let Sparse { from, chunks, rewritten } = sparse;
         self.run_task(IndexTask::Rewrite { from, chunks })?;
         Ok(rewritten)
     }
 
-    /// Deletes objects that an earlier run had done with.
+    /// Deletes the files of obsolete packs, such as those that an earlier run has left.
     pub fn delete_unused(&self) -> Result<(), PackError> {
         if self.shared.index.obsolete()?.is_empty() { Ok(()) } else { self.run_task(IndexTask::Delete) }
     }

@@ -1,6 +1,5 @@
-//! Reads what stands in packs again, little by little and for ever, and compares it
-//! with its hash. What is damaged is told of, never served, and waits to be healed
-//! by whoever can get the content from elsewhere.
+//! Scrubbing: rereads the packs in small steps and verifies each chunk's hash. A damaged chunk is logged, never served,
+//! and queued for repair from another copy.
 
 use super::buffers::Buffers;
 use super::{PackError, Packs};
@@ -10,13 +9,13 @@ use proto::planted::{Bug, planted};
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
-/// Damaged chunks that are remembered for healing; the next pass finds the others.
+/// The most damaged chunks that are queued for repair. The next scrub pass finds the others.
 const MAX_DAMAGED: usize = 1024;
 
-/// Chunks that are remembered as given up: the small ones of several packs, some 10 MB.
+/// The most chunks that are remembered as unrepairable: several packs of small chunks, in about 10 MB of memory.
 const MAX_UNREPAIRABLE: usize = 65_536;
 
-/// What one step has read.
+/// The result of one scrub step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scrubbed {
     pub chunks: u64,
@@ -39,7 +38,7 @@ impl Packs {
             self.shared.lock().note_scrubbed((0, 0));
             return Ok(Scrubbed { end: true, ..scrubbed });
         };
-        // They are all of one pack.
+        // `locations` returns chunks of a single pack.
         let contents = self.shared.contents(last.pack, &locations).await;
         for ((name, location), content) in locations.into_iter().zip(contents) {
             scrubbed.chunks += 1;
@@ -76,17 +75,17 @@ impl Packs {
         Ok(())
     }
 
-    /// This chunk cannot be served as it stands.
+    /// Queues a damaged or unreadable chunk for repair.
     pub(crate) fn note_damaged(&self, name: ChunkName) {
         note(&self.shared.damaged, name, MAX_DAMAGED);
     }
 
-    /// How long a chunk is that stands in a pack.
+    /// A chunk's size, or `None` if it is in no pack.
     pub(crate) fn packed_bytes(&self, name: &ChunkName) -> Result<Option<usize>, PackError> {
         Ok(self.shared.index.find(name)?.map(|location| location.bytes as usize))
     }
 
-    /// Nobody has a damaged chunk's content any more.
+    /// Records that neither Kafka nor a running server has an intact copy of this chunk.
     pub(crate) fn mark_unrepairable(&self, name: ChunkName) {
         note(&self.shared.unrepairable, name, MAX_UNREPAIRABLE);
     }
@@ -95,13 +94,13 @@ impl Packs {
         self.shared.unrepairable.lock().expect("nobody panics while holding it").contains(name)
     }
 
-    /// Damaged chunks to be healed, each told once.
+    /// Takes the damaged chunks that are queued for repair.
     pub fn take_damaged(&self) -> Vec<ChunkName> {
         let mut damaged = self.shared.damaged.lock().expect("nobody panics while holding it");
         std::mem::take(&mut *damaged).into_iter().collect()
     }
 
-    /// Puts content in the place of damaged content. It must have the name's hash.
+    /// Replaces a damaged chunk. Content that does not match the name's hash is ignored.
     pub fn heal(&self, name: ChunkName, content: Bytes) -> Result<(), PackError> {
         // The caller also collects garbage, which a full bucket depends on.
         let mut buffers =

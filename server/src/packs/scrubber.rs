@@ -13,10 +13,10 @@ use tokio::time::Instant;
 /// Reads from a bucket cost money, so a bucket has no default period.
 const DISK_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The minimum on a disk: 4 MiB/s at one round in 5 s.
+/// The minimum scrub rate on a disk: 4 MiB/s at one round in 5 s.
 const DISK_ROUND_BYTES: u64 = 20 << 20;
 
-/// The minimum in a bucket: 42 GiB a month.
+/// The minimum scrub rate in a bucket: 42 GiB a month.
 const BUCKET_BYTES: u64 = 1 << 20;
 const BUCKET_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -24,14 +24,14 @@ const BUCKET_INTERVAL: Duration = Duration::from_secs(60);
 const DISK_STEP_BYTES: u64 = 1 << 20;
 const BUCKET_STEP_BYTES: u64 = 20 << 20;
 
-/// Garbage collection and repair wait for a round.
+/// Limits a scrub round, because garbage collection and repair wait for it.
 const MAX_ROUND: Duration = Duration::from_secs(10);
 const MAX_ROUND_ON_LOW_DISK: Duration = Duration::from_secs(1);
 
 /// A restart repeats at most this much work.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A small store finishes a pass in every round.
+/// Limits the log lines about finished passes, because a small store finishes one in every round.
 const LOG_INTERVAL: Duration = Duration::from_secs(3600);
 
 pub(crate) struct Scrubber {

@@ -13,14 +13,15 @@ use proto::message::{Answer, DiskRoom, Outcome, PreflightResponse, Response};
 const MAX_COST_BYTES: usize = 128;
 
 impl Packs {
-    /// Looks whether the disk is running full. While it is, what may go goes at once.
+    /// Measures the free disk space. While it is low, freed chunks are dropped without a grace period.
     pub fn look_at_disk(&self) {
         self.set_space_level(
             self.space().map_or_else(|| self.shared.disk.databases.room(&self.shared.dir), Space::level),
         );
     }
 
-    /// Runs for every chunk, so that no upload outruns it. Only [`Packs::look_at_disk`] ends the state.
+    /// Marks the disk as full if it is. Runs for every chunk, so that uploads cannot outrun the check. Only
+    /// [`Packs::look_at_disk`] clears the state.
     pub(crate) fn notice_full_disk(&self) {
         if self.space().is_some_and(|space| space.level() == DiskRoom::Full) {
             self.set_space_level(DiskRoom::Full);
@@ -66,7 +67,7 @@ impl Packs {
         }
     }
 
-    /// What room the disk had when it was last looked at.
+    /// How full the disk was at the last measurement.
     pub fn disk_room(&self) -> DiskRoom {
         *self.shared.space_level.lock().expect("nobody panics while holding it")
     }

@@ -1,4 +1,4 @@
-//! Content on its way from one server's packs into another's, name by name.
+//! Lists, stores and reuses chunks for a state copy between servers.
 
 use super::buffers::{Buffers, IndexTask};
 use super::index::Index;
@@ -10,18 +10,17 @@ use proto::{Epoch, NamespaceId};
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// A chunk, and the namespace that it is for if its session may still quote it.
+/// A chunk's name, with its namespace if it is an upload that is not known to be referenced.
 pub type ListedChunk = (ChunkName, Option<NamespaceId>);
 
 impl Packs {
-    /// Chunks on disk after a name, about `bytes` of them and at least one, and whether
-    /// they are the last ones.
+    /// Lists the durable chunks after `after`, up to about `bytes` of content but at least one, and whether the list
+    /// ends there.
     pub fn list(&self, after: Option<ChunkName>, bytes: usize) -> Result<(Vec<ListedChunk>, bool), PackError> {
         self.shared.index.names(after.as_ref(), bytes)
     }
 
-    /// Chunks that are still here, and that nothing in the checkpoints of the partitions
-    /// refers to, which reach up to these offsets.
+    /// The stored chunks that were freed before these checkpoints, which are indexed by partition.
     pub fn freed_before(&self, checkpoints: &[(Epoch, u64)]) -> Result<BTreeSet<ChunkName>, PackError> {
         let mut freed = BTreeSet::new();
         for boundary in self.shared.index.boundaries()? {
@@ -41,7 +40,7 @@ impl Packs {
         Some(self.shared.index.find(name).ok()??.pack)
     }
 
-    /// Keeps what another server has kept, also in the place of what is damaged here.
+    /// Stores a chunk from another server, replacing a damaged local copy.
     pub async fn adopt(&self, name: ChunkName, fresh: Option<NamespaceId>, content: Bytes) -> Result<(), PackError> {
         if let Some(namespace) = fresh {
             self.lock_with_capacity(Buffers::is_full)?.note_fresh(namespace, name);
@@ -54,8 +53,8 @@ impl Packs {
     }
 }
 
-/// Chunks that a snapshot's rows refer to, by eight bytes of a hash of each name. One that is taken for another by chance
-/// stays, and nothing else comes of it.
+/// The chunks that a state copy's rows reference, as 8-byte hashes of their names. A collision only keeps an unneeded
+/// chunk.
 #[derive(Default)]
 pub struct NeededChunks(BTreeSet<[u8; 8]>);
 
@@ -73,12 +72,13 @@ impl NeededChunks {
     }
 }
 
-/// Chunks that are dropped between two signs of life to the server that gives a snapshot: some seconds' work.
+/// Chunks to drop between two keepalive requests to the source server: a few seconds of work.
 const DROPS_PER_STEP: usize = 10_000;
 
-/// Makes what an earlier life of this server has left in `dir` ready for a snapshot. Content never changes, and of what is
-/// needed this may be the last copy that is whole: it stays. To be called from the beginning on, and then after each name that it
-/// gives.
+/// Prepares the existing packs in `dir` for a state copy by dropping the chunks that it does not need. Needed chunks
+/// stay, because chunks are immutable and this may be the last intact copy.
+///
+/// Call it with `after` as `None`, then with each name that it returns.
 pub fn reuse(
     dir: &Path,
     cluster: [u8; 16],
@@ -89,7 +89,7 @@ pub fn reuse(
     Index::open(dir, cluster, disk)?.keep_only(after, |(name, _)| needed.contains(name), DROPS_PER_STEP)
 }
 
-/// Local uploads that a snapshot's rows do not reference. They stay if the source still has them.
+/// Local uploads that a state copy's rows do not reference. They stay if the source still has them.
 #[derive(Default)]
 pub(crate) struct SpareUploads(BTreeSet<ChunkName>);
 
@@ -123,7 +123,7 @@ impl SpareUploads {
     }
 
     pub fn drop_unconfirmed(&mut self, packs: &Packs) -> Result<(), PackError> {
-        // No record has freed them, so any cut will do.
+        // No record has freed them, so any boundary will do.
         let boundary = CheckpointBoundary { partition: 0, epoch: Epoch(0), upto: 0 };
         let names = Vec::from_iter(std::mem::take(&mut self.0));
         names

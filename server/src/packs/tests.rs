@@ -1,4 +1,4 @@
-//! Packs on disk: kept, found again, damaged, foreign.
+//! Tests of storing, reading and damaging packs on a disk.
 
 mod blocks;
 mod bucket;
@@ -29,17 +29,17 @@ fn open(dir: &Path) -> Packs {
     Packs::open(dir, CLUSTER, &Disk::default(), tokio::runtime::Handle::current()).expect("opens")
 }
 
-/// Partition 3 is ingested up to there.
+/// An ingest position at this offset of epoch 1.
 fn at(next_offset: u64) -> IngestPosition {
     IngestPosition { epoch: Epoch(1), next_offset, last: Some([next_offset as u8; 32]) }
 }
 
-/// As it is ingested.
+/// A chunk in the form that `Packs::ingest` takes.
 fn as_upload((name, content): &(ChunkName, Bytes)) -> (NamespaceId, ChunkName, Bytes) {
     (NamespaceId(3), *name, content.clone())
 }
 
-/// As in the simulator: nothing but the caller writes, and both disks are in memory.
+/// In-memory storage without a writer thread, as in the simulator.
 fn inline() -> Disk {
     struct Memory;
     impl Databases for Memory {
@@ -160,7 +160,7 @@ async fn a_slow_disk_blocks_uploads_but_not_inline_chunks() {
     let slow = FaultyDisk::default();
     let packs = Packs::open(dir.path(), CLUSTER, &slow.disk(), tokio::runtime::Handle::current()).expect("opens");
     let packs = Arc::new(packs);
-    // While a database makes its file larger nobody reads it.
+    // Grow the database file first, because growing it blocks readers.
     packs.ingest(3, at(1), Some(as_upload(&chunk(0, TAIL_BYTES)))).expect("kept");
     packs.flush().expect("flushed");
     let stuck = slow.block_syncs();
@@ -234,7 +234,7 @@ async fn without_a_writer_the_caller_writes() {
 async fn a_state_copy_keeps_only_the_local_chunks_that_it_needs() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let packs = open(dir.path());
-    // Enough for a pack, and two that wait for company, one of them in front.
+    // Enough chunks for a pack, and two staged ones, of which one sorts first.
     let chunks: Vec<_> = (1..=20).map(|offset| chunk(offset, 300_000)).collect();
     chunks.iter().for_each(|one| packs.ingest(3, at(one.0.offset + 1), Some(as_upload(one))).expect("kept"));
     packs.flush().expect("written");
@@ -288,16 +288,17 @@ async fn a_chunk_that_was_read_twice_is_served_from_memory() {
     assert!(packs.read(&once.0).await.is_err());
 }
 
-/// What is uploaded from then on nobody could read, though another server has it.
+/// Otherwise no client could read later uploads, although another server has them.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stuck_write_that_blocks_uploads_counts_as_a_hung_disk() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    // Not the index: who waits for that holds the buffers, so the loop stands still too, and others take over for its silence.
+    // Slow down only the packs. A hung index blocks the apply loop too, so its missing heartbeats already cause a
+    // failover.
     let slow = ThrottleConfig { wait_put_per_call: Duration::from_secs(3), ..ThrottleConfig::default() };
     let disk = Disk { objects: Some(Arc::new(ThrottledStore::new(InMemory::new(), slow))), ..Disk::default() };
     let packs = Packs::open(dir.path(), CLUSTER, &disk, tokio::runtime::Handle::current()).expect("opens");
     let chunks = [0, 1, 2].map(|offset| chunk(offset, PACK_BYTES));
-    // It takes two looks.
+    // A hang is reported only when a second check confirms it.
     let hangs_at = |at: Instant| packs.hangs_for(at).or(packs.hangs_for(at + Duration::from_secs(2))).is_some();
     std::thread::scope(|scope| {
         let begun = Instant::now();

@@ -1,7 +1,7 @@
 //! Tracks whether the bucket takes pack files, and when to retry after a refusal.
 //!
-//! The writer does not wait for a full bucket, because deletions need the writer and a checkpoint. It keeps refused
-//! content in the index's tail, and further uploads wait in Kafka once the buffer is full.
+//! The writer does not wait for a full bucket, because deletions need the writer and a checkpoint. It stages refused
+//! content in the index, and further uploads wait in Kafka once the buffer is full.
 
 use super::{PackError, WRITE_TIMEOUT};
 use crate::s3::reports_no_space;

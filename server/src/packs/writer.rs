@@ -1,4 +1,4 @@
-//! Writes: what the buffers say is next, with or without a thread of its own.
+//! The pack writer. It runs the jobs from [`Buffers`], on its own thread or on the caller's.
 
 use super::buffers::{Buffer, Buffers, IndexTask, IndexUpdates, Job, JobKind};
 use super::index::{ChunkLocation, NewPack};
@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long packs are not written anew after there was no room for it: the little that there is may be needed for what is kept.
+/// The pause after a rewrite has failed for lack of space. New content may need the little that is left.
 const REWRITE_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// One connection to S3 is slow, so a full buffer becomes four packs of this size, uploaded in parallel.
@@ -50,7 +50,7 @@ impl Shared {
         }
     }
 
-    /// Lets the writer come one job further, or does that job.
+    /// Waits for the writer thread to finish a job, or runs the next job if there is no such thread.
     pub(super) fn write_some<'a>(&'a self, mut buffers: MutexGuard<'a, Buffers>) -> MutexGuard<'a, Buffers> {
         buffers.start_packing();
         if self.has_writer {
@@ -63,17 +63,17 @@ impl Shared {
         }
     }
 
-    /// Does one job without the lock, and says so to those who wait.
+    /// Runs one job with the lock released, then wakes the waiting threads.
     fn write<'a>(&'a self, buffers: MutexGuard<'a, Buffers>, mut job: Job) -> MutexGuard<'a, Buffers> {
         drop(buffers);
-        // The index's library can panic on a damaged file. Everybody who waits for the writer would else wait for ever.
+        // redb can panic on a damaged file. Without this, threads that wait for the writer would block forever.
         let outcome = std::panic::catch_unwind(AssertUnwindSafe(|| self.do_job(&mut job)));
         let outcome = outcome.unwrap_or_else(|panic| Err(self.index.error("write", &panic_reason(&*panic))));
         let mut buffers = self.lock();
         buffers.done(job, outcome);
         self.written.notify_all();
         if buffers.failure().is_err() {
-            // Nothing will.
+            // No more chunks will arrive, so wake the tasks that wait for one.
             self.arrived.notify_waiters();
         }
         buffers
@@ -90,7 +90,7 @@ impl Shared {
         }
     }
 
-    /// Makes a buffer durable. Returns the chunks that the bucket refused, which are in the tail now.
+    /// Makes a buffer durable. Returns the chunks that the bucket refused, which are staged in the index now.
     fn pack(&self, buffer: &Buffer, updates: &IndexUpdates) -> Result<Vec<(ChunkName, Bytes)>, PackError> {
         let mut chunks: Vec<_> = buffer.order.iter().map(|name| (*name, buffer.chunks[name].clone())).collect();
         self.uploads.begin();
@@ -103,7 +103,7 @@ impl Shared {
         let packed: BTreeSet<ChunkName> = packs.iter().flat_map(|new| &new.locations).map(|(name, _)| *name).collect();
         let moved: Vec<ChunkName> = buffer.staged().iter().copied().filter(|name| packed.contains(name)).collect();
         chunks.retain(|(name, _)| !packed.contains(name));
-        // The notes say that all of the buffer is durable, so they go last.
+        // The updates say that all of the buffer is durable, so they go last.
         self.index.add_packs(&packs, &moved, &IndexUpdates::default())?;
         self.index.stage(&chunks[buffer.staged().len() - moved.len()..], updates)?;
         Ok(chunks)
@@ -122,7 +122,7 @@ impl Shared {
                     self.index.replace_packs(from, &new, updates)?;
                     self.delete_obsolete(updates)
                 }
-                // Nothing is lost by that, and a disk that has no room for it may have some for what is to be kept.
+                // A failed rewrite loses nothing, and the disk may still have space for new content.
                 Err(error) => {
                     tracing::warn!("{error}; keeping the old pack files until there is disk space to rewrite them");
                     let again = Instant::now() + REWRITE_RETRY_DELAY;
@@ -193,8 +193,7 @@ impl Shared {
         PackError::Write { pack, objects: self.objects.to_string(), reason: reason.to_string() }
     }
 
-    /// Deletes objects that the index has done with. One that cannot be deleted now
-    /// is only space: it is tried again with the next.
+    /// Deletes the files of obsolete packs. A failure only wastes space, and the next call retries it.
     fn delete_obsolete(&self, updates: &IndexUpdates) -> Result<(), PackError> {
         let mut gone = Vec::new();
         for batch in self.index.obsolete()?.chunks(PARALLEL_DELETES) {
@@ -214,7 +213,7 @@ impl Shared {
         if gone.is_empty() {
             return Ok(());
         }
-        // After a power cut they would else be back, and unknown for ever.
+        // Sync the directory first, or a power cut could bring back files that the index has forgotten.
         let synced = match &self.disk.objects {
             None => std::fs::File::open(&self.dir).and_then(|dir| dir.sync_all()),
             Some(_) => Ok(()),

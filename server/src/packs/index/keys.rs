@@ -1,10 +1,10 @@
-//! How places, cuts and sessions' uploads are written in the index.
+//! Encodes the pack index's keys and values.
 
 use proto::chunk::ChunkName;
 use proto::log::Topic;
 use proto::{Epoch, SessionId};
 
-/// Where a chunk's content stands.
+/// A chunk's byte range in a pack file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkLocation {
     pub pack: u64,
@@ -12,7 +12,7 @@ pub struct ChunkLocation {
     pub bytes: u32,
 }
 
-/// A place in a partition's log: everything before `upto` in `epoch`.
+/// The log position of a partition's checkpoint, which covers all records before offset `upto` in `epoch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CheckpointBoundary {
     pub partition: u32,
@@ -20,13 +20,13 @@ pub struct CheckpointBoundary {
     pub upto: u64,
 }
 
-/// Where the names begin of what came in a partition's requests from an offset of an epoch on.
+/// The lowest key of the inline chunks at this position of `requests`.
 pub fn requests_key(epoch: Epoch, partition: u32, offset: u64) -> Vec<u8> {
     let at = [&[Topic::Requests as u8][..], &epoch.0.to_be_bytes(), &partition.to_be_bytes(), &offset.to_be_bytes()];
     at.concat()
 }
 
-/// The epoch and partition that a name begins with, if it is of what came in a request.
+/// The epoch and partition of an encoded chunk name, or `None` unless it is an inline chunk.
 pub fn requests_at(name: &[u8]) -> Option<(Epoch, u32)> {
     let rest = name.strip_prefix(&[Topic::Requests as u8])?;
     let (epoch, rest) = rest.split_first_chunk()?;
@@ -43,7 +43,7 @@ pub fn split_fresh(key: &[u8]) -> Option<(SessionId, ChunkName)> {
     Some((SessionId(*session), ChunkName::from_bytes(name.try_into().ok()?).ok()?))
 }
 
-/// Where keys of sessions after this one begin; `None` after the last.
+/// The lowest key after all keys of `session`, or `None` for the highest session id.
 pub fn next_session(session: SessionId) -> Option<Vec<u8>> {
     u128::from_be_bytes(session.0).checked_add(1).map(|next| next.to_be_bytes().to_vec())
 }
@@ -76,7 +76,7 @@ impl CheckpointBoundary {
 const VALUE_BYTES: usize = 8 + 4 + 4;
 
 impl ChunkLocation {
-    /// Which bytes of its pack.
+    /// The chunk's byte range in its pack.
     pub fn range(&self) -> std::ops::Range<u64> {
         u64::from(self.offset)..u64::from(self.offset) + u64::from(self.bytes)
     }

@@ -9,7 +9,7 @@ const SCRUB_PASS: &str = "scrub pass";
 /// An unfinished pass over the packs that existed when it started.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct ScrubPass {
-    /// Since 1970, so that downtime counts.
+    /// Unix time, so that the server's downtime counts towards the scrub period.
     pub started_ms: i64,
     /// The pack and offset to read next.
     pub next: (u64, u32),

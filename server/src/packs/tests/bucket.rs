@@ -146,7 +146,7 @@ async fn an_outdated_index_is_refused_and_cannot_overwrite_a_pack() {
     assert!(original.read(&name).await.unwrap() == Some(content));
 }
 
-/// As a running server opens them.
+/// Opens the packs as a running server does.
 fn serve(dir: &Path, mock: &MockS3) -> Packs {
     let runtime = tokio::runtime::Handle::current();
     let packs = Packs::open_with_bucket(dir, CLUSTER, &Disk::default(), Some(mock.bucket()), runtime).unwrap();

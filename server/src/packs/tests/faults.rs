@@ -1,5 +1,4 @@
-//! Disks that are full: nothing counts as safe that could not be written, and after a
-//! new start it goes on.
+//! Write failures: unwritten content never counts as durable, and a restart resumes the ingest.
 
 use super::garbage::{filled, free};
 use super::*;
@@ -25,7 +24,7 @@ async fn objects_that_cannot_be_written_stop_the_packs() {
 
     let packs = open();
     ingest_range(&packs, 0, 2, TAIL_BYTES).expect("kept");
-    // As if the disk were gone: also root cannot write below a file.
+    // Simulate a lost disk. Even root cannot create files below a regular file.
     std::fs::rename(&place, dir.path().join("away")).expect("renames");
     std::fs::write(&place, "").expect("writes");
     assert!(matches!(ingest_range(&packs, 2, 4, TAIL_BYTES), Err(PackError::Write { .. })));
@@ -43,7 +42,7 @@ async fn objects_that_cannot_be_written_stop_the_packs() {
     assert_eq!((report.violations.told, report.chunks), (Vec::new(), 4));
 }
 
-/// Space can be given back later.
+/// A later rewrite can still reclaim the space.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_rewrite_is_not_fatal() {
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -73,7 +72,7 @@ async fn a_failed_rewrite_is_not_fatal() {
     assert!(packs.sparse().await.expect("reads").is_none());
 }
 
-/// Else it would take a lock with it that others need to hear of the damage.
+/// A panic would poison a lock that other threads need to see the failure.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_panic_in_the_index_becomes_an_error() {
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -115,7 +114,7 @@ async fn an_index_that_cannot_be_written_stops_the_packs() {
     let open = || Packs::open(dir.path(), CLUSTER, &full.disk(), tokio::runtime::Handle::current()).expect("opens");
     let mut packs = open();
     ingest_range(&packs, 0, 2, 100).expect("kept");
-    // Little content goes into the index, much into a pack that the index must know of.
+    // A small flush is staged in the index, and a large one becomes a pack. Both write to the index.
     for bytes in [100, TAIL_BYTES] {
         full.set(true);
         assert!(matches!(ingest_range(&packs, 2, 4, bytes), Err(PackError::Index { .. })));
@@ -133,7 +132,7 @@ async fn an_index_that_cannot_be_written_stops_the_packs() {
     assert_eq!(report.violations.told, Vec::<String>::new());
 }
 
-/// A server could not end otherwise before it has waited in vain.
+/// Otherwise the server could not stop until the wait timed out.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_failure_wakes_tasks_that_wait_for_ingest() {
     let dir = tempfile::tempdir().expect("a temporary directory");

@@ -1,5 +1,4 @@
-//! What is freed goes, in its time and not before, whatever crashes in between; what
-//! is left is written anew, read again, and healed.
+//! Garbage collection across crashes, and the rewriting, scrubbing and repair of packs.
 
 use super::*;
 use crate::disk::full::LowDisk;
@@ -23,7 +22,7 @@ pub(super) fn filled(packs: &Packs) -> Vec<(ChunkName, Bytes)> {
     chunks
 }
 
-/// Frees chunks, with a checkpoint past it, and drops what is due after the grace.
+/// Frees chunks, completes a checkpoint at `upto`, and drops them after the grace period.
 pub(super) fn free(packs: &Packs, chunks: &[(ChunkName, Bytes)], upto: u64) {
     for (name, _) in chunks {
         packs.freed(3, *name);
@@ -52,7 +51,7 @@ async fn freed_chunks_are_dropped_after_a_checkpoint() {
     packs.flush().expect("flushed");
     packs.keep(late.0, late.1.clone()).expect("kept");
 
-    // Without a checkpoint nothing goes, however long it takes.
+    // Without a durable checkpoint, no chunk is ever dropped.
     packs.freed(3, chunks[0].0);
     packs.cut(boundary(30), |_| false);
     packs.flush().expect("flushed");
@@ -71,7 +70,7 @@ async fn freed_chunks_are_dropped_after_a_checkpoint() {
     assert_eq!((report.packs, report.chunks, report.tail_chunks, report.orphans), (1, 7, 0, 0));
 }
 
-/// A server that was away applies requests before it ingests what they quote.
+/// A server that catches up may apply requests before it ingests the chunks that they reference.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_chunk_freed_before_its_ingest_is_dropped_afterwards() {
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -127,7 +126,7 @@ async fn a_crash_before_the_checkpoint_forgets_the_freeing_and_one_after_it_does
     packs.flush().expect("flushed");
     drop(packs);
 
-    // The checkpoint up to 40 is there, the one up to 50 never came to be.
+    // The checkpoint at offset 40 was written, but the one at 50 was not.
     let packs = open(dir.path());
     let now = Instant::now();
     packs.recover(&BTreeMap::from([(3, (Epoch(1), 40))]), &BTreeSet::new()).expect("recovers");
@@ -139,7 +138,7 @@ async fn a_crash_before_the_checkpoint_forgets_the_freeing_and_one_after_it_does
     assert_eq!(packs.read(&chunks[1].0).await.expect("reads"), None);
 }
 
-/// As it came in a request.
+/// A chunk that arrived inside a request.
 fn inline(partition: u32, epoch: u32, offset: u64) -> (ChunkName, Bytes) {
     let (name, content) = chunk(offset, 100);
     (ChunkName { topic: Topic::Requests, epoch: Epoch(epoch), partition, ..name }, content)
@@ -164,7 +163,7 @@ async fn inline_chunks_of_lost_requests_are_dropped_after_the_replay() {
     let now = Instant::now();
     let checkpoints = BTreeMap::from([(2, (Epoch(1), 71)), (3, (Epoch(1), 40)), (4, (Epoch(1), 51))]);
     packs.recover(&checkpoints, &waiting).expect("recovers");
-    // Of partition 3 the log has one of them still, and another record where a lost one was.
+    // In partition 3, the replay delivers one chunk again, and a different chunk at the offset of a lost one.
     packs.keep(awaiting_replay[0].0, awaiting_replay[0].1.clone()).expect("kept already");
     let other = (ChunkName { session: SessionId([2; 16]), ..awaiting_replay[1].0 }, awaiting_replay[1].1.clone());
     packs.keep(other.0, other.1.clone()).expect("kept");
@@ -193,7 +192,7 @@ async fn an_inline_chunk_stays_if_its_lost_request_is_resent() {
 
     let packs = open(dir.path());
     packs.recover(&BTreeMap::from([(3, (Epoch(1), 40))]), &BTreeSet::new()).expect("recovers");
-    // Its client sends it again, and it comes to stand where it stood; there it has to wait.
+    // The client resends the request, which gets its old offset and is queued.
     for (upto, waits) in [(41, false), (50, true)] {
         let boundary = CheckpointBoundary { partition: 3, epoch: Epoch(1), upto };
         packs.cut(boundary, |_| waits);
@@ -232,7 +231,7 @@ async fn sparse_packs_are_rewritten() {
     assert!(packs.sparse().await.expect("reads").is_none(), "half of it is used");
     free(&packs, &chunks[4..6], 50);
     let sparse = packs.sparse().await.expect("reads").expect("it is mostly dead");
-    // Dropped after it was read: it stays dropped.
+    // A chunk that is dropped during the rewrite stays dropped.
     free(&packs, &chunks[6..7], 60);
     let rewritten = packs.rewrite(sparse).expect("rewrites");
     assert_eq!((rewritten.packs, rewritten.bytes), (1, 8 * MIB as u64));
@@ -243,7 +242,7 @@ async fn sparse_packs_are_rewritten() {
     drop(packs);
     assert_eq!(report(dir.path(), &[chunks[7].0]).violations.told, Vec::<String>::new());
 
-    // One without anything goes without being read.
+    // An empty pack is deleted without being read.
     let packs = open(dir.path());
     free(&packs, &chunks[7..], 70);
     let sparse = packs.sparse().await.expect("reads").expect("it is dead");
@@ -265,7 +264,7 @@ async fn a_chunk_stays_readable_during_a_rewrite() {
             }
         }
     });
-    // Its only chunk moves on as soon as the rest of the pack is dead again.
+    // Move the pack's only live chunk while it is being read.
     let sparse = packs.sparse().await.expect("reads").expect("it is mostly dead");
     packs.rewrite(sparse).expect("rewrites");
     reading.await.expect("reads all the time");
@@ -350,7 +349,7 @@ async fn uploads_are_listed_by_session_until_they_are_settled() {
     assert_eq!(listed, [(ids[0], 3, None), (ids[1], 3, Some(LogTime(7)))]);
     assert_eq!(packs.fresh_sessions(Some(ids[1]), 2).expect("reads"), [(ids[2], 3, None)]);
     assert_eq!(packs.fresh_of(ids[0], 10).expect("reads"), by_session[&ids[0]][1..]);
-    // What is dropped is not listed any more.
+    // A dropped upload is no longer listed.
     let name = by_session[&ids[0]][1].1;
     free(&packs, &[(name, Bytes::new())], 9);
     assert_eq!(packs.fresh_sessions(None, 2).expect("reads")[0].0, ids[1]);
