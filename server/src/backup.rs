@@ -1,7 +1,7 @@
 //! Online backup: a temporary replica that never replies to clients.
 //!
-//! It takes a snapshot, replays the log to a consistent point, checks the result and writes the manifest last. A finished
-//! backup has no `server.toml`, so no server can start in it and change it.
+//! It copies a server's state, replays the log to a consistent point, checks the result and writes the manifest last. A
+//! finished backup has no `server.toml`, so no server can start in it and change it.
 
 pub(crate) mod age;
 pub(crate) mod base;
@@ -132,7 +132,7 @@ impl Backup {
         let cluster = Arc::new(self.identity.cluster_key.clone());
         let Some(epoch) = admin::epoch_of(&cluster, self.log.as_ref()).await? else { return Ok(()) };
         let own = OwnRecords::new(self.log.clone(), cluster, IncarnationId::random());
-        // A new incarnation also voids heartbeats of the backup that are still in flight.
+        // A new server run also voids heartbeats of the backup that are still in flight.
         own.open(0, epoch, ServerRecord::Incarnation { server: self.server(), supports: 0 }).appended.await?;
         own.append(0, ServerRecord::Deregister { server: self.server() }).appended.await?;
         Ok(())

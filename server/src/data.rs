@@ -1,17 +1,17 @@
-//! The data directory: what a server keeps, and that only one server uses it.
+//! The data directory: its layout, and the lock that limits it to one server.
 //!
 //! ```text
 //! cluster.key    the cluster's secret, 0600 (or elsewhere: `--key-file`)
 //! recovery.pub   the public half of the recovery key
 //! server.toml    which server and which cluster this is, and its bucket if it has one
-//! restored       only between a restore and the first epoch or snapshot
+//! restored       only between a restore and the first epoch or state copy
 //! salvaged       only after `run --salvage`
-//! snapshot       only while a snapshot is taken: state and packs are not whole
-//! epoch          the log's epoch when a server last opened it, for administrators' programs
+//! snapshot       only during a state copy, while state and packs are incomplete
+//! epoch          the log's epoch when a server last opened it, for administration commands
 //! lock           held by the running server, with its process id
 //! kfs-ballast    preallocated space that the server releases on a full disk
 //! state/         one database per partition
-//! packs/         content, and the index of where each chunk stands
+//! packs/         content, and the index of each chunk's location
 //! ```
 //! `server.toml` is written last: a directory without it was never initialised.
 //!
@@ -100,8 +100,7 @@ impl ServerFile {
     }
 }
 
-/// A data directory's keys and names, without the right to write into it: what
-/// administrators' programs need while a server runs.
+/// A server's id and keys. Reading them takes no lock, so administration commands can do so while the server runs.
 #[derive(Clone, Debug)]
 pub struct Identity {
     pub server: ServerId,
@@ -118,8 +117,8 @@ pub struct DataDir {
     _lock: File,
 }
 
-/// Makes a data directory for the first server of a new cluster. The recovery
-/// key's private half goes to `recovery`; neither is ever written over.
+/// Creates a data directory for the first server of a new cluster, and writes the recovery private key to `recovery`.
+/// Overwrites neither.
 pub fn init(path: &Path, recovery: &Path) -> Result<Identity, DataError> {
     init_with_layout(path, recovery, Layout::Standard)
 }
@@ -137,7 +136,7 @@ pub(crate) fn init_with_objects(
 ) -> Result<Identity, DataError> {
     make_empty(path)?;
     let pair = KeyPair::generate();
-    // First, since it is the one place outside: nothing is left behind if it cannot be written.
+    // This is the only file outside the directory. Writing it first leaves nothing to clean up if it fails.
     pair.write_recovery(recovery)?;
     let cluster_key = ClusterKey::generate_with_layout(layout);
     let identity = Identity { server: ServerId::random(), cluster_key, recovery: pair.public() };
@@ -164,7 +163,7 @@ pub(crate) fn join_with_objects(
     Ok(identity)
 }
 
-/// Makes the directory; refuses one that holds more than a new filesystem does.
+/// Creates the directory, or checks that it is empty apart from `lost+found`.
 pub(crate) fn make_empty(path: &Path) -> Result<(), DataError> {
     match std::fs::read_dir(path) {
         Ok(mut entries) => {
@@ -189,7 +188,7 @@ fn is_content(entry: std::io::Result<std::fs::DirEntry>) -> bool {
     !entry.is_ok_and(|entry| entry.file_name() == "lost+found" && entry.path().is_dir())
 }
 
-/// Writes what belongs into a new directory, or nothing.
+/// Writes the files of a new data directory, and removes them again on failure.
 fn fill(path: &Path, identity: &Identity, objects: Option<&Location>) -> Result<(), DataError> {
     if let Some(location) = objects {
         create_bucket_prefix(location, identity.server)?;
@@ -214,7 +213,7 @@ fn fill(path: &Path, identity: &Identity, objects: Option<&Location>) -> Result<
     })
 }
 
-/// Completes a new directory.
+/// Writes `server.toml`, which marks a new data directory as complete.
 pub(crate) fn write_server_file(
     path: &Path,
     server: ServerId,
@@ -320,7 +319,7 @@ fn epoch_in(file: &Path) -> Result<Option<Epoch>, DataError> {
 }
 
 impl DataDir {
-    /// Takes the directory for this process until dropped.
+    /// Opens the directory and locks it until the result is dropped.
     pub fn open(path: &Path, key_file: Option<&Path>) -> Result<DataDir, DataError> {
         let data = DataDir::open_unfinished(path, key_file)?;
         if path.join("snapshot").exists() {
@@ -329,7 +328,7 @@ impl DataDir {
         Ok(data)
     }
 
-    /// Likewise, even if what it holds is not whole.
+    /// Like [`DataDir::open`], but accepts a directory with an incomplete state copy.
     pub(crate) fn open_unfinished(path: &Path, key_file: Option<&Path>) -> Result<DataDir, DataError> {
         let identity = Identity::read(path, key_file)?;
         let lock = lock(path)?;
@@ -344,7 +343,7 @@ impl DataDir {
         Ok(DataDir { path: path.into(), identity, _lock: lock })
     }
 
-    /// From here until [`DataDir::end_state_copy`] no server starts in it.
+    /// Marks the directory as incomplete, so that no server starts in it until [`DataDir::end_state_copy`].
     pub(crate) fn begin_state_copy(&self) -> Result<(), DataError> {
         let marker = self.path.join("snapshot");
         if !marker.exists() {
@@ -353,18 +352,19 @@ impl DataDir {
         self.make_durable()
     }
 
-    /// What the directory holds is whole.
+    /// Marks the state copy as complete.
     pub(crate) fn end_state_copy(&self) -> Result<(), DataError> {
         salvage::clear(self)?;
         self.remove_marker("snapshot")
     }
 
-    /// The epoch that was begun from here, if it is not known to have been finished.
+    /// The epoch that was started from this directory, if that start may have been interrupted.
     pub(crate) fn unfinished_epoch(&self) -> Result<Option<Epoch>, DataError> {
         epoch_in(&self.path.join("epoch.begun"))
     }
 
-    /// From here until [`DataDir::end_epoch`] nothing but beginning an epoch goes on from here.
+    /// Records that a new epoch is starting. Until [`DataDir::end_epoch`], the directory can only be used to start an
+    /// epoch.
     pub(crate) fn begin_epoch(&self, epoch: Epoch) -> Result<(), DataError> {
         let (new, marker) = (self.path.join("epoch.begun.new"), self.path.join("epoch.begun"));
         let written = File::create(&new).and_then(|mut file| {
@@ -375,7 +375,7 @@ impl DataDir {
         self.make_durable()
     }
 
-    /// The epoch is on disk, in all partitions.
+    /// Records that all partitions have checkpointed the new epoch.
     pub(crate) fn end_epoch(&self) -> Result<(), DataError> {
         self.remove_marker("epoch.begun")
     }
@@ -402,13 +402,13 @@ impl DataDir {
         self.path.join(RESTORED).exists()
     }
 
-    /// Tells administrators' programs the epoch. Replaced whole, so that it is never half read.
+    /// Writes the `epoch` file for administration commands. The file is replaced atomically.
     pub(crate) fn note_epoch(&self, epoch: Epoch) -> Result<(), DataError> {
         if self.is_restored() {
             self.remove_marker(RESTORED)?;
         }
         let (new, file) = (self.path.join("epoch.new"), self.path.join("epoch"));
-        // A full disk may have no room for another file.
+        // A full disk may have no space for another file.
         if epoch_in(&file).is_ok_and(|noted| noted == Some(epoch)) {
             return Ok(());
         }
@@ -433,7 +433,8 @@ impl DataDir {
         bucket(&self.path, self.identity.server)
     }
 
-    /// Content is made before the first rows are. Where only these are there, a new index would take the content's place.
+    /// Fails if there are rows but no pack index. The index is always created first, so it was lost or is not mounted,
+    /// and a new one would hide that.
     pub(crate) fn expect_content(&self) -> Result<(), DataError> {
         let has_rows = std::fs::read_dir(self.state()).is_ok_and(|mut entries| entries.any(is_content));
         match has_rows && !self.packs().join(packs::INDEX_FILE).exists() {
@@ -487,7 +488,7 @@ fn damaged_identity(path: &Path, reason: &dyn std::fmt::Display) -> DataError {
     damaged(path, &format!("{reason}; {REPAIR_IDENTITY}"))
 }
 
-/// The bytes that `N * 2` hex digits tell.
+/// Decodes exactly `N * 2` hex digits.
 pub(crate) fn unhex<const N: usize>(text: &str) -> Option<[u8; N]> {
     if text.len() != N * 2 || !text.is_ascii() {
         return None;

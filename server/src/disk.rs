@@ -1,11 +1,8 @@
-//! What a server's rows and content stand on: databases, objects, and who waits
-//! for them.
+//! The storage interface for databases and pack files.
 //!
-//! In production databases are files, packs are files beside them unless another
-//! object store is configured, and whatever waits for a disk does so on a thread of
-//! its own. A test puts failing ones in their place. The simulator puts disks there
-//! that lose and tear writes, and lets every wait happen on the caller's thread, so
-//! that a run has one order.
+//! In production, databases are files, packs are files or objects, and blocking I/O runs on separate threads. Tests
+//! substitute failing disks. The simulator substitutes disks that lose and tear writes, and runs all I/O on the
+//! caller's thread to stay deterministic.
 
 #[cfg(test)]
 pub mod full;
@@ -22,13 +19,13 @@ use std::sync::Arc;
 
 /// Opens databases by the path that their file has, or would have.
 pub trait Databases: Send + Sync {
-    /// Whether there is one already.
+    /// Whether a database exists at `path`.
     fn exists(&self, path: &Path) -> bool;
 
-    /// Opens or makes it, with at most `cache_bytes` of it in memory.
+    /// Opens or creates a database, with a page cache of at most `cache_bytes`.
     fn open(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError>;
 
-    /// Gives one that nobody has open another path, for ever when it returns.
+    /// Durably renames a database, which must be closed.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         std::fs::rename(from, to)?;
         match to.parent() {
@@ -37,7 +34,7 @@ pub trait Databases: Send + Sync {
         }
     }
 
-    /// What room is left on the disk that this directory is on. One that cannot say so has enough.
+    /// How full this directory's disk is. A disk that cannot be measured counts as having enough space.
     fn room(&self, dir: &Path) -> DiskRoom {
         let Ok(disk) = rustix::fs::statvfs(dir) else { return DiskRoom::Enough };
         space_level(disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize))
@@ -53,7 +50,7 @@ pub trait Databases: Send + Sync {
         None
     }
 
-    /// Forgets it, if there is one. Nobody has it open.
+    /// Deletes a database if it exists. It must be closed.
     fn remove(&self, path: &Path) -> io::Result<()> {
         match std::fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -79,23 +76,22 @@ impl Space {
         Space { free_bytes: self.free_bytes.saturating_sub(bytes), ..self }
     }
 
-    /// How much can be added before the disk is short.
+    /// The bytes that can be added before the disk counts as low on space.
     pub(crate) fn spare_bytes(self) -> u64 {
         self.free_bytes.saturating_sub(2 * reserve_bytes(self.total_bytes))
     }
 
-    /// Uploads that were under way may use half of the reserve. Checkpoints and garbage collection need the rest.
+    /// Uploads in flight may use half of the reserve. Checkpoints and garbage collection need the rest.
     pub(crate) fn fits_uploads(self) -> bool {
         self.free_bytes >= reserve_bytes(self.total_bytes) / 2
     }
 }
 
-/// What is kept free of a disk for the server itself, beside a fortieth of it: what it has in memory comes to be written, and what
-/// mounts have answered for comes to be sent.
+/// Disk space reserved for the server's buffered data, and for writes that mounts have acknowledged but not yet sent.
 const MIN_RESERVE_BYTES: u64 = 256 << 20;
 
-/// Full is a disk of which less is free than a fortieth, and than [`MIN_RESERVE_BYTES`] or, of a small one, an eighth. It is short below twice
-/// as much.
+/// A disk is `Full` when less than its reserve is free, and `Short` below twice the reserve. The reserve is the larger
+/// of 1/40 of the disk and [`MIN_RESERVE_BYTES`], with the latter capped at 1/8 of the disk.
 fn space_level(free: u64, total: u64) -> DiskRoom {
     let own = reserve_bytes(total);
     match free {
@@ -155,20 +151,20 @@ impl Databases for UnverifiedFiles {
     }
 }
 
-/// See the module's text.
+/// The storage backends of one server.
 #[derive(Clone)]
 pub struct Disk {
     pub databases: Arc<dyn Databases>,
     /// Where packs are kept; `None` for the data directory.
     pub objects: Option<Arc<dyn ObjectStore>>,
-    /// Nothing here gets a thread: whoever asks waits, and objects answer at once.
+    /// Runs all I/O on the caller's thread. The object store's futures must be ready at once.
     #[cfg(any(test, feature = "simulation"))]
     pub inline: bool,
 }
 
 impl Disk {
-    /// Opens a database, or makes one: under another name until it is whole, since a file whose
-    /// making was cut short could never be opened again.
+    /// Opens or creates a database. A new one gets a temporary name first, because a partly created file could never be
+    /// opened again.
     pub(crate) fn database(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError> {
         if !self.databases.exists(path) {
             let new = path.with_extension("new");
@@ -179,7 +175,7 @@ impl Disk {
         self.databases.open(path, cache_bytes)
     }
 
-    /// Whether waiting is the caller's own.
+    /// Whether I/O runs on the caller's thread.
     pub(crate) fn is_inline(&self) -> bool {
         #[cfg(any(test, feature = "simulation"))]
         return self.inline;
@@ -211,13 +207,13 @@ impl fmt::Debug for Disk {
 pub(crate) enum Wait {
     /// Blocks the calling thread, which must not be one of the runtime's.
     On(tokio::runtime::Handle),
-    /// The future is ready when it is first looked at.
+    /// Polls the future once, and panics unless it is ready.
     #[cfg(any(test, feature = "simulation"))]
     Never,
 }
 
 impl Wait {
-    /// `runtime` unless all waiting is left to the caller.
+    /// Blocks on `runtime`, unless the disk runs its I/O on the caller's thread.
     pub fn new(disk: &Disk, runtime: tokio::runtime::Handle) -> Wait {
         #[cfg(any(test, feature = "simulation"))]
         if disk.inline {

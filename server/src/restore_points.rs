@@ -22,7 +22,7 @@ use zeroize::Zeroizing;
 
 /// An operator creates this file in the data directory to get a point at once.
 const REQUEST_FILE: &str = "restore-point-now";
-/// Also gives each point a time of its own.
+/// This pause also gives each restore point a distinct timestamp.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Each failure takes a second, and the next point waits meanwhile.

@@ -32,7 +32,7 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 
-/// Exists for as long as the prefix is in use.
+/// The name of an object that exists for as long as the prefix is in use.
 const MARKER: &str = "kfs-server";
 
 /// The error for an object in an archive storage class.
@@ -102,7 +102,7 @@ enum Unreadable {
 }
 
 impl Bucket {
-    /// Sends no request.
+    /// Builds a client for the server's prefix, without sending a request.
     pub fn connect(location: &Location, server: ServerId) -> Result<Bucket, S3Error> {
         let client = Environment::of_process().builder(location)?.build()?;
         let store = PrefixStore::new(client, location.url.prefix_of(server));

@@ -1,14 +1,14 @@
-//! A snapshot of a server that works, taken by one that has no usable state: a new
-//! one, or one that was away until records that it needs had gone.
+//! Copies a running server's state to a server without a usable one: a new
+//! server, or one that needs records that the log no longer has.
 //!
 //! ```text
-//!   take.rs                                    give.rs
-//!   Begin                --- reads --->        holds the last checkpoint of each partition
+//!   receive.rs                                 send.rs
+//!   Begin                --- reads --->        pins the last checkpoint of each partition
 //!   registers itself     --- requests -->      (from here on the log is kept for it)
 //!   Dump, Rows, Content  <--- bulk ----        reads them piece by piece
 //! ```
-//! The taking side pulls a batch of pieces at a time, and asks again for what does not come.
-//! The giving side holds a read transaction of each
+//! The receiver pulls a batch of pieces at a time, and retries those that are lost.
+//! The source holds a read transaction of each
 //! store meanwhile. After an interruption the rows are copied again, but the content is not.
 
 mod content;
@@ -26,7 +26,7 @@ use proto::{Epoch, NamespaceId};
 #[doc(hidden)]
 pub use receive as take;
 
-/// The partition of `reads` that pulls stand in.
+/// The partition of `reads` that carries state copy requests.
 const PARTITION: u32 = 0;
 
 /// Chunks that are read at once, to hide a bucket's latency.

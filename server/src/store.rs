@@ -1,15 +1,12 @@
-//! One partition's rows on disk: a redb database that moves from checkpoint to
-//! checkpoint, and the rows changed since then in memory above it.
+//! One partition's rows: a redb database at the last checkpoint, and an in-memory overlay of later changes.
 //!
-//! * The log is the write-ahead log: nothing is written between checkpoints, and
-//!   after a crash the database stands at its last one, from where the log is
-//!   applied again. A checkpoint is one transaction with rows, machine and place.
-//! * A checkpoint is taken in three steps so that applying never waits for the disk:
-//!   [`PartitionStore::freeze`] sets the changed rows aside, [`FrozenRows::write`] puts
-//!   them into the database on another thread, [`PartitionStore::thaw`] reads from
-//!   the new state. Meanwhile reads see changed, frozen and stored rows, in that order.
-//! * [`Kv`] cannot fail, so the first error is kept; whoever applies asks
-//!   [`PartitionStore::check`] after each record and stops the server on an error.
+//! * Kafka is the write-ahead log. Nothing is written between checkpoints, and after a crash the log is replayed from
+//!   the last one. A checkpoint commits the rows, the state machine and the log position in one transaction.
+//! * A checkpoint has three steps, so that the apply loop does not wait for the disk. [`PartitionStore::freeze`]
+//!   detaches the changed rows, [`FrozenRows::write`] commits them on another thread, and [`PartitionStore::thaw`]
+//!   switches to the new database state. Meanwhile reads try changed, frozen and stored rows, in that order.
+//! * [`Kv`] cannot return errors, so the store keeps the first one. The apply loop calls [`PartitionStore::check`]
+//!   after each record, and stops the server on an error.
 
 mod overlay;
 pub mod state_copy;
@@ -36,13 +33,13 @@ const ROWS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("rows");
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
 const CHECKPOINT: &str = "checkpoint";
 
-/// The layout of what [`META`] holds. Another number is refused.
+/// The format version of the checkpoint in [`META`]. Any other version is refused.
 const FORMAT: u32 = 1;
 
-/// Freeing this many bytes of small rows takes milliseconds, which the applying thread does not have.
+/// Freeing this many bytes of small rows takes milliseconds, so another thread does it for the apply loop.
 const BACKGROUND_DROP_BYTES: usize = 1 << 20;
 
-/// Why a partition's rows cannot be read or kept. The server stops applying.
+/// Why a partition's rows cannot be read or written. The server stops applying.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("cannot {tried} {path}: {reason}")]
 pub struct StoreError {
@@ -51,15 +48,15 @@ pub struct StoreError {
     reason: String,
 }
 
-/// How far a partition's rows have come, and the part of the state that is not rows.
+/// A checkpoint's log position, and the part of the state that is not in rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
     pub epoch: Epoch,
     /// The first offset that is not applied yet.
     pub next_offset: u64,
-    /// BLAKE3 of the last applied record's value; `None` before the first of the epoch.
+    /// A BLAKE3 hash of the last applied record's append time and value; `None` before the epoch's first record.
     pub last_hash: Option<[u8; 32]>,
-    /// What `Image::dump` gave.
+    /// The state machine's in-memory state, encoded by `Image::dump`.
     #[serde(with = "serde_bytes")]
     pub machine: Vec<u8>,
 }
@@ -72,7 +69,7 @@ struct StoredCheckpoint {
     checkpoint: Checkpoint,
 }
 
-/// Where a partition's database stands and how it is opened.
+/// The path of a partition's database and the settings for opening it.
 #[derive(Clone, Debug)]
 struct DatabaseFile {
     path: PathBuf,
@@ -88,16 +85,16 @@ pub struct PartitionStore {
     database: Option<Arc<Database>>,
     /// The rows as of the last checkpoint.
     base: Option<ReadOnlyTable<&'static [u8], &'static [u8]>>,
-    /// Being written by a checkpoint under way.
+    /// The rows that the running checkpoint is writing.
     frozen: Option<Arc<Overlay>>,
     changed: Overlay,
     gaps: Gaps,
-    /// Rows put and deleted since it was opened.
+    /// The number of puts and deletes since the store was opened.
     changes: u64,
     failed: Option<StoreError>,
 }
 
-/// The rows of a checkpoint, to be written wherever waiting is harmless.
+/// The changed rows of a checkpoint, to be written on a thread that may block.
 pub struct FrozenRows {
     file: DatabaseFile,
     database: Option<Arc<Database>>,
@@ -146,7 +143,7 @@ impl PartitionStore {
         Ok((store, Some(checkpoint)))
     }
 
-    /// Whether a checkpoint is under way; only one can be.
+    /// Whether a checkpoint is in flight. There is at most one at a time.
     pub fn is_frozen(&self) -> bool {
         self.frozen.is_some()
     }
@@ -156,12 +153,12 @@ impl PartitionStore {
         self.changed.bytes()
     }
 
-    /// Rows put and deleted since it was opened.
+    /// The number of puts and deletes since the store was opened.
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// Sets the changed rows aside for a checkpoint of what has been applied up to now.
+    /// Freezes the changed rows for a checkpoint. Later changes go to a new overlay.
     pub fn freeze(&mut self) -> FrozenRows {
         assert!(self.frozen.is_none(), "a checkpoint begins only when the one before it is thawed");
         let rows = Arc::new(std::mem::take(&mut self.changed));
@@ -169,7 +166,7 @@ impl PartitionStore {
         FrozenRows { file: self.file.clone(), database: self.database.clone(), rows }
     }
 
-    /// Reads from the written checkpoint from here on.
+    /// Switches reads to the written checkpoint, and frees the frozen rows.
     pub fn thaw(&mut self, written: WrittenCheckpoint) {
         if !planted(Bug::ThawReadsOld) || self.base.is_none() {
             self.base = Some(written.base);
@@ -177,12 +174,12 @@ impl PartitionStore {
         self.database = Some(written.database);
         let rows = self.frozen.take();
         if !self.file.disk.is_inline() && rows.as_ref().is_some_and(|rows| rows.bytes() >= BACKGROUND_DROP_BYTES) {
-            // Without a thread it is dropped here after all.
+            // If the thread cannot start, the rows are dropped here.
             let _ = std::thread::Builder::new().spawn(move || drop(rows));
         }
     }
 
-    /// The first error that reading met: what was applied since is not to be trusted.
+    /// Returns the first read error since the last call. Anything applied after that error is unreliable.
     pub fn check(&mut self) -> Result<(), StoreError> {
         self.failed.take().map_or(Ok(()), Err)
     }
@@ -251,9 +248,8 @@ impl Kv for PartitionStore {
 }
 
 impl FrozenRows {
-    /// Writes the checkpoint and waits until it is safe. Every record before
-    /// `checkpoint.next_offset` was applied when the rows were frozen, and none after. Only content that these
-    /// rows refer to and that is safe itself may be referred to, so packs are flushed first.
+    /// Writes the checkpoint and blocks until it is durable. The rows must reflect exactly the records before
+    /// `checkpoint.next_offset`. The caller flushes the packs first, because the rows reference their chunks.
     pub fn write(self, checkpoint: Checkpoint) -> Result<WrittenCheckpoint, StoreError> {
         let database = match self.database {
             Some(database) => database,
@@ -265,7 +261,7 @@ impl FrozenRows {
         let commit = || -> Result<(), redb::Error> {
             let mut write = database.begin_write()?;
             write.set_durability(Durability::Immediate)?;
-            // After a kill the file opens in milliseconds instead of being walked.
+            // This saves redb from rebuilding its allocator state after a crash.
             write.set_quick_repair(true);
             {
                 let mut rows = write.open_table(ROWS)?;

@@ -22,7 +22,7 @@ pub(crate) struct Manifest {
     format: u32,
     /// RFC 3339. The backup has every change that was synced before this time.
     pub time: String,
-    /// What verification found wrong with the cluster's data.
+    /// The damage that verification found in the cluster's data.
     pub damage: Option<String>,
     pub(super) files: Vec<Entry>,
     /// Covers the other fields.

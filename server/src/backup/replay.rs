@@ -1,7 +1,7 @@
-//! Brings a snapshot to a point that needs nothing from Kafka.
+//! Advances a state copy to a point that needs nothing from Kafka.
 //!
-//! A snapshot's checkpoints differ in age. Its rows can reference chunks that are only in Kafka, or that the source
-//! freed during the copy. Applying the log up to its present end resolves all three.
+//! The copy's checkpoints differ in age. Its rows can reference chunks that are only in Kafka, or that the source freed
+//! during the copy. Applying the log up to its present end resolves all three.
 
 use super::progress::Progress;
 use crate::data::DataDir;

@@ -9,7 +9,7 @@ use std::io::Write;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::Path;
 
-/// Of `server.toml`, `cluster.key` and `recovery.pub`.
+/// The checksums of `server.toml`, `cluster.key` and `recovery.pub`, in that order.
 pub(super) type Checksums = [String; 3];
 
 pub(super) fn compute(identity: &Identity, has_bucket: bool) -> Checksums {

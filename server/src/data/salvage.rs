@@ -22,7 +22,7 @@ pub(crate) fn ensure_unmarked(dir: &Path) -> Result<(), DataError> {
     }
 }
 
-/// For when another server's state has replaced the rows.
+/// Removes the salvage marker after another server's state has replaced the rows.
 pub(super) fn clear(data: &DataDir) -> Result<(), DataError> {
     ensure_unmarked(data.path()).or_else(|_| data.remove_marker(MARKER))
 }

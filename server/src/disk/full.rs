@@ -10,11 +10,11 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, RwLock, RwLockWriteGuard};
 
-/// Clones are the same disk.
+/// A disk that a test can fill or stall. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct FaultyDisk {
     full: Arc<AtomicBool>,
-    /// Held for reading while what was written is brought to disk.
+    /// Each sync takes a read lock, so the write lock blocks all syncs.
     sync_gate: Arc<RwLock<()>>,
 }
 
@@ -23,12 +23,12 @@ impl FaultyDisk {
         Disk { databases: Arc::new(self.clone()), ..Disk::default() }
     }
 
-    /// From now on nothing can be written, or everything again.
+    /// Makes all later writes fail with a full disk, or succeed again.
     pub fn set(&self, full: bool) {
         self.full.store(full, Ordering::SeqCst);
     }
 
-    /// Until this is dropped nothing comes to disk.
+    /// Blocks every sync until the guard is dropped.
     pub fn block_syncs(&self) -> RwLockWriteGuard<'_, ()> {
         self.sync_gate.write().expect("nobody panics while writing")
     }
@@ -51,7 +51,7 @@ impl Databases for FaultyDisk {
     }
 }
 
-/// A disk that is running full.
+/// A disk that always reports low space.
 pub struct LowDisk;
 
 impl LowDisk {

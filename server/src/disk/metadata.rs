@@ -27,7 +27,7 @@ pub(crate) struct MetadataDisk {
     is_full: bool,
 }
 
-/// What the next checkpoints will write.
+/// The bytes that the next checkpoints will write.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Unsaved {
     pub row_bytes: u64,
@@ -35,7 +35,7 @@ pub(crate) struct Unsaved {
 }
 
 impl MetadataDisk {
-    /// Makes room for a start, so it must precede every write to the data directory.
+    /// Releases the preallocated space if the start needs it, so this must precede every write to the data directory.
     pub fn open(data: &Path, disk: &Disk) -> MetadataDisk {
         let mut metadata = MetadataDisk {
             databases: disk.databases.clone(),

@@ -15,7 +15,7 @@ use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-/// What to do about a damaged database.
+/// The advice that errors give for a damaged database.
 pub(crate) const REPAIR: &str = "copy the state of a running server with `kfs-server bootstrap`, or restore a backup \
                                  with `kfs-server restore`; if you have neither, see \"Repair\" in STORAGE.md";
 

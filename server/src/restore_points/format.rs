@@ -29,7 +29,7 @@ const MANIFEST: &str = "manifest";
 const DAMAGED_MANIFEST: &str = "damaged";
 const PURPOSE: &str = "kfs restore point v1";
 const PART_BYTES: usize = if cfg!(test) { 100 } else { 8 << 20 };
-/// A point's key is encrypted like a namespace key, with a namespace and key epoch that never occur.
+/// A point's key is encrypted like a namespace key, with a namespace and key generation that never occur.
 const KEY_NAMESPACE: NamespaceId = NamespaceId(u32::MAX);
 const KEY_EPOCH: u32 = u32::MAX;
 const WRAPPED_KEY_BYTES: usize = 80;
@@ -75,7 +75,7 @@ impl PointId {
         DateTime::from_timestamp(self.unix_s as i64, 0).unwrap_or_default()
     }
 
-    /// What operators call the point.
+    /// The point's name in `--list` and `--point`.
     pub fn name(self, server: ServerId) -> String {
         format!("{}-{:.8}", self.time().format(TIME_IN_NAMES), server.to_string())
     }

@@ -49,7 +49,7 @@ impl Catalog {
         Ok(Catalog { points: points.into_iter().map(|(_, point)| point).collect(), recovery })
     }
 
-    /// At least one and at most `limit` of the points that the recovery key opens.
+    /// At least one and at most `limit` of the points that the recovery key decrypts.
     pub fn open(&self, only: Option<&str>, limit: usize) -> Result<Vec<Point>> {
         let (mut opened, mut skipped) = (Vec::new(), Vec::new());
         for (name, id, bucket) in self.points.iter().filter(|(name, ..)| only.is_none_or(|only| only == name)) {
@@ -88,7 +88,7 @@ pub(crate) struct Point {
 pub(crate) struct Restored {
     /// The content that was intact.
     pub bytes: u64,
-    /// What is wrong with the restored data.
+    /// A description of the damage in the restored data, if any.
     pub damage: Option<String>,
 }
 

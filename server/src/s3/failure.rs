@@ -11,7 +11,7 @@ pub(super) enum Failure {
     Fault,
     /// The store replies and declines, such as for a quota or a permission.
     Refusal,
-    /// Such as a wrong endpoint or certificate.
+    /// Any other failure, such as a wrong endpoint or certificate.
     Other,
 }
 

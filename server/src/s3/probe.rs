@@ -7,7 +7,7 @@ use object_store::{GetOptions, PutPayload};
 pub(crate) const VERSIONED: &str = "is versioned, so deleting files frees no space";
 pub(crate) const FIX_VERSIONED: &str = "suspend versioning, or have a lifecycle rule expire noncurrent versions";
 
-/// What a successful probe has found.
+/// The result of a successful probe.
 pub(crate) struct Probed {
     pub is_versioned: bool,
 }

@@ -1,7 +1,7 @@
-//! Copies a snapshot's chunks, except those that are intact locally. This lets an interrupted transfer resume.
+//! Fetches the chunks of a state copy, except those that are intact locally. This lets an interrupted transfer resume.
 //!
-//! Each request lists fingerprints of the next local chunks in its payload, and the source omits their content. A source
-//! of version 1 ignores the payload and sends everything.
+//! Each request lists fingerprints of the next local chunks in its payload, and the source omits their content. A
+//! source of version 1 ignores the payload and sends everything.
 
 use super::PARALLEL_READS;
 use super::receive::{CopyStats, PullClient, StateCopyError};
@@ -62,7 +62,7 @@ pub(super) async fn copy(
         if end {
             spare.drop_unconfirmed(packs)?;
         }
-        // Local content that the snapshot does not need makes room step by step.
+        // Reclaim the space of unneeded local chunks step by step.
         if until_rewrite > 0 && !end {
             until_rewrite -= 1;
         } else if let Some(sparse) = packs.sparse().await? {

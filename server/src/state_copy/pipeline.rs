@@ -1,7 +1,8 @@
 //! Lets one request fetch several consecutive pages, so that reading, transfer and writing overlap.
 //!
 //! The source continues from each page as the receiver would. Each reply's payload identifies the piece that it
-//! answers, so lost, repeated or reordered replies cannot leave a gap. An older source sends one page without a payload.
+//! carries, so lost, repeated or reordered replies cannot leave a gap. An older source sends one page without a
+//! payload.
 
 use crate::packs::NeededChunks;
 use proto::ServerId;

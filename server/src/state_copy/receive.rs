@@ -1,8 +1,8 @@
-//! Takes a snapshot of another server into a data directory that has nothing of use but content.
+//! The receiving side of a state copy. It replaces a data directory's rows and reuses its intact content.
 //!
-//! From the moment that its offsets are known the log is kept for this server: it
-//! registers itself with them, and makes sure that it was heard. Until all is there,
-//! and on disk, the directory is marked and no server starts in it.
+//! Once the copy's offsets are known, this server registers with them and waits for confirmation, so that the log is
+//! retained for it. A marker file keeps any server from starting in the directory until the copy is complete and
+//! durable.
 
 use super::pipeline::{self, Batch, BatchPull};
 use super::{PARTITION, content, head, pull_context, pulled_context};
@@ -34,26 +34,25 @@ pub use CopyStats as Taken;
 #[doc(hidden)]
 pub use StateCopyError as SnapshotError;
 
-/// A piece that has not come after this long is asked for again, or after twice as long as the one before has taken: each
-/// that is asked for is given, one after the other.
+/// A request is retried after this time, or after twice the previous request's duration if that is longer. The source
+/// serves every retry in turn, so early retries slow it down.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// A server that gives nothing for this long is given up.
+/// The copy fails if the source sends nothing for this long.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long it may take until the answering server has seen this one registered.
+/// How long to wait until the active server lists this server as registered.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whoever shows no progress for a day is waited for no longer, and a snapshot may take longer: progress is shown so often
-/// meanwhile, and at most so many times.
+/// A server without progress for a day is deregistered, and a copy may take longer. So the receiver reports progress
+/// this often, up to `MAX_PROGRESS_REPORTS` times.
 const REPORTS_PER_DAY: u32 = 24;
 const MAX_PROGRESS_REPORTS: u64 = 1000;
 
 /// Bytes of rows cached in memory while writing, for each partition in turn.
 const CACHE_BYTES: usize = 32 << 20;
 
-/// Why no snapshot was taken. What there is of it is no state to start from; taking one
-/// again reuses its content.
+/// Why a state copy failed. No server starts from a partial copy, but the next attempt reuses its content.
 #[derive(Debug, thiserror::Error)]
 pub enum StateCopyError {
     #[error(transparent)]
@@ -91,10 +90,10 @@ pub enum StateCopyError {
     NotRegistered,
 }
 
-/// By partition of `chunks`: how far the giving server has its content.
+/// The source's ingest position in each partition of `chunks`.
 type Ingested = Vec<(u32, Epoch, u64)>;
 
-/// What came.
+/// The source of a state copy and the amounts received.
 #[derive(Clone, Copy, Debug)]
 pub struct CopyStats {
     pub of: ServerId,
@@ -102,14 +101,13 @@ pub struct CopyStats {
     pub rows: u64,
     /// Includes intact local chunks, which are not transferred and do not count in `bytes`.
     pub chunks: u64,
-    /// Chunks that the giving server could not read and that are not here either.
+    /// Chunks that the source could not read and that have no intact local copy.
     pub left_out: u64,
     pub bytes: u64,
 }
 
-/// Takes a snapshot of a running server into `config.data`, whatever was there before.
-/// Prefers a quiet one. `told` hears of progress now and then. Blocks now and then, on the disk and
-/// on the log, so not for a runtime that does anything else.
+/// Copies a running server's state into `config.data`, replacing the existing state. Prefers a standby as the source.
+/// It blocks on the disk and the log at times, so it needs a runtime of its own.
 pub async fn take(
     config: &ServerConfig,
     log: Arc<dyn Log>,
@@ -145,10 +143,10 @@ pub(crate) async fn receive_avoiding(
     register(&mut admin, &log, epoch, config.supports, &mut retention).await?;
     pulls.retention = Some(retention);
     ensure_log_retained(log.as_ref(), &partitions, &ingested)?;
-    // Until somebody gives what is to take its place, what is here stays.
+    // The local state is deleted only now that a source has agreed to replace it.
     data.begin_state_copy()?;
     delete_rows(config, &data)?;
-    // That may have taken longer than anything is held for. What is given now is no older.
+    // Deleting may have outlasted the source's pin, so begin again. The new checkpoints are no older.
     let (partitions, ingested) = begin(&mut pulls).await?;
 
     let mut stats = CopyStats { of, epoch, rows: 0, chunks: 0, left_out: 0, bytes: 0 };
@@ -163,7 +161,7 @@ pub(crate) async fn receive_avoiding(
             Ok(None) => break,
             Ok(next) => {
                 after = next;
-                // Nothing is held for long for somebody who does not ask.
+                // A keepalive request, so that the source does not drop the transfer.
                 pulls.pull(PullPiece::Content { after: None }).await?;
             }
             Err(error @ PackError::IndexDamaged { .. }) => {
@@ -180,27 +178,27 @@ pub(crate) async fn receive_avoiding(
     let packs = Packs::open_with_bucket(&data.packs(), cluster.id().0, &config.disk, bucket, runtime)?;
     packs.expect_no_newer_packs()?;
     for (partition, epoch, next) in &ingested {
-        // What stands before it this server has not seen.
+        // This server has not read the preceding record, so it has no fingerprint for it.
         packs.ingest(*partition, IngestPosition { epoch: *epoch, next_offset: *next, last: None }, None)?;
     }
     let starts = log_starts(&partitions, &ingested);
     let copied = content::copy(&packs, verified, spare, &mut pulls, &starts, &mut stats, &mut on_progress).await;
-    // Also after a failure, so that the next attempt finds what has arrived.
+    // Flush after a failure too, so that the next attempt can reuse the received chunks.
     copied.and(packs.flush().map_err(StateCopyError::from))?;
     drop(packs);
     pulls.pull(PullPiece::End).await?;
     ensure_log_retained(log.as_ref(), &partitions, &ingested)?;
     data.note_epoch(epoch)?;
     if data.unfinished_epoch()?.is_some() {
-        // Nothing is left of what that was to begin from.
+        // The copy has replaced the state from which the interrupted epoch was starting.
         data.end_epoch()?;
     }
     data.end_state_copy()?;
     Ok(stats)
 }
 
-/// Only the machines of a running server's last checkpoints, by partition. Nothing is kept for who asks, so it may be anybody who has
-/// the cluster key. `patience` is for the first answer.
+/// Fetches the state machines of the active server's last checkpoints, by partition and without rows. The caller is not
+/// registered, so it needs only the cluster key. `timeout` applies to the first reply.
 pub(crate) async fn machines(
     identity: &data::Identity,
     log: Arc<dyn Log>,
@@ -209,7 +207,7 @@ pub(crate) async fn machines(
     let cluster = Arc::new(identity.cluster_key.clone());
     let epoch = admin::epoch_of(&cluster, log.as_ref()).await?.ok_or(StateCopyError::NoCluster)?;
     let servers = Admin::connect(identity, epoch, log.clone(), timeout).await?.status(log.as_ref()).await?.servers;
-    // It has just answered; a quiet one may have been dead for some seconds.
+    // The active server has just replied, whereas a standby may have died seconds ago.
     let active = with_role(&servers, Role::Answering).next();
     let mut pulls = PullClient::open(log, cluster, epoch, active.ok_or(StateCopyError::NoServer)?)?;
     let (partitions, _) = begin(&mut pulls).await?;
@@ -217,7 +215,7 @@ pub(crate) async fn machines(
     for (partition, held) in (0..).zip(&partitions) {
         machines.push(pulls.machine(partition, held).await?.1);
     }
-    // Unless it hears this, it lets go after a minute.
+    // If this request is lost, the source releases its checkpoints after a minute.
     let _ = pulls.pull(PullPiece::End).await;
     Ok(machines)
 }
@@ -242,7 +240,7 @@ pub(super) async fn begin(pulls: &mut PullClient) -> Result<(Vec<Held>, Ingested
     Err(StateCopyError::Refused { of: pulls.of, reason })
 }
 
-/// A running server, best one that has nothing else to say.
+/// Chooses another running server, preferring one that has not failed, and then a standby.
 fn choose_source(servers: &[ServerStatus], me: ServerId, failed: &[ServerId]) -> Option<ServerId> {
     let running = with_role(servers, Role::Quiet).chain(with_role(servers, Role::Answering));
     running.filter(|id| *id != me).min_by_key(|id| failed.contains(id))
@@ -253,7 +251,7 @@ fn with_role(servers: &[ServerStatus], role: Role) -> impl Iterator<Item = Serve
     such.filter_map(|server| data::unhex(&server.server).map(ServerId))
 }
 
-/// Forgets the rows that an earlier life or an earlier snapshot has left.
+/// Deletes the metadata databases of an earlier run or an earlier state copy.
 fn delete_rows(config: &ServerConfig, data: &DataDir) -> Result<(), StateCopyError> {
     for partition in 0..data.identity.cluster_key.layout().request_partitions() {
         let path = data.state().join(format!("{partition}.redb"));
@@ -262,7 +260,7 @@ fn delete_rows(config: &ServerConfig, data: &DataDir) -> Result<(), StateCopyErr
     Ok(())
 }
 
-/// Forgets the content.
+/// Deletes the pack index and the local pack files.
 fn delete_content(config: &ServerConfig, data: &DataDir) -> Result<(), StateCopyError> {
     let index = data.packs().join(INDEX_FILE);
     config.disk.databases.remove(&index).map_err(|e| remove_error(&index, &e))?;
@@ -282,11 +280,13 @@ fn remove_error(path: &Path, error: &std::io::Error) -> StateCopyError {
     StateCopyError::Remove { path: path.display().to_string(), reason: error.to_string() }
 }
 
-/// What this server needs of the log, as it tells the others. There is no progress while a snapshot is taken: it asks for some
-/// records of partition 0 more than it needs, and for one less each time.
+/// Sends the heartbeats that retain the log during a state copy.
+///
+/// The receiver applies nothing meanwhile, but must show progress to stay registered. So it first reports a lower
+/// offset of partition 0 than it needs, and raises it by one each time.
 struct LogRetention {
     server: ServerId,
-    /// Of one incarnation: what comes late of it is void once the server runs.
+    /// A separate server run, so that its late heartbeats are ignored once the server starts.
     own: OwnRecords,
     partitions: Vec<Progress>,
     reported_at: Instant,
@@ -342,7 +342,7 @@ impl LogRetention {
     }
 }
 
-/// Has the log kept for this server.
+/// Registers this server and waits for confirmation, so that the log is retained for it.
 async fn register(
     admin: &mut Admin,
     log: &Arc<dyn Log>,
@@ -378,7 +378,8 @@ fn log_starts(partitions: &[Held], ingested: &[(u32, Epoch, u64)]) -> content::L
     requests.chain(ingested.iter().map(|&(at, epoch, next)| ((Topic::Chunks, at), (epoch, next)))).collect()
 }
 
-/// Whether the log still has everything from the snapshot on. The record before may be gone, where Kafka has emptied a partition.
+/// Fails unless the log has all records from the copy's offsets on. The preceding record may be gone if retention has
+/// emptied a partition.
 fn ensure_log_retained(
     log: &dyn Log,
     partitions: &[Held],
@@ -436,7 +437,7 @@ async fn receive_partition(
     Ok(writer.finish(Checkpoint { epoch, next_offset, last_hash, machine: dump })?)
 }
 
-/// Asks for pieces, one after the other.
+/// Requests the pieces of a state copy from one source, with retries.
 pub(super) struct PullClient {
     log: Arc<dyn Log>,
     cluster: Arc<ClusterKey>,
@@ -449,7 +450,7 @@ pub(super) struct PullClient {
     bulk: Tail,
     retry_delay: Duration,
     batch: Batch,
-    /// Once the others have been told of it.
+    /// Set once this server is registered.
     retention: Option<LogRetention>,
 }
 
@@ -485,7 +486,7 @@ impl PullClient {
         StateCopyError::Unusable { of: self.of, reason: reason.to_owned() }
     }
 
-    /// A partition's machine, as its dump and restored from that.
+    /// Fetches a partition's state machine, and returns both its dump and the restored machine.
     async fn machine(&mut self, partition: u32, held: &Held) -> Result<(Vec<u8>, Machine), StateCopyError> {
         let mut dump = Vec::new();
         while (dump.len() as u64) < held.dump_bytes {
@@ -532,13 +533,13 @@ impl PullClient {
         let deadline = begun + SOURCE_TIMEOUT + MIN_RETRY_DELAY * self.batch.outstanding();
         self.batch = Batch::new(record_hash(&record), pages, begun);
         while Instant::now() < deadline {
-            // One that fails is asked again, as one that is lost.
+            // A failed append is retried like a lost request.
             if let Err(error) = self.log.append(Topic::Reads, PARTITION, record.clone()).await {
                 tracing::warn!("{error}");
             }
             let until = deadline.min(Instant::now() + self.retry_delay);
             let reply = self.next_page(&pull.what, until).await?;
-            // Twice within its patience at least: a question can be lost.
+            // A request can be lost, so leave time for at least two retries before the timeout.
             self.retry_delay = MIN_RETRY_DELAY.max(begun.elapsed() * 2).min(SOURCE_TIMEOUT / 3);
             if let Some(page) = reply {
                 return Ok(page);
@@ -566,7 +567,7 @@ impl PullClient {
                 Ok(_) | Err(_) => {}
             }
         }
-        // Where nothing comes any more, patience ends it.
+        // If the consumer has ended, wait out the deadline instead of retrying in a busy loop.
         sleep_until(until).await;
         Ok(None)
     }

@@ -1,4 +1,4 @@
-//! Fetches single chunks from other servers. It uses the snapshot requests, which every version serves.
+//! Fetches single chunks from other servers. It uses the state copy requests, which every version serves.
 
 use super::receive::{PullClient, StateCopyError, begin};
 use crate::packs::Packs;

@@ -1,5 +1,4 @@
-//! Gives a snapshot of this server, beside everything else that it does: also a quiet
-//! one does, so that the answering one need not.
+//! The source side of a state copy. Standbys serve copies too, which spares the active server.
 
 use super::pipeline::{self, BATCH_TIME, BatchPull, MAX_PAGES};
 use super::{PARALLEL_READS, head, notice, pull_context, pulled_context};
@@ -27,14 +26,14 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-/// Pulls that wait to be answered; what is lost beyond them is asked again.
+/// Further state copy requests are dropped, and their senders retry.
 pub(crate) const MAX_QUEUED_PULLS: usize = 16;
 
-/// A checkpoint is held for this long after the last pull: meanwhile the databases
-/// cannot use again what changes free. So each partition's is let go as soon as the next one is asked for.
+/// Checkpoints stay pinned for this long after the last request. A pin keeps the database from reusing freed pages, so
+/// each partition is released as soon as the next is requested.
 const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Servers that take a snapshot of this one at once; further ones ask again.
+/// The most concurrent state copies. Further receivers retry.
 const MAX_RECEIVERS: usize = 4;
 
 /// Pages that await Kafka's acknowledgement. Downloads share the producer, and wait behind them.
@@ -50,24 +49,24 @@ pub(crate) struct CopySource {
     pub data: PathBuf,
 }
 
-/// What is held for one asking server.
+/// The source's state for one receiver.
 struct Transfer {
     sender: [u8; 16],
     hold: u64,
-    /// What it was told of it.
+    /// The reply to `Begin`, kept for retries.
     begin_reply: Pulled,
-    /// By partition, those that may still be asked for.
+    /// The pinned checkpoints of the partitions that the receiver may still request.
     stores: BTreeMap<u32, Arc<PinnedCheckpoint>>,
-    /// Still here, but nothing of what is held refers to it.
+    /// Stored chunks that were freed before the pinned checkpoints, and are therefore not sent.
     freed: BTreeSet<ChunkName>,
-    /// At most [`PARALLEL_READS`] chunks.
+    /// Up to [`PARALLEL_READS`] chunks that were read ahead from a bucket.
     prefetched: BTreeMap<ChunkName, Bytes>,
     until: Instant,
     /// The highest request number so far.
     last_request: u64,
 }
 
-/// Answers pulls until the server's runtime ends.
+/// Serves state copy requests until the server's runtime ends.
 pub(crate) async fn serve(source: CopySource, mut pulls: mpsc::Receiver<Frame>) {
     let mut transfers: Vec<Transfer> = Vec::new();
     loop {
@@ -152,7 +151,8 @@ impl CopySource {
         let until = Instant::now() + PIN_TIMEOUT;
         let known = transfers.iter().position(|transfer| transfer.sender == sender);
         match piece {
-            // Asked again, since no answer had come: but one may come yet, and must fit what is given.
+            // A retry gets the same reply, because the first one may still arrive and must match the pinned
+            // checkpoints.
             PullPiece::Begin if let Some(known) = known => {
                 transfers[known].until = until;
                 return Ok(transfers[known].begin_reply.clone());
@@ -160,7 +160,7 @@ impl CopySource {
             PullPiece::Begin if transfers.len() >= MAX_RECEIVERS => return Ok(Pulled::NotYet),
             PullPiece::Begin => {
                 salvage::ensure_unmarked(&self.data)?;
-                // Before the rows: content that came in after this is asked of the log.
+                // Read the ingest positions before pinning the rows. The receiver gets later chunks from the log.
                 let ingested = self.maintenance.packs.ingested()?;
                 let Some(stores) = self.pin_checkpoints().await? else { return Ok(Pulled::NotYet) };
                 tracing::info!("sending a snapshot to another server");
@@ -203,7 +203,7 @@ impl CopySource {
         transfer.until = until;
         match piece {
             PullPiece::Dump { partition, from } => {
-                // One after the other is taken.
+                // Partitions are copied in order, so release the earlier ones.
                 transfer.stores = transfer.stores.split_off(&partition);
                 let Some(held) = transfer.stores.get(&partition) else { return Ok(Pulled::Unknown) };
                 let rest = held.checkpoint.machine.get(usize::try_from(from).unwrap_or(usize::MAX)..).unwrap_or(&[]);
@@ -220,7 +220,7 @@ impl CopySource {
                 Ok(Pulled::Rows { rows: rows.into_iter().map(row).collect(), end })
             }
             PullPiece::Content { after } => {
-                // Behind all rows, and none is looked at for it.
+                // Content follows all rows and needs none of them, so release the checkpoints.
                 transfer.stores.clear();
                 self.content(transfer, after, payload.as_chunks().0).await
             }
@@ -250,7 +250,7 @@ impl CopySource {
                     true => None,
                     false => match self.read(transfer, previous, &name).await {
                         Ok(Some(content)) => Some(content),
-                        // Dropped since it was listed: nobody needs it.
+                        // The chunk was dropped after the listing, so it is unreferenced.
                         Ok(None) => continue,
                         Err(error) => self.replacement(name, error).await?,
                     },
@@ -291,11 +291,11 @@ impl CopySource {
         }
     }
 
-    /// What to send for a chunk that cannot be read.
+    /// The content to send for an unreadable chunk: the log's copy, or `None` if the chunk is lost.
     async fn replacement(&self, name: ChunkName, error: PackError) -> Result<Option<Bytes>, ServerError> {
         match self.try_repair(name, &error).await? {
             LogLookup::Content(content) => Ok(Some(content)),
-            // Else no server could ever be set up from this one again.
+            // Failing here would let one lost chunk prevent every bootstrap from this server.
             LogLookup::Gone => {
                 tracing::warn!("omitting a chunk from the snapshot: {error}");
                 Ok(None)
@@ -304,7 +304,7 @@ impl CopySource {
         }
     }
 
-    /// What the log has of a chunk that cannot be read here, or is damaged.
+    /// Tries to repair an unreadable or damaged chunk from the log.
     async fn try_repair(&self, name: ChunkName, error: &PackError) -> Result<LogLookup, ServerError> {
         if self.maintenance.packs.is_unrepairable(&name) {
             return Ok(LogLookup::Gone);
@@ -313,7 +313,7 @@ impl CopySource {
             return Ok(LogLookup::Unknown(error.to_string()));
         }
         Ok(match self.maintenance.repair_from_log(name).await? {
-            // It may have been healed just now.
+            // Another task may have just repaired the chunk.
             LogLookup::Gone => match self.maintenance.packs.read(&name).await {
                 Ok(Some(content)) => LogLookup::Content(content),
                 Err(error) if self.maintenance.packs.is_unavailable(&error) => LogLookup::Unknown(error.to_string()),
@@ -323,7 +323,7 @@ impl CopySource {
         })
     }
 
-    /// Holds every partition's last checkpoint; `None` if one has none yet.
+    /// Pins every partition's last checkpoint; `None` if one has none yet.
     async fn pin_checkpoints(&self) -> Result<Option<Vec<PinnedCheckpoint>>, ServerError> {
         let readers: Option<Vec<Option<StoreReader>>> = self.maintenance.queries.send(Query::Stores).await;
         let Some(readers) = readers else { return Ok(None) };
@@ -350,14 +350,14 @@ impl CopySource {
     }
 }
 
-/// Tells checkpoints apart by what they are of: an answer to an earlier beginning may be the one that arrives.
+/// Identifies a set of checkpoints by their positions, because the receiver may get the reply to an earlier `Begin`.
 fn checkpoint_set_id(partitions: &[Held], ingested: &[(u32, Epoch, u64)]) -> u64 {
     let bytes = rmp_serde::to_vec(&(partitions, ingested)).expect("positions have an encoding");
     let [a, b, c, d, e, f, g, h, ..] = *blake3::hash(&bytes).as_bytes();
     u64::from_le_bytes([a, b, c, d, e, f, g, h])
 }
 
-/// What a chunk takes in an answer beside its content.
+/// The encoding overhead of each chunk in a reply.
 const PER_CHUNK_BYTES: usize = 160;
 
 fn panicked(error: &tokio::task::JoinError) -> ServerError {

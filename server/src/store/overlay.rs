@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map;
 use std::ops::Bound;
 
-/// Passing over so many deleted rows takes longer than remembering them.
+/// From this many consecutive deleted rows on, remembering the gap is cheaper than skipping them in each scan.
 const MANY_DELETED: usize = if cfg!(test) { 2 } else { 64 };
 
 /// Changed rows in order; `None` stands for a deleted one.
@@ -15,8 +15,8 @@ pub(super) struct Overlay {
     bytes: usize,
 }
 
-/// Where there are no rows any more, known from looking: what is taken away from the front of a table one by one, until the next
-/// checkpoint, would else be passed over each time. At most [`Gaps::MAX_GAPS`].
+/// Up to [`Gaps::MAX_GAPS`] key ranges that scans have found empty. Without them, each scan of a table that is deleted
+/// from the front would skip all deletions since the last checkpoint again.
 #[derive(Default)]
 pub(super) struct Gaps(Vec<Gap>);
 
@@ -28,12 +28,12 @@ struct Gap {
 impl Gaps {
     const MAX_GAPS: usize = 16;
 
-    /// The first place from there on where a row may be.
+    /// The first key at or after `from` that may have a row.
     pub fn after<'a>(&'a self, from: &'a [u8]) -> &'a [u8] {
         self.0.iter().find(|gap| gap.from == from).map_or(from, |gap| &gap.to)
     }
 
-    /// There is no row in `from..to`.
+    /// Records that `from..to` has no rows.
     pub fn add(&mut self, from: &[u8], to: Vec<u8>) {
         self.0.retain(|gap| gap.from != from);
         if self.0.len() == Gaps::MAX_GAPS {
@@ -42,7 +42,7 @@ impl Gaps {
         self.0.push(Gap { from: from.to_vec(), to });
     }
 
-    /// There is one here now.
+    /// Shortens the gaps that contain a newly written key.
     pub fn fill(&mut self, key: &[u8]) {
         for gap in &mut self.0 {
             if gap.from.as_slice() <= key && key < gap.to.as_slice() {
@@ -53,7 +53,7 @@ impl Gaps {
 }
 
 impl Overlay {
-    /// `Some(None)` says that the row was deleted here, `None` that older rows tell.
+    /// `Some(None)` means that the row is deleted. `None` means that this overlay has not changed it.
     pub fn get(&self, key: &[u8]) -> Option<Option<&[u8]>> {
         self.rows.get(key).map(Option::as_deref)
     }
@@ -86,9 +86,8 @@ impl Overlay {
     }
 }
 
-/// Visits the rows of `from..to` in rising order until `visit` says `false`: of a
-/// key in several places the newest counts, `newer` before `older` before `stored`. Gives where the first row stands if so many
-/// deleted ones stood before it that it is worth knowing.
+/// Visits the rows of `from..to` in key order until `visit` returns `false`. `newer` overrides `older`, which overrides
+/// `stored`. If the range starts with many deleted rows, returns the key at which that gap ends.
 pub(super) fn merge(
     newer: &Overlay,
     older: Option<&Overlay>,

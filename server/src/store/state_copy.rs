@@ -1,5 +1,4 @@
-//! A partition's last checkpoint read beside the loop, and one written piece by piece:
-//! the two ends of a snapshot.
+//! Reads and writes a partition's checkpoint in pages, outside the apply loop, for a state copy.
 
 use super::overlay::Gaps;
 use super::{CHECKPOINT, Checkpoint, DatabaseFile, FORMAT, META, PartitionStore, ROWS, StoreError, StoredCheckpoint};
@@ -15,14 +14,14 @@ pub use PinnedCheckpoint as HeldRows;
 /// Bytes of rows that one transaction writes.
 const WRITE_BYTES: usize = 8 << 20;
 
-/// Reads what is on disk, whatever the loop does meanwhile.
+/// Reads a partition's checkpoints independently of the apply loop.
 #[derive(Clone)]
 pub struct StoreReader {
     file: DatabaseFile,
     database: Arc<Database>,
 }
 
-/// A checkpoint that stays as it is for as long as this lives, however many follow it.
+/// A read transaction that keeps one checkpoint readable while later ones are written.
 pub struct PinnedCheckpoint {
     file: DatabaseFile,
     rows: ReadOnlyTable<&'static [u8], &'static [u8]>,
@@ -63,7 +62,7 @@ impl PartitionStore {
 }
 
 impl StoreReader {
-    /// Holds the last checkpoint; `None` if there is none yet.
+    /// Pins the last checkpoint; `None` if there is none yet.
     pub fn hold(&self) -> Result<Option<PinnedCheckpoint>, StoreError> {
         let open = || -> Result<_, redb::Error> {
             let read = self.database.begin_read()?;
@@ -85,8 +84,8 @@ impl StoreReader {
 }
 
 impl PinnedCheckpoint {
-    /// Rows after a key, of about `bytes`, and whether they are the last ones. With
-    /// `value_from` above 0 that very row comes first, from that byte of its value on.
+    /// Reads about `bytes` of rows after the key `after`, and whether they are the last. If `value_from` is above 0,
+    /// the page starts with the rest of that key's value from that byte.
     pub fn rows(&self, after: &[u8], value_from: u64, bytes: usize) -> Result<(Vec<RowPart>, bool), StoreError> {
         let read = || -> Result<_, redb::Error> {
             let mut parts: Vec<RowPart> = Vec::new();
@@ -100,7 +99,7 @@ impl PinnedCheckpoint {
                     }
                     value = value.get(usize::try_from(value_from).unwrap_or(usize::MAX)..).unwrap_or(&[]);
                 }
-                // What surrounds a row counts as well, so that many small ones stay within the bound.
+                // Count each row's encoding overhead, so that a page of small rows stays within the limit.
                 let needed = key.len() + value.len() + 32;
                 if needed > left && !parts.is_empty() {
                     return Ok((parts, false));
@@ -119,8 +118,8 @@ impl PinnedCheckpoint {
     }
 }
 
-/// Writes another server's rows. Without [`StoreWriter::finish`] the database has no
-/// checkpoint, so nobody takes it for a whole one.
+/// Writes another server's rows. Without [`StoreWriter::finish`] the database has no checkpoint, so it cannot be
+/// mistaken for a complete one.
 pub struct StoreWriter {
     file: DatabaseFile,
     database: Arc<Database>,
@@ -129,7 +128,7 @@ pub struct StoreWriter {
 }
 
 impl StoreWriter {
-    /// Makes `dir/<partition>.redb`, where none is.
+    /// Creates `dir/<partition>.redb`, which must not exist.
     pub fn create(
         dir: &Path,
         partition: u32,
@@ -148,7 +147,7 @@ impl StoreWriter {
         if self.bytes >= WRITE_BYTES { self.write(None) } else { Ok(()) }
     }
 
-    /// All rows are there: makes them last, together with their place in the log.
+    /// Durably commits the remaining rows together with the checkpoint.
     pub fn finish(mut self, checkpoint: Checkpoint) -> Result<(), StoreError> {
         let cluster = self.file.cluster.to_vec();
         self.write(Some(&StoredCheckpoint { format: FORMAT, cluster, checkpoint }))

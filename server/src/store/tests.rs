@@ -150,7 +150,7 @@ fn a_full_disk_stops_a_checkpoint_and_the_one_before_stays() {
     full.set(true);
     let error = store.freeze().write(at(20)).err().expect("the disk is full").to_string();
     assert!(error.contains("write a checkpoint"), "{error}");
-    // Reads go on from memory and what was there.
+    // Reads still work, from memory and the previous checkpoint.
     assert_eq!(store.get(b"a"), Some(b"2".to_vec()));
     drop(store);
     full.set(false);
