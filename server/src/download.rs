@@ -1,13 +1,12 @@
-//! Serves chunks by name, beside the loop: no order, and any moment is right, since
-//! a chunk never changes.
+//! Serves chunk downloads outside the apply loop. Chunks are immutable, so downloads need no ordering.
 //!
-//! * Only a session that lives is served: its key opens the request and seals what
-//!   is served. Content itself stays sealed as its writer sealed it.
-//! * A chunk that is not ingested yet is waited for, at most [`CHUNK_TIMEOUT`]. One that has
-//!   come and gone is told of at once: whoever asks has seen an older state of its file. So is, after
-//!   [`LOSS_CHECK_DELAY`], one that lies beyond the log's end ([`ends`]).
-//! * Reading and sending each have a [`budget`] of bytes, and a session may request only so many chunks ([`admission`]).
-//! * A busy active server lets standbys send a share of the chunks ([`forward`]).
+//! * Only live sessions are served. The session key decrypts the request and seals the reply. The content stays
+//!   encrypted as its writer uploaded it.
+//! * A download waits up to [`CHUNK_TIMEOUT`] for a chunk that is not ingested yet. A chunk that was already freed is
+//!   reported missing at once, because the client's extent map is stale. A chunk beyond the log's end is reported
+//!   missing after [`LOSS_CHECK_DELAY`] ([`ends`]).
+//! * Reading and sending each have a [`budget`] of bytes, and [`admission`] limits each session's pending chunks.
+//! * A busy active server lets standbys send some of the chunks ([`forward`]).
 
 mod admission;
 mod balancer;
@@ -47,13 +46,14 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 
-/// How long a chunk that is not here is waited for.
+/// How long a download waits for its chunk to be ingested.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// After so long a wait the broker is asked whether it has the chunk at all.
+/// After this wait for a chunk, the server checks whether Kafka has lost it.
 const LOSS_CHECK_DELAY: Duration = Duration::from_secs(1);
 
-/// A client that still waits has sent a probe by then. The reply to that makes it request the rest again.
+/// Older download requests are skipped. A client that still waits has sent a probe by then, and repeats its request
+/// when the probe gets a reply.
 const STALE_AFTER: Duration = Duration::from_secs(30);
 
 /// Content that is being read or waits to be sent. A bucket needs more parallel reads to hide its latency.
@@ -64,12 +64,12 @@ const MAX_READS: usize = 128;
 /// Content that Kafka has not acknowledged. The producer's queue is not fair, so it stays short.
 const SEND_BYTES: usize = 8 << 20;
 
-/// A quiet server remembers this many requests, each for this long: what the answering
-/// one has not served when it dies is then not waited for until it is asked again.
+/// A standby remembers this many recent download requests. It serves them after a failover, so clients need not wait
+/// for their retry.
 const MAX_STANDBY_REQUESTS: usize = 1024;
 const STANDBY_REQUEST_TTL: Duration = Duration::from_secs(4);
 
-/// Only the simulator changes these.
+/// Limits on sending and forwarding. Only the simulator changes them.
 #[derive(Clone, Copy)]
 pub(crate) struct Tuning {
     /// The active server forwards downloads while it has this much to send itself; `usize::MAX` for never.
@@ -97,13 +97,13 @@ pub(crate) struct Downloads {
     pub epoch: Epoch,
     /// The topic `reads`.
     pub requests: LiveConsumer,
-    /// Where other servers' pulls of a snapshot go, whether or not this server answers.
+    /// Receives other servers' state copy requests, which standbys serve too.
     pub pulls: mpsc::Sender<Frame>,
-    /// Whether this server is the one that answers.
+    /// Whether this server is active.
     pub is_active: watch::Receiver<bool>,
 }
 
-/// One read frame's common part.
+/// The parts of a download request that all its chunks share.
 struct ReadRequest {
     peer: Peer,
     number: u64,
@@ -135,7 +135,7 @@ struct ChunkServer {
     excerpts: Excerpts,
 }
 
-/// Requests seen while another server answers, to be served after a takeover.
+/// Download requests that a standby keeps, to serve them after a failover.
 struct StandbyRequests {
     records: VecDeque<(Instant, Record)>,
 }
@@ -156,7 +156,7 @@ impl StandbyRequests {
     }
 }
 
-/// Serves until the server's runtime ends, whenever this server is the one that answers.
+/// Serves downloads until the server's runtime ends. A standby sends only the chunks that are forwarded to it.
 pub(crate) async fn serve(downloads: Downloads) {
     let Downloads {
         log,
@@ -196,7 +196,7 @@ pub(crate) async fn serve(downloads: Downloads) {
         let records = tokio::select! {
             biased;
             changed = is_active.changed() => {
-                // The loop has ended, and with it the server.
+                // The apply loop has ended, so the server is stopping.
                 if changed.is_err() {
                     return;
                 }
@@ -208,7 +208,7 @@ pub(crate) async fn serve(downloads: Downloads) {
             record = requests.next() => {
                 if let Some(frame) = server_frame(&record) {
                     match frame.header().kind {
-                        // One too many is asked again.
+                        // If the queue is full, the requesting server retries.
                         Kind::Read => drop(pulls.try_send(frame)),
                         Kind::Server => forwarder.receive(record.partition, &frame),
                         _ => {}
@@ -247,13 +247,13 @@ pub(crate) async fn serve(downloads: Downloads) {
     }
 }
 
-/// A pull or a forwarding message: sessions have a namespace, servers none.
+/// Parses a state copy request or a forwarding message. Servers use namespace 0, which no session has.
 fn server_frame(record: &Record) -> Option<Frame> {
     let frame = Frame::parse(record.value.clone()).ok()?;
     (frame.header().namespace == NamespaceId(0)).then_some(frame)
 }
 
-/// What a record asks for, if a session that lives wrote it.
+/// Decrypts a download request. Returns `None` unless a live session sent it.
 fn authenticate(
     record: &Record,
     sessions: &Sessions,
@@ -295,7 +295,7 @@ impl ChunkServer {
         } else {
             self.find(session, &name).await
         };
-        // It is still on its way here: whoever wants it asks again.
+        // The chunk may still arrive. Send no reply, so that the client retries.
         let Some((permit, found)) = found else { return false };
         let found = match found {
             Ok(found) => found,
@@ -383,7 +383,7 @@ impl ChunkServer {
             answers: Some(reader.request),
         };
         match seal_hashed(key, &head, &context, &body, payload, hash) {
-            // A lost one is asked for again.
+            // If the reply is lost, the client retries.
             Ok(sealed) => match self.send(*bulk_partition, sealed.record).await {
                 Ok(_) => return true,
                 Err(LogError::Unreachable { .. } | LogError::NotAppended { .. }) => {}
@@ -398,12 +398,12 @@ impl ChunkServer {
         self.health.observe(Topic::Bulk, partition, self.log.append(Topic::Bulk, partition, record)).await
     }
 
-    /// The chunk's content, waited for if need be, and the permit under which it was read: no
-    /// content waits in memory for one. `None` if it may still come.
+    /// Reads a chunk, waiting for its ingest if needed. Also returns the read permit, which is taken first so that all
+    /// content in memory is within the budget. `None` if the chunk may still arrive.
     async fn find(&self, session: SessionId, name: &ChunkName) -> Option<(Permit, Result<Option<Bytes>, PackError>)> {
         let permit = self.reserve_chunk(session).await;
         match self.packs.read(name).await {
-            // Others are served meanwhile.
+            // Release the budget for other downloads during the wait.
             Ok(None) => drop(permit),
             found => return Some((permit, found)),
         }
@@ -427,11 +427,11 @@ impl ChunkServer {
         let cannot_arrive = was_consumed
             || tokio::select! {
                 biased;
-                // Whether it came in time shows when it is read.
+                // The read below shows whether the chunk arrived in time.
                 _ = timeout(CHUNK_TIMEOUT, self.packs.read_when_there(name)) => false,
                 true = self.is_lost(name) => true,
             };
-        // It may have come just now; what had come before and is not here has gone, and nothing brings it back.
+        // The chunk may have just arrived. If it was consumed earlier and is absent, it was freed for good.
         let permit = self.reserve_chunk(session).await;
         let found = self.packs.read(name).await;
         (cannot_arrive || !matches!(found, Ok(None))).then_some((permit, found))

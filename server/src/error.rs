@@ -14,7 +14,7 @@ use std::sync::Arc;
 pub enum ServerError {
     #[error(transparent)]
     Data(#[from] Arc<DataError>),
-    /// Requests wait safely in Kafka meanwhile.
+    /// The metadata store has failed. Requests stay in Kafka until the server restarts.
     #[error("{}", with_fix(.0))]
     Store(StoreError),
     #[error("{}", with_fix(.0))]
@@ -112,7 +112,7 @@ pub enum ServerError {
     Stopped,
 }
 
-// Not by `#[from]`, which would make them sources, too, and have them said twice.
+// `#[from]` would also make the inner error the source, so it would be printed twice.
 impl From<StoreError> for ServerError {
     fn from(error: StoreError) -> ServerError {
         ServerError::Store(error)
@@ -126,7 +126,8 @@ impl From<PackError> for ServerError {
 }
 
 impl ServerError {
-    /// Why a topic cannot be read on: the last word of its tail, in the server's words.
+    /// Converts a consumer's final error. An offset out of range means that records were deleted or the log has
+    /// changed.
     pub(crate) fn from_consumer_error(topic: Topic, error: LogError) -> ServerError {
         let LogError::OutOfRange { partition, offset, first, next, .. } = error else { return error.into() };
         let topic = topic.suffix();
@@ -147,7 +148,7 @@ impl From<DataError> for ServerError {
     }
 }
 
-/// What to do if an error reports a full disk. The storage libraries' errors arrive as text.
+/// The remedy if an error reports a full disk. The storage libraries' errors arrive as text.
 pub(crate) fn fix_for_full_disk(error: &str) -> Option<&'static str> {
     let is_full = [Errno::NOSPC, Errno::DQUOT].iter().any(|errno| error.contains(&errno.to_string()));
     is_full.then_some("enlarge the disk or delete other programs' files from it (never kfs's own)")
@@ -167,7 +168,7 @@ fn format_utc(ms: i64) -> String {
         .map_or_else(|| "at an unknown time".to_owned(), |at| format!("{}", at.format("%F %T UTC")))
 }
 
-/// What a panic said.
+/// The message of a caught panic.
 pub(crate) fn panic_reason(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "no reason given".into())

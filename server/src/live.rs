@@ -1,5 +1,5 @@
-//! Reads a topic whose records are soon worthless, as logins and downloads do: from
-//! its end on, through every outage. What was asked and not seen is asked again.
+//! Consumes short-lived requests, such as logins and downloads, from a topic's end and through outages. Clients retry
+//! the requests that it misses.
 
 use crate::health::Health;
 use proto::frame::Frame;
@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// Between attempts to read a topic anew.
+/// The pause before each attempt to reopen the consumer.
 const REOPEN_DELAY: Duration = Duration::from_secs(1);
 
-/// All partitions of one topic.
+/// A consumer of all partitions of one topic, which reopens itself after a failure.
 pub(crate) struct LiveConsumer {
     log: Arc<dyn Log>,
     starts: Vec<(Topic, u32, Start)>,
@@ -43,7 +43,7 @@ impl LiveConsumer {
                     return record;
                 }
                 Some(Err(error)) => tracing::warn!("{error}; waiting for Kafka"),
-                // What came next has gone, with a topic that was truncated or made anew.
+                // The consumer's position is gone, because the topic was truncated or recreated.
                 None => self.reopen().await,
             }
         }
@@ -63,7 +63,7 @@ impl LiveConsumer {
     }
 }
 
-/// The next frame, if one comes by then.
+/// The next valid frame, or `None` if none arrives by `until`.
 pub(crate) async fn next_frame(consumer: &mut Tail, until: Instant) -> Option<Frame> {
     loop {
         match timeout_at(until, consumer.next()).await {
@@ -73,7 +73,7 @@ pub(crate) async fn next_frame(consumer: &mut Tail, until: Instant) -> Option<Fr
                     return Some(frame);
                 }
             }
-            // It passes, or the time does.
+            // Either the consumer recovers or the deadline ends the wait.
             Ok(Some(Err(error))) => tracing::warn!("{error}; waiting for Kafka"),
         }
     }

@@ -1,9 +1,8 @@
-//! Logins over `auth`: OPAQUE in four messages, nothing remembered in between.
+//! Serves logins over `auth`. OPAQUE takes four messages, and the server needs no state between them.
 //!
-//! Every attempt is a record in partition 0 before it is answered, so guessing is
-//! counted and slowed the same by every server. An unknown user is answered as a
-//! known one is, and fails at the same step. What a login gives is a ticket, with
-//! which the client opens its session in the namespace's partition itself.
+//! Each attempt is recorded in partition 0 before its reply, so all servers count and throttle guesses alike. An
+//! unknown user gets the same replies as a known one, and fails at the same step. A login yields a ticket, with which
+//! the client opens its session in the namespace's partition.
 
 mod audit;
 mod tickets;
@@ -35,29 +34,30 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::timeout;
 
-/// Logins worked on at once; more wait in the topic.
+/// Further logins wait in the topic.
 const MAX_CONCURRENT_LOGINS: usize = 64;
 
-/// Attempts whose decision is waited for; beyond it new ones are not answered.
+/// The most attempts that may wait for the state machine's verdict. Further ones get no reply.
 const MAX_PENDING_ATTEMPTS: usize = 1024;
 
-/// How long an attempt's record may take to come back. The client asks again anyway.
+/// How long a login waits for its attempt record to be applied. The client retries after a timeout.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A client that still waits repeats its message at least every 8 s.
+/// Older login messages are skipped. A client that still waits repeats its message at least every 8 s.
 const STALE_AFTER: Duration = Duration::from_secs(15);
 
-/// Logins remembered in [`Service::succeeded`]. To have one forgotten takes that many logins, which is slower than guessing slowly.
+/// The capacity of [`Service::succeeded`]. Evicting an entry takes this many logins, which is slower than throttled
+/// guessing.
 const MAX_SUCCEEDED_LOGINS: NonZeroUsize = NonZeroUsize::new(65_536).expect("not zero");
 
-/// Who waits for the decision on a login attempt.
+/// The login tasks that wait for the state machine's verdict, by attempt id.
 #[derive(Default)]
 pub(crate) struct Attempts {
     waiting: Mutex<BTreeMap<[u8; 16], oneshot::Sender<Verdict>>>,
 }
 
 impl Attempts {
-    /// `None` when too many wait.
+    /// Registers a waiter for an attempt's verdict. Returns `None` if too many are waiting.
     fn wait_for(&self, attempt: [u8; 16]) -> Option<oneshot::Receiver<Verdict>> {
         let mut waiting = self.waiting.lock().expect("nobody panics while holding it");
         if waiting.len() >= MAX_PENDING_ATTEMPTS {
@@ -71,11 +71,11 @@ impl Attempts {
         Some(decision)
     }
 
-    /// The decision has been applied, here or for another server.
+    /// Passes a verdict to its waiter. An attempt that another server recorded has none.
     pub fn decided(&self, attempt: [u8; 16], verdict: Verdict) {
         let waiting = self.waiting.lock().expect("nobody panics while holding it").remove(&attempt);
         if let Some(waiting) = waiting {
-            // Whoever waited may have given up.
+            // The login task may have timed out.
             let _ = waiting.send(verdict);
         }
     }
@@ -93,7 +93,7 @@ pub(crate) struct Logins {
     /// The topic `auth`.
     pub requests: LiveConsumer,
     pub clock: Clock,
-    /// Whether this server is the one that answers.
+    /// Whether this server is active.
     pub is_active: watch::Receiver<bool>,
 }
 
@@ -107,13 +107,13 @@ struct Service {
     attempts: Arc<Attempts>,
     epoch: Epoch,
     clock: Clock,
-    /// Logins whose success has been told. Whoever reads the topic can send a login's last message once more, and it is
-    /// answered again, of use to nobody but the one who logged in; but it must not forgive failed guesses again.
+    /// Logins whose success has been recorded. Anyone who reads the topic can replay a login's last message. The reply
+    /// is useless to them, but the replay must not reset the count of failed guesses.
     succeeded: Mutex<LruCache<SessionId, ()>>,
     audit: Audit,
 }
 
-/// Answers logins until the server's runtime ends.
+/// Serves logins until the server's runtime ends.
 pub(crate) async fn serve(logins: Logins) {
     let Logins { log, cluster, own, queries, router, health, attempts, epoch, mut requests, clock, is_active } = logins;
     let succeeded = Mutex::new(LruCache::new(MAX_SUCCEEDED_LOGINS));
@@ -128,8 +128,7 @@ pub(crate) async fn serve(logins: Logins) {
             continue;
         }
         let Ok(frame) = Frame::parse(record.value) else { continue };
-        // Answers stand in the same topic. What another server may have left unanswered
-        // is asked again within a second.
+        // Replies share this topic. A standby drops requests, because clients retry within a second.
         if frame.header().kind != Kind::Login || !*is_active.borrow() {
             continue;
         }
@@ -157,7 +156,7 @@ impl Service {
             LoginRequest::Start { user, credential, ke1 } => self.start(header.sender, user, credential, &ke1).await,
             LoginRequest::Finish { half_state, ke1, ke3 } => self.finish(header.sender, &half_state, &ke1, &ke3).await,
         };
-        // `None`: nothing can be said now, and the client asks again.
+        // Without a reply, the client retries.
         let Some(reply) = reply else { return };
 
         let head = Head {
@@ -169,7 +168,7 @@ impl Service {
         };
         let context = Context { direction: Direction::ToClient, answers: Some(frame.hash()), ..context };
         match seal(&public_key(), &head, &context, &reply, &[]) {
-            // A lost answer is asked for again.
+            // If the reply is lost, the client retries.
             Ok(sealed) => self.health.sample(Topic::Auth, 0, self.log.append(Topic::Auth, 0, sealed.record)),
             Err(error) => tracing::error!("cannot reply to a login: {error}"),
         }
@@ -183,7 +182,7 @@ impl Service {
         ke1: &[u8],
     ) -> Option<LoginAnswer> {
         let attempt = attempt_id(attempt, &user, &credential, ke1);
-        // Before the record is written, so that the decision finds someone waiting.
+        // Register before the append, so that the verdict cannot arrive first.
         let decision = self.attempts.wait_for(attempt)?;
         let record = ServerRecord::LoginAttempt { attempt, user: user.clone(), credential: credential.clone() };
         if let Err(error) = self.own.append(0, record).appended.await {
@@ -216,12 +215,12 @@ impl Service {
     }
 
     async fn finish(&self, attempt: [u8; 16], half_state: &[u8], ke1: &[u8], ke3: &[u8]) -> Option<LoginAnswer> {
-        // Its log time is needed before it is known who this is.
+        // The log time is needed before the user is known, so query with a placeholder name.
         let nobody = UserName::new("nobody").ok()?;
         let now = self.login_state(&nobody).await?.now;
         let done = match server_finish(&self.cluster, half_state, ke1, ke3, now) {
             Ok(done) => done,
-            // Whoever has begun it answers, or this server when the login is sent again.
+            // A server that is further ahead started this login. That server replies, or this one does on a retry.
             Err(LoginError::Ahead) => return None,
             // A client that detects a wrong password sends an empty proof.
             Err(_) if ke3.is_empty() => {
@@ -247,7 +246,7 @@ impl Service {
         let credential = done.credential.clone();
         let is_new = {
             let mut succeeded = self.succeeded.lock().expect("nobody panics while holding it");
-            // To look first keeps them in the order of their coming: else a login sent again would push out others.
+            // Check before `put`, so that a replayed login cannot change the eviction order.
             !succeeded.contains(&done.session) && succeeded.put(done.session, ()).is_none()
         };
         if is_new {
@@ -270,7 +269,7 @@ impl Service {
             .ok()
     }
 
-    /// What a proven login gives.
+    /// Builds the reply to a successful login, with its ticket and the user's encrypted keys.
     fn grant(
         &self,
         done: &ServerDone,
@@ -310,14 +309,13 @@ impl Service {
     }
 }
 
-/// Names a login by all that it asks: a decision is about this very question, and whoever asks something else under the same number
-/// gets none by it.
+/// Hashes the whole login request, so that a different request with the same number cannot reuse its verdict.
 fn attempt_id(number: [u8; 16], user: &UserName, credential: &CredentialId, ke1: &[u8]) -> [u8; 16] {
     let encoded = rmp_serde::to_vec(&(number, user, credential, ke1)).expect("a question has an encoding");
     *blake3::hash(&encoded).as_bytes().first_chunk().expect("a hash has 32 bytes")
 }
 
-/// Changes whenever the credential does.
+/// A credential's version, which is a hash of its registration record.
 fn version(record: &[u8]) -> u64 {
     let hash = blake3::hash(record);
     u64::from_le_bytes(hash.as_bytes()[..8].try_into().expect("a hash has 32 bytes"))

@@ -1,24 +1,26 @@
-//! How much sessions may ask for at once. What does not come can be asked for as well, and is waited for; so each session has
-//! a share of its own, and whoever asks for more than that is passed over, and asks again.
+//! Limits the pending chunk downloads of each session.
+//!
+//! A request for an absent chunk occupies its slot until it times out, so each session has its own limit. Requests
+//! beyond it are dropped, and the client retries them.
 
 use proto::SessionId;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Chunks that all sessions may have asked for and not been served.
+/// The pending chunks that are divided among the downloading sessions.
 const MAX_PENDING_CHUNKS: usize = 4096;
 
-/// Of one session at least, however many there are: what a mount asks for at once.
+/// Every session gets at least this many slots, which is what a mount requests at once.
 const MIN_PER_SESSION: usize = 64;
 
-/// Of one session at most: what it has given up and asked for again counts until it is served.
+/// Allows for retries: an abandoned request keeps its slot until it is served.
 const MAX_PER_SESSION: usize = 4 * MIN_PER_SESSION;
 
-/// By session, of those that have asked for anything.
+/// The number of pending chunks of each session that has any.
 #[derive(Default)]
 pub(super) struct Admission(Mutex<BTreeMap<SessionId, usize>>);
 
-/// A chunk that is asked for, until this is dropped.
+/// Counts as one pending chunk of a session until it is dropped.
 pub(super) struct AdmissionSlot {
     admission: Arc<Admission>,
     session: SessionId,
@@ -26,11 +28,11 @@ pub(super) struct AdmissionSlot {
 
 impl Admission {
     fn sessions(&self) -> MutexGuard<'_, BTreeMap<SessionId, usize>> {
-        // Each step leaves it whole.
+        // Every update leaves the map consistent, so poisoning is harmless.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `None` beyond the session's share.
+    /// Takes a slot, or returns `None` if the session is at its limit.
     pub fn admit(self: &Arc<Admission>, session: SessionId) -> Option<AdmissionSlot> {
         let mut sessions = self.sessions();
         let pending = sessions.get(&session).copied().unwrap_or(0);

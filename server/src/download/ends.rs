@@ -1,5 +1,7 @@
-//! Whether a chunk that is waited for can still come. A log that has lost uploads before any server had them on disk looks
-//! whole to all of them, and requests that quote those stay applied.
+//! Detects requested chunks that lie beyond the end of the log.
+//!
+//! If Kafka loses uploads before any server has stored them, no server notices, and the requests that reference them
+//! stay applied.
 
 use proto::chunk::ChunkName;
 use proto::log::{Log, REQUEST_PARTITIONS, Topic};
@@ -8,19 +10,19 @@ use std::sync::Arc;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// When the broker was asked where a partition ends, and what it said.
+/// When a partition's end offset was queried, and the result.
 type EndQuery = (Instant, Option<u64>);
 
-/// Where the partitions of `chunks` were last seen to end. The broker is asked by one at a time, for all who wait.
+/// The last known end offsets of `chunks`. One query runs at a time, and all waiting downloads share its result.
 #[derive(Default)]
 pub struct EndOffsets(Arc<Mutex<[Option<EndQuery>; REQUEST_PARTITIONS as usize]>>);
 
 impl EndOffsets {
-    /// Whether the log ends before a chunk of its epoch that somebody asked for at `asked`: its upload was acknowledged before
-    /// that. `false` where Kafka does not tell.
+    /// Whether the log ends before this chunk of the current epoch. Kafka acknowledged the upload before
+    /// `requested_at`, so any later query is conclusive. Returns `false` if the query fails.
     pub async fn ends_before(&self, log: &Arc<dyn Log>, name: &ChunkName, requested_at: Instant) -> bool {
         let (log, ChunkName { partition, offset, .. }) = (log.clone(), *name);
-        // Held by the thread that asks, also when nobody waits for it any more.
+        // The querying thread owns the guard, so the lock stays held even if this future is cancelled.
         let mut queries = self.0.clone().lock_owned().await;
         let ends_before = move || {
             let query = queries.get_mut(partition as usize)?;

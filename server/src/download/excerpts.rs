@@ -1,4 +1,4 @@
-//! Cuts blocks out of chunks for [`PartialDownload`].
+//! Extracts blocks from chunks for [`PartialDownload`].
 //!
 //! Caching a chunk's block hashes saves a read of them, or of the whole chunk if its pack stores none.
 
@@ -56,7 +56,7 @@ mod tests {
     use proto::seal::hash_of;
     use proto::{Epoch, SessionId};
 
-    /// As a client sends it.
+    /// Builds a block set from its wire encoding.
     fn blocks(bits: u128) -> BlockSet {
         proto::msgpack::decode(&rmp_serde::to_vec(&bits).unwrap()).unwrap()
     }

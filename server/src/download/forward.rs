@@ -112,7 +112,7 @@ impl Forwarder {
             }
             Ok(Message::Done { batch, unsent }) => {
                 if let Some(waiter) = self.waiters().remove(&batch) {
-                    // It may have timed out just now.
+                    // The waiting task may have just timed out.
                     let _ = waiter.send(unsent);
                 }
             }
@@ -182,7 +182,7 @@ impl Forwarder {
         None
     }
 
-    /// The standby's part. Returns the chunks that it did not send.
+    /// Sends a forwarded batch on a standby. Returns the chunks that it did not send.
     async fn send_batch(&self, partition: u32, batch: Batch) -> Vec<ChunkName> {
         let Batch { session, bulk_partition, number, request, blocks, chunks, .. } = batch;
         let Some(mut peer) = self.sessions.find(partition, session) else { return chunks };

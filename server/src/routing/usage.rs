@@ -39,9 +39,9 @@ impl Choices {
 }
 
 pub(super) struct Usage {
-    /// Their sessions may not be open yet.
+    /// Recent logins, whose sessions may not be open yet.
     logins: LruCache<SessionId, (Route, Instant)>,
-    /// The time is in the future while the session moves.
+    /// Each session's last download partition and time. The time is in the future while the session moves.
     downloads: LruCache<SessionId, (u32, Instant)>,
 }
 
