@@ -1,9 +1,8 @@
-//! What administrators' programs do: they hold the cluster key, speak to the log as
-//! an incarnation of a server that runs nothing, and read the answers on a partition
-//! of `replies` of their own choice.
+//! The administration client. It holds the cluster key, appends to the request log as a server run that applies
+//! nothing, and reads replies from a random partition of `replies`.
 //!
-//! A question is asked again while no answer comes; a change is sent once, since
-//! nobody but the administrator can say whether it should happen twice.
+//! A query is retried until a reply arrives. A change that is not idempotent is sent once, because only the
+//! administrator can decide whether to repeat it.
 
 pub(crate) mod account_list;
 mod devices;
@@ -29,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A question that is not answered within this time is asked again.
+/// A query without a reply is resent after this time.
 const QUERY_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Why an administrator's command was not carried out.
@@ -49,7 +48,7 @@ pub enum AdminError {
     Import { file: String, problems: usize, list: String },
 }
 
-/// A connection to whichever server answers.
+/// An administrator's connection to the active server.
 pub struct Admin {
     cluster: Arc<ClusterKey>,
     recovery: PublicKey,
@@ -59,15 +58,16 @@ pub struct Admin {
     timeout: Duration,
 }
 
-/// The log's epoch, as its servers' latest records have it; `None` if no server has
-/// written into partition 0 lately. Blocks, at most the log's timeout at each step.
+/// The log's epoch according to the latest server records, or `None` if partition 0 has no recent ones. Each step
+/// blocks for at most the log's timeout.
 ///
 /// # Errors
-/// What the log says.
+///
+/// Fails if the log cannot be read.
 pub async fn epoch_of(cluster: &ClusterKey, log: &dyn Log) -> Result<Option<Epoch>, LogError> {
-    /// How many of the last records are looked through. A server beats every 10 s at least.
+    /// How many of the newest records each pass searches. A server sends a heartbeat at least every 10 s.
     const LAST_RECORDS: [u64; 2] = [1 << 10, 1 << 16];
-    /// So often what is about to be read may be trimmed.
+    /// A read is retried, because the log may be trimmed just before it starts.
     const TRIES: u32 = 5;
     for last in LAST_RECORDS {
         let mut tries = 0;
@@ -85,7 +85,7 @@ pub async fn epoch_of(cluster: &ClusterKey, log: &dyn Log) -> Result<Option<Epoc
     Ok(None)
 }
 
-/// As so many of the last records have it.
+/// The highest epoch among the newest `last` records of partition 0.
 async fn epoch_in_last(cluster: &ClusterKey, log: &dyn Log, last: u64) -> Result<Option<Epoch>, LogError> {
     let context = Context { direction: Direction::ServerToLog, topic: Topic::Requests, partition: 0, answers: None };
     let (first, next) = log.bounds(Topic::Requests, 0)?;
@@ -98,7 +98,7 @@ async fn epoch_in_last(cluster: &ClusterKey, log: &dyn Log, last: u64) -> Result
         at = record.offset + 1;
         let Ok(frame) = Frame::parse(record.value) else { continue };
         let header = frame.header();
-        // Its header says so to everyone, but only a server can have sealed it.
+        // Anyone can forge a header, so the frame must also authenticate under the server key.
         if header.kind == Kind::Server
             && Some(header.epoch) > epoch
             && !matches!(
@@ -113,8 +113,8 @@ async fn epoch_in_last(cluster: &ClusterKey, log: &dyn Log, last: u64) -> Result
 }
 
 impl Admin {
-    /// Opens an incarnation of its own. `timeout` bounds each answer's wait. Blocks
-    /// for at most the log's timeout until reading has begun.
+    /// Opens a server run for this client. `timeout` bounds the wait for each reply. Blocks for at most the log's
+    /// timeout while the consumer starts.
     pub async fn connect(
         identity: &Identity,
         epoch: Epoch,
@@ -129,12 +129,12 @@ impl Admin {
         Ok(Admin { cluster, recovery: identity.recovery, own, replies, replies_partition, timeout })
     }
 
-    /// Asks something that changes nothing.
+    /// Sends a read-only request to partition 0, with retries.
     async fn query(&mut self, tried: &str, admin: message::Admin) -> Result<AdminOutcome, AdminError> {
         self.query_in(0, tried, admin).await
     }
 
-    /// The same in another partition, where this program has opened.
+    /// Sends a read-only request, with retries. This client's run must be open in `partition`.
     async fn query_in(
         &mut self,
         partition: u32,
@@ -154,7 +154,7 @@ impl Admin {
         }
     }
 
-    /// Has something changed. `Err(Refusal)` is for the caller to judge.
+    /// Sends a change once. The inner error is the server's refusal.
     async fn change(&mut self, admin: message::Admin) -> Result<Result<AdminOutcome, Refusal>, AdminError> {
         match self.send(0, admin, &mut Vec::new(), Instant::now() + self.timeout).await? {
             Some(reply) => Ok(reply.result),
@@ -162,8 +162,8 @@ impl Admin {
         }
     }
 
-    /// Sends a request to a partition; `None` if no answer has come by `until`, to this one or to any that was `asked`
-    /// before: a server that is behind answers late.
+    /// Sends a request and waits for a reply until `until`. A reply to one of the earlier `attempts` counts too,
+    /// because a lagging server replies late.
     async fn send(
         &mut self,
         partition: u32,
@@ -184,7 +184,7 @@ impl Admin {
         until: Instant,
     ) -> Result<Option<T>, AdminError> {
         match appended.await {
-            // It may stand in the log all the same: only an answer tells.
+            // Kafka may have stored the record despite the error, so wait for a reply.
             Err(error @ LogError::NotAppended { .. }) => tracing::warn!("{error}"),
             appended => drop(appended?),
         }

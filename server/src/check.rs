@@ -1,10 +1,9 @@
-//! Whether a data directory is sound: every partition's state at its last checkpoint
-//! (`kfs_machine::check`), and the packs against what the states refer to.
+//! The offline checker. It verifies each partition's last checkpoint (`kfs_machine::check`), and that the packs hold
+//! every referenced chunk.
 //!
-//! Nothing is changed, beyond what opening a database after a kill repairs; no
-//! server may be running on the directory. Everything is read, content included, and
-//! every hash compared. Memory: the names of all chunks that are referred to, about
-//! 150 MB for each TiB of content, and what the largest namespace's tree takes.
+//! No server may be using the directory. The check changes nothing, apart from the databases' own crash recovery. It
+//! reads all content and verifies every hash. It needs about 150 MB of memory per TiB of content for chunk names, plus
+//! the tree of the largest namespace.
 
 use crate::data::{DataDir, salvage};
 use crate::disk::Disk;
@@ -22,16 +21,16 @@ use std::sync::Arc;
 /// Bytes of one partition's rows that are kept in memory.
 const CACHE_BYTES: usize = 32 << 20;
 
-/// What was found in a data directory.
+/// The result of checking a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Report {
-    /// Of every partition that has a checkpoint.
+    /// One report for each partition that has a checkpoint.
     pub partitions: Vec<StateReport>,
     pub packs: PacksReport,
 }
 
 impl Report {
-    /// Everything that is not as it must be.
+    /// The violated invariants of all partitions and of the packs.
     pub fn violations(&self) -> Violations {
         let mut all = Violations::default();
         for state in &self.partitions {
@@ -82,7 +81,7 @@ pub(crate) fn check_except(
             .map_err(|e| ServerError::Restore { partition, reason: e.to_string() })?;
         let mut state = check_state(&machine, &mut store, &mut |_, name| referenced.push(*name));
         store.check()?;
-        // The last record of a partition that a new epoch leaves behind is not its state's.
+        // Offsets of different epochs cannot be compared.
         let applied = state.applied.map_or(0, |offset| offset + 1);
         let same_epoch = checkpoint.epoch.0 == state.epoch;
         state.violations.check(!same_epoch || applied <= checkpoint.next_offset, || {

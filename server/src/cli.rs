@@ -309,7 +309,7 @@ struct Cluster {
     timeout: Option<Duration>,
 }
 
-/// A check of proto's as clap wants to see it.
+/// Adapts a validation function to a clap value parser.
 fn checked<E: std::fmt::Display>(
     check: fn(&str) -> Result<(), E>,
 ) -> impl Fn(&str) -> Result<String, String> + Clone + Send + Sync {
@@ -331,7 +331,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal())
-        // Where stderr is a file on a full disk, a line is lost and not the server.
+        // If stderr is a file on a full disk, drop the log line instead of panicking.
         .log_internal_errors(false)
         .finish()
         .with(CountMessages)
@@ -383,7 +383,7 @@ fn init(data: &Path, recovery: &Path, layout: Layout, objects: Option<&Location>
     Ok(())
 }
 
-/// What a command works with once flags, files and environment are put together.
+/// A command's settings, merged from flags, configuration files and the environment.
 struct Setting {
     kafka: KafkaSettings,
     data: PathBuf,
@@ -469,7 +469,7 @@ fn serve(
 }
 
 fn start(setting: &Setting, on_new_log: NewLog, machine_version: u32) -> anyhow::Result<Server> {
-    // Before Kafka is asked anything: what is wrong here is known at once.
+    // Read the data directory before connecting, so that local errors are reported at once.
     let identity = Identity::read(&setting.data, setting.key_file.as_deref())?;
     let kafka = setting.kafka.clone().with_client_name(&format!("kfs-server-{:.8}", identity.server.to_string()));
     topics::ensure(&kafka)?;
@@ -504,7 +504,7 @@ fn wait_for_end(server: Server, kafka: &KafkaSettings) -> anyhow::Result<()> {
     let (failed, failure) = tokio::sync::oneshot::channel();
     std::thread::Builder::new().name("kfs-watch".into()).spawn(move || {
         let error = watch(&waiter, &brokers);
-        // Nobody listens any more when the server was told to stop.
+        // The receiver is gone if a signal has stopped the server.
         let _ = failed.send(error);
     })?;
     let failure = runtime.block_on(async {
@@ -518,7 +518,7 @@ fn wait_for_end(server: Server, kafka: &KafkaSettings) -> anyhow::Result<()> {
     })?;
     match failure {
         Some(error) => {
-            // What it was is known; a second word about it would only confuse.
+            // Stopping would only report the same failure again.
             let _ = server.stop();
             Err(error.into())
         }
@@ -539,7 +539,7 @@ fn notify_systemd(state: NotifyState<'_>) {
     }
 }
 
-/// Says when the server is ready, then waits for what ends it.
+/// Reports when the server is ready, then waits for the error that ends it.
 fn watch(waiter: &Waiter, brokers: &str) -> ServerError {
     match waiter.ready() {
         Ok(()) => {
@@ -564,7 +564,7 @@ fn users(user: User) -> anyhow::Result<()> {
             let spec = UserSpec { name: name.clone(), uid, gid, password, device };
             connected(&setting, async |mut admin| {
                 if let (Some(file), Some(device)) = (&credential, &spec.device) {
-                    // First: a credential that cannot be written should not be registered.
+                    // Write the file first, so that a credential that cannot be saved is never registered.
                     device.write(file)?;
                 }
                 remove_credential_if_rejected(admin.user_add(std::slice::from_ref(&spec)).await, credential.as_deref())
@@ -587,7 +587,7 @@ fn users(user: User) -> anyhow::Result<()> {
                     device.write(file)?;
                 }
                 let pair = admin.user_passwd(&name, &password, &recovery).await.inspect_err(|_| {
-                    // Whatever becomes of the password, this has not been sent.
+                    // The credential was not sent, even if the password change still takes effect.
                     let _ = credential.as_ref().map(std::fs::remove_file);
                 })?;
                 shares::renew_keys(&mut admin, &name, &recovery).await;
@@ -662,7 +662,7 @@ fn users(user: User) -> anyhow::Result<()> {
     }
 }
 
-/// Runs a command against whichever server answers.
+/// Runs a command with a connection to the active server.
 fn connected<T>(setting: &Setting, command: impl AsyncFnOnce(Admin) -> anyhow::Result<T>) -> anyhow::Result<T> {
     connected_by(setting, Arc::new(KafkaLog::connect(setting.kafka.clone())?), command)
 }
@@ -681,15 +681,14 @@ fn connected_by<T>(
     })
 }
 
-/// The cluster's epoch: from the log, where servers speak of it, so that a copy of the keys
-/// is enough; else as the directory's own server noted it. A server that has just been
-/// started may be about to write it.
+/// Finds the cluster's epoch. The log comes first, so that a copy of the keys is enough; the data directory's `epoch`
+/// file is the fallback. Retries, because a starting server may be about to write both.
 async fn epoch_of(setting: &Setting, identity: &Identity, log: &KafkaLog) -> anyhow::Result<Epoch> {
     const POLL_INTERVAL: Duration = Duration::from_millis(200);
     let deadline = Instant::now() + setting.kafka.timeout;
     loop {
         match admin::epoch_of(&identity.cluster_key, log).await {
-            // Or to make the topics.
+            // A starting server may be about to create the topics.
             Err(LogError::NoTopic { .. }) if Instant::now() < deadline => {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
@@ -709,7 +708,8 @@ async fn epoch_of(setting: &Setting, identity: &Identity, log: &KafkaLog) -> any
     }
 }
 
-/// Removes a credential that has not been registered. Where that is not known it may be all that opens the files.
+/// Deletes the credential file if its registration failed. If the result is unknown the file stays, because it may be
+/// the only way to decrypt the user's files.
 fn remove_credential_if_rejected(done: Result<(), AdminError>, credential: Option<&Path>) -> anyhow::Result<()> {
     let Err(error) = done else { return Ok(()) };
     let Some(file) = credential else { return Err(error.into()) };
@@ -729,7 +729,7 @@ fn print_credential_path(credential: Option<&Path>) -> anyhow::Result<()> {
 }
 
 fn new_device(name: &UserName, brokers: &str) -> DeviceCredential {
-    // Random, so that a user's devices never meet; the file's owner knows it by the file.
+    // A random name avoids collisions between a user's devices. The credential file records the name.
     let id: [u8; 4] = proto::seal::random();
     let device = format!("device-{:08x}", u32::from_le_bytes(id));
     DeviceCredential {

@@ -1,13 +1,10 @@
-//! The log on paper: frames of `requests` and `replies` opened and said in words, one
-//! line each, so that a real incident (`kfs-server log dump`) and a simulator's trace
-//! read alike.
+//! Decrypts frames of `requests` and `replies` and describes each in one line, for `kfs-server log dump` and the
+//! simulator's traces.
 //!
-//! The cluster key is enough: a session's key stands in the ticket of its open, so a
-//! reader that has seen the open can open what follows. Names, numbers and sizes are
-//! shown; never content, a key, or anything that is sealed itself.
+//! The cluster key is enough, because a session's key is in the ticket of its `Open` record. Lines show names, numbers
+//! and sizes, but never content, keys or encrypted values.
 //!
-//! A line says what a record asks for, not what became of it: whether it was admitted
-//! is the machine's to say.
+//! A line shows what a record requests, not whether the state machine accepted it.
 
 mod description;
 
@@ -32,24 +29,24 @@ pub use FieldValue as Part;
 #[doc(hidden)]
 pub use LineBody as Said;
 
-/// Sessions whose keys are remembered; beyond them the one seen first is forgotten.
+/// The most session keys to remember. The oldest is evicted first.
 const MAX_SESSIONS: usize = 1 << 20;
 
-/// Requests whose answers can be opened, likewise.
+/// The most request hashes to remember for decrypting replies. The oldest is evicted first.
 const MAX_REQUESTS: usize = 1 << 16;
 
-/// Reads records of `requests` in their order, partition by partition or mixed, and
-/// answers and pushes after what they follow from.
+/// Describes log records. Each partition's requests must be passed in order, and replies and notifications after the
+/// requests that caused them.
 pub struct Trace {
     cluster: ClusterKey,
-    /// By partition too, since a session has a key for each.
+    /// Session keys by partition and session, because a session has one key per partition.
     sessions: Recent<(u32, SessionId), SessionKey>,
-    /// Hashes of the frames that an answer binds, by session and number. One number can
-    /// stand for several: a repeat is another frame.
+    /// The session, number and hash of each request, because its reply is bound to that hash. A retry has the same
+    /// number and another hash.
     requests: Recent<(SessionId, u64, [u8; 32]), ()>,
 }
 
-/// What was remembered last, up to a bound.
+/// A bounded map that evicts its oldest entry.
 struct Recent<K, V> {
     capacity: usize,
     known: BTreeMap<K, V>,
@@ -79,33 +76,33 @@ struct SessionKey {
     user: Option<UserName>,
 }
 
-/// One frame in words, or one of several changes in it.
+/// The description of one frame, or of one of several changes in it.
 #[derive(Clone, Debug, Serialize)]
 pub struct Line {
     pub epoch: u32,
     pub partition: u32,
     pub offset: u64,
-    /// Which of the record's frames, counted from 0.
+    /// The frame's index in its record.
     pub frame: usize,
-    /// Kafka's own, in milliseconds since 1970; 0 where the broker has none.
+    /// Kafka's append time in milliseconds since 1970, or 0 if the broker sets none.
     pub append_time_ms: i64,
-    /// `None` for what is no record of ours.
+    /// `None` if the record is not a valid kfs frame.
     #[serde(flatten)]
     pub writer: Option<Writer>,
-    /// What it says, or why that cannot be told.
+    /// The frame's description, or the reason why it is unreadable.
     #[serde(flatten)]
     pub said: LineBody,
-    /// The frame's, or the record's if nothing in it can be read.
+    /// The size of the frame, or of the whole record if it cannot be parsed.
     pub bytes: usize,
     pub payload_bytes: u32,
 }
 
-/// Who wrote a record, as its header has it; authentic only if what it says could be read.
+/// The sender according to a frame's header. It is authentic only if the frame could be decrypted.
 #[derive(Clone, Debug, Serialize)]
 pub struct Writer {
     #[serde(serialize_with = "lower_case")]
     pub kind: Kind,
-    /// A session, or a server's incarnation.
+    /// The id of a session or a server run.
     #[serde(serialize_with = "hexadecimal")]
     pub sender: [u8; 16],
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -126,12 +123,13 @@ impl Trace {
         Trace { cluster, sessions: Recent::new(MAX_SESSIONS), requests: Recent::new(MAX_REQUESTS) }
     }
 
-    /// Makes a session readable whose open is not among the records, from a machine's dump.
+    /// Adds a session key from a checkpoint, for a session whose `Open` record was trimmed.
     pub fn know(&mut self, partition: u32, session: SessionId, key: Key) {
         self.sessions.remember((partition, session), SessionKey { key, user: None });
     }
 
-    /// The record in words, one line for each of its frames, or for each change where a request has several. An open makes what follows of its session readable.
+    /// Describes a record, with one line per frame, or per change if a request has several. An `Open` record makes its
+    /// session's later records readable.
     pub fn lines(&mut self, record: &Record) -> Vec<Line> {
         let unread = |reason: String| Line {
             epoch: 0,
@@ -173,7 +171,7 @@ impl Trace {
         frames.iter().enumerate().flat_map(line).collect()
     }
 
-    /// The user and namespace of an open, if the record is one.
+    /// The user and namespace of the session that this record opens, if it opens one.
     pub fn opened(&self, record: &Record) -> Option<(UserName, NamespaceId)> {
         let frame = Frame::parse(record.value.clone()).ok()?;
         if frame.header().kind != Kind::Open {
@@ -227,11 +225,11 @@ impl Trace {
         }
     }
 
-    /// What a session is told: an answer to a request that was read, or a push.
+    /// Describes a notification, or a reply to a request that was read earlier.
     fn read_reply(&self, partition: u32, frame: &Frame, user: &mut Option<UserName>) -> Result<Description, String> {
         let header = frame.header();
         let session = SessionId(header.sender);
-        // One without a namespace says that the session is over, under the key that outlives it.
+        // A reply with namespace 0 reports an ended session, and uses the chunk key, which outlives the session.
         let known = self.sessions.known.get(&(self.cluster.layout().partition_of(header.namespace), session));
         let key = match known {
             _ if header.namespace.0 == 0 => self.cluster.chunk_key(session),
@@ -277,7 +275,7 @@ fn hexadecimal<S: serde::Serializer>(id: &[u8; 16], out: S) -> Result<S::Ok, S::
     out.collect_str(&SessionId(*id))
 }
 
-/// For people: times in UTC, ids by their first 8 digits.
+/// The text format, with times in UTC and ids shortened to 8 digits.
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}@{}", self.epoch, self.partition, self.offset)?;
@@ -296,7 +294,7 @@ impl fmt::Display for Line {
 struct Summary<'a>(&'a Line);
 
 impl Line {
-    /// Who says what, without where and when.
+    /// Formats the sender and the description, without the log position and time.
     pub fn told(&self) -> impl fmt::Display + '_ {
         Summary(self)
     }

@@ -8,7 +8,7 @@ impl Admin {
     /// Returns once the change is on the active server's disk.
     pub(crate) async fn user_history(&mut self, user: &UserName, change: PolicyChange) -> anyhow::Result<HistoryUsage> {
         self.require_version(Feature::HistoryPolicy).await?;
-        // This also opens the program's incarnation in the user's partition.
+        // This also opens the client's server run in the user's partition.
         let (info, _) = self.usage(user).await?;
         let (replies_partition, home) = (self.replies_partition, info.namespace);
         let record = AccountRecord::HistoryPolicy { replies_partition, user: user.clone(), home, change };

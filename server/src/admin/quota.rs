@@ -1,5 +1,7 @@
-//! Quotas: decided in partition 0, in force once they have landed where the namespace is, which
-//! alone knows what it holds.
+//! Shows and changes quotas.
+//!
+//! Partition 0 decides a quota. It takes effect once it is delivered to the namespace's partition, which alone knows
+//! the usage.
 
 use super::{Admin, AdminError};
 use proto::message::{self, AdminOutcome, Quota, Refusal, ServerRecord, Usage, UserInfo, UserName};
@@ -8,14 +10,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often a change is tried again when another administrator was quicker.
+/// Attempts at a change that conflicts with another administrator's.
 const TRIES: usize = 5;
 
-/// Between looks whether a quota has landed.
+/// The interval between checks whether a new quota has taken effect.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Admin {
-    /// A user with what the namespace holds.
+    /// A user's account details and storage usage.
     pub async fn usage(&mut self, name: &UserName) -> Result<(UserInfo, Usage), AdminError> {
         let tried = format!("show the quota of {name}");
         let AdminOutcome::User { info, .. } = self.query(&tried, message::Admin::User { user: name.clone() }).await?
@@ -26,7 +28,7 @@ impl Admin {
         Ok((info, usage))
     }
 
-    /// Changes a user's quota, and waits until it is in force. Gives what it is then, and what the namespace holds.
+    /// Changes a user's quota and waits until it takes effect. Returns the new quota and the usage.
     pub async fn user_quota(
         &mut self,
         name: &UserName,
@@ -64,7 +66,7 @@ impl Admin {
         }
     }
 
-    /// What these users' namespaces hold.
+    /// The storage usage of these users' home namespaces.
     pub async fn usages(&mut self, users: &[UserInfo]) -> Result<BTreeMap<NamespaceId, Usage>, AdminError> {
         self.usages_of(users.iter().map(|user| (user.partition, user.namespace)).collect()).await
     }
@@ -93,7 +95,7 @@ impl Admin {
         Ok(usages)
     }
 
-    /// Opens this program's incarnation in a partition, once.
+    /// Opens this client's server run in a partition, unless it is open already.
     async fn open_in(&mut self, partition: u32) -> Result<(), AdminError> {
         let epoch = self.own.epoch(0);
         if self.own.epoch(partition) != epoch {

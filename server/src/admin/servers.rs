@@ -1,7 +1,7 @@
-//! Which servers there are, and how far each has come: what `kfs-server status` shows.
+//! Lists the servers and their progress, for `kfs-server status`.
 //!
-//! The answering server tells what all have said in their heartbeats; the log itself
-//! tells where it ends. Nothing is asked of the other servers.
+//! The active server reports every server's last heartbeat, and Kafka reports the end offsets. Standbys are not
+//! queried.
 
 use super::{Admin, AdminError};
 use crate::health::explain;
@@ -15,24 +15,23 @@ use std::collections::BTreeMap;
 #[doc(hidden)]
 pub use PartitionProgress as Progressed;
 
-/// A server that has not been heard for longer than this is taken to be down: more
-/// than an idle server's heartbeat.
+/// A server without a heartbeat for this long counts as down. It exceeds the idle heartbeat interval.
 const DOWN_AFTER_MS: i64 = 15_000;
 
-/// The cluster, for people and programs.
+/// The output of `kfs-server status`, as text or JSON.
 #[derive(Clone, Debug, Serialize)]
 pub struct Status {
-    /// The machine's version.
+    /// The cluster's state machine version.
     pub version: u32,
     pub servers: Vec<ServerStatus>,
     pub partitions: Vec<PartitionStatus>,
 }
 
-/// How much of the log there is.
+/// The offsets that Kafka holds of one request partition.
 #[derive(Clone, Debug, Serialize)]
 pub struct PartitionStatus {
     pub partition: u32,
-    /// The first record of `requests` that has not been trimmed, and where the next one goes.
+    /// The first offset that has not been trimmed. `end` is the offset that the next record gets.
     pub first: u64,
     pub end: u64,
 }
@@ -41,15 +40,15 @@ pub struct PartitionStatus {
 pub struct ServerStatus {
     pub server: String,
     pub role: Role,
-    /// The newest machine version that it can run.
+    /// The newest state machine version that the server can run.
     pub supports: u32,
-    /// Since its last heartbeat, in milliseconds of the broker's time.
+    /// The time since the server's last heartbeat, by the broker's clock.
     pub silent_ms: u64,
-    /// Since it last brought more to disk.
+    /// The time since the server's checkpoints last advanced.
     pub checkpoint_age_ms: u64,
-    /// Records that it has not applied, over all partitions.
+    /// Records that the server has not applied, over all partitions.
     pub lag: u64,
-    /// Records that it would apply again after a crash.
+    /// Records since the server's last checkpoints, which it would replay after a crash.
     pub unsaved: u64,
     pub state: Agreement,
     pub partitions: Vec<PartitionProgress>,
@@ -60,18 +59,17 @@ pub struct ServerStatus {
 pub enum Role {
     Answering,
     Quiet,
-    /// Registered, and not heard lately, or it has said that it does not run.
+    /// The server is registered, but has stopped or sent no recent heartbeat.
     Down,
 }
 
-/// Whether the server's state is the answering one's. One that differs stops, so
-/// there is no word for that.
+/// Whether a server's state matches the active server's. No variant means "differs", because such a server stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Agreement {
-    /// It answers: the others are compared with it.
+    /// This is the active server, with which the others are compared.
     Reference,
-    /// The same wherever it was compared.
+    /// All state hashes that were compared have matched.
     Same,
     /// Not compared yet.
     Unknown,
@@ -83,14 +81,14 @@ pub struct PartitionProgress {
     pub applied: u64,
     pub answered: u64,
     pub checkpointed: u64,
-    /// Of `chunks`.
+    /// The offset up to which the server has stored the topic `chunks`.
     pub ingested: u64,
     pub lag: u64,
     pub hash_at: u64,
     pub hash: String,
-    /// Up to where the state was the same as the answering server's.
+    /// The last offset at which the state hash matched the active server's.
     pub agreed: u64,
-    /// What goes on there, as of the server's last heartbeat.
+    /// The partition's sessions, locks and reservations, as of the server's last heartbeat.
     #[serde(flatten)]
     pub activity: Activity,
 }
@@ -104,7 +102,7 @@ pub(crate) struct ServerWarning {
 }
 
 impl Admin {
-    /// The registered servers. Blocks on the log for its bounds.
+    /// Lists the registered servers. Blocks while Kafka reports each partition's offsets.
     pub async fn status(&mut self, log: &dyn Log) -> Result<Status, AdminError> {
         let tried = "list the servers";
         let AdminOutcome::Servers { servers, now_ms, version } = self.query(tried, message::Admin::Servers).await?
@@ -138,7 +136,7 @@ impl Admin {
         Ok((status, warnings))
     }
 
-    /// Has a server waited for no longer. `false` if it was not registered.
+    /// Deregisters a server, so that the log is no longer retained for it. Returns `false` if it was not registered.
     pub async fn deregister(&mut self, server: ServerId) -> Result<bool, AdminError> {
         let tried = "list the servers";
         let AdminOutcome::Servers { servers, .. } = self.query(tried, message::Admin::Servers).await? else {
@@ -191,7 +189,7 @@ fn server_status(info: ServerInfo, now_ms: i64, ends: &BTreeMap<u32, u64>) -> Se
 }
 
 impl ServerStatus {
-    /// One for all partitions. Those of two servers are the same only if they were taken equally far in each.
+    /// Combines the state hashes of all partitions. Two servers' results match only if they hashed at the same offsets.
     fn hash(&self) -> String {
         let mut all = blake3::Hasher::new();
         for of in self.partitions.iter().filter(|of| of.hash_at > 0) {
@@ -201,7 +199,7 @@ impl ServerStatus {
     }
 }
 
-/// The status as a person reads it.
+/// Formats the status as tables.
 impl std::fmt::Display for Status {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         writeln!(
@@ -239,7 +237,7 @@ impl std::fmt::Display for Status {
             let hash = if hashed == 0 { "-".to_owned() } else { server.hash() };
             writeln!(f, "{:<32}  {applied:>12}  {hashed:>12}  {hash}", server.server)?;
         }
-        // The same everywhere, but for who is behind.
+        // All servers report the same activity unless they lag, so show the active server's.
         let active = self.servers.iter().find(|server| server.role == Role::Answering);
         let partitions = active.map_or(&[][..], |server| &server.partitions);
         let mut busy = partitions.iter().filter(|of| of.activity != Activity::default()).peekable();

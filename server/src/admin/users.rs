@@ -1,8 +1,7 @@
-//! Users: made, given other passwords, removed, listed, imported.
+//! Adds, imports, lists and removes users, and resets passwords.
 //!
-//! Keys are made here and never leave in the clear: a user's private key is wrapped
-//! by what only that user's login gives, the namespace's key is sealed to the user
-//! and to the cluster's recovery key.
+//! Keys are generated here and leave only encrypted. A user's private key is wrapped with a key that only the user's
+//! login yields. The namespace key is encrypted to the user and to the cluster's recovery key.
 
 use super::account_list::{self, Row};
 use super::{Admin, AdminError};
@@ -13,16 +12,16 @@ use proto::{NamespaceId, Position};
 use std::collections::BTreeMap;
 use zeroize::Zeroizing;
 
-/// How often a change is tried again when another administrator was quicker.
+/// Attempts at a change that conflicts with another administrator's.
 const TRIES: usize = 5;
 
 /// Users staged in one record of an import: about 1 KB each.
 const USERS_PER_RECORD: usize = 400;
 
-/// Lines of an import that are told of when they cannot be imported.
+/// The most invalid lines that a failed import lists.
 const PROBLEMS_SHOWN: usize = 20;
 
-/// The first key epoch of a new namespace.
+/// The key generation of a new namespace.
 const FIRST_KEY_EPOCH: u32 = 1;
 
 /// A user to be added.
@@ -42,8 +41,7 @@ impl Admin {
             [one] => format!("add the user {}", one.name),
             _ => format!("add {} users", specs.len()),
         };
-        // Slow by design (a tenth of a second a password), so done once, before the
-        // namespaces' numbers are known.
+        // Password hashing takes 0.1 s per user by design, so it happens once, before the namespace numbers are known.
         let registered = register_all(&self.cluster, specs)?;
         for _ in 0..TRIES {
             let next_namespace = self.unused_namespaces(&tried, specs.len()).await?;
@@ -67,9 +65,10 @@ impl Admin {
         Err(AdminError::Refused { tried, reason: Refusal::Conflict })
     }
 
-    /// Gives a user another password. Nobody but the user can open the user's
-    /// private key, so it is made anew, and the namespace's keys are sealed to it
-    /// with the help of the recovery key. Devices and sessions of the user end. Gives the user's new key pair.
+    /// Resets a user's password, and returns the user's new key pair. Revokes the user's devices and sessions.
+    ///
+    /// Only the user can decrypt the old private key, so the pair is replaced. The recovery key decrypts the namespace
+    /// key, which is then encrypted to the new pair.
     pub async fn user_passwd(
         &mut self,
         name: &UserName,
@@ -100,7 +99,8 @@ impl Admin {
         Err(AdminError::Refused { tried, reason: Refusal::Conflict })
     }
 
-    /// Opens the recovery copy of a user's home key. Also returns the home, and the position of the user's last change.
+    /// Decrypts the recovery copy of a user's home key. Also returns the home, and the position of the user's last
+    /// change.
     pub(super) async fn home_key(
         &mut self,
         tried: &str,
@@ -119,7 +119,7 @@ impl Admin {
         Ok((key.map_err(|error| failed(&error.to_string()))?, info.namespace, seen))
     }
 
-    /// Lets one more device log in as a user whose key pair is at hand.
+    /// Registers another device for a user. `pair` is the user's key pair.
     pub async fn device_add(
         &mut self,
         name: &UserName,
@@ -141,7 +141,7 @@ impl Admin {
         Err(AdminError::Refused { tried, reason: Refusal::Conflict })
     }
 
-    /// Lets a user log in no more; the content stays.
+    /// Removes a user's account. The active server frees the user's data later, if the cluster's version supports that.
     pub async fn user_remove(&mut self, name: &UserName) -> Result<(), AdminError> {
         let removed = self.change(message::Admin::UserRemove { user: name.clone() }).await?;
         let refused = |reason| AdminError::Refused { tried: format!("remove the user {name}"), reason };
@@ -167,7 +167,7 @@ impl Admin {
         }
     }
 
-    /// Adds the users of a file with lines `name:password`, all or none. Gives their number.
+    /// Adds the users of a file with lines `name:password`, all or none. Returns their number.
     pub async fn user_import(
         &mut self,
         file: &str,
@@ -233,7 +233,7 @@ fn format_problems(problems: &[(usize, String)]) -> String {
     lines.join("\n")
 }
 
-/// A user with all keys made, but for those bound to the namespace's number.
+/// A new user's keys and credentials. The namespace key is not encrypted yet, because that needs the namespace number.
 struct Registered {
     name: UserName,
     uid: u32,

@@ -1,28 +1,28 @@
-//! Whose number files get: that of the machine's account of the same name, if there is one.
+//! Chooses a user's default uid and gid from the local account of the same name, if there is one.
 
 use proto::message::UserName;
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 
-/// Names that are asked for at once.
+/// The most names that one `getent` call gets.
 const NAMES_PER_LOOKUP: usize = 500;
 
 /// Uids and gids by name.
 pub(super) struct Accounts {
     found: BTreeMap<String, (u32, u32)>,
-    /// What `--uid` and `--gid` say.
+    /// The values of `--uid` and `--gid`.
     given: (Option<u32>, Option<u32>),
 }
 
 impl Accounts {
-    /// Asks for accounts of these names, wherever the machine has them from.
+    /// Looks up these names with `getent`, which also covers directory services such as LDAP.
     pub fn of<'a>(names: impl Iterator<Item = &'a str>, uid: Option<u32>, gid: Option<u32>) -> Accounts {
         let mut found = BTreeMap::new();
         let names: Vec<&str> = names.filter(|name| UserName::new(name).is_ok()).collect();
         if uid.is_none() || gid.is_none() {
             for names in names.chunks(NAMES_PER_LOOKUP) {
                 let mut getent = Command::new("getent");
-                // It says how many it has not found by its exit code.
+                // Ignore the exit code, which is nonzero if any name is unknown.
                 let getent = getent.arg("passwd").args(names).stdin(Stdio::null()).stderr(Stdio::null()).output();
                 let text = getent.map(|getent| getent.stdout).unwrap_or_default();
                 found.extend(String::from_utf8_lossy(&text).lines().filter_map(account));
@@ -31,7 +31,7 @@ impl Accounts {
         Accounts { found, given: (uid, gid) }
     }
 
-    /// Whose files the user's are; where the machine does not know the name, the caller's.
+    /// The uid and gid for the user's files: from the flags, else the local account, else this process.
     pub fn owner(&self, name: &UserName) -> (u32, u32) {
         let own = || (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
         let (uid, gid) = self.found.get(name.as_str()).copied().unwrap_or_else(own);

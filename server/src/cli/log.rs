@@ -1,9 +1,8 @@
-//! `kfs-server log dump`: the request log on paper, for whoever holds the cluster key.
+//! `kfs-server log dump`: prints the request log, decrypted with the cluster key.
 //!
-//! It needs no server, and reads each partition from its first record on, whatever is
-//! to be shown: a session can be read once its open has been seen. Where opens have
-//! been trimmed already, the sessions of a checkpoint help out: the data directory's
-//! own if no server is using it, else one that a running server gives.
+//! It needs no server. It always reads a partition from the start, because a session's key is in its `Open` record. If
+//! that record was trimmed, the key comes from a checkpoint: the data directory's if no server is using it, otherwise a
+//! running server's.
 
 use super::{Cluster, Setting};
 use crate::data::{DataDir, DataError, Identity};
@@ -27,7 +26,7 @@ use std::time::Duration;
 /// Cached rows of a partition while its sessions are looked up, in bytes.
 const CACHE_BYTES: usize = 4 << 20;
 
-/// How long it takes to find that no server runs.
+/// Without a reply in this time, the command assumes that no server is running.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Subcommand)]
@@ -94,7 +93,7 @@ pub(super) fn run(command: LogCommand) -> anyhow::Result<()> {
         Ok(())
     });
     match shown {
-        // Whoever reads along has seen enough.
+        // The pipe's reader, such as `head`, has exited.
         Err(error) if error.downcast_ref::<std::io::Error>().is_some_and(|e| e.kind() == ErrorKind::BrokenPipe) => {
             Ok(())
         }
@@ -102,8 +101,7 @@ pub(super) fn run(command: LogCommand) -> anyhow::Result<()> {
     }
 }
 
-/// Whether a line belongs to the story of one namespace: its own records, and those of
-/// servers that are about more than the passing of time.
+/// Whether a line is relevant to a namespace: its own records are, and server records other than ticks and heartbeats.
 fn concerns(line: &Line, namespace: NamespaceId) -> bool {
     let Some(writer) = &line.writer else { return false };
     let is_periodic =
@@ -118,8 +116,7 @@ struct LogReader {
 }
 
 impl LogReader {
-    /// Calls `show` with the partitions' records before `to`: those that are there now,
-    /// or with `follow` all that ever come.
+    /// Calls `show` for each existing record before offset `to`. With `follow` it also waits for new records.
     fn each(
         &mut self,
         partitions: &[u32],
@@ -147,7 +144,7 @@ impl LogReader {
         while follow || !ends.is_empty() {
             let record = match consumer.blocking_next() {
                 Some(Ok(record)) => record,
-                // Trimmed between two looks: it goes on with what is left.
+                // The log was trimmed meanwhile, so continue with the remaining records.
                 Some(Err(LogError::OutOfRange { .. })) | None => {
                     ends.retain(|partition, end| {
                         self.log.bounds(Topic::Requests, *partition).map_or(true, |(first, _)| first < *end)
@@ -175,9 +172,9 @@ impl LogReader {
         Ok(())
     }
 
-    /// Reads on from these places, or from what the log still has after them.
+    /// Opens a consumer at the offsets in `nexts`, skipping records that were trimmed.
     fn consumer(&self, nexts: &mut BTreeMap<u32, u64>) -> anyhow::Result<Tail> {
-        /// A log that is trimmed faster than it can be looked at has nothing to show.
+        /// Give up if trimming keeps overtaking the consumer.
         const TRIES: usize = 10;
         for _ in 0..TRIES {
             for (partition, next) in &mut *nexts {
@@ -197,8 +194,8 @@ impl LogReader {
         bail!("the log is trimmed faster than it can be read; try again, with --partition");
     }
 
-    /// The namespace of this number or user: from the user's last open in the log, else
-    /// from the data directory's checkpoint.
+    /// Resolves a namespace number or a user name. A name is looked up in the log's `Open` records, then in the local
+    /// checkpoint.
     fn namespace(&mut self, wanted: &str) -> anyhow::Result<NamespaceId> {
         if let Ok(number) = wanted.parse() {
             return Ok(NamespaceId(number));
@@ -223,14 +220,14 @@ impl LogReader {
     }
 }
 
-/// What checkpoints can tell.
+/// Reads session keys and users from checkpoints, either local ones or a running server's.
 struct CheckpointSource {
     setting: Setting,
     identity: Identity,
     log: Arc<dyn Log>,
-    /// Held only from the first question on, and unless a server is using it.
+    /// Opened and locked on first use. `Some(None)` if that failed, such as when a server is using the directory.
     data: Option<Option<DataDir>>,
-    /// By partition, once a running server has been asked.
+    /// A running server's state machines by partition, fetched on first use.
     remote_machines: Option<Vec<Machine>>,
 }
 
@@ -239,7 +236,7 @@ impl CheckpointSource {
         let Setting { data, key_file, .. } = &self.setting;
         let open = || match DataDir::open(data, key_file.as_deref()) {
             Ok(data) => Some(data),
-            // The server that uses it is asked instead.
+            // The checkpoints then come from the running server.
             Err(DataError::InUse { .. }) => None,
             Err(error) => {
                 tracing::warn!("{error}");

@@ -5,11 +5,11 @@ use proto::config::parse_size;
 use proto::message::{Quota, Usage, UserName};
 use proto::outln;
 
-/// A limit as people write it.
+/// A quota limit from the command line; `None` means unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limit(Option<u64>);
 
-/// `10G`, or `none`.
+/// Parses a byte limit such as `10G`, or `none`.
 pub fn bytes(text: &str) -> Result<Limit, String> {
     if text == "none" {
         return Ok(Limit(None));
@@ -17,11 +17,11 @@ pub fn bytes(text: &str) -> Result<Limit, String> {
     parse_size(text).map(|bytes| Limit(Some(bytes))).map_err(|wrong| format!("{wrong}, or none"))
 }
 
-/// `100000`, or `none`.
+/// Parses an inode limit such as `100000`, or `none`.
 pub fn inodes(text: &str) -> Result<Limit, String> {
     match text {
         "none" => Ok(Limit(None)),
-        // A namespace has its root.
+        // The root directory always takes one inode.
         _ => match text.parse() {
             Ok(inodes @ 1..) => Ok(Limit(Some(inodes))),
             _ => Err(format!("`{text}` is not a number of inodes; use an integer of at least 1, or none")),
@@ -52,7 +52,7 @@ fn format_usage(quota: Quota, usage: Usage) -> String {
     format!("{} bytes ({}), {} inodes ({})", usage.bytes, of(quota.bytes), usage.inodes, of(quota.inodes))
 }
 
-/// A limit in a table.
+/// Formats a limit for a table cell.
 pub fn format_limit(limit: Option<u64>) -> String {
     limit.map_or_else(|| "-".to_owned(), |limit| limit.to_string())
 }

@@ -1,5 +1,4 @@
-//! The commands about servers: one more of them, which there are, one less, and what
-//! to do when the log is not what it was.
+//! The commands that manage servers: `init --join`, `bootstrap`, `status`, `deregister` and `epoch`.
 
 use super::{Cluster, connected, connected_by, start, topic_guard};
 use crate::admin::servers::{ServerWarning, Status};
@@ -24,7 +23,7 @@ pub fn join(data: &Path, from: &Path, key_file: Option<&Path>, objects: Option<&
     Ok(())
 }
 
-/// How long an answering server may take to say so.
+/// Without a reply in this time, `epoch` assumes that no server is active.
 const ACTIVE_SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub fn epoch(from: PathBuf, anyway: bool, cluster: Cluster) -> anyhow::Result<()> {

@@ -73,7 +73,7 @@ pub(super) fn run(command: Command) -> Result<()> {
     }
 }
 
-/// A password reset replaces the key pair that opens the shares which the user has received.
+/// A password reset replaces the key pair that decrypts the shares which the user has received.
 pub(super) async fn renew_keys(admin: &mut Admin, user: &UserName, recovery: &KeyPair) {
     let renew = async {
         for share in admin.shares_of(user).await?.iter().flatten().filter(|share| share.is_transferred) {

@@ -1,5 +1,5 @@
-//! Requests, answers and servers' records in words: what is done, and to what. Only
-//! names, numbers and sizes: what is sealed, or helps to open it, is left out.
+//! Describes requests, replies and server records by their names, numbers and sizes. Encrypted values and key material
+//! are left out.
 
 mod accounts;
 
@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde::ser::{SerializeMap, Serializer};
 use std::fmt::{self, Display, Write as _};
 
-/// What is done, and its parts in the order in which they are read best.
+/// An operation's name and its fields, in display order.
 #[derive(Clone, Debug, Serialize)]
 pub struct Description {
     pub what: &'static str,
@@ -22,12 +22,12 @@ pub struct Description {
     pub parts: Vec<(&'static str, FieldValue)>,
 }
 
-/// One part of what is said.
+/// The value of one field of a [`Description`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FieldValue {
     Number(i128),
     Flag(bool),
-    /// Numbers that people see elsewhere as they are; here by namespace and counter.
+    /// An inode number. Text shows it as `namespace:counter`, and JSON as the plain number.
     Ino(Ino),
     Text(String),
     List(Vec<FieldValue>),
@@ -60,7 +60,7 @@ impl Description {
             .with_some("delegable", open.delegable.then_some(true))
     }
 
-    /// Each of a request's changes.
+    /// Describes each change in a request.
     pub fn request(request: &Request) -> Vec<Description> {
         let Acked { floor, also } = &request.acked;
         let first = Description::op(&request.op)
@@ -332,7 +332,7 @@ impl Description {
         }
     }
 
-    /// What a request came to.
+    /// Describes a reply.
     pub fn answer(answer: &Answer) -> Description {
         let description = match &answer.result {
             Ok(outcome) => Description::outcome(outcome),
@@ -489,7 +489,7 @@ fn attributes(what: &'static str, attr: &Attr) -> Description {
         .with("version", attr.version.to_string())
 }
 
-/// `offset..end:where its content stands`.
+/// Formats a written range as `offset..end:source`.
 fn piece(piece: &Piece) -> FieldValue {
     let end = piece.offset.saturating_add(u64::from(piece.len));
     let source = match &piece.source {
@@ -535,7 +535,7 @@ impl Display for FieldValue {
             FieldValue::Number(number) => write!(f, "{number}"),
             FieldValue::Flag(flag) => write!(f, "{flag}"),
             FieldValue::Ino(ino) => write!(f, "{}:{}", ino.namespace().0, ino.0 & ((1 << Ino::COUNTER_BITS) - 1)),
-            // Parts stand apart by spaces, so what could be mistaken is put in quotes.
+            // Spaces separate fields, so ambiguous text goes in quotation marks.
             FieldValue::Text(text) if text.is_empty() || text.contains([' ', '"', '=', '[', ']']) => {
                 write!(f, "\"{}\"", text.replace('"', "\\\""))
             }
@@ -552,7 +552,7 @@ impl Display for FieldValue {
     }
 }
 
-/// For programs: inode numbers as they are.
+/// The JSON format, with inode numbers as plain integers.
 impl Serialize for FieldValue {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
         match self {
@@ -602,7 +602,7 @@ impl From<Ino> for FieldValue {
 }
 
 impl From<&Name> for FieldValue {
-    /// UTF-8 as it is; other bytes, and what a terminal would act on, escaped.
+    /// Keeps printable UTF-8, and escapes names with other bytes or control characters.
     fn from(name: &Name) -> FieldValue {
         FieldValue::Text(match std::str::from_utf8(name.as_bytes()) {
             Ok(text) if !text.contains(|c: char| c.is_control() || c == '\\') => text.to_owned(),

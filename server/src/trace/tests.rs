@@ -1,4 +1,4 @@
-//! A small log in words, and what must never stand there.
+//! Tests the descriptions of a small log, and that they disclose no secrets.
 
 use super::*;
 use bytes::Bytes;
@@ -83,7 +83,7 @@ impl LogBuilder {
     }
 }
 
-/// The only frame of a record.
+/// Describes a record that has exactly one frame.
 fn line(trace: &mut Trace, record: &Record) -> Line {
     let mut lines = trace.lines(record);
     assert_eq!(lines.len(), 1);
@@ -154,7 +154,7 @@ fn a_log_reads_as_it_happened() {
     assert!(lines[5].contains("UNREAD") && lines[5].ends_with("bytes=5"), "{}", lines[5]);
     assert_eq!(trace.opened(&records[1]), Some((UserName::new("ann").unwrap(), NAMESPACE)));
 
-    // Programs get the same, with numbers as they are.
+    // JSON has the same fields, with plain inode numbers.
     let json: Vec<serde_json::Value> =
         records.iter().map(|record| serde_json::to_value(line(&mut trace, record)).expect("has an encoding")).collect();
     assert_eq!(json[2]["what"], "create");
@@ -177,7 +177,7 @@ fn without_its_open_a_session_is_unread_until_its_key_is_known() {
     trace.know(PARTITION, SESSION, log.key.clone());
     assert!(line(&mut trace, &record).to_string().contains("#1 statfs"));
 
-    // What it is told can be read as well, if what it asked is known.
+    // A reply can be decrypted once its request has been read.
     let request = Frame::parse(record.value.clone()).unwrap();
     let reply = Answer {
         at: Position { epoch: Epoch(1), partition: PARTITION, offset: 1, index: 0 },
@@ -196,7 +196,7 @@ fn without_its_open_a_session_is_unread_until_its_key_is_known() {
     let late = line(&mut trace, &Record { partition: 8, ..reply }).to_string();
     assert!(late.contains("UNREAD (reply to an unknown request)"), "{late}");
 
-    // Another cluster's key opens nothing.
+    // Another cluster's key decrypts nothing.
     let mut stranger = Trace::new(ClusterKey::generate());
     assert!(line(&mut stranger, &log.open()).to_string().contains("UNREAD"));
 }

@@ -26,7 +26,7 @@ pub(super) struct UnreadableFile {
     inode: Ino,
 }
 
-/// Lists them by user and path. `report` is the result of checking `data`.
+/// Lists the unreadable files by user and path. `report` is the result of checking `data`.
 pub(super) fn unreadable_files(
     data: &Path,
     key_file: Option<&Path>,

@@ -22,7 +22,7 @@ pub fn lines(user: &UserName, mut actions: Vec<DeviceAction>) -> Vec<String> {
     lines
 }
 
-/// What happened, and how to undo it.
+/// Describes an action, and how to undo it.
 fn describe(me: &UserName, action: &DeviceAction) -> (String, String) {
     const FINAL: &str = "no undo: only the administrator's backups have that history";
     let path = word(action.share.as_deref().unwrap_or(b"/"));
