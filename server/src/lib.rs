@@ -1,9 +1,24 @@
-//! kfs-server: stores what mounts ask for.
+//! The kfs storage server. It applies the Kafka request log to the state machine in `kfs_machine`, stores the result
+//! and replies to clients.
 //!
-//! [`machine`] is pure: the same records give the same state, answers and pushes.
-//! Everything else is an adapter around it: [`store`] keeps its rows, [`packs`]
-//! content, [`Server`] reads the log and answers, [`admin`] is what administrators'
-//! programs do. Start with `README.md`.
+//! [`Server`] runs the apply loop, [`store`] holds the metadata rows, [`packs`] holds file content, and [`admin`] is
+//! the administration client. `README.md` describes the architecture.
+//!
+//! # Invariants
+//!
+//! * Every server applies the same records and reaches the same state. Only the active server replies to requests.
+//! * Only the apply loop changes the state. Other tasks send it queries.
+//! * A checkpoint flushes the pack files before it writes the rows that reference them.
+//! * A freed chunk is dropped only after a checkpoint covers the record that freed it.
+//! * The log is trimmed only up to what every registered server has on disk.
+//! * A server never applies a different log on top of its state.
+//! * A failed checkpoint stops the server; the requests remain in Kafka.
+//!
+//! # Files to read first
+//!
+//! * `src/run/apply.rs`: the apply loop
+//! * `src/store.rs`: rows and checkpoints
+//! * `src/packs.rs`: file content
 
 #[doc(hidden)]
 pub mod admin;
