@@ -23,10 +23,10 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
 /// Records that a reader may lag behind.
-const QUEUE: usize = 1 << 14;
+const MAX_READER_LAG: usize = 1 << 14;
 
 /// Records that no run has in all, however long it goes on.
-const RECORDS_EVER: u64 = 100_000;
+const MAX_RECORDS: u64 = 100_000;
 
 /// What the network does to records, as chances in a thousand and microseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -50,20 +50,20 @@ pub struct Net {
 
 /// Partitions whose leader a server cannot read from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub enum Unread {
-    /// The first of the requests, with the heartbeats.
+pub enum StalledPartitions {
+    /// Partition 0 of `requests`, which carries the heartbeats.
     First,
-    /// The other requests.
+    /// All other partitions of `requests`.
     Others,
     Uploads,
 }
 
-impl Unread {
+impl StalledPartitions {
     fn has(self, record: &Record) -> bool {
         match self {
-            Unread::First => record.topic == Topic::Requests && record.partition == 0,
-            Unread::Others => record.topic == Topic::Requests && record.partition > 0,
-            Unread::Uploads => record.topic == Topic::Chunks,
+            StalledPartitions::First => record.topic == Topic::Requests && record.partition == 0,
+            StalledPartitions::Others => record.topic == Topic::Requests && record.partition > 0,
+            StalledPartitions::Uploads => record.topic == Topic::Chunks,
         }
     }
 }
@@ -93,15 +93,15 @@ struct State {
     subscribed: BTreeMap<(Topic, u32), BTreeSet<u64>>,
     /// Machines that nothing reaches before this, and whether the broker has forgotten by then
     /// what it does not keep for long.
-    deaf_until_us: BTreeMap<String, (u64, bool)>,
+    receives_blocked_until_us: BTreeMap<String, (u64, bool)>,
     /// Machines that some partitions do not reach before this.
-    unread_until_us: Vec<(String, Unread, u64)>,
+    stalled_until_us: Vec<(String, StalledPartitions, u64)>,
     /// Machines whose records take so much longer, either way, before this.
     slow_until_us: Vec<(String, u64, u64)>,
     /// The broker answers nobody before this.
     down_until_us: u64,
     /// The end of the last time that anybody is mute or deaf or the broker down.
-    cut_until_us: u64,
+    outage_until_us: u64,
     /// Nothing is appended any more.
     is_frozen: bool,
     /// Nothing is trimmed.
@@ -115,7 +115,7 @@ struct State {
     /// Partition, offset and hash of content that was lost.
     lost: BTreeSet<(u32, u64, [u8; 32])>,
     /// Some of that was still on its way to a server.
-    lost_on_its_way: bool,
+    lost_in_flight: bool,
 }
 
 #[derive(Default)]
@@ -131,24 +131,37 @@ impl Partition {
 }
 
 enum Event {
-    Arrive { from: String, topic: Topic, partition: u32, value: Bytes, told: Option<Told>, repeat_at_us: Option<u64> },
-    Ack { told: oneshot::Sender<Result<u64, LogError>>, result: Result<u64, LogError> },
-    Deliver { reader: u64, record: Record },
+    Arrive {
+        from: String,
+        topic: Topic,
+        partition: u32,
+        value: Bytes,
+        ack: Option<PendingAck>,
+        repeat_at_us: Option<u64>,
+    },
+    Ack {
+        ack: oneshot::Sender<Result<u64, LogError>>,
+        result: Result<u64, LogError>,
+    },
+    Deliver {
+        reader: u64,
+        record: Record,
+    },
 }
 
 impl Event {
     /// Whether it can wake a task. A turn of the runtime costs more than most events do.
-    fn is_noticed(&self) -> bool {
+    fn wakes_task(&self) -> bool {
         match self {
             Event::Arrive { .. } => false,
-            Event::Ack { told, .. } => !told.is_closed(),
+            Event::Ack { ack, .. } => !ack.is_closed(),
             Event::Deliver { .. } => true,
         }
     }
 }
 
 /// How the writer hears of an arrival.
-struct Told {
+struct PendingAck {
     to: oneshot::Sender<Result<u64, LogError>>,
     after_us: u64,
     without_offset: bool,
@@ -174,11 +187,11 @@ impl Bus {
             readers: BTreeMap::new(),
             next_reader: 0,
             subscribed: BTreeMap::new(),
-            deaf_until_us: BTreeMap::new(),
-            unread_until_us: Vec::new(),
+            receives_blocked_until_us: BTreeMap::new(),
+            stalled_until_us: Vec::new(),
             slow_until_us: Vec::new(),
             down_until_us: 0,
-            cut_until_us: 0,
+            outage_until_us: 0,
             is_frozen: false,
             keeps_all: false,
             clock_ms,
@@ -186,7 +199,7 @@ impl Bus {
             appends: 0,
             trimmed: Vec::new(),
             lost: BTreeSet::new(),
-            lost_on_its_way: false,
+            lost_in_flight: false,
         };
         let shared = Shared { begun: Instant::now(), state: Mutex::new(state), changed: Notify::new(), trace };
         Bus { shared: Arc::new(shared) }
@@ -201,9 +214,9 @@ impl Bus {
                 match state.events.first_key_value() {
                     Some((&(at_us, _), _)) if at_us <= now_us => {
                         let (due, event) = state.events.pop_first().expect("there is one");
-                        let is_noticed = event.is_noticed();
-                        self.shared.carry_out(&mut state, now_us, due, event);
-                        if !is_noticed {
+                        let wakes_task = event.wakes_task();
+                        self.shared.execute(&mut state, now_us, due, event);
+                        if !wakes_task {
                             continue;
                         }
                         0
@@ -228,8 +241,8 @@ impl Bus {
 
     /// The log as one machine sees it.
     pub fn log(&self, machine: &str, node: Node) -> SimLog {
-        let way = Way { last_arrival_us: BTreeMap::new(), mute_until_us: 0 };
-        SimLog { bus: self.clone(), machine: machine.to_owned(), node, way: Arc::new(Mutex::new(way)) }
+        let uplink = Uplink { last_arrival_us: BTreeMap::new(), sends_blocked_until_us: 0 };
+        SimLog { bus: self.clone(), machine: machine.to_owned(), node, uplink: Arc::new(Mutex::new(uplink)) }
     }
 
     /// When all that is on its way now will have arrived.
@@ -263,12 +276,12 @@ impl Bus {
         let until_us = self.now_us() + us;
         let mut state = self.shared.state();
         state.down_until_us = state.down_until_us.max(until_us);
-        state.cut_until_us = state.cut_until_us.max(until_us);
+        state.outage_until_us = state.outage_until_us.max(until_us);
     }
 
     /// When everybody reaches the broker, and is reached.
-    pub fn cut_until_us(&self) -> u64 {
-        self.shared.state().cut_until_us
+    pub fn outage_until_us(&self) -> u64 {
+        self.shared.state().outage_until_us
     }
 
     /// From now on nothing is appended.
@@ -288,9 +301,9 @@ impl Bus {
 
     /// Puts records there that an earlier life of the cluster has written; `firsts` are the
     /// first offsets that partitions of requests still have.
-    pub fn preload(&self, firsts: &[u64], records: &[Record]) {
+    pub fn preload(&self, first_offsets: &[u64], records: &[Record]) {
         let mut state = self.shared.state();
-        for (partition, first) in (0..).zip(firsts) {
+        for (partition, first) in (0..).zip(first_offsets) {
             state.partitions.entry((Topic::Requests, partition)).or_default().first = *first;
         }
         for record in records {
@@ -314,8 +327,8 @@ impl Bus {
     pub fn lose(&self, is_lost: impl Fn(Topic) -> bool, keeps_offsets: bool) {
         let mut state = self.shared.state();
         let lost: BTreeSet<Topic> = Topic::ALL.into_iter().filter(|topic| is_lost(*topic)).collect();
-        let told: Vec<&str> = lost.iter().map(|topic| topic.suffix()).collect();
-        self.shared.trace.line(self.now_us(), format_args!("all is gone that the log held of {}", told.join(", ")));
+        let names: Vec<&str> = lost.iter().map(|topic| topic.suffix()).collect();
+        self.shared.trace.line(self.now_us(), format_args!("all is gone that the log held of {}", names.join(", ")));
         let (gone, kept): (BTreeMap<_, _>, _) =
             std::mem::take(&mut state.partitions).into_iter().partition(|((topic, _), _)| lost.contains(topic));
         state.partitions = kept;
@@ -325,15 +338,15 @@ impl Bus {
         }
         state.has_lost(gone.into_values().flat_map(|partition| partition.records).collect());
         let is_upload = |event: &Event| matches!(event, Event::Deliver { record, .. } if record.topic == Topic::Chunks);
-        state.lost_on_its_way = lost.contains(&Topic::Chunks) && state.events.values().any(is_upload);
+        state.lost_in_flight = lost.contains(&Topic::Chunks) && state.events.values().any(is_upload);
         state.events.retain(|_, event| match event {
             Event::Deliver { record, .. } => !lost.contains(&record.topic),
             _ => true,
         });
         let durable = state.subscribed.iter().filter(|((topic, _), _)| topic.is_durable() && lost.contains(topic));
-        let told: Vec<_> =
+        let affected: Vec<_> =
             durable.flat_map(|(place, readers)| readers.iter().map(|reader| (*reader, *place))).collect();
-        for (reader, place) in told {
+        for (reader, place) in affected {
             let Some(reader) = state.readers.remove(&reader) else { continue };
             let (topic, partition) = place;
             let offset = ends.get(&place).copied().unwrap_or(0);
@@ -344,7 +357,7 @@ impl Bus {
 
     /// Partitions lose the records with which they end: `len` says how many of a partition's there are. Gives where
     /// these end now. Who reads such a partition is told before anything else, others go on with what comes.
-    pub fn lose_ends(&self, mut len: impl FnMut((Topic, u32)) -> usize) -> BTreeMap<(Topic, u32), u64> {
+    pub fn lose_tails(&self, mut len: impl FnMut((Topic, u32)) -> usize) -> BTreeMap<(Topic, u32), u64> {
         let mut state = self.shared.state();
         let State { partitions, .. } = &mut *state;
         let (mut ends, mut gone) = (BTreeMap::new(), Vec::new());
@@ -385,8 +398,8 @@ impl Bus {
     }
 
     /// Whether an upload was lost that had not come to every server yet.
-    pub fn has_lost_on_its_way(&self) -> bool {
-        self.shared.state().lost_on_its_way
+    pub fn has_lost_in_flight(&self) -> bool {
+        self.shared.state().lost_in_flight
     }
 
     /// Whether a record is gone that held content which servers keep in packs.
@@ -425,13 +438,13 @@ impl Shared {
 
     /// The runtime's clock has steps: an event's own moment decides what it is put off until,
     /// or what is put off would be overtaken.
-    fn carry_out(&self, state: &mut State, now_us: u64, (due_us, number): (u64, u64), event: Event) {
+    fn execute(&self, state: &mut State, now_us: u64, (due_us, number): (u64, u64), event: Event) {
         match event {
             Event::Arrive { .. } if state.is_frozen => {}
-            Event::Arrive { from, topic, partition, value, told, repeat_at_us } => {
+            Event::Arrive { from, topic, partition, value, ack, repeat_at_us } => {
                 if state.down_until_us > due_us {
                     let at_us = state.down_until_us;
-                    let event = Event::Arrive { from, topic, partition, value, told, repeat_at_us };
+                    let event = Event::Arrive { from, topic, partition, value, ack, repeat_at_us };
                     state.events.insert((at_us, number), event);
                     return;
                 }
@@ -441,16 +454,18 @@ impl Shared {
                         topic,
                         partition,
                         value: value.clone(),
-                        told: None,
+                        ack: None,
                         repeat_at_us: None,
                     };
                     state.at(at_us, again);
                 }
                 let offset = state.store(now_us, topic, partition, value.clone());
-                self.trace
-                    .line(now_us, format_args!("{from} -> {}/{partition}@{offset} {}", topic.suffix(), Shown(&value)));
-                self.trace.says(&Record { topic, partition, offset, append_time_ms: 0, value });
-                if let Some(Told { to, after_us, without_offset }) = told.filter(|told| !told.to.is_closed()) {
+                self.trace.line(
+                    now_us,
+                    format_args!("{from} -> {}/{partition}@{offset} {}", topic.suffix(), HeaderSummary(&value)),
+                );
+                self.trace.append_decoded(&Record { topic, partition, offset, append_time_ms: 0, value });
+                if let Some(PendingAck { to, after_us, without_offset }) = ack.filter(|ack| !ack.to.is_closed()) {
                     let result = match without_offset {
                         true => Err(LogError::NotAppended {
                             topic: topic.suffix().to_owned(),
@@ -459,12 +474,12 @@ impl Shared {
                         }),
                         false => Ok(offset),
                     };
-                    state.at(now_us + after_us, Event::Ack { told: to, result });
+                    state.at(now_us + after_us, Event::Ack { ack: to, result });
                 }
             }
-            Event::Ack { told, result } => {
+            Event::Ack { ack, result } => {
                 // Whoever appended may not care, or be dead.
-                let _ = told.send(result);
+                let _ = ack.send(result);
             }
             Event::Deliver { reader, record } => {
                 if state.down_until_us > due_us {
@@ -479,8 +494,8 @@ impl Shared {
                 }
                 let machine = state.readers.get(&reader).map(|reader| reader.machine.as_str()).unwrap_or_default();
                 let unread =
-                    state.unread_until_us.iter().filter(|(of, unread, _)| of == machine && unread.has(&record));
-                let deaf = state.deaf_until_us.get(machine).copied();
+                    state.stalled_until_us.iter().filter(|(of, unread, _)| of == machine && unread.has(&record));
+                let deaf = state.receives_blocked_until_us.get(machine).copied();
                 let mut waits = deaf.into_iter().chain(unread.map(|(.., until_us)| (*until_us, false)));
                 if let Some((until_us, forgetful)) = waits.find(|(until_us, _)| *until_us > due_us) {
                     // Under its old number, so that the order stays.
@@ -531,7 +546,7 @@ impl State {
 
     fn store(&mut self, now_us: u64, topic: Topic, partition: u32, value: Bytes) -> u64 {
         self.appends += 1;
-        assert!(self.appends <= RECORDS_EVER, "more than {RECORDS_EVER} records, and no end");
+        assert!(self.appends <= MAX_RECORDS, "more than {MAX_RECORDS} records, and no end");
         let append_time_ms = if self.has_append_time { self.clock_ms + (now_us / 1000) as i64 } else { 0 };
         let found = self.partitions.entry((topic, partition)).or_default();
         let offset = found.next();
@@ -589,9 +604,9 @@ impl State {
 }
 
 /// One machine's way to the broker.
-struct Way {
+struct Uplink {
     last_arrival_us: BTreeMap<(Topic, u32), u64>,
-    mute_until_us: u64,
+    sends_blocked_until_us: u64,
 }
 
 /// The log as one machine sees it.
@@ -600,31 +615,31 @@ pub struct SimLog {
     bus: Bus,
     machine: String,
     node: Node,
-    way: Arc<Mutex<Way>>,
+    uplink: Arc<Mutex<Uplink>>,
 }
 
 impl SimLog {
     /// Nothing that this machine appends arrives for so long.
-    pub fn mute_for(&self, us: u64) {
+    pub fn block_sends_for(&self, us: u64) {
         let until_us = self.bus.now_us() + us;
-        let mut way = lock(&self.way);
-        way.mute_until_us = way.mute_until_us.max(until_us);
+        let mut uplink = lock(&self.uplink);
+        uplink.sends_blocked_until_us = uplink.sends_blocked_until_us.max(until_us);
         let mut state = self.bus.shared.state();
-        state.cut_until_us = state.cut_until_us.max(until_us);
+        state.outage_until_us = state.outage_until_us.max(until_us);
     }
 
     /// Fails this machine's appends that wait for the end of an outage.
     pub fn fail_queued(&self, of: Topic) {
-        let (now_us, mute_until_us) = (self.bus.now_us(), lock(&self.way).mute_until_us);
+        let (now_us, sends_blocked_until_us) = (self.bus.now_us(), lock(&self.uplink).sends_blocked_until_us);
         let mut state = self.bus.shared.state();
-        if now_us >= mute_until_us.max(state.down_until_us) {
+        if now_us >= sends_blocked_until_us.max(state.down_until_us) {
             return;
         }
         state.events.retain(|_, event| match event {
-            Event::Arrive { from, topic, partition, told, .. } if *from == self.machine && *topic == of => {
+            Event::Arrive { from, topic, partition, ack, .. } if *from == self.machine && *topic == of => {
                 let (topic, partition) = (topic.suffix().to_owned(), *partition);
-                if let Some(told) = told.take() {
-                    let _ = told.to.send(Err(LogError::NotAppended { topic, partition, reason: "discarded".into() }));
+                if let Some(ack) = ack.take() {
+                    let _ = ack.to.send(Err(LogError::NotAppended { topic, partition, reason: "discarded".into() }));
                 }
                 false
             }
@@ -633,12 +648,12 @@ impl SimLog {
     }
 
     /// Nothing that it is sent arrives for so long; if `forgetful`, answers, pushes and served content never do.
-    pub fn deaf_for(&self, us: u64, forgetful: bool) {
+    pub fn block_receives_for(&self, us: u64, forgetful: bool) {
         let until_us = self.bus.now_us() + us;
         let mut state = self.bus.shared.state();
-        state.cut_until_us = state.cut_until_us.max(until_us);
+        state.outage_until_us = state.outage_until_us.max(until_us);
         // What was put off until a later moment must not come after what follows it.
-        let deaf = state.deaf_until_us.entry(self.machine.clone()).or_default();
+        let deaf = state.receives_blocked_until_us.entry(self.machine.clone()).or_default();
         *deaf = (deaf.0.max(until_us), forgetful);
     }
 
@@ -646,16 +661,16 @@ impl SimLog {
     pub fn slow_for(&self, us: u64, by_us: u64) {
         let until_us = self.bus.now_us() + us;
         let mut state = self.bus.shared.state();
-        state.cut_until_us = state.cut_until_us.max(until_us + by_us);
+        state.outage_until_us = state.outage_until_us.max(until_us + by_us);
         state.slow_until_us.push((self.machine.clone(), by_us, until_us));
     }
 
     /// Nothing of these partitions arrives for so long.
-    pub fn unread_for(&self, us: u64, unread: Unread) {
+    pub fn stall_partitions_for(&self, us: u64, unread: StalledPartitions) {
         let until_us = self.bus.now_us() + us;
         let mut state = self.bus.shared.state();
-        state.cut_until_us = state.cut_until_us.max(until_us);
-        state.unread_until_us.push((self.machine.clone(), unread, until_us));
+        state.outage_until_us = state.outage_until_us.max(until_us);
+        state.stalled_until_us.push((self.machine.clone(), unread, until_us));
     }
 }
 
@@ -667,9 +682,9 @@ impl Log for SimLog {
         if self.node.is_dead() {
             return Box::pin(std::future::pending());
         }
-        let (to, told) = oneshot::channel();
+        let (to, ack) = oneshot::channel();
         let now_us = self.bus.now_us();
-        let mut way = lock(&self.way);
+        let mut uplink = lock(&self.uplink);
         let mut state = self.bus.shared.state();
         let net = state.net.clone();
         if net.lost > 0 && state.rng.chance(net.lost) {
@@ -681,14 +696,19 @@ impl Log for SimLog {
             });
             self.bus.shared.trace.line(
                 now_us,
-                format_args!("{} lost on its way to {}/{partition}: {}", self.machine, topic.suffix(), Shown(&value)),
+                format_args!(
+                    "{} lost on its way to {}/{partition}: {}",
+                    self.machine,
+                    topic.suffix(),
+                    HeaderSummary(&value)
+                ),
             );
-            state.at(now_us + after_us, Event::Ack { told: to, result });
+            state.at(now_us + after_us, Event::Ack { ack: to, result });
         } else {
             let delay_us = state.delay_us() + state.slower_us(&self.machine, now_us);
-            let last = way.last_arrival_us.get(&(topic, partition)).copied().unwrap_or(0);
-            let at_us = (now_us + delay_us).max(last).max(way.mute_until_us);
-            way.last_arrival_us.insert((topic, partition), at_us);
+            let last = uplink.last_arrival_us.get(&(topic, partition)).copied().unwrap_or(0);
+            let at_us = (now_us + delay_us).max(last).max(uplink.sends_blocked_until_us);
+            uplink.last_arrival_us.insert((topic, partition), at_us);
             let without_offset = net.no_offset > 0 && state.rng.chance(net.no_offset);
             let mut after_us = state.delay_us();
             if net.late_ack > 0 && state.rng.chance(net.late_ack) {
@@ -698,13 +718,13 @@ impl Log for SimLog {
                 true => Some(at_us + state.rng.range(0, 20_000)),
                 false => None,
             };
-            let told = Some(Told { to, after_us, without_offset });
-            state.at(at_us, Event::Arrive { from: self.machine.clone(), topic, partition, value, told, repeat_at_us });
+            let ack = Some(PendingAck { to, after_us, without_offset });
+            state.at(at_us, Event::Arrive { from: self.machine.clone(), topic, partition, value, ack, repeat_at_us });
         }
         drop(state);
         self.bus.shared.changed.notify_one();
         Box::pin(async move {
-            match told.await {
+            match ack.await {
                 Ok(result) => result,
                 // The broker goes only with the whole simulation.
                 Err(_) => std::future::pending().await,
@@ -717,7 +737,7 @@ impl Log for SimLog {
     }
 
     fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Tail, LogError> {
-        let mut state = self.reached()?;
+        let mut state = self.reachable_state()?;
         let number = state.next_reader;
         let mut wanted = Vec::new();
         for &(topic, partition, start) in starts {
@@ -739,7 +759,7 @@ impl Log for SimLog {
             wanted.extend(found.records.iter().skip((offset - found.first) as usize).cloned());
         }
         state.next_reader += 1;
-        let (queue, records) = mpsc::channel(QUEUE + wanted.len());
+        let (queue, records) = mpsc::channel(MAX_READER_LAG + wanted.len());
         // What is there already is read at once.
         for record in wanted {
             let _ = queue.try_send(Ok(record));
@@ -756,12 +776,12 @@ impl Log for SimLog {
     }
 
     fn bounds(&self, topic: Topic, partition: u32) -> Result<(u64, u64), LogError> {
-        let state = self.reached()?;
+        let state = self.reachable_state()?;
         Ok(state.partitions.get(&(topic, partition)).map_or((0, 0), |found| (found.first, found.next())))
     }
 
     fn trim(&self, topic: Topic, partition: u32, before: u64) -> Result<(), LogError> {
-        let mut state = self.reached()?;
+        let mut state = self.reachable_state()?;
         if state.keeps_all || self.node.is_dead() {
             return Ok(());
         }
@@ -783,7 +803,7 @@ impl Log for SimLog {
 
 impl SimLog {
     /// The broker, if it answers.
-    fn reached(&self) -> Result<MutexGuard<'_, State>, LogError> {
+    fn reachable_state(&self) -> Result<MutexGuard<'_, State>, LogError> {
         let now_us = self.bus.now_us();
         let state = self.bus.shared.state();
         if now_us < state.down_until_us {
@@ -794,9 +814,9 @@ impl SimLog {
 }
 
 /// A record's header in words, if anybody reads them; the rest is sealed.
-struct Shown<'a>(&'a Bytes);
+struct HeaderSummary<'a>(&'a Bytes);
 
-impl std::fmt::Display for Shown<'_> {
+impl std::fmt::Display for HeaderSummary<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let bytes = self.0.len();
         match self.0.first_chunk::<HEADER_BYTES>().and_then(|header| Header::decode(header).ok()) {

@@ -14,10 +14,13 @@
 mod places;
 mod written;
 
-use self::places::{Apart, concerned, find_place, find_places, is_of_many_moments, nearby, show};
+use self::places::{
+    LookupPositions, describe_versions, find_lookup_positions, find_position, involved_inodes,
+    is_valid_concurrent_listing, show,
+};
 use self::written::Writes;
 use super::counting;
-use super::history::{Applied, ChangeId, Entered, Failure, Found, Inner, Operation, Room, Synced};
+use super::history::{Applied, ChangeId, CompletedFsync, Failure, Found, Inner, Operation, QuotaUsage, Submitted};
 use super::model::{Model, Pieces};
 use super::past::{self, PastInode};
 use kfs_client::ContentKeys;
@@ -32,7 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const FIRST_EPOCH: Epoch = Epoch(1);
 
 /// What the checks know besides the history.
-pub struct Known<'a> {
+pub struct RunFacts<'a> {
     /// What was done before the run.
     pub before: &'a [(Position, Applied)],
     pub root: Ino,
@@ -46,7 +49,7 @@ pub struct Known<'a> {
     /// If the log was lost: by partition, the first offset that the new epoch's state lacks.
     pub kept: Option<&'a BTreeMap<u32, u64>>,
     /// It has lost ends of partitions only, and the new epoch's state has the rest.
-    pub lost_ends: bool,
+    pub has_tail_loss: bool,
     /// Whether a killed client's successor takes over its session.
     pub journal: bool,
     /// Whether a client's journal can have been lost.
@@ -58,11 +61,11 @@ pub struct Known<'a> {
     /// The machine version at the start.
     pub version: u32,
     /// Whether nothing has gone wrong that a program may notice.
-    pub is_calm: bool,
+    pub is_fault_free: bool,
     /// Whether content was damaged or lost.
     pub may_lack_content: bool,
     /// Whether there was a quota, or a disk has run full.
-    pub may_lack_room: bool,
+    pub may_lack_space: bool,
 }
 
 /// Where each change took effect, or was refused.
@@ -70,67 +73,67 @@ type ById = BTreeMap<ChangeId, Position>;
 
 /// Who has seen something, or what was seen.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Whose {
+enum Observer {
     Client(usize),
     Inode(u64),
 }
 
 /// A part of the history that is to hold by itself.
-struct View<'a> {
+struct Segment<'a> {
     applied: BTreeMap<Position, &'a Applied>,
     /// Each with its number.
     operations: Vec<(usize, &'a Operation)>,
-    entered: &'a [Entered],
+    submitted: &'a [Submitted],
     /// Changes that went with the log.
     gone: BTreeSet<ChangeId>,
 }
 
-impl<'a> View<'a> {
+impl<'a> Segment<'a> {
     /// What a journal held is entered once more, behind itself: this gives each change once.
-    fn first_entered(&self) -> impl Iterator<Item = &'a Entered> + use<'a> {
+    fn first_submissions(&self) -> impl Iterator<Item = &'a Submitted> + use<'a> {
         let mut seen = BTreeSet::new();
-        self.entered.iter().filter(move |entered| seen.insert(entered.id))
+        self.submitted.iter().filter(move |submitted| seen.insert(submitted.id))
     }
 }
 
 /// Says what is wrong, if anything is.
-pub fn check(history: &Inner, known: &Known<'_>) -> Result<(), String> {
+pub fn check(history: &Inner, known: &RunFacts<'_>) -> Result<(), String> {
     if let Some(violation) = &history.violation {
         return Err(violation.clone());
     }
     quota(history)?;
     counting::check(history)?;
-    explained(history, known)?;
-    let views = views(history, known);
-    if let Some(view) = views.last().filter(|view| !view.gone.is_empty() && !known.may_lose) {
-        return Err(format!("{} changes went with the log, though a server had applied them", view.gone.len()));
+    failures_explained(history, known)?;
+    let segments = segments(history, known);
+    if let Some(segment) = segments.last().filter(|segment| !segment.gone.is_empty() && !known.may_lose) {
+        return Err(format!("{} changes went with the log, though a server had applied them", segment.gone.len()));
     }
-    views.iter().enumerate().try_for_each(|(number, view)| {
-        let model = replay(view, known)?;
-        let by_id = exactly_once(view)?;
-        in_order(view, &by_id, &history.waited, known.journal)?;
-        never_parked(view, &history.waited)?;
-        let ahead = Ahead::of(view, &by_id, &history.lives);
-        let writes = Writes { view, model: &model, by_id: &by_id, history };
+    segments.iter().enumerate().try_for_each(|(number, segment)| {
+        let model = replay(segment, known)?;
+        let by_id = exactly_once(segment)?;
+        in_order(segment, &by_id, &history.waited, known.journal)?;
+        local_changes_never_queued(segment, &history.waited)?;
+        let ahead = LocalChanges::of(segment, &by_id, &history.run_starts);
+        let writes = Writes { segment, model: &model, by_id: &by_id, history };
         linearizable(&writes, &ahead, known.fresh)?;
-        if number + 1 < views.len() {
+        if number + 1 < segments.len() {
             // What it lacks may have come in the new epoch.
             return Ok(());
         }
         past::compare(known.past, &model)?;
-        nothing_lost(view, &by_id, history, known.power_goes)?;
+        nothing_lost(segment, &by_id, history, known.power_goes)?;
         if known.copies_survive {
-            replayed(view, &by_id, history)?;
+            replayed(segment, &by_id, history)?;
         }
         history.synced.iter().try_for_each(|synced| writes.were_in_log(synced))
     })
 }
 
 /// What a mount has answered for itself takes effect where it stands in the log, before the word that gives its place back.
-fn never_parked(view: &View<'_>, waited: &BTreeMap<ChangeId, u64>) -> Result<(), String> {
+fn local_changes_never_queued(segment: &Segment<'_>, waited: &BTreeMap<ChangeId, u64>) -> Result<(), String> {
     // Where the log has lost it, it may wait afterwards: it comes again as a request like any other.
     let has_waited = |applied: &Applied| waited.get(&applied.id).is_some_and(|moment| *moment < applied.moment);
-    match view.applied.iter().find(|(_, applied)| applied.local && has_waited(applied)) {
+    match segment.applied.iter().find(|(_, applied)| applied.local && has_waited(applied)) {
         Some((at, applied)) => Err(format!("what its mount had answered had to wait until {at}: {:?}", applied.op)),
         None => Ok(()),
     }
@@ -138,52 +141,52 @@ fn never_parked(view: &View<'_>, waited: &BTreeMap<ChangeId, u64>) -> Result<(),
 
 /// What mounts had answered for themselves has come to the server. What stood before an fsync, but for other files' content, was
 /// in the log when that returned, so it has though the journal was lost.
-fn nothing_lost(view: &View<'_>, by_id: &ById, history: &Inner, power_goes: bool) -> Result<(), String> {
-    for entered in view.first_entered().filter(|entered| entered.is_local && !entered.is_bound) {
-        let client = entered.id.client() as usize;
-        let covers = |synced: &&Synced| {
+fn nothing_lost(segment: &Segment<'_>, by_id: &ById, history: &Inner, power_goes: bool) -> Result<(), String> {
+    for submitted in segment.first_submissions().filter(|submitted| submitted.is_local && !submitted.is_bound) {
+        let client = submitted.id.client() as usize;
+        let covers = |synced: &&CompletedFsync| {
             synced.client == client
-                && synced.begun > entered.moment
-                && entered.writes.is_none_or(|ino| ino == synced.ino)
-                && history.life(client, synced.begun) == entered.life
-                && history.is_past_loss(client, entered.moment)
+                && synced.begun > submitted.moment
+                && submitted.writes.is_none_or(|ino| ino == synced.ino)
+                && history.client_run(client, synced.begun) == submitted.client_run
+                && history.is_past_loss(client, submitted.moment)
         };
-        let is_kept = match (by_id.get(&entered.id), history.synced.iter().find(covers)) {
+        let is_kept = match (by_id.get(&submitted.id), history.synced.iter().find(covers)) {
             (Some(at), Some(synced)) => at.offset < synced.log_end,
             (Some(_), None) => true,
             (None, Some(_)) => false,
-            (None, None) => power_goes || view.gone.contains(&entered.id),
+            (None, None) => power_goes || segment.gone.contains(&submitted.id),
         };
         if !is_kept {
-            return Err(format!("client {client}'s change of {:?} was answered, and is lost or late", entered.id));
+            return Err(format!("client {client}'s change of {:?} was answered, and is lost or late", submitted.id));
         }
     }
     Ok(())
 }
 
 /// Every successful change that the log has lost was executed again.
-fn replayed(view: &View<'_>, by_id: &ById, history: &Inner) -> Result<(), String> {
-    let is_bound = |id: ChangeId| view.entered.iter().any(|entered| entered.id == id && entered.is_bound);
-    let is_owed = |applied: &&Applied| {
+fn replayed(segment: &Segment<'_>, by_id: &ById, history: &Inner) -> Result<(), String> {
+    let is_bound = |id: ChangeId| segment.submitted.iter().any(|submitted| submitted.id == id && submitted.is_bound);
+    let needs_replay = |applied: &&Applied| {
         let is_moot =
             matches!(&applied.result, Err(_) | Ok(Outcome::Accessed(_) | Outcome::Entry(Attr { nlink: 0, .. })));
         applied.op.outlives_session() && !is_moot && !by_id.contains_key(&applied.id) && !is_bound(applied.id)
     };
-    match history.applied.values().chain(history.lost.values()).find(is_owed) {
+    match history.applied.values().chain(history.lost.values()).find(needs_replay) {
         Some(lost) => Err(format!("client {} did not replay a lost change: {:?}", lost.id.client(), lost.op)),
         None => Ok(()),
     }
 }
 
 /// Nothing fails but for a fault that explains it.
-fn explained(history: &Inner, known: &Known<'_>) -> Result<(), String> {
+fn failures_explained(history: &Inner, known: &RunFacts<'_>) -> Result<(), String> {
     for operation in &history.operations {
         let Found::Failed(failure) = &operation.found else { continue };
         let is_explained = match failure {
-            Failure::NoAnswer | Failure::Lost => !known.is_calm && operation.client != known.fresh,
+            Failure::NoAnswer | Failure::Lost => !known.is_fault_free && operation.client != known.fresh,
             Failure::NoContent => known.may_lack_content,
-            Failure::NoRoom => known.may_lack_room,
-            Failure::OtherKind(ino) => history.is_given_twice(*ino),
+            Failure::NoRoom => known.may_lack_space,
+            Failure::OtherKind(ino) => history.is_allocated_twice(*ino),
             Failure::Other(_) => false,
         };
         if !is_explained {
@@ -198,10 +201,10 @@ fn explained(history: &Inner, known: &Known<'_>) -> Result<(), String> {
 
 /// What is used and reserved together grows up to the quota and no further, and nothing is refused that fits.
 fn quota(history: &Inner) -> Result<(), String> {
-    let mut before: Option<Room> = None;
+    let mut before: Option<QuotaUsage> = None;
     let mut epoch = FIRST_EPOCH;
     let mut changes = history.applied.iter().peekable();
-    for (at, room) in &history.rooms {
+    for (at, room) in &history.quota_usage {
         // A mount's reservation for an attribute lasts until its next `Reserve`, so those bytes count twice.
         let mut counted_twice = 0;
         while let Some((_, change)) = changes.next_if(|(position, _)| *position <= at) {
@@ -217,8 +220,9 @@ fn quota(history: &Inner) -> Result<(), String> {
         }
         for of in Resource::ALL {
             // Between two requests the limit may have gone and come back: then nobody has heard of it.
-            let is_heard = |before: &Room| before.quota == room.quota && !before.is_free[of] && !room.is_free[of];
-            let Some(before) = before.filter(is_heard) else { continue };
+            let is_enforced =
+                |before: &QuotaUsage| before.quota == room.quota && !before.is_free[of] && !room.is_free[of];
+            let Some(before) = before.filter(is_enforced) else { continue };
             let (was, is) = (before.full(of), room.full(of));
             let slack = if of == Resource::Bytes { counted_twice } else { 0 };
             if room.quota[of].is_some_and(|quota| is.saturating_sub(slack) > quota.max(was)) {
@@ -248,10 +252,10 @@ fn quota(history: &Inner) -> Result<(), String> {
 
 /// The whole of it; or, if applied records went with the log, what was before that, and what
 /// is without them.
-fn views<'a>(history: &'a Inner, known: &Known<'_>) -> Vec<View<'a>> {
+fn segments<'a>(history: &'a Inner, known: &RunFacts<'_>) -> Vec<Segment<'a>> {
     let kept_before = |at: &Position| known.kept.and_then(|kept| kept.get(&at.partition)).copied();
     let is_gone = |at: &Position, applied: &Applied| {
-        let is_lacked = match known.lost_ends {
+        let is_lacked = match known.has_tail_loss {
             // Its state has what was lost there, so it has none of what has come to stand in those places.
             true => {
                 let end = history.ends.get(&(Topic::Requests, at.partition)).copied();
@@ -262,7 +266,7 @@ fn views<'a>(history: &'a Inner, known: &Known<'_>) -> Vec<View<'a>> {
         };
         is_lacked && at.epoch == FIRST_EPOCH
     };
-    let entered = &history.entered[..];
+    let submitted = &history.submitted[..];
     let applied = || history.applied.iter().map(|(at, applied)| (*at, applied));
     let is_kept = |at: &Position| kept_before(at).is_some_and(|kept| at.offset < kept);
     let lost = |kept: bool| history.lost.iter().filter(move |(at, _)| is_kept(at) == kept);
@@ -276,35 +280,36 @@ fn views<'a>(history: &'a Inner, known: &Known<'_>) -> Vec<View<'a>> {
         applied().filter(|(at, applied)| !is_gone(at, applied)).chain(lost(true).map(|(at, applied)| (*at, applied)))
     };
     let Some(lost_at) = history.log_lost.filter(|_| !gone.is_empty()) else {
-        return vec![View { applied: kept().collect(), operations: operations().collect(), entered, gone }];
+        return vec![Segment { applied: kept().collect(), operations: operations().collect(), submitted, gone }];
     };
     // What has come after the loss may stand in the place of something that was lost.
-    let was_applied =
-        |at: &Position, applied: &Applied| at.epoch == FIRST_EPOCH && (!known.lost_ends || applied.moment < lost_at);
-    let was = View {
+    let was_applied = |at: &Position, applied: &Applied| {
+        at.epoch == FIRST_EPOCH && (!known.has_tail_loss || applied.moment < lost_at)
+    };
+    let was = Segment {
         applied: applied()
             .filter(|(at, applied)| was_applied(at, applied))
             .chain(history.lost.iter().map(|(at, applied)| (*at, applied)))
             .collect(),
         operations: operations().filter(|(_, one)| one.returned.is_some_and(|returned| returned < lost_at)).collect(),
-        entered,
+        submitted,
         gone: BTreeSet::new(),
     };
-    let is = View {
+    let is = Segment {
         applied: kept().collect(),
         operations: operations().filter(|(_, one)| history.is_past_loss(one.client, one.invoked)).collect(),
-        entered,
+        submitted,
         gone,
     };
     vec![was, is]
 }
 
-fn replay(view: &View<'_>, known: &Known<'_>) -> Result<Model, String> {
+fn replay(segment: &Segment<'_>, known: &RunFacts<'_>) -> Result<Model, String> {
     let mut model = Model::new(known.root, known.version);
-    let plain = |applied: &Applied| plain(applied, known.keys, known.chunks);
+    let plaintext = |applied: &Applied| plaintext(applied, known.keys, known.chunks);
     let before = known.before.iter().map(|(at, applied)| (at, applied));
-    for (at, applied) in before.chain(view.applied.iter().map(|(at, applied)| (at, *applied))) {
-        model.apply(*at, applied, &plain).map_err(|reason| {
+    for (at, applied) in before.chain(segment.applied.iter().map(|(at, applied)| (at, *applied))) {
+        model.apply(*at, applied, &plaintext).map_err(|reason| {
             format!(
                 "the request at {at} ({:?}, number {} of {}): {reason}",
                 applied.op, applied.number, applied.session
@@ -315,7 +320,7 @@ fn replay(view: &View<'_>, known: &Known<'_>) -> Result<Model, String> {
 }
 
 /// A write's plain content, or that of an extended attribute, opened with the namespace's keys.
-fn plain(applied: &Applied, keys: &ContentKeys, chunks: &[Record]) -> Result<Pieces, String> {
+fn plaintext(applied: &Applied, keys: &ContentKeys, chunks: &[Record]) -> Result<Pieces, String> {
     let pieces = match &applied.op {
         Op::Upload(Upload::Write { pieces, .. }) => &pieces[..],
         Op::Upload(Upload::Merge { piece, .. }) => std::slice::from_ref(&**piece),
@@ -356,9 +361,9 @@ fn uploaded(name: &ChunkName, chunks: &[Record]) -> Result<bytes::Bytes, String>
     found.ok_or_else(|| format!("the chunk {name} is not in the log"))
 }
 
-fn exactly_once(view: &View<'_>) -> Result<ById, String> {
+fn exactly_once(segment: &Segment<'_>) -> Result<ById, String> {
     let mut by_id = BTreeMap::new();
-    for (at, applied) in view.applied.iter().filter(|(_, applied)| applied.op.outlives_session()) {
+    for (at, applied) in segment.applied.iter().filter(|(_, applied)| applied.op.outlives_session()) {
         // Even if it is refused then: it can have been refused for what it did itself.
         if let Some(before) = by_id.insert(applied.id, *at) {
             return Err(format!("a change was executed twice, at {before} and at {at}: {:?}", applied.op));
@@ -369,32 +374,37 @@ fn exactly_once(view: &View<'_>) -> Result<ById, String> {
 
 /// One client's changes take effect in the order in which it entered them, and of
 /// those of a life that was cut short the first ones.
-fn in_order(view: &View<'_>, by_id: &ById, waited: &BTreeMap<ChangeId, u64>, journal: bool) -> Result<(), String> {
+fn in_order(
+    segment: &Segment<'_>,
+    by_id: &ById,
+    waited: &BTreeMap<ChangeId, u64>,
+    journal: bool,
+) -> Result<(), String> {
     // By client; without a journal by its life too, since what the one before had on its way comes whenever it comes.
     let mut last: BTreeMap<(u32, usize), (Position, ChangeId)> = BTreeMap::new();
     // By client and life, the first change that never came to the server.
     let mut missing: BTreeMap<(u32, usize), ChangeId> = BTreeMap::new();
     // By session, where the last change stands that it has entered again.
-    let mut last_again: BTreeMap<SessionId, Position> = BTreeMap::new();
-    for entered in view.first_entered() {
-        if view.gone.contains(&entered.id) && !by_id.contains_key(&entered.id) {
+    let mut last_replayed: BTreeMap<SessionId, Position> = BTreeMap::new();
+    for submitted in segment.first_submissions() {
+        if segment.gone.contains(&submitted.id) && !by_id.contains_key(&submitted.id) {
             continue;
         }
-        let client = entered.id.client();
-        let Some(at) = by_id.get(&entered.id) else {
+        let client = submitted.id.client();
+        let Some(at) = by_id.get(&submitted.id) else {
             // One that had to wait until its session's end comes once more, if its client lives or its journal does.
-            if !entered.is_bound && !waited.contains_key(&entered.id) {
-                missing.entry((client, entered.life)).or_insert(entered.id);
+            if !submitted.is_bound && !waited.contains_key(&submitted.id) {
+                missing.entry((client, submitted.client_run)).or_insert(submitted.id);
             }
             continue;
         };
-        if let Some(before) = missing.get(&(client, entered.life)) {
+        if let Some(before) = missing.get(&(client, submitted.client_run)) {
             return Err(format!(
                 "client {client}'s change of {before:?} is missing, though a later one took effect at {at}"
             ));
         }
-        if let Some(applied) = view.applied.get(at).filter(|applied| applied.seen.is_some())
-            && let Some(before) = last_again.insert(applied.session, *at).filter(|before| before > at)
+        if let Some(applied) = segment.applied.get(at).filter(|applied| applied.seen.is_some())
+            && let Some(before) = last_replayed.insert(applied.session, *at).filter(|before| before > at)
         {
             return Err(format!(
                 "client {client} entered two changes again, and they took effect at {before} and {at}"
@@ -402,11 +412,11 @@ fn in_order(view: &View<'_>, by_id: &ById, waited: &BTreeMap<ChangeId, u64>, jou
         }
         // It had to wait for what others were delegated, maybe until its session's end, and then came once more: nothing
         // that was entered since depends on it.
-        if waited.contains_key(&entered.id) {
+        if waited.contains_key(&submitted.id) {
             continue;
         }
-        let life = if journal { 0 } else { entered.life };
-        if let Some((before, _)) = last.insert((client, life), (*at, entered.id))
+        let client_run = if journal { 0 } else { submitted.client_run };
+        if let Some((before, _)) = last.insert((client, client_run), (*at, submitted.id))
             && before > *at
         {
             return Err(format!(
@@ -417,23 +427,23 @@ fn in_order(view: &View<'_>, by_id: &ById, waited: &BTreeMap<ChangeId, u64>, jou
     Ok(())
 }
 
-fn linearizable(writes: &Writes<'_>, ahead: &Ahead, fresh: usize) -> Result<(), String> {
-    let Writes { view, model, by_id, .. } = *writes;
+fn linearizable(writes: &Writes<'_>, ahead: &LocalChanges, fresh: usize) -> Result<(), String> {
+    let Writes { segment, model, by_id, .. } = *writes;
     let mut by_operation: BTreeMap<usize, Vec<Position>> = BTreeMap::new();
     let is_change = |operation: &Operation| matches!(operation.found, Found::Changed(_) | Found::Refused { .. });
     let changes: BTreeSet<usize> =
-        view.operations.iter().filter(|(_, operation)| is_change(operation)).map(|(number, _)| *number).collect();
+        segment.operations.iter().filter(|(_, operation)| is_change(operation)).map(|(number, _)| *number).collect();
     let written = |(number, operation): &(usize, &Operation)| match operation.found {
-        Found::Written { spell } => Some((*number, writes.history.spells[spell].ino)),
+        Found::Written { spell: write_span } => Some((*number, writes.history.write_spans[write_span].ino)),
         _ => None,
     };
-    let written: BTreeMap<usize, u64> = view.operations.iter().filter_map(written).collect();
-    for entered in view.entered {
-        if let (Some(operation), Some(at)) = (entered.operation, by_id.get(&entered.id)) {
+    let written: BTreeMap<usize, u64> = segment.operations.iter().filter_map(written).collect();
+    for submitted in segment.submitted {
+        if let (Some(operation), Some(at)) = (submitted.operation, by_id.get(&submitted.id)) {
             // What was written and had to go first is not the change itself, which may have been refused before it was sent.
             // Nor is it a write to another file, which has made room under a quota.
             let is_own = |ino| !changes.contains(&operation) && written.get(&operation).is_none_or(|own| *own == ino);
-            if entered.writes.is_none_or(is_own) {
+            if submitted.writes.is_none_or(is_own) {
                 by_operation.entry(operation).or_default().push(*at);
             }
         }
@@ -441,7 +451,7 @@ fn linearizable(writes: &Writes<'_>, ahead: &Ahead, fresh: usize) -> Result<(), 
     // When each place came into being, in order of both.
     let mut moments: Vec<(u64, Position)> = Vec::new();
     let mut latest = Position::default();
-    for (at, applied) in &view.applied {
+    for (at, applied) in &segment.applied {
         latest = latest.max(*at);
         let moment = moments.last().map_or(applied.moment, |(before, _)| applied.moment.max(*before));
         moments.push((moment, latest));
@@ -451,7 +461,7 @@ fn linearizable(writes: &Writes<'_>, ahead: &Ahead, fresh: usize) -> Result<(), 
         index.checked_sub(1).map_or(Position::default(), |index| moments[index].1)
     };
 
-    let mut order = view.operations.clone();
+    let mut order = segment.operations.clone();
     order.retain(|(_, operation)| operation.returned.is_some());
     order.sort_by_key(|(_, operation)| operation.returned);
     let mut changed: BTreeMap<Position, Vec<u64>> = BTreeMap::new();
@@ -463,54 +473,55 @@ fn linearizable(writes: &Writes<'_>, ahead: &Ahead, fresh: usize) -> Result<(), 
     // The highest place of anything that had returned by each moment: of what the same client had
     // done, and of the changes of an inode that anybody had made or seen. Two changes that have nothing in common
     // have no order for anybody who has seen neither (Herlihy and Wing: linearizability is local).
-    let mut returned: BTreeMap<Whose, Vec<(u64, Position)>> = BTreeMap::new();
+    let mut returned: BTreeMap<Observer, Vec<(u64, Position)>> = BTreeMap::new();
     for (number, operation) in order {
         let end = operation.returned.expect("only those were kept");
         if ahead.is_doubtful(number, operation, end) {
             continue;
         }
-        let highest_by = |whose: Whose, moment: u64| {
-            let places = returned.get(&whose)?;
+        let highest_by = |observer: Observer, moment: u64| {
+            let places = returned.get(&observer)?;
             let index = places.partition_point(|(at, _)| *at < moment);
             index.checked_sub(1).map(|index| places[index].1)
         };
-        let highest = |whose: Whose| highest_by(whose, operation.invoked);
+        let highest = |observer: Observer| highest_by(observer, operation.invoked);
         let unsent =
-            |ino| writes.unsent(operation, ino, |moment| highest_by(Whose::Inode(ino), moment).unwrap_or_default());
+            |ino| writes.unsent(operation, ino, |moment| highest_by(Observer::Inode(ino), moment).unwrap_or_default());
         let inodes = match by_operation.get(&number).and_then(|places| places.last()) {
             Some(at) => changed.get(at).cloned().unwrap_or_default(),
-            None => concerned(&operation.found),
+            None => involved_inodes(&operation.found),
         };
-        let whose = || inodes.iter().map(|ino| Whose::Inode(*ino)).chain([Whose::Client(operation.client)]);
-        let heard = up_to(end);
-        let mut from = whose().filter_map(highest).max().unwrap_or_default();
+        let observer = || inodes.iter().map(|ino| Observer::Inode(*ino)).chain([Observer::Client(operation.client)]);
+        let log_end = up_to(end);
+        let mut from = observer().filter_map(highest).max().unwrap_or_default();
         if operation.client == fresh {
             // Whoever has no cache asks for all of it anew.
             from = from.max(up_to(operation.invoked));
         }
         // What a mount has answered for itself it shows before the server has it.
-        let to = heard.max(ahead.of_client(operation.client, end));
+        let to = log_end.max(ahead.of_client(operation.client, end));
         let wrong = |reason: String| {
             Err(format!("client {} was given a wrong answer to `{}`: {reason}", operation.client, operation.text))
         };
         // A name may be this mount's alone, and what it names not; or the other way round.
-        let since = |ino: u64| whose_since(&[Whose::Inode(ino), Whose::Client(operation.client)], &highest);
+        let since = |ino: u64| latest_observed(&[Observer::Inode(ino), Observer::Client(operation.client)], &highest);
         let is_own = |at: &Position| {
-            view.applied.get(at).is_some_and(|applied| applied.id.client() as usize == operation.client)
+            segment.applied.get(at).is_some_and(|applied| applied.id.client() as usize == operation.client)
         };
-        let is_ahead = |at: Position| at > heard || is_own(&at) && view.applied[&at].local;
+        let is_ahead = |at: Position| at > log_end || is_own(&at) && segment.applied[&at].local;
         // The same where this mount itself changed one of them meanwhile, which the kernel would have kept out.
-        let may_be_apart = |apart: &Apart| to > heard || is_own(&apart.dir.1) || is_own(&apart.inode.1);
-        let apart = || find_places(model, &operation.found, since, to).filter(may_be_apart);
+        let may_be_apart = |apart: &LookupPositions| to > log_end || is_own(&apart.dir.1) || is_own(&apart.inode.1);
+        let apart = || find_lookup_positions(model, &operation.found, since, to).filter(may_be_apart);
         // As stat(2) on any disk, a lookup finds the name and then looks at the inode, which may have been renamed between.
-        let in_turn = || find_places(model, &operation.found, |_| from, to).filter(|apart| apart.dir.1 < apart.inode.1);
+        let in_turn =
+            || find_lookup_positions(model, &operation.found, |_| from, to).filter(|apart| apart.dir.1 < apart.inode.1);
         if let Found::Entry { entry: Some(entry), .. } | Found::Inode { entry: Some(entry), .. } = &operation.found
             && let Some(size) = entry.own_size
             && let Some(unsent) = unsent(entry.ino)
-            && unsent.find_place(since(entry.ino), to, |whole| whole.len() as u64 == size).is_none()
+            && unsent.find_position(since(entry.ino), to, |whole| whole.len() as u64 == size).is_none()
         {
-            let nearby = nearby(model, &operation.found, from, to);
-            return wrong(format!("size {size}, which its own writes make of nothing up to {to}; {nearby}"));
+            let describe_versions = describe_versions(model, &operation.found, from, to);
+            return wrong(format!("size {size}, which its own writes make of nothing up to {to}; {describe_versions}"));
         }
         let place = match &operation.found {
             Found::Nothing | Found::Failed(_) | Found::Counted(_) => None,
@@ -522,8 +533,8 @@ fn linearizable(writes: &Writes<'_>, ahead: &Ahead, fresh: usize) -> Result<(), 
                     }
                     continue;
                 };
-                if result.is_ok() != view.applied[at].result.is_ok() {
-                    return wrong(format!("{result:?}, and at {at} the server gave {:?}", view.applied[at].result));
+                if result.is_ok() != segment.applied[at].result.is_ok() {
+                    return wrong(format!("{result:?}, and at {at} the server gave {:?}", segment.applied[at].result));
                 }
                 if *at < from || *at > to {
                     return wrong(format!("it took effect at {at}, which is not between {from} and {to}"));
@@ -531,26 +542,27 @@ fn linearizable(writes: &Writes<'_>, ahead: &Ahead, fresh: usize) -> Result<(), 
                 // What was refused, or has changed nothing (a rename onto itself), could have been done earlier just as well.
                 (result.is_ok() && changed.contains_key(at)).then_some(*at)
             }
-            Found::Written { spell } => writes.were_sent(*spell, operation)?,
-            Found::Content { ino, range, content } if writes.meanwhile(operation, *ino).next().is_some() => {
+            Found::Written { spell: write_span } => writes.were_sent(*write_span, operation)?,
+            Found::Content { ino, range, content } if writes.concurrent_spans(operation, *ino).next().is_some() => {
                 // Nobody knows what became of all that was written.
                 let Some(unsent) = unsent(*ino) else { continue };
-                let Some(at) = unsent.find_place(from, to, |whole| range.of(whole) == content) else {
-                    let (found, nearby) = (show(&operation.found), nearby(model, &operation.found, from, to));
+                let Some(at) = unsent.find_position(from, to, |whole| range.of(whole) == content) else {
+                    let (found, describe_versions) =
+                        (show(&operation.found), describe_versions(model, &operation.found, from, to));
                     return wrong(format!(
-                        "{found}, which its own writes make of nothing between {from} and {to}; {nearby}"
+                        "{found}, which its own writes make of nothing between {from} and {to}; {describe_versions}"
                     ));
                 };
                 Some(at)
             }
-            found => match find_place(model, found, from, to).or_else(|| Some(apart().or_else(in_turn)?.first())) {
+            found => match find_position(model, found, from, to).or_else(|| Some(apart().or_else(in_turn)?.first())) {
                 Some(at) => Some(at),
-                None if is_of_many_moments(model, found, is_own, from, to) => None,
+                None if is_valid_concurrent_listing(model, found, is_own, from, to) => None,
                 None => {
                     return wrong(format!(
                         "{}, which is nowhere between {from} and {to}; {}",
                         show(found),
-                        nearby(model, found, from, to)
+                        describe_versions(model, found, from, to)
                     ));
                 }
             },
@@ -562,17 +574,17 @@ fn linearizable(writes: &Writes<'_>, ahead: &Ahead, fresh: usize) -> Result<(), 
         }
         // What it names can have changed by its own word since, and the directory by another one that it has not heard of.
         let apart = if is_ahead(place) { apart() } else { None };
-        for whose in whose() {
-            let place = match (whose, &apart) {
+        for observer in observer() {
+            let place = match (observer, &apart) {
                 // That it stands ahead of the log, or did until an answer that is still on its way, says nothing about what else
                 // its client sees, nor that the directory of its name does, or the other way round.
-                (Whose::Client(_), _) if is_ahead(place) => continue,
-                (Whose::Client(_), _) => place,
-                (Whose::Inode(ino), Some(apart)) if ino == apart.dir.0 => model.last_change(ino, apart.dir.1),
-                (Whose::Inode(ino), Some(apart)) if ino == apart.inode.0 => model.last_change(ino, apart.inode.1),
-                (Whose::Inode(ino), _) => model.last_change(ino, place),
+                (Observer::Client(_), _) if is_ahead(place) => continue,
+                (Observer::Client(_), _) => place,
+                (Observer::Inode(ino), Some(apart)) if ino == apart.dir.0 => model.last_change(ino, apart.dir.1),
+                (Observer::Inode(ino), Some(apart)) if ino == apart.inode.0 => model.last_change(ino, apart.inode.1),
+                (Observer::Inode(ino), _) => model.last_change(ino, place),
             };
-            let places = returned.entry(whose).or_default();
+            let places = returned.entry(observer).or_default();
             let before = places.last().map_or(Position::default(), |(_, place)| *place);
             places.push((end, before.max(place)));
         }
@@ -581,7 +593,7 @@ fn linearizable(writes: &Writes<'_>, ahead: &Ahead, fresh: usize) -> Result<(), 
 }
 
 /// What mounts have answered for themselves, before the server had it.
-struct Ahead {
+struct LocalChanges {
     /// By client, the places of its changes with the moments of their entering; rising.
     places: BTreeMap<usize, Vec<(u64, Position)>>,
     /// By client, from when until when it showed what did not come about like that: its delegation had ended.
@@ -590,26 +602,27 @@ struct Ahead {
     void: BTreeSet<usize>,
 }
 
-impl Ahead {
-    fn of(view: &View<'_>, by_id: &ById, lives: &BTreeMap<usize, Vec<u64>>) -> Ahead {
-        let mut ahead = Ahead { places: BTreeMap::new(), doubtful: BTreeMap::new(), void: BTreeSet::new() };
-        for entered in view.entered.iter().filter(|entered| entered.is_local) {
-            let client = entered.id.client() as usize;
-            match by_id.get(&entered.id) {
-                Some(at) if view.applied[at].local => {
+impl LocalChanges {
+    fn of(segment: &Segment<'_>, by_id: &ById, run_starts: &BTreeMap<usize, Vec<u64>>) -> LocalChanges {
+        let mut ahead = LocalChanges { places: BTreeMap::new(), doubtful: BTreeMap::new(), void: BTreeSet::new() };
+        for submitted in segment.submitted.iter().filter(|submitted| submitted.is_local) {
+            let client = submitted.id.client() as usize;
+            match by_id.get(&submitted.id) {
+                Some(at) if segment.applied[at].local => {
                     let places = ahead.places.entry(client).or_default();
                     let before = places.last().map_or(Position::default(), |(_, place)| *place);
-                    places.push((entered.moment, before.max(*at)));
+                    places.push((submitted.moment, before.max(*at)));
                 }
                 fate => {
                     // Its next life does not know of it.
-                    let next_life = || lives.get(&client).and_then(|lives| lives.get(entered.life)).copied();
+                    let next_start =
+                        || run_starts.get(&client).and_then(|run_starts| run_starts.get(submitted.client_run)).copied();
                     let until = match fate {
-                        Some(at) => view.applied[at].moment,
-                        None => next_life().unwrap_or(u64::MAX),
+                        Some(at) => segment.applied[at].moment,
+                        None => next_start().unwrap_or(u64::MAX),
                     };
-                    ahead.doubtful.entry(client).or_default().push((entered.moment, until));
-                    ahead.void.extend(entered.operation);
+                    ahead.doubtful.entry(client).or_default().push((submitted.moment, until));
+                    ahead.void.extend(submitted.operation);
                 }
             }
         }
@@ -632,6 +645,6 @@ impl Ahead {
 }
 
 /// The highest place that any of these have been seen at.
-fn whose_since(whose: &[Whose], highest: &impl Fn(Whose) -> Option<Position>) -> Position {
-    whose.iter().filter_map(|whose| highest(*whose)).max().unwrap_or_default()
+fn latest_observed(observer: &[Observer], highest: &impl Fn(Observer) -> Option<Position>) -> Position {
+    observer.iter().filter_map(|observer| highest(*observer)).max().unwrap_or_default()
 }

@@ -2,17 +2,17 @@
 //! over them, all in one thread and in virtual time.
 
 use super::bus::{Bus, Net, SimLog};
-use super::check::{Known, check};
+use super::check::{RunFacts, check};
 use super::disk::SimDisk;
 use super::history::History;
+use super::integrity::{GC_TIMEOUT, SHORT_LIMITS};
 use super::past;
-use super::plan::{Lost, Plan, Step, What};
+use super::plan::{FaultKind, Lost, Plan, Step};
 use super::rng::Rng;
-use super::servers::{self, Later, Servers};
-use super::sound::{GARBAGE_GOES_WITHIN, SHORT};
+use super::servers::{self, FollowUp, Servers};
 use super::template::{Template, scratch, template};
 use super::trace::Trace;
-use super::work::{Pace, Todo, Work};
+use super::work::{Pace, StepQueue, Work};
 use kfs_client::{Client, ClientConfig, JournalConfig, Patience, Secret};
 use kfs_fs::{DirBounds, Fs, FsConfig, MergeFrom, Owners};
 use kfs_machine::limits::{Limits, limits, set_limits};
@@ -32,28 +32,28 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 
 /// What every clock shows at the beginning of the template, in milliseconds since 1970.
-pub const BEGINNING_MS: i64 = 1_700_000_000_000;
+pub const START_TIME_MS: i64 = 1_700_000_000_000;
 
 /// Who looks at everything when it is over.
-const FRESH: usize = 99;
+const VERIFIER_CLIENT: usize = 99;
 
 /// A crash that is to hit a client at work waits no longer for it to have some.
 const BUSY_WITHIN_US: u64 = 5_000_000;
 
 /// How often servers and clients are looked after, how often for some time after a fault's beginning or end, and for how long.
-const LOOKS_US: u64 = 250_000;
-const LOOKS_STIRRED_US: u64 = 20_000;
-const STIRRED_FOR_US: u64 = 2_000_000;
+const POLL_US: u64 = 250_000;
+const FAST_POLL_US: u64 = 20_000;
+const FAST_POLL_PERIOD_US: u64 = 2_000_000;
 
 /// What a step may take longer where there is a quota: it writes up to four times, and each of these asks the others for room, for
 /// 1.3 s, and then once more for the rest.
-const ROOM_MS: u64 = 10_000;
+const RESERVATION_DELAY_MS: u64 = 10_000;
 
 /// An idle client notices a new epoch and restores what was lost within this time.
 const RESTORES_WITHIN: Duration = Duration::from_secs(60);
 
 /// Records that no run of this size needs.
-const RECORDS: u64 = 30_000;
+const MAX_RECORDS: u64 = 30_000;
 
 /// Bytes of uploaded and dirty content that a simulated client may hold.
 const DIRTY_BYTES: usize = 4 << 20;
@@ -107,7 +107,7 @@ pub fn simulate(
     bug: Option<Bug>,
     scenario: impl AsyncFnOnce(&Trace) -> (Result<(), String>, Counts),
 ) -> Report {
-    note_panics();
+    record_panics();
     let trace = Trace::new(is_traced);
     let simulation = Simulation::begin(plan.seed);
     if let Some(bug) = bug {
@@ -116,8 +116,8 @@ pub fn simulate(
     let before = limits();
     let checkpoint_every = Duration::from_millis(plan.servers.checkpoint_ms);
     // Some runs keep their marks through all faults.
-    let history_ms = if plan.seed % 4 == 3 && !plan.tidies_up { 3_600_000 } else { SHORT.history_ms };
-    set_limits(Limits { checkpoint_every, history_ms, window_requests: plan.window, ..SHORT });
+    let history_ms = if plan.seed % 4 == 3 && !plan.tidies_up { 3_600_000 } else { SHORT_LIMITS.history_ms };
+    set_limits(Limits { checkpoint_every, history_ms, window_requests: plan.window, ..SHORT_LIMITS });
     let run = std::panic::AssertUnwindSafe(|| {
         let runtime = runtime(plan.seed);
         let done = runtime.block_on(scenario(&trace));
@@ -146,7 +146,7 @@ thread_local! {
 }
 
 /// A panic in a simulated machine is a violation, and told as one.
-fn note_panics() {
+fn record_panics() {
     static ONCE: std::sync::Once = std::sync::Once::new();
     ONCE.call_once(|| {
         let before = std::panic::take_hook();
@@ -176,15 +176,15 @@ pub struct ClockState {
     /// What it is wrong by.
     skew_ms: AtomicI64,
     /// How often it was looked at. What a client thinks is the server's time may be the same again in another life.
-    looks: AtomicU64,
+    readings: AtomicU64,
 }
 
 /// A client's clock: never the same twice, and in its last digits whose it is.
 pub fn client_clock(bus: &Bus, client: u32, state: Arc<ClockState>) -> Clock {
     let bus = bus.clone();
     Clock::new(move || {
-        let ms = BEGINNING_MS + state.skew_ms.load(Ordering::Relaxed) + (bus.now_us() / 1000) as i64;
-        let count = state.looks.fetch_add(1, Ordering::Relaxed) % 10_000;
+        let ms = START_TIME_MS + state.skew_ms.load(Ordering::Relaxed) + (bus.now_us() / 1000) as i64;
+        let count = state.readings.fetch_add(1, Ordering::Relaxed) % 10_000;
         i128::from(ms) * 1_000_000 + i128::from(client) * 10_000 + i128::from(count)
     })
 }
@@ -230,7 +230,7 @@ pub fn server_config(data: &Path, disk: &SimDisk, clock: Clock, append_time: boo
     ServerConfig { clock, append_time, disk: disk.disk(), cache_bytes: 16 << 20, ..ServerConfig::new(data) }
 }
 
-pub fn patience() -> Patience {
+pub fn wait_limit() -> Patience {
     Patience::within(Duration::from_secs(60))
 }
 
@@ -247,13 +247,13 @@ struct World<'a> {
 
 struct ClientNode {
     number: usize,
-    todo: Vec<Todo>,
+    todo: Vec<StepQueue>,
     clock: Arc<ClockState>,
-    life: Option<ClientLife>,
+    process: Option<ClientProcess>,
 }
 
 /// One life of a client between two crashes.
-struct ClientLife {
+struct ClientProcess {
     node: Node,
     log: SimLog,
     client: Arc<Mutex<Option<Client>>>,
@@ -262,10 +262,10 @@ struct ClientLife {
 
 impl<'a> World<'a> {
     async fn run(plan: &'a Plan, template: &'a Template, trace: &Trace) -> (Result<(), String>, Counts) {
-        let clock_ms = BEGINNING_MS + (template.ends_us / 1000) as i64;
-        trace.read_with(template.cluster.clone());
+        let clock_ms = START_TIME_MS + (template.ends_us / 1000) as i64;
+        trace.decrypt_with(template.cluster.clone());
         let bus = Bus::new(plan.net.clone(), Rng::new(plan.seed, "net"), clock_ms, plan.append_time, trace.clone());
-        bus.preload(&template.firsts, &template.records);
+        bus.preload(&template.first_offsets, &template.records);
         if plan.servers.keeps_log {
             bus.keep_all();
         }
@@ -276,7 +276,7 @@ impl<'a> World<'a> {
         let servers = Servers::new(bus.clone(), template, plan);
         let clients = plan.clients.iter().enumerate().map(|(number, workers)| {
             let todo = |steps: &Vec<Step>| Arc::new(Mutex::new(steps.iter().cloned().collect()));
-            ClientNode { number, todo: workers.iter().map(todo).collect(), clock: Arc::default(), life: None }
+            ClientNode { number, todo: workers.iter().map(todo).collect(), clock: Arc::default(), process: None }
         });
         let mut world = World {
             plan,
@@ -287,19 +287,19 @@ impl<'a> World<'a> {
             servers,
             clients: clients.collect(),
         };
-        let result = world.live().await;
+        let result = world.run_plan().await;
         world.end();
         let history = world.history.lock();
         let counts = Counts {
             operations: history.operations.len(),
-            local: history.entered.iter().filter(|entered| entered.is_local).count(),
+            local: history.submitted.iter().filter(|submitted| submitted.is_local).count(),
             records: world.bus.appends(),
             virtual_ms: world.bus.now_us() / 1000,
         };
         (result, counts)
     }
 
-    async fn live(&mut self) -> Result<(), String> {
+    async fn run_plan(&mut self) -> Result<(), String> {
         self.servers.start_all()?;
         for (at_ms, quota) in &self.plan.quotas {
             let user = UserName::new(&self.template.credential.user).expect("the template's user has a name");
@@ -314,29 +314,31 @@ impl<'a> World<'a> {
             .iter()
             .map(|fault| (fault.at_ms * 1000, Due::Begin(fault.server, fault.what.clone())))
             .collect();
-        let (mut deadline_us, mut stirred_us) = (None, 0);
+        let (mut deadline_us, mut last_fault_us) = (None, 0);
         loop {
             due.sort_by_key(|(at_us, _)| *at_us);
             let now_us = self.bus.now_us();
             if due.first().is_some_and(|(at_us, _)| *at_us <= now_us) {
                 let (_, next) = due.remove(0);
-                stirred_us = now_us;
-                if let Some(after) = self.carry_out(next)? {
+                last_fault_us = now_us;
+                if let Some(after) = self.execute(next)? {
                     due.push(after);
                 }
                 continue;
             }
-            self.servers.look_after()?;
-            if self.bus.appends() > RECORDS {
-                return Err(format!("more than {RECORDS} records, and no end: {}", self.waiting()));
+            self.servers.supervise()?;
+            if self.bus.appends() > MAX_RECORDS {
+                return Err(format!("more than {MAX_RECORDS} records, and no end: {}", self.waiting()));
             }
-            let is_done =
-                self.clients.iter().all(|client| client.life.as_ref().is_some_and(|life| life.working.is_finished()));
+            let is_done = self
+                .clients
+                .iter()
+                .all(|client| client.process.as_ref().is_some_and(|process| process.working.is_finished()));
             if is_done && due.is_empty() {
                 break;
             }
             if due.is_empty() {
-                let (from_us, within) = (now_us.max(self.bus.cut_until_us()), self.plan.converges_within());
+                let (from_us, within) = (now_us.max(self.bus.outage_until_us()), self.plan.converges_within());
                 let until_us = *deadline_us.get_or_insert_with(|| from_us + within.as_micros() as u64);
                 if now_us > until_us {
                     let waiting = self.waiting();
@@ -344,11 +346,11 @@ impl<'a> World<'a> {
                 }
             }
             let next_us = due.first().map_or(u64::MAX, |(at_us, _)| *at_us);
-            let every_us = if now_us < stirred_us + STIRRED_FOR_US { LOOKS_STIRRED_US } else { LOOKS_US };
+            let every_us = if now_us < last_fault_us + FAST_POLL_PERIOD_US { FAST_POLL_US } else { POLL_US };
             let wait_us = (next_us - now_us).min(every_us);
             tokio::time::sleep(Duration::from_micros(wait_us.max(1))).await;
         }
-        self.look_back().await
+        self.verify().await
     }
 
     fn waiting(&self) -> String {
@@ -363,18 +365,18 @@ impl<'a> World<'a> {
     }
 
     /// All faults are over: what is there must be what the log says.
-    async fn look_back(&mut self) -> Result<(), String> {
+    async fn verify(&mut self) -> Result<(), String> {
         self.bus.trace(format_args!("faults and steps are over"));
         self.bus.set_net(Net { delay_us: 500, ..Net::default() });
-        let cut_us = self.bus.cut_until_us().saturating_sub(self.bus.now_us());
+        let cut_us = self.bus.outage_until_us().saturating_sub(self.bus.now_us());
         tokio::time::sleep(Duration::from_micros(cut_us)).await;
         self.servers.settle().await?;
         if self.history.lock().log_lost.is_some() {
-            self.servers.look_after_for(RESTORES_WITHIN).await?;
+            self.servers.supervise_for(RESTORES_WITHIN).await?;
         }
         for client in &mut self.clients {
-            let Some(life) = &client.life else { continue };
-            let connected = life.client.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let Some(process) = &client.process else { continue };
+            let connected = process.client.lock().unwrap_or_else(PoisonError::into_inner).clone();
             if let Some(connected) = connected {
                 connected.drain(Duration::from_secs(120)).await;
                 let left = connected.unanswered();
@@ -387,7 +389,7 @@ impl<'a> World<'a> {
         self.servers.settle().await?;
         let node = Node::new();
         let log = Arc::new(self.bus.log("fresh", node.clone()));
-        let clock = client_clock(&self.bus, FRESH as u32, Arc::default());
+        let clock = client_clock(&self.bus, VERIFIER_CLIENT as u32, Arc::default());
         let config = client_config(log, &self.template.credential, clock, None);
         let history = self.history.clone();
         let is_damaged = self.servers.may_have_lost();
@@ -396,11 +398,11 @@ impl<'a> World<'a> {
             history.files_with(|chunk| !copies_survive && self.servers.has_lost_uploads() && self.bus.has_lost(chunk));
         let mut looking = node.spawn(&tokio::runtime::Handle::current(), async move {
             let client = Client::connect(config).await.map_err(|error| format!("cannot log in any more: {error}"))?;
-            let fs = Fs::open_root(client.clone(), fs_config(), Path::new("/"), &patience()).await;
+            let fs = Fs::open_root(client.clone(), fs_config(), Path::new("/"), &wait_limit()).await;
             let fs = fs.map_err(|error| format!("cannot see the root any more: {error}"))?;
-            let work = Work::begin(fs, history, FRESH, Pace::default()).await;
+            let work = Work::begin(fs, history, VERIFIER_CLIENT, Pace::default()).await;
             let work = work.map_err(|error| format!("cannot find the first directories: {error}"))?;
-            work.look_at_all(|ino| is_damaged || lost.contains(&ino)).await;
+            work.verify_tree(|ino| is_damaged || lost.contains(&ino)).await;
             let past = past::read(&client, !is_damaged && lost.is_empty()).await;
             Ok::<_, String>((client, past.map_err(|error| format!("cannot read a mark: {error:#}"))?))
         });
@@ -415,37 +417,38 @@ impl<'a> World<'a> {
                 return Err("looking at everything takes for ever".into());
             }
             // One whose disk has failed may find that out only now, when it has something to write.
-            self.servers.look_after()?;
+            self.servers.supervise()?;
         };
         let (client, past) = looked.map_err(|error| format!("looking at everything failed: {error}"))??;
         let partition = super::template::layout().partition_of(client.namespace());
         let chunks = self.bus.all_records(Topic::Chunks, partition);
-        let known = Known {
+        let known = RunFacts {
             before: &self.template.applied,
             root: client.root(),
             past: &past,
             keys: client.keys(),
             chunks: &chunks,
-            fresh: FRESH,
-            kept: self.servers.kept_by_epoch(),
-            lost_ends: self.plan.loses_ends(),
+            fresh: VERIFIER_CLIENT,
+            kept: self.servers.epoch_cutoffs(),
+            has_tail_loss: self.plan.has_tail_loss(),
             journal: self.plan.journal && !self.plan.power_goes,
             power_goes: self.plan.power_goes,
             // Of several, none need be ahead of the others in every partition.
-            may_lose: self.plan.servers.count > 1 || self.plan.faults.iter().any(|fault| fault.what.takes_memory()),
+            may_lose: self.plan.servers.count > 1
+                || self.plan.faults.iter().any(|fault| fault.what.can_lose_unsaved_state()),
             copies_survive,
             version: self.plan.servers.supports,
-            is_calm: self.plan.is_calm(),
+            is_fault_free: self.plan.is_fault_free(),
             may_lack_content: self.servers.has_flipped() || self.servers.has_lost_uploads(),
-            may_lack_room: self.plan.may_lack_room(),
+            may_lack_space: self.plan.may_lack_space(),
         };
         check(&self.history.lock(), &known)?;
-        self.pauses()?;
+        self.check_failover_pause()?;
         node.kill();
         if self.plan.tidies_up {
             self.kill_clients();
             self.bus.trace(format_args!("everybody has gone"));
-            self.servers.look_after_for(GARBAGE_GOES_WITHIN).await?;
+            self.servers.supervise_for(GC_TIMEOUT).await?;
         }
         self.kill_clients();
         self.servers.compare().await?;
@@ -453,14 +456,14 @@ impl<'a> World<'a> {
     }
 
     /// Whether somebody had to wait for too long because of nothing but a server's death.
-    fn pauses(&self) -> Result<(), String> {
-        let Some(mut most_ms) = self.plan.servers.pause_ms else { return Ok(()) };
+    fn check_failover_pause(&self) -> Result<(), String> {
+        let Some(mut max_ms) = self.plan.servers.pause_ms else { return Ok(()) };
         if !self.plan.quotas.is_empty() {
-            most_ms += ROOM_MS;
+            max_ms += RESERVATION_DELAY_MS;
         }
         let history = self.history.lock();
         let (took_us, operation) = history.longest;
-        if took_us <= most_ms * 1000 {
+        if took_us <= max_ms * 1000 {
             return Ok(());
         }
         let text = &history.operations[operation].text;
@@ -469,7 +472,7 @@ impl<'a> World<'a> {
 
     fn start_client(&mut self, number: usize) {
         self.bus.trace(format_args!("client {number} starts"));
-        self.history.born(number);
+        self.history.client_started(number);
         let node = Node::new();
         let log = self.bus.log(&format!("client{number}"), node.clone());
         let journal = self.journals.as_ref().map(|dir| dir.path().join(number.to_string()));
@@ -486,7 +489,7 @@ impl<'a> World<'a> {
         let (client, pace) = (Arc::new(Mutex::new(None)), Pace { pace_ms, holds_ms, reads_back });
         let working = node.spawn(
             &tokio::runtime::Handle::current(),
-            live(
+            run_client(
                 (config, fs_config, self.plan.announces_bursts(number)),
                 client.clone(),
                 self.history.clone(),
@@ -494,11 +497,11 @@ impl<'a> World<'a> {
                 (state.todo.clone(), pace),
             ),
         );
-        state.life = Some(ClientLife { node, log, client, working });
+        state.process = Some(ClientProcess { node, log, client, working });
     }
 
     /// Lets something happen; gives what comes of it later.
-    fn carry_out(&mut self, due: Due) -> Result<Option<(u64, Due)>, String> {
+    fn execute(&mut self, due: Due) -> Result<Option<(u64, Due)>, String> {
         let now_us = self.bus.now_us();
         if !matches!(due, Due::CrashBusy { .. }) {
             self.bus.trace(format_args!("{due:?}"));
@@ -510,41 +513,41 @@ impl<'a> World<'a> {
         match due {
             Due::Begin(
                 number,
-                ref what @ (What::ServerCrash { .. }
-                | What::ServerCrashWriting { .. }
-                | What::ServerSlow { .. }
-                | What::ServerRestart { .. }
-                | What::ServerPause { .. }
-                | What::ServerCut { .. }
-                | What::ServerDeaf { .. }
-                | What::ServerClock { .. }
-                | What::ServerLost { .. }
-                | What::ServerGivenUp { .. }
-                | What::ServerUpgrade { .. }
-                | What::ServerLongDead { .. }
-                | What::DiskFull { .. }
-                | What::DiskRunsFull { .. }
-                | What::DiskFails { .. }
-                | What::BitFlips { .. }),
+                ref what @ (FaultKind::ServerCrash { .. }
+                | FaultKind::ServerCrashWriting { .. }
+                | FaultKind::ServerSlow { .. }
+                | FaultKind::ServerRestart { .. }
+                | FaultKind::ServerPause { .. }
+                | FaultKind::ServerCut { .. }
+                | FaultKind::ServerDeaf { .. }
+                | FaultKind::ServerClock { .. }
+                | FaultKind::ServerLost { .. }
+                | FaultKind::ServerGivenUp { .. }
+                | FaultKind::ServerUpgrade { .. }
+                | FaultKind::ServerLongDead { .. }
+                | FaultKind::DiskFull { .. }
+                | FaultKind::DiskRunsFull { .. }
+                | FaultKind::DiskFails { .. }
+                | FaultKind::BitFlips { .. }),
             ) => {
-                let number = self.servers.meant(number);
+                let number = self.servers.resolve_target(number);
                 let due = self.servers.begin(number, what);
                 of_server(number, due)
             }
             Due::Server(number, later) => {
-                let due = self.servers.carry_out(number, later)?;
+                let due = self.servers.execute(number, later)?;
                 of_server(number, due)
             }
-            Due::Begin(_, What::BrokerDown { for_ms }) => {
+            Due::Begin(_, FaultKind::BrokerDown { for_ms }) => {
                 self.bus.down_for(for_ms * 1000);
                 Ok(None)
             }
-            Due::Begin(_, What::LogLost { lost }) => {
+            Due::Begin(_, FaultKind::LogLost { lost }) => {
                 let ends = match lost {
                     Lost::Ends => {
                         let mut rng = Rng::new(self.plan.seed, "lost");
                         let most = *rng.pick(&[3, 10, 40]);
-                        self.bus.lose_ends(|(topic, _)| {
+                        self.bus.lose_tails(|(topic, _)| {
                             let loses = lost.takes(topic) && rng.chance(500);
                             if loses { rng.range(1, most) as usize } else { 0 }
                         })
@@ -561,11 +564,11 @@ impl<'a> World<'a> {
                 }
                 Ok(None)
             }
-            Due::Begin(_, What::BrokerClock { by_ms }) => {
+            Due::Begin(_, FaultKind::BrokerClock { by_ms }) => {
                 self.bus.jump_clock(by_ms);
                 Ok(None)
             }
-            Due::Begin(_, What::ClientCrash { client, for_ms, busy: true }) => {
+            Due::Begin(_, FaultKind::ClientCrash { client, for_ms, busy: true }) => {
                 let until_us = now_us + BUSY_WITHIN_US;
                 Ok(Some((now_us, Due::CrashBusy { client, for_ms, until_us })))
             }
@@ -574,54 +577,54 @@ impl<'a> World<'a> {
                 if self.history.is_busy(client.into(), power_goes) || now_us >= until_us {
                     // Somewhere between the first record's sending and its answer; or before that.
                     let mut rng = Rng::new(self.plan.seed ^ now_us, "busy");
-                    let most_us = if power_goes { 500 } else { 4 * self.plan.net.delay_us + 2000 };
-                    let after_us = rng.range(0, most_us);
+                    let max_us = if power_goes { 500 } else { 4 * self.plan.net.delay_us + 2000 };
+                    let after_us = rng.range(0, max_us);
                     return Ok(Some((
                         now_us + after_us,
-                        Due::Begin(0, What::ClientCrash { client, for_ms, busy: false }),
+                        Due::Begin(0, FaultKind::ClientCrash { client, for_ms, busy: false }),
                     )));
                 }
                 Ok(Some((now_us + 500, Due::CrashBusy { client, for_ms, until_us })))
             }
-            Due::Begin(_, What::ClientCrash { client, for_ms, busy: false }) => {
+            Due::Begin(_, FaultKind::ClientCrash { client, for_ms, busy: false }) => {
                 let number = usize::from(client);
-                let Some(life) = self.clients.get_mut(number).and_then(|client| client.life.take()) else {
+                let Some(process) = self.clients.get_mut(number).and_then(|client| client.process.take()) else {
                     return Ok(None);
                 };
-                life.node.kill();
+                process.node.kill();
                 if let Some(journals) = self.journals.as_ref().filter(|_| self.plan.power_goes) {
                     // There need be none yet.
                     let _ = std::fs::remove_dir_all(journals.path().join(number.to_string()));
                 }
                 after(for_ms, Due::StartClient(number))
             }
-            Due::Begin(_, What::ClientPause { client, for_ms }) => match self.life(client) {
-                Some(life) => {
-                    life.node.pause();
+            Due::Begin(_, FaultKind::ClientPause { client, for_ms }) => match self.process(client) {
+                Some(process) => {
+                    process.node.pause();
                     after(for_ms, Due::ResumeClient(client))
                 }
                 None => Ok(None),
             },
-            Due::Begin(_, What::ClientCut { client, for_ms, forgetful }) => {
-                if let Some(life) = self.life(client) {
-                    life.log.mute_for(for_ms * 1000);
-                    life.log.deaf_for(for_ms * 1000, forgetful);
+            Due::Begin(_, FaultKind::ClientCut { client, for_ms, forgetful }) => {
+                if let Some(process) = self.process(client) {
+                    process.log.block_sends_for(for_ms * 1000);
+                    process.log.block_receives_for(for_ms * 1000, forgetful);
                 }
                 Ok(None)
             }
-            Due::Begin(_, What::ClientMute { client, for_ms }) => {
-                if let Some(life) = self.life(client) {
-                    life.log.mute_for(for_ms * 1000);
+            Due::Begin(_, FaultKind::ClientMute { client, for_ms }) => {
+                if let Some(process) = self.process(client) {
+                    process.log.block_sends_for(for_ms * 1000);
                 }
                 Ok(None)
             }
-            Due::Begin(_, What::ClientDeaf { client, for_ms, forgetful }) => {
-                if let Some(life) = self.life(client) {
-                    life.log.deaf_for(for_ms * 1000, forgetful);
+            Due::Begin(_, FaultKind::ClientDeaf { client, for_ms, forgetful }) => {
+                if let Some(process) = self.process(client) {
+                    process.log.block_receives_for(for_ms * 1000, forgetful);
                 }
                 Ok(None)
             }
-            Due::Begin(_, What::ClientClock { client, by_ms }) => {
+            Due::Begin(_, FaultKind::ClientClock { client, by_ms }) => {
                 if let Some(client) = self.clients.get(usize::from(client)) {
                     client.clock.skew_ms.fetch_add(by_ms, Ordering::Relaxed);
                 }
@@ -632,21 +635,21 @@ impl<'a> World<'a> {
                 Ok(None)
             }
             Due::ResumeClient(client) => {
-                if let Some(life) = self.life(client) {
-                    life.node.resume();
+                if let Some(process) = self.process(client) {
+                    process.node.resume();
                 }
                 Ok(None)
             }
         }
     }
 
-    fn life(&self, client: u8) -> Option<&ClientLife> {
-        self.clients.get(usize::from(client))?.life.as_ref()
+    fn process(&self, client: u8) -> Option<&ClientProcess> {
+        self.clients.get(usize::from(client))?.process.as_ref()
     }
 
     fn kill_clients(&mut self) {
-        for life in self.clients.iter_mut().filter_map(|client| client.life.take()) {
-            life.node.kill();
+        for process in self.clients.iter_mut().filter_map(|client| client.process.take()) {
+            process.node.kill();
         }
     }
 
@@ -660,24 +663,24 @@ impl<'a> World<'a> {
 #[derive(Debug)]
 enum Due {
     /// With the server that it comes over, if it does.
-    Begin(u8, What),
+    Begin(u8, FaultKind),
     CrashBusy {
         client: u8,
         for_ms: u64,
         until_us: u64,
     },
-    Server(usize, Later),
+    Server(usize, FollowUp),
     StartClient(usize),
     ResumeClient(u8),
 }
 
 /// A mount, from logging in until its programs have ended.
-async fn live(
+async fn run_client(
     (config, fs_config, announces_bursts): (ClientConfig, FsConfig, bool),
     place: Arc<Mutex<Option<Client>>>,
     history: History,
     number: usize,
-    (todo, pace): (Vec<Todo>, Pace),
+    (todo, pace): (Vec<StepQueue>, Pace),
 ) {
     loop {
         let client = match Client::connect(config.clone()).await {
@@ -689,7 +692,7 @@ async fn live(
         };
         *place.lock().unwrap_or_else(PoisonError::into_inner) = Some(client.clone());
         let work = loop {
-            let Ok(fs) = Fs::open_root(client.clone(), fs_config.clone(), Path::new("/"), &patience()).await else {
+            let Ok(fs) = Fs::open_root(client.clone(), fs_config.clone(), Path::new("/"), &wait_limit()).await else {
                 continue;
             };
             if announces_bursts {

@@ -3,7 +3,7 @@
 
 use super::history::{Found, Inner, Operation, as_operation};
 use super::rng::Rng;
-use super::work::{ME, PATIENCE, Work};
+use super::work::{CALLER, OP_TIMEOUT, Work};
 use kfs_client::{CallError, Patience};
 use kfs_fs::error::FsError;
 use kfs_fs::{CreateHow, LockCall, ROOT};
@@ -70,8 +70,8 @@ impl Work {
     }
 
     async fn counting(&self, count: Count) -> Result<Counted, FsError> {
-        let (fs, p) = (&self.fs, &Patience::within(PATIENCE));
-        let made = self.kernel.changing(fs.create(ME, ROOT, NAME, 0o600, CreateHow::default(), p)).await;
+        let (fs, p) = (&self.fs, &Patience::within(OP_TIMEOUT));
+        let made = self.kernel.changing(fs.create(CALLER, ROOT, NAME, 0o600, CreateHow::default(), p)).await;
         let opened = match made {
             // The kernel looks again, and opens what it finds.
             Err(error) if error.is(Refusal::Exists) => fs.open(fs.lookup(ROOT, NAME, p).await?.ino, false, p).await?,

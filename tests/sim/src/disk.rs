@@ -25,53 +25,53 @@ const SECTOR_BYTES: usize = 512;
 pub struct SimDisk {
     files: Arc<Mutex<BTreeMap<PathBuf, SimFile>>>,
     objects: Arc<SimObjects>,
-    trouble: Trouble,
-    doom: Arc<Mutex<Doom>>,
+    faults: DiskFaults,
+    crash_state: Arc<Mutex<CrashState>>,
 }
 
 /// What ends a machine while it writes.
 #[derive(Default)]
-enum Doom {
+enum CrashState {
     #[default]
-    Spared,
+    Unscheduled,
     /// After so many more writes and syncs.
     Due { steps: u32, node: Node, rng: Rng },
     /// With what is left of the disk. The task that wrote runs on until it waits, on a disk that nobody will see again.
-    Struck(SimDisk),
+    Crashed(SimDisk),
 }
 
 /// What is wrong with a disk. Clones are of the same disk.
 #[derive(Clone, Debug, Default)]
-pub struct Trouble(Arc<Mutex<Wrong>>);
+pub struct DiskFaults(Arc<Mutex<FaultState>>);
 
 #[derive(Debug, Default)]
-struct Wrong {
+struct FaultState {
     full: bool,
     /// Failing writes and syncs in a thousand, and what decides which.
     failing: Option<(u32, Rng)>,
     /// What room it says that there is.
     room: DiskRoom,
     /// There was something wrong since this was last asked for.
-    was: bool,
+    had_fault: bool,
 }
 
-impl Wrong {
-    fn is_now(&self) -> bool {
+impl FaultState {
+    fn is_active(&self) -> bool {
         self.full || self.failing.is_some()
     }
 }
 
-impl Trouble {
+impl DiskFaults {
     /// Whether something new can be written.
-    pub fn room(&self) -> io::Result<()> {
+    pub fn check_space(&self) -> io::Result<()> {
         let full = lock(&self.0).full;
-        if full { Err(io::ErrorKind::StorageFull.into()) } else { self.works() }
+        if full { Err(io::ErrorKind::StorageFull.into()) } else { self.check_io() }
     }
 
     /// Whether this one write or sync goes well.
-    fn works(&self) -> io::Result<()> {
-        let mut wrong = lock(&self.0);
-        let fails = wrong.failing.as_mut().is_some_and(|(failing, rng)| rng.chance(*failing));
+    fn check_io(&self) -> io::Result<()> {
+        let mut state = lock(&self.0);
+        let fails = state.failing.as_mut().is_some_and(|(failing, rng)| rng.chance(*failing));
         if fails { Err(io::Error::other("input/output error")) } else { Ok(()) }
     }
 }
@@ -98,42 +98,42 @@ struct Pages {
 
 impl SimDisk {
     pub fn new() -> SimDisk {
-        let trouble = Trouble::default();
+        let faults = DiskFaults::default();
         SimDisk {
             files: Arc::default(),
-            objects: Arc::new(SimObjects::new(trouble.clone())),
-            trouble,
-            doom: Arc::default(),
+            objects: Arc::new(SimObjects::new(faults.clone())),
+            faults,
+            crash_state: Arc::default(),
         }
     }
 
     /// From now on nothing new can be written, or everything again.
     pub fn set_full(&self, full: bool) {
-        let mut wrong = lock(&self.trouble.0);
-        (wrong.full, wrong.was) = (full, true);
+        let mut state = lock(&self.faults.0);
+        (state.full, state.had_fault) = (full, true);
     }
 
     /// From now on it says that there is so much room.
-    pub fn set_room(&self, room: DiskRoom) {
-        lock(&self.trouble.0).room = room;
+    pub fn set_free_space(&self, room: DiskRoom) {
+        lock(&self.faults.0).room = room;
     }
 
     /// From now on so many writes and syncs in a thousand fail.
     pub fn set_failing(&self, failing: u32, rng: Rng) {
-        let mut wrong = lock(&self.trouble.0);
-        (wrong.failing, wrong.was) = ((failing > 0).then_some((failing, rng)), true);
+        let mut state = lock(&self.faults.0);
+        (state.failing, state.had_fault) = ((failing > 0).then_some((failing, rng)), true);
     }
 
     /// Whether anything is wrong now.
-    pub fn is_in_trouble(&self) -> bool {
-        lock(&self.trouble.0).is_now()
+    pub fn has_fault(&self) -> bool {
+        lock(&self.faults.0).is_active()
     }
 
     /// Whether anything was wrong since the last call.
-    pub fn take_trouble(&self) -> bool {
-        let mut wrong = lock(&self.trouble.0);
-        let goes_on = wrong.is_now();
-        std::mem::replace(&mut wrong.was, goes_on)
+    pub fn take_had_fault(&self) -> bool {
+        let mut state = lock(&self.faults.0);
+        let goes_on = state.is_active();
+        std::mem::replace(&mut state.had_fault, goes_on)
     }
 
     /// Bits of content flip. Says whether there was any.
@@ -157,48 +157,48 @@ impl SimDisk {
 
     /// The same after so many more writes and syncs of its databases: [`SimDisk::left`] tells of it.
     pub fn crash_after(&self, steps: u32, node: Node, rng: Rng) {
-        *lock(&self.doom) = Doom::Due { steps, node, rng };
+        *lock(&self.crash_state) = CrashState::Due { steps, node, rng };
     }
 
     /// That does not happen any more.
-    pub fn spare(&self) {
-        *lock(&self.doom) = Doom::Spared;
+    pub fn cancel_crash(&self) {
+        *lock(&self.crash_state) = CrashState::Unscheduled;
     }
 
     /// What stands in its place, if that has happened.
-    pub fn left(&self) -> Option<SimDisk> {
-        let Doom::Struck(left) = &*lock(&self.doom) else { return None };
-        Some(left.clone())
+    pub fn after_crash(&self) -> Option<SimDisk> {
+        let CrashState::Crashed(after_crash) = &*lock(&self.crash_state) else { return None };
+        Some(after_crash.clone())
     }
 
     /// Something is about to be written or synced.
     fn step(&self) {
-        let mut doom = lock(&self.doom);
-        match &mut *doom {
-            Doom::Due { node, .. } if node.is_dead() => *doom = Doom::Spared,
-            Doom::Due { steps: 0, node, rng } => {
+        let mut crash_state = lock(&self.crash_state);
+        match &mut *crash_state {
+            CrashState::Due { node, .. } if node.is_dead() => *crash_state = CrashState::Unscheduled,
+            CrashState::Due { steps: 0, node, rng } => {
                 node.kill();
-                let left = self.copy_with(self.trouble.clone());
-                left.crash(rng);
-                *doom = Doom::Struck(left);
+                let after_crash = self.copy_with(self.faults.clone());
+                after_crash.crash(rng);
+                *crash_state = CrashState::Crashed(after_crash);
             }
-            Doom::Due { steps, .. } => *steps -= 1,
-            Doom::Spared | Doom::Struck(_) => {}
+            CrashState::Due { steps, .. } => *steps -= 1,
+            CrashState::Unscheduled | CrashState::Crashed(_) => {}
         }
     }
 
     /// A disk with the same content.
     pub fn copy(&self) -> SimDisk {
-        self.copy_with(Trouble::default())
+        self.copy_with(DiskFaults::default())
     }
 
-    fn copy_with(&self, trouble: Trouble) -> SimDisk {
+    fn copy_with(&self, faults: DiskFaults) -> SimDisk {
         let files = lock(&self.files)
             .iter()
             .map(|(path, file)| (path.clone(), SimFile(Arc::new(Mutex::new(lock(&file.0).clone())))))
             .collect();
-        let objects = Arc::new(self.objects.copy(trouble.clone()));
-        SimDisk { files: Arc::new(Mutex::new(files)), objects, trouble, doom: Arc::default() }
+        let objects = Arc::new(self.objects.copy(faults.clone()));
+        SimDisk { files: Arc::new(Mutex::new(files)), objects, faults, crash_state: Arc::default() }
     }
 }
 
@@ -210,13 +210,13 @@ impl Default for SimDisk {
 
 impl Databases for SimDisk {
     fn exists(&self, path: &Path) -> bool {
-        lock(&self.files).get(&place(path)).is_some_and(|file| lock(&file.0).now.bytes > 0)
+        lock(&self.files).get(&file_key(path)).is_some_and(|file| lock(&file.0).now.bytes > 0)
     }
 
     fn open(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError> {
         let file = {
             let mut files = lock(&self.files);
-            files.entry(place(path)).or_insert_with(|| SimFile(Arc::default())).clone()
+            files.entry(file_key(path)).or_insert_with(|| SimFile(Arc::default())).clone()
         };
         let generation = {
             let mut content = lock(&file.0);
@@ -231,27 +231,27 @@ impl Databases for SimDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.trouble.works()?;
+        self.faults.check_io()?;
         let mut files = lock(&self.files);
-        if let Some(file) = files.remove(&place(from)) {
-            files.insert(place(to), file);
+        if let Some(file) = files.remove(&file_key(from)) {
+            files.insert(file_key(to), file);
         }
         Ok(())
     }
 
     fn room(&self, _dir: &Path) -> DiskRoom {
-        let wrong = lock(&self.trouble.0);
-        if wrong.full { DiskRoom::Full } else { wrong.room }
+        let state = lock(&self.faults.0);
+        if state.full { DiskRoom::Full } else { state.room }
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        lock(&self.files).remove(&place(path));
+        lock(&self.files).remove(&file_key(path));
         Ok(())
     }
 }
 
 /// A file by its directory's name and its own: a copied disk serves another path.
-fn place(path: &Path) -> PathBuf {
+fn file_key(path: &Path) -> PathBuf {
     let names: Vec<_> = path.iter().rev().take(2).collect();
     names.into_iter().rev().collect()
 }
@@ -331,7 +331,7 @@ impl StorageBackend for Opened {
     fn set_len(&self, len: u64) -> io::Result<()> {
         let Some(mut content) = self.content() else { return Ok(()) };
         if len > content.now.bytes {
-            self.disk.trouble.room()?;
+            self.disk.faults.check_space()?;
         }
         if len < content.now.bytes {
             let from = len.div_ceil(PAGE_BYTES as u64);
@@ -344,7 +344,7 @@ impl StorageBackend for Opened {
     fn sync_data(&self) -> io::Result<()> {
         self.disk.step();
         let Some(mut content) = self.content() else { return Ok(()) };
-        self.disk.trouble.works()?;
+        self.disk.faults.check_io()?;
         let content = &mut *content;
         for page in std::mem::take(&mut content.dirty) {
             if let Some(bytes) = content.now.pages.get(&page) {
@@ -362,10 +362,10 @@ impl StorageBackend for Opened {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.disk.step();
         let Some(mut content) = self.content() else { return Ok(()) };
-        self.disk.trouble.works()?;
+        self.disk.faults.check_io()?;
         for (page, from, range) in pages_of(offset, data.len()) {
             if !content.now.pages.contains_key(&page) {
-                self.disk.trouble.room()?;
+                self.disk.faults.check_space()?;
             }
             let bytes = content.now.pages.entry(page).or_insert_with(|| Arc::new([0; PAGE_BYTES]));
             Arc::make_mut(bytes)[from..from + range.len()].copy_from_slice(&data[range]);

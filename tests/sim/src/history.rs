@@ -45,16 +45,16 @@ pub struct Inner {
     /// How many virtual microseconds one of them took that has ended, and which one.
     pub longest: (u64, usize),
     /// Changes in the order in which clients entered them, each with its client's number.
-    pub entered: Vec<Entered>,
+    pub submitted: Vec<Submitted>,
     /// When clients began their lives.
-    pub lives: BTreeMap<usize, Vec<u64>>,
+    pub run_starts: BTreeMap<usize, Vec<u64>>,
     /// Fsyncs that have returned.
-    pub synced: Vec<Synced>,
-    pub spells: Vec<Spell>,
+    pub synced: Vec<CompletedFsync>,
+    pub write_spans: Vec<WriteSpan>,
     /// When the log lost what it held.
     pub log_lost: Option<u64>,
     /// What the namespace held and had reserved after each record.
-    pub rooms: BTreeMap<Position, Room>,
+    pub quota_usage: BTreeMap<Position, QuotaUsage>,
     /// What had been applied of the ends that partitions lost: others may come to stand in their places.
     pub lost: BTreeMap<Position, Applied>,
     /// Where those ended then.
@@ -65,7 +65,7 @@ pub struct Inner {
 
 /// What a namespace held and had reserved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Room {
+pub struct QuotaUsage {
     pub quota: Quota,
     pub used: Each<u64>,
     pub reserved: Each<u64>,
@@ -73,7 +73,7 @@ pub struct Room {
     pub is_free: Each<bool>,
 }
 
-impl Room {
+impl QuotaUsage {
     /// What others cannot have.
     pub fn full(&self, of: Resource) -> u64 {
         self.used[of] + self.reserved[of]
@@ -123,14 +123,14 @@ pub struct Applied {
 }
 
 /// A change as its client entered it.
-pub struct Entered {
+pub struct Submitted {
     pub moment: u64,
     pub id: ChangeId,
     pub operation: Option<usize>,
     /// The file, if it writes to one.
     pub writes: Option<u64>,
     /// Which of its client's lives entered it.
-    pub life: usize,
+    pub client_run: usize,
     /// It may be applied in one session only, so it may be missing.
     pub is_bound: bool,
     /// Its program was answered at once, under a delegation.
@@ -138,7 +138,7 @@ pub struct Entered {
 }
 
 /// A time in which programs of one mount had a file open to write to it, one or several.
-pub struct Spell {
+pub struct WriteSpan {
     pub client: usize,
     pub ino: u64,
     pub begun: u64,
@@ -159,7 +159,7 @@ pub struct Call {
 }
 
 /// An fsync that has returned.
-pub struct Synced {
+pub struct CompletedFsync {
     pub client: usize,
     pub ino: u64,
     pub begun: u64,
@@ -328,8 +328,8 @@ impl History {
                 inner.waited.entry(ChangeId::of(*sent, op)).or_insert(moment);
             }
             Seen::Room { at, quota, used, reserved, is_free, .. } => {
-                let room = Room { quota: *quota, used: *used, reserved: *reserved, is_free: *is_free };
-                inner.rooms.insert(*at, room);
+                let room = QuotaUsage { quota: *quota, used: *used, reserved: *reserved, is_free: *is_free };
+                inner.quota_usage.insert(*at, room);
             }
             Seen::Hash { at, hash } => {
                 if let Some(known) = inner.hashes.insert(*at, *hash)
@@ -344,14 +344,14 @@ impl History {
                         Op::Upload(Upload::Write { ino, .. }) => Some(ino.0),
                         _ => None,
                     };
-                    let life = inner.life(client_of(*time) as usize, moment);
+                    let client_run = inner.client_run(client_of(*time) as usize, moment);
                     let (id, is_bound, is_local) = (ChangeId::of(*time, op), *is_bound, *is_local);
                     // A write behind one that is lost for good is withdrawn later.
-                    for earlier in inner.entered.iter_mut().filter(|earlier| is_bound && earlier.id == id) {
+                    for earlier in inner.submitted.iter_mut().filter(|earlier| is_bound && earlier.id == id) {
                         earlier.is_bound = true;
                     }
                     let operation = OPERATION.get();
-                    inner.entered.push(Entered { moment, id, operation, writes, life, is_bound, is_local });
+                    inner.submitted.push(Submitted { moment, id, operation, writes, client_run, is_bound, is_local });
                 }
             }
         }
@@ -396,25 +396,25 @@ impl History {
     }
 
     /// A client begins another life.
-    pub fn born(&self, client: usize) {
+    pub fn client_started(&self, client: usize) {
         let mut inner = self.lock();
         inner.moment += 1;
         let moment = inner.moment;
-        inner.lives.entry(client).or_default().push(moment);
+        inner.run_starts.entry(client).or_default().push(moment);
     }
 
     /// An fsync that was begun at a moment has returned.
     pub fn synced(&self, client: usize, (partition, ino): (u32, u64), begun: u64, calls: Vec<Call>) {
         let (returned, log_end) = (self.moment(), self.1.as_ref().map_or(0, |bus| bus.end(Topic::Requests, partition)));
-        self.lock().synced.push(Synced { client, ino, begun, returned, log_end, calls });
+        self.lock().synced.push(CompletedFsync { client, ino, begun, returned, log_end, calls });
     }
 
     /// A spell begins; gives its number.
-    pub fn spell(&self, client: usize, ino: u64) -> usize {
+    pub fn write_span(&self, client: usize, ino: u64) -> usize {
         let begun = self.moment();
         let mut inner = self.lock();
-        inner.spells.push(Spell { client, ino, begun, ended: None, calls: Vec::new() });
-        inner.spells.len() - 1
+        inner.write_spans.push(WriteSpan { client, ino, begun, ended: None, calls: Vec::new() });
+        inner.write_spans.len() - 1
     }
 
     /// Whether a client has entered a change that no machine has executed yet; with `synced` one that it has answered
@@ -422,10 +422,10 @@ impl History {
     pub fn is_busy(&self, client: usize, synced: bool) -> bool {
         let inner = self.lock();
         let last_synced = inner.synced.iter().rfind(|synced| synced.client == client).map_or(0, |synced| synced.begun);
-        inner.entered.iter().rev().take(4).any(|entered| {
-            entered.id.client() as usize == client
-                && (!synced || entered.is_local && entered.moment < last_synced)
-                && !inner.applied.values().rev().take(20).any(|applied| applied.id == entered.id)
+        inner.submitted.iter().rev().take(4).any(|submitted| {
+            submitted.id.client() as usize == client
+                && (!synced || submitted.is_local && submitted.moment < last_synced)
+                && !inner.applied.values().rev().take(20).any(|applied| applied.id == submitted.id)
         })
     }
 
@@ -437,8 +437,8 @@ impl History {
     }
 
     /// Whether the operation that asks has entered a change.
-    pub fn has_entered(&self) -> bool {
-        self.lock().entered.iter().rev().any(|entered| entered.operation == OPERATION.get())
+    pub fn has_submitted(&self) -> bool {
+        self.lock().submitted.iter().rev().any(|submitted| submitted.operation == OPERATION.get())
     }
 
     /// An operation begins.
@@ -461,7 +461,7 @@ impl History {
     }
 
     /// The operation that is being polled has let this time pass by itself, which is no pause.
-    pub fn held(&self, ms: u32) {
+    pub fn exclude_sleep(&self, ms: u32) {
         if let Some(operation) = OPERATION.get() {
             self.lock().operations[operation].timed_from_us += u64::from(ms) * 1000;
         }
@@ -501,12 +501,12 @@ impl Inner {
     }
 
     /// Which of its lives a client was in at a moment.
-    pub fn life(&self, client: usize, moment: u64) -> usize {
-        self.lives.get(&client).map_or(0, |lives| lives.partition_point(|born| *born < moment))
+    pub fn client_run(&self, client: usize, moment: u64) -> usize {
+        self.run_starts.get(&client).map_or(0, |run_starts| run_starts.partition_point(|born| *born < moment))
     }
 
     /// Whether two creates have had this number, which only a lost end brings about.
-    pub fn is_given_twice(&self, ino: u64) -> bool {
+    pub fn is_allocated_twice(&self, ino: u64) -> bool {
         let gives = |applied: &&Applied| match (&applied.op, &applied.result) {
             (Op::Upload(Upload::Create { .. }), Ok(Outcome::Entry(attr))) => attr.ino.0 == ino,
             (Op::Upload(Upload::Create { new, .. }), _) => new.ino.is_some_and(|given| given.0 == ino),

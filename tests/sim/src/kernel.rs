@@ -48,7 +48,7 @@ impl State {
 
 impl Kernel {
     /// Puts one before the mount.
-    pub fn before(fs: &Fs, client: usize, pace_ms: u32) -> Kernel {
+    pub fn attach(fs: &Fs, client: usize, pace_ms: u32) -> Kernel {
         let rng = Rng::new(u64::from(pace_ms) << 16 | client as u64, "kernel");
         let state = State {
             rng,
@@ -169,7 +169,7 @@ impl Kernel {
 
     /// One call that writes to an inode, changes its attributes or reserves or copies content: only one at a time. It
     /// keeps no attributes of it then.
-    pub fn alone<T>(&self, ino: u64, call: impl Future<Output = T>) -> impl Future<Output = T> {
+    pub fn with_inode_lock<T>(&self, ino: u64, call: impl Future<Output = T>) -> impl Future<Output = T> {
         let call = Box::pin(call);
         let lock = self.state().locks.entry(ino).or_default().clone();
         let kernel = self.clone();

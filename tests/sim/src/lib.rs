@@ -14,6 +14,7 @@ mod cluster;
 mod counting;
 mod disk;
 mod history;
+mod integrity;
 mod kernel;
 mod minimise;
 mod model;
@@ -24,17 +25,18 @@ mod rng;
 mod script;
 mod servers;
 mod sharing;
-mod sound;
 mod template;
 mod trace;
 mod work;
 mod workload;
 
-pub use bus::Unread;
+pub use bus::StalledPartitions;
 pub use cluster::{Counts, Report, run, run_with};
 pub use counting::{Count, Kind};
 pub use minimise::minimise;
-pub use plan::{ANSWERING, Content, Fault, Forwarding, How, INLINE_BYTES, Lost, Plan, Range, Step, What};
+pub use plan::{
+    ACTIVE_SERVER, Content, Fault, FaultKind, Forwarding, INLINE_BYTES, Lost, Plan, Range, RenameMode, Step,
+};
 pub use rng::Rng;
 pub use script::{Backup, Mount, Script};
 pub use sharing::{open_share, read_file, run_sharing, write_file};

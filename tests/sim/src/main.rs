@@ -60,13 +60,13 @@ fn main() -> ExitCode {
     }
     match args.seed {
         Some(seed) if args.sharing => show(run_sharing(seed, true)),
-        Some(seed) => one(seed, args.minimise, args.no_forwarding),
-        None => many(&args),
+        Some(seed) => run_one(seed, args.minimise, args.no_forwarding),
+        None => run_many(&args),
     }
 }
 
 /// Shows everything of one seed.
-fn one(seed: u64, tries: usize, no_forwarding: bool) -> ExitCode {
+fn run_one(seed: u64, tries: usize, no_forwarding: bool) -> ExitCode {
     let mut plan = Plan::draw(seed);
     if no_forwarding {
         plan.servers.forwarding = Forwarding::Never;
@@ -100,15 +100,15 @@ fn show(report: Report) -> ExitCode {
     }
 }
 
-fn many(args: &Args) -> ExitCode {
+fn run_many(args: &Args) -> ExitCode {
     let jobs = args.jobs.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
     let begun = Instant::now();
     let (next, failed) = (AtomicU64::new(args.from), Mutex::new(Vec::new()));
     let (total, done) = (Mutex::new(Counts::default()), AtomicU64::new(0));
     let end = args.from + args.seeds;
-    let under_way = watched(jobs);
+    let running = start_watchdog(jobs);
     std::thread::scope(|scope| {
-        for mine in under_way.iter() {
+        for mine in running.iter() {
             let (next, failed, total, done, begun) = (&next, &failed, &total, &done, &begun);
             scope.spawn(move || {
                 loop {
@@ -160,12 +160,12 @@ fn many(args: &Args) -> ExitCode {
 
 /// The seed that a thread is at, and how many seconds it has been seen at it: no clock says that, since the machine may have
 /// stood still.
-type UnderWay = Mutex<Option<(u64, u32)>>;
+type RunningSeed = Mutex<Option<(u64, u32)>>;
 
 /// A place for each thread to say which seed it is at; a seed that hangs ends the process.
-fn watched(jobs: usize) -> Arc<Vec<UnderWay>> {
-    let under_way: Arc<Vec<UnderWay>> = Arc::new((0..jobs).map(|_| Mutex::default()).collect());
-    let watched = under_way.clone();
+fn start_watchdog(jobs: usize) -> Arc<Vec<RunningSeed>> {
+    let running: Arc<Vec<RunningSeed>> = Arc::new((0..jobs).map(|_| Mutex::default()).collect());
+    let watched = running.clone();
     std::thread::spawn(move || {
         loop {
             std::thread::sleep(Duration::from_secs(1));
@@ -180,7 +180,7 @@ fn watched(jobs: usize) -> Arc<Vec<UnderWay>> {
             }
         }
     });
-    under_way
+    running
 }
 
 /// Looks for each planted bug, seed after seed.

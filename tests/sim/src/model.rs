@@ -1,12 +1,12 @@
 //! A filesystem as simple as can be: what every request must have given at its
 //! place in the log, and what each directory and file held at each place.
 
-mod again;
+mod replay;
 
-use self::again::{Mark, Marks};
+use self::replay::{Author, Authors};
 use super::check::FIRST_EPOCH;
 use super::history::{Applied, Entry};
-use super::work::MARK;
+use super::work::TEST_XATTR;
 use proto::message::{Attr, Delete, FileKind, Listing, Op, Outcome, Refusal, RenameHow, Upload, View, WriteAt};
 use proto::{Ino, Position, Time};
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 pub type Pieces = Vec<(u64, Vec<u8>)>;
 
 /// Opens a write's pieces.
-pub type Plain<'a> = &'a dyn Fn(&Applied) -> Result<Pieces, String>;
+pub type Decrypt<'a> = &'a dyn Fn(&Applied) -> Result<Pieces, String>;
 
 /// Writes to a file's content, which grows if it must.
 pub fn put(content: &mut Vec<u8>, from: usize, bytes: &[u8]) {
@@ -33,8 +33,8 @@ pub struct Model {
     /// What each write brought that has taken effect.
     pub writes: BTreeMap<Position, (WriteAt, Pieces)>,
     /// When the request that is taken in was made.
-    now: When,
-    marks: Marks,
+    now: RequestTime,
+    authors: Authors,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,13 +50,13 @@ pub struct Inode {
     /// Of a directory: where it stands.
     pub parent: u64,
     /// None of a root's that nothing has been done to.
-    pub times: Option<Shown>,
+    pub times: Option<AllowedTimes>,
 }
 
 /// When something was done.
 #[derive(Clone, Copy, Default)]
-struct When {
-    counts: Time,
+struct RequestTime {
+    effective: Time,
     /// As the request has it, which the server corrects where it is ahead of the log.
     sent: Time,
     /// The same behind what a mount shows that has heard of the corrections before.
@@ -65,8 +65,8 @@ struct When {
 
 /// What an inode's times may be shown as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Shown {
-    pub counts: Times,
+pub struct AllowedTimes {
+    pub effective: Times,
     /// By a mount that has not heard of any correction of the server's.
     pub sent: Times,
     /// By one that has heard of all but the last.
@@ -81,15 +81,15 @@ pub struct Shown {
 /// A write is long before its file's last change from so many seconds on: no request may be further ahead of the log.
 const LONG_BEFORE_SECS: i64 = 10;
 
-impl Shown {
+impl AllowedTimes {
     /// Each of the two by itself: one correction may have been heard of. What was written here and has not been answered for is shown
     /// as the last change, also over the corrected time of a later one.
     fn may_be(&self, times: Times) -> bool {
-        let all = [self.counts, self.sent, self.last_sent, self.held];
-        let is_written = self.sent.mtime > self.counts.ctime && times.ctime == self.sent.mtime;
+        let all = [self.effective, self.sent, self.last_sent, self.held];
+        let is_written = self.sent.mtime > self.effective.ctime && times.ctime == self.sent.mtime;
         let is_late = |late: Times| {
-            (late.mtime..=self.counts.mtime).contains(&times.mtime)
-                && (late.ctime..=self.counts.ctime).contains(&times.ctime)
+            (late.mtime..=self.effective.mtime).contains(&times.mtime)
+                && (late.ctime..=self.effective.ctime).contains(&times.ctime)
         };
         self.late.is_some_and(is_late)
             || all.iter().any(|known| known.mtime == times.mtime)
@@ -120,32 +120,32 @@ impl Inode {
     }
 
     /// Its content, which of a directory are its entries, is another one from then on.
-    fn modified(&mut self, now: When) {
+    fn modified(&mut self, now: RequestTime) {
         let both = |time| Times { mtime: time, ctime: time };
         let (sent, last_sent) = (both(now.sent), both(now.last_sent));
-        self.times = Some(Shown { counts: both(now.counts), sent, last_sent, held: sent, late: None });
+        self.times = Some(AllowedTimes { effective: both(now.effective), sent, last_sent, held: sent, late: None });
     }
 
     /// The same of a file's. What was written is told later than it was done, and its times never go back.
-    fn written(&mut self, now: When) {
+    fn written(&mut self, now: RequestTime) {
         let onward = |now: Time, before: Time| if now < before { before.just_after() } else { now };
         let before = self.times;
-        self.modified(before.map_or(now, |before| When {
-            counts: onward(now.counts, before.counts.ctime),
+        self.modified(before.map_or(now, |before| RequestTime {
+            effective: onward(now.effective, before.effective.ctime),
             sent: onward(now.sent, before.sent.ctime),
-            last_sent: onward(now.sent, before.counts.ctime),
+            last_sent: onward(now.sent, before.effective.ctime),
         }));
         if let (Some(times), Some(before)) = (&mut self.times, before) {
             times.held = Times { mtime: now.sent, ctime: now.sent.max(before.sent.ctime) };
-            let is_long_before = now.sent.secs + LONG_BEFORE_SECS < before.counts.ctime.secs;
-            times.late = is_long_before.then(|| before.late.unwrap_or(before.counts));
+            let is_long_before = now.sent.secs + LONG_BEFORE_SECS < before.effective.ctime.secs;
+            times.late = is_long_before.then(|| before.late.unwrap_or(before.effective));
         }
     }
 
     /// Something else of it is.
-    fn touched(&mut self, now: When) {
-        self.times = self.times.map(|before| Shown {
-            counts: Times { ctime: now.counts, ..before.counts },
+    fn touched(&mut self, now: RequestTime) {
+        self.times = self.times.map(|before| AllowedTimes {
+            effective: Times { ctime: now.effective, ..before.effective },
             sent: Times { ctime: now.sent, ..before.sent },
             last_sent: Times { ctime: now.sent, ..before.last_sent },
             held: Times { ctime: now.sent, ..before.held },
@@ -154,7 +154,7 @@ impl Inode {
     }
 
     /// Whether these are its attributes; whose they are is the caller's to see.
-    pub fn is_shown_as(&self, entry: &Entry) -> bool {
+    pub fn matches_entry(&self, entry: &Entry) -> bool {
         self.kind == entry.kind
             && self.mode == entry.mode
             && self.nlink == entry.nlink
@@ -176,21 +176,21 @@ enum Verdict {
 impl Model {
     pub fn new(root: Ino, version: u32) -> Model {
         let mut model = Model::default();
-        model.marks.spans_epochs = version >= 2;
+        model.authors.spans_epochs = version >= 2;
         model.inodes.insert(root.0, Inode::new(FileKind::Dir, 0o755));
-        model.note(Position::default(), root.0);
+        model.record_version(Position::default(), root.0);
         model
     }
 
     /// Takes in the next request of the log. Says what is wrong with its result.
-    pub fn apply(&mut self, at: Position, applied: &Applied, plain: Plain<'_>) -> Result<(), String> {
-        self.now = When { counts: applied.time, sent: applied.sent, last_sent: applied.sent };
-        self.marks.now = Mark::of(at, applied);
+    pub fn apply(&mut self, at: Position, applied: &Applied, plain: Decrypt<'_>) -> Result<(), String> {
+        self.now = RequestTime { effective: applied.time, sent: applied.sent, last_sent: applied.sent };
+        self.authors.now = Author::of(at, applied);
         if let Op::Upload(Upload::Merge { ino, .. }) = &applied.op {
             // The model has no extents, by which one is refused.
             return if applied.result.is_ok() { self.holds(*ino, &plain(applied)?) } else { Ok(()) };
         }
-        if self.names_taken(applied)? || self.was_overtaken(applied)? {
+        if self.check_inode_collision(applied)? || self.check_replay_conflict(applied)? {
             return Ok(());
         }
         match &applied.op {
@@ -226,7 +226,7 @@ impl Model {
         versions[..versions.partition_point(|(from, _)| *from <= at)].last()
     }
 
-    fn note(&mut self, at: Position, ino: u64) {
+    fn record_version(&mut self, at: Position, ino: u64) {
         if let Some(inode) = self.inodes.get(&ino) {
             let versions = self.versions.entry(ino).or_default();
             if versions.last().is_some_and(|(from, _)| *from == at) {
@@ -247,7 +247,7 @@ impl Model {
     fn view(&self, view: &View, result: &Result<Outcome, Refusal>) -> Result<(), String> {
         match (view, result) {
             (View::Lookup { dir, name }, Ok(Outcome::Entry(attr))) => match self.named(*dir, name.as_bytes()) {
-                Some(ino) if ino == attr.ino.0 => self.same(attr),
+                Some(ino) if ino == attr.ino.0 => self.check_attr(attr),
                 other => Err(format!("found inode {}, the model has {other:?}", attr.ino.0)),
             },
             (View::Lookup { dir, name }, Err(Refusal::NotFound)) => match self.named(*dir, name.as_bytes()) {
@@ -255,14 +255,14 @@ impl Model {
                 None => Ok(()),
             },
             (View::Getattr { .. }, Ok(Outcome::Entry(attr)))
-            | (View::Extents { .. }, Ok(Outcome::Extents { attr, .. })) => self.same(attr),
+            | (View::Extents { .. }, Ok(Outcome::Extents { attr, .. })) => self.check_attr(attr),
             (View::Getattr { ino }, Err(_)) => match self.inodes.get(&ino.0) {
                 Some(inode) if inode.nlink > 0 => Err("refused, though the model has the inode".into()),
                 _ => Ok(()),
             },
             (View::Readdir { after: None, .. }, Ok(Outcome::Listing(listing))) => self.lists(listing),
             (View::Lookups { .. }, Ok(Outcome::Listing(found))) => {
-                found.entries.iter().try_for_each(|entry| self.same(&entry.attr))
+                found.entries.iter().try_for_each(|entry| self.check_attr(&entry.attr))
             }
             (View::Walk { .. }, Ok(Outcome::Listings { listings, .. })) => {
                 listings.iter().try_for_each(|listing| self.lists(listing))
@@ -279,13 +279,13 @@ impl Model {
         let listed: BTreeMap<Vec<u8>, u64> =
             entries.iter().map(|entry| (entry.name.as_bytes().to_vec(), entry.attr.ino.0)).collect();
         match self.dir(dir.ino).map(|dir| &dir.entries) {
-            Some(known) if *known == listed => entries.iter().try_for_each(|entry| self.same(&entry.attr)),
+            Some(known) if *known == listed => entries.iter().try_for_each(|entry| self.check_attr(&entry.attr)),
             known => Err(format!("listed {listed:?}, the model has {known:?}")),
         }
     }
 
     /// Whether attributes are the model's.
-    fn same(&self, attr: &Attr) -> Result<(), String> {
+    fn check_attr(&self, attr: &Attr) -> Result<(), String> {
         let Some(inode) = self.inodes.get(&attr.ino.0) else {
             return Err(format!("attributes of inode {}, which the model does not have", attr.ino.0));
         };
@@ -298,7 +298,7 @@ impl Model {
             || attr.mode != inode.mode
             || attr.nlink != inode.nlink
             || size.is_some_and(|size| size != attr.size)
-            || inode.times.is_some_and(|times| times.counts != Times { mtime: attr.mtime, ctime: attr.ctime });
+            || inode.times.is_some_and(|times| times.effective != Times { mtime: attr.mtime, ctime: attr.ctime });
         match wrong {
             true => Err(format!(
                 "{attr:?}, the model has {:?} mode {:o} nlink {} size {size:?} {:?}",
@@ -308,7 +308,7 @@ impl Model {
         }
     }
 
-    fn agree(&self, verdict: &Verdict, result: &Result<Outcome, Refusal>) -> Result<bool, String> {
+    fn check_verdict(&self, verdict: &Verdict, result: &Result<Outcome, Refusal>) -> Result<bool, String> {
         match (verdict, result) {
             (Verdict::Yes | Verdict::Either, Ok(_)) => Ok(true),
             (Verdict::No | Verdict::Either, Err(_)) => Ok(false),
@@ -317,7 +317,7 @@ impl Model {
         }
     }
 
-    fn upload(&mut self, at: Position, upload: &Upload, applied: &Applied, plain: Plain<'_>) -> Result<(), String> {
+    fn upload(&mut self, at: Position, upload: &Upload, applied: &Applied, plain: Decrypt<'_>) -> Result<(), String> {
         let result = &applied.result;
         if matches!(result, Err(Refusal::QuotaExceeded | Refusal::NoSpace)) {
             return match upload {
@@ -338,7 +338,7 @@ impl Model {
         match upload {
             Upload::Create { dir, name, new } => {
                 let free = self.dir(*dir).is_some() && self.named(*dir, name.as_bytes()).is_none();
-                if !self.agree(if free { &Verdict::Yes } else { &Verdict::No }, result)? {
+                if !self.check_verdict(if free { &Verdict::Yes } else { &Verdict::No }, result)? {
                     return Ok(());
                 }
                 let Ok(Outcome::Entry(attr)) = result else { return Err(format!("gave {result:?}")) };
@@ -353,15 +353,15 @@ impl Model {
                     inode.target_bytes = attr.size;
                 }
                 self.inodes.insert(attr.ino.0, inode);
-                self.marks.change(attr.ino.0, None);
+                self.authors.change(attr.ino.0, None);
                 self.put(at, dir.0, name.as_bytes(), attr.ino.0);
-                self.note(at, attr.ino.0);
-                self.same(attr)
+                self.record_version(at, attr.ino.0);
+                self.check_attr(attr)
             }
             Upload::Link { ino, dir, name } => {
                 let is_taken = self.dir(*dir).is_none() || self.named(*dir, name.as_bytes()).is_some();
                 let verdict = self.may_change(*ino, |inode| inode.kind == FileKind::Dir || is_taken);
-                if !self.agree(&verdict, result)? {
+                if !self.check_verdict(&verdict, result)? {
                     return Ok(());
                 }
                 let Ok(Outcome::Entry(attr)) = result else { return Err(format!("gave {result:?}")) };
@@ -369,27 +369,27 @@ impl Model {
                 inode.nlink += 1;
                 inode.touched(self.now);
                 self.put(at, dir.0, name.as_bytes(), ino.0);
-                self.note(at, ino.0);
-                self.same(attr)
+                self.record_version(at, ino.0);
+                self.check_attr(attr)
             }
             Upload::Rename { from_dir, from, to_dir, to, how } => {
                 let verdict = self.may_rename((*from_dir, from.as_bytes()), (*to_dir, to.as_bytes()), *how);
-                if !self.agree(&verdict, result)? {
+                if !self.check_verdict(&verdict, result)? {
                     return Ok(());
                 }
                 let Ok(Outcome::Renamed { moved, .. }) = result else { return Err(format!("gave {result:?}")) };
                 self.rename(at, (from_dir.0, from.as_bytes()), (to_dir.0, to.as_bytes()), *how);
-                self.same(moved)
+                self.check_attr(moved)
             }
             Upload::Setattr { ino, change } => {
                 let verdict = self.may_change(*ino, |inode| change.size.is_some() && inode.kind != FileKind::File);
-                if !self.agree(&verdict, result)? {
+                if !self.check_verdict(&verdict, result)? {
                     return Ok(());
                 }
                 let Ok(Outcome::Entry(attr)) = result else { return Err(format!("gave {result:?}")) };
                 let inode = self.inodes.get_mut(&ino.0).expect("it was judged to be there");
                 if change.size.is_some() || change.mode.is_some_and(|mode| mode != inode.mode) {
-                    self.marks.change(ino.0, applied.seen);
+                    self.authors.change(ino.0, applied.seen);
                 }
                 if let Some(mode) = change.mode {
                     inode.mode = mode;
@@ -399,12 +399,12 @@ impl Model {
                     inode.modified(self.now);
                 }
                 inode.touched(self.now);
-                self.note(at, ino.0);
-                self.same(attr)
+                self.record_version(at, ino.0);
+                self.check_attr(attr)
             }
             Upload::Write { ino, at: place, .. } => {
                 let verdict = self.may_change(*ino, |inode| inode.kind != FileKind::File);
-                if !self.agree(&verdict, result)? {
+                if !self.check_verdict(&verdict, result)? {
                     return Ok(());
                 }
                 let Ok(Outcome::Entry(attr)) = result else { return Err(format!("gave {result:?}")) };
@@ -417,13 +417,13 @@ impl Model {
                 }
                 self.writes.insert(at, (*place, pieces));
                 inode.written(self.now);
-                self.marks.change(ino.0, applied.seen);
-                self.note(at, ino.0);
-                self.same(attr)
+                self.authors.change(ino.0, applied.seen);
+                self.record_version(at, ino.0);
+                self.check_attr(attr)
             }
             Upload::Fallocate { ino, offset, len, how } => {
                 let verdict = self.may_change(*ino, |inode| inode.kind != FileKind::File);
-                if !self.agree(&verdict, result)? {
+                if !self.check_verdict(&verdict, result)? {
                     return Ok(());
                 }
                 let Ok(Outcome::Entry(attr)) = result else { return Err(format!("gave {result:?}")) };
@@ -438,9 +438,9 @@ impl Model {
                     content[from..end].fill(0);
                 }
                 inode.written(self.now);
-                self.marks.change(ino.0, applied.seen);
-                self.note(at, ino.0);
-                self.same(attr)
+                self.authors.change(ino.0, applied.seen);
+                self.record_version(at, ino.0);
+                self.check_attr(attr)
             }
             Upload::Clone { from, to, to_offset } => {
                 let is_other = |inode: &Inode| inode.kind != FileKind::File;
@@ -456,7 +456,7 @@ impl Model {
                     (Verdict::Yes, Verdict::Yes) => Verdict::Yes,
                     _ => Verdict::Either,
                 };
-                if !self.agree(&verdict, result)? {
+                if !self.check_verdict(&verdict, result)? {
                     return Ok(());
                 }
                 let Ok(Outcome::Cloned { to: attr, len }) = result else { return Err(format!("gave {result:?}")) };
@@ -467,15 +467,15 @@ impl Model {
                     let inode = self.inodes.get_mut(&to.0).expect("it was judged to be there");
                     put(Arc::make_mut(&mut inode.content), *to_offset as usize, part);
                     inode.written(self.now);
-                    self.marks.change(to.0, applied.seen);
-                    self.note(at, to.0);
+                    self.authors.change(to.0, applied.seen);
+                    self.record_version(at, to.0);
                 }
-                self.same(attr)
+                self.check_attr(attr)
             }
             Upload::SetXattr { ino, name, .. } | Upload::RemoveXattr { ino, name } => {
                 let sets = matches!(upload, Upload::SetXattr { .. });
-                let verdict = self.may_change(*ino, |inode| name != MARK || (!sets && inode.mark.is_none()));
-                if !self.agree(&verdict, result)? {
+                let verdict = self.may_change(*ino, |inode| name != TEST_XATTR || (!sets && inode.mark.is_none()));
+                if !self.check_verdict(&verdict, result)? {
                     return Ok(());
                 }
                 let Ok(Outcome::Entry(attr)) = result else { return Err(format!("gave {result:?}")) };
@@ -483,8 +483,8 @@ impl Model {
                 let inode = self.inodes.get_mut(&ino.0).expect("it was judged to be there");
                 inode.mark = mark;
                 inode.touched(self.now);
-                self.note(at, ino.0);
-                self.same(attr)
+                self.record_version(at, ino.0);
+                self.check_attr(attr)
             }
             Upload::SetAcl { .. } | Upload::Accessed { .. } | Upload::Merge { .. } => Ok(()),
         }
@@ -500,7 +500,7 @@ impl Model {
             true => inode.kind == FileKind::Dir && inode.entries.is_empty(),
             false => inode.kind != FileKind::Dir,
         });
-        if !self.agree(if may { &Verdict::Yes } else { &Verdict::No }, result)? {
+        if !self.check_verdict(if may { &Verdict::Yes } else { &Verdict::No }, result)? {
             return Ok(());
         }
         let Ok(Outcome::Removed(attr)) = result else { return Err(format!("gave {result:?}")) };
@@ -511,7 +511,7 @@ impl Model {
             return Err(format!("removed inode {}, the model has {ino}", attr.ino.0));
         }
         // A directory that has gone has no attributes to speak of.
-        if is_rmdir { Ok(()) } else { self.same(attr) }
+        if is_rmdir { Ok(()) } else { self.check_attr(attr) }
     }
 
     /// Whether a change to an inode goes through. One without a name may be gone already.
@@ -586,7 +586,7 @@ impl Model {
     fn moved(&mut self, at: Position, ino: u64) {
         let Some(inode) = self.inodes.get_mut(&ino) else { return };
         inode.touched(self.now);
-        self.note(at, ino);
+        self.record_version(at, ino);
     }
 
     /// Puts a name there, which changes the directory's links if it is a directory's.
@@ -594,13 +594,13 @@ impl Model {
         let is_dir = self.is_dir(ino);
         let parent = self.inodes.get_mut(&dir).expect("the caller looked");
         parent.entries.insert(name.to_vec(), ino);
-        self.marks.name(dir, name);
+        self.authors.name(dir, name);
         parent.nlink += u32::from(is_dir);
         parent.modified(self.now);
         if let Some(inode) = self.inodes.get_mut(&ino).filter(|_| is_dir) {
             inode.parent = dir;
         }
-        self.note(at, dir);
+        self.record_version(at, dir);
     }
 
     fn take(&mut self, at: Position, dir: u64, name: &[u8]) {
@@ -610,7 +610,7 @@ impl Model {
         if self.is_dir(ino) {
             self.inodes.get_mut(&dir).expect("the caller looked").nlink -= 1;
         }
-        self.note(at, dir);
+        self.record_version(at, dir);
     }
 
     fn drop_name(&mut self, at: Position, ino: u64) {
@@ -620,6 +620,6 @@ impl Model {
             _ => inode.nlink -= 1,
         }
         inode.touched(self.now);
-        self.note(at, ino);
+        self.record_version(at, ino);
     }
 }

@@ -1,7 +1,7 @@
 //! Packs of a simulated server: objects in memory that are whole or not there, on a
 //! disk that can be full or failing, and whose bits flip while they lie there.
 
-use super::disk::Trouble;
+use super::disk::DiskFaults;
 use super::rng::Rng;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -18,17 +18,17 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub struct SimObjects {
     inner: InMemory,
-    trouble: Trouble,
+    faults: DiskFaults,
 }
 
 impl SimObjects {
-    pub fn new(trouble: Trouble) -> SimObjects {
-        SimObjects { inner: InMemory::new(), trouble }
+    pub fn new(faults: DiskFaults) -> SimObjects {
+        SimObjects { inner: InMemory::new(), faults }
     }
 
     /// The same objects on another disk.
-    pub fn copy(&self, trouble: Trouble) -> SimObjects {
-        SimObjects { inner: self.inner.fork(), trouble }
+    pub fn copy(&self, faults: DiskFaults) -> SimObjects {
+        SimObjects { inner: self.inner.fork(), faults }
     }
 
     /// Flips a bit of some object. Says whether there was any.
@@ -63,12 +63,12 @@ impl std::fmt::Display for SimObjects {
 #[async_trait]
 impl ObjectStore for SimObjects {
     async fn put_opts(&self, place: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
-        self.trouble.room().map_err(failed)?;
+        self.faults.check_space().map_err(failed)?;
         self.inner.put_opts(place, payload, options).await
     }
 
     async fn put_multipart_opts(&self, place: &Path, options: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
-        self.trouble.room().map_err(failed)?;
+        self.faults.check_space().map_err(failed)?;
         self.inner.put_multipart_opts(place, options).await
     }
 
@@ -89,7 +89,7 @@ impl ObjectStore for SimObjects {
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.trouble.room().map_err(failed)?;
+        self.faults.check_space().map_err(failed)?;
         self.inner.copy_opts(from, to, options).await
     }
 }

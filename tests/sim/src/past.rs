@@ -1,8 +1,8 @@
 //! Reads the tree at several marks when a run is over, and compares it with the model at those positions.
 
-use super::cluster::patience;
+use super::cluster::wait_limit;
 use super::model::{Model, Times, put};
-use super::work::MARK;
+use super::work::TEST_XATTR;
 use anyhow::{Context, Result, bail, ensure};
 use kfs_client::{Client, ExtensionError, Reply, part};
 use proto::Position;
@@ -68,7 +68,7 @@ pub fn compare(inodes: &[PastInode], model: &Model) -> Result<(), String> {
         let is_equal = expected.is_some_and(|(_, inode)| {
             (inode.kind, inode.mode, inode.nlink, &inode.entries, &inode.mark)
                 == (attr.kind, attr.mode, attr.nlink, entries, xattr)
-                && inode.times.is_none_or(|times| times.counts == Times { mtime: attr.mtime, ctime: attr.ctime })
+                && inode.times.is_none_or(|times| times.effective == Times { mtime: attr.mtime, ctime: attr.ctime })
                 && content.as_ref().is_none_or(|content| *content == *inode.content)
         });
         if !is_equal {
@@ -97,7 +97,7 @@ async fn read_tree(client: &Client, mark: Mark, with_content: bool, inodes: &mut
         if attr.has_xattrs
             && let Outcome::Xattrs(all) = view(client, mark, View::Xattrs { ino }).await?.outcome
         {
-            let found = all.iter().find(|(name, _)| name[..] == *MARK);
+            let found = all.iter().find(|(name, _)| name[..] == *TEST_XATTR);
             xattr = found.map(|(_, value)| client.keys().open_value(ValuePurpose::Xattr, value)).transpose()?;
         }
         inodes.push(PastInode { mark, attr, entries, content, xattr });
@@ -113,7 +113,7 @@ async fn read_file(client: &Client, mark: Mark, attr: &Attr) -> Result<Vec<u8>> 
         for extent in extents {
             let sealed = match extent.inline {
                 Some((at, len)) => part(&reply.payload, at, len).context("short payload")?,
-                None => client.download(&extent.chunk, Some(0), &patience()).await?,
+                None => client.download(&extent.chunk, Some(0), &wait_limit()).await?,
             };
             let plain = client.keys().open_content(&extent.key, &extent.chunk.hash, &sealed)?;
             put(
@@ -131,11 +131,11 @@ async fn read_file(client: &Client, mark: Mark, attr: &Attr) -> Result<Vec<u8>> 
 }
 
 async fn view(client: &Client, mark: Mark, view: View) -> Result<Reply> {
-    Ok(client.call_extended(Op::View(view), Extension::At { mark, cache: false }, &patience()).await?)
+    Ok(client.call_extended(Op::View(view), Extension::At { mark, cache: false }, &wait_limit()).await?)
 }
 
 async fn history(client: &Client, request: HistoryRequest) -> Result<Response> {
-    Ok(client.request(Extension::History(request), &patience()).await?)
+    Ok(client.request(Extension::History(request), &wait_limit()).await?)
 }
 
 async fn resolve(client: &Client, when: When) -> Result<Option<Mark>> {

@@ -2,14 +2,14 @@
 //! the network is like, and which faults come when. A plan is data, so a failing
 //! one can be made smaller piece by piece, and printed.
 
-mod apart;
 mod bursts;
 mod extras;
+mod home_dirs;
 mod relay;
 mod scenes;
 mod servers;
 
-use super::bus::{Net, Unread};
+use super::bus::{Net, StalledPartitions};
 use super::counting::{self, Count};
 use super::rng::Rng;
 use super::workload::Kind;
@@ -34,7 +34,7 @@ pub const INLINE_BYTES: usize = 64 << 10;
 /// Virtual time within which a run ends after its last fault and its last step, and how much longer it takes for each time of
 /// counting: these go one after the other, and where many records are lost each takes some 20 s.
 const CONVERGES_WITHIN: Duration = Duration::from_secs(900);
-const EACH_COUNTS_WITHIN: Duration = Duration::from_secs(60);
+const TIME_PER_INCREMENT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Plan {
@@ -72,7 +72,7 @@ pub struct Plan {
 }
 
 /// Stands for the number of whichever server answers.
-pub const ANSWERING: u8 = u8::MAX;
+pub const ACTIVE_SERVER: u8 = u8::MAX;
 
 /// A place for a name: directory and name, by number.
 pub type Place = (u8, u8);
@@ -87,7 +87,7 @@ pub enum Step {
     Symlink(Place),
     Unlink(Place),
     Rmdir(Place),
-    Rename(Place, Place, How),
+    Rename(Place, Place, RenameMode),
     Link(Place, Place),
     Chmod(Place, u16),
     /// Sets the extended attribute `user.mark` to this number, or takes it away; looks at it sometimes.
@@ -139,7 +139,7 @@ pub enum Deep {
 
 impl Step {
     /// Changes an inode's attributes, as often the extended one.
-    pub fn chmod_or_mark(rng: &mut Rng, at: Place) -> Step {
+    pub fn chmod_or_xattr(rng: &mut Rng, at: Place) -> Step {
         match rng.below(0o1000) as u16 {
             mode if mode % 2 == 0 => Step::Chmod(at, mode),
             mark => Step::Mark(at, (mark % 5 > 0).then_some(mark)),
@@ -162,7 +162,7 @@ impl Range {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum How {
+pub enum RenameMode {
     Replace,
     NoReplace,
     Exchange,
@@ -194,11 +194,11 @@ pub struct Fault {
     pub at_ms: u64,
     /// Which server, if it comes over one; [`ANSWERING`] for the one that answers then.
     pub server: u8,
-    pub what: What,
+    pub what: FaultKind,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum What {
+pub enum FaultKind {
     /// Killed, and started again after so long.
     ServerCrash {
         for_ms: u64,
@@ -251,7 +251,7 @@ pub enum What {
     },
     /// All that it sends arrives, and all that it is sent but this.
     ServerDeaf {
-        unread: Unread,
+        unread: StalledPartitions,
         for_ms: u64,
     },
     BrokerDown {
@@ -337,29 +337,29 @@ impl Lost {
     }
 }
 
-impl What {
+impl FaultKind {
     /// Whether a server can lose by it what it has not on disk.
-    pub fn takes_memory(&self) -> bool {
+    pub fn can_lose_unsaved_state(&self) -> bool {
         matches!(
             self,
-            What::ServerCrash { .. }
-                | What::ServerCrashWriting { .. }
-                | What::ServerSlow { .. }
-                | What::DiskFull { .. }
-                | What::DiskFails { .. }
-                | What::ServerCut { .. }
-                | What::ServerDeaf { .. }
-        ) || self.is_of_servers_that_differ()
+            FaultKind::ServerCrash { .. }
+                | FaultKind::ServerCrashWriting { .. }
+                | FaultKind::ServerSlow { .. }
+                | FaultKind::DiskFull { .. }
+                | FaultKind::DiskFails { .. }
+                | FaultKind::ServerCut { .. }
+                | FaultKind::ServerDeaf { .. }
+        ) || self.makes_servers_unequal()
     }
 
     /// Whether one server has not all that there is, or knows more than others: an epoch cannot begin from any.
-    fn is_of_servers_that_differ(&self) -> bool {
+    fn makes_servers_unequal(&self) -> bool {
         matches!(
             self,
-            What::ServerLost { .. }
-                | What::ServerGivenUp { .. }
-                | What::ServerLongDead { .. }
-                | What::ServerUpgrade { .. }
+            FaultKind::ServerLost { .. }
+                | FaultKind::ServerGivenUp { .. }
+                | FaultKind::ServerLongDead { .. }
+                | FaultKind::ServerUpgrade { .. }
         )
     }
 }
@@ -379,7 +379,7 @@ impl Plan {
             2..7 => 2,
             _ => 3,
         };
-        let is_calm = rng.chance(120);
+        let is_fault_free = rng.chance(120);
         let kind = Kind::draw(&mut rng);
         // Whoever looks on sees little if it is over at once.
         let is_watched = matches!(kind, Kind::Watched | Kind::Links);
@@ -392,8 +392,8 @@ impl Plan {
                 (0..workers).map(|_| (0..steps).map(|_| kind.step(&mut rng, client)).collect()).collect()
             })
             .collect();
-        let (scene, mut scenery) = Scene::draw(seed).filter(|_| !is_calm && clients.len() > 1).unzip();
-        if let Some((scene, rng)) = scene.zip(scenery.as_mut()) {
+        let (scene, mut scene_rng) = Scene::draw(seed).filter(|_| !is_fault_free && clients.len() > 1).unzip();
+        if let Some((scene, rng)) = scene.zip(scene_rng.as_mut()) {
             pace_ms = scene.pace_ms();
             clients = scene.steps(rng, clients.len()).into_iter().map(|steps| vec![steps]).collect();
         }
@@ -419,7 +419,7 @@ impl Plan {
         }
         let mut locks = Rng::new(seed, "locks");
         // A tenth of them.
-        if seed % 10 == 8 && !matches!(scene, Some(Scene::Locks | Scene::LockedAlone)) {
+        if seed % 10 == 8 && !matches!(scene, Some(Scene::Locks | Scene::DelegatedLock)) {
             let kind = *locks.pick(&[counting::Kind::Range, counting::Kind::Flock]);
             for workers in &mut clients {
                 for _ in 0..locks.range(1, 2) {
@@ -428,74 +428,79 @@ impl Plan {
                 }
             }
         }
-        let mut net = if is_calm { Net { delay_us: 2000, ..Net::default() } } else { net(&mut rng) };
+        let mut net = if is_fault_free { Net { delay_us: 2000, ..Net::default() } } else { net(&mut rng) };
         let mut faults = Vec::new();
-        if !is_calm {
+        if !is_fault_free {
             let takes_ms = clients.iter().flatten().map(|steps| takes_ms(steps, pace_ms)).max().unwrap_or(0);
-            let theme = Theme::draw(&mut rng);
+            let profile = FaultProfile::draw(&mut rng);
             for _ in 0..rng.below(5) {
                 let at_ms = rng.range(20, takes_ms.clamp(200, 20_000));
-                faults.push(Fault { at_ms, server: 0, what: theme.what(&mut rng, clients.len() as u8) });
+                faults.push(Fault { at_ms, server: 0, what: profile.what(&mut rng, clients.len() as u8) });
             }
         }
-        if let Some((scene, rng)) = scene.zip(scenery.as_mut()) {
+        if let Some((scene, rng)) = scene.zip(scene_rng.as_mut()) {
             scene.net(rng, &mut net);
-            if scene == Scene::Away {
+            if scene == Scene::Offline {
                 // Whatever else goes wrong, it would not get that far.
                 faults.clear();
             }
             faults.extend(scene.faults(rng, clients.len()));
         }
-        let mut servers = Servers::draw(seed, is_calm, &mut faults);
+        let mut servers = Servers::draw(seed, is_fault_free, &mut faults);
         let mut flips = Rng::new(seed, "flips");
-        let they_differ = faults.iter().any(|fault| fault.what.is_of_servers_that_differ());
-        if !is_calm && !they_differ && kind == Kind::Large && flips.chance(400) {
+        let they_differ = faults.iter().any(|fault| fault.what.makes_servers_unequal());
+        if !is_fault_free && !they_differ && kind == Kind::Large && flips.chance(400) {
             // What flips can be healed, since the log keeps everything.
             servers.keeps_log = true;
             servers.upkeep_ms = 3_600_000;
             for _ in 0..flips.range(1, 4) {
                 let (at_ms, server) = (flips.range(500, 20_000), flips.below(u64::from(servers.count)) as u8);
-                faults.push(Fault { at_ms, server, what: What::BitFlips { count: flips.range(1, 20) as u8 } });
+                faults.push(Fault { at_ms, server, what: FaultKind::BitFlips { count: flips.range(1, 20) as u8 } });
             }
         }
         let mut log = Rng::new(seed, "log");
-        if !is_calm && !they_differ {
+        if !is_fault_free && !they_differ {
             for lost in [Lost::All, Lost::ButUploads, Lost::Uploads] {
                 if log.chance(60) {
-                    let what = What::LogLost { lost };
+                    let what = FaultKind::LogLost { lost };
                     faults.push(Fault { at_ms: log.range(100, 5000), server: 0, what });
                     break;
                 }
             }
         }
         let mut ends = Rng::new(seed, "ends");
-        let is_lost = faults.iter().any(|fault| matches!(fault.what, What::LogLost { .. }));
-        if !is_calm && !they_differ && !is_lost && ends.chance(80) {
+        let is_lost = faults.iter().any(|fault| matches!(fault.what, FaultKind::LogLost { .. }));
+        if !is_fault_free && !they_differ && !is_lost && ends.chance(80) {
             let at_ms = ends.range(100, 5000);
-            faults.push(Fault { at_ms, server: 0, what: What::LogLost { lost: Lost::Ends } });
+            faults.push(Fault { at_ms, server: 0, what: FaultKind::LogLost { lost: Lost::Ends } });
             if ends.chance(400) {
                 // Whatever took the broker down.
                 for server in 0..servers.count {
                     let for_ms = *ends.pick(&[50, 3_000]);
                     let at_ms = at_ms - ends.below(100);
-                    faults.push(Fault { at_ms, server, what: What::ServerCrash { for_ms } });
+                    faults.push(Fault { at_ms, server, what: FaultKind::ServerCrash { for_ms } });
                 }
             }
         }
         let mut fuller = Rng::new(seed, "fuller disks");
-        if scene.is_none() && !is_calm && !loses_ends(&faults) && fuller.chance(60) {
+        if scene.is_none() && !is_fault_free && !has_tail_loss(&faults) && fuller.chance(60) {
             for _ in 0..fuller.range(1, 3) {
                 let at_ms = if fuller.chance(500) { 0 } else { fuller.below(8000) };
-                let what = What::DiskRunsFull { for_ms: *fuller.pick(&[1000, 6000, 15_000]) };
-                faults.push(Fault { at_ms, server: ANSWERING, what });
+                let what = FaultKind::DiskRunsFull { for_ms: *fuller.pick(&[1000, 6000, 15_000]) };
+                faults.push(Fault { at_ms, server: ACTIVE_SERVER, what });
             }
         }
         let mut deaf = Rng::new(seed, "deaf servers");
-        if !is_calm && deaf.chance(80) {
+        if !is_fault_free && deaf.chance(80) {
             for _ in 0..deaf.range(1, 2) {
-                let unread = *deaf.pick(&[Unread::First, Unread::Others, Unread::Others, Unread::Uploads]);
-                let what = What::ServerDeaf { unread, for_ms: *deaf.pick(&[3_000, 14_000, 25_000, 75_000]) };
-                let server = if deaf.chance(700) { ANSWERING } else { deaf.below(u64::from(servers.count)) as u8 };
+                let unread = *deaf.pick(&[
+                    StalledPartitions::First,
+                    StalledPartitions::Others,
+                    StalledPartitions::Others,
+                    StalledPartitions::Uploads,
+                ]);
+                let what = FaultKind::ServerDeaf { unread, for_ms: *deaf.pick(&[3_000, 14_000, 25_000, 75_000]) };
+                let server = if deaf.chance(700) { ACTIVE_SERVER } else { deaf.below(u64::from(servers.count)) as u8 };
                 faults.push(Fault { at_ms: deaf.range(100, 6000), server, what });
             }
         }
@@ -505,18 +510,19 @@ impl Plan {
         let tidies_up = rng.chance(if kind == Kind::Large { 600 } else { 150 } / rarer);
         let quotas = quotas(seed, scene, &mut clients, &faults);
         // Without one nothing is delegated.
-        let mut journal = rng.chance(500) || matches!(scene, Some(Scene::Relay | Scene::LockedAlone | Scene::Away));
-        if let Some(mut rng) = apart::draw(seed).filter(|_| matches!(scene, None | Some(Scene::Power))) {
+        let mut journal =
+            rng.chance(500) || matches!(scene, Some(Scene::Relay | Scene::DelegatedLock | Scene::Offline));
+        if let Some(mut rng) = home_dirs::draw(seed).filter(|_| matches!(scene, None | Some(Scene::Power))) {
             // Without one nothing is delegated.
             journal |= rng.chance(700);
-            apart::apart(&mut rng, &mut clients);
+            home_dirs::assign(&mut rng, &mut clients);
         }
         let mut power = Rng::new(seed, "power");
-        let power_goes = !is_calm && (power.chance(150) || scene == Some(Scene::Power));
+        let power_goes = !is_fault_free && (power.chance(150) || scene == Some(Scene::Power));
         if power_goes {
             // Without one nothing is answered before the server has it, and so nothing can be lost.
             journal = true;
-            power_goes_at(&mut power, &mut clients, &mut faults);
+            add_power_failures(&mut power, &mut clients, &mut faults);
         }
         let mut few = Rng::new(seed, "window");
         let window = if few.chance(200) { few.range(1, 5) as u32 } else { 256 };
@@ -549,7 +555,7 @@ impl Plan {
     /// [`extras`], only where it takes that. No server is deaf.
     pub fn to_find(bug: Bug, seed: u64) -> Plan {
         let mut plan = Plan::plain(seed);
-        plan.faults.retain(|fault| !matches!(fault.what, What::ServerDeaf { .. }));
+        plan.faults.retain(|fault| !matches!(fault.what, FaultKind::ServerDeaf { .. }));
         match bug {
             Bug::AnsweredBehindParked => plan,
             Bug::CheckpointInTwoSteps | Bug::ReadOverOthers => extras::add(plan),
@@ -561,32 +567,32 @@ impl Plan {
     }
 
     /// Whether nothing goes wrong that a program may notice: no record is lost or late, and at most a server dies beside another one.
-    pub fn is_calm(&self) -> bool {
+    pub fn is_fault_free(&self) -> bool {
         self.net == Net { delay_us: self.net.delay_us, slow_us: self.net.slow_us, ..Net::default() }
             && (self.faults.is_empty() || self.servers.pause_ms.is_some())
     }
 
     /// Whether anything may be refused for lack of room.
-    pub fn may_lack_room(&self) -> bool {
-        let fills = |fault: &Fault| matches!(fault.what, What::DiskFull { .. } | What::DiskRunsFull { .. });
+    pub fn may_lack_space(&self) -> bool {
+        let fills = |fault: &Fault| matches!(fault.what, FaultKind::DiskFull { .. } | FaultKind::DiskRunsFull { .. });
         !self.quotas.is_empty() || self.faults.iter().any(fills)
     }
 
     /// Whether partitions lose their last records, and nothing else.
-    pub fn loses_ends(&self) -> bool {
-        loses_ends(&self.faults)
+    pub fn has_tail_loss(&self) -> bool {
+        has_tail_loss(&self.faults)
     }
 
     /// Virtual time within which everything ends after the last fault and the last step.
     pub fn converges_within(&self) -> Duration {
         let counts = self.clients.iter().flatten().flatten().filter(|step| matches!(step, Step::Count(_))).count();
-        CONVERGES_WITHIN + EACH_COUNTS_WITHIN * counts as u32
+        CONVERGES_WITHIN + TIME_PER_INCREMENT * counts as u32
     }
 
     /// Whether a client or the next epoch's server has every acknowledged change. With several servers, an epoch may
     /// begin from one that lacks what another had reported on disk.
     pub fn copies_survive(&self) -> bool {
-        let crashes = self.faults.iter().any(|fault| matches!(fault.what, What::ClientCrash { .. }));
+        let crashes = self.faults.iter().any(|fault| matches!(fault.what, FaultKind::ClientCrash { .. }));
         self.servers.count == 1 && (!crashes || self.journal && !self.power_goes)
     }
 
@@ -596,20 +602,20 @@ impl Plan {
     }
 }
 
-fn loses_ends(faults: &[Fault]) -> bool {
-    faults.iter().any(|fault| matches!(fault.what, What::LogLost { lost: Lost::Ends }))
+fn has_tail_loss(faults: &[Fault]) -> bool {
+    faults.iter().any(|fault| matches!(fault.what, FaultKind::LogLost { lost: Lost::Ends }))
 }
 
 /// In some runs there is a quota, mostly a tight one for people who write much.
 fn quotas(seed: u64, scene: Option<Scene>, clients: &mut [Vec<Vec<Step>>], faults: &[Fault]) -> Vec<(u64, Quota)> {
     let mut rng = Rng::new(seed, "quota");
     let often = match scene {
-        Some(Scene::Reserves) => 1000,
+        Some(Scene::Reservations) => 1000,
         Some(_) => 0,
         None => 70,
     };
     // What stood in one place and what came to stand there cannot be told apart afterwards.
-    if loses_ends(faults) || !rng.chance(often) {
+    if has_tail_loss(faults) || !rng.chance(often) {
         return Vec::new();
     }
     let writes = rng.chance(600);
@@ -646,7 +652,7 @@ fn net(rng: &mut Rng) -> Net {
 }
 
 /// Clients crash while something is under way, and what they write is often synced.
-fn power_goes_at(rng: &mut Rng, clients: &mut [Vec<Vec<Step>>], faults: &mut Vec<Fault>) {
+fn add_power_failures(rng: &mut Rng, clients: &mut [Vec<Vec<Step>>], faults: &mut Vec<Fault>) {
     for step in clients.iter_mut().flatten().flatten() {
         if let Step::Write(at, content) = *step
             && rng.chance(600)
@@ -656,7 +662,8 @@ fn power_goes_at(rng: &mut Rng, clients: &mut [Vec<Vec<Step>>], faults: &mut Vec
     }
     let clients = clients.len() as u64;
     for _ in 0..rng.range(1, 4) {
-        let what = What::ClientCrash { client: rng.below(clients) as u8, for_ms: *rng.pick(&[50, 1500]), busy: true };
+        let what =
+            FaultKind::ClientCrash { client: rng.below(clients) as u8, for_ms: *rng.pick(&[50, 1500]), busy: true };
         faults.push(Fault { at_ms: rng.range(100, 8000), server: 0, what });
     }
     faults.sort_by_key(|fault| fault.at_ms);
@@ -675,7 +682,7 @@ fn takes_ms(steps: &[Step], pace_ms: u32) -> u64 {
 
 /// What goes wrong in a run, mostly.
 #[derive(Clone, Copy)]
-enum Theme {
+enum FaultProfile {
     Anything,
     Network,
     Clients,
@@ -683,22 +690,22 @@ enum Theme {
     Disk,
 }
 
-impl Theme {
-    fn draw(rng: &mut Rng) -> Theme {
+impl FaultProfile {
+    fn draw(rng: &mut Rng) -> FaultProfile {
         *rng.pick(&[
-            Theme::Anything,
-            Theme::Anything,
-            Theme::Network,
-            Theme::Network,
-            Theme::Network,
-            Theme::Clients,
-            Theme::Clients,
-            Theme::Server,
-            Theme::Disk,
+            FaultProfile::Anything,
+            FaultProfile::Anything,
+            FaultProfile::Network,
+            FaultProfile::Network,
+            FaultProfile::Network,
+            FaultProfile::Clients,
+            FaultProfile::Clients,
+            FaultProfile::Server,
+            FaultProfile::Disk,
         ])
     }
 
-    fn what(self, rng: &mut Rng, clients: u8) -> What {
+    fn what(self, rng: &mut Rng, clients: u8) -> FaultKind {
         let for_ms = match rng.chance(60) {
             // Sessions expire meanwhile.
             true => 75_000,
@@ -709,29 +716,29 @@ impl Theme {
         let forgetful = rng.chance(400);
         let busy = rng.chance(700);
         let kind = match self {
-            Theme::Anything => rng.below(24),
-            Theme::Network => rng.below(10),
-            Theme::Clients => 9 + rng.below(5),
-            Theme::Server => 14 + rng.below(7),
-            Theme::Disk => 18 + rng.below(6),
+            FaultProfile::Anything => rng.below(24),
+            FaultProfile::Network => rng.below(10),
+            FaultProfile::Clients => 9 + rng.below(5),
+            FaultProfile::Server => 14 + rng.below(7),
+            FaultProfile::Disk => 18 + rng.below(6),
         };
         match kind {
-            0..4 => What::ClientCut { client, for_ms, forgetful },
-            4..7 => What::ClientDeaf { client, for_ms, forgetful },
-            7 => What::ClientMute { client, for_ms },
-            8 => What::BrokerDown { for_ms },
-            9 => What::ClientPause { client, for_ms },
-            10..13 => What::ClientCrash { client, for_ms, busy },
-            13 => What::ClientClock { client, by_ms },
-            14 => What::BrokerClock { by_ms },
-            15 => What::ServerClock { by_ms },
-            16 => What::ServerPause { for_ms },
-            17 => What::ServerCut { for_ms },
-            18..20 => What::ServerCrash { for_ms },
-            20 => What::ServerRestart { for_ms },
-            21 => What::DiskFull { for_ms },
-            22 => What::DiskFails { for_ms, often: *rng.pick(&[5, 50, 500]) },
-            _ => What::BitFlips { count: rng.range(1, 20) as u8 },
+            0..4 => FaultKind::ClientCut { client, for_ms, forgetful },
+            4..7 => FaultKind::ClientDeaf { client, for_ms, forgetful },
+            7 => FaultKind::ClientMute { client, for_ms },
+            8 => FaultKind::BrokerDown { for_ms },
+            9 => FaultKind::ClientPause { client, for_ms },
+            10..13 => FaultKind::ClientCrash { client, for_ms, busy },
+            13 => FaultKind::ClientClock { client, by_ms },
+            14 => FaultKind::BrokerClock { by_ms },
+            15 => FaultKind::ServerClock { by_ms },
+            16 => FaultKind::ServerPause { for_ms },
+            17 => FaultKind::ServerCut { for_ms },
+            18..20 => FaultKind::ServerCrash { for_ms },
+            20 => FaultKind::ServerRestart { for_ms },
+            21 => FaultKind::DiskFull { for_ms },
+            22 => FaultKind::DiskFails { for_ms, often: *rng.pick(&[5, 50, 500]) },
+            _ => FaultKind::BitFlips { count: rng.range(1, 20) as u8 },
         }
     }
 }

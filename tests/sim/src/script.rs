@@ -4,12 +4,12 @@ mod standbys;
 mod users;
 
 use super::bus::{Bus, Net, SimLog};
-use super::cluster::{BEGINNING_MS, client_clock, client_config, fs_config, patience, runtime};
+use super::cluster::{START_TIME_MS, client_clock, client_config, fs_config, runtime, wait_limit};
 use super::disk::SimDisk;
-use super::plan::{Lost, Plan, What};
+use super::integrity::SHORT_LIMITS;
+use super::plan::{FaultKind, Lost, Plan};
 use super::rng::Rng;
-use super::servers::{Later, Servers};
-use super::sound::SHORT;
+use super::servers::{FollowUp, Servers};
 use super::template::{Template, scratch, template};
 use super::trace::Trace;
 use kfs_client::{Client, ClientConfig, JournalConfig};
@@ -43,8 +43,8 @@ pub struct Mount {
 impl Mount {
     /// Cuts the mount's connection for a time from now on.
     pub fn disconnect(&self, time: Duration) {
-        self.log.mute_for(time.as_micros() as u64);
-        self.log.deaf_for(time.as_micros() as u64, true);
+        self.log.block_sends_for(time.as_micros() as u64);
+        self.log.block_receives_for(time.as_micros() as u64, true);
     }
 
     /// Runs a program's calls, which end when the mount is killed.
@@ -63,7 +63,7 @@ impl Mount {
         let home = self.fs.client().clone();
         let opening = self.spawn(async move {
             let client = home.open_share(share, journal).await.expect("opens the share");
-            Fs::open_root(client, fs_config(), Path::new("/"), &patience()).await.expect("opens its root")
+            Fs::open_root(client, fs_config(), Path::new("/"), &wait_limit()).await.expect("opens its root")
         });
         self.fs = opening.await.expect("mounts");
     }
@@ -105,11 +105,11 @@ impl Script {
         let mut plan = Plan::draw(0);
         (plan.servers.count, plan.servers.supports, plan.servers.upkeep_ms) = (1, version, 30_000);
         let (_simulation, before) = (Simulation::begin(0), limits());
-        set_limits(Limits { checkpoint_every: Duration::from_secs(60), ..SHORT });
+        set_limits(Limits { checkpoint_every: Duration::from_secs(60), ..SHORT_LIMITS });
         let result = runtime(0).block_on(async {
             let (net, now_ms) = (Net { delay_us: 500, ..Net::default() }, (template.ends_us / 1000) as i64);
-            let bus = Bus::new(net, Rng::new(0, "net"), BEGINNING_MS + now_ms, true, Trace::new(false));
-            bus.preload(&template.firsts, &template.records);
+            let bus = Bus::new(net, Rng::new(0, "net"), START_TIME_MS + now_ms, true, Trace::new(false));
+            bus.preload(&template.first_offsets, &template.records);
             tokio::spawn(bus.clone().run());
             let mut servers = Servers::new(bus.clone(), template, &plan);
             configure(&mut servers);
@@ -140,7 +140,7 @@ impl Script {
         configure(&mut config);
         let mounting = node.spawn(&tokio::runtime::Handle::current(), async {
             let client = Client::connect(config).await.expect("logs in");
-            Fs::open_root(client, fs_config(), Path::new("/"), &patience()).await.expect("opens the root")
+            Fs::open_root(client, fs_config(), Path::new("/"), &wait_limit()).await.expect("opens the root")
         });
         Mount { fs: mounting.await.expect("mounts"), node, log }
     }
@@ -150,7 +150,7 @@ impl Script {
     }
 
     /// Begins a server fault. A server that it stops stays down until [`Script::recover`].
-    pub fn fault(&mut self, what: &What) {
+    pub fn fault(&mut self, what: &FaultKind) {
         self.servers.begin(0, what);
     }
 
@@ -186,7 +186,7 @@ impl Script {
     /// Loses the requests from offset `end` on.
     pub fn truncate(&mut self, end: u64) {
         let count = (self.end() - end) as usize;
-        self.bus.lose_ends(|place| if place == (Topic::Requests, PARTITION) { count } else { 0 });
+        self.bus.lose_tails(|place| if place == (Topic::Requests, PARTITION) { count } else { 0 });
         self.servers.log_is_lost(Lost::Ends);
     }
 
@@ -195,7 +195,7 @@ impl Script {
         // Lets the tasks of a killed server release its files.
         tokio::time::sleep(Duration::from_millis(10)).await;
         for number in 0..self.template.servers.len() {
-            self.servers.carry_out(number, Later::Start).expect("the server starts");
+            self.servers.execute(number, FollowUp::Start).expect("the server starts");
         }
         self.servers.settle().await.expect("the server becomes ready");
     }

@@ -2,17 +2,16 @@
 //! own. What comes over them, and how they are started again.
 
 mod epoch;
-mod kept;
+mod stored;
 
 use super::bus::{Bus, SimLog};
-use super::cluster::{BEGINNING_MS, server_config};
+use super::cluster::{START_TIME_MS, server_config};
 use super::disk::SimDisk;
-use super::plan::{ANSWERING, Forwarding, Plan, What};
+use super::integrity::check_server;
+use super::plan::{ACTIVE_SERVER, FaultKind, Forwarding, Plan};
 use super::rng::Rng;
-use super::sound::check_server;
 use super::template::{Template, scratch};
-use epoch::{First, NewEpoch};
-use kept::{is_of_version, kept, same};
+use epoch::{NewEpoch, StartAction};
 use proto::ServerId;
 use proto::chunk::ChunkName;
 use proto::clock::Clock;
@@ -27,6 +26,7 @@ use server::{ServerConfig, ServerError, Tasks};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use stored::{check_equal, is_of_version, read_state};
 
 /// Virtual time within which servers agree on who answers, after the last fault.
 const SETTLES_WITHIN: Duration = Duration::from_secs(20);
@@ -34,19 +34,19 @@ const SETTLES_WITHIN: Duration = Duration::from_secs(20);
 /// Virtual time within which what was appended before has arrived everywhere.
 const ARRIVES_WITHIN: Duration = Duration::from_secs(10);
 /// A server that ended because of its disk is started again after this long.
-const START_AGAIN_US: u64 = 1_000_000;
+const RESTART_DELAY_US: u64 = 1_000_000;
 
 /// Virtual time within which all packs have been read again, and what was damaged healed.
 const HEALS_WITHIN: Duration = Duration::from_secs(120);
 
 /// How often servers are looked after while time only has to pass.
-const IDLE_LOOKS: Duration = Duration::from_secs(5);
+const IDLE_POLL: Duration = Duration::from_secs(5);
 
 /// Virtual time within which a server that needs a snapshot has taken one, however often it tries.
 const BOOTSTRAPS_WITHIN: Duration = Duration::from_secs(300);
 
 /// Between a snapshot that was not taken and the next attempt.
-const SNAPSHOT_AGAIN_US: u64 = 1_000_000;
+const STATE_COPY_RETRY_US: u64 = 1_000_000;
 
 /// A server that is well brings something to disk at least once in this time; whoever waits for one that
 /// is not counts from then.
@@ -85,50 +85,50 @@ struct Machine {
     data: tempfile::TempDir,
     disk: SimDisk,
     skew_ms: Arc<AtomicI64>,
-    life: Option<Life>,
+    process: Option<Process>,
     /// The newest version of the machine that its program knows.
     supports: u32,
     /// It has lost what it had, and has not taken a snapshot yet.
     is_lost: bool,
     /// Somebody has said, or was to say by himself, that nobody waits for it.
-    is_given_up: bool,
-    again_at_us: Option<u64>,
+    may_be_deregistered: bool,
+    restart_at_us: Option<u64>,
     /// When it last served with a disk that works.
-    well_at_us: u64,
+    healthy_at_us: u64,
     /// As of the last look.
-    is_answering: bool,
+    is_active: bool,
 }
 
 /// One life of a server between two crashes.
-struct Life {
+struct Process {
     node: Node,
     log: SimLog,
-    doing: Doing,
+    activity: Activity,
     /// It was told to stop.
     is_stopping: bool,
 }
 
-enum Doing {
+enum Activity {
     Serving(Tasks),
     /// With what came of it, in the end.
-    TakingSnapshot(Arc<Mutex<Option<Result<(), String>>>>),
+    CopyingState(Arc<Mutex<Option<Result<(), String>>>>),
 }
 
-impl Life {
+impl Process {
     fn tasks(&self) -> Option<&Tasks> {
-        match &self.doing {
-            Doing::Serving(tasks) => Some(tasks),
-            Doing::TakingSnapshot(_) => None,
+        match &self.activity {
+            Activity::Serving(tasks) => Some(tasks),
+            Activity::CopyingState(_) => None,
         }
     }
 }
 
 impl Machine {
     fn tasks(&self) -> Option<&Tasks> {
-        self.life.as_ref()?.tasks()
+        self.process.as_ref()?.tasks()
     }
 
-    fn is_answering(&self) -> bool {
+    fn is_active(&self) -> bool {
         self.tasks().is_some_and(Tasks::is_answering)
     }
 
@@ -138,18 +138,18 @@ impl Machine {
 
     /// It is taking a snapshot, or about to.
     fn is_behind(&self) -> bool {
-        self.again_at_us.is_some() || self.life.as_ref().is_some_and(|life| life.tasks().is_none())
+        self.restart_at_us.is_some() || self.process.as_ref().is_some_and(|process| process.tasks().is_none())
     }
 
     /// It checkpoints, or could if there were anything to write.
-    fn is_well(&self) -> bool {
-        self.is_ready() && !self.disk.is_in_trouble()
+    fn is_healthy(&self) -> bool {
+        self.is_ready() && !self.disk.has_fault()
     }
 }
 
 /// What comes later of what was begun.
 #[derive(Clone, Copy, Debug)]
-pub enum Later {
+pub enum FollowUp {
     Start,
     /// Once the one that was told to stop has stopped.
     Replace,
@@ -163,7 +163,7 @@ pub enum Later {
 }
 
 /// In so many milliseconds.
-pub type Due = Option<(u64, Later)>;
+pub type Due = Option<(u64, FollowUp)>;
 
 impl Servers {
     /// None of them runs yet.
@@ -172,18 +172,18 @@ impl Servers {
         let machines = template.servers.iter().map(|home| {
             let (data, disk) = (scratch(), home.disk.copy());
             home.write(data.path());
-            disk.set_room(if short.chance(200) { DiskRoom::Short } else { DiskRoom::Enough });
+            disk.set_free_space(if short.chance(200) { DiskRoom::Short } else { DiskRoom::Enough });
             Machine {
                 data,
                 disk,
                 skew_ms: Arc::default(),
-                life: None,
+                process: None,
                 supports: plan.servers.supports,
                 is_lost: false,
-                is_given_up: false,
-                again_at_us: None,
-                well_at_us: 0,
-                is_answering: false,
+                may_be_deregistered: false,
+                restart_at_us: None,
+                healthy_at_us: 0,
+                is_active: false,
             }
         });
         Servers {
@@ -194,13 +194,12 @@ impl Servers {
             forwarding: plan.servers.forwarding,
             link: Box::new(|_, log| log),
             supports: plan.servers.supports,
-            base_ms: BEGINNING_MS + (template.ends_us / 1000) as i64,
+            base_ms: START_TIME_MS + (template.ends_us / 1000) as i64,
             machines: machines.collect(),
             has_flipped: false,
-            may_miss_uploads: plan
-                .faults
-                .iter()
-                .any(|fault| fault.what.takes_memory() || matches!(fault.what, What::ServerRestart { .. })),
+            may_miss_uploads: plan.faults.iter().any(|fault| {
+                fault.what.can_lose_unsaved_state() || matches!(fault.what, FaultKind::ServerRestart { .. })
+            }),
             new_epoch: None,
         }
     }
@@ -226,25 +225,25 @@ impl Servers {
     }
 
     /// What a server says, the same whatever directory this run was given.
-    fn said(&self, number: usize, error: &dyn std::fmt::Display) -> String {
+    fn describe_error(&self, number: usize, error: &dyn std::fmt::Display) -> String {
         let path = self.machines[number].data.path().display().to_string();
         error.to_string().replace(&path, &format!("data-{number}"))
     }
 
     /// Whoever cannot use its disk ends, and is started again a while later.
     fn failed(&mut self, number: usize, error: &ServerError, what: &str) -> Result<(), String> {
-        let had_trouble = self.machines[number].disk.take_trouble();
+        let had_fault = self.machines[number].disk.take_had_fault();
         let is_expected = match error {
-            ServerError::Store(_) | ServerError::Packs(_) => had_trouble,
+            ServerError::Store(_) | ServerError::Packs(_) => had_fault,
             ServerError::Log(LogError::Unreachable { .. }) => true,
             _ => false,
         };
         if !is_expected {
-            return Err(format!("server {number} {what}: {}", self.said(number, error)));
+            return Err(format!("server {number} {what}: {}", self.describe_error(number, error)));
         }
-        self.bus.trace(format_args!("server {number} {what}: {}", self.said(number, error)));
+        self.bus.trace(format_args!("server {number} {what}: {}", self.describe_error(number, error)));
         self.kill(number);
-        self.machines[number].again_at_us = Some(self.bus.now_us() + START_AGAIN_US);
+        self.machines[number].restart_at_us = Some(self.bus.now_us() + RESTART_DELAY_US);
         Ok(())
     }
 
@@ -254,16 +253,16 @@ impl Servers {
     }
 
     fn start_from(&mut self, number: usize, snapshot: bool) -> Result<(), String> {
-        self.machines[number].again_at_us = None;
-        match self.epoch_first(number) {
-            First::Nothing => {}
-            First::BeginEpoch => return self.begin_epoch(number),
-            First::Wait => return Ok(()),
+        self.machines[number].restart_at_us = None;
+        match self.start_action(number) {
+            StartAction::Nothing => {}
+            StartAction::BeginEpoch => return self.begin_epoch(number),
+            StartAction::Wait => return Ok(()),
         }
         let node = Node::new();
         let log = self.bus.log(&format!("server{number}"), node.clone());
         if snapshot {
-            self.take_snapshot(number, node, log);
+            self.copy_state(number, node, log);
             return Ok(());
         }
         self.bus.trace(format_args!("server {number} starts"));
@@ -275,13 +274,13 @@ impl Servers {
         });
         match started {
             Ok(tasks) => {
-                let doing = Doing::Serving(tasks);
-                self.machines[number].life = Some(Life { node, log, doing, is_stopping: false });
+                let activity = Activity::Serving(tasks);
+                self.machines[number].process = Some(Process { node, log, activity, is_stopping: false });
                 Ok(())
             }
-            Err(error) if self.needs_snapshot(number, &error) => {
+            Err(error) if self.needs_state_copy(number, &error) => {
                 // Without the error, which can name this run's directory.
-                self.take_snapshot(number, node, log);
+                self.copy_state(number, node, log);
                 Ok(())
             }
             Err(error) => {
@@ -292,7 +291,7 @@ impl Servers {
     }
 
     /// Whether what it had applied has gone, or is not whole, as may be.
-    fn needs_snapshot(&self, number: usize, error: &ServerError) -> bool {
+    fn needs_state_copy(&self, number: usize, error: &ServerError) -> bool {
         let lacks = match error {
             ServerError::RecordsGone { .. } | ServerError::New { .. } => true,
             ServerError::Data(error) => matches!(**error, DataError::HalfASnapshot { .. }),
@@ -304,11 +303,13 @@ impl Servers {
     /// Whether records that this server needs may have gone.
     fn may_lack(&self, number: usize) -> bool {
         let machine = &self.machines[number];
-        let unwell_ms = (self.bus.now_us() - machine.well_at_us) / 1000;
-        machine.is_lost || machine.is_given_up || unwell_ms + PROGRESSES_WITHIN_MS > self.rules.deregister_after_ms
+        let unhealthy_ms = (self.bus.now_us() - machine.healthy_at_us) / 1000;
+        machine.is_lost
+            || machine.may_be_deregistered
+            || unhealthy_ms + PROGRESSES_WITHIN_MS > self.rules.deregister_after_ms
     }
 
-    fn take_snapshot(&mut self, number: usize, node: Node, log: SimLog) {
+    fn copy_state(&mut self, number: usize, node: Node, log: SimLog) {
         self.bus.trace(format_args!("server {number} takes a snapshot"));
         // What it had is of no use.
         self.machines[number].disk = SimDisk::new();
@@ -322,34 +323,34 @@ impl Servers {
                 *outcome.lock().unwrap_or_else(PoisonError::into_inner) = Some(taken);
             }
         });
-        let doing = Doing::TakingSnapshot(outcome);
-        self.machines[number].life = Some(Life { node, log, doing, is_stopping: false });
+        let activity = Activity::CopyingState(outcome);
+        self.machines[number].process = Some(Process { node, log, activity, is_stopping: false });
     }
 
     /// Starts again what systemd or somebody would. A server that ended by itself for any other
     /// reason is a violation.
-    pub fn look_after(&mut self) -> Result<(), String> {
-        (0..self.machines.len()).for_each(|number| self.look_for_crash(number));
-        self.look_after_epoch()?;
+    pub fn supervise(&mut self) -> Result<(), String> {
+        (0..self.machines.len()).for_each(|number| self.handle_write_crash(number));
+        self.supervise_epoch()?;
         for number in 0..self.machines.len() {
-            self.tell_of_answering(number);
-            if self.machines[number].is_well() {
-                self.machines[number].well_at_us = self.bus.now_us();
+            self.trace_role_change(number);
+            if self.machines[number].is_healthy() {
+                self.machines[number].healthy_at_us = self.bus.now_us();
             }
-            if self.machines[number].again_at_us.is_some_and(|at_us| at_us <= self.bus.now_us()) {
+            if self.machines[number].restart_at_us.is_some_and(|at_us| at_us <= self.bus.now_us()) {
                 self.start(number)?;
             }
-            let Some(life) = &self.machines[number].life else { continue };
-            match &life.doing {
-                Doing::Serving(tasks) => {
+            let Some(process) = &self.machines[number].process else { continue };
+            match &process.activity {
+                Activity::Serving(tasks) => {
                     if let Some(Err(error)) = tasks.ended() {
                         self.ended(number, &error)?;
                     }
                 }
-                Doing::TakingSnapshot(outcome) => {
+                Activity::CopyingState(outcome) => {
                     let outcome = outcome.lock().unwrap_or_else(PoisonError::into_inner).take();
                     if let Some(taken) = outcome {
-                        self.snapshot_taken(number, taken)?;
+                        self.state_copy_finished(number, taken)?;
                     }
                 }
             }
@@ -362,18 +363,18 @@ impl Servers {
             // What its killed life had on the way has come after its new one, which shows as another process.
             ServerError::Superseded { .. } => true,
             error if self.is_about_lost_log(error) => true,
-            error => self.needs_snapshot(number, error),
+            error => self.needs_state_copy(number, error),
         };
         if !goes_on {
             return self.failed(number, error, "has stopped");
         }
-        self.bus.trace(format_args!("server {number}: {}", self.said(number, error)));
+        self.bus.trace(format_args!("server {number}: {}", self.describe_error(number, error)));
         self.kill(number);
         // A log that has all since the epoch began lets any state start, and stops it there.
-        self.start_from(number, epoch::is_of_another_state(error) && self.needs_snapshot(number, error))
+        self.start_from(number, epoch::is_of_another_state(error) && self.needs_state_copy(number, error))
     }
 
-    fn snapshot_taken(&mut self, number: usize, taken: Result<(), String>) -> Result<(), String> {
+    fn state_copy_finished(&mut self, number: usize, taken: Result<(), String>) -> Result<(), String> {
         self.kill(number);
         match taken {
             Ok(()) => {
@@ -382,87 +383,88 @@ impl Servers {
                 self.start(number)
             }
             Err(error) => {
-                self.bus.trace(format_args!("server {number} has no snapshot: {}", self.said(number, &error)));
-                self.machines[number].again_at_us = Some(self.bus.now_us() + SNAPSHOT_AGAIN_US);
+                self.bus
+                    .trace(format_args!("server {number} has no snapshot: {}", self.describe_error(number, &error)));
+                self.machines[number].restart_at_us = Some(self.bus.now_us() + STATE_COPY_RETRY_US);
                 Ok(())
             }
         }
     }
 
-    fn tell_of_answering(&mut self, number: usize) {
+    fn trace_role_change(&mut self, number: usize) {
         let machine = &mut self.machines[number];
-        let is_answering = machine.is_answering();
-        if is_answering != std::mem::replace(&mut machine.is_answering, is_answering) {
-            let word = if is_answering { "answers" } else { "answers no longer" };
+        let is_active = machine.is_active();
+        if is_active != std::mem::replace(&mut machine.is_active, is_active) {
+            let word = if is_active { "answers" } else { "answers no longer" };
             self.bus.trace(format_args!("server {number} {word}"));
         }
     }
 
     /// Whether there was anything to kill.
     fn kill(&mut self, number: usize) -> bool {
-        let life = self.machines[number].life.take();
-        life.inspect(|life| life.node.kill()).is_some()
+        let process = self.machines[number].process.take();
+        process.inspect(|process| process.node.kill()).is_some()
     }
 
     /// The server that a fault's number stands for.
-    pub fn meant(&self, number: u8) -> usize {
+    pub fn resolve_target(&self, number: u8) -> usize {
         match number {
-            ANSWERING => self.machines.iter().position(Machine::is_answering).unwrap_or(0),
+            ACTIVE_SERVER => self.machines.iter().position(Machine::is_active).unwrap_or(0),
             number => usize::from(number),
         }
     }
 
     /// Lets something come over a server, if there is one of this number.
-    pub fn begin(&mut self, number: usize, what: &What) -> Due {
+    pub fn begin(&mut self, number: usize, what: &FaultKind) -> Due {
         if number >= self.machines.len() {
             return None;
         }
-        self.look_for_crash(number);
+        self.handle_write_crash(number);
         match *what {
-            What::ServerCrashWriting { steps } => self.crash_writing(number, steps),
-            What::ServerSlow { by_ms, for_ms } => {
-                self.machines[number].life.as_ref()?.log.slow_for(for_ms * 1000, by_ms * 1000);
+            FaultKind::ServerCrashWriting { steps } => self.crash_writing(number, steps),
+            FaultKind::ServerSlow { by_ms, for_ms } => {
+                self.machines[number].process.as_ref()?.log.slow_for(for_ms * 1000, by_ms * 1000);
                 None
             }
-            What::ServerCrash { for_ms } => self.crash(number, for_ms),
-            What::ServerRestart { for_ms } => self.restart(number, for_ms),
-            What::ServerUpgrade { for_ms } => {
+            FaultKind::ServerCrash { for_ms } => self.crash(number, for_ms),
+            FaultKind::ServerRestart { for_ms } => self.restart(number, for_ms),
+            FaultKind::ServerUpgrade { for_ms } => {
                 self.machines[number].supports = self.supports + 1;
                 self.restart(number, for_ms)
             }
-            What::ServerPause { for_ms } => self.pause(number, for_ms),
-            What::ServerCut { for_ms } => self.cut(number, for_ms),
-            What::ServerDeaf { unread, for_ms } => {
-                self.machines[number].life.as_ref()?.log.unread_for(for_ms * 1000, unread);
+            FaultKind::ServerPause { for_ms } => self.pause(number, for_ms),
+            FaultKind::ServerCut { for_ms } => self.cut(number, for_ms),
+            FaultKind::ServerDeaf { unread, for_ms } => {
+                self.machines[number].process.as_ref()?.log.stall_partitions_for(for_ms * 1000, unread);
                 None
             }
-            What::ServerLost { for_ms } => {
+            FaultKind::ServerLost { for_ms } => {
                 let due = self.crash(number, for_ms);
                 self.machines[number].disk = SimDisk::new();
                 self.machines[number].is_lost = true;
                 due
             }
-            What::ServerGivenUp { for_ms } => {
+            FaultKind::ServerGivenUp { for_ms } => {
                 let due = self.crash(number, for_ms);
-                self.machines[number].is_given_up = true;
+                self.machines[number].may_be_deregistered = true;
                 self.deregister(number);
                 due
             }
-            What::ServerLongDead { for_ms } => {
-                self.machines[number].is_given_up = true;
+            FaultKind::ServerLongDead { for_ms } => {
+                self.machines[number].may_be_deregistered = true;
                 self.crash(number, for_ms)
             }
-            What::DiskFull { for_ms } => self.fill_disk(number, for_ms),
-            What::DiskRunsFull { for_ms } => {
-                self.machines[number].disk.set_room(DiskRoom::Full);
-                Some((for_ms, Later::DiskRoom))
+            FaultKind::DiskFull { for_ms } => self.fill_disk(number, for_ms),
+            FaultKind::DiskRunsFull { for_ms } => {
+                self.machines[number].disk.set_free_space(DiskRoom::Full);
+                Some((for_ms, FollowUp::DiskRoom))
             }
-            What::DiskFails { for_ms, often } => self.fail_disk(number, for_ms, often),
-            What::BitFlips { count } => {
+            FaultKind::DiskFails { for_ms, often } => self.fail_disk(number, for_ms, often),
+            FaultKind::BitFlips { count } => {
                 self.flip_bits(number, count);
                 None
             }
-            What::ServerClock { by_ms } => {
+            FaultKind::ServerClock { by_ms } => {
                 self.machines[number].skew_ms.fetch_add(by_ms, Ordering::Relaxed);
                 None
             }
@@ -504,54 +506,54 @@ impl Servers {
             return None;
         }
         self.machines[number].disk.crash(&mut self.rng);
-        Some((for_ms, Later::Start))
+        Some((for_ms, FollowUp::Start))
     }
 
     /// Of one that serves: while it starts it writes files that are not on the simulated disk.
     fn crash_writing(&mut self, number: usize, steps: u32) -> Due {
         let machine = &self.machines[number];
-        let node = machine.life.as_ref().filter(|_| machine.is_ready())?.node.clone();
+        let node = machine.process.as_ref().filter(|_| machine.is_ready())?.node.clone();
         machine.disk.crash_after(steps, node, Rng::new(self.rng.next(), "writing"));
-        Some((WRITES_WITHIN_MS, Later::Spare))
+        Some((WRITES_WITHIN_MS, FollowUp::Spare))
     }
 
     /// Sees to a server that has crashed while it wrote, before anything else is done with it.
-    fn look_for_crash(&mut self, number: usize) {
-        let Some(left) = self.machines[number].disk.left() else { return };
+    fn handle_write_crash(&mut self, number: usize) {
+        let Some(after_crash) = self.machines[number].disk.after_crash() else { return };
         self.bus.trace(format_args!("server {number} has crashed while it wrote"));
         self.kill(number);
-        self.machines[number].disk = left;
-        self.machines[number].again_at_us = Some(self.bus.now_us() + START_AGAIN_US);
+        self.machines[number].disk = after_crash;
+        self.machines[number].restart_at_us = Some(self.bus.now_us() + RESTART_DELAY_US);
     }
 
     fn restart(&mut self, number: usize, for_ms: u64) -> Due {
-        let life = self.machines[number].life.as_mut().filter(|life| !life.is_stopping)?;
-        life.tasks()?.stop();
-        life.is_stopping = true;
-        Some((for_ms + 100, Later::Replace))
+        let process = self.machines[number].process.as_mut().filter(|process| !process.is_stopping)?;
+        process.tasks()?.stop();
+        process.is_stopping = true;
+        Some((for_ms + 100, FollowUp::Replace))
     }
 
     fn pause(&mut self, number: usize, for_ms: u64) -> Due {
-        self.machines[number].life.as_ref()?.node.pause();
-        Some((for_ms, Later::Resume))
+        self.machines[number].process.as_ref()?.node.pause();
+        Some((for_ms, FollowUp::Resume))
     }
 
     fn cut(&mut self, number: usize, for_ms: u64) -> Due {
-        let log = &self.machines[number].life.as_ref()?.log;
-        log.mute_for(for_ms * 1000);
-        log.deaf_for(for_ms * 1000, false);
+        let log = &self.machines[number].process.as_ref()?.log;
+        log.block_sends_for(for_ms * 1000);
+        log.block_receives_for(for_ms * 1000, false);
         None
     }
 
     fn fill_disk(&mut self, number: usize, for_ms: u64) -> Due {
         self.machines[number].disk.set_full(true);
-        Some((for_ms, Later::DiskWell))
+        Some((for_ms, FollowUp::DiskWell))
     }
 
     fn fail_disk(&mut self, number: usize, for_ms: u64, often: u32) -> Due {
         let rng = Rng::new(self.rng.next(), "failing");
         self.machines[number].disk.set_failing(often, rng);
-        Some((for_ms, Later::DiskWell))
+        Some((for_ms, FollowUp::DiskWell))
     }
 
     fn flip_bits(&mut self, number: usize, count: u8) {
@@ -575,41 +577,43 @@ impl Servers {
 
     /// Damage is found and healed meanwhile, as far as the log goes.
     pub async fn heal(&mut self) -> Result<(), String> {
-        self.look_after_for(if self.has_flipped { HEALS_WITHIN } else { Duration::ZERO }).await
+        self.supervise_for(if self.has_flipped { HEALS_WITHIN } else { Duration::ZERO }).await
     }
 
     /// So much time passes, and whoever ends meanwhile is started again: a late record of an earlier life does that, and a disk's last error.
-    pub async fn look_after_for(&mut self, time: Duration) -> Result<(), String> {
-        for _ in 0..time.as_secs() / IDLE_LOOKS.as_secs() {
-            tokio::time::sleep(IDLE_LOOKS).await;
-            self.look_after()?;
+    pub async fn supervise_for(&mut self, time: Duration) -> Result<(), String> {
+        for _ in 0..time.as_secs() / IDLE_POLL.as_secs() {
+            tokio::time::sleep(IDLE_POLL).await;
+            self.supervise()?;
         }
         Ok(())
     }
 
-    pub fn carry_out(&mut self, number: usize, later: Later) -> Result<Due, String> {
-        self.look_for_crash(number);
-        let life = &self.machines[number].life;
+    pub fn execute(&mut self, number: usize, later: FollowUp) -> Result<Due, String> {
+        self.handle_write_crash(number);
+        let process = &self.machines[number].process;
         match later {
-            Later::Spare => self.machines[number].disk.spare(),
-            Later::Start if life.is_none() && self.machines[number].again_at_us.is_none() => self.start(number)?,
-            Later::Start => {}
-            Later::Replace => {
-                let Some(life) = life.as_ref().filter(|life| life.is_stopping) else { return Ok(None) };
-                if life.tasks().is_some_and(|tasks| tasks.ended().is_none()) {
-                    return Ok(Some((100, Later::Replace)));
+            FollowUp::Spare => self.machines[number].disk.cancel_crash(),
+            FollowUp::Start if process.is_none() && self.machines[number].restart_at_us.is_none() => {
+                self.start(number)?
+            }
+            FollowUp::Start => {}
+            FollowUp::Replace => {
+                let Some(process) = process.as_ref().filter(|process| process.is_stopping) else { return Ok(None) };
+                if process.tasks().is_some_and(|tasks| tasks.ended().is_none()) {
+                    return Ok(Some((100, FollowUp::Replace)));
                 }
                 self.kill(number);
                 self.start(number)?;
             }
-            Later::DiskWell => {
+            FollowUp::DiskWell => {
                 self.machines[number].disk.set_full(false);
                 self.machines[number].disk.set_failing(0, self.rng.clone());
             }
-            Later::DiskRoom => self.machines[number].disk.set_room(DiskRoom::Enough),
-            Later::Resume => {
-                if let Some(life) = life {
-                    life.node.resume();
+            FollowUp::DiskRoom => self.machines[number].disk.set_free_space(DiskRoom::Enough),
+            FollowUp::Resume => {
+                if let Some(process) = process {
+                    process.node.resume();
                 }
             }
         }
@@ -621,10 +625,10 @@ impl Servers {
         let begun_us = self.bus.now_us();
         let mut behind_us = begun_us;
         loop {
-            self.look_after()?;
+            self.supervise()?;
             let now_us = self.bus.now_us();
-            let answering = self.machines.iter().filter(|machine| machine.is_answering()).count();
-            if answering == 1 && !self.is_epoch_due() && self.machines.iter().all(Machine::is_ready) {
+            let active = self.machines.iter().filter(|machine| machine.is_active()).count();
+            if active == 1 && !self.is_epoch_due() && self.machines.iter().all(Machine::is_ready) {
                 return Ok(());
             }
             if self.is_epoch_due() || self.machines.iter().any(Machine::is_behind) {
@@ -635,7 +639,7 @@ impl Servers {
             {
                 let ready: Vec<bool> = self.machines.iter().map(Machine::is_ready).collect();
                 let within = (now_us - begun_us) / 1_000_000;
-                return Err(format!("{within} s after the last fault {answering} servers answer; ready are {ready:?}"));
+                return Err(format!("{within} s after the last fault {active} servers answer; ready are {ready:?}"));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -656,14 +660,14 @@ impl Servers {
             if !self.machines.iter().any(has_ended) {
                 break;
             }
-            self.look_after()?;
+            self.supervise()?;
             self.settle().await?;
         }
         self.bus.freeze();
         for _ in 0..2 {
             // Whoever has ended meanwhile is started again, and reads what there is before all are stopped.
             tokio::time::sleep(ARRIVES_WITHIN).await;
-            self.look_after()?;
+            self.supervise()?;
         }
         for tasks in self.machines.iter().filter_map(Machine::tasks) {
             tasks.stop();
@@ -674,18 +678,23 @@ impl Servers {
                 match tasks.ended() {
                     Some(Ok(())) => drop(self.kill(number)),
                     Some(Err(error)) => {
-                        return Err(format!("server {number} does not stop cleanly: {}", self.said(number, &error)));
+                        return Err(format!(
+                            "server {number} does not stop cleanly: {}",
+                            self.describe_error(number, &error)
+                        ));
                     }
                     None => tokio::time::sleep(Duration::from_millis(50)).await,
                 }
             }
             let machine = &self.machines[number];
-            let kept = kept(machine.data.path(), &machine.disk)?;
+            let kept = read_state(machine.data.path(), &machine.disk)?;
             let version = self.machines.iter().map(|machine| machine.supports).min().unwrap_or(0);
             is_of_version(&kept, version).map_err(|how| format!("server {number}: {how}"))?;
             match &first {
                 None => first = Some(kept),
-                Some(first) => same(first, &kept).map_err(|how| format!("servers 0 and {number} differ: {how}"))?,
+                Some(first) => {
+                    check_equal(first, &kept).map_err(|how| format!("servers 0 and {number} differ: {how}"))?
+                }
             }
         }
         Ok(())

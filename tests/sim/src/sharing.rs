@@ -7,8 +7,8 @@ mod ledger;
 pub use device::{open as open_share, read_file, write_file};
 
 use super::bus::{Bus, Net};
-use super::cluster::{BEGINNING_MS, Counts, Report, client_clock, client_config, simulate};
-use super::plan::{ANSWERING, Plan, What};
+use super::cluster::{Counts, Report, START_TIME_MS, client_clock, client_config, simulate};
+use super::plan::{ACTIVE_SERVER, FaultKind, Plan};
 use super::rng::Rng;
 use super::servers::Servers;
 use super::template::{Template, scratch, users_template};
@@ -37,10 +37,10 @@ pub fn run_sharing(seed: u64, is_traced: bool) -> Report {
     (plan.servers.count, plan.servers.supports, plan.append_time) = (2, MACHINE_VERSION, true);
     let template = users_template(plan.servers.count);
     simulate(&plan, is_traced, None, async |trace: &Trace| {
-        trace.read_with(template.cluster.clone());
-        let clock_ms = BEGINNING_MS + (template.ends_us / 1000) as i64;
+        trace.decrypt_with(template.cluster.clone());
+        let clock_ms = START_TIME_MS + (template.ends_us / 1000) as i64;
         let bus = Bus::new(calm(), Rng::new(seed, "net"), clock_ms, true, trace.clone());
-        bus.preload(&template.firsts, &template.records);
+        bus.preload(&template.first_offsets, &template.records);
         tokio::spawn(bus.clone().run());
         let (servers, ledger) = (Servers::new(bus.clone(), template, &plan), Ledger::new(bus.clone()));
         let mut scenario = Scenario { plan: &plan, bus, servers, ledger, rng: Rng::new(seed, "sharing") };
@@ -75,8 +75,8 @@ impl Scenario<'_> {
                     let (after, cut_us) = (self.moment(), self.rng.range(1, 15) * 1_000_000);
                     tokio::spawn(async move {
                         sleep(after).await;
-                        log.mute_for(cut_us);
-                        log.deaf_for(cut_us, true);
+                        log.block_sends_for(cut_us);
+                        log.block_receives_for(cut_us, true);
                     });
                 }
             }
@@ -129,12 +129,13 @@ impl Scenario<'_> {
     async fn fail_server(&mut self) -> Result<()> {
         sleep(self.moment()).await;
         let for_ms = self.rng.range(100, 15_000);
-        let faults = [What::ServerCrash { for_ms }, What::ServerPause { for_ms }, What::ServerLost { for_ms }];
-        let (server, fault) = (self.servers.meant(ANSWERING), self.rng.pick(&faults));
+        let faults =
+            [FaultKind::ServerCrash { for_ms }, FaultKind::ServerPause { for_ms }, FaultKind::ServerLost { for_ms }];
+        let (server, fault) = (self.servers.resolve_target(ACTIVE_SERVER), self.rng.pick(&faults));
         self.bus.trace(format_args!("server {server}: {fault:?}"));
         if let Some((ms, later)) = self.servers.begin(server, fault) {
             sleep(Duration::from_millis(ms)).await;
-            self.servers.carry_out(server, later).map_err(Error::msg)?;
+            self.servers.execute(server, later).map_err(Error::msg)?;
         }
         Ok(())
     }
@@ -143,7 +144,7 @@ impl Scenario<'_> {
         let deadline = Instant::now() + TIME_LIMIT;
         while !tasks.is_empty() {
             ensure!(Instant::now() < deadline, "{} tasks do not finish", tasks.len());
-            self.servers.look_after().map_err(Error::msg)?;
+            self.servers.supervise().map_err(Error::msg)?;
             match tasks.try_join_next() {
                 Some(result) => result??,
                 None => sleep(Duration::from_millis(250)).await,

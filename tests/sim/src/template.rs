@@ -3,7 +3,7 @@
 //! servers that have applied all of that.
 
 use super::bus::{Bus, Net};
-use super::cluster::{BEGINNING_MS, client_config, fs_config, patience, runtime, server_config};
+use super::cluster::{START_TIME_MS, client_config, fs_config, runtime, server_config, wait_limit};
 use super::disk::SimDisk;
 use super::history::{Applied, History};
 use super::plan::DIRS;
@@ -29,9 +29,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 pub struct Template {
-    pub servers: Vec<Home>,
+    pub servers: Vec<ServerImage>,
     /// The request log, from these first offsets on.
-    pub firsts: Vec<u64>,
+    pub first_offsets: Vec<u64>,
     pub records: Vec<Record>,
     /// What its requests have done.
     pub applied: Vec<(Position, Applied)>,
@@ -44,7 +44,7 @@ pub struct Template {
 }
 
 /// What one server has.
-pub struct Home {
+pub struct ServerImage {
     /// Of the data directory, by name.
     files: Vec<(PathBuf, Vec<u8>)>,
     pub disk: SimDisk,
@@ -53,7 +53,7 @@ pub struct Home {
 pub const PASSWORD: &str = "correct horse";
 
 /// Servers that a run can have.
-const MOST_SERVERS: usize = 3;
+const MAX_SERVERS: usize = 3;
 
 static LAYOUT: OnceLock<Layout> = OnceLock::new();
 
@@ -68,15 +68,15 @@ pub fn layout() -> Layout {
 
 /// The one of this process with so many servers at this machine version; the same in every process.
 pub fn template(servers: u8, version: u32) -> &'static Template {
-    const KINDS: usize = MOST_SERVERS * MACHINE_VERSION as usize;
+    const KINDS: usize = MAX_SERVERS * MACHINE_VERSION as usize;
     static TEMPLATES: [OnceLock<Template>; KINDS] = [const { OnceLock::new() }; KINDS];
     let servers = usize::from(servers);
-    TEMPLATES[(version as usize - 1) * MOST_SERVERS + servers - 1].get_or_init(|| build(servers, version, false))
+    TEMPLATES[(version as usize - 1) * MAX_SERVERS + servers - 1].get_or_init(|| build(servers, version, false))
 }
 
 /// The same with three users, who have two devices each.
 pub fn users_template(servers: u8) -> &'static Template {
-    static TEMPLATES: [OnceLock<Template>; MOST_SERVERS] = [const { OnceLock::new() }; MOST_SERVERS];
+    static TEMPLATES: [OnceLock<Template>; MAX_SERVERS] = [const { OnceLock::new() }; MAX_SERVERS];
     TEMPLATES[usize::from(servers) - 1].get_or_init(|| build(servers.into(), MACHINE_VERSION, true))
 }
 
@@ -84,13 +84,13 @@ fn build(servers: usize, version: u32, has_more_users: bool) -> Template {
     // On a thread of its own: the caller's may be simulated already.
     let made = std::thread::spawn(move || {
         let _simulation = Simulation::begin(1);
-        kfs_machine::limits::set_limits(super::sound::SHORT);
+        kfs_machine::limits::set_limits(super::integrity::SHORT_LIMITS);
         runtime(0).block_on(make(servers, version, has_more_users))
     });
     made.join().expect("a cluster without faults can be made")
 }
 
-impl Home {
+impl ServerImage {
     /// Writes the data directory's files.
     pub fn write(&self, dir: &Path) {
         for (name, content) in &self.files {
@@ -118,13 +118,13 @@ async fn make(servers: usize, version: u32, has_more_users: bool) -> Template {
         places.push(joined);
     }
 
-    let bus = Bus::new(Net::default(), Rng::new(1, "template"), BEGINNING_MS, true, Trace::new(false));
+    let bus = Bus::new(Net::default(), Rng::new(1, "template"), START_TIME_MS, true, Trace::new(false));
     tokio::spawn(bus.clone().run());
     let mut running = Vec::new();
     for place in &places {
         let (node, disk) = (Node::new(), SimDisk::new());
         let log = Arc::new(bus.log("server", node.clone()));
-        let config = server_config(place, &disk, Clock::new(|| i128::from(BEGINNING_MS) * 1_000_000), true);
+        let config = server_config(place, &disk, Clock::new(|| i128::from(START_TIME_MS) * 1_000_000), true);
         let config = ServerConfig { supports: version, ..config };
         let server = node.enter(|| Tasks::start(&config, log.clone())).expect("starts");
         while !server.is_ready() {
@@ -153,10 +153,10 @@ async fn make(servers: usize, version: u32, has_more_users: bool) -> Template {
     let log = Arc::new(bus.log("first", Node::new()));
     let clock = super::cluster::client_clock(&bus, 98, Arc::default());
     let client = Client::connect(client_config(log, &credential, clock, None)).await.expect("logs in");
-    let fs = Fs::open_root(client.clone(), fs_config(), Path::new("/"), &patience()).await.expect("opens");
+    let fs = Fs::open_root(client.clone(), fs_config(), Path::new("/"), &wait_limit()).await.expect("opens");
     for number in 1..DIRS {
         let who = Caller { uid: 1000, gid: 1000, umask: 0 };
-        fs.mkdir(who, ROOT, &dir_name(number), 0o755, &patience()).await.expect("makes");
+        fs.mkdir(who, ROOT, &dir_name(number), 0o755, &wait_limit()).await.expect("makes");
     }
     drop(fs);
     client.close().await;
@@ -171,15 +171,16 @@ async fn make(servers: usize, version: u32, has_more_users: bool) -> Template {
     }
     let homes = places.iter().zip(running).map(|(place, (_, disk, ..))| {
         let file = |name: &str| (PathBuf::from(name), std::fs::read(place.join(name)).expect("init has made it"));
-        Home { files: ["cluster.key", "recovery.pub", "server.toml"].map(file).into(), disk: disk.copy() }
+        ServerImage { files: ["cluster.key", "recovery.pub", "server.toml"].map(file).into(), disk: disk.copy() }
     });
-    let firsts = (0..layout().request_partitions()).map(|partition| bus.first(Topic::Requests, partition)).collect();
+    let first_offsets =
+        (0..layout().request_partitions()).map(|partition| bus.first(Topic::Requests, partition)).collect();
     let records =
         (0..layout().request_partitions()).flat_map(|partition| bus.records(Topic::Requests, partition)).collect();
     let applied = std::mem::take(&mut history.lock().applied).into_iter().collect();
     Template {
         servers: homes.collect(),
-        firsts,
+        first_offsets,
         applied,
         records,
         credential,

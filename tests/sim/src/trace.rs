@@ -41,14 +41,14 @@ impl Trace {
     }
 
     /// From now on lines tell what records say, if anybody reads them.
-    pub fn read_with(&self, cluster: ClusterKey) {
+    pub fn decrypt_with(&self, cluster: ClusterKey) {
         if self.is_kept {
             self.lock().reading = Some(server::trace::Trace::new(cluster));
         }
     }
 
     /// Adds to the last line what the record says. No part of the fingerprint: the record's place is.
-    pub fn says(&self, record: &Record) {
+    pub fn append_decoded(&self, record: &Record) {
         if !self.is_kept || !matches!(record.topic, Topic::Requests | Topic::Replies) {
             return;
         }

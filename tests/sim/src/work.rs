@@ -6,7 +6,7 @@ mod content;
 use super::history::{Entry, Failure, Found, History, as_operation};
 use super::kernel::Kernel;
 use super::model::Times;
-use super::plan::{DIRS, Deep, How, Place, Step};
+use super::plan::{DIRS, Deep, Place, RenameMode, Step};
 use super::rng::Rng;
 use kfs_client::{CallError, Patience};
 use kfs_fs::error::FsError;
@@ -18,21 +18,21 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 /// How long an operation waits before it counts as not answered.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const OP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The one extended attribute that programs set.
-pub const MARK: &[u8] = b"user.mark";
+pub const TEST_XATTR: &[u8] = b"user.mark";
 
-pub const ME: Caller = Caller { uid: 1000, gid: 1000, umask: 0 };
+pub const CALLER: Caller = Caller { uid: 1000, gid: 1000, umask: 0 };
 
 /// What one worker still has to do; outlives crashes of its client.
-pub type Todo = Arc<Mutex<VecDeque<Step>>>;
+pub type StepQueue = Arc<Mutex<VecDeque<Step>>>;
 
 /// A directory, and a name in it.
 type Named = (u64, Vec<u8>);
 
 /// How long a step waits for its turn.
-const TURN: Duration = Duration::from_secs(15);
+const TURN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long programs take: see the fields of these names in [`Plan`](super::Plan).
 #[derive(Clone, Copy, Default)]
@@ -54,17 +54,17 @@ pub struct Work {
     pub dirs: Vec<u64>,
     /// Files that this mount is writing or may have written without an answer: which times it shows
     /// of them is its own business.
-    own: Arc<Mutex<BTreeMap<u64, Own>>>,
+    writers: Arc<Mutex<BTreeMap<u64, LocalWriters>>>,
 }
 
 /// One file's writers in this mount.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct Own {
+struct LocalWriters {
     now: u32,
     /// Since the beginning; changes of its content that are no writes count too.
     ever: u32,
     /// The number of the last spell, and whether something was written in it that is not known.
-    spell: usize,
+    write_span: usize,
     is_unknown: bool,
 }
 
@@ -73,14 +73,14 @@ impl Work {
     pub async fn begin(fs: Fs, history: History, client: usize, pace: Pace) -> Result<Work, FsError> {
         let mut found = vec![ROOT];
         for number in 1..DIRS {
-            found.push(fs.lookup(ROOT, &dir_name(number), &Patience::within(PATIENCE)).await?.ino);
+            found.push(fs.lookup(ROOT, &dir_name(number), &Patience::within(OP_TIMEOUT)).await?.ino);
         }
-        let kernel = Kernel::before(&fs, client, pace.pace_ms);
-        Ok(Work { fs, kernel, history, client, pace, dirs: found, own: Arc::default() })
+        let kernel = Kernel::attach(&fs, client, pace.pace_ms);
+        Ok(Work { fs, kernel, history, client, pace, dirs: found, writers: Arc::default() })
     }
 
     /// Does what is to be done until nothing is left.
-    pub async fn run(self, todo: Todo) {
+    pub async fn run(self, todo: StepQueue) {
         loop {
             let (step, left) = {
                 let mut todo = todo.lock().unwrap_or_else(PoisonError::into_inner);
@@ -98,18 +98,18 @@ impl Work {
 
     pub async fn step(&self, step: &Step) {
         let fs = &self.fs;
-        let p = &Patience::within(PATIENCE);
+        let p = &Patience::within(OP_TIMEOUT);
         let text = || format!("{step:?}");
         match step {
             Step::Create(at) => {
                 let node = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
-                self.make(text(), self.named(at), fs.mknod(ME, self.dir(at), &name(at), node, p)).await;
+                self.make(text(), self.named(at), fs.mknod(CALLER, self.dir(at), &name(at), node, p)).await;
             }
             Step::CreateIn(at, number) => {
                 if let Some(found) = self.lookup(at).await.filter(|found| found.kind == FileKind::Dir) {
                     let node = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
                     let name = inner_name(*number);
-                    self.make(text(), (found.ino, name.clone()), fs.mknod(ME, found.ino, &name, node, p)).await;
+                    self.make(text(), (found.ino, name.clone()), fs.mknod(CALLER, found.ino, &name, node, p)).await;
                 }
             }
             Step::UnlinkIn(at, number) => {
@@ -118,9 +118,11 @@ impl Work {
                     self.change_names(text(), vec![(found.ino, name.clone())], fs.unlink(found.ino, &name, p)).await;
                 }
             }
-            Step::Mkdir(at) => self.make(text(), self.named(at), fs.mkdir(ME, self.dir(at), &name(at), 0o755, p)).await,
+            Step::Mkdir(at) => {
+                self.make(text(), self.named(at), fs.mkdir(CALLER, self.dir(at), &name(at), 0o755, p)).await
+            }
             Step::Symlink(at) => {
-                self.make(text(), self.named(at), fs.symlink(ME, self.dir(at), &name(at), b"target", p)).await
+                self.make(text(), self.named(at), fs.symlink(CALLER, self.dir(at), &name(at), b"target", p)).await
             }
             Step::Unlink(at) => {
                 self.change_names(text(), vec![self.named(at)], fs.unlink(self.dir(at), &name(at), p)).await
@@ -130,9 +132,9 @@ impl Work {
             }
             Step::Rename(from, to, how) => {
                 let how = match how {
-                    How::Replace => RenameHow::Replace,
-                    How::NoReplace => RenameHow::NoReplace,
-                    How::Exchange => RenameHow::Exchange,
+                    RenameMode::Replace => RenameHow::Replace,
+                    RenameMode::NoReplace => RenameHow::NoReplace,
+                    RenameMode::Exchange => RenameHow::Exchange,
                 };
                 let (from, to) = (self.named(from), self.named(to));
                 let names = vec![from.clone(), to.clone()];
@@ -154,20 +156,20 @@ impl Work {
                     let marking = Box::pin(async {
                         match mark {
                             Some(mark) => {
-                                fs.setxattr(found.ino, MARK, mark.to_string().as_bytes(), XattrHow::Set, p).await
+                                fs.setxattr(found.ino, TEST_XATTR, mark.to_string().as_bytes(), XattrHow::Set, p).await
                             }
-                            None => fs.removexattr(found.ino, MARK, p).await,
+                            None => fs.removexattr(found.ino, TEST_XATTR, p).await,
                         }
                     });
-                    self.change(text(), self.kernel.changing(self.kernel.alone(found.ino, marking))).await;
+                    self.change(text(), self.kernel.changing(self.kernel.with_inode_lock(found.ino, marking))).await;
                     if mark.is_some_and(|mark| mark % 3 == 0) {
-                        self.marked(found.ino).await;
+                        self.read_xattr(found.ino).await;
                     }
                 }
             }
             Step::Marked(at) => {
                 if let Some(found) = self.lookup(at).await {
-                    self.marked(found.ino).await;
+                    self.read_xattr(found.ino).await;
                 }
             }
             Step::Truncate(at, size) => {
@@ -222,7 +224,7 @@ impl Work {
             Step::InTurn(turn, step) => {
                 let mut turns = self.history.turns();
                 // Nobody waits for a client that has died.
-                let _ = tokio::time::timeout(TURN, turns.wait_for(|now| now >= turn)).await;
+                let _ = tokio::time::timeout(TURN_TIMEOUT, turns.wait_for(|now| now >= turn)).await;
                 Box::pin(self.step(step)).await;
                 self.history.pass_to(turn + 1);
             }
@@ -230,8 +232,8 @@ impl Work {
     }
 
     async fn chmod(&self, text: String, ino: u64, mode: u32) {
-        let (set, p) = (SetAttr { mode: Some(mode), ..SetAttr::default() }, &Patience::within(PATIENCE));
-        self.change(text, self.kernel.changing(self.kernel.alone(ino, self.fs.setattr(ino, set, p)))).await;
+        let (set, p) = (SetAttr { mode: Some(mode), ..SetAttr::default() }, &Patience::within(OP_TIMEOUT));
+        self.change(text, self.kernel.changing(self.kernel.with_inode_lock(ino, self.fs.setattr(ino, set, p)))).await;
     }
 
     /// Does something in directories that steps have made, as far as they are there.
@@ -244,12 +246,14 @@ impl Work {
                 _ => return,
             }
         }
-        let (name, patience) = (name(&(0, *last)), Patience::within(PATIENCE));
+        let (name, wait_limit) = (name(&(0, *last)), Patience::within(OP_TIMEOUT));
         match what {
-            Deep::Mkdir => self.make(text, (dir, name.clone()), self.fs.mkdir(ME, dir, &name, 0o755, &patience)).await,
+            Deep::Mkdir => {
+                self.make(text, (dir, name.clone()), self.fs.mkdir(CALLER, dir, &name, 0o755, &wait_limit)).await
+            }
             Deep::Create => {
                 let node = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
-                self.make(text, (dir, name.clone()), self.fs.mknod(ME, dir, &name, node, &patience)).await;
+                self.make(text, (dir, name.clone()), self.fs.mknod(CALLER, dir, &name, node, &wait_limit)).await;
             }
             Deep::Look => {
                 self.lookup_name(dir, &name).await;
@@ -266,7 +270,7 @@ impl Work {
                     (1, FileKind::File) => drop(self.read(found.ino).await),
                     (1, FileKind::Dir) => drop(self.list(found.ino).await),
                     (1, _) => {}
-                    _ => self.marked(found.ino).await,
+                    _ => self.read_xattr(found.ino).await,
                 }
             }
             if round % 4 == 3 {
@@ -285,7 +289,7 @@ impl Work {
     }
 
     /// The number that the cluster knows an inode by.
-    fn true_ino(&self, ino: u64) -> u64 {
+    fn server_ino(&self, ino: u64) -> u64 {
         if ino == ROOT { Ino::root(self.fs.client().namespace()).0 } else { ino }
     }
 
@@ -328,14 +332,14 @@ impl Work {
 
     /// A cut where what lies in the buffer ends needs no request. Then it has only looked, and must have found that size.
     async fn truncate(&self, text: String, ino: u64, size: u64) {
-        let (own, set) = (self.all_own(), SetAttr { size: Some(size), ..SetAttr::default() });
+        let (writers, set) = (self.all_writers(), SetAttr { size: Some(size), ..SetAttr::default() });
         let cut = async {
-            let stat = self.alone(ino, self.fs.setattr(ino, set, &Patience::within(PATIENCE))).await?;
-            Ok((!self.history.has_entered()).then_some(Stat { size, ..stat }))
+            let stat = self.with_inode_lock(ino, self.fs.setattr(ino, set, &Patience::within(OP_TIMEOUT))).await?;
+            Ok((!self.history.has_submitted()).then_some(Stat { size, ..stat }))
         };
         let done = |seen: &Option<Stat>| match seen {
-            Some(stat) if self.own(ino).now > 0 => {
-                Found::Inode { ino: self.true_ino(ino), entry: Some(self.entry(stat, &own)) }
+            Some(stat) if self.writers(ino).now > 0 => {
+                Found::Inode { ino: self.server_ino(ino), entry: Some(self.entry(stat, &writers)) }
             }
             _ => Found::Changed(Ok(())),
         };
@@ -364,7 +368,7 @@ impl Work {
             Err(FsError::Call(CallError::Refused { refusal, at, .. }))
                 if *at == Position::default() && !names.is_empty() && *refusal != Refusal::NotPermitted =>
             {
-                let names = names.into_iter().map(|(dir, name)| (self.true_ino(dir), name)).collect();
+                let names = names.into_iter().map(|(dir, name)| (self.server_ino(dir), name)).collect();
                 Found::Refused { refusal: *refusal, names }
             }
             Err(error) => not_changed(error),
@@ -388,71 +392,71 @@ impl Work {
     }
 
     pub async fn lookup_name(&self, dir: u64, name: &[u8]) -> Option<Stat> {
-        let true_dir = self.true_ino(dir);
-        let text = format!("lookup {}/{}", true_dir, String::from_utf8_lossy(name));
-        let patience = Patience::within(PATIENCE);
-        let looking = self.kernel.lookup(&self.fs, dir, name, &patience);
-        let own = self.all_own();
+        let server_dir = self.server_ino(dir);
+        let text = format!("lookup {}/{}", server_dir, String::from_utf8_lossy(name));
+        let wait_limit = Patience::within(OP_TIMEOUT);
+        let looking = self.kernel.lookup(&self.fs, dir, name, &wait_limit);
+        let writers = self.all_writers();
         self.operation(text, looking, |result| match result {
             Ok(found) => {
-                let entry = found.as_ref().map(|stat| self.entry(stat, &own));
-                Found::Entry { dir: true_dir, name: name.to_vec(), entry }
+                let entry = found.as_ref().map(|stat| self.entry(stat, &writers));
+                Found::Entry { dir: server_dir, name: name.to_vec(), entry }
             }
-            Err(error) => failed(true_dir, error),
+            Err(error) => failed(server_dir, error),
         })
         .await
         .flatten()
     }
 
     /// What was shown, while `own` was this mount's own when it was asked for.
-    fn entry(&self, stat: &Stat, own: &BTreeMap<u64, Own>) -> Entry {
-        let own = own.get(&stat.ino).copied().unwrap_or_default();
+    fn entry(&self, stat: &Stat, writers: &BTreeMap<u64, LocalWriters>) -> Entry {
+        let writers = writers.get(&stat.ino).copied().unwrap_or_default();
         let is_file = stat.kind == FileKind::File;
-        let is_shared = own.now == 0 && own == self.own(stat.ino);
+        let is_shared = writers.now == 0 && writers == self.writers(stat.ino);
         let size = (is_file && is_shared).then_some(stat.size);
         let times = (!is_file || is_shared).then_some(Times { mtime: stat.mtime, ctime: stat.ctime });
         let own_size = (is_file && !is_shared).then_some(stat.size);
         let Stat { kind, mode, nlink, .. } = *stat;
-        Entry { ino: self.true_ino(stat.ino), kind, mode, nlink, size, own_size, times }
+        Entry { ino: self.server_ino(stat.ino), kind, mode, nlink, size, own_size, times }
     }
 
     pub async fn stat(&self, ino: u64) {
-        let true_ino = self.true_ino(ino);
-        let text = format!("stat {true_ino}");
-        let patience = Patience::within(PATIENCE);
-        let own = self.all_own();
-        self.operation(text, self.kernel.getattr(&self.fs, ino, &patience), |result| match result {
-            Ok(stat) => Found::Inode { ino: true_ino, entry: Some(self.entry(stat, &own)) },
-            Err(error) => failed(true_ino, error),
+        let server_ino = self.server_ino(ino);
+        let text = format!("stat {server_ino}");
+        let wait_limit = Patience::within(OP_TIMEOUT);
+        let writers = self.all_writers();
+        self.operation(text, self.kernel.getattr(&self.fs, ino, &wait_limit), |result| match result {
+            Ok(stat) => Found::Inode { ino: server_ino, entry: Some(self.entry(stat, &writers)) },
+            Err(error) => failed(server_ino, error),
         })
         .await;
     }
 
-    async fn marked(&self, ino: u64) {
-        let true_ino = self.true_ino(ino);
+    async fn read_xattr(&self, ino: u64) {
+        let server_ino = self.server_ino(ino);
         let looking = async {
-            match self.fs.getxattr(ino, MARK, &Patience::within(PATIENCE)).await {
+            match self.fs.getxattr(ino, TEST_XATTR, &Patience::within(OP_TIMEOUT)).await {
                 Ok(mark) => Ok(Some(mark)),
                 Err(FsError::NoAttribute) => Ok(None),
                 Err(error) => Err(error),
             }
         };
-        self.operation(format!("mark of {true_ino}"), looking, |result| match result {
-            Ok(mark) => Found::Mark { ino: true_ino, mark: mark.as_deref().map(<[u8]>::to_vec) },
-            Err(error) => failed(true_ino, error),
+        self.operation(format!("mark of {server_ino}"), looking, |result| match result {
+            Ok(mark) => Found::Mark { ino: server_ino, mark: mark.as_deref().map(<[u8]>::to_vec) },
+            Err(error) => failed(server_ino, error),
         })
         .await;
     }
 
     /// The names in a directory, each with its inode.
     pub async fn list(&self, dir: u64) -> Option<BTreeMap<Vec<u8>, u64>> {
-        let true_dir = self.true_ino(dir);
+        let server_dir = self.server_ino(dir);
         let listing = async {
             let handle = self.fs.opendir(dir);
             let (mut names, mut offset) = (BTreeMap::new(), 0);
             loop {
-                let patience = Patience::within(PATIENCE);
-                let entries = self.kernel.list(&self.fs, dir, (handle, offset), &patience).await?;
+                let wait_limit = Patience::within(OP_TIMEOUT);
+                let entries = self.kernel.list(&self.fs, dir, (handle, offset), &wait_limit).await?;
                 let Some(last) = entries.last() else { break };
                 offset = last.offset;
                 names.extend(entries.into_iter().map(|entry| (entry.name, entry.ino)));
@@ -462,16 +466,16 @@ impl Work {
             names.remove(&b".."[..]);
             Ok(names)
         };
-        self.operation(format!("list {true_dir}"), listing, |result| match result {
-            Ok(names) => Found::Names { dir: true_dir, names: names.clone() },
-            Err(error) => failed(true_dir, error),
+        self.operation(format!("list {server_dir}"), listing, |result| match result {
+            Ok(names) => Found::Names { dir: server_dir, names: names.clone() },
+            Err(error) => failed(server_dir, error),
         })
         .await
     }
 
     /// Everything that is there, looked at once more by somebody who knows nothing yet.
     /// What cannot be read at all is a violation, unless `may_be_lost` says so of its inode.
-    pub async fn look_at_all(&self, may_be_lost: impl Fn(u64) -> bool) {
+    pub async fn verify_tree(&self, may_be_lost: impl Fn(u64) -> bool) {
         let mut dirs = VecDeque::from([ROOT]);
         let mut seen = BTreeSet::new();
         self.stat(ROOT).await;
@@ -482,7 +486,7 @@ impl Work {
             };
             for name in names.keys() {
                 let Some(stat) = self.lookup_name(dir, name).await else { continue };
-                self.marked(stat.ino).await;
+                self.read_xattr(stat.ino).await;
                 match stat.kind {
                     FileKind::Dir if seen.insert(stat.ino) => dirs.push_back(stat.ino),
                     FileKind::File
@@ -497,43 +501,43 @@ impl Work {
     }
 
     /// One more program writes to a file.
-    fn owned(&self, ino: u64) {
-        let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
-        let own = own.entry(ino).or_default();
-        if own.now == 0 {
-            (own.spell, own.is_unknown) = (self.history.spell(self.client, ino), false);
+    fn add_writer(&self, ino: u64) {
+        let mut writers = self.writers.lock().unwrap_or_else(PoisonError::into_inner);
+        let writers = writers.entry(ino).or_default();
+        if writers.now == 0 {
+            (writers.write_span, writers.is_unknown) = (self.history.write_span(self.client, ino), false);
         }
-        (own.now, own.ever) = (own.now + 1, own.ever + 1);
+        (writers.now, writers.ever) = (writers.now + 1, writers.ever + 1);
     }
 
     /// A call that changes a file's content otherwise than by writing. Who writes to it meanwhile may find it between two of
     /// its writes.
-    fn alone<T>(&self, ino: u64, call: impl Future<Output = T>) -> impl Future<Output = T> {
+    fn with_inode_lock<T>(&self, ino: u64, call: impl Future<Output = T>) -> impl Future<Output = T> {
         let call = Box::pin(call);
-        self.kernel.alone(ino, async move {
+        self.kernel.with_inode_lock(ino, async move {
             let done = call.await;
-            self.own.lock().unwrap_or_else(PoisonError::into_inner).entry(ino).or_default().ever += 1;
+            self.writers.lock().unwrap_or_else(PoisonError::into_inner).entry(ino).or_default().ever += 1;
             done
         })
     }
 
     /// One has closed it, which may know what it has written. Gives the spell, if that is over and all of it is known.
-    fn disowned(&self, ino: u64, is_known: bool) -> Option<usize> {
-        let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
-        let own = own.get_mut(&ino)?;
-        (own.now, own.is_unknown) = (own.now - 1, own.is_unknown || !is_known);
-        let spell = (own.now == 0 && !own.is_unknown).then_some(own.spell)?;
+    fn remove_writer(&self, ino: u64, is_known: bool) -> Option<usize> {
+        let mut writers = self.writers.lock().unwrap_or_else(PoisonError::into_inner);
+        let writers = writers.get_mut(&ino)?;
+        (writers.now, writers.is_unknown) = (writers.now - 1, writers.is_unknown || !is_known);
+        let write_span = (writers.now == 0 && !writers.is_unknown).then_some(writers.write_span)?;
         let ended = self.history.moment();
-        self.history.lock().spells[spell].ended = Some(ended);
-        Some(spell)
+        self.history.lock().write_spans[write_span].ended = Some(ended);
+        Some(write_span)
     }
 
-    fn all_own(&self) -> BTreeMap<u64, Own> {
-        self.own.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    fn all_writers(&self) -> BTreeMap<u64, LocalWriters> {
+        self.writers.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn own(&self, ino: u64) -> Own {
-        self.own.lock().unwrap_or_else(PoisonError::into_inner).get(&ino).copied().unwrap_or_default()
+    fn writers(&self, ino: u64) -> LocalWriters {
+        self.writers.lock().unwrap_or_else(PoisonError::into_inner).get(&ino).copied().unwrap_or_default()
     }
 }
 

@@ -1,7 +1,7 @@
 //! What people do, as steps: a kind of work for each run, and something of everything
 //! else in between.
 
-use super::plan::{Content, DIRS, How, NAMES, Place, Step};
+use super::plan::{Content, DIRS, NAMES, Place, RenameMode, Step};
 use super::rng::Rng;
 
 /// What the run's clients do most of the time.
@@ -100,9 +100,11 @@ impl Kind {
         let (one, other) = (self.place(rng), self.place(rng));
         match self {
             Kind::Names | Kind::HotDir => self.common(rng),
-            Kind::Renames => {
-                Step::Rename(one, other, *rng.pick(&[How::Replace, How::Replace, How::NoReplace, How::Exchange]))
-            }
+            Kind::Renames => Step::Rename(
+                one,
+                other,
+                *rng.pick(&[RenameMode::Replace, RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange]),
+            ),
             Kind::Contents | Kind::Large => match rng.below(16) {
                 0 => Step::Create(one),
                 1..4 => Step::Write(one, self.content(rng)),
@@ -122,11 +124,11 @@ impl Kind {
                 4 => Step::Marked(one),
                 5 => Step::List(one.0),
                 6..8 => Step::Read(one),
-                8 => Step::chmod_or_mark(rng, one),
+                8 => Step::chmod_or_xattr(rng, one),
                 9..11 => Step::Create(one),
                 11 => Step::Link(one, other),
                 12 => Step::Unlink(one),
-                13 => Step::Rename(one, other, How::Replace),
+                13 => Step::Rename(one, other, RenameMode::Replace),
                 14 => Step::Write(one, self.content(rng)),
                 _ => Step::SleepMs(rng.range(1, 30) as u32),
             },
@@ -135,7 +137,11 @@ impl Kind {
                 3..6 => Step::CreateIn(one, rng.below(2) as u8),
                 6 => Step::UnlinkIn(one, rng.below(2) as u8),
                 7..10 => Step::Rmdir(one),
-                10 => Step::Rename(one, other, *rng.pick(&[How::Replace, How::NoReplace, How::Exchange])),
+                10 => Step::Rename(
+                    one,
+                    other,
+                    *rng.pick(&[RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange]),
+                ),
                 _ => Step::List(one.0),
             },
             Kind::Watched => match rng.below(if client == 0 { 4 } else { 14 }) {
@@ -146,10 +152,10 @@ impl Kind {
                 0 => Step::Stat(one),
                 1..3 => Step::Create(one),
                 3 => Step::Unlink(one),
-                4..6 => Step::chmod_or_mark(rng, one),
+                4..6 => Step::chmod_or_xattr(rng, one),
                 6..8 => Step::Write(one, self.content(rng)),
                 8 => Step::Link(one, other),
-                9 => Step::Rename(one, other, *rng.pick(&[How::Replace, How::Exchange])),
+                9 => Step::Rename(one, other, *rng.pick(&[RenameMode::Replace, RenameMode::Exchange])),
                 10 => Step::Lookup(one),
                 11 => Step::Marked(one),
                 12 => Step::List(one.0),
@@ -162,8 +168,12 @@ impl Kind {
                 0..2 => Step::Create(one),
                 2..5 => Step::Link(one, other),
                 5 => Step::Unlink(one),
-                6 => Step::Rename(one, other, *rng.pick(&[How::Replace, How::NoReplace, How::Exchange])),
-                7..9 => Step::chmod_or_mark(rng, one),
+                6 => Step::Rename(
+                    one,
+                    other,
+                    *rng.pick(&[RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange]),
+                ),
+                7..9 => Step::chmod_or_xattr(rng, one),
                 9..11 => Step::Stat(one),
                 11 => Step::Marked(one),
                 12..14 => Step::Lookup(one),
@@ -191,9 +201,11 @@ impl Kind {
             5 => Step::Symlink(one),
             6..8 => Step::Unlink(one),
             8 => Step::Rmdir(one),
-            9..11 => Step::Rename(one, other, *rng.pick(&[How::Replace, How::NoReplace, How::Exchange])),
+            9..11 => {
+                Step::Rename(one, other, *rng.pick(&[RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange]))
+            }
             11 => Step::Link(one, other),
-            12 => Step::chmod_or_mark(rng, one),
+            12 => Step::chmod_or_xattr(rng, one),
             13 => Step::Truncate(one, rng.below(3000) as u32),
             14..16 => Step::Write(one, self.content(rng)),
             16 => Step::Append(one, self.content(rng)),

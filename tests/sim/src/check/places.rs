@@ -13,12 +13,12 @@ pub fn changes(model: &Model, ino: u64, from: Position, to: Position) -> impl It
 }
 
 /// The first place of those allowed where the model has what was found.
-pub fn find_place(model: &Model, found: &Found, from: Position, to: Position) -> Option<Position> {
+pub fn find_position(model: &Model, found: &Found, from: Position, to: Position) -> Option<Position> {
     if matches(model, found, from) {
         return Some(from);
     }
     let mut places = Vec::new();
-    for ino in concerned(found).into_iter().chain(ever_named(model, found)) {
+    for ino in involved_inodes(found).into_iter().chain(ever_named(model, found)) {
         places.extend(changes(model, ino, from, to));
     }
     places.sort_unstable();
@@ -34,7 +34,7 @@ fn ever_named(model: &Model, found: &Found) -> BTreeSet<u64> {
 
 /// Whether a listing, while which its own mount changed the directory (`is_own` says which changes are), has of each name
 /// what stood there at some moment of it. No more is promised then: what is added or removed meanwhile may be in it or not (POSIX, readdir).
-pub fn is_of_many_moments(
+pub fn is_valid_concurrent_listing(
     model: &Model,
     found: &Found,
     is_own: impl Fn(&Position) -> bool,
@@ -54,29 +54,34 @@ pub fn is_of_many_moments(
 }
 
 /// Where a directory had a name, and where what it names was what was found.
-pub struct Apart {
+pub struct LookupPositions {
     pub dir: (u64, Position),
     pub inode: (u64, Position),
 }
 
-impl Apart {
+impl LookupPositions {
     pub fn first(&self) -> Position {
         self.dir.1.min(self.inode.1)
     }
 }
 
 /// The same of a name and of what it names, each at a place of its own.
-pub fn find_places(model: &Model, found: &Found, from: impl Fn(u64) -> Position, to: Position) -> Option<Apart> {
+pub fn find_lookup_positions(
+    model: &Model,
+    found: &Found,
+    from: impl Fn(u64) -> Position,
+    to: Position,
+) -> Option<LookupPositions> {
     let Found::Entry { dir, name, entry: Some(entry) } = found else { return None };
     let is_named = |at: Position| model.version(*dir, at).is_some_and(|dir| dir.entries.get(name) == Some(&entry.ino));
     let from_dir = from(*dir);
     let named = [from_dir].into_iter().chain(changes(model, *dir, from_dir, to)).find(|at| is_named(*at))?;
     let inode = Found::Inode { ino: entry.ino, entry: Some(entry.clone()) };
-    let at = find_place(model, &inode, from(entry.ino), to)?;
-    Some(Apart { dir: (*dir, named), inode: (entry.ino, at) })
+    let at = find_position(model, &inode, from(entry.ino), to)?;
+    Some(LookupPositions { dir: (*dir, named), inode: (entry.ino, at) })
 }
 
-pub fn concerned(found: &Found) -> Vec<u64> {
+pub fn involved_inodes(found: &Found) -> Vec<u64> {
     match found {
         Found::Entry { dir, entry, .. } => {
             [Some(*dir), entry.as_ref().map(|entry| entry.ino)].into_iter().flatten().collect()
@@ -95,7 +100,7 @@ fn matches(model: &Model, found: &Found, at: Position) -> bool {
             match (named, entry) {
                 (None, None) => true,
                 (Some(ino), Some(entry)) => {
-                    *ino == entry.ino && model.version(*ino, at).is_some_and(|inode| inode.is_shown_as(entry))
+                    *ino == entry.ino && model.version(*ino, at).is_some_and(|inode| inode.matches_entry(entry))
                 }
                 _ => false,
             }
@@ -103,7 +108,7 @@ fn matches(model: &Model, found: &Found, at: Position) -> bool {
         Found::Inode { ino, entry } => {
             let inode = model.version(*ino, at);
             match entry {
-                Some(entry) => *ino == entry.ino && inode.is_some_and(|inode| inode.is_shown_as(entry)),
+                Some(entry) => *ino == entry.ino && inode.is_some_and(|inode| inode.matches_entry(entry)),
                 None => inode.is_none_or(|inode| inode.nlink == 0),
             }
         }
@@ -135,9 +140,9 @@ pub fn show(found: &Found) -> String {
 }
 
 /// What the model has instead.
-pub fn nearby(model: &Model, found: &Found, from: Position, to: Position) -> String {
+pub fn describe_versions(model: &Model, found: &Found, from: Position, to: Position) -> String {
     let mut out = String::from("the model has");
-    for ino in concerned(found) {
+    for ino in involved_inodes(found) {
         for (at, inode) in model.versions.get(&ino).into_iter().flatten().filter(|(at, _)| *at <= to).rev().take(4) {
             let since = if *at <= from { "before" } else { "meanwhile" };
             out.push_str(&format!(

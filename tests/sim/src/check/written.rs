@@ -2,8 +2,8 @@
 //! a mount could send anything.
 
 use super::places::changes;
-use super::{ById, View};
-use crate::history::{Call, Entered, Inner, Operation, Spell, Synced};
+use super::{ById, Segment};
+use crate::history::{Call, CompletedFsync, Inner, Operation, Submitted, WriteSpan};
 use crate::model::{Model, Pieces, put};
 use proto::Position;
 use proto::message::WriteAt;
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 /// A part of the history, and what has been found out about it.
 #[derive(Clone, Copy)]
 pub struct Writes<'a> {
-    pub view: &'a View<'a>,
+    pub segment: &'a Segment<'a>,
     pub model: &'a Model,
     pub by_id: &'a ById,
     pub history: &'a Inner,
@@ -20,7 +20,7 @@ pub struct Writes<'a> {
 
 /// A write that has taken effect.
 struct Request<'a> {
-    entered: u64,
+    submitted: u64,
     at: Position,
     appends: bool,
     pieces: &'a Pieces,
@@ -28,26 +28,26 @@ struct Request<'a> {
 
 /// What writes leave in a file of which nothing else is known.
 #[derive(Default, PartialEq, Eq)]
-struct Left {
+struct WriteEffect {
     bytes: Vec<u8>,
     /// 1 for each of these that was written.
     is_written: Vec<u8>,
     appended: Vec<u8>,
 }
 
-impl Left {
-    fn by_calls(calls: &[Call]) -> Left {
-        Left::by(calls.iter().map(|call| (call.offset, &call.bytes[..])))
+impl WriteEffect {
+    fn by_calls(calls: &[Call]) -> WriteEffect {
+        WriteEffect::by(calls.iter().map(|call| (call.offset, &call.bytes[..])))
     }
 
-    fn by_requests(requests: &[Request<'_>]) -> Left {
-        Left::by(requests.iter().flat_map(|request| {
+    fn by_requests(requests: &[Request<'_>]) -> WriteEffect {
+        WriteEffect::by(requests.iter().flat_map(|request| {
             request.pieces.iter().map(|(offset, bytes)| ((!request.appends).then_some(*offset), &bytes[..]))
         }))
     }
 
-    fn by<'a>(writes: impl Iterator<Item = (Option<u64>, &'a [u8])>) -> Left {
-        let mut left = Left::default();
+    fn by<'a>(writes: impl Iterator<Item = (Option<u64>, &'a [u8])>) -> WriteEffect {
+        let mut left = WriteEffect::default();
         for (offset, bytes) in writes {
             match offset {
                 Some(offset) => {
@@ -63,59 +63,71 @@ impl Left {
 
 impl<'a> Writes<'a> {
     /// The writes to a file that a client has entered between two moments.
-    fn entered(&self, client: usize, ino: u64, (from, to): (u64, u64)) -> impl Iterator<Item = &'a Entered> + use<'a> {
-        let is_meant = move |entered: &&Entered| entered.writes == Some(ino) && entered.id.client() as usize == client;
-        self.view.first_entered().filter(is_meant).filter(move |entered| (from..to).contains(&entered.moment))
+    fn submitted(
+        &self,
+        client: usize,
+        ino: u64,
+        (from, to): (u64, u64),
+    ) -> impl Iterator<Item = &'a Submitted> + use<'a> {
+        let is_meant =
+            move |submitted: &&Submitted| submitted.writes == Some(ino) && submitted.id.client() as usize == client;
+        self.segment
+            .first_submissions()
+            .filter(is_meant)
+            .filter(move |submitted| (from..to).contains(&submitted.moment))
     }
 
-    fn request(&self, entered: &Entered) -> Option<Request<'a>> {
-        let at = *self.by_id.get(&entered.id)?;
+    fn request(&self, submitted: &Submitted) -> Option<Request<'a>> {
+        let at = *self.by_id.get(&submitted.id)?;
         let (place, pieces) = self.model.writes.get(&at)?;
-        Some(Request { entered: entered.moment, at, appends: *place == WriteAt::End, pieces })
+        Some(Request { submitted: submitted.moment, at, appends: *place == WriteAt::End, pieces })
     }
 
     /// The writes of a spell that has ended. `None` if any has not come about as its program was told: it went with the log, or its
     /// delegation had ended.
-    fn of_spell(&self, spell: &Spell) -> Option<Vec<&'a Entered>> {
-        let ended = spell.ended?;
-        let is_void = |entered: &&Entered| match self.by_id.get(&entered.id) {
-            Some(at) => entered.is_local && !self.view.applied[at].local || self.view.gone.contains(&entered.id),
-            None => entered.is_local || self.history.log_lost.is_some_and(|lost| lost > spell.begun),
+    fn requests_of_span(&self, write_span: &WriteSpan) -> Option<Vec<&'a Submitted>> {
+        let ended = write_span.ended?;
+        let is_void = |submitted: &&Submitted| match self.by_id.get(&submitted.id) {
+            Some(at) => {
+                submitted.is_local && !self.segment.applied[at].local || self.segment.gone.contains(&submitted.id)
+            }
+            None => submitted.is_local || self.history.log_lost.is_some_and(|lost| lost > write_span.begun),
         };
-        let entered: Vec<&Entered> = self.entered(spell.client, spell.ino, (spell.begun, ended)).collect();
-        (!entered.iter().any(is_void)).then_some(entered)
+        let submitted: Vec<&Submitted> =
+            self.submitted(write_span.client, write_span.ino, (write_span.begun, ended)).collect();
+        (!submitted.iter().any(is_void)).then_some(submitted)
     }
 
     /// When a spell ends its requests have brought what was written in it and nothing else, and have been applied unless the mount
     /// answers for them. Gives the place of the last one.
-    pub fn were_sent(&self, spell: usize, closing: &Operation) -> Result<Option<Position>, String> {
-        let spell = &self.history.spells[spell];
-        let Some(entered) = self.of_spell(spell) else { return Ok(None) };
-        let is_applied = |entered: &&Entered| {
+    pub fn were_sent(&self, write_span: usize, closing: &Operation) -> Result<Option<Position>, String> {
+        let write_span = &self.history.write_spans[write_span];
+        let Some(submitted) = self.requests_of_span(write_span) else { return Ok(None) };
+        let is_applied = |submitted: &&Submitted| {
             self.by_id
-                .get(&entered.id)
-                .is_some_and(|at| entered.is_local || Some(self.view.applied[at].moment) < spell.ended)
+                .get(&submitted.id)
+                .is_some_and(|at| submitted.is_local || Some(self.segment.applied[at].moment) < write_span.ended)
         };
-        if !entered.iter().all(is_applied) {
+        if !submitted.iter().all(is_applied) {
             return Err(format!("`{}` ended before what it wrote was applied", closing.text));
         }
-        let requests: Vec<Request<'_>> = entered.iter().filter_map(|entered| self.request(entered)).collect();
-        if Left::by_requests(&requests) != Left::by_calls(&spell.calls) {
+        let requests: Vec<Request<'_>> = submitted.iter().filter_map(|submitted| self.request(submitted)).collect();
+        if WriteEffect::by_requests(&requests) != WriteEffect::by_calls(&write_span.calls) {
             return Err(format!("`{}` ended, and the server was not brought what was written", closing.text));
         }
         Ok(requests.iter().map(|request| request.at).max())
     }
 
     /// When an fsync returns, the log has requests for every byte that its program had written.
-    pub fn were_in_log(&self, synced: &Synced) -> Result<(), String> {
+    pub fn were_in_log(&self, synced: &CompletedFsync) -> Result<(), String> {
         let Some(first) = synced.calls.first().filter(|call| self.history.is_past_loss(synced.client, call.begun))
         else {
             return Ok(());
         };
-        let entered = self.entered(synced.client, synced.ino, (first.begun, synced.returned));
-        let mut requests: Vec<Request<'_>> = entered.filter_map(|entered| self.request(entered)).collect();
+        let submitted = self.submitted(synced.client, synced.ino, (first.begun, synced.returned));
+        let mut requests: Vec<Request<'_>> = submitted.filter_map(|submitted| self.request(submitted)).collect();
         requests.retain(|request| request.at.offset < synced.log_end);
-        let (sent, wrote) = (Left::by_requests(&requests), Left::by_calls(&synced.calls));
+        let (sent, wrote) = (WriteEffect::by_requests(&requests), WriteEffect::by_calls(&synced.calls));
         // Another program may have written over it since.
         let is_sent = |call: &Call| {
             let from = call.offset.unwrap_or(0) as usize;
@@ -129,13 +141,13 @@ impl<'a> Writes<'a> {
     }
 
     /// The spells of a file in the mount that has read it, as far as they went on meanwhile.
-    pub fn meanwhile(&self, read: &Operation, ino: u64) -> impl Iterator<Item = &'a Spell> {
-        let life = |moment| self.history.life(read.client, moment);
-        self.history.spells.iter().filter(move |spell| {
-            (spell.client, spell.ino) == (read.client, ino)
-                && life(spell.begun) == life(read.invoked)
-                && Some(spell.begun) < read.returned
-                && spell.ended.is_none_or(|ended| ended > read.invoked)
+    pub fn concurrent_spans(&self, read: &Operation, ino: u64) -> impl Iterator<Item = &'a WriteSpan> {
+        let client_run = |moment| self.history.client_run(read.client, moment);
+        self.history.write_spans.iter().filter(move |write_span| {
+            (write_span.client, write_span.ino) == (read.client, ino)
+                && client_run(write_span.begun) == client_run(read.invoked)
+                && Some(write_span.begun) < read.returned
+                && write_span.ended.is_none_or(|ended| ended > read.invoked)
         })
     }
 
@@ -143,9 +155,10 @@ impl<'a> Writes<'a> {
     /// `seen_by` gives the last change of the file that had been seen by a moment.
     pub fn unsent(&self, read: &Operation, ino: u64, seen_by: impl Fn(u64) -> Position) -> Option<Unsent<'a>> {
         let (mut calls, mut requests) = (Vec::new(), Vec::new());
-        for spell in self.meanwhile(read, ino) {
-            calls.extend(&spell.calls);
-            requests.extend(self.of_spell(spell)?.into_iter().filter_map(|entered| self.request(entered)));
+        for write_span in self.concurrent_spans(read, ino) {
+            calls.extend(&write_span.calls);
+            requests
+                .extend(self.requests_of_span(write_span)?.into_iter().filter_map(|submitted| self.request(submitted)));
         }
         let least = calls.partition_point(|call| call.returned < read.invoked);
         calls.truncate(begun_before(&calls, read.returned?));
@@ -173,11 +186,11 @@ pub struct Unsent<'a> {
 
 impl Unsent<'_> {
     /// The first place of those allowed where the file, with what was written and comes behind that place, is what was found.
-    pub fn find_place(&self, from: Position, to: Position, is_found: impl Fn(&[u8]) -> bool) -> Option<Position> {
+    pub fn find_position(&self, from: Position, to: Position, is_found: impl Fn(&[u8]) -> bool) -> Option<Position> {
         let places: BTreeSet<Position> = changes(self.model, self.ino, from, to).chain([from]).collect();
         places.into_iter().find(|at| {
             // No request has a call that was begun after it was entered.
-            let last = self.requests.iter().filter(|request| request.at <= *at).map(|request| request.entered).max();
+            let last = self.requests.iter().filter(|request| request.at <= *at).map(|request| request.submitted).max();
             let sent = begun_before(&self.calls, last.unwrap_or(0));
             let mut ranges = (self.least..=self.calls.len())
                 .filter(|end| self.behind[self.least..*end].iter().all(|behind| behind <= at))

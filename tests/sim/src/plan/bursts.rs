@@ -1,6 +1,6 @@
 //! Adds bursts of creates to a range of seeds. In all other seeds, clients behave like released ones.
 
-use super::{Content, DIRS, How, NAMES, Plan, Step};
+use super::{Content, DIRS, NAMES, Plan, RenameMode, Step};
 use crate::rng::Rng;
 
 impl Plan {
@@ -42,7 +42,7 @@ fn step(rng: &mut Rng, dir: u8, writes: bool) -> Step {
         1 => Step::Lookup(at),
         2 => Step::Read(at),
         3 => Step::StatDir(dir),
-        4 => Step::Rename(at, other, How::Replace),
+        4 => Step::Rename(at, other, RenameMode::Replace),
         5..8 => Step::Write(at, Content { offset: 0, len: 100, fill: rng.below(1 << 30) as u32 }),
         8..15 => Step::Unlink(at),
         _ => Step::Create(at),

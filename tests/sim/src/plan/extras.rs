@@ -1,8 +1,8 @@
 //! What is drawn on top of a plan that is whole without it. Each has draws of its own, so a seed that finds a planted bug without
 //! them goes on finding it.
 
-use super::{ANSWERING, Content, DIRS, Fault, How, Lost, NAMES, Place, Plan, Range, Step, What};
-use crate::bus::Unread;
+use super::{ACTIVE_SERVER, Content, DIRS, Fault, FaultKind, Lost, NAMES, Place, Plan, Range, RenameMode, Step};
+use crate::bus::StalledPartitions;
 use crate::rng::Rng;
 use std::collections::BTreeSet;
 
@@ -12,10 +12,10 @@ const HUGE: u32 = 6;
 pub fn add(mut plan: Plan) -> Plan {
     plan.reads_back = Rng::new(plan.seed, "read back").chance(300);
     vary_content(&mut plan);
-    upload_little(&mut plan);
+    lower_upload_threshold(&mut plan);
     make_files_first(&mut plan);
-    add_crossings(&mut plan);
-    if !plan.is_calm() {
+    add_simultaneous_changes(&mut plan);
+    if !plan.is_fault_free() {
         add_faults(&mut plan);
         crash_late(&mut plan);
         add_retention(&mut plan);
@@ -51,7 +51,7 @@ fn vary_content(plan: &mut Plan) {
 }
 
 /// By their size alone writes are uploads in one run of fifty, and uploads meet faults of their own.
-fn upload_little(plan: &mut Plan) {
+fn lower_upload_threshold(plan: &mut Plan) {
     let mut rng = Rng::new(plan.seed, "uploads");
     if rng.chance(300) {
         plan.inline_bytes = *rng.pick(&[100, 100, 1000]);
@@ -74,7 +74,7 @@ fn make_files_first(plan: &mut Plan) {
 }
 
 /// All clients know a directory, and change it within the same moment: each one's confirmation crosses the others' changes.
-fn add_crossings(plan: &mut Plan) {
+fn add_simultaneous_changes(plan: &mut Plan) {
     let mut rng = Rng::new(plan.seed, "crossings");
     if plan.clients.len() < 2 || plan.pace_ms > 200 || !rng.chance(100) {
         return;
@@ -85,7 +85,7 @@ fn add_crossings(plan: &mut Plan) {
         for _ in 0..rounds {
             let [one, other] = [(); 2].map(|()| (dir, rng.below(NAMES.into()) as u8));
             let changes =
-                [Step::Create(one), Step::Mkdir(one), Step::Unlink(one), Step::Rename(one, other, How::Replace)];
+                [Step::Create(one), Step::Mkdir(one), Step::Unlink(one), Step::Rename(one, other, RenameMode::Replace)];
             let change = Box::new(rng.pick(&changes).clone());
             steps.extend([Step::List(dir), Step::OnBeat(rng.below(3) as u16, change), Step::Lookup(other)]);
         }
@@ -98,19 +98,19 @@ fn add_faults(plan: &mut Plan) {
     let mut rng = Rng::new(plan.seed, "writing and slow");
     let count = u64::from(plan.servers.count);
     let mut add = |rng: &mut Rng, what| {
-        let server = if rng.chance(500) { ANSWERING } else { rng.below(count) as u8 };
+        let server = if rng.chance(500) { ACTIVE_SERVER } else { rng.below(count) as u8 };
         plan.faults.push(Fault { at_ms: rng.range(100, 8000), server, what });
     };
     if rng.chance(150) {
         for _ in 0..rng.range(1, 3) {
             let most = *rng.pick(&[15, 60]);
-            let what = What::ServerCrashWriting { steps: rng.below(most) as u32 };
+            let what = FaultKind::ServerCrashWriting { steps: rng.below(most) as u32 };
             add(&mut rng, what);
         }
     }
     if rng.chance(80) {
         let (by_ms, for_ms) = (*rng.pick(&[300, 900, 2500, 6000]), *rng.pick(&[3_000, 14_000, 30_000]));
-        add(&mut rng, What::ServerSlow { by_ms, for_ms });
+        add(&mut rng, FaultKind::ServerSlow { by_ms, for_ms });
     }
 }
 
@@ -123,8 +123,8 @@ fn crash_late(plan: &mut Plan) {
     }
     for _ in 0..rng.range(2, 5) {
         let what = match rng.chance(750) {
-            true => What::ServerCrashWriting { steps: rng.below(40) as u32 },
-            false => What::ServerCrash { for_ms: *rng.pick(&[50, 3_000]) },
+            true => FaultKind::ServerCrashWriting { steps: rng.below(40) as u32 },
+            false => FaultKind::ServerCrash { for_ms: *rng.pick(&[50, 3_000]) },
         };
         let latest_ms = *rng.pick(&[35_000, 35_000, 80_000]);
         let (at_ms, server) = (rng.range(12_000, latest_ms), rng.below(plan.servers.count.into()) as u8);
@@ -135,16 +135,17 @@ fn crash_late(plan: &mut Plan) {
 /// Retention deletes records while the servers lag or are down.
 fn add_retention(plan: &mut Plan) {
     let mut rng = Rng::new(plan.seed, "retention");
-    let excludes = |fault: &Fault| fault.what.is_of_servers_that_differ() || matches!(fault.what, What::LogLost { .. });
+    let excludes =
+        |fault: &Fault| fault.what.makes_servers_unequal() || matches!(fault.what, FaultKind::LogLost { .. });
     if plan.faults.iter().any(excludes) || !rng.chance(80) {
         return;
     }
     let (at_ms, lag_ms) = (rng.range(100, 4000), rng.range(100, 2500));
     let lag = match rng.chance(500) {
-        true => What::ServerDeaf { unread: Unread::Uploads, for_ms: 3_000 },
-        false => What::ServerCrash { for_ms: 3_000 },
+        true => FaultKind::ServerDeaf { unread: StalledPartitions::Uploads, for_ms: 3_000 },
+        false => FaultKind::ServerCrash { for_ms: 3_000 },
     };
     plan.faults.extend((0..plan.servers.count).map(|server| Fault { at_ms, server, what: lag.clone() }));
     let lost = *rng.pick(&[Lost::ExpiredUploads, Lost::Expired]);
-    plan.faults.push(Fault { at_ms: at_ms + lag_ms, server: 0, what: What::LogLost { lost } });
+    plan.faults.push(Fault { at_ms: at_ms + lag_ms, server: 0, what: FaultKind::LogLost { lost } });
 }

@@ -6,16 +6,16 @@ use crate::rng::Rng;
 
 /// Trees that are begun, and what is done in each.
 const TREES: u8 = 12;
-const EACH: usize = 7;
+const STEPS_PER_TREE: usize = 7;
 
 /// Names above those that other steps draw from.
-const FIRST: u8 = 100;
+const FIRST_NAME: u8 = 100;
 
 /// What each client does.
 pub fn relay(rng: &mut Rng, clients: usize) -> Vec<Vec<Step>> {
     let mut steps = vec![Vec::new(); clients];
     let program = (0..TREES).flat_map(|tree| {
-        let top = vec![0, FIRST + tree];
+        let top = vec![0, FIRST_NAME + tree];
         if rng.chance(500) { made_for_another(rng, clients, &top) } else { anything(rng, clients, &top) }
     });
     for (turn, (client, step)) in (0..).zip(program) {
@@ -43,7 +43,7 @@ fn made_for_another(rng: &mut Rng, clients: usize, top: &[u8]) -> Vec<(usize, St
 
 fn anything(rng: &mut Rng, clients: usize, top: &[u8]) -> Vec<(usize, Step)> {
     let mut steps = vec![(0, Step::Deep(top.to_vec(), Deep::Mkdir))];
-    steps.extend((1..EACH).map(|_| {
+    steps.extend((1..STEPS_PER_TREE).map(|_| {
         let mut path = top.to_vec();
         path.extend((0..rng.range(1, 3)).map(|_| rng.below(2) as u8));
         let what = *rng.pick(&[Deep::Mkdir, Deep::Mkdir, Deep::Create, Deep::Look]);

@@ -1,7 +1,7 @@
 //! What a seed draws about servers: how many there are, how they are set, and which of
 //! them each fault hits. These draws have a purpose of their own, so the others stay.
 
-use super::{ANSWERING, Fault, What};
+use super::{ACTIVE_SERVER, Fault, FaultKind};
 use crate::rng::Rng;
 use kfs_machine::MACHINE_VERSION;
 use serde::{Deserialize, Serialize};
@@ -48,7 +48,7 @@ impl Forwarding {
 const PAUSE_MS: u64 = 4_000;
 
 /// A live server checkpoints at least once a minute, so none of them is given up within this time.
-const SOON_MS: u64 = 100_000;
+const SHORT_DEREGISTER_MS: u64 = 100_000;
 
 impl Servers {
     /// One, set as in production.
@@ -64,7 +64,7 @@ impl Servers {
     };
 
     /// What `seed` draws. Spreads the faults over the servers, and adds some.
-    pub fn draw(seed: u64, is_calm: bool, faults: &mut Vec<Fault>) -> Servers {
+    pub fn draw(seed: u64, is_fault_free: bool, faults: &mut Vec<Fault>) -> Servers {
         let mut rng = Rng::new(seed, "servers");
         let count = match rng.below(10) {
             0..5 => return Servers::ONE,
@@ -80,43 +80,43 @@ impl Servers {
         for fault in faults.iter_mut() {
             fault.server = rng.below(u64::from(count)) as u8;
         }
-        if is_calm {
+        if is_fault_free {
             servers.pause_ms = Some(PAUSE_MS);
-            let what = What::ServerCrash { for_ms: *rng.pick(&[50, 3_000, 20_000]) };
-            faults.push(Fault { at_ms: rng.range(1_000, 4_000), server: ANSWERING, what });
+            let what = FaultKind::ServerCrash { for_ms: *rng.pick(&[50, 3_000, 20_000]) };
+            faults.push(Fault { at_ms: rng.range(1_000, 4_000), server: ACTIVE_SERVER, what });
         } else {
             for _ in 0..rng.below(5) {
                 let at_ms = rng.range(100, 6_000);
                 let for_ms = *rng.pick(&[50, 1_000, 3_000, 3_000, 6_000, 20_000]);
                 let what = match rng.below(10) {
-                    0..4 => What::ServerCrash { for_ms },
-                    4..6 => What::ServerPause { for_ms },
-                    6 => What::ServerRestart { for_ms },
-                    7..9 => What::ServerCut { for_ms },
-                    _ => What::ServerClock { by_ms: *rng.pick(&[-3_600_000, -20_000, 20_000, 3_600_000]) },
+                    0..4 => FaultKind::ServerCrash { for_ms },
+                    4..6 => FaultKind::ServerPause { for_ms },
+                    6 => FaultKind::ServerRestart { for_ms },
+                    7..9 => FaultKind::ServerCut { for_ms },
+                    _ => FaultKind::ServerClock { by_ms: *rng.pick(&[-3_600_000, -20_000, 20_000, 3_600_000]) },
                 };
                 faults.push(Fault { at_ms, server: rng.below(u64::from(count)) as u8, what });
             }
             // One of these at most: somebody must have all that there is.
             let for_ms = *rng.pick(&[100, 3_000, 12_000]);
             let what = match rng.below(25) {
-                0..4 => Some(What::ServerLost { for_ms }),
-                4..6 => Some(What::ServerGivenUp { for_ms }),
+                0..4 => Some(FaultKind::ServerLost { for_ms }),
+                4..6 => Some(FaultKind::ServerGivenUp { for_ms }),
                 6 => {
-                    servers.deregister_ms = SOON_MS;
-                    Some(What::ServerLongDead { for_ms: SOON_MS + 50_000 })
+                    servers.deregister_ms = SHORT_DEREGISTER_MS;
+                    Some(FaultKind::ServerLongDead { for_ms: SHORT_DEREGISTER_MS + 50_000 })
                 }
                 7 => {
                     // The broker's clock says that a server which is back soon was away for an hour.
-                    servers.deregister_ms = SOON_MS;
-                    faults.push(Fault { at_ms: 2_500, server: 0, what: What::BrokerClock { by_ms: 3_600_000 } });
-                    Some(What::ServerCrash { for_ms: 20_000 })
+                    servers.deregister_ms = SHORT_DEREGISTER_MS;
+                    faults.push(Fault { at_ms: 2_500, server: 0, what: FaultKind::BrokerClock { by_ms: 3_600_000 } });
+                    Some(FaultKind::ServerCrash { for_ms: 20_000 })
                 }
                 8..12 => {
                     servers.upkeep_ms = servers.upkeep_ms.min(1_000);
                     let left_out = rng.below(u64::from(count) * 2);
                     for server in (0..count).filter(|server| u64::from(*server) != left_out) {
-                        let what = What::ServerUpgrade { for_ms: *rng.pick(&[50, 3_000]) };
+                        let what = FaultKind::ServerUpgrade { for_ms: *rng.pick(&[50, 3_000]) };
                         faults.push(Fault { at_ms: rng.range(100, 8_000), server, what });
                     }
                     None
@@ -131,7 +131,8 @@ impl Servers {
 
     /// As the servers are given it.
     pub fn rules(&self) -> Rules {
-        let watch_before_ms = if self.deregister_ms == SOON_MS { 80_000 } else { Rules::default().watch_before_ms };
+        let watch_before_ms =
+            if self.deregister_ms == SHORT_DEREGISTER_MS { 80_000 } else { Rules::default().watch_before_ms };
         let (upkeep_every_ms, deregister_after_ms) = (self.upkeep_ms, self.deregister_ms);
         Rules { upkeep_every_ms, deregister_after_ms, watch_before_ms, ..Rules::default() }
     }

@@ -1,8 +1,8 @@
 //! Scripts with several servers.
 
 use super::Script;
-use crate::plan::{ANSWERING, Forwarding, What};
-use crate::servers::Later;
+use crate::plan::{ACTIVE_SERVER, FaultKind, Forwarding};
+use crate::servers::FollowUp;
 use crate::template::{template, users_template};
 use kfs_machine::MACHINE_VERSION;
 use proto::log::Log;
@@ -24,20 +24,20 @@ impl Script {
     }
 
     pub fn active_server(&self) -> usize {
-        self.servers.meant(ANSWERING)
+        self.servers.resolve_target(ACTIVE_SERVER)
     }
 
     /// Begins a fault. A server that it stops or pauses stays so.
-    pub fn fault_on(&mut self, server: usize, what: &What) {
+    pub fn fault_on(&mut self, server: usize, what: &FaultKind) {
         self.servers.begin(server, what);
     }
 
     /// Restarts a server with support for the next machine version.
     pub async fn upgrade(&mut self, server: usize) {
-        let mut due = self.servers.begin(server, &What::ServerUpgrade { for_ms: 0 });
+        let mut due = self.servers.begin(server, &FaultKind::ServerUpgrade { for_ms: 0 });
         while let Some((ms, _)) = due {
             tokio::time::sleep(Duration::from_millis(ms)).await;
-            due = self.servers.carry_out(server, Later::Replace).expect("the server restarts");
+            due = self.servers.execute(server, FollowUp::Replace).expect("the server restarts");
         }
         self.servers.settle().await.expect("the server becomes ready");
     }

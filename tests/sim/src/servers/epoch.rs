@@ -1,8 +1,8 @@
 //! The log has lost what it held, or some of it: every server stops, and an administrator begins a new
 //! epoch from the one whose state is the newest. The others take snapshots of it.
 
-use super::kept::reached;
-use super::{Doing, Life, Servers};
+use super::stored::checkpoint_offsets;
+use super::{Activity, Process, Servers};
 use crate::plan::Lost;
 use kfs_machine::effect::NotApplied;
 use proto::log::Topic;
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// So long after all have stopped an administrator looks.
-const LOOKS_AFTER_US: u64 = 1_000_000;
+const ADMIN_DELAY_US: u64 = 1_000_000;
 
 /// How far an administrator is.
 pub struct NewEpoch {
@@ -24,14 +24,14 @@ pub struct NewEpoch {
     is_ready: bool,
     has_begun: bool,
     /// Whatever other servers had.
-    is_anyway: bool,
+    is_forced: bool,
     /// By partition, the first offset of the lost log that the new epoch's state lacks.
     kept: BTreeMap<u32, u64>,
     lost: Lost,
 }
 
 /// What comes before a server is started again.
-pub enum First {
+pub enum StartAction {
     Nothing,
     BeginEpoch,
     /// Somebody sees to the log.
@@ -72,7 +72,7 @@ impl Servers {
             is_ready: false,
             has_begun: false,
             // Retention may have deleted only what the server has on disk.
-            is_anyway: lost.is_expiry(),
+            is_forced: lost.is_expiry(),
             kept: BTreeMap::new(),
             lost,
         });
@@ -84,7 +84,7 @@ impl Servers {
             matches!(lost, Lost::Uploads | Lost::Ends | Lost::ExpiredUploads | Lost::Expired)
                 || lost == Lost::All && self.may_miss_uploads
         };
-        self.new_epoch.as_ref().is_some_and(|epoch| takes_some(epoch.lost)) || self.bus.has_lost_on_its_way()
+        self.new_epoch.as_ref().is_some_and(|epoch| takes_some(epoch.lost)) || self.bus.has_lost_in_flight()
     }
 
     pub(super) fn is_epoch_due(&self) -> bool {
@@ -92,7 +92,7 @@ impl Servers {
     }
 
     /// What the state of the new epoch holds of the lost log, if there is one.
-    pub fn kept_by_epoch(&self) -> Option<&BTreeMap<u32, u64>> {
+    pub fn epoch_cutoffs(&self) -> Option<&BTreeMap<u32, u64>> {
         self.new_epoch.as_ref().map(|epoch| &epoch.kept)
     }
 
@@ -100,25 +100,25 @@ impl Servers {
         self.new_epoch.is_some() && concerns_the_log(error)
     }
 
-    pub(super) fn epoch_first(&self, number: usize) -> First {
+    pub(super) fn start_action(&self, number: usize) -> StartAction {
         match &self.new_epoch {
-            Some(epoch) if !epoch.has_begun && epoch.from == Some(number) => First::BeginEpoch,
-            Some(epoch) if !epoch.has_begun => First::Wait,
-            _ => First::Nothing,
+            Some(epoch) if !epoch.has_begun && epoch.from == Some(number) => StartAction::BeginEpoch,
+            Some(epoch) if !epoch.has_begun => StartAction::Wait,
+            _ => StartAction::Nothing,
         }
     }
 
     /// What an administrator does next.
-    pub(super) fn look_after_epoch(&mut self) -> Result<(), String> {
+    pub(super) fn supervise_epoch(&mut self) -> Result<(), String> {
         let now_us = self.bus.now_us();
-        let all_stopped = self.machines.iter().all(|machine| machine.life.is_none());
+        let all_stopped = self.machines.iter().all(|machine| machine.process.is_none());
         let Some(epoch) = self.new_epoch.as_mut().filter(|epoch| !epoch.has_begun) else { return Ok(()) };
         let Some(number) = epoch.from else {
             if !all_stopped {
                 return Ok(());
             }
             let since_us = *epoch.stopped_at_us.get_or_insert(now_us);
-            return if now_us > since_us + LOOKS_AFTER_US { self.choose() } else { Ok(()) };
+            return if now_us > since_us + ADMIN_DELAY_US { self.choose() } else { Ok(()) };
         };
         let is_ready = epoch.is_ready;
         let Some(tasks) = self.machines[number].tasks() else {
@@ -150,15 +150,15 @@ impl Servers {
     fn choose(&mut self) -> Result<(), String> {
         let mut best = None;
         for (number, machine) in self.machines.iter().enumerate() {
-            let reached = match reached(machine.data.path(), &machine.disk) {
-                Ok(reached) => reached,
+            let checkpoint_offsets = match checkpoint_offsets(machine.data.path(), &machine.disk) {
+                Ok(checkpoint_offsets) => checkpoint_offsets,
                 // It is tried again a moment later.
-                Err(_) if machine.disk.take_trouble() => return Ok(()),
+                Err(_) if machine.disk.take_had_fault() => return Ok(()),
                 Err(error) => return Err(error),
             };
-            let sum: u64 = reached.values().sum();
+            let sum: u64 = checkpoint_offsets.values().sum();
             if best.as_ref().is_none_or(|(most, _, _)| sum > *most) {
-                best = Some((sum, number, reached));
+                best = Some((sum, number, checkpoint_offsets));
             }
         }
         let Some((_, number, kept)) = best else { return Ok(()) };
@@ -177,7 +177,7 @@ impl Servers {
     pub(super) fn begin_epoch(&mut self, number: usize) -> Result<(), String> {
         self.bus.trace(format_args!("server {number} begins an epoch"));
         // It may have failed a moment ago and have been about to start by itself.
-        self.machines[number].again_at_us = None;
+        self.machines[number].restart_at_us = None;
         if let Some(epoch) = &mut self.new_epoch {
             // One that was killed may have been so far.
             epoch.is_ready = false;
@@ -185,13 +185,13 @@ impl Servers {
         let node = Node::new();
         let log = self.bus.log(&format!("server{number}"), node.clone());
         // Of ends that are lost the server may have had nothing.
-        let anyway = self.new_epoch.as_ref().is_some_and(|epoch| epoch.lost == Lost::Ends || epoch.is_anyway);
+        let anyway = self.new_epoch.as_ref().is_some_and(|epoch| epoch.lost == Lost::Ends || epoch.is_forced);
         let on_new_log = if anyway { NewLog::NewEpochAnyway } else { NewLog::NewEpochOnly };
         let config = ServerConfig { on_new_log, ..self.config(number) };
         match node.enter(|| Tasks::start(&config, Arc::new(log.clone()))) {
             Ok(tasks) => {
-                let doing = Doing::Serving(tasks);
-                self.machines[number].life = Some(Life { node, log, doing, is_stopping: false });
+                let activity = Activity::Serving(tasks);
+                self.machines[number].process = Some(Process { node, log, activity, is_stopping: false });
                 Ok(())
             }
             // It had come so far before it was killed.
@@ -202,9 +202,9 @@ impl Servers {
             // Its disk is lost, and this is the best that is left.
             Err(error @ ServerError::OtherHadMore { .. }) if !anyway => {
                 node.kill();
-                self.bus.trace(format_args!("{}", self.said(number, &error)));
+                self.bus.trace(format_args!("{}", self.describe_error(number, &error)));
                 if let Some(epoch) = &mut self.new_epoch {
-                    epoch.is_anyway = true;
+                    epoch.is_forced = true;
                 }
                 self.begin_epoch(number)
             }

@@ -99,25 +99,25 @@ impl Worker {
 /// Opens a share as a filesystem that uploads content above 8 KiB as chunks.
 pub async fn open(home: &Client, share: NamespaceId, journal: Option<JournalConfig>) -> Result<Fs> {
     let client = home.open_share(share, journal).await?;
-    let (patience, config) = (client.patience(), FsConfig { inline_bytes: 8 << 10, ..fs_config() });
-    Ok(Fs::open_root(client, config, Path::new("/"), &patience).await?)
+    let (wait_limit, config) = (client.patience(), FsConfig { inline_bytes: 8 << 10, ..fs_config() });
+    Ok(Fs::open_root(client, config, Path::new("/"), &wait_limit).await?)
 }
 
 /// Creates and syncs a file in the root directory.
 pub async fn write_file(fs: &Fs, name: &str, content: &[u8]) -> Result<(), FsError> {
-    let (patience, caller) = (fs.client().patience(), Caller { uid: 1000, gid: 1000, umask: 0 });
+    let (wait_limit, caller) = (fs.client().patience(), Caller { uid: 1000, gid: 1000, umask: 0 });
     let node = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
-    let ino = fs.mknod(caller, ROOT, name.as_bytes(), node, &patience).await?.ino;
-    let handle = fs.open(ino, false, &patience).await?.handle;
-    let written = fs.write(handle, 0, content, &patience).await.and(fs.fsync(handle, &patience).await);
+    let ino = fs.mknod(caller, ROOT, name.as_bytes(), node, &wait_limit).await?.ino;
+    let handle = fs.open(ino, false, &wait_limit).await?.handle;
+    let written = fs.write(handle, 0, content, &wait_limit).await.and(fs.fsync(handle, &wait_limit).await);
     fs.release(handle).and(written)
 }
 
 /// Reads up to 1 MiB of a file in the root directory.
 pub async fn read_file(fs: &Fs, name: &str) -> Result<Bytes, FsError> {
-    let patience = fs.client().patience();
-    let ino = fs.lookup(ROOT, name.as_bytes(), &patience).await?.ino;
-    let handle = fs.open(ino, false, &patience).await?.handle;
-    let content = fs.read(handle, 0, 1 << 20, &patience).await;
+    let wait_limit = fs.client().patience();
+    let ino = fs.lookup(ROOT, name.as_bytes(), &wait_limit).await?.ino;
+    let handle = fs.open(ino, false, &wait_limit).await?.handle;
+    let content = fs.read(handle, 0, 1 << 20, &wait_limit).await;
     fs.release(handle).and(content)
 }

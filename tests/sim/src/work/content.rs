@@ -1,6 +1,6 @@
 //! What programs do with a file's content.
 
-use super::{ME, PATIENCE, Work, failed, not_changed};
+use super::{CALLER, OP_TIMEOUT, Work, failed, not_changed};
 use crate::history::{Call, Found, as_operation};
 use crate::plan::{Content, Place, Range};
 use crate::rng::Rng;
@@ -41,7 +41,7 @@ impl Work {
         let reading = async {
             let handle = match early {
                 Some(handle) => handle,
-                None => self.fs.open(ino, false, &Patience::within(PATIENCE)).await?.handle,
+                None => self.fs.open(ino, false, &Patience::within(OP_TIMEOUT)).await?.handle,
             };
             let content = self.read_from(handle, range).await;
             self.fs.release(handle)?;
@@ -64,15 +64,15 @@ impl Work {
         if !self.pace.reads_back || rng.chance(500) {
             return None;
         }
-        let handle = self.fs.open(ino, false, &Patience::within(PATIENCE)).await.ok()?.handle;
+        let handle = self.fs.open(ino, false, &Patience::within(OP_TIMEOUT)).await.ok()?.handle;
         let ms = rng.range(1, 200) as u32;
         tokio::time::sleep(Duration::from_millis(ms.into())).await;
-        self.history.held(ms);
+        self.history.exclude_sleep(ms);
         Some(handle)
     }
 
     async fn read_from(&self, handle: u64, range: Range) -> Result<Vec<u8>, FsError> {
-        let read = self.fs.read(handle, range.offset.into(), range.len, &Patience::within(PATIENCE)).await?;
+        let read = self.fs.read(handle, range.offset.into(), range.len, &Patience::within(OP_TIMEOUT)).await?;
         Ok(read.to_vec())
     }
 
@@ -93,7 +93,7 @@ impl Work {
             }
             if synced {
                 let begun = self.history.moment();
-                self.fs.fsync(open.handle, &Patience::within(PATIENCE)).await?;
+                self.fs.fsync(open.handle, &Patience::within(OP_TIMEOUT)).await?;
                 let partition = layout().partition_of(self.fs.client().namespace());
                 self.history.synced(self.client, (partition, found.ino), begun, calls);
             }
@@ -107,7 +107,7 @@ impl Work {
         let mut rng = Rng::new(content.fill.into(), "read back");
         let ms = *rng.pick(&[0, 0, 60, 80, 110, 300]);
         tokio::time::sleep(Duration::from_millis(ms.into())).await;
-        self.history.held(ms);
+        self.history.exclude_sleep(ms);
         let around = Range { offset: content.offset + rng.below(content.len.into()) as u32 / 2, len: content.len };
         if rng.chance(300) {
             Box::pin(self.stat(ino)).await;
@@ -119,7 +119,7 @@ impl Work {
     async fn hold(&self, number: u32) {
         if let Some(ms) = self.pace.holds_ms.filter(|_| number.is_multiple_of(2)) {
             tokio::time::sleep(Duration::from_millis(ms.into())).await;
-            self.history.held(ms);
+            self.history.exclude_sleep(ms);
         }
     }
 
@@ -131,9 +131,9 @@ impl Work {
         appends: bool,
         write: impl AsyncFnOnce(Open) -> Result<bool, FsError>,
     ) {
-        self.owned(ino);
+        self.add_writer(ino);
         let writing = async {
-            let p = &Patience::within(PATIENCE);
+            let p = &Patience::within(OP_TIMEOUT);
             let handle = self.fs.open(ino, appends, p).await?.handle;
             let written = async {
                 let is_known = write(Open { ino, handle, appends }).await?;
@@ -145,7 +145,9 @@ impl Work {
             written
         };
         self.operation(text, writing, |result| match result {
-            Ok(is_known) => self.disowned(ino, *is_known).map_or(Found::Nothing, |spell| Found::Written { spell }),
+            Ok(is_known) => self
+                .remove_writer(ino, *is_known)
+                .map_or(Found::Nothing, |write_span| Found::Written { spell: write_span }),
             // What has not been answered for stays this mount's own for good.
             Err(error) => {
                 // What had been granted may have gone with the log.
@@ -160,13 +162,13 @@ impl Work {
 
     /// As programs write: until all is written, or there is no room.
     async fn write_all(&self, open: Open, offset: u64, bytes: &[u8]) -> Result<Vec<Call>, FsError> {
-        let p = &Patience::within(PATIENCE);
+        let p = &Patience::within(OP_TIMEOUT);
         let (mut calls, mut written) = (Vec::new(), 0);
         while written < bytes.len() {
             let (begun, offset, rest) = (self.history.moment(), offset + written as u64, &bytes[written..]);
-            let more = match self.kernel.alone(open.ino, self.fs.write(open.handle, offset, rest, p)).await {
+            let more = match self.kernel.with_inode_lock(open.ino, self.fs.write(open.handle, offset, rest, p)).await {
                 Ok(more) => more as usize,
-                Err(error) if has_no_room(&error) => break,
+                Err(error) if is_out_of_space(&error) => break,
                 Err(error) => return Err(error),
             };
             let (returned, offset) = (self.history.moment(), (!open.appends).then_some(offset));
@@ -178,8 +180,8 @@ impl Work {
 
     /// Notes a call in its file's spell.
     fn wrote(&self, ino: u64, call: Call) -> Call {
-        let (spell, mut history) = (self.own(ino).spell, self.history.lock());
-        let calls = &mut history.spells[spell].calls;
+        let (write_span, mut history) = (self.writers(ino).write_span, self.history.lock());
+        let calls = &mut history.write_spans[write_span].calls;
         calls.insert(calls.partition_point(|before| before.returned < call.returned), call.clone());
         call
     }
@@ -187,11 +189,11 @@ impl Work {
     pub(super) async fn fallocate(&self, text: String, at: &Place, range: Range, how: FallocateHow) {
         let Some(found) = self.lookup(at).await.filter(|found| found.kind == FileKind::File) else { return };
         let changing = async {
-            let p = &Patience::within(PATIENCE);
+            let p = &Patience::within(OP_TIMEOUT);
             let opened = self.fs.open(found.ino, false, p).await?;
             let (offset, len) = (u64::from(range.offset), u64::from(range.len));
             let call = self.fs.fallocate(opened.handle, offset, len, how, p);
-            let changed = self.alone(found.ino, call).await;
+            let changed = self.with_inode_lock(found.ino, call).await;
             self.fs.release(opened.handle)?;
             changed
         };
@@ -211,14 +213,14 @@ impl Work {
             return self.copy(text, (from.ino, range), (to.ino, to_offset)).await;
         }
         let changing = async {
-            let p = &Patience::within(PATIENCE);
+            let p = &Patience::within(OP_TIMEOUT);
             let source = self.fs.open(from.ino, false, p).await?.handle;
             let target = self.fs.open(to.ino, false, p).await;
             let copied = match &target {
                 Ok(target) => {
                     self.hold(to_offset).await;
                     let (source, target) = ((source, range.offset.into()), (target.handle, to_offset.into()));
-                    self.alone(to.ino, self.fs.copy_range(source, target, range.len.into(), p)).await
+                    self.with_inode_lock(to.ino, self.fs.copy_range(source, target, range.len.into(), p)).await
                 }
                 Err(error) => Err(error.clone()),
             };
@@ -232,14 +234,14 @@ impl Work {
 
     /// What is as short as this is not cloned: the mount reads and writes it.
     async fn copy(&self, text: String, (from, range): (u64, Range), (to, to_offset): (u64, u32)) {
-        let p = &Patience::within(PATIENCE);
+        let p = &Patience::within(OP_TIMEOUT);
         let Ok(source) = self.fs.open(from, false, p).await else { return };
         let part = async || self.fs.read(source.handle, range.offset.into(), range.len, p).await;
         let copy = async |target: Open| {
             let before = part().await?;
             let (begun, target) = (self.history.moment(), (target.handle, u64::from(to_offset)));
             let copying = self.fs.copy_range((source.handle, range.offset.into()), target, range.len.into(), p);
-            match self.kernel.alone(to, copying).await {
+            match self.kernel.with_inode_lock(to, copying).await {
                 Ok(len) => {
                     let (returned, offset) = (self.history.moment(), Some(target.1));
                     let is_known = part().await? == before && len <= before.len() as u64;
@@ -248,7 +250,7 @@ impl Work {
                     }
                     Ok(is_known)
                 }
-                Err(error) if has_no_room(&error) => Ok(false),
+                Err(error) if is_out_of_space(&error) => Ok(false),
                 Err(error) => Err(error),
             }
         };
@@ -264,17 +266,17 @@ impl Work {
 
     /// A temporary file that loses its name while it is open.
     pub(super) async fn unlinked(&self, text: String, at: &Place, content: &Content) {
-        let p = &Patience::within(PATIENCE);
+        let p = &Patience::within(OP_TIMEOUT);
         let how = CreateHow::default();
         // Nobody else knows the name, or it could be written by others.
         let private = format!("t{}-{}", self.client, content.fill).into_bytes();
         let begun = Instant::now();
         let operation = self.history.invoked(self.client, format!("{text}: create"));
-        let creating = self.kernel.changing(self.fs.create(ME, self.dir(at), &private, 0o600, how, p));
+        let creating = self.kernel.changing(self.fs.create(CALLER, self.dir(at), &private, 0o600, how, p));
         let created = as_operation(operation, creating).await;
         self.history.returned(operation, created.as_ref().map_or_else(not_changed, |_| Found::Changed(Ok(()))));
         let Ok((stat, opened)) = created else { return };
-        self.owned(stat.ino);
+        self.add_writer(stat.ino);
         self.kernel.refer_to(stat.ino);
         self.change_names(format!("{text}: unlink"), Vec::new(), self.fs.unlink(self.dir(at), &private, p)).await;
         self.stat(stat.ino).await;
@@ -325,6 +327,6 @@ impl Work {
 }
 
 /// A quota is used up, or the server's disk.
-fn has_no_room(error: &FsError) -> bool {
+fn is_out_of_space(error: &FsError) -> bool {
     matches!(error, FsError::QuotaExceeded) || error.is(Refusal::NoSpace)
 }

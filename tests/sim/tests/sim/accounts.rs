@@ -4,7 +4,7 @@ mod transfer;
 
 use crate::side_by_side;
 use kfs_client::{AccountError, CallError, Client, ClientConfig, ConnectError, ExtensionError, Secret};
-use kfs_sim::{Lost, Script, What, open_share, read_file, run_sharing, write_file};
+use kfs_sim::{FaultKind, Lost, Script, open_share, read_file, run_sharing, write_file};
 use proto::frame::Frame;
 use proto::log::{Appended, Log, LogError, Start, Tail, Topic};
 use proto::login::{DeviceCredential, DeviceSecret};
@@ -206,7 +206,7 @@ fn shares_and_revocations_survive_a_new_epoch() {
         write_file(&fs, "before", b"kept").await.unwrap();
         owner.revoke_share(number, &former.own_key().name).await.unwrap();
         member.revoke_device("spare").await.unwrap();
-        script.fault(&What::ServerCrash { for_ms: 0 });
+        script.fault(&FaultKind::ServerCrash { for_ms: 0 });
         script.lose(Lost::All);
         script.recover().await;
         sleep(Duration::from_secs(90)).await;

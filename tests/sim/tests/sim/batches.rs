@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kfs_client::{Client, Patience};
 use kfs_fs::ROOT;
 use kfs_machine::MACHINE_VERSION;
-use kfs_sim::{Lost, Script, What};
+use kfs_sim::{FaultKind, Lost, Script};
 use kfs_support::random::Random;
 use proto::message::{Extension, FileKind, InitialContent, NewInode, Op, Outcome, Owner, Upload, View};
 use proto::{Ino, Name};
@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 
 const FILES: u64 = 40;
 
-fn patience() -> Patience {
+fn wait_limit() -> Patience {
     Patience::within(Duration::from_secs(120))
 }
 
@@ -29,14 +29,14 @@ async fn create(client: Client, number: u64) -> Ino {
     let (op, plain) = (Op::Upload(Upload::Create { dir: client.root(), name, new }), content(number));
     let encrypted = client.keys().seal_content(&plain).expect("encrypts");
     let modifier = Extension::Content(Box::new(InitialContent::new(plain.len() as u32, Some(encrypted.key), None)));
-    let reply = client.call_batched(op, Some(modifier), encrypted.sealed, &patience()).await.expect("creates");
+    let reply = client.call_batched(op, Some(modifier), encrypted.sealed, &wait_limit()).await.expect("creates");
     let Outcome::Entry(attr) = &reply.outcome else { panic!("{reply:?}") };
     attr.ino
 }
 
 async fn read(client: Client, ino: Ino) {
     let view = Op::View(View::Extents { ino, from: 0, limit: 1 });
-    client.call_batched(view, None, Bytes::new(), &patience()).await.expect("the file has kept its inode number");
+    client.call_batched(view, None, Bytes::new(), &wait_limit()).await.expect("the file has kept its inode number");
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn a_batch_takes_one_record_and_survives_a_crash_with_or_without_the_log() {
             let (client, before) = (writer.fs.client(), script.end());
             let inos = JoinSet::from_iter((0..FILES).map(|number| create(client.clone(), number))).join_all().await;
             assert_eq!(script.end() - before, 1);
-            script.fault(&What::ServerCrash { for_ms: 0 });
+            script.fault(&FaultKind::ServerCrash { for_ms: 0 });
             if loses_log {
                 script.lose(Lost::All);
             }
@@ -59,9 +59,9 @@ fn a_batch_takes_one_record_and_survives_a_crash_with_or_without_the_log() {
             JoinSet::from_iter(inos.into_iter().map(|ino| read(fs.client().clone(), ino))).join_all().await;
             assert_eq!(script.end() - before, 1);
             for number in 0..FILES {
-                let file = fs.lookup(ROOT, number.to_string().as_bytes(), &patience()).await.expect("exists");
-                let handle = fs.open(file.ino, false, &patience()).await.expect("opens").handle;
-                assert_eq!(fs.read(handle, 0, 1 << 20, &patience()).await.expect("reads"), content(number));
+                let file = fs.lookup(ROOT, number.to_string().as_bytes(), &wait_limit()).await.expect("exists");
+                let handle = fs.open(file.ino, false, &wait_limit()).await.expect("opens").handle;
+                assert_eq!(fs.read(handle, 0, 1 << 20, &wait_limit()).await.expect("reads"), content(number));
             }
         });
     }
@@ -73,7 +73,7 @@ fn a_replay_that_finds_its_name_taken_is_counted_as_lost() {
         let first = script.mount(0, |config| config.journal = None).await;
         create(first.fs.client().clone(), 1).await;
         first.disconnect(Duration::from_secs(90));
-        script.fault(&What::ServerCrash { for_ms: 0 });
+        script.fault(&FaultKind::ServerCrash { for_ms: 0 });
         script.lose(Lost::All);
         script.recover().await;
         let second = script.mount(1, |config| config.journal = None).await;

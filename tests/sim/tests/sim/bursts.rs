@@ -24,7 +24,7 @@ struct Cost {
     round_trips: u64,
 }
 
-fn patience() -> Patience {
+fn wait_limit() -> Patience {
     Patience::within(Duration::from_secs(30))
 }
 
@@ -34,7 +34,7 @@ fn with_mounts(version: u32, test: impl AsyncFnOnce(&Mount, &Mount, u64)) {
         let first = script.mount_at(0, ROUND_TRIP, |_| ()).await;
         let second = script.mount_at(1, ROUND_TRIP, |_| ()).await;
         first.fs.enable_bursts();
-        let dir = first.fs.mkdir(USER, ROOT, b"dir", 0o755, &patience()).await.expect("creates").ino;
+        let dir = first.fs.mkdir(USER, ROOT, b"dir", 0o755, &wait_limit()).await.expect("creates").ino;
         test(&first, &second, dir).await;
     });
 }
@@ -43,7 +43,7 @@ fn with_mounts(version: u32, test: impl AsyncFnOnce(&Mount, &Mount, u64)) {
 async fn fill(fs: &Fs, dir: u64, prefix: &str, files: u64, closed: &Cell<u64>) -> Cost {
     let (before, start) = (fs.client().status().counters, Instant::now());
     for number in 0..files {
-        let (name, p) = (format!("{prefix}{number}").into_bytes(), &patience());
+        let (name, p) = (format!("{prefix}{number}").into_bytes(), &wait_limit());
         fs.getattr(dir, p).await.expect("exists");
         assert!(fs.lookup(dir, &name, p).await.expect_err("is new").is(Refusal::NotFound));
         let handle = fs.create(USER, dir, &name, 0o644, CreateHow::default(), p).await.expect("creates").1.handle;
@@ -68,7 +68,7 @@ async fn fill(fs: &Fs, dir: u64, prefix: &str, files: u64, closed: &Cell<u64>) -
 async fn count_complete(fs: &Fs, dir: u64) -> u64 {
     let (handle, mut offset, mut count) = (fs.opendir(dir), 0, 0);
     loop {
-        let entries = fs.readdir(handle, offset, true, &patience()).await.expect("lists");
+        let entries = fs.readdir(handle, offset, true, &wait_limit()).await.expect("lists");
         let Some(last) = entries.last() else { break };
         offset = last.offset;
         count += entries.iter().filter(|entry| entry.stat.as_ref().is_some_and(|stat| stat.size == 4)).count() as u64;
@@ -124,7 +124,7 @@ fn a_feed_reader_sees_unsent_changes_only_when_it_catches_up() {
         fill(&writer.fs, dir, "a", 20, &Cell::new(0)).await;
         writer.disconnect(Duration::from_millis(500));
         assert_eq!(fill(&writer.fs, dir, "b", 1, &Cell::new(0)).await.waits, 0);
-        assert!(reader.fs.lookup(dir, b"b0", &patience()).await.expect_err("is unsent").is(Refusal::NotFound));
+        assert!(reader.fs.lookup(dir, b"b0", &wait_limit()).await.expect_err("is unsent").is(Refusal::NotFound));
         let lookup = View::Lookup { dir: Ino(dir), name: Name::new(b"b0").expect("is valid") };
         let found = reader.fs.client().catch_up(lookup).await.expect("replies");
         assert!(matches!(&found, Some(Outcome::Entry(attr)) if attr.size == 4), "{found:?}");
@@ -141,7 +141,7 @@ fn a_few_lookups_take_two_round_trips_each_and_do_not_stop_the_writer() {
             let start = Instant::now();
             for _ in 0..4 {
                 let name = format!("a{}", closed.get() - 1);
-                assert_eq!(reader.fs.lookup(dir, name.as_bytes(), &patience()).await.expect("is closed").size, 4);
+                assert_eq!(reader.fs.lookup(dir, name.as_bytes(), &wait_limit()).await.expect("is closed").size, 4);
             }
             start.elapsed().div_duration_f64(ROUND_TRIP) / 4.0
         };
@@ -159,7 +159,7 @@ fn a_reader_of_many_entries_gets_a_leased_turn() {
         let stat_all = async {
             let before = reader.fs.client().status().counters.waits;
             for number in 0..300 {
-                reader.fs.lookup(dir, format!("first{number}").as_bytes(), &patience()).await.expect("exists");
+                reader.fs.lookup(dir, format!("first{number}").as_bytes(), &wait_limit()).await.expect("exists");
             }
             (reader.fs.client().status().counters.waits - before, closed.get())
         };
@@ -204,6 +204,6 @@ fn machine_version_2_recalls_instead() {
 
 #[test]
 fn seeds_with_bursts_break_no_guarantee() {
-    let broken = crate::broken_by(crate::seed_count() / 4, |number| Plan::draw(Plan::FIRST_BURST_SEED + number));
+    let broken = crate::violations_of(crate::seed_count() / 4, |number| Plan::draw(Plan::FIRST_BURST_SEED + number));
     assert!(broken.is_empty(), "see `cargo sim --seed N`:\n{}", broken.join("\n"));
 }

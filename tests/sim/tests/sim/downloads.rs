@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kfs_client::{CallError, Client};
 use kfs_machine::MACHINE_VERSION;
-use kfs_sim::{Forwarding, Script, Unread, What};
+use kfs_sim::{FaultKind, Forwarding, Script, StalledPartitions};
 use kfs_support::random::Random;
 use proto::Name;
 use proto::chunk::{CHUNK_BYTES, ChunkName};
@@ -145,10 +145,10 @@ fn a_light_load_is_not_forwarded() {
 
 #[test]
 fn a_standby_that_lacks_a_chunk_or_session_returns_the_download_and_rejoins() {
-    for unread in [Unread::Uploads, Unread::Others] {
+    for unread in [StalledPartitions::Uploads, StalledPartitions::Others] {
         run(2, MACHINE_VERSION, Forwarding::Always, async |script, links| {
             let active = script.active_server();
-            script.fault_on(1 - active, &What::ServerDeaf { unread, for_ms: 5000 });
+            script.fault_on(1 - active, &FaultKind::ServerDeaf { unread, for_ms: 5000 });
             let client = connect(script, 0, 0).await;
             let chunk = upload(&client, 1, 1000).await;
             for _ in 0..5 {
@@ -166,11 +166,12 @@ fn a_standby_that_lacks_a_chunk_or_session_returns_the_download_and_rejoins() {
 fn a_failed_standby_delays_one_download_and_the_client_does_not_retry() {
     #[derive(Debug)]
     enum Failure {
-        Fault(What),
+        Fault(FaultKind),
         Refuses(Topic),
     }
     let for_ms = 60_000;
-    let faults = [What::ServerCrash { for_ms }, What::ServerPause { for_ms }, What::ServerCut { for_ms }];
+    let faults =
+        [FaultKind::ServerCrash { for_ms }, FaultKind::ServerPause { for_ms }, FaultKind::ServerCut { for_ms }];
     for failure in faults.map(Failure::Fault).into_iter().chain([Failure::Refuses(Topic::Bulk)]) {
         run(2, MACHINE_VERSION, Forwarding::Always, async |script, links| {
             let (client, active) = (connect(script, 0, 0).await, script.active_server());
@@ -229,7 +230,7 @@ fn a_standby_that_has_missed_a_revocation_sends_nothing() {
             links.take_sent()
         };
 
-        script.fault_on(standby, &What::ServerDeaf { unread: Unread::Others, for_ms: 60_000 });
+        script.fault_on(standby, &FaultKind::ServerDeaf { unread: StalledPartitions::Others, for_ms: 60_000 });
         assert_eq!(repeat().await[standby], 1);
         owner.revoke_share(share, &member.own_key().name).await.unwrap();
         assert_eq!(repeat().await, [0; 3]);

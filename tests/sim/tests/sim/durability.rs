@@ -5,7 +5,7 @@ use kfs_client::{ClientConfig, Patience, set_aside};
 use kfs_fs::error::FsError;
 use kfs_fs::{Caller, NewNode, ROOT};
 use kfs_machine::MACHINE_VERSION;
-use kfs_sim::{Lost, Mount, Script, Unread, What};
+use kfs_sim::{FaultKind, Lost, Mount, Script, StalledPartitions};
 use kfs_support::random::Random;
 use proto::frame::frames;
 use proto::log::Topic;
@@ -16,12 +16,12 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 const USER: Caller = Caller { uid: 1000, gid: 1000, umask: 0 };
-const CRASH: What = What::ServerCrash { for_ms: 0 };
-const SLOW_INGEST: What = What::ServerDeaf { unread: Unread::Uploads, for_ms: 8_000 };
+const CRASH: FaultKind = FaultKind::ServerCrash { for_ms: 0 };
+const SLOW_INGEST: FaultKind = FaultKind::ServerDeaf { unread: StalledPartitions::Uploads, for_ms: 8_000 };
 /// Enough for an idle mount to notice a new epoch and to replay.
 const REPLAY: Duration = Duration::from_secs(60);
 
-fn patience() -> Patience {
+fn wait_limit() -> Patience {
     Patience::within(Duration::from_secs(120))
 }
 
@@ -38,21 +38,21 @@ fn content() -> Vec<u8> {
 
 async fn create(mount: &Mount, append: bool) -> u64 {
     let node = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
-    mount.fs.mknod(USER, ROOT, b"file", node, &patience()).await.expect("creates");
+    mount.fs.mknod(USER, ROOT, b"file", node, &wait_limit()).await.expect("creates");
     open(mount, append).await
 }
 
 async fn open(mount: &Mount, append: bool) -> u64 {
-    let stat = mount.fs.lookup(ROOT, b"file", &patience()).await.expect("the file exists");
-    mount.fs.open(stat.ino, append, &patience()).await.expect("opens").handle
+    let stat = mount.fs.lookup(ROOT, b"file", &wait_limit()).await.expect("the file exists");
+    mount.fs.open(stat.ino, append, &wait_limit()).await.expect("opens").handle
 }
 
 /// Writes, syncs and waits for the server's acknowledgement.
 async fn write(mount: &Mount, handle: u64, offset: u64, data: &[u8]) -> Result<(), FsError> {
     for (offset, part) in (offset..).step_by(1 << 17).zip(data.chunks(1 << 17)) {
-        mount.fs.write(handle, offset, part, &patience()).await?;
+        mount.fs.write(handle, offset, part, &wait_limit()).await?;
     }
-    mount.fs.fsync(handle, &patience()).await?;
+    mount.fs.fsync(handle, &wait_limit()).await?;
     mount.fs.sync_all(REPLAY).await
 }
 
@@ -60,7 +60,7 @@ async fn write(mount: &Mount, handle: u64, offset: u64, data: &[u8]) -> Result<(
 async fn read_back(script: &Script) -> Result<Bytes, FsError> {
     sleep(REPLAY).await;
     let mount = script.mount(9, unjournaled).await;
-    mount.fs.read(open(&mount, false).await, 0, 16 << 20, &patience()).await
+    mount.fs.read(open(&mount, false).await, 0, 16 << 20, &wait_limit()).await
 }
 
 fn conflicts(script: &Script) -> usize {
@@ -264,18 +264,19 @@ fn a_change_applies_once_when_the_lost_tail_held_its_second_session() {
 /// share an inode number, and the target that the first mount shows for the second link.
 fn symlinks_around_a_lost_tail(version: u32) -> (bool, Bytes) {
     Script::run(version, async |script| {
-        let (one, two, patience) = (script.mount(0, unjournaled).await, script.mount(1, unjournaled).await, patience());
-        let dir = two.fs.mkdir(USER, ROOT, b"dir", 0o755, &patience).await.expect("creates").ino;
-        let own = one.fs.mkdir(USER, ROOT, b"own", 0o755, &patience).await.expect("creates").ino;
+        let (one, two, wait_limit) =
+            (script.mount(0, unjournaled).await, script.mount(1, unjournaled).await, wait_limit());
+        let dir = two.fs.mkdir(USER, ROOT, b"dir", 0o755, &wait_limit).await.expect("creates").ino;
+        let own = one.fs.mkdir(USER, ROOT, b"own", 0o755, &wait_limit).await.expect("creates").ino;
         sleep(Duration::from_secs(1)).await;
         let end = script.end();
-        let first = one.fs.symlink(USER, own, b"link", b"first", &patience).await.expect("creates");
+        let first = one.fs.symlink(USER, own, b"link", b"first", &wait_limit).await.expect("creates");
         script.fault(&CRASH);
         script.truncate(end);
-        let (second, ()) = tokio::join!(two.fs.symlink(USER, dir, b"link", b"second", &patience), script.recover());
+        let (second, ()) = tokio::join!(two.fs.symlink(USER, dir, b"link", b"second", &wait_limit), script.recover());
         let second = second.expect("creates");
         sleep(REPLAY).await;
-        (first.ino == second.ino, one.fs.readlink(second.ino, &patience).await.expect("reads"))
+        (first.ino == second.ino, one.fs.readlink(second.ino, &wait_limit).await.expect("reads"))
     })
 }
 

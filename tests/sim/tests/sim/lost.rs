@@ -1,21 +1,21 @@
 //! Around a log that is lost: plans for what few seeds draw.
 
-use super::{answers_to_creates, faults_at, quiet, side_by_side};
-use kfs_sim::{Content, Fault, Lost, Plan, Step, Unread, What, run};
+use super::{create_replies, empty_plan, faults_at, side_by_side};
+use kfs_sim::{Content, Fault, FaultKind, Lost, Plan, StalledPartitions, Step, run};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Broker and server lose their power, and the log forgets which numbers it has given to inodes.
-fn with_a_lost_end(seed: u64, clients: Vec<Vec<Vec<Step>>>) -> Plan {
-    let lost = [What::ServerCrash { for_ms: 3000 }, What::LogLost { lost: Lost::Ends }];
+fn with_tail_loss(seed: u64, clients: Vec<Vec<Vec<Step>>>) -> Plan {
+    let lost = [FaultKind::ServerCrash { for_ms: 3000 }, FaultKind::LogLost { lost: Lost::Ends }];
     let faults = faults_at(lost.map(|what| (2160 + seed % 8 * 10, what)));
-    let mut plan = Plan { clients, faults, journal: true, pace_ms: 0, ..quiet(seed) };
+    let mut plan = Plan { clients, faults, journal: true, pace_ms: 0, ..empty_plan(seed) };
     (plan.net.delay_us, plan.servers.pause_ms, plan.servers.checkpoint_ms) = (1000, None, 5000);
     plan
 }
 
 /// A mount makes and writes files meanwhile. Some of their numbers go to the files of another mount.
 #[test]
-fn inodes_that_get_one_number_around_a_lost_end_are_kept_apart() {
+fn inodes_that_share_a_number_after_tail_loss_stay_distinct() {
     let plan = |seed: u64| {
         let content = Content { offset: 0, len: 100, fill: 1 };
         let file = |name| [Step::Create((1, name)), Step::Write((1, name), content), Step::SleepMs(100)];
@@ -24,7 +24,7 @@ fn inodes_that_get_one_number_around_a_lost_end_are_kept_apart() {
         let clients =
             vec![vec![works], (0..4).map(|name| vec![Step::SleepMs(1400), Step::Create((2, name))]).collect()];
         // Only machine version 1 gives a number out twice.
-        let mut plan = with_a_lost_end(seed, clients);
+        let mut plan = with_tail_loss(seed, clients);
         plan.servers.supports = 1;
         plan
     };
@@ -32,13 +32,12 @@ fn inodes_that_get_one_number_around_a_lost_end_are_kept_apart() {
     side_by_side(60, |seed| {
         let report = run(&plan(seed), true);
         assert_eq!(report.violation, None, "plan {seed}");
-        let answers = answers_to_creates(&report.trace);
-        let is_taken = |(_, answer): &(&str, &str)| answer.starts_with("refused why=Stale");
-        met.fetch_add(answers.iter().any(is_taken).into(), Ordering::Relaxed);
+        let replies = create_replies(&report.trace);
+        let is_taken = |(_, reply): &(&str, &str)| reply.starts_with("refused why=Stale");
+        met.fetch_add(replies.iter().any(is_taken).into(), Ordering::Relaxed);
         // What is made in the new epoch has a number of that: these begin at 2^24.
-        for (_, answer) in answers.iter().filter(|(create, answer)| create.contains("=n6") && answer.contains("at=2/"))
-        {
-            assert!(answer.contains("ino=1:1677"), "plan {seed}: {answer}");
+        for (_, reply) in replies.iter().filter(|(create, reply)| create.contains("=n6") && reply.contains("at=2/")) {
+            assert!(reply.contains("ino=1:1677"), "plan {seed}: {reply}");
             late.fetch_add(1, Ordering::Relaxed);
         }
     });
@@ -47,14 +46,14 @@ fn inodes_that_get_one_number_around_a_lost_end_are_kept_apart() {
 }
 
 #[test]
-fn a_create_that_comes_again_may_get_a_number_that_was_taken_and_freed() {
+fn a_replayed_create_may_reuse_a_freed_inode_number() {
     side_by_side(20, |seed| {
         let file = |name| [Step::Create((1, name)), Step::SleepMs(100)];
         let works = [Step::SleepMs(1000), Step::Lookup((1, 1))].into_iter().chain((0..4).flat_map(file));
         let other = |name| vec![Step::SleepMs(1400), Step::Create((2, name)), Step::Unlink((2, name))];
         let clients = vec![vec![works.chain([Step::SleepMs(50_000)]).collect()], (0..4).map(other).collect()];
-        let mut plan = with_a_lost_end(seed, clients);
-        plan.faults.extend(faults_at([(2500, What::ClientMute { client: 0, for_ms: 40_000 })]));
+        let mut plan = with_tail_loss(seed, clients);
+        plan.faults.extend(faults_at([(2500, FaultKind::ClientMute { client: 0, for_ms: 40_000 })]));
         assert_eq!(run(&plan, false).violation, None, "plan {seed}");
     });
 }
@@ -68,16 +67,16 @@ fn the_number_of_a_lost_file_may_be_a_directorys() {
             vec![vec![Step::SleepMs(1130), Step::Lookup(at), Step::SleepMs(200), Step::Read(at)]],
             vec![vec![Step::SleepMs(1400), Step::Mkdir((2, 0))]],
         ];
-        assert_eq!(run(&with_a_lost_end(seed, clients), false).violation, None, "plan {seed}");
+        assert_eq!(run(&with_tail_loss(seed, clients), false).violation, None, "plan {seed}");
     });
 }
 
 /// A file's upload is lost, and so is the copy of its client, which has no journal. Whoever reads it gets an error.
 fn loses_an_upload(mut faults: Vec<Fault>) {
-    faults.extend(faults_at([(2050, What::ClientCrash { client: 0, for_ms: 100, busy: false })]));
+    faults.extend(faults_at([(2050, FaultKind::ClientCrash { client: 0, for_ms: 100, busy: false })]));
     let at = (1, 0);
     let steps = vec![Step::Create(at), Step::Write(at, Content { offset: 0, len: 2000, fill: 1 })];
-    let mut plan = Plan { clients: vec![vec![steps]], pace_ms: 0, inline_bytes: 100, faults, ..quiet(1) };
+    let mut plan = Plan { clients: vec![vec![steps]], pace_ms: 0, inline_bytes: 100, faults, ..empty_plan(1) };
     (plan.net.delay_us, plan.servers.pause_ms, plan.servers.checkpoint_ms) = (1000, None, 5000);
     let report = run(&plan, true);
     assert_eq!(report.violation, None);
@@ -88,8 +87,8 @@ fn loses_an_upload(mut faults: Vec<Fault>) {
 #[test]
 fn nobody_waits_for_an_upload_that_was_lost_unnoticed() {
     loses_an_upload(faults_at([
-        (2000, What::ServerCrash { for_ms: 500 }),
-        (2100, What::LogLost { lost: Lost::Uploads }),
+        (2000, FaultKind::ServerCrash { for_ms: 500 }),
+        (2100, FaultKind::LogLost { lost: Lost::Uploads }),
     ]));
 }
 
@@ -97,8 +96,8 @@ fn nobody_waits_for_an_upload_that_was_lost_unnoticed() {
 #[test]
 fn an_upload_that_no_server_has_read_goes_with_the_log() {
     loses_an_upload(faults_at([
-        (100, What::ServerDeaf { unread: Unread::Uploads, for_ms: 2500 }),
-        (2200, What::ServerRestart { for_ms: 5000 }),
-        (4000, What::LogLost { lost: Lost::All }),
+        (100, FaultKind::ServerDeaf { unread: StalledPartitions::Uploads, for_ms: 2500 }),
+        (2200, FaultKind::ServerRestart { for_ms: 5000 }),
+        (4000, FaultKind::LogLost { lost: Lost::All }),
     ]));
 }

@@ -15,8 +15,8 @@ mod routing;
 mod sqlite;
 
 use kfs_sim::{
-    ANSWERING, Content, Count, Fault, Forwarding, How, INLINE_BYTES, Kind, Lost, Plan, Range, Step, Unread, What,
-    minimise, run, run_with,
+    ACTIVE_SERVER, Content, Count, Fault, FaultKind, Forwarding, INLINE_BYTES, Kind, Lost, Plan, Range, RenameMode,
+    StalledPartitions, Step, minimise, run, run_with,
 };
 use proto::planted::Bug;
 use std::sync::Mutex;
@@ -50,7 +50,7 @@ fn side_by_side(count: u64, work: impl Fn(u64) + Sync) {
 }
 
 /// What the seeds break, each told with its seed.
-fn broken_by(count: u64, plan: impl Fn(u64) -> Plan + Sync) -> Vec<String> {
+fn violations_of(count: u64, plan: impl Fn(u64) -> Plan + Sync) -> Vec<String> {
     let broken = Mutex::new(Vec::new());
     side_by_side(count, |number| {
         let plan = plan(number);
@@ -64,12 +64,12 @@ fn broken_by(count: u64, plan: impl Fn(u64) -> Plan + Sync) -> Vec<String> {
 #[test]
 fn random_seeds_break_no_guarantee() {
     let seeds = seed_count();
-    let broken = broken_by(seeds, Plan::draw);
+    let broken = violations_of(seeds, Plan::draw);
     assert!(broken.is_empty(), "{} of {seeds}, see `cargo sim --seed N`:\n{}", broken.len(), broken.join("\n"));
 }
 
 /// Seeds that have found bugs, whatever they draw by now.
-const FOUND: &[u64] = &[
+const REGRESSION_SEEDS: &[u64] = &[
     20_007_961, 166, 2380, 4031, 1_001_228, 1_003_254, 1_005_248, 1_006_180, 1_007_146, 1_008_923, 1_009_847,
     1_010_869, 1_013_626, 1_014_878, 2_000_096, 4_002_342, 7_005_259, 7_010_085, 7_011_010, 7_014_853, 7_024_370,
     7_034_701, 7_043_172, 7_045_951, 7_046_510, 7_062_743, 7_128_794, 7_150_609, 8_007_878, 9_009_620, 10_012_147,
@@ -81,7 +81,7 @@ const FOUND: &[u64] = &[
 
 #[test]
 fn seeds_that_have_found_bugs_find_none() {
-    let broken = broken_by(FOUND.len() as u64, |number| recorded(FOUND[number as usize]));
+    let broken = violations_of(REGRESSION_SEEDS.len() as u64, |number| recorded(REGRESSION_SEEDS[number as usize]));
     assert!(broken.is_empty(), "see `cargo sim --seed N --no-forwarding`:\n{}", broken.join("\n"));
 }
 
@@ -93,7 +93,7 @@ fn recorded(seed: u64) -> Plan {
 }
 
 /// A seed's cluster with nothing in it, and nothing that goes wrong.
-fn quiet(seed: u64) -> Plan {
+fn empty_plan(seed: u64) -> Plan {
     let mut plan = recorded(seed);
     (plan.net.slow, plan.net.lost, plan.net.no_offset, plan.net.late_ack) = (0, 0, 0, 0);
     (plan.net.repeated, plan.net.reply_lost) = (0, 0);
@@ -106,31 +106,31 @@ fn quiet(seed: u64) -> Plan {
 }
 
 /// Each at its millisecond; those of a server come over the first one.
-fn faults_at(faults: impl IntoIterator<Item = (u64, What)>) -> Vec<Fault> {
+fn faults_at(faults: impl IntoIterator<Item = (u64, FaultKind)>) -> Vec<Fault> {
     faults.into_iter().map(|(at_ms, what)| Fault { at_ms, server: 0, what }).collect()
 }
 
 /// It looks twice while it has a shared lock. Before it hears the second answer its session ends, and another one counts.
 #[test]
-fn whoever_was_deaf_while_its_lock_was_lost_does_not_look_under_it() {
+fn a_client_that_missed_losing_its_lock_does_not_read_under_it() {
     let count = |looks, hold_ms| Step::Count(Count { looks, kind: Kind::Range, open_ms: 0, hold_ms, give_up_ms: None });
-    let mut plan = quiet(20_372_548);
+    let mut plan = empty_plan(20_372_548);
     plan.clients = vec![vec![], vec![vec![count(true, 12_000)]], vec![vec![count(false, 1500)]]];
-    let what = What::ClientDeaf { client: 1, for_ms: 75_000, forgetful: false };
+    let what = FaultKind::ClientDeaf { client: 1, for_ms: 75_000, forgetful: false };
     plan.faults = vec![Fault { at_ms: 4460, server: 0, what }];
     assert_eq!(run(&plan, false).violation, None);
 }
 
 /// The log is lost with the server's memory of a session. The client goes on in another one, and is killed.
 #[test]
-fn what_was_answered_in_a_lost_epoch_does_not_come_again_behind_later_changes() {
+fn changes_acknowledged_in_a_lost_epoch_are_not_replayed_after_later_ones() {
     let count = |open_ms| Step::Count(Count { looks: true, kind: Kind::Flock, open_ms, hold_ms: 80, give_up_ms: None });
-    let mut plan = quiet(50_000_824);
+    let mut plan = empty_plan(50_000_824);
     plan.clients = vec![vec![], vec![vec![count(4998), count(5667)]]];
     let faults = [
-        (4581, What::ServerCrash { for_ms: 400 }),
-        (4792, What::LogLost { lost: Lost::All }),
-        (18_582, What::ClientCrash { client: 1, for_ms: 5000, busy: false }),
+        (4581, FaultKind::ServerCrash { for_ms: 400 }),
+        (4792, FaultKind::LogLost { lost: Lost::All }),
+        (18_582, FaultKind::ClientCrash { client: 1, for_ms: 5000, busy: false }),
     ];
     plan.faults = faults_at(faults);
     plan.journal = true;
@@ -138,22 +138,22 @@ fn what_was_answered_in_a_lost_epoch_does_not_come_again_behind_later_changes() 
 }
 
 /// What a trace says of each create, and of its answer.
-fn answers_to_creates(trace: &[String]) -> Vec<(&str, &str)> {
+fn create_replies(trace: &[String]) -> Vec<(&str, &str)> {
     let frames = |topic| trace.iter().filter(move |line| line.contains(topic)).flat_map(|line| line.split(" anna "));
     let creates = frames("-> requests").filter_map(|frame| frame.split_once("create "));
-    let answer = |request| {
-        frames("-> replies").find_map(|frame| frame.strip_prefix(request).filter(|answer| answer.contains(" at=")))
+    let reply = |request| {
+        frames("-> replies").find_map(|frame| frame.strip_prefix(request).filter(|reply| reply.contains(" at=")))
     };
-    creates.filter_map(|(request, create)| Some((create, answer(request)?))).collect()
+    creates.filter_map(|(request, create)| Some((create, reply(request)?))).collect()
 }
 
 /// Each fsync waits for the log alone, so nobody waits for the answers.
 #[test]
-fn answers_to_writes_that_are_synced_one_by_one_share_records() {
+fn replies_to_individually_synced_writes_share_records() {
     const WRITES: usize = 100;
     let write = |fill| Step::WriteSynced((1, 0), Content { offset: 100 * fill, len: 100, fill });
     let steps = [Step::Create((1, 0))].into_iter().chain((0..WRITES as u32).map(write)).collect();
-    let mut plan = Plan { clients: vec![vec![steps]], journal: true, pace_ms: 0, ..quiet(1) };
+    let mut plan = Plan { clients: vec![vec![steps]], journal: true, pace_ms: 0, ..empty_plan(1) };
     (plan.net.delay_us, plan.servers.pause_ms) = (200, None);
     let report = run(&plan, true);
     assert_eq!(report.violation, None);
@@ -166,28 +166,29 @@ fn answers_to_writes_that_are_synced_one_by_one_share_records() {
 /// One mount has two directories. A rename from one to the other is refused there while a create in the first is held back, and
 /// another mount changes the second before that has left.
 #[test]
-fn what_a_mount_refuses_itself_puts_no_directory_ahead_of_the_log() {
+fn a_local_refusal_puts_no_directory_ahead_of_the_log() {
     use Step::{Create, Lookup, OnBeat, Rename, SleepMs};
     let takes = [SleepMs(2000), Lookup((1, 0)), Lookup((2, 0)), SleepMs(2000), Create((1, 1)), Create((2, 2))];
     let knows =
         [SleepMs(1000), Step::List(1), Step::List(2), Create((2, 3)), Create((1, 2)), Create((1, 3)), SleepMs(100)];
-    let works = knows.into_iter().chain([OnBeat(0, Box::new(Create((1, 0)))), Rename((1, 5), (2, 0), How::Replace)]);
+    let works =
+        knows.into_iter().chain([OnBeat(0, Box::new(Create((1, 0)))), Rename((1, 5), (2, 0), RenameMode::Replace)]);
     let other = vec![SleepMs(5100), OnBeat(2, Box::new(Create((2, 1))))];
     let clients = vec![vec![takes.into_iter().chain(works).collect()], vec![other]];
-    let mut plan = Plan { clients, journal: true, pace_ms: 0, ..quiet(1) };
+    let mut plan = Plan { clients, journal: true, pace_ms: 0, ..empty_plan(1) };
     (plan.net.delay_us, plan.servers.pause_ms) = (200, None);
     assert_eq!(run(&plan, false).violation, None);
 }
 
 /// The server calls no directory overtaken, so a mode that is entered again after an outage counts over another mount's.
 #[test]
-fn the_mode_of_a_directory_is_set_when_it_is_entered_again() {
+fn a_replayed_directory_chmod_takes_effect() {
     use Step::{Chmod, Lookup, Mkdir, SleepMs};
     let at = (1, 0);
     let is_mute = vec![Mkdir(at), Lookup(at), SleepMs(4000), Chmod(at, 0o700)];
     let clients = vec![vec![is_mute], vec![vec![SleepMs(20_000), Chmod(at, 0o750)]]];
-    let faults = vec![Fault { at_ms: 3000, server: 0, what: What::ClientMute { client: 0, for_ms: 70_000 } }];
-    let mut plan = Plan { clients, journal: true, pace_ms: 0, faults, ..quiet(1) };
+    let faults = vec![Fault { at_ms: 3000, server: 0, what: FaultKind::ClientMute { client: 0, for_ms: 70_000 } }];
+    let mut plan = Plan { clients, journal: true, pace_ms: 0, faults, ..empty_plan(1) };
     (plan.net.delay_us, plan.servers.pause_ms) = (1000, None);
     assert_eq!(run(&plan, false).violation, None);
 }
@@ -195,14 +196,14 @@ fn the_mode_of_a_directory_is_set_when_it_is_entered_again() {
 /// The link goes between an upload and the request that quotes it, for longer than its session may be quoted from (seed 93904 of
 /// `sim-many`).
 #[test]
-fn what_was_uploaded_before_a_long_outage_is_written_after_it() {
+fn an_upload_from_before_a_long_outage_is_written_after_it() {
     let at = (1, 0);
     let write = |fill| Step::Write(at, Content { offset: 0, len: 600_000, fill });
     let plan = |seed: u64, for_ms| {
         let writes = [Step::Create(at)].into_iter().chain((0..10).map(write)).chain([Step::Read(at)]).collect();
-        let what = What::ClientCut { client: 0, for_ms, forgetful: true };
+        let what = FaultKind::ClientCut { client: 0, for_ms, forgetful: true };
         let faults = vec![Fault { at_ms: 1000 + 30 * seed, server: 0, what }];
-        let mut plan = Plan { clients: vec![vec![writes]], journal: true, pace_ms: 0, faults, ..quiet(seed) };
+        let mut plan = Plan { clients: vec![vec![writes]], journal: true, pace_ms: 0, faults, ..empty_plan(seed) };
         (plan.net.delay_us, plan.servers.pause_ms) = (50_000, None);
         plan
     };
@@ -222,13 +223,14 @@ fn recalls_cross_while_their_holders_rename() {
         let workers = |own: u8, other: u8, late_ms: u16| {
             let looks = [SleepMs(2000), Lookup((own, 0)), SleepMs(2000)];
             let makes = looks.into_iter().chain([Create((own, 0)), SleepMs(1000), Create((own, 1)), SleepMs(300)]);
-            let moves = OnBeat(late_ms, Box::new(Rename((own, 0), (other, 3), How::Replace)));
-            let dance = [(1, 2), (2, 1)].map(|(from, to)| [Rename((own, from), (own, to), How::Replace), SleepMs(7)]);
+            let moves = OnBeat(late_ms, Box::new(Rename((own, 0), (other, 3), RenameMode::Replace)));
+            let dance =
+                [(1, 2), (2, 1)].map(|(from, to)| [Rename((own, from), (own, to), RenameMode::Replace), SleepMs(7)]);
             let dances = dance.into_iter().flatten().cycle().take(240);
             vec![makes.chain([moves]).collect(), [SleepMs(5400)].into_iter().chain(dances).collect()]
         };
         let clients = vec![workers(1, 2, 0), workers(2, 1, seed as u16 % 4)];
-        let mut plan = Plan { clients, journal: true, pace_ms: 0, ..quiet(seed) };
+        let mut plan = Plan { clients, journal: true, pace_ms: 0, ..empty_plan(seed) };
         (plan.net.delay_us, plan.net.reply_lost, plan.servers.pause_ms) = (3000, seed as u32 / 8 * 100, None);
         plan
     };
@@ -249,12 +251,12 @@ fn recalls_cross_while_their_holders_rename() {
 /// One mount works in a directory and then rests. Another one that comes there soon has to wait until it is given back, and one
 /// that comes late has not, wherever that is between two renewals.
 #[test]
-fn what_is_delegated_is_given_back_when_its_holder_is_idle() {
+fn an_idle_holder_returns_its_delegation() {
     use Step::{Create, Lookup, SleepMs};
     let waits_after = |ms: u32| {
         let works = vec![SleepMs(2000), Lookup((1, 0)), SleepMs(2000), Create((1, 0)), SleepMs(1000), Create((1, 1))];
         let clients = vec![vec![works], vec![vec![SleepMs(5000 + ms), Create((1, 2))]]];
-        let mut plan = Plan { clients, journal: true, pace_ms: 0, ..quiet(1) };
+        let mut plan = Plan { clients, journal: true, pace_ms: 0, ..empty_plan(1) };
         (plan.net.delay_us, plan.servers.pause_ms) = (1000, None);
         let report = run(&plan, true);
         assert_eq!(report.violation, None);
@@ -272,7 +274,7 @@ fn what_is_delegated_is_given_back_when_its_holder_is_idle() {
 /// A program has had files open for six seconds, and what it does then waits for what another mount has been delegated meanwhile. The
 /// mode of one of them is set right behind that, in a directory which its mount has for itself.
 #[test]
-fn nothing_is_answered_behind_a_change_that_waits() {
+fn nothing_completes_locally_behind_a_queued_change() {
     use Step::{Chmod, Create, Lookup, Read, SleepMs};
     let (mine, theirs) = ((1, 0), (2, 0));
     let write = |at, fill| Step::Write(at, Content { offset: 0, len: 100, fill });
@@ -280,7 +282,7 @@ fn nothing_is_answered_behind_a_change_that_waits() {
         let first = vec![Create(mine), write(mine, 1), Create(theirs), holds];
         let takes_dir = [SleepMs(2000), Lookup(mine), SleepMs(2000), Create((1, 1)), SleepMs(1000), Create((1, 2))];
         let clients = vec![vec![first, takes_dir.into_iter().chain(beside).collect()], vec![other]];
-        let mut plan = Plan { clients, journal: true, pace_ms: 0, holds_ms: Some(6000), ..quiet(1) };
+        let mut plan = Plan { clients, journal: true, pace_ms: 0, holds_ms: Some(6000), ..empty_plan(1) };
         (plan.net.delay_us, plan.servers.pause_ms) = (20_000, None);
         plan
     };
@@ -300,16 +302,16 @@ fn nothing_is_answered_behind_a_change_that_waits() {
 /// What a mount has answered goes with the log's end. It comes again as a request like any other, and another mount has the directory by
 /// then: that is no answered change that is parked.
 #[test]
-fn what_comes_again_after_a_lost_end_may_wait() {
+fn a_replay_after_tail_loss_may_be_queued() {
     let plan = |seed| {
         let works = vec![Step::Create((0, 0)), Step::SleepMs(700), Step::Create((0, 1)), Step::SleepMs(25_000)];
-        let mut plan = Plan { clients: vec![vec![], vec![works]], journal: true, pace_ms: 0, ..quiet(seed) };
+        let mut plan = Plan { clients: vec![vec![], vec![works]], journal: true, pace_ms: 0, ..empty_plan(seed) };
         let faults = [
-            (1007, What::ClientMute { client: 0, for_ms: 13_000 }),
-            (2988, What::ServerCrash { for_ms: 50 }),
-            (3028, What::LogLost { lost: Lost::Ends }),
-            (5000, What::ClientCrash { client: 1, for_ms: 16_000, busy: false }),
-            (15_037, What::ClientCrash { client: 0, for_ms: 1500, busy: false }),
+            (1007, FaultKind::ClientMute { client: 0, for_ms: 13_000 }),
+            (2988, FaultKind::ServerCrash { for_ms: 50 }),
+            (3028, FaultKind::LogLost { lost: Lost::Ends }),
+            (5000, FaultKind::ClientCrash { client: 1, for_ms: 16_000, busy: false }),
+            (15_037, FaultKind::ClientCrash { client: 0, for_ms: 1500, busy: false }),
         ];
         plan.faults = faults_at(faults);
         (plan.net.delay_us, plan.servers.pause_ms, plan.servers.checkpoint_ms) = (200, None, 5000);
@@ -319,10 +321,10 @@ fn what_comes_again_after_a_lost_end_may_wait() {
     side_by_side(30, |seed| {
         let report = run(&plan(seed), true);
         assert_eq!(report.violation, None, "plan {seed}");
-        let answers = answers_to_creates(&report.trace);
-        let was_answered = answers.iter().any(|(create, _)| create.contains("=n1") && create.contains("local=true"));
-        let waits = answers.iter().any(|(create, answer)| create.contains("=n1") && answer.starts_with("waiting"));
-        met.fetch_add((was_answered && waits).into(), Ordering::Relaxed);
+        let replies = create_replies(&report.trace);
+        let was_local = replies.iter().any(|(create, _)| create.contains("=n1") && create.contains("local=true"));
+        let waits = replies.iter().any(|(create, reply)| create.contains("=n1") && reply.starts_with("waiting"));
+        met.fetch_add((was_local && waits).into(), Ordering::Relaxed);
     });
     assert!(met.into_inner() > 0, "nothing that had been answered has waited when it came again");
 }
@@ -332,9 +334,9 @@ fn what_comes_again_after_a_lost_end_may_wait() {
 fn another_server_takes_over_from_one_that_cannot_read_a_namespace() {
     for seed in 0..4 {
         let steps = (0..6).flat_map(|name| [Step::Create((0, name)), Step::SleepMs(3000)]).collect();
-        let mut plan = Plan { clients: vec![vec![steps]], pace_ms: 0, ..quiet(seed) };
-        let what = What::ServerDeaf { unread: Unread::Others, for_ms: 40_000 };
-        plan.faults = vec![Fault { at_ms: 5000, server: ANSWERING, what }];
+        let mut plan = Plan { clients: vec![vec![steps]], pace_ms: 0, ..empty_plan(seed) };
+        let what = FaultKind::ServerDeaf { unread: StalledPartitions::Others, for_ms: 40_000 };
+        plan.faults = vec![Fault { at_ms: 5000, server: ACTIVE_SERVER, what }];
         (plan.net.delay_us, plan.servers.count, plan.servers.pause_ms) = (1000, 2 + seed as u8 % 2, Some(14_000));
         assert_eq!(run(&plan, false).violation, None, "plan {seed}");
         let planted = run_with(&plan, false, Some(Bug::LagInPartitionZeroOnly)).violation;
@@ -345,7 +347,7 @@ fn another_server_takes_over_from_one_that_cannot_read_a_namespace() {
 /// A directory's new mode waits for a mount that is deaf, which still shows the old one. That a third one has renamed a file
 /// onto itself behind that, and looked into the directory above, has shown nobody the new mode (seed 90024641 of `sim-many`).
 #[test]
-fn a_change_of_nothing_puts_nobody_behind_other_changes() {
+fn a_no_op_change_orders_no_client_after_other_changes() {
     use Step::{Chmod, Create, Lookup, Mkdir, SleepMs};
     let (dir, beside) = ((1, 0), (1, 1));
     let changes = vec![Mkdir(dir), SleepMs(2000), Chmod(dir, 0o700)];
@@ -355,19 +357,22 @@ fn a_change_of_nothing_puts_nobody_behind_other_changes() {
         SleepMs(1000),
         Lookup(beside),
         SleepMs(1500),
-        Step::Rename(beside, beside, How::Replace),
+        Step::Rename(beside, beside, RenameMode::Replace),
         Lookup(beside),
     ];
-    let mut plan = Plan { clients: vec![vec![changes], vec![is_deaf], vec![third]], pace_ms: 0, ..quiet(1) };
-    plan.faults =
-        vec![Fault { at_ms: 2500, server: 0, what: What::ClientDeaf { client: 1, for_ms: 3000, forgetful: false } }];
+    let mut plan = Plan { clients: vec![vec![changes], vec![is_deaf], vec![third]], pace_ms: 0, ..empty_plan(1) };
+    plan.faults = vec![Fault {
+        at_ms: 2500,
+        server: 0,
+        what: FaultKind::ClientDeaf { client: 1, for_ms: 3000, forgetful: false },
+    }];
     (plan.net.delay_us, plan.servers.pause_ms) = (200, None);
     assert_eq!(run(&plan, false).violation, None);
 }
 
 /// The answers to a listing and to a cut behind it are lost, and that to a write behind both is not. One seed in thousands draws that.
 #[test]
-fn a_listing_that_is_asked_for_again_does_not_bring_a_cut_back() {
+fn a_retried_listing_does_not_restore_a_truncated_size() {
     let at = (1, 0);
     let visit = |fill| {
         let write = Step::Write(at, Content { offset: 0, len: 100, fill });
@@ -377,7 +382,7 @@ fn a_listing_that_is_asked_for_again_does_not_bring_a_cut_back() {
     };
     let plan = |seed| {
         let steps = [Step::Create(at)].into_iter().chain((0..5).flat_map(visit)).collect();
-        let mut plan = Plan { clients: vec![vec![steps]], journal: true, pace_ms: 0, ..quiet(seed) };
+        let mut plan = Plan { clients: vec![vec![steps]], journal: true, pace_ms: 0, ..empty_plan(seed) };
         // Only a nearby client goes on before its listing has arrived.
         (plan.net.delay_us, plan.net.reply_lost, plan.servers.pause_ms) = (1, 300, None);
         plan
@@ -389,7 +394,7 @@ fn a_listing_that_is_asked_for_again_does_not_bring_a_cut_back() {
 
 /// A mount goes on knowing the extents that it has merged, while their content leaves its memory and the server's history.
 #[test]
-fn whoever_knows_extents_that_have_been_merged_and_are_gone_reads_on() {
+fn a_read_succeeds_after_cached_extents_are_merged_and_collected() {
     let (log, large) = ((1, 0), (2, 0));
     let write = |at, offset, len| Step::Write(at, Content { offset, len, fill: offset });
     let writer = vec![
@@ -401,7 +406,7 @@ fn whoever_knows_extents_that_have_been_merged_and_are_gone_reads_on() {
     ];
     let busy = |times| Step::Watch { at: (0, 0), times, every_ms: 1000 };
     let reader = vec![busy(10), Step::Read(log), busy(5), Step::Read(large), busy(30), Step::Read(log)];
-    let plan = Plan { clients: vec![vec![writer], vec![reader]], merges: true, pace_ms: 0, ..quiet(1) };
+    let plan = Plan { clients: vec![vec![writer], vec![reader]], merges: true, pace_ms: 0, ..empty_plan(1) };
     let report = run(&plan, true);
     assert_eq!(report.violation, None);
     let count = |what| report.trace.iter().filter(|line| line.contains("client1 ") && line.contains(what)).count();
@@ -414,15 +419,15 @@ fn whoever_knows_extents_that_have_been_merged_and_are_gone_reads_on() {
 /// The chmod waits for the first client, which has not heard of it. Meanwhile the second one, which has been further on in the log
 /// with other things, looks at a file that has not changed. The first one looks at that too, and then at the old mode.
 #[test]
-fn a_look_at_one_inode_makes_no_change_of_another_one_seen() {
+fn a_stat_of_one_inode_observes_no_change_of_another() {
     use Step::{Chmod, Create, CreateIn, Mkdir, SleepMs, Stat};
     let (file, dir, elsewhere) = ((2, 0), (2, 1), (1, 1));
     let caches = vec![Mkdir(dir), Create(file), Stat(dir), SleepMs(2000), Stat(file), Stat(dir)];
     let changes = vec![SleepMs(1200), Chmod(dir, 0o700)];
     let looks = vec![SleepMs(600), Mkdir(elsewhere), SleepMs(900), CreateIn(elsewhere, 0), Stat(file)];
-    let mut plan = Plan { clients: vec![vec![caches], vec![changes, looks]], pace_ms: 0, ..quiet(4_613_675) };
+    let mut plan = Plan { clients: vec![vec![caches], vec![changes, looks]], pace_ms: 0, ..empty_plan(4_613_675) };
     (plan.net.delay_us, plan.servers.pause_ms) = (1000, None);
-    plan.faults = faults_at([(2000, What::ClientDeaf { client: 0, for_ms: 2000, forgetful: false })]);
+    plan.faults = faults_at([(2000, FaultKind::ClientDeaf { client: 0, for_ms: 2000, forgetful: false })]);
     assert_eq!(run(&plan, false).violation, None);
 }
 

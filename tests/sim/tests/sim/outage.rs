@@ -15,9 +15,9 @@ use tokio::time::{Instant, sleep};
 
 const USER: Caller = Caller { uid: 1000, gid: 1000, umask: 0 };
 /// Sessions expire after 60 s. The simulator keeps their locks for 40 s more, in place of 24 hours.
-const NAP: Duration = Duration::from_secs(75);
+const LONG_OUTAGE: Duration = Duration::from_secs(75);
 
-fn patience() -> Patience {
+fn wait_limit() -> Patience {
     Patience::within(Duration::from_secs(120))
 }
 
@@ -34,28 +34,28 @@ struct File<'a> {
 impl<'a> File<'a> {
     /// The file contains "old".
     async fn create(mount: &'a Mount, dir: u64, name: &str) -> File<'a> {
-        let created = mount.fs.create(USER, dir, name.as_bytes(), 0o644, CreateHow::default(), &patience()).await;
+        let created = mount.fs.create(USER, dir, name.as_bytes(), 0o644, CreateHow::default(), &wait_limit()).await;
         let file = File { mount, handle: created.expect("creates").1.handle };
         file.save("old").await.expect("writes");
         file
     }
 
     async fn open(mount: &'a Mount, name: &str) -> File<'a> {
-        let stat = mount.fs.lookup(ROOT, name.as_bytes(), &patience()).await.expect("the file exists");
-        File { mount, handle: mount.fs.open(stat.ino, false, &patience()).await.expect("opens").handle }
+        let stat = mount.fs.lookup(ROOT, name.as_bytes(), &wait_limit()).await.expect("the file exists");
+        File { mount, handle: mount.fs.open(stat.ino, false, &wait_limit()).await.expect("opens").handle }
     }
 
     async fn write(&self, text: &str) -> Result<(), FsError> {
-        self.mount.fs.write(self.handle, 0, text.as_bytes(), &patience()).await.map(drop)
+        self.mount.fs.write(self.handle, 0, text.as_bytes(), &wait_limit()).await.map(drop)
     }
 
     async fn save(&self, text: &str) -> Result<(), FsError> {
         self.write(text).await?;
-        self.mount.fs.fsync(self.handle, &patience()).await?;
-        self.mount.fs.sync_all(NAP).await
+        self.mount.fs.fsync(self.handle, &wait_limit()).await?;
+        self.mount.fs.sync_all(LONG_OUTAGE).await
     }
 
     async fn read(&self) -> Result<Bytes, FsError> {
-        self.mount.fs.read(self.handle, 0, 100, &patience()).await
+        self.mount.fs.read(self.handle, 0, 100, &wait_limit()).await
     }
 }

@@ -1,24 +1,24 @@
 //! What a mount shows while changes of its own are on their way: plans for what few seeds draw.
 
-use super::{quiet, side_by_side};
-use kfs_sim::{Content, Count, Fault, How, Kind, Plan, Range, Step, What, run, run_with};
+use super::{empty_plan, side_by_side};
+use kfs_sim::{Content, Count, Fault, FaultKind, Kind, Plan, Range, RenameMode, Step, run, run_with};
 use proto::message::{FallocateHow, Quota};
 use proto::planted::Bug;
 
 /// One program reads while another one makes the file longer and writes to it, again and again, far from the server.
 #[test]
-fn a_read_shows_no_write_without_the_cut_before_it() {
+fn a_read_shows_no_write_without_the_preceding_truncate() {
     let at = (1, 0);
     let round = |fill| [Step::Truncate(at, 1002 + 1000 * fill), Step::Write(at, Content { offset: 0, len: 100, fill })];
     let plan = |seed| {
-        let cuts = (0..6).flat_map(|fill| {
+        let truncates = (0..6).flat_map(|fill| {
             [Step::SleepMs(1000), Step::Truncate(at, 502 + 1000 * fill), Step::SleepMs(50)]
                 .into_iter()
                 .chain(round(fill))
         });
         let reads = (0..300).flat_map(|_| [Step::Read(at), Step::SleepMs(20)]);
-        let workers = vec![[Step::Create(at)].into_iter().chain(cuts).collect(), reads.collect()];
-        let mut plan = Plan { clients: vec![workers], journal: true, pace_ms: 0, ..quiet(seed) };
+        let workers = vec![[Step::Create(at)].into_iter().chain(truncates).collect(), reads.collect()];
+        let mut plan = Plan { clients: vec![workers], journal: true, pace_ms: 0, ..empty_plan(seed) };
         (plan.net.delay_us, plan.servers.pause_ms) = (50_000, None);
         plan
     };
@@ -29,7 +29,7 @@ fn a_read_shows_no_write_without_the_cut_before_it() {
 
 /// What a mount has written stands in the log and is not answered, and another one writes over a part of it.
 #[test]
-fn what_was_written_here_is_not_read_over_what_others_wrote_behind_it() {
+fn a_local_write_does_not_hide_a_later_remote_write() {
     let at = (1, 0);
     let write = |offset, fill| Step::Write(at, Content { offset, len: 200, fill });
     let plan = |seed| {
@@ -37,7 +37,7 @@ fn what_was_written_here_is_not_read_over_what_others_wrote_behind_it() {
         let theirs = (10..40).map(|fill| write(100, fill)).collect();
         let reads = vec![Step::Read(at); 60];
         let mut plan =
-            Plan { clients: vec![vec![mine, reads], vec![theirs]], pace_ms: 100, reads_back: true, ..quiet(seed) };
+            Plan { clients: vec![vec![mine, reads], vec![theirs]], pace_ms: 100, reads_back: true, ..empty_plan(seed) };
         (plan.net.delay_us, plan.net.reply_lost, plan.servers.pause_ms) = (1000, 200, None);
         plan
     };
@@ -49,7 +49,7 @@ fn what_was_written_here_is_not_read_over_what_others_wrote_behind_it() {
 /// A read finds something written here, and the answer about the rest of the file is lost. When that comes at last, the file has
 /// been cut (seed 107453 of `sim-many`).
 #[test]
-fn what_was_written_here_is_not_read_over_a_later_cut() {
+fn a_local_write_does_not_hide_a_later_truncate() {
     let at = (1, 0);
     let on_beat = |ms, step| Step::OnBeat(ms, Box::new(step));
     let round = |fill: u32| {
@@ -63,7 +63,7 @@ fn what_was_written_here_is_not_read_over_a_later_cut() {
         // It takes the map away between the opens and the read.
         let other = vec![on_beat(190, Step::Write(at, Content { offset: 0, len: 1, fill: 1 })); 60];
         let clients = vec![vec![writes, reads(70), reads(205), reads(225)], vec![other]];
-        let mut plan = Plan { clients, pace_ms: 0, reads_back: true, holds_ms: Some(200), ..quiet(seed) };
+        let mut plan = Plan { clients, pace_ms: 0, reads_back: true, holds_ms: Some(200), ..empty_plan(seed) };
         (plan.net.delay_us, plan.net.reply_lost, plan.servers.pause_ms) = (1000, 300, None);
         assert_eq!(run(&plan, false).violation, None, "plan {seed}");
     });
@@ -83,7 +83,8 @@ fn the_kernel_keeps_no_size_from_before_a_copy_that_has_been_read() {
             workers.push(vec![after(0), Step::Clone(source, Range { offset: 0, len: 1 << 20 }, at, 10 * round)]);
             workers.push(vec![after(100), Step::Lookup(at), Step::SleepMs(150), Step::Read(at), Step::Lookup(at)]);
         }
-        let mut plan = Plan { clients: vec![workers], journal: true, pace_ms: 0, holds_ms: Some(200), ..quiet(seed) };
+        let mut plan =
+            Plan { clients: vec![workers], journal: true, pace_ms: 0, holds_ms: Some(200), ..empty_plan(seed) };
         (plan.net.delay_us, plan.net.reply_lost, plan.servers.pause_ms) = (1000, 200, None);
         assert_eq!(run(&plan, false).violation, None, "plan {seed}");
     });
@@ -102,7 +103,7 @@ fn an_old_extended_attribute_is_not_shown_with_the_time_of_the_new_one() {
         let marks = [SleepMs(2000), Create(shared)].into_iter().chain((0..12).flat_map(round)).collect();
         let looks = (0..200).flat_map(|_| [Marked(shared), SleepMs(100)]).collect();
         let clients = vec![vec![marks, looks], vec![vec![Step::Watch { at: shared, times: 100, every_ms: 200 }]]];
-        let mut plan = Plan { clients, journal: true, pace_ms: 0, ..quiet(seed) };
+        let mut plan = Plan { clients, journal: true, pace_ms: 0, ..empty_plan(seed) };
         (plan.net.delay_us, plan.net.reply_lost, plan.servers.pause_ms) = (1000, 200, None);
         assert_eq!(run(&plan, false).violation, None, "plan {seed}");
     });
@@ -110,7 +111,7 @@ fn an_old_extended_attribute_is_not_shown_with_the_time_of_the_new_one() {
 
 /// A mount removes a name that has become another file's since it looked, and does not hear the answer.
 #[test]
-fn links_are_not_shown_from_before_the_removal_of_a_name_that_was_another_file_once() {
+fn unlinking_a_reassigned_name_leaves_no_stale_link_count() {
     use Step::{Create, Link, Lookup, SleepMs, Unlink};
     let (name, file) = ((1, 0), (2, 0));
     let at = |ms, step| vec![SleepMs(ms), step];
@@ -120,8 +121,8 @@ fn links_are_not_shown_from_before_the_removal_of_a_name_that_was_another_file_o
         at(4000, Lookup(file)),
         at(5200, Lookup(file)),
     ];
-    let mut plan = Plan { clients: vec![removes, other], journal: true, pace_ms: 0, ..quiet(1) };
-    let what = What::ClientDeaf { client: 0, for_ms: 2000, forgetful: false };
+    let mut plan = Plan { clients: vec![removes, other], journal: true, pace_ms: 0, ..empty_plan(1) };
+    let what = FaultKind::ClientDeaf { client: 0, for_ms: 2000, forgetful: false };
     plan.faults = vec![Fault { at_ms: 5500, server: 0, what }];
     (plan.net.delay_us, plan.servers.pause_ms) = (200, None);
     assert_eq!(run(&plan, false).violation, None);
@@ -136,7 +137,7 @@ fn an_old_mode_is_not_shown_under_a_new_name() {
         let mut clients = vec![Vec::new(), Vec::new()];
         for round in 1..9 {
             let after = |ms: u32| SleepMs(6000 * round + ms);
-            let moves = vec![after(1001), Rename(from, to, How::Replace), SleepMs(400), Lookup(to)];
+            let moves = vec![after(1001), Rename(from, to, RenameMode::Replace), SleepMs(400), Lookup(to)];
             clients[0].extend([vec![after(1000), Chmod(from, 0o600)], moves]);
             clients[1].extend([
                 vec![after(0), Create(from)],
@@ -144,7 +145,7 @@ fn an_old_mode_is_not_shown_under_a_new_name() {
                 vec![after(4000), Unlink(to)],
             ]);
         }
-        let mut plan = Plan { clients, pace_ms: 0, ..quiet(seed) };
+        let mut plan = Plan { clients, pace_ms: 0, ..empty_plan(seed) };
         (plan.net.delay_us, plan.net.reply_lost, plan.servers.pause_ms) = (3000, 100, None);
         assert_eq!(run(&plan, false).violation, None, "plan {seed}");
     });
@@ -152,16 +153,16 @@ fn an_old_mode_is_not_shown_under_a_new_name() {
 
 /// A file is cut where what lies in the buffer ends, for which a mount sends no request of its own.
 #[test]
-fn a_cut_at_the_end_of_what_was_just_written_need_not_be_in_the_log() {
+fn a_truncate_to_the_end_of_dirty_data_need_not_be_in_the_log() {
     let at = (1, 0);
     let on_beat = |ms, step| Step::OnBeat(ms, Box::new(step));
     let writes = (1..10).map(|round| on_beat(0, Step::Write(at, Content { offset: 0, len: 100 * round, fill: round })));
-    let cuts = (1..10).map(|round| on_beat(20, Step::Truncate(at, 100 * round)));
+    let truncates = (1..10).map(|round| on_beat(20, Step::Truncate(at, 100 * round)));
     let workers = vec![
         [Step::Create(at)].into_iter().chain(writes).collect(),
-        [Step::SleepMs(100)].into_iter().chain(cuts).collect(),
+        [Step::SleepMs(100)].into_iter().chain(truncates).collect(),
     ];
-    let mut plan = Plan { clients: vec![workers], pace_ms: 0, reads_back: true, ..quiet(1) };
+    let mut plan = Plan { clients: vec![workers], pace_ms: 0, reads_back: true, ..empty_plan(1) };
     (plan.net.delay_us, plan.servers.pause_ms) = (1000, None);
     assert_eq!(run(&plan, false).violation, None);
 }
@@ -174,7 +175,7 @@ fn a_write_that_is_refused_is_never_read() {
     let write = Step::Write(at, Content { offset: 0, len: 10_000, fill: 1 });
     let writes = vec![Step::Create(at), Step::Truncate(at, 20_000), Step::SleepMs(2000), write];
     let reads = (0..400).flat_map(|_| [Step::Read(at), Step::SleepMs(10)]).collect();
-    let mut plan = Plan { clients: vec![vec![writes, reads]], pace_ms: 0, ..quiet(1) };
+    let mut plan = Plan { clients: vec![vec![writes, reads]], pace_ms: 0, ..empty_plan(1) };
     plan.quotas = vec![(0, Quota { bytes: Some(1000), inodes: None })];
     (plan.net.delay_us, plan.servers.pause_ms) = (50_000, None);
     let report = run(&plan, true);
@@ -185,7 +186,7 @@ fn a_write_that_is_refused_is_never_read() {
 
 /// A mount does not hear that its change is done, while another one reads the result (seed 1032410 of `sim-many`).
 #[test]
-fn what_others_have_read_of_an_own_change_is_read_too() {
+fn a_mount_sees_its_own_change_once_others_have() {
     let (at, beside) = ((1, 0), (1, 1));
     let write = |at, fill| Step::Write(at, Content { offset: 0, len: 2000, fill });
     let all = Range { offset: 0, len: 1 << 20 };
@@ -202,8 +203,8 @@ fn what_others_have_read_of_an_own_change_is_read_too() {
                 .collect()
         };
         let clients = vec![(0..4).map(reads).chain([changes]).collect(), (4..8).map(reads).collect()];
-        let mut plan = Plan { clients, pace_ms: 0, reads_back: true, ..quiet(1) };
-        let what = What::ClientDeaf { client: 0, for_ms: 2000, forgetful: false };
+        let mut plan = Plan { clients, pace_ms: 0, reads_back: true, ..empty_plan(1) };
+        let what = FaultKind::ClientDeaf { client: 0, for_ms: 2000, forgetful: false };
         plan.faults = vec![Fault { at_ms: 3800, server: 0, what }];
         (plan.net.delay_us, plan.servers.pause_ms) = (200, None);
         assert_eq!(run(&plan, false).violation, None, "{change:?}");
@@ -215,7 +216,7 @@ fn what_others_have_read_of_an_own_change_is_read_too() {
 fn a_directory_has_other_times_when_the_counter_is_made() {
     let count = Count { looks: false, kind: Kind::Range, open_ms: 0, hold_ms: 0, give_up_ms: None };
     let steps = vec![Step::Lookup((0, 0)), Step::StatDir(0), Step::Count(count), Step::List(0), Step::StatDir(0)];
-    let mut plan = Plan { clients: vec![vec![steps]], journal: true, pace_ms: 0, ..quiet(1) };
+    let mut plan = Plan { clients: vec![vec![steps]], journal: true, pace_ms: 0, ..empty_plan(1) };
     (plan.net.delay_us, plan.servers.pause_ms) = (1000, None);
     assert_eq!(run(&plan, false).violation, None);
 }

@@ -13,7 +13,7 @@ fn an_interrupted_transfer_finishes_when_repeated() {
         for delay_ms in [0, 2, 5, 10, 20, 40] {
             let _ = timeout(Duration::from_millis(delay_ms), from.transfer_share(number, &to.own_key())).await;
             if delay_ms >= 10 {
-                script.fault(&What::ServerCrash { for_ms: 0 });
+                script.fault(&FaultKind::ServerCrash { for_ms: 0 });
                 script.recover().await;
             }
             from.transfer_share(number, &to.own_key()).await.unwrap();

@@ -4,7 +4,7 @@ use super::*;
 use crate::side_by_side;
 use kfs_client::{ClientConfig, JournalConfig};
 use kfs_fs::{Fs, NewNode, SetAttr, SetTime};
-use kfs_sim::{Rng, What};
+use kfs_sim::{FaultKind, Rng};
 use proto::log::LogError;
 use proto::log::altered::Altered;
 use proto::message::{AclKind, Delete, FallocateHow, FileKind, Op, Quota, RenameHow, XattrHow};
@@ -60,7 +60,7 @@ enum Moment {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Trouble {
+enum ExtraFault {
     None,
     JournalFull,
     KilledInCall,
@@ -71,7 +71,7 @@ enum Trouble {
 struct Scenario {
     down: Down,
     moment: Moment,
-    trouble: Trouble,
+    trouble: ExtraFault,
     in_share: bool,
     is_delegated: bool,
     has_quota: bool,
@@ -80,7 +80,7 @@ struct Scenario {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Told {
+enum CallResult {
     Error,
     /// A save's open succeeded, and its write did not.
     Opened,
@@ -102,7 +102,7 @@ fn an_outage_leaves_what_the_caller_was_told() {
         for call in CALLS {
             let place = prepare(&mount.fs, call).await;
             let before = state(&mount.fs, call).await;
-            perform(&mount.fs, call, place, &Mutex::new(Told::Error)).await.expect(call);
+            perform(&mount.fs, call, place, &Mutex::new(CallResult::Error)).await.expect(call);
             let after = state(&mount.fs, call).await;
             assert_ne!(before, after, "{call}");
             states.insert(call, [before, after]);
@@ -151,7 +151,7 @@ fn a_save_without_a_delegation_takes_two_round_trips_at_most() {
 fn a_change_that_times_out_behind_a_recall_is_cancelled() {
     with_laptop(async |script, laptop| {
         let (desktop, place) = (script.mount(1, |_| ()).await, prepare(&laptop.fs, "held").await);
-        laptop.fs.sync_all(NAP).await.expect("syncs");
+        laptop.fs.sync_all(LONG_OUTAGE).await.expect("syncs");
         let before = state(&laptop.fs, "held").await;
         laptop.disconnect(Duration::from_secs(5));
         desktop.fs.unlink(place.dir, b"file", &Patience::within(Duration::from_secs(1))).await.expect_err("times out");
@@ -171,7 +171,7 @@ fn direct_and_batched_calls_are_withdrawn() {
         laptop.disconnect(2 * TIMEOUT);
         let results = tokio::join!(client.call(unlink(), Bytes::new(), &short), batched(), batched());
         assert!(matches!(results, (Err(_), Err(_), Err(_))));
-        client.drain(NAP).await;
+        client.drain(LONG_OUTAGE).await;
         assert_eq!(File::open(&script.mount(1, |_| ()).await, "file").await.read().await.expect("reads"), "old");
     });
 }
@@ -182,12 +182,12 @@ fn a_copy_into_a_file_that_its_open_emptied_is_retried() {
         let laptop = script.mount(0, |config| config.journal = None).await;
         let (source, target) = (File::create(&laptop, ROOT, "source").await, prepare(&laptop.fs, "cp").await);
         let (fs, short) = (&laptop.fs, &Patience::within(TIMEOUT));
-        fs.sync_all(NAP).await.expect("syncs");
+        fs.sync_all(LONG_OUTAGE).await.expect("syncs");
         laptop.disconnect(2 * TIMEOUT);
         fs.truncate_on_open(target.file, SetAttr::default(), short).await.expect("the server has just replied");
         fs.copy_range((source.handle, 0), (target.handle, 0), 1 << 30, short).await.expect_err("times out");
-        sleep(NAP).await;
-        assert_eq!(fs.read(target.handle, 0, 100, &patience()).await.expect("reads"), "old");
+        sleep(LONG_OUTAGE).await;
+        assert_eq!(fs.read(target.handle, 0, 100, &wait_limit()).await.expect("reads"), "old");
         assert_eq!(fs.client().failed_calls().len(), 1);
     });
 }
@@ -225,7 +225,7 @@ fn a_withdrawal_keeps_the_session_whether_or_not_the_change_arrived() {
             tokio::join!(cut, fs.mkdir(USER, ROOT, b"lock", 0o755, &short)).1.expect_err("times out");
             assert_eq!(fs.client().failed_calls(), [r#"may still take effect: create "lock""#]);
             sleep(Duration::from_secs(20)).await;
-            assert_eq!(fs.lookup(ROOT, b"lock", &patience()).await.is_ok(), has_arrived);
+            assert_eq!(fs.lookup(ROOT, b"lock", &wait_limit()).await.is_ok(), has_arrived);
             let expected = Vec::from_iter(has_arrived.then_some(r#"took effect: create "lock""#));
             assert_eq!(fs.client().failed_calls(), expected);
             assert_eq!(fs.client().session(), session);
@@ -236,7 +236,8 @@ fn a_withdrawal_keeps_the_session_whether_or_not_the_change_arrived() {
 impl Scenario {
     /// Any 12 consecutive seeds cover all combinations of the first two fields, and any 48 those of the first three.
     fn draw(seed: u64, rng: &mut Rng) -> Scenario {
-        let troubles = [Trouble::None, Trouble::JournalFull, Trouble::KilledInCall, Trouble::KilledAfterCall];
+        let troubles =
+            [ExtraFault::None, ExtraFault::JournalFull, ExtraFault::KilledInCall, ExtraFault::KilledAfterCall];
         Scenario {
             down: [Down::Link, Down::Broker, Down::Server][seed as usize % 3],
             moment: [Moment::LongBefore, Moment::Before, Moment::During, Moment::After][seed as usize / 3 % 4],
@@ -246,7 +247,7 @@ impl Scenario {
             has_quota: rng.chance(300),
             has_offline_reads: rng.chance(500),
             // A session survives the short outage.
-            outage: if rng.chance(250) { NAP } else { Duration::from_secs(25) },
+            outage: if rng.chance(250) { LONG_OUTAGE } else { Duration::from_secs(25) },
         }
     }
 
@@ -270,9 +271,9 @@ impl Scenario {
         sleep(Duration::from_secs(2)).await;
 
         let begins = Instant::now() + Duration::from_secs(1);
-        let told = CALLS.map(|_| Arc::new(Mutex::new(Told::Error)));
+        let result = CALLS.map(|_| Arc::new(Mutex::new(CallResult::Error)));
         let mut last_call = begins;
-        for ((call, place), told) in CALLS.into_iter().zip(places).zip(told.clone()) {
+        for ((call, place), result) in CALLS.into_iter().zip(places).zip(result.clone()) {
             let jitter = Duration::from_millis(rng.below(ROUND_TRIP_MS));
             let at = match self.moment {
                 Moment::LongBefore => begins + Duration::from_secs(15) + jitter,
@@ -284,17 +285,17 @@ impl Scenario {
             let fs = laptop.fs.clone();
             laptop.spawn(async move {
                 tokio::time::sleep_until(at).await;
-                perform(&fs, call, place, &told).await
+                perform(&fs, call, place, &result).await
             });
         }
         tokio::time::sleep_until(begins).await;
         match self.down {
             Down::Link => laptop.disconnect(self.outage),
             Down::Broker => script.stop_broker(self.outage),
-            Down::Server => script.fault(&What::ServerCrash { for_ms: 0 }),
+            Down::Server => script.fault(&FaultKind::ServerCrash { for_ms: 0 }),
         }
-        let is_killed = matches!(self.trouble, Trouble::KilledInCall | Trouble::KilledAfterCall);
-        let waited = if self.trouble == Trouble::KilledInCall { TIMEOUT / 2 } else { TIMEOUT * 3 / 2 };
+        let is_killed = matches!(self.trouble, ExtraFault::KilledInCall | ExtraFault::KilledAfterCall);
+        let waited = if self.trouble == ExtraFault::KilledInCall { TIMEOUT / 2 } else { TIMEOUT * 3 / 2 };
         tokio::time::sleep_until(last_call + waited).await;
         let named_in_outage = laptop.fs.client().failed_calls();
         if is_killed {
@@ -309,24 +310,24 @@ impl Scenario {
             sleep(Duration::from_secs(1)).await;
             laptop = self.mount(script, 0).await;
         }
-        laptop.fs.client().drain(NAP).await;
+        laptop.fs.client().drain(LONG_OUTAGE).await;
         sleep(Duration::from_secs(10)).await;
 
         let (own, found) = (states(&laptop).await, states(&desktop).await);
         let named = laptop.fs.client().failed_calls();
         let mut wrong = Vec::new();
-        for (((call, told), own), found) in CALLS.into_iter().zip(told).zip(own).zip(found) {
-            let ([before, after], told) = (&healthy[call], *told.lock().unwrap());
+        for (((call, result), own), found) in CALLS.into_iter().zip(result).zip(own).zip(found) {
+            let ([before, after], result) = (&healthy[call], *result.lock().unwrap());
             let names = |lines: &[String]| lines.iter().any(|line| line.contains(&format!("\"{call}/")));
-            let is_reported = names(&named) && (names(&named_in_outage) || self.trouble == Trouble::KilledInCall);
-            let is_right = match told {
-                Told::Success => found == *after && !names(&named),
-                Told::Opened => matches!(self.moment, Moment::During | Moment::After),
-                Told::Error if found == *before => !names(&named),
-                Told::Error => found == *after && call != "save" && self.may_reach_kafka() && is_reported,
+            let is_reported = names(&named) && (names(&named_in_outage) || self.trouble == ExtraFault::KilledInCall);
+            let is_right = match result {
+                CallResult::Success => found == *after && !names(&named),
+                CallResult::Opened => matches!(self.moment, Moment::During | Moment::After),
+                CallResult::Error if found == *before => !names(&named),
+                CallResult::Error => found == *after && call != "save" && self.may_reach_kafka() && is_reported,
             };
             if !is_right || own != found {
-                wrong.push(format!("{call}: told {told:?}, named {}, left {found}, sees {own}", names(&named)));
+                wrong.push(format!("{call}: told {result:?}, named {}, left {found}, sees {own}", names(&named)));
             }
         }
         let conflicts = set_aside(&script.journal_dir(0)).expect("lists").len();
@@ -343,7 +344,7 @@ impl Scenario {
     }
 
     async fn mount(&self, script: &Script, number: u32) -> Mount {
-        let max_bytes = if self.trouble == Trouble::JournalFull { 1024 } else { 16 << 20 };
+        let max_bytes = if self.trouble == ExtraFault::JournalFull { 1024 } else { 16 << 20 };
         let journal = JournalConfig { dir: script.journal_dir(number), max_bytes, leaves_bytes: 0 };
         let (journal, distance) = ((number == 0).then_some(journal), Duration::from_millis(ROUND_TRIP_MS));
         let mut mount = script.mount_at(number, distance, |config| config.journal.clone_from(&journal)).await;
@@ -363,7 +364,7 @@ impl Scenario {
 }
 
 async fn prepare(fs: &Fs, name: &str) -> Place {
-    let p = &patience();
+    let p = &wait_limit();
     let dir = fs.mkdir(USER, ROOT, name.as_bytes(), 0o755, p).await.expect("creates").ino;
     fs.mkdir(USER, dir, b"dir", 0o755, p).await.expect("creates");
     let (file, opened) = fs.create(USER, dir, b"file", 0o644, CreateHow::default(), p).await.expect("creates");
@@ -373,13 +374,18 @@ async fn prepare(fs: &Fs, name: &str) -> Place {
 }
 
 /// Keeps `told` up to date, because the mount may be killed meanwhile.
-async fn perform(fs: &Fs, call: &str, Place { dir, file, handle }: Place, told: &Mutex<Told>) -> Result<(), FsError> {
+async fn perform(
+    fs: &Fs,
+    call: &str,
+    Place { dir, file, handle }: Place,
+    result: &Mutex<CallResult>,
+) -> Result<(), FsError> {
     let (p, unset) = (&Patience::within(TIMEOUT), SetAttr::default());
     match call {
         "save" => {
             let handle = fs.open(file, false, p).await?.handle;
             fs.truncate_on_open(file, unset, p).await?;
-            *told.lock().unwrap() = Told::Opened;
+            *result.lock().unwrap() = CallResult::Opened;
             fs.write(handle, 0, b"new", p).await?;
         }
         "write" => _ = fs.write(handle, 0, b"new", p).await?,
@@ -403,7 +409,7 @@ async fn perform(fs: &Fs, call: &str, Place { dir, file, handle }: Place, told: 
         _ => unreachable!("{call} is not a call"),
     }
     // An accepted write must arrive even if the close fails.
-    *told.lock().unwrap() = Told::Success;
+    *result.lock().unwrap() = CallResult::Success;
     fs.flush(handle, p).await
 }
 
@@ -420,7 +426,7 @@ async fn states(mount: &Mount) -> Vec<String> {
 
 /// All that the calls can change in a directory.
 async fn state(fs: &Fs, name: &str) -> String {
-    let (p, mut words) = (&patience(), Vec::new());
+    let (p, mut words) = (&wait_limit(), Vec::new());
     let dir = fs.lookup(ROOT, name.as_bytes(), p).await.expect("exists").ino;
     for name in ["dir", "file", "new"] {
         let stat = match fs.lookup(dir, name.as_bytes(), p).await {

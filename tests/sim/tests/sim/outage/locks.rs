@@ -1,20 +1,20 @@
 //! A sleeping client keeps its locks unless another client wants them.
 
 use super::*;
-use crate::{faults_at, quiet};
+use crate::{empty_plan, faults_at};
 use kfs_fs::LockCall;
-use kfs_sim::{Count, Kind, Step, What, run};
+use kfs_sim::{Count, FaultKind, Kind, Step, run};
 use proto::message::{LockKind, LockMode, LockRange, Refusal};
 
 const CALL: LockCall = LockCall { owner: 1, kind: Some(LockKind::Process), pid: 0, range: LockRange::WHOLE };
 
 impl File<'_> {
     async fn lock(&self, wait: bool) -> Result<(), FsError> {
-        self.mount.fs.lock(self.handle, CALL, LockMode::Exclusive, wait, &patience()).await
+        self.mount.fs.lock(self.handle, CALL, LockMode::Exclusive, wait, &wait_limit()).await
     }
 
     async fn unlock(&self) {
-        self.mount.fs.unlock(self.handle, CALL, &patience()).await.expect("unlocks");
+        self.mount.fs.unlock(self.handle, CALL, &wait_limit()).await.expect("unlocks");
     }
 
     async fn is_locked_elsewhere(&self) -> bool {
@@ -25,7 +25,7 @@ impl File<'_> {
 async fn locked<'a>(mount: &'a Mount, name: &str) -> File<'a> {
     let file = File::create(mount, ROOT, name).await;
     file.lock(false).await.expect("locks");
-    mount.fs.sync_all(NAP).await.expect("the server has the lock");
+    mount.fs.sync_all(LONG_OUTAGE).await.expect("the server has the lock");
     file
 }
 
@@ -37,13 +37,13 @@ fn conflicts(script: &Script) -> usize {
 fn locks_unlinked_files_and_unsent_writes_survive_repeated_sleep() {
     with_laptop(async |script, laptop| {
         let scratch = File::create(&laptop, ROOT, "scratch").await;
-        laptop.fs.unlink(ROOT, b"scratch", &patience()).await.expect("unlinks");
+        laptop.fs.unlink(ROOT, b"scratch", &wait_limit()).await.expect("unlinks");
         let file = locked(&laptop, "file").await;
         for text in ["one", "two"] {
             let session = laptop.fs.client().session();
             file.write(text).await.expect("writes");
             scratch.write(text).await.expect("writes");
-            laptop.suspend(NAP).await;
+            laptop.suspend(LONG_OUTAGE).await;
             assert_eq!(file.read().await.expect("the lock holds"), text);
             assert_eq!(scratch.read().await.expect("the file exists"), text);
             scratch.save("new").await.expect("the file exists");
@@ -67,7 +67,7 @@ fn a_sleeper_loses_only_the_lock_that_another_client_wants() {
             let (wanted, unwanted) = (locked(&laptop, "wanted").await, locked(&laptop, "unwanted").await);
             wanted.write("late").await.expect("writes");
             let start = Instant::now();
-            let ((), theirs) = tokio::join!(biased; laptop.suspend(NAP), async {
+            let ((), theirs) = tokio::join!(biased; laptop.suspend(LONG_OUTAGE), async {
                 sleep(Duration::from_secs(asks_s)).await;
                 let theirs = File::open(&desktop, "wanted").await;
                 theirs.lock(true).await.expect("gets the lock");
@@ -89,12 +89,12 @@ fn lock_calls_that_never_reached_the_server_count_after_sleep() {
         let taken = locked(&laptop, "taken").await;
         taken.unlock().await;
         let released = locked(&laptop, "released").await;
-        laptop.disconnect(NAP);
+        laptop.disconnect(LONG_OUTAGE);
         let start = Instant::now();
         taken.lock(false).await.expect("locks");
         released.unlock().await;
         assert!(start.elapsed().is_zero(), "both complete under a delegation");
-        laptop.suspend(NAP).await;
+        laptop.suspend(LONG_OUTAGE).await;
         taken.save("new").await.expect("the lock holds");
         let desktop = script.mount(1, |_| ()).await;
         assert!(File::open(&desktop, "taken").await.is_locked_elsewhere().await);
@@ -104,7 +104,7 @@ fn lock_calls_that_never_reached_the_server_count_after_sleep() {
 
 #[test]
 fn locks_are_lost_after_the_limit_and_on_a_version_1_server() {
-    for (version, time) in [(MACHINE_VERSION, 2 * NAP), (1, NAP)] {
+    for (version, time) in [(MACHINE_VERSION, 2 * LONG_OUTAGE), (1, LONG_OUTAGE)] {
         Script::run(version, async |script| {
             let laptop = script.mount(0, |_| ()).await;
             let file = locked(&laptop, "file").await;
@@ -120,10 +120,10 @@ fn locks_are_lost_after_the_limit_and_on_a_version_1_server() {
 fn counting_under_a_lock_stays_exact_when_the_holder_sleeps() {
     let count = |hold_ms| Step::Count(Count { looks: false, kind: Kind::Range, open_ms: 0, hold_ms, give_up_ms: None });
     for (seed, rival_ms) in (0..).zip([5_000, 68_000, 77_000, 77_020, 77_100, 90_000]) {
-        let mut plan = quiet(seed);
+        let mut plan = empty_plan(seed);
         plan.journal = seed % 2 == 0;
         plan.clients = vec![vec![vec![count(4000); 2]], vec![vec![Step::SleepMs(rival_ms), count(80)]]];
-        plan.faults = faults_at([(2_000, What::ClientPause { client: 0, for_ms: 75_000 })]);
+        plan.faults = faults_at([(2_000, FaultKind::ClientPause { client: 0, for_ms: 75_000 })]);
         assert_eq!(run(&plan, false).violation, None, "the rival comes at {rival_ms} ms");
     }
 }
@@ -132,7 +132,7 @@ fn counting_under_a_lock_stays_exact_when_the_holder_sleeps() {
 fn a_wal_database_passes_to_another_mount_only_with_its_whole_log() {
     let call = LockCall { range: LockRange { start: 128, end: 128 }, ..CALL };
     let connect =
-        async |file: &File<'_>| file.mount.fs.lock(file.handle, call, LockMode::Shared, false, &patience()).await;
+        async |file: &File<'_>| file.mount.fs.lock(file.handle, call, LockMode::Shared, false, &wait_limit()).await;
     with_laptop(async |script, laptop| {
         let desktop = script.mount(1, |_| ()).await;
         connect(&File::create(&laptop, ROOT, "plain").await).await.expect("locks");
@@ -153,10 +153,10 @@ fn a_wal_database_passes_to_another_mount_only_with_its_whole_log() {
 fn a_lock_that_was_reported_free_is_not_reclaimed() {
     with_laptop(async |script, laptop| {
         let (file, desktop) = (locked(&laptop, "file").await, script.mount(1, |_| ()).await);
-        tokio::join!(biased; laptop.suspend(NAP), async {
+        tokio::join!(biased; laptop.suspend(LONG_OUTAGE), async {
             sleep(Duration::from_secs(65)).await;
             let theirs = File::open(&desktop, "file").await;
-            assert!(matches!(desktop.fs.test_lock(theirs.handle, CALL, LockMode::Shared, &patience()).await, Ok(None)));
+            assert!(matches!(desktop.fs.test_lock(theirs.handle, CALL, LockMode::Shared, &wait_limit()).await, Ok(None)));
         });
         assert!(matches!(file.read().await, Err(FsError::LockLost)));
     });

@@ -22,8 +22,8 @@ fn by_default_only_the_mountpoint_replies() {
         fs.release(File::create(&laptop, ROOT, "file").await.handle).expect("closes");
         fs.ask_statfs_ahead();
         // An idle mount has no lease, and has not noticed the outage.
-        sleep(NAP).await;
-        laptop.disconnect(NAP);
+        sleep(LONG_OUTAGE).await;
+        laptop.disconnect(LONG_OUTAGE);
         let start = Instant::now();
         fs.mountpoint(p).await.expect("has attributes");
         assert!(fs.statfs(p).await.expect("has a size").bytes_total > 0);
@@ -49,9 +49,9 @@ fn offline_reads_serves_the_cache_until_the_server_is_back() {
         fs.getxattr(ino, b"user.x", p).await.expect("is set");
         let list = async || fs.readdir(fs.opendir(ROOT), 0, true, p).await.expect("lists").len();
         let entries = list().await;
-        fs.sync_all(NAP).await.expect("syncs");
+        fs.sync_all(LONG_OUTAGE).await.expect("syncs");
 
-        laptop.disconnect(NAP);
+        laptop.disconnect(LONG_OUTAGE);
         let emptied = fs.lookup(ROOT, b"edited", p).await.expect("exists").ino;
         fs.setattr(emptied, SetAttr { size: Some(0), ..SetAttr::default() }, p).await.expect("truncates");
         edited.write("unsent").await.expect("writes");
@@ -70,7 +70,7 @@ fn offline_reads_serves_the_cache_until_the_server_is_back() {
         assert!(timed_out(&fs.mkdir(USER, ROOT, b"dir", 0o755, &short()).await) && fs.serves_stale());
 
         let mut invalidations = fs.client().invalidations();
-        sleep(NAP).await;
+        sleep(LONG_OUTAGE).await;
         assert_eq!((invalidations.try_recv(), fs.serves_stale()), (Ok(Invalidation::All), false));
         assert_eq!(file.read().await.expect("reads"), "new");
     });
@@ -86,8 +86,8 @@ fn offline_reads_does_not_pair_old_content_with_new_attributes() {
             .save("new")
             .await
             .expect("writes");
-        laptop.fs.lookup(ROOT, b"file", &patience()).await.expect("exists");
-        laptop.disconnect(NAP);
+        laptop.fs.lookup(ROOT, b"file", &wait_limit()).await.expect("exists");
+        laptop.disconnect(LONG_OUTAGE);
         sleep(Duration::from_secs(15)).await;
         assert!(timed_out(&laptop.fs.read(file.handle, 0, 3, &short()).await));
     });

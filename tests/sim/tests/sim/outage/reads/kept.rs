@@ -23,7 +23,7 @@ fn names_outlive_the_changes_of_both_mounts() {
         colleague.fs.unlink(ROOT, b"0", p).await.expect("removes");
         read(laptop, "theirs").await;
         fs.lookup(ROOT, b"0", p).await.expect_err("is removed");
-        sleep(NAP).await;
+        sleep(LONG_OUTAGE).await;
         create(laptop, "mine").await;
         fs.rename((ROOT, b"1"), (ROOT, b"moved"), RenameHow::Replace, p).await.expect("renames");
         expected.retain(|name| name != "0" && name != "1");
@@ -47,7 +47,7 @@ fn an_extent_map_outlives_a_new_lease_and_own_writes() {
         }
         original.save("old").await.expect("writes");
         let mut expected = read(laptop, "file").await.to_vec();
-        sleep(NAP).await;
+        sleep(LONG_OUTAGE).await;
         let ino = fs.lookup(ROOT, b"file", p).await.expect("exists").ino;
         let log = File { mount: laptop, handle: fs.open(ino, true, p).await.expect("opens").handle };
         log.save("appended").await.expect("appends");
@@ -57,7 +57,7 @@ fn an_extent_map_outlives_a_new_lease_and_own_writes() {
         assert_eq!(read(laptop, "file").await, expected);
 
         // The outage has ended the lease, so the reply to this write cannot be applied to the cached map.
-        sleep(2 * NAP).await;
+        sleep(2 * LONG_OUTAGE).await;
         held.save("new").await.expect("writes");
         expected[..3].copy_from_slice(b"new");
         go_offline(laptop).await;
@@ -94,17 +94,17 @@ fn extended_attributes_outlive_moves_and_changes() {
 fn a_refused_change_leaves_its_directory_readable() {
     with_colleague(async |laptop, colleague| {
         // Lets the colleague's lease on the root expire.
-        sleep(NAP).await;
+        sleep(LONG_OUTAGE).await;
         names(&laptop.fs).await;
         create(laptop, "a").await;
         create(laptop, "b").await;
         sleep(Duration::from_secs(1)).await;
         names(&laptop.fs).await;
-        laptop.disconnect(NAP);
+        laptop.disconnect(LONG_OUTAGE);
         laptop.fs.mkdir(USER, ROOT, b"taken", 0o755, &short()).await.expect("completes locally");
         sleep(Duration::from_secs(15)).await;
         let theirs = create(colleague, "taken").await;
-        sleep(2 * NAP).await;
+        sleep(2 * LONG_OUTAGE).await;
 
         go_offline(laptop).await;
         assert_eq!(Vec::from_iter(names(&laptop.fs).await), ["a", "b", "taken"]);
@@ -121,12 +121,12 @@ fn with_colleague(test: impl AsyncFnOnce(&Mount, &Mount)) {
 
 async fn go_offline(mount: &Mount) {
     sleep(Duration::from_secs(1)).await;
-    mount.disconnect(NAP);
+    mount.disconnect(LONG_OUTAGE);
     sleep(Duration::from_secs(15)).await;
 }
 
 async fn create(mount: &Mount, name: &str) -> u64 {
-    let (fs, p) = (&mount.fs, &patience());
+    let (fs, p) = (&mount.fs, &wait_limit());
     let (stat, opened) = fs.create(USER, ROOT, name.as_bytes(), 0o644, CreateHow::default(), p).await.expect("creates");
     File { mount, handle: opened.handle }.save("old").await.expect("writes");
     fs.release(opened.handle).expect("closes");

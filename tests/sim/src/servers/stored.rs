@@ -12,25 +12,25 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// What a stopped server has on disk of a partition: how far it is, and its rows.
-pub struct Kept {
+pub struct StoredState {
     cluster: Arc<ClusterKey>,
     partitions: Vec<(Checkpoint, Vec<RowPart>)>,
 }
 
 /// By partition, the offset up to which a stopped server has kept what it applied.
-pub fn reached(data: &Path, disk: &SimDisk) -> Result<BTreeMap<u32, u64>, String> {
+pub fn checkpoint_offsets(data: &Path, disk: &SimDisk) -> Result<BTreeMap<u32, u64>, String> {
     let identity = Identity::read(data, None).map_err(|error| error.to_string())?;
     let (state, cluster) = (data.join("state"), identity.cluster_key.id().0);
-    let reached = |number| -> Result<u64, StoreError> {
+    let checkpoint_offsets = |number| -> Result<u64, StoreError> {
         let (_, checkpoint) = PartitionStore::open(&state, number, cluster, 1 << 20, &disk.disk())?;
         Ok(checkpoint.map_or(0, |checkpoint| checkpoint.next_offset))
     };
     (0..layout().request_partitions())
-        .map(|number| Ok((number, reached(number).map_err(|error| error.to_string())?)))
+        .map(|number| Ok((number, checkpoint_offsets(number).map_err(|error| error.to_string())?)))
         .collect()
 }
 
-pub fn kept(data: &Path, disk: &SimDisk) -> Result<Kept, String> {
+pub fn read_state(data: &Path, disk: &SimDisk) -> Result<StoredState, String> {
     let identity = Identity::read(data, None).map_err(|error| error.to_string())?;
     let cluster = Arc::new(identity.cluster_key);
     let partition = |number| -> Result<_, StoreError> {
@@ -43,11 +43,11 @@ pub fn kept(data: &Path, disk: &SimDisk) -> Result<Kept, String> {
     let all = (0..layout().request_partitions())
         .map(|number| read(number)?.ok_or(format!("partition {number} has no checkpoint")));
     let partitions = all.collect::<Result<_, String>>()?;
-    Ok(Kept { cluster, partitions })
+    Ok(StoredState { cluster, partitions })
 }
 
 /// Says where they differ.
-pub fn same(one: &Kept, other: &Kept) -> Result<(), String> {
+pub fn check_equal(one: &StoredState, other: &StoredState) -> Result<(), String> {
     for (number, ((one, one_rows), (other, other_rows))) in one.partitions.iter().zip(&other.partitions).enumerate() {
         if (one.epoch, one.next_offset, one.last_hash) != (other.epoch, other.next_offset, other.last_hash) {
             let places = [(one.epoch.0, one.next_offset), (other.epoch.0, other.next_offset)];
@@ -68,7 +68,7 @@ pub fn same(one: &Kept, other: &Kept) -> Result<(), String> {
 }
 
 /// Whether every partition's machine has come to behave as this version does.
-pub fn is_of_version(kept: &Kept, version: u32) -> Result<(), String> {
+pub fn is_of_version(kept: &StoredState, version: u32) -> Result<(), String> {
     for (number, (checkpoint, _)) in (0..).zip(&kept.partitions) {
         let machine = Machine::restore(number, kept.cluster.clone(), &checkpoint.machine);
         let is = machine.map_err(|error| error.to_string())?.version();

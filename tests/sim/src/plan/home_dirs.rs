@@ -1,23 +1,23 @@
 //! Clients that mostly work in a directory of their own, as people do in their homes: so delegations last. Now and
 //! then they go to another one's. What they do there comes in bursts: trees are unpacked and removed, files are saved.
 
-use super::{Content, DIRS, How, NAMES, Step};
+use super::{Content, DIRS, NAMES, RenameMode, Step};
 use crate::rng::Rng;
 
 /// In permille: how many runs are like that, how often a step goes elsewhere all the same, and how often one is
 /// preceded by a burst.
-const RUNS: u32 = 400;
+const RUNS_PER_MILLE: u32 = 400;
 const VISITS: u32 = 60;
 const BURSTS: u32 = 400;
 
 /// Whether a seed's clients keep apart.
 pub fn draw(seed: u64) -> Option<Rng> {
     let mut rng = Rng::new(seed, "apart");
-    rng.chance(RUNS).then_some(rng)
+    rng.chance(RUNS_PER_MILLE).then_some(rng)
 }
 
 /// Lets each client's steps stand in its own directory. With one client more than directories, two share one.
-pub fn apart(rng: &mut Rng, clients: &mut [Vec<Vec<Step>>]) {
+pub fn assign(rng: &mut Rng, clients: &mut [Vec<Vec<Step>>]) {
     for (number, workers) in clients.iter_mut().enumerate() {
         let own = 1 + number as u8 % (DIRS - 1);
         for worker in workers {
@@ -43,7 +43,7 @@ fn burst(rng: &mut Rng, dir: u8) -> Vec<Step> {
     let content = Content { offset: 0, len: rng.range(1, 3000) as u32, fill: rng.next() as u32 };
     match rng.below(4) {
         // A file is unpacked.
-        0 => vec![Step::Create(at), Step::Write(at, content), Step::chmod_or_mark(rng, at)],
+        0 => vec![Step::Create(at), Step::Write(at, content), Step::chmod_or_xattr(rng, at)],
         // A directory is.
         1 => {
             let mut steps = vec![Step::Mkdir(at)];
@@ -60,7 +60,7 @@ fn burst(rng: &mut Rng, dir: u8) -> Vec<Step> {
         _ => {
             let new = (dir, NAMES);
             let save = if rng.chance(600) { Step::WriteSynced(new, content) } else { Step::Write(new, content) };
-            vec![Step::Create(new), save, Step::Rename(new, at, How::Replace)]
+            vec![Step::Create(new), save, Step::Rename(new, at, RenameMode::Replace)]
         }
     }
 }

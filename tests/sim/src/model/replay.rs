@@ -8,45 +8,46 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Who has done something last, and where in the log.
 #[derive(Clone, Copy, Default)]
-pub struct Mark {
+pub struct Author {
     at: Position,
     session: SessionId,
     client: u32,
 }
 
-impl Mark {
-    pub fn of(at: Position, applied: &Applied) -> Mark {
-        Mark { at, session: applied.session, client: applied.id.client() }
+impl Author {
+    pub fn of(at: Position, applied: &Applied) -> Author {
+        Author { at, session: applied.session, client: applied.id.client() }
     }
 }
 
 #[derive(Default)]
-pub struct Marks {
+pub struct Authors {
     /// The request that is taken in.
-    pub now: Mark,
+    pub now: Author,
     /// Whether a change from an earlier epoch conflicts with what others did in later ones.
     pub spans_epochs: bool,
     /// By inode, who changed its content or mode last.
-    changed: BTreeMap<u64, Mark>,
+    changed: BTreeMap<u64, Author>,
     /// By directory and name, who put it there.
-    named: BTreeMap<(u64, Vec<u8>), Mark>,
+    named: BTreeMap<(u64, Vec<u8>), Author>,
     /// By session and by client, where something that was entered again was refused last.
     refused: (BTreeMap<SessionId, Position>, BTreeMap<u32, Position>),
     /// Numbers that clients had given to inodes in a lost epoch, and that others have.
     taken: BTreeSet<(u32, Ino)>,
 }
 
-impl Marks {
+impl Authors {
     /// An inode is another one from now on. What is appended again leaves what others have done since theirs.
     pub fn change(&mut self, ino: u64, seen: Option<Position>) {
-        let is_others =
-            |before: &&Mark| seen.is_some_and(|seen| self.is_since(before, seen)) && before.session != self.now.session;
+        let is_others = |before: &&Author| {
+            seen.is_some_and(|seen| self.is_since(before, seen)) && before.session != self.now.session
+        };
         let whose = self.changed.get(&ino).filter(is_others).copied().unwrap_or(self.now);
-        self.changed.insert(ino, Mark { at: self.now.at, ..whose });
+        self.changed.insert(ino, Author { at: self.now.at, ..whose });
     }
 
-    fn is_since(&self, mark: &Mark, seen: Position) -> bool {
-        self.is_after(mark.at, seen)
+    fn is_since(&self, author: &Author, seen: Position) -> bool {
+        self.is_after(author.at, seen)
     }
 
     fn is_after(&self, at: Position, seen: Position) -> bool {
@@ -60,8 +61,8 @@ impl Marks {
 
 impl Model {
     /// Whether a change of a lost epoch was rightly refused, since it means another inode than the one that has that number.
-    pub fn names_taken(&mut self, applied: &Applied) -> Result<bool, String> {
-        let Mark { at, client, .. } = self.marks.now;
+    pub fn check_inode_collision(&mut self, applied: &Applied) -> Result<bool, String> {
+        let Author { at, client, .. } = self.authors.now;
         if applied.seen.is_none_or(|seen| seen.epoch == at.epoch) {
             return Ok(false);
         }
@@ -70,7 +71,7 @@ impl Model {
                 // One without a name may have been freed.
                 let is_there = |inode: &Inode| inode.nlink > 0 || applied.result.is_err();
                 let taken = new.ino.filter(|ino| self.inodes.get(&ino.0).is_some_and(is_there));
-                self.marks.taken.extend(taken.map(|ino| (client, ino)));
+                self.authors.taken.extend(taken.map(|ino| (client, ino)));
                 [*dir, taken.unwrap_or(*dir)]
             }
             Op::Upload(Upload::Link { ino, dir, .. }) => [*ino, *dir],
@@ -86,13 +87,13 @@ impl Model {
             ) => [*ino; 2],
             _ => return Ok(false),
         };
-        let is_taken = named.iter().any(|ino| self.marks.taken.contains(&(client, *ino)));
+        let is_taken = named.iter().any(|ino| self.authors.taken.contains(&(client, *ino)));
         // A write that cannot be replayed blocks the later changes to its file.
         if let Op::Upload(Upload::Write { ino, .. }) = applied.op
             && matches!(applied.result, Err(Refusal::ForeignChunk | Refusal::QuotaExceeded | Refusal::NoSpace))
-            && self.marks.spans_epochs
+            && self.authors.spans_epochs
         {
-            self.marks.taken.insert((client, ino));
+            self.authors.taken.insert((client, ino));
         }
         match is_taken {
             true if applied.result.is_ok() => Err("entered again, it has changed another inode of that number".into()),
@@ -101,55 +102,55 @@ impl Model {
     }
 
     /// Whether a request was rightly refused for what others have done since, or an earlier refusal.
-    pub fn was_overtaken(&mut self, applied: &Applied) -> Result<bool, String> {
-        let now = self.marks.now;
+    pub fn check_replay_conflict(&mut self, applied: &Applied) -> Result<bool, String> {
+        let now = self.authors.now;
         let is_for_that = matches!(applied.result, Err(Refusal::Overtaken | Refusal::NotWithoutEarlier));
         let Some(seen) = applied.seen else {
             return if is_for_that { Err("refused as if it had been entered again".into()) } else { Ok(false) };
         };
-        let marks: Vec<Mark> = match &applied.op {
+        let authors: Vec<Author> = match &applied.op {
             Op::Upload(
                 Upload::Write { ino, at: WriteAt::Offsets, .. }
                 | Upload::Setattr { ino, .. }
                 | Upload::Fallocate { ino, .. }
                 | Upload::Clone { to: ino, .. },
-            ) => self.marks.changed.get(&ino.0).copied().filter(|_| !self.is_dir(ino.0)).into_iter().collect(),
+            ) => self.authors.changed.get(&ino.0).copied().filter(|_| !self.is_dir(ino.0)).into_iter().collect(),
             Op::Upload(Upload::Rename { from_dir, from, to_dir, to, .. }) => {
-                self.marks_of(*from_dir, from).chain(self.marks_of(*to_dir, to)).collect()
+                self.authors_of(*from_dir, from).chain(self.authors_of(*to_dir, to)).collect()
             }
-            Op::Delete(Delete::Unlink { dir, name }) => self.marks_of(*dir, name).collect(),
+            Op::Delete(Delete::Unlink { dir, name }) => self.authors_of(*dir, name).collect(),
             _ => Vec::new(),
         };
         // Whether what is copied is among what has changed there is not looked at here.
         let source = match &applied.op {
-            Op::Upload(Upload::Clone { from, .. }) => self.marks.changed.get(&from.ino.0),
+            Op::Upload(Upload::Clone { from, .. }) => self.authors.changed.get(&from.ino.0),
             _ => None,
         };
-        let since = |mark: &&Mark| self.marks.is_since(mark, seen);
+        let since = |author: &&Author| self.authors.is_since(author, seen);
         let is_unlink = matches!(applied.op, Op::Delete(Delete::Unlink { .. }));
         // Where what takes another one's place got its name.
         let replaces = match &applied.op {
             Op::Upload(Upload::Rename { from_dir, from, to_dir, to, how: RenameHow::Replace })
                 if self.named(*to_dir, to.as_bytes()).is_some() && self.named(*from_dir, from.as_bytes()).is_some() =>
             {
-                Some(self.marks.named.get(&(from_dir.0, from.as_bytes().to_vec())).copied().unwrap_or_default().at)
+                Some(self.authors.named.get(&(from_dir.0, from.as_bytes().to_vec())).copied().unwrap_or_default().at)
             }
             _ => None,
         };
-        let refused = &self.marks.refused;
-        let is_behind = |at: Option<&Position>| at.is_some_and(|at| self.marks.is_after(*at, seen));
+        let refused = &self.authors.refused;
+        let is_behind = |at: Option<&Position>| at.is_some_and(|at| self.authors.is_after(*at, seen));
         let depends =
             |at: Option<&Position>| is_behind(at) && (is_unlink || replaces.is_some_and(|named| Some(&named) < at));
         match &applied.result {
             Err(Refusal::Overtaken)
-                if !marks.iter().chain(source).filter(since).any(|mark| mark.session != now.session) =>
+                if !authors.iter().chain(source).filter(since).any(|author| author.session != now.session) =>
             {
                 return Err("refused, though nobody else has changed that since".into());
             }
             Err(Refusal::NotWithoutEarlier) if !depends(refused.1.get(&now.client)) => {
                 return Err("refused, though nothing before it was".into());
             }
-            Ok(_) if marks.iter().filter(since).any(|mark| mark.client != now.client) => {
+            Ok(_) if authors.iter().filter(since).any(|author| author.client != now.client) => {
                 return Err("entered again, it has undone what somebody else had done since".into());
             }
             Ok(_) if depends(refused.0.get(&now.session)) => {
@@ -169,22 +170,22 @@ impl Model {
                     | Upload::Clone { .. }
             )
         );
-        let is_nameless =
+        let is_unlinked =
             applied.result == Err(Refusal::Stale) && matches!(applied.op, Op::Upload(Upload::Write { .. }));
-        if applied.result.is_err() && puts && !is_nameless {
-            self.marks.refused.0.insert(now.session, now.at);
-            self.marks.refused.1.insert(now.client, now.at);
+        if applied.result.is_err() && puts && !is_unlinked {
+            self.authors.refused.0.insert(now.session, now.at);
+            self.authors.refused.1.insert(now.client, now.at);
         }
         Ok(is_for_that)
     }
 
     /// Who has changed the file of that name, and who has put it there.
-    fn marks_of(&self, dir: Ino, name: &Name) -> impl Iterator<Item = Mark> + use<> {
+    fn authors_of(&self, dir: Ino, name: &Name) -> impl Iterator<Item = Author> + use<> {
         let found = self.named(dir, name.as_bytes()).filter(|ino| self.inodes[ino].kind != FileKind::Dir);
-        let marks = found.map(|ino| {
-            let named = self.marks.named.get(&(dir.0, name.as_bytes().to_vec()));
-            [self.marks.changed.get(&ino).copied(), named.copied()]
+        let authors = found.map(|ino| {
+            let named = self.authors.named.get(&(dir.0, name.as_bytes().to_vec()));
+            [self.authors.changed.get(&ino).copied(), named.copied()]
         });
-        marks.into_iter().flatten().flatten()
+        authors.into_iter().flatten().flatten()
     }
 }

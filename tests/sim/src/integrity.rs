@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// What is not needed goes within a run's time, so that what is needed is seen to stay;
 /// and little content is enough for packs.
-pub const SHORT: Limits = Limits {
+pub const SHORT_LIMITS: Limits = Limits {
     history_ms: 10_000,
     quote_ms: 40_000,
     bytes_total: 1 << 50,
@@ -26,7 +26,7 @@ pub const SHORT: Limits = Limits {
 
 /// Sessions have ended by then and may be quoted from no more, history is over, and
 /// checkpoints are past all of it.
-pub const GARBAGE_GOES_WITHIN: Duration = Duration::from_secs(300);
+pub const GC_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Checks the data directory of a server that has been stopped or killed, as
 /// `kfs-server check` does. `settled`: it lived for so long that no garbage may be left.
