@@ -33,7 +33,7 @@ use std::time::{Duration, Instant};
 /// As in the server's loop.
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(5);
 const CHANGED_BYTES: usize = 32 << 20;
-const CHANGED_BYTES_MAX: usize = 64 << 20;
+const MAX_CHANGED_BYTES: usize = 64 << 20;
 const CACHE_BYTES: usize = 32 << 20;
 
 const NAMESPACE: NamespaceId = NamespaceId(16);
@@ -282,7 +282,7 @@ impl World {
     /// As the server's loop does it: written on another thread, waited for only
     /// when changes pile up.
     fn checkpoint_if_due(&mut self) -> Result<()> {
-        let full = self.store.changed_bytes() >= CHANGED_BYTES_MAX;
+        let full = self.store.changed_bytes() >= MAX_CHANGED_BYTES;
         if let Some(writing) = &self.writing {
             let started = Instant::now();
             let done = if full { Some(writing.recv()?) } else { writing.try_recv().ok() };
@@ -331,17 +331,17 @@ impl World {
             "  {:.0}/s with sealing the requests; apply p50 {:.1} us, p99 {:.1} us; \
              waited {:.1} s for checkpoints, at most {:.0} ms at once",
             count as f64 / took.as_secs_f64(),
-            within(&phase.applies, 0.5) * 1e6,
-            within(&phase.applies, 0.99) * 1e6,
+            quantile_secs(&phase.applies, 0.5) * 1e6,
+            quantile_secs(&phase.applies, 0.99) * 1e6,
             phase.stalled.as_secs_f64(),
             phase.longest_stall.as_secs_f64() * 1e3,
         );
         println!(
             "  {} checkpoints: p50 {:.0} ms, max {:.0} ms beside the loop, max {:.1} ms in it; {:.0} bytes to disk each",
             phase.checkpoints.len(),
-            within(&phase.checkpoints, 0.5) * 1e3,
-            within(&phase.checkpoints, 1.0) * 1e3,
-            within(&phase.freezes, 1.0) * 1e3,
+            quantile_secs(&phase.checkpoints, 0.5) * 1e3,
+            quantile_secs(&phase.checkpoints, 1.0) * 1e3,
+            quantile_secs(&phase.freezes, 1.0) * 1e3,
             written as f64 / count as f64,
         );
         Ok(())
@@ -357,6 +357,6 @@ fn context(direction: Direction) -> Context {
 }
 
 /// Seconds that this share of the times stays within.
-fn within(times: &[Duration], share: f64) -> f64 {
+fn quantile_secs(times: &[Duration], share: f64) -> f64 {
     harness::quantile::quantile(times.iter().map(Duration::as_secs_f64), share).unwrap_or(0.0)
 }

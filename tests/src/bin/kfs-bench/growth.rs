@@ -35,9 +35,9 @@ pub struct GrowthArgs {
 
 const USER: &str = "bench";
 const LARGE: &str = "large";
-const IN_ONE: usize = 1000;
+const FILES_PER_DIR: usize = 1000;
 /// Requests under way while the tree is filled.
-const AT_ONCE: usize = 256;
+const IN_FLIGHT: usize = 256;
 /// Of the large tree, how many inodes are asked for; everywhere in it.
 const SAMPLES: usize = 20_000;
 
@@ -52,21 +52,21 @@ pub fn measure(args: &GrowthArgs) -> Result<()> {
         anyhow::Ok(many)
     })?;
 
-    let rows: Vec<&str> = WORK.iter().chain(&ASKED).copied().collect();
+    let rows: Vec<&str> = WORK.iter().chain(&REQUEST_ROWS).copied().collect();
     // The broker of the full one has been at work for long.
     let warm = Instant::now();
     while warm.elapsed() < WARM_UP {
         in_directory(&empty, "warm", args.files)?;
-        runtime.block_on(asked(&empty, &few))?;
+        runtime.block_on(time_requests(&empty, &few))?;
     }
     let mut rounds = Vec::new();
     for number in 1..=args.rounds {
         eprintln!("round {number} of {}", args.rounds);
         let fresh = format!("fresh{number}");
         let mut in_empty = in_directory(&empty, &fresh, args.files)?;
-        in_empty.extend(runtime.block_on(asked(&empty, &few))?);
+        in_empty.extend(runtime.block_on(time_requests(&empty, &few))?);
         let mut in_full = in_directory(&full, &fresh, args.files)?;
-        in_full.extend(runtime.block_on(asked(&full, &many))?);
+        in_full.extend(runtime.block_on(time_requests(&full, &many))?);
         let in_large = in_directory(&full, LARGE, args.files)?;
         rounds.push((in_empty, in_full, in_large));
     }
@@ -122,13 +122,13 @@ async fn fill(cluster: &Cluster, files: usize, top: &str) -> Result<Vec<(Ino, Na
     let top = create(&client, client.root(), top, FileKind::Dir).await?;
     let mut tasks = JoinSet::new();
     let every = (files / SAMPLES).max(1);
-    for turn in 0..AT_ONCE {
+    for worker in 0..IN_FLIGHT {
         let client = client.clone();
         tasks.spawn(async move {
             let mut some = Vec::new();
-            for number in (turn..files.div_ceil(IN_ONE)).step_by(AT_ONCE) {
+            for number in (worker..files.div_ceil(FILES_PER_DIR)).step_by(IN_FLIGHT) {
                 let dir = create(&client, top, &format!("dir{number}"), FileKind::Dir).await?;
-                for file in number * IN_ONE..((number + 1) * IN_ONE).min(files) {
+                for file in number * FILES_PER_DIR..((number + 1) * FILES_PER_DIR).min(files) {
                     let name = format!("file{file}");
                     let ino = create(&client, dir, &name, FileKind::File).await?;
                     if file % every == 0 {
@@ -153,10 +153,10 @@ async fn large_directory(cluster: &Cluster, names: usize) -> Result<()> {
     let client = cluster.client(USER).await?;
     let dir = create(&client, client.root(), LARGE, FileKind::Dir).await?;
     let mut tasks = JoinSet::new();
-    for turn in 0..AT_ONCE {
+    for worker in 0..IN_FLIGHT {
         let client = client.clone();
         tasks.spawn(async move {
-            for name in (turn..names).step_by(AT_ONCE) {
+            for name in (worker..names).step_by(IN_FLIGHT) {
                 create(&client, dir, &format!("name{name}"), FileKind::File).await?;
             }
             anyhow::Ok(())
@@ -194,7 +194,7 @@ fn in_directory(cluster: &Cluster, dir: &str, files: usize) -> Result<Vec<f64>> 
 
 fn with_names(cluster: &Cluster, dir: &str, files: usize, name: impl Fn(usize) -> String) -> Result<Vec<f64>> {
     let content = Random::new(files as u64).bytes(4096);
-    let mut most_mib = 0.0;
+    let mut peak_mib = 0.0;
     let mut each = |work: &dyn Fn(&Path) -> std::io::Result<()>| -> Result<f64> {
         // A new one knows nothing yet.
         let mount = cluster.mount(USER)?;
@@ -206,7 +206,7 @@ fn with_names(cluster: &Cluster, dir: &str, files: usize, name: impl Fn(usize) -
             work(&mount.join(name(number))).with_context(|| name(number))?;
         }
         let took = started.elapsed().as_secs_f64() * 1000.0 / files as f64;
-        most_mib = resident_mib(mount.pid())?.max(most_mib);
+        peak_mib = resident_mib(mount.pid())?.max(peak_mib);
         mount.unmount()?;
         Ok(took)
     };
@@ -215,17 +215,17 @@ fn with_names(cluster: &Cluster, dir: &str, files: usize, name: impl Fn(usize) -
         each(&|path| std::fs::symlink_metadata(path).map(drop))?,
         each(&|path| std::fs::read(path).map(drop))?,
         each(&|path| std::fs::remove_file(path))?,
-        most_mib,
+        peak_mib,
     ])
 }
 
 /// What [`asked`] asks for, anywhere in the tree.
-const ASKED: [&str; 3] = ["one getattr anywhere", "one lookup anywhere", "one getattr of 64 at once"];
+const REQUEST_ROWS: [&str; 3] = ["one getattr anywhere", "one lookup anywhere", "one getattr of 64 at once"];
 
 /// Milliseconds of requests about inodes all over the tree, by the client library: nothing of it is cached but by the server.
-async fn asked(cluster: &Cluster, all: &[(Ino, Name, Ino)]) -> Result<Vec<f64>> {
-    const ONE_BY_ONE: usize = 3000;
-    const SIDE_BY_SIDE: usize = 64;
+async fn time_requests(cluster: &Cluster, all: &[(Ino, Name, Ino)]) -> Result<Vec<f64>> {
+    const SEQUENTIAL_REQUESTS: usize = 3000;
+    const CONCURRENCY: usize = 64;
     let client = cluster.client(USER).await?;
     let mut random = Random::new(all.len() as u64);
     let mut any = || all[random.below(all.len() as u64) as usize].clone();
@@ -234,7 +234,7 @@ async fn asked(cluster: &Cluster, all: &[(Ino, Name, Ino)]) -> Result<Vec<f64>> 
     let mut found = Vec::new();
     for lookup in [false, true] {
         let mut times = Vec::new();
-        for _ in 0..ONE_BY_ONE {
+        for _ in 0..SEQUENTIAL_REQUESTS {
             let (dir, name, ino) = any();
             let started = Instant::now();
             view(&client, if lookup { View::Lookup { dir, name } } else { View::Getattr { ino } }).await?;
@@ -244,7 +244,7 @@ async fn asked(cluster: &Cluster, all: &[(Ino, Name, Ino)]) -> Result<Vec<f64>> 
     }
     let started = Instant::now();
     let mut tasks = JoinSet::new();
-    for _ in 0..SIDE_BY_SIDE {
+    for _ in 0..CONCURRENCY {
         let (client, inodes) = (client.clone(), (0..500).map(|_| any().2).collect::<Vec<_>>());
         tasks.spawn(async move {
             for ino in inodes {
@@ -256,7 +256,7 @@ async fn asked(cluster: &Cluster, all: &[(Ino, Name, Ino)]) -> Result<Vec<f64>> 
     while let Some(done) = tasks.join_next().await {
         done??;
     }
-    found.push(started.elapsed().as_secs_f64() * 1000.0 / (SIDE_BY_SIDE * 500) as f64);
+    found.push(started.elapsed().as_secs_f64() * 1000.0 / (CONCURRENCY * 500) as f64);
     client.close().await;
     Ok(found)
 }

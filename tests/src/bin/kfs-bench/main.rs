@@ -219,13 +219,13 @@ fn measure(args: &RawArgs) -> Result<()> {
     while warm.elapsed() < WARM_UP {
         raw.pipelined(20 * args.getattrs, WINDOW)?;
         raw.bulk(args.bulk_mib.min(64))?;
-        by_the_library(&cluster, args.getattrs)?;
+        time_getattrs(&cluster, args.getattrs)?;
     }
     for round in 1..=args.rounds {
         eprintln!("round {round} of {}", args.rounds);
         let raw_trip = raw.round_trip(args.getattrs.min(2000))?;
         let raw_rate = raw.pipelined(20 * args.getattrs, WINDOW)?;
-        let (trip, rate) = by_the_library(&cluster, args.getattrs)?;
+        let (trip, rate) = time_getattrs(&cluster, args.getattrs)?;
         one.push(raw_trip, trip);
         parallel.push(raw_rate, rate);
         let raw_bulk = raw.bulk(args.bulk_mib)?;
@@ -274,7 +274,7 @@ impl Pair {
 
 /// Getattr requests without a kernel in between: median milliseconds one by one,
 /// and requests a second with 64 in flight.
-fn by_the_library(cluster: &Cluster, getattrs: usize) -> Result<(f64, f64)> {
+fn time_getattrs(cluster: &Cluster, getattrs: usize) -> Result<(f64, f64)> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.block_on(async {
         let client = cluster.client("bench").await?;

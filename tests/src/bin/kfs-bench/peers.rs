@@ -31,7 +31,7 @@ use sshfs::Sshfs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 pub use work::timed;
-use work::{Material, Row, WORK, Works};
+use work::{Results, Row, TestData, WORK};
 
 /// What kfs is measured beside.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -159,7 +159,7 @@ impl Remote for Kfs {
 pub fn measure(args: &PeersArgs) -> Result<()> {
     let scratch = Scratch::new("material");
     eprintln!("making what is worked with");
-    let material = Material::make(&scratch, args)?;
+    let data = TestData::make(&scratch, args)?;
     let mut kfs = Kfs::start(None, |prefix| match args.distance() {
         Some(distance) => Broker::far_kafka(distance),
         None => Broker::own_kafka(prefix),
@@ -180,12 +180,12 @@ pub fn measure(args: &PeersArgs) -> Result<()> {
         let peer = Scripted::start(program)?;
         peers.push((peer.name(), Box::new(peer)));
     }
-    let mut all = |kfs: &mut Kfs, number: usize| -> Result<(Works, Vec<Works>)> {
+    let mut all = |kfs: &mut Kfs, number: usize| -> Result<(Results, Vec<Results>)> {
         // The broker keeps warming up, so a fixed order would favour a baseline that shares it.
-        let first = number.is_multiple_of(2).then(|| round(kfs, &material, number)).transpose()?;
-        let theirs = peers.iter_mut().map(|(name, peer)| round(&mut **peer, &material, number).context(name.clone()));
+        let first = number.is_multiple_of(2).then(|| round(kfs, &data, number)).transpose()?;
+        let theirs = peers.iter_mut().map(|(name, peer)| round(&mut **peer, &data, number).context(name.clone()));
         let theirs = theirs.collect::<Result<_>>()?;
-        Ok((first.map_or_else(|| round(kfs, &material, number), Ok)?, theirs))
+        Ok((first.map_or_else(|| round(kfs, &data, number), Ok)?, theirs))
     };
 
     // Whatever is compiled, cached or allocated once.
@@ -195,7 +195,7 @@ pub fn measure(args: &PeersArgs) -> Result<()> {
     for number in 1..=args.rounds {
         eprintln!("round {number} of {}", args.rounds);
         rounds.push(all(&mut kfs, number)?);
-        acknowledged.push(raw.acknowledged(work::SINGLE, work::SMALL_BYTES)?);
+        acknowledged.push(raw.acknowledged(work::LATENCY_SAMPLES, work::SMALL_BYTES)?);
     }
 
     print_table(&WORK, &Vec::from_iter(peers.iter().map(|(name, _)| name.clone())), &rounds);
@@ -204,7 +204,7 @@ pub fn measure(args: &PeersArgs) -> Result<()> {
 }
 
 /// Each round has the figures of kfs and of every peer.
-fn print_table(rows: &[Row], peers: &[String], rounds: &[(Works, Vec<Works>)]) {
+fn print_table(rows: &[Row], peers: &[String], rounds: &[(Results, Vec<Results>)]) {
     let mut table = Table::default();
     for (ours, theirs) in rounds {
         for (index, row) in rows.iter().enumerate() {
@@ -217,12 +217,12 @@ fn print_table(rows: &[Row], peers: &[String], rounds: &[(Works, Vec<Works>)]) {
     println!("{table}");
 }
 
-fn round(remote: &mut dyn Remote, material: &Material, number: usize) -> Result<Works> {
+fn round(remote: &mut dyn Remote, data: &TestData, number: usize) -> Result<Results> {
     let name = format!("round{number}");
     std::fs::create_dir(remote.dir().join(&name))?;
-    let works = work::all(remote, &name, material)?;
+    let results = work::all(remote, &name, data)?;
     std::fs::remove_dir_all(remote.dir().join(&name)).context("what a round leaves cannot be removed")?;
-    Ok(works)
+    Ok(results)
 }
 
 /// A tree like a source tree, as a directory, as an archive, and as a repository.

@@ -23,7 +23,7 @@ const BULK: &str = "raw.bulk";
 const SMALL_BYTES: usize = 200;
 const BULK_BYTES: usize = 512 << 10;
 /// The longest that a record may take before the measurement is given up.
-const LATE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct Raw {
     bootstrap: String,
@@ -61,9 +61,9 @@ fn consumer(bootstrap: &str, topic: &str, from: Offset) -> Result<BaseConsumer> 
 /// The offset of the next record, known before anything is sent.
 fn end(consumer: &BaseConsumer, topic: &str) -> Result<Offset> {
     // A topic made just now has no leader for a moment.
-    let deadline = Instant::now() + LATE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        match consumer.fetch_watermarks(topic, 0, LATE) {
+        match consumer.fetch_watermarks(topic, 0, TIMEOUT) {
             Err(_) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(100)),
             marks => return Ok(Offset::Offset(marks?.1)),
         }
@@ -71,8 +71,8 @@ fn end(consumer: &BaseConsumer, topic: &str) -> Result<Offset> {
 }
 
 fn at_end(bootstrap: &str, topic: &str) -> Result<BaseConsumer> {
-    let asking: BaseConsumer = config(bootstrap).set("group.id", "raw-unused").create()?;
-    consumer(bootstrap, topic, end(&asking, topic)?)
+    let client: BaseConsumer = config(bootstrap).set("group.id", "raw-unused").create()?;
+    consumer(bootstrap, topic, end(&client, topic)?)
 }
 
 fn send(producer: &BaseProducer, topic: &str, value: &[u8]) -> Result<()> {
@@ -113,14 +113,14 @@ impl Raw {
 
     /// The same for a client that uses another listener of the broker.
     pub fn round_trip_from(&self, bootstrap: &str, count: usize) -> Result<f64> {
-        let (asking, answers) = (producer(bootstrap, "all")?, at_end(bootstrap, PONG)?);
+        let (client, replies) = (producer(bootstrap, "all")?, at_end(bootstrap, PONG)?);
         let skipped = count.min(100);
         let value = Random::new(1).bytes(SMALL_BYTES);
         let mut times = Vec::with_capacity(count);
         for i in 0..count + skipped {
             let start = Instant::now();
-            send(&asking, PING, &value)?;
-            next(&answers)?;
+            send(&client, PING, &value)?;
+            next(&replies)?;
             // The first ones open connections.
             if i >= skipped {
                 times.push(start.elapsed().as_secs_f64() * 1000.0);
@@ -136,7 +136,7 @@ impl Raw {
             let start = Instant::now();
             send(&writing, BULK, &value)?;
             while writing.in_flight_count() > 0 {
-                ensure!(start.elapsed() < LATE, "a raw record was not acknowledged within {LATE:?}");
+                ensure!(start.elapsed() < TIMEOUT, "a raw record was not acknowledged within {TIMEOUT:?}");
                 // A poll that waits does so for whole milliseconds.
                 writing.poll(Duration::ZERO);
                 std::thread::yield_now();
@@ -148,21 +148,21 @@ impl Raw {
 
     /// Round trips a second with `window` in flight.
     pub fn pipelined(&self, count: usize, window: usize) -> Result<f64> {
-        let (asking, answers) = (producer(&self.bootstrap, "all")?, at_end(&self.bootstrap, PONG)?);
+        let (client, replies) = (producer(&self.bootstrap, "all")?, at_end(&self.bootstrap, PONG)?);
         let value = Random::new(1).bytes(SMALL_BYTES);
         for _ in 0..10 {
-            send(&asking, PING, &value)?;
-            next(&answers)?;
+            send(&client, PING, &value)?;
+            next(&replies)?;
         }
         let start = Instant::now();
-        let (mut sent, mut answered) = (0, 0);
-        while answered < count {
-            while sent < count && sent - answered < window {
-                send(&asking, PING, &value)?;
+        let (mut sent, mut received) = (0, 0);
+        while received < count {
+            while sent < count && sent - received < window {
+                send(&client, PING, &value)?;
                 sent += 1;
             }
-            next(&answers)?;
-            answered += 1;
+            next(&replies)?;
+            received += 1;
         }
         Ok(count as f64 / start.elapsed().as_secs_f64())
     }
@@ -183,7 +183,7 @@ impl Raw {
                 send(&writing, BULK, &values[i % values.len()])?;
                 writing.poll(Duration::ZERO);
             }
-            writing.flush(10 * LATE)?;
+            writing.flush(10 * TIMEOUT)?;
             read.join().expect("no thread panics")
         })?;
         Ok(megabytes / start.elapsed().as_secs_f64())
@@ -206,20 +206,20 @@ fn next(consumer: &BaseConsumer) -> Result<usize> {
         match consumer.poll(Duration::from_millis(500)) {
             Some(Ok(message)) => return Ok(message.payload().map_or(0, <[u8]>::len)),
             Some(Err(error)) => return Err(error).context("read a raw record"),
-            None if start.elapsed() > LATE => bail!("a raw record did not come within {LATE:?}"),
+            None if start.elapsed() > TIMEOUT => bail!("a raw record did not come within {TIMEOUT:?}"),
             None => {}
         }
     }
 }
 
 fn echo(bootstrap: &str, requests: &BaseConsumer, stop: &AtomicBool) -> Result<()> {
-    let answering = producer(bootstrap, "1")?;
+    let responder = producer(bootstrap, "1")?;
     while !stop.load(Ordering::Relaxed) {
         if let Some(message) = requests.poll(Duration::from_millis(100)) {
             let message = message.context("read a raw request")?;
-            send(&answering, PONG, message.payload().unwrap_or_default())?;
+            send(&responder, PONG, message.payload().unwrap_or_default())?;
             // Takes in the delivery reports, without waiting for any.
-            answering.poll(Duration::ZERO);
+            responder.poll(Duration::ZERO);
         }
     }
     Ok(())

@@ -26,8 +26,8 @@ pub struct SessionsArgs {
 
 const USER: &str = "bench";
 /// How long sessions ask before it counts, and while it counts.
-const BEGINNING: Duration = Duration::from_secs(3);
-const ASKING: Duration = Duration::from_secs(10);
+const RAMP_UP: Duration = Duration::from_secs(3);
+const MEASURE_FOR: Duration = Duration::from_secs(10);
 
 pub fn measure(args: &SessionsArgs) -> Result<()> {
     let cluster = Cluster::start_with(&executable()?, Broker::own_kafka)?;
@@ -36,16 +36,16 @@ pub fn measure(args: &SessionsArgs) -> Result<()> {
     runtime.block_on(async {
         let warm = Instant::now();
         for number in 1.. {
-            ask(&cluster, 1, args.at_once, What::Getattr, args.rounds + number).await?;
+            request_rates(&cluster, 1, args.at_once, Workload::Getattr, args.rounds + number).await?;
             if warm.elapsed() >= WARM_UP {
                 break;
             }
         }
-        for what in [What::Getattr, What::Create] {
+        for workload in [Workload::Getattr, Workload::Create] {
             let mut rounds: Vec<Round> = Vec::new();
             for round in 1..=args.rounds {
-                let alone = ask(&cluster, 1, args.at_once, what, round).await?[0];
-                let mut each = ask(&cluster, args.sessions, args.at_once, what, round).await?;
+                let alone = request_rates(&cluster, 1, args.at_once, workload, round).await?[0];
+                let mut each = request_rates(&cluster, args.sessions, args.at_once, workload, round).await?;
                 each.sort_by(f64::total_cmp);
                 rounds.push((alone, each));
             }
@@ -53,7 +53,7 @@ pub fn measure(args: &SessionsArgs) -> Result<()> {
             let all = |each: &[f64]| each.iter().sum::<f64>();
             let share = |each: &[f64], at: usize| each[at] * each.len() as f64 / all(each);
             println!(
-                "{what:?}: one session {:.0}/s, {} sessions {:.0}/s, {:.2}x (goal >= 0.8x). Of an even share the least has {:.2}, \
+                "{workload:?}: one session {:.0}/s, {} sessions {:.0}/s, {:.2}x (goal >= 0.8x). Of an even share the least has {:.2}, \
                  the one in the middle {:.2}, the most {:.2}",
                 of(&|round| round.0),
                 args.sessions,
@@ -72,39 +72,45 @@ pub fn measure(args: &SessionsArgs) -> Result<()> {
 type Round = (f64, Vec<f64>);
 
 #[derive(Clone, Copy, Debug)]
-enum What {
+enum Workload {
     Getattr,
     Create,
 }
 
 /// Requests a second that each of `sessions` had answered while all asked.
-async fn ask(cluster: &Cluster, sessions: usize, at_once: usize, what: What, round: usize) -> Result<Vec<f64>> {
+async fn request_rates(
+    cluster: &Cluster,
+    sessions: usize,
+    at_once: usize,
+    workload: Workload,
+    round: usize,
+) -> Result<Vec<f64>> {
     let mut clients: Vec<(Client, _)> = Vec::new();
     for number in 0..sessions {
         let client = cluster.client(USER).await?;
-        let name = format!("{what:?}-{sessions}-{round}-{number}");
+        let name = format!("{workload:?}-{sessions}-{round}-{number}");
         let dir = create(&client, client.root(), &name, FileKind::Dir).await?;
         clients.push((client, dir));
     }
-    let from = Instant::now() + BEGINNING;
-    let until = from + ASKING;
+    let from = Instant::now() + RAMP_UP;
+    let until = from + MEASURE_FOR;
     let mut tasks = JoinSet::new();
     for (number, (client, dir)) in clients.iter().enumerate() {
-        for turn in 0..at_once {
+        for worker in 0..at_once {
             let (client, dir) = (client.clone(), *dir);
             tasks.spawn(async move {
-                let (mut counted, mut asked) = (0, 0);
+                let (mut counted, mut sent) = (0, 0);
                 loop {
-                    match what {
-                        What::Create => {
-                            create(&client, dir, &format!("file{turn}-{asked}"), FileKind::File).await?;
+                    match workload {
+                        Workload::Create => {
+                            create(&client, dir, &format!("file{worker}-{sent}"), FileKind::File).await?;
                         }
-                        What::Getattr => {
+                        Workload::Getattr => {
                             let op = Op::View(View::Getattr { ino: dir });
                             client.call(op, Default::default(), &client.patience()).await?;
                         }
                     }
-                    asked += 1;
+                    sent += 1;
                     let now = Instant::now();
                     if now >= until {
                         return anyhow::Ok((number, counted));
@@ -117,7 +123,7 @@ async fn ask(cluster: &Cluster, sessions: usize, at_once: usize, what: What, rou
     let mut each = vec![0.0; sessions];
     while let Some(done) = tasks.join_next().await {
         let (number, counted) = done??;
-        each[number] += f64::from(counted) / ASKING.as_secs_f64();
+        each[number] += f64::from(counted) / MEASURE_FOR.as_secs_f64();
     }
     for (client, _) in clients {
         client.close().await;

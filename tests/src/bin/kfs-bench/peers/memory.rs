@@ -47,7 +47,7 @@ impl Memory {
         let attached = attach(OsStr::new("memory"), &self.mount, &MountOptions::default())?;
         let mut config = Config::default();
         config.n_threads = Some(2);
-        let session = Session::from_fd(Serving(self.files.clone()), attached.fd, SessionACL::All, config)?;
+        let session = Session::from_fd(MemoryFs(self.files.clone()), attached.fd, SessionACL::All, config)?;
         self.session = Some(session.spawn()?);
         Ok(())
     }
@@ -105,7 +105,7 @@ impl Default for Files {
     }
 }
 
-type Answer<T> = Result<T, Errno>;
+type FsResult<T> = Result<T, Errno>;
 
 impl Files {
     fn add(&mut self, parent: u64, body: Body, mode: u32, (uid, gid): (u32, u32)) -> FileAttr {
@@ -137,37 +137,37 @@ impl Files {
         attr
     }
 
-    fn node(&mut self, ino: u64) -> Answer<&mut Node> {
+    fn node(&mut self, ino: u64) -> FsResult<&mut Node> {
         self.nodes.get_mut(&ino).ok_or(Errno::ENOENT)
     }
 
-    fn names(&mut self, dir: u64) -> Answer<&mut BTreeMap<OsString, (u64, u64)>> {
+    fn names(&mut self, dir: u64) -> FsResult<&mut BTreeMap<OsString, (u64, u64)>> {
         match &mut self.node(dir)?.body {
             Body::Dir(names) => Ok(names),
             _ => Err(Errno::ENOTDIR),
         }
     }
 
-    fn content(&mut self, ino: u64) -> Answer<(&mut Vec<u8>, &mut FileAttr)> {
+    fn content(&mut self, ino: u64) -> FsResult<(&mut Vec<u8>, &mut FileAttr)> {
         match self.node(ino)? {
             Node { body: Body::File(content), attr, .. } => Ok((content, attr)),
             _ => Err(Errno::EISDIR),
         }
     }
 
-    fn enter(&mut self, dir: u64, name: &OsStr, ino: u64) -> Answer<()> {
+    fn enter(&mut self, dir: u64, name: &OsStr, ino: u64) -> FsResult<()> {
         self.places += 1;
         let place = self.places;
         self.names(dir)?.insert(name.to_owned(), (ino, place));
         Ok(())
     }
 
-    fn find(&mut self, dir: u64, name: &OsStr) -> Answer<FileAttr> {
+    fn find(&mut self, dir: u64, name: &OsStr) -> FsResult<FileAttr> {
         let (ino, _) = *self.names(dir)?.get(name).ok_or(Errno::ENOENT)?;
         Ok(self.node(ino)?.attr)
     }
 
-    fn make(&mut self, dir: u64, name: &OsStr, body: Body, mode: u32, who: (u32, u32)) -> Answer<FileAttr> {
+    fn make(&mut self, dir: u64, name: &OsStr, body: Body, mode: u32, who: (u32, u32)) -> FsResult<FileAttr> {
         if self.names(dir)?.contains_key(name) {
             return Err(Errno::EEXIST);
         }
@@ -177,7 +177,7 @@ impl Files {
         Ok(attr)
     }
 
-    fn remove(&mut self, dir: u64, name: &OsStr) -> Answer<()> {
+    fn remove(&mut self, dir: u64, name: &OsStr) -> FsResult<()> {
         let (ino, _) = *self.names(dir)?.get(name).ok_or(Errno::ENOENT)?;
         if matches!(&self.node(ino)?.body, Body::Dir(names) if !names.is_empty()) {
             return Err(Errno::ENOTEMPTY);
@@ -192,7 +192,7 @@ impl Files {
         self.changed(dir)
     }
 
-    fn link(&mut self, ino: u64, dir: u64, name: &OsStr) -> Answer<FileAttr> {
+    fn link(&mut self, ino: u64, dir: u64, name: &OsStr) -> FsResult<FileAttr> {
         if self.names(dir)?.contains_key(name) {
             return Err(Errno::EEXIST);
         }
@@ -203,7 +203,7 @@ impl Files {
         Ok(*attr)
     }
 
-    fn changed(&mut self, dir: u64) -> Answer<()> {
+    fn changed(&mut self, dir: u64) -> FsResult<()> {
         let attr = &mut self.node(dir)?.attr;
         attr.mtime = SystemTime::now();
         attr.ctime = attr.mtime;
@@ -211,7 +211,7 @@ impl Files {
     }
 
     /// What a listing has behind an offset.
-    fn listed(&mut self, dir: u64, offset: u64) -> Answer<Vec<(u64, OsString, FileAttr)>> {
+    fn listed(&mut self, dir: u64, offset: u64) -> FsResult<Vec<(u64, OsString, FileAttr)>> {
         let parent = self.node(dir)?.parent;
         let names = self.names(dir)?.iter().map(|(name, (ino, place))| (*place, name.clone(), *ino));
         let mut all: Vec<_> = [(1, ".".into(), dir), (2, "..".into(), parent)].into_iter().chain(names).collect();
@@ -221,29 +221,29 @@ impl Files {
     }
 }
 
-struct Serving(Arc<Mutex<Files>>);
+struct MemoryFs(Arc<Mutex<Files>>);
 
-impl Serving {
+impl MemoryFs {
     fn files(&self) -> MutexGuard<'_, Files> {
         self.0.lock().expect("nothing panics under it")
     }
 }
 
-fn entry(reply: ReplyEntry, result: Answer<FileAttr>) {
+fn entry(reply: ReplyEntry, result: FsResult<FileAttr>) {
     match result {
         Ok(attr) => reply.entry(&TTL, &attr, GENERATION),
         Err(errno) => reply.error(errno),
     }
 }
 
-fn empty(reply: ReplyEmpty, result: Answer<()>) {
+fn empty(reply: ReplyEmpty, result: FsResult<()>) {
     match result {
         Ok(()) => reply.ok(),
         Err(errno) => reply.error(errno),
     }
 }
 
-impl Filesystem for Serving {
+impl Filesystem for MemoryFs {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
         for wanted in [
             InitFlags::FUSE_DO_READDIRPLUS,

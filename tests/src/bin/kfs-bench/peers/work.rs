@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 /// Of each small file, in bytes.
 pub const SMALL_BYTES: usize = 4096;
 /// Who make files side by side.
-const MAKERS: usize = 4;
+const CREATE_THREADS: usize = 4;
 /// Appends that are synced one by one, and names that are looked at one by one.
-pub const SINGLE: usize = 200;
+pub const LATENCY_SAMPLES: usize = 200;
 /// A large file is read or written at random for so long, unless each page has had its turn before.
 const AT_RANDOM_FOR: Duration = Duration::from_secs(10);
 
@@ -74,10 +74,10 @@ pub const WORK: [Row; 24] = [
 ];
 
 /// One figure for each of [`WORK`].
-pub type Works = Vec<f64>;
+pub type Results = Vec<f64>;
 
 /// What is copied in and compared with.
-pub struct Material {
+pub struct TestData {
     files: usize,
     bulk_mib: usize,
     content: Vec<u8>,
@@ -86,13 +86,13 @@ pub struct Material {
     tree: Size,
 }
 
-impl Material {
-    pub fn make(scratch: &Scratch, args: &PeersArgs) -> Result<Material> {
+impl TestData {
+    pub fn make(scratch: &Scratch, args: &PeersArgs) -> Result<TestData> {
         let PeersArgs { files, bulk_mib, .. } = *args;
         let (plain, archive, repository) = super::source_tree(scratch.path(), args)?;
         let mut tree = Size::default();
         tree.add(&plain)?;
-        Ok(Material { files, bulk_mib, content: Random::new(3).bytes(SMALL_BYTES), archive, repository, tree })
+        Ok(TestData { files, bulk_mib, content: Random::new(3).bytes(SMALL_BYTES), archive, repository, tree })
     }
 }
 
@@ -125,89 +125,89 @@ impl Size {
 }
 
 /// Does all of it below `name`, which is empty; leaves it there.
-pub fn all(remote: &mut dyn Remote, name: &str, material: &Material) -> Result<Works> {
+pub fn all(remote: &mut dyn Remote, name: &str, data: &TestData) -> Result<Results> {
     let dir = remote.dir().join(name);
     let (small, tree, copy, clone) = (dir.join("small"), dir.join("tree"), dir.join("copy"), dir.join("clone"));
-    let (files, size) = (material.files, &material.tree);
+    let (files, size) = (data.files, &data.tree);
     let file = |number: usize| numbered(&small, number);
-    let mut works = Works::new();
+    let mut results = Results::new();
 
     fs::create_dir(&small)?;
-    let took = timed(|| (0..files).try_for_each(|number| Ok(fs::write(file(number), &material.content)?)))?;
-    works.push(files as f64 / took);
-    works.push(files as f64 / timed(|| side_by_side(&dir.join("beside"), files, &material.content))?);
+    let took = timed(|| (0..files).try_for_each(|number| Ok(fs::write(file(number), &data.content)?)))?;
+    results.push(files as f64 / took);
+    results.push(files as f64 / timed(|| create_in_parallel(&dir.join("beside"), files, &data.content))?);
 
     fs::create_dir(&tree)?;
-    let untar = timed(|| program("tar", &["-xf".as_ref(), &material.archive, "-C".as_ref(), &tree]))?;
+    let untar = timed(|| program("tar", &["-xf".as_ref(), &data.archive, "-C".as_ref(), &tree]))?;
     let sync = timed(|| Ok(File::open(&tree)?.sync_all()?))?;
-    works.push(size.files as f64 / untar);
-    works.push(size.files as f64 / (untar + sync));
-    works.push(size.files as f64 / timed(|| program("cp", &["-r".as_ref(), &tree, &copy]))?);
-    works.push(size.files as f64 / timed(|| program("rm", &["-rf".as_ref(), &copy]))?);
+    results.push(size.files as f64 / untar);
+    results.push(size.files as f64 / (untar + sync));
+    results.push(size.files as f64 / timed(|| program("cp", &["-r".as_ref(), &tree, &copy]))?);
+    results.push(size.files as f64 / timed(|| program("rm", &["-rf".as_ref(), &copy]))?);
 
     cold(remote)?;
-    works.push(size.entries as f64 / timed(|| program("find", &[&tree]))?);
+    results.push(size.entries as f64 / timed(|| program("find", &[&tree]))?);
     cold(remote)?;
-    works.push(size.entries as f64 / timed(|| program("ls", &["-lR".as_ref(), &tree]))?);
+    results.push(size.entries as f64 / timed(|| program("ls", &["-lR".as_ref(), &tree]))?);
     cold(remote)?;
     // It exits with 1, since there is nothing like that.
     let searched = || program("sh", &["-c".as_ref(), "! grep -r qqzz_is_not_there_zzqq \"$0\"".as_ref(), &tree]);
-    works.push(size.megabytes / timed(searched)?);
+    results.push(size.megabytes / timed(searched)?);
 
     cold(remote)?;
     let read = |number: usize| {
         let content = fs::read(file(number))?;
-        ensure!(content == material.content, "{:?} is not what was written", file(number));
+        ensure!(content == data.content, "{:?} is not what was written", file(number));
         Ok(())
     };
-    works.push(files as f64 / timed(|| (0..files).try_for_each(read))?);
+    results.push(files as f64 / timed(|| (0..files).try_for_each(read))?);
     cold(remote)?;
     let listed = || fs::read_dir(&small)?.try_for_each(|entry| Ok(fs::symlink_metadata(entry?.path()).map(|_| ())?));
-    works.push(files as f64 / timed(listed)?);
-    works.extend(cold_stats(remote, &small, files)?);
-    works.push(files as f64 / timed(|| (0..files).try_for_each(|number| Ok(fs::remove_file(file(number))?)))?);
+    results.push(files as f64 / timed(listed)?);
+    results.extend(cold_stats(remote, &small, files)?);
+    results.push(files as f64 / timed(|| (0..files).try_for_each(|number| Ok(fs::remove_file(file(number))?)))?);
 
     let git = |args: &[&Path]| {
         let safe = ["-c".as_ref(), "safe.directory=*".as_ref()];
         program("git", &[&safe[..], args].concat())
     };
-    let cloned = || git(&["clone".as_ref(), "-q".as_ref(), "--no-hardlinks".as_ref(), &material.repository, &clone]);
-    works.push(timed(cloned)?);
+    let cloned = || git(&["clone".as_ref(), "-q".as_ref(), "--no-hardlinks".as_ref(), &data.repository, &clone]);
+    results.push(timed(cloned)?);
     cold(remote)?;
     let status = || timed(|| git(&["-C".as_ref(), &clone, "status".as_ref(), "--porcelain".as_ref()]));
-    works.extend([status()?, status()?]);
+    results.extend([status()?, status()?]);
 
     let mut appended = File::options().append(true).create(true).open(dir.join("appended"))?;
     let mut append = || {
         timed(|| {
-            appended.write_all(&material.content)?;
+            appended.write_all(&data.content)?;
             Ok(appended.sync_all()?)
         })
     };
-    let times: Result<Vec<f64>> = (0..SINGLE).map(|_| append()).collect();
-    works.extend(median_and_tail(times?).map(|secs| secs * 1e3));
+    let times: Result<Vec<f64>> = (0..LATENCY_SAMPLES).map(|_| append()).collect();
+    results.extend(median_and_tail(times?).map(|secs| secs * 1e3));
     // What is open keeps a mount from being unmounted.
     drop(appended);
 
-    let (bulk, megabytes) = (dir.join("bulk"), (material.bulk_mib << 20) as f64 / 1e6);
-    works.push(megabytes / timed(|| through::write_file(&bulk, material.bulk_mib, 1))?);
+    let (bulk, megabytes) = (dir.join("bulk"), (data.bulk_mib << 20) as f64 / 1e6);
+    results.push(megabytes / timed(|| through::write_file(&bulk, data.bulk_mib, 1))?);
     cold(remote)?;
-    let read = || timed(|| through::read_file(&bulk, material.bulk_mib, 1));
-    works.extend([megabytes / read()?, megabytes / read()?]);
+    let read = || timed(|| through::read_file(&bulk, data.bulk_mib, 1));
+    results.extend([megabytes / read()?, megabytes / read()?]);
     cold(remote)?;
     let (bulk, mut page) = (File::open(bulk)?, [0; SMALL_BYTES]);
-    works.push(at_random(material.bulk_mib, AT_RANDOM_FOR, |offset| bulk.read_exact_at(&mut page, offset), || Ok(()))?);
-    let (written, mib) = (dir.join("written"), material.bulk_mib.div_ceil(4));
+    results.push(at_random(data.bulk_mib, AT_RANDOM_FOR, |offset| bulk.read_exact_at(&mut page, offset), || Ok(()))?);
+    let (written, mib) = (dir.join("written"), data.bulk_mib.div_ceil(4));
     through::write_file(&written, mib, 2)?;
     let written = File::options().write(true).open(written)?;
-    works.push(at_random(
+    results.push(at_random(
         mib,
         AT_RANDOM_FOR,
-        |offset| written.write_all_at(&material.content, offset),
+        |offset| written.write_all_at(&data.content, offset),
         || written.sync_all(),
     )?);
-    ensure!(works.len() == WORK.len(), "a figure for each row");
-    Ok(works)
+    ensure!(results.len() == WORK.len(), "a figure for each row");
+    Ok(results)
 }
 
 pub fn numbered(dir: &Path, number: usize) -> PathBuf {
@@ -220,7 +220,7 @@ pub fn cold_stats(remote: &mut dyn Remote, dir: &Path, files: usize) -> Result<[
     fs::symlink_metadata(dir)?;
     // Not one behind the other, as a listing has them.
     let stat = |number: usize| timed(|| Ok(fs::symlink_metadata(numbered(dir, number * 7919 % files)).map(|_| ())?));
-    let times: Result<Vec<f64>> = (0..SINGLE.min(files)).map(stat).collect();
+    let times: Result<Vec<f64>> = (0..LATENCY_SAMPLES.min(files)).map(stat).collect();
     Ok(median_and_tail(times?).map(|secs| secs * 1e6))
 }
 
@@ -254,13 +254,13 @@ pub fn at_random(
     Ok(f64::from(done) / begun.elapsed().as_secs_f64())
 }
 
-fn side_by_side(dir: &Path, files: usize, content: &[u8]) -> Result<()> {
+fn create_in_parallel(dir: &Path, files: usize, content: &[u8]) -> Result<()> {
     fs::create_dir(dir)?;
     std::thread::scope(|scope| {
         let make = |maker: usize| {
-            (0..files / MAKERS).try_for_each(|number| fs::write(dir.join(format!("{maker}-{number}")), content))
+            (0..files / CREATE_THREADS).try_for_each(|number| fs::write(dir.join(format!("{maker}-{number}")), content))
         };
-        let makers: Vec<_> = (0..MAKERS).map(|maker| scope.spawn(move || make(maker))).collect();
+        let makers: Vec<_> = (0..CREATE_THREADS).map(|maker| scope.spawn(move || make(maker))).collect();
         makers.into_iter().try_for_each(|maker| maker.join().expect("making files does not panic"))
     })?;
     Ok(())
