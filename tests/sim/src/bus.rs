@@ -1,12 +1,8 @@
-//! The broker of a simulation: one log of all topics in memory, reached by each
-//! machine over a network that delays, loses and repeats as the seed says.
+//! The simulated broker and network: an in-memory log, with seeded delay, loss and duplication of records.
 //!
-//! * Order within a partition is kept for one machine's appends, and for every
-//!   reader; nothing else is in order.
-//! * Everything is an event at a virtual moment. One task carries them out one by
-//!   one and lets all other tasks run after each that a machine can notice.
-//! * What a machine appends after it was killed is nothing; what it had on its way
-//!   may still arrive.
+//! * Order is kept only within a partition, for one machine's appends and for each reader.
+//! * One task executes events in virtual time, and yields after each event that can wake another task.
+//! * A killed machine appends nothing, but its records in flight may still arrive.
 
 use super::rng::Rng;
 use super::trace::Trace;
@@ -25,26 +21,26 @@ use tokio::time::Instant;
 /// Records that a reader may lag behind.
 const MAX_READER_LAG: usize = 1 << 14;
 
-/// Records that no run has in all, however long it goes on.
+/// A run that appends more records than this is treated as a livelock.
 const MAX_RECORDS: u64 = 100_000;
 
-/// What the network does to records, as chances in a thousand and microseconds.
+/// Network faults. Probabilities are per mille, and times are in microseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Net {
-    /// Each way takes up to this long.
+    /// The maximum one-way delay.
     pub delay_us: u64,
-    /// This often it takes up to `slow_us` instead.
+    /// Probability that the delay is up to `slow_us` instead.
     pub slow: u32,
     pub slow_us: u64,
-    /// Never arrives; the writer is told after a while.
+    /// Probability that an append is lost. The producer gets an error after a few seconds.
     pub lost: u32,
-    /// Arrives, and the writer hears that it may not have.
+    /// Probability that an append succeeds but the producer gets an error.
     pub no_offset: u32,
-    /// Arrives, and the writer hears of it only after up to `slow_us`.
+    /// Probability that an acknowledgement is delayed by up to `slow_us`.
     pub late_ack: u32,
-    /// Arrives again some time later.
+    /// Probability that a record is appended a second time.
     pub repeated: u32,
-    /// An answer, a push or served content that never arrives.
+    /// Probability that a reply, notification or download is lost.
     pub reply_lost: u32,
 }
 
@@ -89,32 +85,31 @@ struct State {
     next_event: u64,
     readers: BTreeMap<u64, Reader>,
     next_reader: u64,
-    /// By topic and partition.
+    /// The ids of each partition's readers.
     subscribed: BTreeMap<(Topic, u32), BTreeSet<u64>>,
-    /// Machines that nothing reaches before this, and whether the broker has forgotten by then
-    /// what it does not keep for long.
+    /// Per machine: when deliveries resume, and whether records of non-durable topics are dropped until then.
     receives_blocked_until_us: BTreeMap<String, (u64, bool)>,
-    /// Machines that some partitions do not reach before this.
+    /// Per machine: partitions that it cannot read, and until when.
     stalled_until_us: Vec<(String, StalledPartitions, u64)>,
-    /// Machines whose records take so much longer, either way, before this.
+    /// Per machine: extra latency in each direction, and until when it applies.
     slow_until_us: Vec<(String, u64, u64)>,
-    /// The broker answers nobody before this.
+    /// The end of the broker's outage.
     down_until_us: u64,
-    /// The end of the last time that anybody is mute or deaf or the broker down.
+    /// When the last network or broker outage ends.
     outage_until_us: u64,
-    /// Nothing is appended any more.
+    /// The broker drops all appends.
     is_frozen: bool,
-    /// Nothing is trimmed.
+    /// The broker ignores requests to trim.
     keeps_all: bool,
     /// Added to virtual time in append times, in milliseconds.
     clock_ms: i64,
     has_append_time: bool,
     appends: u64,
-    /// What nobody can read any more, for the checks: trimmed, or lost.
+    /// Trimmed and lost records, kept for the checker.
     trimmed: Vec<Record>,
     /// Partition, offset and hash of content that was lost.
     lost: BTreeSet<(u32, u64, [u8; 32])>,
-    /// Some of that was still on its way to a server.
+    /// Whether a lost upload was still in flight to a server.
     lost_in_flight: bool,
 }
 
@@ -150,7 +145,7 @@ enum Event {
 }
 
 impl Event {
-    /// Whether it can wake a task. A turn of the runtime costs more than most events do.
+    /// Whether the event can wake a task. Yielding to the runtime costs more than most events.
     fn wakes_task(&self) -> bool {
         match self {
             Event::Arrive { .. } => false,
@@ -160,7 +155,7 @@ impl Event {
     }
 }
 
-/// How the writer hears of an arrival.
+/// The acknowledgement that a producer gets once its record has arrived.
 struct PendingAck {
     to: oneshot::Sender<Result<u64, LogError>>,
     after_us: u64,
@@ -171,7 +166,7 @@ struct Reader {
     machine: String,
     ready_us: BTreeMap<(Topic, u32), u64>,
     queue: mpsc::Sender<Result<Record, LogError>>,
-    /// Once set, the last that it reads, before all that waits in the queue.
+    /// A final error for the reader, delivered ahead of any queued records.
     end: Arc<OnceLock<LogError>>,
 }
 
@@ -205,7 +200,7 @@ impl Bus {
         Bus { shared: Arc::new(shared) }
     }
 
-    /// Carries out events until the runtime ends.
+    /// Executes events until the runtime ends.
     pub async fn run(self) {
         loop {
             let wait_us = {
@@ -245,7 +240,7 @@ impl Bus {
         SimLog { bus: self.clone(), machine: machine.to_owned(), node, uplink: Arc::new(Mutex::new(uplink)) }
     }
 
-    /// When all that is on its way now will have arrived.
+    /// The time by which all records now in flight will have arrived.
     pub fn arrived_by_us(&self) -> u64 {
         let state = self.shared.state();
         let arrives = state.events.iter().filter(|(_, event)| !matches!(event, Event::Ack { .. }));
@@ -257,7 +252,7 @@ impl Bus {
         (Instant::now() - self.shared.begun).as_micros() as u64
     }
 
-    /// Whether anybody reads the trace.
+    /// Whether tracing is enabled.
     pub fn is_traced(&self) -> bool {
         self.shared.trace.is_kept
     }
@@ -266,12 +261,12 @@ impl Bus {
         self.shared.trace.line(self.now_us(), text);
     }
 
-    /// From now on records travel like this.
+    /// Replaces the network faults.
     pub fn set_net(&self, net: Net) {
         self.shared.state().net = net;
     }
 
-    /// Nobody is answered for so long: the broker restarts.
+    /// Makes the broker unreachable for `us` microseconds, as during a restart.
     pub fn down_for(&self, us: u64) {
         let until_us = self.now_us() + us;
         let mut state = self.shared.state();
@@ -279,28 +274,27 @@ impl Bus {
         state.outage_until_us = state.outage_until_us.max(until_us);
     }
 
-    /// When everybody reaches the broker, and is reached.
+    /// When the last network or broker outage ends.
     pub fn outage_until_us(&self) -> u64 {
         self.shared.state().outage_until_us
     }
 
-    /// From now on nothing is appended.
+    /// Makes the broker drop all further appends.
     pub fn freeze(&self) {
         self.shared.state().is_frozen = true;
     }
 
-    /// The leader's clock jumps.
+    /// Shifts the broker's clock.
     pub fn jump_clock(&self, ms: i64) {
         self.shared.state().clock_ms += ms;
     }
 
-    /// Records that were ever appended.
+    /// The number of records appended in this run.
     pub fn appends(&self) -> u64 {
         self.shared.state().appends
     }
 
-    /// Puts records there that an earlier life of the cluster has written; `firsts` are the
-    /// first offsets that partitions of requests still have.
+    /// Loads the template's records. `first_offsets` has the start offset of each request partition.
     pub fn preload(&self, first_offsets: &[u64], records: &[Record]) {
         let mut state = self.shared.state();
         for (partition, first) in (0..).zip(first_offsets) {
@@ -311,7 +305,7 @@ impl Bus {
         }
     }
 
-    /// What the partition ever held in this run.
+    /// All records of the partition in this run, including trimmed and lost ones.
     pub fn all_records(&self, topic: Topic, partition: u32) -> Vec<Record> {
         let trimmed = {
             let state = self.shared.state();
@@ -321,9 +315,8 @@ impl Bus {
         trimmed.into_iter().chain(self.records(topic, partition)).collect()
     }
 
-    /// The broker loses its disks, or those of some topics: all are there, and these begin anew.
-    /// Who reads what must not be lost is told; others go on with what comes.
-    /// With `keeps_offsets` the partitions continue where they ended, as after retention.
+    /// Empties the topics that `is_lost` selects. Readers of durable topics get an error; other readers continue.
+    /// Offsets restart at 0, or with `keeps_offsets` continue as after retention.
     pub fn lose(&self, is_lost: impl Fn(Topic) -> bool, keeps_offsets: bool) {
         let mut state = self.shared.state();
         let lost: BTreeSet<Topic> = Topic::ALL.into_iter().filter(|topic| is_lost(*topic)).collect();
@@ -355,8 +348,8 @@ impl Bus {
         }
     }
 
-    /// Partitions lose the records with which they end: `len` says how many of a partition's there are. Gives where
-    /// these end now. Who reads such a partition is told before anything else, others go on with what comes.
+    /// Removes the last `len(partition)` records of each partition, and returns the new ends of those that shrank.
+    /// Their readers get an error ahead of any queued records.
     pub fn lose_tails(&self, mut len: impl FnMut((Topic, u32)) -> usize) -> BTreeMap<(Topic, u32), u64> {
         let mut state = self.shared.state();
         let State { partitions, .. } = &mut *state;
@@ -379,7 +372,7 @@ impl Bus {
                 let Some(reader) = state.readers.remove(&reader) else { continue };
                 let (topic, partition, offset) = (topic.suffix().to_owned(), *partition, next + 1);
                 let error = LogError::OutOfRange { topic, partition, offset, first: 0, next: *next };
-                // It reads several partitions that are shorter now.
+                // Only the first error counts if several of the reader's partitions shrank.
                 let _ = reader.end.set(error);
             }
         }
@@ -387,17 +380,17 @@ impl Bus {
         ends
     }
 
-    /// From now on nothing is trimmed.
+    /// Disables trimming.
     pub fn keep_all(&self) {
         self.shared.state().keeps_all = true;
     }
 
-    /// Whether content that was uploaded there was lost.
+    /// Whether the log lost the upload of this chunk.
     pub fn has_lost(&self, name: &ChunkName) -> bool {
         self.shared.state().lost.contains(&(name.partition, name.offset, name.hash))
     }
 
-    /// Whether an upload was lost that had not come to every server yet.
+    /// Whether the log lost an upload before every server had received it.
     pub fn has_lost_in_flight(&self) -> bool {
         self.shared.state().lost_in_flight
     }
@@ -406,7 +399,7 @@ impl Bus {
     pub fn has_lost_content(&self) -> bool {
         self.shared.state().trimmed.iter().any(|record| match record.topic {
             Topic::Chunks => true,
-            // What is smaller lives in the rows.
+            // Smaller content is stored in database rows.
             Topic::Requests => frame::frames(record.value.clone()).is_ok_and(|frames| {
                 frames.iter().any(|frame| frame.payload().len() > kfs_machine::STATE_CONTENT_BYTES)
             }),
@@ -419,12 +412,12 @@ impl Bus {
         self.shared.state().partitions.get(&(topic, partition)).map_or(0, |found| found.first)
     }
 
-    /// The offset of its next record.
+    /// The offset of the partition's next record.
     pub fn end(&self, topic: Topic, partition: u32) -> u64 {
         self.shared.state().partitions.get(&(topic, partition)).map_or(0, Partition::next)
     }
 
-    /// What the partition holds.
+    /// The records that the partition still holds.
     pub fn records(&self, topic: Topic, partition: u32) -> Vec<Record> {
         let state = self.shared.state();
         state.partitions.get(&(topic, partition)).map_or_else(Vec::new, |found| found.records.iter().cloned().collect())
@@ -436,8 +429,8 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The runtime's clock has steps: an event's own moment decides what it is put off until,
-    /// or what is put off would be overtaken.
+    /// Executes one event. Outages are compared with `due_us`, not `now_us`: the runtime's clock is coarse, so an event
+    /// could otherwise overtake a postponed one.
     fn execute(&self, state: &mut State, now_us: u64, (due_us, number): (u64, u64), event: Event) {
         match event {
             Event::Arrive { .. } if state.is_frozen => {}
@@ -478,7 +471,7 @@ impl Shared {
                 }
             }
             Event::Ack { ack, result } => {
-                // Whoever appended may not care, or be dead.
+                // The producer may be dead, or not waiting for the result.
                 let _ = ack.send(result);
             }
             Event::Deliver { reader, record } => {
@@ -498,7 +491,7 @@ impl Shared {
                 let deaf = state.receives_blocked_until_us.get(machine).copied();
                 let mut waits = deaf.into_iter().chain(unread.map(|(.., until_us)| (*until_us, false)));
                 if let Some((until_us, forgetful)) = waits.find(|(until_us, _)| *until_us > due_us) {
-                    // Under its old number, so that the order stays.
+                    // Reusing the event number preserves the order.
                     if record.topic.is_durable() || !forgetful {
                         state.events.insert((until_us, number), Event::Deliver { reader, record });
                     }
@@ -515,8 +508,8 @@ impl Shared {
                             record.offset
                         ),
                     );
-                    // Full means that its machine has stood still for very long: it is as if it
-                    // were still on its way, and that for ever.
+                    // The queue is full only after a very long pause of the machine. The record is then never
+                    // delivered.
                     let _ = reader.queue.try_send(Ok(record));
                 }
             }
@@ -562,7 +555,7 @@ impl State {
         offset
     }
 
-    /// These will never be read again.
+    /// Records the loss of these records for the checker.
     fn has_lost(&mut self, records: Vec<Record>) {
         for record in records.iter().filter(|record| record.topic == Topic::Chunks) {
             if let Ok(frame) = Frame::parse(record.value.clone()) {
@@ -572,7 +565,7 @@ impl State {
         self.trimmed.extend(records);
     }
 
-    /// A reader comes too late for a record, which is the last that it hears of.
+    /// Ends a reader with an error, because `record` was trimmed before its delivery.
     fn out_of_range(&mut self, reader: u64, record: &Record, first: u64) {
         let Some(reader) = self.readers.remove(&reader) else { return };
         let Record { topic, partition, offset, .. } = *record;
@@ -603,7 +596,7 @@ impl State {
     }
 }
 
-/// One machine's way to the broker.
+/// One machine's outgoing connection to the broker.
 struct Uplink {
     last_arrival_us: BTreeMap<(Topic, u32), u64>,
     sends_blocked_until_us: u64,
@@ -619,7 +612,7 @@ pub struct SimLog {
 }
 
 impl SimLog {
-    /// Nothing that this machine appends arrives for so long.
+    /// Holds back this machine's appends for `us` microseconds.
     pub fn block_sends_for(&self, us: u64) {
         let until_us = self.bus.now_us() + us;
         let mut uplink = lock(&self.uplink);
@@ -647,17 +640,18 @@ impl SimLog {
         });
     }
 
-    /// Nothing that it is sent arrives for so long; if `forgetful`, answers, pushes and served content never do.
+    /// Holds back deliveries to this machine for `us` microseconds. With `forgetful`, replies, notifications and
+    /// downloads are dropped instead.
     pub fn block_receives_for(&self, us: u64, forgetful: bool) {
         let until_us = self.bus.now_us() + us;
         let mut state = self.bus.shared.state();
         state.outage_until_us = state.outage_until_us.max(until_us);
-        // What was put off until a later moment must not come after what follows it.
+        // Never shorten an outage: newer records would overtake postponed ones.
         let deaf = state.receives_blocked_until_us.entry(self.machine.clone()).or_default();
         *deaf = (deaf.0.max(until_us), forgetful);
     }
 
-    /// For so long all that it sends or is sent takes `by_us` longer.
+    /// Adds `by_us` of latency in each direction for `us` microseconds.
     pub fn slow_for(&self, us: u64, by_us: u64) {
         let until_us = self.bus.now_us() + us;
         let mut state = self.bus.shared.state();
@@ -665,7 +659,7 @@ impl SimLog {
         state.slow_until_us.push((self.machine.clone(), by_us, until_us));
     }
 
-    /// Nothing of these partitions arrives for so long.
+    /// Holds back deliveries from these partitions for `us` microseconds.
     pub fn stall_partitions_for(&self, us: u64, unread: StalledPartitions) {
         let until_us = self.bus.now_us() + us;
         let mut state = self.bus.shared.state();
@@ -726,7 +720,7 @@ impl Log for SimLog {
         Box::pin(async move {
             match ack.await {
                 Ok(result) => result,
-                // The broker goes only with the whole simulation.
+                // The sender is dropped only when the simulation ends.
                 Err(_) => std::future::pending().await,
             }
         })
@@ -760,14 +754,14 @@ impl Log for SimLog {
         }
         state.next_reader += 1;
         let (queue, records) = mpsc::channel(MAX_READER_LAG + wanted.len());
-        // What is there already is read at once.
+        // Existing records are delivered without delay.
         for record in wanted {
             let _ = queue.try_send(Ok(record));
         }
         let end = Arc::default();
         let reader = Reader { machine: self.machine.clone(), ready_us: BTreeMap::new(), queue, end: Arc::clone(&end) };
         state.readers.insert(number, reader);
-        // Nobody reads the others' any more.
+        // Drop readers whose queues are closed.
         state.forget_readers();
         for &(topic, partition, _) in starts {
             state.subscribed.entry((topic, partition)).or_default().insert(number);
@@ -802,7 +796,7 @@ impl Log for SimLog {
 }
 
 impl SimLog {
-    /// The broker, if it answers.
+    /// Locks the broker's state, or fails during a broker outage.
     fn reachable_state(&self) -> Result<MutexGuard<'_, State>, LogError> {
         let now_us = self.bus.now_us();
         let state = self.bus.shared.state();
@@ -813,7 +807,7 @@ impl SimLog {
     }
 }
 
-/// A record's header in words, if anybody reads them; the rest is sealed.
+/// Formats a record's header lazily for the trace. The rest of the record is encrypted.
 struct HeaderSummary<'a>(&'a Bytes);
 
 impl std::fmt::Display for HeaderSummary<'_> {

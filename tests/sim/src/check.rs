@@ -1,15 +1,12 @@
-//! Holds a history against the promises.
+//! Checks the history of a run against kfs's guarantees.
 //!
-//! * Every request gave, at its place in the log, what the model gives there.
-//! * Every operation of every mount can be put at a place in the log between its
-//!   beginning and its end so that it saw what was there; what had ended before it began
-//!   stands before it. A change stands where its request does.
-//! * No change has taken effect twice; those of one client take effect in their order, and
-//!   what there is of a killed client's changes is a prefix of them.
-//! * What a mount has answered for itself comes about, though it was killed; if its machine's power went, what an fsync
-//!   had covered.
-//! * Requests bring what programs have written, and until then it is read over what the server has ([`written`]).
-//! * Nothing fails but for a fault that explains it.
+//! * Every request has the result that the model gives at its log position.
+//! * Operations are linearizable: each matches the model at a position between its start and its end, and after the
+//!   operations that ended before it began. A change has the position of its request.
+//! * No change takes effect twice. One client's changes take effect in order, and a prefix of them survives a kill.
+//! * A locally completed change survives a kill. It survives a power failure if an fsync covered it.
+//! * Requests carry exactly the bytes that programs wrote, and a mount reads its own unsent writes ([`written`]).
+//! * Every failure is explained by an injected fault.
 
 mod places;
 mod written;
@@ -34,33 +31,33 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The epoch in which a run begins.
 pub const FIRST_EPOCH: Epoch = Epoch(1);
 
-/// What the checks know besides the history.
+/// Facts about the run that the checker needs besides its history.
 pub struct RunFacts<'a> {
-    /// What was done before the run.
+    /// The template's requests, applied before the run.
     pub before: &'a [(Position, Applied)],
     pub root: Ino,
-    /// What marks showed at the end.
+    /// The inodes read at history marks after the run.
     pub past: &'a [PastInode],
     pub keys: &'a ContentKeys,
-    /// All records of the topic that there ever were.
+    /// All records of `chunks`, including trimmed and lost ones.
     pub chunks: &'a [Record],
-    /// The client that only looked when everything was over.
+    /// The client that reads the whole tree after the run, with an empty cache.
     pub fresh: usize,
     /// If the log was lost: by partition, the first offset that the new epoch's state lacks.
     pub kept: Option<&'a BTreeMap<u32, u64>>,
-    /// It has lost ends of partitions only, and the new epoch's state has the rest.
+    /// Whether the log lost only partition tails. The new epoch's state has the rest.
     pub has_tail_loss: bool,
     /// Whether a killed client's successor takes over its session.
     pub journal: bool,
     /// Whether a client's journal can have been lost.
     pub power_goes: bool,
-    /// Whether a server can have lost what it had applied and not brought to disk.
+    /// Whether a server may have lost changes that it had applied but not checkpointed.
     pub may_lose: bool,
     /// Whether clients can replay every change that the log has lost.
     pub copies_survive: bool,
     /// The machine version at the start.
     pub version: u32,
-    /// Whether nothing has gone wrong that a program may notice.
+    /// Whether the run had no fault that a program may notice.
     pub is_fault_free: bool,
     /// Whether content was damaged or lost.
     pub may_lack_content: bool,
@@ -71,32 +68,32 @@ pub struct RunFacts<'a> {
 /// Where each change took effect, or was refused.
 type ById = BTreeMap<ChangeId, Position>;
 
-/// Who has seen something, or what was seen.
+/// The client or inode for which the latest observed log position is tracked.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Observer {
     Client(usize),
     Inode(u64),
 }
 
-/// A part of the history that is to hold by itself.
+/// A part of the history that is checked independently.
 struct Segment<'a> {
     applied: BTreeMap<Position, &'a Applied>,
-    /// Each with its number.
+    /// The operations, with their indexes in the history.
     operations: Vec<(usize, &'a Operation)>,
     submitted: &'a [Submitted],
-    /// Changes that went with the log.
+    /// Changes that were lost with the log.
     gone: BTreeSet<ChangeId>,
 }
 
 impl<'a> Segment<'a> {
-    /// What a journal held is entered once more, behind itself: this gives each change once.
+    /// Yields each change once. A journal replay submits changes a second time.
     fn first_submissions(&self) -> impl Iterator<Item = &'a Submitted> + use<'a> {
         let mut seen = BTreeSet::new();
         self.submitted.iter().filter(move |submitted| seen.insert(submitted.id))
     }
 }
 
-/// Says what is wrong, if anything is.
+/// Returns the first violation as an error.
 pub fn check(history: &Inner, known: &RunFacts<'_>) -> Result<(), String> {
     if let Some(violation) = &history.violation {
         return Err(violation.clone());
@@ -117,7 +114,7 @@ pub fn check(history: &Inner, known: &RunFacts<'_>) -> Result<(), String> {
         let writes = Writes { segment, model: &model, by_id: &by_id, history };
         linearizable(&writes, &ahead, known.fresh)?;
         if number + 1 < segments.len() {
-            // What it lacks may have come in the new epoch.
+            // Changes missing from this segment may have been replayed in the new epoch.
             return Ok(());
         }
         past::compare(known.past, &model)?;
@@ -129,9 +126,9 @@ pub fn check(history: &Inner, known: &RunFacts<'_>) -> Result<(), String> {
     })
 }
 
-/// What a mount has answered for itself takes effect where it stands in the log, before the word that gives its place back.
+/// Checks that no locally completed change was queued: each must apply before its delegation is returned.
 fn local_changes_never_queued(segment: &Segment<'_>, waited: &BTreeMap<ChangeId, u64>) -> Result<(), String> {
-    // Where the log has lost it, it may wait afterwards: it comes again as a request like any other.
+    // A replay after log loss is an ordinary request, which may be queued.
     let has_waited = |applied: &Applied| waited.get(&applied.id).is_some_and(|moment| *moment < applied.moment);
     match segment.applied.iter().find(|(_, applied)| applied.local && has_waited(applied)) {
         Some((at, applied)) => Err(format!("what its mount had answered had to wait until {at}: {:?}", applied.op)),
@@ -139,8 +136,8 @@ fn local_changes_never_queued(segment: &Segment<'_>, waited: &BTreeMap<ChangeId,
     }
 }
 
-/// What mounts had answered for themselves has come to the server. What stood before an fsync, but for other files' content, was
-/// in the log when that returned, so it has though the journal was lost.
+/// Checks that locally completed changes reached the server. Changes before an fsync, except writes to other files,
+/// must be in the log when it returns, so they survive the loss of the journal.
 fn nothing_lost(segment: &Segment<'_>, by_id: &ById, history: &Inner, power_goes: bool) -> Result<(), String> {
     for submitted in segment.first_submissions().filter(|submitted| submitted.is_local && !submitted.is_bound) {
         let client = submitted.id.client() as usize;
@@ -178,7 +175,7 @@ fn replayed(segment: &Segment<'_>, by_id: &ById, history: &Inner) -> Result<(), 
     }
 }
 
-/// Nothing fails but for a fault that explains it.
+/// Checks that an injected fault explains every failed operation.
 fn failures_explained(history: &Inner, known: &RunFacts<'_>) -> Result<(), String> {
     for operation in &history.operations {
         let Found::Failed(failure) = &operation.found else { continue };
@@ -199,7 +196,7 @@ fn failures_explained(history: &Inner, known: &RunFacts<'_>) -> Result<(), Strin
     Ok(())
 }
 
-/// What is used and reserved together grows up to the quota and no further, and nothing is refused that fits.
+/// Checks that usage plus reservations never grows beyond the quota, and that no change that fits is refused.
 fn quota(history: &Inner) -> Result<(), String> {
     let mut before: Option<QuotaUsage> = None;
     let mut epoch = FIRST_EPOCH;
@@ -215,11 +212,11 @@ fn quota(history: &Inner) -> Result<(), String> {
             }
         }
         if std::mem::replace(&mut epoch, at.epoch) != at.epoch {
-            // It begins from what was kept.
+            // A new epoch starts from a checkpoint, so earlier usage is not comparable.
             before = None;
         }
         for of in Resource::ALL {
-            // Between two requests the limit may have gone and come back: then nobody has heard of it.
+            // The quota may have been removed and set again between two requests, without any client knowing.
             let is_enforced =
                 |before: &QuotaUsage| before.quota == room.quota && !before.is_free[of] && !room.is_free[of];
             let Some(before) = before.filter(is_enforced) else { continue };
@@ -250,13 +247,13 @@ fn quota(history: &Inner) -> Result<(), String> {
     Ok(())
 }
 
-/// The whole of it; or, if applied records went with the log, what was before that, and what
-/// is without them.
+/// Returns the whole history as one segment, or two segments if applied records were lost with the log: the history
+/// before the loss, and the history without those records.
 fn segments<'a>(history: &'a Inner, known: &RunFacts<'_>) -> Vec<Segment<'a>> {
     let kept_before = |at: &Position| known.kept.and_then(|kept| kept.get(&at.partition)).copied();
     let is_gone = |at: &Position, applied: &Applied| {
         let is_lacked = match known.has_tail_loss {
-            // Its state has what was lost there, so it has none of what has come to stand in those places.
+            // If the new epoch's state has the lost records, it lacks those that reused their offsets.
             true => {
                 let end = history.ends.get(&(Topic::Requests, at.partition)).copied();
                 let is_other = || end.zip(kept_before(at)).is_some_and(|(end, kept)| kept > end);
@@ -282,7 +279,7 @@ fn segments<'a>(history: &'a Inner, known: &RunFacts<'_>) -> Vec<Segment<'a>> {
     let Some(lost_at) = history.log_lost.filter(|_| !gone.is_empty()) else {
         return vec![Segment { applied: kept().collect(), operations: operations().collect(), submitted, gone }];
     };
-    // What has come after the loss may stand in the place of something that was lost.
+    // A record appended after the loss may reuse the offset of a lost record.
     let was_applied = |at: &Position, applied: &Applied| {
         at.epoch == FIRST_EPOCH && (!known.has_tail_loss || applied.moment < lost_at)
     };
@@ -319,7 +316,7 @@ fn replay(segment: &Segment<'_>, known: &RunFacts<'_>) -> Result<Model, String> 
     Ok(model)
 }
 
-/// A write's plain content, or that of an extended attribute, opened with the namespace's keys.
+/// Decrypts the content of a write or an extended attribute.
 fn plaintext(applied: &Applied, keys: &ContentKeys, chunks: &[Record]) -> Result<Pieces, String> {
     let pieces = match &applied.op {
         Op::Upload(Upload::Write { pieces, .. }) => &pieces[..],
@@ -356,7 +353,7 @@ fn uploaded(name: &ChunkName, chunks: &[Record]) -> Result<bytes::Bytes, String>
         record.topic == Topic::Chunks && record.partition == name.partition && record.offset == name.offset
     });
     let mut contents = here.filter_map(|record| Some(Frame::parse(record.value.clone()).ok()?.payload()));
-    // Each epoch has its own.
+    // Offsets repeat across epochs, so the hash selects the record.
     let found = contents.find(|content| *blake3::hash(content).as_bytes() == name.hash);
     found.ok_or_else(|| format!("the chunk {name} is not in the log"))
 }
@@ -364,7 +361,7 @@ fn uploaded(name: &ChunkName, chunks: &[Record]) -> Result<bytes::Bytes, String>
 fn exactly_once(segment: &Segment<'_>) -> Result<ById, String> {
     let mut by_id = BTreeMap::new();
     for (at, applied) in segment.applied.iter().filter(|(_, applied)| applied.op.outlives_session()) {
-        // Even if it is refused then: it can have been refused for what it did itself.
+        // A refused duplicate counts too: its first execution may have caused the refusal.
         if let Some(before) = by_id.insert(applied.id, *at) {
             return Err(format!("a change was executed twice, at {before} and at {at}: {:?}", applied.op));
         }
@@ -372,19 +369,19 @@ fn exactly_once(segment: &Segment<'_>) -> Result<ById, String> {
     Ok(by_id)
 }
 
-/// One client's changes take effect in the order in which it entered them, and of
-/// those of a life that was cut short the first ones.
+/// Checks that each client's changes take effect in submission order, and that a kill leaves a prefix of them.
 fn in_order(
     segment: &Segment<'_>,
     by_id: &ById,
     waited: &BTreeMap<ChangeId, u64>,
     journal: bool,
 ) -> Result<(), String> {
-    // By client; without a journal by its life too, since what the one before had on its way comes whenever it comes.
+    // The last change of each client. Without a journal, each client run is separate, because a killed run's requests
+    // may arrive at any time.
     let mut last: BTreeMap<(u32, usize), (Position, ChangeId)> = BTreeMap::new();
-    // By client and life, the first change that never came to the server.
+    // For each client run, the first change that never reached the server.
     let mut missing: BTreeMap<(u32, usize), ChangeId> = BTreeMap::new();
-    // By session, where the last change stands that it has entered again.
+    // The position of each session's last replayed change.
     let mut last_replayed: BTreeMap<SessionId, Position> = BTreeMap::new();
     for submitted in segment.first_submissions() {
         if segment.gone.contains(&submitted.id) && !by_id.contains_key(&submitted.id) {
@@ -392,7 +389,7 @@ fn in_order(
         }
         let client = submitted.id.client();
         let Some(at) = by_id.get(&submitted.id) else {
-            // One that had to wait until its session's end comes once more, if its client lives or its journal does.
+            // A change that stayed queued until its session ended is resent only if its client or journal survives.
             if !submitted.is_bound && !waited.contains_key(&submitted.id) {
                 missing.entry((client, submitted.client_run)).or_insert(submitted.id);
             }
@@ -410,8 +407,8 @@ fn in_order(
                 "client {client} entered two changes again, and they took effect at {before} and {at}"
             ));
         }
-        // It had to wait for what others were delegated, maybe until its session's end, and then came once more: nothing
-        // that was entered since depends on it.
+        // The change was queued behind another client's delegation, and perhaps resent in a new session. No later
+        // change depends on it.
         if waited.contains_key(&submitted.id) {
             continue;
         }
@@ -440,15 +437,15 @@ fn linearizable(writes: &Writes<'_>, ahead: &LocalChanges, fresh: usize) -> Resu
     let written: BTreeMap<usize, u64> = segment.operations.iter().filter_map(written).collect();
     for submitted in segment.submitted {
         if let (Some(operation), Some(at)) = (submitted.operation, by_id.get(&submitted.id)) {
-            // What was written and had to go first is not the change itself, which may have been refused before it was sent.
-            // Nor is it a write to another file, which has made room under a quota.
+            // Exclude writes that the operation only flushed: those ahead of a change, which may have been refused
+            // locally, and those to another file that freed a quota reservation.
             let is_own = |ino| !changes.contains(&operation) && written.get(&operation).is_none_or(|own| *own == ino);
             if submitted.writes.is_none_or(is_own) {
                 by_operation.entry(operation).or_default().push(*at);
             }
         }
     }
-    // When each place came into being, in order of both.
+    // The logical time at which each log position was applied. Both components ascend.
     let mut moments: Vec<(u64, Position)> = Vec::new();
     let mut latest = Position::default();
     for (at, applied) in &segment.applied {
@@ -470,9 +467,8 @@ fn linearizable(writes: &Writes<'_>, ahead: &LocalChanges, fresh: usize) -> Resu
             changed.entry(*at).or_default().push(*ino);
         }
     }
-    // The highest place of anything that had returned by each moment: of what the same client had
-    // done, and of the changes of an inode that anybody had made or seen. Two changes that have nothing in common
-    // have no order for anybody who has seen neither (Herlihy and Wing: linearizability is local).
+    // Per client and per inode, the highest position observed by the operations that had returned at each logical time.
+    // Changes of unrelated inodes need no common order (Herlihy and Wing: linearizability is local).
     let mut returned: BTreeMap<Observer, Vec<(u64, Position)>> = BTreeMap::new();
     for (number, operation) in order {
         let end = operation.returned.expect("only those were kept");
@@ -495,21 +491,22 @@ fn linearizable(writes: &Writes<'_>, ahead: &LocalChanges, fresh: usize) -> Resu
         let log_end = up_to(end);
         let mut from = observer().filter_map(highest).max().unwrap_or_default();
         if operation.client == fresh {
-            // Whoever has no cache asks for all of it anew.
+            // A client with an empty cache must see the current state.
             from = from.max(up_to(operation.invoked));
         }
-        // What a mount has answered for itself it shows before the server has it.
+        // A mount shows its locally completed changes before the server has them.
         let to = log_end.max(ahead.of_client(operation.client, end));
         let wrong = |reason: String| {
             Err(format!("client {} was given a wrong answer to `{}`: {reason}", operation.client, operation.text))
         };
-        // A name may be this mount's alone, and what it names not; or the other way round.
+        // A directory may be delegated to this mount while an inode in it is not, or the reverse.
         let since = |ino: u64| latest_observed(&[Observer::Inode(ino), Observer::Client(operation.client)], &highest);
         let is_own = |at: &Position| {
             segment.applied.get(at).is_some_and(|applied| applied.id.client() as usize == operation.client)
         };
         let is_ahead = |at: Position| at > log_end || is_own(&at) && segment.applied[&at].local;
-        // The same where this mount itself changed one of them meanwhile, which the kernel would have kept out.
+        // Name and inode may also match at different positions if this mount changed either during the lookup, which a
+        // real kernel would prevent.
         let may_be_apart = |apart: &LookupPositions| to > log_end || is_own(&apart.dir.1) || is_own(&apart.inode.1);
         let apart = || find_lookup_positions(model, &operation.found, since, to).filter(may_be_apart);
         // As stat(2) on any disk, a lookup finds the name and then looks at the inode, which may have been renamed between.
@@ -526,7 +523,7 @@ fn linearizable(writes: &Writes<'_>, ahead: &LocalChanges, fresh: usize) -> Resu
         let place = match &operation.found {
             Found::Nothing | Found::Failed(_) | Found::Counted(_) => None,
             Found::Changed(result) => {
-                // A change that was sent before it, so that its data comes first, is not its own.
+                // Earlier requests of the operation only flushed data; the last one is the change itself.
                 let Some(at) = by_operation.get(&number).and_then(|places| places.last()) else {
                     if result.is_ok() {
                         return wrong("it is nowhere in the log".into());
@@ -539,12 +536,12 @@ fn linearizable(writes: &Writes<'_>, ahead: &LocalChanges, fresh: usize) -> Resu
                 if *at < from || *at > to {
                     return wrong(format!("it took effect at {at}, which is not between {from} and {to}"));
                 }
-                // What was refused, or has changed nothing (a rename onto itself), could have been done earlier just as well.
+                // A refusal or a no-op (a rename onto itself) could have happened earlier, so it orders nothing.
                 (result.is_ok() && changed.contains_key(at)).then_some(*at)
             }
             Found::Written { spell: write_span } => writes.were_sent(*write_span, operation)?,
             Found::Content { ino, range, content } if writes.concurrent_spans(operation, *ino).next().is_some() => {
-                // Nobody knows what became of all that was written.
+                // Skip the read if the outcome of a concurrent write is unknown.
                 let Some(unsent) = unsent(*ino) else { continue };
                 let Some(at) = unsent.find_position(from, to, |whole| range.of(whole) == content) else {
                     let (found, describe_versions) =
@@ -568,16 +565,16 @@ fn linearizable(writes: &Writes<'_>, ahead: &LocalChanges, fresh: usize) -> Resu
             },
         };
         let Some(place) = place else { continue };
-        // One of its directories may be ahead of the log, which says nothing about the other.
+        // One directory of a refused rename may be ahead of the log, which says nothing about the other.
         if matches!(operation.found, Found::Refused { .. }) && is_ahead(place) {
             continue;
         }
-        // What it names can have changed by its own word since, and the directory by another one that it has not heard of.
+        // This mount may have changed the inode locally, while a change of the directory has not reached it yet.
         let apart = if is_ahead(place) { apart() } else { None };
         for observer in observer() {
             let place = match (observer, &apart) {
-                // That it stands ahead of the log, or did until an answer that is still on its way, says nothing about what else
-                // its client sees, nor that the directory of its name does, or the other way round.
+                // A locally completed change is visible ahead of the log, so it sets no lower bound on what the client
+                // sees of other inodes, including the parent directory.
                 (Observer::Client(_), _) if is_ahead(place) => continue,
                 (Observer::Client(_), _) => place,
                 (Observer::Inode(ino), Some(apart)) if ino == apart.dir.0 => model.last_change(ino, apart.dir.1),
@@ -592,13 +589,13 @@ fn linearizable(writes: &Writes<'_>, ahead: &LocalChanges, fresh: usize) -> Resu
     Ok(())
 }
 
-/// What mounts have answered for themselves, before the server had it.
+/// The changes that mounts completed locally, before the server had them.
 struct LocalChanges {
-    /// By client, the places of its changes with the moments of their entering; rising.
+    /// Per client: the logical submission time and log position of each change, ascending.
     places: BTreeMap<usize, Vec<(u64, Position)>>,
-    /// By client, from when until when it showed what did not come about like that: its delegation had ended.
+    /// Per client: the intervals in which it showed a change that was lost or applied after its delegation ended.
     doubtful: BTreeMap<usize, Vec<(u64, u64)>>,
-    /// Operations whose changes did not.
+    /// Operations whose changes were lost or applied after their delegation ended.
     void: BTreeSet<usize>,
 }
 
@@ -614,7 +611,7 @@ impl LocalChanges {
                     places.push((submitted.moment, before.max(*at)));
                 }
                 fate => {
-                    // Its next life does not know of it.
+                    // After a restart the client no longer shows the change.
                     let next_start =
                         || run_starts.get(&client).and_then(|run_starts| run_starts.get(submitted.client_run)).copied();
                     let until = match fate {
@@ -629,14 +626,14 @@ impl LocalChanges {
         ahead
     }
 
-    /// The highest place of what a client had answered for itself by then.
+    /// The highest position of the changes that the client had completed locally before `moment`.
     fn of_client(&self, client: usize, moment: u64) -> Position {
         let Some(places) = self.places.get(&client) else { return Position::default() };
         let index = places.partition_point(|(at, _)| *at < moment);
         index.checked_sub(1).map_or(Position::default(), |index| places[index].1)
     }
 
-    /// Whether an operation may have been shown what did not come about.
+    /// Whether an operation may have seen a local change that did not take effect as shown.
     fn is_doubtful(&self, number: usize, operation: &Operation, end: u64) -> bool {
         let doubtful = self.doubtful.get(&operation.client).into_iter().flatten();
         self.void.contains(&number)
@@ -644,7 +641,7 @@ impl LocalChanges {
     }
 }
 
-/// The highest place that any of these have been seen at.
+/// The highest position recorded for any of these observers.
 fn latest_observed(observer: &[Observer], highest: &impl Fn(Observer) -> Option<Position>) -> Position {
     observer.iter().filter_map(|observer| highest(*observer)).max().unwrap_or_default()
 }

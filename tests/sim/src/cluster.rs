@@ -1,5 +1,4 @@
-//! One run of a plan: the broker, servers, the clients, and the faults that come
-//! over them, all in one thread and in virtual time.
+//! Runs one plan: the broker, servers, clients and faults, on one thread and in virtual time.
 
 use super::bus::{Bus, Net, SimLog};
 use super::check::{RunFacts, check};
@@ -31,50 +30,50 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// What every clock shows at the beginning of the template, in milliseconds since 1970.
+/// The initial time of every clock in the template, in Unix milliseconds.
 pub const START_TIME_MS: i64 = 1_700_000_000_000;
 
-/// Who looks at everything when it is over.
+/// The number of the client that reads the whole tree after the run.
 const VERIFIER_CLIENT: usize = 99;
 
-/// A crash that is to hit a client at work waits no longer for it to have some.
+/// The longest that a crash aimed at a busy client waits for the client to become busy.
 const BUSY_WITHIN_US: u64 = 5_000_000;
 
-/// How often servers and clients are looked after, how often for some time after a fault's beginning or end, and for how long.
+/// Polling intervals for servers and clients. The fast one applies for a period after a fault begins or ends.
 const POLL_US: u64 = 250_000;
 const FAST_POLL_US: u64 = 20_000;
 const FAST_POLL_PERIOD_US: u64 = 2_000_000;
 
-/// What a step may take longer where there is a quota: it writes up to four times, and each of these asks the others for room, for
-/// 1.3 s, and then once more for the rest.
+/// Extra time allowed per step under a quota. A step writes up to four times, and each write may twice wait 1.3 s for
+/// other clients to return reservations.
 const RESERVATION_DELAY_MS: u64 = 10_000;
 
 /// An idle client notices a new epoch and restores what was lost within this time.
 const RESTORES_WITHIN: Duration = Duration::from_secs(60);
 
-/// Records that no run of this size needs.
+/// A run that appends more records than this is treated as a livelock.
 const MAX_RECORDS: u64 = 30_000;
 
 /// Bytes of uploaded and dirty content that a simulated client may hold.
 const DIRTY_BYTES: usize = 4 << 20;
 
-/// What became of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
     pub seed: u64,
     pub violation: Option<String>,
-    /// Of the trace: the same for the same plan, always.
+    /// The trace's hash and line count. The same plan always gives the same values.
     pub fingerprint: (u64, u64),
-    /// Empty unless they were asked for.
+    /// Empty unless tracing was enabled.
     pub trace: Vec<String>,
     pub counts: Counts,
 }
 
-/// How much happened in a run.
+/// Statistics of a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
     pub operations: usize,
-    /// Changes that a mount answered itself, ahead of the server.
+    /// Changes that a mount completed locally.
     pub local: usize,
     pub records: u64,
     pub virtual_ms: u64,
@@ -89,7 +88,7 @@ impl Counts {
     }
 }
 
-/// Runs a plan on this thread. With `is_traced`, the report tells all that happened.
+/// Runs a plan on this thread. With `is_traced`, the report includes the trace.
 pub fn run(plan: &Plan, is_traced: bool) -> Report {
     run_with(plan, is_traced, None)
 }
@@ -115,7 +114,7 @@ pub fn simulate(
     }
     let before = limits();
     let checkpoint_every = Duration::from_millis(plan.servers.checkpoint_ms);
-    // Some runs keep their marks through all faults.
+    // Some runs retain file history through all faults.
     let history_ms = if plan.seed % 4 == 3 && !plan.tidies_up { 3_600_000 } else { SHORT_LIMITS.history_ms };
     set_limits(Limits { checkpoint_every, history_ms, window_requests: plan.window, ..SHORT_LIMITS });
     let run = std::panic::AssertUnwindSafe(|| {
@@ -145,7 +144,7 @@ thread_local! {
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// A panic in a simulated machine is a violation, and told as one.
+/// Installs a hook that reports a panic in a simulated machine as a violation.
 fn record_panics() {
     static ONCE: std::sync::Once = std::sync::Once::new();
     ONCE.call_once(|| {
@@ -160,26 +159,26 @@ fn record_panics() {
     });
 }
 
-/// A runtime of one thread whose time is virtual, and what it draws by itself the seed's.
+/// A single-threaded runtime with virtual time and seeded randomness.
 pub fn runtime(seed: u64) -> tokio::runtime::Runtime {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
-    // Whom a `watch` wakes first is drawn from it.
+    // The seed decides which task a `watch` channel wakes first.
     #[cfg(tokio_unstable)]
     runtime.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
     let runtime = runtime.enable_time().start_paused(true).build();
     runtime.expect("a runtime of one thread can be made")
 }
 
-/// What a client's clock goes by, in all its lives.
+/// The state of a client's clock, which survives restarts.
 #[derive(Default)]
 pub struct ClockState {
-    /// What it is wrong by.
+    /// The clock's offset from virtual time.
     skew_ms: AtomicI64,
-    /// How often it was looked at. What a client thinks is the server's time may be the same again in another life.
+    /// Counts readings to keep timestamps unique: the estimated server time may repeat after a restart.
     readings: AtomicU64,
 }
 
-/// A client's clock: never the same twice, and in its last digits whose it is.
+/// A clock whose timestamps are unique and encode the client's number in their sub-millisecond digits.
 pub fn client_clock(bus: &Bus, client: u32, state: Arc<ClockState>) -> Clock {
     let bus = bus.clone();
     Clock::new(move || {
@@ -234,7 +233,7 @@ pub fn wait_limit() -> Patience {
     Patience::within(Duration::from_secs(60))
 }
 
-/// Everything in one run.
+/// The state of one run.
 struct World<'a> {
     plan: &'a Plan,
     template: &'a Template,
@@ -252,7 +251,7 @@ struct ClientNode {
     process: Option<ClientProcess>,
 }
 
-/// One life of a client between two crashes.
+/// A client process, from its start until it crashes.
 struct ClientProcess {
     node: Node,
     log: SimLog,
@@ -364,7 +363,7 @@ impl<'a> World<'a> {
         waiting.join(", ")
     }
 
-    /// All faults are over: what is there must be what the log says.
+    /// Verifies the history and the final state, after all faults and steps have ended.
     async fn verify(&mut self) -> Result<(), String> {
         self.bus.trace(format_args!("faults and steps are over"));
         self.bus.set_net(Net { delay_us: 500, ..Net::default() });
@@ -416,7 +415,7 @@ impl<'a> World<'a> {
             if seconds > 300 {
                 return Err("looking at everything takes for ever".into());
             }
-            // One whose disk has failed may find that out only now, when it has something to write.
+            // A server may notice an earlier disk failure only now, at its next write.
             self.servers.supervise()?;
         };
         let (client, past) = looked.map_err(|error| format!("looking at everything failed: {error}"))??;
@@ -433,7 +432,7 @@ impl<'a> World<'a> {
             has_tail_loss: self.plan.has_tail_loss(),
             journal: self.plan.journal && !self.plan.power_goes,
             power_goes: self.plan.power_goes,
-            // Of several, none need be ahead of the others in every partition.
+            // With several servers, none has to be the most advanced in every partition.
             may_lose: self.plan.servers.count > 1
                 || self.plan.faults.iter().any(|fault| fault.what.can_lose_unsaved_state()),
             copies_survive,
@@ -455,7 +454,7 @@ impl<'a> World<'a> {
         self.servers.check(self.plan.tidies_up).await
     }
 
-    /// Whether somebody had to wait for too long because of nothing but a server's death.
+    /// Checks that no operation took longer than the plan allows for a failover.
     fn check_failover_pause(&self) -> Result<(), String> {
         let Some(mut max_ms) = self.plan.servers.pause_ms else { return Ok(()) };
         if !self.plan.quotas.is_empty() {
@@ -500,7 +499,7 @@ impl<'a> World<'a> {
         state.process = Some(ClientProcess { node, log, client, working });
     }
 
-    /// Lets something happen; gives what comes of it later.
+    /// Executes a scheduled event. Returns its follow-up event and that event's time, if any.
     fn execute(&mut self, due: Due) -> Result<Option<(u64, Due)>, String> {
         let now_us = self.bus.now_us();
         if !matches!(due, Due::CrashBusy { .. }) {
@@ -557,7 +556,7 @@ impl<'a> World<'a> {
                         BTreeMap::new()
                     }
                 };
-                // No partition may have had anything at its end.
+                // A tail loss may have removed no record at all.
                 if lost != Lost::Ends || !ends.is_empty() {
                     self.history.log_is_lost(&ends);
                     self.servers.log_is_lost(lost);
@@ -575,7 +574,7 @@ impl<'a> World<'a> {
             Due::CrashBusy { client, for_ms, until_us } => {
                 let power_goes = self.plan.power_goes;
                 if self.history.is_busy(client.into(), power_goes) || now_us >= until_us {
-                    // Somewhere between the first record's sending and its answer; or before that.
+                    // Crash before the pending request is sent, or before its reply arrives.
                     let mut rng = Rng::new(self.plan.seed ^ now_us, "busy");
                     let max_us = if power_goes { 500 } else { 4 * self.plan.net.delay_us + 2000 };
                     let after_us = rng.range(0, max_us);
@@ -593,7 +592,7 @@ impl<'a> World<'a> {
                 };
                 process.node.kill();
                 if let Some(journals) = self.journals.as_ref().filter(|_| self.plan.power_goes) {
-                    // There need be none yet.
+                    // The journal may not exist yet.
                     let _ = std::fs::remove_dir_all(journals.path().join(number.to_string()));
                 }
                 after(for_ms, Due::StartClient(number))
@@ -653,7 +652,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Nothing of it goes on.
+    /// Kills all clients and servers.
     fn end(&mut self) {
         self.kill_clients();
         self.servers.end();
@@ -662,7 +661,7 @@ impl<'a> World<'a> {
 
 #[derive(Debug)]
 enum Due {
-    /// With the server that it comes over, if it does.
+    /// Starts a fault. The number selects the server, for server faults.
     Begin(u8, FaultKind),
     CrashBusy {
         client: u8,
@@ -674,7 +673,7 @@ enum Due {
     ResumeClient(u8),
 }
 
-/// A mount, from logging in until its programs have ended.
+/// Runs a mount from login until its workers have finished.
 async fn run_client(
     (config, fs_config, announces_bursts): (ClientConfig, FsConfig, bool),
     place: Arc<Mutex<Option<Client>>>,
@@ -704,7 +703,7 @@ async fn run_client(
         };
         let workers: Vec<_> = todo.iter().map(|todo| proto::task::spawn(work.clone().run(todo.clone()))).collect();
         for worker in workers {
-            // A worker that panicked has been noted.
+            // The panic hook has already recorded any panic.
             let _ = worker.await;
         }
         return;

@@ -1,5 +1,5 @@
-//! A number in a file that everybody counts up under a lock: whoever reads it under a lock must see what
-//! the one before wrote, and nobody's count may be lost as long as the session that had the lock lived.
+//! A lock workload: clients increment a counter in a shared file. Each lock holder must see the previous holder's
+//! write, and no increment may be lost while its session lives.
 
 use super::history::{Found, Inner, Operation, as_operation};
 use super::rng::Rng;
@@ -15,19 +15,19 @@ use std::time::Duration;
 /// The file's name, which no other step uses.
 const NAME: &[u8] = b"counter";
 
-/// Who waits for a lock waits at most so long: everybody gives it up soon, or has lost it with the session.
+/// The longest wait for a lock. Every holder soon releases it, or loses it with its session.
 const LOCK_WAIT: Duration = Duration::from_secs(600);
 
-/// One time of counting.
+/// One access to the counter under a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Count {
-    /// Only looks, twice.
+    /// Reads twice under a shared lock instead of incrementing.
     pub looks: bool,
     pub kind: Kind,
-    /// Has the file open for so long before it asks for the lock.
+    /// The delay between opening the file and requesting the lock.
     pub open_ms: u16,
     pub hold_ms: u16,
-    /// Gives up waiting after so long.
+    /// Interrupts the wait for the lock after this time.
     pub give_up_ms: Option<u16>,
 }
 
@@ -38,7 +38,7 @@ pub enum Kind {
 }
 
 impl Count {
-    /// What one worker counts. All of one run use one kind, since the kinds do not see each other.
+    /// Draws a random access. A run uses one lock kind, because range locks and flocks do not exclude each other.
     pub fn draw(rng: &mut Rng, kind: Kind) -> Count {
         Count {
             looks: rng.chance(200),
@@ -50,13 +50,13 @@ impl Count {
     }
 }
 
-/// A time of counting that went well from the lock to its being given up.
+/// An access to the counter that succeeded from lock to unlock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Counted {
-    /// What was there, and was written back with one more unless it was only looked at.
+    /// The value read, before any increment.
     pub value: u64,
     pub looked: bool,
-    /// Between these moments the program believed that it had the lock.
+    /// The program held the lock between the logical times `from` and `to`.
     pub from: u64,
     pub to: u64,
 }
@@ -73,7 +73,7 @@ impl Work {
         let (fs, p) = (&self.fs, &Patience::within(OP_TIMEOUT));
         let made = self.kernel.changing(fs.create(CALLER, ROOT, NAME, 0o600, CreateHow::default(), p)).await;
         let opened = match made {
-            // The kernel looks again, and opens what it finds.
+            // Like the kernel, repeat the lookup and open the existing file.
             Err(error) if error.is(Refusal::Exists) => fs.open(fs.lookup(ROOT, NAME, p).await?.ino, false, p).await?,
             made => made?.1,
         };
@@ -122,8 +122,8 @@ impl Work {
     }
 }
 
-/// Nobody has a lock while another one has it exclusively, and no count is lost. That holds before a log is lost and
-/// behind it, not across that; what a session's end interrupted may have counted or not.
+/// Checks mutual exclusion and that no increment is lost, separately before and after a log loss. An increment
+/// interrupted by the end of its session may or may not count.
 pub fn check(history: &Inner) -> Result<(), String> {
     check_some(history, |operation| operation.returned < history.log_lost)?;
     check_some(history, |operation| history.is_past_loss(operation.client, operation.invoked))

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 const PAGE_BYTES: usize = 4096;
 
-/// What a disk writes whole.
+/// The unit of atomic writes.
 const SECTOR_BYTES: usize = 512;
 
 /// One machine's disk. Clones are the same disk.
@@ -29,29 +29,29 @@ pub struct SimDisk {
     crash_state: Arc<Mutex<CrashState>>,
 }
 
-/// What ends a machine while it writes.
+/// The state of a crash that is injected during a disk write.
 #[derive(Default)]
 enum CrashState {
     #[default]
     Unscheduled,
-    /// After so many more writes and syncs.
+    /// The machine crashes after `steps` more writes and syncs.
     Due { steps: u32, node: Node, rng: Rng },
-    /// With what is left of the disk. The task that wrote runs on until it waits, on a disk that nobody will see again.
+    /// Holds the disk as the crash left it. The writing task runs until it yields, on the discarded original.
     Crashed(SimDisk),
 }
 
-/// What is wrong with a disk. Clones are of the same disk.
+/// The faults injected into a disk. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct DiskFaults(Arc<Mutex<FaultState>>);
 
 #[derive(Debug, Default)]
 struct FaultState {
     full: bool,
-    /// Failing writes and syncs in a thousand, and what decides which.
+    /// The per-mille failure rate of writes and syncs, and the generator that picks them.
     failing: Option<(u32, Rng)>,
-    /// What room it says that there is.
+    /// The free space that the disk reports.
     room: DiskRoom,
-    /// There was something wrong since this was last asked for.
+    /// Whether a fault was active since the last `take_had_fault`.
     had_fault: bool,
 }
 
@@ -62,13 +62,13 @@ impl FaultState {
 }
 
 impl DiskFaults {
-    /// Whether something new can be written.
+    /// Fails if the disk is full or an I/O error is injected.
     pub fn check_space(&self) -> io::Result<()> {
         let full = lock(&self.0).full;
         if full { Err(io::ErrorKind::StorageFull.into()) } else { self.check_io() }
     }
 
-    /// Whether this one write or sync goes well.
+    /// Fails if an I/O error is injected into this write or sync.
     fn check_io(&self) -> io::Result<()> {
         let mut state = lock(&self.0);
         let fails = state.failing.as_mut().is_some_and(|(failing, rng)| rng.chance(*failing));
@@ -83,10 +83,10 @@ struct SimFile(Arc<Mutex<Content>>);
 #[derive(Clone, Default)]
 struct Content {
     now: Pages,
-    /// As of the last sync.
+    /// The content at the last sync.
     synced: Pages,
     dirty: BTreeSet<u64>,
-    /// Which opening may write: an older one belongs to a machine that was killed.
+    /// Only the handle with this generation may write. Older handles belong to killed processes.
     generation: u64,
 }
 
@@ -107,46 +107,46 @@ impl SimDisk {
         }
     }
 
-    /// From now on nothing new can be written, or everything again.
+    /// Sets whether writes that need new space fail.
     pub fn set_full(&self, full: bool) {
         let mut state = lock(&self.faults.0);
         (state.full, state.had_fault) = (full, true);
     }
 
-    /// From now on it says that there is so much room.
+    /// Sets the free space that the disk reports.
     pub fn set_free_space(&self, room: DiskRoom) {
         lock(&self.faults.0).room = room;
     }
 
-    /// From now on so many writes and syncs in a thousand fail.
+    /// Sets the per-mille failure rate of writes and syncs.
     pub fn set_failing(&self, failing: u32, rng: Rng) {
         let mut state = lock(&self.faults.0);
         (state.failing, state.had_fault) = ((failing > 0).then_some((failing, rng)), true);
     }
 
-    /// Whether anything is wrong now.
+    /// Whether the disk is full or failing.
     pub fn has_fault(&self) -> bool {
         lock(&self.faults.0).is_active()
     }
 
-    /// Whether anything was wrong since the last call.
+    /// Whether a fault was active since the last call.
     pub fn take_had_fault(&self) -> bool {
         let mut state = lock(&self.faults.0);
         let goes_on = state.is_active();
         std::mem::replace(&mut state.had_fault, goes_on)
     }
 
-    /// Bits of content flip. Says whether there was any.
+    /// Flips one bit in a pack. Returns false if there is no pack.
     pub fn flip(&self, rng: &mut Rng) -> bool {
         self.objects.flip(rng)
     }
 
-    /// What a server's configuration wants.
+    /// This disk, for use in a server's configuration.
     pub fn disk(&self) -> Disk {
         Disk { databases: Arc::new(self.clone()), objects: Some(objects::shared(&self.objects)), inline: true }
     }
 
-    /// The machine loses power, or is killed: whatever was not synced is there, or not, or in part.
+    /// Simulates a kill or power failure: each unsynced page is kept, lost or torn.
     pub fn crash(&self, rng: &mut Rng) {
         // A kill -9 loses nothing that was written; a power failure does.
         let keeps_all = rng.chance(300);
@@ -155,23 +155,23 @@ impl SimDisk {
         }
     }
 
-    /// The same after so many more writes and syncs of its databases: [`SimDisk::left`] tells of it.
+    /// Schedules a crash after `steps` more database writes and syncs. See [`SimDisk::after_crash`].
     pub fn crash_after(&self, steps: u32, node: Node, rng: Rng) {
         *lock(&self.crash_state) = CrashState::Due { steps, node, rng };
     }
 
-    /// That does not happen any more.
+    /// Cancels the scheduled crash.
     pub fn cancel_crash(&self) {
         *lock(&self.crash_state) = CrashState::Unscheduled;
     }
 
-    /// What stands in its place, if that has happened.
+    /// The disk as the scheduled crash left it, if that crash has happened.
     pub fn after_crash(&self) -> Option<SimDisk> {
         let CrashState::Crashed(after_crash) = &*lock(&self.crash_state) else { return None };
         Some(after_crash.clone())
     }
 
-    /// Something is about to be written or synced.
+    /// Counts one write or sync towards the scheduled crash.
     fn step(&self) {
         let mut crash_state = lock(&self.crash_state);
         match &mut *crash_state {
@@ -250,7 +250,7 @@ impl Databases for SimDisk {
     }
 }
 
-/// A file by its directory's name and its own: a copied disk serves another path.
+/// Keys a file by its last two path components, so that a copied disk works under another data directory.
 fn file_key(path: &Path) -> PathBuf {
     let names: Vec<_> = path.iter().rev().take(2).collect();
     names.into_iter().rev().collect()
@@ -282,14 +282,14 @@ impl Content {
                 }
             }
         }
-        // Lengths are in the file system's journal: the longer one, never a hole at the end.
+        // Filesystems journal file lengths, so the longer length survives.
         pages.bytes = self.now.bytes.max(self.synced.bytes);
         self.now = pages.clone();
         self.synced = pages;
     }
 }
 
-/// One opening of a file.
+/// An open handle of a database file.
 struct Opened {
     file: SimFile,
     generation: u64,
@@ -303,7 +303,7 @@ impl std::fmt::Debug for Opened {
 }
 
 impl Opened {
-    /// `None` for an opening whose machine is gone: nothing it does counts.
+    /// `None` if the handle's process was killed, so that its writes are ignored.
     fn content(&self) -> Option<MutexGuard<'_, Content>> {
         Some(lock(&self.file.0)).filter(|content| content.generation == self.generation)
     }

@@ -1,5 +1,5 @@
-//! What a run has seen: what machines did with each request, what clients entered,
-//! and what each operation of the workload gave, all in one order.
+//! Records a run's events in one total order: applied requests, submitted changes and the results of operations. A
+//! `moment` is a logical time in that order.
 
 use super::bus::Bus;
 use super::check::FIRST_EPOCH;
@@ -22,66 +22,66 @@ thread_local! {
     static OPERATION: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
-/// Which client's clock showed this; see `cluster.rs`.
+/// The client number that `client_clock` encoded in a timestamp.
 fn client_of(time: Time) -> u32 {
     time.nanos % 1_000_000 / 10_000
 }
 
-/// Shared by everything in one run.
+/// The event record that all tasks of one run share.
 #[derive(Clone, Default)]
 pub struct History(Arc<Mutex<Inner>>, Option<Bus>);
 
 #[derive(Default)]
 pub struct Inner {
-    /// Counts everything that is told here.
+    /// The logical clock, incremented for every event.
     moment: u64,
-    /// Whose turn it is, among steps that take turns.
+    /// The number of the next `Step::InTurn` that may run.
     turn: watch::Sender<u32>,
     pub applied: BTreeMap<Position, Applied>,
-    /// Changes that have waited in a machine, each with the moment at which it first did.
+    /// Changes that the state machine queued, with the logical time at which it first did.
     pub waited: BTreeMap<ChangeId, u64>,
     pub hashes: BTreeMap<Position, [u8; 32]>,
     pub operations: Vec<Operation>,
-    /// How many virtual microseconds one of them took that has ended, and which one.
+    /// The duration in virtual microseconds and the index of the slowest finished operation.
     pub longest: (u64, usize),
-    /// Changes in the order in which clients entered them, each with its client's number.
+    /// Changes in the order in which clients submitted them.
     pub submitted: Vec<Submitted>,
-    /// When clients began their lives.
+    /// The logical times at which each client started or restarted.
     pub run_starts: BTreeMap<usize, Vec<u64>>,
     /// Fsyncs that have returned.
     pub synced: Vec<CompletedFsync>,
     pub write_spans: Vec<WriteSpan>,
-    /// When the log lost what it held.
+    /// The logical time of the log loss, if any.
     pub log_lost: Option<u64>,
-    /// What the namespace held and had reserved after each record.
+    /// The namespace's usage and reservations after each record.
     pub quota_usage: BTreeMap<Position, QuotaUsage>,
-    /// What had been applied of the ends that partitions lost: others may come to stand in their places.
+    /// Applied requests that a tail loss removed. Later records may reuse their positions.
     pub lost: BTreeMap<Position, Applied>,
-    /// Where those ended then.
+    /// The end offsets of the shortened partitions right after the tail loss.
     pub ends: BTreeMap<(Topic, u32), u64>,
-    /// The first thing that cannot be.
+    /// The first violation found during the run.
     pub violation: Option<String>,
 }
 
-/// What a namespace held and had reserved.
+/// A namespace's quota, usage and reservations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuotaUsage {
     pub quota: Quota,
     pub used: Each<u64>,
     pub reserved: Each<u64>,
-    /// Some session may not have heard of the quota.
+    /// Whether some session may not know of the quota yet.
     pub is_free: Each<bool>,
 }
 
 impl QuotaUsage {
-    /// What others cannot have.
+    /// Usage plus reservations.
     pub fn full(&self, of: Resource) -> u64 {
         self.used[of] + self.reserved[of]
     }
 }
 
-/// What tells a change from every other one: simulated clocks never show the same time twice, and what
-/// was written to one file up to then may leave in several requests, whose contents have keys of their own.
+/// Identifies a change by its timestamp, which is unique in the simulator. One flush may produce several write requests
+/// with one timestamp; their content keys tell them apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ChangeId {
     time: Time,
@@ -98,13 +98,13 @@ impl ChangeId {
         ChangeId { time, key }
     }
 
-    /// The client whose clock it was.
+    /// The client that made the change.
     pub fn client(self) -> u32 {
         client_of(self.time)
     }
 }
 
-/// What a machine did with a request at its place.
+/// A request that the state machine applied, with its result.
 pub struct Applied {
     pub moment: u64,
     pub session: SessionId,
@@ -112,39 +112,39 @@ pub struct Applied {
     pub id: ChangeId,
     pub op: Op,
     pub payload: Bytes,
-    /// Its client's time, and the one that counts.
+    /// The client's timestamp. `time` is the one that the server used.
     pub sent: Time,
     pub time: Time,
-    /// Its program had been answered, under a delegation that counts.
+    /// Whether the change was completed locally under a delegation that was still valid.
     pub local: bool,
-    /// If it was entered again: what its mount had heard of when its program was answered.
+    /// For a replay: the log position that the mount had seen when it acknowledged the change.
     pub seen: Option<Position>,
     pub result: Result<Outcome, Refusal>,
 }
 
-/// A change as its client entered it.
+/// A change as its client submitted it.
 pub struct Submitted {
     pub moment: u64,
     pub id: ChangeId,
     pub operation: Option<usize>,
-    /// The file, if it writes to one.
+    /// The inode, if the change is a write.
     pub writes: Option<u64>,
-    /// Which of its client's lives entered it.
+    /// The run of the client that submitted the change; each restart begins a new run.
     pub client_run: usize,
-    /// It may be applied in one session only, so it may be missing.
+    /// The change is valid in one session only, so it may never be applied.
     pub is_bound: bool,
-    /// Its program was answered at once, under a delegation.
+    /// The change was completed locally under a delegation.
     pub is_local: bool,
 }
 
-/// A time in which programs of one mount had a file open to write to it, one or several.
+/// A period during which at least one program of a mount had a file open for writing.
 pub struct WriteSpan {
     pub client: usize,
     pub ino: u64,
     pub begun: u64,
-    /// When the last of them had closed it. `None` for ever if one has failed, or does not know what it has written.
+    /// When the last writer closed the file. Stays `None` if a writer failed or its written bytes are unknown.
     pub ended: Option<u64>,
-    /// In the order in which the kernel let them through.
+    /// The writes, in the order in which the kernel serialised them.
     pub calls: Vec<Call>,
 }
 
@@ -153,7 +153,7 @@ pub struct WriteSpan {
 pub struct Call {
     pub begun: u64,
     pub returned: u64,
-    /// `None` at the file's end.
+    /// `None` for an append.
     pub offset: Option<u64>,
     pub bytes: Arc<[u8]>,
 }
@@ -164,9 +164,9 @@ pub struct CompletedFsync {
     pub ino: u64,
     pub begun: u64,
     pub returned: u64,
-    /// Where its namespace's partition ended then.
+    /// The end offset of the namespace's partition when the fsync returned.
     pub log_end: u64,
-    /// What its program had written.
+    /// The program's writes before the fsync.
     pub calls: Vec<Call>,
 }
 
@@ -175,24 +175,24 @@ pub struct Operation {
     pub client: usize,
     pub text: String,
     pub invoked: u64,
-    /// When it began, in virtual microseconds, and later by the time that it has let pass itself.
+    /// The start time in virtual microseconds, advanced by the operation's deliberate sleeps.
     pub timed_from_us: u64,
-    /// `None` while it has no result, and for ever if its client was killed.
+    /// The logical time of the result. Stays `None` if the client was killed first.
     pub returned: Option<u64>,
-    /// It waits for what others do, however long they take.
+    /// The operation waits for other clients, so no time limit applies.
     pub waits: bool,
     pub found: Found,
 }
 
-/// What an operation gave.
+/// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// Nothing is known: its client was killed, say.
+    /// No result to check, for example because the client was killed.
     Nothing,
     Failed(Failure),
     /// A change, which the server agreed to or refused.
     Changed(Result<(), Refusal>),
-    /// A change that its mount has refused for what stands under one of its names, each in a directory.
+    /// A change that the mount refused locally because of one of these directory entries.
     Refused {
         refusal: Refusal,
         names: Vec<(u64, Vec<u8>)>,
@@ -210,18 +210,18 @@ pub enum Found {
         dir: u64,
         names: BTreeMap<Vec<u8>, u64>,
     },
-    /// What there is of a range.
+    /// The bytes read from a range.
     Content {
         ino: u64,
         range: Range,
         content: Vec<u8>,
     },
-    /// What [`MARK`](super::work::MARK) is set to.
+    /// The value of [`TEST_XATTR`](super::work::TEST_XATTR).
     Mark {
         ino: u64,
         mark: Option<Vec<u8>>,
     },
-    /// It has ended a spell, by number: all that was written in that has been answered for.
+    /// The operation ended the write span with this index. All writes of the span are acknowledged.
     Written {
         spell: usize,
     },
@@ -232,35 +232,35 @@ pub enum Found {
 /// An error that says nothing about the tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// In time.
+    /// The operation timed out.
     NoAnswer,
     NoContent,
     NoRoom,
-    /// What was written before could not be stored.
+    /// An earlier write could not be stored.
     Lost,
-    /// This inode is not of the kind that it was found to be.
+    /// The inode's file type differs from the one that its lookup returned.
     OtherKind(u64),
-    /// No fault explains it.
+    /// An error that no injected fault explains.
     Other(String),
 }
 
-/// What is compared of an inode's attributes.
+/// The inode attributes that the checker compares.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     pub ino: u64,
     pub kind: FileKind,
     pub mode: u32,
     pub nlink: u32,
-    /// Of a file, if nothing that is written here may be shown in it before the server has it.
+    /// A file's size, if the mount had no unsent writes that could affect it.
     pub size: Option<u64>,
-    /// Of a file otherwise.
+    /// A file's size, if unsent writes could affect it.
     pub own_size: Option<u64>,
-    /// Of a file, as `size`.
+    /// `None` if unsent writes could affect the timestamps.
     pub times: Option<Times>,
 }
 
 impl Found {
-    /// For people.
+    /// A summary for the trace.
     pub fn short(&self) -> String {
         match self {
             Found::Content { ino, content, .. } => {
@@ -275,7 +275,7 @@ impl Found {
 }
 
 impl History {
-    /// One that writes operations into the bus's trace.
+    /// A history that also writes operations to the bus's trace.
     pub fn traced(bus: Bus) -> History {
         History(Arc::default(), Some(bus))
     }
@@ -285,17 +285,17 @@ impl History {
         self.1.as_ref().map_or(0, Bus::now_us)
     }
 
-    /// Tells whose turn it is.
+    /// Watches the number of the next `Step::InTurn` that may run.
     pub fn turns(&self) -> watch::Receiver<u32> {
         self.lock().turn.subscribe()
     }
 
-    /// It is this one's turn now, unless that has passed.
+    /// Lets the `Step::InTurn` steps up to `turn` run.
     pub fn pass_to(&self, turn: u32) {
         self.lock().turn.send_modify(|now| *now = turn.max(*now));
     }
 
-    /// Takes in what the real code tells. To be given to [`proto::simulation::observe`].
+    /// Records an event from the product code. This is the callback for [`proto::simulation::observe`].
     pub fn observe(&self, seen: &Seen<'_>) {
         let mut inner = self.lock();
         inner.moment += 1;
@@ -346,7 +346,7 @@ impl History {
                     };
                     let client_run = inner.client_run(client_of(*time) as usize, moment);
                     let (id, is_bound, is_local) = (ChangeId::of(*time, op), *is_bound, *is_local);
-                    // A write behind one that is lost for good is withdrawn later.
+                    // A write that follows a permanently lost write is withdrawn after its submission.
                     for earlier in inner.submitted.iter_mut().filter(|earlier| is_bound && earlier.id == id) {
                         earlier.is_bound = true;
                     }
@@ -357,7 +357,7 @@ impl History {
         }
     }
 
-    /// The log has lost what it held, or only all that stood after these ends of partitions.
+    /// Records a log loss. For a tail loss, `ends` has the new end offsets.
     pub fn log_is_lost(&self, ends: &BTreeMap<(Topic, u32), u64>) {
         let mut inner = self.lock();
         inner.moment += 1;
@@ -372,12 +372,12 @@ impl History {
         inner.hashes.retain(|at, _| !is_lost(at));
     }
 
-    /// Whether a write to this file that had been applied stood in an end that the log has lost.
+    /// Whether a tail loss removed an applied write to this file.
     pub fn has_lost_write(&self, to: u64) -> bool {
         self.lock().lost.values().any(|lost| matches!(lost.op, Op::Upload(Upload::Write { ino, .. }) if ino.0 == to))
     }
 
-    /// The files that such an upload was written or copied to.
+    /// The files into which a chunk matching `is_such` was written or cloned.
     pub fn files_with(&self, is_such: impl Fn(&ChunkName) -> bool) -> BTreeSet<u64> {
         let inner = self.lock();
         let mut applied: Vec<&Applied> = inner.applied.values().chain(inner.lost.values()).collect();
@@ -395,7 +395,7 @@ impl History {
         files
     }
 
-    /// A client begins another life.
+    /// Records a client's start or restart.
     pub fn client_started(&self, client: usize) {
         let mut inner = self.lock();
         inner.moment += 1;
@@ -403,13 +403,13 @@ impl History {
         inner.run_starts.entry(client).or_default().push(moment);
     }
 
-    /// An fsync that was begun at a moment has returned.
+    /// Records a successful fsync that started at the logical time `begun`.
     pub fn synced(&self, client: usize, (partition, ino): (u32, u64), begun: u64, calls: Vec<Call>) {
         let (returned, log_end) = (self.moment(), self.1.as_ref().map_or(0, |bus| bus.end(Topic::Requests, partition)));
         self.lock().synced.push(CompletedFsync { client, ino, begun, returned, log_end, calls });
     }
 
-    /// A spell begins; gives its number.
+    /// Starts a write span and returns its index.
     pub fn write_span(&self, client: usize, ino: u64) -> usize {
         let begun = self.moment();
         let mut inner = self.lock();
@@ -417,8 +417,8 @@ impl History {
         inner.write_spans.len() - 1
     }
 
-    /// Whether a client has entered a change that no machine has executed yet; with `synced` one that it has answered
-    /// itself, and an fsync that was begun since has returned.
+    /// Whether the client has submitted a change that is not yet applied. With `synced`, only locally completed changes
+    /// that precede a finished fsync count.
     pub fn is_busy(&self, client: usize, synced: bool) -> bool {
         let inner = self.lock();
         let last_synced = inner.synced.iter().rfind(|synced| synced.client == client).map_or(0, |synced| synced.begun);
@@ -429,19 +429,19 @@ impl History {
         })
     }
 
-    /// Now, in the order of all that is told.
+    /// Advances the logical clock and returns its value.
     pub fn moment(&self) -> u64 {
         let mut inner = self.lock();
         inner.moment += 1;
         inner.moment
     }
 
-    /// Whether the operation that asks has entered a change.
+    /// Whether the current operation has submitted a change.
     pub fn has_submitted(&self) -> bool {
         self.lock().submitted.iter().rev().any(|submitted| submitted.operation == OPERATION.get())
     }
 
-    /// An operation begins.
+    /// Records the start of an operation and returns its index.
     pub fn invoked(&self, client: usize, text: String) -> usize {
         let mut inner = self.lock();
         inner.moment += 1;
@@ -455,19 +455,19 @@ impl History {
         inner.operations.len() - 1
     }
 
-    /// How long an operation takes is up to others.
+    /// Exempts an operation from the time limit, because it waits for other clients.
     pub fn waits(&self, operation: usize) {
         self.lock().operations[operation].waits = true;
     }
 
-    /// The operation that is being polled has let this time pass by itself, which is no pause.
+    /// Excludes a deliberate sleep from the current operation's duration.
     pub fn exclude_sleep(&self, ms: u32) {
         if let Some(operation) = OPERATION.get() {
             self.lock().operations[operation].timed_from_us += u64::from(ms) * 1000;
         }
     }
 
-    /// It has a result.
+    /// Records an operation's result.
     pub fn returned(&self, operation: usize, found: Found) {
         let mut inner = self.lock();
         inner.moment += 1;
@@ -495,17 +495,17 @@ impl History {
 }
 
 impl Inner {
-    /// The first violation counts.
+    /// Records a violation, unless there already is one.
     pub fn violated(&mut self, text: String) {
         self.violation.get_or_insert(text);
     }
 
-    /// Which of its lives a client was in at a moment.
+    /// How often the client had started before `moment`.
     pub fn client_run(&self, client: usize, moment: u64) -> usize {
         self.run_starts.get(&client).map_or(0, |run_starts| run_starts.partition_point(|born| *born < moment))
     }
 
-    /// Whether two creates have had this number, which only a lost end brings about.
+    /// Whether two creates got this inode number, which only a tail loss can cause.
     pub fn is_allocated_twice(&self, ino: u64) -> bool {
         let gives = |applied: &&Applied| match (&applied.op, &applied.result) {
             (Op::Upload(Upload::Create { .. }), Ok(Outcome::Entry(attr))) => attr.ino.0 == ino,
@@ -516,7 +516,8 @@ impl Inner {
         self.log_lost.is_some() && creates.map(|applied| applied.id).collect::<BTreeSet<_>>().len() > 1
     }
 
-    /// Whether a client trusted nothing from a lost log at a moment: none was lost, or it had been heard in the new epoch.
+    /// Whether the client no longer relied on a lost log at `moment`: no log was lost, or one of its requests had been
+    /// applied in the new epoch.
     pub fn is_past_loss(&self, client: usize, moment: u64) -> bool {
         let heard = |(at, applied): (&Position, &Applied)| {
             at.epoch > FIRST_EPOCH && applied.id.client() as usize == client && applied.moment < moment
@@ -525,7 +526,7 @@ impl Inner {
     }
 }
 
-/// Runs `work` so that what it enters is known to be this operation's.
+/// Runs `work`, attributing the changes that it submits to `operation`.
 pub async fn as_operation<T>(operation: usize, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     std::future::poll_fn(move |context| {

@@ -1,4 +1,4 @@
-//! What a server leaves behind when everything is over: sound, and without garbage.
+//! Checks a server's data after a run for corruption and uncollected garbage.
 
 use super::disk::SimDisk;
 use kfs_machine::limits::Limits;
@@ -6,8 +6,7 @@ use proto::chunk::ChunkName;
 use std::path::Path;
 use std::time::Duration;
 
-/// What is not needed goes within a run's time, so that what is needed is seen to stay;
-/// and little content is enough for packs.
+/// Reduced limits, so that garbage collection happens within a run and small files fill packs.
 pub const SHORT_LIMITS: Limits = Limits {
     history_ms: 10_000,
     quote_ms: 40_000,
@@ -24,13 +23,11 @@ pub const SHORT_LIMITS: Limits = Limits {
     kept_bytes: 256 << 20,
 };
 
-/// Sessions have ended by then and may be quoted from no more, history is over, and
-/// checkpoints are past all of it.
+/// Within this time sessions, their unreferenced uploads and history have expired, and a checkpoint has followed.
 pub const GC_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Checks the data directory of a server that has been stopped or killed, as
-/// `kfs-server check` does. `settled`: it lived for so long that no garbage may be left.
-/// Some chunks may be excused for being missing or damaged.
+/// Checks a stopped server's data, like `kfs-server check`. With `settled`, no garbage may remain. Chunks that match
+/// `is_excused` may be missing or damaged.
 pub fn check_server(
     data: &Path,
     disk: &SimDisk,

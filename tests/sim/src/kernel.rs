@@ -1,5 +1,5 @@
-//! What the kernel in front of a mount keeps of names and attributes, for as long as it was told it may, how long
-//! it takes to forget, which inodes it lets go of, and which calls it lets through only one after the other.
+//! Simulates the kernel's side of FUSE: entry and attribute caches with timeouts, slow invalidations, inode references
+//! and inode locks.
 
 use super::rng::Rng;
 use kfs_client::Patience;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// Longer than it may keep anything: a lookup in the directory is under way.
+/// The delay of an invalidation that is blocked by a lookup in flight. It exceeds every cache timeout.
 const BLOCKED: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
@@ -22,19 +22,19 @@ struct State {
     rng: Rng,
     names: BTreeMap<(u64, Vec<u8>), (Option<Stat>, Instant)>,
     inodes: BTreeMap<u64, (Stat, Instant)>,
-    /// Counts changes made through it, which it sees itself.
+    /// Counts changes made through this kernel, so that a reply that raced with one is not cached.
     changes: u64,
-    /// By inode, for the calls that it holds the inode's lock for.
+    /// Per-inode locks, which serialise modifying calls.
     locks: BTreeMap<u64, Arc<tokio::sync::Mutex<()>>>,
-    /// Inodes that it has been shown and not let go of.
+    /// Inodes for which the kernel holds a reference.
     referenced: BTreeSet<u64>,
-    /// Programs at work, each of which may use any of these.
+    /// The number of running steps. Each may use any referenced inode.
     busy: u32,
 }
 
 impl State {
-    /// What stands under a name, as of one moment: with attributes that are asked for later it may be gone by then, as
-    /// everywhere.
+    /// The cached result of a lookup, if both entry and attributes are valid. Fetching only the attributes could find
+    /// the inode gone.
     fn known(&self, dir: u64, name: &[u8]) -> Option<Option<Stat>> {
         let now = Instant::now();
         match self.names.get(&(dir, name.to_vec())).filter(|(_, until)| *until > now)? {
@@ -47,7 +47,7 @@ impl State {
 }
 
 impl Kernel {
-    /// Puts one before the mount.
+    /// Creates a kernel and registers it with the mount.
     pub fn attach(fs: &Fs, client: usize, pace_ms: u32) -> Kernel {
         let rng = Rng::new(u64::from(pace_ms) << 16 | client as u64, "kernel");
         let state = State {
@@ -64,7 +64,7 @@ impl Kernel {
         kernel
     }
 
-    /// What one program does. When none does anything, it lets go of the inodes that no name it keeps leads to.
+    /// Runs one step. Once no step is running, forgets the inodes that no cached entry refers to.
     pub async fn serve(&self, fs: &Fs, program: impl Future<Output = ()>) {
         self.state().busy += 1;
         program.await;
@@ -84,7 +84,7 @@ impl Kernel {
         }
     }
 
-    /// It has been shown an inode.
+    /// Takes a reference to an inode.
     pub fn refer_to(&self, ino: u64) {
         self.state().referenced.insert(ino);
     }
@@ -125,7 +125,7 @@ impl Kernel {
         Ok(stat)
     }
 
-    /// Some entries behind an offset. It keeps of each what it may, as of a lookup.
+    /// Reads directory entries after `offset` and caches them, like readdirplus.
     pub async fn list(
         &self,
         fs: &Fs,
@@ -148,7 +148,7 @@ impl Kernel {
         Ok(entries)
     }
 
-    /// Something has been changed through it. It knows what; this forgets all.
+    /// Drops all caches after a local change. A real kernel drops only the affected entries.
     pub fn changed(&self) {
         let mut state = self.state();
         state.changes += 1;
@@ -156,8 +156,9 @@ impl Kernel {
         state.inodes.clear();
     }
 
-    /// A change of names or of a mode. Linux has the directories locked all the while, so that no program sees the new state and then the old
-    /// one; this forgets all at each step, the one with which the request leaves too.
+    /// Runs a change of names or of a mode. Linux locks the directories throughout, so no program sees the new state
+    /// and then the old. To match that, the caches are dropped after every poll, including the one that sends the
+    /// request.
     pub fn changing<T>(&self, change: impl Future<Output = T>) -> impl Future<Output = T> {
         let mut change = Box::pin(change);
         std::future::poll_fn(move |context| {
@@ -167,8 +168,7 @@ impl Kernel {
         })
     }
 
-    /// One call that writes to an inode, changes its attributes or reserves or copies content: only one at a time. It
-    /// keeps no attributes of it then.
+    /// Runs a modifying call under the inode's lock, then drops the inode's cached attributes.
     pub fn with_inode_lock<T>(&self, ino: u64, call: impl Future<Output = T>) -> impl Future<Output = T> {
         let call = Box::pin(call);
         let lock = self.state().locks.entry(ino).or_default().clone();

@@ -1,11 +1,14 @@
-//! Whole clusters of the real code in one thread and in virtual time: from one seed,
-//! with every fault that it draws, twice the same.
+//! Deterministic simulation of whole kfs clusters: the product code on one thread and in virtual time, with a workload
+//! and faults drawn from a seed.
 //!
-//! * [`plan`] is what a seed draws; [`run`] runs it; [`minimise`] makes a failing one smaller.
-//! * The world: [`bus`] (the broker and the network), [`disk`], [`servers`], and [`cluster`], which
-//!   starts, crashes and pauses machines. The programs: [`work`].
-//! * What is promised: [`history`] notes what was seen, [`model`] says what each request
-//!   must give, [`check`] holds one against the other.
+//! Invariants:
+//!
+//! * The same seed always gives the same run. All randomness comes from the seed, and all time is virtual.
+//! * Changing an [`Rng`] label or the order of its draws changes the runs of recorded seeds.
+//! * The crate is empty without the `simulation` feature, so a workspace build adds no simulation code to the programs.
+//!
+//! Read first: `plan.rs` (workloads and faults), `cluster.rs` (runs a plan) and `check.rs` (the guarantees). For faults
+//! in an exact order, use [`Script`].
 #![cfg(feature = "simulation")]
 
 mod bus;

@@ -1,5 +1,4 @@
-//! Runs seeds of the simulation: any number on all cores, or one alone with all
-//! that happens in it. See `README.md`.
+//! Runs many simulation seeds on all cores, or one seed with its trace. See `tests/README.md`.
 
 use clap::Parser;
 use kfs_sim::{Counts, Forwarding, Plan, Report, minimise, run, run_sharing, run_with};
@@ -48,8 +47,8 @@ struct Args {
     keep_going: bool,
 }
 
-/// A seed that takes longer hangs: most take a fiftieth of a second, and a hundred times that beside builds that go first. It
-/// cannot be ended from outside, so the process is.
+/// A seed that takes longer has hung: most take 20 ms, or 2 s on a loaded machine. Its thread cannot be cancelled, so
+/// the process exits.
 const SEED_TIMEOUT_SECS: u32 = 600;
 
 fn main() -> ExitCode {
@@ -65,7 +64,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Shows everything of one seed.
+/// Runs one seed and prints its plan and trace.
 fn run_one(seed: u64, tries: usize, no_forwarding: bool) -> ExitCode {
     let mut plan = Plan::draw(seed);
     if no_forwarding {
@@ -158,11 +157,10 @@ fn run_many(args: &Args) -> ExitCode {
     if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// The seed that a thread is at, and how many seconds it has been seen at it: no clock says that, since the machine may have
-/// stood still.
+/// A thread's current seed and its age in watchdog ticks. A clock would also count time while the host is suspended.
 type RunningSeed = Mutex<Option<(u64, u32)>>;
 
-/// A place for each thread to say which seed it is at; a seed that hangs ends the process.
+/// Returns one slot per thread for its current seed, and starts a watchdog that exits if a seed hangs.
 fn start_watchdog(jobs: usize) -> Arc<Vec<RunningSeed>> {
     let running: Arc<Vec<RunningSeed>> = Arc::new((0..jobs).map(|_| Mutex::default()).collect());
     let watched = running.clone();

@@ -31,15 +31,15 @@ pub fn minimise(plan: &Plan, bug: Option<Bug>, tries: usize) -> Plan {
     }
 }
 
-/// The check that has failed: the words of a violation up to its details, without who, where and what is quoted. A plan
-/// that lacks its second server, say, fails another check, and shows nothing about this one.
+/// Identifies the failed check by stripping numbers, quotations and details from a violation. A smaller plan that fails
+/// a different check does not reproduce the bug.
 fn kind(violation: &str) -> String {
     let unquoted: String = violation.split('`').step_by(2).collect();
     let head = unquoted.split(": ").next().unwrap_or_default();
     head.split_whitespace().filter(|word| word.chars().all(char::is_alphabetic)).collect()
 }
 
-/// Plans with something left out, the most first.
+/// Variants of the plan with one part removed, largest reduction first.
 fn smaller(plan: &Plan) -> Vec<Plan> {
     let mut out = Vec::new();
     let mut with = |change: &dyn Fn(&mut Plan)| {
@@ -48,7 +48,7 @@ fn smaller(plan: &Plan) -> Vec<Plan> {
         out.push(changed);
     };
     for client in (0..plan.clients.len()).filter(|_| plan.clients.len() > 1) {
-        // Its number stays, so that faults still mean whom they meant.
+        // Keep the empty client, so that client numbers in faults stay valid.
         if !plan.clients[client].is_empty() {
             with(&|plan| plan.clients[client].clear());
         }

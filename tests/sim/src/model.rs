@@ -1,5 +1,4 @@
-//! A filesystem as simple as can be: what every request must have given at its
-//! place in the log, and what each directory and file held at each place.
+//! The reference filesystem. It predicts each request's result and keeps every version of every inode by log position.
 
 mod replay;
 
@@ -12,10 +11,10 @@ use proto::{Ino, Position, Time};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Offset and plain content of each, in order.
+/// The offset and plaintext of each piece of a write, in order.
 pub type Pieces = Vec<(u64, Vec<u8>)>;
 
-/// Opens a write's pieces.
+/// Decrypts a write's pieces.
 pub type Decrypt<'a> = &'a dyn Fn(&Applied) -> Result<Pieces, String>;
 
 /// Writes to a file's content, which grows if it must.
@@ -24,15 +23,15 @@ pub fn put(content: &mut Vec<u8>, from: usize, bytes: &[u8]) {
     content[from..from + bytes.len()].copy_from_slice(bytes);
 }
 
-/// One namespace.
+/// The reference state of one namespace.
 #[derive(Default)]
 pub struct Model {
     pub inodes: BTreeMap<u64, Inode>,
-    /// By inode, what it was from each place on, in order.
+    /// Each inode's versions in order, with the positions at which they began.
     pub versions: BTreeMap<u64, Vec<(Position, Arc<Inode>)>>,
-    /// What each write brought that has taken effect.
+    /// The content of each successful write.
     pub writes: BTreeMap<Position, (WriteAt, Pieces)>,
-    /// When the request that is taken in was made.
+    /// The timestamps of the request being applied.
     now: RequestTime,
     authors: Authors,
 }
@@ -44,46 +43,46 @@ pub struct Inode {
     pub nlink: u32,
     pub entries: BTreeMap<Vec<u8>, u64>,
     pub content: Arc<Vec<u8>>,
-    /// The extended attribute [`MARK`].
+    /// The value of [`TEST_XATTR`].
     pub mark: Option<Vec<u8>>,
     pub target_bytes: u64,
-    /// Of a directory: where it stands.
+    /// A directory's parent.
     pub parent: u64,
-    /// None of a root's that nothing has been done to.
+    /// `None` for a root that was never modified.
     pub times: Option<AllowedTimes>,
 }
 
-/// When something was done.
+/// The timestamp of a request, as the server and the client see it.
 #[derive(Clone, Copy, Default)]
 struct RequestTime {
     effective: Time,
-    /// As the request has it, which the server corrects where it is ahead of the log.
+    /// The client's timestamp. The server corrects it if it is ahead of log time.
     sent: Time,
-    /// The same behind what a mount shows that has heard of the corrections before.
+    /// The client's timestamp as shown by a mount that knows all earlier corrections.
     last_sent: Time,
 }
 
-/// What an inode's times may be shown as.
+/// The timestamps that a mount may show for an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AllowedTimes {
     pub effective: Times,
-    /// By a mount that has not heard of any correction of the server's.
+    /// Shown by a mount that knows none of the server's timestamp corrections.
     pub sent: Times,
-    /// By one that has heard of all but the last.
+    /// Shown by a mount that knows all corrections but the last.
     pub last_sent: Times,
-    /// By one that has not sent yet what it was written, which may be older than the last change of anything else.
+    /// Shown by a mount with unsent writes, which may be older than the last metadata change.
     pub held: Times,
-    /// By one that has had no answer to writes whose own times are long before the file's, as when the log's clock was set back:
-    /// what the file had before the first of them. It may have heard of some.
+    /// The lower bound while writes dated long before the file's ctime are unacknowledged, as after the broker's clock
+    /// was set back: the file's times before the first such write.
     pub late: Option<Times>,
 }
 
-/// A write is long before its file's last change from so many seconds on: no request may be further ahead of the log.
+/// A write this much older than its file's ctime counts as late. No request may be further ahead of log time.
 const LONG_BEFORE_SECS: i64 = 10;
 
 impl AllowedTimes {
-    /// Each of the two by itself: one correction may have been heard of. What was written here and has not been answered for is shown
-    /// as the last change, also over the corrected time of a later one.
+    /// Whether a mount may show `times`. mtime and ctime are checked separately, because the mount may know only one
+    /// correction. An unacknowledged write's time may also hide the corrected ctime of a later change.
     fn may_be(&self, times: Times) -> bool {
         let all = [self.effective, self.sent, self.last_sent, self.held];
         let is_written = self.sent.mtime > self.effective.ctime && times.ctime == self.sent.mtime;
@@ -97,7 +96,7 @@ impl AllowedTimes {
     }
 }
 
-/// When an inode's content and when anything of it changed last.
+/// An inode's modification and change times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Times {
     pub mtime: Time,
@@ -119,14 +118,14 @@ impl Inode {
         }
     }
 
-    /// Its content, which of a directory are its entries, is another one from then on.
+    /// Sets mtime and ctime after a change of content or directory entries.
     fn modified(&mut self, now: RequestTime) {
         let both = |time| Times { mtime: time, ctime: time };
         let (sent, last_sent) = (both(now.sent), both(now.last_sent));
         self.times = Some(AllowedTimes { effective: both(now.effective), sent, last_sent, held: sent, late: None });
     }
 
-    /// The same of a file's. What was written is told later than it was done, and its times never go back.
+    /// Sets mtime and ctime after a write. Writes are sent late, but must not move the times backwards.
     fn written(&mut self, now: RequestTime) {
         let onward = |now: Time, before: Time| if now < before { before.just_after() } else { now };
         let before = self.times;
@@ -142,7 +141,7 @@ impl Inode {
         }
     }
 
-    /// Something else of it is.
+    /// Sets ctime after a metadata change.
     fn touched(&mut self, now: RequestTime) {
         self.times = self.times.map(|before| AllowedTimes {
             effective: Times { ctime: now.effective, ..before.effective },
@@ -153,7 +152,7 @@ impl Inode {
         });
     }
 
-    /// Whether these are its attributes; whose they are is the caller's to see.
+    /// Whether `entry` has this inode's attributes. The caller compares the inode number.
     pub fn matches_entry(&self, entry: &Entry) -> bool {
         self.kind == entry.kind
             && self.mode == entry.mode
@@ -163,13 +162,13 @@ impl Inode {
     }
 }
 
-/// What the model says of a change.
+/// The model's prediction for a change.
 enum Verdict {
-    /// It must succeed.
+    /// The change must succeed.
     Yes,
-    /// It must be refused.
+    /// The change must be refused.
     No,
-    /// An inode without a name may be there or not.
+    /// Both results are valid, because an unlinked inode may already be freed.
     Either,
 }
 
@@ -182,12 +181,12 @@ impl Model {
         model
     }
 
-    /// Takes in the next request of the log. Says what is wrong with its result.
+    /// Applies the next request of the log. Fails if the server's result differs from the model's.
     pub fn apply(&mut self, at: Position, applied: &Applied, plain: Decrypt<'_>) -> Result<(), String> {
         self.now = RequestTime { effective: applied.time, sent: applied.sent, last_sent: applied.sent };
         self.authors.now = Author::of(at, applied);
         if let Op::Upload(Upload::Merge { ino, .. }) = &applied.op {
-            // The model has no extents, by which one is refused.
+            // The model has no extents, so it cannot predict whether a merge is refused.
             return if applied.result.is_ok() { self.holds(*ino, &plain(applied)?) } else { Ok(()) };
         }
         if self.check_inode_collision(applied)? || self.check_replay_conflict(applied)? {
@@ -211,12 +210,12 @@ impl Model {
         if holds { Ok(()) } else { Err("the model has other bytes there".into()) }
     }
 
-    /// What the inode was at a place.
+    /// The inode's state at a log position.
     pub fn version(&self, ino: u64, at: Position) -> Option<&Arc<Inode>> {
         self.version_since(ino, at).map(|(_, inode)| inode)
     }
 
-    /// Where an inode became what it is at a place. Whoever has seen it there has seen no more than this.
+    /// The position of the inode's last change up to `at`. Observing the inode at `at` proves no later position.
     pub fn last_change(&self, ino: u64, at: Position) -> Position {
         self.version_since(ino, at).map(|(from, _)| *from).unwrap_or_default()
     }
@@ -271,7 +270,7 @@ impl Model {
         }
     }
 
-    /// Whether a listing from the beginning is the model's, if it is a whole one.
+    /// Compares a complete listing with the model. Partial listings are not checked.
     fn lists(&self, Listing { dir, entries, end }: &Listing) -> Result<(), String> {
         if !end {
             return Ok(());
@@ -284,7 +283,7 @@ impl Model {
         }
     }
 
-    /// Whether attributes are the model's.
+    /// Compares attributes with the model.
     fn check_attr(&self, attr: &Attr) -> Result<(), String> {
         let Some(inode) = self.inodes.get(&attr.ino.0) else {
             return Err(format!("attributes of inode {}, which the model does not have", attr.ino.0));
@@ -321,7 +320,7 @@ impl Model {
         let result = &applied.result;
         if matches!(result, Err(Refusal::QuotaExceeded | Refusal::NoSpace)) {
             return match upload {
-                // What had been granted may have gone with the log.
+                // The reservation may have been lost with the log.
                 _ if at.epoch > FIRST_EPOCH => Ok(()),
                 Upload::Write { reserved: true, .. } => {
                     Err("refused for the quota, though its writer was told yes".into())
@@ -510,11 +509,11 @@ impl Model {
         if attr.ino.0 != ino {
             return Err(format!("removed inode {}, the model has {ino}", attr.ino.0));
         }
-        // A directory that has gone has no attributes to speak of.
+        // The attributes of a removed directory are not checked.
         if is_rmdir { Ok(()) } else { self.check_attr(attr) }
     }
 
-    /// Whether a change to an inode goes through. One without a name may be gone already.
+    /// Predicts whether a change to an inode succeeds. An unlinked inode may already be freed.
     fn may_change(&self, ino: Ino, is_refused: impl Fn(&Inode) -> bool) -> Verdict {
         match self.inodes.get(&ino.0) {
             Some(inode) if is_refused(inode) => Verdict::No,
@@ -548,7 +547,7 @@ impl Model {
         self.inodes.get(&ino).is_some_and(|inode| inode.kind == FileKind::Dir)
     }
 
-    /// Whether `ino` is `above` or stands below it.
+    /// Whether `ino` is `above` or one of its descendants.
     fn is_below(&self, mut ino: u64, above: u64) -> bool {
         loop {
             if ino == above {
@@ -582,14 +581,14 @@ impl Model {
         self.moved(at, moved);
     }
 
-    /// A name of it stands somewhere else.
+    /// Updates the ctime of a renamed inode.
     fn moved(&mut self, at: Position, ino: u64) {
         let Some(inode) = self.inodes.get_mut(&ino) else { return };
         inode.touched(self.now);
         self.record_version(at, ino);
     }
 
-    /// Puts a name there, which changes the directory's links if it is a directory's.
+    /// Adds a directory entry. A subdirectory raises the parent's link count.
     fn put(&mut self, at: Position, dir: u64, name: &[u8], ino: u64) {
         let is_dir = self.is_dir(ino);
         let parent = self.inodes.get_mut(&dir).expect("the caller looked");

@@ -1,5 +1,4 @@
-//! Packs of a simulated server: objects in memory that are whole or not there, on a
-//! disk that can be full or failing, and whose bits flip while they lie there.
+//! A simulated server's pack storage: atomic in-memory objects, subject to a full disk, I/O errors and bit flips.
 
 use super::disk::DiskFaults;
 use super::rng::Rng;
@@ -31,7 +30,7 @@ impl SimObjects {
         SimObjects { inner: self.inner.fork(), faults }
     }
 
-    /// Flips a bit of some object. Says whether there was any.
+    /// Flips one bit of a random object. Returns false if there is none.
     pub fn flip(&self, rng: &mut Rng) -> bool {
         let mut all: Vec<ObjectMeta> = now(self.inner.list(None).filter_map(async |found| found.ok()).collect());
         all.retain(|found| found.size > 0);
@@ -49,7 +48,7 @@ impl SimObjects {
     }
 }
 
-/// Objects in memory answer at once.
+/// Resolves a future of the in-memory store, which never waits.
 fn now<T>(future: impl Future<Output = T>) -> T {
     future.now_or_never().expect("memory does not wait")
 }
@@ -98,7 +97,7 @@ fn failed(error: std::io::Error) -> object_store::Error {
     object_store::Error::Generic { store: "simulated objects", source: Box::new(error) }
 }
 
-/// What a server's configuration takes.
+/// The store as a trait object, for a server's configuration.
 pub fn shared(objects: &Arc<SimObjects>) -> Arc<dyn ObjectStore> {
     objects.clone()
 }

@@ -1,6 +1,5 @@
-//! What a seed draws before anything runs: how many clients, what each does, what
-//! the network is like, and which faults come when. A plan is data, so a failing
-//! one can be made smaller piece by piece, and printed.
+//! The plan that a seed generates: clients, their steps, network behaviour and faults. A plan is plain data, so it can
+//! be printed and minimised.
 
 mod bursts;
 mod extras;
@@ -22,17 +21,17 @@ use serde::{Deserialize, Serialize};
 pub use servers::{Forwarding, Servers};
 use std::time::Duration;
 
-/// Directories that are there from the beginning and are never moved: the root and these below it.
+/// The number of fixed directories: the root and its initial subdirectories.
 pub const DIRS: u8 = 3;
 
-/// Names that operations draw from.
+/// The number of file names that steps choose from.
 pub const NAMES: u8 = 6;
 
 /// [`Plan::inline_bytes`] in most runs: few files have the 256 KiB of production.
 pub const INLINE_BYTES: usize = 64 << 10;
 
-/// Virtual time within which a run ends after its last fault and its last step, and how much longer it takes for each time of
-/// counting: these go one after the other, and where many records are lost each takes some 20 s.
+/// A run must end within this virtual time after its last fault, plus an allowance per counter increment. Increments
+/// are serialised, and each takes about 20 s under heavy record loss.
 const CONVERGES_WITHIN: Duration = Duration::from_secs(900);
 const TIME_PER_INCREMENT: Duration = Duration::from_secs(60);
 
@@ -44,43 +43,43 @@ pub struct Plan {
     pub append_time: bool,
     /// Clients keep journals.
     pub journal: bool,
-    /// A client that crashes loses its journal, which nobody has brought to disk.
+    /// Client crashes are power failures, which lose the unsynced journal.
     pub power_goes: bool,
     pub servers: Servers,
-    /// Requests that a client may have unanswered: where these are few, others wait for them.
+    /// The maximum number of requests that a client has in flight.
     pub window: u32,
-    /// Mounts take every directory for a large one, and keep so many of its names.
+    /// Mounts treat every directory as large, and cache this many of its names.
     pub large_dirs: Option<u8>,
     /// Mounts merge any two small extents that they have read.
     pub merges: bool,
-    /// Between two steps everybody thinks for up to so long.
+    /// The maximum pause between a worker's steps.
     pub pace_ms: u32,
-    /// Half of the writes and copies come so long after their files were opened, as a log's do; by then others may be delegated
-    /// these. And some programs set a file's mode before they close it.
+    /// Half of the writes and copies wait this long after the open, so another client may get the delegation first.
+    /// Some writers also chmod before closing.
     pub holds_ms: Option<u32>,
     /// Programs read what they have written before they close it, and some files have been open for a while when they are read.
     pub reads_back: bool,
-    /// Mounts upload what is larger than this, instead of putting it into its request.
+    /// Mounts upload content above this size as chunks, instead of inlining it in the request.
     pub inline_bytes: usize,
-    /// By client, by worker: what is done, one after the other.
+    /// The steps of each worker of each client.
     pub clients: Vec<Vec<Vec<Step>>>,
     pub faults: Vec<Fault>,
-    /// What an administrator lets the namespace hold, and when.
+    /// The quotas that an administrator sets, each with its time in milliseconds.
     pub quotas: Vec<(u64, Quota)>,
-    /// When everything is over, the server goes on until all garbage must have gone.
+    /// After the workload, servers keep running until all garbage must have been collected.
     pub tidies_up: bool,
 }
 
-/// Stands for the number of whichever server answers.
+/// A server number that selects the currently active server.
 pub const ACTIVE_SERVER: u8 = u8::MAX;
 
-/// A place for a name: directory and name, by number.
+/// A path, as a directory index and a name index.
 pub type Place = (u8, u8);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
     Create(Place),
-    /// Makes a file in the directory that stands there.
+    /// Creates a file inside the directory at this path.
     CreateIn(Place, u8),
     UnlinkIn(Place, u8),
     Mkdir(Place),
@@ -90,20 +89,20 @@ pub enum Step {
     Rename(Place, Place, RenameMode),
     Link(Place, Place),
     Chmod(Place, u16),
-    /// Sets the extended attribute `user.mark` to this number, or takes it away; looks at it sometimes.
+    /// Sets or removes the extended attribute `user.mark`, and sometimes reads it back.
     Mark(Place, Option<u16>),
     Marked(Place),
     Truncate(Place, u32),
-    /// Opens, makes a hole of so many bytes or the file reach so far or both, closes.
+    /// Opens the file, punches a hole or extends it or both, and closes it.
     Fallocate(Place, Range, FallocateHow),
-    /// Opens both, copies so much of the first one to the second one, closes.
+    /// Copies a range of the first file to an offset in the second.
     Clone(Place, Range, Place, u32),
     /// Opens, writes, closes.
     Write(Place, Content),
     /// As `Write`, with an fsync before the close.
     WriteSynced(Place, Content),
     Append(Place, Content),
-    /// Opens, writes one after the other, closes.
+    /// Opens the file, makes several writes and closes it.
     WriteSome(Place, Vec<Content>),
     /// Opens, removes the name, writes and reads through the handle.
     Unlinked(Place, Content),
@@ -113,20 +112,20 @@ pub enum Step {
     Read(Place),
     ReadPart(Place, Range),
     StatDir(u8),
-    /// Looks at a place again and again, as `watch` and a file manager do.
+    /// Polls a path, as `watch` or a file manager does.
     Watch {
         at: Place,
         times: u8,
         every_ms: u16,
     },
-    /// Counts a number in a shared file up, under a lock.
+    /// Increments or reads a counter in a shared file, under a lock.
     Count(Count),
     SleepMs(u32),
-    /// Does something with the last of these names, each of which stands in the one before; the first is a directory's number.
+    /// Operates on a nested path: a directory index followed by name indexes.
     Deep(Vec<u8>, Deep),
-    /// Waits for its turn among the steps of all clients.
+    /// Runs the step at this position in a sequence shared by all clients.
     InTurn(u32, Box<Step>),
-    /// Waits until so many milliseconds after the next full second, as other clients may.
+    /// Runs the step this many milliseconds after the next full second, so that clients act simultaneously.
     OnBeat(u16, Box<Step>),
 }
 
@@ -138,7 +137,7 @@ pub enum Deep {
 }
 
 impl Step {
-    /// Changes an inode's attributes, as often the extended one.
+    /// Draws a chmod or an xattr change, with equal probability.
     pub fn chmod_or_xattr(rng: &mut Rng, at: Place) -> Step {
         match rng.below(0o1000) as u16 {
             mode if mode % 2 == 0 => Step::Chmod(at, mode),
@@ -154,7 +153,7 @@ pub struct Range {
 }
 
 impl Range {
-    /// What there is of it in a file.
+    /// The part of `content` within this range.
     pub fn of(self, content: &[u8]) -> &[u8] {
         let rest = content.get(self.offset as usize..).unwrap_or_default();
         &rest[..rest.len().min(self.len as usize)]
@@ -168,7 +167,7 @@ pub enum RenameMode {
     Exchange,
 }
 
-/// `len` bytes at `offset` that follow from `fill`.
+/// `len` pseudo-random bytes at `offset`, seeded by `fill`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
     pub offset: u32,
@@ -188,38 +187,38 @@ impl Content {
     }
 }
 
-/// Something that goes wrong at a virtual moment.
+/// A fault and the virtual time at which it starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
     pub at_ms: u64,
-    /// Which server, if it comes over one; [`ANSWERING`] for the one that answers then.
+    /// The target of a server fault: a server number or [`ACTIVE_SERVER`].
     pub server: u8,
     pub what: FaultKind,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FaultKind {
-    /// Killed, and started again after so long.
+    /// The server is killed, and restarted after `for_ms`.
     ServerCrash {
         for_ms: u64,
     },
-    /// The same after so many more writes and syncs of its databases, if these come soon.
+    /// The server crashes after `steps` more database writes and syncs, if they happen soon.
     ServerCrashWriting {
         steps: u32,
     },
     ServerPause {
         for_ms: u64,
     },
-    /// All that it sends or is sent takes longer.
+    /// The server's link has extra latency in both directions.
     ServerSlow {
         by_ms: u64,
         for_ms: u64,
     },
-    /// Stopped cleanly, and started again.
+    /// The server stops cleanly and restarts.
     ServerRestart {
         for_ms: u64,
     },
-    /// If `busy`, as soon as it has something under way.
+    /// The client is killed and restarted. With `busy`, the kill waits until a change is in flight.
     ClientCrash {
         client: u8,
         for_ms: u64,
@@ -229,18 +228,18 @@ pub enum FaultKind {
         client: u8,
         for_ms: u64,
     },
-    /// Nothing that it sends arrives before the end, nor does what it is sent.
+    /// The client can neither send nor receive.
     ClientCut {
         client: u8,
         for_ms: u64,
         forgetful: bool,
     },
-    /// Nothing that it sends arrives before the end.
+    /// The client's outgoing records are held back.
     ClientMute {
         client: u8,
         for_ms: u64,
     },
-    /// What it sends arrives, but not what it is sent: that comes at the end, or never if `forgetful`.
+    /// The client's incoming records are held back, or dropped if `forgetful`.
     ClientDeaf {
         client: u8,
         for_ms: u64,
@@ -249,7 +248,7 @@ pub enum FaultKind {
     ServerCut {
         for_ms: u64,
     },
-    /// All that it sends arrives, and all that it is sent but this.
+    /// The server cannot read some partitions. Its other traffic is unaffected.
     ServerDeaf {
         unread: StalledPartitions,
         for_ms: u64,
@@ -267,52 +266,52 @@ pub enum FaultKind {
     ServerClock {
         by_ms: i64,
     },
-    /// Killed, and all that it had is gone; it takes a snapshot after so long.
+    /// The server is killed and loses its disk. After `for_ms` it starts from a state copy.
     ServerLost {
         for_ms: u64,
     },
-    /// Killed, and deregistered by an administrator; comes back after so long.
+    /// The server is killed and deregistered by an administrator. It restarts after `for_ms`.
     ServerGivenUp {
         for_ms: u64,
     },
-    /// Stopped, and started again as a newer program, which knows one more version of the machine.
+    /// The server restarts with support for the next machine version.
     ServerUpgrade {
         for_ms: u64,
     },
-    /// Killed for so long that the others deregister it.
+    /// The server stays down until the other servers deregister it.
     ServerLongDead {
         for_ms: u64,
     },
-    /// A server's disk has no room for anything new.
+    /// Every write that needs new space fails on the server's disk.
     DiskFull {
         for_ms: u64,
     },
-    /// A server's disk has room for what it writes itself, and for nothing that users add.
+    /// The server's disk reports itself full, so users cannot add data, but the server's own writes succeed.
     DiskRunsFull {
         for_ms: u64,
     },
-    /// So many in a thousand of a server's writes and syncs fail.
+    /// The server's writes and syncs fail with a probability of `often` per mille.
     DiskFails {
         for_ms: u64,
         often: u32,
     },
-    /// So many bits flip in packs that lie on a server's disk.
+    /// `count` bits flip in the server's packs.
     BitFlips {
         count: u8,
     },
-    /// The broker comes back without some of what it had.
+    /// The broker loses records.
     LogLost {
         lost: Lost,
     },
 }
 
-/// What a broker comes back without.
+/// The records that the broker loses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Lost {
     All,
-    /// All but what was uploaded.
+    /// All topics except `chunks`.
     ButUploads,
-    /// Only what was uploaded.
+    /// Only the topic `chunks`.
     Uploads,
     /// The last records of some partitions.
     Ends,
@@ -338,7 +337,7 @@ impl Lost {
 }
 
 impl FaultKind {
-    /// Whether a server can lose by it what it has not on disk.
+    /// Whether the fault can cost a server state that is not yet on disk.
     pub fn can_lose_unsaved_state(&self) -> bool {
         matches!(
             self,
@@ -352,7 +351,7 @@ impl FaultKind {
         ) || self.makes_servers_unequal()
     }
 
-    /// Whether one server has not all that there is, or knows more than others: an epoch cannot begin from any.
+    /// Whether the fault leaves servers with different data or versions, so that not every one can start an epoch.
     fn makes_servers_unequal(&self) -> bool {
         matches!(
             self,
@@ -365,7 +364,7 @@ impl FaultKind {
 }
 
 impl Plan {
-    /// What `seed` draws. Faults stop coming at some moment, so that everything can converge.
+    /// Generates the plan for `seed`. All faults end eventually, so that the cluster can converge.
     pub fn draw(seed: u64) -> Plan {
         let mut plan = bursts::add(extras::add(Plan::plain(seed)));
         plan.servers.forwarding = Forwarding::draw(seed);
@@ -381,13 +380,13 @@ impl Plan {
         };
         let is_fault_free = rng.chance(120);
         let kind = Kind::draw(&mut rng);
-        // Whoever looks on sees little if it is over at once.
+        // A polling client sees little if the workload finishes at once.
         let is_watched = matches!(kind, Kind::Watched | Kind::Links);
         let mut pace_ms = *rng.pick(if is_watched { &[40, 200, 1000, 3000] } else { &[0, 5, 40, 200, 1000, 3000] });
         let mut clients: Vec<Vec<Vec<Step>>> = (0..clients)
             .map(|client| {
                 let workers = rng.range(1, 2);
-                // Whoever thinks for long does less.
+                // Slow workers get fewer steps.
                 let steps = rng.range(4, if pace_ms >= 1000 { 14 } else { 26 } / workers);
                 (0..workers).map(|_| (0..steps).map(|_| kind.step(&mut rng, client)).collect()).collect()
             })
@@ -410,7 +409,7 @@ impl Plan {
             if let Step::Append(at, content) = *step
                 && holes.chance(400)
             {
-                // A short one is a write, between two files.
+                // The mount turns a short copy between two files into a write.
                 let more = if copies.chance(700) { COPIED_HERE_BYTES as u32 } else { 0 };
                 let range = Range { offset: content.offset / 2, len: content.len + more };
                 let to = if holes.chance(800) { (at.0, at.1 ^ 1) } else { at };
@@ -418,7 +417,7 @@ impl Plan {
             }
         }
         let mut locks = Rng::new(seed, "locks");
-        // A tenth of them.
+        // A tenth of the seeds add the lock workload.
         if seed % 10 == 8 && !matches!(scene, Some(Scene::Locks | Scene::DelegatedLock)) {
             let kind = *locks.pick(&[counting::Kind::Range, counting::Kind::Flock]);
             for workers in &mut clients {
@@ -441,7 +440,7 @@ impl Plan {
         if let Some((scene, rng)) = scene.zip(scene_rng.as_mut()) {
             scene.net(rng, &mut net);
             if scene == Scene::Offline {
-                // Whatever else goes wrong, it would not get that far.
+                // Other faults would keep the scene from reaching its conflicts.
                 faults.clear();
             }
             faults.extend(scene.faults(rng, clients.len()));
@@ -450,7 +449,7 @@ impl Plan {
         let mut flips = Rng::new(seed, "flips");
         let they_differ = faults.iter().any(|fault| fault.what.makes_servers_unequal());
         if !is_fault_free && !they_differ && kind == Kind::Large && flips.chance(400) {
-            // What flips can be healed, since the log keeps everything.
+            // The log keeps all records, so flipped bits can be repaired.
             servers.keeps_log = true;
             servers.upkeep_ms = 3_600_000;
             for _ in 0..flips.range(1, 4) {
@@ -474,7 +473,7 @@ impl Plan {
             let at_ms = ends.range(100, 5000);
             faults.push(Fault { at_ms, server: 0, what: FaultKind::LogLost { lost: Lost::Ends } });
             if ends.chance(400) {
-                // Whatever took the broker down.
+                // The broker's failure also takes the servers down.
                 for server in 0..servers.count {
                     let for_ms = *ends.pick(&[50, 3_000]);
                     let at_ms = at_ms - ends.below(100);
@@ -505,22 +504,22 @@ impl Plan {
             }
         }
         faults.sort_by_key(|fault| fault.at_ms);
-        // Five minutes in which nothing but this happens: in very many runs it is seen often enough.
+        // Waiting for garbage collection costs five virtual minutes, so long searches do it less often.
         let rarer = if cfg!(kfs_few_partitions) { 3 } else { 1 };
         let tidies_up = rng.chance(if kind == Kind::Large { 600 } else { 150 } / rarer);
         let quotas = quotas(seed, scene, &mut clients, &faults);
-        // Without one nothing is delegated.
+        // A client without a journal gets no delegations.
         let mut journal =
             rng.chance(500) || matches!(scene, Some(Scene::Relay | Scene::DelegatedLock | Scene::Offline));
         if let Some(mut rng) = home_dirs::draw(seed).filter(|_| matches!(scene, None | Some(Scene::Power))) {
-            // Without one nothing is delegated.
+            // A client without a journal gets no delegations.
             journal |= rng.chance(700);
             home_dirs::assign(&mut rng, &mut clients);
         }
         let mut power = Rng::new(seed, "power");
         let power_goes = !is_fault_free && (power.chance(150) || scene == Some(Scene::Power));
         if power_goes {
-            // Without one nothing is answered before the server has it, and so nothing can be lost.
+            // Without a journal no change completes locally, so a power failure could lose nothing.
             journal = true;
             add_power_failures(&mut power, &mut clients, &mut faults);
         }
@@ -551,8 +550,8 @@ impl Plan {
         }
     }
 
-    /// What `seed` draws to find a planted bug: mounts go by other bounds than in production, programs hold files, and there are
-    /// [`extras`], only where it takes that. No server is deaf.
+    /// Generates a plan for finding a planted bug. Reduced cache limits, held files and [`extras`] are included only if
+    /// the bug needs them, and `ServerDeaf` faults never.
     pub fn to_find(bug: Bug, seed: u64) -> Plan {
         let mut plan = Plan::plain(seed);
         plan.faults.retain(|fault| !matches!(fault.what, FaultKind::ServerDeaf { .. }));
@@ -566,13 +565,13 @@ impl Plan {
         }
     }
 
-    /// Whether nothing goes wrong that a program may notice: no record is lost or late, and at most a server dies beside another one.
+    /// Whether the plan has no fault that a program may notice: no lost or late record, and at most one failover.
     pub fn is_fault_free(&self) -> bool {
         self.net == Net { delay_us: self.net.delay_us, slow_us: self.net.slow_us, ..Net::default() }
             && (self.faults.is_empty() || self.servers.pause_ms.is_some())
     }
 
-    /// Whether anything may be refused for lack of room.
+    /// Whether a quota or a full disk may cause refusals.
     pub fn may_lack_space(&self) -> bool {
         let fills = |fault: &Fault| matches!(fault.what, FaultKind::DiskFull { .. } | FaultKind::DiskRunsFull { .. });
         !self.quotas.is_empty() || self.faults.iter().any(fills)
@@ -596,7 +595,7 @@ impl Plan {
         self.servers.count == 1 && (!crashes || self.journal && !self.power_goes)
     }
 
-    /// How many things could be left out.
+    /// The number of steps and faults, which the minimiser reduces.
     pub fn size(&self) -> usize {
         self.clients.iter().flatten().map(Vec::len).sum::<usize>() + self.faults.len()
     }
@@ -606,7 +605,7 @@ fn has_tail_loss(faults: &[Fault]) -> bool {
     faults.iter().any(|fault| matches!(fault.what, FaultKind::LogLost { lost: Lost::Ends }))
 }
 
-/// In some runs there is a quota, mostly a tight one for people who write much.
+/// Draws quotas for some runs, usually tight ones with a write-heavy workload.
 fn quotas(seed: u64, scene: Option<Scene>, clients: &mut [Vec<Vec<Step>>], faults: &[Fault]) -> Vec<(u64, Quota)> {
     let mut rng = Rng::new(seed, "quota");
     let often = match scene {
@@ -614,7 +613,7 @@ fn quotas(seed: u64, scene: Option<Scene>, clients: &mut [Vec<Vec<Step>>], fault
         Some(_) => 0,
         None => 70,
     };
-    // What stood in one place and what came to stand there cannot be told apart afterwards.
+    // A tail loss reuses log positions, which the quota check cannot tell apart.
     if has_tail_loss(faults) || !rng.chance(often) {
         return Vec::new();
     }
@@ -651,7 +650,7 @@ fn net(rng: &mut Rng) -> Net {
     }
 }
 
-/// Clients crash while something is under way, and what they write is often synced.
+/// Adds crashes of busy clients, and an fsync to many writes.
 fn add_power_failures(rng: &mut Rng, clients: &mut [Vec<Vec<Step>>], faults: &mut Vec<Fault>) {
     for step in clients.iter_mut().flatten().flatten() {
         if let Step::Write(at, content) = *step
@@ -680,7 +679,7 @@ fn takes_ms(steps: &[Step], pace_ms: u32) -> u64 {
     each.map(|ms| ms + u64::from(pace_ms) / 2).sum()
 }
 
-/// What goes wrong in a run, mostly.
+/// The category from which a run's faults are drawn.
 #[derive(Clone, Copy)]
 enum FaultProfile {
     Anything,

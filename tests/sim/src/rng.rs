@@ -1,6 +1,5 @@
-//! Draws for one purpose of one seed. What is drawn for one purpose never moves
-//! what is drawn for another, so that taking something out of a run leaves the
-//! rest of it alone.
+//! Independent random streams, one per seed and purpose. Removing one part of a run does not change the other parts'
+//! draws.
 
 use proto::simulation::split_mix;
 
@@ -8,7 +7,7 @@ use proto::simulation::split_mix;
 pub struct Rng(u64);
 
 impl Rng {
-    /// The draws of `seed` for `purpose`.
+    /// The stream of `seed` for `purpose`.
     pub fn new(seed: u64, purpose: &str) -> Rng {
         let mut state = seed;
         for byte in purpose.bytes() {
@@ -21,12 +20,12 @@ impl Rng {
         split_mix(&mut self.0)
     }
 
-    /// Below `bound`, which is not 0.
+    /// A number in `0..bound`. `bound` must not be 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound
     }
 
-    /// From `low` up to and including `high`.
+    /// A number in `low..=high`.
     pub fn range(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }

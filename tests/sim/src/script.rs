@@ -128,7 +128,7 @@ impl Script {
         self.mount_at(number, Duration::ZERO, configure).await
     }
 
-    /// The same on a machine whose round trips take this much longer.
+    /// Like [`Script::mount`], with `distance` added to each round trip.
     pub async fn mount_at(&self, number: u32, distance: Duration, configure: impl FnOnce(&mut ClientConfig)) -> Mount {
         let node = Node::new();
         let log = Arc::new(self.bus.log(&format!("client{number}"), node.clone()));

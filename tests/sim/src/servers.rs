@@ -1,5 +1,4 @@
-//! The server machines of a run: each with a data directory, a disk and a clock of its
-//! own. What comes over them, and how they are started again.
+//! The simulated servers, each with its own data directory, disk and clock. Injects their faults and restarts them.
 
 mod epoch;
 mod stored;
@@ -28,34 +27,33 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use stored::{check_equal, is_of_version, read_state};
 
-/// Virtual time within which servers agree on who answers, after the last fault.
+/// Virtual time within which one server must be active after the last fault.
 const SETTLES_WITHIN: Duration = Duration::from_secs(20);
 
-/// Virtual time within which what was appended before has arrived everywhere.
+/// Virtual time within which every appended record reaches all servers.
 const ARRIVES_WITHIN: Duration = Duration::from_secs(10);
 /// A server that ended because of its disk is started again after this long.
 const RESTART_DELAY_US: u64 = 1_000_000;
 
-/// Virtual time within which all packs have been read again, and what was damaged healed.
+/// Virtual time within which the scrubber reads all packs and repairs damage.
 const HEALS_WITHIN: Duration = Duration::from_secs(120);
 
-/// How often servers are looked after while time only has to pass.
+/// The supervision interval while the simulation only waits.
 const IDLE_POLL: Duration = Duration::from_secs(5);
 
-/// Virtual time within which a server that needs a snapshot has taken one, however often it tries.
+/// Virtual time within which a state copy must succeed, including retries.
 const BOOTSTRAPS_WITHIN: Duration = Duration::from_secs(300);
 
-/// Between a snapshot that was not taken and the next attempt.
+/// The delay before a failed state copy is retried.
 const STATE_COPY_RETRY_US: u64 = 1_000_000;
 
-/// A server that is well brings something to disk at least once in this time; whoever waits for one that
-/// is not counts from then.
+/// A healthy server checkpoints within this time. The deregistration timeout counts from its last checkpoint.
 const PROGRESSES_WITHIN_MS: u64 = 65_000;
 
-/// A crash that is to hit a server while it writes waits no longer for that: more than is between two checkpoints.
+/// The longest that a mid-write crash waits for a write. It exceeds the checkpoint interval.
 const WRITES_WITHIN_MS: u64 = 6_000;
 
-/// How long a program of an administrator's waits for an answer.
+/// The timeout of administrator requests.
 const ADMIN_WAIT: Duration = Duration::from_secs(10);
 
 /// Wraps the log of the server with this number.
@@ -69,15 +67,15 @@ pub struct Servers {
     rules: Rules,
     forwarding: Forwarding,
     link: Link,
-    /// The version of the machine at the beginning.
+    /// The machine version at the start.
     supports: u32,
-    /// What every clock shows at the run's beginning.
+    /// The time of every clock at the start of the run.
     base_ms: i64,
     machines: Vec<Machine>,
     has_flipped: bool,
     /// A server may stop or die before it has an upload on its disk.
     may_miss_uploads: bool,
-    /// What is done about the log, if it is lost.
+    /// The progress of recovery, after a log loss.
     new_epoch: Option<NewEpoch>,
 }
 
@@ -86,31 +84,31 @@ struct Machine {
     disk: SimDisk,
     skew_ms: Arc<AtomicI64>,
     process: Option<Process>,
-    /// The newest version of the machine that its program knows.
+    /// The newest machine version that this server supports.
     supports: u32,
-    /// It has lost what it had, and has not taken a snapshot yet.
+    /// The server has lost its state and has no state copy yet.
     is_lost: bool,
-    /// Somebody has said, or was to say by himself, that nobody waits for it.
+    /// An administrator or the other servers may have deregistered this server.
     may_be_deregistered: bool,
     restart_at_us: Option<u64>,
-    /// When it last served with a disk that works.
+    /// When the server was last ready with a working disk.
     healthy_at_us: u64,
-    /// As of the last look.
+    /// Whether the server was active at the last poll.
     is_active: bool,
 }
 
-/// One life of a server between two crashes.
+/// A server process, from its start until it stops or crashes.
 struct Process {
     node: Node,
     log: SimLog,
     activity: Activity,
-    /// It was told to stop.
+    /// A clean shutdown was requested.
     is_stopping: bool,
 }
 
 enum Activity {
     Serving(Tasks),
-    /// With what came of it, in the end.
+    /// Holds the result once the state copy has finished.
     CopyingState(Arc<Mutex<Option<Result<(), String>>>>),
 }
 
@@ -136,37 +134,37 @@ impl Machine {
         self.tasks().is_some_and(Tasks::is_ready)
     }
 
-    /// It is taking a snapshot, or about to.
+    /// Whether the server is copying state or waiting for a restart.
     fn is_behind(&self) -> bool {
         self.restart_at_us.is_some() || self.process.as_ref().is_some_and(|process| process.tasks().is_none())
     }
 
-    /// It checkpoints, or could if there were anything to write.
+    /// Whether the server is able to write checkpoints.
     fn is_healthy(&self) -> bool {
         self.is_ready() && !self.disk.has_fault()
     }
 }
 
-/// What comes later of what was begun.
+/// The action that ends a fault.
 #[derive(Clone, Copy, Debug)]
 pub enum FollowUp {
     Start,
-    /// Once the one that was told to stop has stopped.
+    /// Restarts the server once its clean shutdown has finished.
     Replace,
     Resume,
-    /// Its disk works again.
+    /// Clears the disk's faults.
     DiskWell,
-    /// Something was removed from its disk.
+    /// Makes the disk report free space again.
     DiskRoom,
-    /// It has not crashed while it wrote.
+    /// Cancels a mid-write crash that has not happened.
     Spare,
 }
 
-/// In so many milliseconds.
+/// A follow-up action and its delay in milliseconds.
 pub type Due = Option<(u64, FollowUp)>;
 
 impl Servers {
-    /// None of them runs yet.
+    /// Creates the servers without starting them.
     pub fn new(bus: Bus, template: &Template, plan: &Plan) -> Servers {
         let mut short = Rng::new(plan.seed, "short disks");
         let machines = template.servers.iter().map(|home| {
@@ -224,13 +222,13 @@ impl Servers {
         ServerConfig { rules: self.rules, supports: machine.supports, ..config }
     }
 
-    /// What a server says, the same whatever directory this run was given.
+    /// Formats an error without the temporary directory's path, so that traces repeat.
     fn describe_error(&self, number: usize, error: &dyn std::fmt::Display) -> String {
         let path = self.machines[number].data.path().display().to_string();
         error.to_string().replace(&path, &format!("data-{number}"))
     }
 
-    /// Whoever cannot use its disk ends, and is started again a while later.
+    /// Schedules a restart if an injected disk fault or broker outage explains the error. Other errors are violations.
     fn failed(&mut self, number: usize, error: &ServerError, what: &str) -> Result<(), String> {
         let had_fault = self.machines[number].disk.take_had_fault();
         let is_expected = match error {
@@ -247,7 +245,7 @@ impl Servers {
         Ok(())
     }
 
-    /// One that finds records gone that it needs takes a snapshot instead, where that may be.
+    /// Starts a server, or a state copy if a fault explains why records that it needs are gone.
     fn start(&mut self, number: usize) -> Result<(), String> {
         self.start_from(number, false)
     }
@@ -279,7 +277,7 @@ impl Servers {
                 Ok(())
             }
             Err(error) if self.needs_state_copy(number, &error) => {
-                // Without the error, which can name this run's directory.
+                // The error is not traced, because it can contain a temporary path.
                 self.copy_state(number, node, log);
                 Ok(())
             }
@@ -290,7 +288,7 @@ impl Servers {
         }
     }
 
-    /// Whether what it had applied has gone, or is not whole, as may be.
+    /// Whether the error calls for a state copy, and an injected fault explains that.
     fn needs_state_copy(&self, number: usize, error: &ServerError) -> bool {
         let lacks = match error {
             ServerError::RecordsGone { .. } | ServerError::New { .. } => true,
@@ -311,7 +309,7 @@ impl Servers {
 
     fn copy_state(&mut self, number: usize, node: Node, log: SimLog) {
         self.bus.trace(format_args!("server {number} takes a snapshot"));
-        // What it had is of no use.
+        // The state copy replaces all of the server's data.
         self.machines[number].disk = SimDisk::new();
         let (config, outcome) = (self.config(number), Arc::new(Mutex::new(None)));
         let runtime = tokio::runtime::Handle::current();
@@ -327,8 +325,7 @@ impl Servers {
         self.machines[number].process = Some(Process { node, log, activity, is_stopping: false });
     }
 
-    /// Starts again what systemd or somebody would. A server that ended by itself for any other
-    /// reason is a violation.
+    /// Restarts servers as systemd or an administrator would. An exit that no fault explains is a violation.
     pub fn supervise(&mut self) -> Result<(), String> {
         (0..self.machines.len()).for_each(|number| self.handle_write_crash(number));
         self.supervise_epoch()?;
@@ -360,7 +357,7 @@ impl Servers {
 
     fn ended(&mut self, number: usize, error: &ServerError) -> Result<(), String> {
         let goes_on = match error {
-            // What its killed life had on the way has come after its new one, which shows as another process.
+            // A delayed record of the killed process arrived after the restart, and looks like a second process.
             ServerError::Superseded { .. } => true,
             error if self.is_about_lost_log(error) => true,
             error => self.needs_state_copy(number, error),
@@ -370,7 +367,7 @@ impl Servers {
         }
         self.bus.trace(format_args!("server {number}: {}", self.describe_error(number, error)));
         self.kill(number);
-        // A log that has all since the epoch began lets any state start, and stops it there.
+        // If the log holds the whole epoch, a plain restart would succeed and then fail at the same record.
         self.start_from(number, epoch::is_of_another_state(error) && self.needs_state_copy(number, error))
     }
 
@@ -400,7 +397,7 @@ impl Servers {
         }
     }
 
-    /// Whether there was anything to kill.
+    /// Kills the server. Returns whether it was running.
     fn kill(&mut self, number: usize) -> bool {
         let process = self.machines[number].process.take();
         process.inspect(|process| process.node.kill()).is_some()
@@ -414,7 +411,7 @@ impl Servers {
         }
     }
 
-    /// Lets something come over a server, if there is one of this number.
+    /// Injects a fault into the server, if it exists.
     pub fn begin(&mut self, number: usize, what: &FaultKind) -> Due {
         if number >= self.machines.len() {
             return None;
@@ -472,7 +469,7 @@ impl Servers {
         }
     }
 
-    /// As an administrator would, until it has worked.
+    /// Deregisters the server as an administrator, retrying until that succeeds.
     fn deregister(&self, number: usize) {
         let identity = Identity::read(self.machines[number].data.path(), None).expect("the template has written it");
         let node = Node::new();
@@ -484,7 +481,7 @@ impl Servers {
         });
     }
 
-    /// An administrator limits what a user's namespace may hold, at some moment.
+    /// Sets a user's quota as an administrator after `at_ms`.
     pub fn set_quota(&self, user: UserName, at_ms: u64, quota: Quota) {
         let identity = Identity::read(self.machines[0].data.path(), None).expect("the template has written it");
         let node = Node::new();
@@ -509,7 +506,7 @@ impl Servers {
         Some((for_ms, FollowUp::Start))
     }
 
-    /// Of one that serves: while it starts it writes files that are not on the simulated disk.
+    /// Schedules a mid-write crash, but only for a ready server: startup writes files outside the simulated disk.
     fn crash_writing(&mut self, number: usize, steps: u32) -> Due {
         let machine = &self.machines[number];
         let node = machine.process.as_ref().filter(|_| machine.is_ready())?.node.clone();
@@ -517,7 +514,7 @@ impl Servers {
         Some((WRITES_WITHIN_MS, FollowUp::Spare))
     }
 
-    /// Sees to a server that has crashed while it wrote, before anything else is done with it.
+    /// Completes a mid-write crash, if one has happened. Call it before any other action on the server.
     fn handle_write_crash(&mut self, number: usize) {
         let Some(after_crash) = self.machines[number].disk.after_crash() else { return };
         self.bus.trace(format_args!("server {number} has crashed while it wrote"));
@@ -575,12 +572,12 @@ impl Servers {
         self.has_flipped && self.bus.has_lost_content()
     }
 
-    /// Damage is found and healed meanwhile, as far as the log goes.
+    /// Gives the scrubber time to repair flipped bits from the log.
     pub async fn heal(&mut self) -> Result<(), String> {
         self.supervise_for(if self.has_flipped { HEALS_WITHIN } else { Duration::ZERO }).await
     }
 
-    /// So much time passes, and whoever ends meanwhile is started again: a late record of an earlier life does that, and a disk's last error.
+    /// Waits for `time`, restarting servers that exit because of a delayed record or an earlier disk error.
     pub async fn supervise_for(&mut self, time: Duration) -> Result<(), String> {
         for _ in 0..time.as_secs() / IDLE_POLL.as_secs() {
             tokio::time::sleep(IDLE_POLL).await;
@@ -620,7 +617,7 @@ impl Servers {
         Ok(None)
     }
 
-    /// Waits, with all faults over, until all serve and one of them answers.
+    /// Waits until all servers are ready and exactly one is active. All faults must have ended.
     pub async fn settle(&mut self) -> Result<(), String> {
         let begun_us = self.bus.now_us();
         let mut behind_us = begun_us;
@@ -645,16 +642,16 @@ impl Servers {
         }
     }
 
-    /// Stops all of them where they have applied the same, and compares what they keep.
+    /// Stops all servers at the same log position and compares their stored state.
     pub async fn compare(&mut self) -> Result<(), String> {
         if self.machines.len() == 1 {
             return Ok(());
         }
         loop {
-            // What was sent while the network was slow holds up what follows it.
+            // Records sent while the network was slow delay those after them.
             let arrives_us = self.bus.arrived_by_us().saturating_sub(self.bus.now_us());
             tokio::time::sleep(Duration::from_micros(arrives_us)).await;
-            // The version is raised at one of the next looks.
+            // The machine version is raised within a few maintenance intervals.
             tokio::time::sleep(4 * Duration::from_millis(self.rules.upkeep_every_ms.min(1_000))).await;
             let has_ended = |machine: &Machine| machine.tasks().is_none_or(|tasks| tasks.ended().is_some());
             if !self.machines.iter().any(has_ended) {
@@ -665,7 +662,7 @@ impl Servers {
         }
         self.bus.freeze();
         for _ in 0..2 {
-            // Whoever has ended meanwhile is started again, and reads what there is before all are stopped.
+            // A server that has exited must restart and catch up before all are stopped.
             tokio::time::sleep(ARRIVES_WITHIN).await;
             self.supervise()?;
         }
@@ -700,21 +697,20 @@ impl Servers {
         Ok(())
     }
 
-    /// Whatever they live with now, a kill leaves behind what is sound; `settled`: and no garbage,
-    /// since everybody else has gone for long.
+    /// Kills all servers and checks the integrity of their data. With `settled`, no garbage may remain either.
     pub async fn check(&mut self, settled: bool) -> Result<(), String> {
         self.end();
-        // Their tasks are dropped meanwhile, and let go of their data.
+        // Lets the runtime drop the killed tasks, which closes their databases.
         tokio::time::sleep(Duration::from_millis(1)).await;
         let may_have_lost = self.may_have_lost();
-        // What the log has lost before it was ingested is nobody's fault, nor what could not be healed from it.
+        // A chunk may be missing or damaged if the log lost it before it was ingested or repaired.
         let is_excused = |name: &ChunkName| may_have_lost || self.bus.has_lost(name);
         self.machines
             .iter()
             .try_for_each(|machine| check_server(machine.data.path(), &machine.disk, settled, is_excused))
     }
 
-    /// Nothing of them goes on.
+    /// Kills all servers.
     pub fn end(&mut self) {
         for number in 0..self.machines.len() {
             self.kill(number);
@@ -722,12 +718,12 @@ impl Servers {
     }
 }
 
-/// `None` if it may not have worked.
+/// Returns `None` if the request failed or its outcome is unknown.
 async fn deregister(identity: &Identity, log: &Arc<dyn Log>, server: ServerId) -> Option<bool> {
     connect_admin(identity, log).await?.deregister(server).await.ok()
 }
 
-/// `None` if it may not have worked.
+/// Returns `None` if the request failed or its outcome is unknown.
 async fn set_quota(identity: &Identity, log: &Arc<dyn Log>, user: &UserName, quota: Quota) -> Option<()> {
     connect_admin(identity, log).await?.user_quota(user, |_| quota).await.ok().map(drop)
 }

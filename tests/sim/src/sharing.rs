@@ -125,7 +125,7 @@ impl Scenario<'_> {
         self.servers.check(false).await.map_err(Error::msg)
     }
 
-    /// A server that loses its disk comes back through a snapshot.
+    /// Injects a fault into the active server. After a disk loss it recovers through a state copy.
     async fn fail_server(&mut self) -> Result<()> {
         sleep(self.moment()).await;
         let for_ms = self.rng.range(100, 15_000);

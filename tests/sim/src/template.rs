@@ -1,6 +1,5 @@
-//! What every run begins with, made once: a cluster's keys, its data directory's
-//! files, a log in which its user exists with a few directories, and the disks of
-//! servers that have applied all of that.
+//! The initial cluster that every run copies: keys, data directories, server disks, and a log with one user and a few
+//! directories. It is built once per process.
 
 use super::bus::{Bus, Net};
 use super::cluster::{START_TIME_MS, client_config, fs_config, runtime, server_config, wait_limit};
@@ -30,29 +29,29 @@ use std::time::Duration;
 
 pub struct Template {
     pub servers: Vec<ServerImage>,
-    /// The request log, from these first offsets on.
+    /// The first offset of each request partition.
     pub first_offsets: Vec<u64>,
     pub records: Vec<Record>,
-    /// What its requests have done.
+    /// The template's requests, with their results.
     pub applied: Vec<(Position, Applied)>,
     pub credential: DeviceCredential,
-    /// By user; the first is `credential`.
+    /// Each user's device credentials. The very first is `credential`.
     pub devices: Vec<Vec<DeviceCredential>>,
     pub cluster: ClusterKey,
-    /// How far virtual time had come.
+    /// The virtual time at which the template was finished.
     pub ends_us: u64,
 }
 
-/// What one server has.
+/// One server's initial files and disk.
 pub struct ServerImage {
-    /// Of the data directory, by name.
+    /// The names and contents of the files in the data directory.
     files: Vec<(PathBuf, Vec<u8>)>,
     pub disk: SimDisk,
 }
 
 pub const PASSWORD: &str = "correct horse";
 
-/// Servers that a run can have.
+/// The maximum number of servers in a run.
 const MAX_SERVERS: usize = 3;
 
 static LAYOUT: OnceLock<Layout> = OnceLock::new();
@@ -66,7 +65,7 @@ pub fn layout() -> Layout {
     *LAYOUT.get_or_init(Layout::default)
 }
 
-/// The one of this process with so many servers at this machine version; the same in every process.
+/// The cached template for a server count and machine version. It is identical in every process.
 pub fn template(servers: u8, version: u32) -> &'static Template {
     const KINDS: usize = MAX_SERVERS * MACHINE_VERSION as usize;
     static TEMPLATES: [OnceLock<Template>; KINDS] = [const { OnceLock::new() }; KINDS];
@@ -74,14 +73,14 @@ pub fn template(servers: u8, version: u32) -> &'static Template {
     TEMPLATES[(version as usize - 1) * MAX_SERVERS + servers - 1].get_or_init(|| build(servers, version, false))
 }
 
-/// The same with three users, who have two devices each.
+/// A template with three users, who have two devices each.
 pub fn users_template(servers: u8) -> &'static Template {
     static TEMPLATES: [OnceLock<Template>; MAX_SERVERS] = [const { OnceLock::new() }; MAX_SERVERS];
     TEMPLATES[usize::from(servers) - 1].get_or_init(|| build(servers.into(), MACHINE_VERSION, true))
 }
 
 fn build(servers: usize, version: u32, has_more_users: bool) -> Template {
-    // On a thread of its own: the caller's may be simulated already.
+    // Use a new thread, because the caller's may already be running a simulation.
     let made = std::thread::spawn(move || {
         let _simulation = Simulation::begin(1);
         kfs_machine::limits::set_limits(super::integrity::SHORT_LIMITS);
@@ -160,7 +159,7 @@ async fn make(servers: usize, version: u32, has_more_users: bool) -> Template {
     }
     drop(fs);
     client.close().await;
-    // Until the session is forgotten, nothing ticks any more, and all is on disk.
+    // Wait until the session has expired, timers have stopped and everything is checkpointed.
     tokio::time::sleep(Duration::from_secs(200)).await;
     for (node, _, server, _) in &running {
         server.stop();
@@ -210,7 +209,7 @@ async fn add_spare_device(bus: &Bus, user: &str) -> DeviceCredential {
     spare
 }
 
-/// A directory in memory, if there is one.
+/// A temporary directory, in `/dev/shm` if possible.
 pub fn scratch() -> tempfile::TempDir {
     let memory = Path::new("/dev/shm");
     let made = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() };

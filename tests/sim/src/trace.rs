@@ -1,5 +1,4 @@
-//! What happened in a run: its lines, with what records of the log say, when somebody wants to read them. Otherwise none is
-//! put into words.
+//! The readable event log of a run. Nothing is formatted unless tracing is enabled.
 
 use proto::keys::ClusterKey;
 use proto::log::{Record, Topic};
@@ -17,12 +16,12 @@ struct Inner {
     lines: Vec<String>,
     hash: blake3::Hasher,
     count: u64,
-    /// Opens records, as `kfs-server log dump` does.
+    /// Decrypts records, like `kfs-server log dump`.
     reading: Option<server::trace::Trace>,
 }
 
 impl Trace {
-    /// With `is_kept`, the lines are kept to be read.
+    /// `is_kept` enables tracing.
     pub fn new(is_kept: bool) -> Trace {
         let inner = Inner { lines: Vec::new(), hash: blake3::Hasher::new(), count: 0, reading: None };
         Trace { inner: Arc::new(Mutex::new(inner)), is_kept }
@@ -40,14 +39,14 @@ impl Trace {
         inner.lines.push(line);
     }
 
-    /// From now on lines tell what records say, if anybody reads them.
+    /// Sets the key with which traced records are decrypted.
     pub fn decrypt_with(&self, cluster: ClusterKey) {
         if self.is_kept {
             self.lock().reading = Some(server::trace::Trace::new(cluster));
         }
     }
 
-    /// Adds to the last line what the record says. No part of the fingerprint: the record's place is.
+    /// Appends the decoded record to the last line. The fingerprint covers the record's position, but not this text.
     pub fn append_decoded(&self, record: &Record) {
         if !self.is_kept || !matches!(record.topic, Topic::Requests | Topic::Replies) {
             return;

@@ -1,5 +1,4 @@
-//! A client's programs: each worker does its steps one after the other through the
-//! real filesystem, and notes what it was given.
+//! A client's simulated programs. Each worker runs its steps through the real filesystem code and records the results.
 
 mod content;
 
@@ -17,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// How long an operation waits before it counts as not answered.
+/// The timeout of one operation.
 pub const OP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The one extended attribute that programs set.
@@ -25,13 +24,13 @@ pub const TEST_XATTR: &[u8] = b"user.mark";
 
 pub const CALLER: Caller = Caller { uid: 1000, gid: 1000, umask: 0 };
 
-/// What one worker still has to do; outlives crashes of its client.
+/// A worker's remaining steps, which survive crashes of its client.
 pub type StepQueue = Arc<Mutex<VecDeque<Step>>>;
 
 /// A directory, and a name in it.
 type Named = (u64, Vec<u8>);
 
-/// How long a step waits for its turn.
+/// How long a `Step::InTurn` waits for its predecessor.
 const TURN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long programs take: see the fields of these names in [`Plan`](super::Plan).
@@ -52,8 +51,7 @@ pub struct Work {
     pace: Pace,
     /// The root, and the directories below it that steps name.
     pub dirs: Vec<u64>,
-    /// Files that this mount is writing or may have written without an answer: which times it shows
-    /// of them is its own business.
+    /// The local writers of each file. Timestamps are not checked while a file may have unacknowledged writes.
     writers: Arc<Mutex<BTreeMap<u64, LocalWriters>>>,
 }
 
@@ -61,9 +59,9 @@ pub struct Work {
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct LocalWriters {
     now: u32,
-    /// Since the beginning; changes of its content that are no writes count too.
+    /// Counts all opens for writing and all other content changes.
     ever: u32,
-    /// The number of the last spell, and whether something was written in it that is not known.
+    /// The index of the latest write span. `is_unknown` is set if the bytes of one of its writes are unknown.
     write_span: usize,
     is_unknown: bool,
 }
@@ -79,7 +77,7 @@ impl Work {
         Ok(Work { fs, kernel, history, client, pace, dirs: found, writers: Arc::default() })
     }
 
-    /// Does what is to be done until nothing is left.
+    /// Runs steps until the queue is empty.
     pub async fn run(self, todo: StepQueue) {
         loop {
             let (step, left) = {
@@ -89,7 +87,7 @@ impl Work {
             let Some(step) = step else { return };
             self.kernel.serve(&self.fs, self.step(&step)).await;
             if self.pace.pace_ms > 0 {
-                // By what is left, so that leaving out a step moves no other's pause.
+                // Seeded by the number of remaining steps, so that removing a step does not change later pauses.
                 let mut rng = Rng::new(u64::from(self.pace.pace_ms) << 32 | (self.client << 16 | left) as u64, "pace");
                 tokio::time::sleep(Duration::from_millis(rng.range(0, u64::from(self.pace.pace_ms)))).await;
             }
@@ -175,7 +173,7 @@ impl Work {
             Step::Truncate(at, size) => {
                 if let Some(found) = self.lookup(at).await.filter(|found| found.kind == FileKind::File) {
                     Box::pin(self.truncate(text(), found.ino, u64::from(*size))).await;
-                    // At once, as its answer may still be on its way.
+                    // Check immediately, while the truncate's reply may still be in flight.
                     match size % 4 {
                         0 => self.stat(found.ino).await,
                         1 => drop(self.read(found.ino).await),
@@ -223,7 +221,7 @@ impl Work {
             }
             Step::InTurn(turn, step) => {
                 let mut turns = self.history.turns();
-                // Nobody waits for a client that has died.
+                // The timeout covers a predecessor whose client has crashed.
                 let _ = tokio::time::timeout(TURN_TIMEOUT, turns.wait_for(|now| now >= turn)).await;
                 Box::pin(self.step(step)).await;
                 self.history.pass_to(turn + 1);
@@ -236,7 +234,7 @@ impl Work {
         self.change(text, self.kernel.changing(self.kernel.with_inode_lock(ino, self.fs.setattr(ino, set, p)))).await;
     }
 
-    /// Does something in directories that steps have made, as far as they are there.
+    /// Runs a step on a nested path, if its parent directories exist.
     async fn deep(&self, text: String, path: &[u8], what: Deep) {
         let Some(([first, above @ ..], last)) = path.split_last().map(|(last, above)| (above, last)) else { return };
         let mut dir = self.dirs[usize::from(*first)];
@@ -261,7 +259,7 @@ impl Work {
         }
     }
 
-    /// Looks at a place until there is something new, or for ever, as far as that goes.
+    /// Polls a path `times` times, rotating between attributes, content and the extended attribute.
     async fn watch(&self, at: &Place, times: u8, every: Duration) {
         for round in 0..times {
             if let Some(found) = self.lookup(at).await {
@@ -293,10 +291,10 @@ impl Work {
         if ino == ROOT { Ino::root(self.fs.client().namespace()).0 } else { ino }
     }
 
-    /// Notes one operation: what it is, and what it found.
+    /// Runs one operation and records its description and result.
     ///
-    /// What passes work on, here and below, boxes it: an `async fn` holds what it is given twice, and each layer
-    /// more would double what a step takes of the stack.
+    /// This and the other wrappers box `work`: an `async fn` stores its argument twice, so each layer would double a
+    /// step's stack use.
     fn operation<T>(
         &self,
         text: String,
@@ -308,7 +306,7 @@ impl Work {
             let operation = self.history.invoked(self.client, text);
             let result = as_operation(operation, work).await;
             if let Err(FsError::Call(CallError::SessionLost)) = &result {
-                // What is remembered of an ended session is more than a run has under way.
+                // The server remembers more results of an ended session than a run has in flight.
                 self.history.violated(format!("nobody knows what became of operation {operation}"));
             }
             self.history.returned(operation, found(&result));
@@ -320,7 +318,7 @@ impl Work {
         self.change_as(text, Vec::new(), work, |_| Found::Changed(Ok(())))
     }
 
-    /// A change that may be refused for what stands under these names.
+    /// Runs a change that the mount may refuse locally because of these directory entries.
     fn change_names<T>(
         &self,
         text: String,
@@ -330,7 +328,7 @@ impl Work {
         self.change_as(text, names, self.kernel.changing(work), |_| Found::Changed(Ok(())))
     }
 
-    /// A cut where what lies in the buffer ends needs no request. Then it has only looked, and must have found that size.
+    /// A truncate to the end of the dirty data needs no request. It is then checked as a stat that returned that size.
     async fn truncate(&self, text: String, ino: u64, size: u64) {
         let (writers, set) = (self.all_writers(), SetAttr { size: Some(size), ..SetAttr::default() });
         let cut = async {
@@ -355,7 +353,7 @@ impl Work {
     ) -> impl Future<Output = ()> {
         let work = Box::pin(work);
         let work = async {
-            // It keeps what lists out of a directory that is being changed.
+            // A real kernel blocks listings of a directory while it is being changed.
             self.kernel.changed();
             let result = work.await;
             self.kernel.changed();
@@ -364,7 +362,7 @@ impl Work {
         let changed = self.operation(text, work, |result| match result {
             Ok(result) => done(result),
             Err(FsError::NoAttribute) => Found::Changed(Err(Refusal::NoAttribute)),
-            // No request has a place.
+            // A refusal without a log position came from the mount.
             Err(FsError::Call(CallError::Refused { refusal, at, .. }))
                 if *at == Position::default() && !names.is_empty() && *refusal != Refusal::NotPermitted =>
             {
@@ -376,7 +374,7 @@ impl Work {
         async { drop(changed.await) }
     }
 
-    /// A change that makes an inode, which the kernel is shown.
+    /// Runs a change that creates an inode, and gives the kernel a reference to it.
     fn make(
         &self,
         text: String,
@@ -408,7 +406,7 @@ impl Work {
         .flatten()
     }
 
-    /// What was shown, while `own` was this mount's own when it was asked for.
+    /// Converts a stat for the checker. `writers` is the state of local writers when the call began.
     fn entry(&self, stat: &Stat, writers: &BTreeMap<u64, LocalWriters>) -> Entry {
         let writers = writers.get(&stat.ino).copied().unwrap_or_default();
         let is_file = stat.kind == FileKind::File;
@@ -473,8 +471,7 @@ impl Work {
         .await
     }
 
-    /// Everything that is there, looked at once more by somebody who knows nothing yet.
-    /// What cannot be read at all is a violation, unless `may_be_lost` says so of its inode.
+    /// Reads the whole tree. An unreadable file is a violation, unless `may_be_lost` accepts its inode.
     pub async fn verify_tree(&self, may_be_lost: impl Fn(u64) -> bool) {
         let mut dirs = VecDeque::from([ROOT]);
         let mut seen = BTreeSet::new();
@@ -500,7 +497,7 @@ impl Work {
         }
     }
 
-    /// One more program writes to a file.
+    /// Registers a writer of the file. The first one starts a write span.
     fn add_writer(&self, ino: u64) {
         let mut writers = self.writers.lock().unwrap_or_else(PoisonError::into_inner);
         let writers = writers.entry(ino).or_default();
@@ -510,8 +507,7 @@ impl Work {
         (writers.now, writers.ever) = (writers.now + 1, writers.ever + 1);
     }
 
-    /// A call that changes a file's content otherwise than by writing. Who writes to it meanwhile may find it between two of
-    /// its writes.
+    /// Runs a content change other than a write. It may fall between two writes of another program.
     fn with_inode_lock<T>(&self, ino: u64, call: impl Future<Output = T>) -> impl Future<Output = T> {
         let call = Box::pin(call);
         self.kernel.with_inode_lock(ino, async move {
@@ -521,7 +517,7 @@ impl Work {
         })
     }
 
-    /// One has closed it, which may know what it has written. Gives the spell, if that is over and all of it is known.
+    /// Unregisters a writer. Returns the write span's index if the span has ended and all its written bytes are known.
     fn remove_writer(&self, ino: u64, is_known: bool) -> Option<usize> {
         let mut writers = self.writers.lock().unwrap_or_else(PoisonError::into_inner);
         let writers = writers.get_mut(&ino)?;
@@ -541,7 +537,7 @@ impl Work {
     }
 }
 
-/// The directory of a number, below the root.
+/// The name of a fixed subdirectory of the root.
 pub fn dir_name(number: u8) -> Vec<u8> {
     format!("dir{number}").into_bytes()
 }
@@ -555,7 +551,7 @@ fn inner_name(number: u8) -> Vec<u8> {
     format!("in{number}").into_bytes()
 }
 
-/// What the error of a change says.
+/// Converts the error of a change into a result for the checker.
 fn not_changed(error: &FsError) -> Found {
     match error {
         FsError::Call(CallError::Refused { refusal, .. }) => Found::Changed(Err(*refusal)),
@@ -564,7 +560,7 @@ fn not_changed(error: &FsError) -> Found {
     }
 }
 
-/// What the error of anything else says that was done with an inode.
+/// Converts the error of any other operation on `ino` into a result for the checker.
 fn failed(ino: u64, error: &FsError) -> Found {
     match i32::from(error.errno()) {
         libc::ESTALE => Found::Inode { ino, entry: None },

@@ -1,31 +1,30 @@
-//! What people do, as steps: a kind of work for each run, and something of everything
-//! else in between.
+//! Generates steps. Each run has one main kind of workload, mixed with other operations.
 
 use super::plan::{Content, DIRS, NAMES, Place, RenameMode, Step};
 use super::rng::Rng;
 
-/// What the run's clients do most of the time.
+/// The main workload of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A little of everything.
+    /// A mix of all operations.
     Names,
     /// Files move about and replace each other.
     Renames,
-    /// A few files are written, cut, appended to and read from all sides.
+    /// All clients write, truncate, append to and read a few files.
     Contents,
     /// Everything happens in one directory.
     HotDir,
-    /// Temporary files that lose their names while they are open.
+    /// Temporary files that are unlinked while open.
     Unlinked,
     /// Long pauses, in which sessions expire.
     Idle,
     /// A large file with random writes.
     Large,
-    /// A few names that all change and look at.
+    /// All clients change and look up the same few names.
     FewNames,
     /// Directories that are made, filled, moved, emptied and removed.
     Trees,
-    /// One looks on while the others work.
+    /// One client polls while the others make changes.
     Watched,
     /// Files have names in two directories.
     Links,
@@ -53,7 +52,7 @@ impl Kind {
         ])
     }
 
-    /// One step of this client.
+    /// Draws one step for this client.
     pub fn step(self, rng: &mut Rng, client: usize) -> Step {
         let special = match self {
             Kind::Names | Kind::HotDir => 0,

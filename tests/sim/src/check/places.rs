@@ -1,4 +1,4 @@
-//! Where in the log the model has what an operation found.
+//! Finds the log positions at which the model matches an operation's result.
 
 use crate::history::Found;
 use crate::model::Model;
@@ -6,13 +6,13 @@ use proto::Position;
 use proto::message::{FileKind, Refusal};
 use std::collections::BTreeSet;
 
-/// Where an inode became another one behind `from`, up to `to`.
+/// The positions in `(from, to]` at which the inode changed.
 pub fn changes(model: &Model, ino: u64, from: Position, to: Position) -> impl Iterator<Item = Position> {
     let versions = model.versions.get(&ino).into_iter().flatten();
     versions.map(|(at, _)| *at).filter(move |at| *at > from && *at <= to)
 }
 
-/// The first place of those allowed where the model has what was found.
+/// The first position in `from..=to` at which the model matches `found`.
 pub fn find_position(model: &Model, found: &Found, from: Position, to: Position) -> Option<Position> {
     if matches(model, found, from) {
         return Some(from);
@@ -25,15 +25,15 @@ pub fn find_position(model: &Model, found: &Found, from: Position, to: Position)
     places.into_iter().find(|at| matches(model, found, *at))
 }
 
-/// All that has stood under the names of a refused change.
+/// All inodes that ever had one of the names in a refused change.
 fn ever_named(model: &Model, found: &Found) -> BTreeSet<u64> {
     let Found::Refused { names, .. } = found else { return BTreeSet::new() };
     let versions = |dir| model.versions.get(dir).into_iter().flatten();
     names.iter().flat_map(|(dir, name)| versions(dir).filter_map(|(_, dir)| dir.entries.get(name).copied())).collect()
 }
 
-/// Whether a listing, while which its own mount changed the directory (`is_own` says which changes are), has of each name
-/// what stood there at some moment of it. No more is promised then: what is added or removed meanwhile may be in it or not (POSIX, readdir).
+/// Whether a listing is valid given that its own mount changed the directory meanwhile (`is_own` selects those
+/// changes). Each name only has to match at some point of the listing, as POSIX allows for readdir.
 pub fn is_valid_concurrent_listing(
     model: &Model,
     found: &Found,
@@ -53,7 +53,7 @@ pub fn is_valid_concurrent_listing(
         .all(|name| moments.iter().any(|moment| moment.entries.get(name) == names.get(name)))
 }
 
-/// Where a directory had a name, and where what it names was what was found.
+/// The separate positions at which a lookup's directory entry and its inode match the model.
 pub struct LookupPositions {
     pub dir: (u64, Position),
     pub inode: (u64, Position),
@@ -65,7 +65,7 @@ impl LookupPositions {
     }
 }
 
-/// The same of a name and of what it names, each at a place of its own.
+/// Like [`find_position`] for a lookup, but the entry and its inode may match at different positions.
 pub fn find_lookup_positions(
     model: &Model,
     found: &Found,
@@ -139,7 +139,7 @@ pub fn show(found: &Found) -> String {
     }
 }
 
-/// What the model has instead.
+/// Describes the model's latest versions of the inodes involved, for a violation message.
 pub fn describe_versions(model: &Model, found: &Found, from: Position, to: Position) -> String {
     let mut out = String::from("the model has");
     for ino in involved_inodes(found) {
@@ -159,7 +159,7 @@ pub fn describe_versions(model: &Model, found: &Found, from: Position, to: Posit
     out
 }
 
-/// Content in a message.
+/// Summarises content as its length and hash.
 fn short(content: &[u8]) -> String {
     let hash = blake3::hash(content).to_hex();
     format!("{} bytes {}", content.len(), &hash[..8])

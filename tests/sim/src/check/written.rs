@@ -1,5 +1,5 @@
-//! Holds what programs have written against the requests that bring it. The model takes content from requests, so without this
-//! a mount could send anything.
+//! Compares the bytes that programs wrote with the write requests. The model takes content from requests, so without
+//! this check a mount could send anything.
 
 use super::places::changes;
 use super::{ById, Segment};
@@ -9,7 +9,7 @@ use proto::Position;
 use proto::message::WriteAt;
 use std::collections::BTreeSet;
 
-/// A part of the history, and what has been found out about it.
+/// A segment of the history, with its model and the positions of its changes.
 #[derive(Clone, Copy)]
 pub struct Writes<'a> {
     pub segment: &'a Segment<'a>,
@@ -26,11 +26,11 @@ struct Request<'a> {
     pieces: &'a Pieces,
 }
 
-/// What writes leave in a file of which nothing else is known.
+/// The combined effect of some writes, independent of the file's earlier content.
 #[derive(Default, PartialEq, Eq)]
 struct WriteEffect {
     bytes: Vec<u8>,
-    /// 1 for each of these that was written.
+    /// 1 for each byte of `bytes` that was written.
     is_written: Vec<u8>,
     appended: Vec<u8>,
 }
@@ -62,7 +62,7 @@ impl WriteEffect {
 }
 
 impl<'a> Writes<'a> {
-    /// The writes to a file that a client has entered between two moments.
+    /// The writes to a file that a client submitted between two logical times.
     fn submitted(
         &self,
         client: usize,
@@ -83,8 +83,7 @@ impl<'a> Writes<'a> {
         Some(Request { submitted: submitted.moment, at, appends: *place == WriteAt::End, pieces })
     }
 
-    /// The writes of a spell that has ended. `None` if any has not come about as its program was told: it went with the log, or its
-    /// delegation had ended.
+    /// The write requests of a finished span. `None` if one was lost with the log or outlived its delegation.
     fn requests_of_span(&self, write_span: &WriteSpan) -> Option<Vec<&'a Submitted>> {
         let ended = write_span.ended?;
         let is_void = |submitted: &&Submitted| match self.by_id.get(&submitted.id) {
@@ -98,8 +97,8 @@ impl<'a> Writes<'a> {
         (!submitted.iter().any(is_void)).then_some(submitted)
     }
 
-    /// When a spell ends its requests have brought what was written in it and nothing else, and have been applied unless the mount
-    /// answers for them. Gives the place of the last one.
+    /// Checks that a finished span's requests carry exactly its writes, and were applied or completed locally. Returns
+    /// the position of the last request.
     pub fn were_sent(&self, write_span: usize, closing: &Operation) -> Result<Option<Position>, String> {
         let write_span = &self.history.write_spans[write_span];
         let Some(submitted) = self.requests_of_span(write_span) else { return Ok(None) };
@@ -128,7 +127,7 @@ impl<'a> Writes<'a> {
         let mut requests: Vec<Request<'_>> = submitted.filter_map(|submitted| self.request(submitted)).collect();
         requests.retain(|request| request.at.offset < synced.log_end);
         let (sent, wrote) = (WriteEffect::by_requests(&requests), WriteEffect::by_calls(&synced.calls));
-        // Another program may have written over it since.
+        // Only coverage is checked, because another program may have overwritten the bytes.
         let is_sent = |call: &Call| {
             let from = call.offset.unwrap_or(0) as usize;
             call.offset.is_none()
@@ -140,7 +139,7 @@ impl<'a> Writes<'a> {
         }
     }
 
-    /// The spells of a file in the mount that has read it, as far as they went on meanwhile.
+    /// The file's write spans in the reading mount that overlap the read in time.
     pub fn concurrent_spans(&self, read: &Operation, ino: u64) -> impl Iterator<Item = &'a WriteSpan> {
         let client_run = |moment| self.history.client_run(read.client, moment);
         self.history.write_spans.iter().filter(move |write_span| {
@@ -151,8 +150,8 @@ impl<'a> Writes<'a> {
         })
     }
 
-    /// What a read may have found of these beside what the server has, if all of it is known.
-    /// `seen_by` gives the last change of the file that had been seen by a moment.
+    /// The local writes that a read may see on top of the server's content; `None` if the outcome of one is unknown.
+    /// `seen_by` returns the file's last change observed by a logical time.
     pub fn unsent(&self, read: &Operation, ino: u64, seen_by: impl Fn(u64) -> Position) -> Option<Unsent<'a>> {
         let (mut calls, mut requests) = (Vec::new(), Vec::new());
         for write_span in self.concurrent_spans(read, ino) {
@@ -167,29 +166,29 @@ impl<'a> Writes<'a> {
     }
 }
 
-/// How many calls there are up to the last one that was begun before a moment.
+/// The length of `calls` up to the last call that began before `moment`.
 fn begun_before(calls: &[&Call], moment: u64) -> usize {
     calls.iter().rposition(|call| call.begun < moment).map_or(0, |last| last + 1)
 }
 
-/// What was written to a file in a mount while that read it.
+/// A mount's writes to a file that are concurrent with one of its reads.
 pub struct Unsent<'a> {
     model: &'a Model,
     ino: u64,
-    /// All that it may have seen; it must have seen the first `least`.
+    /// The writes that the read may have seen. It must have seen the first `least`.
     calls: Vec<&'a Call>,
     least: usize,
-    /// For each of them, the place of what was done to the file before it: it is seen over nothing earlier.
+    /// For each call, the position of the file's preceding change. A read that sees the call must see that too.
     behind: Vec<Position>,
     requests: Vec<Request<'a>>,
 }
 
 impl Unsent<'_> {
-    /// The first place of those allowed where the file, with what was written and comes behind that place, is what was found.
+    /// The first position in `from..=to` at which the file, overlaid with the pending writes, satisfies `is_found`.
     pub fn find_position(&self, from: Position, to: Position, is_found: impl Fn(&[u8]) -> bool) -> Option<Position> {
         let places: BTreeSet<Position> = changes(self.model, self.ino, from, to).chain([from]).collect();
         places.into_iter().find(|at| {
-            // No request has a call that was begun after it was entered.
+            // A request cannot contain a call that began after the request was submitted.
             let last = self.requests.iter().filter(|request| request.at <= *at).map(|request| request.submitted).max();
             let sent = begun_before(&self.calls, last.unwrap_or(0));
             let mut ranges = (self.least..=self.calls.len())
@@ -199,8 +198,8 @@ impl Unsent<'_> {
         })
     }
 
-    /// The file at a place, with as much of the calls before `end` over it as requests bring later. Those before `first` count as
-    /// being there already, though a later one may bring other bytes for their offsets.
+    /// The file at `at`, overlaid with the parts of calls `first..end` that later requests carry. Calls before `first`
+    /// count as applied, even if a later request covers their offsets.
     fn over(&self, at: Position, first: usize, end: usize) -> Option<Vec<u8>> {
         let mut content = self.model.version(self.ino, at)?.content.to_vec();
         let pieces = |is_there: bool, appends: bool| {

@@ -1,4 +1,4 @@
-//! What a change that is entered again must leave alone: what others have done behind all that its mount had heard of.
+//! Models conflicts: a replayed change must not overwrite other clients' changes that its mount had not seen.
 
 use super::{Inode, Model};
 use crate::history::Applied;
@@ -6,7 +6,7 @@ use proto::message::{Delete, FileKind, Op, Refusal, RenameHow, Upload, WriteAt};
 use proto::{Ino, Name, Position, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Who has done something last, and where in the log.
+/// The session, client and log position of a change.
 #[derive(Clone, Copy, Default)]
 pub struct Author {
     at: Position,
@@ -22,22 +22,22 @@ impl Author {
 
 #[derive(Default)]
 pub struct Authors {
-    /// The request that is taken in.
+    /// The author of the request being applied.
     pub now: Author,
     /// Whether a change from an earlier epoch conflicts with what others did in later ones.
     pub spans_epochs: bool,
     /// By inode, who changed its content or mode last.
     changed: BTreeMap<u64, Author>,
-    /// By directory and name, who put it there.
+    /// The author of each directory entry.
     named: BTreeMap<(u64, Vec<u8>), Author>,
-    /// By session and by client, where something that was entered again was refused last.
+    /// The position of the last refused replay, per session and per client.
     refused: (BTreeMap<SessionId, Position>, BTreeMap<u32, Position>),
-    /// Numbers that clients had given to inodes in a lost epoch, and that others have.
+    /// Inode numbers that a client used in a lost epoch and that now belong to other inodes.
     taken: BTreeSet<(u32, Ino)>,
 }
 
 impl Authors {
-    /// An inode is another one from now on. What is appended again leaves what others have done since theirs.
+    /// Records a change of an inode. A replayed append keeps the author of another session's newer change.
     pub fn change(&mut self, ino: u64, seen: Option<Position>) {
         let is_others = |before: &&Author| {
             seen.is_some_and(|seen| self.is_since(before, seen)) && before.session != self.now.session
@@ -60,7 +60,7 @@ impl Authors {
 }
 
 impl Model {
-    /// Whether a change of a lost epoch was rightly refused, since it means another inode than the one that has that number.
+    /// Whether a change from a lost epoch was correctly refused because its inode number now belongs to another inode.
     pub fn check_inode_collision(&mut self, applied: &Applied) -> Result<bool, String> {
         let Author { at, client, .. } = self.authors.now;
         if applied.seen.is_none_or(|seen| seen.epoch == at.epoch) {
@@ -68,7 +68,7 @@ impl Model {
         }
         let named = match &applied.op {
             Op::Upload(Upload::Create { dir, new, .. }) => {
-                // One without a name may have been freed.
+                // An unlinked inode may have been freed.
                 let is_there = |inode: &Inode| inode.nlink > 0 || applied.result.is_err();
                 let taken = new.ino.filter(|ino| self.inodes.get(&ino.0).is_some_and(is_there));
                 self.authors.taken.extend(taken.map(|ino| (client, ino)));
@@ -101,7 +101,7 @@ impl Model {
         }
     }
 
-    /// Whether a request was rightly refused for what others have done since, or an earlier refusal.
+    /// Whether a replay was correctly refused because of another client's newer change or an earlier refusal.
     pub fn check_replay_conflict(&mut self, applied: &Applied) -> Result<bool, String> {
         let now = self.authors.now;
         let is_for_that = matches!(applied.result, Err(Refusal::Overtaken | Refusal::NotWithoutEarlier));
@@ -121,14 +121,14 @@ impl Model {
             Op::Delete(Delete::Unlink { dir, name }) => self.authors_of(*dir, name).collect(),
             _ => Vec::new(),
         };
-        // Whether what is copied is among what has changed there is not looked at here.
+        // The model does not check whether the source changed within the cloned range.
         let source = match &applied.op {
             Op::Upload(Upload::Clone { from, .. }) => self.authors.changed.get(&from.ino.0),
             _ => None,
         };
         let since = |author: &&Author| self.authors.is_since(author, seen);
         let is_unlink = matches!(applied.op, Op::Delete(Delete::Unlink { .. }));
-        // Where what takes another one's place got its name.
+        // For a rename that replaces a file: the position at which the source got its name.
         let replaces = match &applied.op {
             Op::Upload(Upload::Rename { from_dir, from, to_dir, to, how: RenameHow::Replace })
                 if self.named(*to_dir, to.as_bytes()).is_some() && self.named(*from_dir, from.as_bytes()).is_some() =>
@@ -179,7 +179,7 @@ impl Model {
         Ok(is_for_that)
     }
 
-    /// Who has changed the file of that name, and who has put it there.
+    /// The authors of the named file's last change and of its directory entry.
     fn authors_of(&self, dir: Ino, name: &Name) -> impl Iterator<Item = Author> + use<> {
         let found = self.named(dir, name.as_bytes()).filter(|ino| self.inodes[ino].kind != FileKind::Dir);
         let authors = found.map(|ino| {

@@ -1,12 +1,12 @@
-//! What is drawn on top of a plan that is whole without it. Each has draws of its own, so a seed that finds a planted bug without
-//! them goes on finding it.
+//! Optional additions to a plan. Each has its own random stream, so the base plans that find planted bugs stay the
+//! same.
 
 use super::{ACTIVE_SERVER, Content, DIRS, Fault, FaultKind, Lost, NAMES, Place, Plan, Range, RenameMode, Step};
 use crate::bus::StalledPartitions;
 use crate::rng::Rng;
 use std::collections::BTreeSet;
 
-/// Writes in a run with a huge file are so many times as long and as far out: up to 1.2 MB, in a file of seven chunks.
+/// Scales write lengths and offsets in runs with huge files: writes of up to 1.2 MB, in files of seven chunks.
 const HUGE: u32 = 6;
 
 pub fn add(mut plan: Plan) -> Plan {
@@ -33,7 +33,7 @@ fn vary_content(plan: &mut Plan) {
             (content.offset, content.len) = (content.offset * HUGE, content.len * HUGE);
         }
     };
-    // Parts are drawn from as far as somebody has written.
+    // Partial reads start within the range written so far.
     let mut end = 1000;
     for step in plan.clients.iter_mut().flatten().flatten() {
         match step {
@@ -50,7 +50,7 @@ fn vary_content(plan: &mut Plan) {
     }
 }
 
-/// By their size alone writes are uploads in one run of fifty, and uploads meet faults of their own.
+/// Lowers the inline limit in some runs. Otherwise only one run in fifty would expose uploads to faults.
 fn lower_upload_threshold(plan: &mut Plan) {
     let mut rng = Rng::new(plan.seed, "uploads");
     if rng.chance(300) {
@@ -58,7 +58,7 @@ fn lower_upload_threshold(plan: &mut Plan) {
     }
 }
 
-/// Everybody begins by making the first files that it is to write. Elsewhere four writes in ten find no file.
+/// Makes workers create the first files that they will write. Otherwise four writes in ten find no file.
 fn make_files_first(plan: &mut Plan) {
     if !Rng::new(plan.seed, "files first").chance(400) {
         return;
@@ -73,7 +73,7 @@ fn make_files_first(plan: &mut Plan) {
     }
 }
 
-/// All clients know a directory, and change it within the same moment: each one's confirmation crosses the others' changes.
+/// Makes all clients cache one directory and change it simultaneously, so that invalidations race with changes.
 fn add_simultaneous_changes(plan: &mut Plan) {
     let mut rng = Rng::new(plan.seed, "crossings");
     if plan.clients.len() < 2 || plan.pace_ms > 200 || !rng.chance(100) {
@@ -114,8 +114,8 @@ fn add_faults(plan: &mut Plan) {
     }
 }
 
-/// Servers crash when history ends, chunks are dropped, packs rewritten and uploads swept: other faults have begun by then. Mostly
-/// in runs that see whether all garbage goes.
+/// Adds server crashes late enough to hit history expiry, garbage collection and pack compaction, mostly in runs that
+/// check garbage collection.
 fn crash_late(plan: &mut Plan) {
     let mut rng = Rng::new(plan.seed, "late crashes");
     if !rng.chance(if plan.tidies_up { 700 } else { 40 }) {

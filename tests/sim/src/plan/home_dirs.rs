@@ -1,22 +1,21 @@
-//! Clients that mostly work in a directory of their own, as people do in their homes: so delegations last. Now and
-//! then they go to another one's. What they do there comes in bursts: trees are unpacked and removed, files are saved.
+//! Makes each client work mostly in its own directory, so that delegations last. Adds bursts that unpack or remove
+//! trees and save files.
 
 use super::{Content, DIRS, NAMES, RenameMode, Step};
 use crate::rng::Rng;
 
-/// In permille: how many runs are like that, how often a step goes elsewhere all the same, and how often one is
-/// preceded by a burst.
+/// Per mille: runs with this workload, steps that keep their original directory, and steps preceded by a burst.
 const RUNS_PER_MILLE: u32 = 400;
 const VISITS: u32 = 60;
 const BURSTS: u32 = 400;
 
-/// Whether a seed's clients keep apart.
+/// Returns a generator if this seed gives clients their own directories.
 pub fn draw(seed: u64) -> Option<Rng> {
     let mut rng = Rng::new(seed, "apart");
     rng.chance(RUNS_PER_MILLE).then_some(rng)
 }
 
-/// Lets each client's steps stand in its own directory. With one client more than directories, two share one.
+/// Moves each client's steps to its own directory. Clients share one if there are too few.
 pub fn assign(rng: &mut Rng, clients: &mut [Vec<Vec<Step>>]) {
     for (number, workers) in clients.iter_mut().enumerate() {
         let own = 1 + number as u8 % (DIRS - 1);
@@ -37,20 +36,20 @@ pub fn assign(rng: &mut Rng, clients: &mut [Vec<Vec<Step>>]) {
     }
 }
 
-/// What one program does at once.
+/// Draws a short sequence of related steps.
 fn burst(rng: &mut Rng, dir: u8) -> Vec<Step> {
     let at = (dir, rng.below(u64::from(NAMES)) as u8);
     let content = Content { offset: 0, len: rng.range(1, 3000) as u32, fill: rng.next() as u32 };
     match rng.below(4) {
         // A file is unpacked.
         0 => vec![Step::Create(at), Step::Write(at, content), Step::chmod_or_xattr(rng, at)],
-        // A directory is.
+        // A directory is unpacked.
         1 => {
             let mut steps = vec![Step::Mkdir(at)];
             steps.extend((0..rng.below(4) as u8).map(|number| Step::CreateIn(at, number)));
             steps
         }
-        // One is removed, as far as it has been looked at.
+        // A directory is removed recursively.
         2 => {
             let mut steps: Vec<Step> = (0..4).map(|number| Step::UnlinkIn(at, number)).collect();
             steps.push(Step::Rmdir(at));
@@ -95,7 +94,7 @@ fn dirs(step: &mut Step) -> Vec<&mut u8> {
         Step::Rename((from, _), (to, _), _)
         | Step::Link((from, _), (to, _))
         | Step::Clone((from, _), _, (to, _), _) => vec![from, to],
-        // All count in one place, and take turns in one.
+        // These steps have no directory, or must stay in the shared one.
         Step::Count(_) | Step::SleepMs(_) | Step::Deep(..) | Step::InTurn(..) | Step::OnBeat(..) => Vec::new(),
     }
 }

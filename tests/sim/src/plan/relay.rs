@@ -1,17 +1,16 @@
-//! One program that works through several mounts in turn, as a script does that goes from machine to machine: what it has
-//! done through one of them it relies on through the next, at once.
+//! A workload that moves from mount to mount. Each step immediately relies on the previous step's result.
 
 use super::{Deep, Step};
 use crate::rng::Rng;
 
-/// Trees that are begun, and what is done in each.
+/// The number of trees, and of steps in each.
 const TREES: u8 = 12;
 const STEPS_PER_TREE: usize = 7;
 
-/// Names above those that other steps draw from.
+/// The first name index, above those of other steps.
 const FIRST_NAME: u8 = 100;
 
-/// What each client does.
+/// Returns each client's steps.
 pub fn relay(rng: &mut Rng, clients: usize) -> Vec<Vec<Step>> {
     let mut steps = vec![Vec::new(); clients];
     let program = (0..TREES).flat_map(|tree| {
@@ -24,7 +23,7 @@ pub fn relay(rng: &mut Rng, clients: usize) -> Vec<Vec<Step>> {
     steps
 }
 
-/// One client makes a tree and goes on in it, while another one looks and takes part.
+/// One client builds a tree while another reads it and adds to it.
 fn made_for_another(rng: &mut Rng, clients: usize, top: &[u8]) -> Vec<(usize, Step)> {
     let one = rng.below(clients as u64) as usize;
     let other = (one + 1) % clients;

@@ -1,4 +1,4 @@
-//! Runs in which one hard thing happens again and again, each for bugs that hardly any other run finds.
+//! Scenes are targeted workloads that repeat one difficult situation, for bugs that random plans rarely find.
 
 use super::relay::relay;
 use super::{Content, DIRS, Fault, FaultKind, Net, RenameMode, Step};
@@ -8,39 +8,38 @@ use crate::workload::Kind;
 
 /// In permille: how many runs have a scene.
 const RUNS_PER_MILLE: u32 = 300;
-/// In permille: how many have [`Scene::Away`] instead of what else they would have.
+/// Per mille: runs with [`Scene::Offline`], which takes precedence over other scenes.
 const OFFLINE_PER_MILLE: u32 = 40;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scene {
-    /// Clients that are not heard, or hear nothing, for about as long as promises last, while the others change what they have
-    /// looked at: what they know runs out in the very moment in which answers and pushes come late.
+    /// Clients are disconnected for about one lease period while others change what they have cached. Leases expire
+    /// just as delayed replies and notifications arrive.
     Silences,
-    /// Clients write under a tight quota, and die with what they had reserved.
+    /// Clients write under a tight quota, and crash while holding reservations.
     Reservations,
     /// Clients lose their journals right after an fsync.
     Power,
-    /// Clients are not heard for so long that they lose the lock that they have, and what they write under it comes late.
+    /// Clients cannot send until they lose their locks, so their writes under those locks arrive late.
     Locks,
-    /// A client works under a lock that it has for itself, and is not heard for a while when others come.
+    /// A client takes locks locally under a delegation, and is disconnected while others request them.
     DelegatedLock,
     /// One program works through all clients in turn.
     Relay,
-    /// A client works in a directory that it has for itself, and goes on when nobody hears it any more. The others work on the same
-    /// files until it is back with what it has done.
+    /// A client keeps working in a delegated directory while offline. Others change the same files before it replays.
     Offline,
 }
 
-/// How long a client is silent: its promises count for 8 s, and the server lets them go after 10.
+/// Outage lengths around lease expiry, which is after 8 s on the client and 10 s on the server.
 const SILENCES_MS: [u64; 6] = [7_000, 8_500, 9_500, 10_500, 11_500, 13_000];
-/// The same where its session is to end, which it does after a minute.
+/// Outage lengths that exceed the session timeout of one minute.
 const LONG_SILENCES_MS: [u64; 3] = [61_000, 65_000, 75_000];
 
-/// Draws what comes over a client, and when.
+/// Draws a client fault and its start time.
 type Draw = fn(&mut Rng, u8) -> (u64, FaultKind);
 
 impl Scene {
-    /// The one of a seed, if it has one.
+    /// The seed's scene, if it has one.
     pub fn draw(seed: u64) -> Option<(Scene, Rng)> {
         let mut offline = Rng::new(seed, "away");
         if offline.chance(OFFLINE_PER_MILLE) {
@@ -54,7 +53,7 @@ impl Scene {
         })
     }
 
-    /// Between two steps everybody thinks for up to so long.
+    /// The maximum pause between a worker's steps.
     pub fn pace_ms(self) -> u32 {
         match self {
             Scene::Silences | Scene::Locks => 400,
@@ -64,7 +63,7 @@ impl Scene {
         }
     }
 
-    /// What each client does.
+    /// Returns each client's steps.
     pub fn steps(self, rng: &mut Rng, clients: usize) -> Vec<Vec<Step>> {
         let count = |rng: &mut Rng| Count {
             looks: rng.chance(100),
@@ -78,12 +77,12 @@ impl Scene {
             Scene::Locks => return (0..clients).map(|_| (0..20).map(|_| Step::Count(count(rng))).collect()).collect(),
             Scene::DelegatedLock => return (0..clients).map(|client| delegated_lock(rng, client)).collect(),
             Scene::Offline => return (0..clients).map(|client| offline(rng, client)).collect(),
-            // Some 20 s.
+            // 90 steps take about 20 s.
             Scene::Silences => (90, Kind::FewNames),
             Scene::Reservations | Scene::Power => (25, Kind::Contents),
         };
         let of_client = |client| {
-            // Who is to write needs files.
+            // Create files first, so that writes find them.
             let files = (0..2).map(|name| Step::Create((client as u8 % DIRS, name)));
             files.chain((0..steps).map(|_| kind.step(rng, client))).collect()
         };
@@ -103,7 +102,7 @@ impl Scene {
             Scene::Offline => return vec![disconnection(rng)],
             Scene::Locks => (3, long_silence),
             Scene::Reservations => (3, crash),
-            // They come with the power.
+            // `add_power_failures` adds the faults of `Power`; `Relay` needs none.
             Scene::Power | Scene::Relay => return Vec::new(),
         };
         let count = rng.range(2, most);
@@ -116,8 +115,8 @@ impl Scene {
     }
 }
 
-/// The first one counts all the time, the others now and then, in a file that they have had open for long: by then the first one
-/// answers for locks there itself. Mostly it only looks, since whoever writes waits for an answer.
+/// Client 0 locks the counter constantly. The others lock it long after opening the file, when client 0 has the
+/// delegation again. Client 0 mostly reads, because a write waits for a reply.
 fn delegated_lock(rng: &mut Rng, client: usize) -> Vec<Step> {
     let counts = if client == 0 { 60 } else { 5 };
     let count = |_| {
@@ -130,7 +129,7 @@ fn delegated_lock(rng: &mut Rng, client: usize) -> Vec<Step> {
     (0..counts).map(count).collect()
 }
 
-/// All work on the same names in one directory; who goes away also on names that nobody else has to do with.
+/// All clients change the same names in one directory. Client 0, which goes offline, also changes private names.
 fn offline(rng: &mut Rng, client: usize) -> Vec<Step> {
     let change = |rng: &mut Rng| {
         let dir = if client == 0 && rng.chance(300) { 2 } else { 1 };
@@ -142,7 +141,7 @@ fn offline(rng: &mut Rng, client: usize) -> Vec<Step> {
             7 => Step::Append(one, content),
             8 => Step::Unlink(one),
             9 => Step::Rename(one, other, RenameMode::Replace),
-            // Whoever is away would wait for an answer, and do no more.
+            // A truncate or read would block the offline client.
             _ if client == 0 => Step::Unlink(one),
             10 => Step::Truncate(one, rng.below(300) as u32),
             _ => Step::Read(one),
@@ -150,7 +149,7 @@ fn offline(rng: &mut Rng, client: usize) -> Vec<Step> {
     };
     match client {
         0 => (0..200).map(|_| change(rng)).collect(),
-        // Some come when it still answers for the directory, and have to wait.
+        // Some clients start while client 0 still has the delegation, and must wait.
         _ => {
             let waits = Step::SleepMs(rng.range(15_000, 25_000) as u32);
             [waits].into_iter().chain((0..10).map(|_| change(rng))).collect()
@@ -158,7 +157,7 @@ fn offline(rng: &mut Rng, client: usize) -> Vec<Step> {
     }
 }
 
-/// By then it has what it works with for itself, and it answers for 8 s more. Until 10 s are over nobody else gets what it has.
+/// Disconnects client 0 once it has its delegations. It uses them for 8 s more; the server revokes them after 10 s.
 fn disconnection(rng: &mut Rng) -> Fault {
     let (client, for_ms) = (0, *rng.pick(&[12_000, 14_000, 18_000, 70_000]));
     let what = match rng.chance(500) {

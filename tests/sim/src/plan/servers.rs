@@ -1,5 +1,4 @@
-//! What a seed draws about servers: how many there are, how they are set, and which of
-//! them each fault hits. These draws have a purpose of their own, so the others stay.
+//! Draws the number of servers, their settings and the target of each fault, from a separate random stream.
 
 use super::{ACTIVE_SERVER, Fault, FaultKind};
 use crate::rng::Rng;
@@ -11,17 +10,17 @@ use server::replica::Rules;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Servers {
     pub count: u8,
-    /// Between looks at what of the log nobody needs any more.
+    /// The interval between checks for log records that can be trimmed.
     pub upkeep_ms: u64,
-    /// Nothing of the log goes, whatever servers need of it.
+    /// The log is never trimmed.
     pub keeps_log: bool,
-    /// Between checkpoints of what clients change.
+    /// The checkpoint interval while clients make changes.
     pub checkpoint_ms: u64,
-    /// A server that brings nothing to disk for longer is given up.
+    /// A server without a checkpoint for this long is deregistered.
     pub deregister_ms: u64,
-    /// No operation takes longer: there is nothing but one server that dies.
+    /// The time limit for every operation, in plans whose only fault is a failover.
     pub pause_ms: Option<u64>,
-    /// The version of the machine that all support at the beginning.
+    /// The machine version that all servers support at the start.
     pub supports: u32,
     #[serde(default)]
     pub forwarding: Forwarding,
@@ -44,14 +43,14 @@ impl Forwarding {
     }
 }
 
-/// What a client may notice of a server's death, at most: the silence, a heartbeat's interval, and the way.
+/// The longest pause that a failover may cause: failure detection, one heartbeat interval and network delay.
 const PAUSE_MS: u64 = 4_000;
 
-/// A live server checkpoints at least once a minute, so none of them is given up within this time.
+/// A live server checkpoints at least once a minute, so this timeout deregisters none.
 const SHORT_DEREGISTER_MS: u64 = 100_000;
 
 impl Servers {
-    /// One, set as in production.
+    /// A single server with production settings.
     pub const ONE: Servers = Servers {
         count: 1,
         upkeep_ms: 30_000,
@@ -63,7 +62,7 @@ impl Servers {
         forwarding: Forwarding::Never,
     };
 
-    /// What `seed` draws. Spreads the faults over the servers, and adds some.
+    /// Draws the servers for `seed`, assigns `faults` to them and adds server faults.
     pub fn draw(seed: u64, is_fault_free: bool, faults: &mut Vec<Fault>) -> Servers {
         let mut rng = Rng::new(seed, "servers");
         let count = match rng.below(10) {
@@ -97,7 +96,7 @@ impl Servers {
                 };
                 faults.push(Fault { at_ms, server: rng.below(u64::from(count)) as u8, what });
             }
-            // One of these at most: somebody must have all that there is.
+            // At most one of these faults, so that some server keeps the complete state.
             let for_ms = *rng.pick(&[100, 3_000, 12_000]);
             let what = match rng.below(25) {
                 0..4 => Some(FaultKind::ServerLost { for_ms }),
@@ -107,7 +106,7 @@ impl Servers {
                     Some(FaultKind::ServerLongDead { for_ms: SHORT_DEREGISTER_MS + 50_000 })
                 }
                 7 => {
-                    // The broker's clock says that a server which is back soon was away for an hour.
+                    // A jump of the broker's clock makes a short outage look like an hour.
                     servers.deregister_ms = SHORT_DEREGISTER_MS;
                     faults.push(Fault { at_ms: 2_500, server: 0, what: FaultKind::BrokerClock { by_ms: 3_600_000 } });
                     Some(FaultKind::ServerCrash { for_ms: 20_000 })
@@ -129,7 +128,7 @@ impl Servers {
         servers
     }
 
-    /// As the servers are given it.
+    /// The replication rules for the servers' configuration.
     pub fn rules(&self) -> Rules {
         let watch_before_ms =
             if self.deregister_ms == SHORT_DEREGISTER_MS { 80_000 } else { Rules::default().watch_before_ms };
@@ -137,11 +136,11 @@ impl Servers {
         Rules { upkeep_every_ms, deregister_after_ms, watch_before_ms, ..Rules::default() }
     }
 
-    /// Likewise with less of it.
+    /// Simpler configurations for the minimiser.
     pub fn smaller(&self) -> Vec<Servers> {
         let mut out = Vec::new();
         if self.count > 1 {
-            // What they do now and then is done often enough for what was drawn with it.
+            // Keep the trimming settings, on which the plan's faults may depend.
             let one = Servers { keeps_log: self.keeps_log, upkeep_ms: self.upkeep_ms, ..Servers::ONE };
             out.push(one.clone());
             out.push(Servers { count: self.count - 1, ..self.clone() });

@@ -22,7 +22,7 @@ impl Script {
         client_config(log, &self.template.devices[user][device], clock, None)
     }
 
-    /// The same for a login with this password, or else the user's first one.
+    /// The configuration for a password login. `None` uses the user's initial password.
     pub fn password(&self, user: usize, password: Option<&str>) -> ClientConfig {
         ClientConfig {
             secret: Secret::Password(password.unwrap_or(PASSWORD).to_owned().into()),

@@ -1,5 +1,5 @@
-//! The log has lost what it held, or some of it: every server stops, and an administrator begins a new
-//! epoch from the one whose state is the newest. The others take snapshots of it.
+//! Simulates recovery from log loss. All servers stop, an administrator starts a new epoch from the most advanced
+//! server, and the others copy its state.
 
 use super::stored::checkpoint_offsets;
 use super::{Activity, Process, Servers};
@@ -11,34 +11,34 @@ use server::{NewLog, ServerConfig, ServerError, Tasks};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// So long after all have stopped an administrator looks.
+/// The administrator's reaction time after all servers have stopped.
 const ADMIN_DELAY_US: u64 = 1_000_000;
 
-/// How far an administrator is.
+/// The administrator's progress in starting a new epoch.
 pub struct NewEpoch {
-    /// Since when no server runs.
+    /// When all servers were first seen stopped.
     stopped_at_us: Option<u64>,
-    /// Who begins it.
+    /// The server that starts the epoch.
     from: Option<usize>,
-    /// It was seen to be ready in it.
+    /// The starting server has become ready in the new epoch.
     is_ready: bool,
     has_begun: bool,
-    /// Whatever other servers had.
+    /// Starts the epoch even if another server had applied more.
     is_forced: bool,
     /// By partition, the first offset of the lost log that the new epoch's state lacks.
     kept: BTreeMap<u32, u64>,
     lost: Lost,
 }
 
-/// What comes before a server is started again.
+/// The action required before a server can restart.
 pub enum StartAction {
     Nothing,
     BeginEpoch,
-    /// Somebody sees to the log.
+    /// The new epoch has not begun yet.
     Wait,
 }
 
-/// Whether the error says that the log is not what was applied.
+/// Whether the error reports a mismatch between the log and the server's state.
 fn concerns_the_log(error: &ServerError) -> bool {
     matches!(
         error,
@@ -78,7 +78,7 @@ impl Servers {
         });
     }
 
-    /// Whether content that no server had ingested may have gone, though requests quote it.
+    /// Whether the log may have lost chunks that requests reference and no server had ingested.
     pub fn has_lost_uploads(&self) -> bool {
         let takes_some = |lost| {
             matches!(lost, Lost::Uploads | Lost::Ends | Lost::ExpiredUploads | Lost::Expired)
@@ -91,7 +91,7 @@ impl Servers {
         self.new_epoch.as_ref().is_some_and(|epoch| !epoch.has_begun)
     }
 
-    /// What the state of the new epoch holds of the lost log, if there is one.
+    /// After a log loss: for each partition, the first offset that the new epoch's state lacks.
     pub fn epoch_cutoffs(&self) -> Option<&BTreeMap<u32, u64>> {
         self.new_epoch.as_ref().map(|epoch| &epoch.kept)
     }
@@ -108,7 +108,7 @@ impl Servers {
         }
     }
 
-    /// What an administrator does next.
+    /// Performs the administrator's next recovery step.
     pub(super) fn supervise_epoch(&mut self) -> Result<(), String> {
         let now_us = self.bus.now_us();
         let all_stopped = self.machines.iter().all(|machine| machine.process.is_none());
@@ -122,7 +122,7 @@ impl Servers {
         };
         let is_ready = epoch.is_ready;
         let Some(tasks) = self.machines[number].tasks() else {
-            // Killed meanwhile: it is done once more when it is started again.
+            // The server was killed. Its restart begins the epoch again.
             return Ok(());
         };
         match tasks.ended() {
@@ -135,7 +135,7 @@ impl Servers {
             None => {}
             Some(Ok(())) => {
                 self.kill(number);
-                // Or somebody told it to stop before.
+                // A restart fault may have stopped the server before it was ready.
                 return if is_ready { self.epoch_has_begun(number) } else { self.begin_epoch(number) };
             }
             Some(Err(error)) => {
@@ -146,13 +146,13 @@ impl Servers {
         Ok(())
     }
 
-    /// The server that has applied the most.
+    /// Begins the epoch from the server that has applied the most records.
     fn choose(&mut self) -> Result<(), String> {
         let mut best = None;
         for (number, machine) in self.machines.iter().enumerate() {
             let checkpoint_offsets = match checkpoint_offsets(machine.data.path(), &machine.disk) {
                 Ok(checkpoint_offsets) => checkpoint_offsets,
-                // It is tried again a moment later.
+                // The next poll retries.
                 Err(_) if machine.disk.take_had_fault() => return Ok(()),
                 Err(error) => return Err(error),
             };
@@ -164,7 +164,7 @@ impl Servers {
         let Some((_, number, kept)) = best else { return Ok(()) };
         if let Some(epoch) = &mut self.new_epoch {
             epoch.from = Some(number);
-            // What the log still has is applied before the epoch begins.
+            // Requests that remain in the log are applied before the epoch begins.
             epoch.kept = if epoch.lost.takes(Topic::Requests) { kept } else { BTreeMap::new() };
             if epoch.lost.is_expiry() {
                 epoch.kept.retain(|partition, kept| *kept < self.bus.first(Topic::Requests, *partition));
@@ -173,18 +173,18 @@ impl Servers {
         self.begin_epoch(number)
     }
 
-    /// As `kfs-server epoch --from` does.
+    /// Starts a new epoch, like `kfs-server epoch --from`.
     pub(super) fn begin_epoch(&mut self, number: usize) -> Result<(), String> {
         self.bus.trace(format_args!("server {number} begins an epoch"));
-        // It may have failed a moment ago and have been about to start by itself.
+        // Cancel any restart scheduled after a recent failure.
         self.machines[number].restart_at_us = None;
         if let Some(epoch) = &mut self.new_epoch {
-            // One that was killed may have been so far.
+            // An earlier attempt may have been killed after it became ready.
             epoch.is_ready = false;
         }
         let node = Node::new();
         let log = self.bus.log(&format!("server{number}"), node.clone());
-        // Of ends that are lost the server may have had nothing.
+        // The server cannot detect a tail loss if it had applied none of the lost records.
         let anyway = self.new_epoch.as_ref().is_some_and(|epoch| epoch.lost == Lost::Ends || epoch.is_forced);
         let on_new_log = if anyway { NewLog::NewEpochAnyway } else { NewLog::NewEpochOnly };
         let config = ServerConfig { on_new_log, ..self.config(number) };
@@ -194,12 +194,12 @@ impl Servers {
                 self.machines[number].process = Some(Process { node, log, activity, is_stopping: false });
                 Ok(())
             }
-            // It had come so far before it was killed.
+            // An earlier attempt began the epoch before it was killed.
             Err(ServerError::SameLog) => {
                 node.kill();
                 self.epoch_has_begun(number)
             }
-            // Its disk is lost, and this is the best that is left.
+            // The more advanced server has lost its disk, so this state is the best that remains.
             Err(error @ ServerError::OtherHadMore { .. }) if !anyway => {
                 node.kill();
                 self.bus.trace(format_args!("{}", self.describe_error(number, &error)));

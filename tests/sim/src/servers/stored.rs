@@ -1,4 +1,4 @@
-//! What stopped servers have on disk, compared byte for byte.
+//! Reads the stored state of stopped servers and compares it byte for byte.
 
 use crate::disk::SimDisk;
 use crate::template::layout;
@@ -11,13 +11,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-/// What a stopped server has on disk of a partition: how far it is, and its rows.
+/// A stopped server's checkpoint and rows for each partition.
 pub struct StoredState {
     cluster: Arc<ClusterKey>,
     partitions: Vec<(Checkpoint, Vec<RowPart>)>,
 }
 
-/// By partition, the offset up to which a stopped server has kept what it applied.
+/// The offset of each partition's checkpoint on a stopped server.
 pub fn checkpoint_offsets(data: &Path, disk: &SimDisk) -> Result<BTreeMap<u32, u64>, String> {
     let identity = Identity::read(data, None).map_err(|error| error.to_string())?;
     let (state, cluster) = (data.join("state"), identity.cluster_key.id().0);
@@ -46,7 +46,7 @@ pub fn read_state(data: &Path, disk: &SimDisk) -> Result<StoredState, String> {
     Ok(StoredState { cluster, partitions })
 }
 
-/// Says where they differ.
+/// Fails with the first difference between two servers' states.
 pub fn check_equal(one: &StoredState, other: &StoredState) -> Result<(), String> {
     for (number, ((one, one_rows), (other, other_rows))) in one.partitions.iter().zip(&other.partitions).enumerate() {
         if (one.epoch, one.next_offset, one.last_hash) != (other.epoch, other.next_offset, other.last_hash) {
@@ -67,7 +67,7 @@ pub fn check_equal(one: &StoredState, other: &StoredState) -> Result<(), String>
     Ok(())
 }
 
-/// Whether every partition's machine has come to behave as this version does.
+/// Checks that every partition has this machine version.
 pub fn is_of_version(kept: &StoredState, version: u32) -> Result<(), String> {
     for (number, (checkpoint, _)) in (0..).zip(&kept.partitions) {
         let machine = Machine::restore(number, kept.cluster.clone(), &checkpoint.machine);

@@ -1,4 +1,5 @@
-//! One device's work in one share. It tries whatever its rights are, and checks each success against the ledger.
+//! One device's work in one share. It attempts reads and writes regardless of its role, and checks each success against
+//! the ledger.
 
 use super::ledger::{DeviceId, File, Ledger};
 use crate::cluster::fs_config;

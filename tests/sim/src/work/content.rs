@@ -1,4 +1,4 @@
-//! What programs do with a file's content.
+//! Steps that read and write file content.
 
 use super::{CALLER, OP_TIMEOUT, Work, failed, not_changed};
 use crate::history::{Call, Found, as_operation};
@@ -35,7 +35,7 @@ impl Work {
         self.read_or_gone(ino, range).await.0
     }
 
-    /// The same, and whether the read was refused as stale.
+    /// Reads a range, and also returns whether the read failed with ESTALE.
     async fn read_or_gone(&self, ino: u64, range: Range) -> (Option<Vec<u8>>, bool) {
         let early = Box::pin(self.open_early(ino)).await;
         let reading = async {
@@ -58,7 +58,8 @@ impl Work {
         (read.await, is_gone)
     }
 
-    /// In runs that read back, half of the reads are of a file that has been open for a while: what came with the open may be gone.
+    /// With `reads_back`, opens half of the files some time before reading, so that data cached at the open may be
+    /// gone.
     async fn open_early(&self, ino: u64) -> Option<u64> {
         let mut rng = Rng::new(self.history.now_us(), "open early");
         if !self.pace.reads_back || rng.chance(500) {
@@ -102,7 +103,7 @@ impl Work {
         .await;
     }
 
-    /// Reads the file that was just written to, or what is around that: at once, or when it is about to leave or has left.
+    /// Reads the file, or the range around a write, before, while or after the write is sent.
     async fn read_back(&self, ino: u64, content: &Content) {
         let mut rng = Rng::new(content.fill.into(), "read back");
         let ms = *rng.pick(&[0, 0, 60, 80, 110, 300]);
@@ -115,7 +116,7 @@ impl Work {
         Box::pin(self.read_part(ino, if rng.chance(700) { WHOLE } else { around })).await;
     }
 
-    /// Lets time pass with files open, in runs that do, if this number of a step is even.
+    /// Sleeps with the files open, if the plan has `holds_ms` and `number` is even.
     async fn hold(&self, number: u32) {
         if let Some(ms) = self.pace.holds_ms.filter(|_| number.is_multiple_of(2)) {
             tokio::time::sleep(Duration::from_millis(ms.into())).await;
@@ -123,7 +124,7 @@ impl Work {
         }
     }
 
-    /// Opens a file, has it written to, and closes it. `write` says whether it knows all that it has written.
+    /// Opens a file, runs `write` and closes the file. `write` returns whether all bytes that it wrote are known.
     async fn writing(
         &self,
         text: String,
@@ -148,9 +149,9 @@ impl Work {
             Ok(is_known) => self
                 .remove_writer(ino, *is_known)
                 .map_or(Found::Nothing, |write_span| Found::Written { spell: write_span }),
-            // What has not been answered for stays this mount's own for good.
+            // The writes may be unacknowledged, so the writer stays registered for good.
             Err(error) => {
-                // What had been granted may have gone with the log.
+                // The reservation may have been lost with the log.
                 if i32::from(error.errno()) == libc::EDQUOT && self.history.lock().log_lost.is_none() {
                     self.history.violated(format!("the quota is told of after the write: {error}"));
                 }
@@ -160,7 +161,7 @@ impl Work {
         .await;
     }
 
-    /// As programs write: until all is written, or there is no room.
+    /// Repeats short writes until all bytes are written or space runs out.
     async fn write_all(&self, open: Open, offset: u64, bytes: &[u8]) -> Result<Vec<Call>, FsError> {
         let p = &Patience::within(OP_TIMEOUT);
         let (mut calls, mut written) = (Vec::new(), 0);
@@ -178,7 +179,7 @@ impl Work {
         Ok(calls)
     }
 
-    /// Notes a call in its file's spell.
+    /// Records a write in its file's current write span.
     fn wrote(&self, ino: u64, call: Call) -> Call {
         let (write_span, mut history) = (self.writers(ino).write_span, self.history.lock());
         let calls = &mut history.write_spans[write_span].calls;
@@ -232,7 +233,7 @@ impl Work {
         self.change(text, changing).await;
     }
 
-    /// What is as short as this is not cloned: the mount reads and writes it.
+    /// Copies a short range, which the mount reads and writes instead of cloning.
     async fn copy(&self, text: String, (from, range): (u64, Range), (to, to_offset): (u64, u32)) {
         let p = &Patience::within(OP_TIMEOUT);
         let Ok(source) = self.fs.open(from, false, p).await else { return };
@@ -255,20 +256,20 @@ impl Work {
             }
         };
         self.writing(text, to, false, async |target| match copy(target).await {
-            // That says nothing of the target if it is the source that has gone, which is checked as of any read.
+            // ESTALE may refer to the source rather than the target. A checked read of the source decides that.
             Err(error) if error.is(Refusal::Stale) && Box::pin(self.read_or_gone(from, range)).await.1 => Ok(false),
             copied => copied,
         })
         .await;
-        // Nothing was written through it.
+        // The source was only read, so a failed release loses nothing.
         let _ = self.fs.release(source.handle);
     }
 
-    /// A temporary file that loses its name while it is open.
+    /// Writes and reads a temporary file that is unlinked while open.
     pub(super) async fn unlinked(&self, text: String, at: &Place, content: &Content) {
         let p = &Patience::within(OP_TIMEOUT);
         let how = CreateHow::default();
-        // Nobody else knows the name, or it could be written by others.
+        // A unique name keeps other workers from writing to the file.
         let private = format!("t{}-{}", self.client, content.fill).into_bytes();
         let begun = Instant::now();
         let operation = self.history.invoked(self.client, format!("{text}: create"));
@@ -321,12 +322,12 @@ impl Work {
             }
             _ => {}
         }
-        // Its failure would be the handle's, which was open.
+        // Release fails only for a handle that is not open.
         let _ = self.fs.release(opened.handle);
     }
 }
 
-/// A quota is used up, or the server's disk.
+/// Whether the error reports an exhausted quota or a full server disk.
 fn is_out_of_space(error: &FsError) -> bool {
     matches!(error, FsError::QuotaExceeded) || error.is(Refusal::NoSpace)
 }

@@ -1,4 +1,4 @@
-//! What a distant reader pays while another mount never stops writing.
+//! Counts a distant reader's requests while another mount writes continuously.
 
 use kfs_client::Patience;
 use kfs_fs::{Caller, CreateHow, ROOT};
@@ -11,7 +11,7 @@ use tokio::time::sleep;
 const USER: Caller = Caller { uid: 1000, gid: 1000, umask: 0 };
 const DISTANCE: Duration = Duration::from_millis(40);
 
-/// The writer adds extents so fast that the pages of one attempt do not join in the next.
+/// The writer adds extents so fast that pages of the extent map from different attempts do not fit together.
 #[test]
 fn a_read_finishes_while_a_writer_fragments_its_range() {
     let requests = read_beside_writer(DISTANCE, true, 60);

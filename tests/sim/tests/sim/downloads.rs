@@ -247,7 +247,7 @@ fn forwarding_starts_after_a_rolling_upgrade() {
             assert_eq!(links.forwarding_records(), 0);
             script.upgrade(server).await;
             sleep(35 * SECOND).await;
-            // A takeover repeats the latest downloads.
+            // A failover repeats the latest downloads.
             links.take_sent();
         }
         assert_eq!(sender(&client, &chunk, links).await, 1 - script.active_server());

@@ -1,10 +1,10 @@
-//! Around a log that is lost: plans for what few seeds draw.
+//! Fixed plans for cases of log loss that random seeds rarely reach.
 
 use super::{create_replies, empty_plan, faults_at, side_by_side};
 use kfs_sim::{Content, Fault, FaultKind, Lost, Plan, StalledPartitions, Step, run};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Broker and server lose their power, and the log forgets which numbers it has given to inodes.
+/// Broker and server lose power, and the tail loss removes records that allocated inode numbers.
 fn with_tail_loss(seed: u64, clients: Vec<Vec<Vec<Step>>>) -> Plan {
     let lost = [FaultKind::ServerCrash { for_ms: 3000 }, FaultKind::LogLost { lost: Lost::Ends }];
     let faults = faults_at(lost.map(|what| (2160 + seed % 8 * 10, what)));
@@ -13,7 +13,7 @@ fn with_tail_loss(seed: u64, clients: Vec<Vec<Vec<Step>>>) -> Plan {
     plan
 }
 
-/// A mount makes and writes files meanwhile. Some of their numbers go to the files of another mount.
+/// A mount creates and writes files during a tail loss. Another mount's files get some of the same inode numbers.
 #[test]
 fn inodes_that_share_a_number_after_tail_loss_stay_distinct() {
     let plan = |seed: u64| {
@@ -35,7 +35,7 @@ fn inodes_that_share_a_number_after_tail_loss_stay_distinct() {
         let replies = create_replies(&report.trace);
         let is_taken = |(_, reply): &(&str, &str)| reply.starts_with("refused why=Stale");
         met.fetch_add(replies.iter().any(is_taken).into(), Ordering::Relaxed);
-        // What is made in the new epoch has a number of that: these begin at 2^24.
+        // Inodes created in the new epoch have numbers from 2^24 on.
         for (_, reply) in replies.iter().filter(|(create, reply)| create.contains("=n6") && reply.contains("at=2/")) {
             assert!(reply.contains("ino=1:1677"), "plan {seed}: {reply}");
             late.fetch_add(1, Ordering::Relaxed);
@@ -71,7 +71,7 @@ fn the_number_of_a_lost_file_may_be_a_directorys() {
     });
 }
 
-/// A file's upload is lost, and so is the copy of its client, which has no journal. Whoever reads it gets an error.
+/// The log loses an upload and its client, which has no journal, crashes. Reading the file must fail.
 fn loses_an_upload(mut faults: Vec<Fault>) {
     faults.extend(faults_at([(2050, FaultKind::ClientCrash { client: 0, for_ms: 100, busy: false })]));
     let at = (1, 0);
@@ -83,7 +83,7 @@ fn loses_an_upload(mut faults: Vec<Fault>) {
     assert!(report.trace.iter().any(|line| line.contains("client99") && line.contains("Failed(")), "it is lost");
 }
 
-/// The server has had no upload on its disk, so it finds nothing wrong with a log that has lost them all (seed 460345 of `sim-many`).
+/// The server has stored no upload yet, so it cannot detect that the log has lost them all.
 #[test]
 fn nobody_waits_for_an_upload_that_was_lost_unnoticed() {
     loses_an_upload(faults_at([
@@ -92,7 +92,7 @@ fn nobody_waits_for_an_upload_that_was_lost_unnoticed() {
     ]));
 }
 
-/// The write that quotes it is in a checkpoint, and the server is not running when the log goes.
+/// The write that references the upload is checkpointed, and the server is down when the log is lost.
 #[test]
 fn an_upload_that_no_server_has_read_goes_with_the_log() {
     loses_an_upload(faults_at([

@@ -1,5 +1,5 @@
-//! Whole clusters from seeds, and whether the checks that hold them to their promises would
-//! find a bug. A violation names its seed; `cargo sim --seed N` tells all that happened there.
+//! Simulation tests: random seeds, regression plans, and tests of the checker. A violation names its seed, and `cargo
+//! sim --seed N` prints the trace.
 
 mod accounts;
 mod batches;
@@ -49,7 +49,7 @@ fn side_by_side(count: u64, work: impl Fn(u64) + Sync) {
     });
 }
 
-/// What the seeds break, each told with its seed.
+/// Runs `count` plans and returns their violations, each with its seed.
 fn violations_of(count: u64, plan: impl Fn(u64) -> Plan + Sync) -> Vec<String> {
     let broken = Mutex::new(Vec::new());
     side_by_side(count, |number| {
@@ -68,7 +68,7 @@ fn random_seeds_break_no_guarantee() {
     assert!(broken.is_empty(), "{} of {seeds}, see `cargo sim --seed N`:\n{}", broken.len(), broken.join("\n"));
 }
 
-/// Seeds that have found bugs, whatever they draw by now.
+/// Seeds that once found bugs. Their plans may have changed since.
 const REGRESSION_SEEDS: &[u64] = &[
     20_007_961, 166, 2380, 4031, 1_001_228, 1_003_254, 1_005_248, 1_006_180, 1_007_146, 1_008_923, 1_009_847,
     1_010_869, 1_013_626, 1_014_878, 2_000_096, 4_002_342, 7_005_259, 7_010_085, 7_011_010, 7_014_853, 7_024_370,
@@ -92,7 +92,7 @@ fn recorded(seed: u64) -> Plan {
     plan
 }
 
-/// A seed's cluster with nothing in it, and nothing that goes wrong.
+/// The seed's plan without clients or faults.
 fn empty_plan(seed: u64) -> Plan {
     let mut plan = recorded(seed);
     (plan.net.slow, plan.net.lost, plan.net.no_offset, plan.net.late_ack) = (0, 0, 0, 0);
@@ -105,12 +105,13 @@ fn empty_plan(seed: u64) -> Plan {
     plan
 }
 
-/// Each at its millisecond; those of a server come over the first one.
+/// Builds faults from start times in milliseconds. Server faults hit server 0.
 fn faults_at(faults: impl IntoIterator<Item = (u64, FaultKind)>) -> Vec<Fault> {
     faults.into_iter().map(|(at_ms, what)| Fault { at_ms, server: 0, what }).collect()
 }
 
-/// It looks twice while it has a shared lock. Before it hears the second answer its session ends, and another one counts.
+/// A client reads twice under a shared lock. Before the second reply arrives, its session expires and another client
+/// increments the counter.
 #[test]
 fn a_client_that_missed_losing_its_lock_does_not_read_under_it() {
     let count = |looks, hold_ms| Step::Count(Count { looks, kind: Kind::Range, open_ms: 0, hold_ms, give_up_ms: None });
@@ -121,7 +122,7 @@ fn a_client_that_missed_losing_its_lock_does_not_read_under_it() {
     assert_eq!(run(&plan, false).violation, None);
 }
 
-/// The log is lost with the server's memory of a session. The client goes on in another one, and is killed.
+/// The log and the server's record of a session are lost. The client continues in a new session and is then killed.
 #[test]
 fn changes_acknowledged_in_a_lost_epoch_are_not_replayed_after_later_ones() {
     let count = |open_ms| Step::Count(Count { looks: true, kind: Kind::Flock, open_ms, hold_ms: 80, give_up_ms: None });
@@ -137,7 +138,7 @@ fn changes_acknowledged_in_a_lost_epoch_are_not_replayed_after_later_ones() {
     assert_eq!(run(&plan, false).violation, None);
 }
 
-/// What a trace says of each create, and of its answer.
+/// The trace text of each create and of its reply.
 fn create_replies(trace: &[String]) -> Vec<(&str, &str)> {
     let frames = |topic| trace.iter().filter(move |line| line.contains(topic)).flat_map(|line| line.split(" anna "));
     let creates = frames("-> requests").filter_map(|frame| frame.split_once("create "));
@@ -147,7 +148,7 @@ fn create_replies(trace: &[String]) -> Vec<(&str, &str)> {
     creates.filter_map(|(request, create)| Some((create, reply(request)?))).collect()
 }
 
-/// Each fsync waits for the log alone, so nobody waits for the answers.
+/// Each fsync waits only for Kafka, so the server can batch its replies.
 #[test]
 fn replies_to_individually_synced_writes_share_records() {
     const WRITES: usize = 100;
@@ -163,8 +164,8 @@ fn replies_to_individually_synced_writes_share_records() {
     assert!(replies < WRITES / 2, "{replies} records");
 }
 
-/// One mount has two directories. A rename from one to the other is refused there while a create in the first is held back, and
-/// another mount changes the second before that has left.
+/// A mount has delegations on two directories. It refuses a rename between them while a create in the first is unsent,
+/// and another mount changes the second before that create is sent.
 #[test]
 fn a_local_refusal_puts_no_directory_ahead_of_the_log() {
     use Step::{Create, Lookup, OnBeat, Rename, SleepMs};
@@ -180,7 +181,7 @@ fn a_local_refusal_puts_no_directory_ahead_of_the_log() {
     assert_eq!(run(&plan, false).violation, None);
 }
 
-/// The server calls no directory overtaken, so a mode that is entered again after an outage counts over another mount's.
+/// The server detects no conflicts on directory attributes, so a replayed chmod overrides another mount's.
 #[test]
 fn a_replayed_directory_chmod_takes_effect() {
     use Step::{Chmod, Lookup, Mkdir, SleepMs};
@@ -193,8 +194,7 @@ fn a_replayed_directory_chmod_takes_effect() {
     assert_eq!(run(&plan, false).violation, None);
 }
 
-/// The link goes between an upload and the request that quotes it, for longer than its session may be quoted from (seed 93904 of
-/// `sim-many`).
+/// The link fails between an upload and the write that references it, until the upload has expired.
 #[test]
 fn an_upload_from_before_a_long_outage_is_written_after_it() {
     let at = (1, 0);
@@ -207,7 +207,7 @@ fn an_upload_from_before_a_long_outage_is_written_after_it() {
         (plan.net.delay_us, plan.servers.pause_ms) = (50_000, None);
         plan
     };
-    // After the shorter one the server still tells that the session has ended, which is no sign of its life.
+    // After the shorter outage the server still reports the session's end. That reply must not count as a renewal.
     for for_ms in [110_000, 150_000] {
         let shows_it = |plan: &Plan| run_with(plan, false, Some(Bug::QuotedForEver)).violation.is_some();
         let plan = (0..40).map(|seed| plan(seed, for_ms)).find(shows_it).expect("the bug is found");
@@ -215,7 +215,7 @@ fn an_upload_from_before_a_long_outage_is_written_after_it() {
     }
 }
 
-/// Two mounts have a directory each and rename in it all the time. In one moment each moves a file to the other's.
+/// Two mounts keep renaming in their delegated directories. Each then moves a file to the other's at the same time.
 #[test]
 fn recalls_cross_while_their_holders_rename() {
     use Step::{Create, Lookup, OnBeat, Rename, SleepMs};
@@ -238,7 +238,7 @@ fn recalls_cross_while_their_holders_rename() {
     side_by_side(16, |seed| {
         let report = run(&plan(seed), true);
         assert_eq!(report.violation, None, "plan {seed}");
-        // From the first move on: both wait, and renames that were answered stand before the first confirmation.
+        // Look for both moves being queued, with locally completed renames before the first confirmation.
         let moved = report.trace.iter().skip_while(|line| !line.contains("to=n3"));
         let lines = Vec::from_iter(moved.take_while(|line| !line.contains("confirm")));
         let count = |words| lines.iter().filter(|line| line.contains(words)).count();
@@ -248,8 +248,8 @@ fn recalls_cross_while_their_holders_rename() {
     assert!((0..16).any(|seed| run_with(&plan(seed), false, Some(Bug::RecallDoesNotWait)).violation.is_some()));
 }
 
-/// One mount works in a directory and then rests. Another one that comes there soon has to wait until it is given back, and one
-/// that comes late has not, wherever that is between two renewals.
+/// A mount works in a directory and goes idle. A second mount must wait for a recall soon afterwards, but not a minute
+/// later, at any point between two renewals.
 #[test]
 fn an_idle_holder_returns_its_delegation() {
     use Step::{Create, Lookup, SleepMs};
@@ -271,8 +271,8 @@ fn an_idle_holder_returns_its_delegation() {
     }
 }
 
-/// A program has had files open for six seconds, and what it does then waits for what another mount has been delegated meanwhile. The
-/// mode of one of them is set right behind that, in a directory which its mount has for itself.
+/// A write or copy on files opened six seconds earlier is queued behind another mount's delegation. A chmod of one of
+/// the files follows at once, in a directory delegated to the writer's mount.
 #[test]
 fn nothing_completes_locally_behind_a_queued_change() {
     use Step::{Chmod, Create, Lookup, Read, SleepMs};
@@ -287,7 +287,7 @@ fn nothing_completes_locally_behind_a_queued_change() {
         plan
     };
     let takes = |first, last| vec![SleepMs(1200), first, SleepMs(2200), last];
-    // The writer sets the mode itself; beside a copy another program does.
+    // After a write, the same worker runs the chmod. During a copy, another worker does.
     let writes = vec![plan(write(mine, 6), takes(Lookup(mine), Read(mine)), Vec::new())];
     let copy = || Step::Clone(mine, Range { offset: 0, len: 1 << 20 }, theirs, 0);
     let beside = |step: u32| vec![SleepMs(800 + 25 * step), Chmod(mine, 0o600)];
@@ -299,8 +299,8 @@ fn nothing_completes_locally_behind_a_queued_change() {
     }
 }
 
-/// What a mount has answered goes with the log's end. It comes again as a request like any other, and another mount has the directory by
-/// then: that is no answered change that is parked.
+/// A tail loss removes a locally completed change. Its replay is an ordinary request, so the checker must allow it to
+/// queue behind another mount's delegation.
 #[test]
 fn a_replay_after_tail_loss_may_be_queued() {
     let plan = |seed| {
@@ -329,7 +329,7 @@ fn a_replay_after_tail_loss_may_be_queued() {
     assert!(met.into_inner() > 0, "nothing that had been answered has waited when it came again");
 }
 
-/// It goes on with its heartbeats, and reads them: they stand in another partition.
+/// The stalled server still sends and reads heartbeats, because they use another partition.
 #[test]
 fn another_server_takes_over_from_one_that_cannot_read_a_namespace() {
     for seed in 0..4 {
@@ -344,8 +344,8 @@ fn another_server_takes_over_from_one_that_cannot_read_a_namespace() {
     }
 }
 
-/// A directory's new mode waits for a mount that is deaf, which still shows the old one. That a third one has renamed a file
-/// onto itself behind that, and looked into the directory above, has shown nobody the new mode (seed 90024641 of `sim-many`).
+/// A directory's chmod waits for a disconnected mount, which still shows the old mode. A third mount then renames a
+/// file onto itself and looks it up in the parent. That must not count as observing the new mode.
 #[test]
 fn a_no_op_change_orders_no_client_after_other_changes() {
     use Step::{Chmod, Create, Lookup, Mkdir, SleepMs};
@@ -370,14 +370,15 @@ fn a_no_op_change_orders_no_client_after_other_changes() {
     assert_eq!(run(&plan, false).violation, None);
 }
 
-/// The answers to a listing and to a cut behind it are lost, and that to a write behind both is not. One seed in thousands draws that.
+/// The replies to a listing and a following truncate are lost, but the reply to the next write arrives. Only one seed
+/// in thousands does this.
 #[test]
 fn a_retried_listing_does_not_restore_a_truncated_size() {
     let at = (1, 0);
     let visit = |fill| {
         let write = Step::Write(at, Content { offset: 0, len: 100, fill });
         let looks = Step::Watch { at, times: 5, every_ms: 400 };
-        // Until nothing is promised any more.
+        // The final sleep lets all leases expire.
         [Step::Read(at), Step::Truncate(at, 0), Step::SleepMs(30), write, looks, Step::SleepMs(45_000)]
     };
     let plan = |seed| {
@@ -392,7 +393,7 @@ fn a_retried_listing_does_not_restore_a_truncated_size() {
     assert_eq!(run(&plan, false).violation, None);
 }
 
-/// A mount goes on knowing the extents that it has merged, while their content leaves its memory and the server's history.
+/// A mount keeps its old extent map after a merge, while the old content leaves its cache and the server's history.
 #[test]
 fn a_read_succeeds_after_cached_extents_are_merged_and_collected() {
     let (log, large) = ((1, 0), (2, 0));
@@ -416,8 +417,8 @@ fn a_read_succeeds_after_cached_extents_are_merged_and_collected() {
     assert_eq!(["merge", "extents", "with 200 bytes"].map(count), [1, 3, 2]);
 }
 
-/// The chmod waits for the first client, which has not heard of it. Meanwhile the second one, which has been further on in the log
-/// with other things, looks at a file that has not changed. The first one looks at that too, and then at the old mode.
+/// A chmod waits for client 0, which has not received the invalidation. Client 1, which has seen later log positions,
+/// stats an unchanged file. Client 0 may stat that file too and still see the old mode.
 #[test]
 fn a_stat_of_one_inode_observes_no_change_of_another() {
     use Step::{Chmod, Create, CreateIn, Mkdir, SleepMs, Stat};

@@ -1,4 +1,4 @@
-//! What a mount shows while changes of its own are on their way: plans for what few seeds draw.
+//! Plans for reads while the same mount's changes are in flight, in cases that random seeds rarely reach.
 
 use super::{empty_plan, side_by_side};
 use kfs_sim::{Content, Count, Fault, FaultKind, Kind, Plan, Range, RenameMode, Step, run, run_with};
@@ -27,7 +27,7 @@ fn a_read_shows_no_write_without_the_preceding_truncate() {
     assert!(plans.iter().any(|plan| run_with(plan, false, Some(Bug::ReadWaitsOnce)).violation.is_some()));
 }
 
-/// What a mount has written stands in the log and is not answered, and another one writes over a part of it.
+/// A mount's write is in the log but unacknowledged, and another mount overwrites part of it.
 #[test]
 fn a_local_write_does_not_hide_a_later_remote_write() {
     let at = (1, 0);
@@ -46,21 +46,21 @@ fn a_local_write_does_not_hide_a_later_remote_write() {
     assert_eq!(run(&plan.expect("the bug is found"), false).violation, None);
 }
 
-/// A read finds something written here, and the answer about the rest of the file is lost. When that comes at last, the file has
-/// been cut (seed 107453 of `sim-many`).
+/// A read finds dirty data, and the reply for the rest of the file is lost. The file is truncated before the retry
+/// succeeds.
 #[test]
 fn a_local_write_does_not_hide_a_later_truncate() {
     let at = (1, 0);
     let on_beat = |ms, step| Step::OnBeat(ms, Box::new(step));
     let round = |fill: u32| {
-        // It is written 200 ms after the open.
+        // The write happens 200 ms after the open.
         let write = Step::Write(at, Content { offset: 0, len: 2000, fill: 2 * fill });
         [Step::Truncate(at, 5000), on_beat(0, write), Step::Truncate(at, 100)]
     };
     side_by_side(20, |seed| {
         let writes = [Step::Create(at)].into_iter().chain((0..30).flat_map(round)).collect();
         let reads = |ms| vec![on_beat(ms, Step::Read(at)); 60];
-        // It takes the map away between the opens and the read.
+        // The other client invalidates the extent map between the opens and the read.
         let other = vec![on_beat(190, Step::Write(at, Content { offset: 0, len: 1, fill: 1 })); 60];
         let clients = vec![vec![writes, reads(70), reads(205), reads(225)], vec![other]];
         let mut plan = Plan { clients, pace_ms: 0, reads_back: true, holds_ms: Some(200), ..empty_plan(seed) };
@@ -69,7 +69,7 @@ fn a_local_write_does_not_hide_a_later_truncate() {
     });
 }
 
-/// The kernel is shown a file while a copy into it has not left yet. The answer to that is lost, and a read brings its result.
+/// The kernel caches a file's size before a copy into it is sent. The copy's reply is lost, but a read sees its result.
 #[test]
 fn the_kernel_keeps_no_size_from_before_a_copy_that_has_been_read() {
     let (at, source) = ((1, 0), (1, 1));
@@ -79,7 +79,7 @@ fn the_kernel_keeps_no_size_from_before_a_copy_that_has_been_read() {
         let mut workers = vec![makes.to_vec()];
         for round in 1..9 {
             let after = |ms| Step::SleepMs(10_000 + 3000 * round + ms);
-            // The files are open for 200 ms before.
+            // The copy starts 200 ms after its files are opened.
             workers.push(vec![after(0), Step::Clone(source, Range { offset: 0, len: 1 << 20 }, at, 10 * round)]);
             workers.push(vec![after(100), Step::Lookup(at), Step::SleepMs(150), Step::Read(at), Step::Lookup(at)]);
         }
@@ -90,7 +90,7 @@ fn the_kernel_keeps_no_size_from_before_a_copy_that_has_been_read() {
     });
 }
 
-/// The answer to a new extended attribute waits behind a lost one to a change in a delegated directory.
+/// The reply to a setxattr waits behind the lost reply to a change in a delegated directory.
 #[test]
 fn an_old_extended_attribute_is_not_shown_with_the_time_of_the_new_one() {
     use Step::{Create, Lookup, Mark, Marked, SleepMs, Unlink};
@@ -109,7 +109,7 @@ fn an_old_extended_attribute_is_not_shown_with_the_time_of_the_new_one() {
     });
 }
 
-/// A mount removes a name that has become another file's since it looked, and does not hear the answer.
+/// A mount unlinks a name that was reassigned to another file since its lookup, and the reply is delayed.
 #[test]
 fn unlinking_a_reassigned_name_leaves_no_stale_link_count() {
     use Step::{Create, Link, Lookup, SleepMs, Unlink};
@@ -128,7 +128,7 @@ fn unlinking_a_reassigned_name_leaves_no_stale_link_count() {
     assert_eq!(run(&plan, false).violation, None);
 }
 
-/// A mount changes a file's mode while it moves that to another directory, and the answer to the first is lost.
+/// A mount changes a file's mode while moving it to another directory, and the chmod's reply is lost.
 #[test]
 fn an_old_mode_is_not_shown_under_a_new_name() {
     use Step::{Chmod, Create, Lookup, Rename, SleepMs, Unlink};
@@ -151,7 +151,7 @@ fn an_old_mode_is_not_shown_under_a_new_name() {
     });
 }
 
-/// A file is cut where what lies in the buffer ends, for which a mount sends no request of its own.
+/// The mount sends no request for a truncate to the end of its dirty data.
 #[test]
 fn a_truncate_to_the_end_of_dirty_data_need_not_be_in_the_log() {
     let at = (1, 0);
@@ -167,8 +167,7 @@ fn a_truncate_to_the_end_of_dirty_data_need_not_be_in_the_log() {
     assert_eq!(run(&plan, false).violation, None);
 }
 
-/// Under a quota that is used up it is for the server to say whether a write fits, and this one is into a hole (seed 22749 of
-/// `sim-many`).
+/// With an exhausted quota, the server decides whether a write fits. This write fills a hole, so it is refused.
 #[test]
 fn a_write_that_is_refused_is_never_read() {
     let at = (1, 0);
@@ -184,7 +183,7 @@ fn a_write_that_is_refused_is_never_read() {
     assert!(report.trace[refused..].iter().any(|line| line.contains("client0 read")), "it is read until then");
 }
 
-/// A mount does not hear that its change is done, while another one reads the result (seed 1032410 of `sim-many`).
+/// The reply to a mount's change is delayed while another mount reads the result.
 #[test]
 fn a_mount_sees_its_own_change_once_others_have() {
     let (at, beside) = ((1, 0), (1, 1));
@@ -195,7 +194,7 @@ fn a_mount_sees_its_own_change_once_others_have() {
     {
         let made = [Step::Create(at), write(at, 1), Step::Create(beside), write(beside, 2)];
         let changes = made.into_iter().chain([Step::SleepMs(3000), change.clone()]).collect();
-        // Half of these read a file that they have had open for a while, without a look at its name.
+        // Half of these reads use a handle opened earlier, without a new lookup.
         let reads = |worker: u32| {
             [Step::SleepMs(2500 + 7 * worker)]
                 .into_iter()
@@ -211,7 +210,7 @@ fn a_mount_sees_its_own_change_once_others_have() {
     }
 }
 
-/// The kernel drops what it keeps of a directory when it makes a file there, the simulated one too (seed 1110978 of `sim-many`).
+/// Like Linux, the simulated kernel must drop a directory's cached attributes when it creates a file there.
 #[test]
 fn a_directory_has_other_times_when_the_counter_is_made() {
     let count = Count { looks: false, kind: Kind::Range, open_ms: 0, hold_ms: 0, give_up_ms: None };

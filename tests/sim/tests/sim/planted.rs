@@ -1,16 +1,15 @@
-//! The checks are checked: each of these bugs, planted into the real code, is found.
-//! `cargo sim --plant` searches for such seeds.
+//! Tests the checker: it must find each bug planted in the product code. `cargo sim --plant` searches for seeds.
 
 use crate::side_by_side;
 use kfs_sim::{Plan, run_with};
 use proto::planted::Bug;
 use std::sync::Mutex;
 
-/// Runs of either kind within which a bug must be found where its own seed finds it no more.
+/// If a recorded seed misses its bug, this many other delay seeds and as many other plans are tried.
 const BOUND: u64 = 1000;
 
-/// A seed that finds each bug. One record more or less shifts all delays behind it; then the same work and faults are tried
-/// with other delays, in turn with other seeds, which help where plans are drawn otherwise.
+/// A seed that finds each bug. One extra record shifts all later delays, so after a miss the test alternates between
+/// this plan with other delays and the plans of other seeds.
 const FOUND_BY: &[(Bug, u64)] = &[
     (Bug::SkipDedup, 0),
     (Bug::ApplyAcrossGap, 13),
@@ -163,7 +162,7 @@ fn every_planted_bug_is_found() {
         let found_by = Plan { seed: delays, ..plan(bug, seed) };
         let others = (0..BOUND).flat_map(|seed| [Plan { seed, ..found_by.clone() }, plan(bug, seed)]);
         let mut plans = std::iter::once(found_by.clone()).chain(others);
-        // A plan that fails without the bug says nothing of it.
+        // A plan that also fails without the bug does not count.
         let fails = |plan: &Plan, bug| run_with(plan, false, bug).violation.is_some();
         match plans.position(|plan| fails(&plan, Some(bug)) && !fails(&plan, None)) {
             None => missed.lock().expect("nobody panics here").push(bug),

@@ -79,7 +79,7 @@ fn an_idle_client_receives_no_downloads_and_resumes() {
         busy.download(&chunk, 20).await;
         idle.download(&chunk, 1).await;
         assert_eq!(idle.received().chunks, 1);
-        // Foreign traffic pauses it before the idle timeout.
+        // Other clients' downloads pause the consumer before the idle timeout.
         sleep(Duration::from_secs(1)).await;
         busy.download(&chunk, 20).await;
         assert!(idle.received().chunks <= 5, "{:?}", idle.received());

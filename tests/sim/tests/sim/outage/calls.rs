@@ -1,4 +1,4 @@
-//! Every changing call meets every kind of outage. What it leaves on the server must match what its caller was told.
+//! Runs every modifying call in every kind of outage. The server's state must match the result that the caller got.
 
 use super::*;
 use crate::side_by_side;
@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(6);
 const LONG_AGO: Time = Time { secs: 1_000_000, nanos: 0 };
 /// u::rw-,g::---,o::---
 const ACL: &[u8] = b"\x02\0\0\0\x01\0\x06\0\xff\xff\xff\xff\x04\0\0\0\xff\xff\xff\xff\x20\0\0\0\xff\xff\xff\xff";
-/// Each has a directory of this name.
+/// The calls under test. Each runs in a directory of the same name.
 const CALLS: [&str; 19] = [
     "save",
     "write",
@@ -53,7 +53,7 @@ enum Down {
 enum Moment {
     /// The mount knows that it is offline.
     LongBefore,
-    /// Its leases are still valid.
+    /// The mount's leases are still valid.
     Before,
     During,
     After,
@@ -373,7 +373,7 @@ async fn prepare(fs: &Fs, name: &str) -> Place {
     Place { dir, file: file.ino, handle: opened.handle }
 }
 
-/// Keeps `told` up to date, because the mount may be killed meanwhile.
+/// Keeps `result` up to date, because the mount may be killed meanwhile.
 async fn perform(
     fs: &Fs,
     call: &str,
@@ -424,7 +424,7 @@ async fn states(mount: &Mount) -> Vec<String> {
     states
 }
 
-/// All that the calls can change in a directory.
+/// Describes everything that the calls can change in a directory.
 async fn state(fs: &Fs, name: &str) -> String {
     let (p, mut words) = (&wait_limit(), Vec::new());
     let dir = fs.lookup(ROOT, name.as_bytes(), p).await.expect("exists").ino;

@@ -1,4 +1,4 @@
-//! What stays readable while the server is unreachable.
+//! Reads while the server is unreachable.
 
 mod kept;
 

@@ -5,7 +5,7 @@ use kfs_fs::Fs;
 use proto::message::{FileKind, RenameHow};
 use std::collections::BTreeSet;
 
-/// More than a lookup brings along, and more than one page of extents.
+/// More entries than a lookup prefetches, and more than one page of extents.
 const MANY: u64 = 300;
 
 #[test]
