@@ -30,7 +30,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-/// As in the server's loop.
+/// The same limits as in the server's partition loop.
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(5);
 const CHANGED_BYTES: usize = 32 << 20;
 const MAX_CHANGED_BYTES: usize = 64 << 20;
@@ -124,7 +124,7 @@ struct World {
     phase: Phase,
 }
 
-/// What one phase measures.
+/// The measurements of one phase.
 struct Phase {
     started: Instant,
     disk_bytes: u64,
@@ -225,8 +225,7 @@ impl World {
         Ok(())
     }
 
-    /// A row as content in the state has it, past the machine: only to make the
-    /// database large in the time there is.
+    /// Writes a content row directly to the store, bypassing the state machine, to grow the database quickly.
     fn fill(&mut self, row: u64) -> Result<()> {
         self.checkpoint_if_due()?;
         let started = Instant::now();
@@ -279,8 +278,7 @@ impl World {
         }
     }
 
-    /// As the server's loop does it: written on another thread, waited for only
-    /// when changes pile up.
+    /// Checkpoints like the server: on another thread, blocking only when too many changes accumulate.
     fn checkpoint_if_due(&mut self) -> Result<()> {
         let full = self.store.changed_bytes() >= MAX_CHANGED_BYTES;
         if let Some(writing) = &self.writing {
@@ -307,7 +305,7 @@ impl World {
                 let checkpoint =
                     Checkpoint { epoch: EPOCH, next_offset, last_hash: Some([0; 32]), machine: machine.dump() };
                 let written = frozen.write(checkpoint).map(|written| (written, started.elapsed()));
-                // Nobody waits for it any more when the run has failed.
+                // The receiver is gone if the benchmark has failed.
                 let _ = done.send(written.map_err(Into::into));
             });
             self.writing = Some(writing);
@@ -356,7 +354,7 @@ fn context(direction: Direction) -> Context {
     Context { direction, topic: Topic::Requests, partition: 0, answers: None }
 }
 
-/// Seconds that this share of the times stays within.
+/// The `share` quantile of `times`, in seconds.
 fn quantile_secs(times: &[Duration], share: f64) -> f64 {
     harness::quantile::quantile(times.iter().map(Duration::as_secs_f64), share).unwrap_or(0.0)
 }

@@ -19,7 +19,7 @@ impl Device {
         Ok(Device { user: user.to_owned(), credential })
     }
 
-    /// `kfs ARGS`
+    /// Builds the command `kfs ARGS` with this device's credential.
     pub fn kfs(&self, cluster: &Cluster, args: &[&str]) -> Invocation {
         let mut command = cluster.command("kfs");
         command.args(args).arg("--credential").arg(&self.credential);

@@ -1,8 +1,7 @@
-//! Whether what one operation costs stays the same as a tree grows.
+//! Measures whether an operation's cost stays constant as a tree grows.
 //!
-//! Two clusters of their own stand side by side, one with next to nothing in it and one that has been filled through
-//! the log; each round does the same work in a fresh directory of the one, in one of the other, and in the other's
-//! largest directory. The cluster that is not asked has nothing to do meanwhile.
+//! One cluster is nearly empty and another is filled through the log. Each round runs the same work in a new directory
+//! of each, and in the full cluster's largest directory. The cluster not being measured is idle.
 
 use super::through::resident_mib;
 use super::{WARM_UP, at_least, executable, median};
@@ -36,9 +35,9 @@ pub struct GrowthArgs {
 const USER: &str = "bench";
 const LARGE: &str = "large";
 const FILES_PER_DIR: usize = 1000;
-/// Requests under way while the tree is filled.
+/// Requests in flight while the tree is filled.
 const IN_FLIGHT: usize = 256;
-/// Of the large tree, how many inodes are asked for; everywhere in it.
+/// The number of inodes sampled evenly from the tree.
 const SAMPLES: usize = 20_000;
 
 pub fn measure(args: &GrowthArgs) -> Result<()> {
@@ -53,7 +52,7 @@ pub fn measure(args: &GrowthArgs) -> Result<()> {
     })?;
 
     let rows: Vec<&str> = WORK.iter().chain(&REQUEST_ROWS).copied().collect();
-    // The broker of the full one has been at work for long.
+    // Warm up the empty cluster's broker. Filling has already warmed the other.
     let warm = Instant::now();
     while warm.elapsed() < WARM_UP {
         in_directory(&empty, "warm", args.files)?;
@@ -115,7 +114,7 @@ pub async fn create(client: &Client, dir: Ino, name: &str, kind: FileKind) -> Re
     }
 }
 
-/// Makes that many files below `top` in directories of 1,000, and says where some of them are, over all of it.
+/// Creates files below `top` in directories of 1,000. Returns an even sample as (directory, name, inode).
 async fn fill(cluster: &Cluster, files: usize, top: &str) -> Result<Vec<(Ino, Name, Ino)>> {
     let started = Instant::now();
     let client = cluster.client(USER).await?;
@@ -170,7 +169,7 @@ async fn large_directory(cluster: &Cluster, names: usize) -> Result<()> {
     Ok(())
 }
 
-/// What [`in_directory`] does with each file: first with names that count up, then with some that nobody can guess.
+/// The rows that [`in_directory`] measures: first with sequential names, then with random ones.
 const WORK: [&str; 10] = [
     "create with 4 KiB",
     "lookup and attributes, cold",
@@ -185,7 +184,7 @@ const WORK: [&str; 10] = [
 ];
 const MEMORY: &str = "MiB of the largest mount";
 
-/// A figure for each of [`WORK`]: milliseconds a file by a mount, and its memory.
+/// Measures each row of [`WORK`]: milliseconds per file, or the mount's memory.
 fn in_directory(cluster: &Cluster, dir: &str, files: usize) -> Result<Vec<f64>> {
     let counted = with_names(cluster, dir, files, |number| format!("{dir}/probe{number}"))?;
     let random = |number: usize| format!("{dir}/{}", &blake3::hash(&number.to_le_bytes()).to_hex()[..16]);
@@ -196,7 +195,7 @@ fn with_names(cluster: &Cluster, dir: &str, files: usize, name: impl Fn(usize) -
     let content = Random::new(files as u64).bytes(4096);
     let mut peak_mib = 0.0;
     let mut each = |work: &dyn Fn(&Path) -> std::io::Result<()>| -> Result<f64> {
-        // A new one knows nothing yet.
+        // A new mount has empty caches.
         let mount = cluster.mount(USER)?;
         if !mount.join(dir).try_exists()? {
             std::fs::create_dir(mount.join(dir))?;
@@ -219,10 +218,10 @@ fn with_names(cluster: &Cluster, dir: &str, files: usize, name: impl Fn(usize) -
     ])
 }
 
-/// What [`asked`] asks for, anywhere in the tree.
+/// The rows that [`time_requests`] measures.
 const REQUEST_ROWS: [&str; 3] = ["one getattr anywhere", "one lookup anywhere", "one getattr of 64 at once"];
 
-/// Milliseconds of requests about inodes all over the tree, by the client library: nothing of it is cached but by the server.
+/// Milliseconds per request for random inodes. It uses the client library, so only the server caches.
 async fn time_requests(cluster: &Cluster, all: &[(Ino, Name, Ino)]) -> Result<Vec<f64>> {
     const SEQUENTIAL_REQUESTS: usize = 3000;
     const CONCURRENCY: usize = 64;

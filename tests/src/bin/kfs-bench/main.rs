@@ -116,7 +116,7 @@ struct RawArgs {
     through_mib: usize,
 }
 
-/// Numbers from `least` on; with fewer there would be nothing to measure.
+/// An argument parser for numbers of at least `least`.
 fn at_least(least: usize) -> impl Fn(&str) -> Result<usize, String> + Clone {
     move |word| {
         let number = word.parse().map_err(|error| format!("{error}"))?;
@@ -125,7 +125,7 @@ fn at_least(least: usize) -> impl Fn(&str) -> Result<usize, String> + Clone {
 }
 
 fn main() -> ExitCode {
-    // Called by the name of one of our programs, this is that program.
+    // This binary acts as `kfs`, `kfs-mount` or `kfs-server` when invoked under that name.
     if let Some(code) = harness::programs::dispatch() {
         proto::exit::now(code);
     }
@@ -183,7 +183,7 @@ fn measure_all(all: &AllArgs) -> Result<()> {
         words(&format!("{FAR} --rate 100")),
     ]
     .map(|table| [words("kfs-bench"), table].concat());
-    // A wrong option is told of before anything is measured.
+    // Parse all options first, so that a mistake is reported before any measurement.
     for (args, table) in tables.each_ref().map(Args::parse_from).iter().zip(&tables) {
         println!("\n{}", table.join(" "));
         run(args)?;
@@ -191,16 +191,16 @@ fn measure_all(all: &AllArgs) -> Result<()> {
     Ok(())
 }
 
-/// This program, by whose path the programs that it measures are made.
+/// The path of this binary, which also serves as the programs under test.
 fn executable() -> Result<String> {
     let path = std::env::current_exe()?;
     Ok(path.to_str().context("this program's path is not UTF-8")?.to_owned())
 }
 
-/// What passes before anything is measured.
+/// The warm-up time before measuring.
 const WARM_UP: Duration = Duration::from_secs(20);
 
-/// In flight when the pipelined rates are measured.
+/// Requests in flight when pipelined rates are measured.
 const WINDOW: usize = 64;
 
 fn measure(args: &RawArgs) -> Result<()> {
@@ -212,8 +212,7 @@ fn measure(args: &RawArgs) -> Result<()> {
     let mut parallel = Pair::new("64 parallel uncached getattrs, 1/s", ">= 0.5 x");
     let mut write = Pair::new("sequential write and fsync, MB/s", ">= 0.8 x");
     let mut read = Pair::new("cold sequential read, MB/s", ">= 0.8 x");
-    // The broker is Java: what it does often is compiled while it runs, and that takes the
-    // processors from whatever is measured meanwhile.
+    // The broker's JIT compiler would otherwise take CPU time from the measurements.
     eprintln!("warming up");
     let warm = Instant::now();
     while warm.elapsed() < WARM_UP {
@@ -233,7 +232,7 @@ fn measure(args: &RawArgs) -> Result<()> {
         write.push(raw_bulk, kfs_write);
         read.push(raw_bulk, kfs_read);
     }
-    // Before the broker that its echo reads from.
+    // Stop the echo thread before its broker.
     drop(raw);
     println!("{:<40} {:>10} {:>10} {:>8}   goal", "medians", "raw Kafka", "kfs", "ratio");
     for pair in [one, parallel, write, read] {
@@ -246,7 +245,7 @@ fn measure(args: &RawArgs) -> Result<()> {
     Ok(())
 }
 
-/// One figure, raw and kfs, of all rounds.
+/// One metric for raw Kafka and for kfs, over all rounds.
 struct Pair {
     what: &'static str,
     goal: &'static str,
@@ -266,7 +265,7 @@ impl Pair {
     fn print(&self) {
         let raw = median(self.rounds.iter().map(|(raw, _)| *raw));
         let kfs = median(self.rounds.iter().map(|(_, kfs)| *kfs));
-        // Of each round's own ratio: both halves of a round have had the same machine.
+        // Use per-round ratios, because both halves of a round ran under the same load.
         let ratio = median(self.rounds.iter().map(|(raw, kfs)| kfs / raw));
         println!("{:<40} {raw:>10.2} {kfs:>10.2} {ratio:>7.2}x   {}", self.what, self.goal);
     }

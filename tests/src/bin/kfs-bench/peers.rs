@@ -1,12 +1,10 @@
-//! kfs beside sshfs, both on loopback or both as far away, or beside a FUSE filesystem that only keeps all in memory (the
-//! ceiling of what goes through the kernel), on the same machine, in the same run: each round does all the work in a fresh
-//! directory of the one and then of the other, and the median of the rounds' own ratios is what counts.
+//! Compares kfs with sshfs at the same distance, or with an in-memory FUSE filesystem as an upper bound. Each round
+//! runs all workloads in a new directory of each filesystem. The result is the median of the per-round ratios.
 //!
-//! * "Cold" is after unmounting, mounting again and dropping the kernel's caches, on both alike.
-//! * What a program was told counts as done, as for people who wait for it; how long it takes until the server
-//!   has it all stands in a row of its own.
-//! * The server's side of sshfs is a directory of this machine, of kfs one broker, which answers when its own
-//!   page cache has a record, as Kafka does by default.
+//! * "Cold" means after remounting and dropping the kernel's caches.
+//! * An operation counts as done when it returns. A separate row includes the time to sync.
+//! * sshfs serves a local directory. kfs uses one broker, which acknowledges from its page cache, as Kafka does by
+//!   default.
 
 pub mod distant;
 mod gluster;
@@ -137,7 +135,7 @@ impl Kfs {
     }
 
     fn remount_with(&mut self, options: &str) -> Result<()> {
-        // Ended before the next begins: its own end unmounts what is there.
+        // Drop the old mount first, because dropping it unmounts the directory.
         if let Some(mount) = self.mount.take() {
             mount.unmount()?;
         }
@@ -188,7 +186,7 @@ pub fn measure(args: &PeersArgs) -> Result<()> {
         Ok((first.map_or_else(|| round(kfs, &data, number), Ok)?, theirs))
     };
 
-    // Whatever is compiled, cached or allocated once.
+    // An unmeasured round warms up the JIT compiler and the caches.
     all(&mut kfs, 0)?;
     let raw = Raw::start(&kfs.cluster.broker.bootstrap())?;
     let (mut rounds, mut acknowledged) = (Vec::new(), Vec::new());
@@ -225,7 +223,7 @@ fn round(remote: &mut dyn Remote, data: &TestData, number: usize) -> Result<Resu
     Ok(results)
 }
 
-/// A tree like a source tree, as a directory, as an archive, and as a repository.
+/// Builds a source tree, and returns it as a directory, a tar archive and a git repository.
 fn source_tree(dir: &Path, args: &PeersArgs) -> Result<(PathBuf, PathBuf, PathBuf)> {
     let (plain, archive, repository) = (dir.join("tree"), dir.join("tree.tar"), dir.join("tree.git"));
     match &args.archive {

@@ -1,6 +1,6 @@
-//! What raw Kafka can do here: a ping-pong through two topics by way of an echo
-//! thread, and records of 512 KiB passing through. The settings minimise round-trip time,
-//! so that the baseline does not flatter kfs. The work is librdkafka's, which is optimised in debug builds too.
+//! The raw Kafka baseline: round trips through two topics and an echo thread, and throughput with 512 KiB records. The
+//! settings minimise round-trip time, so that the baseline does not flatter kfs. librdkafka does the work, and is
+//! optimised in debug builds too.
 
 use anyhow::{Context, Result, bail, ensure};
 use harness::tree::Random;
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 const PING: &str = "raw.ping";
 const PONG: &str = "raw.pong";
 const BULK: &str = "raw.bulk";
-/// About the size of a sealed getattr and of its answer.
+/// About the size of a sealed getattr request or reply.
 const SMALL_BYTES: usize = 200;
 const BULK_BYTES: usize = 512 << 10;
 /// The longest that a record may take before the measurement is given up.
@@ -111,7 +111,7 @@ impl Raw {
         self.round_trip_from(&self.bootstrap, count)
     }
 
-    /// The same for a client that uses another listener of the broker.
+    /// Like [`Raw::round_trip`], through another listener of the broker.
     pub fn round_trip_from(&self, bootstrap: &str, count: usize) -> Result<f64> {
         let (client, replies) = (producer(bootstrap, "all")?, at_end(bootstrap, PONG)?);
         let skipped = count.min(100);
@@ -121,7 +121,7 @@ impl Raw {
             let start = Instant::now();
             send(&client, PING, &value)?;
             next(&replies)?;
-            // The first ones open connections.
+            // The first round trips include connection setup.
             if i >= skipped {
                 times.push(start.elapsed().as_secs_f64() * 1000.0);
             }
@@ -199,7 +199,7 @@ impl Drop for Raw {
     }
 }
 
-/// Waits for the next record and says how long it is.
+/// Waits for the next record and returns its length.
 fn next(consumer: &BaseConsumer) -> Result<usize> {
     let start = Instant::now();
     loop {
@@ -218,7 +218,7 @@ fn echo(bootstrap: &str, requests: &BaseConsumer, stop: &AtomicBool) -> Result<(
         if let Some(message) = requests.poll(Duration::from_millis(100)) {
             let message = message.context("read a raw request")?;
             send(&responder, PONG, message.payload().unwrap_or_default())?;
-            // Takes in the delivery reports, without waiting for any.
+            // Drains delivery reports without blocking.
             responder.poll(Duration::ZERO);
         }
     }

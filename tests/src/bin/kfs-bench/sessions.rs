@@ -1,5 +1,5 @@
-//! Whether many sessions share a server fairly, and what it costs that they are many: the same requests from one session
-//! and from all of them at once, each as many under way as the other.
+//! Measures fairness and total throughput of many sessions against one. Every session keeps the same number of requests
+//! in flight.
 
 use super::growth::create;
 use super::{WARM_UP, at_least, executable, median};
@@ -25,7 +25,7 @@ pub struct SessionsArgs {
 }
 
 const USER: &str = "bench";
-/// How long sessions ask before it counts, and while it counts.
+/// The unmeasured ramp-up, and the measured period after it.
 const RAMP_UP: Duration = Duration::from_secs(3);
 const MEASURE_FOR: Duration = Duration::from_secs(10);
 
@@ -68,7 +68,7 @@ pub fn measure(args: &SessionsArgs) -> Result<()> {
     })
 }
 
-/// What one session had alone, and what each of many had, from the least to the most.
+/// The request rate of a single session, and the rates of many concurrent sessions in ascending order.
 type Round = (f64, Vec<f64>);
 
 #[derive(Clone, Copy, Debug)]
@@ -77,7 +77,7 @@ enum Workload {
     Create,
 }
 
-/// Requests a second that each of `sessions` had answered while all asked.
+/// Runs `sessions` sessions concurrently, and returns each one's requests per second.
 async fn request_rates(
     cluster: &Cluster,
     sessions: usize,

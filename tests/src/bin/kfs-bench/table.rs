@@ -68,7 +68,7 @@ impl fmt::Display for Table {
     }
 }
 
-/// In the order of their first appearance.
+/// Removes duplicates, keeping the order of first appearance.
 fn distinct<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     let mut seen = std::collections::BTreeSet::new();
     names.filter(|name| seen.insert(*name)).collect()

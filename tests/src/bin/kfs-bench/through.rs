@@ -1,4 +1,4 @@
-//! Bulk content through a mount, and the server's memory while much of it passes.
+//! Writes and reads large files through a mount, and measures the memory and CPU time of processes.
 
 use anyhow::{Context, Result, ensure};
 use harness::Cluster;
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 const PIECE_BYTES: usize = 1 << 20;
-/// Different pieces, which repeat; none of them compresses.
+/// The number of distinct incompressible blocks that a file repeats.
 const PIECES: u64 = 16;
 
 fn pieces(seed: u64) -> Vec<Vec<u8>> {
@@ -52,7 +52,7 @@ pub fn resident_mib(pid: u32) -> Result<f64> {
     memory_mib(pid, "VmRSS:")
 }
 
-/// One line of the process's status.
+/// Reads the memory figure `label` from `/proc/PID/status`, in MiB.
 pub fn memory_mib(pid: u32, label: &str) -> Result<f64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find(|line| line.starts_with(label)).context("the process has no memory")?;

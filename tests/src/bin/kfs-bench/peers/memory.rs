@@ -1,5 +1,5 @@
-//! The ceiling: a filesystem that does nothing but keep all in memory, by the same way through the kernel as kfs. What it
-//! takes is what FUSE takes. It has no attributes beside the usual ones, which spares the kernel asking for those of files.
+//! An in-memory filesystem that measures the cost of FUSE alone, as an upper bound for kfs. It has no extended
+//! attributes, so the kernel stops requesting them.
 
 use super::Remote;
 use anyhow::{Context, Result};
@@ -21,7 +21,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
-/// As long as kfs lets the kernel keep what is delegated.
+/// The kernel cache timeout that kfs uses for delegated inodes.
 const TTL: Duration = Duration::from_secs(1);
 const GENERATION: Generation = Generation(0);
 const UNMOUNT_BOUND: Duration = Duration::from_secs(30);
@@ -72,7 +72,7 @@ impl Remote for Memory {
 
 impl Drop for Memory {
     fn drop(&mut self) {
-        // Whatever is left the run takes away at its end.
+        // The harness removes leftover mounts when the run ends.
         let _ = self.unmount();
     }
 }
@@ -85,7 +85,7 @@ struct Node {
 
 enum Body {
     File(Vec<u8>),
-    /// Each with its place in listings, which rises.
+    /// Maps each name to its inode and its readdir offset.
     Dir(BTreeMap<OsString, (u64, u64)>),
     Link(Vec<u8>),
 }
@@ -93,7 +93,7 @@ enum Body {
 struct Files {
     nodes: HashMap<u64, Node>,
     next: u64,
-    /// Given out in listings; 1 and 2 are `.` and `..`.
+    /// The last readdir offset assigned; 1 and 2 are `.` and `..`.
     places: u64,
 }
 
@@ -185,7 +185,7 @@ impl Files {
         self.names(dir)?.remove(name);
         let node = self.node(ino)?;
         node.attr.nlink -= 1;
-        // Nothing here works on files without a name.
+        // No workload uses unlinked files, so they are freed at once.
         if node.attr.nlink == 0 || matches!(node.body, Body::Dir(_)) {
             self.nodes.remove(&ino);
         }
@@ -210,7 +210,7 @@ impl Files {
         Ok(())
     }
 
-    /// What a listing has behind an offset.
+    /// The directory's entries after `offset`.
     fn listed(&mut self, dir: u64, offset: u64) -> FsResult<Vec<(u64, OsString, FileAttr)>> {
         let parent = self.node(dir)?.parent;
         let names = self.names(dir)?.iter().map(|(name, (ino, place))| (*place, name.clone(), *ino));
@@ -260,7 +260,7 @@ impl Filesystem for MemoryFs {
     fn lookup(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let found = self.files().find(parent.0, name);
         match found {
-            // Kept as well.
+            // Inode 0 makes the kernel cache the negative lookup.
             Err(_) => {
                 let absent = FileAttr { ino: INodeNo(0), ..self.files().nodes[&INodeNo::ROOT.0].attr };
                 reply.entry(&TTL, &absent, GENERATION);

@@ -90,7 +90,7 @@ struct Bench<'a> {
     sshfs: Sshfs,
     raw: Raw,
     meter: Meter<'a>,
-    /// Its user has no other mount that could watch.
+    /// The device for `cp -r`. Its user has no other mount that could hold leases.
     copier: Device,
     speeds: Table,
     costs: Table,
@@ -285,7 +285,7 @@ impl<'a> Bench<'a> {
         Ok(())
     }
 
-    /// On kfs and on sshfs.
+    /// The paths of `name` on kfs and on sshfs.
     fn paths(&self, name: &str) -> [PathBuf; 2] {
         [self.kfs.dir.join(name), self.sshfs.dir().join(name)]
     }

@@ -18,12 +18,12 @@ impl Scripted {
         let mut peer = Scripted { program: std::path::absolute(program)?, mount: PathBuf::new() };
         peer.call("up")?;
         peer.mount = peer.call("mnt")?.trim_end().into();
-        // The local disk would be measured.
+        // Without a mount, the benchmark would measure the local disk.
         ensure!(is_mounted(&peer.mount), "{program:?} names {:?}, where nothing is mounted", peer.mount);
         Ok(peer)
     }
 
-    /// That of its program.
+    /// The peer's name, taken from its program's file name.
     pub fn name(&self) -> String {
         self.program.file_stem().unwrap_or_default().to_string_lossy().into_owned()
     }

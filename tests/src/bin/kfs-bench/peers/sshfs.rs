@@ -19,7 +19,7 @@ pub struct Sshfs {
     options: &'static str,
     _far: Option<Far>,
     _sshd: Process,
-    // After what uses it.
+    // Declared last, so that it is removed after sshd has stopped.
     dir: Scratch,
 }
 
@@ -47,7 +47,8 @@ impl Sshfs {
             at("authorized_keys")
         );
         std::fs::write(dir.join("config"), config)?;
-        // sshd writes its title over its environment, so the janitor finds no mark: the kernel ends it with this thread instead.
+        // sshd overwrites its environment, where the harness's cleanup looks for its marker variable. A parent-death
+        // signal stops it instead.
         let program = sshd.trim();
         let mut sshd = Command::new("setpriv");
         sshd.args(["--pdeathsig", "KILL", program, "-D", "-e", "-f"]).arg(dir.join("config"));
@@ -108,7 +109,7 @@ fn unmount(mountpoint: &Path) -> Result<()> {
 
 impl Drop for Sshfs {
     fn drop(&mut self) {
-        // Whatever is left the run takes away at its end.
+        // The harness removes leftover mounts when the run ends.
         let _ = command::run(Command::new("umount").arg("-l").arg(&self.mount), READY_BOUND);
     }
 }

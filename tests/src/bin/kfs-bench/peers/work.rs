@@ -1,4 +1,4 @@
-//! What people do with a directory, each measured once.
+//! The everyday workloads of one benchmark round.
 
 use super::super::through;
 use super::{PeersArgs, Remote};
@@ -14,19 +14,19 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// Of each small file, in bytes.
+/// The size of each small file.
 pub const SMALL_BYTES: usize = 4096;
-/// Who make files side by side.
+/// Threads that create files in parallel.
 const CREATE_THREADS: usize = 4;
-/// Appends that are synced one by one, and names that are looked at one by one.
+/// The number of individually timed fsyncs and stats.
 pub const LATENCY_SAMPLES: usize = 200;
-/// A large file is read or written at random for so long, unless each page has had its turn before.
+/// The time limit for random reads or writes. They stop earlier once every page was visited.
 const AT_RANDOM_FOR: Duration = Duration::from_secs(10);
 
 /// One row of the table.
 pub struct Row {
     pub what: &'static str,
-    /// A rate; else a time.
+    /// True for a rate, false for a time.
     more_is_better: bool,
 }
 
@@ -45,7 +45,7 @@ impl Row {
     }
 }
 
-/// In the order in which [`all`] measures.
+/// The table's rows, in the order in which [`all`] measures them.
 pub const WORK: [Row; 24] = [
     Row::rate("create 4 KiB files, files/s"),
     Row::rate("create 4 KiB files, 4 in parallel, files/s"),
@@ -76,7 +76,7 @@ pub const WORK: [Row; 24] = [
 /// One figure for each of [`WORK`].
 pub type Results = Vec<f64>;
 
-/// What is copied in and compared with.
+/// The input data of the workloads.
 pub struct TestData {
     files: usize,
     bulk_mib: usize,
@@ -124,7 +124,7 @@ impl Size {
     }
 }
 
-/// Does all of it below `name`, which is empty; leaves it there.
+/// Runs all workloads in the empty directory `name`, and leaves their files there.
 pub fn all(remote: &mut dyn Remote, name: &str, data: &TestData) -> Result<Results> {
     let dir = remote.dir().join(name);
     let (small, tree, copy, clone) = (dir.join("small"), dir.join("tree"), dir.join("copy"), dir.join("clone"));
@@ -150,7 +150,7 @@ pub fn all(remote: &mut dyn Remote, name: &str, data: &TestData) -> Result<Resul
     cold(remote)?;
     results.push(size.entries as f64 / timed(|| program("ls", &["-lR".as_ref(), &tree]))?);
     cold(remote)?;
-    // It exits with 1, since there is nothing like that.
+    // grep exits with 1, because nothing matches.
     let searched = || program("sh", &["-c".as_ref(), "! grep -r qqzz_is_not_there_zzqq \"$0\"".as_ref(), &tree]);
     results.push(size.megabytes / timed(searched)?);
 
@@ -186,7 +186,7 @@ pub fn all(remote: &mut dyn Remote, name: &str, data: &TestData) -> Result<Resul
     };
     let times: Result<Vec<f64>> = (0..LATENCY_SAMPLES).map(|_| append()).collect();
     results.extend(median_and_tail(times?).map(|secs| secs * 1e3));
-    // What is open keeps a mount from being unmounted.
+    // An open file would prevent the unmount.
     drop(appended);
 
     let (bulk, megabytes) = (dir.join("bulk"), (data.bulk_mib << 20) as f64 / 1e6);
@@ -218,13 +218,13 @@ pub fn numbered(dir: &Path, number: usize) -> PathBuf {
 pub fn cold_stats(remote: &mut dyn Remote, dir: &Path, files: usize) -> Result<[f64; 2]> {
     cold(remote)?;
     fs::symlink_metadata(dir)?;
-    // Not one behind the other, as a listing has them.
+    // The stride avoids listing order.
     let stat = |number: usize| timed(|| Ok(fs::symlink_metadata(numbered(dir, number * 7919 % files)).map(|_| ())?));
     let times: Result<Vec<f64>> = (0..LATENCY_SAMPLES.min(files)).map(stat).collect();
     Ok(median_and_tail(times?).map(|secs| secs * 1e6))
 }
 
-/// How long it takes, in seconds.
+/// Runs `work` and returns its duration in seconds.
 pub fn timed(work: impl FnOnce() -> Result<()>) -> Result<f64> {
     let begun = Instant::now();
     work()?;
@@ -236,7 +236,7 @@ fn median_and_tail(times: Vec<f64>) -> [f64; 2] {
     [0.5, 0.99].map(|share| quantile(times.iter().copied(), share).expect("something was measured"))
 }
 
-/// Works at the offsets of the pages of so many MiB in a random order, then ends. Gives pages a second.
+/// Calls `work` for the page offsets of `mib` MiB in random order, then calls `end`. Returns pages per second.
 pub fn at_random(
     mib: usize,
     limit: Duration,
@@ -270,11 +270,11 @@ fn program(name: &str, args: &[&Path]) -> Result<()> {
     command::run(Command::new(name).args(args), SCRIPT_BOUND)?.done().map(drop).context(name.to_owned())
 }
 
-/// Nothing is known any more, neither to the mount nor to the kernel.
+/// Empties the caches of the mount and the kernel.
 pub fn cold(remote: &mut dyn Remote) -> Result<()> {
     remote.remount()?;
     rustix::fs::sync();
-    // Only root may.
+    // This fails unless the benchmark runs as root.
     let _ = fs::write("/proc/sys/vm/drop_caches", "3");
     Ok(())
 }
