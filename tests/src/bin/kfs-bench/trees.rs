@@ -14,7 +14,7 @@ use std::time::Duration;
 
 const FILE_BYTES: usize = 1000;
 const COMMAND_BOUND: Duration = Duration::from_secs(3600);
-const COMMANDS: [&str; 12] = [
+const COMMANDS: [&str; 14] = [
     "put -r tree /tree",
     "get -r /tree copy",
     "du /tree",
@@ -27,6 +27,8 @@ const COMMANDS: [&str; 12] = [
     "rm -r /tree",
     "undelete /tree",
     "share /tree member",
+    "sync tree --once --init /synced",
+    "sync tree --once",
 ];
 
 #[derive(clap::Args)]
@@ -47,6 +49,7 @@ pub fn measure(args: &TreesArgs) -> Result<()> {
         fs::create_dir_all(&dir)?;
         fs::write(dir.join(file.to_string()), random.bytes(FILE_BYTES))?;
     }
+    fs::write(local.join("tree/.kfsignore"), "*.o\n")?;
     let cluster = Cluster::start_with(&executable()?, |_| Broker::far_kafka(Distance::of_ms(args.distance_ms)))?;
     let (device, brokers) = (Device::of_new_user(&cluster, "bench")?, cluster.broker.bootstrap_of_mounts());
     cluster.user_add("member")?;
@@ -59,5 +62,5 @@ pub fn measure(args: &TreesArgs) -> Result<()> {
         let peak_kib: u64 = fs::read_to_string(local.join("peak"))?.trim().parse()?;
         println!("| `{line}` | {} | {} |", number(seconds), peak_kib >> 10);
     }
-    sh(local.path(), "diff -r tree copy", &[]).map(drop)
+    sh(local.path(), "diff -r -x .kfs tree copy", &[]).map(drop)
 }
