@@ -12,7 +12,7 @@ mod tick;
 use super::effect::{Applied, NotApplied, Stop, Urgency};
 use super::features::Feature;
 use super::kv::Kv;
-use super::rows::Turn;
+use super::rows::Transaction;
 use super::sessions::open_ticket;
 use super::{Machine, history, tree};
 use bytes::Bytes;
@@ -67,47 +67,47 @@ impl Machine {
         } else if frame.header().epoch != self.cluster.epoch() {
             return Ok(self.skip(kv, at, "belongs to another epoch"));
         }
-        let mut turn = Turn::new(kv, &self.cluster.hash(), at, self.cluster.now());
-        turn.ctx.time = proto::Time::from_millis(append_time_ms);
-        turn.ledger.has_orphans = self.has_orphans;
-        turn.ctx.version = self.cluster.version();
-        turn.ctx.append_ms = self.cluster.append_time().then_some(append_time_ms);
+        let mut txn = Transaction::new(kv, &self.cluster.hash(), at, self.cluster.now());
+        txn.ctx.time = proto::Time::from_millis(append_time_ms);
+        txn.ledger.has_orphans = self.has_orphans;
+        txn.ctx.version = self.cluster.version();
+        txn.ctx.append_ms = self.cluster.append_time().then_some(append_time_ms);
         let done = match frame.header().kind {
-            Kind::Open => self.apply_open(&mut turn, frame),
-            Kind::Request => self.apply_request(&mut turn, frame, append_time_ms),
-            Kind::Server => self.apply_server(&mut turn, frame, append_time_ms),
+            Kind::Open => self.apply_open(&mut txn, frame),
+            Kind::Request => self.apply_request(&mut txn, frame, append_time_ms),
+            Kind::Server => self.apply_server(&mut txn, frame, append_time_ms),
             _ => Err(Stop::Skip("invalid record kind for the request log")),
         };
         match done {
             Ok(()) => {
-                if !turn.ctx.has(Feature::Marks) && Feature::Marks.is_in(self.cluster.version()) {
-                    history::note_raise(&mut turn);
+                if !txn.ctx.has(Feature::Marks) && Feature::Marks.is_in(self.cluster.version()) {
+                    history::note_raise(&mut txn);
                 }
-                let had_authors = turn.ctx.has(Feature::Authors);
-                let had_xattr_quota = turn.ctx.has(Feature::XattrQuota);
-                turn.ctx.version = self.cluster.version();
-                if !had_authors && turn.ctx.has(Feature::Authors) {
-                    self.clients.sessions.register_live_authors(&mut turn);
+                let had_authors = txn.ctx.has(Feature::Authors);
+                let had_xattr_quota = txn.ctx.has(Feature::XattrQuota);
+                txn.ctx.version = self.cluster.version();
+                if !had_authors && txn.ctx.has(Feature::Authors) {
+                    self.clients.sessions.register_live_authors(&mut txn);
                 }
-                if !had_xattr_quota && turn.ctx.has(Feature::XattrQuota) {
-                    tree::begin_charging_xattrs(&mut turn);
+                if !had_xattr_quota && txn.ctx.has(Feature::XattrQuota) {
+                    tree::begin_charging_xattrs(&mut txn);
                 }
-                self.clients.bound_kept(&mut turn);
-                self.serve_flushed(&mut turn);
-                self.go_on(&mut turn);
-                self.clients.uploads.mark_freed(&mut turn, &self.clients.sessions);
+                self.clients.bound_kept(&mut txn);
+                self.serve_flushed(&mut txn);
+                self.go_on(&mut txn);
+                self.clients.uploads.mark_freed(&mut txn, &self.clients.sessions);
                 #[cfg(feature = "simulation")]
-                self.clients.quotas.tell_room(&mut turn, &self.clients.sessions);
-                self.quoted = self.quoted.max((at.epoch, turn.results.quoted_before));
-                self.has_orphans = turn.ledger.has_orphans;
-                self.notices.append(&mut turn.results.notices);
-                let urgency = turn.results.urgency;
-                let (hash, effects) = turn.finish();
+                self.clients.quotas.tell_room(&mut txn, &self.clients.sessions);
+                self.quoted = self.quoted.max((at.epoch, txn.results.referenced_before));
+                self.has_orphans = txn.ledger.has_orphans;
+                self.notices.append(&mut txn.results.notices);
+                let urgency = txn.results.urgency;
+                let (hash, effects) = txn.finish();
                 self.cluster.mark_applied(at, hash);
                 Ok(Applied { effects, skipped: None, urgency })
             }
             Err(Stop::Skip(why)) => {
-                drop(turn);
+                drop(txn);
                 at.epoch = self.cluster.epoch();
                 Ok(self.skip(kv, at, why))
             }
@@ -122,7 +122,7 @@ impl Machine {
     }
 
     fn skip(&mut self, kv: &mut dyn Kv, at: Position, why: &'static str) -> Applied {
-        let (hash, _) = Turn::new(kv, &self.cluster.hash(), at, self.cluster.now()).finish();
+        let (hash, _) = Transaction::new(kv, &self.cluster.hash(), at, self.cluster.now()).finish();
         self.cluster.mark_applied(at, hash);
         Applied { effects: Vec::new(), skipped: Some(why), urgency: Urgency::Awaited }
     }
@@ -141,27 +141,27 @@ impl Machine {
         }
     }
 
-    fn apply_open(&mut self, turn: &mut Turn, frame: &Frame) -> Result<(), Stop> {
+    fn apply_open(&mut self, txn: &mut Transaction, frame: &Frame) -> Result<(), Stop> {
         if frame.header().number != 0 {
             return Err(Stop::Skip("session open with a nonzero number"));
         }
         let ticket =
             open_ticket(&self.secrets, &frame.payload()).map_err(by_server("session open without a ticket"))?;
         let body = self.open(&ticket.key, frame)?;
-        self.clients.open_session(turn, &self.secrets, frame, ticket, body)
+        self.clients.open_session(txn, &self.secrets, frame, ticket, body)
     }
 
-    fn apply_server(&mut self, turn: &mut Turn, frame: &Frame, append_time_ms: i64) -> Result<(), Stop> {
+    fn apply_server(&mut self, txn: &mut Transaction, frame: &Frame, append_time_ms: i64) -> Result<(), Stop> {
         let key = self.secrets.server_key(frame.header().epoch);
         let context = self.context(Direction::ServerToLog);
         match seal::open::<ServerBody>(&key, frame, &context) {
             Err(SealError::Unreadable { reason }) if Feature::Accounts.is_in(self.cluster.version()) => {
                 let record = seal::open(&key, frame, &context).or(Err(Stop::NotUnderstood(reason)))?.body;
-                self.account_record(turn, frame, record)
+                self.account_record(txn, frame, record)
             }
             opened => {
                 let record = opened.map_err(by_server("not authentic"))?.body.record;
-                self.server_record(turn, frame, record, append_time_ms)
+                self.server_record(txn, frame, record, append_time_ms)
             }
         }
     }

@@ -16,7 +16,7 @@ mod tree;
 use super::Machine;
 use super::dump::Live;
 use super::kv::Kv;
-use super::rows::{after, counted_chunk, is_referenced, table, try_decode};
+use super::rows::{counted_chunk, is_referenced, prefix_end, table, try_decode};
 use proto::chunk::ChunkName;
 use proto::log::Topic;
 use proto::{NamespaceId, SessionId};
@@ -158,7 +158,7 @@ impl Check<'_> {
         let mut from = vec![0];
         while let Some(key) = self.first(&from, &[0xff]) {
             self.report.violations.check(KNOWN.contains(&key[0]), || format!("a row of the unknown table {}", key[0]));
-            from = after(&key[..1]);
+            from = prefix_end(&key[..1]);
         }
     }
 
@@ -171,7 +171,7 @@ impl Check<'_> {
                 .map(|table| (table, 8)),
         ) {
             let mut from = vec![table];
-            while let Some(key) = self.first(&from, &after(&[table])) {
+            while let Some(key) = self.first(&from, &prefix_end(&[table])) {
                 let number = key.get(1..5).zip(key.get(1..1 + bytes));
                 let Some((short, long)) = number else {
                     self.report.violations.add(|| format!("the key {} is too short", hex(&key)));
@@ -184,7 +184,7 @@ impl Check<'_> {
                 };
                 found.insert(namespace);
                 from = match bytes {
-                    4 => after(&[&[table], short].concat()),
+                    4 => prefix_end(&[&[table], short].concat()),
                     _ => [&[table], &proto::Ino::new(NamespaceId(namespace.0 + 1), 0).0.to_be_bytes()[..]].concat(),
                 };
             }
@@ -236,7 +236,7 @@ impl Check<'_> {
     fn content(&mut self) {
         let mut names = Vec::new();
         let violations = &mut self.report.violations;
-        self.kv.scan(&[table::CONTENT], &after(&[table::CONTENT]), &mut |key, content| {
+        self.kv.scan(&[table::CONTENT], &prefix_end(&[table::CONTENT]), &mut |key, content| {
             match name_in(&key[1..]) {
                 Some(name) if name.topic == Topic::Requests => {
                     let whole = *blake3::hash(content).as_bytes() == name.hash;
@@ -266,7 +266,7 @@ impl Check<'_> {
     /// Visits all rows under a prefix that can be read.
     fn rows<T: DeserializeOwned>(&mut self, prefix: &[u8], mut visit: impl FnMut(&mut Violations, &[u8], T)) {
         let violations = &mut self.report.violations;
-        self.kv.scan(prefix, &after(prefix), &mut |key, value| {
+        self.kv.scan(prefix, &prefix_end(prefix), &mut |key, value| {
             match try_decode(value) {
                 Ok(row) => visit(violations, key, row),
                 Err(reason) => violations.add(|| format!("the row {} cannot be read: {reason}", hex(key))),

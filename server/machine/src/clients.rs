@@ -13,7 +13,7 @@ use super::history::{record_rescan, writers};
 use super::locks::Locks;
 use super::queue::{Bursts, Flushes, Queue};
 use super::quota::Quotas;
-use super::rows::Turn;
+use super::rows::Transaction;
 use super::sessions::{EXPIRY_MS, RESULTS_BYTES, Session, Sessions, bound_results};
 use super::transfers;
 use super::tree;
@@ -35,17 +35,17 @@ pub struct Clients {
 
 impl Clients {
     /// Gives up on the closes of an ended session, which may belong to another namespace than the turn.
-    pub fn forget_writer(&mut self, turn: &mut Turn, id: SessionId) {
-        let Some(namespace) = writers::forget(&mut turn.rows, id) else { return };
-        let outer = (std::mem::replace(&mut turn.ctx.namespace, namespace), turn.ctx.author.take());
-        record_rescan(turn);
-        self.queue.wake_watchers(turn, &mut self.sessions);
-        (turn.ctx.namespace, turn.ctx.author) = outer;
+    pub fn forget_writer(&mut self, txn: &mut Transaction, id: SessionId) {
+        let Some(namespace) = writers::forget(&mut txn.rows, id) else { return };
+        let outer = (std::mem::replace(&mut txn.ctx.namespace, namespace), txn.ctx.author.take());
+        record_rescan(txn);
+        self.queue.wake_watchers(txn, &mut self.sessions);
+        (txn.ctx.namespace, txn.ctx.author) = outer;
     }
 
     /// Ends a session: what it held is free, and what it had not acknowledged is
     /// kept for a successor.
-    pub fn end_session(&mut self, turn: &mut Turn, id: SessionId) {
+    pub fn end_session(&mut self, txn: &mut Transaction, id: SessionId) {
         let Some(session) = self.sessions.remove_session(id) else { return };
         let mut results = self.results(id, &session);
         bound_results(&mut results, RESULTS_BYTES);
@@ -54,19 +54,19 @@ impl Clients {
             self.quotas.drop_reserve(id);
         }
         self.flushes.reset_retries(id);
-        tree::drop_inode_ranges(turn, id);
-        if let Some(evicted) = self.uploads.quotable_for_now(&turn.ctx, id) {
+        tree::drop_inode_ranges(txn, id);
+        if let Some(evicted) = self.uploads.quotable_for_now(&txn.ctx, id) {
             self.quotas.drop_reserve(evicted);
-            transfers::forget(&mut turn.rows, evicted);
-            self.forget_writer(turn, evicted);
+            transfers::forget(&mut txn.rows, evicted);
+            self.forget_writer(txn, evicted);
         }
-        self.sessions.release_leases(turn, id, &session);
-        self.open_files.closed_all(turn, id);
-        turn.ctx.namespace = session.namespace;
-        tree::settle(turn);
-        self.locks.end_locks(turn, &mut self.sessions, &mut self.queue, id);
+        self.sessions.release_leases(txn, id, &session);
+        self.open_files.closed_all(txn, id);
+        txn.ctx.namespace = session.namespace;
+        tree::settle(txn);
+        self.locks.end_locks(txn, &mut self.sessions, &mut self.queue, id);
 
-        self.sessions.record_end(turn, id, session, results);
+        self.sessions.record_end(txn, id, session, results);
     }
 
     /// What has become of a session's requests that it may not know: answers that it has not taken, and
@@ -91,73 +91,73 @@ impl Clients {
 
     /// Ends a session by a decision that its client could not know of: only when it has given back what it is delegated. What it has
     /// answered for until then is in the log, or will be, and its programs may have been told that nothing can take it away.
-    pub fn end_when_given_back(&mut self, turn: &mut Turn, id: SessionId) {
-        if !self.sessions.begin_ending(turn, id) {
-            self.end_session(turn, id);
+    pub fn end_when_given_back(&mut self, txn: &mut Transaction, id: SessionId) {
+        if !self.sessions.begin_ending(txn, id) {
+            self.end_session(txn, id);
         }
     }
 
     /// Ends those sessions whose time has come by that.
-    pub fn end_given_back(&mut self, turn: &mut Turn) {
+    pub fn end_given_back(&mut self, txn: &mut Transaction) {
         let over = self.sessions.ready_to_end();
         for id in over {
-            self.end_session(turn, id);
+            self.end_session(txn, id);
         }
     }
 
     /// Ends sessions for which more is kept than for any other, while that is too much.
-    pub fn bound_kept(&mut self, turn: &mut Turn) {
+    pub fn bound_kept(&mut self, txn: &mut Transaction) {
         while let Some(id) = self.sessions.over_budget() {
-            self.end_session(turn, id);
+            self.end_session(txn, id);
         }
     }
 
     /// Ends a session within one lease. The invalidations make its client notice at once.
-    pub fn evict(&mut self, turn: &mut Turn, id: SessionId) {
-        self.sessions.revoke_all(turn, id);
-        self.end_when_given_back(turn, id);
+    pub fn evict(&mut self, txn: &mut Transaction, id: SessionId) {
+        self.sessions.revoke_all(txn, id);
+        self.end_when_given_back(txn, id);
     }
 
     /// Ends a session that has been silent for too long.
-    fn expire_session(&mut self, turn: &mut Turn, id: SessionId) {
+    fn expire_session(&mut self, txn: &mut Transaction, id: SessionId) {
         let deleted = self.sessions.live()[&id].deleted_while_silent();
         let files = self.open_files.nameless_of(id).into_iter().filter(|ino| !deleted.contains(ino)).collect();
-        self.suspend_session(turn, id, files);
+        self.suspend_session(txn, id, files);
     }
 
     /// Ends a live session, and keeps its locks and these unlinked files for a successor.
-    fn suspend_session(&mut self, turn: &mut Turn, id: SessionId, files: Vec<Ino>) {
+    fn suspend_session(&mut self, txn: &mut Transaction, id: SessionId, files: Vec<Ino>) {
         let namespace = self.sessions.live()[&id].namespace;
-        if !self.locks.make_dormant(&turn.ctx, &self.sessions, id, !files.is_empty()) {
-            return self.end_session(turn, id);
+        if !self.locks.make_dormant(&txn.ctx, &self.sessions, id, !files.is_empty()) {
+            return self.end_session(txn, id);
         }
         // The end would free these.
         let kept = self.open_files.detach(&files);
-        self.end_session(turn, id);
+        self.end_session(txn, id);
         self.open_files.reattach(kept);
 
-        self.locks.bound_dormant(turn, &mut self.open_files, namespace);
+        self.locks.bound_dormant(txn, &mut self.open_files, namespace);
     }
 
     /// Ends silent sessions, and the leases and notifications whose deadline has passed since `before`.
-    pub fn expire_sessions(&mut self, turn: &mut Turn, before: LogTime) {
-        let now = turn.ctx.now;
+    pub fn expire_sessions(&mut self, txn: &mut Transaction, before: LogTime) {
+        let now = txn.ctx.now;
         let ids: Vec<SessionId> = self.sessions.live().keys().copied().collect();
         for id in ids {
             let session = &self.sessions.live()[&id];
             let is_over = session.delegations.ends.is_some_and(|ends| now >= ends);
             if is_over || now >= session.admitted_at.plus_ms(EXPIRY_MS) {
-                self.expire_session(turn, id);
+                self.expire_session(txn, id);
                 continue;
             }
             if before < session.lease_end() && session.lease_end() <= now {
                 self.sessions.lapse(id);
             }
-            self.sessions.tick_pushes(turn, id);
+            self.sessions.tick_pushes(txn, id);
         }
         self.sessions.expire_ended(now);
         if self.sessions.grace_until().is_some_and(|until| now >= until) {
-            self.sessions.end_grace(turn);
+            self.sessions.end_grace(txn);
         }
     }
 }

@@ -15,7 +15,7 @@ pub use servers::Registered;
 use super::effect::Stop;
 use super::features::{Feature, MACHINE_VERSION, TESTED_VERSION};
 use super::kv::Kv;
-use super::rows::{Turn, next_position};
+use super::rows::{Transaction, next_position};
 use proto::{Epoch, IncarnationId, LogTime, Position, ServerId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -92,11 +92,12 @@ impl Cluster {
     }
 
     /// A turn between two records. It must not write.
-    pub fn read_turn<'a>(&self, kv: &'a mut dyn Kv) -> Turn<'a> {
-        let mut turn = Turn::new(kv, &[0; 32], next_position(self.state.applied.unwrap_or_default()), self.state.now);
-        turn.ctx.version = self.state.version;
-        turn.ctx.append_ms = self.state.last_moved_append_ms.filter(|_| self.state.append_time);
-        turn
+    pub fn read_transaction<'a>(&self, kv: &'a mut dyn Kv) -> Transaction<'a> {
+        let mut txn =
+            Transaction::new(kv, &[0; 32], next_position(self.state.applied.unwrap_or_default()), self.state.now);
+        txn.ctx.version = self.state.version;
+        txn.ctx.append_ms = self.state.last_moved_append_ms.filter(|_| self.state.append_time);
+        txn
     }
 
     /// What the tested version does otherwise: a server that behaves as another

@@ -75,7 +75,7 @@ pub struct Asked {
     /// The client's own time, and the one that counts.
     pub sent: Time,
     pub time: Time,
-    pub stands: Position,
+    pub request_at: Position,
     /// Its program has been answered already.
     pub local: bool,
     /// What comes right behind it.
@@ -108,7 +108,8 @@ struct StoredRequest {
     payload: Bytes,
     sent: Time,
     time: Time,
-    stands: Position,
+    #[serde(rename = "stands")]
+    request_at: Position,
     local: bool,
     #[serde(default)]
     then: Vec<Later>,
@@ -332,9 +333,9 @@ impl Modifier {
 
 impl From<Asked> for StoredRequest {
     fn from(asked: Asked) -> StoredRequest {
-        let Asked { command, payload, sent, time, stands, local, then, seen, done_in, flushed: _ } = asked;
+        let Asked { command, payload, sent, time, request_at, local, then, seen, done_in, flushed: _ } = asked;
         let (op, extension) = command.into_wire();
-        StoredRequest { op, payload, sent, time, stands, local, then, seen, done_in, extension }
+        StoredRequest { op, payload, sent, time, request_at, local, then, seen, done_in, extension }
     }
 }
 
@@ -342,9 +343,9 @@ impl TryFrom<StoredRequest> for Asked {
     type Error = &'static str;
 
     fn try_from(stored: StoredRequest) -> Result<Asked, Self::Error> {
-        let StoredRequest { op, payload, sent, time, stands, local, then, seen, done_in, extension } = stored;
+        let StoredRequest { op, payload, sent, time, request_at, local, then, seen, done_in, extension } = stored;
         let command = Command::from_wire(op, extension).or(Err("a queued request has an invalid extension"))?;
-        Ok(Asked { command, payload, sent, time, stands, local, then, seen, done_in, flushed: None })
+        Ok(Asked { command, payload, sent, time, request_at, local, then, seen, done_in, flushed: None })
     }
 }
 

@@ -6,7 +6,7 @@
 use super::features::Feature;
 use super::kv::Kv;
 use super::notice::Caller;
-use super::rows::{Key, ShareRow, Turn, after, decode, table};
+use super::rows::{Key, ShareRow, Transaction, decode, prefix_end, table};
 use proto::login::CredentialId;
 use proto::message::{ActionKind, DeviceAction, UserName};
 use proto::{LogTime, NamespaceId, Time};
@@ -20,14 +20,13 @@ const MAX_LISTS_PER_USER: usize = 4096;
 type List = Vec<(LogTime, DeviceAction)>;
 
 /// Records nothing for a login with the password.
-pub fn record(turn: &mut Turn, by: &Caller, share: Option<&ShareRow>, kind: ActionKind) {
-    let Some(key) = list_key(by, &kind).filter(|_| turn.ctx.has(Feature::DeviceActions)) else { return };
-    let mut list = unexpired(turn, &key);
+pub fn record(txn: &mut Transaction, by: &Caller, share: Option<&ShareRow>, kind: ActionKind) {
+    let Some(key) = list_key(by, &kind).filter(|_| txn.ctx.has(Feature::DeviceActions)) else { return };
+    let mut list = unexpired(txn, &key);
     if list.is_empty() {
-        make_room(turn, by.home);
+        make_room(txn, by.home);
     }
-    let (time, expiry) =
-        (turn.ctx.append_ms.map_or(turn.ctx.time, Time::from_millis), turn.ctx.now.plus_ms(LIFETIME_MS));
+    let (time, expiry) = (txn.ctx.append_ms.map_or(txn.ctx.time, Time::from_millis), txn.ctx.now.plus_ms(LIFETIME_MS));
     let (action, is_full) =
         (DeviceAction::new(time, share.map(|share| share.path().into()), kind), list.len() >= MAX_PER_KIND);
     match list.last_mut() {
@@ -38,46 +37,46 @@ pub fn record(turn: &mut Turn, by: &Caller, share: Option<&ShareRow>, kind: Acti
         Some((until, last)) if is_full => (*until, last.unlisted) = (expiry, last.unlisted + 1),
         _ => list.push((expiry, action)),
     }
-    turn.rows.put(&key, &list);
+    txn.rows.put(&key, &list);
 }
 
 /// Whether [`record`] would only count this action.
-pub fn is_full(turn: &mut Turn, by: &Caller, kind: &ActionKind) -> bool {
-    list_key(by, kind).is_some_and(|key| unexpired(turn, &key).len() >= MAX_PER_KIND)
+pub fn is_full(txn: &mut Transaction, by: &Caller, kind: &ActionKind) -> bool {
+    list_key(by, kind).is_some_and(|key| unexpired(txn, &key).len() >= MAX_PER_KIND)
 }
 
 /// It can include expired entries.
 pub fn actions_of_device(kv: &mut dyn Kv, home: NamespaceId, device: &str) -> Vec<DeviceAction> {
     let (prefix, mut actions) = (device_prefix(home, device).done(), Vec::new());
-    kv.scan(&prefix, &after(&prefix), &mut |_, list| {
+    kv.scan(&prefix, &prefix_end(&prefix), &mut |_, list| {
         actions.extend(decode::<List>(list).into_iter().map(|(_, action)| action));
         true
     });
     actions
 }
 
-pub fn forget_user(turn: &mut Turn, home: NamespaceId) {
-    lists(turn, home).iter().for_each(|(_, key)| turn.rows.delete(key));
+pub fn forget_user(txn: &mut Transaction, home: NamespaceId) {
+    lists(txn, home).iter().for_each(|(_, key)| txn.rows.delete(key));
 }
 
-fn unexpired(turn: &mut Turn, key: &[u8]) -> List {
-    let mut list: List = turn.rows.get(key).unwrap_or_default();
-    list.retain(|(expiry, _)| turn.ctx.now < *expiry);
+fn unexpired(txn: &mut Transaction, key: &[u8]) -> List {
+    let mut list: List = txn.rows.get(key).unwrap_or_default();
+    list.retain(|(expiry, _)| txn.ctx.now < *expiry);
     list
 }
 
-fn make_room(turn: &mut Turn, home: NamespaceId) {
-    let mut lists = lists(turn, home);
+fn make_room(txn: &mut Transaction, home: NamespaceId) {
+    let mut lists = lists(txn, home);
     lists.sort();
-    let expired = lists.partition_point(|(expiry, _)| *expiry <= turn.ctx.now);
+    let expired = lists.partition_point(|(expiry, _)| *expiry <= txn.ctx.now);
     let excess = (lists.len() + 1).saturating_sub(MAX_LISTS_PER_USER);
-    lists.iter().take(expired.max(excess)).for_each(|(_, key)| turn.rows.delete(key));
+    lists.iter().take(expired.max(excess)).for_each(|(_, key)| txn.rows.delete(key));
 }
 
 /// The last expiry and the key of each of a user's lists.
-fn lists(turn: &mut Turn, home: NamespaceId) -> Vec<(LogTime, Vec<u8>)> {
+fn lists(txn: &mut Transaction, home: NamespaceId) -> Vec<(LogTime, Vec<u8>)> {
     let (prefix, mut lists) = (user_prefix(home).done(), Vec::new());
-    turn.rows.scan(&prefix, &after(&prefix), &mut |key, list| {
+    txn.rows.scan(&prefix, &prefix_end(&prefix), &mut |key, list| {
         lists.extend(decode::<List>(list).last().map(|(expiry, _)| (*expiry, key.to_vec())));
         true
     });

@@ -2,7 +2,7 @@
 //! I/O: the server seals, sends and stores; a replica that keeps quiet drops those
 //! that only speak to clients.
 
-use super::kv::ROW_GUESS_BYTES;
+use super::kv::ROW_CAPACITY_BYTES;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::message::{AdminAnswer, Answer, Attr, Outcome, PushBody, Refusal, ServerRecord};
@@ -205,7 +205,7 @@ impl Effect {
     /// Content is known by its name, and keys are in the state already.
     pub(super) fn digest(&self, hasher: &mut blake3::Hasher) {
         fn feed<T: serde::Serialize>(hasher: &mut blake3::Hasher, part: &T) {
-            let mut bytes = Vec::with_capacity(ROW_GUESS_BYTES);
+            let mut bytes = Vec::with_capacity(ROW_CAPACITY_BYTES);
             rmp_serde::encode::write(&mut bytes, part).expect("an effect's parts have an encoding");
             hasher.update(&(bytes.len() as u32).to_le_bytes());
             hasher.update(&bytes);

@@ -10,7 +10,7 @@ pub use uploads::quotes_over;
 pub(super) use uploads::{Uploads, UploadsState};
 
 use super::features::Feature;
-use super::rows::{Results, Shared, Turn};
+use super::rows::{Results, Shared, Transaction};
 use super::sessions::{MAX_KEPT_OPEN, Session, Sessions};
 use super::tree;
 use crate::limits::limits;
@@ -66,40 +66,40 @@ impl OpenFiles {
 
     /// Whether a released file has a name again or is about to get one. Its mount may then reopen it from the cache,
     /// without a request, so the release must not count.
-    pub fn outlives_release(&self, turn: &mut Turn, ino: Ino) -> bool {
+    pub fn outlives_release(&self, txn: &mut Transaction, ino: Ino) -> bool {
         self.state.displaced.is_edited(ino)
-            || turn.ctx.has(Feature::RelinkedFiles) && !self.state.nameless.contains_key(&ino) && turn.rows.exists(ino)
+            || txn.ctx.has(Feature::RelinkedFiles) && !self.state.nameless.contains_key(&ino) && txn.rows.exists(ino)
     }
 
     /// A session no longer has this open; if nobody has and it has no name, it goes. What is more than one record may take out goes
     /// with a tick.
-    pub fn closed(&mut self, turn: &mut Turn, id: SessionId, ino: Ino) {
+    pub fn closed(&mut self, txn: &mut Transaction, id: SessionId, ino: Ino) {
         let Some(holders) = self.state.nameless.get_mut(&ino) else { return };
         if !holders.remove(&id) || !holders.is_empty() || self.state.displaced.is_edited(ino) {
             return;
         }
-        if turn.ledger.ended >= limits().cut_at_once {
+        if txn.ledger.rows_removed >= limits().cut_at_once {
             self.state.forsaken.insert(ino);
         } else {
             self.state.nameless.remove(&ino);
             self.state.displaced.forget(ino);
-            tree::free(turn, ino);
+            tree::free(txn, ino);
         }
     }
 
     /// The same for all that the session has open.
-    pub fn closed_all(&mut self, turn: &mut Turn, id: SessionId) {
+    pub fn closed_all(&mut self, txn: &mut Transaction, id: SessionId) {
         let has = self.state.nameless.iter().filter(|(_, holders)| holders.contains(&id));
         for ino in has.map(|(ino, _)| *ino).collect::<Vec<Ino>>() {
-            self.closed(turn, id, ino);
+            self.closed(txn, id, ino);
         }
     }
 
     /// Takes out a tick's share of what nobody has open any more, of one namespace.
-    pub fn free_forsaken(&mut self, turn: &mut Turn) {
+    pub fn free_forsaken(&mut self, txn: &mut Transaction) {
         let Some(namespace) = self.state.forsaken.first().map(|ino| ino.namespace()) else { return };
-        turn.ctx.namespace = namespace;
-        while turn.ledger.ended < limits().cut_at_once
+        txn.ctx.namespace = namespace;
+        while txn.ledger.rows_removed < limits().cut_at_once
             && let Some(ino) = self.state.forsaken.first().copied().filter(|ino| ino.namespace() == namespace)
         {
             self.state.forsaken.remove(&ino);
@@ -107,27 +107,27 @@ impl OpenFiles {
             if self.state.nameless.get(&ino).is_some_and(BTreeSet::is_empty) && !self.state.displaced.is_edited(ino) {
                 self.state.nameless.remove(&ino);
                 self.state.displaced.forget(ino);
-                tree::free(turn, ino);
+                tree::free(txn, ino);
             }
         }
-        tree::settle(turn);
+        tree::settle(txn);
     }
 
     /// Inodes that have lost their last name stay for those who may have them open,
     /// who are told; the others go at once.
-    pub fn note_nameless(&mut self, turn: &mut Turn, sessions: &mut Sessions, initiator: SessionId) {
-        for ino in std::mem::take(&mut turn.results.nameless) {
+    pub fn note_nameless(&mut self, txn: &mut Transaction, sessions: &mut Sessions, initiator: SessionId) {
+        for ino in std::mem::take(&mut txn.results.nameless) {
             let having = |(id, session): (&SessionId, &Shared<Session>)| {
                 let may_have = session.opens_any && session.namespace == ino.namespace();
                 (may_have || session.opened.contains(&ino)).then_some(*id)
             };
             let holders: BTreeSet<SessionId> = sessions.live().iter().filter_map(having).collect();
             if holders.is_empty() || planted(Bug::FreeOpenFile) {
-                tree::free(turn, ino);
+                tree::free(txn, ino);
                 continue;
             }
             for id in holders.iter().filter(|id| **id != initiator) {
-                sessions.push_last_name_gone(turn, *id, ino);
+                sessions.push_last_name_gone(txn, *id, ino);
             }
             self.state.nameless.insert(ino, holders);
         }
@@ -143,10 +143,10 @@ impl OpenFiles {
 
     /// Tells a new session what has lost its last name: its predecessor may not have heard
     /// of it, and it releases what is not open any more.
-    pub fn tell_nameless(&mut self, turn: &mut Turn, sessions: &mut Sessions, id: SessionId) {
+    pub fn tell_nameless(&mut self, txn: &mut Transaction, sessions: &mut Sessions, id: SessionId) {
         let has = self.state.nameless.iter().filter(|(_, holders)| holders.contains(&id));
         for ino in has.map(|(ino, _)| *ino).take(MAX_KEPT_OPEN).collect::<Vec<Ino>>() {
-            sessions.push_last_name_gone(turn, id, ino);
+            sessions.push_last_name_gone(txn, id, ino);
         }
     }
 

@@ -56,8 +56,8 @@ pub(super) use versions::{deleted, former, versions};
 
 use super::features::Feature;
 use super::rows::{
-    self, Begin, DirentRow, ExtentRow, InodeRow, Key, NamespaceRow, Rows, StoredUser, Timeline, Turn, ValueRow, after,
-    decode, encode, namespace_key, next_position, table,
+    self, Begin, DirentRow, ExtentRow, InodeRow, Key, NamespaceRow, Rows, StoredUser, Timeline, Transaction, ValueRow,
+    decode, encode, namespace_key, next_position, prefix_end, table,
 };
 use proto::{Epoch, Ino, LogTime, NamespaceId, Position};
 use serde::{Deserialize, Serialize};
@@ -163,85 +163,85 @@ pub fn past_prefix(namespace: NamespaceId) -> Vec<u8> {
 }
 
 /// Ends a row. Says whether history kept it.
-pub fn retire<T: Serialize>(turn: &mut Turn, key: &[u8], begin: &Begin, row: &T) -> bool {
-    turn.rows.delete(key);
-    remember(turn, key, begin, row)
+pub fn retire<T: Serialize>(txn: &mut Transaction, key: &[u8], begin: &Begin, row: &T) -> bool {
+    txn.rows.delete(key);
+    remember(txn, key, begin, row)
 }
 
 /// Keeps in history what stood under `key` until now, unless it is too short-lived.
-pub fn remember<T: Serialize>(turn: &mut Turn, key: &[u8], begin: &Begin, row: &T) -> bool {
-    if !is_worth_keeping(turn, key, begin) {
+pub fn remember<T: Serialize>(txn: &mut Transaction, key: &[u8], begin: &Begin, row: &T) -> bool {
+    if !is_worth_keeping(txn, key, begin) {
         return false;
     }
-    let (epoch, offset) = (turn.ctx.at.epoch.0, turn.ctx.at.offset);
-    let kept = history_key(turn.ctx.namespace, key, turn.ctx.at);
+    let (epoch, offset) = (txn.ctx.at.epoch.0, txn.ctx.at.offset);
+    let kept = history_key(txn.ctx.namespace, key, txn.ctx.at);
     let value = encode(row);
-    let bytes = if !turn.ctx.has(Feature::HistoryPolicy) { weight(&kept, &value) } else { row_bytes(&kept, &value) };
-    turn.rows.put_bytes(&kept, &value);
+    let bytes = if !txn.ctx.has(Feature::HistoryPolicy) { weight(&kept, &value) } else { row_bytes(&kept, &value) };
+    txn.rows.put_bytes(&kept, &value);
     let past = Key::new(table::PAST)
-        .u32(turn.ctx.namespace.0)
-        .u64(turn.ctx.now.0)
+        .u32(txn.ctx.namespace.0)
+        .u64(txn.ctx.now.0)
         .u32(epoch)
         .u64(offset)
         // Each frame of a record counts for itself.
-        .u32(turn.ctx.at.frame().into())
-        .u32(turn.ledger.remembered as u32)
+        .u32(txn.ctx.at.frame().into())
+        .u32(txn.ledger.history_rows_added as u32)
         .done();
     let listed = PastRow { key: kept, bytes };
-    turn.rows.put(&past, &listed);
-    content::track_content(turn, &listed, Transition::Added);
-    marks::outdate_newest_mark(turn);
-    turn.ledger.remembered += 1;
-    turn.ledger.history_bytes += bytes as i64;
+    txn.rows.put(&past, &listed);
+    content::track_content(txn, &listed, Transition::Added);
+    marks::outdate_newest_mark(txn);
+    txn.ledger.history_rows_added += 1;
+    txn.ledger.history_bytes += bytes as i64;
     true
 }
 
-fn is_worth_keeping(turn: &mut Turn, key: &[u8], begin: &Begin) -> bool {
-    let timeline = turn.timeline();
+fn is_worth_keeping(txn: &mut Transaction, key: &[u8], begin: &Begin) -> bool {
+    let timeline = txn.timeline();
     if timeline.start.is_none() || key.first() == Some(&table::USER) {
-        return begin.by != turn.ctx.by || begin.time.0 / THIN_MS != turn.ctx.now.0 / THIN_MS;
+        return begin.by != txn.ctx.by || begin.time.0 / THIN_MS != txn.ctx.now.0 / THIN_MS;
     }
     begin.at < timeline.newest_at
-        && (timeline.has_marks() || snapshots::is_in_snapshot(turn, begin.at, turn.ctx.at))
-        && !partial::is_partial_extent(turn, key)
+        && (timeline.has_marks() || snapshots::is_in_snapshot(txn, begin.at, txn.ctx.at))
+        && !partial::is_partial_extent(txn, key)
 }
 
 /// Whether history would take no more than half of what it may with so many bytes more.
-pub fn has_history_to_spare(turn: &mut Turn, bytes: u64) -> bool {
-    let row = turn.rows.get::<NamespaceRow>(&namespace_key(turn.ctx.namespace));
-    row.is_some_and(|row| row.history_bytes.saturating_add(bytes) <= allowed_bytes(turn, &row) / 2)
+pub fn has_history_to_spare(txn: &mut Transaction, bytes: u64) -> bool {
+    let row = txn.rows.get::<NamespaceRow>(&namespace_key(txn.ctx.namespace));
+    row.is_some_and(|row| row.history_bytes.saturating_add(bytes) <= allowed_bytes(txn, &row) / 2)
 }
 
-fn allowed_bytes(turn: &mut Turn, row: &NamespaceRow) -> u64 {
-    if !turn.ctx.has(Feature::HistoryPolicy) {
-        row.may_hold() / VERSION_2_SHARE
+fn allowed_bytes(txn: &mut Transaction, row: &NamespaceRow) -> u64 {
+    if !txn.ctx.has(Feature::HistoryPolicy) {
+        row.capacity_bytes() / VERSION_2_SHARE
     } else {
-        policy::history_limit(turn).unwrap_or(u64::MAX)
+        policy::history_limit(txn).unwrap_or(u64::MAX)
     }
 }
 
 /// Frees what history need not keep any longer, after a record that added to it.
-pub fn bound_history(turn: &mut Turn) {
-    if turn.ledger.remembered > turn.ledger.bounded {
-        let added = turn.ledger.remembered - turn.ledger.bounded;
-        turn.ledger.bounded = turn.ledger.remembered;
-        free_history(turn, AT_ONCE + 2 * added, false);
+pub fn bound_history(txn: &mut Transaction) {
+    if txn.ledger.history_rows_added > txn.ledger.history_rows_checked {
+        let added = txn.ledger.history_rows_added - txn.ledger.history_rows_checked;
+        txn.ledger.history_rows_checked = txn.ledger.history_rows_added;
+        free_history(txn, AT_ONCE + 2 * added, false);
     }
 }
 
 /// Frees up to `limit` rows of the namespace's history that are over, or of all. Says how many.
-pub fn free_history(turn: &mut Turn, limit: usize, all: bool) -> usize {
-    let key = namespace_key(turn.ctx.namespace);
-    let row = turn.rows.get::<NamespaceRow>(&key);
+pub fn free_history(txn: &mut Transaction, limit: usize, all: bool) -> usize {
+    let key = namespace_key(txn.ctx.namespace);
+    let row = txn.rows.get::<NamespaceRow>(&key);
     let allowed =
-        row.as_ref().filter(|_| !turn.ctx.has(Feature::HistoryPolicy)).map_or(u64::MAX, |row| allowed_bytes(turn, row));
-    let mut bytes = row.map_or(0, |row| row.history_bytes).saturating_add_signed(turn.ledger.history_bytes);
-    let Timeline { horizon, pinned_bytes, .. } = turn.timeline();
+        row.as_ref().filter(|_| !txn.ctx.has(Feature::HistoryPolicy)).map_or(u64::MAX, |row| allowed_bytes(txn, row));
+    let mut bytes = row.map_or(0, |row| row.history_bytes).saturating_add_signed(txn.ledger.history_bytes);
+    let Timeline { horizon, pinned_bytes, .. } = txn.timeline();
     bytes = bytes.saturating_sub(pinned_bytes);
-    let (now, keep_ms, partition) = (turn.ctx.now, policy::retention_ms(turn), turn.ctx.at.partition);
+    let (now, keep_ms, partition) = (txn.ctx.now, policy::retention_ms(txn), txn.ctx.at.partition);
     let mut over: Vec<(Vec<u8>, PastRow)> = Vec::new();
-    let prefix = past_prefix(turn.ctx.namespace);
-    turn.rows.scan(&prefix, &after(&prefix), &mut |key, value| {
+    let prefix = past_prefix(txn.ctx.namespace);
+    txn.rows.scan(&prefix, &prefix_end(&prefix), &mut |key, value| {
         let old = ended(key).is_some_and(|ended| ended.plus_ms(keep_ms) <= now);
         let row: PastRow = decode(value);
         if over.len() == limit || !(all || old || end_of(&row.key, partition) < horizon || bytes > allowed) {
@@ -252,55 +252,55 @@ pub fn free_history(turn: &mut Turn, limit: usize, all: bool) -> usize {
         true
     });
     let freed = over.len();
-    if turn.ctx.has(Feature::Marks)
+    if txn.ctx.has(Feature::Marks)
         && let Some(end) = over.iter().map(|(_, row)| end_of(&row.key, partition)).max()
     {
-        turn.update_timeline(|timeline| timeline.horizon = horizon.max(next_position(end)));
-        marks::drop_expired_marks(turn, limit);
+        txn.update_timeline(|timeline| timeline.horizon = horizon.max(next_position(end)));
+        marks::drop_expired_marks(txn, limit);
     }
-    let has_snapshots = freed > 0 && snapshots::first_snapshot_from(turn, Position::default()).is_some();
+    let has_snapshots = freed > 0 && snapshots::first_snapshot_from(txn, Position::default()).is_some();
     for (past, row) in over {
-        expire_row(turn, &past, &row, has_snapshots);
+        expire_row(txn, &past, &row, has_snapshots);
     }
     freed
 }
 
 /// Frees a row that no mark sees, or pins it if a snapshot does.
-pub fn expire_row(turn: &mut Turn, listed: &[u8], row: &PastRow, may_have_snapshots: bool) {
-    turn.rows.delete(listed);
-    if !(may_have_snapshots && snapshots::pin(turn, listed, row)) {
-        free_row(turn, listed, row);
+pub fn expire_row(txn: &mut Transaction, listed: &[u8], row: &PastRow, may_have_snapshots: bool) {
+    txn.rows.delete(listed);
+    if !(may_have_snapshots && snapshots::pin(txn, listed, row)) {
+        free_row(txn, listed, row);
     }
 }
 
-pub fn free_row(turn: &mut Turn, listed: &[u8], row: &PastRow) {
+pub fn free_row(txn: &mut Transaction, listed: &[u8], row: &PastRow) {
     // After a removal under machine version 2, this row has the only key to the user's shares.
     if original(&row.key).is_some_and(|key| key.first() == Some(&table::USER))
-        && let Some(user) = turn.rows.get::<StoredUser>(&row.key)
+        && let Some(user) = txn.rows.get::<StoredUser>(&row.key)
     {
-        rows::keep_recovery_keys(turn, &user);
+        rows::keep_recovery_keys(txn, &user);
     }
     content::track_content(
-        turn,
+        txn,
         row,
         if listed[0] == table::PINNED { Transition::PinnedFreed } else { Transition::Freed },
     );
-    turn.rows.delete(&row.key);
+    txn.rows.delete(&row.key);
     if let Some(ino) = original(&row.key).and_then(|key| key.strip_prefix(&[table::INODE])?.first_chunk()) {
-        identity::note_freed(turn, Ino(u64::from_be_bytes(*ino)));
+        identity::note_freed(txn, Ino(u64::from_be_bytes(*ino)));
     }
-    turn.ledger.history_bytes -= row.bytes as i64;
+    txn.ledger.history_bytes -= row.bytes as i64;
 }
 
 /// Up to `limit` of the namespace's listed rows from a key on that ended before `until`, and the key of the next.
 pub fn listed_rows(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     from: &[u8],
     limit: usize,
     until: Option<Position>,
 ) -> (Vec<Listed>, Option<Vec<u8>>) {
     let mut rows: Vec<Listed> = Vec::new();
-    turn.rows.scan(from, &after(&Key::new(from[0]).u32(turn.ctx.namespace.0).done()), &mut |key, value| {
+    txn.rows.scan(from, &prefix_end(&Key::new(from[0]).u32(txn.ctx.namespace.0).done()), &mut |key, value| {
         let row: PastRow = decode(value);
         if until.is_some_and(|until| end_of(&row.key, until.partition) >= until) {
             return false;

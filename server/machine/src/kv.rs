@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-pub(super) const ROW_GUESS_BYTES: usize = 256;
+pub(super) const ROW_CAPACITY_BYTES: usize = 256;
 
 /// The rows that one call of the machine sees and changes.
 pub trait Kv {

@@ -61,7 +61,7 @@ use proto::message::{AccountRefusal, AccountRequest, Activity, ShareTransfer, Us
 use proto::seal::Key;
 use proto::{Epoch, LogTime, NamespaceId, Position, ServerId, SessionId};
 use retention::Retention;
-use rows::{after, table};
+use rows::{prefix_end, table};
 use sessions::Unshown;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -318,7 +318,7 @@ impl Machine {
     /// Whether any namespace has history, which ticks would free while a disk is running full.
     pub fn has_history(kv: &mut dyn Kv) -> bool {
         let mut found = false;
-        kv.scan(&[table::PAST], &after(&[table::PAST]), &mut |_, _| {
+        kv.scan(&[table::PAST], &prefix_end(&[table::PAST]), &mut |_, _| {
             found = true;
             false
         });

@@ -13,7 +13,7 @@ pub(super) use courtesy::Courtesy;
 
 use super::features::Feature;
 use super::queue::{Parked, Queue};
-use super::rows::{InodeRow, Shared, Turn, inode_key};
+use super::rows::{InodeRow, Shared, Transaction, inode_key};
 use super::sessions::{Sessions, To};
 use proto::locks::{FileLocks, Held, MAX_HELD_BY_SESSION, MAX_HELD_ON_FILE, Waiter};
 use proto::message::{Lock, LockKind, LockOp, LockOwner, LockRange, Locked, Outcome, Promise, Refusal};
@@ -75,18 +75,18 @@ impl Locks {
 
     pub fn lock_op(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         sessions: &mut Sessions,
         queue: &mut Queue,
         to: To,
         op: &LockOp,
     ) -> Result<Outcome, Refusal> {
         match op {
-            LockOp::Lock { ino, lock, wait } => self.lock(turn, sessions, queue, *ino, *lock, wait.then_some(to)),
-            LockOp::Unlock { ino, owner, range } => self.unlock(turn, sessions, queue, *ino, *owner, *range),
+            LockOp::Lock { ino, lock, wait } => self.lock(txn, sessions, queue, *ino, *lock, wait.then_some(to)),
+            LockOp::Unlock { ino, owner, range } => self.unlock(txn, sessions, queue, *ino, *owner, *range),
             LockOp::Test { ino, lock } => {
-                turn.results.reads_gone(*ino);
-                turn.inode(*ino)?;
+                txn.results.reads_inode(*ino);
+                txn.inode(*ino)?;
                 let wants = wanted(to.session, *lock)?;
                 let holder = self.state.files.get(ino).and_then(|file| file.holder(&wants));
                 if holder.is_none() {
@@ -147,19 +147,19 @@ impl Locks {
     /// Without a `waiter`, a conflict refuses the request instead of queueing it.
     fn lock(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         sessions: &mut Sessions,
         queue: &mut Queue,
         ino: Ino,
         lock: Lock,
         waiter: Option<To>,
     ) -> Result<Outcome, Refusal> {
-        let id = turn.ctx.by;
-        turn.results.reads_gone(ino);
-        turn.inode(ino)?;
+        let id = txn.ctx.by;
+        txn.results.reads_inode(ino);
+        txn.inode(ino)?;
         let wants = wanted(id, lock)?;
         // Only whoever gets the lock is shown anything of the file: that one waits is told at once.
-        turn.results.reads.clear();
+        txn.results.reads.clear();
         let mut given_up = false;
         if lock.owner.kind == LockKind::Flock && !self.has_already(ino, &wants) {
             given_up = self.edit_locks(ino, id, |file| file.give_up(id, lock.owner, LockRange::WHOLE));
@@ -168,12 +168,12 @@ impl Locks {
             if !self.has_room(ino, &wants) {
                 return Err(Refusal::NoLocks);
             }
-            turn.results.reads_gone(ino);
-            self.grant_lock(turn, sessions, queue, ino, wants, given_up);
-            return Ok(Outcome::Locked(locked(turn, ino)));
+            txn.results.reads_inode(ino);
+            self.grant_lock(txn, sessions, queue, ino, wants, given_up);
+            return Ok(Outcome::Locked(locked(txn, ino)));
         }
         if given_up {
-            self.wake(turn, sessions, queue, ino);
+            self.wake(txn, sessions, queue, ino);
         }
         let to = waiter.ok_or(Refusal::WouldBlock)?;
         if self.would_deadlock(queue, ino, &wants) {
@@ -190,7 +190,7 @@ impl Locks {
 
     fn unlock(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         sessions: &mut Sessions,
         queue: &mut Queue,
 
@@ -198,8 +198,8 @@ impl Locks {
         owner: LockOwner,
         range: LockRange,
     ) -> Result<Outcome, Refusal> {
-        let id = turn.ctx.by;
-        if ino.namespace() != turn.ctx.namespace {
+        let id = txn.ctx.by;
+        if ino.namespace() != txn.ctx.namespace {
             return Err(Refusal::NotPermitted);
         }
         if !range.is_valid() {
@@ -215,13 +215,13 @@ impl Locks {
             }
         }
         if self.edit_locks(ino, id, |file| file.give_up(id, owner, range)) {
-            self.wake(turn, sessions, queue, ino);
+            self.wake(txn, sessions, queue, ino);
         }
         Ok(Outcome::Done)
     }
 
     /// The session has ended: what it had is free.
-    pub fn end_locks(&mut self, turn: &mut Turn, sessions: &mut Sessions, queue: &mut Queue, id: SessionId) {
+    pub fn end_locks(&mut self, txn: &mut Transaction, sessions: &mut Sessions, queue: &mut Queue, id: SessionId) {
         let waited = queue.waits_for_locks(id);
         let has = self.holdings.0.get(&id).into_iter().flat_map(|(_, files)| files.keys().copied());
         let files: BTreeSet<Ino> = waited.chain(has).collect();
@@ -231,7 +231,7 @@ impl Locks {
         }
         for ino in files {
             self.edit_locks(ino, id, |file| file.forget(id));
-            self.wake(turn, sessions, queue, ino);
+            self.wake(txn, sessions, queue, ino);
         }
     }
 
@@ -289,7 +289,7 @@ impl Locks {
     /// Takes a lock that nothing stands in the way of.
     fn grant_lock(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         sessions: &mut Sessions,
         queue: &mut Queue,
         ino: Ino,
@@ -297,15 +297,15 @@ impl Locks {
         given_up: bool,
     ) {
         let is_downgrade = self.state.files.get(&ino).is_some_and(|file| file.is_downgrade(&wants));
-        self.take_lock(turn.ctx.version, ino, wants);
+        self.take_lock(txn.ctx.version, ino, wants);
         if is_downgrade || given_up {
-            self.wake(turn, sessions, queue, ino);
+            self.wake(txn, sessions, queue, ino);
         }
-        self.break_circles(turn, sessions, queue, ino, &[wants]);
+        self.break_circles(txn, sessions, queue, ino, &[wants]);
     }
 
     /// Something was given up: whoever can go on does, in the order of coming.
-    fn wake(&mut self, turn: &mut Turn, sessions: &mut Sessions, queue: &mut Queue, ino: Ino) {
+    fn wake(&mut self, txn: &mut Transaction, sessions: &mut Sessions, queue: &mut Queue, ino: Ino) {
         if planted(Bug::UnlockWakesNobody) {
             return;
         }
@@ -325,21 +325,21 @@ impl Locks {
                     if self.state.files.get(&ino).is_some_and(|file| file.is_downgrade(&wants)) {
                         next = 0;
                     }
-                    self.take_lock(turn.ctx.version, ino, wants);
+                    self.take_lock(txn.ctx.version, ino, wants);
                     granted.push(wants);
-                    Ok(Outcome::Locked(locked(turn, ino)))
+                    Ok(Outcome::Locked(locked(txn, ino)))
                 }
                 false => Err(Refusal::NoLocks),
             };
-            queue.decide(turn, sessions, wants.session, number, result, &shown(ino));
+            queue.decide(txn, sessions, wants.session, number, result, &shown(ino));
         }
-        self.break_circles(turn, sessions, queue, ino, &granted);
+        self.break_circles(txn, sessions, queue, ino, &granted);
     }
 
     /// These locks have just been granted: whoever waits for one of them and so would wait for itself is refused.
     fn break_circles(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         sessions: &mut Sessions,
         queue: &mut Queue,
         ino: Ino,
@@ -350,7 +350,7 @@ impl Locks {
             let is_new = granted.iter().any(|held| held.conflicts(&wants));
             if is_new && self.would_deadlock(queue, ino, &wants) {
                 self.stop_waiting_for_lock(ino, wants.session, number);
-                queue.decide(turn, sessions, wants.session, number, Err(Refusal::Deadlock), &[]);
+                queue.decide(txn, sessions, wants.session, number, Err(Refusal::Deadlock), &[]);
             }
         }
     }
@@ -452,7 +452,7 @@ fn shown(ino: Ino) -> [Promise; 3] {
     [Promise::Inode(ino), Promise::Dir(ino), Promise::Content(ino)]
 }
 
-fn locked(turn: &mut Turn, ino: Ino) -> Locked {
-    let row: Option<InodeRow> = turn.rows.get(&inode_key(ino));
-    Locked { version: row.map_or(turn.ctx.at, |row| row.attr.version) }
+fn locked(txn: &mut Transaction, ino: Ino) -> Locked {
+    let row: Option<InodeRow> = txn.rows.get(&inode_key(ino));
+    Locked { version: row.map_or(txn.ctx.at, |row| row.attr.version) }
 }

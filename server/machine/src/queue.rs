@@ -11,7 +11,7 @@ pub(super) use burst::Bursts;
 pub(super) use flush::{DeferredView, Flushes};
 pub(super) use waiting::{Waiting, is_kept};
 
-use super::rows::{Shared, Turn};
+use super::rows::{Shared, Transaction};
 use super::sessions::{Sessions, To};
 use proto::message::{Outcome, Promise, Refusal};
 use proto::{Ino, NamespaceId, RequestNo, SessionId};
@@ -101,7 +101,7 @@ impl Queue {
     /// A waiting request ends with this result, which shows the state of `reads`.
     pub fn decide(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         sessions: &mut Sessions,
         id: SessionId,
         number: RequestNo,
@@ -112,7 +112,7 @@ impl Queue {
         let waits = sessions.waits(reads, id);
         // An outcome answers no frame.
         let to = To { session: id, number, request: [0; 32] };
-        sessions.hold_or_push(turn, to, result, waits);
+        sessions.hold_or_push(txn, to, result, waits);
     }
 
     /// The session has ended: nobody is told.
@@ -127,21 +127,21 @@ impl Queue {
     }
 
     /// Tells the namespace's parked readers to ask again.
-    pub fn wake_watchers(&mut self, turn: &mut Turn, sessions: &mut Sessions) {
-        for (session, number) in self.state.watchers.remove(&turn.ctx.namespace).unwrap_or_default() {
-            self.decide(turn, sessions, session, number, Err(Refusal::Again), &[]);
+    pub fn wake_watchers(&mut self, txn: &mut Transaction, sessions: &mut Sessions) {
+        for (session, number) in self.state.watchers.remove(&txn.ctx.namespace).unwrap_or_default() {
+            self.decide(txn, sessions, session, number, Err(Refusal::Again), &[]);
         }
     }
 
-    pub fn park_watcher(&mut self, turn: &mut Turn, sessions: &mut Sessions, to: To) -> Result<Outcome, Refusal> {
+    pub fn park_watcher(&mut self, txn: &mut Transaction, sessions: &mut Sessions, to: To) -> Result<Outcome, Refusal> {
         if !self.may_park(sessions, to.session) {
             return Err(Refusal::Again);
         }
-        let watchers = self.state.watchers.entry(turn.ctx.namespace).or_default();
+        let watchers = self.state.watchers.entry(txn.ctx.namespace).or_default();
         watchers.retain(|session, _| sessions.live().contains_key(session));
         if let Some(previous) = watchers.insert(to.session, to.number).filter(|number| *number != to.number) {
             // A resent request may have been renumbered, so its old number can be unknown to the client.
-            self.decide(turn, sessions, to.session, previous, Err(Refusal::Cancelled), &[]);
+            self.decide(txn, sessions, to.session, previous, Err(Refusal::Cancelled), &[]);
         }
         Ok(Outcome::Waiting)
     }
@@ -149,14 +149,14 @@ impl Queue {
     /// Breaks others' promises of what a request of this session has changed; says what that is.
     pub fn break_changed(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         sessions: &mut Sessions,
         initiator: SessionId,
     ) -> BTreeSet<Promise> {
-        let changes: BTreeSet<Promise> = std::mem::take(&mut turn.results.changes).into_iter().collect();
+        let changes: BTreeSet<Promise> = std::mem::take(&mut txn.results.changes).into_iter().collect();
         if !changes.is_empty() {
-            sessions.break_promises(turn, initiator, &changes);
-            self.wake_watchers(turn, sessions);
+            sessions.break_promises(txn, initiator, &changes);
+            self.wake_watchers(txn, sessions);
         }
         changes
     }

@@ -10,7 +10,7 @@
 
 use super::files::OpenFiles;
 use super::queue::Queue;
-use super::rows::{NamespaceRow, RequestContext, Room, Rows, Turn, claimed, namespace_key};
+use super::rows::{NamespaceRow, RequestContext, Room, Rows, Transaction, claimed, namespace_key};
 use super::sessions::{self, Sessions, To};
 use super::{history, tree};
 use proto::message::{Each, Op, Outcome, Quota, Refusal, Resource};
@@ -76,11 +76,11 @@ impl Quotas {
     }
 
     /// The answering server's disk is full, or is not.
-    pub fn set_disk_full(&mut self, turn: &mut Turn, sessions: &mut Sessions, full: bool) {
+    pub fn set_disk_full(&mut self, txn: &mut Transaction, sessions: &mut Sessions, full: bool) {
         if full == self.is_disk_full() {
             return;
         }
-        self.state.disk_full_since = full.then_some(turn.ctx.at);
+        self.state.disk_full_since = full.then_some(txn.ctx.at);
         let namespaces: BTreeSet<NamespaceId> = sessions
             .live()
             .values()
@@ -88,9 +88,9 @@ impl Quotas {
             .chain(self.state.reserves.keys().copied())
             .collect();
         for namespace in namespaces {
-            let quota = turn.rows.quota(namespace);
+            let quota = txn.rows.quota(namespace);
             for of in Resource::ALL.into_iter().filter(|of| quota[*of].is_none()) {
-                if full { limit(turn, sessions, namespace, of) } else { self.unlimit(sessions, namespace, of) }
+                if full { limit(txn, sessions, namespace, of) } else { self.unlimit(sessions, namespace, of) }
             }
         }
     }
@@ -176,7 +176,7 @@ impl Quotas {
     /// `NoSpace`, if it needs any and the server's disk is full.
     pub fn reserve(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         sessions: &mut Sessions,
         queue: &Queue,
         open_files: &OpenFiles,
@@ -186,13 +186,13 @@ impl Quotas {
         let Reservation { of, keep, need, extra, part } = request;
         let (goes_on, full) = (!sessions.is_broken_off(to.session), self.is_disk_full());
         let namespace = sessions.live()[&to.session].namespace;
-        let row = turn.rows.quota_row(namespace);
+        let row = txn.rows.quota_row(namespace);
         let quota = |row: &NamespaceRow| if full { Some(0) } else { row.quota[of] };
         let Some((used, Some(quota))) = row.map(|row| (row.used(of), quota(&row))) else {
             return Ok(Outcome::Reserved { amount: need.saturating_add(extra), more: false });
         };
-        let quota = if tree::is_blocked_by_history(turn, of) { 0 } else { quota };
-        let had = turn.ctx.room.own[of];
+        let quota = if tree::is_blocked_by_history(txn, of) { 0 } else { quota };
+        let had = txn.ctx.room.own[of];
         let is_new = goes_on && sessions.take_unlimited(to.session, of);
         // What requests that wait will use is used up already for whoever sent them.
         let keep = keep.saturating_add(waiting_reserved(queue, to.session, of));
@@ -201,10 +201,10 @@ impl Quotas {
             false => had,
         };
 
-        let others = turn.ctx.room.all[of] - had;
+        let others = txn.ctx.room.all[of] - had;
         let free = quota.saturating_sub(used).saturating_sub(others).saturating_sub(keeps);
         let may_come = others > 0
-            || need > free && turn.rows.quota_group(namespace).into_iter().any(|of| open_files.has_nameless(of));
+            || need > free && txn.rows.quota_group(namespace).into_iter().any(|of| open_files.has_nameless(of));
         let amount = match free.checked_sub(need) {
             Some(left) => need + extra.min(left / SHARE),
             None if part || !may_come => free,
@@ -215,7 +215,7 @@ impl Quotas {
             return Err(Refusal::NoSpace);
         }
         if need > free && others > 0 && !part {
-            self.ask_back(turn, sessions, namespace, of, to.session);
+            self.ask_back(txn, sessions, namespace, of, to.session);
         }
         Ok(Outcome::Reserved { amount, more: amount < need && may_come })
     }
@@ -223,7 +223,7 @@ impl Quotas {
     /// Asks the others for what they do not use.
     fn ask_back(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         sessions: &mut Sessions,
         namespace: NamespaceId,
         of: Resource,
@@ -234,14 +234,14 @@ impl Quotas {
         let others = reserves.iter().filter(|(id, has)| **id != but && has[of] > 0);
         let holders: Vec<SessionId> = others.map(|(id, _)| *id).collect();
         for id in holders {
-            sessions.push_give_back(turn, id, of);
+            sessions.push_give_back(txn, id, of);
         }
     }
 
     /// A decision about a namespace's quota has arrived.
     pub fn set_quota(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         sessions: &mut Sessions,
         namespace: NamespaceId,
         quota: Quota,
@@ -250,32 +250,32 @@ impl Quotas {
         if namespace.0 == 0 || namespace > NamespaceId::MAX {
             return;
         }
-        tree::ensure_root(turn, namespace, turn.ctx.time);
+        tree::ensure_root(txn, namespace, txn.ctx.time);
         let key = namespace_key(namespace);
-        let Some(mut row) = turn.rows.get::<NamespaceRow>(&key) else { return };
+        let Some(mut row) = txn.rows.get::<NamespaceRow>(&key) else { return };
         if row.quota_decision.is_some_and(|before| decision <= before) {
             return;
         }
-        history::keep_history_limit(turn, quota.bytes);
+        history::keep_history_limit(txn, quota.bytes);
         let before = row.quota;
         row.quota = quota;
         row.quota_decision = Some(decision);
         for of in Resource::ALL {
             if quota[of].is_some() && before[of].is_none() {
-                row.limited_since[of] = turn.ctx.at;
+                row.limited_since[of] = txn.ctx.at;
             }
         }
-        turn.rows.put(&key, &row);
+        txn.rows.put(&key, &row);
         for of in Resource::ALL {
             match (before[of], quota[of]) {
                 (_, None) if self.is_disk_full() => {}
                 (_, None) => self.unlimit(sessions, namespace, of),
-                (None, Some(_)) => limit(turn, sessions, namespace, of),
+                (None, Some(_)) => limit(txn, sessions, namespace, of),
                 (Some(_), Some(_)) => {}
             }
         }
-        for share in turn.rows.owned_shares(namespace) {
-            self.set_quota(turn, sessions, share, quota, decision);
+        for share in txn.rows.owned_shares(namespace) {
+            self.set_quota(txn, sessions, share, quota, decision);
         }
     }
 
@@ -289,16 +289,16 @@ impl Quotas {
 
     /// Lets a simulation see whether the quota holds.
     #[cfg(feature = "simulation")]
-    pub fn tell_room(&self, turn: &mut Turn, sessions: &Sessions) {
-        if let Some(row) = turn.rows.get::<NamespaceRow>(&namespace_key(turn.ctx.namespace)) {
+    pub fn tell_room(&self, txn: &mut Transaction, sessions: &Sessions) {
+        if let Some(row) = txn.rows.get::<NamespaceRow>(&namespace_key(txn.ctx.namespace)) {
             let full = Quota { bytes: Some(0), inodes: Some(0) };
-            let members = || sessions.live().values().filter(|session| session.namespace == turn.ctx.namespace);
+            let members = || sessions.live().values().filter(|session| session.namespace == txn.ctx.namespace);
             proto::simulation::seen(&proto::simulation::Seen::Room {
-                at: turn.ctx.at,
-                namespace: turn.ctx.namespace,
+                at: txn.ctx.at,
+                namespace: txn.ctx.namespace,
                 quota: if self.is_disk_full() { full } else { row.quota },
                 used: Each::of(|of| row.used(of)),
-                reserved: self.reserved(turn.ctx.namespace),
+                reserved: self.reserved(txn.ctx.namespace),
                 is_free: Each::of(|of| members().any(|session| session.unlimited[of])),
             });
         }
@@ -338,10 +338,10 @@ fn waiting_reserved(queue: &Queue, id: SessionId, of: Resource) -> u64 {
     claims.fold(0, |all: u64, (_, amount)| all.saturating_add(amount))
 }
 
-fn limit(turn: &mut Turn, sessions: &mut Sessions, namespace: NamespaceId, of: Resource) {
+fn limit(txn: &mut Transaction, sessions: &mut Sessions, namespace: NamespaceId, of: Resource) {
     let affected = sessions.live().iter().filter(|(_, session)| session.namespace == namespace);
     let ids: Vec<SessionId> = affected.map(|(id, _)| *id).collect();
     for id in ids {
-        sessions.push_limited(turn, id, of);
+        sessions.push_limited(txn, id, of);
     }
 }

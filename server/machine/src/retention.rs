@@ -17,7 +17,7 @@ pub(super) use thinning::largest_history;
 
 use super::features::Feature;
 use super::history::{self, Gaps, past_prefix};
-use super::rows::{Turn, after, table};
+use super::rows::{Transaction, prefix_end, table};
 use super::sessions::Sessions;
 use super::tree;
 use proto::NamespaceId;
@@ -54,21 +54,21 @@ impl Retention {
     }
 
     /// Frees old history of one namespace, the next in turn.
-    pub fn expire_history(&mut self, turn: &mut Turn, sessions: &Sessions, disk_short: bool) {
-        self.expire_holds(turn, sessions);
-        self.continue_cleanup(turn);
-        let Some(namespace) = next_with_history(turn, self.state.history_turn) else { return };
-        turn.ctx.namespace = namespace;
-        if turn.ctx.has(Feature::HistoryPolicy) {
+    pub fn expire_history(&mut self, txn: &mut Transaction, sessions: &Sessions, disk_short: bool) {
+        self.expire_holds(txn, sessions);
+        self.continue_cleanup(txn);
+        let Some(namespace) = next_with_history(txn, self.state.history_turn) else { return };
+        txn.ctx.namespace = namespace;
+        if txn.ctx.has(Feature::HistoryPolicy) {
             self.state.history_turn = NamespaceId(namespace.0 + 1);
             if !self.state.cleanups.contains_key(&namespace) {
-                self.clean_up(turn);
+                self.clean_up(txn);
             }
             return;
         }
         let limit = if disk_short { PER_TICK_SHORT } else { PER_TICK };
-        let freed = history::free_history(turn, limit, disk_short);
-        tree::settle(turn);
+        let freed = history::free_history(txn, limit, disk_short);
+        tree::settle(txn);
         // One that has more to free stays in turn.
         let next = if freed < limit { namespace.0 + 1 } else { namespace.0 };
         self.state.history_turn = NamespaceId(next);
@@ -80,13 +80,13 @@ impl Retention {
 }
 
 /// The first namespace from `from` on that has history, or from the beginning.
-fn next_with_history(turn: &mut Turn, from: NamespaceId) -> Option<NamespaceId> {
-    first_with_history(turn, from).or_else(|| first_with_history(turn, NamespaceId(0)))
+fn next_with_history(txn: &mut Transaction, from: NamespaceId) -> Option<NamespaceId> {
+    first_with_history(txn, from).or_else(|| first_with_history(txn, NamespaceId(0)))
 }
 
-fn first_with_history(turn: &mut Turn, from: NamespaceId) -> Option<NamespaceId> {
+fn first_with_history(txn: &mut Transaction, from: NamespaceId) -> Option<NamespaceId> {
     let mut found = None;
-    turn.rows.scan(&past_prefix(from), &after(&[table::PAST]), &mut |key, _| {
+    txn.rows.scan(&past_prefix(from), &prefix_end(&[table::PAST]), &mut |key, _| {
         found = key.get(1..).and_then(<[u8]>::first_chunk).map(|bytes| NamespaceId(u32::from_be_bytes(*bytes)));
         false
     });

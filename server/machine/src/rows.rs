@@ -1,28 +1,29 @@
-//! Owns access to a partition's rows, their formats, and the [`Turn`] in which one frame changes them.
+//! Owns access to a partition's rows, their formats, and the [`Transaction`] in which one frame changes them.
 //!
 //! Every write through [`Rows`] feeds the state hash, so replicas that diverge show it.
 
 mod dated_epochs;
+mod overlay;
 mod schema;
 mod shared;
 pub(super) mod shares;
-mod trial;
-mod turn;
+mod transaction;
 mod users;
 
 pub use dated_epochs::dated_epoch;
-pub(super) use dated_epochs::{Jump, is_dated};
+pub(super) use dated_epochs::{EpochJump, is_dated};
 pub use schema::is_content_row;
 pub(super) use schema::{
-    AuthorId, Begin, DirentRow, EPOCH_SKIPS, ExtentRow, InodeRow, Key, NamespaceRow, Timeline, ValueRow, Writer, after,
-    bytes_total, chunk_key, content_key, covering, decode, dirent_key, encode, extent_key, freed_key, freed_prefix,
-    inode_key, link_key, namespace_key, next_position, table, timeline_key, try_decode, xattr_key,
+    AuthorId, Begin, DirentRow, ExtentRow, INODES_SKIPPED_PER_EPOCH, InodeRow, Key, NamespaceRow, Timeline, ValueRow,
+    Writer, bytes_total, chunk_key, content_key, covering_lease, decode, dirent_key, encode, extent_key, freed_key,
+    freed_prefix, inode_key, link_key, namespace_key, next_position, prefix_end, table, timeline_key, try_decode,
+    xattr_key,
 };
 pub use schema::{STATE_CONTENT_BYTES, content, counted_chunk, is_referenced};
 pub(super) use shared::Shared;
+pub(super) use shares::{HISTORY_QUOTA_MULTIPLE, OwnerSettings, Transferred};
 pub use shares::{HistoryLimit, Mirror, PolicyChange, ShareRow};
-pub(super) use shares::{OwnerSettings, QUOTAS, Transferred};
-pub(super) use turn::{Again, RequestContext, Results, Room, Turn, claimed};
+pub(super) use transaction::{ReplayContext, RequestContext, Results, Room, Transaction, claimed};
 pub use users::{StoredUser, user};
 pub(super) use users::{keep_recovery_keys, removed_keys_key, user_key};
 
@@ -82,7 +83,7 @@ impl Rows<'_> {
     pub fn list<T: DeserializeOwned>(&mut self, prefix: &[u8], limit: usize) -> Vec<(Vec<u8>, T)> {
         let mut rows = Vec::new();
         if limit > 0 {
-            self.kv.scan(prefix, &after(prefix), &mut |key, value| {
+            self.kv.scan(prefix, &prefix_end(prefix), &mut |key, value| {
                 rows.push((key.to_vec(), decode(value)));
                 rows.len() < limit
             });
@@ -95,7 +96,7 @@ impl Rows<'_> {
     }
 
     /// The inode that a directory entry names.
-    pub fn named(&mut self, dirent: &DirentRow) -> InodeRow {
+    pub fn inode_of(&mut self, dirent: &DirentRow) -> InodeRow {
         self.get(&inode_key(dirent.ino)).expect("a directory entry names an inode that exists")
     }
 
@@ -108,19 +109,19 @@ impl Rows<'_> {
         self.get_bytes(&inode_key(ino)).is_some()
     }
 
-    /// The extents that overlap `from..to`, and where what they tell ends if there are more than `most`.
-    pub fn extents_in(&mut self, content: Ino, from: u64, to: u64, most: usize) -> (Vec<ExtentRow>, u64) {
+    /// The extents that overlap `from..to`, and where what they tell ends if there are more than `limit`.
+    pub fn extents_in(&mut self, content: Ino, from: u64, to: u64, limit: usize) -> (Vec<ExtentRow>, u64) {
         let mut extents: Vec<ExtentRow> = Vec::new();
-        let (start, stop) = (extent_key(content, from.saturating_add(1)), after(&extent_key(content, u64::MAX)));
+        let (start, stop) = (extent_key(content, from.saturating_add(1)), prefix_end(&extent_key(content, u64::MAX)));
         self.scan(&start, &stop, &mut |_, value| {
             let extent: ExtentRow = decode(value);
             let inside = extent.offset < to;
             if inside {
                 extents.push(extent);
             }
-            inside && extents.len() < most
+            inside && extents.len() < limit
         });
-        let is_all = extents.len() < most;
+        let is_all = extents.len() < limit;
         let reached = extents.last().filter(|_| !is_all).map_or(to, |last| last.end().min(to));
         (extents, reached)
     }
@@ -128,7 +129,7 @@ impl Rows<'_> {
     /// How many bytes of `from..to` have an extent.
     pub fn covered(&mut self, content: Ino, from: u64, to: u64) -> u64 {
         let mut covered = 0;
-        let (start, stop) = (extent_key(content, from.saturating_add(1)), after(&extent_key(content, u64::MAX)));
+        let (start, stop) = (extent_key(content, from.saturating_add(1)), prefix_end(&extent_key(content, u64::MAX)));
         self.scan(&start, &stop, &mut |_, value| {
             let extent: ExtentRow = decode(value);
             let (start, end) = (extent.offset.max(from), extent.end().min(to));

@@ -32,7 +32,7 @@ pub(super) use unshown::Unshown;
 
 use super::effect::{Effect, Peer};
 use super::features::Feature;
-use super::rows::{Shared, Turn};
+use super::rows::{Shared, Transaction};
 use crate::limits::limits;
 use delegations::Delegated;
 use kept::{Kept, weight};
@@ -188,12 +188,12 @@ impl Sessions {
     }
 
     /// Checks a request's sequence number. Returns whether it is a repeat, or `None` if it must not be executed.
-    pub fn admit_number(&mut self, turn: &mut Turn, to: To, acked: Option<&Acked>) -> Option<bool> {
+    pub fn admit_number(&mut self, txn: &mut Transaction, to: To, acked: Option<&Acked>) -> Option<bool> {
         let To { session: id, number, request: hash } = to;
         let session = self.state.live.get_mut(&id).expect("the caller found the session");
         if number > session.admitted.next() && !planted(Bug::ApplyAcrossGap) {
             let expected = session.admitted.next();
-            self.tell(turn, to, Ok(Outcome::Gap { expected }));
+            self.tell(txn, to, Ok(Outcome::Gap { expected }));
             return None;
         }
         let repeat = number <= session.admitted;
@@ -202,13 +202,13 @@ impl Sessions {
                 // Its answer has been taken: a late duplicate.
                 None => return None,
                 Some(known) if known.hash != hash => {
-                    self.tell(turn, to, Err(Refusal::NumberReused));
+                    self.tell(txn, to, Err(Refusal::NumberReused));
                     return None;
                 }
                 Some(Remembered { answer: Some(answer), held, .. }) if !planted(Bug::SkipDedup) => {
                     if !held {
                         let effect = answer_effect(session.peer(id), number, hash, answer.clone());
-                        turn.results.effects.push(effect);
+                        txn.results.effects.push(effect);
                     }
                     return None;
                 }
@@ -216,7 +216,7 @@ impl Sessions {
             }
         } else {
             session.admitted = number;
-            session.admitted_at = turn.ctx.now;
+            session.admitted_at = txn.ctx.now;
             let mut forgotten = acked.map_or(0, |acked| session.acknowledge(acked));
             session.remembered.insert(number, Remembered { hash, answer: None, held: false });
             if session.remembered.len() > MAX_REMEMBERED
@@ -229,13 +229,13 @@ impl Sessions {
         Some(repeat)
     }
 
-    pub fn add_session(&mut self, turn: &mut Turn, id: SessionId, session: Session, access: Access) {
-        turn.results.effects.push(Effect::SessionOpened { to: session.peer(id) });
+    pub fn add_session(&mut self, txn: &mut Transaction, id: SessionId, session: Session, access: Access) {
+        txn.results.effects.push(Effect::SessionOpened { to: session.peer(id) });
         self.state.live.insert(id, Shared::new(session));
-        if turn.ctx.has(Feature::Accounts) {
+        if txn.ctx.has(Feature::Accounts) {
             self.state.access.insert(id, access);
         }
-        self.register_author(turn, id);
+        self.register_author(txn, id);
     }
 
     /// Lets a namespace's sessions add without a reservation.

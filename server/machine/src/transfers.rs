@@ -14,7 +14,7 @@ use super::features::Feature;
 use super::history;
 use super::kv::Kv;
 use super::notice::Notice;
-use super::rows::{Key, Rows, Turn, decode, freed_key, is_referenced, table};
+use super::rows::{Key, Rows, Transaction, decode, freed_key, is_referenced, table};
 use super::sessions::Sessions;
 use proto::chunk::ChunkName;
 use proto::log::Topic;
@@ -42,12 +42,12 @@ impl Transfer {
 }
 
 /// Recognises transfers by their temporary files, and frees the chunks of a refused write.
-pub fn track(turn: &mut Turn, sessions: &Sessions, asked: &Asked, op: &Op, result: &Result<Outcome, Refusal>) {
+pub fn track(txn: &mut Transaction, sessions: &Sessions, asked: &Asked, op: &Op, result: &Result<Outcome, Refusal>) {
     let Op::Upload(upload) = op else { return };
-    if !turn.ctx.has(Feature::AbandonedUploads) {
+    if !txn.ctx.has(Feature::AbandonedUploads) {
         return;
     }
-    let (id, namespace) = (turn.ctx.by, turn.ctx.namespace);
+    let (id, namespace) = (txn.ctx.by, txn.ctx.namespace);
     // Exactly the clients with a journal accept delegations. A mount without one still reserves room.
     let has_journal = sessions.live().get(&id).is_none_or(|session| session.delegations.able);
     let is_awaited = !asked.local && asked.seen.is_none() && asked.then.is_empty();
@@ -59,10 +59,10 @@ pub fn track(turn: &mut Turn, sessions: &Sessions, asked: &Asked, op: &Op, resul
                 && new.kind == FileKind::File
                 && history::is_upload_name(name) =>
         {
-            history::begin_partial(turn, attr.ino);
-            turn.rows.put(&key(id), &Transfer { home: sessions.caller(id).home, namespace });
+            history::begin_partial(txn, attr.ino);
+            txn.rows.put(&key(id), &Transfer { home: sessions.caller(id).home, namespace });
         }
-        (Upload::Write { reserved: true, .. }, _) if !has_journal => forget(&mut turn.rows, id),
+        (Upload::Write { reserved: true, .. }, _) if !has_journal => forget(&mut txn.rows, id),
         (Upload::Write { pieces, reserved: false, .. }, Err(Refusal::QuotaExceeded | Refusal::NoSpace))
             if is_awaited =>
         {
@@ -70,16 +70,16 @@ pub fn track(turn: &mut Turn, sessions: &Sessions, asked: &Asked, op: &Op, resul
                 Source::Chunk(name) => Some(name),
                 Source::Inline { .. } => None,
             });
-            free_unused(turn, id, namespace, chunks.collect());
+            free_unused(txn, id, namespace, chunks.collect());
         }
         _ => {}
     }
 }
 
 /// Frees those of a transfer's chunks that are still unused.
-pub fn discard(turn: &mut Turn, session: SessionId, chunks: Vec<ChunkName>) {
-    if let Some(transfer) = Transfer::of(turn.rows.kv(), session) {
-        free_unused(turn, session, transfer.namespace, chunks.into_iter().collect());
+pub fn discard(txn: &mut Transaction, session: SessionId, chunks: Vec<ChunkName>) {
+    if let Some(transfer) = Transfer::of(txn.rows.kv(), session) {
+        free_unused(txn, session, transfer.namespace, chunks.into_iter().collect());
     }
 }
 
@@ -89,13 +89,13 @@ pub fn forget(rows: &mut Rows, session: SessionId) {
     }
 }
 
-fn free_unused(turn: &mut Turn, session: SessionId, namespace: NamespaceId, chunks: BTreeSet<ChunkName>) {
+fn free_unused(txn: &mut Transaction, session: SessionId, namespace: NamespaceId, chunks: BTreeSet<ChunkName>) {
     for name in chunks {
-        let is_own = (name.topic, name.partition, name.session) == (Topic::Chunks, turn.ctx.at.partition, session);
-        if is_own && is_unused(turn.rows.kv(), namespace, &name) {
-            turn.results.freed.push(name);
-            turn.results.effects.push(Effect::Unreferenced { name });
-            turn.results.notices.push(Notice::Discarded(name));
+        let is_own = (name.topic, name.partition, name.session) == (Topic::Chunks, txn.ctx.at.partition, session);
+        if is_own && is_unused(txn.rows.kv(), namespace, &name) {
+            txn.results.freed.push(name);
+            txn.results.effects.push(Effect::Unreferenced { name });
+            txn.results.notices.push(Notice::Discarded(name));
         }
     }
 }

@@ -34,92 +34,93 @@ use super::effect::Effect;
 use super::features::Feature;
 use super::history;
 use super::rows::{
-    InodeRow, NamespaceRow, Turn, ValueRow, chunk_key, content_key, inode_key, link_key, namespace_key, xattr_key,
+    InodeRow, NamespaceRow, Transaction, ValueRow, chunk_key, content_key, inode_key, link_key, namespace_key,
+    xattr_key,
 };
 use proto::Ino;
 use proto::message::{Each, FileKind};
 
 /// Puts an inode's new state in place of `old`, which history keeps if content
 /// or rights have changed. From version 2 it keeps every state that a mark sees.
-fn save(turn: &mut Turn, old: &InodeRow, mut new: InodeRow) {
+fn save(txn: &mut Transaction, old: &InodeRow, mut new: InodeRow) {
     if old.attr.version != new.attr.version {
-        new.writer = history::next_writer(&turn.ctx, old, &new);
+        new.writer = history::next_writer(&txn.ctx, old, &new);
     }
     let (a, b) = (&old.attr, &new.attr);
     let differs = (a.size, a.mode, a.uid, a.gid) != (b.size, b.mode, b.uid, b.gid)
         || a.rights != b.rights
         || (a.kind == FileKind::File && a.version != b.version);
     let key = inode_key(b.ino);
-    if (differs || turn.ctx.has(Feature::Marks)) && history::remember(turn, &key, &old.state_begin(), old) {
-        new.touched = Some(turn.ctx.at);
+    if (differs || txn.ctx.has(Feature::Marks)) && history::remember(txn, &key, &old.state_begin(), old) {
+        new.touched = Some(txn.ctx.at);
     }
     if differs {
-        (new.begin, new.touched) = (turn.ctx.begin(), None);
+        (new.begin, new.touched) = (txn.ctx.begin(), None);
         // What others have done still stands where something is only appended: it stays theirs.
-        if turn.ctx.again.as_ref().is_some_and(|again| again.is_others(&old.begin)) {
+        if txn.ctx.replay.as_ref().is_some_and(|replay| replay.is_concurrent_change(&old.begin)) {
             new.begin.by = old.begin.by;
         }
     }
-    turn.rows.put(&key, &new);
+    txn.rows.put(&key, &new);
 }
 
 /// Moves an inode without names, and all that belongs to it, to history.
-pub fn free(turn: &mut Turn, ino: Ino) {
-    let Some(row) = turn.rows.get::<InodeRow>(&inode_key(ino)) else { return };
-    turn.ctx.namespace = ino.namespace();
-    orphans::end_content(turn, &row);
-    if !orphans::is_orphaned(turn, ino) {
-        history::end_partial(turn, ino);
+pub fn free(txn: &mut Transaction, ino: Ino) {
+    let Some(row) = txn.rows.get::<InodeRow>(&inode_key(ino)) else { return };
+    txn.ctx.namespace = ino.namespace();
+    orphans::end_content(txn, &row);
+    if !orphans::is_orphaned(txn, ino) {
+        history::end_partial(txn, ino);
     }
     let key = link_key(ino);
-    if let Some(link) = turn.rows.get::<ValueRow>(&key) {
-        history::retire(turn, &key, &link.begin, &link);
+    if let Some(link) = txn.rows.get::<ValueRow>(&key) {
+        history::retire(txn, &key, &link.begin, &link);
     }
-    for (key, value) in turn.rows.list::<ValueRow>(&xattr_key(ino, b""), usize::MAX) {
-        history::retire(turn, &key, &value.begin, &value);
+    for (key, value) in txn.rows.list::<ValueRow>(&xattr_key(ino, b""), usize::MAX) {
+        history::retire(txn, &key, &value.begin, &value);
     }
-    xattr_quota::charge(turn, &row, 0);
-    history::retire(turn, &inode_key(ino), &row.state_begin(), &row);
-    history::identity::note_freed(turn, ino);
-    turn.ledger.inodes_used -= 1;
-    turn.ledger.ended += 1;
+    xattr_quota::charge(txn, &row, 0);
+    history::retire(txn, &inode_key(ino), &row.state_begin(), &row);
+    history::identity::note_freed(txn, ino);
+    txn.ledger.inodes_used -= 1;
+    txn.ledger.rows_removed += 1;
 }
 
 /// Brings the namespace's counts and its chunks' references up to date. To be
 /// called once per namespace touched.
-pub fn settle(turn: &mut Turn) {
-    orphans::free_some_orphans(turn);
-    history::bound_history(turn);
-    let references = std::mem::take(&mut turn.ledger.references);
-    references.iter().for_each(|(chunk, change)| history::charge_content(turn, chunk, *change));
-    if (turn.ledger.bytes_used, turn.ledger.inodes_used, turn.ledger.history_bytes) != (0, 0, 0) {
-        let key = namespace_key(turn.ctx.namespace);
-        if let Some(mut row) = turn.rows.get::<NamespaceRow>(&key) {
-            row.bytes_used = row.bytes_used.saturating_add_signed(turn.ledger.bytes_used);
-            row.inodes_used = row.inodes_used.saturating_add_signed(turn.ledger.inodes_used);
-            row.history_bytes = row.history_bytes.saturating_add_signed(turn.ledger.history_bytes);
-            turn.rows.put(&key, &row);
+pub fn settle(txn: &mut Transaction) {
+    orphans::free_some_orphans(txn);
+    history::bound_history(txn);
+    let references = std::mem::take(&mut txn.ledger.references);
+    references.iter().for_each(|(chunk, change)| history::charge_content(txn, chunk, *change));
+    if (txn.ledger.bytes_used, txn.ledger.inodes_used, txn.ledger.history_bytes) != (0, 0, 0) {
+        let key = namespace_key(txn.ctx.namespace);
+        if let Some(mut row) = txn.rows.get::<NamespaceRow>(&key) {
+            row.bytes_used = row.bytes_used.saturating_add_signed(txn.ledger.bytes_used);
+            row.inodes_used = row.inodes_used.saturating_add_signed(txn.ledger.inodes_used);
+            row.history_bytes = row.history_bytes.saturating_add_signed(txn.ledger.history_bytes);
+            txn.rows.put(&key, &row);
         }
-        turn.charge_owner(Each { bytes: turn.ledger.bytes_used, inodes: turn.ledger.inodes_used });
-        (turn.ledger.bytes_used, turn.ledger.inodes_used, turn.ledger.history_bytes) = (0, 0, 0);
+        txn.charge_owner(Each { bytes: txn.ledger.bytes_used, inodes: txn.ledger.inodes_used });
+        (txn.ledger.bytes_used, txn.ledger.inodes_used, txn.ledger.history_bytes) = (0, 0, 0);
     }
     for (name, by) in references {
         if by == 0 {
             continue;
         }
-        let key = chunk_key(turn.ctx.namespace, &name.to_bytes());
-        let count = turn.rows.get::<u64>(&key).unwrap_or(0).saturating_add_signed(by);
+        let key = chunk_key(txn.ctx.namespace, &name.to_bytes());
+        let count = txn.rows.get::<u64>(&key).unwrap_or(0).saturating_add_signed(by);
         if count > 0 {
-            turn.rows.put(&key, &count);
+            txn.rows.put(&key, &count);
             continue;
         }
-        turn.rows.delete(&key);
-        turn.results.freed.push(name);
+        txn.rows.delete(&key);
+        txn.results.freed.push(name);
         let content = content_key(&name.to_bytes());
-        if turn.rows.get_bytes(&content).is_some() {
-            turn.rows.delete(&content);
+        if txn.rows.get_bytes(&content).is_some() {
+            txn.rows.delete(&content);
         } else {
-            turn.results.effects.push(Effect::Unreferenced { name });
+            txn.results.effects.push(Effect::Unreferenced { name });
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::device_actions;
 use crate::features::Feature;
 use crate::kv::Kv;
 use crate::notice::{Caller, Notice};
-use crate::rows::{Key, StoredUser, Turn, decode, table, user_key};
+use crate::rows::{Key, StoredUser, Transaction, decode, table, user_key};
 use crate::sessions;
 use proto::Position;
 use proto::login::CredentialId;
@@ -20,15 +20,15 @@ impl Accounts {
     /// A refused change has no reply. The client asks again, and the apply loop then finds the reason.
     pub fn change_credential(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         name: &UserName,
         by: Option<&Caller>,
         seen: Position,
         change: CredentialChange,
     ) {
-        let Some(mut user) = turn.rows.get::<StoredUser>(&user_key(name)) else { return };
+        let Some(mut user) = txn.rows.get::<StoredUser>(&user_key(name)) else { return };
         let is_revoked =
-            by.is_some_and(|by| sessions::is_revoked(&mut turn.rows, name, by.credential.as_ref(), by.user_seen));
+            by.is_some_and(|by| sessions::is_revoked(&mut txn.rows, name, by.credential.as_ref(), by.user_seen));
         if is_revoked || self.is_revoking(name) || user.needs(&change, by, seen) != Ok(true) {
             return;
         }
@@ -44,32 +44,32 @@ impl Accounts {
         let action = match &id {
             CredentialId::Password => {
                 self.state.buckets.remove(name);
-                self.begin_revocation(turn, name, Revoked::Password, by.map(|by| by.session));
+                self.begin_revocation(txn, name, Revoked::Password, by.map(|by| by.session));
                 "changed the password".to_owned()
             }
             CredentialId::Device(device) if is_added => {
                 format!("added the device {device}")
             }
             CredentialId::Device(device) => {
-                turn.rows.delete(&user.login_key(device));
+                txn.rows.delete(&user.login_key(device));
                 if let Some(by) = by.filter(|by| by.credential.as_ref() != Some(&id)) {
                     let device = device_actions::shortened(device).to_owned();
-                    device_actions::record(turn, by, None, ActionKind::RevokedDevice { device });
+                    device_actions::record(txn, by, None, ActionKind::RevokedDevice { device });
                 }
                 // A device that revokes itself loses the asking session last, which tells it that the rest have ended.
                 if let Some(by) = by.filter(|by| by.credential.as_ref() == Some(&id)) {
-                    self.begin_revocation(turn, name, Revoked::Device(device.clone()), Some(by.session));
-                    turn.ctx.at.index += 1;
+                    self.begin_revocation(txn, name, Revoked::Device(device.clone()), Some(by.session));
+                    txn.ctx.at.index += 1;
                 }
-                self.begin_revocation(turn, name, Revoked::Device(device.clone()), None);
+                self.begin_revocation(txn, name, Revoked::Device(device.clone()), None);
                 format!("revoked the device {}", device.escape_debug())
             }
         };
-        user.seen = turn.ctx.at;
-        turn.rows.put(&user_key(name), &user);
-        note_login(turn, name, &id);
+        user.seen = txn.ctx.at;
+        txn.rows.put(&user_key(name), &user);
+        note_login(txn, name, &id);
         let by = by.map_or("an administrator".to_owned(), Caller::to_string);
-        turn.results.notices.push(Notice::Audit(format!("{by} {action} of {name}")));
+        txn.results.notices.push(Notice::Audit(format!("{by} {action} of {name}")));
     }
 }
 
@@ -114,13 +114,13 @@ impl StoredUser {
     }
 }
 
-pub fn note_login(turn: &mut Turn, name: &UserName, credential: &CredentialId) {
-    if turn.ctx.has(Feature::Accounts)
-        && let (Some(_), CredentialId::Device(device)) = (turn.ctx.append_ms, credential)
-        && let Some(user) = turn.rows.get::<StoredUser>(&user_key(name))
+pub fn note_login(txn: &mut Transaction, name: &UserName, credential: &CredentialId) {
+    if txn.ctx.has(Feature::Accounts)
+        && let (Some(_), CredentialId::Device(device)) = (txn.ctx.append_ms, credential)
+        && let Some(user) = txn.rows.get::<StoredUser>(&user_key(name))
         && user.credential(credential).is_some()
     {
-        let time = turn.ctx.time;
-        turn.rows.put(&user.login_key(device), &time);
+        let time = txn.ctx.time;
+        txn.rows.put(&user.login_key(device), &time);
     }
 }

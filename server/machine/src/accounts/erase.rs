@@ -9,7 +9,7 @@ use crate::kv::Kv;
 use crate::limits::limits;
 use crate::retention::Retention;
 use crate::rows::shares::{key, kind, namespaces_after};
-use crate::rows::{DirentRow, Key, NamespaceRow, ShareRow, Turn, decode, namespace_key, table};
+use crate::rows::{DirentRow, Key, NamespaceRow, ShareRow, Transaction, decode, namespace_key, table};
 use crate::sessions::Sessions;
 use crate::tree;
 use proto::message::{Delete, FileKind, HistoryRequest, Refusal, When};
@@ -47,68 +47,68 @@ pub fn deleted_share(kv: &mut dyn Kv, start: NamespaceId) -> Option<NamespaceId>
     namespaces_after(kv, kind::ERASING, start, 1).pop()
 }
 
-pub fn erase_step(turn: &mut Turn, sessions: &Sessions, retention: &mut Retention, home: NamespaceId) {
-    let Some(namespace) = next_to_erase(turn.rows.kv(), home) else {
+pub fn erase_step(txn: &mut Transaction, sessions: &Sessions, retention: &mut Retention, home: NamespaceId) {
+    let Some(namespace) = next_to_erase(txn.rows.kv(), home) else {
         if home.is_share() && !sessions.has_outdated_sessions(home) {
-            turn.rows.delete(&key(kind::ERASING, home).done());
+            txn.rows.delete(&key(kind::ERASING, home).done());
         }
         return;
     };
     // Sessions could hold leases and open files.
-    if !turn.ctx.has(Feature::Erasure) || sessions.live().values().any(|session| session.namespace == namespace) {
+    if !txn.ctx.has(Feature::Erasure) || sessions.live().values().any(|session| session.namespace == namespace) {
         return;
     }
-    turn.ctx.namespace = namespace;
-    if erase_history(turn, sessions, retention).and_then(|()| erase_entries(turn)) == Ok(true) {
-        history::erase_feed(turn, STEP);
+    txn.ctx.namespace = namespace;
+    if erase_history(txn, sessions, retention).and_then(|()| erase_entries(txn)) == Ok(true) {
+        history::erase_feed(txn, STEP);
     }
-    tree::settle(turn);
-    turn.results.touch_nothing();
+    tree::settle(txn);
+    txn.results.reset_request();
 }
 
 /// Without marks and snapshots, history also keeps none of the rows that end afterwards.
-fn erase_history(turn: &mut Turn, sessions: &Sessions, retention: &mut Retention) -> Result<(), Refusal> {
-    if turn.timeline().start.is_none() {
+fn erase_history(txn: &mut Transaction, sessions: &Sessions, retention: &mut Retention) -> Result<(), Refusal> {
+    if txn.timeline().start.is_none() {
         // Until its first mark, a namespace keeps history by the rules of version 1.
-        retention.history_request(turn, sessions, &HistoryRequest::Resolve(When::Now))?;
-        turn.ctx.at.index += 1;
+        retention.history_request(txn, sessions, &HistoryRequest::Resolve(When::Now))?;
+        txn.ctx.at.index += 1;
     }
-    let mut snapshots = history::snapshots(turn);
+    let mut snapshots = history::snapshots(txn);
     if let Some(last) = snapshots.pop() {
-        snapshots.iter().for_each(|snapshot| history::delete_snapshot(turn, &snapshot.name));
+        snapshots.iter().for_each(|snapshot| history::delete_snapshot(txn, &snapshot.name));
         // The request starts one sweep for all of them.
-        retention.history_request(turn, sessions, &HistoryRequest::DeleteSnapshot { name: last.name })?;
+        retention.history_request(txn, sessions, &HistoryRequest::DeleteSnapshot { name: last.name })?;
     }
-    retention.history_request(turn, sessions, &HistoryRequest::Purge { before: None }).map(drop)
+    retention.history_request(txn, sessions, &HistoryRequest::Purge { before: None }).map(drop)
 }
 
 /// Deletes entries depth first, from where the last step stopped. Returns whether the root is empty.
-fn erase_entries(turn: &mut Turn) -> Result<bool, Refusal> {
-    let root = Ino::root(turn.ctx.namespace);
-    let cursor = Key::new(table::META).bytes(b"erasing").u32(turn.ctx.namespace.0).done();
-    let mut dir = turn.rows.get::<Ino>(&cursor).filter(|dir| turn.rows.exists(*dir)).unwrap_or(root);
+fn erase_entries(txn: &mut Transaction) -> Result<bool, Refusal> {
+    let root = Ino::root(txn.ctx.namespace);
+    let cursor = Key::new(table::META).bytes(b"erasing").u32(txn.ctx.namespace.0).done();
+    let mut dir = txn.rows.get::<Ino>(&cursor).filter(|dir| txn.rows.exists(*dir)).unwrap_or(root);
     let mut visited = 0;
-    while visited < STEP && turn.ledger.ended < limits().cut_at_once {
-        let entries = turn.rows.list::<DirentRow>(&Key::new(table::DIRENT).u64(dir.0).done(), PAGE);
+    while visited < STEP && txn.ledger.rows_removed < limits().cut_at_once {
+        let entries = txn.rows.list::<DirentRow>(&Key::new(table::DIRENT).u64(dir.0).done(), PAGE);
         if entries.is_empty() {
             if dir == root {
-                turn.rows.delete(&cursor);
+                txn.rows.delete(&cursor);
                 return Ok(true);
             }
-            dir = turn.dir(dir)?.attr.parent.unwrap_or(root);
+            dir = txn.dir(dir)?.attr.parent.unwrap_or(root);
         }
         for (key, entry) in entries {
             visited += 1;
-            let (child, name) = (turn.rows.named(&entry), Name::new(&key[NAME_OFFSET..]).or(Err(Refusal::Invalid))?);
+            let (child, name) = (txn.rows.inode_of(&entry), Name::new(&key[NAME_OFFSET..]).or(Err(Refusal::Invalid))?);
             if child.entries > 0 {
                 dir = entry.ino;
                 break;
             }
             let is_dir = child.attr.kind == FileKind::Dir;
-            tree::delete_name(turn, &if is_dir { Delete::Rmdir { dir, name } } else { Delete::Unlink { dir, name } })?;
-            std::mem::take(&mut turn.results.nameless).into_iter().for_each(|ino| tree::free(turn, ino));
+            tree::delete_name(txn, &if is_dir { Delete::Rmdir { dir, name } } else { Delete::Unlink { dir, name } })?;
+            std::mem::take(&mut txn.results.nameless).into_iter().for_each(|ino| tree::free(txn, ino));
         }
     }
-    turn.rows.put(&cursor, &dir);
+    txn.rows.put(&cursor, &dir);
     Ok(false)
 }

@@ -8,7 +8,7 @@ use crate::kv::Kv;
 use crate::quota::Quotas;
 use crate::retention::Retention;
 use crate::rows::shares::{key, kind, namespaces_after};
-use crate::rows::{Mirror, NamespaceRow, OwnerSettings, Turn, namespace_key};
+use crate::rows::{Mirror, NamespaceRow, OwnerSettings, Transaction, namespace_key};
 use crate::sessions::Sessions;
 use crate::{history, tree};
 use proto::NamespaceId;
@@ -29,18 +29,18 @@ pub fn mirrored_homes(kv: &mut dyn Kv, start: NamespaceId, limit: usize) -> Vec<
 }
 
 pub fn owner_state(cluster: &Cluster, kv: &mut dyn Kv, home: NamespaceId) -> OwnerState {
-    let turn = &mut cluster.read_turn(kv);
-    turn.ctx.namespace = home;
-    let mut settings = OwnerSettings { policy: history::policy_settings(turn), ..OwnerSettings::default() };
-    if let Some(row) = turn.rows.get::<NamespaceRow>(&namespace_key(home)) {
+    let txn = &mut cluster.read_transaction(kv);
+    txn.ctx.namespace = home;
+    let mut settings = OwnerSettings { policy: history::policy_settings(txn), ..OwnerSettings::default() };
+    if let Some(row) = txn.rows.get::<NamespaceRow>(&namespace_key(home)) {
         (settings.quota, settings.quota_decision) = (row.quota, row.quota_decision);
     }
-    let (own, shared) = (turn.rows.usage_below_root(home), turn.rows.shared_usage(home));
-    OwnerState { settings, used: Each::of(|of| own[of].saturating_add(shared[of])), mirror: turn.rows.mirror(home) }
+    let (own, shared) = (txn.rows.usage_below_root(home), txn.rows.shared_usage(home));
+    OwnerState { settings, used: Each::of(|of| own[of].saturating_add(shared[of])), mirror: txn.rows.mirror(home) }
 }
 
 pub(super) fn apply_mirror(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     sessions: &mut Sessions,
     quotas: &mut Quotas,
     retention: &mut Retention,
@@ -48,16 +48,16 @@ pub(super) fn apply_mirror(
     mirror: &Mirror,
 ) {
     let Mirror { home, settings, .. } = *mirror;
-    tree::ensure_root(turn, home, turn.ctx.time);
-    if !is_local(turn.ctx.at.partition, secrets, home)
-        && turn.rows.mirror(home).is_none_or(|old| old.settings != settings)
+    tree::ensure_root(txn, home, txn.ctx.time);
+    if !is_local(txn.ctx.at.partition, secrets, home)
+        && txn.rows.mirror(home).is_none_or(|old| old.settings != settings)
     {
         if let Some(decision) = settings.quota_decision {
-            quotas.set_quota(turn, sessions, home, settings.quota, decision);
+            quotas.set_quota(txn, sessions, home, settings.quota, decision);
         }
-        retention.enforce_policy(turn, home, settings.policy);
+        retention.enforce_policy(txn, home, settings.policy);
     }
-    turn.rows.put(&key(kind::MIRROR, home).done(), mirror);
+    txn.rows.put(&key(kind::MIRROR, home).done(), mirror);
 }
 
 pub fn is_local(partition: u32, secrets: &ClusterKey, namespace: NamespaceId) -> bool {

@@ -4,7 +4,7 @@
 
 use super::relocate::is_within;
 use crate::history;
-use crate::rows::Turn;
+use crate::rows::Transaction;
 use crate::sessions::Sessions;
 use proto::message::{Preflight, PreflightResponse, Refusal};
 use proto::{Ino, SessionId};
@@ -25,31 +25,31 @@ struct Search {
 impl Preflights {
     pub fn serve(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         sessions: &mut Sessions,
         call: &Preflight,
     ) -> Result<PreflightResponse, Refusal> {
         self.0.retain(|id, _| sessions.live().contains_key(id));
         match call {
             // Shares do not nest, and their members owe the owner no reply.
-            _ if turn.ctx.namespace.is_share() => Err(Refusal::Invalid),
+            _ if txn.ctx.namespace.is_share() => Err(Refusal::Invalid),
             Preflight::Measure { inodes, .. } | Preflight::Writing(inodes) if inodes.len() > Preflight::MAX_INODES => {
                 Err(Refusal::TooLarge)
             }
             Preflight::Measure { inodes, from } => {
-                Ok(PreflightResponse::Cost(history::deletion_cost(turn, inodes, *from)))
+                Ok(PreflightResponse::Cost(history::deletion_cost(txn, inodes, *from)))
             }
             Preflight::AskWriters { dir, round } => {
-                turn.dir(*dir)?;
-                self.ask(turn, sessions, *dir, *round);
+                txn.dir(*dir)?;
+                self.ask(txn, sessions, *dir, *round);
                 Ok(PreflightResponse::Done)
             }
             Preflight::Writing(files) => {
-                self.record(turn, files);
+                self.record(txn, files);
                 Ok(PreflightResponse::Done)
             }
             Preflight::Writers => {
-                let search = self.0.get(&turn.ctx.by).ok_or(Refusal::Conflict)?;
+                let search = self.0.get(&txn.ctx.by).ok_or(Refusal::Conflict)?;
                 Ok(PreflightResponse::Writers(search.files.iter().copied().collect()))
             }
             _ => Err(Refusal::NotUnderstood),
@@ -60,10 +60,10 @@ impl Preflights {
         self.0.is_empty()
     }
 
-    fn ask(&mut self, turn: &mut Turn, sessions: &mut Sessions, dir: Ino, round: u64) {
-        let (asker, question) = (turn.ctx.by, Preflight::question(turn.ctx.namespace));
+    fn ask(&mut self, txn: &mut Transaction, sessions: &mut Sessions, dir: Ino, round: u64) {
+        let (asker, question) = (txn.ctx.by, Preflight::question(txn.ctx.namespace));
         // Holds the reply until the invalidations are confirmed.
-        turn.results.reads.push(question);
+        txn.results.reads.push(question);
         // A resent request must not forget a report.
         if self.0.get(&asker).is_some_and(|search| (search.dir, search.round) == (dir, round)) {
             return;
@@ -73,18 +73,18 @@ impl Preflights {
             **id != asker && session.namespace == dir.namespace() && (session.opens_any || !session.opened.is_empty())
         });
         for id in Vec::from_iter(others.map(|(id, _)| *id)) {
-            sessions.revoke(turn, id, vec![question], BTreeSet::from([question]));
+            sessions.revoke(txn, id, vec![question], BTreeSet::from([question]));
         }
     }
 
-    fn record(&mut self, turn: &mut Turn, files: &[Ino]) {
-        let namespace = turn.ctx.namespace;
+    fn record(&mut self, txn: &mut Transaction, files: &[Ino]) {
+        let namespace = txn.ctx.namespace;
         for search in self.0.values_mut().filter(|search| search.dir.namespace() == namespace) {
             for &ino in files {
                 if search.files.len() < Preflight::MAX_INODES
-                    && let Ok(file) = turn.inode(ino)
+                    && let Ok(file) = txn.inode(ino)
                     && file.attr.nlink > 0
-                    && file.attr.parent.is_none_or(|parent| is_within(turn, parent, search.dir))
+                    && file.attr.parent.is_none_or(|parent| is_within(txn, parent, search.dir))
                 {
                     search.files.insert(ino);
                 }

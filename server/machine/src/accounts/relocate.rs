@@ -6,7 +6,7 @@
 use super::shares;
 use crate::command::{Asked, Done, Modifier};
 use crate::locks::Locks;
-use crate::rows::{InodeRow, Turn, inode_key};
+use crate::rows::{InodeRow, Transaction, inode_key};
 use crate::sessions::Sessions;
 use crate::tree;
 use bytes::Bytes;
@@ -42,51 +42,51 @@ impl Relocations {
     /// Checks a request against the guarded trees. The outer `Err` lists delegations to recall first.
     pub fn check_relocation(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         sessions: &Sessions,
         locks: &Locks,
         asked: &Asked,
         op: &Op,
     ) -> Result<Result<(), Refusal>, BTreeSet<Promise>> {
-        self.note_changes(turn, || asked.ops().flat_map(Op::named));
+        self.note_changes(txn, || asked.ops().flat_map(Op::named));
         match (asked.modifier(), op) {
             (Some(Modifier::RelocateCopy(pass) | Modifier::RelocateFile { pass, .. }), _) => {
                 Ok(self.running(*pass).map(drop))
             }
             (Some(Modifier::RelocateCommit(pass)), _) => {
-                let tree = match self.committable(turn, locks, *pass, asked) {
+                let tree = match self.committable(txn, locks, *pass, asked) {
                     Ok(tree) => tree,
                     Err(refusal) => return Ok(Err(refusal)),
                 };
-                let mut held = sessions.delegated().of_others(turn.ctx.namespace, turn.ctx.by);
+                let mut held = sessions.delegated().of_others(txn.ctx.namespace, txn.ctx.by);
                 held.retain(|(Promise::Dir(ino) | Promise::Inode(ino) | Promise::Content(ino))| {
-                    tree.contains(turn, *ino)
+                    tree.contains(txn, *ino)
                 });
                 if held.is_empty() { Ok(Ok(())) } else { Err(held) }
             }
             (Some(Modifier::RelocateDiscard), op) => {
-                Ok(op.named().all(|dir| self.has_moved(turn, dir)).then_some(()).ok_or(Refusal::Cancelled))
+                Ok(op.named().all(|dir| self.has_moved(txn, dir)).then_some(()).ok_or(Refusal::Cancelled))
             }
-            (_, Op::Lock(LockOp::Lock { ino, .. })) if self.has_moved(turn, *ino) => Ok(Err(Refusal::Stale)),
+            (_, Op::Lock(LockOp::Lock { ino, .. })) if self.has_moved(txn, *ino) => Ok(Err(Refusal::Stale)),
             _ => Ok(Ok(())),
         }
     }
 
     /// After a request: records a commit, and forgets deleted trees.
-    pub fn track_relocations(&mut self, turn: &mut Turn, asked: &Asked, results: &[Result<Outcome, Refusal>]) {
+    pub fn track_relocations(&mut self, txn: &mut Transaction, asked: &Asked, results: &[Result<Outcome, Refusal>]) {
         let trees = &mut self.0;
-        trees.extract_if(inodes_of(turn.ctx.namespace), |dir, _| !turn.rows.exists(*dir)).for_each(drop);
+        trees.extract_if(inodes_of(txn.ctx.namespace), |dir, _| !txn.rows.exists(*dir)).for_each(drop);
         if let (Some(Modifier::RelocateCommit(pass)), [Ok(_)]) = (asked.modifier(), results)
-            && let Some((tree, mut share)) = trees.get_mut(&pass.dir).zip(turn.rows.share(pass.share))
+            && let Some((tree, mut share)) = trees.get_mut(&pass.dir).zip(txn.rows.share(pass.share))
         {
             (tree.stage, share.is_committed) = (Stage::Committed, true);
-            shares::save_share(turn, &share);
+            shares::save_share(txn, &share);
         }
     }
 
     fn committable(
         &self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         locks: &Locks,
         pass: CopyPass,
         asked: &Asked,
@@ -94,30 +94,30 @@ impl Relocations {
         let Some(Op::Upload(Upload::Rename { to_dir, to, how: RenameHow::Exchange, .. })) = asked.op() else {
             return Err(Refusal::Invalid);
         };
-        turn.dir(*to_dir)?;
+        txn.dir(*to_dir)?;
         let tree = self.running(pass)?;
-        let home = turn.ctx.namespace;
-        turn.rows
+        let home = txn.ctx.namespace;
+        txn.rows
             .share(pass.share)
             .filter(|share| (share.owner_home, share.origin) == (home, pass.dir))
             .ok_or(Refusal::Cancelled)?;
-        if turn.rows.dirent(*to_dir, to).is_none_or(|entry| entry.ino != pass.dir) {
+        if txn.rows.dirent(*to_dir, to).is_none_or(|entry| entry.ino != pass.dir) {
             return Err(Refusal::NotFound);
         }
         // If the log has lost records since `Begin`, the copy may be incomplete.
-        if tree.stage == Stage::Changed || tree.epoch != turn.ctx.at.epoch || asked.seen.is_some() {
+        if tree.stage == Stage::Changed || tree.epoch != txn.ctx.at.epoch || asked.seen.is_some() {
             return Err(Refusal::Conflict);
         }
-        let is_locked = locks.files().range(inodes_of(turn.ctx.namespace)).any(|(ino, _)| tree.contains(turn, *ino));
+        let is_locked = locks.files().range(inodes_of(txn.ctx.namespace)).any(|(ino, _)| tree.contains(txn, *ino));
         if is_locked { Err(Refusal::WouldBlock) } else { Ok(tree) }
     }
 
-    pub fn begin(&mut self, turn: &mut Turn, pass: CopyPass, linked: &[Ino]) -> Result<Outcome, Refusal> {
-        turn.dir(pass.dir)?;
+    pub fn begin(&mut self, txn: &mut Transaction, pass: CopyPass, linked: &[Ino]) -> Result<Outcome, Refusal> {
+        txn.dir(pass.dir)?;
         if linked.len() > Relocate::MAX_LINKED {
             return Err(Refusal::TooLarge);
         }
-        if self.has_moved(turn, pass.dir) {
+        if self.has_moved(txn, pass.dir) {
             return Err(Refusal::Stale);
         }
         // A resent request must not forget a change.
@@ -125,35 +125,35 @@ impl Relocations {
             return Ok(Outcome::Done);
         }
         self.0.remove(&pass.dir);
-        if self.of(turn.ctx.namespace).count() >= MAX_PER_NAMESPACE {
-            let uncommitted = self.of(turn.ctx.namespace).filter(|tree| tree.stage != Stage::Committed);
+        if self.of(txn.ctx.namespace).count() >= MAX_PER_NAMESPACE {
+            let uncommitted = self.of(txn.ctx.namespace).filter(|tree| tree.stage != Stage::Committed);
             let evicted = uncommitted.min_by_key(|tree| tree.stage).ok_or(Refusal::NoSpace)?.pass.dir;
             self.0.remove(&evicted);
         }
         let linked = linked.iter().copied().collect();
-        self.0.insert(pass.dir, Relocation { pass, stage: Stage::Unchanged, epoch: turn.ctx.at.epoch, linked });
+        self.0.insert(pass.dir, Relocation { pass, stage: Stage::Unchanged, epoch: txn.ctx.at.epoch, linked });
         Ok(Outcome::Done)
     }
 
     /// Runs `perform`, unless `op` would add to a tree that has moved.
-    pub fn guard(&self, turn: &mut Turn, op: &Op, perform: impl FnOnce(&mut Turn) -> Done) -> Done {
-        if !op.named().any(|ino| self.has_moved(turn, ino)) {
-            return perform(turn);
+    pub fn guard(&self, txn: &mut Transaction, op: &Op, perform: impl FnOnce(&mut Transaction) -> Done) -> Done {
+        if !op.named().any(|ino| self.has_moved(txn, ino)) {
+            return perform(txn);
         }
         if !matches!(op, Op::Delete(_)) {
             return (Err(Refusal::Stale), Bytes::new());
         }
-        let earlier = turn.results.nameless.len();
-        let done = perform(turn);
+        let earlier = txn.results.nameless.len();
+        let done = perform(txn);
         // An open file would otherwise outlive its name and accept writes again.
-        turn.results.nameless.split_off(earlier).into_iter().for_each(|ino| tree::free(turn, ino));
+        txn.results.nameless.split_off(earlier).into_iter().for_each(|ino| tree::free(txn, ino));
         done
     }
 
     /// Runs before the request, which may take an inode out of the tree.
-    pub fn note_changes<I: Iterator<Item = Ino>>(&mut self, turn: &mut Turn, named: impl Fn() -> I) {
-        for (_, tree) in self.0.range_mut(inodes_of(turn.ctx.namespace)) {
-            if tree.stage == Stage::Unchanged && named().any(|ino| tree.contains(turn, ino)) {
+    pub fn note_changes<I: Iterator<Item = Ino>>(&mut self, txn: &mut Transaction, named: impl Fn() -> I) {
+        for (_, tree) in self.0.range_mut(inodes_of(txn.ctx.namespace)) {
+            if tree.stage == Stage::Unchanged && named().any(|ino| tree.contains(txn, ino)) {
                 (tree.stage, tree.linked) = (Stage::Changed, BTreeSet::new());
             }
         }
@@ -166,8 +166,8 @@ impl Relocations {
             .ok_or(Refusal::Cancelled)
     }
 
-    pub fn has_moved(&self, turn: &mut Turn, ino: Ino) -> bool {
-        self.of(turn.ctx.namespace).any(|tree| tree.stage == Stage::Committed && tree.contains(turn, ino))
+    pub fn has_moved(&self, txn: &mut Transaction, ino: Ino) -> bool {
+        self.of(txn.ctx.namespace).any(|tree| tree.stage == Stage::Committed && tree.contains(txn, ino))
     }
 
     fn of(&self, namespace: NamespaceId) -> impl Iterator<Item = &Relocation> {
@@ -176,14 +176,14 @@ impl Relocations {
 }
 
 impl Relocation {
-    fn contains(&self, turn: &mut Turn, ino: Ino) -> bool {
-        self.linked.contains(&ino) || is_within(turn, ino, self.pass.dir)
+    fn contains(&self, txn: &mut Transaction, ino: Ino) -> bool {
+        self.linked.contains(&ino) || is_within(txn, ino, self.pass.dir)
     }
 }
 
 /// Misses the inodes that have no `Attr::parent`.
-pub(super) fn is_within(turn: &mut Turn, ino: Ino, dir: Ino) -> bool {
-    let parent = |ino: &Ino| turn.rows.get::<InodeRow>(&inode_key(*ino))?.attr.parent.filter(|parent| parent != ino);
+pub(super) fn is_within(txn: &mut Transaction, ino: Ino, dir: Ino) -> bool {
+    let parent = |ino: &Ino| txn.rows.get::<InodeRow>(&inode_key(*ino))?.attr.parent.filter(|parent| parent != ino);
     std::iter::successors(Some(ino), parent).any(|above| above == dir)
 }
 

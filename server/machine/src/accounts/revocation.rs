@@ -9,7 +9,7 @@ use crate::device_actions;
 use crate::features::Feature;
 use crate::kv::Kv;
 use crate::notice::Notice;
-use crate::rows::{Rows, Turn, decode, table};
+use crate::rows::{Rows, Transaction, decode, table};
 use crate::sessions::{Sessions, revocation_key};
 use proto::login::CredentialId;
 use proto::message::UserName;
@@ -52,7 +52,7 @@ impl Accounts {
 
     pub(super) fn begin_revocation(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         user: &UserName,
         revoked: Revoked,
         except: Option<SessionId>,
@@ -63,9 +63,9 @@ impl Accounts {
             Revoked::Disabled => Some("disabled the user"),
             Revoked::Password | Revoked::Device(_) => None,
         };
-        turn.results.notices.extend(action.map(|action| Notice::Audit(format!("an administrator {action} {user}"))));
-        if turn.ctx.has(Feature::Accounts) {
-            self.state.revocations.push(Revocation { user: user.clone(), revoked, decision: turn.ctx.at, except });
+        txn.results.notices.extend(action.map(|action| Notice::Audit(format!("an administrator {action} {user}"))));
+        if txn.ctx.has(Feature::Accounts) {
+            self.state.revocations.push(Revocation { user: user.clone(), revoked, decision: txn.ctx.at, except });
         }
     }
 
@@ -104,20 +104,20 @@ pub fn revoked_sessions(sessions: &Sessions, revocation: &Revocation) -> Vec<Ses
     sessions.map(|(id, _)| *id).collect()
 }
 
-pub fn apply_revocation(turn: &mut Turn, clients: &mut Clients, revocation: &Revocation) {
-    if revocation.is_applied(turn.rows.kv()) {
+pub fn apply_revocation(txn: &mut Transaction, clients: &mut Clients, revocation: &Revocation) {
+    if revocation.is_applied(txn.rows.kv()) {
         return;
     }
-    turn.rows.put(&revocation.key(), &revocation.decision);
+    txn.rows.put(&revocation.key(), &revocation.decision);
     if let Some(id) = revocation.except {
         clients.sessions.set_user_seen(id, revocation.decision);
     }
     if let Revoked::User { home } = revocation.revoked {
-        shares::remove_from_shares(turn, clients, home);
-        device_actions::forget_user(turn, home);
+        shares::remove_from_shares(txn, clients, home);
+        device_actions::forget_user(txn, home);
     }
     for id in revoked_sessions(&clients.sessions, revocation) {
-        clients.evict(turn, id);
+        clients.evict(txn, id);
     }
 }
 

@@ -8,7 +8,7 @@ use crate::kv::Kv;
 use crate::notice::Caller;
 use crate::retention::Retention;
 use crate::rows::shares::{key, kind};
-use crate::rows::{Mirror, ShareRow, Turn};
+use crate::rows::{Mirror, ShareRow, Transaction};
 use crate::sessions;
 use bytes::Bytes;
 use proto::NamespaceId;
@@ -82,7 +82,7 @@ pub fn share_summary(cluster: &Cluster, kv: &mut dyn Kv, share: &ShareRow, is_ow
         is_transferred: share.transferred.is_some(),
         is_committed: share.is_committed,
         members: share.members.iter().map(|member| (member.user.name.clone(), member.role)).collect(),
-        used: cluster.read_turn(kv).rows.usage_below_root(share.namespace),
+        used: cluster.read_transaction(kv).rows.usage_below_root(share.namespace),
     }
 }
 
@@ -93,20 +93,18 @@ pub fn check_forward(
     caller: &Caller,
     request: &AccountRequest,
 ) -> Result<(), AccountRefusal> {
-    let turn = &mut cluster.read_turn(kv);
+    let txn = &mut cluster.read_transaction(kv);
     match request {
         AccountRequest::SetMembers { share, version, key_epoch, members } => {
-            with_members(owned(turn, caller, *share)?, *version, *key_epoch, members).map(drop)
+            with_members(owned(txn, caller, *share)?, *version, *key_epoch, members).map(drop)
         }
-        AccountRequest::DeleteShare { share } => {
-            owned(turn, caller, *share).and_then(|share| check_empty(turn, &share))
-        }
+        AccountRequest::DeleteShare { share } => owned(txn, caller, *share).and_then(|share| check_empty(txn, &share)),
         _ => Err(AccountRefusal::Invalid),
     }
 }
 
 pub fn share_record(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     clients: &mut Clients,
     retention: &mut Retention,
     secrets: &ClusterKey,
@@ -114,36 +112,36 @@ pub fn share_record(
 ) {
     match record {
         ShareRecord::Forward { caller, .. } | ShareRecord::Transfer { by: Some(caller), .. }
-            if sessions::is_revoked(&mut turn.rows, &caller.user, caller.credential.as_ref(), caller.user_seen) => {}
+            if sessions::is_revoked(&mut txn.rows, &caller.user, caller.credential.as_ref(), caller.user_seen) => {}
         ShareRecord::Forward { caller, request } => {
-            drop(shares::change_share(turn, clients, retention, caller, request))
+            drop(shares::change_share(txn, clients, retention, caller, request))
         }
         ShareRecord::Transfer { by, transfer, recipient } => {
-            transfer::transfer_share(turn, clients, retention, secrets, by.as_ref(), transfer, recipient)
+            transfer::transfer_share(txn, clients, retention, secrets, by.as_ref(), transfer, recipient)
         }
-        ShareRecord::Destroy { share } => destroy_share(turn, clients, *share),
+        ShareRecord::Destroy { share } => destroy_share(txn, clients, *share),
         ShareRecord::Mirror(mirror) => {
-            mirror::apply_mirror(turn, &mut clients.sessions, &mut clients.quotas, retention, secrets, mirror)
+            mirror::apply_mirror(txn, &mut clients.sessions, &mut clients.quotas, retention, secrets, mirror)
         }
     }
-    turn.results.touch_nothing();
+    txn.results.reset_request();
 }
 
 /// The files are erased only after the last session has ended, so no synced folder sees them go.
-fn destroy_share(turn: &mut Turn, clients: &mut Clients, namespace: NamespaceId) {
-    let Some(mut share) = turn.rows.share(namespace) else { return };
-    shares::audit(&mut turn.results, &"an administrator", "deleted", &share);
-    turn.rows.delete(&share.name_key());
+fn destroy_share(txn: &mut Transaction, clients: &mut Clients, namespace: NamespaceId) {
+    let Some(mut share) = txn.rows.share(namespace) else { return };
+    shares::audit(&mut txn.results, &"an administrator", "deleted", &share);
+    txn.rows.delete(&share.name_key());
     // Links to the path remain. A synced folder would take a new share there for this one without its files.
-    if share.is_committed && share.path_holder(turn.rows.kv()).is_none() {
-        turn.rows.reserve_path(&share);
+    if share.is_committed && share.path_holder(txn.rows.kv()).is_none() {
+        txn.rows.reserve_path(&share);
     }
-    turn.rows.put(&key(kind::ERASING, namespace).done(), &namespace);
+    txn.rows.put(&key(kind::ERASING, namespace).done(), &namespace);
     // The owner becomes a former member too, to recover unsent changes. A creator derives the key.
     let creator = UserKey::new(share.owner.clone(), share.owner_home, PublicKey([0; 32]));
     share.members.push(match &share.transferred {
         Some(transferred) => transferred.keys.entry.clone(),
         None => Member::new(creator, Role::Writer, share.key_epoch, Bytes::new(), [0; 32]),
     });
-    shares::replace_members(turn, clients, ShareRow { is_deleted: true, ..share }, Vec::new());
+    shares::replace_members(txn, clients, ShareRow { is_deleted: true, ..share }, Vec::new());
 }

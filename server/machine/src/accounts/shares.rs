@@ -11,7 +11,7 @@ use crate::notice::{Caller, Notice};
 use crate::quota::Quotas;
 use crate::retention::Retention;
 use crate::rows::shares::{find, key, kind};
-use crate::rows::{InodeRow, NamespaceRow, Results, ShareRow, Turn, inode_key, namespace_key};
+use crate::rows::{InodeRow, NamespaceRow, Results, ShareRow, Transaction, inode_key, namespace_key};
 use crate::sessions::{self, Sessions};
 use crate::{history, tree};
 use proto::keys::{ClusterKey, ShareSecret};
@@ -25,7 +25,7 @@ use std::collections::BTreeSet;
 pub(super) const MAX_KEY_BYTES: usize = 128;
 
 pub fn create_share(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     clients: &mut Clients,
     secrets: &ClusterKey,
     owner: &Caller,
@@ -34,12 +34,12 @@ pub fn create_share(
     salt: [u8; 32],
 ) -> AccountResult {
     let name_key = key(kind::NAME, owner.home).bytes(name.as_bytes()).done();
-    let share = match turn.rows.get(&name_key).and_then(|share| turn.rows.share(share)) {
+    let share = match txn.rows.get(&name_key).and_then(|share| txn.rows.share(share)) {
         Some(share) if share.origin == origin => share,
         Some(_) => return Err(AccountRefusal::NameTaken),
         None => {
             let share = ShareRow {
-                namespace: create_namespace(turn, &mut clients.sessions, &mut clients.quotas, secrets, owner.home)?,
+                namespace: create_namespace(txn, &mut clients.sessions, &mut clients.quotas, secrets, owner.home)?,
                 owner: owner.user.clone(),
                 owner_home: owner.home,
                 name: name.clone(),
@@ -47,15 +47,15 @@ pub fn create_share(
                 is_committed: false,
                 salt,
                 key_epoch: 1,
-                version: turn.ctx.at,
+                version: txn.ctx.at,
                 members: Vec::new(),
                 former: Vec::new(),
                 is_deleted: false,
                 transferred: None,
             };
-            turn.rows.put(&name_key, &share.namespace);
-            save_share(turn, &share);
-            audit(&mut turn.results, owner, "created", &share);
+            txn.rows.put(&name_key, &share.namespace);
+            save_share(txn, &share);
+            audit(&mut txn.results, owner, "created", &share);
             share
         }
     };
@@ -64,7 +64,7 @@ pub fn create_share(
 }
 
 pub fn change_share(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     clients: &mut Clients,
     retention: &mut Retention,
     owner: &Caller,
@@ -72,15 +72,15 @@ pub fn change_share(
 ) -> AccountResult {
     match request {
         AccountRequest::SetMembers { share, version, key_epoch, members } => {
-            set_members(turn, clients, owner, *share, *version, *key_epoch, members)
+            set_members(txn, clients, owner, *share, *version, *key_epoch, members)
         }
-        AccountRequest::DeleteShare { share } => delete_share(turn, clients, retention, owner, *share),
+        AccountRequest::DeleteShare { share } => delete_share(txn, clients, retention, owner, *share),
         _ => Err(AccountRefusal::Invalid),
     }
 }
 
 fn set_members(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     clients: &mut Clients,
     owner: &Caller,
     share: NamespaceId,
@@ -88,175 +88,186 @@ fn set_members(
     key_epoch: u32,
     members: &[Member],
 ) -> AccountResult {
-    let (share, members) = with_members(owned(turn, owner, share)?, version, key_epoch, members)?;
+    let (share, members) = with_members(owned(txn, owner, share)?, version, key_epoch, members)?;
     for Member { user, role, .. } in share.members.iter().filter(|old| !contains(&members, old)) {
-        audit(&mut turn.results, owner, &format!("removed {} from", user.name), &share);
+        audit(&mut txn.results, owner, &format!("removed {} from", user.name), &share);
         let action = ActionKind::ChangedMember { user: user.name.clone(), from: Some(*role), to: None };
-        device_actions::record(turn, owner, Some(&share), action);
+        device_actions::record(txn, owner, Some(&share), action);
     }
     for Member { user, role, .. } in &members {
         if !share.members.iter().any(|old| (&old.user, old.role) == (user, *role)) {
-            audit(&mut turn.results, owner, &format!("gave {} {role} access to", user.name), &share);
+            audit(&mut txn.results, owner, &format!("gave {} {role} access to", user.name), &share);
             let action = ActionKind::ChangedMember {
                 user: user.name.clone(),
                 from: share.role_of(&user.name, user.home),
                 to: Some(*role),
             };
-            device_actions::record(turn, owner, Some(&share), action);
+            device_actions::record(txn, owner, Some(&share), action);
         }
     }
-    replace_members(turn, clients, share, members);
+    replace_members(txn, clients, share, members);
     Ok(AccountResponse::Done)
 }
 
 /// The key epoch stays, because only the owner can derive the next key.
-pub fn leave_share(turn: &mut Turn, clients: &mut Clients, caller: &Caller, share: NamespaceId, version: Position) {
-    let Some(share) = turn.rows.share(share).filter(|share| share.version == version) else { return };
+pub fn leave_share(
+    txn: &mut Transaction,
+    clients: &mut Clients,
+    caller: &Caller,
+    share: NamespaceId,
+    version: Position,
+) {
+    let Some(share) = txn.rows.share(share).filter(|share| share.version == version) else { return };
     let Some(leaving) = find(&share.members, &caller.user, caller.home) else { return };
-    if !turn.ctx.has(Feature::LeavingShares)
-        || sessions::is_revoked(&mut turn.rows, &caller.user, caller.credential.as_ref(), caller.user_seen)
+    if !txn.ctx.has(Feature::LeavingShares)
+        || sessions::is_revoked(&mut txn.rows, &caller.user, caller.credential.as_ref(), caller.user_seen)
     {
         return;
     }
     let members = share.members.iter().filter(|member| *member != leaving).cloned().collect();
-    audit(&mut turn.results, caller, "left", &share);
+    audit(&mut txn.results, caller, "left", &share);
     let action = ActionKind::LeftShare { owner: share.owner.clone(), role: leaving.role };
-    device_actions::record(turn, caller, Some(&share), action);
-    replace_members(turn, clients, share, members);
+    device_actions::record(txn, caller, Some(&share), action);
+    replace_members(txn, clients, share, members);
 }
 
 fn delete_share(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     clients: &mut Clients,
     retention: &mut Retention,
     owner: &Caller,
     namespace: NamespaceId,
 ) -> AccountResult {
-    let share = owned(turn, owner, namespace)?;
+    let share = owned(txn, owner, namespace)?;
     // A holder may have created files that the server has not seen.
     let delegated = clients.sessions.delegated().of_others(namespace, owner.session);
     if share.members.is_empty() && !delegated.is_empty() {
-        clients.sessions.note_contended(turn.ctx.now, &delegated);
-        if !clients.sessions.forfeit_lapsed(turn.ctx.now, &delegated) {
-            clients.sessions.recall(turn, &delegated);
+        clients.sessions.note_contended(txn.ctx.now, &delegated);
+        if !clients.sessions.forfeit_lapsed(txn.ctx.now, &delegated) {
+            clients.sessions.recall(txn, &delegated);
         }
         return Ok(AccountResponse::Pending);
     }
-    check_empty(turn, &share)?;
-    turn.rows.delete(&share.name_key());
-    turn.rows.release_path(&share);
+    check_empty(txn, &share)?;
+    txn.rows.delete(&share.name_key());
+    txn.rows.release_path(&share);
     let share = ShareRow { is_deleted: true, ..share };
-    save_share(turn, &share);
+    save_share(txn, &share);
     if share.former.is_empty() {
-        turn.rows.delete(&key(kind::SHARE, namespace).done());
+        txn.rows.delete(&key(kind::SHARE, namespace).done());
     }
-    evict_outdated(turn, clients, &share);
+    evict_outdated(txn, clients, &share);
     // No session can do this later. The retention also covers the files that are still being freed.
-    turn.ctx.namespace = namespace;
+    txn.ctx.namespace = namespace;
     for request in [HistoryRequest::SetRetention { retention_ms: 0 }, HistoryRequest::Purge { before: None }] {
-        retention.history_request(turn, &clients.sessions, &request).or(Err(AccountRefusal::Invalid))?;
+        retention.history_request(txn, &clients.sessions, &request).or(Err(AccountRefusal::Invalid))?;
     }
-    audit(&mut turn.results, owner, "deleted", &share);
+    audit(&mut txn.results, owner, "deleted", &share);
     if share.is_committed {
-        device_actions::record(turn, owner, Some(&share), ActionKind::DeletedShare);
+        device_actions::record(txn, owner, Some(&share), ActionKind::DeletedShare);
     }
     Ok(AccountResponse::Done)
 }
 
 /// A removed user leaves all shares. Before machine version 3, the user's own shares lose their members.
-pub(super) fn remove_from_shares(turn: &mut Turn, clients: &mut Clients, home: NamespaceId) {
-    for namespace in ShareRow::list(turn.rows.kv(), home, NamespaceId(0), usize::MAX) {
-        let Some(mut share) = turn.rows.share(namespace) else { continue };
-        let (is_owner, keeps_members) = (home == share.owner_home, turn.ctx.has(Feature::ShareTransfers));
+pub(super) fn remove_from_shares(txn: &mut Transaction, clients: &mut Clients, home: NamespaceId) {
+    for namespace in ShareRow::list(txn.rows.kv(), home, NamespaceId(0), usize::MAX) {
+        let Some(mut share) = txn.rows.share(namespace) else { continue };
+        let (is_owner, keeps_members) = (home == share.owner_home, txn.ctx.has(Feature::ShareTransfers));
         if is_owner && keeps_members {
             if share.members.is_empty() {
                 // A member who has left still has the current key, which would keep the share.
                 share.key_epoch += 1;
-                turn.rows.release_path(&share);
+                txn.rows.release_path(&share);
             } else {
-                turn.rows.reserve_path(&share);
+                txn.rows.reserve_path(&share);
             }
         }
         let stays = |member: &&Member| (keeps_members || !is_owner) && home != member.user.home;
         let members = share.members.iter().filter(stays).cloned().collect();
-        replace_members(turn, clients, share, members);
+        replace_members(txn, clients, share, members);
     }
 }
 
 /// Stores a share and announces the change to its users.
-pub(super) fn save_share(turn: &mut Turn, share: &ShareRow) {
-    let before = turn.rows.share(share.namespace).map(|before| before.users()).unwrap_or_default();
-    turn.rows.put(&key(kind::SHARE, share.namespace).done(), share);
-    update_index(turn, share.namespace, &before, &share.users());
+pub(super) fn save_share(txn: &mut Transaction, share: &ShareRow) {
+    let before = txn.rows.share(share.namespace).map(|before| before.users()).unwrap_or_default();
+    txn.rows.put(&key(kind::SHARE, share.namespace).done(), share);
+    update_index(txn, share.namespace, &before, &share.users());
 }
 
 /// Each partition takes the share numbers that `Layout::partition_of` maps to it.
-pub fn skip_shares(turn: &mut Turn, secrets: &ClusterKey, count: u32) {
-    let next = next_share(turn).0.saturating_add(count * secrets.layout().request_partitions());
-    turn.rows.put(&key(kind::NEXT, NamespaceId(0)).done(), &NamespaceId(next));
+pub fn skip_shares(txn: &mut Transaction, secrets: &ClusterKey, count: u32) {
+    let next = next_share(txn).0.saturating_add(count * secrets.layout().request_partitions());
+    txn.rows.put(&key(kind::NEXT, NamespaceId(0)).done(), &NamespaceId(next));
 }
 
-fn next_share(turn: &mut Turn) -> NamespaceId {
-    let first = NamespaceId(NamespaceId::FIRST_SHARE.0 + turn.ctx.at.partition);
-    turn.rows.get(&key(kind::NEXT, NamespaceId(0)).done()).unwrap_or(first)
+fn next_share(txn: &mut Transaction) -> NamespaceId {
+    let first = NamespaceId(NamespaceId::FIRST_SHARE.0 + txn.ctx.at.partition);
+    txn.rows.get(&key(kind::NEXT, NamespaceId(0)).done()).unwrap_or(first)
 }
 
 fn create_namespace(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     sessions: &mut Sessions,
     quotas: &mut Quotas,
     secrets: &ClusterKey,
     home: NamespaceId,
 ) -> Result<NamespaceId, AccountRefusal> {
-    let namespace = next_share(turn);
-    let is_free = namespace < NamespaceId::MAX && !turn.rows.exists(Ino::root(namespace));
-    if !is_free || turn.rows.owned_shares(home).len() >= ShareInfo::MAX_PER_OWNER {
+    let namespace = next_share(txn);
+    let is_free = namespace < NamespaceId::MAX && !txn.rows.exists(Ino::root(namespace));
+    if !is_free || txn.rows.owned_shares(home).len() >= ShareInfo::MAX_PER_OWNER {
         return Err(AccountRefusal::TooManyShares);
     }
-    skip_shares(turn, secrets, 1);
-    turn.rows.put(&key(kind::OWNER, namespace).done(), &home);
-    tree::ensure_root(turn, namespace, turn.ctx.time);
-    if let Some(NamespaceRow { quota, quota_decision: Some(decision), .. }) = turn.rows.get(&namespace_key(home)) {
-        quotas.set_quota(turn, sessions, namespace, quota, decision);
+    skip_shares(txn, secrets, 1);
+    txn.rows.put(&key(kind::OWNER, namespace).done(), &home);
+    tree::ensure_root(txn, namespace, txn.ctx.time);
+    if let Some(NamespaceRow { quota, quota_decision: Some(decision), .. }) = txn.rows.get(&namespace_key(home)) {
+        quotas.set_quota(txn, sessions, namespace, quota, decision);
     }
     Ok(namespace)
 }
 
-pub(super) fn replace_members(turn: &mut Turn, clients: &mut Clients, mut share: ShareRow, members: Vec<Member>) {
+pub(super) fn replace_members(txn: &mut Transaction, clients: &mut Clients, mut share: ShareRow, members: Vec<Member>) {
     share.former.append(&mut share.members);
     share.former.retain(|old| !contains(&members, old));
     share.former.drain(..share.former.len().saturating_sub(ShareInfo::MAX_MEMBERS));
-    (share.members, share.version) = (members, turn.ctx.at);
-    save_share(turn, &share);
-    evict_outdated(turn, clients, &share);
+    (share.members, share.version) = (members, txn.ctx.at);
+    save_share(txn, &share);
+    evict_outdated(txn, clients, &share);
 }
 
-fn evict_outdated(turn: &mut Turn, clients: &mut Clients, share: &ShareRow) {
+fn evict_outdated(txn: &mut Transaction, clients: &mut Clients, share: &ShareRow) {
     let namespace = share.namespace;
     let outdated = clients.sessions.mark_outdated(share);
     for id in outdated {
-        clients.evict(turn, id);
+        clients.evict(txn, id);
     }
     // Ended sessions record only their user's name.
     let role = |user: &UserName| {
         let member = share.members.iter().find(|member| member.user.name == *user);
         share.role_of(user, member.map_or(share.owner_home, |member| member.user.home))
     };
-    clients.locks.drop_dormant_where(turn, &mut clients.open_files, |dormant| {
+    clients.locks.drop_dormant_where(txn, &mut clients.open_files, |dormant| {
         dormant.namespace == namespace && role(&dormant.user).is_none()
     });
     for id in clients.quotas.reserves().get(&share.owner_home).cloned().unwrap_or_default().into_keys() {
-        if sessions::user_of_ended(&mut turn.rows, id, namespace).is_some_and(|user| role(&user) < Some(Role::Writer)) {
+        if sessions::user_of_ended(&mut txn.rows, id, namespace).is_some_and(|user| role(&user) < Some(Role::Writer)) {
             clients.quotas.drop_reserve(id);
         }
     }
 }
 
-fn update_index(turn: &mut Turn, share: NamespaceId, before: &BTreeSet<NamespaceId>, after: &BTreeSet<NamespaceId>) {
+fn update_index(
+    txn: &mut Transaction,
+    share: NamespaceId,
+    before: &BTreeSet<NamespaceId>,
+    after: &BTreeSet<NamespaceId>,
+) {
     let index_key = |home: &NamespaceId| key(kind::INDEX, *home).u32(share.0).done();
-    before.difference(after).for_each(|home| turn.rows.delete(&index_key(home)));
-    after.difference(before).for_each(|home| turn.rows.put(&index_key(home), &share));
-    turn.results.notices.extend(before.union(after).map(|home| Notice::SharesChanged(*home)));
+    before.difference(after).for_each(|home| txn.rows.delete(&index_key(home)));
+    after.difference(before).for_each(|home| txn.rows.put(&index_key(home), &share));
+    txn.results.notices.extend(before.union(after).map(|home| Notice::SharesChanged(*home)));
 }
 
 pub(super) fn audit(results: &mut Results, by: &impl std::fmt::Display, action: &str, share: &ShareRow) {
@@ -265,9 +276,9 @@ pub(super) fn audit(results: &mut Results, by: &impl std::fmt::Display, action: 
 }
 
 /// The refusal does not show whether another user's share exists.
-pub(super) fn owned(turn: &mut Turn, caller: &Caller, share: NamespaceId) -> Result<ShareRow, AccountRefusal> {
+pub(super) fn owned(txn: &mut Transaction, caller: &Caller, share: NamespaceId) -> Result<ShareRow, AccountRefusal> {
     let is_owner = |share: &ShareRow| share.role_of(&caller.user, caller.home) == Some(Role::Owner);
-    turn.rows.share(share).filter(is_owner).ok_or(AccountRefusal::NotOwner)
+    txn.rows.share(share).filter(is_owner).ok_or(AccountRefusal::NotOwner)
 }
 
 /// Checks a `SetMembers` request. Returns the share in the new key epoch, and the members to give it.
@@ -302,12 +313,12 @@ pub(super) fn with_members(
     Ok((share, members))
 }
 
-pub(super) fn check_empty(turn: &mut Turn, share: &ShareRow) -> Result<(), AccountRefusal> {
-    turn.ctx.namespace = share.namespace;
+pub(super) fn check_empty(txn: &mut Transaction, share: &ShareRow) -> Result<(), AccountRefusal> {
+    txn.ctx.namespace = share.namespace;
     let has_files =
-        turn.rows.get::<InodeRow>(&inode_key(Ino::root(share.namespace))).is_some_and(|root| root.entries > 0);
-    let is_protected = share.is_committed && history::has_protected_history(turn);
-    if has_files || is_protected || !share.members.is_empty() || !history::snapshots(turn).is_empty() {
+        txn.rows.get::<InodeRow>(&inode_key(Ino::root(share.namespace))).is_some_and(|root| root.entries > 0);
+    let is_protected = share.is_committed && history::has_protected_history(txn);
+    if has_files || is_protected || !share.members.is_empty() || !history::snapshots(txn).is_empty() {
         return Err(AccountRefusal::NotEmpty);
     }
     Ok(())

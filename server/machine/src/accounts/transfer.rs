@@ -14,7 +14,7 @@ use crate::notice::Caller;
 use crate::quota::Quotas;
 use crate::retention::Retention;
 use crate::rows::shares::{key, kind};
-use crate::rows::{Mirror, NamespaceRow, PolicyChange, ShareRow, Transferred, Turn, namespace_key};
+use crate::rows::{Mirror, NamespaceRow, PolicyChange, ShareRow, Transaction, Transferred, namespace_key};
 use crate::sessions::Sessions;
 use proto::NamespaceId;
 use proto::keys::ClusterKey;
@@ -28,11 +28,11 @@ pub fn check_transfer(
     transfer: &ShareTransfer,
     recipient: &Mirror,
 ) -> Result<(), AccountRefusal> {
-    transferable(&mut cluster.read_turn(kv), by, transfer, recipient).map(drop)
+    transferable(&mut cluster.read_transaction(kv), by, transfer, recipient).map(drop)
 }
 
 pub(super) fn transfer_share(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     clients: &mut Clients,
     retention: &mut Retention,
     secrets: &ClusterKey,
@@ -40,38 +40,38 @@ pub(super) fn transfer_share(
     transfer: &ShareTransfer,
     recipient: &Mirror,
 ) {
-    let Ok(mut share) = transferable(turn, by, transfer, recipient) else { return };
+    let Ok(mut share) = transferable(txn, by, transfer, recipient) else { return };
     let (from, to, members) = (share.owner_home, &transfer.to.entry.user, members_after(&share, transfer));
     if let Some(caller) = by.filter(|_| from != to.home) {
-        device_actions::record(turn, caller, Some(&share), ActionKind::TransferredShare { to: to.name.clone() });
+        device_actions::record(txn, caller, Some(&share), ActionKind::TransferredShare { to: to.name.clone() });
     }
     let action = format!("made {} the owner of", to.name);
     match by {
-        Some(caller) => shares::audit(&mut turn.results, caller, &action, &share),
-        None => shares::audit(&mut turn.results, &"an administrator", &action, &share),
+        Some(caller) => shares::audit(&mut txn.results, caller, &action, &share),
+        None => shares::audit(&mut txn.results, &"an administrator", &action, &share),
     }
-    mirror::apply_mirror(turn, &mut clients.sessions, &mut clients.quotas, retention, secrets, recipient);
+    mirror::apply_mirror(txn, &mut clients.sessions, &mut clients.quotas, retention, secrets, recipient);
 
-    turn.rows.delete(&share.name_key());
+    txn.rows.delete(&share.name_key());
     let mut keys = transfer.to.clone();
-    keys.proof = keys.proof.filter(|_| turn.ctx.has(Feature::TransferProofs));
+    keys.proof = keys.proof.filter(|_| txn.ctx.has(Feature::TransferProofs));
     let (creator, creator_home) = share.creator();
     share.transferred = Some(Transferred { creator: creator.clone(), creator_home, keys });
     (share.owner, share.owner_home) = (to.name.clone(), to.home);
-    turn.rows.put(&share.name_key(), &share.namespace);
-    turn.rows.reserve_path(&share);
+    txn.rows.put(&share.name_key(), &share.namespace);
+    txn.rows.reserve_path(&share);
     share.members.clone_from(&members);
     share.former.retain(|former| former.user.home != to.home);
 
     clients.sessions.update_sessions(&share);
     if from != to.home {
-        move_usage(turn, &mut clients.sessions, &mut clients.quotas, retention, share.namespace, from, to.home);
+        move_usage(txn, &mut clients.sessions, &mut clients.quotas, retention, share.namespace, from, to.home);
     }
-    shares::replace_members(turn, clients, share, members);
+    shares::replace_members(txn, clients, share, members);
 }
 
 fn move_usage(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     sessions: &mut Sessions,
     quotas: &mut Quotas,
     retention: &mut Retention,
@@ -79,34 +79,34 @@ fn move_usage(
     from: NamespaceId,
     to: NamespaceId,
 ) {
-    let used = turn.rows.usage_below_root(share);
-    let (old, new) = (turn.rows.shared_usage(from), turn.rows.shared_usage(to));
-    turn.rows.put(&key(kind::USAGE, from).done(), &Each::of(|of| old[of].saturating_sub(used[of])));
-    turn.rows.put(&key(kind::USAGE, to).done(), &Each::of(|of| new[of].saturating_add(used[of])));
-    turn.rows.put(&key(kind::OWNER, share).done(), &to);
+    let used = txn.rows.usage_below_root(share);
+    let (old, new) = (txn.rows.shared_usage(from), txn.rows.shared_usage(to));
+    txn.rows.put(&key(kind::USAGE, from).done(), &Each::of(|of| old[of].saturating_sub(used[of])));
+    txn.rows.put(&key(kind::USAGE, to).done(), &Each::of(|of| new[of].saturating_add(used[of])));
+    txn.rows.put(&key(kind::OWNER, share).done(), &to);
 
-    if let Some(row) = turn.rows.get::<NamespaceRow>(&namespace_key(share))
-        && let Some(home) = turn.rows.get::<NamespaceRow>(&namespace_key(to))
+    if let Some(row) = txn.rows.get::<NamespaceRow>(&namespace_key(share))
+        && let Some(home) = txn.rows.get::<NamespaceRow>(&namespace_key(to))
     {
         // The previous owner's quota may be the more recent decision.
-        turn.rows.put(&namespace_key(share), &NamespaceRow { quota_decision: None, ..row });
-        quotas.set_quota(turn, sessions, share, home.quota, home.quota_decision.unwrap_or_default());
+        txn.rows.put(&namespace_key(share), &NamespaceRow { quota_decision: None, ..row });
+        quotas.set_quota(txn, sessions, share, home.quota, home.quota_decision.unwrap_or_default());
     }
     // Reservations cover writes that mounts have already acknowledged.
-    quotas.move_reserves(&mut turn.rows, sessions, share, from, to);
+    quotas.move_reserves(&mut txn.rows, sessions, share, from, to);
     // The share's history may have been what blocked the previous owner's writes.
-    retention.enforce_policy(turn, from, PolicyChange::default());
+    retention.enforce_policy(txn, from, PolicyChange::default());
 }
 
 fn transferable(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     by: Option<&Caller>,
     transfer: &ShareTransfer,
     recipient: &Mirror,
 ) -> Result<ShareRow, AccountRefusal> {
     let share = match by {
-        Some(caller) => owned(turn, caller, transfer.share)?,
-        None => turn.rows.share(transfer.share).ok_or(AccountRefusal::NoSuchShare)?,
+        Some(caller) => owned(txn, caller, transfer.share)?,
+        None => txn.rows.share(transfer.share).ok_or(AccountRefusal::NoSuchShare)?,
     };
     if share.version != transfer.version {
         return Err(AccountRefusal::Conflict);
@@ -132,18 +132,18 @@ fn transferable(
     }
     // Nothing but this list shows the previous owner a share that was given away and left.
     let action = ActionKind::TransferredShare { to: to.entry.user.name.clone() };
-    if by.is_some_and(|caller| device_actions::is_full(turn, caller, &action)) {
+    if by.is_some_and(|caller| device_actions::is_full(txn, caller, &action)) {
         return Err(AccountRefusal::PasswordRequired);
     }
     // The previous owner stays a writer, and could store without limit.
-    if by.is_some() && turn.rows.quota(share.namespace).bytes.is_some() && recipient.settings.quota.bytes.is_none() {
+    if by.is_some() && txn.rows.quota(share.namespace).bytes.is_some() && recipient.settings.quota.bytes.is_none() {
         return Err(AccountRefusal::AdministratorRequired);
     }
     // A transfer to the current owner only renews that user's keys.
     if share.owner_home != recipient.home {
-        check_quota(turn, share.namespace, recipient)?;
+        check_quota(txn, share.namespace, recipient)?;
         history::check_history_transfer(
-            turn,
+            txn,
             share.namespace,
             recipient.home,
             recipient.settings.policy,
@@ -153,18 +153,18 @@ fn transferable(
     Ok(share)
 }
 
-fn check_quota(turn: &mut Turn, share: NamespaceId, recipient: &Mirror) -> Result<(), AccountRefusal> {
+fn check_quota(txn: &mut Transaction, share: NamespaceId, recipient: &Mirror) -> Result<(), AccountRefusal> {
     let Mirror { home, settings, used_elsewhere } = *recipient;
-    if turn.rows.owned_shares(home).len() >= ShareInfo::MAX_PER_OWNER {
+    if txn.rows.owned_shares(home).len() >= ShareInfo::MAX_PER_OWNER {
         return Err(AccountRefusal::TooManyShares);
     }
     let root = Each { bytes: 0, inodes: 1 };
     let parts = [
         root,
         used_elsewhere,
-        turn.rows.usage_below_root(home),
-        turn.rows.shared_usage(home),
-        turn.rows.usage_below_root(share),
+        txn.rows.usage_below_root(home),
+        txn.rows.shared_usage(home),
+        txn.rows.usage_below_root(share),
     ];
     let total = |of: Resource| parts.iter().map(|part| part[of]).fold(0, u64::saturating_add);
     let fits = Resource::ALL.into_iter().all(|of| settings.quota[of].is_none_or(|quota| total(of) <= quota));

@@ -6,7 +6,7 @@ use super::Accounts;
 use super::revocation::Revoked;
 use crate::kv::Kv;
 use crate::notice::Notice;
-use crate::rows::{Key, Rows, StoredUser, Turn, table, user_key};
+use crate::rows::{Key, Rows, StoredUser, Transaction, table, user_key};
 use proto::message::{AccountRefusal, UserName};
 use proto::{NamespaceId, Position};
 use serde::{Deserialize, Serialize};
@@ -30,19 +30,19 @@ pub struct Memberships {
 }
 
 impl Accounts {
-    pub fn set_disabled(&mut self, turn: &mut Turn, name: &UserName, seen: Position, disables: bool) {
-        let Some(mut user) = turn.rows.get::<StoredUser>(&user_key(name)) else { return };
-        if user.seen != seen || is_disabled(turn.rows.kv(), user.namespace) == disables {
+    pub fn set_disabled(&mut self, txn: &mut Transaction, name: &UserName, seen: Position, disables: bool) {
+        let Some(mut user) = txn.rows.get::<StoredUser>(&user_key(name)) else { return };
+        if user.seen != seen || is_disabled(txn.rows.kv(), user.namespace) == disables {
             return;
         }
-        user.seen = turn.ctx.at;
-        turn.rows.put(&user_key(name), &user);
+        user.seen = txn.ctx.at;
+        txn.rows.put(&user_key(name), &user);
         if disables {
-            turn.rows.put(&disabled_key(user.namespace), &user.seen);
-            self.begin_revocation(turn, name, Revoked::Disabled, None);
+            txn.rows.put(&disabled_key(user.namespace), &user.seen);
+            self.begin_revocation(txn, name, Revoked::Disabled, None);
         } else {
-            clear_disabled(&mut turn.rows, user.namespace);
-            turn.results.notices.push(Notice::Audit(format!("an administrator enabled the user {name}")));
+            clear_disabled(&mut txn.rows, user.namespace);
+            txn.results.notices.push(Notice::Audit(format!("an administrator enabled the user {name}")));
         }
     }
 }

@@ -13,7 +13,9 @@ use crate::effect::{Effect, Verdict};
 use crate::features::Feature;
 use crate::history::{self, history_prefix};
 use crate::kv::Kv;
-use crate::rows::{self, Jump, Key, Rows, StoredUser, Turn, after, decode, removed_keys_key, table, user, user_key};
+use crate::rows::{
+    self, EpochJump, Key, Rows, StoredUser, Transaction, decode, prefix_end, removed_keys_key, table, user, user_key,
+};
 use crate::sessions::{Session, UserEndedRow, user_ended_key};
 use proto::frame::Frame;
 use proto::keys::ClusterKey;
@@ -44,7 +46,7 @@ const MAX_IMPORT: usize = 1_000_000;
 
 /// Namespaces that are left out with each epoch. Its state may lack the last users that were added, and have their files.
 /// Not more: from namespace 8192 on inode numbers exceed 2^53, which programs that keep them as doubles cannot tell apart.
-const EPOCH_SKIPS: u32 = 256;
+const NAMESPACES_SKIPPED_PER_EPOCH: u32 = 256;
 
 /// How many login attempts of a user have failed lately.
 #[derive(Clone, Serialize, Deserialize)]
@@ -69,13 +71,13 @@ pub struct UsersRow {
 }
 
 impl Accounts {
-    pub fn login_attempt(&mut self, turn: &mut Turn, attempt: [u8; 16], user: UserName, by: CredentialId) {
+    pub fn login_attempt(&mut self, txn: &mut Transaction, attempt: [u8; 16], user: UserName, by: CredentialId) {
         let verdict = match by {
             // Its secret cannot be guessed, and a known device is never locked out.
             CredentialId::Device(_) => Verdict::Answer,
-            CredentialId::Password => self.count_attempt(turn.ctx.now, user),
+            CredentialId::Password => self.count_attempt(txn.ctx.now, user),
         };
-        turn.results.effects.push(Effect::Decision { attempt, verdict });
+        txn.results.effects.push(Effect::Decision { attempt, verdict });
     }
 
     /// Counts an attempt as failed until its success is seen, unless it is too early.
@@ -105,7 +107,7 @@ impl Accounts {
 
     pub fn admin(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         cluster: &Cluster,
         secrets: &ClusterKey,
 
@@ -115,43 +117,43 @@ impl Accounts {
     ) {
         let id = IncarnationId(frame.header().sender);
         let result = match request.admin {
-            Admin::State => Ok(admin_state(turn)),
-            Admin::UserStage { users } => user_stage(turn, id, users),
-            Admin::UserAdd { first_namespace, users } => user_add(turn, secrets, id, first_namespace, users),
+            Admin::State => Ok(admin_state(txn)),
+            Admin::UserStage { users } => user_stage(txn, id, users),
+            Admin::UserAdd { first_namespace, users } => user_add(txn, secrets, id, first_namespace, users),
             Admin::UserPasswd { user, seen, credential, public_key, namespace_keys } => {
-                self.user_passwd(turn, &user, seen, credential, public_key, namespace_keys)
+                self.user_passwd(txn, &user, seen, credential, public_key, namespace_keys)
             }
-            Admin::DeviceAdd { user, seen, credential } => device_add(turn, &user, seen, credential),
-            Admin::UserQuota { user, seen, quota } => user_quota(turn, &user, seen, quota),
-            Admin::Usage { namespaces } => usage(turn, &namespaces),
-            Admin::UserRemove { user } => self.user_remove(turn, &user),
-            Admin::User { user } => known(&mut turn.rows, &user).map(|user| AdminOutcome::User {
+            Admin::DeviceAdd { user, seen, credential } => device_add(txn, &user, seen, credential),
+            Admin::UserQuota { user, seen, quota } => user_quota(txn, &user, seen, quota),
+            Admin::Usage { namespaces } => usage(txn, &namespaces),
+            Admin::UserRemove { user } => self.user_remove(txn, &user),
+            Admin::User { user } => known(&mut txn.rows, &user).map(|user| AdminOutcome::User {
                 info: user.info(),
                 seen: user.seen,
                 namespace_keys: user.namespace_keys,
             }),
-            Admin::UserList { after } => Ok(user_list(&mut turn.rows, after)),
+            Admin::UserList { after } => Ok(user_list(&mut txn.rows, after)),
             Admin::Servers => Ok(cluster.server_list(append_time_ms)),
         };
-        turn.results.effects.push(Effect::Admin {
+        txn.results.effects.push(Effect::Admin {
             to: id,
             replies_partition: request.replies_partition,
             number: frame.header().number,
             request: frame.hash(),
-            answer: AdminAnswer { at: turn.ctx.at, result },
+            answer: AdminAnswer { at: txn.ctx.at, result },
         });
     }
 
     fn user_passwd(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         name: &UserName,
         seen: Position,
         credential: NewCredential,
         public_key: Vec<u8>,
         namespace_keys: Vec<SealedNamespaceKey>,
     ) -> Result<AdminOutcome, Refusal> {
-        let mut user = known(&mut turn.rows, name)?;
+        let mut user = known(&mut txn.rows, name)?;
         if user.seen != seen {
             return Err(Refusal::Conflict);
         }
@@ -168,27 +170,27 @@ impl Accounts {
             user.namespace_keys = namespace_keys;
         }
         user.credentials.push(credential);
-        user.seen = turn.ctx.at;
-        turn.rows.put(&user_key(name), &user);
+        user.seen = txn.ctx.at;
+        txn.rows.put(&user_key(name), &user);
         self.state.buckets.remove(name);
-        self.begin_revocation(turn, name, Revoked::AllCredentials, None);
-        end_sessions_of(turn, &user);
+        self.begin_revocation(txn, name, Revoked::AllCredentials, None);
+        end_sessions_of(txn, &user);
         Ok(AdminOutcome::Done)
     }
 
-    fn user_remove(&mut self, turn: &mut Turn, name: &UserName) -> Result<AdminOutcome, Refusal> {
-        let user = known(&mut turn.rows, name)?;
+    fn user_remove(&mut self, txn: &mut Transaction, name: &UserName) -> Result<AdminOutcome, Refusal> {
+        let user = known(&mut txn.rows, name)?;
 
-        let mut counts = user_counts(&mut turn.rows);
+        let mut counts = user_counts(&mut txn.rows);
         counts.users = counts.users.saturating_sub(1);
-        turn.rows.put(&users_key(), &counts);
-        user_status::clear_disabled(&mut turn.rows, user.namespace);
-        let begin = turn.ctx.begin_of(user.seen);
-        turn.ctx.namespace = user.namespace;
-        history::retire(turn, &user_key(name), &begin, &user);
-        rows::keep_recovery_keys(turn, &user);
-        self.begin_revocation(turn, name, Revoked::User { home: user.namespace }, None);
-        end_sessions_of(turn, &user);
+        txn.rows.put(&users_key(), &counts);
+        user_status::clear_disabled(&mut txn.rows, user.namespace);
+        let begin = txn.ctx.begin_of(user.seen);
+        txn.ctx.namespace = user.namespace;
+        history::retire(txn, &user_key(name), &begin, &user);
+        rows::keep_recovery_keys(txn, &user);
+        self.begin_revocation(txn, name, Revoked::User { home: user.namespace }, None);
+        end_sessions_of(txn, &user);
         Ok(AdminOutcome::Done)
     }
 
@@ -216,7 +218,7 @@ impl UsersRow {
     /// The homes of all users. `None` if their number is wrong, as when a row cannot be read.
     pub fn homes(&self, kv: &mut dyn Kv) -> Option<BTreeSet<NamespaceId>> {
         let mut homes = BTreeSet::new();
-        kv.scan(&[table::USER], &after(&[table::USER]), &mut |_, row| {
+        kv.scan(&[table::USER], &prefix_end(&[table::USER]), &mut |_, row| {
             homes.insert(decode::<StoredUser>(row).namespace)
         });
         (homes.len() as u64 == self.users).then_some(homes)
@@ -224,36 +226,36 @@ impl UsersRow {
 }
 
 /// A decision about a user has arrived in the partition of its namespace.
-pub fn user_ended(turn: &mut Turn, clients: &mut Clients, user: &UserName, decision: Position) {
+pub fn user_ended(txn: &mut Transaction, clients: &mut Clients, user: &UserName, decision: Position) {
     let key = user_ended_key(user);
-    if turn.rows.get::<UserEndedRow>(&key).is_some_and(|row| decision <= row.decision) {
+    if txn.rows.get::<UserEndedRow>(&key).is_some_and(|row| decision <= row.decision) {
         // Delivered again; sessions opened since then are none of its business.
         return;
     }
-    turn.rows.put(&key, &UserEndedRow { decision });
-    clients.locks.drop_dormant_where(turn, &mut clients.open_files, |dormant| dormant.user == *user);
+    txn.rows.put(&key, &UserEndedRow { decision });
+    clients.locks.drop_dormant_where(txn, &mut clients.open_files, |dormant| dormant.user == *user);
     let of_user = |session: &Session| session.user == *user && session.user_seen < decision;
     let ended = clients.sessions.live().iter().filter(|(_, session)| of_user(session));
     let ids: Vec<SessionId> = ended.map(|(id, _)| *id).collect();
     for id in ids {
-        clients.end_when_given_back(turn, id);
+        clients.end_when_given_back(txn, id);
     }
 }
 
 /// An epoch begins. Partition 0 may have lost decisions that other partitions have seen.
-pub fn users_into_epoch(turn: &mut Turn, cluster: &Cluster, epoch: Epoch, may_lack_users: bool) {
+pub fn users_into_epoch(txn: &mut Transaction, cluster: &Cluster, epoch: Epoch, may_lack_users: bool) {
     // Earlier tickets are void anyway, and a user whose last change was lost could never log in behind it.
-    for (key, _) in turn.rows.list::<UserEndedRow>(&[table::USER_ENDED], usize::MAX) {
-        turn.rows.delete(&key);
+    for (key, _) in txn.rows.list::<UserEndedRow>(&[table::USER_ENDED], usize::MAX) {
+        txn.rows.delete(&key);
     }
-    revocation::forget_revocations(&mut turn.rows);
-    let jump = Jump::between(cluster.epoch(), epoch);
-    if turn.ctx.at.partition == 0 && (may_lack_users || jump.is_some()) {
-        let mut counts = user_counts(&mut turn.rows);
-        let counted = epoch.0.saturating_sub(cluster.epoch().0).saturating_mul(EPOCH_SKIPS);
-        let next = counts.next_namespace.0.saturating_add(jump.map_or(counted, Jump::skipped_namespaces));
+    revocation::forget_revocations(&mut txn.rows);
+    let jump = EpochJump::between(cluster.epoch(), epoch);
+    if txn.ctx.at.partition == 0 && (may_lack_users || jump.is_some()) {
+        let mut counts = user_counts(&mut txn.rows);
+        let counted = epoch.0.saturating_sub(cluster.epoch().0).saturating_mul(NAMESPACES_SKIPPED_PER_EPOCH);
+        let next = counts.next_namespace.0.saturating_add(jump.map_or(counted, EpochJump::skipped_namespaces));
         counts.next_namespace = NamespaceId(next.min(NamespaceId::MAX.0));
-        turn.rows.put(&users_key(), &counts);
+        txn.rows.put(&users_key(), &counts);
     }
 }
 
@@ -272,42 +274,42 @@ fn known(rows: &mut Rows, name: &UserName) -> Result<StoredUser, Refusal> {
     rows.get(&user_key(name)).ok_or(Refusal::NoSuchUser)
 }
 
-fn admin_state(turn: &mut Turn) -> AdminOutcome {
-    let row = user_counts(&mut turn.rows);
-    AdminOutcome::State { next_namespace: row.next_namespace, users: row.users, version: turn.ctx.version }
+fn admin_state(txn: &mut Transaction) -> AdminOutcome {
+    let row = user_counts(&mut txn.rows);
+    AdminOutcome::State { next_namespace: row.next_namespace, users: row.users, version: txn.ctx.version }
 }
 
-fn user_stage(turn: &mut Turn, id: IncarnationId, users: Vec<NewUser>) -> Result<AdminOutcome, Refusal> {
-    let key = staged_key(id).u64(turn.ctx.at.offset).done();
-    turn.rows.put(&key, &users);
+fn user_stage(txn: &mut Transaction, id: IncarnationId, users: Vec<NewUser>) -> Result<AdminOutcome, Refusal> {
+    let key = staged_key(id).u64(txn.ctx.at.offset).done();
+    txn.rows.put(&key, &users);
     Ok(AdminOutcome::Done)
 }
 
 fn user_add(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     secrets: &ClusterKey,
     id: IncarnationId,
     first: NamespaceId,
     users: Vec<NewUser>,
 ) -> Result<AdminOutcome, Refusal> {
-    let staged: Vec<(Vec<u8>, Vec<NewUser>)> = turn.rows.list(&staged_key(id).done(), usize::MAX);
-    cluster::unstage(&mut turn.rows, id);
+    let staged: Vec<(Vec<u8>, Vec<NewUser>)> = txn.rows.list(&staged_key(id).done(), usize::MAX);
+    cluster::unstage(&mut txn.rows, id);
     let users: Vec<NewUser> = staged.into_iter().flat_map(|(_, users)| users).chain(users).collect();
-    let mut counts = user_counts(&mut turn.rows);
-    if turn.ctx.has(Feature::NamespaceGaps) {
+    let mut counts = user_counts(&mut txn.rows);
+    if txn.ctx.has(Feature::NamespaceGaps) {
         counts.next_namespace = counts.next_namespace.max(first);
     }
     if first != counts.next_namespace {
         return Err(Refusal::Conflict);
     }
     let last = u64::from(first.0) + users.len() as u64;
-    let limit = if turn.ctx.has(Feature::Shares) { NamespaceId::FIRST_SHARE } else { NamespaceId::MAX };
+    let limit = if txn.ctx.has(Feature::Shares) { NamespaceId::FIRST_SHARE } else { NamespaceId::MAX };
     if users.len() > MAX_IMPORT || last > u64::from(limit.0) {
         return Err(Refusal::TooLarge);
     }
     let mut names = BTreeSet::new();
     for user in &users {
-        if !names.insert(&user.name) || turn.rows.get_bytes(&user_key(&user.name)).is_some() {
+        if !names.insert(&user.name) || txn.rows.get_bytes(&user_key(&user.name)).is_some() {
             return Err(Refusal::UserExists);
         }
     }
@@ -326,21 +328,21 @@ fn user_add(
             public_key: user.public_key,
             namespace_keys: user.namespace_keys,
             quota: Quota::default(),
-            seen: turn.ctx.at,
+            seen: txn.ctx.at,
         };
-        turn.rows.put(&user_key(&stored.name), &stored);
+        txn.rows.put(&user_key(&stored.name), &stored);
     }
-    turn.rows.put(&users_key(), &counts);
+    txn.rows.put(&users_key(), &counts);
     Ok(AdminOutcome::Done)
 }
 
 fn device_add(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     name: &UserName,
     seen: Position,
     credential: NewCredential,
 ) -> Result<AdminOutcome, Refusal> {
-    let mut user = known(&mut turn.rows, name)?;
+    let mut user = known(&mut txn.rows, name)?;
     if user.seen != seen {
         return Err(Refusal::Conflict);
     }
@@ -355,23 +357,23 @@ fn device_add(
     }
 
     user.credentials.push(credential);
-    user.seen = turn.ctx.at;
-    turn.rows.put(&user_key(name), &user);
+    user.seen = txn.ctx.at;
+    txn.rows.put(&user_key(name), &user);
     Ok(AdminOutcome::Done)
 }
 
-fn user_quota(turn: &mut Turn, name: &UserName, seen: Position, quota: Quota) -> Result<AdminOutcome, Refusal> {
-    let mut user = known(&mut turn.rows, name)?;
+fn user_quota(txn: &mut Transaction, name: &UserName, seen: Position, quota: Quota) -> Result<AdminOutcome, Refusal> {
+    let mut user = known(&mut txn.rows, name)?;
     if user.seen != seen {
         return Err(Refusal::Conflict);
     }
 
     user.quota = quota;
-    user.seen = turn.ctx.at;
-    turn.rows.put(&user_key(name), &user);
-    let decision = turn.ctx.at;
+    user.seen = txn.ctx.at;
+    txn.rows.put(&user_key(name), &user);
+    let decision = txn.ctx.at;
     let record = ServerRecord::Quota { namespace: user.namespace, quota, decision };
-    deliver(turn, OutboxRow { partition: user.partition, decision, record });
+    deliver(txn, OutboxRow { partition: user.partition, decision, record });
     Ok(AdminOutcome::Done)
 }
 
@@ -383,7 +385,7 @@ fn user_list(rows: &mut Rows, from: Option<UserName>) -> AdminOutcome {
     };
     let mut users: Vec<UserInfo> = Vec::new();
     let (mut bytes, mut end) = (0, true);
-    rows.scan(&start, &after(&[table::USER]), &mut |_, value| {
+    rows.scan(&start, &prefix_end(&[table::USER]), &mut |_, value| {
         let info = decode::<StoredUser>(value).info();
         bytes += 200 + info.devices.iter().map(|device| device.len() + 5).sum::<usize>();
         if users.len() == MAX_USERS_PAGE || (bytes > USERS_PAGE_BYTES && !users.is_empty()) {
@@ -397,15 +399,15 @@ fn user_list(rows: &mut Rows, from: Option<UserName>) -> AdminOutcome {
 }
 
 /// Decides that a user's sessions end, where they are.
-fn end_sessions_of(turn: &mut Turn, user: &StoredUser) {
-    let decision = turn.ctx.at;
+fn end_sessions_of(txn: &mut Transaction, user: &StoredUser) {
+    let decision = txn.ctx.at;
     let record = ServerRecord::UserEnded { user: user.name.clone(), decision };
-    deliver(turn, OutboxRow { partition: user.partition, decision, record });
+    deliver(txn, OutboxRow { partition: user.partition, decision, record });
 }
 
-fn deliver(turn: &mut Turn, row: OutboxRow) {
-    turn.rows.put(&outbox_key(row.decision), &row);
-    turn.results.effects.push(row.effect());
+fn deliver(txn: &mut Transaction, row: OutboxRow) {
+    txn.rows.put(&outbox_key(row.decision), &row);
+    txn.results.effects.push(row.effect());
 }
 
 /// The encrypted keys of a home, also after its user's removal: the secrets of shares derive from them.
@@ -416,7 +418,7 @@ pub fn home_keys(kv: &mut dyn Kv, name: &UserName, home: NamespaceId) -> Vec<Sea
     let mut found = user(kv, name).filter(|user| user.namespace == home);
     // A removal before machine version 3 left the user's row only in history.
     let prefix = history_prefix(home, &user_key(name)).done();
-    kv.scan(&prefix, &after(&prefix), &mut |_, row| {
+    kv.scan(&prefix, &prefix_end(&prefix), &mut |_, row| {
         found.get_or_insert_with(|| decode(row));
         false
     });
@@ -426,7 +428,7 @@ pub fn home_keys(kv: &mut dyn Kv, name: &UserName, home: NamespaceId) -> Vec<Sea
 /// What has been decided and has not landed.
 pub fn deliveries(kv: &mut dyn Kv) -> Vec<Effect> {
     let mut effects = Vec::new();
-    kv.scan(&[table::OUTBOX], &after(&[table::OUTBOX]), &mut |_, value| {
+    kv.scan(&[table::OUTBOX], &prefix_end(&[table::OUTBOX]), &mut |_, value| {
         effects.push(decode::<OutboxRow>(value).effect());
         true
     });
@@ -442,12 +444,12 @@ fn outbox_key(decision: Position) -> Vec<u8> {
 }
 
 /// What namespaces of this partition hold; one that nobody has opened yet holds nothing.
-fn usage(turn: &mut Turn, namespaces: &[NamespaceId]) -> Result<AdminOutcome, Refusal> {
+fn usage(txn: &mut Transaction, namespaces: &[NamespaceId]) -> Result<AdminOutcome, Refusal> {
     if namespaces.len() > Admin::MAX_USAGES {
         return Err(Refusal::TooLarge);
     }
     let mut usage = |namespace: &NamespaceId| {
-        let row = turn.rows.quota_row(*namespace);
+        let row = txn.rows.quota_row(*namespace);
         row.map_or(Usage::default(), |row| Usage { bytes: row.bytes_used, inodes: row.inodes_used, quota: row.quota })
     };
     Ok(AdminOutcome::Usages(namespaces.iter().map(&mut usage).collect()))

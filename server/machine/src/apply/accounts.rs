@@ -8,7 +8,7 @@ use crate::accounts::{self, AccountRecord};
 use crate::effect::Stop;
 use crate::features::Feature;
 use crate::notice::{Notice, StatusRequest};
-use crate::rows::Turn;
+use crate::rows::Transaction;
 use crate::sessions::To;
 use crate::transfers;
 use bytes::Bytes;
@@ -17,13 +17,13 @@ use proto::frame::Frame;
 use proto::message::{AccountRefusal, AccountRequest, AccountResponse, Outcome, Refusal, Response};
 
 impl Machine {
-    pub(super) fn account_request(&mut self, turn: &mut Turn, to: To, request: &AccountRequest) {
+    pub(super) fn account_request(&mut self, txn: &mut Transaction, to: To, request: &AccountRequest) {
         let session = &self.clients.sessions.live()[&to.session];
         if session.namespace.is_share() {
-            return self.clients.answer(turn, to, Err(Refusal::NotPermitted), Bytes::new(), false);
+            return self.clients.answer(txn, to, Err(Refusal::NotPermitted), Bytes::new(), false);
         }
         let caller = self.clients.sessions.caller(to.session);
-        let has_transfers = turn.ctx.has(Feature::ShareTransfers);
+        let has_transfers = txn.ctx.has(Feature::ShareTransfers);
         let defer = |notices: &mut Vec<Notice>| {
             notices.push(Notice::Call { caller: caller.clone(), frame: to.request, request: request.clone() });
             AccountResponse::Pending
@@ -33,81 +33,86 @@ impl Machine {
             AccountRequest::CreateShare { name, origin } => {
                 // A share in another partition may have the same path.
                 let created =
-                    accounts::create_share(turn, &mut self.clients, &self.secrets, &caller, name, *origin, to.request);
-                created.map(|response| if has_transfers { defer(&mut turn.results.notices) } else { response })
+                    accounts::create_share(txn, &mut self.clients, &self.secrets, &caller, name, *origin, to.request);
+                created.map(|response| if has_transfers { defer(&mut txn.results.notices) } else { response })
             }
             AccountRequest::SetMembers { share, .. } | AccountRequest::DeleteShare { share }
                 if !has_transfers || accounts::is_local(self.partition, &self.secrets, *share) =>
             {
-                accounts::change_share(turn, &mut self.clients, &mut self.retention, &caller, request)
+                accounts::change_share(txn, &mut self.clients, &mut self.retention, &caller, request)
             }
-            _ => Ok(defer(&mut turn.results.notices)),
+            _ => Ok(defer(&mut txn.results.notices)),
         };
         // Ending other sessions can execute their waiting requests in this turn.
-        turn.results.touch_nothing();
-        turn.ctx.namespace = caller.home;
-        self.clients.answer(turn, to, Ok(Outcome::Done), Response::Account(result).encode(), false);
+        txn.results.reset_request();
+        txn.ctx.namespace = caller.home;
+        self.clients.answer(txn, to, Ok(Outcome::Done), Response::Account(result).encode(), false);
     }
 
-    pub(super) fn account_record(&mut self, turn: &mut Turn, frame: &Frame, record: AccountRecord) -> Result<(), Stop> {
+    pub(super) fn account_record(
+        &mut self,
+        txn: &mut Transaction,
+        frame: &Frame,
+        record: AccountRecord,
+    ) -> Result<(), Stop> {
         let header = frame.header();
         if header.epoch != self.cluster.epoch() {
             return Err(Stop::NotBegun(header.epoch));
         }
         let to = IncarnationId(header.sender);
-        self.cluster.admit_server_record(&turn.ctx, to, header.number)?;
+        self.cluster.admit_server_record(&txn.ctx, to, header.number)?;
         match record {
-            AccountRecord::Revoke(revocation) => accounts::apply_revocation(turn, &mut self.clients, &revocation),
+            AccountRecord::Revoke(revocation) => accounts::apply_revocation(txn, &mut self.clients, &revocation),
             AccountRecord::Leave { share, member, version } => {
-                accounts::leave_share(turn, &mut self.clients, &member, share, version)
+                accounts::leave_share(txn, &mut self.clients, &member, share, version)
             }
             // Partition 0 can be raised a moment earlier. The sender repeats the record.
             AccountRecord::HistoryPolicy { .. } | AccountRecord::ShrinkHistory { .. }
-                if !turn.ctx.has(Feature::HistoryPolicy) => {}
+                if !txn.ctx.has(Feature::HistoryPolicy) => {}
             AccountRecord::HistoryPolicy { replies_partition, user, home, change } => {
-                let (usage, changed) = self.retention.change_policy(turn, &user, home, change);
+                let (usage, changed) = self.retention.change_policy(txn, &user, home, change);
                 let (number, frame) = (header.number, frame.hash());
-                turn.results.notices.push(Notice::PolicyCall { to, replies_partition, number, frame, usage, changed });
+                txn.results.notices.push(Notice::PolicyCall { to, replies_partition, number, frame, usage, changed });
             }
             AccountRecord::ShrinkHistory { home, target_bytes } => {
-                self.retention.shrink_history(turn, home, target_bytes)
+                self.retention.shrink_history(txn, home, target_bytes)
             }
             AccountRecord::FreeDormantFiles { namespace } => {
                 self.clients
                     .locks
-                    .free_dormant_files(turn, &mut self.clients.open_files, |dormant| dormant.namespace == namespace)
+                    .free_dormant_files(txn, &mut self.clients.open_files, |dormant| dormant.namespace == namespace)
             }
-            AccountRecord::DiscardUploads { session, chunks } => transfers::discard(turn, session, chunks),
+            AccountRecord::DiscardUploads { session, chunks } => transfers::discard(txn, session, chunks),
             AccountRecord::Erase { home } => {
-                accounts::erase_step(turn, &self.clients.sessions, &mut self.retention, home)
+                accounts::erase_step(txn, &self.clients.sessions, &mut self.retention, home)
             }
-            AccountRecord::Share(_) if !turn.ctx.has(Feature::ShareTransfers) => {}
+            AccountRecord::Share(_) if !txn.ctx.has(Feature::ShareTransfers) => {}
             AccountRecord::Share(record) => {
-                accounts::share_record(turn, &mut self.clients, &mut self.retention, &self.secrets, &record)
+                accounts::share_record(txn, &mut self.clients, &mut self.retention, &self.secrets, &record)
             }
             _ if self.partition != 0 => {}
             AccountRecord::Conditions { replies_partition } => {
                 let (number, frame) = (header.number, frame.hash());
-                turn.results.notices.push(Notice::ConditionsCall { to, replies_partition, number, frame });
+                txn.results.notices.push(Notice::ConditionsCall { to, replies_partition, number, frame });
             }
             AccountRecord::AdminShares { replies_partition, request } => {
                 let (number, frame) = (header.number, frame.hash());
-                turn.results.notices.push(Notice::SharesCall { to, replies_partition, number, frame, request });
+                txn.results.notices.push(Notice::SharesCall { to, replies_partition, number, frame, request });
             }
             AccountRecord::Admin { replies_partition, user, request } => {
                 let (number, frame) = (header.number, frame.hash());
-                turn.results.notices.push(Notice::AdminCall { to, replies_partition, number, frame, user, request });
+                txn.results.notices.push(Notice::AdminCall { to, replies_partition, number, frame, user, request });
             }
             AccountRecord::Change { user, by, seen, change } => {
-                self.accounts.change_credential(turn, &user, by.as_ref(), seen, change);
+                self.accounts.change_credential(txn, &user, by.as_ref(), seen, change);
             }
-            AccountRecord::UserStatus { .. } if !turn.ctx.has(Feature::UserStatus) => {}
+            AccountRecord::UserStatus { .. } if !txn.ctx.has(Feature::UserStatus) => {}
             AccountRecord::UserStatus { replies_partition, request } => {
                 if let StatusRequest::Set { user, seen, is_disabled } = &request {
-                    self.accounts.set_disabled(turn, user, *seen, *is_disabled);
+                    self.accounts.set_disabled(txn, user, *seen, *is_disabled);
                 }
                 let (number, frame) = (header.number, frame.hash());
-                turn.results.notices.push(Notice::StatusCall { to, replies_partition, number, frame, request });
+                txn.results.notices.push(Notice::StatusCall { to, replies_partition, number, frame, request });
             }
             AccountRecord::Revoked { decision } => self.accounts.finish_revocation(decision),
         }

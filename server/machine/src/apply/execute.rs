@@ -6,7 +6,7 @@ use crate::accounts::Relocations;
 use crate::clients::Clients;
 use crate::command::{Asked, Command, Done, Modifier, respond};
 use crate::features::Feature;
-use crate::rows::Turn;
+use crate::rows::Transaction;
 use crate::sessions::{Sessions, To};
 use crate::transfers;
 use crate::tree::{self, Others};
@@ -27,22 +27,28 @@ impl Machine {
     /// it has done nothing, and these things stand in its way.
     pub(super) fn execute_or_wait(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         to: To,
         asked: &Asked,
         repeat: bool,
     ) -> Result<Done, BTreeSet<Promise>> {
         loop {
-            match self.execute(turn, to, asked, repeat) {
-                Err(things) if self.clients.sessions.forfeit_lapsed(turn.ctx.now, &things) => {
-                    self.prepare(turn, to.session, asked)
+            match self.execute(txn, to, asked, repeat) {
+                Err(things) if self.clients.sessions.forfeit_lapsed(txn.ctx.now, &things) => {
+                    self.prepare(txn, to.session, asked)
                 }
                 done => return done,
             }
         }
     }
 
-    fn execute(&mut self, turn: &mut Turn, to: To, asked: &Asked, repeat: bool) -> Result<Done, BTreeSet<Promise>> {
+    fn execute(
+        &mut self,
+        txn: &mut Transaction,
+        to: To,
+        asked: &Asked,
+        repeat: bool,
+    ) -> Result<Done, BTreeSet<Promise>> {
         let Clients { sessions, queue, locks, bursts, .. } = &mut self.clients;
         let id = to.session;
         if sessions.is_broken_off(id) || asked.local && sessions.has_forfeited(id) {
@@ -50,26 +56,26 @@ impl Machine {
             return Ok((Err(Refusal::NotDelegated), Bytes::new()));
         }
         Ok(match &asked.command {
-            Command::Op(op, _) => self.execute_op(turn, to, asked, op, repeat)?,
+            Command::Op(op, _) => self.execute_op(txn, to, asked, op, repeat)?,
             Command::Barrier => {
                 // A parked barrier ignores newer delegations, or a busy writer would starve it.
-                let has_waited = turn.ctx.at != asked.stands;
+                let has_waited = txn.ctx.at != asked.request_at;
                 let held = if has_waited {
                     BTreeSet::new()
                 } else {
-                    sessions.delegated().of_others(turn.ctx.namespace, turn.ctx.by)
+                    sessions.delegated().of_others(txn.ctx.namespace, txn.ctx.by)
                 };
                 if !held.is_empty() {
                     return Err(held);
                 }
                 (Ok(Outcome::Done), Bytes::new())
             }
-            Command::BeginRelocation { pass, linked } => (self.relocations.begin(turn, *pass, linked), Bytes::new()),
-            Command::Burst(step) => (bursts.burst_call(turn, sessions, queue, *step), Bytes::new()),
+            Command::BeginRelocation { pass, linked } => (self.relocations.begin(txn, *pass, linked), Bytes::new()),
+            Command::Burst(step) => (bursts.burst_call(txn, sessions, queue, *step), Bytes::new()),
             Command::History(request) => {
-                respond(self.retention.guarded_history_request(turn, sessions, request).map(Response::History))
+                respond(self.retention.guarded_history_request(txn, sessions, request).map(Response::History))
             }
-            Command::Reclaim(files) => respond(locks.reclaim(turn, sessions, queue, files).map(Response::Reclaimed)),
+            Command::Reclaim(files) => respond(locks.reclaim(txn, sessions, queue, files).map(Response::Reclaimed)),
             // `serve_unqueued` has replied to these.
             Command::Account(_) | Command::Feed(_) | Command::Past { .. } | Command::Preflight(_) => {
                 (Err(Refusal::NotUnderstood), Bytes::new())
@@ -79,7 +85,7 @@ impl Machine {
 
     fn execute_op(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         to: To,
         asked: &Asked,
         op: &Op,
@@ -88,22 +94,22 @@ impl Machine {
         let id = to.session;
         let skips_recalls = asked.modifier() == Some(&Modifier::NoRecall);
         if let Err(refusal) =
-            self.relocations.check_relocation(turn, &self.clients.sessions, &self.clients.locks, asked, op)?
+            self.relocations.check_relocation(txn, &self.clients.sessions, &self.clients.locks, asked, op)?
         {
             return Ok((Err(refusal), Bytes::new()));
         }
-        let names_taken = self.clients.sessions.names_taken(turn, id, asked, op);
-        let may = |turn: &Turn| {
-            let mut things = self.clients.sessions.stands_in_way(&turn.results, id, asked.passes_content());
+        let names_taken = self.clients.sessions.names_taken(txn, id, asked, op);
+        let may = |txn: &Transaction| {
+            let mut things = self.clients.sessions.stands_in_way(&txn.results, id, asked.passes_content());
             if let Some(holder) = asked.flushed {
                 things.retain(|thing| !self.clients.sessions.keeps_delegation(holder, thing));
             }
             if things.is_empty() { Ok(()) } else { Err(things) }
         };
 
-        let may_meet = !skips_recalls && self.clients.sessions.delegated().any_but(turn.ctx.namespace, id);
+        let may_meet = !skips_recalls && self.clients.sessions.delegated().any_but(txn.ctx.namespace, id);
         let others = OtherSessions { sessions: &self.clients.sessions, than: id };
-        let perform = |turn: &mut Turn| perform_all(turn, asked, op, &self.relocations, &others);
+        let perform = |txn: &mut Transaction| perform_all(txn, asked, op, &self.relocations, &others);
         let (mut results, payload) = match op {
             _ if names_taken => (vec![Err(Refusal::Stale)], Bytes::new()),
             Op::Lock(op) => {
@@ -112,37 +118,37 @@ impl Machine {
                     return Err(things);
                 }
                 (
-                    vec![self.clients.locks.lock_op(turn, &mut self.clients.sessions, &mut self.clients.queue, to, op)],
+                    vec![self.clients.locks.lock_op(txn, &mut self.clients.sessions, &mut self.clients.queue, to, op)],
                     Bytes::new(),
                 )
             }
             // When something was read is told in passing, and a merge changes nothing that anybody relies on.
-            Op::Upload(Upload::Accessed { .. } | Upload::Merge { .. }) => perform(turn),
-            _ if may_meet => turn.attempt(perform, may)?,
-            _ => perform(turn),
+            Op::Upload(Upload::Accessed { .. } | Upload::Merge { .. }) => perform(txn),
+            _ if may_meet => txn.attempt(perform, may)?,
+            _ => perform(txn),
         };
         if skips_recalls {
-            turn.results.grants.clear();
+            txn.results.grants.clear();
         } else if (asked.passes_content() || asked.flushed.is_some()) && may_meet {
             // It has not waited for another's content, and nobody else may be promised what is delegated.
-            turn.results.grants.retain(|thing| !self.clients.sessions.is_delegated_to_other(thing, id));
+            txn.results.grants.retain(|thing| !self.clients.sessions.is_delegated_to_other(thing, id));
         }
         if asked.local {
             let made = asked.ops().zip(&results).filter_map(|(op, result)| match (op, result) {
                 (Op::Upload(Upload::Create { .. }), Ok(Outcome::Entry(attr))) => Promise::inside(attr.ino, attr.kind),
                 _ => None,
             });
-            turn.results.made = made.collect();
+            txn.results.created_locally = made.collect();
         }
-        self.pass_on_results(turn, asked, op, &results, repeat);
+        self.pass_on_results(txn, asked, op, &results, repeat);
         #[cfg(feature = "simulation")]
-        tell_applied(asked, turn, to, repeat, &results);
+        tell_applied(asked, txn, to, repeat, &results);
         // Whatever comes next in this turn stands behind all of it.
-        turn.ctx.at.index += asked.then.len() as u32;
+        txn.ctx.at.index += asked.then.len() as u32;
         let result = match results.len() {
-            1 if asked.is_acquire() => results.remove(0).and_then(|found| {
-                self.clients.bursts.acquire(turn, &self.clients.sessions, &self.clients.queue, found)
-            }),
+            1 if asked.is_acquire() => results
+                .remove(0)
+                .and_then(|found| self.clients.bursts.acquire(txn, &self.clients.sessions, &self.clients.queue, found)),
             1 => results.remove(0),
             _ => Ok(Outcome::Each(results)),
         };
@@ -152,47 +158,47 @@ impl Machine {
     /// Tells each component what an operation has done. The order is part of the state hash.
     fn pass_on_results(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         asked: &Asked,
         op: &Op,
         results: &[Result<Outcome, Refusal>],
         repeat: bool,
     ) {
-        let id = turn.ctx.by;
-        self.relocations.track_relocations(turn, asked, results);
-        transfers::track(turn, &self.clients.sessions, asked, op, &results[0]);
-        self.unshown.track(turn, asked, op, &results[0]);
-        self.clients.bursts.track(turn, asked, results);
+        let id = txn.ctx.by;
+        self.relocations.track_relocations(txn, asked, results);
+        transfers::track(txn, &self.clients.sessions, asked, op, &results[0]);
+        self.unshown.track(txn, asked, op, &results[0]);
+        self.clients.bursts.track(txn, asked, results);
         self.clients.flushes.track(id, op);
-        self.clients.sessions.note_refused(&turn.ctx, id, asked, &results[0]);
+        self.clients.sessions.note_refused(&txn.ctx, id, asked, &results[0]);
         let opens = asked.modifier() == Some(&Modifier::Open);
         if opens
             && let Ok(Outcome::Entry(attr)) = &results[0]
             && attr.kind != FileKind::Dir
         {
-            turn.results.opened.push(attr.ino);
+            txn.results.opened.push(attr.ino);
         }
         // A repeated lookup can find another inode.
         if !repeat || opens {
-            self.clients.open_files.note_opened(&mut turn.results, &mut self.clients.sessions, id);
+            self.clients.open_files.note_opened(&mut txn.results, &mut self.clients.sessions, id);
         }
-        let first = turn.ctx.at;
-        if turn.ctx.has(Feature::Marks) {
+        let first = txn.ctx.at;
+        if txn.ctx.has(Feature::Marks) {
             // Freed rows must end after any mark between the request's changes.
-            turn.ctx.at.index += asked.then.len() as u32;
+            txn.ctx.at.index += asked.then.len() as u32;
         }
-        self.clients.open_files.note_nameless(turn, &mut self.clients.sessions, id);
-        self.clients.open_files.track_displaced(turn, asked, results[0].is_ok());
+        self.clients.open_files.note_nameless(txn, &mut self.clients.sessions, id);
+        self.clients.open_files.track_displaced(txn, asked, results[0].is_ok());
         if let (Op::Upload(Upload::Link { ino, .. }), Ok(_)) = (op, &results[0])
             && asked.modifier() == Some(&Modifier::Tmpfile)
         {
             // A linked `O_TMPFILE` file must survive its close.
             self.clients.open_files.forget_nameless(*ino);
         }
-        self.clients.sessions.push_accessed(turn, id);
-        tree::settle(turn);
-        turn.ctx.at = first;
-        self.clients.quotas.spend(&turn.ctx, &self.clients.sessions, id, asked.ops());
+        self.clients.sessions.push_accessed(txn, id);
+        tree::settle(txn);
+        txn.ctx.at = first;
+        self.clients.quotas.spend(&txn.ctx, &self.clients.sessions, id, asked.ops());
     }
 }
 
@@ -208,19 +214,19 @@ impl Others for OtherSessions<'_> {
 
 /// Does all that a request asks of the rows, each change at a place and time of its own.
 fn perform_all(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     asked: &Asked,
     op: &Op,
     relocations: &Relocations,
     others: &dyn Others,
 ) -> (Vec<Result<Outcome, Refusal>>, Bytes) {
-    let perform = |turn: &mut Turn, op: &Op, modifier: Option<&Modifier>| {
-        relocations.guard(turn, op, |turn| apply(turn, op, modifier, others))
+    let perform = |txn: &mut Transaction, op: &Op, modifier: Option<&Modifier>| {
+        relocations.guard(txn, op, |txn| apply(txn, op, modifier, others))
     };
-    let (at, time, stands, room) = (turn.ctx.at, turn.ctx.time, turn.ctx.stands, turn.ctx.room);
+    let (at, time, request_at, room) = (txn.ctx.at, txn.ctx.time, txn.ctx.request_at, txn.ctx.room);
     let (result, payload) =
-        match tree::check_precondition(turn, asked).and_then(|()| tree::check_metadata_space(&turn.ctx, asked)) {
-            Ok(()) => perform(turn, op, asked.modifier()),
+        match tree::check_precondition(txn, asked).and_then(|()| tree::check_metadata_space(&txn.ctx, asked)) {
+            Ok(()) => perform(txn, op, asked.modifier()),
             Err(refusal) => (Err(refusal), Bytes::new()),
         };
     let mut results = Vec::with_capacity(1 + asked.then.len());
@@ -228,48 +234,48 @@ fn perform_all(
     for (number, (before, later)) in (1..).zip(asked.ops().zip(&asked.then)) {
         // The next one finds what this one has left.
         if !planted(Bug::ChangesUnsettled) {
-            tree::settle(turn);
+            tree::settle(txn);
         }
-        turn.ctx.room.spend(before);
-        turn.ctx.at.index += 1;
-        (turn.ctx.time, turn.ctx.stands) = (later.time, stands.of_change(number));
-        turn.ctx.payload = later.payload.clone();
-        results.push(perform(turn, &later.op, None).0);
+        txn.ctx.room.spend(before);
+        txn.ctx.at.index += 1;
+        (txn.ctx.time, txn.ctx.request_at) = (later.time, request_at.of_change(number));
+        txn.ctx.payload = later.payload.clone();
+        results.push(perform(txn, &later.op, None).0);
     }
-    (turn.ctx.at, turn.ctx.time, turn.ctx.stands, turn.ctx.room) = (at, time, stands, room);
+    (txn.ctx.at, txn.ctx.time, txn.ctx.request_at, txn.ctx.room) = (at, time, request_at, room);
     (results, payload)
 }
 
 /// Does what a request asks of the rows.
-fn apply(turn: &mut Turn, op: &Op, modifier: Option<&Modifier>, others: &dyn Others) -> Done {
-    if let Err(refusal) = tree::may_still(turn, op) {
+fn apply(txn: &mut Transaction, op: &Op, modifier: Option<&Modifier>, others: &dyn Others) -> Done {
+    if let Err(refusal) = tree::may_still(txn, op) {
         return (Err(refusal), Bytes::new());
     }
-    let write = history::writers::classify(turn, op);
+    let write = history::writers::classify(txn, op);
     let done = match op {
-        Op::View(view) => match tree::view(turn, view, others) {
+        Op::View(view) => match tree::view(txn, view, others) {
             Ok((outcome, payload)) => (Ok(outcome), payload),
             Err(refusal) => (Err(refusal), Bytes::new()),
         },
         Op::Upload(upload) => {
-            (history::with_mark(turn, op, |turn| tree::upload_with(turn, upload, modifier)), Bytes::new())
+            (history::with_mark(txn, op, |txn| tree::upload_with(txn, upload, modifier)), Bytes::new())
         }
-        Op::Delete(delete) => (history::with_mark(turn, op, |turn| tree::delete_name(turn, delete)), Bytes::new()),
+        Op::Delete(delete) => (history::with_mark(txn, op, |txn| tree::delete_name(txn, delete)), Bytes::new()),
         Op::Lock(_) | Op::Session(_) => unreachable!("locks and sessions are no rows"),
     };
     if let Ok(outcome) = &done.0 {
-        history::writers::note_write(turn, write, outcome);
-        history::record_change(turn, op, outcome);
+        history::writers::note_write(txn, write, outcome);
+        history::record_change(txn, op, outcome);
     }
     done
 }
 
 /// Reports the results to a simulation.
 #[cfg(feature = "simulation")]
-fn tell_applied(asked: &Asked, turn: &Turn, to: To, again: bool, results: &[Result<Outcome, Refusal>]) {
+fn tell_applied(asked: &Asked, txn: &Transaction, to: To, again: bool, results: &[Result<Outcome, Refusal>]) {
     for (index, ((op, sent, time, payload), result)) in (0..).zip(asked.each().zip(results)) {
         proto::simulation::seen(&proto::simulation::Seen::Applied {
-            at: proto::Position { index: turn.ctx.at.index + index, ..turn.ctx.at },
+            at: proto::Position { index: txn.ctx.at.index + index, ..txn.ctx.at },
             session: to.session,
             number: to.number,
             again,

@@ -6,7 +6,7 @@ use crate::effect::{Stop, Urgency};
 use crate::features::Feature;
 use crate::limits::limits;
 use crate::queue::{DeferredView, Waiting};
-use crate::rows::Turn;
+use crate::rows::Transaction;
 use crate::sessions::To;
 use bytes::Bytes;
 use proto::frame::Frame;
@@ -29,36 +29,41 @@ struct Admitted {
 
 impl Machine {
     /// The path of a request: decode, authorise, wait, execute, reply.
-    pub(super) fn apply_request(&mut self, turn: &mut Turn, frame: &Frame, append_time_ms: i64) -> Result<(), Stop> {
-        let Some(Admitted { to, asked, repeat, urgency }) = self.decode(turn, frame, append_time_ms)? else {
+    pub(super) fn apply_request(
+        &mut self,
+        txn: &mut Transaction,
+        frame: &Frame,
+        append_time_ms: i64,
+    ) -> Result<(), Stop> {
+        let Some(Admitted { to, asked, repeat, urgency }) = self.decode(txn, frame, append_time_ms)? else {
             return Ok(());
         };
-        self.prepare(turn, to.session, &asked);
+        self.prepare(txn, to.session, &asked);
         if !self.clients.sessions.is_permitted(to.session, &asked) {
-            self.clients.refuse(turn, to, Refusal::NotPermitted);
+            self.clients.refuse(txn, to, Refusal::NotPermitted);
             return Ok(());
         }
-        turn.results.urgency = urgency;
-        if self.serve_unqueued(turn, to, &asked.command, repeat) {
+        txn.results.urgency = urgency;
+        if self.serve_unqueued(txn, to, &asked.command, repeat) {
             return Ok(());
         }
         if let Some(earlier) = self.clients.queue.must_follow(to.session, &asked) {
-            self.clients.wait(turn, to, asked, BTreeSet::new(), earlier);
+            self.clients.wait(txn, to, asked, BTreeSet::new(), earlier);
             return Ok(());
         }
-        match self.execute_or_wait(turn, to, &asked, repeat) {
-            Ok((result, payload)) => self.clients.answer(turn, to, result, payload, asked.is_change()),
-            Err(delegations) => self.clients.flush_or_wait(turn, to, asked, repeat, delegations),
+        match self.execute_or_wait(txn, to, &asked, repeat) {
+            Ok((result, payload)) => self.clients.answer(txn, to, result, payload, asked.is_change()),
+            Err(delegations) => self.clients.flush_or_wait(txn, to, asked, repeat, delegations),
         }
         Ok(())
     }
 
     /// Authenticates, decodes and admits a request. `None` means that it needs no further reply.
-    fn decode(&mut self, turn: &mut Turn, frame: &Frame, append_time_ms: i64) -> Result<Option<Admitted>, Stop> {
+    fn decode(&mut self, txn: &mut Transaction, frame: &Frame, append_time_ms: i64) -> Result<Option<Admitted>, Stop> {
         let id = SessionId(frame.header().sender);
         if let Some(mark) = self.clients.sessions.ended().get(&id) {
             let _: Result<Request, Refusal> = self.open(&mark.key, frame)?;
-            turn.results.effects.push(mark.tell(id, frame, turn.ctx.at));
+            txn.results.effects.push(mark.tell(id, frame, txn.ctx.at));
             return Ok(None);
         }
         let session = self.clients.sessions.live().get(&id).ok_or(Stop::Skip("unknown session"))?;
@@ -69,7 +74,7 @@ impl Machine {
         let to = To { session: id, number: RequestNo(frame.header().number), request: frame.hash() };
         // A request that cannot be decoded uses up its number too.
         let acked = request.as_ref().ok().map(|request| &request.acked);
-        let Some(repeat) = self.clients.sessions.admit_number(turn, to, acked) else { return Ok(None) };
+        let Some(repeat) = self.clients.sessions.admit_number(txn, to, acked) else { return Ok(None) };
         if repeat && self.clients.flushes.contains(to) {
             return Ok(None);
         }
@@ -77,12 +82,12 @@ impl Machine {
         let is_overtaken =
             repeat && to.number < self.clients.sessions.live()[&id].admitted && !planted(Bug::RepeatedViewShowsLater);
         if is_overtaken && request.as_ref().is_ok_and(|request| request.command.is_read_or_call()) {
-            self.clients.answer(turn, to, Err(Refusal::Again), Bytes::new(), false);
+            self.clients.answer(txn, to, Err(Refusal::Again), Bytes::new(), false);
             return Ok(None);
         }
         let admitted = request.and_then(|request| {
             let is_ahead = request.acked.floor.0.saturating_add(1) < to.number.0;
-            let asked = self.attach_payload(request, frame.payload(), turn.ctx.at, append_time_ms)?;
+            let asked = self.attach_payload(request, frame.payload(), txn.ctx.at, append_time_ms)?;
             let is_write_back =
                 asked.local && !repeat && asked.ops().all(|op| matches!(op, Op::Upload(Upload::Write { .. })));
             let urgency = match (is_write_back, is_ahead) {
@@ -92,25 +97,23 @@ impl Machine {
             };
             Ok(Admitted { to, asked, repeat, urgency })
         });
-        Ok(admitted.map_err(|refusal| self.clients.refuse(turn, to, refusal)).ok())
+        Ok(admitted.map_err(|refusal| self.clients.refuse(txn, to, refusal)).ok())
     }
 
     /// Serves the commands that never wait for a delegation. Returns whether it has replied.
-    fn serve_unqueued(&mut self, turn: &mut Turn, to: To, command: &Command, repeat: bool) -> bool {
+    fn serve_unqueued(&mut self, txn: &mut Transaction, to: To, command: &Command, repeat: bool) -> bool {
         match command {
-            Command::Account(request) => self.account_request(turn, to, request),
-            Command::Op(Op::Session(op), _) => self.clients.session_op(turn, &self.cluster, to, op, repeat),
+            Command::Account(request) => self.account_request(txn, to, request),
+            Command::Op(Op::Session(op), _) => self.clients.session_op(txn, &self.cluster, to, op, repeat),
             Command::Past { view, mark, cache } => {
-                self.retention.answer_at(turn, &self.clients.sessions, to, view, mark, *cache)
+                self.retention.answer_at(txn, &self.clients.sessions, to, view, mark, *cache)
             }
-            _ if self.clients.sessions.is_broken_off(to.session) => {
-                self.clients.refuse(turn, to, Refusal::NotDelegated)
-            }
-            Command::Feed(request) => self.clients.answer_feed(turn, to, request),
+            _ if self.clients.sessions.is_broken_off(to.session) => self.clients.refuse(txn, to, Refusal::NotDelegated),
+            Command::Feed(request) => self.clients.answer_feed(txn, to, request),
             Command::Preflight(call) => {
-                let response = self.preflights.serve(turn, &mut self.clients.sessions, call);
+                let response = self.preflights.serve(txn, &mut self.clients.sessions, call);
                 let (result, payload) = respond(response.map(Response::Preflight));
-                self.clients.answer(turn, to, result, payload, false);
+                self.clients.answer(txn, to, result, payload, false);
             }
             _ => return false,
         }
@@ -121,7 +124,7 @@ impl Machine {
         &self,
         request: Decoded,
         payload: Bytes,
-        stands: Position,
+        request_at: Position,
         append_time_ms: i64,
     ) -> Result<Asked, Refusal> {
         let Decoded { command, time: sent, local, then, seen, done_in, acked: _ } = request;
@@ -129,7 +132,7 @@ impl Machine {
         let split = self.split(then, payload, append_time_ms);
         let (payload, then) = split.filter(|(_, then)| then.is_empty() || may_share).ok_or(Refusal::Invalid)?;
         let time = self.request_time(sent, append_time_ms);
-        Ok(Asked { command, payload, sent, time, stands, local, then, seen, done_in, flushed: None })
+        Ok(Asked { command, payload, sent, time, request_at, local, then, seen, done_in, flushed: None })
     }
 
     /// What is the first change's of a payload, and what comes behind it; `None` if that is too much.
@@ -158,20 +161,20 @@ impl Machine {
     }
 
     /// Makes the turn this request's.
-    pub(super) fn prepare(&self, turn: &mut Turn, id: SessionId, asked: &Asked) {
+    pub(super) fn prepare(&self, txn: &mut Transaction, id: SessionId, asked: &Asked) {
         let session = &self.clients.sessions.live()[&id];
-        turn.results.touch_nothing();
-        turn.ctx.by = id;
-        turn.ctx.namespace = session.namespace;
-        turn.ctx.author = self.clients.sessions.author_of(turn, id, asked);
-        turn.ctx.is_restoring = self.retention.has_hold(session.namespace, id);
-        turn.ctx.may_have_completed = asked.local || asked.seen.is_some();
-        turn.ctx.lineage = self.clients.uploads.quotable(turn.ctx.now, id, &session.lineage);
-        turn.ctx.payload = asked.payload.clone();
-        turn.ctx.stands = asked.stands;
-        turn.ctx.time = asked.time;
-        turn.ctx.room = self.clients.quotas.room(&self.clients.sessions, id);
-        turn.ctx.again = self.clients.sessions.again(turn, id, asked);
+        txn.results.reset_request();
+        txn.ctx.by = id;
+        txn.ctx.namespace = session.namespace;
+        txn.ctx.author = self.clients.sessions.author_of(txn, id, asked);
+        txn.ctx.is_restoring = self.retention.has_hold(session.namespace, id);
+        txn.ctx.may_have_completed = asked.local || asked.seen.is_some();
+        txn.ctx.lineage = self.clients.uploads.quotable(txn.ctx.now, id, &session.lineage);
+        txn.ctx.payload = asked.payload.clone();
+        txn.ctx.request_at = asked.request_at;
+        txn.ctx.time = asked.time;
+        txn.ctx.room = self.clients.quotas.room(&self.clients.sessions, id);
+        txn.ctx.replay = self.clients.sessions.replay_context(txn, id, asked);
     }
 
     /// Before the raise an envelope is refused exactly as a version-1 program refuses it, so that replicas agree.
@@ -186,11 +189,11 @@ impl Machine {
     }
 
     /// Ends a turn: if something was given back in it, whoever waits for nothing more goes on.
-    pub(super) fn go_on(&mut self, turn: &mut Turn) {
+    pub(super) fn go_on(&mut self, txn: &mut Transaction) {
         if !self.clients.queue.begin_resuming(&mut self.clients.sessions) {
             return;
         }
-        self.clients.end_given_back(turn);
+        self.clients.end_given_back(txn);
         let (mut from, mut left) = (0, limits().waited_at_once);
         while left > 0
             && let Some(order) = self.clients.queue.next_free(&self.clients.sessions, from)
@@ -199,22 +202,22 @@ impl Machine {
             let id = waiting.to.session;
             left = left.saturating_sub(waiting.change.as_ref().map_or(1, |change| change.ops().count()));
             // It must not quote what one before it has freed.
-            self.clients.uploads.mark_freed(turn, &self.clients.sessions);
-            self.go_on_with(turn, order);
+            self.clients.uploads.mark_freed(txn, &self.clients.sessions);
+            self.go_on_with(txn, order);
             // Unless something is given back by that, it has freed later ones of its session only.
-            from = if self.clients.queue.confirm_put_off(turn, &mut self.clients.sessions, id) { 0 } else { order + 1 };
+            from = if self.clients.queue.confirm_put_off(txn, &mut self.clients.sessions, id) { 0 } else { order + 1 };
         }
         self.clients.queue.end_resuming(&mut self.clients.sessions, left == 0);
     }
 
-    fn go_on_with(&mut self, turn: &mut Turn, order: u64) {
+    fn go_on_with(&mut self, txn: &mut Transaction, order: u64) {
         let Some(waiting) = self.clients.queue.waiting().get(&order).cloned() else { return };
         let Waiting { to, change, things, .. } = &*waiting;
         let Some(asked) = change else {
-            self.clients.sessions.note_asked_again(turn.ctx.now, things);
+            self.clients.sessions.note_asked_again(txn.ctx.now, things);
             self.clients.queue.stop_waiting(order);
             return self.clients.queue.decide(
-                turn,
+                txn,
                 &mut self.clients.sessions,
                 to.session,
                 to.number,
@@ -223,36 +226,36 @@ impl Machine {
             );
         };
         if !asked.is_barrier() {
-            self.clients.sessions.note_contended(turn.ctx.now, things);
+            self.clients.sessions.note_contended(txn.ctx.now, things);
         }
         // The frame's number above it is never reached: a change takes more than four of the bytes that may wait.
-        turn.ctx.at.index += 1;
-        self.prepare(turn, to.session, asked);
-        match self.execute_or_wait(turn, *to, asked, false) {
+        txn.ctx.at.index += 1;
+        self.prepare(txn, to.session, asked);
+        match self.execute_or_wait(txn, *to, asked, false) {
             // For others' locks from now on.
             Ok((Ok(Outcome::Waiting), _)) => self.clients.queue.stop_waiting(order),
             Ok((result, _)) => {
                 self.clients.queue.stop_waiting(order);
-                let changes = self.clients.queue.break_changed(turn, &mut self.clients.sessions, to.session);
-                if !turn.results.made.is_empty() {
-                    let made = turn.results.made.clone();
-                    let granted = self.clients.sessions.grant(turn, to.session, made);
-                    self.clients.delegate(turn, to.session, &granted);
+                let changes = self.clients.queue.break_changed(txn, &mut self.clients.sessions, to.session);
+                if !txn.results.created_locally.is_empty() {
+                    let made = txn.results.created_locally.clone();
+                    let granted = self.clients.sessions.grant(txn, to.session, made);
+                    self.clients.delegate(txn, to.session, &granted);
                 }
-                let shown: Vec<Promise> = turn.results.reads.iter().copied().chain(changes).collect();
-                self.clients.queue.decide(turn, &mut self.clients.sessions, to.session, to.number, result, &shown);
+                let shown: Vec<Promise> = txn.results.reads.iter().copied().chain(changes).collect();
+                self.clients.queue.decide(txn, &mut self.clients.sessions, to.session, to.number, result, &shown);
             }
             Err(things) => {
-                self.clients.sessions.note_contended(turn.ctx.now, &things);
-                self.clients.bursts.recall_for(turn, &mut self.clients.sessions, to.session, asked, &things);
+                self.clients.sessions.note_contended(txn.ctx.now, &things);
+                self.clients.bursts.recall_for(txn, &mut self.clients.sessions, to.session, asked, &things);
                 self.clients.queue.wait_again(order, things);
             }
         }
     }
 
     /// Runs after each frame and before queued changes, because a reply carries the position of the frame's start.
-    pub(super) fn serve_flushed(&mut self, turn: &mut Turn) {
-        let now = turn.ctx.now;
+    pub(super) fn serve_flushed(&mut self, txn: &mut Transaction) {
+        let now = txn.ctx.now;
         let due = self.clients.flushes.take_due(&self.clients.sessions, now);
         for view in due {
             let (id, is_flushed) = (
@@ -262,23 +265,23 @@ impl Machine {
             let may_retry = self.clients.flushes.may_retry(id);
             if is_flushed && !view.is_overtaken {
                 self.clients.flushes.reset_retries(id);
-                self.serve_view(turn, view);
+                self.serve_view(txn, view);
             } else if is_flushed && may_retry {
-                turn.results.touch_nothing();
-                self.clients.answer(turn, view.to, Err(Refusal::Again), Bytes::new(), false);
+                txn.results.reset_request();
+                self.clients.answer(txn, view.to, Err(Refusal::Again), Bytes::new(), false);
             } else {
-                self.clients.recall_instead(turn, view);
+                self.clients.recall_instead(txn, view);
             }
         }
     }
 
-    fn serve_view(&mut self, turn: &mut Turn, DeferredView { to, mut asked, repeat, holder, .. }: DeferredView) {
+    fn serve_view(&mut self, txn: &mut Transaction, DeferredView { to, mut asked, repeat, holder, .. }: DeferredView) {
         asked.flushed = Some(holder);
-        turn.ctx.at.index += 1;
-        self.prepare(turn, to.session, &asked);
-        match self.execute_or_wait(turn, to, &asked, repeat) {
-            Ok((result, payload)) => self.clients.answer(turn, to, result, payload, false),
-            Err(leases) => self.clients.wait(turn, to, asked, leases, BTreeSet::new()),
+        txn.ctx.at.index += 1;
+        self.prepare(txn, to.session, &asked);
+        match self.execute_or_wait(txn, to, &asked, repeat) {
+            Ok((result, payload)) => self.clients.answer(txn, to, result, payload, false),
+            Err(leases) => self.clients.wait(txn, to, asked, leases, BTreeSet::new()),
         }
     }
 }

@@ -3,7 +3,7 @@
 use crate::cluster::seen_key;
 use crate::effect::Stop;
 use crate::features::Feature;
-use crate::rows::{Jump, Turn, is_dated};
+use crate::rows::{EpochJump, Transaction, is_dated};
 use crate::{Machine, accounts};
 use proto::frame::Frame;
 use proto::message::{Admin, ServerRecord};
@@ -12,7 +12,7 @@ use proto::{Epoch, IncarnationId, SessionId};
 impl Machine {
     pub(super) fn server_record(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         frame: &Frame,
         record: ServerRecord,
         append_time_ms: i64,
@@ -37,29 +37,29 @@ impl Machine {
                 if is_dated(header.epoch) {
                     self.cluster.raise_version(Feature::DatedEpochs.since())?;
                 }
-                self.begin_epoch(turn, header.epoch, append_time, volatile);
-                self.cluster.begin_incarnation(turn, id, server, supports);
+                self.begin_epoch(txn, header.epoch, append_time, volatile);
+                self.cluster.begin_incarnation(txn, id, server, supports);
                 return Ok(());
             }
             // Whoever wrote it has begun the epoch here, or seen it begin.
             _ if !opens => return Err(Stop::NotBegun(header.epoch)),
             ServerRecord::Incarnation { server, supports } => {
-                if header.number != 0 || turn.rows.get_bytes(&seen_key(id)).is_some() {
+                if header.number != 0 || txn.rows.get_bytes(&seen_key(id)).is_some() {
                     return Err(Stop::Skip("duplicate server start"));
                 }
-                self.cluster.begin_incarnation(turn, id, server, supports);
+                self.cluster.begin_incarnation(txn, id, server, supports);
                 return Ok(());
             }
             _ => {}
         }
 
-        self.cluster.admit_server_record(&turn.ctx, id, header.number)?;
-        self.numbered_record(turn, id, frame, record, append_time_ms)
+        self.cluster.admit_server_record(&txn.ctx, id, header.number)?;
+        self.numbered_record(txn, id, frame, record, append_time_ms)
     }
 
     fn numbered_record(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         id: IncarnationId,
         frame: &Frame,
         record: ServerRecord,
@@ -67,17 +67,15 @@ impl Machine {
     ) -> Result<(), Stop> {
         match record {
             ServerRecord::Tick { elapsed_ms, disk } => {
-                self.tick(turn, id, elapsed_ms, append_time_ms, disk);
+                self.tick(txn, id, elapsed_ms, append_time_ms, disk);
             }
             ServerRecord::Version { version } => self.cluster.raise_version(version)?,
-            ServerRecord::UserEnded { user, decision } => {
-                accounts::user_ended(turn, &mut self.clients, &user, decision)
-            }
+            ServerRecord::UserEnded { user, decision } => accounts::user_ended(txn, &mut self.clients, &user, decision),
             ServerRecord::Quota { namespace, quota, decision } => {
-                self.clients.quotas.set_quota(turn, &mut self.clients.sessions, namespace, quota, decision)
+                self.clients.quotas.set_quota(txn, &mut self.clients.sessions, namespace, quota, decision)
             }
             ServerRecord::Admin(request) if matches!(request.admin, Admin::Usage { .. }) => {
-                self.accounts.admin(turn, &self.cluster, &self.secrets, frame, request, append_time_ms);
+                self.accounts.admin(txn, &self.cluster, &self.secrets, frame, request, append_time_ms);
             }
             ServerRecord::LoginAttempt { .. }
             | ServerRecord::LoginSuccess { .. }
@@ -87,21 +85,21 @@ impl Machine {
             | ServerRecord::Deregister { .. }
                 if self.partition != 0 => {}
             ServerRecord::Heartbeat(heartbeat) => {
-                self.cluster.heartbeat(&mut turn.results, id, frame, heartbeat, append_time_ms);
-                self.cluster.note_condition(turn, id, &frame.payload());
+                self.cluster.heartbeat(&mut txn.results, id, frame, heartbeat, append_time_ms);
+                self.cluster.note_condition(txn, id, &frame.payload());
             }
-            ServerRecord::Deregister { server } => self.cluster.deregister(&mut turn.results, server),
+            ServerRecord::Deregister { server } => self.cluster.deregister(&mut txn.results, server),
             ServerRecord::LoginAttempt { attempt, user, credential } => {
-                self.accounts.login_attempt(turn, attempt, user, credential);
+                self.accounts.login_attempt(txn, attempt, user, credential);
             }
             ServerRecord::LoginSuccess { user, credential, .. } => {
                 self.accounts.login_success(&user);
-                accounts::note_login(turn, &user, &credential);
+                accounts::note_login(txn, &user, &credential);
             }
             ServerRecord::Admin(request) => {
-                self.accounts.admin(turn, &self.cluster, &self.secrets, frame, request, append_time_ms)
+                self.accounts.admin(txn, &self.cluster, &self.secrets, frame, request, append_time_ms)
             }
-            ServerRecord::Landed { decision } => accounts::landed(&mut turn.rows, decision),
+            ServerRecord::Landed { decision } => accounts::landed(&mut txn.rows, decision),
             ServerRecord::Incarnation { .. } | ServerRecord::Epoch { .. } => {
                 unreachable!("the caller has handled what opens an incarnation")
             }
@@ -115,24 +113,24 @@ impl Machine {
     /// get the time of a lease to lapse, as after a restart of an NFS server (RFC 8881,
     /// section 8.4.2), also where this state knows of none, since it may lack the last that
     /// was applied. A volatile log lacks only what its server's end cut short.
-    fn begin_epoch(&mut self, turn: &mut Turn, epoch: Epoch, append_time: bool, volatile: bool) {
+    fn begin_epoch(&mut self, txn: &mut Transaction, epoch: Epoch, append_time: bool, volatile: bool) {
         let nobody_relies = self.cluster.epoch() == Epoch(0) || (volatile && self.clients.sessions.live().is_empty());
         if !nobody_relies {
-            self.clients.sessions.begin_grace(&turn.ctx);
+            self.clients.sessions.begin_grace(&txn.ctx);
         }
         // They wait for confirmations that will not come; whoever asked is told by its next session.
         self.clients.sessions.keep_back_held();
         self.clients.locks.drop_locks();
-        self.clients.locks.drop_dormant_where(turn, &mut self.clients.open_files, |_| true);
+        self.clients.locks.drop_dormant_where(txn, &mut self.clients.open_files, |_| true);
         let sessions: Vec<SessionId> = self.clients.sessions.live().keys().copied().collect();
         for id in sessions {
-            self.clients.end_session(turn, id);
+            self.clients.end_session(txn, id);
         }
         self.clients.sessions.drop_held();
-        self.cluster.end_incarnations(&mut turn.rows);
-        accounts::users_into_epoch(turn, &self.cluster, epoch, self.cluster.epoch() > Epoch(0) && !volatile);
-        if let Some(jump) = Jump::between(self.cluster.epoch(), epoch) {
-            accounts::skip_shares(turn, &self.secrets, jump.skipped_namespaces());
+        self.cluster.end_incarnations(&mut txn.rows);
+        accounts::users_into_epoch(txn, &self.cluster, epoch, self.cluster.epoch() > Epoch(0) && !volatile);
+        if let Some(jump) = EpochJump::between(self.cluster.epoch(), epoch) {
+            accounts::skip_shares(txn, &self.secrets, jump.skipped_namespaces());
         }
         self.cluster.enter_epoch(epoch, append_time, volatile);
         // Their tickets were of the epoch before, so their ids cannot come back.

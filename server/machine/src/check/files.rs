@@ -1,7 +1,7 @@
 //! Finds the files that reference given chunks. Unreadable rows are skipped: the main check reports them.
 
 use crate::kv::Kv;
-use crate::rows::{DirentRow, ExtentRow, InodeRow, StoredUser, after, table, try_decode};
+use crate::rows::{DirentRow, ExtentRow, InodeRow, StoredUser, prefix_end, table, try_decode};
 use proto::chunk::ChunkName;
 use proto::message::{FileKind, UserName};
 use proto::{Ino, NamespaceId};
@@ -53,7 +53,7 @@ pub fn owners(kv: &mut dyn Kv) -> Vec<(NamespaceId, UserName)> {
 }
 
 fn each_row<T: DeserializeOwned>(kv: &mut dyn Kv, table: u8, mut visit: impl FnMut(&[u8], T)) {
-    kv.scan(&[table], &after(&[table]), &mut |key, value| {
+    kv.scan(&[table], &prefix_end(&[table]), &mut |key, value| {
         if let Ok(row) = try_decode(value) {
             visit(&key[1..], row);
         }

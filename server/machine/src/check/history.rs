@@ -4,7 +4,7 @@
 use super::{Check, hex, name_in};
 use crate::features::Feature;
 use crate::history::{Charge, PastRow, Retained, Transition, ended, original, retained_prefix, row_bytes};
-use crate::rows::{ExtentRow, Timeline, after, table, timeline_key, try_decode};
+use crate::rows::{ExtentRow, Timeline, prefix_end, table, timeline_key, try_decode};
 use proto::NamespaceId;
 use proto::chunk::ChunkName;
 use proto::message::Mark;
@@ -18,7 +18,7 @@ impl Check<'_> {
         let mut bytes = 0;
         let prefix = [&[table::HISTORY][..], &number.to_be_bytes()].concat();
         let violations = &mut self.report.violations;
-        self.kv.scan(&prefix, &after(&prefix), &mut |key, value| {
+        self.kv.scan(&prefix, &prefix_end(&prefix), &mut |key, value| {
             let is_extent = original(key).and_then(<[u8]>::first) == Some(&table::EXTENT);
             let mut extent = None;
             if is_extent {

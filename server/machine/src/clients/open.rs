@@ -4,7 +4,7 @@ use super::Clients;
 use crate::effect::{Effect, Peer, Stop};
 use crate::history::writers;
 use crate::limits::limits;
-use crate::rows::{NamespaceRow, Rows, Turn, namespace_key};
+use crate::rows::{NamespaceRow, Rows, Transaction, namespace_key};
 use crate::sessions::{
     self, Delegations, EndedRow, MAX_MISSED, RESULTS_BYTES, Refused, Session, To, answer_effect, bound_results,
     ended_key,
@@ -39,15 +39,15 @@ struct Left {
 impl Clients {
     pub fn open_session(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         secrets: &ClusterKey,
         frame: &Frame,
         ticket: Ticket,
         open: Result<Open, Refusal>,
     ) -> Result<(), Stop> {
         let (id, header) = (ticket.session, frame.header());
-        let fits = ticket.partition == turn.ctx.at.partition
-            && ticket.epoch == turn.ctx.at.epoch
+        let fits = ticket.partition == txn.ctx.at.partition
+            && ticket.epoch == txn.ctx.at.epoch
             && ticket.namespace == header.namespace
             && ticket.namespace.0 > 0
             && ticket.namespace <= NamespaceId::MAX
@@ -61,25 +61,25 @@ impl Clients {
             }
             if !session.opened_held {
                 let answer = session.opened_answer.clone();
-                turn.results.effects.push(answer_effect(session.peer(id), RequestNo(0), session.open_hash, answer));
+                txn.results.effects.push(answer_effect(session.peer(id), RequestNo(0), session.open_hash, answer));
             }
             return Ok(());
         }
         if let Some(mark) = self.sessions.ended().get(&id) {
-            turn.results.effects.push(mark.tell(id, frame, turn.ctx.at));
+            txn.results.effects.push(mark.tell(id, frame, txn.ctx.at));
             return Ok(());
         }
         // A session may have begun and ended in one moment, and is forgotten as soon as its ticket is over.
-        let too_late = turn.ctx.now >= ticket.issued.plus_ms(TICKET_MS);
-        let is_void = too_late || sessions::is_user_ended(&mut turn.rows, &ticket.user, ticket.user_seen);
-        let Some(access) = sessions::admit(turn, secrets, &ticket, &frame.payload()).filter(|_| !is_void) else {
+        let too_late = txn.ctx.now >= ticket.issued.plus_ms(TICKET_MS);
+        let is_void = too_late || sessions::is_user_ended(&mut txn.rows, &ticket.user, ticket.user_seen);
+        let Some(access) = sessions::admit(txn, secrets, &ticket, &frame.payload()).filter(|_| !is_void) else {
             // Authentic, so whoever sent it may know that it has to log in again.
-            turn.results.effects.push(Effect::SessionEnded {
+            txn.results.effects.push(Effect::SessionEnded {
                 session: id,
                 replies_partition: ticket.replies_partition,
                 number: RequestNo(0),
                 request: frame.hash(),
-                at: turn.ctx.at,
+                at: txn.ctx.at,
             });
             return Ok(());
         };
@@ -88,7 +88,7 @@ impl Clients {
             Ok(open) => open,
             Err(refusal) => {
                 // Nothing is opened, so the ticket stays good for an open that can be read.
-                let answer = Answer::bare(turn.ctx.at, PushNo(0), Err(refusal));
+                let answer = Answer::bare(txn.ctx.at, PushNo(0), Err(refusal));
                 let to = Peer {
                     session: id,
                     namespace: ticket.namespace,
@@ -96,7 +96,7 @@ impl Clients {
                     replies_partition: ticket.replies_partition,
                     bulk_partition: ticket.bulk_partition,
                 };
-                turn.results.effects.push(answer_effect(to, RequestNo(0), frame.hash(), answer));
+                txn.results.effects.push(answer_effect(to, RequestNo(0), frame.hash(), answer));
                 return Ok(());
             }
         };
@@ -104,7 +104,7 @@ impl Clients {
         let mut ended = Vec::new();
         let mut waits = BTreeSet::new();
         let mut named = BTreeSet::new();
-        let limited = self.quotas.limited(&mut turn.rows, ticket.namespace);
+        let limited = self.quotas.limited(&mut txn.rows, ticket.namespace);
         let mut left = Left {
             lineages: Vec::new(),
             opened: BTreeSet::new(),
@@ -118,10 +118,10 @@ impl Clients {
                 continue;
             }
             waits.extend(self.sessions.waits_of_session(predecessor));
-            ended.push(self.replace(turn, predecessor, &ticket, &mut left));
+            ended.push(self.replace(txn, predecessor, &ticket, &mut left));
         }
         for predecessor in ended.iter().filter(|predecessor| predecessor.known) {
-            writers::inherit(&mut turn.rows, predecessor.session, id);
+            writers::inherit(&mut txn.rows, predecessor.session, id);
         }
         // All of them share one answer, which is to stay below a record's size.
         let mut room = RESULTS_BYTES;
@@ -129,14 +129,14 @@ impl Clients {
             room = bound_results(&mut session.results, room);
         }
 
-        turn.ctx.by = id;
-        tree::ensure_root(turn, ticket.namespace, turn.ctx.time);
-        tree::reserve_inode_ranges(turn);
-        let root = turn.inode(Ino::root(ticket.namespace)).expect("the root was made before").attr;
-        turn.results.reads_attr(&root);
-        waits.extend(self.sessions.waits(&turn.results.reads, id));
-        let result = Ok(Outcome::Opened { root, ended, now: turn.ctx.now, limited });
-        let answer = Answer::bare(turn.ctx.at, PushNo(0), result);
+        txn.ctx.by = id;
+        tree::ensure_root(txn, ticket.namespace, txn.ctx.time);
+        tree::reserve_inode_ranges(txn);
+        let root = txn.inode(Ino::root(ticket.namespace)).expect("the root was made before").attr;
+        txn.results.reads_attr(&root);
+        waits.extend(self.sessions.waits(&txn.results.reads, id));
+        let result = Ok(Outcome::Opened { root, ended, now: txn.ctx.now, limited });
+        let answer = Answer::bare(txn.ctx.at, PushNo(0), result);
         let session = Session {
             user: ticket.user,
             user_seen: ticket.user_seen,
@@ -148,7 +148,7 @@ impl Clients {
             opened_answer: answer.clone(),
             opened_held: false,
             admitted: RequestNo(0),
-            admitted_at: turn.ctx.now,
+            admitted_at: txn.ctx.now,
             lineage: lineage(id, &left.lineages),
             remembered: BTreeMap::new(),
             opened: left.opened,
@@ -166,17 +166,17 @@ impl Clients {
             taken: left.refused.taken,
         };
         let to = To { session: id, number: RequestNo(0), request: session.open_hash };
-        self.sessions.add_session(turn, id, session, access);
-        self.sessions.hold_or_send(&mut turn.results, to, answer, Bytes::new(), waits);
-        self.sessions.inherit_delegations(turn, id, left.delegated);
-        self.open_files.tell_nameless(turn, &mut self.sessions, id);
+        self.sessions.add_session(txn, id, session, access);
+        self.sessions.hold_or_send(&mut txn.results, to, answer, Bytes::new(), waits);
+        self.sessions.inherit_delegations(txn, id, left.delegated);
+        self.open_files.tell_nameless(txn, &mut self.sessions, id);
         Ok(())
     }
 
     /// Ends a session that this one replaces, and says what became of it. What it had open
     /// is open for its successor, who may still be using it.
-    fn replace(&mut self, turn: &mut Turn, id: SessionId, by: &Ticket, left: &mut Left) -> Ended {
-        let unknown = Ended { session: id, known: false, last: RequestNo(0), results: Vec::new(), at: turn.ctx.at };
+    fn replace(&mut self, txn: &mut Transaction, id: SessionId, by: &Ticket, left: &mut Left) -> Ended {
+        let unknown = Ended { session: id, known: false, last: RequestNo(0), results: Vec::new(), at: txn.ctx.at };
         if let Some(session) = self.sessions.live().get(&id) {
             if (&session.user, session.namespace) != (&by.user, by.namespace) {
                 return unknown;
@@ -188,16 +188,16 @@ impl Clients {
             left.opened.extend(&session.opened);
             left.opens_any |= session.opens_any;
             self.open_files.hand_on_nameless(id, by.session);
-            self.suspend_session(turn, id, Vec::new());
+            self.suspend_session(txn, id, Vec::new());
         }
-        match turn.rows.get::<EndedRow>(&ended_key(id)) {
+        match txn.rows.get::<EndedRow>(&ended_key(id)) {
             Some(row) if (&row.user, row.namespace) == (&by.user, by.namespace) => {
                 left.lineages.push(row.lineage.clone());
                 left.refused.add(&row.refused);
-                left.opened.extend(self.locks.inherit_dormant_files(turn, &mut self.open_files, id, by.session));
+                left.opened.extend(self.locks.inherit_dormant_files(txn, &mut self.open_files, id, by.session));
                 for ino in &row.opened {
                     // A session that has just been ended tells of it twice: as it lived, and by its row.
-                    if !left.opened.contains(ino) && turn.rows.exists(*ino) {
+                    if !left.opened.contains(ino) && txn.rows.exists(*ino) {
                         left.opened.insert(*ino);
                         self.open_files.holds_nameless(*ino, by.session);
                     }
@@ -206,8 +206,8 @@ impl Clients {
                     left.opened.clear();
                     left.opens_any = true;
                 }
-                self.quotas.inherit_reserve(turn.rows.quota_namespace(row.namespace), id, by.session);
-                let freely = self.may_have_added_freely(&mut turn.rows, id, &row);
+                self.quotas.inherit_reserve(txn.rows.quota_namespace(row.namespace), id, by.session);
+                let freely = self.may_have_added_freely(&mut txn.rows, id, &row);
                 left.unlimited = Each::of(|of| left.unlimited[of] || freely[of]);
                 if planted(Bug::ReplacedAppliedNothing) {
                     return Ended { known: true, ..unknown };

@@ -3,7 +3,7 @@
 use super::Clients;
 use crate::command::respond;
 use crate::history;
-use crate::rows::Turn;
+use crate::rows::Transaction;
 use crate::sessions::{To, Word};
 use bytes::Bytes;
 use proto::SessionId;
@@ -11,65 +11,65 @@ use proto::message::{FeedRequest, Outcome, Promise, Refusal, Response};
 use proto::planted::{Bug, planted};
 
 impl Clients {
-    pub fn answer_feed(&mut self, turn: &mut Turn, to: To, request: &FeedRequest) {
+    pub fn answer_feed(&mut self, txn: &mut Transaction, to: To, request: &FeedRequest) {
         let reported = match request {
-            FeedRequest::Writing { files, seen } => Some(history::writers::report(turn, files, *seen)),
-            FeedRequest::Abandoned { files } => Some(history::writers::abandon(turn, files)),
+            FeedRequest::Writing { files, seen } => Some(history::writers::report(txn, files, *seen)),
+            FeedRequest::Abandoned { files } => Some(history::writers::abandon(txn, files)),
             FeedRequest::AbandonedExcept { files, only_empty } => {
-                Some(history::writers::abandon_except(turn, files, *only_empty))
+                Some(history::writers::abandon_except(txn, files, *only_empty))
             }
             _ => None,
         };
         if let Some((response, has_recorded)) = reported {
             if has_recorded {
-                self.queue.wake_watchers(turn, &mut self.sessions);
+                self.queue.wake_watchers(txn, &mut self.sessions);
             }
             let (result, payload) = respond(Ok(Response::Feed(response)));
-            return self.answer(turn, to, result, payload, false);
+            return self.answer(txn, to, result, payload, false);
         }
         // Feed readers cache nothing. With leases, a laptop that goes to sleep would stall every writer.
         self.sessions.bar_from_leases(to.session);
-        let namespace = turn.ctx.namespace;
+        let namespace = txn.ctx.namespace;
         let live = self.sessions.live().iter().filter(|(_, session)| session.namespace == namespace).map(|(id, _)| *id);
-        let (result, payload) = match history::read_feed(turn, request, live).transpose() {
+        let (result, payload) = match history::read_feed(txn, request, live).transpose() {
             Some(response) => respond(response.map(Response::Feed)),
-            None => (self.queue.park_watcher(turn, &mut self.sessions, to), Bytes::new()),
+            None => (self.queue.park_watcher(txn, &mut self.sessions, to), Bytes::new()),
         };
-        self.answer(turn, to, result, payload, false);
+        self.answer(txn, to, result, payload, false);
     }
 
     /// Ends a request's turn: breaks others' promises, grants new ones, and answers
     /// now or when it may. What a repeat must hear again is remembered.
     pub fn answer(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         to: To,
         result: Result<Outcome, Refusal>,
         payload: Bytes,
         remember: bool,
     ) {
-        let changes = self.queue.break_changed(turn, &mut self.sessions, to.session);
-        let mut waits = self.sessions.waits(&turn.results.reads, to.session);
+        let changes = self.queue.break_changed(txn, &mut self.sessions, to.session);
+        let mut waits = self.sessions.waits(&txn.results.reads, to.session);
         waits.extend(self.sessions.waits(&changes, to.session));
         if planted(Bug::ViewBeforeConfirmed) && !remember {
             waits.clear();
         }
-        let grants = std::mem::take(&mut turn.results.grants);
-        let granted = self.sessions.grant(turn, to.session, grants);
-        let delegated = self.delegate(turn, to.session, &granted);
-        let answer = self.sessions.compose_answer(&turn.ctx, to, result, granted, delegated, remember);
-        self.sessions.hold_or_send(&mut turn.results, to, answer, payload, waits);
+        let grants = std::mem::take(&mut txn.results.grants);
+        let granted = self.sessions.grant(txn, to.session, grants);
+        let delegated = self.delegate(txn, to.session, &granted);
+        let answer = self.sessions.compose_answer(&txn.ctx, to, result, granted, delegated, remember);
+        self.sessions.hold_or_send(&mut txn.results, to, answer, payload, waits);
     }
 
     /// Replies with a refusal that a repeat gets too.
-    pub fn refuse(&mut self, turn: &mut Turn, to: To, refusal: Refusal) {
-        self.answer(turn, to, Err(refusal), Bytes::new(), true);
+    pub fn refuse(&mut self, txn: &mut Transaction, to: To, refusal: Refusal) {
+        self.answer(txn, to, Err(refusal), Bytes::new(), true);
     }
 
     /// Delegates to a session what it has just been promised, as far as nobody else has to do with it; says what it
     /// is delegated of that. What it has `made` itself it works in already, whoever waits there and whatever others have not
     /// heard yet. There are as many as promises: with the oldest of those, delegations are asked back.
-    pub fn delegate(&mut self, turn: &mut Turn, id: SessionId, promised: &[Promise]) -> Vec<Promise> {
+    pub fn delegate(&mut self, txn: &mut Transaction, id: SessionId, promised: &[Promise]) -> Vec<Promise> {
         let delegations = &self.sessions.live()[&id].delegations;
         if !delegations.able || delegations.word != Word::All {
             return Vec::new();
@@ -80,10 +80,10 @@ impl Clients {
             if self.sessions.delegated().holder(thing) != Some(id) {
                 let is_free = || {
                     !is_ending
-                        && !self.queue.is_contended(&self.sessions, turn.ctx.now, thing)
+                        && !self.queue.is_contended(&self.sessions, txn.ctx.now, thing)
                         && self.is_left_to(thing, id)
                 };
-                if !turn.results.has_made(thing) && !is_free() {
+                if !txn.results.is_created_locally(thing) && !is_free() {
                     continue;
                 }
                 self.sessions.add_delegation(id, *thing);
@@ -94,7 +94,7 @@ impl Clients {
             delegated.push(*thing);
         }
         if is_ending {
-            self.sessions.recall(turn, &delegated.iter().copied().collect());
+            self.sessions.recall(txn, &delegated.iter().copied().collect());
             // The push may come before the answer, which would then delegate anew what is given back.
             delegated.clear();
         }

@@ -6,7 +6,7 @@ use crate::effect::Effect;
 use crate::history::writers;
 use crate::queue::Parked;
 use crate::quota::Reservation;
-use crate::rows::Turn;
+use crate::rows::Transaction;
 use crate::sessions::{self, To};
 use crate::tree;
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use proto::planted::{Bug, planted};
 use proto::{RequestNo, SessionId};
 
 impl Clients {
-    pub fn session_op(&mut self, turn: &mut Turn, cluster: &Cluster, to: To, op: &SessionOp, repeat: bool) {
+    pub fn session_op(&mut self, txn: &mut Transaction, cluster: &Cluster, to: To, op: &SessionOp, repeat: bool) {
         let mut after_checkpoint = None;
         match op {
             SessionOp::Renew => {}
@@ -23,37 +23,37 @@ impl Clients {
             SessionOp::Confirm { .. } | SessionOp::Undelegated if self.sessions.is_broken_off(to.session) => {}
             SessionOp::Confirm { pushes } => {
                 for number in pushes {
-                    self.queue.confirm_or_put_off(turn, &mut self.sessions, to.session, *number);
+                    self.queue.confirm_or_put_off(txn, &mut self.sessions, to.session, *number);
                 }
             }
-            SessionOp::Repeat { from } => self.sessions.repeat_pushes(turn, to.session, *from),
+            SessionOp::Repeat { from } => self.sessions.repeat_pushes(txn, to.session, *from),
             // A late repeat could speak of an older opening than the present one.
             SessionOp::Release { .. } if repeat => {}
             SessionOp::Release { inos } => {
                 for ino in inos {
-                    if self.open_files.outlives_release(turn, *ino) {
+                    if self.open_files.outlives_release(txn, *ino) {
                         continue;
                     }
                     if self.sessions.remove_opened(to.session, *ino) {
-                        self.open_files.closed(turn, to.session, *ino);
+                        self.open_files.closed(txn, to.session, *ino);
                     }
                 }
-                tree::settle(turn);
+                tree::settle(txn);
             }
-            SessionOp::Cancel { number } => self.cancel(turn, to.session, *number),
-            SessionOp::Sync => after_checkpoint = cluster.volatile().then_some(turn.ctx.at),
+            SessionOp::Cancel { number } => self.cancel(txn, to.session, *number),
+            SessionOp::Sync => after_checkpoint = cluster.volatile().then_some(txn.ctx.at),
             SessionOp::Forget { ended } => {
                 let session = &self.sessions.live()[&to.session];
                 let (user, namespace) = (session.user.clone(), session.namespace);
                 for id in ended {
-                    if sessions::forget_results(&mut turn.rows, *id, &user, namespace) {
-                        self.locks.drop_dormant(turn, &mut self.open_files, *id);
+                    if sessions::forget_results(&mut txn.rows, *id, &user, namespace) {
+                        self.locks.drop_dormant(txn, &mut self.open_files, *id);
                     }
                 }
             }
             &SessionOp::Reserve { of, keep, need, extra, part } => {
                 let outcome = self.quotas.reserve(
-                    turn,
+                    txn,
                     &mut self.sessions,
                     &self.queue,
                     &self.open_files,
@@ -61,38 +61,38 @@ impl Clients {
                     Reservation { of, keep, need, extra, part },
                 );
                 if matches!(outcome, Ok(Outcome::Reserved { more: true, .. })) {
-                    let namespace = turn.ctx.namespace;
-                    let group = turn.rows.quota_group(namespace);
+                    let namespace = txn.ctx.namespace;
+                    let group = txn.rows.quota_group(namespace);
                     self.locks
-                        .free_dormant_files(turn, &mut self.open_files, |dormant| group.contains(&dormant.namespace));
-                    turn.ctx.namespace = namespace;
+                        .free_dormant_files(txn, &mut self.open_files, |dormant| group.contains(&dormant.namespace));
+                    txn.ctx.namespace = namespace;
                 }
-                return self.sessions.tell_once(turn, to, outcome);
+                return self.sessions.tell_once(txn, to, outcome);
             }
             SessionOp::Inodes { count } => {
                 let count = (*count).clamp(1, SessionOp::MAX_INODES);
-                let first = tree::next_inos(turn, count);
-                return self.sessions.tell_once(turn, to, first.map(|first| Outcome::Inodes { first, count }));
+                let first = tree::next_inos(txn, count);
+                return self.sessions.tell_once(txn, to, first.map(|first| Outcome::Inodes { first, count }));
             }
             // Nor may it speak of what has been granted since.
             SessionOp::Undelegated if repeat => {}
             SessionOp::Undelegated => self.sessions.undelegated(to.session, self.queue.has_waiting_again(to.session)),
             SessionOp::Close => {
-                self.sessions.tell(turn, to, Ok(Outcome::Done));
-                if writers::log_out(turn) {
-                    self.queue.wake_watchers(turn, &mut self.sessions);
+                self.sessions.tell(txn, to, Ok(Outcome::Done));
+                if writers::log_out(txn) {
+                    self.queue.wake_watchers(txn, &mut self.sessions);
                 }
                 // It has nothing open that a successor could use.
-                self.open_files.closed_all(turn, to.session);
+                self.open_files.closed_all(txn, to.session);
                 self.sessions.clear_opened(to.session);
-                self.end_session(turn, to.session);
+                self.end_session(txn, to.session);
                 // Everything that it had written stands before this.
                 return self.quotas.drop_reserve(to.session);
             }
         }
         let session = &self.sessions.live()[&to.session];
-        let answer = Answer::bare(turn.ctx.at, session.pushed, Ok(Outcome::Done));
-        turn.results.effects.push(Effect::Answer {
+        let answer = Answer::bare(txn.ctx.at, session.pushed, Ok(Outcome::Done));
+        txn.results.effects.push(Effect::Answer {
             to: session.peer(to.session),
             number: to.number,
             request: to.request,
@@ -103,14 +103,14 @@ impl Clients {
     }
 
     /// Its client gives up. If the request has ended already, that outcome stands.
-    fn cancel(&mut self, turn: &mut Turn, id: SessionId, number: RequestNo) {
+    fn cancel(&mut self, txn: &mut Transaction, id: SessionId, number: RequestNo) {
         let Some(what) = self.queue.parked().get(&(id, number)).copied() else { return };
         match what {
             Parked::Lock(_) if planted(Bug::CancelForgotten) => {}
             Parked::Lock(ino) => self.locks.stop_waiting_for_lock(ino, id, number),
             Parked::Delegation(order) => self.queue.stop_waiting(order),
         }
-        self.queue.decide(turn, &mut self.sessions, id, number, Err(Refusal::Cancelled), &[]);
-        self.queue.confirm_put_off(turn, &mut self.sessions, id);
+        self.queue.decide(txn, &mut self.sessions, id, number, Err(Refusal::Cancelled), &[]);
+        self.queue.confirm_put_off(txn, &mut self.sessions, id);
     }
 }

@@ -3,7 +3,7 @@
 use super::Clients;
 use crate::command::{Asked, Command, Modifier};
 use crate::queue::{DeferredView, Waiting, is_kept};
-use crate::rows::Turn;
+use crate::rows::Transaction;
 use crate::sessions::To;
 use bytes::Bytes;
 use proto::message::{Op, Outcome, Promise, Refusal, View};
@@ -14,13 +14,20 @@ const MAX_NAMES: usize = 512;
 
 impl Clients {
     /// Lets a request wait until these things are given back and those before it have gone.
-    pub fn wait(&mut self, turn: &mut Turn, to: To, asked: Asked, things: BTreeSet<Promise>, behind: BTreeSet<u64>) {
-        turn.results.touch_nothing();
+    pub fn wait(
+        &mut self,
+        txn: &mut Transaction,
+        to: To,
+        asked: Asked,
+        things: BTreeSet<Promise>,
+        behind: BTreeSet<u64>,
+    ) {
+        txn.results.reset_request();
         // A barrier does not use what it recalls, so the holder may have it back at once.
         if !asked.is_barrier() {
-            self.sessions.note_contended(turn.ctx.now, &things);
+            self.sessions.note_contended(txn.ctx.now, &things);
         }
-        self.bursts.recall_for(turn, &mut self.sessions, to.session, &asked, &things);
+        self.bursts.recall_for(txn, &mut self.sessions, to.session, &asked, &things);
         let is_change = asked.is_change();
         let copied = |mut asked: Asked| {
             asked.own_payloads();
@@ -39,7 +46,7 @@ impl Clients {
                 // As if it had waited already: that is no program's business, and what it asks for is being given back.
                 _ => Refusal::Again,
             };
-            return self.answer(turn, to, Err(refusal), Bytes::new(), is_change);
+            return self.answer(txn, to, Err(refusal), Bytes::new(), is_change);
         }
         #[cfg(feature = "simulation")]
         if let Some(asked) = &change {
@@ -47,13 +54,13 @@ impl Clients {
         }
         self.queue.enqueue(Waiting { to, change, things, behind, bytes });
         // Remembered for views too: a repeat must not begin anew what has an outcome by then.
-        self.answer(turn, to, Ok(Outcome::Waiting), Bytes::new(), true);
+        self.answer(txn, to, Ok(Outcome::Waiting), Bytes::new(), true);
     }
 
     /// Handles a request that has met these delegations of other sessions.
     pub fn flush_or_wait(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         to: To,
         mut asked: Asked,
         repeat: bool,
@@ -70,28 +77,28 @@ impl Clients {
                 _ => opens || !self.sessions.keeps_delegation(holder, lease),
             });
             if leases.is_empty() {
-                turn.results.touch_nothing();
-                self.sessions.revoke(turn, holder, Vec::new(), BTreeSet::new());
+                txn.results.reset_request();
+                self.sessions.revoke(txn, holder, Vec::new(), BTreeSet::new());
                 asked.own_payloads();
                 let flush = self.sessions.live()[&holder].pushed;
-                let deadline = turn.ctx.now.plus_ms(FLUSH_TIMEOUT_MS);
+                let deadline = txn.ctx.now.plus_ms(FLUSH_TIMEOUT_MS);
                 let view = DeferredView { to, asked, repeat, dir, holder, flush, deadline, is_overtaken: false };
                 self.flushes.defer(view);
                 return;
             }
         }
-        self.wait(turn, to, asked, leases, BTreeSet::new());
+        self.wait(txn, to, asked, leases, BTreeSet::new());
     }
 
-    pub fn recall_instead(&mut self, turn: &mut Turn, DeferredView { to, asked, dir, .. }: DeferredView) {
+    pub fn recall_instead(&mut self, txn: &mut Transaction, DeferredView { to, asked, dir, .. }: DeferredView) {
         let mut leases = BTreeSet::from([dir]);
-        self.sessions.forfeit_lapsed(turn.ctx.now, &leases);
+        self.sessions.forfeit_lapsed(txn.ctx.now, &leases);
         leases.retain(|lease| self.sessions.is_delegated_to_other(lease, to.session));
-        self.bursts.keep_shared(&leases, None, turn.ctx.now);
+        self.bursts.keep_shared(&leases, None, txn.ctx.now);
         if leases.is_empty() {
             self.queue.resume_soon();
         }
-        self.wait(turn, to, asked, leases, BTreeSet::new());
+        self.wait(txn, to, asked, leases, BTreeSet::new());
     }
 }
 

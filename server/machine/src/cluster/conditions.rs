@@ -5,7 +5,7 @@
 use super::Cluster;
 use crate::features::Feature;
 use crate::kv::Kv;
-use crate::rows::{Key, Turn, decode, table};
+use crate::rows::{Key, Transaction, decode, table};
 use proto::{IncarnationId, ServerId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -64,14 +64,14 @@ impl Cluster {
     }
 
     /// Stores the payload of the heartbeat that was just applied.
-    pub fn note_condition(&self, turn: &mut Turn, by: IncarnationId, payload: &[u8]) {
-        let Some(run) = self.state.incarnations.get(&by).filter(|_| turn.ctx.has(Feature::ServerConditions)) else {
+    pub fn note_condition(&self, txn: &mut Transaction, by: IncarnationId, payload: &[u8]) {
+        let Some(run) = self.state.incarnations.get(&by).filter(|_| txn.ctx.has(Feature::ServerConditions)) else {
             return;
         };
         let Some(reported) = payload.first().copied().map(Condition) else { return };
-        let mut all = self.conditions(turn.rows.kv());
+        let mut all = self.conditions(txn.rows.kv());
         if all.insert(run.server, reported) != Some(reported) {
-            turn.rows.put(&key(), &all);
+            txn.rows.put(&key(), &all);
         }
     }
 }

@@ -6,7 +6,7 @@
 
 use super::Cluster;
 use crate::effect::Stop;
-use crate::rows::{Key, RequestContext, Rows, Turn, after, table};
+use crate::rows::{Key, RequestContext, Rows, Transaction, prefix_end, table};
 use proto::{IncarnationId, ServerId};
 use serde::{Deserialize, Serialize};
 
@@ -45,11 +45,11 @@ impl Cluster {
         Ok(())
     }
 
-    pub fn begin_incarnation(&mut self, turn: &mut Turn, id: IncarnationId, server: ServerId, supports: u32) {
+    pub fn begin_incarnation(&mut self, txn: &mut Transaction, id: IncarnationId, server: ServerId, supports: u32) {
         let before: Vec<IncarnationId> =
             self.state.incarnations.iter().filter(|(_, other)| other.server == server).map(|(id, _)| *id).collect();
         for id in before {
-            self.end_incarnation(&mut turn.rows, id);
+            self.end_incarnation(&mut txn.rows, id);
         }
         if self.state.incarnations.len() >= MAX_INCARNATIONS
             && let Some(idle) = {
@@ -57,10 +57,10 @@ impl Cluster {
                 self.state.incarnations.iter().min_by_key(idle).map(|(id, _)| *id)
             }
         {
-            self.end_incarnation(&mut turn.rows, idle);
+            self.end_incarnation(&mut txn.rows, idle);
         }
-        turn.rows.put(&seen_key(id), &());
-        let last_offset = turn.ctx.at.offset;
+        txn.rows.put(&seen_key(id), &());
+        let last_offset = txn.ctx.at.offset;
         let incarnation = Incarnation { server, supports, last_number: 0, last_offset, ticked: false };
         self.state.incarnations.insert(id, incarnation);
     }
@@ -76,7 +76,7 @@ impl Cluster {
             self.end_incarnation(rows, id);
         }
         let mut seen = Vec::new();
-        rows.scan(&[table::INCARNATION], &after(&[table::INCARNATION]), &mut |key, _| {
+        rows.scan(&[table::INCARNATION], &prefix_end(&[table::INCARNATION]), &mut |key, _| {
             seen.push(key.to_vec());
             true
         });
@@ -95,7 +95,7 @@ impl Cluster {
 pub fn unstage(rows: &mut Rows, id: IncarnationId) {
     let prefix = staged_key(id).done();
     let mut keys = Vec::new();
-    rows.scan(&prefix, &after(&prefix), &mut |key, _| {
+    rows.scan(&prefix, &prefix_end(&prefix), &mut |key, _| {
         keys.push(key.to_vec());
         true
     });

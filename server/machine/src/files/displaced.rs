@@ -5,7 +5,7 @@
 
 use super::OpenFiles;
 use crate::command::{Asked, Modifier};
-use crate::rows::Turn;
+use crate::rows::Transaction;
 use proto::message::{Delete, Expected, Op, Upload};
 use proto::{Ino, Name, Position};
 use serde::{Deserialize, Serialize};
@@ -33,7 +33,7 @@ pub struct Origin {
 
 impl OpenFiles {
     /// After a request: records the file that it has displaced, or the displaced files that it has edited.
-    pub fn track_displaced(&mut self, turn: &mut Turn, asked: &Asked, has_succeeded: bool) {
+    pub fn track_displaced(&mut self, txn: &mut Transaction, asked: &Asked, has_succeeded: bool) {
         let Displaced { origins, edited } = &mut self.state.displaced;
         if let Some(&Modifier::Checked(Expected::Inode { ino, version })) = asked.modifier()
             && let Some(
@@ -42,13 +42,13 @@ impl OpenFiles {
             && has_succeeded
             && self.state.nameless.contains_key(&ino)
         {
-            let parent = |dir: &Ino| turn.dir(*dir).ok()?.attr.parent.filter(|parent| parent != dir);
+            let parent = |dir: &Ino| txn.dir(*dir).ok()?.attr.parent.filter(|parent| parent != dir);
             let dirs = std::iter::successors(Some(*dir), parent).take(MAX_ANCESTORS).collect();
             origins.insert(ino, Origin { dirs, name: name.clone(), version });
         }
         for ino in asked.ops().flat_map(Op::named) {
             if let Some(origin) = origins.get(&ino)
-                && turn.inode(ino).is_ok_and(|row| row.attr.version != origin.version)
+                && txn.inode(ino).is_ok_and(|row| row.attr.version != origin.version)
             {
                 edited.insert(ino);
             }

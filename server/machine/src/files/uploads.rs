@@ -12,7 +12,7 @@
 //! be quoted across namespaces, a freed reference would no longer mean a dead chunk.
 
 use crate::limits::limits;
-use crate::rows::{RequestContext, Turn, freed_key, freed_prefix};
+use crate::rows::{RequestContext, Transaction, freed_key, freed_prefix};
 use crate::sessions::{MAX_ENDED, Sessions};
 use proto::log::Topic;
 use proto::{LogTime, SessionId};
@@ -78,12 +78,12 @@ impl Uploads {
     }
 
     /// Marks what this record has freed, as long as somebody might quote it again.
-    pub fn mark_freed(&mut self, turn: &mut Turn, sessions: &Sessions) {
-        for name in std::mem::take(&mut turn.results.freed) {
+    pub fn mark_freed(&mut self, txn: &mut Transaction, sessions: &Sessions) {
+        for name in std::mem::take(&mut txn.results.freed) {
             if name.topic == Topic::Chunks
                 && (sessions.live().contains_key(&name.session) || self.state.deadlines.contains_key(&name.session))
             {
-                turn.rows.put(&freed_key(&name), &());
+                txn.rows.put(&freed_key(&name), &());
             }
         }
     }
@@ -91,15 +91,15 @@ impl Uploads {
     /// Takes away the marks of a session whose time is over, some at a time.
     /// Returns that session after its last mark.
     #[must_use]
-    pub fn expire_quotes(&mut self, turn: &mut Turn) -> Option<SessionId> {
+    pub fn expire_quotes(&mut self, txn: &mut Transaction) -> Option<SessionId> {
         let (until, id) = self.quotable_order.first().copied()?;
-        if turn.ctx.now < until {
+        if txn.ctx.now < until {
             return None;
         }
-        let marks: Vec<(Vec<u8>, ())> = turn.rows.list(&freed_prefix(id), AT_ONCE);
+        let marks: Vec<(Vec<u8>, ())> = txn.rows.list(&freed_prefix(id), AT_ONCE);
         let last = marks.len() < AT_ONCE;
         for (key, ()) in marks {
-            turn.rows.delete(&key);
+            txn.rows.delete(&key);
         }
         if last {
             self.quotable_order.remove(&(until, id));

@@ -3,7 +3,7 @@
 //! Each pair of user and device gets a number with its first session. A change stores that number in the rows that it
 //! writes anyway. Numbers are never freed, so an author outlives the session, the device and the user.
 
-use crate::rows::{AuthorId, DirentRow, InodeRow, Key, RequestContext, Rows, Turn, Writer, encode, table};
+use crate::rows::{AuthorId, DirentRow, InodeRow, Key, RequestContext, Rows, Transaction, Writer, encode, table};
 use proto::message::{Author, Op, Upload, UserName, VersionAuthors};
 
 /// An author in a response: two names and their field names.
@@ -30,14 +30,14 @@ pub fn next_writer(ctx: &RequestContext, old: &InodeRow, new: &InodeRow) -> Opti
 }
 
 /// The shared file whose content `op` changes, if someone else wrote it last.
-pub(super) fn file_of_other_writer(turn: &mut Turn, op: &Op) -> Option<InodeRow> {
-    let author = turn.ctx.author.filter(|_| turn.ctx.namespace.is_share())?;
+pub(super) fn file_of_other_writer(txn: &mut Transaction, op: &Op) -> Option<InodeRow> {
+    let author = txn.ctx.author.filter(|_| txn.ctx.namespace.is_share())?;
     let ino = match op {
         Op::Upload(Upload::Write { ino, .. } | Upload::Fallocate { ino, .. } | Upload::Clone { to: ino, .. }) => ino,
         Op::Upload(Upload::Setattr { ino, change }) if change.size.is_some() => ino,
         _ => return None,
     };
-    turn.inode(*ino).ok().filter(|row| row.writer.is_some_and(|writer| writer.author != author))
+    txn.inode(*ino).ok().filter(|row| row.writer.is_some_and(|writer| writer.author != author))
 }
 
 /// The authors of an inode that the entries in `path` lead to.

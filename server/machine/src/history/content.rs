@@ -4,7 +4,7 @@
 //! before version 3 carry their content in their own weight until they expire, so the upgrade rewrites nothing.
 
 use super::{PastRow, original, row_bytes};
-use crate::rows::{ExtentRow, Key, Turn, chunk_key, decode, table};
+use crate::rows::{ExtentRow, Key, Transaction, chunk_key, decode, table};
 use proto::NamespaceId;
 use proto::chunk::ChunkName;
 use serde::{Deserialize, Serialize};
@@ -40,8 +40,8 @@ pub enum Transition {
 impl Retained {
     /// The charge for a chunk with this many references in all.
     pub fn due(&self, references: u64) -> Charge {
-        let most = if references > self.rows { 0 } else { self.size_bytes };
-        Charge { bytes: self.referenced.bytes.min(most), pinned_bytes: self.referenced.pinned_bytes.min(most) }
+        let limit = if references > self.rows { 0 } else { self.size_bytes };
+        Charge { bytes: self.referenced.bytes.min(limit), pinned_bytes: self.referenced.pinned_bytes.min(limit) }
     }
 
     pub fn apply(&mut self, extent: &ExtentRow, transition: Transition) {
@@ -64,37 +64,38 @@ pub fn retained_prefix(namespace: NamespaceId) -> Key {
 }
 
 /// Updates the counts of the chunk that a history row references, if it is an extent.
-pub(super) fn track_content(turn: &mut Turn, row: &PastRow, transition: Transition) {
+pub(super) fn track_content(txn: &mut Transaction, row: &PastRow, transition: Transition) {
     if original(&row.key).and_then(<[u8]>::first) != Some(&table::EXTENT) {
         return;
     }
-    let Some(value) = turn.rows.get_bytes(&row.key) else { return };
+    let Some(value) = txn.rows.get_bytes(&row.key) else { return };
     let extent: ExtentRow = decode(&value);
     // Even a change of 0 makes `settle` recompute the charge.
-    turn.ledger.refer(&extent.chunk, -i64::from(matches!(transition, Transition::Freed | Transition::PinnedFreed)));
+    txn.ledger
+        .add_references(&extent.chunk, -i64::from(matches!(transition, Transition::Freed | Transition::PinnedFreed)));
     if row.bytes == row_bytes(&row.key, &value) {
-        let key = retained_prefix(turn.ctx.namespace).bytes(&extent.chunk.to_bytes()).done();
-        let mut retained: Retained = turn.rows.get(&key).unwrap_or_default();
+        let key = retained_prefix(txn.ctx.namespace).bytes(&extent.chunk.to_bytes()).done();
+        let mut retained: Retained = txn.rows.get(&key).unwrap_or_default();
         retained.apply(&extent, transition);
-        turn.rows.put(&key, &retained);
+        txn.rows.put(&key, &retained);
     }
 }
 
 /// Updates a chunk's charge, before its stored reference count changes by `change`.
-pub fn charge_content(turn: &mut Turn, chunk: &ChunkName, change: i64) {
+pub fn charge_content(txn: &mut Transaction, chunk: &ChunkName, change: i64) {
     let name = chunk.to_bytes();
-    let key = retained_prefix(turn.ctx.namespace).bytes(&name).done();
-    let Some(retained) = turn.rows.get::<Retained>(&key) else { return };
+    let key = retained_prefix(txn.ctx.namespace).bytes(&name).done();
+    let Some(retained) = txn.rows.get::<Retained>(&key) else { return };
     let references =
-        turn.rows.get::<u64>(&chunk_key(turn.ctx.namespace, &name)).unwrap_or(0).saturating_add_signed(change);
+        txn.rows.get::<u64>(&chunk_key(txn.ctx.namespace, &name)).unwrap_or(0).saturating_add_signed(change);
     let (old, new) = (retained.charged, retained.due(references));
-    turn.ledger.history_bytes += new.bytes as i64 - old.bytes as i64;
-    turn.update_timeline(|timeline| {
+    txn.ledger.history_bytes += new.bytes as i64 - old.bytes as i64;
+    txn.update_timeline(|timeline| {
         timeline.pinned_bytes = (timeline.pinned_bytes + new.pinned_bytes).saturating_sub(old.pinned_bytes);
     });
     if retained.rows == 0 {
-        turn.rows.delete(&key);
+        txn.rows.delete(&key);
     } else if new != old {
-        turn.rows.put(&key, &Retained { charged: new, ..retained });
+        txn.rows.put(&key, &Retained { charged: new, ..retained });
     }
 }

@@ -3,7 +3,7 @@
 //! That can be far more than the files' sizes: old versions are free while a current file references their chunks.
 
 use super::{Retained, Transition, history_key, retained_prefix, row_bytes};
-use crate::rows::{Turn, after, encode, extent_key, inode_key, link_key, xattr_key};
+use crate::rows::{Transaction, encode, extent_key, inode_key, link_key, prefix_end, xattr_key};
 use proto::Ino;
 use proto::chunk::ChunkName;
 use proto::message::{FileKind, RelocationCost};
@@ -13,14 +13,14 @@ use std::collections::BTreeMap;
 const MAX_ROWS: usize = 4096;
 
 /// Starts at byte `from` of the first inode. Assumes that no other file keeps the chunks, and skips missing inodes.
-pub fn deletion_cost(turn: &mut Turn, inodes: &[Ino], mut from: u64) -> RelocationCost {
-    let (namespace, at) = (turn.ctx.namespace, turn.ctx.at);
+pub fn deletion_cost(txn: &mut Transaction, inodes: &[Ino], mut from: u64) -> RelocationCost {
+    let (namespace, at) = (txn.ctx.namespace, txn.ctx.at);
     let size = |key: &[u8], value: &[u8]| row_bytes(&history_key(namespace, key, at), value);
     let (mut cost, mut rows) = (RelocationCost::default(), Vec::new());
     let mut chunks = BTreeMap::<ChunkName, Retained>::new();
     for (index, &ino) in (0..).zip(inodes) {
         let from = std::mem::take(&mut from);
-        let Ok(inode) = turn.inode(ino) else { continue };
+        let Ok(inode) = txn.inode(ino) else { continue };
         if rows.len() >= MAX_ROWS {
             cost.next = Some((index, 0));
             break;
@@ -29,17 +29,17 @@ pub fn deletion_cost(turn: &mut Turn, inodes: &[Ino], mut from: u64) -> Relocati
             rows.push(size(&inode_key(ino), &encode(&inode)));
             let target = (inode.attr.kind == FileKind::Symlink).then(|| link_key(ino));
             for prefix in target.into_iter().chain(inode.attr.has_xattrs.then(|| xattr_key(ino, &[]))) {
-                turn.rows.scan(&prefix, &after(&prefix), &mut |key, value| {
+                txn.rows.scan(&prefix, &prefix_end(&prefix), &mut |key, value| {
                     rows.push(size(key, value));
                     true
                 });
             }
         }
-        let (extents, _) = turn.rows.extents_in(inode.content(), from, u64::MAX, MAX_ROWS);
+        let (extents, _) = txn.rows.extents_in(inode.content(), from, u64::MAX, MAX_ROWS);
         for extent in &extents {
             rows.push(size(&extent_key(ino, extent.end()), &encode(extent)));
             let key = retained_prefix(namespace).bytes(&extent.chunk.to_bytes()).done();
-            let retained = chunks.entry(extent.chunk).or_insert_with(|| turn.rows.get(&key).unwrap_or_default());
+            let retained = chunks.entry(extent.chunk).or_insert_with(|| txn.rows.get(&key).unwrap_or_default());
             retained.apply(extent, Transition::Added);
         }
         if let Some(last) = extents.last().filter(|_| extents.len() >= MAX_ROWS) {

@@ -6,7 +6,7 @@
 use super::authors::{self, MAX_AUTHOR_BYTES};
 use super::{feed_names, feed_record, writers};
 use crate::features::Feature;
-use crate::rows::{AuthorId, Key, Rows, Turn, decode, encode, table};
+use crate::rows::{AuthorId, Key, Rows, Transaction, decode, encode, table};
 use bytes::Bytes;
 use proto::message::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, Promise, Refusal};
 use proto::{Ino, LogTime, NamespaceId, SessionId};
@@ -67,15 +67,15 @@ impl ChangeRow {
 
 /// Returns `None` if the request has to park. `live` are the namespace's sessions.
 pub fn read_feed(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     request: &FeedRequest,
     live: impl Iterator<Item = SessionId>,
 ) -> Result<Option<FeedResponse>, Refusal> {
-    let Some(feed) = start_feed(turn) else { return Ok(Some(FeedResponse::Indexing)) };
+    let Some(feed) = start_feed(txn) else { return Ok(Some(FeedResponse::Indexing)) };
     Ok(match request {
         FeedRequest::Head { since } => since
-            .and_then(|cursor| reject_cursor(turn, &feed, cursor))
-            .or(Some(FeedResponse::Head { cursor: feed.head, epoch: turn.ctx.at.epoch })),
+            .and_then(|cursor| reject_cursor(txn, &feed, cursor))
+            .or(Some(FeedResponse::Head { cursor: feed.head, epoch: txn.ctx.at.epoch })),
         FeedRequest::Changes { after, wait: true, .. } | FeedRequest::ChangesAndCloses { after, wait: true, .. }
             if *after == feed.head =>
         {
@@ -83,17 +83,17 @@ pub fn read_feed(
         }
         FeedRequest::Changes { after, path, .. } | FeedRequest::ChangesAndCloses { after, path, .. } => {
             let has_closes = matches!(request, FeedRequest::ChangesAndCloses { .. });
-            reject_cursor(turn, &feed, *after).or_else(|| Some(feed_page(turn, &feed, *after, path, has_closes)))
+            reject_cursor(txn, &feed, *after).or_else(|| Some(feed_page(txn, &feed, *after, path, has_closes)))
         }
         FeedRequest::Unclosed { ino } => {
-            Some(FeedResponse::Unclosed(live.filter_map(|session| writers::unclosed(turn, session, *ino)).collect()))
+            Some(FeedResponse::Unclosed(live.filter_map(|session| writers::unclosed(txn, session, *ino)).collect()))
         }
         FeedRequest::DeletedByRestore { files } if files.len() > FeedRequest::MAX_FILES => {
             return Err(Refusal::TooLarge);
         }
         FeedRequest::DeletedByRestore { files } => {
             let is_indexed = |ino: &Ino| {
-                ino.namespace() == turn.ctx.namespace && turn.rows.get_bytes(&deleted_by_restore_key(*ino)).is_some()
+                ino.namespace() == txn.ctx.namespace && txn.rows.get_bytes(&deleted_by_restore_key(*ino)).is_some()
             };
             Some(FeedResponse::Files(files.iter().copied().filter(is_indexed).collect()))
         }
@@ -102,38 +102,38 @@ pub fn read_feed(
 }
 
 /// Does one step of indexing, if needed. Returns the feed once it records.
-fn start_feed(turn: &mut Turn) -> Option<FeedRow> {
-    let key = feed_key(turn.ctx.namespace);
-    let mut feed = turn.rows.get(&key).unwrap_or_else(|| {
-        let hash = u64::from_le_bytes(*turn.ctx.by.0.first_chunk().expect("an id has 16 bytes"));
+fn start_feed(txn: &mut Transaction) -> Option<FeedRow> {
+    let key = feed_key(txn.ctx.namespace);
+    let mut feed = txn.rows.get(&key).unwrap_or_else(|| {
+        let hash = u64::from_le_bytes(*txn.ctx.by.0.first_chunk().expect("an id has 16 bytes"));
         // The session id is random, so no other cluster accepts this feed's cursors.
         FeedRow { index_from: Some(Bytes::new()), head: FeedCursor::new(0, hash), ..FeedRow::default() }
     });
     if let Some(from) = feed.index_from.take() {
-        turn.update_timeline(|timeline| timeline.has_feed = true);
-        feed.index_from = feed_names::index_names(turn, &from);
+        txn.update_timeline(|timeline| timeline.has_feed = true);
+        feed.index_from = feed_names::index_names(txn, &from);
         if feed.index_from.is_none() {
             // The first cursor needs a row.
-            let start = Change::new(turn.ctx.time, ChangeKind::Rescan, proto::message::FileKind::Dir, Bytes::new());
-            feed_record::append_change(turn, &mut feed, start, Promise::Dir(Ino::root(turn.ctx.namespace)), None);
+            let start = Change::new(txn.ctx.time, ChangeKind::Rescan, proto::message::FileKind::Dir, Bytes::new());
+            feed_record::append_change(txn, &mut feed, start, Promise::Dir(Ino::root(txn.ctx.namespace)), None);
         }
-        turn.rows.put(&key, &feed);
+        txn.rows.put(&key, &feed);
     }
     feed.index_from.is_none().then_some(feed)
 }
 
-fn reject_cursor(turn: &mut Turn, feed: &FeedRow, cursor: FeedCursor) -> Option<FeedResponse> {
-    match turn.rows.get::<ChangeRow>(&change_key(turn.ctx.namespace, cursor.number)) {
+fn reject_cursor(txn: &mut Transaction, feed: &FeedRow, cursor: FeedCursor) -> Option<FeedResponse> {
+    match txn.rows.get::<ChangeRow>(&change_key(txn.ctx.namespace, cursor.number)) {
         Some(row) if row.change.cursor == cursor => None,
         None if cursor.number <= feed.dropped => Some(FeedResponse::Expired),
         _ => Some(FeedResponse::Diverged),
     }
 }
 
-fn feed_page(turn: &mut Turn, feed: &FeedRow, after: FeedCursor, path: &[u8], has_closes: bool) -> FeedResponse {
+fn feed_page(txn: &mut Transaction, feed: &FeedRow, after: FeedCursor, path: &[u8], has_closes: bool) -> FeedResponse {
     let (mut changes, mut leases, mut next, mut bytes) = (Vec::new(), Vec::new(), after, 0);
-    let [from, to] = [1, 1 + PAGE_ROWS].map(|ahead| change_key(turn.ctx.namespace, after.number + ahead));
-    turn.rows.scan(&from, &to, &mut |_, value| {
+    let [from, to] = [1, 1 + PAGE_ROWS].map(|ahead| change_key(txn.ctx.namespace, after.number + ahead));
+    txn.rows.scan(&from, &to, &mut |_, value| {
         let ChangeRow { mut change, lease, author, detail, .. } = decode(value);
         next = change.cursor;
         if change.affects(path) && (has_closes || change.kind != ChangeKind::Close) {
@@ -145,27 +145,27 @@ fn feed_page(turn: &mut Turn, feed: &FeedRow, after: FeedCursor, path: &[u8], ha
         bytes += value.len();
         bytes < PAGE_BYTES
     });
-    turn.results.reads.extend(leases);
+    txn.results.reads.extend(leases);
     let mut names = BTreeMap::new();
     let with_author = |(mut change, id): (Change, Option<AuthorId>)| {
-        change.author = names.entry(id).or_insert_with(|| authors::author_named(&mut turn.rows, id)).clone();
+        change.author = names.entry(id).or_insert_with(|| authors::author_named(&mut txn.rows, id)).clone();
         change
     };
     FeedResponse::Page { changes: changes.into_iter().map(with_author).collect(), next, is_head: next == feed.head }
 }
 
 /// Deletes up to `limit` changes of a namespace without files, and after the last one its feed.
-pub fn erase_feed(turn: &mut Turn, limit: usize) {
-    let changes = turn.rows.list::<ChangeRow>(&Key::new(table::CHANGE).u32(turn.ctx.namespace.0).done(), limit);
-    changes.iter().for_each(|(key, row)| row.delete(&mut turn.rows, key));
+pub fn erase_feed(txn: &mut Transaction, limit: usize) {
+    let changes = txn.rows.list::<ChangeRow>(&Key::new(table::CHANGE).u32(txn.ctx.namespace.0).done(), limit);
+    changes.iter().for_each(|(key, row)| row.delete(&mut txn.rows, key));
     if changes.len() < limit {
-        turn.rows.delete(&feed_key(turn.ctx.namespace));
-        turn.update_timeline(|timeline| timeline.has_feed = false);
+        txn.rows.delete(&feed_key(txn.ctx.namespace));
+        txn.update_timeline(|timeline| timeline.has_feed = false);
     }
 }
 
-pub(super) fn has_feed(turn: &mut Turn) -> bool {
-    turn.ctx.has(Feature::Feed) && turn.timeline().has_feed
+pub(super) fn has_feed(txn: &mut Transaction) -> bool {
+    txn.ctx.has(Feature::Feed) && txn.timeline().has_feed
 }
 
 pub fn feed_key(namespace: NamespaceId) -> Vec<u8> {

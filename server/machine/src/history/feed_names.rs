@@ -1,7 +1,7 @@
 //! The index from inodes to their names, which gives changes their paths. Only namespaces with a feed have it.
 
 use super::feed;
-use crate::rows::{DirentRow, Key, Rows, Turn, after, decode, table};
+use crate::rows::{DirentRow, Key, Rows, Transaction, decode, prefix_end, table};
 use bytes::Bytes;
 use proto::{Ino, Name, NamespaceId};
 
@@ -12,24 +12,24 @@ const MAX_PATH_BYTES: usize = 4096;
 /// In both tables, a table byte and two numbers precede the name.
 const NAME_OFFSET: usize = 17;
 
-pub fn index_name(turn: &mut Turn, ino: Ino, dir: Ino, name: &Name) {
-    if feed::has_feed(turn) {
-        turn.rows.put(&name_key(ino, dir, name.as_bytes()), &());
+pub fn index_name(txn: &mut Transaction, ino: Ino, dir: Ino, name: &Name) {
+    if feed::has_feed(txn) {
+        txn.rows.put(&name_key(ino, dir, name.as_bytes()), &());
     }
 }
 
-pub fn unindex_name(turn: &mut Turn, ino: Ino, dir: Ino, name: &Name) {
-    if feed::has_feed(turn) {
-        turn.rows.delete(&name_key(ino, dir, name.as_bytes()));
+pub fn unindex_name(txn: &mut Transaction, ino: Ino, dir: Ino, name: &Name) {
+    if feed::has_feed(txn) {
+        txn.rows.delete(&name_key(ino, dir, name.as_bytes()));
     }
 }
 
 /// Indexes existing entries from a key on. Returns the key to continue from.
-pub(super) fn index_names(turn: &mut Turn, from: &[u8]) -> Option<Bytes> {
+pub(super) fn index_names(txn: &mut Transaction, from: &[u8]) -> Option<Bytes> {
     let first_key = |namespace| Key::new(table::DIRENT).u64(Ino::new(NamespaceId(namespace), 0).0).done();
-    let (start, end) = (first_key(turn.ctx.namespace.0), first_key(turn.ctx.namespace.0 + 1));
+    let (start, end) = (first_key(txn.ctx.namespace.0), first_key(txn.ctx.namespace.0 + 1));
     let (mut keys, mut next) = (Vec::new(), None);
-    turn.rows.scan(from.max(&start[..]), &end, &mut |key, value| {
+    txn.rows.scan(from.max(&start[..]), &end, &mut |key, value| {
         if keys.len() == INDEX_STEP {
             next = Some(Bytes::copy_from_slice(key));
         } else {
@@ -37,14 +37,14 @@ pub(super) fn index_names(turn: &mut Turn, from: &[u8]) -> Option<Bytes> {
         }
         next.is_none()
     });
-    keys.iter().for_each(|key| turn.rows.put(key, &()));
+    keys.iter().for_each(|key| txn.rows.put(key, &()));
     next
 }
 
 /// Up to `limit` names of an inode, each with its directory.
 pub(super) fn names_of(rows: &mut Rows, ino: Ino, limit: usize) -> Vec<(Ino, Vec<u8>)> {
     let (prefix, mut names) = (Key::new(table::NAME).u64(ino.0).done(), Vec::new());
-    rows.scan(&prefix, &after(&prefix), &mut |key, _| {
+    rows.scan(&prefix, &prefix_end(&prefix), &mut |key, _| {
         names.push((ino_at(&key[prefix.len()..]), key[NAME_OFFSET..].to_vec()));
         names.len() < limit
     });
@@ -52,10 +52,10 @@ pub(super) fn names_of(rows: &mut Rows, ino: Ino, limit: usize) -> Vec<(Ino, Vec
 }
 
 /// The path of a name in a directory, unless it is too long.
-pub(super) fn path_of(turn: &mut Turn, mut dir: Ino, name: &[u8]) -> Option<Bytes> {
+pub(super) fn path_of(txn: &mut Transaction, mut dir: Ino, name: &[u8]) -> Option<Bytes> {
     let mut path = name.to_vec();
-    while dir != Ino::root(turn.ctx.namespace) {
-        let (parent, name) = names_of(&mut turn.rows, dir, 1).pop()?;
+    while dir != Ino::root(txn.ctx.namespace) {
+        let (parent, name) = names_of(&mut txn.rows, dir, 1).pop()?;
         (dir, path) = (parent, [name, path].join(&b'/'));
         if path.len() > MAX_PATH_BYTES {
             return None;

@@ -4,7 +4,7 @@ use super::feed::{self, ChangeRow, Detail, FeedRow, change_key, feed_key};
 use super::{feed_names, writers};
 use crate::features::Feature;
 use crate::limits::limits;
-use crate::rows::{Turn, covering, decode, encode};
+use crate::rows::{Transaction, covering_lease, decode, encode};
 use bytes::Bytes;
 use proto::message::{Attr, Change, ChangeKind, Delete, FeedCursor, FileKind, Op, Outcome, Promise, RenameHow, Upload};
 use proto::{Ino, Name};
@@ -18,110 +18,110 @@ const TRIM_EVERY: u64 = 64;
 /// Enough of the smallest rows to make up for [`TRIM_EVERY`] of the largest.
 const TRIM_ROWS: u64 = 16_384;
 
-pub fn record_change(turn: &mut Turn, op: &Op, outcome: &Outcome) {
+pub fn record_change(txn: &mut Transaction, op: &Op, outcome: &Outcome) {
     if op.is_change()
-        && let Some(feed) = recording_feed(turn)
-        && let Some((lease, changes)) = describe_change(turn, op, outcome)
+        && let Some(feed) = recording_feed(txn)
+        && let Some((lease, changes)) = describe_change(txn, op, outcome)
     {
-        let detail = detail_of(turn, outcome);
-        append_changes(turn, feed, changes, lease, detail);
+        let detail = detail_of(txn, outcome);
+        append_changes(txn, feed, changes, lease, detail);
     }
 }
 
 /// Records a close under each name that the file has now.
-pub(super) fn record_close(turn: &mut Turn, ino: Ino) {
-    if let Some(feed) = recording_feed(turn)
-        && let Ok(inode) = turn.inode(ino)
+pub(super) fn record_close(txn: &mut Transaction, ino: Ino) {
+    if let Some(feed) = recording_feed(txn)
+        && let Ok(inode) = txn.inode(ino)
     {
         // Readers that ask for no closes would see a rescan, and the write has had its own.
-        let mut changes = changes_of_inode(turn, ChangeKind::Close, &inode.attr);
+        let mut changes = changes_of_inode(txn, ChangeKind::Close, &inode.attr);
         changes.retain(Option::is_some);
-        append_changes(turn, feed, changes, covering(&inode.attr), None);
+        append_changes(txn, feed, changes, covering_lease(&inode.attr), None);
     }
 }
 
 /// Tells readers that some files will get no close.
-pub fn record_rescan(turn: &mut Turn) {
-    let namespace = turn.ctx.namespace;
-    if let Some(feed) = turn.rows.get::<FeedRow>(&feed_key(namespace)).filter(|feed| feed.index_from.is_none()) {
-        append_changes(turn, feed, vec![None], Promise::Dir(Ino::root(namespace)), None);
+pub fn record_rescan(txn: &mut Transaction) {
+    let namespace = txn.ctx.namespace;
+    if let Some(feed) = txn.rows.get::<FeedRow>(&feed_key(namespace)).filter(|feed| feed.index_from.is_none()) {
+        append_changes(txn, feed, vec![None], Promise::Dir(Ino::root(namespace)), None);
     }
 }
 
-fn recording_feed(turn: &mut Turn) -> Option<FeedRow> {
-    let key = feed::has_feed(turn).then(|| feed_key(turn.ctx.namespace))?;
-    turn.rows.get::<FeedRow>(&key).filter(|feed| feed.index_from.is_none())
+fn recording_feed(txn: &mut Transaction) -> Option<FeedRow> {
+    let key = feed::has_feed(txn).then(|| feed_key(txn.ctx.namespace))?;
+    txn.rows.get::<FeedRow>(&key).filter(|feed| feed.index_from.is_none())
 }
 
-fn detail_of(turn: &mut Turn, outcome: &Outcome) -> Option<Detail> {
+fn detail_of(txn: &mut Transaction, outcome: &Outcome) -> Option<Detail> {
     let ino = match outcome {
-        _ if !turn.ctx.has(Feature::FeedDetails) => return None,
-        Outcome::Removed(attr) if turn.ctx.is_restoring => return Some(Detail::DeletedByRestore(attr.ino)),
+        _ if !txn.ctx.has(Feature::FeedDetails) => return None,
+        Outcome::Removed(attr) if txn.ctx.is_restoring => return Some(Detail::DeletedByRestore(attr.ino)),
         Outcome::Entry(attr) | Outcome::Cloned { to: attr, .. } => attr.ino,
         Outcome::Renamed { moved, .. } => moved.ino,
         _ => return None,
     };
-    let session = turn.ctx.by;
-    let is_unclosed = writers::unclosed(turn, session, ino).is_some() || writers::is_full(&mut turn.rows, session);
+    let session = txn.ctx.by;
+    let is_unclosed = writers::unclosed(txn, session, ino).is_some() || writers::is_full(&mut txn.rows, session);
     is_unclosed.then_some(Detail::Unclosed)
 }
 
 fn append_changes(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     mut feed: FeedRow,
     changes: Vec<Option<Change>>,
     lease: Promise,
     detail: Option<Detail>,
 ) {
     if let Some(Detail::DeletedByRestore(ino)) = detail {
-        turn.rows.put(&feed::deleted_by_restore_key(ino), &());
+        txn.rows.put(&feed::deleted_by_restore_key(ino), &());
     }
     for change in changes {
-        let rescan = || Change::new(turn.ctx.time, ChangeKind::Rescan, FileKind::Dir, Bytes::new());
+        let rescan = || Change::new(txn.ctx.time, ChangeKind::Rescan, FileKind::Dir, Bytes::new());
         let change = change.unwrap_or_else(rescan);
-        append_change(turn, &mut feed, change, lease, detail);
+        append_change(txn, &mut feed, change, lease, detail);
     }
-    turn.rows.put(&feed_key(turn.ctx.namespace), &feed);
+    txn.rows.put(&feed_key(txn.ctx.namespace), &feed);
 }
 
 pub(super) fn append_change(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     feed: &mut FeedRow,
     mut change: Change,
     lease: Promise,
     detail: Option<Detail>,
 ) {
-    let hash = blake3::hash(&encode(&(feed.head, turn.ctx.at, &change)));
+    let hash = blake3::hash(&encode(&(feed.head, txn.ctx.at, &change)));
     let hash = u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"));
     feed.head = FeedCursor::new(feed.head.number + 1, hash);
     change.cursor = feed.head;
-    let row = ChangeRow { change, logged: turn.ctx.now, lease, author: turn.ctx.author, detail }.encode();
+    let row = ChangeRow { change, logged: txn.ctx.now, lease, author: txn.ctx.author, detail }.encode();
     feed.bytes += row.len() as u64;
-    turn.rows.put_bytes(&change_key(turn.ctx.namespace, feed.head.number), &row);
+    txn.rows.put_bytes(&change_key(txn.ctx.namespace, feed.head.number), &row);
     if feed.head.number.is_multiple_of(TRIM_EVERY) {
-        trim_feed(turn, feed);
+        trim_feed(txn, feed);
     }
 }
 
 /// A row expires with its successor, so that a reader's cursor survives an idle month.
-fn trim_feed(turn: &mut Turn, feed: &mut FeedRow) {
+fn trim_feed(txn: &mut Transaction, feed: &mut FeedRow) {
     for number in feed.dropped + 1..feed.head.number.min(feed.dropped + TRIM_ROWS) {
-        let next = turn.rows.get_bytes(&change_key(turn.ctx.namespace, number + 1)).expect("the feed has no gaps");
-        if feed.bytes <= MAX_FEED_BYTES && turn.ctx.now < decode::<ChangeRow>(&next).logged.plus_ms(limits().history_ms)
+        let next = txn.rows.get_bytes(&change_key(txn.ctx.namespace, number + 1)).expect("the feed has no gaps");
+        if feed.bytes <= MAX_FEED_BYTES && txn.ctx.now < decode::<ChangeRow>(&next).logged.plus_ms(limits().history_ms)
         {
             return;
         }
-        let key = change_key(turn.ctx.namespace, number);
-        let row = turn.rows.get_bytes(&key).expect("the feed has no gaps");
+        let key = change_key(txn.ctx.namespace, number);
+        let row = txn.rows.get_bytes(&key).expect("the feed has no gaps");
         feed.bytes -= row.len() as u64;
         feed.dropped = number;
-        decode::<ChangeRow>(&row).delete(&mut turn.rows, &key);
+        decode::<ChangeRow>(&row).delete(&mut txn.rows, &key);
     }
 }
 
 /// A change is `None` if its paths cannot be given.
-fn describe_change(turn: &mut Turn, op: &Op, outcome: &Outcome) -> Option<(Promise, Vec<Option<Change>>)> {
-    let mut named = |kind, attr: &Attr, dir: &Ino, name: &Name| change_at(turn, kind, attr, *dir, name.as_bytes());
+fn describe_change(txn: &mut Transaction, op: &Op, outcome: &Outcome) -> Option<(Promise, Vec<Option<Change>>)> {
+    let mut named = |kind, attr: &Attr, dir: &Ino, name: &Name| change_at(txn, kind, attr, *dir, name.as_bytes());
     Some(match (op, outcome) {
         (Op::Upload(Upload::Create { dir, name, .. } | Upload::Link { dir, name, .. }), Outcome::Entry(attr)) => {
             (Promise::Dir(*dir), Vec::from_iter((attr.nlink > 0).then(|| named(ChangeKind::Create, attr, dir, name))))
@@ -137,7 +137,7 @@ fn describe_change(turn: &mut Turn, op: &Op, outcome: &Outcome) -> Option<(Promi
                 Some(_) => ChangeKind::Replace,
             };
             let change = named(kind, moved, to_dir, to).and_then(|mut change| {
-                change.from = Some(feed_names::path_of(turn, *from_dir, from.as_bytes())?);
+                change.from = Some(feed_names::path_of(txn, *from_dir, from.as_bytes())?);
                 Some(change)
             });
             (Promise::Dir(*to_dir), vec![change])
@@ -148,24 +148,24 @@ fn describe_change(turn: &mut Turn, op: &Op, outcome: &Outcome) -> Option<(Promi
                 Upload::Setattr { change, .. } if change.size.is_some() => ChangeKind::Write,
                 _ => ChangeKind::Attributes,
             };
-            (covering(attr), changes_of_inode(turn, kind, attr))
+            (covering_lease(attr), changes_of_inode(txn, kind, attr))
         }
         _ => return None,
     })
 }
 
-fn changes_of_inode(turn: &mut Turn, kind: ChangeKind, attr: &Attr) -> Vec<Option<Change>> {
-    if attr.ino == Ino::root(turn.ctx.namespace) {
-        return vec![Some(Change::new(turn.ctx.time, kind, attr.kind, Bytes::new()))];
+fn changes_of_inode(txn: &mut Transaction, kind: ChangeKind, attr: &Attr) -> Vec<Option<Change>> {
+    if attr.ino == Ino::root(txn.ctx.namespace) {
+        return vec![Some(Change::new(txn.ctx.time, kind, attr.kind, Bytes::new()))];
     }
     let count = if attr.kind == FileKind::Dir { 1 } else { attr.nlink };
     if count > MAX_NAMES {
         return vec![None];
     }
-    let names = feed_names::names_of(&mut turn.rows, attr.ino, count as usize);
-    names.iter().map(|(dir, name)| change_at(turn, kind, attr, *dir, name)).collect()
+    let names = feed_names::names_of(&mut txn.rows, attr.ino, count as usize);
+    names.iter().map(|(dir, name)| change_at(txn, kind, attr, *dir, name)).collect()
 }
 
-fn change_at(turn: &mut Turn, kind: ChangeKind, attr: &Attr, dir: Ino, name: &[u8]) -> Option<Change> {
-    Some(Change::new(turn.ctx.time, kind, attr.kind, feed_names::path_of(turn, dir, name)?))
+fn change_at(txn: &mut Transaction, kind: ChangeKind, attr: &Attr, dir: Ino, name: &[u8]) -> Option<Change> {
+    Some(Change::new(txn.ctx.time, kind, attr.kind, feed_names::path_of(txn, dir, name)?))
 }

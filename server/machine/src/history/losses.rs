@@ -4,7 +4,7 @@
 
 use super::State;
 use crate::features::Feature;
-use crate::rows::{InodeRow, NamespaceRow, Turn, namespace_key};
+use crate::rows::{InodeRow, NamespaceRow, Transaction, namespace_key};
 use proto::{LogTime, Position};
 use serde::{Deserialize, Serialize};
 
@@ -61,27 +61,27 @@ impl Losses {
 }
 
 /// Counts a file that loses its last name or all its content.
-pub fn note_loss(turn: &mut Turn, file: &InodeRow) {
-    if !super::is_partial(turn, file.attr.ino) {
-        count_loss(turn, &[(file.attr.version, file.attr.allocated + INODE_BYTES)], true);
+pub fn note_loss(txn: &mut Transaction, file: &InodeRow) {
+    if !super::is_partial(txn, file.attr.ino) {
+        count_loss(txn, &[(file.attr.version, file.attr.allocated + INODE_BYTES)], true);
     }
 }
 
 /// Counts the content in `from..to`, before it is overwritten or cut off.
-pub fn note_overwrite(turn: &mut Turn, file: &InodeRow, from: u64, to: u64) {
-    if turn.ctx.has(Feature::HistoryPolicy) && from < file.attr.size && !super::is_partial(turn, file.attr.ino) {
-        let (extents, _) = turn.rows.extents_in(file.content(), from, to, MAX_COUNTED_EXTENTS);
+pub fn note_overwrite(txn: &mut Transaction, file: &InodeRow, from: u64, to: u64) {
+    if txn.ctx.has(Feature::HistoryPolicy) && from < file.attr.size && !super::is_partial(txn, file.attr.ino) {
+        let (extents, _) = txn.rows.extents_in(file.content(), from, to, MAX_COUNTED_EXTENTS);
         let parts = extents.iter().map(|extent| (extent.begin.at, extent.end().min(to) - extent.offset.max(from)));
-        count_loss(turn, &Vec::from_iter(parts), false);
+        count_loss(txn, &Vec::from_iter(parts), false);
     }
 }
 
 /// Each part has the position at which it was written, and its size.
-fn count_loss(turn: &mut Turn, parts: &[(Position, u64)], is_removal: bool) {
-    if !turn.ctx.has(Feature::HistoryPolicy) || parts.iter().all(|(written, _)| *written >= turn.timeline().newest_at) {
+fn count_loss(txn: &mut Transaction, parts: &[(Position, u64)], is_removal: bool) {
+    if !txn.ctx.has(Feature::HistoryPolicy) || parts.iter().all(|(written, _)| *written >= txn.timeline().newest_at) {
         return;
     }
-    let (mut losses, newest, now) = (losses(turn), turn.timeline().newest_at, turn.ctx.now);
+    let (mut losses, newest, now) = (losses(txn), txn.timeline().newest_at, txn.ctx.now);
     losses.open.retain(|loss| now < loss.last.plus_ms(GAP_MS));
     if losses.open.iter().all(|loss| loss.mark != newest) {
         losses.open.truncate(MAX_OPEN - 1);
@@ -96,23 +96,23 @@ fn count_loss(turn: &mut Turn, parts: &[(Position, u64)], is_removal: bool) {
     // Of equal losses, the later mark has more recent work.
     losses.open.sort_by_key(|loss| std::cmp::Reverse((loss.weight(), loss.mark)));
 
-    let (top, tree) = (losses.open[0], turn.rows.get::<NamespaceRow>(&namespace_key(turn.ctx.namespace)));
+    let (top, tree) = (losses.open[0], txn.rows.get::<NamespaceRow>(&namespace_key(txn.ctx.namespace)));
     if tree.is_some_and(|tree| top.weight() >= tree.bytes_used + tree.inodes_used * INODE_BYTES) {
         losses.latest = Some(top);
         losses.largest = losses.largest.filter(|largest| largest.bytes >= top.bytes).or(Some(top));
     }
-    turn.rows.put(&State::Losses.key(turn.ctx.namespace), &losses);
+    txn.rows.put(&State::Losses.key(txn.ctx.namespace), &losses);
 }
 
-pub fn losses(turn: &mut Turn) -> Losses {
-    let mut losses: Losses = turn.rows.get(&State::Losses.key(turn.ctx.namespace)).unwrap_or_default();
-    let horizon = turn.timeline().horizon;
+pub fn losses(txn: &mut Transaction) -> Losses {
+    let mut losses: Losses = txn.rows.get(&State::Losses.key(txn.ctx.namespace)).unwrap_or_default();
+    let horizon = txn.timeline().horizon;
     losses.forget(|mark| mark < horizon);
     losses
 }
 
-pub fn forget_loss(turn: &mut Turn, dropped: Position) {
-    let mut losses = losses(turn);
+pub fn forget_loss(txn: &mut Transaction, dropped: Position) {
+    let mut losses = losses(txn);
     losses.forget(|mark| mark == dropped);
-    turn.rows.put(&State::Losses.key(turn.ctx.namespace), &losses);
+    txn.rows.put(&State::Losses.key(txn.ctx.namespace), &losses);
 }

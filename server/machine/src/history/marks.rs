@@ -5,7 +5,7 @@
 
 use super::{authors, pressure, snapshots};
 use crate::features::Feature;
-use crate::rows::{InodeRow, Key, RequestContext, Timeline, Turn, decode, table};
+use crate::rows::{InodeRow, Key, RequestContext, Timeline, Transaction, decode, table};
 use proto::message::{Delete, FileKind, HistoryPressure, Mark, MarkId, Op, Upload, When, WriteAt};
 use proto::{Ino, Name, NamespaceId, Position, Time};
 
@@ -42,20 +42,24 @@ fn millis(time: Time) -> i64 {
 }
 
 /// Records when the partition reached version 2, which dates each namespace's first mark.
-pub fn note_raise(turn: &mut Turn) {
-    if let Some(append_ms) = turn.ctx.append_ms {
-        turn.rows.put(&RAISED_KEY, &append_ms);
+pub fn note_raise(txn: &mut Transaction) {
+    if let Some(append_ms) = txn.ctx.append_ms {
+        txn.rows.put(&RAISED_KEY, &append_ms);
     }
 }
 
 /// Runs `change`, after setting a mark if `op` calls for one. A refused change sets none.
-pub fn with_mark<T, E>(turn: &mut Turn, op: &Op, change: impl FnOnce(&mut Turn) -> Result<T, E>) -> Result<T, E> {
-    if !turn.ctx.has(Feature::Marks) || matches!(op, Op::Upload(Upload::Accessed { .. } | Upload::Merge { .. })) {
-        return change(turn);
+pub fn with_mark<T, E>(
+    txn: &mut Transaction,
+    op: &Op,
+    change: impl FnOnce(&mut Transaction) -> Result<T, E>,
+) -> Result<T, E> {
+    if !txn.ctx.has(Feature::Marks) || matches!(op, Op::Upload(Upload::Accessed { .. } | Upload::Merge { .. })) {
+        return change(txn);
     }
-    let before = turn.timeline();
-    let mut timeline = dated_timeline(turn);
-    let now_ms = change_ms(&turn.ctx, &timeline);
+    let before = txn.timeline();
+    let mut timeline = dated_timeline(txn);
+    let now_ms = change_ms(&txn.ctx, &timeline);
     let is_new_minute = now_ms / MINUTE_MS != timeline.last_change_ms / MINUTE_MS;
     if is_new_minute {
         timeline.spent = [0; 3];
@@ -64,55 +68,55 @@ pub fn with_mark<T, E>(turn: &mut Turn, op: &Op, change: impl FnOnce(&mut Turn) 
     let is_new_hour = now_ms / HOUR_MS != timeline.last_change_ms / HOUR_MS;
     let needs_mark = !timeline.has_marks()
         || timeline.has_changes
-            && (is_due || spend(turn, &mut timeline, op))
-            && (is_new_hour || pressure::history_pressure(turn) == HistoryPressure::Normal);
-    let mark = needs_mark.then(|| timeline.add_mark(turn.ctx.at, now_ms));
+            && (is_due || spend(txn, &mut timeline, op))
+            && (is_new_hour || pressure::history_pressure(txn) == HistoryPressure::Normal);
+    let mark = needs_mark.then(|| timeline.add_mark(txn.ctx.at, now_ms));
     (timeline.last_change_ms, timeline.has_changes) = (now_ms, true);
     timeline.has_additions |= !matches!(op, Op::Delete(_));
 
     // The change must already keep what the mark sees.
-    turn.ledger.cached_timeline = Some((turn.ctx.namespace, timeline));
-    let result = change(turn);
-    turn.ledger.cached_timeline = Some((turn.ctx.namespace, before));
+    txn.ledger.cached_timeline = Some((txn.ctx.namespace, timeline));
+    let result = change(txn);
+    txn.ledger.cached_timeline = Some((txn.ctx.namespace, before));
     if result.is_ok() {
-        store_timeline(turn, timeline, mark);
+        store_timeline(txn, timeline, mark);
     }
     result
 }
 
 /// A mark expires with the first row that ends after it, even if the tree stays the same, as in a merge. It must
 /// then not stand for the state before a later change.
-pub(super) fn outdate_newest_mark(turn: &mut Turn) {
-    if turn.ctx.has(Feature::HistoryPolicy) {
-        turn.update_timeline(|timeline| timeline.has_changes |= timeline.start.is_some());
+pub(super) fn outdate_newest_mark(txn: &mut Transaction) {
+    if txn.ctx.has(Feature::HistoryPolicy) {
+        txn.update_timeline(|timeline| timeline.has_changes |= timeline.start.is_some());
     }
 }
 
-fn store_timeline(turn: &mut Turn, timeline: Timeline, mark: Option<Mark>) {
+fn store_timeline(txn: &mut Transaction, timeline: Timeline, mark: Option<Mark>) {
     if let Some(mark) = mark {
-        turn.rows.put(&mark_key(turn.ctx.namespace, mark.id), &mark);
+        txn.rows.put(&mark_key(txn.ctx.namespace, mark.id), &mark);
     }
-    turn.update_timeline(|stored| *stored = timeline);
+    txn.update_timeline(|stored| *stored = timeline);
 }
 
 /// The timeline. Before the first mark, the tree is known to be unchanged since the raise or its creation.
-fn dated_timeline(turn: &mut Turn) -> Timeline {
-    let mut timeline = turn.timeline();
+fn dated_timeline(txn: &mut Transaction) -> Timeline {
+    let mut timeline = txn.timeline();
     if timeline.start.is_none() {
-        let now_ms = change_ms(&turn.ctx, &timeline);
-        let root_ms = turn.inode(Ino::root(turn.ctx.namespace)).map_or(now_ms, |root| millis(root.attr.ctime));
-        timeline.last_change_ms = turn.rows.get(&RAISED_KEY).unwrap_or(now_ms).max(root_ms).min(now_ms);
+        let now_ms = change_ms(&txn.ctx, &timeline);
+        let root_ms = txn.inode(Ino::root(txn.ctx.namespace)).map_or(now_ms, |root| millis(root.attr.ctime));
+        timeline.last_change_ms = txn.rows.get(&RAISED_KEY).unwrap_or(now_ms).max(root_ms).min(now_ms);
     }
     timeline
 }
 
 /// The broker's time, which no client can advance. Without one, time passes only with changes.
-pub fn clock_ms(turn: &mut Turn) -> i64 {
-    turn.ctx.append_ms.unwrap_or_else(|| turn.timeline().last_change_ms)
+pub fn clock_ms(txn: &mut Transaction) -> i64 {
+    txn.ctx.append_ms.unwrap_or_else(|| txn.timeline().last_change_ms)
 }
 
-pub(super) fn last_change(turn: &mut Turn) -> Time {
-    Time::from_millis(turn.timeline().last_change_ms)
+pub(super) fn last_change(txn: &mut Transaction) -> Time {
+    Time::from_millis(txn.timeline().last_change_ms)
 }
 
 /// The date of the current request. It goes back only if the broker's clock does.
@@ -122,34 +126,34 @@ fn change_ms(ctx: &RequestContext, timeline: &Timeline) -> i64 {
 }
 
 /// Takes a mark from the budget if `op` would destroy an unmarked state.
-fn spend(turn: &mut Turn, timeline: &mut Timeline, op: &Op) -> bool {
-    let Some((loss, victim)) = loss(turn, timeline, op) else { return false };
-    let budget = if is_busy(&turn.ctx, &victim) { BUSY_FILE_BUDGET } else { BUDGET };
+fn spend(txn: &mut Transaction, timeline: &mut Timeline, op: &Op) -> bool {
+    let Some((loss, victim)) = loss(txn, timeline, op) else { return false };
+    let budget = if is_busy(&txn.ctx, &victim) { BUSY_FILE_BUDGET } else { BUDGET };
     let spent = &mut timeline.spent[loss as usize];
     let has_budget = *spent < budget;
     *spent += u8::from(has_budget);
     has_budget
 }
 
-fn loss(turn: &mut Turn, timeline: &Timeline, op: &Op) -> Option<(Loss, InodeRow)> {
+fn loss(txn: &mut Transaction, timeline: &Timeline, op: &Op) -> Option<(Loss, InodeRow)> {
     let is_unmarked = |row: &InodeRow| row.attr.version >= timeline.newest_at;
-    if let Some(row) = authors::file_of_other_writer(turn, op).filter(is_unmarked) {
+    if let Some(row) = authors::file_of_other_writer(txn, op).filter(is_unmarked) {
         return Some((Loss::Replacement, row));
     }
     match op {
         // One mark covers a whole `rm -r`.
         Op::Delete(Delete::Unlink { dir, name } | Delete::Rmdir { dir, name }) if timeline.has_additions => {
-            let (_, row) = find(turn, *dir, name)?;
+            let (_, row) = find(txn, *dir, name)?;
             // Lock files and temporary links would use up the budget.
             let is_scratch = row.attr.kind == FileKind::File && (row.attr.size == 0 || row.attr.nlink > 1);
-            (!is_scratch || !is_busy(&turn.ctx, &row)).then_some((Loss::Removal, row))
+            (!is_scratch || !is_busy(&txn.ctx, &row)).then_some((Loss::Removal, row))
         }
         Op::Upload(Upload::Rename { from_dir, from, to_dir, to, .. }) => {
-            let (named_at, row) = find(turn, *to_dir, to).or_else(|| find(turn, *from_dir, from))?;
+            let (named_at, row) = find(txn, *to_dir, to).or_else(|| find(txn, *from_dir, from))?;
             (named_at >= timeline.newest_at || is_unmarked(&row)).then_some((Loss::Replacement, row))
         }
         Op::Upload(Upload::Setattr { ino, change }) => {
-            let (size, row) = (change.size?, turn.inode(*ino).ok()?);
+            let (size, row) = (change.size?, txn.inode(*ino).ok()?);
             (size < row.attr.size && row.state_begin().at >= timeline.newest_at).then_some((Loss::Replacement, row))
         }
         Op::Upload(Upload::Write { ino, at, pieces, .. }) => {
@@ -157,7 +161,7 @@ fn loss(turn: &mut Turn, timeline: &Timeline, op: &Op) -> Option<(Loss, InodeRow
             if *at == WriteAt::Offsets && offset.is_multiple_of(PAGE_BYTES) {
                 return None;
             }
-            let row = turn.inode(*ino).ok()?;
+            let row = txn.inode(*ino).ok()?;
             let appends = (*at == WriteAt::End || offset == row.attr.size) && !row.attr.size.is_multiple_of(PAGE_BYTES);
             (appends && row.state_begin().at >= timeline.newest_at).then_some((Loss::Append, row))
         }
@@ -166,9 +170,9 @@ fn loss(turn: &mut Turn, timeline: &Timeline, op: &Op) -> Option<(Loss, InodeRow
 }
 
 /// The inode with this name, and the position at which it got the name.
-fn find(turn: &mut Turn, dir: Ino, name: &Name) -> Option<(Position, InodeRow)> {
-    let dirent = turn.rows.dirent(dir, name)?;
-    Some((dirent.begin.at, turn.inode(dirent.ino).ok()?))
+fn find(txn: &mut Transaction, dir: Ino, name: &Name) -> Option<(Position, InodeRow)> {
+    let dirent = txn.rows.dirent(dir, name)?;
+    Some((dirent.begin.at, txn.inode(dirent.ino).ok()?))
 }
 
 fn is_busy(ctx: &RequestContext, row: &InodeRow) -> bool {
@@ -176,81 +180,81 @@ fn is_busy(ctx: &RequestContext, row: &InodeRow) -> bool {
 }
 
 /// The readable mark that `when` selects.
-pub fn resolve(turn: &mut Turn, when: &When) -> Option<Mark> {
-    let mut timeline = dated_timeline(turn);
+pub fn resolve(txn: &mut Transaction, when: &When) -> Option<Mark> {
+    let mut timeline = dated_timeline(txn);
     match when {
-        When::Time(time) if *time < Time::from_millis(timeline.last_change_ms) => mark_at_time(turn, *time),
-        When::Now | When::Time(_) if timeline.has_marks() && !timeline.has_changes => mark_by_id(turn, timeline.newest),
+        When::Time(time) if *time < Time::from_millis(timeline.last_change_ms) => mark_at_time(txn, *time),
+        When::Now | When::Time(_) if timeline.has_marks() && !timeline.has_changes => mark_by_id(txn, timeline.newest),
         When::Now | When::Time(_) => {
-            let mark = timeline.add_mark(turn.ctx.at, change_ms(&turn.ctx, &timeline));
-            store_timeline(turn, timeline, Some(mark));
+            let mark = timeline.add_mark(txn.ctx.at, change_ms(&txn.ctx, &timeline));
+            store_timeline(txn, timeline, Some(mark));
             Some(mark)
         }
-        When::Mark(id) => mark_by_id(turn, *id).or_else(|| {
-            snapshots::snapshot_marks(turn).into_iter().find(|mark| mark.id == *id && *id != MarkId::LEGACY)
+        When::Mark(id) => mark_by_id(txn, *id).or_else(|| {
+            snapshots::snapshot_marks(txn).into_iter().find(|mark| mark.id == *id && *id != MarkId::LEGACY)
         }),
-        When::Snapshot(name) => snapshots::snapshot_named(turn, name).map(|snapshot| snapshot.mark),
-        When::Legacy(at) => legacy_mark(turn, Position { partition: turn.ctx.at.partition, ..*at }),
+        When::Snapshot(name) => snapshots::snapshot_named(txn, name).map(|snapshot| snapshot.mark),
+        When::Legacy(at) => legacy_mark(txn, Position { partition: txn.ctx.at.partition, ..*at }),
         _ => None,
     }
 }
 
 /// A time keeps selecting a thinned or expired mark that a snapshot or a hold keeps, so a restore can be repeated.
-fn mark_at_time(turn: &mut Turn, time: Time) -> Option<Mark> {
-    let retained = split_marks(turn, |mark| mark.time <= time).0;
-    if !turn.ctx.has(Feature::HistoryPolicy) {
+fn mark_at_time(txn: &mut Transaction, time: Time) -> Option<Mark> {
+    let retained = split_marks(txn, |mark| mark.time <= time).0;
+    if !txn.ctx.has(Feature::HistoryPolicy) {
         return retained;
     }
-    let pinned = snapshots::snapshot_marks(turn).into_iter().rfind(|mark| mark.time <= time);
+    let pinned = snapshots::snapshot_marks(txn).into_iter().rfind(|mark| mark.time <= time);
     pinned.filter(|pinned| retained.map_or(time <= pinned.until, |retained| retained.at < pinned.at)).or(retained)
 }
 
 /// Whether a mark from a client is genuine and has not expired.
-pub fn is_readable(turn: &mut Turn, mark: &Mark) -> bool {
+pub fn is_readable(txn: &mut Transaction, mark: &Mark) -> bool {
     let known = match mark.id {
-        MarkId::LEGACY => legacy_mark(turn, mark.at),
-        id => mark_by_id(turn, id).or_else(|| snapshots::first_snapshot_from(turn, mark.at)),
+        MarkId::LEGACY => legacy_mark(txn, mark.at),
+        id => mark_by_id(txn, id).or_else(|| snapshots::first_snapshot_from(txn, mark.at)),
     };
     known == Some(*mark)
 }
 
 /// The earliest time that [`When::Time`] can select.
-pub fn oldest_time(turn: &mut Turn) -> Time {
-    let oldest = split_marks(turn, |_| false).1;
-    oldest.map_or_else(|| Time::from_millis(dated_timeline(turn).last_change_ms), |mark| mark.time)
+pub fn oldest_time(txn: &mut Transaction) -> Time {
+    let oldest = split_marks(txn, |_| false).1;
+    oldest.map_or_else(|| Time::from_millis(dated_timeline(txn).last_change_ms), |mark| mark.time)
 }
 
 /// The first readable mark at or after a position.
-pub(super) fn first_mark_from(turn: &mut Turn, at: Position) -> Option<Mark> {
-    let horizon = turn.timeline().horizon;
-    let retained = legacy_mark(turn, at.max(horizon)).or_else(|| split_marks(turn, |mark| mark.at < at).1);
-    retained.into_iter().chain(snapshots::first_snapshot_from(turn, at)).min_by_key(|mark| mark.at)
+pub(super) fn first_mark_from(txn: &mut Transaction, at: Position) -> Option<Mark> {
+    let horizon = txn.timeline().horizon;
+    let retained = legacy_mark(txn, at.max(horizon)).or_else(|| split_marks(txn, |mark| mark.at < at).1);
+    retained.into_iter().chain(snapshots::first_snapshot_from(txn, at)).min_by_key(|mark| mark.at)
 }
 
 /// The last readable mark at or before a position. `snapshots` are the namespace's, in order.
-pub(super) fn last_mark_until(turn: &mut Turn, at: Position, snapshots: &[Mark]) -> Option<Mark> {
-    let retained = legacy_mark(turn, at).or_else(|| split_marks(turn, |mark| mark.at <= at).0);
+pub(super) fn last_mark_until(txn: &mut Transaction, at: Position, snapshots: &[Mark]) -> Option<Mark> {
+    let retained = legacy_mark(txn, at).or_else(|| split_marks(txn, |mark| mark.at <= at).0);
     snapshots.iter().rfind(|mark| mark.at <= at).copied().into_iter().chain(retained).max_by_key(|mark| mark.at)
 }
 
-fn legacy_mark(turn: &mut Turn, at: Position) -> Option<Mark> {
-    let timeline = turn.timeline();
+fn legacy_mark(txn: &mut Transaction, at: Position) -> Option<Mark> {
+    let timeline = txn.timeline();
     let is_legacy = (timeline.horizon..timeline.start?).contains(&at);
     let mark = Mark::new(MarkId::LEGACY, at, Time::default(), Time::default());
-    (is_legacy || Some(at) < timeline.start && snapshots::first_snapshot_from(turn, at) == Some(mark)).then_some(mark)
+    (is_legacy || Some(at) < timeline.start && snapshots::first_snapshot_from(txn, at) == Some(mark)).then_some(mark)
 }
 
-pub fn mark_by_id(turn: &mut Turn, id: MarkId) -> Option<Mark> {
-    let horizon = turn.timeline().horizon;
-    turn.rows.get(&mark_key(turn.ctx.namespace, id)).filter(|mark: &Mark| mark.at >= horizon)
+pub fn mark_by_id(txn: &mut Transaction, id: MarkId) -> Option<Mark> {
+    let horizon = txn.timeline().horizon;
+    txn.rows.get(&mark_key(txn.ctx.namespace, id)).filter(|mark: &Mark| mark.at >= horizon)
 }
 
 /// The first mark with a row from this id on, even if it has expired.
-fn stored_mark_from(turn: &mut Turn, id: MarkId) -> Option<Mark> {
-    let from = mark_key(turn.ctx.namespace, id);
-    let mut found = turn.rows.get(&from);
+fn stored_mark_from(txn: &mut Transaction, id: MarkId) -> Option<Mark> {
+    let from = mark_key(txn.ctx.namespace, id);
+    let mut found = txn.rows.get(&from);
     if found.is_none() {
-        turn.rows.scan(&from, &mark_key(turn.ctx.namespace, MarkId(u64::MAX)), &mut |_, value| {
+        txn.rows.scan(&from, &mark_key(txn.ctx.namespace, MarkId(u64::MAX)), &mut |_, value| {
             found = Some(decode(value));
             false
         });
@@ -259,29 +263,29 @@ fn stored_mark_from(turn: &mut Turn, id: MarkId) -> Option<Mark> {
 }
 
 /// Binary search over the unexpired marks: the last for which `is_before` holds, and the next.
-pub fn split_marks(turn: &mut Turn, is_before: impl Fn(&Mark) -> bool) -> (Option<Mark>, Option<Mark>) {
-    let timeline = turn.timeline();
+pub fn split_marks(txn: &mut Transaction, is_before: impl Fn(&Mark) -> bool) -> (Option<Mark>, Option<Mark>) {
+    let timeline = txn.timeline();
     let (mut low, mut high, mut next) = (timeline.dropped.0, timeline.newest.0 + 1, None);
     while low + 1 < high {
         let middle = low.midpoint(high);
-        match stored_mark_from(turn, MarkId(middle)) {
+        match stored_mark_from(txn, MarkId(middle)) {
             Some(mark) if mark.at < timeline.horizon || is_before(&mark) => low = mark.id.0,
             later => (high, next) = (middle, later),
         }
     }
-    (mark_by_id(turn, MarkId(low)), next)
+    (mark_by_id(txn, MarkId(low)), next)
 }
 
 /// Deletes the rows of up to `limit` expired marks. Returns how many.
-pub fn drop_expired_marks(turn: &mut Turn, limit: usize) -> usize {
-    let Timeline { mut dropped, horizon, .. } = turn.timeline();
+pub fn drop_expired_marks(txn: &mut Transaction, limit: usize) -> usize {
+    let Timeline { mut dropped, horizon, .. } = txn.timeline();
     let mut count = 0;
     while count < limit
-        && let Some(mark) = stored_mark_from(turn, MarkId(dropped.0 + 1)).filter(|mark| mark.at < horizon)
+        && let Some(mark) = stored_mark_from(txn, MarkId(dropped.0 + 1)).filter(|mark| mark.at < horizon)
     {
-        turn.rows.delete(&mark_key(turn.ctx.namespace, mark.id));
+        txn.rows.delete(&mark_key(txn.ctx.namespace, mark.id));
         (dropped, count) = (mark.id, count + 1);
     }
-    turn.update_timeline(|timeline| timeline.dropped = dropped);
+    txn.update_timeline(|timeline| timeline.dropped = dropped);
     count
 }

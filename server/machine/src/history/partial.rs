@@ -4,7 +4,7 @@
 //! no client can erase versions that way. History keeps neither the names nor the extents of a partial file.
 
 use crate::features::Feature;
-use crate::rows::{Key, Turn, table};
+use crate::rows::{Key, Transaction, table};
 use proto::{Ino, Name};
 
 /// Whether the name is `.kfs-part-TAG-PID-RANDOM[.KEY]`, as released clients form it.
@@ -15,24 +15,24 @@ pub fn is_upload_name(name: &Name) -> bool {
         && rest.iter().all(|byte| byte.is_ascii_hexdigit() || b"-.".contains(byte))
 }
 
-pub fn begin_partial(turn: &mut Turn, ino: Ino) {
-    turn.rows.put(&key(ino), &());
+pub fn begin_partial(txn: &mut Transaction, ino: Ino) {
+    txn.rows.put(&key(ino), &());
 }
 
-pub fn is_partial(turn: &mut Turn, ino: Ino) -> bool {
-    turn.ctx.has(Feature::AbandonedUploads) && turn.rows.get_bytes(&key(ino)).is_some()
+pub fn is_partial(txn: &mut Transaction, ino: Ino) -> bool {
+    txn.ctx.has(Feature::AbandonedUploads) && txn.rows.get_bytes(&key(ino)).is_some()
 }
 
 /// The file has an ordinary name, or its last extent is gone.
-pub fn end_partial(turn: &mut Turn, ino: Ino) {
-    if is_partial(turn, ino) {
-        turn.rows.delete(&key(ino));
+pub fn end_partial(txn: &mut Transaction, ino: Ino) {
+    if is_partial(txn, ino) {
+        txn.rows.delete(&key(ino));
     }
 }
 
-pub(super) fn is_partial_extent(turn: &mut Turn, row_key: &[u8]) -> bool {
+pub(super) fn is_partial_extent(txn: &mut Transaction, row_key: &[u8]) -> bool {
     let content = row_key.strip_prefix(&[table::EXTENT]).and_then(<[u8]>::first_chunk);
-    content.is_some_and(|content| is_partial(turn, Ino(u64::from_be_bytes(*content))))
+    content.is_some_and(|content| is_partial(txn, Ino(u64::from_be_bytes(*content))))
 }
 
 fn key(ino: Ino) -> Vec<u8> {

@@ -4,7 +4,7 @@ use super::paging::{Gap, Paging};
 use super::tombstones::{self, is_purged};
 use super::{begin_of_row, end_of, history_key, history_prefix, original};
 use crate::kv::Kv;
-use crate::rows::{Turn, link_key, table};
+use crate::rows::{Transaction, link_key, table};
 use proto::message::{FileKind, Upload};
 use proto::{Ino, LogTime, NamespaceId, Position};
 use std::collections::BTreeMap;
@@ -43,9 +43,9 @@ impl PastKv<'_> {
     }
 
     /// Runs `read` on these rows.
-    pub fn read<T>(&mut self, now: LogTime, read: impl FnOnce(&mut Turn) -> T) -> T {
+    pub fn read<T>(&mut self, now: LogTime, read: impl FnOnce(&mut Transaction) -> T) -> T {
         let (at, namespace) = (self.at, self.namespace);
-        let mut past = Turn::new(self, &[0; 32], at, now);
+        let mut past = Transaction::new(self, &[0; 32], at, now);
         past.ctx.namespace = namespace;
         read(&mut past)
     }
@@ -122,27 +122,27 @@ impl Kv for PastKv<'_> {
     }
 }
 
-pub fn past<'a>(turn: &'a mut Turn, at: Position) -> PastKv<'a> {
-    paged_past(turn, at, None)
+pub fn past<'a>(txn: &'a mut Transaction, at: Position) -> PastKv<'a> {
+    paged_past(txn, at, None)
 }
 
-pub fn paged_past<'a>(turn: &'a mut Turn, at: Position, paging: Option<Paging<'a>>) -> PastKv<'a> {
-    let (namespace, has_tombstones) = (turn.ctx.namespace, tombstones::is_purging(turn));
-    PastKv { kv: turn.rows.kv(), namespace, at, has_tombstones, paging }
+pub fn paged_past<'a>(txn: &'a mut Transaction, at: Position, paging: Option<Paging<'a>>) -> PastKv<'a> {
+    let (namespace, has_tombstones) = (txn.ctx.namespace, tombstones::is_purging(txn));
+    PastKv { kv: txn.rows.kv(), namespace, at, has_tombstones, paging }
 }
 
 /// Runs `read` on the tree at a position.
-pub(super) fn in_past<T>(turn: &mut Turn, at: Position, read: impl FnOnce(&mut Turn) -> T) -> T {
-    let now = turn.ctx.now;
-    past(turn, at).read(now, read)
+pub(super) fn in_past<T>(txn: &mut Transaction, at: Position, read: impl FnOnce(&mut Transaction) -> T) -> T {
+    let now = txn.ctx.now;
+    past(txn, at).read(now, read)
 }
 
 /// Whether an inode has all its content. Version-1 history may lack rows, which must not read as holes.
-pub fn is_complete(turn: &mut Turn, ino: Ino) -> bool {
-    let Ok(row) = turn.inode(ino) else { return false };
+pub fn is_complete(txn: &mut Transaction, ino: Ino) -> bool {
+    let Ok(row) = txn.inode(ino) else { return false };
     if row.attr.kind == FileKind::Symlink {
-        return turn.rows.get_bytes(&link_key(ino)).is_some();
+        return txn.rows.get_bytes(&link_key(ino)).is_some();
     }
-    let (extents, _) = turn.rows.extents_in(row.content(), 0, u64::MAX, Upload::MAX_CLONED);
+    let (extents, _) = txn.rows.extents_in(row.content(), 0, u64::MAX, Upload::MAX_CLONED);
     extents.iter().map(|extent| u64::from(extent.len)).sum::<u64>() == row.attr.allocated
 }

@@ -1,7 +1,7 @@
 //! The stored progress of thinning, and the pressure that protected history puts on new marks and writes.
 
 use super::{State, policy};
-use crate::rows::{QUOTAS, Turn};
+use crate::rows::{HISTORY_QUOTA_MULTIPLE, Transaction};
 use proto::message::HistoryPressure;
 use proto::{NamespaceId, Position};
 use serde::{Deserialize, Serialize};
@@ -26,22 +26,24 @@ pub struct Sweep {
     pub next: Position,
 }
 
-pub fn history_pressure(turn: &mut Turn) -> HistoryPressure {
-    thinning(turn).pressure
+pub fn history_pressure(txn: &mut Transaction) -> HistoryPressure {
+    thinning(txn).pressure
 }
 
-pub fn thinning(turn: &mut Turn) -> Thinning {
-    let home = turn.rows.quota_namespace(turn.ctx.namespace);
-    turn.rows.get(&State::Thinning.key(home)).unwrap_or_default()
+pub fn thinning(txn: &mut Transaction) -> Thinning {
+    let home = txn.rows.quota_namespace(txn.ctx.namespace);
+    txn.rows.get(&State::Thinning.key(home)).unwrap_or_default()
 }
 
-pub fn measure_pressure(turn: &mut Turn, limit: u64) -> HistoryPressure {
-    if policy::owner_policy(turn).protect_ms == 0 {
+pub fn measure_pressure(txn: &mut Transaction, limit: u64) -> HistoryPressure {
+    if policy::owner_policy(txn).protect_ms == 0 {
         return HistoryPressure::Normal;
     }
-    match (policy::user_history_bytes(turn).saturating_sub(limit), turn.rows.quota(turn.ctx.namespace).bytes) {
+    match (policy::user_history_bytes(txn).saturating_sub(limit), txn.rows.quota(txn.ctx.namespace).bytes) {
         (0, _) => HistoryPressure::Normal,
-        (excess, Some(quota)) if excess > quota.saturating_mul(QUOTAS) => HistoryPressure::WritesRefused,
+        (excess, Some(quota)) if excess > quota.saturating_mul(HISTORY_QUOTA_MULTIPLE) => {
+            HistoryPressure::WritesRefused
+        }
         _ => HistoryPressure::HourlyMarks,
     }
 }

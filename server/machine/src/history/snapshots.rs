@@ -5,7 +5,7 @@
 
 use super::content::{self, Transition};
 use super::{PastRow, allowed_bytes, begin_of_listed, end_of, free_row, listed_rows, marks};
-use crate::rows::{Key, NamespaceRow, Turn, after, decode, namespace_key, next_position, table};
+use crate::rows::{Key, NamespaceRow, Transaction, decode, namespace_key, next_position, prefix_end, table};
 use proto::message::{Mark, MarkId, Refusal, Snapshot};
 use proto::{NamespaceId, Position};
 
@@ -13,106 +13,106 @@ use proto::{NamespaceId, Position};
 pub const MAX_HOLDS: usize = 32;
 
 /// In the order of their marks.
-pub fn snapshots(turn: &mut Turn) -> Vec<Snapshot> {
-    snapshots_and_holds(turn).filter(|snapshot| !snapshot.name.is_empty()).collect()
+pub fn snapshots(txn: &mut Transaction) -> Vec<Snapshot> {
+    snapshots_and_holds(txn).filter(|snapshot| !snapshot.name.is_empty()).collect()
 }
 
 /// Includes held marks.
-pub(super) fn snapshot_marks(turn: &mut Turn) -> Vec<Mark> {
-    snapshots_and_holds(turn).map(|snapshot| snapshot.mark).collect()
+pub(super) fn snapshot_marks(txn: &mut Transaction) -> Vec<Mark> {
+    snapshots_and_holds(txn).map(|snapshot| snapshot.mark).collect()
 }
 
-fn snapshots_and_holds(turn: &mut Turn) -> impl Iterator<Item = Snapshot> + use<> {
-    let rows = turn.rows.list(&snapshots_of(turn.ctx.namespace).done(), Snapshot::MAX_COUNT + 2 * MAX_HOLDS);
+fn snapshots_and_holds(txn: &mut Transaction) -> impl Iterator<Item = Snapshot> + use<> {
+    let rows = txn.rows.list(&snapshots_of(txn.ctx.namespace).done(), Snapshot::MAX_COUNT + 2 * MAX_HOLDS);
     rows.into_iter().map(|(_, snapshot)| snapshot)
 }
 
 /// Stores a held mark.
-pub fn pin_mark(turn: &mut Turn, mark: Mark) {
-    let hold = Snapshot::new(String::new(), mark, turn.ctx.time);
-    turn.rows.put(&snapshot_key(turn.ctx.namespace, &hold), &hold);
+pub fn pin_mark(txn: &mut Transaction, mark: Mark) {
+    let hold = Snapshot::new(String::new(), mark, txn.ctx.time);
+    txn.rows.put(&snapshot_key(txn.ctx.namespace, &hold), &hold);
 }
 
-pub fn unpin_mark(turn: &mut Turn, mark: Mark) {
-    turn.rows.delete(&snapshots_of(turn.ctx.namespace).position(mark.at).done());
+pub fn unpin_mark(txn: &mut Transaction, mark: Mark) {
+    txn.rows.delete(&snapshots_of(txn.ctx.namespace).position(mark.at).done());
 }
 
-pub fn has_too_much_pinned(turn: &mut Turn) -> bool {
-    let row = turn.rows.get::<NamespaceRow>(&namespace_key(turn.ctx.namespace));
-    row.is_some_and(|row| turn.timeline().pinned_bytes > allowed_bytes(turn, &row))
+pub fn has_too_much_pinned(txn: &mut Transaction) -> bool {
+    let row = txn.rows.get::<NamespaceRow>(&namespace_key(txn.ctx.namespace));
+    row.is_some_and(|row| txn.timeline().pinned_bytes > allowed_bytes(txn, &row))
 }
 
-pub(super) fn snapshot_named(turn: &mut Turn, name: &str) -> Option<Snapshot> {
-    snapshots(turn).into_iter().find(|snapshot| snapshot.name == name)
+pub(super) fn snapshot_named(txn: &mut Transaction, name: &str) -> Option<Snapshot> {
+    snapshots(txn).into_iter().find(|snapshot| snapshot.name == name)
 }
 
-pub(super) fn first_snapshot_from(turn: &mut Turn, at: Position) -> Option<Mark> {
-    let (all, mut found) = (snapshots_of(turn.ctx.namespace), None);
-    turn.rows.scan(&all.clone().position(at).done(), &after(&all.done()), &mut |_, value| {
+pub(super) fn first_snapshot_from(txn: &mut Transaction, at: Position) -> Option<Mark> {
+    let (all, mut found) = (snapshots_of(txn.ctx.namespace), None);
+    txn.rows.scan(&all.clone().position(at).done(), &prefix_end(&all.done()), &mut |_, value| {
         found = Some(decode::<Snapshot>(value).mark);
         false
     });
     found
 }
 
-pub fn create_snapshot(turn: &mut Turn, name: &str, mark: Mark) -> Result<(), Refusal> {
+pub fn create_snapshot(txn: &mut Transaction, name: &str, mark: Mark) -> Result<(), Refusal> {
     if name.is_empty() || name.len() > Snapshot::MAX_NAME_BYTES || mark.id == MarkId::LEGACY {
         return Err(Refusal::Invalid);
     }
-    let snapshots = snapshots(turn);
+    let snapshots = snapshots(txn);
     if let Some(existing) = snapshots.iter().find(|snapshot| snapshot.name == name) {
         return if existing.mark == mark { Ok(()) } else { Err(Refusal::Exists) };
     }
     if snapshots.len() >= Snapshot::MAX_COUNT {
         return Err(Refusal::TooLarge);
     }
-    if !marks::is_readable(turn, &mark) {
+    if !marks::is_readable(txn, &mark) {
         return Err(Refusal::Stale);
     }
-    if has_too_much_pinned(turn) {
+    if has_too_much_pinned(txn) {
         return Err(Refusal::QuotaExceeded);
     }
-    let snapshot = Snapshot::new(name.to_owned(), mark, turn.ctx.time);
-    turn.rows.put(&snapshot_key(turn.ctx.namespace, &snapshot), &snapshot);
+    let snapshot = Snapshot::new(name.to_owned(), mark, txn.ctx.time);
+    txn.rows.put(&snapshot_key(txn.ctx.namespace, &snapshot), &snapshot);
     Ok(())
 }
 
-pub fn delete_snapshot(turn: &mut Turn, name: &str) {
-    if let Some(snapshot) = snapshot_named(turn, name) {
-        turn.rows.delete(&snapshot_key(turn.ctx.namespace, &snapshot));
+pub fn delete_snapshot(txn: &mut Transaction, name: &str) {
+    if let Some(snapshot) = snapshot_named(txn, name) {
+        txn.rows.delete(&snapshot_key(txn.ctx.namespace, &snapshot));
     }
 }
 
 /// Whether a snapshot sees a row with this lifetime.
-pub(super) fn is_in_snapshot(turn: &mut Turn, begin: Position, end: Position) -> bool {
-    first_snapshot_from(turn, next_position(begin)).is_some_and(|mark| mark.at <= end)
+pub(super) fn is_in_snapshot(txn: &mut Transaction, begin: Position, end: Position) -> bool {
+    first_snapshot_from(txn, next_position(begin)).is_some_and(|mark| mark.at <= end)
 }
 
-fn is_needed(turn: &mut Turn, row: &PastRow) -> bool {
-    let begin = begin_of_listed(&mut turn.rows, row);
-    begin.is_some_and(|begin| is_in_snapshot(turn, begin, end_of(&row.key, turn.ctx.at.partition)))
+fn is_needed(txn: &mut Transaction, row: &PastRow) -> bool {
+    let begin = begin_of_listed(&mut txn.rows, row);
+    begin.is_some_and(|begin| is_in_snapshot(txn, begin, end_of(&row.key, txn.ctx.at.partition)))
 }
 
 /// Pins an expired row if a snapshot sees it. `listed` is its key in [`table::PAST`].
-pub(super) fn pin(turn: &mut Turn, listed: &[u8], row: &PastRow) -> bool {
-    let is_needed = is_needed(turn, row);
+pub(super) fn pin(txn: &mut Transaction, listed: &[u8], row: &PastRow) -> bool {
+    let is_needed = is_needed(txn, row);
     if is_needed {
-        turn.rows.put(&Key::new(table::PINNED).bytes(&listed[1..]).done(), row);
-        turn.update_timeline(|timeline| timeline.pinned_bytes += row.bytes);
-        content::track_content(turn, row, Transition::Pinned);
+        txn.rows.put(&Key::new(table::PINNED).bytes(&listed[1..]).done(), row);
+        txn.update_timeline(|timeline| timeline.pinned_bytes += row.bytes);
+        content::track_content(txn, row, Transition::Pinned);
     }
     is_needed
 }
 
 /// Examines up to `limit` pinned rows and frees those that no snapshot sees. Returns where to continue.
-pub fn sweep_pinned(turn: &mut Turn, from: &[u8], limit: usize) -> Option<Vec<u8>> {
-    let (mut rows, next) = listed_rows(turn, from, limit, None);
-    rows.retain(|(_, row)| !is_needed(turn, row));
+pub fn sweep_pinned(txn: &mut Transaction, from: &[u8], limit: usize) -> Option<Vec<u8>> {
+    let (mut rows, next) = listed_rows(txn, from, limit, None);
+    rows.retain(|(_, row)| !is_needed(txn, row));
     for (key, row) in &rows {
-        turn.rows.delete(key);
-        free_row(turn, key, row);
+        txn.rows.delete(key);
+        free_row(txn, key, row);
     }
-    turn.update_timeline(|timeline| timeline.pinned_bytes -= rows.iter().map(|(_, row)| row.bytes).sum::<u64>());
+    txn.update_timeline(|timeline| timeline.pinned_bytes -= rows.iter().map(|(_, row)| row.bytes).sum::<u64>());
     next
 }
 

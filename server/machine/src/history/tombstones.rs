@@ -2,7 +2,7 @@
 
 use super::{State, begin_of_row};
 use crate::kv::Kv;
-use crate::rows::{DirentRow, Key, Turn, decode, table};
+use crate::rows::{DirentRow, Key, Transaction, decode, table};
 use proto::{Ino, NamespaceId};
 
 pub fn tombstones_of(namespace: NamespaceId) -> Key {
@@ -21,6 +21,6 @@ pub fn is_purged(kv: &mut dyn Kv, key: &[u8], value: &[u8]) -> bool {
     inodes.any(|ino| kv.get(&tombstone_key(ino)).is_some_and(|purged| begin < decode(&purged)))
 }
 
-pub(super) fn is_purging(turn: &mut Turn) -> bool {
-    turn.rows.get_bytes(&State::Purge.key(turn.ctx.namespace)).is_some()
+pub(super) fn is_purging(txn: &mut Transaction) -> bool {
+    txn.rows.get_bytes(&State::Purge.key(txn.ctx.namespace)).is_some()
 }

@@ -3,7 +3,9 @@
 use super::past::{self, after_versions};
 use super::{authors, end_of, history_key, history_prefix, marks, original, snapshots};
 use crate::kv::Kv;
-use crate::rows::{DirentRow, InodeRow, Key, Turn, after, decode, dirent_key, inode_key, next_position, table};
+use crate::rows::{
+    DirentRow, InodeRow, Key, Transaction, decode, dirent_key, inode_key, next_position, prefix_end, table,
+};
 use proto::message::{Attr, Cursor, FileKind, FormerEntry, HistoryResponse, Mark, MarkId, Refusal, Version};
 use proto::{Ino, Name, Position};
 
@@ -15,24 +17,24 @@ const PAGE: usize = 128;
 const NAME_OFFSET: usize = 17;
 
 /// Skips from each mark to the first one at which a row on the path has changed.
-pub fn versions(turn: &mut Turn, path: &[Name], from: Position) -> Result<HistoryResponse, Refusal> {
+pub fn versions(txn: &mut Transaction, path: &[Name], from: Position) -> Result<HistoryResponse, Refusal> {
     if path.len() >= LOOKUPS_PER_PAGE {
         return Err(Refusal::TooLarge);
     }
-    let snapshots = snapshots::snapshot_marks(turn);
-    let (mut versions, mut next) = (Vec::new(), Some(Position { partition: turn.ctx.at.partition, ..from }));
+    let snapshots = snapshots::snapshot_marks(txn);
+    let (mut versions, mut next) = (Vec::new(), Some(Position { partition: txn.ctx.at.partition, ..from }));
     for _ in 0..PAGE.min(LOOKUPS_PER_PAGE / (path.len() + 1)) {
-        let Some(mut first) = next.take().and_then(|from| marks::first_mark_from(turn, from)) else { break };
-        let (inode, entries, until) = resolve_path(turn, path, first.at);
+        let Some(mut first) = next.take().and_then(|from| marks::first_mark_from(txn, from)) else { break };
+        let (inode, entries, until) = resolve_path(txn, path, first.at);
         next = until.map(next_position);
         let Some(inode) = inode else { continue };
-        let last = marks::last_mark_until(turn, until.unwrap_or(turn.ctx.at), &snapshots).unwrap_or(first);
+        let last = marks::last_mark_until(txn, until.unwrap_or(txn.ctx.at), &snapshots).unwrap_or(first);
         if first.id == MarkId::LEGACY && last.id != MarkId::LEGACY {
-            first = turn.timeline().start.and_then(|start| marks::first_mark_from(turn, start)).unwrap_or(last);
+            first = txn.timeline().start.and_then(|start| marks::first_mark_from(txn, start)).unwrap_or(last);
         }
-        if is_restorable(turn, &inode.attr, &first) {
+        if is_restorable(txn, &inode.attr, &first) {
             let mut version = Version::new(first, last, inode.attr.clone());
-            version.authors = authors::version_authors(&mut turn.rows, &inode, &entries);
+            version.authors = authors::version_authors(&mut txn.rows, &inode, &entries);
             versions.push(version);
         }
     }
@@ -40,9 +42,13 @@ pub fn versions(turn: &mut Turn, path: &[Name], from: Position) -> Result<Histor
 }
 
 /// What a path names at a position, the entries on the way, and the last position at which that still holds.
-fn resolve_path(turn: &mut Turn, path: &[Name], at: Position) -> (Option<InodeRow>, Vec<DirentRow>, Option<Position>) {
-    let root = Ino::root(turn.ctx.namespace);
-    let (mut past, mut until) = (past::past(turn, at), None::<Position>);
+fn resolve_path(
+    txn: &mut Transaction,
+    path: &[Name],
+    at: Position,
+) -> (Option<InodeRow>, Vec<DirentRow>, Option<Position>) {
+    let root = Ino::root(txn.ctx.namespace);
+    let (mut past, mut until) = (past::past(txn, at), None::<Position>);
     let mut get = |key: Vec<u8>| {
         let (value, end) = past.get_until(&key);
         until = until.into_iter().chain(end).min();
@@ -57,21 +63,21 @@ fn resolve_path(turn: &mut Turn, path: &[Name], at: Position) -> (Option<InodeRo
     (inode, entries, until)
 }
 
-fn is_restorable(turn: &mut Turn, attr: &Attr, mark: &Mark) -> bool {
+fn is_restorable(txn: &mut Transaction, attr: &Attr, mark: &Mark) -> bool {
     mark.id != MarkId::LEGACY
-        || attr.kind != FileKind::Dir && past::in_past(turn, mark.at, |past| past::is_complete(past, attr.ino))
+        || attr.kind != FileKind::Dir && past::in_past(txn, mark.at, |past| past::is_complete(past, attr.ino))
 }
 
-pub fn deleted(turn: &mut Turn, dir: Ino, after_name: Option<&Name>) -> Result<HistoryResponse, Refusal> {
-    turn.dir(dir)?;
-    let (snapshots, partition) = (snapshots::snapshot_marks(turn), turn.ctx.at.partition);
-    let all = history_prefix(turn.ctx.namespace, &Key::new(table::DIRENT).u64(dir.0).done()).done();
+pub fn deleted(txn: &mut Transaction, dir: Ino, after_name: Option<&Name>) -> Result<HistoryResponse, Refusal> {
+    txn.dir(dir)?;
+    let (snapshots, partition) = (snapshots::snapshot_marks(txn), txn.ctx.at.partition);
+    let all = history_prefix(txn.ctx.namespace, &Key::new(table::DIRENT).u64(dir.0).done()).done();
     let from =
-        after_name.map_or(all.clone(), |name| after_versions(turn.ctx.namespace, &dirent_key(dir, &Cursor::of(name))));
+        after_name.map_or(all.clone(), |name| after_versions(txn.ctx.namespace, &dirent_key(dir, &Cursor::of(name))));
     // Each name's last entry, with its end.
     let mut ended: Vec<(Name, Vec<u8>, Position)> = Vec::new();
     let (mut next, mut scanned) = (None, 0);
-    turn.rows.scan(&from, &after(&all), &mut |stored, value| {
+    txn.rows.scan(&from, &prefix_end(&all), &mut |stored, value| {
         let name = &original(stored).unwrap_or_default()[NAME_OFFSET..];
         scanned += 1;
         if ended.pop_if(|(last, ..)| last.as_bytes() == name).is_none() && scanned > PAGE {
@@ -81,10 +87,10 @@ pub fn deleted(turn: &mut Turn, dir: Ino, after_name: Option<&Name>) -> Result<H
         ended.push((Name::new(name).expect("a stored name is a name"), value.to_vec(), end_of(stored, partition)));
         true
     });
-    ended.retain(|(name, ..)| turn.rows.dirent(dir, name).is_none());
+    ended.retain(|(name, ..)| txn.rows.dirent(dir, name).is_none());
     let entries = ended
         .into_iter()
-        .filter_map(|(name, dirent, end)| former_entry(turn, name, &decode(&dirent), end, &snapshots))
+        .filter_map(|(name, dirent, end)| former_entry(txn, name, &decode(&dirent), end, &snapshots))
         .filter(|entry| !entry.was_renamed)
         .map(|entry| (entry.name, entry.version))
         .collect();
@@ -92,48 +98,46 @@ pub fn deleted(turn: &mut Turn, dir: Ino, after_name: Option<&Name>) -> Result<H
 }
 
 pub fn former(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     dir: Ino,
     name: Option<&Name>,
     cursor: Option<&(Name, Position)>,
 ) -> Result<HistoryResponse, Refusal> {
-    let (namespace, partition) = (turn.ctx.namespace, turn.ctx.at.partition);
+    let (namespace, partition) = (txn.ctx.namespace, txn.ctx.at.partition);
     if dir.namespace() != namespace {
         return Err(Refusal::NotPermitted);
     }
     let key = |name: &Name| dirent_key(dir, &Cursor::of(name));
     let prefix = history_prefix(namespace, &name.map_or(Key::new(table::DIRENT).u64(dir.0).done(), key)).done();
-    let to = name.map_or(after(&prefix), |name| after_versions(namespace, &key(name)));
+    let to = name.map_or(prefix_end(&prefix), |name| after_versions(namespace, &key(name)));
     let from = cursor.map_or(prefix, |(name, end)| history_key(namespace, &key(name), next_position(*end)));
     let mut ended: Vec<(Name, DirentRow, Position)> = Vec::new();
-    turn.rows.scan(&from, &to, &mut |stored, value| {
+    txn.rows.scan(&from, &to, &mut |stored, value| {
         let name = Name::new(&original(stored).unwrap_or_default()[NAME_OFFSET..]).expect("a stored name is a name");
         ended.push((name, decode(value), end_of(stored, partition)));
         ended.len() < PAGE
     });
     let next = ended.get(PAGE - 1).map(|(name, _, end)| (name.clone(), *end));
-    let snapshots = snapshots::snapshot_marks(turn);
-    let entries =
-        ended.into_iter().filter_map(|(name, dirent, end)| former_entry(turn, name, &dirent, end, &snapshots));
+    let snapshots = snapshots::snapshot_marks(txn);
+    let entries = ended.into_iter().filter_map(|(name, dirent, end)| former_entry(txn, name, &dirent, end, &snapshots));
     Ok(HistoryResponse::Former { entries: entries.collect(), next })
 }
 
 /// `None` if no mark shows the entry.
 fn former_entry(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     name: Name,
     dirent: &DirentRow,
     end: Position,
     snapshots: &[Mark],
 ) -> Option<FormerEntry> {
-    let mark = marks::last_mark_until(turn, end, snapshots).filter(|mark| dirent.begin.at < mark.at)?;
-    let later = marks::first_mark_from(turn, next_position(end)).map_or(turn.ctx.at, |mark| mark.at);
-    let mut attr_at =
-        |at| past::past(turn, at).get(&inode_key(dirent.ino)).map(|value| decode::<InodeRow>(&value).attr);
+    let mark = marks::last_mark_until(txn, end, snapshots).filter(|mark| dirent.begin.at < mark.at)?;
+    let later = marks::first_mark_from(txn, next_position(end)).map_or(txn.ctx.at, |mark| mark.at);
+    let mut attr_at = |at| past::past(txn, at).get(&inode_key(dirent.ino)).map(|value| decode::<InodeRow>(&value).attr);
     let attr = attr_at(mark.at)?;
     let was_renamed =
         attr_at(later).is_some_and(|later| later.kind == FileKind::Dir || later.nlink >= attr.nlink.max(1));
     let mut version = Version::new(mark, mark, attr);
-    version.authors.deleted_by = authors::author_named(&mut turn.rows, dirent.deleted_by);
-    is_restorable(turn, &version.attr, &mark).then(|| FormerEntry::new(name, version, was_renamed))
+    version.authors.deleted_by = authors::author_named(&mut txn.rows, dirent.deleted_by);
+    is_restorable(txn, &version.attr, &mark).then(|| FormerEntry::new(name, version, was_renamed))
 }

@@ -5,7 +5,7 @@
 
 use super::{feed, feed_record};
 use crate::features::Feature;
-use crate::rows::{Key, Rows, Turn, table};
+use crate::rows::{Key, Rows, Transaction, table};
 use proto::message::{FeedRequest, FeedResponse, FileKind, Op, Outcome, UnclosedFile, Upload, WriteAt, WriteKind};
 use proto::{Ino, LogTime, NamespaceId, Position, SessionId};
 use serde::{Deserialize, Serialize};
@@ -25,12 +25,12 @@ struct FileRow {
 }
 
 /// What `op` is about to do to a file's content, if that is tracked.
-pub fn classify(turn: &mut Turn, op: &Op) -> Option<WriteKind> {
+pub fn classify(txn: &mut Transaction, op: &Op) -> Option<WriteKind> {
     let Op::Upload(upload) = op else { return None };
-    if !turn.ctx.has(Feature::FeedDetails) || !feed::has_feed(turn) {
+    if !txn.ctx.has(Feature::FeedDetails) || !feed::has_feed(txn) {
         return None;
     }
-    count(&mut turn.rows, turn.ctx.by)?;
+    count(&mut txn.rows, txn.ctx.by)?;
     let (ino, offset) = match upload {
         Upload::Create { new, .. } if new.kind == FileKind::File => return Some(WriteKind::Create),
         Upload::Write { ino, at: WriteAt::Offsets, pieces, .. } => {
@@ -41,73 +41,73 @@ pub fn classify(turn: &mut Turn, op: &Op) -> Option<WriteKind> {
         Upload::Fallocate { ino, offset, .. } | Upload::Clone { to: ino, to_offset: offset, .. } => (ino, *offset),
         _ => return None,
     };
-    Some(if offset < turn.inode(*ino).ok()?.attr.size { WriteKind::Overwrite } else { WriteKind::Append })
+    Some(if offset < txn.inode(*ino).ok()?.attr.size { WriteKind::Overwrite } else { WriteKind::Append })
 }
 
 /// Takes the result of [`classify`] once the operation has succeeded.
-pub fn note_write(turn: &mut Turn, kind: Option<WriteKind>, outcome: &Outcome) {
+pub fn note_write(txn: &mut Transaction, kind: Option<WriteKind>, outcome: &Outcome) {
     let (Some(kind), Outcome::Entry(attr) | Outcome::Cloned { to: attr, .. }) = (kind, outcome) else { return };
-    let (now, at) = (turn.ctx.now, Position { index: 0, ..turn.ctx.at });
-    add(&mut turn.rows, turn.ctx.by, FileRow { ino: attr.ino, kind, since: now, written: now, at });
+    let (now, at) = (txn.ctx.now, Position { index: 0, ..txn.ctx.at });
+    add(&mut txn.rows, txn.ctx.by, FileRow { ino: attr.ino, kind, since: now, written: now, at });
 }
 
 /// Executes [`FeedRequest::Writing`]. Also returns whether it has closed a file.
-pub fn report(turn: &mut Turn, writing: &[Ino], seen: Position) -> (FeedResponse, bool) {
-    let (session, writing) = (turn.ctx.by, BTreeSet::from_iter(writing));
+pub fn report(txn: &mut Transaction, writing: &[Ino], seen: Position) -> (FeedResponse, bool) {
+    let (session, writing) = (txn.ctx.by, BTreeSet::from_iter(writing));
     // A full list has only the lowest numbers.
     let cut = writing.last().map(|last| **last).filter(|_| writing.len() >= FeedRequest::MAX_FILES);
     let is_writing = |ino: Ino| writing.contains(&ino) || cut.is_some_and(|cut| ino > cut);
     let (closed, left): (Vec<_>, Vec<_>) =
-        files(&mut turn.rows, session).partition(|file| file.at <= seen && !is_writing(file.ino));
+        files(&mut txn.rows, session).partition(|file| file.at <= seen && !is_writing(file.ino));
     for file in &closed {
-        turn.rows.delete(&file_key(session, file.ino));
-        feed_record::record_close(turn, file.ino);
+        txn.rows.delete(&file_key(session, file.ino));
+        feed_record::record_close(txn, file.ino);
     }
-    if !closed.is_empty() && is_full(&mut turn.rows, session) {
-        feed_record::record_rescan(turn);
+    if !closed.is_empty() && is_full(&mut txn.rows, session) {
+        feed_record::record_rescan(txn);
     }
-    turn.rows.put(&count_key(session), &left.len());
+    txn.rows.put(&count_key(session), &left.len());
     let has_more = left.iter().any(|file| !is_writing(file.ino));
-    (FeedResponse::Closed { has_more, has_feed: feed::has_feed(turn) }, !closed.is_empty())
+    (FeedResponse::Closed { has_more, has_feed: feed::has_feed(txn) }, !closed.is_empty())
 }
 
 /// Executes [`FeedRequest::Abandoned`]. Also returns whether it has recorded a rescan.
 ///
 /// The kernel tells a mount of the last close only after close(2) has returned, so one of the files may be complete.
-pub fn abandon(turn: &mut Turn, open: &[Ino]) -> (FeedResponse, bool) {
-    let (session, open) = (turn.ctx.by, BTreeSet::from_iter(open.iter().copied()));
+pub fn abandon(txn: &mut Transaction, open: &[Ino]) -> (FeedResponse, bool) {
+    let (session, open) = (txn.ctx.by, BTreeSet::from_iter(open.iter().copied()));
     let (dropped, left): (Vec<Ino>, Vec<Ino>) =
-        files(&mut turn.rows, session).map(|file| file.ino).partition(|ino| open.contains(ino));
+        files(&mut txn.rows, session).map(|file| file.ino).partition(|ino| open.contains(ino));
     if dropped.is_empty() {
         return (FeedResponse::Files(dropped), false);
     }
-    let needs_rescan = is_full(&mut turn.rows, session) || dropped.iter().any(|ino| turn.rows.exists(*ino));
-    dropped.iter().for_each(|ino| turn.rows.delete(&file_key(session, *ino)));
-    turn.rows.put(&count_key(session), &left.len());
+    let needs_rescan = is_full(&mut txn.rows, session) || dropped.iter().any(|ino| txn.rows.exists(*ino));
+    dropped.iter().for_each(|ino| txn.rows.delete(&file_key(session, *ino)));
+    txn.rows.put(&count_key(session), &left.len());
     if needs_rescan {
-        feed_record::record_rescan(turn);
+        feed_record::record_rescan(txn);
     }
     (FeedResponse::Files(dropped), needs_rescan)
 }
 
 /// Executes [`FeedRequest::AbandonedExcept`]. Also returns whether it has recorded a rescan.
-pub fn abandon_except(turn: &mut Turn, writing: &[Ino], only_empty: bool) -> (FeedResponse, bool) {
+pub fn abandon_except(txn: &mut Transaction, writing: &[Ino], only_empty: bool) -> (FeedResponse, bool) {
     let writing = BTreeSet::from_iter(writing);
-    let mut doubtful = Vec::from_iter(files(&mut turn.rows, turn.ctx.by).map(|file| file.ino));
+    let mut doubtful = Vec::from_iter(files(&mut txn.rows, txn.ctx.by).map(|file| file.ino));
     doubtful.retain(|ino| !writing.contains(ino));
     if only_empty {
-        doubtful.retain(|ino| turn.inode(*ino).is_ok_and(|inode| inode.attr.size == 0));
+        doubtful.retain(|ino| txn.inode(*ino).is_ok_and(|inode| inode.attr.size == 0));
     }
-    let (_, has_recorded) = abandon(turn, &doubtful);
+    let (_, has_recorded) = abandon(txn, &doubtful);
     (FeedResponse::Files(Vec::new()), has_recorded)
 }
 
 /// A mount that ends in order has closed everything. Returns whether there was a file.
-pub fn log_out(turn: &mut Turn) -> bool {
-    let files = take(&mut turn.rows, turn.ctx.by).unwrap_or_default();
-    files.iter().for_each(|file| feed_record::record_close(turn, file.ino));
+pub fn log_out(txn: &mut Transaction) -> bool {
+    let files = take(&mut txn.rows, txn.ctx.by).unwrap_or_default();
+    files.iter().for_each(|file| feed_record::record_close(txn, file.ino));
     if files.len() == MAX_TRACKED {
-        feed_record::record_rescan(turn);
+        feed_record::record_rescan(txn);
     }
     !files.is_empty()
 }
@@ -129,9 +129,9 @@ pub(super) fn is_full(rows: &mut Rows, session: SessionId) -> bool {
     count(rows, session) == Some(MAX_TRACKED)
 }
 
-pub(super) fn unclosed(turn: &mut Turn, session: SessionId, ino: Ino) -> Option<UnclosedFile> {
-    let file: FileRow = turn.rows.get(&file_key(session, ino))?;
-    let [age_ms, idle_ms] = [file.since, file.written].map(|time| turn.ctx.now.0.saturating_sub(time.0));
+pub(super) fn unclosed(txn: &mut Transaction, session: SessionId, ino: Ino) -> Option<UnclosedFile> {
+    let file: FileRow = txn.rows.get(&file_key(session, ino))?;
+    let [age_ms, idle_ms] = [file.since, file.written].map(|time| txn.ctx.now.0.saturating_sub(time.0));
     Some(UnclosedFile::new(file.kind, age_ms, idle_ms))
 }
 

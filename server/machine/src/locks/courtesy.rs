@@ -11,7 +11,7 @@ use crate::features::Feature;
 use crate::files::OpenFiles;
 use crate::limits::limits;
 use crate::queue::Queue;
-use crate::rows::{RequestContext, Shared, Turn};
+use crate::rows::{RequestContext, Shared, Transaction};
 use crate::sessions::Sessions;
 use crate::tree;
 use proto::locks::{FileLocks, Held, MAX_HELD_ON_FILE};
@@ -49,7 +49,7 @@ impl Locks {
     /// Passes a dormant session's unlinked files to its successor, and returns them.
     pub fn inherit_dormant_files(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         open_files: &mut OpenFiles,
         from: SessionId,
         to: SessionId,
@@ -59,14 +59,14 @@ impl Locks {
         }
         let files = open_files.nameless_of(from);
         open_files.hand_on_nameless(from, to);
-        self.close_dormant_files(turn, open_files, from);
+        self.close_dormant_files(txn, open_files, from);
         files
     }
 
     /// Executes [`Extension::Reclaim`](proto::message::Extension::Reclaim).
     pub fn reclaim(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         sessions: &Sessions,
         queue: &Queue,
         files: &[(Ino, Vec<Lock>)],
@@ -74,7 +74,7 @@ impl Locks {
         if files.iter().map(|(_, locks)| locks.len().max(1)).sum::<usize>() > MAX_HELD_ON_FILE {
             return Err(Refusal::NoLocks);
         }
-        let (id, namespace) = (turn.ctx.by, turn.ctx.namespace);
+        let (id, namespace) = (txn.ctx.by, txn.ctx.namespace);
         let lineage = sessions.live()[&id].lineage.clone();
         let mut reclaimed = Vec::new();
         for (ino, locks) in files.iter().filter(|(ino, _)| ino.namespace() == namespace) {
@@ -86,8 +86,8 @@ impl Locks {
             }
             if is_repeat
                 || is_allowed
-                    && turn.rows.exists(*ino)
-                    && self.lock_all(sessions, queue, turn.ctx.version, *ino, id, locks)
+                    && txn.rows.exists(*ino)
+                    && self.lock_all(sessions, queue, txn.ctx.version, *ino, id, locks)
             {
                 reclaimed.push(*ino);
             }
@@ -95,24 +95,24 @@ impl Locks {
         Ok(reclaimed)
     }
 
-    pub fn expire_dormant(&mut self, turn: &mut Turn, open_files: &mut OpenFiles) {
-        let now = turn.ctx.now;
-        self.drop_dormant_where(turn, open_files, |dormant| now >= dormant.until);
+    pub fn expire_dormant(&mut self, txn: &mut Transaction, open_files: &mut OpenFiles) {
+        let now = txn.ctx.now;
+        self.drop_dormant_where(txn, open_files, |dormant| now >= dormant.until);
     }
 
     pub fn drop_dormant_where(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         open_files: &mut OpenFiles,
         selects: impl Fn(&Dormant) -> bool,
     ) {
         for id in self.dormant_where(selects) {
-            self.drop_dormant(turn, open_files, id);
+            self.drop_dormant(txn, open_files, id);
         }
     }
 
-    pub fn drop_dormant(&mut self, turn: &mut Turn, open_files: &mut OpenFiles, id: SessionId) {
-        self.close_dormant_files(turn, open_files, id);
+    pub fn drop_dormant(&mut self, txn: &mut Transaction, open_files: &mut OpenFiles, id: SessionId) {
+        self.close_dormant_files(txn, open_files, id);
         let courtesy = &mut self.state.courtesy;
         let Some(dormant) = courtesy.dormant.remove(&id) else { return };
         let locked: Vec<Ino> = courtesy.locks.range(inodes_of(dormant.namespace)).map(|(ino, _)| *ino).collect();
@@ -129,20 +129,20 @@ impl Locks {
     /// Frees unlinked files because other clients need the space. Locks stay.
     pub fn free_dormant_files(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         open_files: &mut OpenFiles,
         selects: impl Fn(&Dormant) -> bool,
     ) {
         for id in self.dormant_where(selects) {
-            self.close_dormant_files(turn, open_files, id);
+            self.close_dormant_files(txn, open_files, id);
         }
     }
 
-    fn close_dormant_files(&mut self, turn: &mut Turn, open_files: &mut OpenFiles, id: SessionId) {
+    fn close_dormant_files(&mut self, txn: &mut Transaction, open_files: &mut OpenFiles, id: SessionId) {
         if let Some(dormant) = self.state.courtesy.dormant.get_mut(&id).filter(|dormant| dormant.has_files) {
-            (dormant.has_files, turn.ctx.namespace) = (false, dormant.namespace);
-            open_files.closed_all(turn, id);
-            tree::settle(turn);
+            (dormant.has_files, txn.ctx.namespace) = (false, dormant.namespace);
+            open_files.closed_all(txn, id);
+            tree::settle(txn);
         }
     }
 
@@ -169,12 +169,12 @@ impl Locks {
         true
     }
 
-    pub fn bound_dormant(&mut self, turn: &mut Turn, open_files: &mut OpenFiles, namespace: NamespaceId) {
+    pub fn bound_dormant(&mut self, txn: &mut Transaction, open_files: &mut OpenFiles, namespace: NamespaceId) {
         let peers = self.dormant_where(|dormant| dormant.namespace == namespace);
         if peers.len() > MAX_DORMANT
             && let Some(oldest) = peers.into_iter().min_by_key(|id| self.state.courtesy.dormant[id].until)
         {
-            self.drop_dormant(turn, open_files, oldest);
+            self.drop_dormant(txn, open_files, oldest);
         }
     }
 

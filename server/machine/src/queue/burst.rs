@@ -5,7 +5,7 @@
 
 use super::Queue;
 use crate::command::Asked;
-use crate::rows::Turn;
+use crate::rows::Transaction;
 use crate::sessions::{Sessions, Word};
 use proto::message::{Burst, FileKind, Op, Outcome, Promise, Refusal, Upload};
 use proto::{Ino, LogTime, SessionId};
@@ -34,19 +34,19 @@ pub struct Bursts {
 impl Bursts {
     pub fn burst_call(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         sessions: &mut Sessions,
         queue: &Queue,
         call: Burst,
     ) -> Result<Outcome, Refusal> {
         match call {
-            Burst::Renew { dir } if dir.namespace() == turn.ctx.namespace => self.renew(turn.ctx.by, dir, turn.ctx.now),
-            Burst::Yield { dir } if self.slice_owner(dir) == Some(turn.ctx.by) => {
-                self.end_slice(turn, sessions, queue, dir)
+            Burst::Renew { dir } if dir.namespace() == txn.ctx.namespace => self.renew(txn.ctx.by, dir, txn.ctx.now),
+            Burst::Yield { dir } if self.slice_owner(dir) == Some(txn.ctx.by) => {
+                self.end_slice(txn, sessions, queue, dir)
             }
             Burst::Yield { .. } => {}
             Burst::End => {
-                self.sessions.remove(&turn.ctx.by);
+                self.sessions.remove(&txn.ctx.by);
             }
             _ => return Err(Refusal::Invalid),
         }
@@ -56,7 +56,7 @@ impl Bursts {
     /// Completes a [`Burst::Acquire`] whose `Getattr` has met no other session's delegation.
     pub fn acquire(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         sessions: &Sessions,
         queue: &Queue,
         found: Outcome,
@@ -65,7 +65,7 @@ impl Bursts {
             Outcome::Entry(attr) if attr.kind == FileKind::Dir => attr.ino,
             _ => return Err(Refusal::NotDirectory),
         };
-        let (id, lease) = (turn.ctx.by, Promise::Dir(dir));
+        let (id, lease) = (txn.ctx.by, Promise::Dir(dir));
         let delegations = &sessions.live()[&id].delegations;
         let is_eligible = delegations.able && delegations.word == Word::All && delegations.ends.is_none();
         // A request that needs two directories would starve if each kept passing from one burst to the next.
@@ -73,17 +73,17 @@ impl Bursts {
             let needs_dir = waiting.things.contains(&lease) || waiting.names().any(|named| named == dir);
             needs_dir && !waiting.change.as_ref().is_some_and(Asked::is_acquire)
         });
-        let is_grantable = turn.results.grants.contains(&lease) && sessions.may_lease(turn.ctx.now, id, lease);
+        let is_grantable = txn.results.grants.contains(&lease) && sessions.may_lease(txn.ctx.now, id, lease);
         if !is_eligible || !is_grantable || is_awaited || !self.may_start_slice(dir) {
             return Err(Refusal::Conflict);
         }
-        self.renew(id, dir, turn.ctx.now);
+        self.renew(id, dir, txn.ctx.now);
         // Acquiring again does not prolong a slice.
         if sessions.delegated().holder(&lease).is_none() {
-            self.slices.insert(dir, (id, turn.ctx.now.plus_ms(SLICE_MS)));
+            self.slices.insert(dir, (id, txn.ctx.now.plus_ms(SLICE_MS)));
             // As after a change, every reply that shows the directory waits until the other leases are gone.
-            turn.results.changes.push(lease);
-            turn.results.made.push(lease);
+            txn.results.changes.push(lease);
+            txn.results.created_locally.push(lease);
         }
         Ok(found)
     }
@@ -91,7 +91,7 @@ impl Bursts {
     /// Recalls what a request waits for. A burst waits for the end of a time slice; other sessions never do.
     pub fn recall_for(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         sessions: &mut Sessions,
         id: SessionId,
         asked: &Asked,
@@ -99,36 +99,36 @@ impl Bursts {
     ) {
         if !asked.is_acquire() && !self.sessions.contains_key(&id) {
             if asked.is_change() {
-                self.keep_shared(leases, Some(id), turn.ctx.now);
+                self.keep_shared(leases, Some(id), txn.ctx.now);
             }
-            return sessions.recall(turn, leases);
+            return sessions.recall(txn, leases);
         }
         let is_due = |lease: &Promise| match lease {
             Promise::Dir(dir) => self.slice_owner(*dir) != sessions.delegated().holder(lease),
             _ => true,
         };
         let due = leases.iter().copied().filter(is_due).collect();
-        sessions.recall(turn, &due);
+        sessions.recall(txn, &due);
     }
 
-    pub fn expire_bursts(&mut self, turn: &mut Turn, sessions: &mut Sessions, queue: &Queue) {
-        let now = turn.ctx.now;
+    pub fn expire_bursts(&mut self, txn: &mut Transaction, sessions: &mut Sessions, queue: &Queue) {
+        let now = txn.ctx.now;
         self.sessions.retain(|_, until| now < *until);
         self.busy.retain(|_, until| now < *until);
         self.shared.retain(|_, (_, until)| now < *until);
         let over = Vec::from_iter(self.slices.iter().filter(|(_, (_, until))| now >= *until).map(|(dir, _)| *dir));
         for dir in over {
-            self.end_slice(turn, sessions, queue, dir);
+            self.end_slice(txn, sessions, queue, dir);
         }
     }
 
-    fn end_slice(&mut self, turn: &mut Turn, sessions: &mut Sessions, queue: &Queue, dir: Ino) {
+    fn end_slice(&mut self, txn: &mut Transaction, sessions: &mut Sessions, queue: &Queue, dir: Ino) {
         self.slices.remove(&dir);
         let lease = Promise::Dir(dir);
         if queue.waiting().values().any(|waiting| waiting.things.contains(&lease)) {
             let leases = BTreeSet::from([lease]);
-            sessions.forfeit_lapsed(turn.ctx.now, &leases);
-            sessions.recall(turn, &leases);
+            sessions.forfeit_lapsed(txn.ctx.now, &leases);
+            sessions.recall(txn, &leases);
         }
     }
 
@@ -138,15 +138,15 @@ impl Bursts {
     }
 
     /// Called after each executed request.
-    pub fn track(&mut self, turn: &Turn, asked: &Asked, results: &[Result<Outcome, Refusal>]) {
-        if !self.sessions.contains_key(&turn.ctx.by) {
+    pub fn track(&mut self, txn: &Transaction, asked: &Asked, results: &[Result<Outcome, Refusal>]) {
+        if !self.sessions.contains_key(&txn.ctx.by) {
             return;
         }
         for (op, result) in asked.ops().zip(results) {
             if let (Op::Upload(Upload::Create { dir, .. }), Ok(Outcome::Entry(attr))) = (op, result) {
-                self.mark_busy(*dir, turn.ctx.now);
+                self.mark_busy(*dir, txn.ctx.now);
                 if attr.kind == FileKind::Dir {
-                    self.mark_busy(attr.ino, turn.ctx.now);
+                    self.mark_busy(attr.ino, txn.ctx.now);
                 }
             }
         }

@@ -12,7 +12,7 @@
 
 use super::{Parked, Queue};
 use crate::command::Asked;
-use crate::rows::{Shared, Turn};
+use crate::rows::{Shared, Transaction};
 use crate::sessions::{Sessions, To, Word};
 use proto::message::{Op, Promise};
 use proto::planted::{Bug, planted};
@@ -131,12 +131,12 @@ impl Queue {
 
     /// Whether the request in this frame is a change that waits: what came with it is not kept yet.
     pub fn is_waiting(&self, at: Position) -> bool {
-        self.waiting_frames().any(|stands| stands == at.frame_start())
+        self.waiting_frames().any(|request_at| request_at == at.frame_start())
     }
 
     /// The frames of all such requests.
     pub fn waiting_frames(&self) -> impl Iterator<Item = Position> + '_ {
-        self.state.waiting.values().filter_map(|waiting| Some(waiting.change.as_ref()?.stands))
+        self.state.waiting.values().filter_map(|waiting| Some(waiting.change.as_ref()?.request_at))
     }
 
     /// The changes of a session that wait, by their numbers, and so have not been executed.
@@ -151,16 +151,16 @@ impl Queue {
 
     /// The session confirms a push. What it has inherited it keeps, until that push's deadline at most, while something waits that
     /// it has entered again: who comes first in its place may take a name that a program has been given.
-    pub fn confirm_or_put_off(&self, turn: &mut Turn, sessions: &mut Sessions, id: SessionId, number: PushNo) {
+    pub fn confirm_or_put_off(&self, txn: &mut Transaction, sessions: &mut Sessions, id: SessionId, number: PushNo) {
         if self.has_waiting_again(id) && sessions.put_off(id, number) {
-            self.confirm_put_off(turn, sessions, id);
+            self.confirm_put_off(txn, sessions, id);
         } else {
-            sessions.confirm(turn, id, number);
+            sessions.confirm(txn, id, number);
         }
     }
 
     /// Lets confirmations count that were put off, if their time has come; whether there were any.
-    pub fn confirm_put_off(&self, turn: &mut Turn, sessions: &mut Sessions, id: SessionId) -> bool {
+    pub fn confirm_put_off(&self, txn: &mut Transaction, sessions: &mut Sessions, id: SessionId) -> bool {
         let has_put_off = |id| sessions.live().get(&id).is_some_and(|session| !session.delegations.put_off.is_empty());
         // Two that wait for each other would do so until their deadlines.
         let may_be_crossed = || {
@@ -172,7 +172,7 @@ impl Queue {
         let is_due =
             has_put_off(id) && !sessions.is_broken_off(id) && (!self.has_waiting_again(id) || may_be_crossed());
         if is_due {
-            sessions.confirm_all_put_off(turn, id);
+            sessions.confirm_all_put_off(txn, id);
         }
         is_due
     }

@@ -4,7 +4,7 @@ use super::Retention;
 use crate::device_actions;
 use crate::history;
 use crate::notice::Notice;
-use crate::rows::Turn;
+use crate::rows::Transaction;
 use crate::sessions::Sessions;
 use proto::message::{ActionKind, HistoryRequest, HistoryResponse, Refusal};
 
@@ -12,25 +12,25 @@ impl Retention {
     /// Executes a client's history request.
     pub fn guarded_history_request(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         sessions: &Sessions,
         request: &HistoryRequest,
     ) -> Result<HistoryResponse, Refusal> {
         let is_protected = match request {
-            HistoryRequest::SetRetention { retention_ms } => *retention_ms < history::owner_policy(turn).protect_ms,
+            HistoryRequest::SetRetention { retention_ms } => *retention_ms < history::owner_policy(txn).protect_ms,
             // An unfinished share holds only copies, and `kfs share` purges those of its earlier passes.
-            HistoryRequest::Purge { .. } if turn.is_in_unfinished_share() => false,
+            HistoryRequest::Purge { .. } if txn.is_in_unfinished_share() => false,
             HistoryRequest::Purge { before } => {
-                history::protected_from(turn).is_some_and(|from| before.is_none_or(|mark| mark.at > from))
+                history::protected_from(txn).is_some_and(|from| before.is_none_or(|mark| mark.at > from))
             }
             _ => false,
         };
-        let destruction = destruction(turn, request);
+        let destruction = destruction(txn, request);
         let result =
-            if is_protected { Err(Refusal::NotPermitted) } else { self.history_request(turn, sessions, request) };
+            if is_protected { Err(Refusal::NotPermitted) } else { self.history_request(txn, sessions, request) };
         if let Some(kind) = destruction.filter(|_| result.is_ok()) {
-            let share = turn.rows.share(turn.ctx.namespace);
-            device_actions::record(turn, &sessions.caller(turn.ctx.by), share.as_ref(), kind);
+            let share = txn.rows.share(txn.ctx.namespace);
+            device_actions::record(txn, &sessions.caller(txn.ctx.by), share.as_ref(), kind);
         }
         let action = match request {
             HistoryRequest::SetRetention { retention_ms } => format!("a retention of {} s", retention_ms / 1000),
@@ -47,8 +47,8 @@ impl Retention {
             Err(Refusal::NotPermitted) => "refused, because the history is protected",
             Err(_) => return result,
         };
-        let (caller, namespace) = (sessions.caller(turn.ctx.by), turn.ctx.namespace.0);
-        turn.results
+        let (caller, namespace) = (sessions.caller(txn.ctx.by), txn.ctx.namespace.0);
+        txn.results
             .notices
             .push(Notice::Audit(format!("{caller} requested {action} in namespace {namespace}: {outcome}")));
         result
@@ -56,18 +56,18 @@ impl Retention {
 }
 
 /// What the request would destroy.
-fn destruction(turn: &mut Turn, request: &HistoryRequest) -> Option<ActionKind> {
+fn destruction(txn: &mut Transaction, request: &HistoryRequest) -> Option<ActionKind> {
     match request {
         HistoryRequest::SetRetention { retention_ms } => {
-            let (from_ms, to_ms) = (history::retention_ms(turn), *retention_ms);
+            let (from_ms, to_ms) = (history::retention_ms(txn), *retention_ms);
             (to_ms < from_ms).then_some(ActionKind::ShortenedRetention { from_ms, to_ms })
         }
         HistoryRequest::DeleteSnapshot { name } => {
-            let snapshot = history::snapshots(turn).into_iter().find(|snapshot| snapshot.name == *name)?;
+            let snapshot = history::snapshots(txn).into_iter().find(|snapshot| snapshot.name == *name)?;
             Some(ActionKind::DeletedSnapshot { name: snapshot.name, mark: snapshot.mark.id })
         }
         HistoryRequest::Purge { .. } | HistoryRequest::PurgeInodes { is_dry_run: false, .. } => {
-            (!turn.is_in_unfinished_share()).then_some(ActionKind::PurgedHistory)
+            (!txn.is_in_unfinished_share()).then_some(ActionKind::PurgedHistory)
         }
         _ => None,
     }

@@ -5,7 +5,7 @@
 
 use super::Retention;
 use crate::history::{self, MAX_HOLDS};
-use crate::rows::Turn;
+use crate::rows::Transaction;
 use crate::sessions::Sessions;
 use proto::message::{Mark, Refusal, When};
 use proto::{LogTime, NamespaceId, Position, SessionId};
@@ -28,20 +28,25 @@ struct Hold {
 
 impl Retention {
     /// Holds `source` and the current tree, and returns the mark of the latter.
-    pub(super) fn hold_marks(&mut self, turn: &mut Turn, sessions: &Sessions, source: Mark) -> Result<Mark, Refusal> {
-        if !history::is_readable(turn, &source) {
+    pub(super) fn hold_marks(
+        &mut self,
+        txn: &mut Transaction,
+        sessions: &Sessions,
+        source: Mark,
+    ) -> Result<Mark, Refusal> {
+        if !history::is_readable(txn, &source) {
             return Err(Refusal::Stale);
         }
-        let mut holds = self.state.holds.of(turn.ctx.namespace).to_vec();
-        holds.retain(|hold| hold.session != Some(turn.ctx.by));
+        let mut holds = self.state.holds.of(txn.ctx.namespace).to_vec();
+        holds.retain(|hold| hold.session != Some(txn.ctx.by));
         if holds.len() >= MAX_HOLDS {
             holds.remove(oldest_spare(sessions, &holds, source).ok_or(Refusal::TooLarge)?);
         }
-        let undo = history::resolve(turn, &When::Now).ok_or(Refusal::Stale)?;
-        holds.push(Hold { marks: [source, undo], session: Some(turn.ctx.by), until: turn.ctx.now.plus_ms(HOLD_MS) });
-        history::pin_mark(turn, source);
-        history::pin_mark(turn, undo);
-        self.store_holds(turn, holds);
+        let undo = history::resolve(txn, &When::Now).ok_or(Refusal::Stale)?;
+        holds.push(Hold { marks: [source, undo], session: Some(txn.ctx.by), until: txn.ctx.now.plus_ms(HOLD_MS) });
+        history::pin_mark(txn, source);
+        history::pin_mark(txn, undo);
+        self.store_holds(txn, holds);
         Ok(undo)
     }
 
@@ -56,43 +61,43 @@ impl Retention {
     }
 
     /// Ends the inactive holds that would keep purged history.
-    pub(super) fn release_holds_before(&mut self, turn: &mut Turn, sessions: &Sessions, horizon: Position) {
-        let mut holds = self.state.holds.of(turn.ctx.namespace).to_vec();
+    pub(super) fn release_holds_before(&mut self, txn: &mut Transaction, sessions: &Sessions, horizon: Position) {
+        let mut holds = self.state.holds.of(txn.ctx.namespace).to_vec();
         holds.retain(|hold| is_active(sessions, hold) || hold.marks[0].at >= horizon);
-        self.store_holds(turn, holds);
+        self.store_holds(txn, holds);
     }
 
     /// Ends holds after their day. While snapshots and holds keep too much, those of older restores end earlier.
-    pub(super) fn expire_holds(&mut self, turn: &mut Turn, sessions: &Sessions) {
+    pub(super) fn expire_holds(&mut self, txn: &mut Transaction, sessions: &Sessions) {
         for (namespace, mut holds) in self.state.holds.0.clone() {
-            turn.ctx.namespace = namespace;
+            txn.ctx.namespace = namespace;
             for hold in holds.iter_mut().filter(|hold| !is_active(sessions, hold)) {
                 if hold.session.take().is_some() {
-                    hold.until = turn.ctx.now.plus_ms(HOLD_MS);
+                    hold.until = txn.ctx.now.plus_ms(HOLD_MS);
                 }
             }
-            holds.retain(|hold| hold.session.is_some() || turn.ctx.now < hold.until);
+            holds.retain(|hold| hold.session.is_some() || txn.ctx.now < hold.until);
             if let Some(oldest) = holds.last().and_then(|newest| oldest_spare(sessions, &holds, newest.marks[0]))
                 && oldest + 1 < holds.len()
                 && !self.state.cleanups.contains_key(&namespace)
-                && history::has_too_much_pinned(turn)
+                && history::has_too_much_pinned(txn)
             {
                 holds.remove(oldest);
             }
-            self.store_holds(turn, holds);
+            self.store_holds(txn, holds);
         }
     }
 
-    fn store_holds(&mut self, turn: &mut Turn, holds: Vec<Hold>) {
-        let old = self.state.holds.0.remove(&turn.ctx.namespace).unwrap_or_default();
+    fn store_holds(&mut self, txn: &mut Transaction, holds: Vec<Hold>) {
+        let old = self.state.holds.0.remove(&txn.ctx.namespace).unwrap_or_default();
         for mark in old.iter().flat_map(|hold| hold.marks) {
             if !holds.iter().any(|hold| hold.marks.contains(&mark)) {
-                history::unpin_mark(turn, mark);
-                self.sweep_pinned_later(turn.ctx.namespace);
+                history::unpin_mark(txn, mark);
+                self.sweep_pinned_later(txn.ctx.namespace);
             }
         }
         if !holds.is_empty() {
-            self.state.holds.0.insert(turn.ctx.namespace, holds);
+            self.state.holds.0.insert(txn.ctx.namespace, holds);
         }
     }
 }

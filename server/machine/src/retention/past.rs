@@ -4,7 +4,7 @@ use super::Retention;
 use crate::effect::Effect;
 use crate::features::Feature;
 use crate::history::{self, Paging};
-use crate::rows::Turn;
+use crate::rows::Transaction;
 use crate::sessions::{Sessions, To};
 use crate::tree::{self, NoOthers};
 use bytes::Bytes;
@@ -12,37 +12,45 @@ use proto::message::{Answer, Mark, MarkId, Outcome, Promise, Refusal, View};
 
 impl Retention {
     /// Answers a view at a mark. The past never changes, so the view waits for nobody and its leases are not tracked.
-    pub fn answer_at(&mut self, turn: &mut Turn, sessions: &Sessions, to: To, view: &View, mark: &Mark, cache: bool) {
+    pub fn answer_at(
+        &mut self,
+        txn: &mut Transaction,
+        sessions: &Sessions,
+        to: To,
+        view: &View,
+        mark: &Mark,
+        cache: bool,
+    ) {
         let mut granted: Vec<Promise> = Vec::new();
-        let result = self.read_at(turn, view, mark, &mut granted);
+        let result = self.read_at(txn, view, mark, &mut granted);
         granted.retain(|_| cache);
         granted.sort_unstable();
         granted.dedup();
         let payload = result.as_ref().map(|(_, payload)| payload.clone()).unwrap_or_default();
         let session = &sessions.live()[&to.session];
-        turn.results.effects.push(Effect::Answer {
+        txn.results.effects.push(Effect::Answer {
             to: session.peer(to.session),
             number: to.number,
             request: to.request,
             after_checkpoint: None,
-            answer: Answer { granted, ..Answer::bare(turn.ctx.at, session.pushed, result.map(|(outcome, _)| outcome)) },
+            answer: Answer { granted, ..Answer::bare(txn.ctx.at, session.pushed, result.map(|(outcome, _)| outcome)) },
             payload,
         });
     }
 
     fn read_at(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         view: &View,
         mark: &Mark,
         granted: &mut Vec<Promise>,
     ) -> Result<(Outcome, Bytes), Refusal> {
-        if !history::is_readable(turn, mark) {
+        if !history::is_readable(txn, mark) {
             return Err(Refusal::Stale);
         }
-        let (now, is_paged) = (turn.ctx.now, turn.ctx.has(Feature::HistoryPolicy) && mark.id != MarkId::LEGACY);
+        let (now, is_paged) = (txn.ctx.now, txn.ctx.has(Feature::HistoryPolicy) && mark.id != MarkId::LEGACY);
         let paging = is_paged.then(|| Paging::new(&mut self.state.gaps));
-        let mut rows = history::paged_past(turn, mark.at, paging);
+        let mut rows = history::paged_past(txn, mark.at, paging);
         let (mut result, grants) =
             rows.read(now, |past| (view_at(past, view, mark), std::mem::take(&mut past.results.grants)));
         if let (Some(paging), Ok((outcome, _))) = (rows.paging, &mut result) {
@@ -53,19 +61,19 @@ impl Retention {
     }
 }
 
-fn view_at(turn: &mut Turn, view: &View, mark: &Mark) -> Result<(Outcome, Bytes), Refusal> {
+fn view_at(txn: &mut Transaction, view: &View, mark: &Mark) -> Result<(Outcome, Bytes), Refusal> {
     if mark.id == MarkId::LEGACY {
         let ino = match view {
             View::Lookup { dir, name } => {
-                turn.dir(*dir)?;
-                turn.rows.dirent(*dir, name).ok_or(Refusal::NotFound)?.ino
+                txn.dir(*dir)?;
+                txn.rows.dirent(*dir, name).ok_or(Refusal::NotFound)?.ino
             }
             View::Getattr { ino } | View::Readlink { ino } | View::Xattrs { ino } | View::Extents { ino, .. } => *ino,
             _ => return Err(Refusal::Stale),
         };
-        if !history::is_complete(turn, ino) {
+        if !history::is_complete(txn, ino) {
             return Err(Refusal::Stale);
         }
     }
-    tree::view(turn, view, &NoOthers)
+    tree::view(txn, view, &NoOthers)
 }

@@ -9,7 +9,7 @@ use crate::history::{
     tombstone_key, tombstones_of,
 };
 use crate::kv::Kv;
-use crate::rows::{InodeRow, Turn, decode, inode_key, table};
+use crate::rows::{InodeRow, Transaction, decode, inode_key, table};
 use crate::sessions::Sessions;
 use crate::tree;
 use proto::message::{HistoryRequest, Mark, Refusal};
@@ -26,7 +26,7 @@ struct Sweep {
 impl Retention {
     pub(super) fn purge_inodes(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         sessions: &Sessions,
         inodes: &[Ino],
         is_dry_run: bool,
@@ -34,43 +34,42 @@ impl Retention {
         if inodes.len() > HistoryRequest::MAX_PURGED_INODES {
             return Err(Refusal::TooLarge);
         }
-        let mut kept: Vec<Mark> = history::snapshots(turn).into_iter().map(|snapshot| snapshot.mark).collect();
-        kept.extend(self.actively_held(sessions, turn.ctx.namespace));
-        let (protected_from, mut purged) = (history::protected_from(turn), Vec::new());
+        let mut kept: Vec<Mark> = history::snapshots(txn).into_iter().map(|snapshot| snapshot.mark).collect();
+        kept.extend(self.actively_held(sessions, txn.ctx.namespace));
+        let (protected_from, mut purged) = (history::protected_from(txn), Vec::new());
         for &ino in inodes {
-            if ino.namespace() != turn.ctx.namespace {
+            if ino.namespace() != txn.ctx.namespace {
                 return Err(Refusal::NotPermitted);
             }
-            let Some(begin) = begin_of_version(turn, ino, Position::default()) else { continue };
-            if protected_from.is_some_and(|from| begin_of_version(turn, ino, from).is_some()) {
+            let Some(begin) = begin_of_version(txn, ino, Position::default()) else { continue };
+            if protected_from.is_some_and(|from| begin_of_version(txn, ino, from).is_some()) {
                 return Err(Refusal::NotPermitted);
             }
-            if turn.rows.exists(ino) {
+            if txn.rows.exists(ino) {
                 return Err(Refusal::Exists);
             }
             let first_kept = kept.iter().map(|mark| mark.at).filter(|at| begin < *at).min();
-            let shown = first_kept.and_then(|at| history::past(turn, at).get(&inode_key(ino)));
+            let shown = first_kept.and_then(|at| history::past(txn, at).get(&inode_key(ino)));
             if shown.is_some_and(|row| decode::<InodeRow>(&row).attr.nlink > 0) {
                 return Err(Refusal::Conflict);
             }
             purged.push(ino);
         }
         if !is_dry_run && !purged.is_empty() {
-            let (at, sweep) =
-                (turn.ctx.at, Sweep { from: Some(past_prefix(turn.ctx.namespace)), needs_another: false });
-            purged.into_iter().for_each(|ino| turn.rows.put(&tombstone_key(ino), &at));
-            turn.rows.put(&State::Purge.key(turn.ctx.namespace), &sweep);
-            self.clean_up(turn);
+            let (at, sweep) = (txn.ctx.at, Sweep { from: Some(past_prefix(txn.ctx.namespace)), needs_another: false });
+            purged.into_iter().for_each(|ino| txn.rows.put(&tombstone_key(ino), &at));
+            txn.rows.put(&State::Purge.key(txn.ctx.namespace), &sweep);
+            self.clean_up(txn);
         }
         Ok(())
     }
 }
 
 /// Where the first version of an inode began that ended at or after `from`.
-fn begin_of_version(turn: &mut Turn, ino: Ino, from: Position) -> Option<Position> {
+fn begin_of_version(txn: &mut Transaction, ino: Ino, from: Position) -> Option<Position> {
     let (key, mut begin) = (inode_key(ino), None);
-    let start = history_key(turn.ctx.namespace, &key, from);
-    turn.rows.scan(&start, &after_versions(turn.ctx.namespace, &key), &mut |_, value| {
+    let start = history_key(txn.ctx.namespace, &key, from);
+    txn.rows.scan(&start, &after_versions(txn.ctx.namespace, &key), &mut |_, value| {
         begin = begin_of_row(&key, value);
         false
     });
@@ -78,46 +77,46 @@ fn begin_of_version(turn: &mut Turn, ino: Ino, from: Position) -> Option<Positio
 }
 
 /// Continues the sweep for up to `limit` rows. Returns whether work remains.
-pub(super) fn sweep_purged(turn: &mut Turn, limit: usize) -> bool {
-    let state = State::Purge.key(turn.ctx.namespace);
-    let Some(Sweep { from, mut needs_another }) = turn.rows.get(&state) else { return false };
+pub(super) fn sweep_purged(txn: &mut Transaction, limit: usize) -> bool {
+    let state = State::Purge.key(txn.ctx.namespace);
+    let Some(Sweep { from, mut needs_another }) = txn.rows.get(&state) else { return false };
     let Some(from) = from else {
-        let tombstones = turn.rows.list::<Position>(&tombstones_of(turn.ctx.namespace).done(), limit);
-        tombstones.iter().for_each(|(key, _)| turn.rows.delete(key));
+        let tombstones = txn.rows.list::<Position>(&tombstones_of(txn.ctx.namespace).done(), limit);
+        tombstones.iter().for_each(|(key, _)| txn.rows.delete(key));
         if tombstones.len() < limit {
-            turn.rows.delete(&state);
+            txn.rows.delete(&state);
         }
         return tombstones.len() == limit;
     };
     // The extents of a large file reach history some ticks after its removal.
-    needs_another |= tree::namespace_has_orphans(turn);
-    let (rows, rest) = history::listed_rows(turn, &from, limit, None);
+    needs_another |= tree::namespace_has_orphans(txn);
+    let (rows, rest) = history::listed_rows(txn, &from, limit, None);
     for (listed, row) in rows {
-        needs_another |= free_if_purged(turn, &listed, &row);
+        needs_another |= free_if_purged(txn, &listed, &row);
     }
     let from = match rest {
-        None if from[0] == table::PAST => Some(pinned_prefix(turn.ctx.namespace)),
-        None if std::mem::take(&mut needs_another) => Some(past_prefix(turn.ctx.namespace)),
+        None if from[0] == table::PAST => Some(pinned_prefix(txn.ctx.namespace)),
+        None if std::mem::take(&mut needs_another) => Some(past_prefix(txn.ctx.namespace)),
         rest => rest,
     };
-    turn.rows.put(&state, &Sweep { from, needs_another });
+    txn.rows.put(&state, &Sweep { from, needs_another });
     true
 }
 
 /// Returns whether the row led to a new tombstone: an emptied file keeps its extents under another number.
-fn free_if_purged(turn: &mut Turn, listed: &[u8], row: &PastRow) -> bool {
-    let (Some(key), Some(value)) = (original(&row.key), turn.rows.get_bytes(&row.key)) else { return false };
-    if !is_purged(turn.rows.kv(), key, &value) {
+fn free_if_purged(txn: &mut Transaction, listed: &[u8], row: &PastRow) -> bool {
+    let (Some(key), Some(value)) = (original(&row.key), txn.rows.get_bytes(&row.key)) else { return false };
+    if !is_purged(txn.rows.kv(), key, &value) {
         return false;
     }
-    turn.rows.delete(listed);
+    txn.rows.delete(listed);
     if listed[0] == table::PINNED {
-        turn.update_timeline(|timeline| timeline.pinned_bytes -= row.bytes);
+        txn.update_timeline(|timeline| timeline.pinned_bytes -= row.bytes);
     }
-    history::free_row(turn, listed, row);
+    history::free_row(txn, listed, row);
     let content = (key[0] == table::INODE).then(|| tombstone_key(decode::<InodeRow>(&value).content()));
-    let Some(content) = content.filter(|content| turn.rows.get_bytes(content).is_none()) else { return false };
-    let at = turn.ctx.at;
-    turn.rows.put(&content, &at);
+    let Some(content) = content.filter(|content| txn.rows.get_bytes(content).is_none()) else { return false };
+    let at = txn.ctx.at;
+    txn.rows.put(&content, &at);
     true
 }

@@ -3,7 +3,7 @@
 use super::{Retention, purge, thinning};
 use crate::features::Feature;
 use crate::history::{self, State, pinned_prefix};
-use crate::rows::{NamespaceRow, Turn, namespace_key};
+use crate::rows::{NamespaceRow, Transaction, namespace_key};
 use crate::sessions::Sessions;
 use crate::tree;
 use proto::NamespaceId;
@@ -23,69 +23,69 @@ pub struct Cleanup {
 impl Retention {
     pub fn history_request(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         sessions: &Sessions,
         request: &HistoryRequest,
     ) -> Result<HistoryResponse, Refusal> {
         match request {
             HistoryRequest::Resolve(when) => {
-                return history::resolve(turn, when).map(HistoryResponse::Mark).ok_or(Refusal::NotFound);
+                return history::resolve(txn, when).map(HistoryResponse::Mark).ok_or(Refusal::NotFound);
             }
-            HistoryRequest::Versions { path, from } => return history::versions(turn, path, *from),
-            HistoryRequest::Deleted { dir, after } => return history::deleted(turn, *dir, after.as_ref()),
-            HistoryRequest::Snapshots => return Ok(HistoryResponse::Snapshots(history::snapshots(turn))),
+            HistoryRequest::Versions { path, from } => return history::versions(txn, path, *from),
+            HistoryRequest::Deleted { dir, after } => return history::deleted(txn, *dir, after.as_ref()),
+            HistoryRequest::Snapshots => return Ok(HistoryResponse::Snapshots(history::snapshots(txn))),
             HistoryRequest::Former { dir, name, after } => {
-                return history::former(turn, *dir, name.as_ref(), after.as_ref());
+                return history::former(txn, *dir, name.as_ref(), after.as_ref());
             }
-            HistoryRequest::Relatives { inodes, after } => return history::identity::relatives(turn, inodes, *after),
-            HistoryRequest::Successors { inodes } => return history::identity::successors(turn, inodes),
+            HistoryRequest::Relatives { inodes, after } => return history::identity::relatives(txn, inodes, *after),
+            HistoryRequest::Successors { inodes } => return history::identity::successors(txn, inodes),
             HistoryRequest::Hold { source } => {
-                return self.hold_marks(turn, sessions, *source).map(HistoryResponse::Mark);
+                return self.hold_marks(txn, sessions, *source).map(HistoryResponse::Mark);
             }
             HistoryRequest::PurgeInodes { inodes, is_dry_run } => {
-                self.purge_inodes(turn, sessions, inodes, *is_dry_run)?
+                self.purge_inodes(txn, sessions, inodes, *is_dry_run)?
             }
             HistoryRequest::Usage => {}
-            HistoryRequest::CreateSnapshot { name, mark } => history::create_snapshot(turn, name, *mark)?,
+            HistoryRequest::CreateSnapshot { name, mark } => history::create_snapshot(txn, name, *mark)?,
             HistoryRequest::DeleteSnapshot { name } => {
-                history::delete_snapshot(turn, name);
-                self.sweep_pinned_later(turn.ctx.namespace);
-                self.clean_up(turn);
+                history::delete_snapshot(txn, name);
+                self.sweep_pinned_later(txn.ctx.namespace);
+                self.clean_up(txn);
             }
             HistoryRequest::SetRetention { retention_ms } => {
-                turn.update_timeline(|timeline| timeline.retention_ms = Some(*retention_ms));
-                self.clean_up(turn);
+                txn.update_timeline(|timeline| timeline.retention_ms = Some(*retention_ms));
+                self.clean_up(txn);
             }
             HistoryRequest::Purge { before } => {
-                if before.is_some_and(|mark| !history::is_readable(turn, &mark)) {
+                if before.is_some_and(|mark| !history::is_readable(txn, &mark)) {
                     return Err(Refusal::Stale);
                 }
-                let horizon = before.map_or(turn.ctx.at, |mark| mark.at);
-                turn.update_timeline(|timeline| timeline.horizon = timeline.horizon.max(horizon));
-                self.release_holds_before(turn, sessions, horizon);
-                self.clean_up(turn);
+                let horizon = before.map_or(txn.ctx.at, |mark| mark.at);
+                txn.update_timeline(|timeline| timeline.horizon = timeline.horizon.max(horizon));
+                self.release_holds_before(txn, sessions, horizon);
+                self.clean_up(txn);
             }
             _ => return Err(Refusal::NotUnderstood),
         }
-        self.history_usage(turn).map(HistoryResponse::Usage)
+        self.history_usage(txn).map(HistoryResponse::Usage)
     }
 
-    pub(super) fn history_usage(&self, turn: &mut Turn) -> Result<HistoryUsage, Refusal> {
-        let namespace: NamespaceRow = turn.rows.get(&namespace_key(turn.ctx.namespace)).ok_or(Refusal::Stale)?;
-        let timeline = turn.timeline();
+    pub(super) fn history_usage(&self, txn: &mut Transaction) -> Result<HistoryUsage, Refusal> {
+        let namespace: NamespaceRow = txn.rows.get(&namespace_key(txn.ctx.namespace)).ok_or(Refusal::Stale)?;
+        let timeline = txn.timeline();
         let mut usage = HistoryUsage::default();
         usage.bytes = namespace.history_bytes.saturating_sub(timeline.pinned_bytes);
         usage.pinned_bytes = timeline.pinned_bytes;
-        usage.limit_bytes = history::history_limit(turn);
-        usage.retention_ms = history::retention_ms(turn);
-        usage.oldest = history::oldest_time(turn);
-        usage.is_freeing = self.state.cleanups.contains_key(&turn.ctx.namespace);
-        if turn.ctx.has(Feature::HistoryPolicy) {
+        usage.limit_bytes = history::history_limit(txn);
+        usage.retention_ms = history::retention_ms(txn);
+        usage.oldest = history::oldest_time(txn);
+        usage.is_freeing = self.state.cleanups.contains_key(&txn.ctx.namespace);
+        if txn.ctx.has(Feature::HistoryPolicy) {
             let status = usage.status.insert(HistoryStatus::default());
-            status.owner_bytes = history::user_history_bytes(turn);
-            status.protect_ms = history::owner_policy(turn).protect_ms;
-            status.pressure = history::history_pressure(turn);
-            status.early_expiry = turn.rows.get(&State::EarlyExpiry.key(turn.ctx.namespace));
+            status.owner_bytes = history::user_history_bytes(txn);
+            status.protect_ms = history::owner_policy(txn).protect_ms;
+            status.pressure = history::history_pressure(txn);
+            status.early_expiry = txn.rows.get(&State::EarlyExpiry.key(txn.ctx.namespace));
         }
         Ok(usage)
     }
@@ -95,27 +95,26 @@ impl Retention {
     }
 
     /// Runs a tick's cleanup step.
-    pub(super) fn continue_cleanup(&mut self, turn: &mut Turn) {
+    pub(super) fn continue_cleanup(&mut self, txn: &mut Transaction) {
         let cleanups = &self.state.cleanups;
         if let Some((&namespace, _)) = cleanups.range(self.state.cleanup_turn..).chain(cleanups).next() {
-            if turn.ctx.has(Feature::HistoryPolicy) {
+            if txn.ctx.has(Feature::HistoryPolicy) {
                 self.state.cleanup_turn = NamespaceId(namespace.0 + 1);
             }
-            turn.ctx.namespace = namespace;
-            self.clean_up(turn);
+            txn.ctx.namespace = namespace;
+            self.clean_up(txn);
         }
     }
 
-    pub(super) fn clean_up(&mut self, turn: &mut Turn) {
-        let cleanup = self.state.cleanups.remove(&turn.ctx.namespace).unwrap_or_default();
-        let freed =
-            history::free_history(turn, CLEANUP_STEP, false).max(history::drop_expired_marks(turn, CLEANUP_STEP));
-        let sweep_from = cleanup.sweep_from.and_then(|from| history::sweep_pinned(turn, &from, CLEANUP_STEP));
-        let is_purging = purge::sweep_purged(turn, CLEANUP_STEP);
-        tree::settle(turn);
-        let is_thinning = turn.ctx.has(Feature::HistoryPolicy) && thinning::thin(turn, CLEANUP_STEP);
+    pub(super) fn clean_up(&mut self, txn: &mut Transaction) {
+        let cleanup = self.state.cleanups.remove(&txn.ctx.namespace).unwrap_or_default();
+        let freed = history::free_history(txn, CLEANUP_STEP, false).max(history::drop_expired_marks(txn, CLEANUP_STEP));
+        let sweep_from = cleanup.sweep_from.and_then(|from| history::sweep_pinned(txn, &from, CLEANUP_STEP));
+        let is_purging = purge::sweep_purged(txn, CLEANUP_STEP);
+        tree::settle(txn);
+        let is_thinning = txn.ctx.has(Feature::HistoryPolicy) && thinning::thin(txn, CLEANUP_STEP);
         if freed == CLEANUP_STEP || is_purging || is_thinning || sweep_from.is_some() {
-            self.state.cleanups.insert(turn.ctx.namespace, Cleanup { sweep_from });
+            self.state.cleanups.insert(txn.ctx.namespace, Cleanup { sweep_from });
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::features::Feature;
 use crate::history::{self, HOUR_MS, PastRow, State, Sweep, Thinning, end_of, mark_key, past_prefix};
 use crate::kv::Kv;
 use crate::notice::Notice;
-use crate::rows::{HistoryLimit, Key, Turn, after, decode, table};
+use crate::rows::{HistoryLimit, Key, Transaction, decode, prefix_end, table};
 use crate::tree;
 use proto::message::{EarlyExpiry, ExpiryReason, Mark, MarkId};
 use proto::{NamespaceId, Position, Time};
@@ -42,75 +42,75 @@ type Cursors = BTreeMap<(NamespaceId, Rank), Option<MarkId>>;
 
 impl Retention {
     /// Starts to shrink a user's history because the disk is low.
-    pub fn shrink_history(&mut self, turn: &mut Turn, home: NamespaceId, target_bytes: u64) {
-        turn.ctx.namespace = home;
-        let state = Thinning { target_bytes: Some(target_bytes), ..history::thinning(turn) };
-        turn.rows.put(&State::Thinning.key(home), &state);
-        self.clean_up(turn);
+    pub fn shrink_history(&mut self, txn: &mut Transaction, home: NamespaceId, target_bytes: u64) {
+        txn.ctx.namespace = home;
+        let state = Thinning { target_bytes: Some(target_bytes), ..history::thinning(txn) };
+        txn.rows.put(&State::Thinning.key(home), &state);
+        self.clean_up(txn);
     }
 }
 
 /// Thins the history of the current namespace's owner for about `budget` rows. Returns whether work remains.
-pub(super) fn thin(turn: &mut Turn, mut budget: usize) -> bool {
-    let (own, home) = (turn.ctx.namespace, turn.rows.quota_namespace(turn.ctx.namespace));
-    let (before, limit) = (history::thinning(turn), history::history_limit(turn).unwrap_or(u64::MAX));
+pub(super) fn thin(txn: &mut Transaction, mut budget: usize) -> bool {
+    let (own, home) = (txn.ctx.namespace, txn.rows.quota_namespace(txn.ctx.namespace));
+    let (before, limit) = (history::thinning(txn), history::history_limit(txn).unwrap_or(u64::MAX));
     let (mut state, mut cursors) = (before.clone(), Cursors::new());
-    let has_default_limit = history::owner_policy(turn).limit == HistoryLimit::Default;
+    let has_default_limit = history::owner_policy(txn).limit == HistoryLimit::Default;
     while budget > 0 {
         if let Some(sweep) = state.sweep.take() {
-            state.sweep = sweep_unmarked(turn, sweep, &mut budget);
+            state.sweep = sweep_unmarked(txn, sweep, &mut budget);
             continue;
         }
         let (goal, reason) = match state.target_bytes {
             Some(target) => (target, ExpiryReason::LowDisk),
             None => (limit, ExpiryReason::Limit),
         };
-        let namespaces = namespaces_to_thin(turn, goal, reason);
-        if free_expired(turn, &namespaces, &mut budget) {
+        let namespaces = namespaces_to_thin(txn, goal, reason);
+        if free_expired(txn, &namespaces, &mut budget) {
             continue;
         }
         let highest = if reason == ExpiryReason::Limit && has_default_limit { Rank::Day } else { Rank::Last };
-        let Some(victim) = choose_victim(turn, &namespaces, highest, &mut cursors) else {
-            (state.target_bytes, state.pressure) = (None, history::measure_pressure(turn, limit));
+        let Some(victim) = choose_victim(txn, &namespaces, highest, &mut cursors) else {
+            (state.target_bytes, state.pressure) = (None, history::measure_pressure(txn, limit));
             break;
         };
-        state.sweep = expire_early(turn, &victim, reason);
-        turn.results.notices.push(Notice::EarlyExpiry { home, reason });
+        state.sweep = expire_early(txn, &victim, reason);
+        txn.results.notices.push(Notice::EarlyExpiry { home, reason });
         budget = budget.saturating_sub(MARK_COST + namespaces.len());
     }
     if state.pressure != before.pressure {
-        turn.results.notices.push(Notice::HistoryPressure { home, pressure: state.pressure });
+        txn.results.notices.push(Notice::HistoryPressure { home, pressure: state.pressure });
     }
     if state != before {
-        turn.rows.put(&State::Thinning.key(home), &state);
+        txn.rows.put(&State::Thinning.key(home), &state);
     }
-    turn.ctx.namespace = own;
+    txn.ctx.namespace = own;
     budget == 0
 }
 
 /// The size and home of this partition's largest history that can shrink.
 pub fn largest_history(cluster: &Cluster, kv: &mut dyn Kv) -> Option<(u64, NamespaceId)> {
     cluster.applied().filter(|_| Feature::HistoryPolicy.is_in(cluster.version()))?;
-    let mut turn = cluster.read_turn(kv);
+    let mut txn = cluster.read_transaction(kv);
     let (mut homes, mut from) = (BTreeSet::new(), NamespaceId(0));
-    while let Some(namespace) = first_with_history(&mut turn, from) {
-        homes.insert(turn.rows.quota_namespace(namespace));
+    while let Some(namespace) = first_with_history(&mut txn, from) {
+        homes.insert(txn.rows.quota_namespace(namespace));
         from = NamespaceId(namespace.0 + 1);
     }
     let sizes = BTreeSet::from_iter(homes.into_iter().map(|home| {
-        turn.ctx.namespace = home;
-        (history::user_history_bytes(&mut turn), home)
+        txn.ctx.namespace = home;
+        (history::user_history_bytes(&mut txn), home)
     }));
     sizes.into_iter().rfind(|(_, home)| {
-        turn.ctx.namespace = *home;
-        let namespaces = namespaces_to_thin(&mut turn, 0, ExpiryReason::LowDisk);
-        choose_victim(&mut turn, &namespaces, Rank::Last, &mut Cursors::new()).is_some()
+        txn.ctx.namespace = *home;
+        let namespaces = namespaces_to_thin(&mut txn, 0, ExpiryReason::LowDisk);
+        choose_victim(&mut txn, &namespaces, Rank::Last, &mut Cursors::new()).is_some()
     })
 }
 
 /// The owner's namespaces, largest history first; none if together they are within `goal_bytes`.
-fn namespaces_to_thin(turn: &mut Turn, goal_bytes: u64, reason: ExpiryReason) -> Vec<NamespaceId> {
-    let mut sizes = history::for_each_owned(turn, |turn| (history::expiring_bytes(turn), turn.ctx.namespace));
+fn namespaces_to_thin(txn: &mut Transaction, goal_bytes: u64, reason: ExpiryReason) -> Vec<NamespaceId> {
+    let mut sizes = history::for_each_owned(txn, |txn| (history::expiring_bytes(txn), txn.ctx.namespace));
     if sizes.iter().map(|(bytes, _)| bytes).sum::<u64>() <= goal_bytes {
         return Vec::new();
     }
@@ -119,10 +119,10 @@ fn namespaces_to_thin(turn: &mut Turn, goal_bytes: u64, reason: ExpiryReason) ->
     let (received, own): (Vec<_>, Vec<_>) = sizes
         .iter()
         .copied()
-        .partition(|(_, namespace)| turn.rows.share(*namespace).is_some_and(|share| share.is_received()));
+        .partition(|(_, namespace)| txn.rows.share(*namespace).is_some_and(|share| share.is_received()));
     // Nor must an unfinished copy, whose history is about to be purged.
     let (copies, own): (Vec<_>, Vec<_>) = own.into_iter().partition(|(_, namespace)| {
-        turn.ctx.has(Feature::CheckedRelocation) && turn.rows.share(*namespace).is_some_and(|share| !share.is_committed)
+        txn.ctx.has(Feature::CheckedRelocation) && txn.rows.share(*namespace).is_some_and(|share| !share.is_committed)
     });
     if reason == ExpiryReason::Limit {
         let is_over = |pool: &Vec<(u64, NamespaceId)>| pool.iter().map(|(bytes, _)| bytes).sum::<u64>() > goal_bytes;
@@ -133,24 +133,29 @@ fn namespaces_to_thin(turn: &mut Turn, goal_bytes: u64, reason: ExpiryReason) ->
 }
 
 /// Frees rows that have expired anyway, which may make thinning unnecessary. Returns whether there were any.
-fn free_expired(turn: &mut Turn, namespaces: &[NamespaceId], budget: &mut usize) -> bool {
+fn free_expired(txn: &mut Transaction, namespaces: &[NamespaceId], budget: &mut usize) -> bool {
     namespaces.iter().any(|namespace| {
-        turn.ctx.namespace = *namespace;
-        let freed = history::free_history(turn, *budget, false);
-        tree::settle(turn);
+        txn.ctx.namespace = *namespace;
+        let freed = history::free_history(txn, *budget, false);
+        tree::settle(txn);
         *budget -= freed;
         freed > 0
     })
 }
 
 /// Switches to the namespace of the mark that goes next.
-fn choose_victim(turn: &mut Turn, namespaces: &[NamespaceId], highest: Rank, cursors: &mut Cursors) -> Option<Victim> {
+fn choose_victim(
+    txn: &mut Transaction,
+    namespaces: &[NamespaceId],
+    highest: Rank,
+    cursors: &mut Cursors,
+) -> Option<Victim> {
     for rank in [Rank::Minute, Rank::Hour, Rank::Day, Rank::Last].into_iter().filter(|rank| *rank <= highest) {
         for &namespace in namespaces {
             let cursor = cursors.entry((namespace, rank)).or_insert(Some(MarkId::LEGACY));
             let Some(from) = cursor.take() else { continue };
-            turn.ctx.namespace = namespace;
-            if let Some(victim) = oldest_of_rank(turn, rank, from) {
+            txn.ctx.namespace = namespace;
+            if let Some(victim) = oldest_of_rank(txn, rank, from) {
                 *cursor = Some(victim.previous.map_or(MarkId::LEGACY, |mark| mark.id));
                 return Some(victim);
             }
@@ -160,19 +165,19 @@ fn choose_victim(turn: &mut Turn, namespaces: &[NamespaceId], highest: Rank, cur
 }
 
 /// The oldest unprotected mark of at most this rank after the kept mark `kept`, or from the start.
-fn oldest_of_rank(turn: &mut Turn, rank: Rank, kept: MarkId) -> Option<Victim> {
-    let (losses, protected_from) = (history::losses(turn), history::protected_from(turn));
+fn oldest_of_rank(txn: &mut Transaction, rank: Rank, kept: MarkId) -> Option<Victim> {
+    let (losses, protected_from) = (history::losses(txn), history::protected_from(txn));
     let is_unprotected = |mark: &Mark| protected_from.is_none_or(|from| mark.at < from);
-    let mut previous = history::mark_by_id(turn, kept);
-    let Some(mut mark) = history::split_marks(turn, |mark| mark.id <= kept).1 else {
+    let mut previous = history::mark_by_id(txn, kept);
+    let Some(mut mark) = history::split_marks(txn, |mark| mark.id <= kept).1 else {
         // History from machine version 1 has no marks.
-        let is_due = rank == Rank::Last && protected_from.is_none() && turn.timeline().horizon < turn.ctx.at;
-        return is_due.then(|| Victim { previous: None, mark: Mark::default(), next: turn.ctx.at });
+        let is_due = rank == Rank::Last && protected_from.is_none() && txn.timeline().horizon < txn.ctx.at;
+        return is_due.then(|| Victim { previous: None, mark: Mark::default(), next: txn.ctx.at });
     };
     let (from, to) =
-        (mark_key(turn.ctx.namespace, MarkId(mark.id.0 + 1)), mark_key(turn.ctx.namespace, MarkId(u64::MAX)));
-    let mut next_at = (rank == Rank::Last).then_some(turn.ctx.at);
-    turn.rows.scan(&from, &to, &mut |_, value| {
+        (mark_key(txn.ctx.namespace, MarkId(mark.id.0 + 1)), mark_key(txn.ctx.namespace, MarkId(u64::MAX)));
+    let mut next_at = (rank == Rank::Last).then_some(txn.ctx.at);
+    txn.rows.scan(&from, &to, &mut |_, value| {
         let next: Mark = decode(value);
         let hour = |mark: &Mark| mark.time.secs / (HOUR_MS / 1000);
         let own_rank = if losses.is_largest(mark.at) {
@@ -195,28 +200,32 @@ fn oldest_of_rank(turn: &mut Turn, rank: Rank, kept: MarkId) -> Option<Victim> {
     Some(Victim { previous, mark, next })
 }
 
-fn expire_early(turn: &mut Turn, &Victim { previous, mark, next }: &Victim, reason: ExpiryReason) -> Option<Sweep> {
-    let key = State::EarlyExpiry.key(turn.ctx.namespace);
-    let marks = turn.rows.get::<EarlyExpiry>(&key).map_or(0, |expiry| expiry.marks) + 1;
-    let expiry = EarlyExpiry::new(marks, Time::from_millis(history::clock_ms(turn)), reason);
-    turn.rows.put(&key, &expiry);
+fn expire_early(
+    txn: &mut Transaction,
+    &Victim { previous, mark, next }: &Victim,
+    reason: ExpiryReason,
+) -> Option<Sweep> {
+    let key = State::EarlyExpiry.key(txn.ctx.namespace);
+    let marks = txn.rows.get::<EarlyExpiry>(&key).map_or(0, |expiry| expiry.marks) + 1;
+    let expiry = EarlyExpiry::new(marks, Time::from_millis(history::clock_ms(txn)), reason);
+    txn.rows.put(&key, &expiry);
     let Some(previous) = previous else {
-        turn.update_timeline(|timeline| timeline.horizon = next);
+        txn.update_timeline(|timeline| timeline.horizon = next);
         return None;
     };
-    turn.rows.delete(&mark_key(turn.ctx.namespace, mark.id));
-    history::forget_loss(turn, mark.at);
-    Some(Sweep { namespace: turn.ctx.namespace, from: listing_key_of(turn, mark.at), previous: previous.at, next })
+    txn.rows.delete(&mark_key(txn.ctx.namespace, mark.id));
+    history::forget_loss(txn, mark.at);
+    Some(Sweep { namespace: txn.ctx.namespace, from: listing_key_of(txn, mark.at), previous: previous.at, next })
 }
 
 /// The key in [`table::PAST`] of the rows that ended in the record at `at`. That table is ordered by log time,
 /// which marks do not store, so this is a binary search.
-fn listing_key_of(turn: &mut Turn, at: Position) -> Vec<u8> {
-    let (all, end) = (Key::new(table::PAST).u32(turn.ctx.namespace.0), after(&past_prefix(turn.ctx.namespace)));
-    let (mut low, mut high) = (0, turn.ctx.now.0 + 1);
+fn listing_key_of(txn: &mut Transaction, at: Position) -> Vec<u8> {
+    let (all, end) = (Key::new(table::PAST).u32(txn.ctx.namespace.0), prefix_end(&past_prefix(txn.ctx.namespace)));
+    let (mut low, mut high) = (0, txn.ctx.now.0 + 1);
     while high - low > 1 {
         let (middle, mut is_earlier) = (u64::midpoint(low, high), false);
-        turn.rows.scan(&all.clone().u64(middle).done(), &end, &mut |_, value| {
+        txn.rows.scan(&all.clone().u64(middle).done(), &end, &mut |_, value| {
             is_earlier = end_of(&decode::<PastRow>(value).key, at.partition) < at;
             false
         });
@@ -226,15 +235,15 @@ fn listing_key_of(turn: &mut Turn, at: Position) -> Vec<u8> {
 }
 
 /// Frees or pins the rows that only a deleted mark saw. Returns the rest of the sweep.
-fn sweep_unmarked(turn: &mut Turn, sweep: Sweep, budget: &mut usize) -> Option<Sweep> {
-    turn.ctx.namespace = sweep.namespace;
-    let (rows, rest) = history::listed_rows(turn, &sweep.from, *budget, Some(sweep.next));
+fn sweep_unmarked(txn: &mut Transaction, sweep: Sweep, budget: &mut usize) -> Option<Sweep> {
+    txn.ctx.namespace = sweep.namespace;
+    let (rows, rest) = history::listed_rows(txn, &sweep.from, *budget, Some(sweep.next));
     *budget -= rows.len();
     for (key, row) in rows {
-        if history::begin_of_listed(&mut turn.rows, &row) >= Some(sweep.previous) {
-            history::expire_row(turn, &key, &row, true);
+        if history::begin_of_listed(&mut txn.rows, &row) >= Some(sweep.previous) {
+            history::expire_row(txn, &key, &row, true);
         }
     }
-    tree::settle(turn);
+    tree::settle(txn);
     rest.map(|from| Sweep { from, ..sweep })
 }

@@ -2,7 +2,7 @@
 //!
 //! A key is a table's byte and big-endian fields, so that ranges are scans. A value is a version byte and MessagePack.
 
-use crate::kv::{Kv, ROW_GUESS_BYTES};
+use crate::kv::{Kv, ROW_CAPACITY_BYTES};
 use crate::limits::limits;
 use bytes::Bytes;
 use proto::chunk::{ChunkName, SealedValue, WrappedKey};
@@ -68,11 +68,11 @@ const ROW_VERSION: u8 = 1;
 pub const STATE_CONTENT_BYTES: usize = 4096 + 64;
 
 /// Room for a key and a value before they are written; larger ones cost a reallocation.
-const KEY_GUESS_BYTES: usize = 80;
+const KEY_CAPACITY_BYTES: usize = 80;
 
 /// An epoch can begin from a state that lacks what was applied last before: so many
 /// counters are left out, since a mount may have the inodes open that were given them.
-pub const EPOCH_SKIPS: u64 = 1 << 24;
+pub const INODES_SKIPPED_PER_EPOCH: u64 = 1 << 24;
 
 /// A key under construction.
 #[derive(Clone)]
@@ -197,7 +197,7 @@ pub struct Timeline {
 
 impl Key {
     pub fn new(table: u8) -> Key {
-        Key(Vec::with_capacity(KEY_GUESS_BYTES)).bytes(&[table])
+        Key(Vec::with_capacity(KEY_CAPACITY_BYTES)).bytes(&[table])
     }
 
     pub fn u32(mut self, n: u32) -> Key {
@@ -279,7 +279,7 @@ impl NamespaceRow {
     }
 
     /// Bytes of content that it may hold.
-    pub fn may_hold(&self) -> u64 {
+    pub fn capacity_bytes(&self) -> u64 {
         self.quota.bytes.unwrap_or(self.bytes_total)
     }
 }
@@ -343,7 +343,7 @@ pub fn content_key(name: &[u8]) -> Vec<u8> {
 }
 
 /// The first key after all keys that start with `prefix`.
-pub fn after(prefix: &[u8]) -> Vec<u8> {
+pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
         if last < 0xff {
@@ -356,7 +356,7 @@ pub fn after(prefix: &[u8]) -> Vec<u8> {
 
 /// A value as it is stored.
 pub fn encode<T: Serialize>(row: &T) -> Vec<u8> {
-    let mut out = Vec::with_capacity(ROW_GUESS_BYTES);
+    let mut out = Vec::with_capacity(ROW_CAPACITY_BYTES);
     out.push(ROW_VERSION);
     rmp_serde::encode::write(&mut out, row).expect("a row has an encoding");
     out
@@ -391,7 +391,7 @@ pub fn bytes_total() -> u64 {
 }
 
 /// What covers an inode's attributes.
-pub fn covering(attr: &Attr) -> Promise {
+pub fn covering_lease(attr: &Attr) -> Promise {
     match (attr.kind, attr.parent) {
         (FileKind::Dir, _) => Promise::Dir(attr.ino),
         (_, Some(parent)) => Promise::Dir(parent),

@@ -1,8 +1,8 @@
 //! The rows of shares: members, each user's index, and the usage that counts against the owner's quota.
 
 use super::Rows;
-use super::schema::{Key, NamespaceRow, after, decode, namespace_key, table};
-use super::turn::Turn;
+use super::schema::{Key, NamespaceRow, decode, namespace_key, prefix_end, table};
+use super::transaction::Transaction;
 use crate::kv::Kv;
 use proto::message::{Each, Member, OwnerKeys, Quota, Role, ShareInfo, UserName};
 use proto::{Ino, Name, NamespaceId, Position};
@@ -32,7 +32,7 @@ pub mod kind {
 }
 
 /// The default limit, in quotas: one for undoing the loss of everything, and one for daily work.
-pub const QUOTAS: u64 = 2;
+pub const HISTORY_QUOTA_MULTIPLE: u64 = 2;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ShareRow {
@@ -150,7 +150,7 @@ impl Rows<'_> {
     }
 }
 
-impl Turn<'_> {
+impl Transaction<'_> {
     pub fn is_in_unfinished_share(&mut self) -> bool {
         self.rows.share(self.ctx.namespace).is_some_and(|share| !share.is_committed)
     }
@@ -175,7 +175,7 @@ impl ShareRow {
     pub fn list(kv: &mut dyn Kv, home: NamespaceId, start: NamespaceId, limit: usize) -> Vec<NamespaceId> {
         let prefix = key(kind::INDEX, home);
         let mut shares = Vec::new();
-        kv.scan(&prefix.clone().u32(start.0.saturating_add(1)).done(), &after(&prefix.done()), &mut |_, row| {
+        kv.scan(&prefix.clone().u32(start.0.saturating_add(1)).done(), &prefix_end(&prefix.done()), &mut |_, row| {
             shares.push(decode(row));
             shares.len() < limit
         });
@@ -260,7 +260,7 @@ impl ShareRow {
 impl HistoryLimit {
     pub fn bytes(self, quota: Option<u64>, floor: u64) -> Option<u64> {
         match self {
-            HistoryLimit::Default => quota.map(|quota| quota.saturating_mul(QUOTAS).max(floor)),
+            HistoryLimit::Default => quota.map(|quota| quota.saturating_mul(HISTORY_QUOTA_MULTIPLE).max(floor)),
             HistoryLimit::Unlimited => None,
             HistoryLimit::Bytes(bytes) => Some(bytes),
         }
@@ -276,7 +276,7 @@ pub fn namespaces_after(kv: &mut dyn Kv, kind: u8, start: NamespaceId, limit: us
     let mut found = Vec::new();
     kv.scan(
         &key(kind, NamespaceId(start.0.saturating_add(1))).done(),
-        &after(&[table::SHARES, kind]),
+        &prefix_end(&[table::SHARES, kind]),
         &mut |key, _| {
             found.extend(key.last_chunk().map(|number| NamespaceId(u32::from_be_bytes(*number))));
             found.len() < limit

@@ -1,7 +1,7 @@
 //! The row of a user, and the recovery keys that outlive it.
 
 use super::schema::{Key, decode, table};
-use super::turn::Turn;
+use super::transaction::Transaction;
 use crate::features::Feature;
 use crate::kv::Kv;
 use proto::login::CredentialId;
@@ -53,10 +53,10 @@ pub fn user(kv: &mut dyn Kv, name: &UserName) -> Option<StoredUser> {
     kv.get(&user_key(name)).map(|bytes| decode(&bytes))
 }
 
-pub fn keep_recovery_keys(turn: &mut Turn, removed: &StoredUser) {
-    if turn.ctx.has(Feature::ShareTransfers) {
+pub fn keep_recovery_keys(txn: &mut Transaction, removed: &StoredUser) {
+    if txn.ctx.has(Feature::ShareTransfers) {
         let keys = Vec::from_iter(removed.namespace_keys.iter().filter(|key| key.recipient != removed.public_key));
-        turn.rows.put(&removed_keys_key(removed.namespace), &keys);
+        txn.rows.put(&removed_keys_key(removed.namespace), &keys);
     }
 }
 

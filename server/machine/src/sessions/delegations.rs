@@ -19,7 +19,7 @@
 //!   Nothing is answered under these, so they end without anything being forfeited.
 
 use super::{LEASE_MS, Sessions};
-use crate::rows::{Results, Turn};
+use crate::rows::{Results, Transaction};
 use proto::message::Promise;
 use proto::planted::{Bug, planted};
 use proto::{LogTime, NamespaceId, PushNo, SessionId};
@@ -85,13 +85,13 @@ impl Sessions {
     }
 
     /// A session has begun that replaces those which were delegated these things.
-    pub fn inherit_delegations(&mut self, turn: &mut Turn, id: SessionId, things: BTreeSet<Promise>) {
+    pub fn inherit_delegations(&mut self, txn: &mut Transaction, id: SessionId, things: BTreeSet<Promise>) {
         let Some(session) = self.state.live.get_mut(&id).filter(|session| session.delegations.able) else { return };
         session.delegations.has.extend(things.iter().map(|thing| (*thing, None)));
         for thing in &things {
             self.delegated.insert(*thing, id);
         }
-        self.recall(turn, &things);
+        self.recall(txn, &things);
     }
 
     /// Remembers that somebody has had to wait for these.
@@ -139,7 +139,7 @@ impl Sessions {
     }
 
     /// Asks for these back, each once.
-    pub fn recall(&mut self, turn: &mut Turn, things: &BTreeSet<Promise>) {
+    pub fn recall(&mut self, txn: &mut Transaction, things: &BTreeSet<Promise>) {
         let mut from: BTreeMap<SessionId, Vec<Promise>> = BTreeMap::new();
         for thing in things {
             let Some(id) = self.delegated.holder(thing) else { continue };
@@ -149,7 +149,7 @@ impl Sessions {
         }
         for (id, recalled) in from {
             for part in recalled.chunks(RECALLED_AT_ONCE) {
-                self.revoke(turn, id, part.to_vec(), part.iter().copied().collect());
+                self.revoke(txn, id, part.to_vec(), part.iter().copied().collect());
             }
         }
     }
@@ -283,13 +283,13 @@ impl Sessions {
     }
 
     /// Recalls all delegations of a session that has to end. Returns whether it has any.
-    pub fn begin_ending(&mut self, turn: &mut Turn, id: SessionId) -> bool {
+    pub fn begin_ending(&mut self, txn: &mut Transaction, id: SessionId) -> bool {
         let all: BTreeSet<Promise> = self.delegations(id).into_iter().collect();
         match self.state.live.get_mut(&id) {
             Some(session) if !all.is_empty() => {
-                session.delegations.ends.get_or_insert(turn.ctx.now.plus_ms(LEASE_MS));
+                session.delegations.ends.get_or_insert(txn.ctx.now.plus_ms(LEASE_MS));
                 self.delegated.ending.insert(id);
-                self.recall(turn, &all);
+                self.recall(txn, &all);
                 true
             }
             _ => false,
@@ -317,10 +317,10 @@ impl Sessions {
         true
     }
 
-    pub fn confirm_all_put_off(&mut self, turn: &mut Turn, id: SessionId) {
+    pub fn confirm_all_put_off(&mut self, txn: &mut Transaction, id: SessionId) {
         let Some(session) = self.state.live.get_mut(&id) else { return };
         for number in std::mem::take(&mut session.delegations.put_off) {
-            self.confirm(turn, id, number);
+            self.confirm(txn, id, number);
         }
     }
 

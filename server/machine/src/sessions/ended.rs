@@ -3,7 +3,7 @@
 use super::replay::MAX_TAKEN;
 use super::{Session, Sessions};
 use crate::effect::Effect;
-use crate::rows::{Key as RowKey, Rows, Turn, table};
+use crate::rows::{Key as RowKey, Rows, Transaction, table};
 use proto::frame::Frame;
 use proto::message::{Answer, Each, Outcome, Push, UserName};
 use proto::seal::Key;
@@ -68,19 +68,25 @@ impl Sessions {
     }
 
     /// Frees a removed session's leases and delegations, and the replies that waited for it.
-    pub fn release_leases(&mut self, turn: &mut Turn, id: SessionId, session: &Session) {
+    pub fn release_leases(&mut self, txn: &mut Transaction, id: SessionId, session: &Session) {
         self.drop_delegations(id, &session.delegations);
         for promise in session.promises.keys() {
             self.holders.remove(&(*promise, id));
         }
         for (number, pending) in &session.pending {
-            self.released(turn, id, *number, pending);
+            self.released(txn, id, *number, pending);
         }
     }
 
     /// Stores what a removed session's successor needs.
-    pub fn record_end(&mut self, turn: &mut Turn, id: SessionId, session: Session, results: Vec<(RequestNo, Answer)>) {
-        let until = turn.ctx.now.plus_ms(RESULTS_MS);
+    pub fn record_end(
+        &mut self,
+        txn: &mut Transaction,
+        id: SessionId,
+        session: Session,
+        results: Vec<(RequestNo, Answer)>,
+    ) {
+        let until = txn.ctx.now.plus_ms(RESULTS_MS);
         let row = EndedRow {
             user: session.user,
             namespace: session.namespace,
@@ -89,18 +95,18 @@ impl Sessions {
             lineage: session.lineage,
             opened: session.opened.iter().take(MAX_KEPT_OPEN).copied().collect(),
             unlimited: session.unlimited,
-            at: turn.ctx.at,
+            at: txn.ctx.at,
             until,
             refused: Refused { at: session.refused_at, taken: session.taken },
         };
-        turn.rows.put(&ended_key(id), &row);
-        turn.rows.put(&ended_time_key(until, id), &());
+        txn.rows.put(&ended_key(id), &row);
+        txn.rows.put(&ended_time_key(until, id), &());
 
         let mark = EndedMark {
             key: session.key,
             replies_partition: session.replies_partition,
-            at: turn.ctx.at,
-            until: turn.ctx.now.plus_ms(ENDED_MS),
+            at: txn.ctx.at,
+            until: txn.ctx.now.plus_ms(ENDED_MS),
         };
         self.state.ended_order.insert((mark.at, id));
         self.state.ended.insert(id, mark);
@@ -109,7 +115,7 @@ impl Sessions {
         {
             self.state.ended.remove(&oldest);
         }
-        turn.results.effects.push(Effect::SessionOver { session: id });
+        txn.results.effects.push(Effect::SessionOver { session: id });
     }
 
     /// The first step of a session's end. `release_leases` and `record_end` must follow.
@@ -176,17 +182,17 @@ pub fn user_of_ended(rows: &mut Rows, id: SessionId, namespace: NamespaceId) -> 
 }
 
 /// Forgets what no successor has asked for in all that time; a few at a time.
-pub fn forget_old_results(turn: &mut Turn) {
+pub fn forget_old_results(txn: &mut Transaction) {
     const AT_ONCE: usize = 16;
     let mut due = Vec::new();
-    let (from, to) = (vec![table::ENDED_BY_TIME], RowKey::new(table::ENDED_BY_TIME).u64(turn.ctx.now.0).done());
-    turn.rows.scan(&from, &to, &mut |key, _| {
+    let (from, to) = (vec![table::ENDED_BY_TIME], RowKey::new(table::ENDED_BY_TIME).u64(txn.ctx.now.0).done());
+    txn.rows.scan(&from, &to, &mut |key, _| {
         due.push(key.to_vec());
         due.len() < AT_ONCE
     });
     for key in due {
-        turn.rows.delete(&RowKey::new(table::ENDED).bytes(&key[9..]).done());
-        turn.rows.delete(&key);
+        txn.rows.delete(&RowKey::new(table::ENDED).bytes(&key[9..]).done());
+        txn.rows.delete(&key);
     }
 }
 

@@ -13,7 +13,7 @@
 use super::kept::push_weight;
 use super::{Session, Sessions};
 use crate::effect::Effect;
-use crate::rows::{Shared, Turn};
+use crate::rows::{Shared, Transaction};
 use proto::message::{Promise, Push, PushBody, Resource};
 use proto::planted::{Bug, planted};
 use proto::{Ino, LogTime, PushNo, SessionId, Time};
@@ -99,7 +99,7 @@ impl Sessions {
     }
 
     /// Everyone else who was promised one of these things is told, once.
-    pub fn break_promises(&mut self, turn: &mut Turn, initiator: SessionId, changes: &BTreeSet<Promise>) {
+    pub fn break_promises(&mut self, txn: &mut Transaction, initiator: SessionId, changes: &BTreeSet<Promise>) {
         // Who has not confirmed an earlier change of one of these things does not
         // know of this one either.
         let earlier: BTreeSet<(SessionId, PushNo)> =
@@ -126,16 +126,16 @@ impl Sessions {
             }
         }
         for (id, things) in broken {
-            self.revoke(turn, id, things, changes.clone());
+            self.revoke(txn, id, things, changes.clone());
         }
     }
 
     /// Takes promises from a session. Until it confirms that, answers about `about` wait for it.
-    pub fn revoke(&mut self, turn: &mut Turn, id: SessionId, things: Vec<Promise>, about: BTreeSet<Promise>) {
+    pub fn revoke(&mut self, txn: &mut Transaction, id: SessionId, things: Vec<Promise>, about: BTreeSet<Promise>) {
         for thing in &things {
             self.drop_promise(id, *thing);
         }
-        self.push(turn, id, Push::Invalidate(things.clone()), about);
+        self.push(txn, id, Push::Invalidate(things.clone()), about);
         let Some(number) = self.state.live.get(&id).map(|session| session.pushed) else { return };
         self.note_recalled(id, &things, number);
     }
@@ -160,14 +160,15 @@ impl Sessions {
     }
 
     /// Promises things to a session, as far as it may have promises.
-    pub fn grant(&mut self, turn: &mut Turn, id: SessionId, things: Vec<Promise>) -> Vec<Promise> {
-        let now = turn.ctx.now;
+    pub fn grant(&mut self, txn: &mut Transaction, id: SessionId, things: Vec<Promise>) -> Vec<Promise> {
+        let now = txn.ctx.now;
         let session = self.state.live.get_mut(&id).expect("a request's session lives");
         let is_barred = now < session.barred_until;
         let things: BTreeSet<Promise> = things.into_iter().collect();
         // What it has made itself it relies on, whatever it has not heard yet: that is about something else.
-        let may =
-            |thing: &Promise| turn.results.has_made(thing) || (!is_barred && !self.things.is_unconfirmed(*thing, id));
+        let may = |thing: &Promise| {
+            txn.results.is_created_locally(thing) || (!is_barred && !self.things.is_unconfirmed(*thing, id))
+        };
         let granted: Vec<Promise> = things.into_iter().filter(may).collect();
         for thing in &granted {
             if let Some(at) = self.state.contended.get_mut(thing) {
@@ -187,7 +188,7 @@ impl Sessions {
         if !oldest.is_empty() {
             // Until this is confirmed the session still relies on them.
             let things = oldest.iter().copied().collect();
-            self.revoke(turn, id, oldest, things);
+            self.revoke(txn, id, oldest, things);
         }
         granted
     }
@@ -202,85 +203,91 @@ impl Sessions {
         }
     }
 
-    fn push(&mut self, turn: &mut Turn, id: SessionId, push: Push, things: BTreeSet<Promise>) {
-        let body = PushBody { at: turn.ctx.at, push };
-        self.push_body(turn, id, body, things);
+    fn push(&mut self, txn: &mut Transaction, id: SessionId, push: Push, things: BTreeSet<Promise>) {
+        let body = PushBody { at: txn.ctx.at, push };
+        self.push_body(txn, id, body, things);
     }
 
-    pub(super) fn push_body(&mut self, turn: &mut Turn, id: SessionId, body: PushBody, things: BTreeSet<Promise>) {
-        let now = turn.ctx.now;
+    pub(super) fn push_body(
+        &mut self,
+        txn: &mut Transaction,
+        id: SessionId,
+        body: PushBody,
+        things: BTreeSet<Promise>,
+    ) {
+        let now = txn.ctx.now;
         let Some(session) = self.state.live.get_mut(&id) else { return };
         session.pushed = session.pushed.next();
         let number = session.pushed;
         self.things.unconfirmed.extend(things.iter().map(|thing| (*thing, id, number)));
-        turn.results.effects.push(Effect::Push { to: session.peer(id), number, body: body.clone() });
+        txn.results.effects.push(Effect::Push { to: session.peer(id), number, body: body.clone() });
         let deadline = session.lease_end();
         let open = deadline > now;
         self.kept.add(id, push_weight(&body.push));
         session.pending.insert(number, Pending { body, things, deadline, open, made: now, sent: now });
     }
 
-    pub fn push_last_name_gone(&mut self, turn: &mut Turn, id: SessionId, ino: Ino) {
-        self.push(turn, id, Push::LastNameGone(ino), BTreeSet::new());
+    pub fn push_last_name_gone(&mut self, txn: &mut Transaction, id: SessionId, ino: Ino) {
+        self.push(txn, id, Push::LastNameGone(ino), BTreeSet::new());
     }
 
     /// Tells everyone else who was promised attributes that they have been read; nobody waits for it.
-    pub fn push_accessed(&mut self, turn: &mut Turn, reader: SessionId) {
+    pub fn push_accessed(&mut self, txn: &mut Transaction, reader: SessionId) {
         let mut told: BTreeMap<SessionId, Vec<(Ino, Time)>> = BTreeMap::new();
-        for (thing, ino, time) in std::mem::take(&mut turn.results.accesses) {
+        for (thing, ino, time) in std::mem::take(&mut txn.results.accesses) {
             for (_, id) in self.holders.range((thing, FIRST)..=(thing, LAST)).filter(|(_, id)| *id != reader) {
                 told.entry(*id).or_default().push((ino, time));
             }
         }
         for (id, inodes) in told {
-            self.push(turn, id, Push::Accessed(inodes), BTreeSet::new());
+            self.push(txn, id, Push::Accessed(inodes), BTreeSet::new());
         }
     }
 
-    pub fn push_limited(&mut self, turn: &mut Turn, id: SessionId, of: Resource) {
-        self.push(turn, id, Push::Limited(of), BTreeSet::new());
+    pub fn push_limited(&mut self, txn: &mut Transaction, id: SessionId, of: Resource) {
+        self.push(txn, id, Push::Limited(of), BTreeSet::new());
     }
 
     /// Asks a session for the room that it does not use, unless it has not answered yet.
-    pub fn push_give_back(&mut self, turn: &mut Turn, id: SessionId, of: Resource) {
+    pub fn push_give_back(&mut self, txn: &mut Transaction, id: SessionId, of: Resource) {
         let push = Push::GiveBack(of);
         let asked = |session: &Shared<Session>| session.pending.values().any(|p| p.body.push == push);
         if self.state.live.get(&id).is_some_and(|session| !asked(session)) {
-            self.push(turn, id, push, BTreeSet::new());
+            self.push(txn, id, push, BTreeSet::new());
         }
     }
 
-    pub fn repeat_pushes(&mut self, turn: &mut Turn, id: SessionId, from: PushNo) {
-        let now = turn.ctx.now;
+    pub fn repeat_pushes(&mut self, txn: &mut Transaction, id: SessionId, from: PushNo) {
+        let now = txn.ctx.now;
         let Some(session) = self.state.live.get_mut(&id) else { return };
         let to = session.peer(id);
         for (number, pending) in session.pending.range_mut(from..) {
             pending.sent = now;
             let (to, body) = (to.clone(), pending.body.clone());
-            turn.results.effects.push(Effect::Push { to, number: *number, body });
+            txn.results.effects.push(Effect::Push { to, number: *number, body });
         }
     }
 
-    pub fn confirm(&mut self, turn: &mut Turn, id: SessionId, number: PushNo) {
+    pub fn confirm(&mut self, txn: &mut Transaction, id: SessionId, number: PushNo) {
         let session = self.state.live.get_mut(&id);
         if let Some(pending) = session.and_then(|session| session.pending.remove(&number)) {
             self.kept.remove(id, push_weight(&pending.body.push));
             self.given_back(id, number, pending.asked_for());
-            self.released(turn, id, number, &pending);
+            self.released(txn, id, number, &pending);
         }
     }
 
     /// A push no longer counts as unconfirmed. It has been taken out of its session.
-    pub(super) fn released(&mut self, turn: &mut Turn, id: SessionId, number: PushNo, pending: &Pending) {
+    pub(super) fn released(&mut self, txn: &mut Transaction, id: SessionId, number: PushNo, pending: &Pending) {
         for thing in &pending.things {
             self.things.unconfirmed.remove(&(*thing, id, number));
         }
-        self.release_answers(turn, id, number);
+        self.release_answers(txn, id, number);
     }
 
     /// What passing log time does to pushes: deadlines, resending, forgetting.
-    pub fn tick_pushes(&mut self, turn: &mut Turn, id: SessionId) {
-        let now = turn.ctx.now;
+    pub fn tick_pushes(&mut self, txn: &mut Transaction, id: SessionId) {
+        let now = txn.ctx.now;
         // Most have nothing to look at, and would only be copied where an image shares them.
         let is_quiet = |session: &Shared<Session>| session.pending.is_empty() && session.missed.is_empty();
         let Some(session) = self.state.live.get_mut(&id).filter(|session| !is_quiet(session)) else { return };
@@ -304,7 +311,7 @@ impl Sessions {
             if (pending.open || is_outcome) && now >= due {
                 pending.sent = now;
                 let (to, body) = (to.clone(), pending.body.clone());
-                turn.results.effects.push(Effect::Push { to, number: *number, body });
+                txn.results.effects.push(Effect::Push { to, number: *number, body });
             }
             if !is_outcome && now >= pending.made.plus_ms(KEEP_MS) {
                 old.push(*number);
@@ -317,10 +324,10 @@ impl Sessions {
         }
         for (number, things) in over {
             self.forfeit_recalled(id, number, &things);
-            self.release_answers(turn, id, number);
+            self.release_answers(txn, id, number);
         }
         for number in old {
-            self.confirm(turn, id, number);
+            self.confirm(txn, id, number);
         }
     }
 

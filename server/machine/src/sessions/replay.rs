@@ -3,7 +3,7 @@
 use super::Sessions;
 use crate::command::Asked;
 use crate::features::Feature;
-use crate::rows::{Again, RequestContext, Turn};
+use crate::rows::{ReplayContext, RequestContext, Transaction};
 use proto::message::{Op, Outcome, Refusal, Upload};
 use proto::{Epoch, Position, SessionId};
 
@@ -11,11 +11,11 @@ use proto::{Epoch, Position, SessionId};
 pub(super) const MAX_TAKEN: usize = 4096;
 
 impl Sessions {
-    pub fn again(&self, turn: &mut Turn, id: SessionId, asked: &Asked) -> Option<Again> {
+    pub fn replay_context(&self, txn: &mut Transaction, id: SessionId, asked: &Asked) -> Option<ReplayContext> {
         let seen = match asked.seen? {
-            seen if seen.epoch == turn.ctx.at.epoch => seen,
+            seen if seen.epoch == txn.ctx.at.epoch => seen,
             // Positions in a lost log cannot be compared, but the mount has seen nothing of the epochs after it.
-            seen if seen.epoch < turn.ctx.at.epoch && turn.ctx.has(Feature::ReplayAfterLoss) => {
+            seen if seen.epoch < txn.ctx.at.epoch && txn.ctx.has(Feature::ReplayAfterLoss) => {
                 Position { epoch: Epoch(seen.epoch.0 + 1), ..Position::default() }
             }
             _ => return None,
@@ -23,26 +23,26 @@ impl Sessions {
         let session = &self.state.live[&id];
         let mut own = session.lineage.clone();
         if let Some(done_in) = asked.done_in {
-            let may_have = self.lineage_of(&mut turn.rows, done_in);
+            let may_have = self.lineage_of(&mut txn.rows, done_in);
             own.retain(|of| *of == id || !may_have.contains(of));
         }
-        Some(Again { seen, own, may_be_done: asked.done_in.is_some(), refused_at: session.refused_at })
+        Some(ReplayContext { seen, own, may_be_applied: asked.done_in.is_some(), refused_at: session.refused_at })
     }
 
     /// Whether a change of an earlier epoch names an inode by a number that another one has.
-    pub fn names_taken(&mut self, turn: &mut Turn, id: SessionId, asked: &Asked, op: &Op) -> bool {
+    pub fn names_taken(&mut self, txn: &mut Transaction, id: SessionId, asked: &Asked, op: &Op) -> bool {
         // Clients also replay after a loss that no server has noticed, and so within one epoch.
         if asked.local
-            || asked.seen.is_none_or(|seen| seen.epoch >= turn.ctx.at.epoch && !turn.ctx.has(Feature::ReplayAfterLoss))
+            || asked.seen.is_none_or(|seen| seen.epoch >= txn.ctx.at.epoch && !txn.ctx.has(Feature::ReplayAfterLoss))
         {
             return false;
         }
         let Some(session) = self.state.live.get_mut(&id) else { return false };
         if let Op::Upload(Upload::Create { new, .. }) = op
-            && let Some(ino) = new.ino.filter(|ino| ino.namespace() == turn.ctx.namespace)
+            && let Some(ino) = new.ino.filter(|ino| ino.namespace() == txn.ctx.namespace)
             && asked.done_in.is_none()
             && session.taken.len() < MAX_TAKEN
-            && turn.rows.exists(ino)
+            && txn.rows.exists(ino)
         {
             session.taken.insert(ino);
         }

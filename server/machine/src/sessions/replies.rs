@@ -2,7 +2,7 @@
 
 use super::{LEASE_MS, Session, Sessions};
 use crate::effect::{Effect, Peer};
-use crate::rows::{RequestContext, Results, Turn};
+use crate::rows::{RequestContext, Results, Transaction};
 use bytes::Bytes;
 use proto::message::{Answer, Outcome, Promise, Push, PushBody, Refusal};
 use proto::planted::{Bug, planted};
@@ -41,20 +41,20 @@ enum Leaving {
 
 impl Sessions {
     /// Like [`Self::tell`], but a repeat gets the same reply instead of being executed.
-    pub fn tell_once(&mut self, turn: &mut Turn, to: To, result: Result<Outcome, Refusal>) {
+    pub fn tell_once(&mut self, txn: &mut Transaction, to: To, result: Result<Outcome, Refusal>) {
         let session = self.state.live.get_mut(&to.session).expect("a request's session lives");
-        let answer = Answer::bare(turn.ctx.at, session.pushed, result);
+        let answer = Answer::bare(txn.ctx.at, session.pushed, result);
         if let Some(remembered) = session.remembered.get_mut(&to.number) {
             remembered.answer = Some(answer.clone());
         }
-        turn.results.effects.push(answer_effect(session.peer(to.session), to.number, to.request, answer));
+        txn.results.effects.push(answer_effect(session.peer(to.session), to.number, to.request, answer));
     }
 
     /// Answers at once something that depends on no promise.
-    pub fn tell(&mut self, turn: &mut Turn, to: To, result: Result<Outcome, Refusal>) {
+    pub fn tell(&mut self, txn: &mut Transaction, to: To, result: Result<Outcome, Refusal>) {
         let session = &self.state.live[&to.session];
-        let answer = Answer::bare(turn.ctx.at, session.pushed, result);
-        turn.results.effects.push(answer_effect(session.peer(to.session), to.number, to.request, answer));
+        let answer = Answer::bare(txn.ctx.at, session.pushed, result);
+        txn.results.effects.push(answer_effect(session.peer(to.session), to.number, to.request, answer));
     }
 
     /// What the held answers of a session wait for, whether it lives or not.
@@ -63,12 +63,12 @@ impl Sessions {
     }
 
     /// Answers that wait for nothing more leave, in the order of their making.
-    pub(super) fn release_answers(&mut self, turn: &mut Turn, id: SessionId, number: PushNo) {
+    pub(super) fn release_answers(&mut self, txn: &mut Transaction, id: SessionId, number: PushNo) {
         for held_id in self.things.waiting.remove(&(id, number)).unwrap_or_default() {
             let Some(held) = self.state.held.get_mut(&held_id) else { continue };
             held.waits.remove(&(id, number));
             if self.may_leave(held_id) {
-                self.release(turn, held_id);
+                self.release(txn, held_id);
             }
         }
     }
@@ -85,12 +85,12 @@ impl Sessions {
         self.things.held_bytes = 0;
     }
 
-    fn release(&mut self, turn: &mut Turn, held_id: u64) {
+    fn release(&mut self, txn: &mut Transaction, held_id: u64) {
         let Some(held) = self.state.held.remove(&held_id) else { return };
         self.things.held_bytes = self.things.held_bytes.saturating_sub(held.bytes);
         match held.what {
-            Leaving::Answer(answer, payload) => self.send(&mut turn.results, held.to, answer, payload),
-            Leaving::Outcome(body) => self.push_body(turn, held.to.session, body, BTreeSet::new()),
+            Leaving::Answer(answer, payload) => self.send(&mut txn.results, held.to, answer, payload),
+            Leaving::Outcome(body) => self.push_body(txn, held.to.session, body, BTreeSet::new()),
         }
     }
 
@@ -104,11 +104,11 @@ impl Sessions {
     }
 
     /// Promises of the epoch before have lapsed: who waited for that is told that its session is open.
-    pub fn end_grace(&mut self, turn: &mut Turn) {
+    pub fn end_grace(&mut self, txn: &mut Transaction) {
         self.state.grace_until = None;
         let free: Vec<u64> = self.state.held.keys().copied().filter(|held_id| self.may_leave(*held_id)).collect();
         for held_id in free {
-            self.release(turn, held_id);
+            self.release(txn, held_id);
         }
     }
 
@@ -136,15 +136,15 @@ impl Sessions {
     /// Pushes the outcome of a request that was parked, or holds it until these pushes are confirmed.
     pub fn hold_or_push(
         &mut self,
-        turn: &mut Turn,
+        txn: &mut Transaction,
         to: To,
         result: Result<Outcome, Refusal>,
         mut waits: BTreeSet<(SessionId, PushNo)>,
     ) {
         waits.retain(|(session, number)| self.is_open(*session, *number));
-        let body = PushBody { at: turn.ctx.at, push: Push::Outcome { number: to.number, result } };
+        let body = PushBody { at: txn.ctx.at, push: Push::Outcome { number: to.number, result } };
         if waits.is_empty() {
-            return self.push_body(turn, to.session, body, BTreeSet::new());
+            return self.push_body(txn, to.session, body, BTreeSet::new());
         }
         // They are bounded by how many requests may be parked.
         self.hold(Held { to, what: Leaving::Outcome(body), bytes: 0, waits });

@@ -7,7 +7,7 @@ use crate::command::{Asked, Command, Modifier};
 use crate::features::Feature;
 use crate::history;
 use crate::notice::Caller;
-use crate::rows::{AuthorId, Key, Rows, ShareRow, Turn, after, decode, table};
+use crate::rows::{AuthorId, Key, Rows, ShareRow, Transaction, decode, prefix_end, table};
 use proto::keys::ClusterKey;
 use proto::login::CredentialId;
 use proto::message::{
@@ -60,8 +60,8 @@ impl Sessions {
         self.state.access.get(&id)?.scope.credential.as_ref()
     }
 
-    pub(super) fn register_author(&mut self, turn: &mut Turn, session: SessionId) {
-        if !turn.ctx.has(Feature::Authors) {
+    pub(super) fn register_author(&mut self, txn: &mut Transaction, session: SessionId) {
+        if !txn.ctx.has(Feature::Authors) {
             return;
         }
         let device = match self.credential_of(session) {
@@ -69,21 +69,21 @@ impl Sessions {
             Some(CredentialId::Device(name)) => Some(name[..name.floor_char_boundary(UserName::MAX_BYTES)].to_owned()),
             Some(CredentialId::Password) | None => None,
         };
-        let id = history::intern_author(&mut turn.rows, &Author::new(self.state.live[&session].user.clone(), device));
+        let id = history::intern_author(&mut txn.rows, &Author::new(self.state.live[&session].user.clone(), device));
         self.state.authors.insert(session, id);
     }
 
     /// Covers the sessions that opened before the version was raised.
-    pub fn register_live_authors(&mut self, turn: &mut Turn) {
+    pub fn register_live_authors(&mut self, txn: &mut Transaction) {
         for session in Vec::from_iter(self.state.live.keys().copied()) {
-            self.register_author(turn, session);
+            self.register_author(txn, session);
         }
     }
 
     /// Copying a folder into a new share makes nobody the author of its files.
-    pub fn author_of(&self, turn: &mut Turn, session: SessionId, asked: &Asked) -> Option<AuthorId> {
+    pub fn author_of(&self, txn: &mut Transaction, session: SessionId, asked: &Asked) -> Option<AuthorId> {
         let is_copy = matches!(asked.modifier(), Some(Modifier::RelocateCopy(_) | Modifier::RelocateFile { .. }))
-            && turn.is_in_unfinished_share();
+            && txn.is_in_unfinished_share();
         self.state.authors.get(&session).copied().filter(|_| !is_copy)
     }
 
@@ -139,11 +139,11 @@ impl Sessions {
         outdated
     }
 
-    pub fn revoke_all(&mut self, turn: &mut Turn, id: SessionId) {
+    pub fn revoke_all(&mut self, txn: &mut Transaction, id: SessionId) {
         let Some(session) = self.state.live.get(&id) else { return };
         let leases: Vec<Promise> = session.promises.keys().copied().collect();
         for part in leases.chunks(INVALIDATED_AT_ONCE) {
-            self.revoke(turn, id, part.to_vec(), part.iter().copied().collect());
+            self.revoke(txn, id, part.to_vec(), part.iter().copied().collect());
         }
     }
 }
@@ -168,17 +168,17 @@ impl Access {
 }
 
 /// The rights that a ticket gives now, or `None` if they were revoked.
-pub fn admit(turn: &mut Turn, secrets: &ClusterKey, ticket: &Ticket, encrypted: &[u8]) -> Option<Access> {
-    if !turn.ctx.has(Feature::Accounts) {
+pub fn admit(txn: &mut Transaction, secrets: &ClusterKey, ticket: &Ticket, encrypted: &[u8]) -> Option<Access> {
+    if !txn.ctx.has(Feature::Accounts) {
         return Some(Access { scope: Scope::default(), quota_namespace: ticket.namespace, is_outdated: false });
     }
     let scope: Scope = open_blob_of(&secrets.ticket_key(), TICKET_PURPOSE, &[], encrypted).ok()?;
-    let is_member = match (turn.rows.share(ticket.namespace), scope.member) {
+    let is_member = match (txn.rows.share(ticket.namespace), scope.member) {
         (Some(share), Some((home, role))) => share.role_of(&ticket.user, home) == Some(role),
         (share, member) => share.is_none() && member.is_none(),
     };
-    let is_valid = is_member && !is_revoked(&mut turn.rows, &ticket.user, scope.credential.as_ref(), ticket.user_seen);
-    is_valid.then(|| Access { scope, quota_namespace: turn.rows.quota_namespace(ticket.namespace), is_outdated: false })
+    let is_valid = is_member && !is_revoked(&mut txn.rows, &ticket.user, scope.credential.as_ref(), ticket.user_seen);
+    is_valid.then(|| Access { scope, quota_namespace: txn.rows.quota_namespace(ticket.namespace), is_outdated: false })
 }
 
 /// Whether a login that saw the user's state at `seen` is void.
@@ -188,7 +188,7 @@ pub fn is_revoked(rows: &mut Rows, user: &UserName, credential: Option<&Credenti
         return rows.get::<Position>(&all).max(rows.get(&revocation_key(user, credential))) > Some(seen);
     }
     let mut is_revoked = false;
-    rows.scan(&all, &after(&all), &mut |_, row| {
+    rows.scan(&all, &prefix_end(&all), &mut |_, row| {
         is_revoked = seen < decode(row);
         !is_revoked
     });

@@ -5,7 +5,7 @@
 
 use crate::command::Asked;
 use crate::features::Feature;
-use crate::rows::Turn;
+use crate::rows::Transaction;
 use proto::message::{FileKind, Op, Outcome, Promise, Refusal, Upload};
 use proto::{Ino, SessionId};
 use serde::{Deserialize, Serialize};
@@ -27,9 +27,9 @@ impl Unshown {
     }
 
     /// Called after each executed request, with the result of its first operation.
-    pub fn track(&mut self, turn: &mut Turn, asked: &Asked, op: &Op, result: &Result<Outcome, Refusal>) {
-        let session = turn.ctx.by;
-        for thing in turn.results.reads.iter().chain(&turn.results.changes).chain(&turn.results.grants) {
+    pub fn track(&mut self, txn: &mut Transaction, asked: &Asked, op: &Op, result: &Result<Outcome, Refusal>) {
+        let session = txn.ctx.by;
+        for thing in txn.results.reads.iter().chain(&txn.results.changes).chain(&txn.results.grants) {
             if let Promise::Content(ino) = thing
                 && self.creators.get(ino).is_some_and(|creator| *creator != session)
             {
@@ -37,7 +37,7 @@ impl Unshown {
             }
         }
         // A local change was made under the directory's delegation, so there are no other leases.
-        if !turn.ctx.has(Feature::UnshownFiles) || asked.local {
+        if !txn.ctx.has(Feature::UnshownFiles) || asked.local {
             return;
         }
         match (op, result) {
@@ -46,9 +46,7 @@ impl Unshown {
             }
             (Op::Upload(Upload::Write { ino, .. }), Ok(_)) if self.creators.get(ino) == Some(&session) => {
                 // The reply grants the directory's lease, so it still waits for earlier invalidations.
-                turn.results
-                    .reads
-                    .extend(turn.results.changes.extract_if(.., |thing| matches!(thing, Promise::Dir(_))));
+                txn.results.reads.extend(txn.results.changes.extract_if(.., |thing| matches!(thing, Promise::Dir(_))));
             }
             _ => {}
         }

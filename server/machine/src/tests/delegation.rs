@@ -614,11 +614,11 @@ fn whoever_is_delegated_very_much_gets_more_and_gives_the_oldest_back() {
     let mut world = World::new();
     let mut a = world.open(DELEGABLE);
     let many: Vec<Promise> = (0..=MOST).map(|n| Promise::Dir(Ino::new(NAMESPACE, 1000 + n))).collect();
-    let mut turn =
-        super::super::rows::Turn::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
+    let mut txn =
+        super::super::rows::Transaction::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
     for things in many.chunks(1000) {
-        let granted = world.machine.clients.sessions.grant(&mut turn, a.id, things.to_vec());
-        assert_eq!(world.machine.clients.delegate(&mut turn, a.id, &granted), things);
+        let granted = world.machine.clients.sessions.grant(&mut txn, a.id, things.to_vec());
+        assert_eq!(world.machine.clients.delegate(&mut txn, a.id, &granted), things);
     }
     let id = a.id;
     let has = |world: &World| world.machine.clients.sessions.live()[&id].delegations.has.len();
@@ -647,10 +647,10 @@ fn a_directory_that_gets_another_name_in_its_own_concerns_nobody_above() {
 fn a_revoked_promise_takes_its_delegation_along_when_that_is_confirmed() {
     let (mut world, mut a, mut b, ..) = alone();
     let many: Vec<Promise> = (0..65_536).map(|n| Promise::Content(Ino::new(NAMESPACE, 1000 + n))).collect();
-    let mut turn =
-        super::super::rows::Turn::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
-    world.machine.clients.sessions.grant(&mut turn, a.id, many);
-    let (_, effects) = turn.finish();
+    let mut txn =
+        super::super::rows::Transaction::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
+    world.machine.clients.sessions.grant(&mut txn, a.id, many);
+    let (_, effects) = txn.finish();
     let [(number, things)] = &recalls(&effects, &a)[..] else { panic!("revoked") };
     assert!(things.contains(&DIR_ROOT));
     let effects = world.parks(&mut b, create(ROOT, "g", FileKind::File));

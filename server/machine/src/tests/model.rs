@@ -118,7 +118,7 @@ impl Model {
     }
 
     /// What covers an inode's attributes.
-    pub fn covering(&self, ino: Ino) -> Promise {
+    pub fn covering_lease(&self, ino: Ino) -> Promise {
         let parent = self.nodes.get(&ino).and_then(|node| node.parent);
         match parent {
             _ if self.is_dir(ino) => Promise::Dir(ino),

@@ -240,7 +240,7 @@ impl Player {
         };
         self.delegated.extend(answer.delegated.iter().filter(|thing| fresh(thing)));
         for attr in shown_attrs(answer) {
-            let cover = super::super::rows::covering(&attr);
+            let cover = super::super::rows::covering_lease(&attr);
             if fresh(&cover) {
                 self.attrs.insert(attr.ino, (attr, cover, answer.at));
             }
@@ -397,7 +397,7 @@ impl Play {
         let is_left =
             |thing: Promise| self.world.machine.clients.sessions.delegated().holder(&thing).is_none_or(|of| of == id);
         let is_shown = |ino: &Ino| is_left(Promise::Content(*ino)) && is_left(Promise::Dir(*ino));
-        let is_its_file = |ino: &Ino| player.delegated.contains(&model.covering(*ino)) && is_shown(ino);
+        let is_its_file = |ino: &Ino| player.delegated.contains(&model.covering_lease(*ino)) && is_shown(ino);
         let may = payload.is_empty()
             && match &op {
                 Op::Upload(Upload::Create { dir, name, .. }) => {
@@ -414,7 +414,7 @@ impl Play {
                 }
                 Op::Upload(Upload::Rename { from_dir, from, to_dir, to, .. }) => {
                     // Of directories that are moved elsewhere or replaced more is looked at.
-                    let is_file = |ino: &Ino| model.covering(*ino) != Promise::Dir(*ino);
+                    let is_file = |ino: &Ino| model.covering_lease(*ino) != Promise::Dir(*ino);
                     let fits = |dir: &Ino, name, dirs: bool| {
                         model.named(*dir, name).is_none_or(|ino| is_its_file(&ino) && (dirs || is_file(&ino)))
                     };

@@ -1,6 +1,6 @@
 //! Promises: pushes, confirmations, held answers, leases.
 
-use super::super::rows::Turn;
+use super::super::rows::Transaction;
 use super::*;
 
 fn confirm(pushes: &[u64]) -> Op {
@@ -165,9 +165,9 @@ fn a_session_that_works_with_ever_new_things_is_told_of_old_ones_now_and_then() 
     let thing = |n: u64| Promise::Content(Ino::new(NAMESPACE, 1000 + n));
     let mut pushed = 0;
     for n in 0..68_000 {
-        let mut turn = Turn::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
-        world.machine.clients.sessions.grant(&mut turn, b.id, vec![thing(n)]);
-        pushed += pushes(&turn.finish().1, &b).len();
+        let mut txn = Transaction::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
+        world.machine.clients.sessions.grant(&mut txn, b.id, vec![thing(n)]);
+        pushed += pushes(&txn.finish().1, &b).len();
     }
     // Each is a round trip, and a record of confirmation.
     assert_eq!(pushed, 3);
@@ -179,9 +179,9 @@ fn the_oldest_of_too_many_promises_are_revoked() {
     let (mut a, mut b) = (world.open(1), world.open(2));
     world.getattr(&mut b, ROOT);
     let many = (0..65_536).map(|n| Promise::Dir(Ino::new(NAMESPACE, 1000 + n))).collect();
-    let mut turn = Turn::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
-    assert_eq!(world.machine.clients.sessions.grant(&mut turn, b.id, many).len(), 65_536);
-    let (_, effects) = turn.finish();
+    let mut txn = Transaction::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
+    assert_eq!(world.machine.clients.sessions.grant(&mut txn, b.id, many).len(), 65_536);
+    let (_, effects) = txn.finish();
     let [(PushNo(1), Push::Invalidate(things))] = &pushes(&effects, &b)[..] else { panic!("one push: {effects:?}") };
     // With as many others as make it rare.
     assert_eq!((things[0], things.len()), (Promise::Dir(ROOT), 1_025));

@@ -1,20 +1,20 @@
 //! Access control lists: what becomes of mode and list when one of the two changes. Both always change together.
 
 use super::save;
-use crate::rows::Turn;
+use crate::rows::Transaction;
 use proto::Ino;
 use proto::message::{Acl, AclKind, FileKind, Outcome, Promise, Refusal};
 
 pub(super) fn set_acl(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     ino: Ino,
     which: AclKind,
     acl: Option<&Acl>,
     clear_setgid: bool,
 ) -> Result<Outcome, Refusal> {
-    turn.results.reads.extend([Promise::Dir(ino), Promise::Inode(ino), Promise::Content(ino)]);
-    let old = turn.inode(ino)?;
-    turn.results.reads_attr(&old.attr);
+    txn.results.reads.extend([Promise::Dir(ino), Promise::Inode(ino), Promise::Content(ino)]);
+    let old = txn.inode(ino)?;
+    txn.results.reads_attr(&old.attr);
     if acl.is_some_and(|acl| !acl.is_valid()) || old.attr.kind == FileKind::Symlink {
         return Err(Refusal::Invalid);
     }
@@ -23,11 +23,11 @@ pub(super) fn set_acl(
     }
     let before = old.attr.rights.as_deref().and_then(|rights| rights.acl(which));
     if acl.is_none() && before.is_none() {
-        return Ok(Outcome::Entry(turn.results.shown(old.attr)));
+        return Ok(Outcome::Entry(txn.results.note_shown(old.attr)));
     }
 
     let mut new = old.clone();
-    new.attr.set_acl(which, acl, clear_setgid, turn.ctx.time);
-    save(turn, &old, new.clone());
-    Ok(Outcome::Entry(turn.results.changed(new.attr)))
+    new.attr.set_acl(which, acl, clear_setgid, txn.ctx.time);
+    save(txn, &old, new.clone());
+    Ok(Outcome::Entry(txn.results.note_changed(new.attr)))
 }

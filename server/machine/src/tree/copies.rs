@@ -3,22 +3,22 @@
 use super::{initial_content, upload};
 use crate::features::Feature;
 use crate::history;
-use crate::rows::{InodeRow, Turn, inode_key};
+use crate::rows::{InodeRow, Transaction, inode_key};
 use proto::message::{Attr, FileKind, InitialContent, NewInode, Outcome, Refusal};
 use proto::{Ino, Name, Time};
 
 /// A directory keeps the tag of its source. No other request can set that, so members cannot forge it.
-pub(super) fn create(turn: &mut Turn, dir: Ino, name: &Name, new: &NewInode) -> Result<Outcome, Refusal> {
-    Ok(match upload::create(turn, dir, name, new)? {
-        Outcome::Entry(attr) if attr.kind == FileKind::Dir && turn.ctx.has(Feature::CheckedRelocation) => {
-            amend(turn, Attr { rdev: new.rdev, ..attr })
+pub(super) fn create(txn: &mut Transaction, dir: Ino, name: &Name, new: &NewInode) -> Result<Outcome, Refusal> {
+    Ok(match upload::create(txn, dir, name, new)? {
+        Outcome::Entry(attr) if attr.kind == FileKind::Dir && txn.ctx.has(Feature::CheckedRelocation) => {
+            amend(txn, Attr { rdev: new.rdev, ..attr })
         }
         created => created,
     })
 }
 
 pub(super) fn create_file(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     dir: Ino,
     name: &Name,
     new: &NewInode,
@@ -28,17 +28,17 @@ pub(super) fn create_file(
     if atime.nanos > 999_999_999 {
         return Err(Refusal::Invalid);
     }
-    let Outcome::Entry(attr) = initial_content::create_with_content(turn, dir, name, new, content)? else {
+    let Outcome::Entry(attr) = initial_content::create_with_content(txn, dir, name, new, content)? else {
         unreachable!("a create returns its entry")
     };
     // The copying client caches nothing.
-    turn.results.grants.clear();
-    Ok(amend(turn, Attr { mode: new.mode & 0o7777, gid: new.gid, rights: None, atime, ..attr }))
+    txn.results.grants.clear();
+    Ok(amend(txn, Attr { mode: new.mode & 0o7777, gid: new.gid, rights: None, atime, ..attr }))
 }
 
 /// Replaces the attributes of an inode that this request has created.
-fn amend(turn: &mut Turn, attr: Attr) -> Outcome {
-    let row = InodeRow::new(attr.clone(), turn.ctx.begin(), history::first_writer(&turn.ctx));
-    turn.rows.put(&inode_key(attr.ino), &row);
+fn amend(txn: &mut Transaction, attr: Attr) -> Outcome {
+    let row = InodeRow::new(attr.clone(), txn.ctx.begin(), history::first_writer(&txn.ctx));
+    txn.rows.put(&inode_key(attr.ino), &row);
     Outcome::Entry(attr)
 }

@@ -3,39 +3,39 @@
 
 use super::{free, save, upload};
 use crate::history;
-use crate::rows::{DirentRow, InodeRow, Turn, covering};
+use crate::rows::{DirentRow, InodeRow, Transaction, covering_lease};
 use proto::message::{Attr, Delete, FileKind, Outcome, Promise, Refusal};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name};
 
-pub fn delete_name(turn: &mut Turn, delete: &Delete) -> Result<Outcome, Refusal> {
+pub fn delete_name(txn: &mut Transaction, delete: &Delete) -> Result<Outcome, Refusal> {
     match delete {
-        Delete::Unlink { dir, name } => unlink(turn, *dir, name),
-        Delete::Rmdir { dir, name } => rmdir(turn, *dir, name),
+        Delete::Unlink { dir, name } => unlink(txn, *dir, name),
+        Delete::Rmdir { dir, name } => rmdir(txn, *dir, name),
     }
 }
 
-fn unlink(turn: &mut Turn, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
-    turn.results.reads.push(Promise::Dir(dir));
-    let parent = turn.dir(dir)?;
-    let dirent = turn.rows.dirent(dir, name).ok_or(Refusal::NotFound)?;
-    let child = turn.rows.named(&dirent);
-    turn.results.reads_attr(&child.attr);
+fn unlink(txn: &mut Transaction, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
+    txn.results.reads.push(Promise::Dir(dir));
+    let parent = txn.dir(dir)?;
+    let dirent = txn.rows.dirent(dir, name).ok_or(Refusal::NotFound)?;
+    let child = txn.rows.inode_of(&dirent);
+    txn.results.reads_attr(&child.attr);
     if child.attr.kind == FileKind::Dir {
         return Err(Refusal::IsDirectory);
     }
 
-    upload::leave(turn, dir, name, &DirentRow { deleted_by: turn.ctx.author, ..dirent });
-    upload::update_dir(turn, parent, -1, 0);
-    Ok(Outcome::Removed(lose_name(turn, child)))
+    upload::leave(txn, dir, name, &DirentRow { deleted_by: txn.ctx.author, ..dirent });
+    upload::update_dir(txn, parent, -1, 0);
+    Ok(Outcome::Removed(lose_name(txn, child)))
 }
 
-fn rmdir(turn: &mut Turn, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
-    turn.results.reads.push(Promise::Dir(dir));
-    let parent = turn.dir(dir)?;
-    let dirent = turn.rows.dirent(dir, name).ok_or(Refusal::NotFound)?;
-    let child = turn.rows.named(&dirent);
-    turn.results.reads_attr(&child.attr);
+fn rmdir(txn: &mut Transaction, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
+    txn.results.reads.push(Promise::Dir(dir));
+    let parent = txn.dir(dir)?;
+    let dirent = txn.rows.dirent(dir, name).ok_or(Refusal::NotFound)?;
+    let child = txn.rows.inode_of(&dirent);
+    txn.results.reads_attr(&child.attr);
     if child.attr.kind != FileKind::Dir {
         return Err(Refusal::NotDirectory);
     }
@@ -43,32 +43,32 @@ fn rmdir(turn: &mut Turn, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
         return Err(Refusal::NotEmpty);
     }
 
-    upload::leave(turn, dir, name, &DirentRow { deleted_by: turn.ctx.author, ..dirent });
-    upload::update_dir(turn, parent, -1, -1);
-    Ok(Outcome::Removed(lose_name(turn, child)))
+    upload::leave(txn, dir, name, &DirentRow { deleted_by: txn.ctx.author, ..dirent });
+    upload::update_dir(txn, parent, -1, -1);
+    Ok(Outcome::Removed(lose_name(txn, child)))
 }
 
 /// An inode one of whose names has just gone. A directory goes with its name;
 /// anything else stays, nameless, until it is known that nobody has it open.
-pub(super) fn lose_name(turn: &mut Turn, old: InodeRow) -> Attr {
-    turn.results.changes.push(covering(&old.attr));
+pub(super) fn lose_name(txn: &mut Transaction, old: InodeRow) -> Attr {
+    txn.results.changes.push(covering_lease(&old.attr));
     let mut new = old.clone();
     let ino = new.attr.ino;
-    new.attr.unlink(turn.ctx.time);
+    new.attr.unlink(txn.ctx.time);
     if new.attr.kind == FileKind::Dir {
-        save(turn, &old, new.clone());
-        free(turn, ino);
+        save(txn, &old, new.clone());
+        free(txn, ino);
         return new.attr;
     }
     if planted(Bug::UnlinkDoesNotCount) {
         (new.attr.nlink, new.attr.parent) = (old.attr.nlink, old.attr.parent);
     }
     if new.attr.nlink == 0 {
-        turn.results.changes.extend([Promise::Inode(ino), Promise::Content(ino)]);
-        turn.results.nameless.push(ino);
-        history::note_loss(turn, &old);
-        history::identity::note_unlinked(turn, ino);
+        txn.results.changes.extend([Promise::Inode(ino), Promise::Content(ino)]);
+        txn.results.nameless.push(ino);
+        history::note_loss(txn, &old);
+        history::identity::note_unlinked(txn, ino);
     }
-    save(turn, &old, new.clone());
+    save(txn, &old, new.clone());
     new.attr
 }

@@ -4,44 +4,44 @@
 
 use super::{space, upload, write};
 use crate::history;
-use crate::rows::{InodeRow, Turn, inode_key};
+use crate::rows::{InodeRow, Transaction, inode_key};
 use proto::chunk::{INLINE_BYTES, SEALED_OVERHEAD_BYTES};
 use proto::message::{FileKind, InitialContent, NewInode, Outcome, Piece, Promise, Refusal, Resource, Source};
 use proto::{Ino, Name};
 
 pub(super) fn create_with_content(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     dir: Ino,
     name: &Name,
     new: &NewInode,
     content: &InitialContent,
 ) -> Result<Outcome, Refusal> {
-    turn.results.reads.push(Promise::Dir(dir));
-    turn.dir(dir)?;
+    txn.results.reads.push(Promise::Dir(dir));
+    txn.dir(dir)?;
     let has_valid_time = content.mtime.is_none_or(|time| time.nanos <= 999_999_999);
-    if new.kind != FileKind::File || !has_valid_time || content.key.is_none() != turn.ctx.payload.is_empty() {
+    if new.kind != FileKind::File || !has_valid_time || content.key.is_none() != txn.ctx.payload.is_empty() {
         return Err(Refusal::Invalid);
     }
-    if content.size as usize > INLINE_BYTES || turn.ctx.payload.len() > INLINE_BYTES + SEALED_OVERHEAD_BYTES {
+    if content.size as usize > INLINE_BYTES || txn.ctx.payload.len() > INLINE_BYTES + SEALED_OVERHEAD_BYTES {
         return Err(Refusal::TooLarge);
     }
-    let source = Source::Inline { payload_from: 0, payload_len: turn.ctx.payload.len() as u32 };
+    let source = Source::Inline { payload_from: 0, payload_len: txn.ctx.payload.len() as u32 };
     let piece = content.key.clone().map(|key| Piece { offset: 0, len: content.size, source, chunk_from: 0, key });
     let (extents, allocated) = match piece.as_slice() {
         [] => (Vec::new(), 0),
-        pieces => (write::checked_pieces(turn, 0, pieces)?, u64::from(content.size)),
+        pieces => (write::checked_pieces(txn, 0, pieces)?, u64::from(content.size)),
     };
-    space::find_room(turn, Resource::Bytes, allocated, false, |_| 0)?;
-    space::check_history_pressure(turn, &extents, allocated, false)?;
+    space::find_room(txn, Resource::Bytes, allocated, false, |_| 0)?;
+    space::check_history_pressure(txn, &extents, allocated, false)?;
 
     // Nothing may fail after this.
-    let Outcome::Entry(mut attr) = upload::create(turn, dir, name, new)? else {
+    let Outcome::Entry(mut attr) = upload::create(txn, dir, name, new)? else {
         unreachable!("a create returns its entry")
     };
-    turn.results.opened.retain(|ino| *ino != attr.ino);
+    txn.results.opened.retain(|ino| *ino != attr.ino);
     (attr.size, attr.allocated, attr.mtime) = (content.size.into(), allocated, content.mtime.unwrap_or(attr.mtime));
-    let row = InodeRow::new(attr.clone(), turn.ctx.begin(), history::first_writer(&turn.ctx));
-    write::place(turn, row.content(), &extents, piece.as_slice());
-    turn.rows.put(&inode_key(attr.ino), &row);
+    let row = InodeRow::new(attr.clone(), txn.ctx.begin(), history::first_writer(&txn.ctx));
+    write::place(txn, row.content(), &extents, piece.as_slice());
+    txn.rows.put(&inode_key(attr.ino), &row);
     Ok(Outcome::Entry(attr))
 }

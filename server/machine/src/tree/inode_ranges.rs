@@ -6,7 +6,9 @@
 
 use super::orphans;
 use crate::features::Feature;
-use crate::rows::{EPOCH_SKIPS, Jump, Key, NamespaceRow, RequestContext, Turn, namespace_key, table};
+use crate::rows::{
+    EpochJump, INODES_SKIPPED_PER_EPOCH, Key, NamespaceRow, RequestContext, Transaction, namespace_key, table,
+};
 use proto::message::Refusal;
 use proto::planted::{Bug, planted};
 use proto::{Epoch, Ino, SessionId};
@@ -23,38 +25,38 @@ struct InodeRanges {
 }
 
 /// Reserves the ranges of the session that is opening. A namespace without free numbers still opens.
-pub fn reserve_inode_ranges(turn: &mut Turn) {
-    if turn.ctx.has(Feature::InodeRanges)
-        && let Ok(next) = next_inos(turn, 2 * RANGE)
+pub fn reserve_inode_ranges(txn: &mut Transaction) {
+    if txn.ctx.has(Feature::InodeRanges)
+        && let Ok(next) = next_inos(txn, 2 * RANGE)
     {
-        turn.rows.put(&key(turn.ctx.by), &InodeRanges { next, left: RANGE, spare: Ino(next.0 + u64::from(RANGE)) });
+        txn.rows.put(&key(txn.ctx.by), &InodeRanges { next, left: RANGE, spare: Ino(next.0 + u64::from(RANGE)) });
     }
 }
 
-pub fn drop_inode_ranges(turn: &mut Turn, session: SessionId) {
-    if turn.ctx.has(Feature::InodeRanges) {
-        turn.rows.delete(&key(session));
+pub fn drop_inode_ranges(txn: &mut Transaction, session: SessionId) {
+    if txn.ctx.has(Feature::InodeRanges) {
+        txn.rows.delete(&key(session));
     }
 }
 
 /// The session's next number. A session that opened under version 1 uses the shared counter.
-pub(super) fn next_session_ino(turn: &mut Turn) -> Result<Ino, Refusal> {
-    let key = key(turn.ctx.by);
-    let Some(mut ranges) = turn.rows.get::<InodeRanges>(&key) else { return next_inos(turn, 1) };
+pub(super) fn next_session_ino(txn: &mut Transaction) -> Result<Ino, Refusal> {
+    let key = key(txn.ctx.by);
+    let Some(mut ranges) = txn.rows.get::<InodeRanges>(&key) else { return next_inos(txn, 1) };
     if ranges.left == 0 {
-        ranges = InodeRanges { next: ranges.spare, left: RANGE, spare: next_inos(turn, RANGE)? };
+        ranges = InodeRanges { next: ranges.spare, left: RANGE, spare: next_inos(txn, RANGE)? };
     }
-    turn.rows.put(&key, &InodeRanges { next: Ino(ranges.next.0 + 1), left: ranges.left - 1, ..ranges });
+    txn.rows.put(&key, &InodeRanges { next: Ino(ranges.next.0 + 1), left: ranges.left - 1, ..ranges });
     Ok(ranges.next)
 }
 
 /// How far a counter last used in `counted` advances. Every epoch since may have lost its own advance.
 fn inodes_skipped_since(ctx: &RequestContext, counted: Epoch, next: u64) -> u64 {
-    if let Some(jump) = Jump::between(counted, ctx.at.epoch) {
+    if let Some(jump) = EpochJump::between(counted, ctx.at.epoch) {
         return jump.skipped_inodes(next);
     }
     let epochs = if ctx.has(Feature::InodeRanges) { ctx.at.epoch.0.saturating_sub(counted.0) } else { 1 };
-    EPOCH_SKIPS * u64::from(epochs)
+    INODES_SKIPPED_PER_EPOCH * u64::from(epochs)
 }
 
 /// The epoch from which a new namespace counts: an earlier epoch may have lost the namespace with its first files.
@@ -63,41 +65,41 @@ pub(super) fn first_counted_epoch(ctx: &RequestContext) -> Epoch {
 }
 
 /// The number of a new inode: the one that its maker gives it, or a fresh one.
-pub(super) fn new_ino(turn: &mut Turn, given: Option<Ino>) -> Result<Ino, Refusal> {
-    let row = counted(turn)?;
+pub(super) fn new_ino(txn: &mut Transaction, given: Option<Ino>) -> Result<Ino, Refusal> {
+    let row = counted(txn)?;
     let ino = match given {
         // Numbers are handed out once, so whose this is need not be known.
-        Some(ino) if ino.namespace() != turn.ctx.namespace || ino.counter() >= row.next => {
+        Some(ino) if ino.namespace() != txn.ctx.namespace || ino.counter() >= row.next => {
             return Err(Refusal::Invalid);
         }
-        Some(ino) if turn.rows.exists(ino) || orphans::is_orphaned(turn, ino) => return Err(Refusal::Exists),
+        Some(ino) if txn.rows.exists(ino) || orphans::is_orphaned(txn, ino) => return Err(Refusal::Exists),
         Some(ino) => ino,
-        None => next_session_ino(turn)?,
+        None => next_session_ino(txn)?,
     };
-    turn.ledger.inodes_used += 1;
+    txn.ledger.inodes_used += 1;
     Ok(ino)
 }
 
 /// The first of so many fresh inode numbers.
-pub fn next_inos(turn: &mut Turn, count: u32) -> Result<Ino, Refusal> {
-    let mut row = counted(turn)?;
-    let ino = Ino::new(turn.ctx.namespace, row.next);
+pub fn next_inos(txn: &mut Transaction, count: u32) -> Result<Ino, Refusal> {
+    let mut row = counted(txn)?;
+    let ino = Ino::new(txn.ctx.namespace, row.next);
     row.next = row.next.saturating_add(u64::from(count));
     if row.next >> Ino::COUNTER_BITS != 0 {
         return Err(Refusal::NoSpace);
     }
-    turn.rows.put(&namespace_key(turn.ctx.namespace), &row);
+    txn.rows.put(&namespace_key(txn.ctx.namespace), &row);
     Ok(ino)
 }
 
 /// The namespace's row, whose counter knows of this epoch.
-fn counted(turn: &mut Turn) -> Result<NamespaceRow, Refusal> {
-    let key = namespace_key(turn.ctx.namespace);
-    let mut row: NamespaceRow = turn.rows.get(&key).ok_or(Refusal::Stale)?;
-    if row.counted != turn.ctx.at.epoch && !planted(Bug::EpochReusesNumbers) {
-        row.next = row.next.saturating_add(inodes_skipped_since(&turn.ctx, row.counted, row.next));
-        row.counted = turn.ctx.at.epoch;
-        turn.rows.put(&key, &row);
+fn counted(txn: &mut Transaction) -> Result<NamespaceRow, Refusal> {
+    let key = namespace_key(txn.ctx.namespace);
+    let mut row: NamespaceRow = txn.rows.get(&key).ok_or(Refusal::Stale)?;
+    if row.counted != txn.ctx.at.epoch && !planted(Bug::EpochReusesNumbers) {
+        row.next = row.next.saturating_add(inodes_skipped_since(&txn.ctx, row.counted, row.next));
+        row.counted = txn.ctx.at.epoch;
+        txn.rows.put(&key, &row);
     }
     Ok(row)
 }

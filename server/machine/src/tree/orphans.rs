@@ -10,7 +10,9 @@ use super::{settle, write};
 use crate::features::Feature;
 use crate::history;
 use crate::limits::limits;
-use crate::rows::{Begin, InodeRow, Key, NamespaceRow, RequestContext, Turn, after, decode, namespace_key, table};
+use crate::rows::{
+    Begin, InodeRow, Key, NamespaceRow, RequestContext, Transaction, decode, namespace_key, prefix_end, table,
+};
 use proto::Ino;
 
 /// Extents that a change takes out: more than most add.
@@ -21,53 +23,53 @@ fn orphaned_key(content: Ino) -> Vec<u8> {
 }
 
 /// Ends all of a file's content.
-pub(super) fn empty(turn: &mut Turn, row: &mut InodeRow) {
-    history::note_loss(turn, row);
-    if !end_content(turn, row) {
-        row.content = Some(next_content(turn));
+pub(super) fn empty(txn: &mut Transaction, row: &mut InodeRow) {
+    history::note_loss(txn, row);
+    if !end_content(txn, row) {
+        row.content = Some(next_content(txn));
     }
     row.attr.allocated = 0;
 }
 
 /// Ends what stands under the number of an inode's content. Whether none of it is left there.
-pub(super) fn end_content(turn: &mut Turn, row: &InodeRow) -> bool {
-    let most = limits().cut_at_once.saturating_sub(turn.ledger.ended).max(1);
-    let mut left = most;
-    let freed = write::clear_some(turn, row.content(), 0, u64::MAX, &mut left);
-    turn.ledger.ended += most - left;
+pub(super) fn end_content(txn: &mut Transaction, row: &InodeRow) -> bool {
+    let limit = limits().cut_at_once.saturating_sub(txn.ledger.rows_removed).max(1);
+    let mut left = limit;
+    let freed = write::clear_some(txn, row.content(), 0, u64::MAX, &mut left);
+    txn.ledger.rows_removed += limit - left;
     if left == 0 {
-        turn.ledger.uses_bytes(-(row.attr.allocated.saturating_sub(freed) as i64));
-        turn.rows.put(&orphaned_key(row.content()), &turn.ctx.begin());
-        turn.ledger.has_orphans = true;
+        txn.ledger.add_used_bytes(-(row.attr.allocated.saturating_sub(freed) as i64));
+        txn.rows.put(&orphaned_key(row.content()), &txn.ctx.begin());
+        txn.ledger.has_orphans = true;
     }
     left > 0
 }
 
 /// A number for content that no inode will ever have.
-fn next_content(turn: &mut Turn) -> Ino {
-    let key = namespace_key(turn.ctx.namespace);
-    let mut row: NamespaceRow = turn.rows.get(&key).expect("a namespace with files has a row");
+fn next_content(txn: &mut Transaction) -> Ino {
+    let key = namespace_key(txn.ctx.namespace);
+    let mut row: NamespaceRow = txn.rows.get(&key).expect("a namespace with files has a row");
     row.contents += 1;
-    turn.rows.put(&key, &row);
-    Ino::new(turn.ctx.namespace, (1 << Ino::COUNTER_BITS) - row.contents)
+    txn.rows.put(&key, &row);
+    Ino::new(txn.ctx.namespace, (1 << Ino::COUNTER_BITS) - row.contents)
 }
 
 /// Whether extents stand under this number that have ended.
-pub(super) fn is_orphaned(turn: &mut Turn, content: Ino) -> bool {
-    turn.ledger.has_orphans && turn.rows.get_bytes(&orphaned_key(content)).is_some()
+pub(super) fn is_orphaned(txn: &mut Transaction, content: Ino) -> bool {
+    txn.ledger.has_orphans && txn.rows.get_bytes(&orphaned_key(content)).is_some()
 }
 
 /// Takes out some of the namespace's.
-pub(super) fn free_some_orphans(turn: &mut Turn) {
-    if turn.ledger.has_orphans {
-        let (first, last) = inode_range(&turn.ctx);
-        free_orphans_of(turn, first, last, PER_CHANGE);
+pub(super) fn free_some_orphans(txn: &mut Transaction) {
+    if txn.ledger.has_orphans {
+        let (first, last) = inode_range(&txn.ctx);
+        free_orphans_of(txn, first, last, PER_CHANGE);
     }
 }
 
-pub fn namespace_has_orphans(turn: &mut Turn) -> bool {
-    let (first, last) = inode_range(&turn.ctx);
-    turn.ledger.has_orphans && first_orphaned(turn, first, last).is_some()
+pub fn namespace_has_orphans(txn: &mut Transaction) -> bool {
+    let (first, last) = inode_range(&txn.ctx);
+    txn.ledger.has_orphans && first_orphaned(txn, first, last).is_some()
 }
 
 fn inode_range(ctx: &RequestContext) -> (Ino, Ino) {
@@ -75,48 +77,48 @@ fn inode_range(ctx: &RequestContext) -> (Ino, Ino) {
 }
 
 /// Takes out a tick's share of one namespace's.
-pub fn free_orphans(turn: &mut Turn) {
-    if !turn.ledger.has_orphans {
+pub fn free_orphans(txn: &mut Transaction) {
+    if !txn.ledger.has_orphans {
         return;
     }
-    match first_orphaned(turn, Ino(0), Ino(u64::MAX)) {
+    match first_orphaned(txn, Ino(0), Ino(u64::MAX)) {
         Some((content, _)) => {
-            turn.ctx.namespace = content.namespace();
+            txn.ctx.namespace = content.namespace();
             free_orphans_of(
-                turn,
+                txn,
                 content,
-                Ino::new(turn.ctx.namespace, (1 << Ino::COUNTER_BITS) - 1),
+                Ino::new(txn.ctx.namespace, (1 << Ino::COUNTER_BITS) - 1),
                 limits().cut_at_once,
             );
-            settle(turn);
+            settle(txn);
         }
-        None => turn.ledger.has_orphans = false,
+        None => txn.ledger.has_orphans = false,
     }
 }
 
-fn free_orphans_of(turn: &mut Turn, first: Ino, last: Ino, mut left: usize) {
+fn free_orphans_of(txn: &mut Transaction, first: Ino, last: Ino, mut left: usize) {
     while left > 0
-        && let Some((content, ended)) = first_orphaned(turn, first, last)
+        && let Some((content, ended)) = first_orphaned(txn, first, last)
     {
         // Version 1 dates them by their end. The horizon needs history in log order.
-        let (now, by) = (turn.ctx.now, turn.ctx.by);
-        if !turn.ctx.has(Feature::Marks) {
-            (turn.ctx.now, turn.ctx.by) = (ended.time, ended.by);
+        let (now, by) = (txn.ctx.now, txn.ctx.by);
+        if !txn.ctx.has(Feature::Marks) {
+            (txn.ctx.now, txn.ctx.by) = (ended.time, ended.by);
         }
-        let freed = write::clear_some(turn, content, 0, u64::MAX, &mut left);
-        (turn.ctx.now, turn.ctx.by) = (now, by);
+        let freed = write::clear_some(txn, content, 0, u64::MAX, &mut left);
+        (txn.ctx.now, txn.ctx.by) = (now, by);
         // They have not counted since then.
-        turn.ledger.uses_bytes(freed as i64);
+        txn.ledger.add_used_bytes(freed as i64);
         if left > 0 {
-            turn.rows.delete(&orphaned_key(content));
-            history::end_partial(turn, content);
+            txn.rows.delete(&orphaned_key(content));
+            history::end_partial(txn, content);
         }
     }
 }
 
-fn first_orphaned(turn: &mut Turn, first: Ino, last: Ino) -> Option<(Ino, Begin)> {
+fn first_orphaned(txn: &mut Transaction, first: Ino, last: Ino) -> Option<(Ino, Begin)> {
     let mut found = None;
-    turn.rows.scan(&orphaned_key(first), &after(&orphaned_key(last)), &mut |key, ended| {
+    txn.rows.scan(&orphaned_key(first), &prefix_end(&orphaned_key(last)), &mut |key, ended| {
         let content = key.get(1..).and_then(<[u8]>::first_chunk).map(|content| Ino(u64::from_be_bytes(*content)));
         found = content.map(|content| (content, decode(ended)));
         false

@@ -3,30 +3,30 @@
 use crate::command::Asked;
 use crate::features::Feature;
 use crate::history;
-use crate::rows::{ExtentRow, RequestContext, Turn};
+use crate::rows::{ExtentRow, RequestContext, Transaction};
 use proto::message::{HistoryPressure, Op, Refusal, Resource};
 use proto::planted::{Bug, planted};
 
 /// Looks whether there is room for what adds `amount - covered` to the namespace. `covered` is only looked at
 /// where it matters.
 pub(super) fn find_room(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     of: Resource,
     amount: u64,
     reserved: bool,
-    covered: impl FnOnce(&mut Turn) -> u64,
+    covered: impl FnOnce(&mut Transaction) -> u64,
 ) -> Result<(), Refusal> {
-    let own = if reserved { turn.ctx.room.own[of] } else { 0 };
+    let own = if reserved { txn.ctx.room.own[of] } else { 0 };
     let beyond = match of {
         Resource::Bytes => Bug::WriteBeyondQuota,
         Resource::Inodes => Bug::CreateBeyondQuota,
     };
-    if amount > own && !turn.ctx.room.unlimited[of] && !planted(beyond) {
-        if turn.ctx.room.disk_full {
+    if amount > own && !txn.ctx.room.unlimited[of] && !planted(beyond) {
+        if txn.ctx.room.disk_full {
             return Err(Refusal::NoSpace);
         }
-        let most = own.saturating_add(room_left(turn, of));
-        if amount > most && amount - covered(turn) > most {
+        let limit = own.saturating_add(room_left(txn, of));
+        if amount > limit && amount - covered(txn) > limit {
             return Err(Refusal::QuotaExceeded);
         }
     }
@@ -46,25 +46,25 @@ pub fn check_metadata_space(ctx: &RequestContext, asked: &Asked) -> Result<(), R
 
 /// Refuses new content while protected history is far over its limit. A restore only references stored content.
 pub(super) fn check_history_pressure(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     extents: &[ExtentRow],
     bytes: u64,
     reserved: bool,
 ) -> Result<(), Refusal> {
-    let is_granted = turn.ctx.room.unlimited.bytes || reserved && bytes <= turn.ctx.room.own.bytes;
+    let is_granted = txn.ctx.room.unlimited.bytes || reserved && bytes <= txn.ctx.room.own.bytes;
     let is_refused = !is_granted
-        && is_blocked_by_history(turn, Resource::Bytes)
-        && extents.iter().any(|extent| !turn.is_referenced(&extent.chunk));
+        && is_blocked_by_history(txn, Resource::Bytes)
+        && extents.iter().any(|extent| !txn.is_referenced(&extent.chunk));
     if is_refused { Err(Refusal::QuotaExceeded) } else { Ok(()) }
 }
 
-pub fn is_blocked_by_history(turn: &mut Turn, of: Resource) -> bool {
-    of == Resource::Bytes && history::history_pressure(turn) == HistoryPressure::WritesRefused
+pub fn is_blocked_by_history(txn: &mut Transaction, of: Resource) -> bool {
+    of == Resource::Bytes && history::history_pressure(txn) == HistoryPressure::WritesRefused
 }
 
 /// What is neither used nor reserved.
-pub(super) fn room_left(turn: &mut Turn, of: Resource) -> u64 {
-    let Some(row) = turn.rows.quota_row(turn.ctx.namespace) else { return u64::MAX };
-    let left = |quota: u64| quota.saturating_sub(row.used(of)).saturating_sub(turn.ctx.room.all[of]);
+pub(super) fn room_left(txn: &mut Transaction, of: Resource) -> u64 {
+    let Some(row) = txn.rows.quota_row(txn.ctx.namespace) else { return u64::MAX };
+    let left = |quota: u64| quota.saturating_sub(row.used(of)).saturating_sub(txn.ctx.room.all[of]);
     row.quota[of].map_or(u64::MAX, left)
 }

@@ -4,8 +4,8 @@
 use super::{accessed, acl, inode_ranges, rename, save, space, write, xattr_quota};
 use crate::history;
 use crate::rows::{
-    DirentRow, InodeRow, NamespaceRow, Turn, ValueRow, bytes_total, covering, dirent_key, inode_key, link_key,
-    namespace_key, xattr_key,
+    DirentRow, InodeRow, NamespaceRow, Transaction, ValueRow, bytes_total, covering_lease, dirent_key, inode_key,
+    link_key, namespace_key, xattr_key,
 };
 use proto::chunk::SealedValue;
 use proto::message::{
@@ -20,31 +20,31 @@ const VALUE_OVERHEAD_BYTES: usize = 1024;
 /// A symlink's target, sealed; the kernel's own limit is 4096 before.
 const MAX_TARGET_BYTES: usize = 4096 + VALUE_OVERHEAD_BYTES;
 
-pub(super) fn upload(turn: &mut Turn, upload: &Upload) -> Result<Outcome, Refusal> {
+pub(super) fn upload(txn: &mut Transaction, upload: &Upload) -> Result<Outcome, Refusal> {
     match upload {
-        Upload::Create { dir, name, new } => create(turn, *dir, name, new),
-        Upload::Link { ino, dir, name } => link(turn, *ino, *dir, name, false),
-        Upload::Rename { from_dir, from, to_dir, to, how } => rename::rename(turn, *from_dir, from, *to_dir, to, *how),
-        Upload::Setattr { ino, change } => setattr(turn, *ino, change),
-        Upload::Write { ino, at, pieces, reserved } => write::write(turn, *ino, *at, pieces, *reserved),
-        Upload::SetXattr { ino, name, value, how } => set_xattr(turn, *ino, name, value, *how),
-        Upload::RemoveXattr { ino, name } => remove_xattr(turn, *ino, name),
+        Upload::Create { dir, name, new } => create(txn, *dir, name, new),
+        Upload::Link { ino, dir, name } => link(txn, *ino, *dir, name, false),
+        Upload::Rename { from_dir, from, to_dir, to, how } => rename::rename(txn, *from_dir, from, *to_dir, to, *how),
+        Upload::Setattr { ino, change } => setattr(txn, *ino, change),
+        Upload::Write { ino, at, pieces, reserved } => write::write(txn, *ino, *at, pieces, *reserved),
+        Upload::SetXattr { ino, name, value, how } => set_xattr(txn, *ino, name, value, *how),
+        Upload::RemoveXattr { ino, name } => remove_xattr(txn, *ino, name),
         Upload::SetAcl { ino, which, acl, clear_setgid } => {
-            acl::set_acl(turn, *ino, *which, acl.as_ref(), *clear_setgid)
+            acl::set_acl(txn, *ino, *which, acl.as_ref(), *clear_setgid)
         }
-        Upload::Merge { ino, piece, of } => write::merge(turn, *ino, piece, of),
-        Upload::Accessed { inodes } => accessed::accessed(turn, inodes),
-        Upload::Fallocate { ino, offset, len, how } => write::fallocate(turn, *ino, *offset, *len, *how),
-        Upload::Clone { from, to, to_offset } => write::clone_range(turn, *from, *to, *to_offset),
+        Upload::Merge { ino, piece, of } => write::merge(txn, *ino, piece, of),
+        Upload::Accessed { inodes } => accessed::accessed(txn, inodes),
+        Upload::Fallocate { ino, offset, len, how } => write::fallocate(txn, *ino, *offset, *len, *how),
+        Upload::Clone { from, to, to_offset } => write::clone_range(txn, *from, *to, *to_offset),
     }
 }
 
-pub(super) fn create(turn: &mut Turn, dir: Ino, name: &Name, new: &NewInode) -> Result<Outcome, Refusal> {
-    turn.results.reads.push(Promise::Dir(dir));
-    let parent = turn.dir(dir)?;
-    if let Some(taken) = turn.rows.dirent(dir, name) {
-        let attr = turn.rows.named(&taken).attr;
-        turn.results.reads_attr(&attr);
+pub(super) fn create(txn: &mut Transaction, dir: Ino, name: &Name, new: &NewInode) -> Result<Outcome, Refusal> {
+    txn.results.reads.push(Promise::Dir(dir));
+    let parent = txn.dir(dir)?;
+    if let Some(taken) = txn.rows.dirent(dir, name) {
+        let attr = txn.rows.inode_of(&taken).attr;
+        txn.results.reads_attr(&attr);
         return Err(Refusal::Exists);
     }
     let symlink = new.kind == FileKind::Symlink;
@@ -54,33 +54,39 @@ pub(super) fn create(turn: &mut Turn, dir: Ino, name: &Name, new: &NewInode) -> 
     if new.target.as_ref().is_some_and(|target| value_bytes(target) > MAX_TARGET_BYTES) {
         return Err(Refusal::TooLarge);
     }
-    space::find_room(turn, Resource::Inodes, 1, new.reserved, |_| 0)?;
-    let ino = inode_ranges::new_ino(turn, new.ino)?;
+    space::find_room(txn, Resource::Inodes, 1, new.reserved, |_| 0)?;
+    let ino = inode_ranges::new_ino(txn, new.ino)?;
 
-    let attr = Attr::made(ino, &parent.attr, new, turn.ctx.time, turn.ctx.at);
+    let attr = Attr::made(ino, &parent.attr, new, txn.ctx.time, txn.ctx.at);
     let is_dir = attr.kind == FileKind::Dir;
     if let Some(target) = &new.target {
-        turn.rows.put(&link_key(ino), &ValueRow { value: target.clone(), begin: turn.ctx.begin() });
+        txn.rows.put(&link_key(ino), &ValueRow { value: target.clone(), begin: txn.ctx.begin() });
     }
-    turn.rows.put(&inode_key(ino), &InodeRow::new(attr.clone(), turn.ctx.begin(), history::first_writer(&turn.ctx)));
-    enter(turn, dir, name, ino);
-    update_dir(turn, parent, 1, i64::from(is_dir));
-    turn.results.grants.extend(Promise::inside(ino, attr.kind));
+    txn.rows.put(&inode_key(ino), &InodeRow::new(attr.clone(), txn.ctx.begin(), history::first_writer(&txn.ctx)));
+    enter(txn, dir, name, ino);
+    update_dir(txn, parent, 1, i64::from(is_dir));
+    txn.results.grants.extend(Promise::inside(ino, attr.kind));
     if !is_dir {
-        turn.results.opened.push(ino);
+        txn.results.opened.push(ino);
     }
     Ok(Outcome::Entry(attr))
 }
 
-pub(super) fn link(turn: &mut Turn, ino: Ino, dir: Ino, name: &Name, is_tmpfile: bool) -> Result<Outcome, Refusal> {
+pub(super) fn link(
+    txn: &mut Transaction,
+    ino: Ino,
+    dir: Ino,
+    name: &Name,
+    is_tmpfile: bool,
+) -> Result<Outcome, Refusal> {
     if ino.namespace() != dir.namespace() {
         return Err(Refusal::CrossNamespace);
     }
-    turn.results.reads.extend([Promise::Dir(dir), Promise::Inode(ino), Promise::Content(ino)]);
-    let old = turn.inode(ino)?;
-    turn.results.reads_attr(&old.attr);
-    let parent = turn.dir(dir)?;
-    if turn.rows.dirent(dir, name).is_some() {
+    txn.results.reads.extend([Promise::Dir(dir), Promise::Inode(ino), Promise::Content(ino)]);
+    let old = txn.inode(ino)?;
+    txn.results.reads_attr(&old.attr);
+    let parent = txn.dir(dir)?;
+    if txn.rows.dirent(dir, name).is_some() {
         return Err(Refusal::Exists);
     }
     if old.attr.kind == FileKind::Dir {
@@ -94,25 +100,25 @@ pub(super) fn link(turn: &mut Turn, ino: Ino, dir: Ino, name: &Name, is_tmpfile:
     }
 
     // What covers the inode may be something else from now on.
-    turn.results.changes.push(covering(&old.attr));
+    txn.results.changes.push(covering_lease(&old.attr));
     let mut new = old.clone();
-    new.attr.link(dir, turn.ctx.time);
+    new.attr.link(dir, txn.ctx.time);
     if old.attr.nlink == 0 {
         new.attr.parent = Some(dir);
     }
     if planted(Bug::LinkDoesNotCount) {
         new.attr.nlink = old.attr.nlink;
     }
-    save(turn, &old, new.clone());
-    enter(turn, dir, name, ino);
-    update_dir(turn, parent, 1, 0);
-    Ok(Outcome::Entry(turn.results.changed(new.attr)))
+    save(txn, &old, new.clone());
+    enter(txn, dir, name, ino);
+    update_dir(txn, parent, 1, 0);
+    Ok(Outcome::Entry(txn.results.note_changed(new.attr)))
 }
 
-fn setattr(turn: &mut Turn, ino: Ino, change: &AttrChange) -> Result<Outcome, Refusal> {
-    turn.results.reads.extend([Promise::Dir(ino), Promise::Inode(ino), Promise::Content(ino)]);
-    let old = turn.inode(ino)?;
-    turn.results.reads_attr(&old.attr);
+fn setattr(txn: &mut Transaction, ino: Ino, change: &AttrChange) -> Result<Outcome, Refusal> {
+    txn.results.reads.extend([Promise::Dir(ino), Promise::Inode(ino), Promise::Content(ino)]);
+    let old = txn.inode(ino)?;
+    txn.results.reads_attr(&old.attr);
     if let Some(size) = change.size {
         match old.attr.kind {
             FileKind::File if size > Upload::MAX_FILE_BYTES => return Err(Refusal::TooLarge),
@@ -128,22 +134,28 @@ fn setattr(turn: &mut Turn, ino: Ino, change: &AttrChange) -> Result<Outcome, Re
 
     let mut new = old.clone();
     if let Some(size) = change.size {
-        write::resize(turn, &mut new, size);
-        new.attr.mtime = turn.ctx.time;
-        turn.results.opened.push(ino);
+        write::resize(txn, &mut new, size);
+        new.attr.mtime = txn.ctx.time;
+        txn.results.opened.push(ino);
     }
-    new.attr.set(change, turn.ctx.time);
+    new.attr.set(change, txn.ctx.time);
     if new.attr.kind == FileKind::File && (change.size.is_some() || times.iter().any(Option::is_some)) {
-        turn.results.changes.push(Promise::Content(ino));
+        txn.results.changes.push(Promise::Content(ino));
     }
-    save(turn, &old, new.clone());
-    Ok(Outcome::Entry(turn.results.changed(new.attr)))
+    save(txn, &old, new.clone());
+    Ok(Outcome::Entry(txn.results.note_changed(new.attr)))
 }
 
-fn set_xattr(turn: &mut Turn, ino: Ino, name: &[u8], value: &SealedValue, how: XattrHow) -> Result<Outcome, Refusal> {
-    turn.results.reads.extend([Promise::Dir(ino), Promise::Inode(ino), Promise::Content(ino)]);
-    let old = turn.inode(ino)?;
-    turn.results.reads_attr(&old.attr);
+fn set_xattr(
+    txn: &mut Transaction,
+    ino: Ino,
+    name: &[u8],
+    value: &SealedValue,
+    how: XattrHow,
+) -> Result<Outcome, Refusal> {
+    txn.results.reads.extend([Promise::Dir(ino), Promise::Inode(ino), Promise::Content(ino)]);
+    let old = txn.inode(ino)?;
+    txn.results.reads_attr(&old.attr);
     if name.is_empty() || name.len() > Upload::MAX_XATTR_NAME_BYTES || name.contains(&0) {
         return Err(Refusal::Invalid);
     }
@@ -152,7 +164,7 @@ fn set_xattr(turn: &mut Turn, ino: Ino, name: &[u8], value: &SealedValue, how: X
         return Err(Refusal::TooLarge);
     }
     let key = xattr_key(ino, name);
-    let before: Option<ValueRow> = turn.rows.get(&key);
+    let before: Option<ValueRow> = txn.rows.get(&key);
     match (how, &before) {
         (XattrHow::Create, Some(_)) => return Err(Refusal::Exists),
         (XattrHow::Replace, None) => return Err(Refusal::NoAttribute),
@@ -163,79 +175,79 @@ fn set_xattr(turn: &mut Turn, ino: Ino, name: &[u8], value: &SealedValue, how: X
     if total > Upload::MAX_XATTRS_BYTES as u64 {
         return Err(Refusal::NoSpace);
     }
-    xattr_quota::admit(turn, total.saturating_sub(old.xattr_bytes))?;
+    xattr_quota::admit(txn, total.saturating_sub(old.xattr_bytes))?;
 
     if let Some(row) = before {
-        history::retire(turn, &key, &row.begin, &row);
+        history::retire(txn, &key, &row.begin, &row);
     }
-    turn.rows.put(&key, &ValueRow { value: value.clone(), begin: turn.ctx.begin() });
-    Ok(Outcome::Entry(xattrs_changed(turn, old, total, (name, true))))
+    txn.rows.put(&key, &ValueRow { value: value.clone(), begin: txn.ctx.begin() });
+    Ok(Outcome::Entry(xattrs_changed(txn, old, total, (name, true))))
 }
 
-fn remove_xattr(turn: &mut Turn, ino: Ino, name: &[u8]) -> Result<Outcome, Refusal> {
-    turn.results.reads.extend([Promise::Dir(ino), Promise::Inode(ino), Promise::Content(ino)]);
-    let old = turn.inode(ino)?;
-    turn.results.reads_attr(&old.attr);
+fn remove_xattr(txn: &mut Transaction, ino: Ino, name: &[u8]) -> Result<Outcome, Refusal> {
+    txn.results.reads.extend([Promise::Dir(ino), Promise::Inode(ino), Promise::Content(ino)]);
+    let old = txn.inode(ino)?;
+    txn.results.reads_attr(&old.attr);
     let key = xattr_key(ino, name);
-    let row: ValueRow = turn.rows.get(&key).ok_or(Refusal::NoAttribute)?;
+    let row: ValueRow = txn.rows.get(&key).ok_or(Refusal::NoAttribute)?;
 
-    history::retire(turn, &key, &row.begin, &row);
+    history::retire(txn, &key, &row.begin, &row);
     let total = old.xattr_bytes.saturating_sub((name.len() + value_bytes(&row.value)) as u64);
-    Ok(Outcome::Entry(xattrs_changed(turn, old, total, (name, false))))
+    Ok(Outcome::Entry(xattrs_changed(txn, old, total, (name, false))))
 }
 
-fn xattrs_changed(turn: &mut Turn, old: InodeRow, xattr_bytes: u64, (name, is_set): (&[u8], bool)) -> Attr {
-    xattr_quota::charge(turn, &old, xattr_bytes);
+fn xattrs_changed(txn: &mut Transaction, old: InodeRow, xattr_bytes: u64, (name, is_set): (&[u8], bool)) -> Attr {
+    xattr_quota::charge(txn, &old, xattr_bytes);
     let mut new = old.clone();
     new.xattr_bytes = xattr_bytes;
     let capability = (name == Rights::CAPABILITY).then_some(is_set);
-    new.attr.xattrs_changed(xattr_bytes > 0, capability, turn.ctx.time);
-    save(turn, &old, new.clone());
-    turn.results.changed(new.attr)
+    new.attr.xattrs_changed(xattr_bytes > 0, capability, txn.ctx.time);
+    save(txn, &old, new.clone());
+    txn.results.note_changed(new.attr)
 }
 
 /// Puts a name into a directory. The directory's own row is [`update_dir`]'s.
-pub(super) fn enter(turn: &mut Turn, dir: Ino, name: &Name, ino: Ino) {
-    let entry = DirentRow { ino, begin: turn.ctx.begin(), named_by: turn.ctx.author, deleted_by: None };
-    turn.rows.put(&dirent_key(dir, &Cursor::of(name)), &entry);
-    history::index_name(turn, ino, dir, name);
+pub(super) fn enter(txn: &mut Transaction, dir: Ino, name: &Name, ino: Ino) {
+    let entry = DirentRow { ino, begin: txn.ctx.begin(), named_by: txn.ctx.author, deleted_by: None };
+    txn.rows.put(&dirent_key(dir, &Cursor::of(name)), &entry);
+    history::index_name(txn, ino, dir, name);
     if !history::is_upload_name(name) {
-        history::end_partial(turn, ino);
+        history::end_partial(txn, ino);
     }
 }
 
 /// Takes a name out of a directory.
-pub(super) fn leave(turn: &mut Turn, dir: Ino, name: &Name, dirent: &DirentRow) {
+pub(super) fn leave(txn: &mut Transaction, dir: Ino, name: &Name, dirent: &DirentRow) {
     let key = dirent_key(dir, &Cursor::of(name));
-    if history::is_upload_name(name) && history::is_partial(turn, dirent.ino) {
-        turn.rows.delete(&key);
+    if history::is_upload_name(name) && history::is_partial(txn, dirent.ino) {
+        txn.rows.delete(&key);
     } else {
-        history::retire(turn, &key, &dirent.begin, dirent);
+        history::retire(txn, &key, &dirent.begin, dirent);
     }
-    history::unindex_name(turn, dirent.ino, dir, name);
+    history::unindex_name(txn, dirent.ino, dir, name);
 }
 
 /// A directory after its entries have changed: counts, times, version. Costs
 /// the same however large the directory is.
-pub(super) fn update_dir(turn: &mut Turn, old: InodeRow, entries: i64, subdirs: i64) {
+pub(super) fn update_dir(txn: &mut Transaction, old: InodeRow, entries: i64, subdirs: i64) {
     let mut new = old.clone();
     new.entries = new.entries.saturating_add_signed(entries);
     new.attr.nlink = new.attr.nlink.saturating_add_signed(subdirs as i32);
     if !planted(Bug::DirKeepsTimes) {
-        (new.attr.mtime, new.attr.ctime) = (turn.ctx.time, turn.ctx.time);
+        (new.attr.mtime, new.attr.ctime) = (txn.ctx.time, txn.ctx.time);
     }
-    new.attr.version = turn.ctx.at;
+    new.attr.version = txn.ctx.at;
     let thing = Promise::Dir(new.attr.ino);
-    turn.results.changes.push(thing);
-    turn.results.grants.push(thing);
-    save(turn, &old, new);
+    txn.results.changes.push(thing);
+    txn.results.grants.push(thing);
+    save(txn, &old, new);
 }
 
 /// Makes a namespace's root, once.
-pub fn ensure_root(turn: &mut Turn, namespace: NamespaceId, now: Time) {
-    turn.ctx.namespace = namespace;
+pub fn ensure_root(txn: &mut Transaction, namespace: NamespaceId, now: Time) {
+    txn.ctx.namespace = namespace;
     let root = Ino::root(namespace);
-    if turn.rows.exists(root) {
+    if txn.rows.exists(root) {
         return;
     }
     let attr = Attr {
@@ -251,7 +263,7 @@ pub fn ensure_root(turn: &mut Turn, namespace: NamespaceId, now: Time) {
         mtime: now,
         ctime: now,
         rdev: 0,
-        version: turn.ctx.at,
+        version: txn.ctx.at,
         parent: Some(root),
         has_xattrs: false,
         rights: None,
@@ -259,7 +271,7 @@ pub fn ensure_root(turn: &mut Turn, namespace: NamespaceId, now: Time) {
     // The root's own counter is 1.
     let row = NamespaceRow {
         next: 2,
-        counted: inode_ranges::first_counted_epoch(&turn.ctx),
+        counted: inode_ranges::first_counted_epoch(&txn.ctx),
         bytes_used: 0,
         inodes_used: 1,
         history_bytes: 0,
@@ -269,8 +281,8 @@ pub fn ensure_root(turn: &mut Turn, namespace: NamespaceId, now: Time) {
         limited_since: Each::default(),
         contents: 0,
     };
-    turn.rows.put(&namespace_key(namespace), &row);
-    turn.rows.put(&inode_key(root), &InodeRow::new(attr, turn.ctx.begin(), None));
+    txn.rows.put(&namespace_key(namespace), &row);
+    txn.rows.put(&inode_key(root), &InodeRow::new(attr, txn.ctx.begin(), None));
 }
 
 /// What a sealed value takes, in bytes.

@@ -2,8 +2,8 @@
 //! nothing, so a repeat is simply executed again.
 
 use crate::rows::{
-    DirentRow, ExtentRow, Rows, Turn, ValueRow, after, covering, decode, dirent_key, extent_key, link_key, table,
-    xattr_key,
+    DirentRow, ExtentRow, Rows, Transaction, ValueRow, covering_lease, decode, dirent_key, extent_key, link_key,
+    prefix_end, table, xattr_key,
 };
 use bytes::{Bytes, BytesMut};
 use proto::chunk::{ChunkName, SealedValue};
@@ -96,54 +96,54 @@ impl Others for NoOthers {
 }
 
 /// The outcome, and content from the state that goes along.
-pub fn view(turn: &mut Turn, view: &View, others: &dyn Others) -> Result<(Outcome, Bytes), Refusal> {
+pub fn view(txn: &mut Transaction, view: &View, others: &dyn Others) -> Result<(Outcome, Bytes), Refusal> {
     let outcome = match view {
-        View::Lookup { dir, name } => lookup(turn, *dir, name)?,
-        View::Getattr { ino } => getattr(turn, *ino)?,
+        View::Lookup { dir, name } => lookup(txn, *dir, name)?,
+        View::Getattr { ino } => getattr(txn, *ino)?,
         View::Readdir { dir, after, limit } => {
-            Outcome::Listing(readdir(turn, *dir, after.as_ref(), &mut Space::new(*limit), others)?)
+            Outcome::Listing(readdir(txn, *dir, after.as_ref(), &mut Space::new(*limit), others)?)
         }
-        View::Walk { dirs, limit } => walk(turn, dirs, *limit, others),
-        View::Lookups { dir, names } => Outcome::Listing(lookups(turn, *dir, names, others)?),
-        View::Fingerprints { dir, from, limit } => fingerprints(turn, *dir, *from, *limit)?,
-        View::Readlink { ino } => readlink(turn, *ino)?,
-        View::Xattrs { ino } => xattrs(turn, *ino)?,
-        View::Statfs => statfs(turn)?,
-        View::Extents { ino, from, limit } => return extents(turn, *ino, *from, *limit),
+        View::Walk { dirs, limit } => walk(txn, dirs, *limit, others),
+        View::Lookups { dir, names } => Outcome::Listing(lookups(txn, *dir, names, others)?),
+        View::Fingerprints { dir, from, limit } => fingerprints(txn, *dir, *from, *limit)?,
+        View::Readlink { ino } => readlink(txn, *ino)?,
+        View::Xattrs { ino } => xattrs(txn, *ino)?,
+        View::Statfs => statfs(txn)?,
+        View::Extents { ino, from, limit } => return extents(txn, *ino, *from, *limit),
     };
     Ok((outcome, Bytes::new()))
 }
 
 /// Notes that the answer shows names of this directory, and promises them: those that are not there too.
-fn looks_into(turn: &mut Turn, dir: Ino) -> Result<Attr, Refusal> {
-    turn.results.reads.push(Promise::Dir(dir));
-    let row = turn.dir(dir)?;
-    turn.results.grants.push(Promise::Dir(dir));
+fn looks_into(txn: &mut Transaction, dir: Ino) -> Result<Attr, Refusal> {
+    txn.results.reads.push(Promise::Dir(dir));
+    let row = txn.dir(dir)?;
+    txn.results.grants.push(Promise::Dir(dir));
     Ok(row.attr)
 }
 
-fn lookup(turn: &mut Turn, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
-    looks_into(turn, dir)?;
-    let dirent = turn.rows.dirent(dir, name).ok_or(Refusal::NotFound)?;
-    let attr = turn.rows.named(&dirent).attr;
-    Ok(Outcome::Entry(turn.results.shown(attr)))
+fn lookup(txn: &mut Transaction, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
+    looks_into(txn, dir)?;
+    let dirent = txn.rows.dirent(dir, name).ok_or(Refusal::NotFound)?;
+    let attr = txn.rows.inode_of(&dirent).attr;
+    Ok(Outcome::Entry(txn.results.note_shown(attr)))
 }
 
-fn lookups(turn: &mut Turn, dir: Ino, names: &[Name], others: &dyn Others) -> Result<Listing, Refusal> {
-    let attr = looks_into(turn, dir)?;
+fn lookups(txn: &mut Transaction, dir: Ino, names: &[Name], others: &dyn Others) -> Result<Listing, Refusal> {
+    let attr = looks_into(txn, dir)?;
     let mut space = Space::new(MAX_PAGE);
     let fit = names.iter().take_while(|name| space.take(name.as_bytes())).count();
-    let found = names[..fit].iter().filter_map(|name| Some((name.clone(), turn.rows.dirent(dir, name)?))).collect();
-    Ok(listing(turn, attr, found, fit == names.len(), &mut space, others))
+    let found = names[..fit].iter().filter_map(|name| Some((name.clone(), txn.rows.dirent(dir, name)?))).collect();
+    Ok(listing(txn, attr, found, fit == names.len(), &mut space, others))
 }
 
-fn fingerprints(turn: &mut Turn, dir: Ino, from: u32, limit: u32) -> Result<Outcome, Refusal> {
-    looks_into(turn, dir)?;
+fn fingerprints(txn: &mut Transaction, dir: Ino, from: u32, limit: u32) -> Result<Outcome, Refusal> {
+    looks_into(txn, dir)?;
     let limit = limit.clamp(1, MAX_FINGERPRINTS) as usize;
     let all = dirents_of(dir);
     let start = [&all[..], &Cursor::first_with(from).to_be_bytes()].concat();
     let mut fingerprints = Vec::new();
-    turn.rows.scan(&start, &after(&all), &mut |key, _| {
+    txn.rows.scan(&start, &prefix_end(&all), &mut |key, _| {
         let hash = key[all.len()..].first_chunk().expect("an entry's key has its name's hash");
         fingerprints.push(Cursor::fingerprint(u64::from_be_bytes(*hash)));
         fingerprints.len() <= limit
@@ -153,14 +153,14 @@ fn fingerprints(turn: &mut Turn, dir: Ino, from: u32, limit: u32) -> Result<Outc
     Ok(Outcome::Fingerprints { fingerprints, end })
 }
 
-fn getattr(turn: &mut Turn, ino: Ino) -> Result<Outcome, Refusal> {
-    turn.results.reads_gone(ino);
-    let attr = turn.inode(ino)?.attr;
-    Ok(Outcome::Entry(turn.results.shown(attr)))
+fn getattr(txn: &mut Transaction, ino: Ino) -> Result<Outcome, Refusal> {
+    txn.results.reads_inode(ino);
+    let attr = txn.inode(ino)?.attr;
+    Ok(Outcome::Entry(txn.results.note_shown(attr)))
 }
 
 /// Lists these directories and what is below them, as far as there is room.
-fn walk(turn: &mut Turn, dirs: &[Ino], limit: u32, others: &dyn Others) -> Outcome {
+fn walk(txn: &mut Transaction, dirs: &[Ino], limit: u32, others: &dyn Others) -> Outcome {
     let mut space = Space::new(MAX_PAGE);
     let enough = (MAX_PAGE - limit.clamp(1, MAX_PAGE)) as usize;
     let mut next: Vec<Ino> = dirs.iter().rev().copied().collect();
@@ -170,9 +170,9 @@ fn walk(turn: &mut Turn, dirs: &[Ino], limit: u32, others: &dyn Others) -> Outco
         && let Some(dir) = next.pop()
     {
         space.take(b"");
-        let (reads, grants) = (turn.results.reads.len(), turn.results.grants.len());
-        let listing = readdir(turn, dir, None, &mut space, others).ok();
-        let is_free = !others.stand_before(&turn.results.reads[reads..]);
+        let (reads, grants) = (txn.results.reads.len(), txn.results.grants.len());
+        let listing = readdir(txn, dir, None, &mut space, others).ok();
+        let is_free = !others.stand_before(&txn.results.reads[reads..]);
         match listing {
             Some(_) if !is_free => busy.push(dir),
             // One that does not end has used up all the room there is. Later it may have more.
@@ -184,20 +184,20 @@ fn walk(turn: &mut Turn, dirs: &[Ino], limit: u32, others: &dyn Others) -> Outco
             }
             _ => {}
         }
-        turn.results.reads.truncate(reads);
-        turn.results.grants.truncate(grants);
+        txn.results.reads.truncate(reads);
+        txn.results.grants.truncate(grants);
     }
     Outcome::Listings { listings, busy }
 }
 
 fn readdir(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     dir: Ino,
     from: Option<&Cursor>,
     space: &mut Space,
     others: &dyn Others,
 ) -> Result<Listing, Refusal> {
-    let attr = looks_into(turn, dir)?;
+    let attr = looks_into(txn, dir)?;
     let all = dirents_of(dir);
     let start = match from {
         // No name contains a zero byte, so this is just after the cursor's own row.
@@ -206,7 +206,7 @@ fn readdir(
     };
     let mut found = Vec::new();
     let mut end = true;
-    turn.rows.scan(&start, &after(&all), &mut |key, value| {
+    txn.rows.scan(&start, &prefix_end(&all), &mut |key, value| {
         // Table, directory and hash stand before the name.
         let name = &key[all.len() + 8..];
         if !space.take(name) {
@@ -217,12 +217,12 @@ fn readdir(
         found.push((name, decode::<DirentRow>(value)));
         true
     });
-    Ok(listing(turn, attr, found, end, space, others))
+    Ok(listing(txn, attr, found, end, space, others))
 }
 
 /// These entries of a directory with their attributes, as far as there is room for those.
 fn listing(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     dir: Attr,
     found: Vec<(Name, DirentRow)>,
     mut end: bool,
@@ -232,34 +232,34 @@ fn listing(
     end &= space.take_named(&dir);
     let mut entries: Vec<Listed> = Vec::with_capacity(found.len());
     for (name, dirent) in found {
-        let attr = turn.rows.named(&dirent).attr;
+        let attr = txn.rows.inode_of(&dirent).attr;
         if !space.take_named(&attr) {
             end = false;
             break;
         }
-        let covering = covering(&attr);
+        let covering_lease = covering_lease(&attr);
         // Whoever wants names is not to wait for those who work in a directory below: its attributes are as they are here, and not
         // promised, so whoever needs them asks for them, and waits then.
-        if attr.kind != FileKind::Dir || !others.have(&covering) {
-            turn.results.reads_attr(&attr);
-            if covering != Promise::Dir(dir.ino) {
-                turn.results.grants.push(covering);
+        if attr.kind != FileKind::Dir || !others.have(&covering_lease) {
+            txn.results.reads_attr(&attr);
+            if covering_lease != Promise::Dir(dir.ino) {
+                txn.results.grants.push(covering_lease);
             }
         }
-        let target = (attr.kind == FileKind::Symlink).then(|| target(&mut turn.rows, attr.ino));
+        let target = (attr.kind == FileKind::Symlink).then(|| target(&mut txn.rows, attr.ino));
         entries.push(Listed { name, attr, target: target.filter(|target| space.take_target(target)) });
     }
     Listing { dir, entries, end }
 }
 
-fn readlink(turn: &mut Turn, ino: Ino) -> Result<Outcome, Refusal> {
-    turn.results.reads_gone(ino);
-    let attr = turn.inode(ino)?.attr;
+fn readlink(txn: &mut Transaction, ino: Ino) -> Result<Outcome, Refusal> {
+    txn.results.reads_inode(ino);
+    let attr = txn.inode(ino)?.attr;
     if attr.kind != FileKind::Symlink {
         return Err(Refusal::Invalid);
     }
-    turn.results.shown(attr);
-    Ok(Outcome::Link(target(&mut turn.rows, ino)))
+    txn.results.note_shown(attr);
+    Ok(Outcome::Link(target(&mut txn.rows, ino)))
 }
 
 /// What a symlink points to.
@@ -268,44 +268,44 @@ fn target(rows: &mut Rows, ino: Ino) -> SealedValue {
     link.value
 }
 
-fn xattrs(turn: &mut Turn, ino: Ino) -> Result<Outcome, Refusal> {
-    turn.results.reads_gone(ino);
-    let attr = turn.inode(ino)?.attr;
-    turn.results.shown(attr);
+fn xattrs(txn: &mut Transaction, ino: Ino) -> Result<Outcome, Refusal> {
+    txn.results.reads_inode(ino);
+    let attr = txn.inode(ino)?.attr;
+    txn.results.note_shown(attr);
     let prefix = xattr_key(ino, b"");
-    let rows: Vec<(Vec<u8>, ValueRow)> = turn.rows.list(&prefix, usize::MAX);
+    let rows: Vec<(Vec<u8>, ValueRow)> = txn.rows.list(&prefix, usize::MAX);
     let named = |(key, row): (Vec<u8>, ValueRow)| (serde_bytes::ByteBuf::from(&key[prefix.len()..]), row.value);
     Ok(Outcome::Xattrs(rows.into_iter().map(named).collect()))
 }
 
-fn statfs(turn: &mut Turn) -> Result<Outcome, Refusal> {
-    let row = turn.rows.quota_row(turn.ctx.namespace).ok_or(Refusal::Stale)?;
+fn statfs(txn: &mut Transaction) -> Result<Outcome, Refusal> {
+    let row = txn.rows.quota_row(txn.ctx.namespace).ok_or(Refusal::Stale)?;
     Ok(Outcome::Statfs {
         bytes_total: row.quota.bytes.unwrap_or(row.bytes_total.max(row.bytes_used)),
         // What others have reserved nobody else can have.
-        bytes_used: row.bytes_used.saturating_add(turn.ctx.reserved().bytes),
+        bytes_used: row.bytes_used.saturating_add(txn.ctx.reserved().bytes),
         inodes_total: row.quota.inodes.unwrap_or(1 << Ino::COUNTER_BITS),
-        inodes_used: row.inodes_used.saturating_add(turn.ctx.reserved().inodes),
+        inodes_used: row.inodes_used.saturating_add(txn.ctx.reserved().inodes),
     })
 }
 
-fn extents(turn: &mut Turn, ino: Ino, from: u64, limit: u32) -> Result<(Outcome, Bytes), Refusal> {
-    turn.results.reads_gone(ino);
-    let row = turn.inode(ino)?;
+fn extents(txn: &mut Transaction, ino: Ino, from: u64, limit: u32) -> Result<(Outcome, Bytes), Refusal> {
+    txn.results.reads_inode(ino);
+    let row = txn.inode(ino)?;
     let (content, attr) = (row.content(), row.attr);
     match attr.kind {
         FileKind::File => {}
         FileKind::Dir => return Err(Refusal::IsDirectory),
         _ => return Err(Refusal::Invalid),
     }
-    let attr = turn.results.shown(attr);
-    turn.results.grants.push(Promise::Content(ino));
-    turn.results.opened.push(ino);
+    let attr = txn.results.note_shown(attr);
+    txn.results.grants.push(Promise::Content(ino));
+    txn.results.opened.push(ino);
 
     let limit = limit.clamp(1, MAX_PAGE) as usize;
     let mut rows: Vec<ExtentRow> = Vec::new();
-    let (start, stop) = (extent_key(content, from.saturating_add(1)), after(&extent_key(content, u64::MAX)));
-    turn.rows.scan(&start, &stop, &mut |_, value| {
+    let (start, stop) = (extent_key(content, from.saturating_add(1)), prefix_end(&extent_key(content, u64::MAX)));
+    txn.rows.scan(&start, &stop, &mut |_, value| {
         rows.push(decode(value));
         rows.len() <= limit
     });
@@ -320,7 +320,7 @@ fn extents(turn: &mut Turn, ino: Ino, from: u64, limit: u32) -> Result<(Outcome,
         let inline = match carried.get(&row.chunk) {
             Some(place) => *place,
             None => {
-                let content = turn.rows.content(&row.chunk);
+                let content = txn.rows.content(&row.chunk);
                 if payload.len() + content.as_ref().map_or(0, Bytes::len) > INLINE_BYTES {
                     end = false;
                     break;

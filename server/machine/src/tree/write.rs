@@ -6,7 +6,7 @@
 
 use super::{orphans, save, space};
 use crate::history;
-use crate::rows::{ExtentRow, InodeRow, RequestContext, Turn, after, decode, extent_key, freed_key};
+use crate::rows::{ExtentRow, InodeRow, RequestContext, Transaction, decode, extent_key, freed_key, prefix_end};
 use proto::Ino;
 use proto::chunk::{CHUNK_BYTES, ChunkName};
 use proto::log::Topic;
@@ -19,130 +19,130 @@ use proto::planted::{Bug, planted};
 const CLEAR_BATCH: usize = 1000;
 
 pub(super) fn write(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     ino: Ino,
     at: WriteAt,
     pieces: &[Piece],
     reserved: bool,
 ) -> Result<Outcome, Refusal> {
-    let old = file(turn, ino)?;
+    let old = file(txn, ino)?;
     let base = match at {
         WriteAt::Offsets => 0,
         WriteAt::End if planted(Bug::AppendAtZero) => 0,
         WriteAt::End => old.attr.size,
     };
-    let extents = checked_pieces(turn, base, pieces)?;
+    let extents = checked_pieces(txn, base, pieces)?;
     let end = extents.last().map_or(old.attr.size, ExtentRow::end);
     let bytes = extents.iter().map(|extent| u64::from(extent.len)).sum();
-    space::find_room(turn, Resource::Bytes, bytes, reserved, |turn| {
-        extents.iter().map(|extent| turn.rows.covered(old.content(), extent.offset, extent.end())).sum()
+    space::find_room(txn, Resource::Bytes, bytes, reserved, |txn| {
+        extents.iter().map(|extent| txn.rows.covered(old.content(), extent.offset, extent.end())).sum()
     })?;
-    space::check_history_pressure(turn, &extents, bytes, reserved)?;
+    space::check_history_pressure(txn, &extents, bytes, reserved)?;
 
-    extents.iter().for_each(|extent| history::note_overwrite(turn, &old, extent.offset, extent.end()));
+    extents.iter().for_each(|extent| history::note_overwrite(txn, &old, extent.offset, extent.end()));
     let mut new = old.clone();
-    let freed = place(turn, old.content(), &extents, pieces);
+    let freed = place(txn, old.content(), &extents, pieces);
     new.attr.allocated = (new.attr.allocated + bytes).saturating_sub(freed);
     new.attr.size = old.attr.size.max(end);
-    Ok(Outcome::Entry(content_changed(turn, old, new)))
+    Ok(Outcome::Entry(content_changed(txn, old, new)))
 }
 
 /// Compares and swaps: see [`Upload::Merge`]. Whoever still knows the old extents reads the same by them while history keeps
 /// their chunks, and looks anew when one is missing.
-pub(super) fn merge(turn: &mut Turn, ino: Ino, piece: &Piece, of: &[u8; 32]) -> Result<Outcome, Refusal> {
-    let (content, pieces) = (file(turn, ino)?.content(), std::slice::from_ref(piece));
+pub(super) fn merge(txn: &mut Transaction, ino: Ino, piece: &Piece, of: &[u8; 32]) -> Result<Outcome, Refusal> {
+    let (content, pieces) = (file(txn, ino)?.content(), std::slice::from_ref(piece));
     // What is replaced goes to history, where it is not to drive out what users have changed.
-    if turn.ctx.room.disk_full || !history::has_history_to_spare(turn, u64::from(piece.len)) {
+    if txn.ctx.room.disk_full || !history::has_history_to_spare(txn, u64::from(piece.len)) {
         return Err(Refusal::NoSpace);
     }
-    let merged = checked_pieces(turn, 0, pieces)?;
+    let merged = checked_pieces(txn, 0, pieces)?;
     let end = piece.offset + u64::from(piece.len);
-    let (extents, _) = turn.rows.extents_in(content, piece.offset, end, Upload::MAX_PIECES);
+    let (extents, _) = txn.rows.extents_in(content, piece.offset, end, Upload::MAX_PIECES);
     let reached = extents.iter().try_fold(piece.offset, |at, extent| (extent.offset == at).then(|| extent.end()));
     let digest = Upload::digest(extents.iter().map(|extent| (extent.chunk, extent.chunk_from, extent.len)));
     if (reached, &digest) != (Some(end), of) && !planted(Bug::MergeOverNewer) {
         return Err(Refusal::Overtaken);
     }
-    place(turn, content, &merged, pieces);
+    place(txn, content, &merged, pieces);
     Ok(Outcome::Done)
 }
 
 /// Puts the extents of these pieces over what is there. Returns how many bytes lost their extent.
-pub(super) fn place(turn: &mut Turn, content: Ino, extents: &[ExtentRow], pieces: &[Piece]) -> u64 {
+pub(super) fn place(txn: &mut Transaction, content: Ino, extents: &[ExtentRow], pieces: &[Piece]) -> u64 {
     for (index, (extent, piece)) in extents.iter().zip(pieces).enumerate() {
         if let Source::Inline { payload_from, payload_len } = piece.source {
             debug_assert_eq!(extent.chunk.position().effect() % 256, index as u32);
             let from = payload_from as usize;
-            let content = turn.ctx.payload.slice(from..from + payload_len as usize);
-            turn.keep(&extent.chunk, content);
+            let content = txn.ctx.payload.slice(from..from + payload_len as usize);
+            txn.store_content(&extent.chunk, content);
         }
     }
     let mut freed = 0;
     for extent in extents {
         if !planted(Bug::WriteKeepsExtents) {
-            freed += clear(turn, content, extent.offset, extent.end());
+            freed += clear(txn, content, extent.offset, extent.end());
         }
-        turn.rows.put(&extent_key(content, extent.end()), extent);
-        turn.ledger.refer(&extent.chunk, 1);
-        turn.ledger.uses_bytes(i64::from(extent.len));
+        txn.rows.put(&extent_key(content, extent.end()), extent);
+        txn.ledger.add_references(&extent.chunk, 1);
+        txn.ledger.add_used_bytes(i64::from(extent.len));
     }
     freed
 }
 
 /// Makes a hole, or the file longer, or both.
 pub(super) fn fallocate(
-    turn: &mut Turn,
+    txn: &mut Transaction,
     ino: Ino,
     offset: u64,
     len: u64,
     how: FallocateHow,
 ) -> Result<Outcome, Refusal> {
-    let old = file(turn, ino)?;
+    let old = file(txn, ino)?;
     let end = offset.checked_add(len).filter(|end| *end <= Upload::MAX_FILE_BYTES).ok_or(Refusal::TooLarge)?;
     if len == 0 {
         return Err(Refusal::Invalid);
     }
     let mut new = old.clone();
     if how.clears() {
-        history::note_overwrite(turn, &old, offset, end);
-        let freed = clear(turn, old.content(), offset, end);
+        history::note_overwrite(txn, &old, offset, end);
+        let freed = clear(txn, old.content(), offset, end);
         new.attr.allocated = new.attr.allocated.saturating_sub(freed);
     }
     if how.extends() {
         new.attr.size = new.attr.size.max(end);
     }
-    Ok(Outcome::Entry(content_changed(turn, old, new)))
+    Ok(Outcome::Entry(content_changed(txn, old, new)))
 }
 
 /// Lets a file have bytes of another one, or of itself, without their content's being sent again.
-pub(super) fn clone_range(turn: &mut Turn, from: Range, to: Ino, to_offset: u64) -> Result<Outcome, Refusal> {
+pub(super) fn clone_range(txn: &mut Transaction, from: Range, to: Ino, to_offset: u64) -> Result<Outcome, Refusal> {
     if from.ino.namespace() != to.namespace() {
         return Err(Refusal::CrossNamespace);
     }
-    turn.results.reads.push(Promise::Content(from.ino));
-    let source = file(turn, from.ino)?;
-    let old = file(turn, to)?;
+    txn.results.reads.push(Promise::Content(from.ino));
+    let source = file(txn, from.ino)?;
+    let old = file(txn, to)?;
     let from_end = from.offset.saturating_add(from.len).min(source.attr.size);
-    let (extents, from_end) = turn.rows.extents_in(source.content(), from.offset, from_end, Upload::MAX_CLONED);
+    let (extents, from_end) = txn.rows.extents_in(source.content(), from.offset, from_end, Upload::MAX_CLONED);
     let len = from_end.saturating_sub(from.offset);
     let end = to_offset.checked_add(len).filter(|end| *end <= Upload::MAX_FILE_BYTES).ok_or(Refusal::TooLarge)?;
     if from.ino == to && from.offset < end && to_offset < from_end {
         return Err(Refusal::Invalid);
     }
     if len == 0 {
-        turn.results.reads_attr(&old.attr);
+        txn.results.reads_attr(&old.attr);
         return Ok(Outcome::Cloned { to: old.attr, len });
     }
 
     let ends = |extent: &ExtentRow| (extent.offset.max(from.offset), extent.end().min(from_end));
     let adds = extents.iter().map(ends).map(|(start, stop)| stop - start).sum();
-    space::find_room(turn, Resource::Bytes, adds, false, |turn| {
-        turn.rows.covered(old.content(), to_offset, end).min(adds)
+    space::find_room(txn, Resource::Bytes, adds, false, |txn| {
+        txn.rows.covered(old.content(), to_offset, end).min(adds)
     })?;
 
     let mut new = old.clone();
-    history::note_overwrite(turn, &old, to_offset, end);
-    let freed = clear(turn, old.content(), to_offset, end);
+    history::note_overwrite(txn, &old, to_offset, end);
+    let freed = clear(txn, old.content(), to_offset, end);
     let mut added = 0;
     for extent in extents {
         let (start, stop) = ends(&extent);
@@ -150,64 +150,65 @@ pub(super) fn clone_range(turn: &mut Turn, from: Range, to: Ino, to_offset: u64)
             offset: start - from.offset + to_offset,
             len: (stop - start) as u32,
             chunk_from: extent.chunk_from + (start - extent.offset) as u32,
-            begin: turn.ctx.begin(),
+            begin: txn.ctx.begin(),
             ..extent
         };
-        turn.rows.put(&extent_key(old.content(), part.end()), &part);
-        turn.ledger.refer(&part.chunk, 1);
+        txn.rows.put(&extent_key(old.content(), part.end()), &part);
+        txn.ledger.add_references(&part.chunk, 1);
         added += u64::from(part.len);
     }
-    turn.ledger.uses_bytes(added as i64);
+    txn.ledger.add_used_bytes(added as i64);
     new.attr.allocated = (new.attr.allocated + added).saturating_sub(freed);
     new.attr.size = new.attr.size.max(end);
-    let attr = content_changed(turn, old, new);
+    let attr = content_changed(txn, old, new);
     Ok(Outcome::Cloned { to: attr, len })
 }
 
 /// Notes that a file's content is another one from here on.
-fn content_changed(turn: &mut Turn, old: InodeRow, mut new: InodeRow) -> Attr {
+fn content_changed(txn: &mut Transaction, old: InodeRow, mut new: InodeRow) -> Attr {
     let ino = new.attr.ino;
     (new.attr.mtime, new.attr.ctime) = (old.attr.mtime, old.attr.ctime);
-    new.attr.written(turn.ctx.time);
-    new.attr.version = turn.ctx.at;
-    save(turn, &old, new.clone());
-    turn.results.changes.push(Promise::Content(ino));
-    turn.results.opened.push(ino);
-    turn.results.changed(new.attr)
+    new.attr.written(txn.ctx.time);
+    new.attr.version = txn.ctx.at;
+    save(txn, &old, new.clone());
+    txn.results.changes.push(Promise::Content(ino));
+    txn.results.opened.push(ino);
+    txn.results.note_changed(new.attr)
 }
 
 /// Brings a file to a size: content beyond it goes, a hole grows before it.
-pub(super) fn resize(turn: &mut Turn, row: &mut InodeRow, size: u64) {
+pub(super) fn resize(txn: &mut Transaction, row: &mut InodeRow, size: u64) {
     match size {
         _ if planted(Bug::TruncateKeepsContent) => {}
-        0 => orphans::empty(turn, row),
+        0 => orphans::empty(txn, row),
         _ if size < row.attr.size => {
-            history::note_overwrite(turn, row, size, u64::MAX);
-            let freed = clear(turn, row.content(), size, u64::MAX);
+            history::note_overwrite(txn, row, size, u64::MAX);
+            let freed = clear(txn, row.content(), size, u64::MAX);
             row.attr.allocated = row.attr.allocated.saturating_sub(freed);
         }
         _ => {}
     }
     row.attr.size = size;
-    row.attr.version = turn.ctx.at;
+    row.attr.version = txn.ctx.at;
 }
 
 /// Ends all content in `from..to`, trimming extents that reach beyond. Returns
 /// how many bytes lost their extent. Work grows with the number of extents there.
-fn clear(turn: &mut Turn, content: Ino, from: u64, to: u64) -> u64 {
+fn clear(txn: &mut Transaction, content: Ino, from: u64, to: u64) -> u64 {
     let mut all = usize::MAX;
-    clear_some(turn, content, from, to, &mut all)
+    clear_some(txn, content, from, to, &mut all)
 }
 
 /// The same with as many extents as are `left` to be ended. If none is left then, there may be more.
-pub(super) fn clear_some(turn: &mut Turn, content: Ino, from: u64, to: u64, left: &mut usize) -> u64 {
+pub(super) fn clear_some(txn: &mut Transaction, content: Ino, from: u64, to: u64, left: &mut usize) -> u64 {
     let (mut freed, mut reached) = (0, from);
     loop {
         let at_once = CLEAR_BATCH.min(*left);
         let mut batch: Vec<ExtentRow> = Vec::new();
         // Behind what is gone already: until the next checkpoint that would be passed over each time.
-        let (start, stop) = (extent_key(content, reached.saturating_add(1)), after(&extent_key(content, u64::MAX)));
-        turn.rows.scan(&start, &stop, &mut |_, value| {
+        let (start, stop) =
+            (extent_key(content, reached.saturating_add(1)), prefix_end(&extent_key(content, u64::MAX)));
+        txn.rows.scan(&start, &stop, &mut |_, value| {
             let extent: ExtentRow = decode(value);
             let inside = extent.offset < to;
             if inside {
@@ -219,7 +220,7 @@ pub(super) fn clear_some(turn: &mut Turn, content: Ino, from: u64, to: u64, left
         let is_last = batch.len() < at_once || *left == 0;
         reached = batch.last().map_or(reached, ExtentRow::end);
         for extent in batch {
-            freed += cut(turn, content, &extent, from, to);
+            freed += cut(txn, content, &extent, from, to);
         }
         if is_last {
             return freed;
@@ -228,10 +229,10 @@ pub(super) fn clear_some(turn: &mut Turn, content: Ino, from: u64, to: u64, left
 }
 
 /// Ends one extent that overlaps `from..to`, and begins what stays of it.
-fn cut(turn: &mut Turn, content: Ino, extent: &ExtentRow, from: u64, to: u64) -> u64 {
+fn cut(txn: &mut Transaction, content: Ino, extent: &ExtentRow, from: u64, to: u64) -> u64 {
     let mut kept = 0;
-    if !history::retire(turn, &extent_key(content, extent.end()), &extent.begin, extent) {
-        turn.ledger.refer(&extent.chunk, -1);
+    if !history::retire(txn, &extent_key(content, extent.end()), &extent.begin, extent) {
+        txn.ledger.add_references(&extent.chunk, -1);
     }
     let parts = [(extent.offset, from.min(extent.end())), (to.max(extent.offset), extent.end())];
     let stay = if planted(Bug::CutLosesTail) { 1 } else { parts.len() };
@@ -240,20 +241,20 @@ fn cut(turn: &mut Turn, content: Ino, extent: &ExtentRow, from: u64, to: u64) ->
             offset: start,
             len: (end - start) as u32,
             chunk_from: extent.chunk_from + (start - extent.offset) as u32,
-            begin: turn.ctx.begin(),
+            begin: txn.ctx.begin(),
             ..extent.clone()
         };
-        turn.rows.put(&extent_key(content, end), &part);
-        turn.ledger.refer(&part.chunk, i64::from(!planted(Bug::CutPartNotCounted)));
+        txn.rows.put(&extent_key(content, end), &part);
+        txn.ledger.add_references(&part.chunk, i64::from(!planted(Bug::CutPartNotCounted)));
         kept += end - start;
     }
     let freed = u64::from(extent.len) - kept;
-    turn.ledger.uses_bytes(-(freed as i64));
+    txn.ledger.add_used_bytes(-(freed as i64));
     freed
 }
 
-fn file(turn: &mut Turn, ino: Ino) -> Result<InodeRow, Refusal> {
-    let row = turn.inode(ino)?;
+fn file(txn: &mut Transaction, ino: Ino) -> Result<InodeRow, Refusal> {
+    let row = txn.inode(ino)?;
     match row.attr.kind {
         FileKind::File => Ok(row),
         FileKind::Dir => Err(Refusal::IsDirectory),
@@ -262,13 +263,13 @@ fn file(turn: &mut Turn, ino: Ino) -> Result<InodeRow, Refusal> {
 }
 
 /// The pieces as extents, if all of them may be written.
-pub(super) fn checked_pieces(turn: &mut Turn, base: u64, pieces: &[Piece]) -> Result<Vec<ExtentRow>, Refusal> {
+pub(super) fn checked_pieces(txn: &mut Transaction, base: u64, pieces: &[Piece]) -> Result<Vec<ExtentRow>, Refusal> {
     let inline = pieces.iter().map(|piece| match piece.source {
         Source::Inline { payload_len, .. } => u64::from(payload_len),
         Source::Chunk(_) => 0,
     });
     // Each piece has content of its own, which is kept for each.
-    if pieces.is_empty() || pieces.len() > Upload::MAX_PIECES || inline.sum::<u64>() > turn.ctx.payload.len() as u64 {
+    if pieces.is_empty() || pieces.len() > Upload::MAX_PIECES || inline.sum::<u64>() > txn.ctx.payload.len() as u64 {
         return Err(Refusal::Invalid);
     }
     let mut extents: Vec<ExtentRow> = Vec::with_capacity(pieces.len());
@@ -285,17 +286,17 @@ pub(super) fn checked_pieces(turn: &mut Turn, base: u64, pieces: &[Piece]) -> Re
         }
         let chunk = match &piece.source {
             Source::Chunk(name) => {
-                if !may_quote(turn, name) {
+                if !may_quote(txn, name) {
                     return Err(Refusal::ForeignChunk);
                 }
                 *name
             }
             Source::Inline { payload_from, payload_len } => {
-                inline_name(&turn.ctx, index as u32, *payload_from, *payload_len)?
+                inline_name(&txn.ctx, index as u32, *payload_from, *payload_len)?
             }
         };
         let (len, chunk_from, key) = (piece.len, piece.chunk_from, piece.key.clone());
-        extents.push(ExtentRow { offset, len, chunk, chunk_from, key, begin: turn.ctx.begin() });
+        extents.push(ExtentRow { offset, len, chunk, chunk_from, key, begin: txn.ctx.begin() });
     }
     Ok(extents)
 }
@@ -308,23 +309,23 @@ fn inline_name(ctx: &RequestContext, index: u32, from: u32, len: u32) -> Result<
         return Err(Refusal::Invalid);
     }
     let hash = *blake3::hash(content).as_bytes();
-    Ok(ChunkName::inline(ctx.stands, index, ctx.by, hash))
+    Ok(ChunkName::inline(ctx.request_at, index, ctx.by, hash))
 }
 
 /// Whether this request may quote a chunk.
-fn may_quote(turn: &mut Turn, name: &ChunkName) -> bool {
-    if turn.is_referenced(name) {
+fn may_quote(txn: &mut Transaction, name: &ChunkName) -> bool {
+    if txn.is_referenced(name) {
         return true;
     }
     // What came in a request was referred to by that very request. Of an epoch that is over
     // only what was referred to is known to be on a disk.
     let may = name.topic == Topic::Chunks
-        && name.epoch == turn.ctx.at.epoch
-        && name.partition == turn.ctx.at.partition
-        && turn.ctx.lineage.contains(&name.session)
-        && turn.rows.get_bytes(&freed_key(name)).is_none();
+        && name.epoch == txn.ctx.at.epoch
+        && name.partition == txn.ctx.at.partition
+        && txn.ctx.lineage.contains(&name.session)
+        && txn.rows.get_bytes(&freed_key(name)).is_none();
     if may {
-        turn.results.quoted_before = turn.results.quoted_before.max(name.offset.saturating_add(1));
+        txn.results.referenced_before = txn.results.referenced_before.max(name.offset.saturating_add(1));
     }
     may
 }

@@ -4,8 +4,8 @@
 
 use super::Rows;
 use super::schema::{
-    AuthorId, Begin, InodeRow, STATE_CONTENT_BYTES, Timeline, chunk_key, content_key, covering, encode, inode_key,
-    timeline_key,
+    AuthorId, Begin, InodeRow, STATE_CONTENT_BYTES, Timeline, chunk_key, content_key, covering_lease, encode,
+    inode_key, timeline_key,
 };
 use crate::effect::{Effect, Urgency};
 use crate::features::Feature;
@@ -19,7 +19,7 @@ use proto::{Ino, LogTime, NamespaceId, Position, SessionId, Time};
 use std::collections::BTreeMap;
 
 /// The transaction of one frame of the log.
-pub struct Turn<'a> {
+pub struct Transaction<'a> {
     pub rows: Rows<'a>,
     pub ctx: RequestContext,
     pub results: Results,
@@ -48,11 +48,11 @@ pub struct RequestContext {
     pub lineage: Vec<SessionId>,
     pub payload: Bytes,
     /// Where the request itself stands in the log: what came in it is named by that.
-    pub stands: Position,
+    pub request_at: Position,
     /// What it may add.
     pub room: Room,
     /// If it is entered again: what it is judged by.
-    pub again: Option<Again>,
+    pub replay: Option<ReplayContext>,
 }
 
 /// The events of a turn. Lower components add them, and higher ones act on them.
@@ -64,7 +64,7 @@ pub struct Results {
     /// What the outcome promises, if the session may have promises.
     pub grants: Vec<Promise>,
     /// What the session has made by its own word, and works with already.
-    pub made: Vec<Promise>,
+    pub created_locally: Vec<Promise>,
     pub urgency: Urgency,
     /// Files that the session may have open from now on.
     pub opened: Vec<Ino>,
@@ -77,7 +77,7 @@ pub struct Results {
     /// Chunks that nothing refers to any more.
     pub freed: Vec<ChunkName>,
     /// The uploads that are quoted stand before this offset of the partition's chunks.
-    pub quoted_before: u64,
+    pub referenced_before: u64,
 }
 
 /// The usage that `tree::settle` has yet to store, and the counters that bound a turn's work.
@@ -88,12 +88,12 @@ pub struct Ledger {
     pub inodes_used: i64,
     pub history_bytes: i64,
     /// Rows that went to history so far, and those that have been made room for.
-    pub remembered: usize,
-    pub bounded: usize,
+    pub history_rows_added: usize,
+    pub history_rows_checked: usize,
     /// Extents are still to be taken out of files that have ended.
     pub has_orphans: bool,
     /// Extents and inodes that have been taken out in this turn.
-    pub ended: usize,
+    pub rows_removed: usize,
     pub cached_timeline: Option<(NamespaceId, Timeline)>,
 }
 
@@ -110,23 +110,23 @@ pub struct Room {
 
 /// What a change that is entered again is judged by.
 #[derive(Clone)]
-pub struct Again {
+pub struct ReplayContext {
     /// The highest position that its mount had heard of when it was made.
     pub seen: Position,
     /// The session and those that it follows, but for those in which the change may have been applied.
     pub own: Vec<SessionId>,
-    pub may_be_done: bool,
+    pub may_be_applied: bool,
     /// The last of its kind that was refused.
     pub refused_at: Option<Position>,
 }
 
-impl<'a> Turn<'a> {
-    pub fn new(kv: &'a mut dyn Kv, before: &[u8; 32], at: Position, now: LogTime) -> Turn<'a> {
+impl<'a> Transaction<'a> {
+    pub fn new(kv: &'a mut dyn Kv, before: &[u8; 32], at: Position, now: LogTime) -> Transaction<'a> {
         let mut digest = blake3::Hasher::new();
         digest.update(before);
         digest.update(&encode(&at));
-        let ctx = RequestContext { version: 1, at, now, stands: at, ..RequestContext::default() };
-        Turn { rows: Rows { kv, digest }, ctx, results: Results::default(), ledger: Ledger::default() }
+        let ctx = RequestContext { version: 1, at, now, request_at: at, ..RequestContext::default() };
+        Transaction { rows: Rows { kv, digest }, ctx, results: Results::default(), ledger: Ledger::default() }
     }
 
     /// Ends the turn: the state's hash after it, and what the world is to do.
@@ -160,7 +160,7 @@ impl<'a> Turn<'a> {
     }
 
     /// Keeps sealed content: small in the state, larger in the packs.
-    pub fn keep(&mut self, name: &ChunkName, content: Bytes) {
+    pub fn store_content(&mut self, name: &ChunkName, content: Bytes) {
         if content.len() <= STATE_CONTENT_BYTES {
             self.rows.put_bytes(&content_key(&name.to_bytes()), &content);
         } else {
@@ -213,46 +213,46 @@ impl RequestContext {
 
 impl Results {
     /// Forgets what an earlier request of the turn has touched.
-    pub fn touch_nothing(&mut self) {
+    pub fn reset_request(&mut self) {
         self.reads.clear();
         self.changes.clear();
         self.grants.clear();
-        self.made.clear();
+        self.created_locally.clear();
         self.opened.clear();
         self.accesses.clear();
         self.nameless.clear();
     }
 
     /// Whether the session works with this already, as it has made it by its own word.
-    pub fn has_made(&self, thing: &Promise) -> bool {
-        self.made.contains(thing) && !planted(Bug::MadeNotDelegated)
+    pub fn is_created_locally(&self, thing: &Promise) -> bool {
+        self.created_locally.contains(thing) && !planted(Bug::MadeNotDelegated)
     }
 
     /// Notes that the outcome shows these attributes.
     pub fn reads_attr(&mut self, attr: &Attr) {
-        self.reads.push(covering(attr));
+        self.reads.push(covering_lease(attr));
         if attr.kind == FileKind::File {
             self.reads.push(Promise::Content(attr.ino));
         }
     }
 
     /// Notes that the answer shows these attributes, and promises them.
-    pub fn shown(&mut self, attr: Attr) -> Attr {
+    pub fn note_shown(&mut self, attr: Attr) -> Attr {
         self.reads_attr(&attr);
-        self.grants.push(covering(&attr));
+        self.grants.push(covering_lease(&attr));
         attr
     }
 
     /// That an inode is gone is known by its number alone.
-    pub fn reads_gone(&mut self, ino: Ino) {
+    pub fn reads_inode(&mut self, ino: Ino) {
         self.reads.extend([Promise::Inode(ino), Promise::Dir(ino), Promise::Content(ino)]);
     }
 
     /// Notes that an inode is now like this, and that the answer says so.
-    pub fn changed(&mut self, attr: Attr) -> Attr {
-        let covering = covering(&attr);
-        self.changes.push(covering);
-        self.grants.push(covering);
+    pub fn note_changed(&mut self, attr: Attr) -> Attr {
+        let covering_lease = covering_lease(&attr);
+        self.changes.push(covering_lease);
+        self.grants.push(covering_lease);
         let content = Promise::Content(attr.ino);
         if attr.kind == FileKind::File {
             self.reads.push(content);
@@ -266,11 +266,11 @@ impl Results {
 
 impl Ledger {
     /// One more (or one less) extent or history row that refers to a chunk.
-    pub fn refer(&mut self, chunk: &ChunkName, by: i64) {
+    pub fn add_references(&mut self, chunk: &ChunkName, by: i64) {
         *self.references.entry(*chunk).or_default() += by;
     }
 
-    pub fn uses_bytes(&mut self, by: i64) {
+    pub fn add_used_bytes(&mut self, by: i64) {
         self.bytes_used += by;
     }
 }
@@ -281,7 +281,7 @@ impl Default for Results {
             reads: Vec::new(),
             changes: Vec::new(),
             grants: Vec::new(),
-            made: Vec::new(),
+            created_locally: Vec::new(),
             urgency: Urgency::Awaited,
             opened: Vec::new(),
             accesses: Vec::new(),
@@ -289,7 +289,7 @@ impl Default for Results {
             effects: Vec::new(),
             notices: Vec::new(),
             freed: Vec::new(),
-            quoted_before: 0,
+            referenced_before: 0,
         }
     }
 }
@@ -304,9 +304,9 @@ impl Room {
     }
 }
 
-impl Again {
+impl ReplayContext {
     /// Whether others have done this since.
-    pub fn is_others(&self, begin: &Begin) -> bool {
+    pub fn is_concurrent_change(&self, begin: &Begin) -> bool {
         begin.at > self.seen && !self.own.contains(&begin.by)
     }
 }

@@ -2,13 +2,13 @@
 //! the state or is dropped. What becomes of the rows and of the state's hash is the same as without.
 
 use super::Rows;
-use super::turn::{Ledger, Results, Turn};
+use super::transaction::{Ledger, Results, Transaction};
 use crate::kv::Kv;
 use std::collections::BTreeMap;
 
 /// Changes that are not made yet, over the rows that they change.
 struct Overlay<'a> {
-    under: &'a mut dyn Kv,
+    base: &'a mut dyn Kv,
     /// By key the new value; `None` where the row goes.
     changed: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
@@ -17,7 +17,7 @@ impl Kv for Overlay<'_> {
     fn get(&mut self, key: &[u8]) -> Option<Vec<u8>> {
         match self.changed.get(key) {
             Some(value) => value.clone(),
-            None => self.under.get(key),
+            None => self.base.get(key),
         }
     }
 
@@ -34,52 +34,52 @@ impl Kv for Overlay<'_> {
             return;
         }
         let mut changed = self.changed.range(from.to_vec()..to.to_vec()).peekable();
-        let mut goes_on = true;
-        self.under.scan(from, to, &mut |key, value| {
+        let mut wants_more = true;
+        self.base.scan(from, to, &mut |key, value| {
             while let Some((new_key, new)) = changed.next_if(|(new_key, _)| new_key.as_slice() < key) {
-                goes_on = new.as_ref().is_none_or(|new| visit(new_key, new));
-                if !goes_on {
+                wants_more = new.as_ref().is_none_or(|new| visit(new_key, new));
+                if !wants_more {
                     return false;
                 }
             }
-            goes_on = match changed.next_if(|(new_key, _)| new_key.as_slice() == key) {
+            wants_more = match changed.next_if(|(new_key, _)| new_key.as_slice() == key) {
                 Some((_, new)) => new.as_ref().is_none_or(|new| visit(key, new)),
                 None => visit(key, value),
             };
-            goes_on
+            wants_more
         });
-        while goes_on && let Some((key, new)) = changed.next() {
-            goes_on = new.as_ref().is_none_or(|new| visit(key, new));
+        while wants_more && let Some((key, new)) = changed.next() {
+            wants_more = new.as_ref().is_none_or(|new| visit(key, new));
         }
     }
 }
 
-impl Turn<'_> {
-    /// Does a request's work if `may` finds nothing against it afterwards, looking at what it touched; else it has
+impl Transaction<'_> {
+    /// Does a request's work if `validate` finds nothing against it afterwards, looking at what it touched; else it has
     /// never been done. The turn must have nothing of another request in it that is not settled.
     pub fn attempt<T, E>(
         &mut self,
-        work: impl FnOnce(&mut Turn) -> T,
-        may: impl FnOnce(&Turn) -> Result<(), E>,
+        work: impl FnOnce(&mut Transaction) -> T,
+        validate: impl FnOnce(&Transaction) -> Result<(), E>,
     ) -> Result<T, E> {
-        let mut overlay = Overlay { under: &mut *self.rows.kv, changed: BTreeMap::new() };
-        let Ledger { remembered, bounded, has_orphans, ended, .. } = self.ledger;
-        let mut trial = Turn {
+        let mut overlay = Overlay { base: &mut *self.rows.kv, changed: BTreeMap::new() };
+        let Ledger { history_rows_added, history_rows_checked, has_orphans, rows_removed, .. } = self.ledger;
+        let mut tentative = Transaction {
             rows: Rows { kv: &mut overlay, digest: self.rows.digest.clone() },
             ctx: self.ctx.clone(),
             results: Results::default(),
-            ledger: Ledger { remembered, bounded, has_orphans, ended, ..Ledger::default() },
+            ledger: Ledger { history_rows_added, history_rows_checked, has_orphans, rows_removed, ..Ledger::default() },
         };
-        let done = work(&mut trial);
-        may(&trial)?;
+        let done = work(&mut tentative);
+        validate(&tentative)?;
 
-        let Turn { rows: Rows { digest, kv: _ }, ctx: _, results, ledger } = trial;
+        let Transaction { rows: Rows { digest, kv: _ }, ctx: _, results, ledger } = tentative;
         // No `..`, so that a new kind of result cannot be forgotten here.
         let Results {
             reads,
             changes,
             grants,
-            made,
+            created_locally,
             urgency: _,
             opened,
             accesses,
@@ -87,23 +87,23 @@ impl Turn<'_> {
             effects,
             notices,
             freed,
-            quoted_before,
+            referenced_before,
         } = results;
-        let Overlay { under, changed } = overlay;
+        let Overlay { base, changed } = overlay;
         for (key, value) in changed {
             match value {
-                Some(value) => under.put(&key, &value),
-                None => under.delete(&key),
+                Some(value) => base.put(&key, &value),
+                None => base.delete(&key),
             }
         }
         (self.rows.digest, self.ledger) = (digest, ledger);
         let own = &mut self.results;
-        (own.reads, own.changes, own.grants, own.made) = (reads, changes, grants, made);
+        (own.reads, own.changes, own.grants, own.created_locally) = (reads, changes, grants, created_locally);
         (own.opened, own.accesses, own.nameless) = (opened, accesses, nameless);
         own.effects.extend(effects);
         own.notices.extend(notices);
         own.freed.extend(freed);
-        own.quoted_before = own.quoted_before.max(quoted_before);
+        own.referenced_before = own.referenced_before.max(referenced_before);
         Ok(done)
     }
 }
@@ -147,15 +147,15 @@ mod tests {
         fn an_overlay_reads_as_if_its_changes_were_made(
             before in changes(), later in changes(), from in 0..13_u8, to in 0..13_u8, limit in 1..6_usize
         ) {
-            let mut under = MemoryKv::default();
-            make(&mut under, &before);
-            let mut made = under.clone();
-            make(&mut made, &later);
-            let mut overlay = Overlay { under: &mut under, changed: BTreeMap::new() };
+            let mut base = MemoryKv::default();
+            make(&mut base, &before);
+            let mut expected = base.clone();
+            make(&mut expected, &later);
+            let mut overlay = Overlay { base: &mut base, changed: BTreeMap::new() };
             make(&mut overlay, &later);
-            prop_assert_eq!(scanned(&mut overlay, from, to, limit), scanned(&mut made, from, to, limit));
+            prop_assert_eq!(scanned(&mut overlay, from, to, limit), scanned(&mut expected, from, to, limit));
             for key in 0..12 {
-                prop_assert_eq!(overlay.get(&[key]), made.get(&[key]));
+                prop_assert_eq!(overlay.get(&[key]), expected.get(&[key]));
             }
         }
     }
