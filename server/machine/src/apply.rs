@@ -94,7 +94,7 @@ impl Machine {
                 }
                 self.clients.bound_kept(&mut txn);
                 self.serve_flushed(&mut txn);
-                self.go_on(&mut txn);
+                self.resume_queued(&mut txn);
                 self.clients.uploads.mark_freed(&mut txn, &self.clients.sessions);
                 #[cfg(feature = "simulation")]
                 self.clients.quotas.tell_room(&mut txn, &self.clients.sessions);
@@ -133,9 +133,9 @@ impl Machine {
 
     /// Opens a client's frame under its session's key. A client is no server: what it
     /// sealed itself and cannot be read must not stop any.
-    fn open<T: DeserializeOwned>(&self, key: &Key, frame: &Frame) -> Result<Result<T, Refusal>, Stop> {
+    fn decrypt<T: DeserializeOwned>(&self, key: &Key, frame: &Frame) -> Result<Result<T, Refusal>, Stop> {
         match seal::open(key, frame, &self.context(Direction::ToServer)) {
-            Ok(opened) => Ok(Ok(opened.body)),
+            Ok(decrypted) => Ok(Ok(decrypted.body)),
             Err(SealError::Unreadable { .. }) => Ok(Err(Refusal::NotUnderstood)),
             Err(_) => Err(Stop::Skip("not authentic")),
         }
@@ -146,8 +146,8 @@ impl Machine {
             return Err(Stop::Skip("session open with a nonzero number"));
         }
         let ticket =
-            open_ticket(&self.secrets, &frame.payload()).map_err(by_server("session open without a ticket"))?;
-        let body = self.open(&ticket.key, frame)?;
+            open_ticket(&self.secrets, &frame.payload()).map_err(stop_or_skip("session open without a ticket"))?;
+        let body = self.decrypt(&ticket.key, frame)?;
         self.clients.open_session(txn, &self.secrets, frame, ticket, body)
     }
 
@@ -159,8 +159,8 @@ impl Machine {
                 let record = seal::open(&key, frame, &context).or(Err(Stop::NotUnderstood(reason)))?.body;
                 self.account_record(txn, frame, record)
             }
-            opened => {
-                let record = opened.map_err(by_server("not authentic"))?.body.record;
+            decrypted => {
+                let record = decrypted.map_err(stop_or_skip("not authentic"))?.body.record;
                 self.server_record(txn, frame, record, append_time_ms)
             }
         }
@@ -168,7 +168,7 @@ impl Machine {
 }
 
 /// What a server has sealed and this one does not understand stops it; what none has sealed is skipped.
-fn by_server(otherwise: &'static str) -> impl Fn(SealError) -> Stop {
+fn stop_or_skip(otherwise: &'static str) -> impl Fn(SealError) -> Stop {
     move |error| match error {
         SealError::Unreadable { reason } => Stop::NotUnderstood(reason),
         _ => Stop::Skip(otherwise),

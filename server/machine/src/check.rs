@@ -14,7 +14,7 @@ mod shares;
 mod tree;
 
 use super::Machine;
-use super::dump::Live;
+use super::dump::MemoryState;
 use super::kv::Kv;
 use super::rows::{counted_chunk, is_referenced, prefix_end, table, try_decode};
 use proto::chunk::ChunkName;
@@ -80,7 +80,7 @@ impl Violations {
 /// A check under way.
 struct Check<'a> {
     machine: &'a Machine,
-    live: &'a Live,
+    live: &'a MemoryState,
     kv: &'a mut dyn Kv,
     report: StateReport,
 }
@@ -89,7 +89,7 @@ struct Check<'a> {
 /// refers to and the rows do not hold to `packed`, once per namespace, with the
 /// namespace: it must be in the packs, once it has been ingested.
 pub fn check(machine: &Machine, kv: &mut dyn Kv, packed: &mut dyn FnMut(NamespaceId, &ChunkName)) -> StateReport {
-    let live = &machine.live();
+    let live = &machine.memory_state();
     let applied = machine.last_applied().map(|at| at.offset);
     let sessions = live.sessions.len() as u64;
     let (partition, epoch) = (machine.partition, live.epoch.0);

@@ -56,7 +56,7 @@ pub enum Modifier {
 }
 
 /// A [`Request`] with its command decoded, before its session admits it.
-pub struct Decoded {
+pub struct DecodedRequest {
     pub command: Command,
     pub acked: Acked,
     pub time: Time,
@@ -69,7 +69,7 @@ pub struct Decoded {
 /// What a request says, and where.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(into = "StoredRequest", try_from = "StoredRequest")]
-pub struct Asked {
+pub struct ClientRequest {
     pub command: Command,
     pub payload: Bytes,
     /// The client's own time, and the one that counts.
@@ -79,7 +79,7 @@ pub struct Asked {
     /// Its program has been answered already.
     pub local: bool,
     /// What comes right behind it.
-    pub then: Vec<Later>,
+    pub then: Vec<BatchedChange>,
     /// See [`Request::seen`].
     pub seen: Option<Position>,
     /// See [`Request::done_in`].
@@ -91,7 +91,7 @@ pub struct Asked {
 
 /// One of several changes in a request, but for the first.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Later {
+pub struct BatchedChange {
     pub op: Op,
     pub sent: Time,
     pub time: Time,
@@ -99,9 +99,9 @@ pub struct Later {
 }
 
 /// An outcome, and content from the state that goes along.
-pub type Done = (Result<Outcome, Refusal>, Bytes);
+pub type OpResult = (Result<Outcome, Refusal>, Bytes);
 
-/// An [`Asked`] in a checkpoint. The names and the order of the fields are frozen.
+/// An [`ClientRequest`] in a checkpoint. The names and the order of the fields are frozen.
 #[derive(Serialize, Deserialize)]
 struct StoredRequest {
     op: Op,
@@ -112,7 +112,7 @@ struct StoredRequest {
     request_at: Position,
     local: bool,
     #[serde(default)]
-    then: Vec<Later>,
+    then: Vec<BatchedChange>,
     #[serde(default)]
     seen: Option<Position>,
     #[serde(default)]
@@ -122,7 +122,7 @@ struct StoredRequest {
     extension: Option<Extension>,
 }
 
-impl Asked {
+impl ClientRequest {
     /// The first operation. A call has none.
     pub fn op(&self) -> Option<&Op> {
         self.command.op()
@@ -145,7 +145,7 @@ impl Asked {
     }
 
     /// Whether it is entered again, and puts a name or content somewhere.
-    pub fn puts_again(&self) -> bool {
+    pub fn is_replayed_addition(&self) -> bool {
         let puts = |upload: &Upload| {
             matches!(
                 upload,
@@ -161,9 +161,9 @@ impl Asked {
 
     /// Whether it waits behind all that its session has entered again. What was answered under a delegation finds nothing of that
     /// waiting: the delegation came with the answer to a request that has waited.
-    pub fn follows_again(&self) -> bool {
-        let has_a_place = self.command.is_read_or_call() || self.op().is_some_and(|op| op.named().next().is_some());
-        has_a_place && !self.local && !planted(Bug::AgainOvertaken)
+    pub fn must_follow_replay(&self) -> bool {
+        let is_ordered = self.command.is_read_or_call() || self.op().is_some_and(|op| op.named().next().is_some());
+        is_ordered && !self.local && !planted(Bug::AgainOvertaken)
     }
 
     /// About how many bytes it takes.
@@ -175,14 +175,14 @@ impl Asked {
     }
 
     /// Copies what came along: else it would hold the whole record, whatever else came in it.
-    pub fn own_payloads(&mut self) {
+    pub fn copy_payloads(&mut self) {
         let payloads = std::iter::once(&mut self.payload).chain(self.then.iter_mut().map(|later| &mut later.payload));
         payloads.for_each(|payload| *payload = Bytes::copy_from_slice(payload));
     }
 
     /// Lets a simulation know that it waits.
     #[cfg(feature = "simulation")]
-    pub fn tell_waits(&self) {
+    pub fn report_queued(&self) {
         for (op, sent, ..) in self.each() {
             proto::simulation::seen(&proto::simulation::Seen::Waits { sent, op });
         }
@@ -196,7 +196,7 @@ impl Asked {
 
     /// Whether it does not wait for a session that is delegated a file's content without what covers the file. A copy that is
     /// entered again has to: in a new epoch nothing else of its source is looked at.
-    pub fn passes_content(&self) -> bool {
+    pub fn bypasses_content_delegations(&self) -> bool {
         self.local || self.seen.is_some() && !matches!(self.op(), Some(Op::Upload(Upload::Clone { .. })))
     }
 
@@ -206,8 +206,8 @@ impl Asked {
     }
 }
 
-impl Decoded {
-    pub fn new(request: Request, extension: Option<Extension>, version: u32) -> Result<Decoded, Refusal> {
+impl DecodedRequest {
+    pub fn new(request: Request, extension: Option<Extension>, version: u32) -> Result<DecodedRequest, Refusal> {
         if extension.as_ref().is_some_and(|extension| !is_understood(extension, version)) {
             return Err(Refusal::NotUnderstood);
         }
@@ -216,7 +216,7 @@ impl Decoded {
         if local && !matches!(command, Command::Op(_, None)) {
             return Err(Refusal::Invalid);
         }
-        Ok(Decoded { command, acked, time, local, then, seen, done_in })
+        Ok(DecodedRequest { command, acked, time, local, then, seen, done_in })
     }
 }
 
@@ -331,25 +331,26 @@ impl Modifier {
     }
 }
 
-impl From<Asked> for StoredRequest {
-    fn from(asked: Asked) -> StoredRequest {
-        let Asked { command, payload, sent, time, request_at, local, then, seen, done_in, flushed: _ } = asked;
+impl From<ClientRequest> for StoredRequest {
+    fn from(request: ClientRequest) -> StoredRequest {
+        let ClientRequest { command, payload, sent, time, request_at, local, then, seen, done_in, flushed: _ } =
+            request;
         let (op, extension) = command.into_wire();
         StoredRequest { op, payload, sent, time, request_at, local, then, seen, done_in, extension }
     }
 }
 
-impl TryFrom<StoredRequest> for Asked {
+impl TryFrom<StoredRequest> for ClientRequest {
     type Error = &'static str;
 
-    fn try_from(stored: StoredRequest) -> Result<Asked, Self::Error> {
+    fn try_from(stored: StoredRequest) -> Result<ClientRequest, Self::Error> {
         let StoredRequest { op, payload, sent, time, request_at, local, then, seen, done_in, extension } = stored;
         let command = Command::from_wire(op, extension).or(Err("a queued request has an invalid extension"))?;
-        Ok(Asked { command, payload, sent, time, request_at, local, then, seen, done_in, flushed: None })
+        Ok(ClientRequest { command, payload, sent, time, request_at, local, then, seen, done_in, flushed: None })
     }
 }
 
-pub fn respond(result: Result<Response, Refusal>) -> Done {
+pub fn respond(result: Result<Response, Refusal>) -> OpResult {
     let payload = result.as_ref().map(Response::encode).unwrap_or_default();
     (result.map(|_| Outcome::Done), payload)
 }
@@ -360,7 +361,7 @@ mod tests {
 
     fn decode(op: Op, extension: Extension, local: bool, version: u32) -> Option<Refusal> {
         let request = Request { local, ..Request::bare(Acked::default(), Time::default(), op) };
-        Decoded::new(request, Some(extension), version).err()
+        DecodedRequest::new(request, Some(extension), version).err()
     }
 
     #[test]
@@ -391,9 +392,9 @@ mod tests {
             Extension::Barrier,
         );
         let stored = rmp_serde::to_vec(&fields).unwrap();
-        let asked: Asked = proto::msgpack::decode(&stored).unwrap();
-        assert!(asked.is_barrier() && asked.op().is_none());
-        assert_eq!(asked.bytes(), Extension::CARRIER.bytes() as u64);
-        assert_eq!(rmp_serde::to_vec(&asked).unwrap(), stored);
+        let request: ClientRequest = proto::msgpack::decode(&stored).unwrap();
+        assert!(request.is_barrier() && request.op().is_none());
+        assert_eq!(request.bytes(), Extension::CARRIER.bytes() as u64);
+        assert_eq!(rmp_serde::to_vec(&request).unwrap(), stored);
     }
 }

@@ -33,7 +33,7 @@ const TRIPLE: u8 = 0x93;
 
 /// The in-memory state as a checkpoint stores it. The order of the fields is frozen; their owners describe them.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Live {
+pub(super) struct MemoryState {
     pub epoch: Epoch,
     pub append_time: bool,
     pub volatile: bool,
@@ -79,15 +79,15 @@ pub(super) struct Live {
     pub disk_full_since: Option<Position>,
     /// Dumped separately, because the version-1 layout above is frozen.
     #[serde(skip)]
-    pub v2: LiveV2,
+    pub v2: MemoryStateV2,
     #[serde(skip)]
-    pub v3: LiveV3,
+    pub v3: MemoryStateV3,
 }
 
 /// In-memory state that machine version 2 adds. It must keep its default value until the version is raised.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct LiveV2 {
+pub(super) struct MemoryStateV2 {
     pub cleanups: BTreeMap<NamespaceId, Cleanup>,
     pub relocations: Relocations,
     pub watchers: Watchers,
@@ -106,7 +106,7 @@ pub(super) struct LiveV2 {
 /// The same for machine version 3.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct LiveV3 {
+pub(super) struct MemoryStateV3 {
     pub authors: SessionAuthors,
     pub holds: Holds,
     /// Empty before machine version 4.
@@ -121,7 +121,7 @@ pub(super) struct LiveV3 {
 
 impl Machine {
     /// Gives each component its part of a checkpoint.
-    pub(super) fn of(partition: u32, secrets: Arc<ClusterKey>, live: Live) -> Machine {
+    pub(super) fn from_state(partition: u32, secrets: Arc<ClusterKey>, live: MemoryState) -> Machine {
         Machine {
             cluster: Cluster::restore(ClusterState {
                 epoch: live.epoch,
@@ -186,7 +186,7 @@ impl Machine {
     }
 
     /// Gathers the stored state of all components. Large values are shared, not copied.
-    pub(super) fn live(&self) -> Live {
+    pub(super) fn memory_state(&self) -> MemoryState {
         let cluster = self.cluster.state().clone();
         let sessions = self.clients.sessions.state().clone();
         let queue = self.clients.queue.state().clone();
@@ -196,7 +196,7 @@ impl Machine {
         let quotas = self.clients.quotas.state().clone();
         let retention = self.retention.state().clone();
         let accounts = self.accounts.state().clone();
-        Live {
+        MemoryState {
             epoch: cluster.epoch,
             append_time: cluster.append_time,
             volatile: cluster.volatile,
@@ -227,7 +227,7 @@ impl Machine {
             forsaken: open_files.forsaken,
             more_are_free: queue.more_are_free,
             disk_full_since: quotas.disk_full_since,
-            v2: LiveV2 {
+            v2: MemoryStateV2 {
                 cleanups: retention.cleanups,
                 relocations: self.relocations.clone(),
                 watchers: queue.watchers,
@@ -237,7 +237,7 @@ impl Machine {
                 displaced: open_files.displaced,
                 unshown: self.unshown.clone(),
             },
-            v3: LiveV3 {
+            v3: MemoryStateV3 {
                 authors: sessions.authors,
                 holds: retention.holds,
                 preflights: self.preflights.clone(),
@@ -250,7 +250,7 @@ impl Machine {
     }
 }
 
-impl Live {
+impl MemoryState {
     pub(super) fn dump(&self) -> Vec<u8> {
         let (has_v2, has_v3) =
             (Feature::SecondDumpPart.is_in(self.version), Feature::ThirdDumpPart.is_in(self.version));
@@ -269,11 +269,13 @@ impl Live {
         out
     }
 
-    pub(super) fn from_dump(dump: &[u8]) -> Result<Live, String> {
+    pub(super) fn from_dump(dump: &[u8]) -> Result<MemoryState, String> {
         let live = match dump.split_first() {
             Some((&FORMAT_V1, rest)) => proto::msgpack::decode(rest),
-            Some((&FORMAT_V2, rest)) => proto::msgpack::decode(rest).map(|(live, v2)| Live { v2, ..live }),
-            Some((&FORMAT_V3, rest)) => proto::msgpack::decode(rest).map(|(live, v2, v3)| Live { v2, v3, ..live }),
+            Some((&FORMAT_V2, rest)) => proto::msgpack::decode(rest).map(|(live, v2)| MemoryState { v2, ..live }),
+            Some((&FORMAT_V3, rest)) => {
+                proto::msgpack::decode(rest).map(|(live, v2, v3)| MemoryState { v2, v3, ..live })
+            }
             Some((version, _)) => return Err(format!("unknown version {version}")),
             None => return Err("it is empty".into()),
         };

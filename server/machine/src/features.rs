@@ -39,9 +39,9 @@ pub enum Feature {
     UnshownFiles,
     /// `UserAdd` may skip namespaces, for a loss of more users than an epoch skips.
     NamespaceGaps,
-    /// Checkpoints include `LiveV2`.
+    /// Checkpoints include `MemoryStateV2`.
     SecondDumpPart,
-    /// Checkpoints include `LiveV3`.
+    /// Checkpoints include `MemoryStateV3`.
     ThirdDumpPart,
     /// Changes record their user and device.
     Authors,

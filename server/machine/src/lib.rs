@@ -53,7 +53,7 @@ pub use transfers::Transfer;
 use accounts::{Accounts, Preflights, Relocations, Revocation};
 use clients::Clients;
 use cluster::Cluster;
-use dump::Live;
+use dump::MemoryState;
 use effect::{Effect, Peer};
 use kv::Kv;
 use proto::keys::ClusterKey;
@@ -88,7 +88,7 @@ pub struct Machine {
 
 /// A machine's in-memory part at one moment. Taking it costs little, since what is
 /// large is shared until it changes; encoding it may take as long as it likes.
-pub struct Image(Live);
+pub struct Image(MemoryState);
 
 /// A dump that cannot be read back.
 #[derive(Debug, thiserror::Error)]
@@ -104,7 +104,7 @@ pub struct DumpError {
 impl Machine {
     /// The machine of a partition that nothing has been applied to.
     pub fn new(partition: u32, secrets: Arc<ClusterKey>) -> Machine {
-        Machine::of(partition, secrets, Live { version: 1, ..Live::default() })
+        Machine::from_state(partition, secrets, MemoryState { version: 1, ..MemoryState::default() })
     }
 
     /// The same where the record before the next one has been trimmed: that the log goes on from here, nobody can say
@@ -124,18 +124,18 @@ impl Machine {
 
     /// The in-memory part as it is now, to be kept with the rows as they are now.
     pub fn image(&self) -> Image {
-        Image(self.live())
+        Image(self.memory_state())
     }
 
     /// [`Image::dump`] of the present state.
     pub fn dump(&self) -> Vec<u8> {
-        self.live().dump()
+        self.memory_state().dump()
     }
 
     /// The machine that was dumped, given the rows of that moment.
     pub fn restore(partition: u32, secrets: Arc<ClusterKey>, dump: &[u8]) -> Result<Machine, DumpError> {
-        let live = Live::from_dump(dump).map_err(|reason| DumpError { partition, reason })?;
-        Ok(Machine::of(partition, secrets, live))
+        let live = MemoryState::from_dump(dump).map_err(|reason| DumpError { partition, reason })?;
+        Ok(Machine::from_state(partition, secrets, live))
     }
 
     /// The same as a program of this version would run it, older or, in tests, newer

@@ -14,7 +14,7 @@ pub(super) use courtesy::Courtesy;
 use super::features::Feature;
 use super::queue::{Parked, Queue};
 use super::rows::{InodeRow, Shared, Transaction, inode_key};
-use super::sessions::{Sessions, To};
+use super::sessions::{ReplyTo, Sessions};
 use proto::locks::{FileLocks, Held, MAX_HELD_BY_SESSION, MAX_HELD_ON_FILE, Waiter};
 use proto::message::{Lock, LockKind, LockOp, LockOwner, LockRange, Locked, Outcome, Promise, Refusal};
 use proto::planted::{Bug, planted};
@@ -78,7 +78,7 @@ impl Locks {
         txn: &mut Transaction,
         sessions: &mut Sessions,
         queue: &mut Queue,
-        to: To,
+        to: ReplyTo,
         op: &LockOp,
     ) -> Result<Outcome, Refusal> {
         match op {
@@ -152,7 +152,7 @@ impl Locks {
         queue: &mut Queue,
         ino: Ino,
         lock: Lock,
-        waiter: Option<To>,
+        waiter: Option<ReplyTo>,
     ) -> Result<Outcome, Refusal> {
         let id = txn.ctx.by;
         txn.results.reads_inode(ino);
@@ -360,14 +360,14 @@ impl Locks {
         if !may_deadlock(&wants.lock.owner) {
             return false;
         }
-        let asker = (wants.session, wants.lock.owner);
+        let requester = (wants.session, wants.lock.owner);
         let mut steps = 0;
         let mut seen = BTreeSet::new();
         // By session: many owners of one may stand in the way, and have to be looked for in what it waits for.
         let mut waits = BTreeMap::new();
         let mut found = self.owners_before(ino, wants, &mut steps);
         while let Some((session, owner)) = found.pop() {
-            if (session, owner) == asker {
+            if (session, owner) == requester {
                 return true;
             }
             if steps > DEADLOCK_STEPS || !seen.insert((session, owner)) {

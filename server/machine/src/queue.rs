@@ -12,7 +12,7 @@ pub(super) use flush::{DeferredView, Flushes};
 pub(super) use waiting::{Waiting, is_kept};
 
 use super::rows::{Shared, Transaction};
-use super::sessions::{Sessions, To};
+use super::sessions::{ReplyTo, Sessions};
 use proto::message::{Outcome, Promise, Refusal};
 use proto::{Ino, NamespaceId, RequestNo, SessionId};
 use serde::{Deserialize, Serialize};
@@ -89,7 +89,7 @@ impl Queue {
     }
 
     /// Lets an admitted request wait; its answer is to be `Waiting`.
-    pub fn park(&mut self, to: To, what: Parked) {
+    pub fn park(&mut self, to: ReplyTo, what: Parked) {
         self.state.parked.insert((to.session, to.number), what);
     }
 
@@ -111,7 +111,7 @@ impl Queue {
         self.state.parked.remove(&(id, number));
         let waits = sessions.waits(reads, id);
         // An outcome answers no frame.
-        let to = To { session: id, number, request: [0; 32] };
+        let to = ReplyTo { session: id, number, request: [0; 32] };
         sessions.hold_or_push(txn, to, result, waits);
     }
 
@@ -133,7 +133,12 @@ impl Queue {
         }
     }
 
-    pub fn park_watcher(&mut self, txn: &mut Transaction, sessions: &mut Sessions, to: To) -> Result<Outcome, Refusal> {
+    pub fn park_watcher(
+        &mut self,
+        txn: &mut Transaction,
+        sessions: &mut Sessions,
+        to: ReplyTo,
+    ) -> Result<Outcome, Refusal> {
         if !self.may_park(sessions, to.session) {
             return Err(Refusal::Again);
         }

@@ -11,7 +11,7 @@
 use super::files::OpenFiles;
 use super::queue::Queue;
 use super::rows::{NamespaceRow, RequestContext, Room, Rows, Transaction, claimed, namespace_key};
-use super::sessions::{self, Sessions, To};
+use super::sessions::{self, ReplyTo, Sessions};
 use super::{history, tree};
 use proto::message::{Each, Op, Outcome, Quota, Refusal, Resource};
 use proto::planted::{Bug, planted};
@@ -180,7 +180,7 @@ impl Quotas {
         sessions: &mut Sessions,
         queue: &Queue,
         open_files: &OpenFiles,
-        to: To,
+        to: ReplyTo,
         request: Reservation,
     ) -> Result<Outcome, Refusal> {
         let Reservation { of, keep, need, extra, part } = request;

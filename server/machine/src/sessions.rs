@@ -22,7 +22,7 @@ pub(super) use ended::{
     forget_old_results, forget_results, user_of_ended,
 };
 pub(super) use leases::MAX_MISSED;
-pub(super) use replies::{Held, To, answer_effect};
+pub(super) use replies::{Held, ReplyTo, answer_effect};
 pub use rights::Scope;
 pub(super) use rights::{
     Access, SessionAuthors, UserEndedRow, admit, is_revoked, is_user_ended, revocation_key, user_ended_key,
@@ -188,8 +188,8 @@ impl Sessions {
     }
 
     /// Checks a request's sequence number. Returns whether it is a repeat, or `None` if it must not be executed.
-    pub fn admit_number(&mut self, txn: &mut Transaction, to: To, acked: Option<&Acked>) -> Option<bool> {
-        let To { session: id, number, request: hash } = to;
+    pub fn admit_number(&mut self, txn: &mut Transaction, to: ReplyTo, acked: Option<&Acked>) -> Option<bool> {
+        let ReplyTo { session: id, number, request: hash } = to;
         let session = self.state.live.get_mut(&id).expect("the caller found the session");
         if number > session.admitted.next() && !planted(Bug::ApplyAcrossGap) {
             let expected = session.admitted.next();

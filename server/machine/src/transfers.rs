@@ -8,7 +8,7 @@
 //!
 //! A write that names a freed chunk is refused, so no file ever lacks content.
 
-use super::command::Asked;
+use super::command::ClientRequest;
 use super::effect::Effect;
 use super::features::Feature;
 use super::history;
@@ -42,7 +42,13 @@ impl Transfer {
 }
 
 /// Recognises transfers by their temporary files, and frees the chunks of a refused write.
-pub fn track(txn: &mut Transaction, sessions: &Sessions, asked: &Asked, op: &Op, result: &Result<Outcome, Refusal>) {
+pub fn track(
+    txn: &mut Transaction,
+    sessions: &Sessions,
+    request: &ClientRequest,
+    op: &Op,
+    result: &Result<Outcome, Refusal>,
+) {
     let Op::Upload(upload) = op else { return };
     if !txn.ctx.has(Feature::AbandonedUploads) {
         return;
@@ -50,7 +56,7 @@ pub fn track(txn: &mut Transaction, sessions: &Sessions, asked: &Asked, op: &Op,
     let (id, namespace) = (txn.ctx.by, txn.ctx.namespace);
     // Exactly the clients with a journal accept delegations. A mount without one still reserves room.
     let has_journal = sessions.live().get(&id).is_none_or(|session| session.delegations.able);
-    let is_awaited = !asked.local && asked.seen.is_none() && asked.then.is_empty();
+    let is_awaited = !request.local && request.seen.is_none() && request.then.is_empty();
     match (upload, result) {
         (Upload::Create { name, new, .. }, Ok(Outcome::Entry(attr)))
             if is_awaited

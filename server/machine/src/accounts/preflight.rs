@@ -61,16 +61,18 @@ impl Preflights {
     }
 
     fn ask(&mut self, txn: &mut Transaction, sessions: &mut Sessions, dir: Ino, round: u64) {
-        let (asker, question) = (txn.ctx.by, Preflight::question(txn.ctx.namespace));
+        let (requester, question) = (txn.ctx.by, Preflight::question(txn.ctx.namespace));
         // Holds the reply until the invalidations are confirmed.
         txn.results.reads.push(question);
         // A resent request must not forget a report.
-        if self.0.get(&asker).is_some_and(|search| (search.dir, search.round) == (dir, round)) {
+        if self.0.get(&requester).is_some_and(|search| (search.dir, search.round) == (dir, round)) {
             return;
         }
-        self.0.insert(asker, Search { dir, round, files: BTreeSet::new() });
+        self.0.insert(requester, Search { dir, round, files: BTreeSet::new() });
         let others = sessions.live().iter().filter(|(id, session)| {
-            **id != asker && session.namespace == dir.namespace() && (session.opens_any || !session.opened.is_empty())
+            **id != requester
+                && session.namespace == dir.namespace()
+                && (session.opens_any || !session.opened.is_empty())
         });
         for id in Vec::from_iter(others.map(|(id, _)| *id)) {
             sessions.revoke(txn, id, vec![question], BTreeSet::from([question]));

@@ -4,7 +4,7 @@
 //! files, so no acknowledged write ends up where nobody looks.
 
 use super::shares;
-use crate::command::{Asked, Done, Modifier};
+use crate::command::{ClientRequest, Modifier, OpResult};
 use crate::locks::Locks;
 use crate::rows::{InodeRow, Transaction, inode_key};
 use crate::sessions::Sessions;
@@ -45,16 +45,16 @@ impl Relocations {
         txn: &mut Transaction,
         sessions: &Sessions,
         locks: &Locks,
-        asked: &Asked,
+        request: &ClientRequest,
         op: &Op,
     ) -> Result<Result<(), Refusal>, BTreeSet<Promise>> {
-        self.note_changes(txn, || asked.ops().flat_map(Op::named));
-        match (asked.modifier(), op) {
+        self.note_changes(txn, || request.ops().flat_map(Op::named));
+        match (request.modifier(), op) {
             (Some(Modifier::RelocateCopy(pass) | Modifier::RelocateFile { pass, .. }), _) => {
                 Ok(self.running(*pass).map(drop))
             }
             (Some(Modifier::RelocateCommit(pass)), _) => {
-                let tree = match self.committable(txn, locks, *pass, asked) {
+                let tree = match self.committable(txn, locks, *pass, request) {
                     Ok(tree) => tree,
                     Err(refusal) => return Ok(Err(refusal)),
                 };
@@ -73,10 +73,15 @@ impl Relocations {
     }
 
     /// After a request: records a commit, and forgets deleted trees.
-    pub fn track_relocations(&mut self, txn: &mut Transaction, asked: &Asked, results: &[Result<Outcome, Refusal>]) {
+    pub fn track_relocations(
+        &mut self,
+        txn: &mut Transaction,
+        request: &ClientRequest,
+        results: &[Result<Outcome, Refusal>],
+    ) {
         let trees = &mut self.0;
         trees.extract_if(inodes_of(txn.ctx.namespace), |dir, _| !txn.rows.exists(*dir)).for_each(drop);
-        if let (Some(Modifier::RelocateCommit(pass)), [Ok(_)]) = (asked.modifier(), results)
+        if let (Some(Modifier::RelocateCommit(pass)), [Ok(_)]) = (request.modifier(), results)
             && let Some((tree, mut share)) = trees.get_mut(&pass.dir).zip(txn.rows.share(pass.share))
         {
             (tree.stage, share.is_committed) = (Stage::Committed, true);
@@ -89,9 +94,9 @@ impl Relocations {
         txn: &mut Transaction,
         locks: &Locks,
         pass: CopyPass,
-        asked: &Asked,
+        request: &ClientRequest,
     ) -> Result<&Relocation, Refusal> {
-        let Some(Op::Upload(Upload::Rename { to_dir, to, how: RenameHow::Exchange, .. })) = asked.op() else {
+        let Some(Op::Upload(Upload::Rename { to_dir, to, how: RenameHow::Exchange, .. })) = request.op() else {
             return Err(Refusal::Invalid);
         };
         txn.dir(*to_dir)?;
@@ -105,7 +110,7 @@ impl Relocations {
             return Err(Refusal::NotFound);
         }
         // If the log has lost records since `Begin`, the copy may be incomplete.
-        if tree.stage == Stage::Changed || tree.epoch != txn.ctx.at.epoch || asked.seen.is_some() {
+        if tree.stage == Stage::Changed || tree.epoch != txn.ctx.at.epoch || request.seen.is_some() {
             return Err(Refusal::Conflict);
         }
         let is_locked = locks.files().range(inodes_of(txn.ctx.namespace)).any(|(ino, _)| tree.contains(txn, *ino));
@@ -136,7 +141,12 @@ impl Relocations {
     }
 
     /// Runs `perform`, unless `op` would add to a tree that has moved.
-    pub fn guard(&self, txn: &mut Transaction, op: &Op, perform: impl FnOnce(&mut Transaction) -> Done) -> Done {
+    pub fn guard(
+        &self,
+        txn: &mut Transaction,
+        op: &Op,
+        perform: impl FnOnce(&mut Transaction) -> OpResult,
+    ) -> OpResult {
         if !op.named().any(|ino| self.has_moved(txn, ino)) {
             return perform(txn);
         }

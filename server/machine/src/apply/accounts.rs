@@ -9,7 +9,7 @@ use crate::effect::Stop;
 use crate::features::Feature;
 use crate::notice::{Notice, StatusRequest};
 use crate::rows::Transaction;
-use crate::sessions::To;
+use crate::sessions::ReplyTo;
 use crate::transfers;
 use bytes::Bytes;
 use proto::IncarnationId;
@@ -17,7 +17,7 @@ use proto::frame::Frame;
 use proto::message::{AccountRefusal, AccountRequest, AccountResponse, Outcome, Refusal, Response};
 
 impl Machine {
-    pub(super) fn account_request(&mut self, txn: &mut Transaction, to: To, request: &AccountRequest) {
+    pub(super) fn account_request(&mut self, txn: &mut Transaction, to: ReplyTo, request: &AccountRequest) {
         let session = &self.clients.sessions.live()[&to.session];
         if session.namespace.is_share() {
             return self.clients.answer(txn, to, Err(Refusal::NotPermitted), Bytes::new(), false);

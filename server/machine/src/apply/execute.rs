@@ -4,10 +4,10 @@
 
 use crate::accounts::Relocations;
 use crate::clients::Clients;
-use crate::command::{Asked, Command, Done, Modifier, respond};
+use crate::command::{ClientRequest, Command, Modifier, OpResult, respond};
 use crate::features::Feature;
 use crate::rows::Transaction;
-use crate::sessions::{Sessions, To};
+use crate::sessions::{ReplyTo, Sessions};
 use crate::transfers;
 use crate::tree::{self, Others};
 use crate::{Machine, history, locks};
@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 
 struct OtherSessions<'a> {
     sessions: &'a Sessions,
-    than: SessionId,
+    requester: SessionId,
 }
 
 impl Machine {
@@ -28,14 +28,14 @@ impl Machine {
     pub(super) fn execute_or_wait(
         &mut self,
         txn: &mut Transaction,
-        to: To,
-        asked: &Asked,
+        to: ReplyTo,
+        request: &ClientRequest,
         repeat: bool,
-    ) -> Result<Done, BTreeSet<Promise>> {
+    ) -> Result<OpResult, BTreeSet<Promise>> {
         loop {
-            match self.execute(txn, to, asked, repeat) {
+            match self.execute(txn, to, request, repeat) {
                 Err(things) if self.clients.sessions.forfeit_lapsed(txn.ctx.now, &things) => {
-                    self.prepare(txn, to.session, asked)
+                    self.prepare(txn, to.session, request)
                 }
                 done => return done,
             }
@@ -45,21 +45,21 @@ impl Machine {
     fn execute(
         &mut self,
         txn: &mut Transaction,
-        to: To,
-        asked: &Asked,
+        to: ReplyTo,
+        request: &ClientRequest,
         repeat: bool,
-    ) -> Result<Done, BTreeSet<Promise>> {
+    ) -> Result<OpResult, BTreeSet<Promise>> {
         let Clients { sessions, queue, locks, bursts, .. } = &mut self.clients;
         let id = to.session;
-        if sessions.is_broken_off(id) || asked.local && sessions.has_forfeited(id) {
+        if sessions.is_broken_off(id) || request.local && sessions.has_forfeited(id) {
             sessions.break_off(id);
             return Ok((Err(Refusal::NotDelegated), Bytes::new()));
         }
-        Ok(match &asked.command {
-            Command::Op(op, _) => self.execute_op(txn, to, asked, op, repeat)?,
+        Ok(match &request.command {
+            Command::Op(op, _) => self.execute_op(txn, to, request, op, repeat)?,
             Command::Barrier => {
                 // A parked barrier ignores newer delegations, or a busy writer would starve it.
-                let has_waited = txn.ctx.at != asked.request_at;
+                let has_waited = txn.ctx.at != request.request_at;
                 let held = if has_waited {
                     BTreeSet::new()
                 } else {
@@ -86,30 +86,31 @@ impl Machine {
     fn execute_op(
         &mut self,
         txn: &mut Transaction,
-        to: To,
-        asked: &Asked,
+        to: ReplyTo,
+        request: &ClientRequest,
         op: &Op,
         repeat: bool,
-    ) -> Result<Done, BTreeSet<Promise>> {
+    ) -> Result<OpResult, BTreeSet<Promise>> {
         let id = to.session;
-        let skips_recalls = asked.modifier() == Some(&Modifier::NoRecall);
+        let skips_recalls = request.modifier() == Some(&Modifier::NoRecall);
         if let Err(refusal) =
-            self.relocations.check_relocation(txn, &self.clients.sessions, &self.clients.locks, asked, op)?
+            self.relocations.check_relocation(txn, &self.clients.sessions, &self.clients.locks, request, op)?
         {
             return Ok((Err(refusal), Bytes::new()));
         }
-        let names_taken = self.clients.sessions.names_taken(txn, id, asked, op);
-        let may = |txn: &Transaction| {
-            let mut things = self.clients.sessions.stands_in_way(&txn.results, id, asked.passes_content());
-            if let Some(holder) = asked.flushed {
+        let names_taken = self.clients.sessions.names_taken(txn, id, request, op);
+        let check_delegations = |txn: &Transaction| {
+            let mut things =
+                self.clients.sessions.stands_in_way(&txn.results, id, request.bypasses_content_delegations());
+            if let Some(holder) = request.flushed {
                 things.retain(|thing| !self.clients.sessions.keeps_delegation(holder, thing));
             }
             if things.is_empty() { Ok(()) } else { Err(things) }
         };
 
-        let may_meet = !skips_recalls && self.clients.sessions.delegated().any_but(txn.ctx.namespace, id);
-        let others = OtherSessions { sessions: &self.clients.sessions, than: id };
-        let perform = |txn: &mut Transaction| perform_all(txn, asked, op, &self.relocations, &others);
+        let may_conflict = !skips_recalls && self.clients.sessions.delegated().any_but(txn.ctx.namespace, id);
+        let others = OtherSessions { sessions: &self.clients.sessions, requester: id };
+        let perform = |txn: &mut Transaction| perform_all(txn, request, op, &self.relocations, &others);
         let (mut results, payload) = match op {
             _ if names_taken => (vec![Err(Refusal::Stale)], Bytes::new()),
             Op::Lock(op) => {
@@ -124,29 +125,29 @@ impl Machine {
             }
             // When something was read is told in passing, and a merge changes nothing that anybody relies on.
             Op::Upload(Upload::Accessed { .. } | Upload::Merge { .. }) => perform(txn),
-            _ if may_meet => txn.attempt(perform, may)?,
+            _ if may_conflict => txn.attempt(perform, check_delegations)?,
             _ => perform(txn),
         };
         if skips_recalls {
             txn.results.grants.clear();
-        } else if (asked.passes_content() || asked.flushed.is_some()) && may_meet {
+        } else if (request.bypasses_content_delegations() || request.flushed.is_some()) && may_conflict {
             // It has not waited for another's content, and nobody else may be promised what is delegated.
             txn.results.grants.retain(|thing| !self.clients.sessions.is_delegated_to_other(thing, id));
         }
-        if asked.local {
-            let made = asked.ops().zip(&results).filter_map(|(op, result)| match (op, result) {
+        if request.local {
+            let created = request.ops().zip(&results).filter_map(|(op, result)| match (op, result) {
                 (Op::Upload(Upload::Create { .. }), Ok(Outcome::Entry(attr))) => Promise::inside(attr.ino, attr.kind),
                 _ => None,
             });
-            txn.results.created_locally = made.collect();
+            txn.results.created_locally = created.collect();
         }
-        self.pass_on_results(txn, asked, op, &results, repeat);
+        self.propagate_results(txn, request, op, &results, repeat);
         #[cfg(feature = "simulation")]
-        tell_applied(asked, txn, to, repeat, &results);
+        report_applied(request, txn, to, repeat, &results);
         // Whatever comes next in this turn stands behind all of it.
-        txn.ctx.at.index += asked.then.len() as u32;
+        txn.ctx.at.index += request.then.len() as u32;
         let result = match results.len() {
-            1 if asked.is_acquire() => results
+            1 if request.is_acquire() => results
                 .remove(0)
                 .and_then(|found| self.clients.bursts.acquire(txn, &self.clients.sessions, &self.clients.queue, found)),
             1 => results.remove(0),
@@ -156,22 +157,22 @@ impl Machine {
     }
 
     /// Tells each component what an operation has done. The order is part of the state hash.
-    fn pass_on_results(
+    fn propagate_results(
         &mut self,
         txn: &mut Transaction,
-        asked: &Asked,
+        request: &ClientRequest,
         op: &Op,
         results: &[Result<Outcome, Refusal>],
         repeat: bool,
     ) {
         let id = txn.ctx.by;
-        self.relocations.track_relocations(txn, asked, results);
-        transfers::track(txn, &self.clients.sessions, asked, op, &results[0]);
-        self.unshown.track(txn, asked, op, &results[0]);
-        self.clients.bursts.track(txn, asked, results);
+        self.relocations.track_relocations(txn, request, results);
+        transfers::track(txn, &self.clients.sessions, request, op, &results[0]);
+        self.unshown.track(txn, request, op, &results[0]);
+        self.clients.bursts.track(txn, request, results);
         self.clients.flushes.track(id, op);
-        self.clients.sessions.note_refused(&txn.ctx, id, asked, &results[0]);
-        let opens = asked.modifier() == Some(&Modifier::Open);
+        self.clients.sessions.note_refused(&txn.ctx, id, request, &results[0]);
+        let opens = request.modifier() == Some(&Modifier::Open);
         if opens
             && let Ok(Outcome::Entry(attr)) = &results[0]
             && attr.kind != FileKind::Dir
@@ -185,12 +186,12 @@ impl Machine {
         let first = txn.ctx.at;
         if txn.ctx.has(Feature::Marks) {
             // Freed rows must end after any mark between the request's changes.
-            txn.ctx.at.index += asked.then.len() as u32;
+            txn.ctx.at.index += request.then.len() as u32;
         }
         self.clients.open_files.note_nameless(txn, &mut self.clients.sessions, id);
-        self.clients.open_files.track_displaced(txn, asked, results[0].is_ok());
+        self.clients.open_files.track_displaced(txn, request, results[0].is_ok());
         if let (Op::Upload(Upload::Link { ino, .. }), Ok(_)) = (op, &results[0])
-            && asked.modifier() == Some(&Modifier::Tmpfile)
+            && request.modifier() == Some(&Modifier::Tmpfile)
         {
             // A linked `O_TMPFILE` file must survive its close.
             self.clients.open_files.forget_nameless(*ino);
@@ -198,24 +199,24 @@ impl Machine {
         self.clients.sessions.push_accessed(txn, id);
         tree::settle(txn);
         txn.ctx.at = first;
-        self.clients.quotas.spend(&txn.ctx, &self.clients.sessions, id, asked.ops());
+        self.clients.quotas.spend(&txn.ctx, &self.clients.sessions, id, request.ops());
     }
 }
 
 impl Others for OtherSessions<'_> {
     fn have(&self, lease: &Promise) -> bool {
-        self.sessions.is_delegated_to_other(lease, self.than)
+        self.sessions.is_delegated_to_other(lease, self.requester)
     }
 
     fn stand_before(&self, leases: &[Promise]) -> bool {
-        !self.sessions.waits(leases, self.than).is_empty() || leases.iter().any(|lease| self.have(lease))
+        !self.sessions.waits(leases, self.requester).is_empty() || leases.iter().any(|lease| self.have(lease))
     }
 }
 
 /// Does all that a request asks of the rows, each change at a place and time of its own.
 fn perform_all(
     txn: &mut Transaction,
-    asked: &Asked,
+    request: &ClientRequest,
     op: &Op,
     relocations: &Relocations,
     others: &dyn Others,
@@ -225,13 +226,13 @@ fn perform_all(
     };
     let (at, time, request_at, room) = (txn.ctx.at, txn.ctx.time, txn.ctx.request_at, txn.ctx.room);
     let (result, payload) =
-        match tree::check_precondition(txn, asked).and_then(|()| tree::check_metadata_space(&txn.ctx, asked)) {
-            Ok(()) => perform(txn, op, asked.modifier()),
+        match tree::check_precondition(txn, request).and_then(|()| tree::check_metadata_space(&txn.ctx, request)) {
+            Ok(()) => perform(txn, op, request.modifier()),
             Err(refusal) => (Err(refusal), Bytes::new()),
         };
-    let mut results = Vec::with_capacity(1 + asked.then.len());
+    let mut results = Vec::with_capacity(1 + request.then.len());
     results.push(result);
-    for (number, (before, later)) in (1..).zip(asked.ops().zip(&asked.then)) {
+    for (number, (before, later)) in (1..).zip(request.ops().zip(&request.then)) {
         // The next one finds what this one has left.
         if !planted(Bug::ChangesUnsettled) {
             tree::settle(txn);
@@ -247,7 +248,7 @@ fn perform_all(
 }
 
 /// Does what a request asks of the rows.
-fn apply(txn: &mut Transaction, op: &Op, modifier: Option<&Modifier>, others: &dyn Others) -> Done {
+fn apply(txn: &mut Transaction, op: &Op, modifier: Option<&Modifier>, others: &dyn Others) -> OpResult {
     if let Err(refusal) = tree::may_still(txn, op) {
         return (Err(refusal), Bytes::new());
     }
@@ -272,15 +273,21 @@ fn apply(txn: &mut Transaction, op: &Op, modifier: Option<&Modifier>, others: &d
 
 /// Reports the results to a simulation.
 #[cfg(feature = "simulation")]
-fn tell_applied(asked: &Asked, txn: &Transaction, to: To, again: bool, results: &[Result<Outcome, Refusal>]) {
-    for (index, ((op, sent, time, payload), result)) in (0..).zip(asked.each().zip(results)) {
+fn report_applied(
+    request: &ClientRequest,
+    txn: &Transaction,
+    to: ReplyTo,
+    again: bool,
+    results: &[Result<Outcome, Refusal>],
+) {
+    for (index, ((op, sent, time, payload), result)) in (0..).zip(request.each().zip(results)) {
         proto::simulation::seen(&proto::simulation::Seen::Applied {
             at: proto::Position { index: txn.ctx.at.index + index, ..txn.ctx.at },
             session: to.session,
             number: to.number,
             again,
-            local: asked.local,
-            seen: asked.seen,
+            local: request.local,
+            seen: request.seen,
             sent,
             time,
             op,

@@ -1,13 +1,13 @@
 //! Takes a client's request from its frame to its reply, and resumes the requests that had to wait.
 
 use crate::Machine;
-use crate::command::{Asked, Command, Decoded, Later, respond};
+use crate::command::{BatchedChange, ClientRequest, Command, DecodedRequest, respond};
 use crate::effect::{Stop, Urgency};
 use crate::features::Feature;
 use crate::limits::limits;
 use crate::queue::{DeferredView, Waiting};
 use crate::rows::Transaction;
-use crate::sessions::To;
+use crate::sessions::ReplyTo;
 use bytes::Bytes;
 use proto::frame::Frame;
 use proto::message::{Envelope, Op, Outcome, Promise, Refusal, Request, Response, Then, Upload};
@@ -17,11 +17,11 @@ use proto::{Position, RequestNo, SessionId, Time};
 use std::collections::BTreeSet;
 
 /// A request's time may be this far ahead of its record's own.
-const TIME_AHEAD_MS: i64 = 10_000;
+const MAX_TIME_AHEAD_MS: i64 = 10_000;
 
 struct Admitted {
-    to: To,
-    asked: Asked,
+    to: ReplyTo,
+    request: ClientRequest,
     /// The session has sent this request before.
     repeat: bool,
     urgency: Urgency,
@@ -35,25 +35,25 @@ impl Machine {
         frame: &Frame,
         append_time_ms: i64,
     ) -> Result<(), Stop> {
-        let Some(Admitted { to, asked, repeat, urgency }) = self.decode(txn, frame, append_time_ms)? else {
+        let Some(Admitted { to, request, repeat, urgency }) = self.decode(txn, frame, append_time_ms)? else {
             return Ok(());
         };
-        self.prepare(txn, to.session, &asked);
-        if !self.clients.sessions.is_permitted(to.session, &asked) {
+        self.prepare(txn, to.session, &request);
+        if !self.clients.sessions.is_permitted(to.session, &request) {
             self.clients.refuse(txn, to, Refusal::NotPermitted);
             return Ok(());
         }
         txn.results.urgency = urgency;
-        if self.serve_unqueued(txn, to, &asked.command, repeat) {
+        if self.serve_unqueued(txn, to, &request.command, repeat) {
             return Ok(());
         }
-        if let Some(earlier) = self.clients.queue.must_follow(to.session, &asked) {
-            self.clients.wait(txn, to, asked, BTreeSet::new(), earlier);
+        if let Some(earlier) = self.clients.queue.must_follow(to.session, &request) {
+            self.clients.wait(txn, to, request, BTreeSet::new(), earlier);
             return Ok(());
         }
-        match self.execute_or_wait(txn, to, &asked, repeat) {
-            Ok((result, payload)) => self.clients.answer(txn, to, result, payload, asked.is_change()),
-            Err(delegations) => self.clients.flush_or_wait(txn, to, asked, repeat, delegations),
+        match self.execute_or_wait(txn, to, &request, repeat) {
+            Ok((result, payload)) => self.clients.answer(txn, to, result, payload, request.is_change()),
+            Err(delegations) => self.clients.flush_or_wait(txn, to, request, repeat, delegations),
         }
         Ok(())
     }
@@ -62,7 +62,7 @@ impl Machine {
     fn decode(&mut self, txn: &mut Transaction, frame: &Frame, append_time_ms: i64) -> Result<Option<Admitted>, Stop> {
         let id = SessionId(frame.header().sender);
         if let Some(mark) = self.clients.sessions.ended().get(&id) {
-            let _: Result<Request, Refusal> = self.open(&mark.key, frame)?;
+            let _: Result<Request, Refusal> = self.decrypt(&mark.key, frame)?;
             txn.results.effects.push(mark.tell(id, frame, txn.ctx.at));
             return Ok(None);
         }
@@ -71,7 +71,7 @@ impl Machine {
             return Err(Stop::Skip("the session belongs to another namespace"));
         }
         let request = self.decode_request(&session.key, frame)?;
-        let to = To { session: id, number: RequestNo(frame.header().number), request: frame.hash() };
+        let to = ReplyTo { session: id, number: RequestNo(frame.header().number), request: frame.hash() };
         // A request that cannot be decoded uses up its number too.
         let acked = request.as_ref().ok().map(|request| &request.acked);
         let Some(repeat) = self.clients.sessions.admit_number(txn, to, acked) else { return Ok(None) };
@@ -87,21 +87,21 @@ impl Machine {
         }
         let admitted = request.and_then(|request| {
             let is_ahead = request.acked.floor.0.saturating_add(1) < to.number.0;
-            let asked = self.attach_payload(request, frame.payload(), txn.ctx.at, append_time_ms)?;
+            let request = self.attach_payload(request, frame.payload(), txn.ctx.at, append_time_ms)?;
             let is_write_back =
-                asked.local && !repeat && asked.ops().all(|op| matches!(op, Op::Upload(Upload::Write { .. })));
+                request.local && !repeat && request.ops().all(|op| matches!(op, Op::Upload(Upload::Write { .. })));
             let urgency = match (is_write_back, is_ahead) {
                 (true, true) => Urgency::Ahead,
                 (true, false) => Urgency::InStep,
                 (false, _) => Urgency::Awaited,
             };
-            Ok(Admitted { to, asked, repeat, urgency })
+            Ok(Admitted { to, request, repeat, urgency })
         });
         Ok(admitted.map_err(|refusal| self.clients.refuse(txn, to, refusal)).ok())
     }
 
     /// Serves the commands that never wait for a delegation. Returns whether it has replied.
-    fn serve_unqueued(&mut self, txn: &mut Transaction, to: To, command: &Command, repeat: bool) -> bool {
+    fn serve_unqueued(&mut self, txn: &mut Transaction, to: ReplyTo, command: &Command, repeat: bool) -> bool {
         match command {
             Command::Account(request) => self.account_request(txn, to, request),
             Command::Op(Op::Session(op), _) => self.clients.session_op(txn, &self.cluster, to, op, repeat),
@@ -122,21 +122,26 @@ impl Machine {
 
     fn attach_payload(
         &self,
-        request: Decoded,
+        request: DecodedRequest,
         payload: Bytes,
         request_at: Position,
         append_time_ms: i64,
-    ) -> Result<Asked, Refusal> {
-        let Decoded { command, time: sent, local, then, seen, done_in, acked: _ } = request;
+    ) -> Result<ClientRequest, Refusal> {
+        let DecodedRequest { command, time: sent, local, then, seen, done_in, acked: _ } = request;
         let may_share = local && command.op().is_some_and(Op::may_share) && then.iter().all(|then| then.op.may_share());
-        let split = self.split(then, payload, append_time_ms);
-        let (payload, then) = split.filter(|(_, then)| then.is_empty() || may_share).ok_or(Refusal::Invalid)?;
+        let parts = self.split_payload(then, payload, append_time_ms);
+        let (payload, then) = parts.filter(|(_, then)| then.is_empty() || may_share).ok_or(Refusal::Invalid)?;
         let time = self.request_time(sent, append_time_ms);
-        Ok(Asked { command, payload, sent, time, request_at, local, then, seen, done_in, flushed: None })
+        Ok(ClientRequest { command, payload, sent, time, request_at, local, then, seen, done_in, flushed: None })
     }
 
     /// What is the first change's of a payload, and what comes behind it; `None` if that is too much.
-    fn split(&self, then: Vec<Then>, payload: Bytes, append_time_ms: i64) -> Option<(Bytes, Vec<Later>)> {
+    fn split_payload(
+        &self,
+        then: Vec<Then>,
+        payload: Bytes,
+        append_time_ms: i64,
+    ) -> Option<(Bytes, Vec<BatchedChange>)> {
         if then.len() > Request::MAX_THEN {
             return None;
         }
@@ -146,7 +151,7 @@ impl Machine {
         let then = then.into_iter().map(|Then { time, op, payload_bytes }| {
             let own = payload.slice(from..from + payload_bytes as usize);
             from += own.len();
-            Later { op, sent: time, time: self.request_time(time, append_time_ms), payload: own }
+            BatchedChange { op, sent: time, time: self.request_time(time, append_time_ms), payload: own }
         });
         Some((first, then.collect()))
     }
@@ -155,41 +160,43 @@ impl Machine {
     fn request_time(&self, time: Time, append_time_ms: i64) -> Time {
         let time = Time { secs: time.secs, nanos: time.nanos.min(999_999_999) };
         let append = Time::from_millis(append_time_ms);
-        let ahead = Time::from_millis(append_time_ms.saturating_add(TIME_AHEAD_MS));
+        let ahead = Time::from_millis(append_time_ms.saturating_add(MAX_TIME_AHEAD_MS));
         let is_ahead = (time.secs, time.nanos) > (ahead.secs, ahead.nanos);
         if self.cluster.append_time() && is_ahead { append } else { time }
     }
 
     /// Makes the turn this request's.
-    pub(super) fn prepare(&self, txn: &mut Transaction, id: SessionId, asked: &Asked) {
+    pub(super) fn prepare(&self, txn: &mut Transaction, id: SessionId, request: &ClientRequest) {
         let session = &self.clients.sessions.live()[&id];
         txn.results.reset_request();
         txn.ctx.by = id;
         txn.ctx.namespace = session.namespace;
-        txn.ctx.author = self.clients.sessions.author_of(txn, id, asked);
+        txn.ctx.author = self.clients.sessions.author_of(txn, id, request);
         txn.ctx.is_restoring = self.retention.has_hold(session.namespace, id);
-        txn.ctx.may_have_completed = asked.local || asked.seen.is_some();
+        txn.ctx.may_have_completed = request.local || request.seen.is_some();
         txn.ctx.lineage = self.clients.uploads.quotable(txn.ctx.now, id, &session.lineage);
-        txn.ctx.payload = asked.payload.clone();
-        txn.ctx.request_at = asked.request_at;
-        txn.ctx.time = asked.time;
+        txn.ctx.payload = request.payload.clone();
+        txn.ctx.request_at = request.request_at;
+        txn.ctx.time = request.time;
         txn.ctx.room = self.clients.quotas.room(&self.clients.sessions, id);
-        txn.ctx.replay = self.clients.sessions.replay_context(txn, id, asked);
+        txn.ctx.replay = self.clients.sessions.replay_context(txn, id, request);
     }
 
     /// Before the raise an envelope is refused exactly as a version-1 program refuses it, so that replicas agree.
-    fn decode_request(&self, key: &Key, frame: &Frame) -> Result<Result<Decoded, Refusal>, Stop> {
+    fn decode_request(&self, key: &Key, frame: &Frame) -> Result<Result<DecodedRequest, Refusal>, Stop> {
         let version = self.cluster.version();
-        match self.open::<Request>(key, frame)? {
-            Err(_) if Feature::Extensions.is_in(version) => Ok(self
-                .open(key, frame)?
-                .and_then(|Envelope { request, extension, .. }| Decoded::new(request, Some(extension), version))),
-            plain => Ok(plain.and_then(|request| Decoded::new(request, None, version))),
+        match self.decrypt::<Request>(key, frame)? {
+            Err(_) if Feature::Extensions.is_in(version) => {
+                Ok(self.decrypt(key, frame)?.and_then(|Envelope { request, extension, .. }| {
+                    DecodedRequest::new(request, Some(extension), version)
+                }))
+            }
+            plain => Ok(plain.and_then(|request| DecodedRequest::new(request, None, version))),
         }
     }
 
     /// Ends a turn: if something was given back in it, whoever waits for nothing more goes on.
-    pub(super) fn go_on(&mut self, txn: &mut Transaction) {
+    pub(super) fn resume_queued(&mut self, txn: &mut Transaction) {
         if !self.clients.queue.begin_resuming(&mut self.clients.sessions) {
             return;
         }
@@ -203,17 +210,17 @@ impl Machine {
             left = left.saturating_sub(waiting.change.as_ref().map_or(1, |change| change.ops().count()));
             // It must not quote what one before it has freed.
             self.clients.uploads.mark_freed(txn, &self.clients.sessions);
-            self.go_on_with(txn, order);
+            self.resume_request(txn, order);
             // Unless something is given back by that, it has freed later ones of its session only.
             from = if self.clients.queue.confirm_put_off(txn, &mut self.clients.sessions, id) { 0 } else { order + 1 };
         }
         self.clients.queue.end_resuming(&mut self.clients.sessions, left == 0);
     }
 
-    fn go_on_with(&mut self, txn: &mut Transaction, order: u64) {
+    fn resume_request(&mut self, txn: &mut Transaction, order: u64) {
         let Some(waiting) = self.clients.queue.waiting().get(&order).cloned() else { return };
         let Waiting { to, change, things, .. } = &*waiting;
-        let Some(asked) = change else {
+        let Some(request) = change else {
             self.clients.sessions.note_asked_again(txn.ctx.now, things);
             self.clients.queue.stop_waiting(order);
             return self.clients.queue.decide(
@@ -225,21 +232,21 @@ impl Machine {
                 &[],
             );
         };
-        if !asked.is_barrier() {
+        if !request.is_barrier() {
             self.clients.sessions.note_contended(txn.ctx.now, things);
         }
         // The frame's number above it is never reached: a change takes more than four of the bytes that may wait.
         txn.ctx.at.index += 1;
-        self.prepare(txn, to.session, asked);
-        match self.execute_or_wait(txn, *to, asked, false) {
+        self.prepare(txn, to.session, request);
+        match self.execute_or_wait(txn, *to, request, false) {
             // For others' locks from now on.
             Ok((Ok(Outcome::Waiting), _)) => self.clients.queue.stop_waiting(order),
             Ok((result, _)) => {
                 self.clients.queue.stop_waiting(order);
                 let changes = self.clients.queue.break_changed(txn, &mut self.clients.sessions, to.session);
                 if !txn.results.created_locally.is_empty() {
-                    let made = txn.results.created_locally.clone();
-                    let granted = self.clients.sessions.grant(txn, to.session, made);
+                    let created = txn.results.created_locally.clone();
+                    let granted = self.clients.sessions.grant(txn, to.session, created);
                     self.clients.delegate(txn, to.session, &granted);
                 }
                 let shown: Vec<Promise> = txn.results.reads.iter().copied().chain(changes).collect();
@@ -247,7 +254,7 @@ impl Machine {
             }
             Err(things) => {
                 self.clients.sessions.note_contended(txn.ctx.now, &things);
-                self.clients.bursts.recall_for(txn, &mut self.clients.sessions, to.session, asked, &things);
+                self.clients.bursts.recall_for(txn, &mut self.clients.sessions, to.session, request, &things);
                 self.clients.queue.wait_again(order, things);
             }
         }
@@ -275,13 +282,17 @@ impl Machine {
         }
     }
 
-    fn serve_view(&mut self, txn: &mut Transaction, DeferredView { to, mut asked, repeat, holder, .. }: DeferredView) {
-        asked.flushed = Some(holder);
+    fn serve_view(
+        &mut self,
+        txn: &mut Transaction,
+        DeferredView { to, mut request, repeat, holder, .. }: DeferredView,
+    ) {
+        request.flushed = Some(holder);
         txn.ctx.at.index += 1;
-        self.prepare(txn, to.session, &asked);
-        match self.execute_or_wait(txn, to, &asked, repeat) {
+        self.prepare(txn, to.session, &request);
+        match self.execute_or_wait(txn, to, &request, repeat) {
             Ok((result, payload)) => self.clients.answer(txn, to, result, payload, false),
-            Err(leases) => self.clients.wait(txn, to, asked, leases, BTreeSet::new()),
+            Err(leases) => self.clients.wait(txn, to, request, leases, BTreeSet::new()),
         }
     }
 }

@@ -19,10 +19,10 @@ impl Machine {
     ) -> Result<(), Stop> {
         let header = frame.header();
         let id = IncarnationId(header.sender);
-        let opens = header.epoch == self.cluster.epoch();
+        let is_current_epoch = header.epoch == self.cluster.epoch();
         match record {
             ServerRecord::Epoch { server, supports, append_time, volatile, from, uploads_lost } => {
-                if header.number != 0 || opens {
+                if header.number != 0 || is_current_epoch {
                     return Err(Stop::Skip("outdated epoch"));
                 }
                 if self.cluster.unproven().is_some() {
@@ -42,7 +42,7 @@ impl Machine {
                 return Ok(());
             }
             // Whoever wrote it has begun the epoch here, or seen it begin.
-            _ if !opens => return Err(Stop::NotBegun(header.epoch)),
+            _ if !is_current_epoch => return Err(Stop::NotBegun(header.epoch)),
             ServerRecord::Incarnation { server, supports } => {
                 if header.number != 0 || txn.rows.get_bytes(&seen_key(id)).is_some() {
                     return Err(Stop::Skip("duplicate server start"));
@@ -114,8 +114,8 @@ impl Machine {
     /// section 8.4.2), also where this state knows of none, since it may lack the last that
     /// was applied. A volatile log lacks only what its server's end cut short.
     fn begin_epoch(&mut self, txn: &mut Transaction, epoch: Epoch, append_time: bool, volatile: bool) {
-        let nobody_relies = self.cluster.epoch() == Epoch(0) || (volatile && self.clients.sessions.live().is_empty());
-        if !nobody_relies {
+        let has_no_leases = self.cluster.epoch() == Epoch(0) || (volatile && self.clients.sessions.live().is_empty());
+        if !has_no_leases {
             self.clients.sessions.begin_grace(&txn.ctx);
         }
         // They wait for confirmations that will not come; whoever asked is told by its next session.

@@ -6,7 +6,7 @@ use crate::history::writers;
 use crate::limits::limits;
 use crate::rows::{NamespaceRow, Rows, Transaction, namespace_key};
 use crate::sessions::{
-    self, Delegations, EndedRow, MAX_MISSED, RESULTS_BYTES, Refused, Session, To, answer_effect, bound_results,
+    self, Delegations, EndedRow, MAX_MISSED, RESULTS_BYTES, Refused, ReplyTo, Session, answer_effect, bound_results,
     ended_key,
 };
 use crate::tree;
@@ -165,7 +165,7 @@ impl Clients {
             opens_any: left.opens_any,
             taken: left.refused.taken,
         };
-        let to = To { session: id, number: RequestNo(0), request: session.open_hash };
+        let to = ReplyTo { session: id, number: RequestNo(0), request: session.open_hash };
         self.sessions.add_session(txn, id, session, access);
         self.sessions.hold_or_send(&mut txn.results, to, answer, Bytes::new(), waits);
         self.sessions.inherit_delegations(txn, id, left.delegated);

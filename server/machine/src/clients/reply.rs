@@ -4,14 +4,14 @@ use super::Clients;
 use crate::command::respond;
 use crate::history;
 use crate::rows::Transaction;
-use crate::sessions::{To, Word};
+use crate::sessions::{ReplyTo, Word};
 use bytes::Bytes;
 use proto::SessionId;
 use proto::message::{FeedRequest, Outcome, Promise, Refusal, Response};
 use proto::planted::{Bug, planted};
 
 impl Clients {
-    pub fn answer_feed(&mut self, txn: &mut Transaction, to: To, request: &FeedRequest) {
+    pub fn answer_feed(&mut self, txn: &mut Transaction, to: ReplyTo, request: &FeedRequest) {
         let reported = match request {
             FeedRequest::Writing { files, seen } => Some(history::writers::report(txn, files, *seen)),
             FeedRequest::Abandoned { files } => Some(history::writers::abandon(txn, files)),
@@ -43,7 +43,7 @@ impl Clients {
     pub fn answer(
         &mut self,
         txn: &mut Transaction,
-        to: To,
+        to: ReplyTo,
         result: Result<Outcome, Refusal>,
         payload: Bytes,
         remember: bool,
@@ -62,12 +62,12 @@ impl Clients {
     }
 
     /// Replies with a refusal that a repeat gets too.
-    pub fn refuse(&mut self, txn: &mut Transaction, to: To, refusal: Refusal) {
+    pub fn refuse(&mut self, txn: &mut Transaction, to: ReplyTo, refusal: Refusal) {
         self.answer(txn, to, Err(refusal), Bytes::new(), true);
     }
 
     /// Delegates to a session what it has just been promised, as far as nobody else has to do with it; says what it
-    /// is delegated of that. What it has `made` itself it works in already, whoever waits there and whatever others have not
+    /// is delegated of that. What it has `created` itself it works in already, whoever waits there and whatever others have not
     /// heard yet. There are as many as promises: with the oldest of those, delegations are asked back.
     pub fn delegate(&mut self, txn: &mut Transaction, id: SessionId, promised: &[Promise]) -> Vec<Promise> {
         let delegations = &self.sessions.live()[&id].delegations;

@@ -7,7 +7,7 @@ use crate::history::writers;
 use crate::queue::Parked;
 use crate::quota::Reservation;
 use crate::rows::Transaction;
-use crate::sessions::{self, To};
+use crate::sessions::{self, ReplyTo};
 use crate::tree;
 use bytes::Bytes;
 use proto::message::{Answer, Outcome, Refusal, SessionOp};
@@ -15,7 +15,7 @@ use proto::planted::{Bug, planted};
 use proto::{RequestNo, SessionId};
 
 impl Clients {
-    pub fn session_op(&mut self, txn: &mut Transaction, cluster: &Cluster, to: To, op: &SessionOp, repeat: bool) {
+    pub fn session_op(&mut self, txn: &mut Transaction, cluster: &Cluster, to: ReplyTo, op: &SessionOp, repeat: bool) {
         let mut after_checkpoint = None;
         match op {
             SessionOp::Renew => {}

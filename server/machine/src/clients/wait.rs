@@ -1,10 +1,10 @@
 //! Queues a request that has met other sessions' delegations, and sends the recalls or the flush that it needs.
 
 use super::Clients;
-use crate::command::{Asked, Command, Modifier};
+use crate::command::{ClientRequest, Command, Modifier};
 use crate::queue::{DeferredView, Waiting, is_kept};
 use crate::rows::Transaction;
-use crate::sessions::To;
+use crate::sessions::ReplyTo;
 use bytes::Bytes;
 use proto::message::{Op, Outcome, Promise, Refusal, View};
 use std::collections::BTreeSet;
@@ -17,27 +17,27 @@ impl Clients {
     pub fn wait(
         &mut self,
         txn: &mut Transaction,
-        to: To,
-        asked: Asked,
+        to: ReplyTo,
+        request: ClientRequest,
         things: BTreeSet<Promise>,
         behind: BTreeSet<u64>,
     ) {
         txn.results.reset_request();
         // A barrier does not use what it recalls, so the holder may have it back at once.
-        if !asked.is_barrier() {
+        if !request.is_barrier() {
             self.sessions.note_contended(txn.ctx.now, &things);
         }
-        self.bursts.recall_for(txn, &mut self.sessions, to.session, &asked, &things);
-        let is_change = asked.is_change();
-        let copied = |mut asked: Asked| {
-            asked.own_payloads();
-            asked
+        self.bursts.recall_for(txn, &mut self.sessions, to.session, &request, &things);
+        let is_change = request.is_change();
+        let copied = |mut request: ClientRequest| {
+            request.copy_payloads();
+            request
         };
-        let change =
-            (asked.is_barrier() || asked.is_acquire() || asked.op().is_some_and(is_kept)).then(|| copied(asked));
-        let bytes = change.as_ref().map_or(0, Asked::bytes);
+        let change = (request.is_barrier() || request.is_acquire() || request.op().is_some_and(is_kept))
+            .then(|| copied(request));
+        let bytes = change.as_ref().map_or(0, ClientRequest::bytes);
         if !self.queue.may_park(&self.sessions, to.session) || !self.queue.may_keep(to.session, bytes) {
-            let refusal = match change.as_ref().and_then(Asked::op) {
+            let refusal = match change.as_ref().and_then(ClientRequest::op) {
                 // What comes behind it may name the same. So nothing does, until a successor enters all of it again in its order.
                 Some(Op::Upload(_) | Op::Delete(_)) => {
                     self.sessions.break_off(to.session);
@@ -49,8 +49,8 @@ impl Clients {
             return self.answer(txn, to, Err(refusal), Bytes::new(), is_change);
         }
         #[cfg(feature = "simulation")]
-        if let Some(asked) = &change {
-            asked.tell_waits();
+        if let Some(request) = &change {
+            request.report_queued();
         }
         self.queue.enqueue(Waiting { to, change, things, behind, bytes });
         // Remembered for views too: a repeat must not begin anew what has an outcome by then.
@@ -61,17 +61,17 @@ impl Clients {
     pub fn flush_or_wait(
         &mut self,
         txn: &mut Transaction,
-        to: To,
-        mut asked: Asked,
+        to: ReplyTo,
+        mut request: ClientRequest,
         repeat: bool,
         mut leases: BTreeSet<Promise>,
     ) {
         let busy = leases
             .iter()
             .find_map(|lease| Some((*lease, self.bursts.busy_holder(&self.sessions, &self.queue, lease)?)));
-        if let Some((dir, holder)) = busy.filter(|_| may_defer(&asked) && self.flushes.can_defer()) {
+        if let Some((dir, holder)) = busy.filter(|_| may_defer(&request) && self.flushes.can_defer()) {
             // The reader gets leases on idle directories and on the files that it opens, so those are recalled first.
-            let opens = matches!(asked.op(), Some(Op::View(View::Extents { .. })));
+            let opens = matches!(request.op(), Some(Op::View(View::Extents { .. })));
             leases.retain(|lease| match lease {
                 Promise::Dir(_) => self.bursts.busy_holder(&self.sessions, &self.queue, lease) != Some(holder),
                 _ => opens || !self.sessions.keeps_delegation(holder, lease),
@@ -79,18 +79,18 @@ impl Clients {
             if leases.is_empty() {
                 txn.results.reset_request();
                 self.sessions.revoke(txn, holder, Vec::new(), BTreeSet::new());
-                asked.own_payloads();
+                request.copy_payloads();
                 let flush = self.sessions.live()[&holder].pushed;
                 let deadline = txn.ctx.now.plus_ms(FLUSH_TIMEOUT_MS);
-                let view = DeferredView { to, asked, repeat, dir, holder, flush, deadline, is_overtaken: false };
+                let view = DeferredView { to, request, repeat, dir, holder, flush, deadline, is_overtaken: false };
                 self.flushes.defer(view);
                 return;
             }
         }
-        self.wait(txn, to, asked, leases, BTreeSet::new());
+        self.wait(txn, to, request, leases, BTreeSet::new());
     }
 
-    pub fn recall_instead(&mut self, txn: &mut Transaction, DeferredView { to, asked, dir, .. }: DeferredView) {
+    pub fn recall_instead(&mut self, txn: &mut Transaction, DeferredView { to, request, dir, .. }: DeferredView) {
         let mut leases = BTreeSet::from([dir]);
         self.sessions.forfeit_lapsed(txn.ctx.now, &leases);
         leases.retain(|lease| self.sessions.is_delegated_to_other(lease, to.session));
@@ -98,14 +98,14 @@ impl Clients {
         if leases.is_empty() {
             self.queue.resume_soon();
         }
-        self.wait(txn, to, asked, leases, BTreeSet::new());
+        self.wait(txn, to, request, leases, BTreeSet::new());
     }
 }
 
-fn may_defer(asked: &Asked) -> bool {
-    let is_small_view = match &asked.command {
+fn may_defer(request: &ClientRequest) -> bool {
+    let is_small_view = match &request.command {
         Command::Op(Op::View(View::Lookups { names, .. }), None) => names.len() <= MAX_NAMES,
         command => matches!(command, Command::Op(Op::View(_), None | Some(Modifier::Open))),
     };
-    is_small_view && asked.payload.is_empty()
+    is_small_view && request.payload.is_empty()
 }

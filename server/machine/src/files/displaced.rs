@@ -4,7 +4,7 @@
 //! under a conflict name. The write itself cannot do that: its mount would not expect the directory to change.
 
 use super::OpenFiles;
-use crate::command::{Asked, Modifier};
+use crate::command::{ClientRequest, Modifier};
 use crate::rows::Transaction;
 use proto::message::{Delete, Expected, Op, Upload};
 use proto::{Ino, Name, Position};
@@ -33,12 +33,12 @@ pub struct Origin {
 
 impl OpenFiles {
     /// After a request: records the file that it has displaced, or the displaced files that it has edited.
-    pub fn track_displaced(&mut self, txn: &mut Transaction, asked: &Asked, has_succeeded: bool) {
+    pub fn track_displaced(&mut self, txn: &mut Transaction, request: &ClientRequest, has_succeeded: bool) {
         let Displaced { origins, edited } = &mut self.state.displaced;
-        if let Some(&Modifier::Checked(Expected::Inode { ino, version })) = asked.modifier()
+        if let Some(&Modifier::Checked(Expected::Inode { ino, version })) = request.modifier()
             && let Some(
                 Op::Upload(Upload::Rename { to_dir: dir, to: name, .. }) | Op::Delete(Delete::Unlink { dir, name }),
-            ) = asked.op()
+            ) = request.op()
             && has_succeeded
             && self.state.nameless.contains_key(&ino)
         {
@@ -46,7 +46,7 @@ impl OpenFiles {
             let dirs = std::iter::successors(Some(*dir), parent).take(MAX_ANCESTORS).collect();
             origins.insert(ino, Origin { dirs, name: name.clone(), version });
         }
-        for ino in asked.ops().flat_map(Op::named) {
+        for ino in request.ops().flat_map(Op::named) {
             if let Some(origin) = origins.get(&ino)
                 && txn.inode(ino).is_ok_and(|row| row.attr.version != origin.version)
             {

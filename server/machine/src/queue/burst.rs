@@ -4,7 +4,7 @@
 //! of a time slice sends the recall that it has postponed.
 
 use super::Queue;
-use crate::command::Asked;
+use crate::command::ClientRequest;
 use crate::rows::Transaction;
 use crate::sessions::{Sessions, Word};
 use proto::message::{Burst, FileKind, Op, Outcome, Promise, Refusal, Upload};
@@ -71,7 +71,7 @@ impl Bursts {
         // A request that needs two directories would starve if each kept passing from one burst to the next.
         let is_awaited = queue.waiting().values().any(|waiting| {
             let needs_dir = waiting.things.contains(&lease) || waiting.names().any(|named| named == dir);
-            needs_dir && !waiting.change.as_ref().is_some_and(Asked::is_acquire)
+            needs_dir && !waiting.change.as_ref().is_some_and(ClientRequest::is_acquire)
         });
         let is_grantable = txn.results.grants.contains(&lease) && sessions.may_lease(txn.ctx.now, id, lease);
         if !is_eligible || !is_grantable || is_awaited || !self.may_start_slice(dir) {
@@ -94,11 +94,11 @@ impl Bursts {
         txn: &mut Transaction,
         sessions: &mut Sessions,
         id: SessionId,
-        asked: &Asked,
+        request: &ClientRequest,
         leases: &BTreeSet<Promise>,
     ) {
-        if !asked.is_acquire() && !self.sessions.contains_key(&id) {
-            if asked.is_change() {
+        if !request.is_acquire() && !self.sessions.contains_key(&id) {
+            if request.is_change() {
                 self.keep_shared(leases, Some(id), txn.ctx.now);
             }
             return sessions.recall(txn, leases);
@@ -138,11 +138,11 @@ impl Bursts {
     }
 
     /// Called after each executed request.
-    pub fn track(&mut self, txn: &Transaction, asked: &Asked, results: &[Result<Outcome, Refusal>]) {
+    pub fn track(&mut self, txn: &Transaction, request: &ClientRequest, results: &[Result<Outcome, Refusal>]) {
         if !self.sessions.contains_key(&txn.ctx.by) {
             return;
         }
-        for (op, result) in asked.ops().zip(results) {
+        for (op, result) in request.ops().zip(results) {
             if let (Op::Upload(Upload::Create { dir, .. }), Ok(Outcome::Entry(attr))) = (op, result) {
                 self.mark_busy(*dir, txn.ctx.now);
                 if attr.kind == FileKind::Dir {

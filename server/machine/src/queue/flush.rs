@@ -7,8 +7,8 @@
 
 use super::Queue;
 use super::burst::Bursts;
-use crate::command::Asked;
-use crate::sessions::{Sessions, To};
+use crate::command::ClientRequest;
+use crate::sessions::{ReplyTo, Sessions};
 use proto::message::{Op, Promise, Upload};
 use proto::{LogTime, PushNo, RequestNo, SessionId};
 use serde::{Deserialize, Serialize};
@@ -28,8 +28,9 @@ pub struct Flushes {
 
 #[derive(Clone, Serialize, Deserialize)]
 pub struct DeferredView {
-    pub to: To,
-    pub asked: Asked,
+    pub to: ReplyTo,
+    #[serde(rename = "asked")]
+    pub request: ClientRequest,
     pub repeat: bool,
     pub dir: Promise,
     pub holder: SessionId,
@@ -72,7 +73,7 @@ impl Flushes {
         self.views.insert((view.to.session, view.to.number), view);
     }
 
-    pub fn contains(&self, to: To) -> bool {
+    pub fn contains(&self, to: ReplyTo) -> bool {
         self.views.contains_key(&(to.session, to.number))
     }
 

@@ -11,9 +11,9 @@
 //! * Those that are free go on in the order of their coming.
 
 use super::{Parked, Queue};
-use crate::command::Asked;
+use crate::command::ClientRequest;
 use crate::rows::{Shared, Transaction};
-use crate::sessions::{Sessions, To, Word};
+use crate::sessions::{ReplyTo, Sessions, Word};
 use proto::message::{Op, Promise};
 use proto::planted::{Bug, planted};
 use proto::{Ino, LogTime, Position, PushNo, RequestNo, SessionId};
@@ -28,9 +28,9 @@ const OWN_WAITING_BYTES: u64 = 256 << 10;
 /// A request that waits.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Waiting {
-    pub to: To,
+    pub to: ReplyTo,
     /// The whole request, of a change.
-    pub change: Option<Asked>,
+    pub change: Option<ClientRequest>,
     /// What was delegated to others when it was last looked at.
     pub things: BTreeSet<Promise>,
     /// Earlier ones that it must not overtake; they may have gone by now.
@@ -58,17 +58,17 @@ impl Queue {
     }
 
     /// `Some` if a request has to queue behind its session's replay, or behind the listed changes.
-    pub fn must_follow(&self, id: SessionId, asked: &Asked) -> Option<BTreeSet<u64>> {
-        let earlier = self.behind(id, asked);
-        (!earlier.is_empty() || self.has_waiting_again(id) && asked.follows_again()).then_some(earlier)
+    pub fn must_follow(&self, id: SessionId, request: &ClientRequest) -> Option<BTreeSet<u64>> {
+        let earlier = self.behind(id, request);
+        (!earlier.is_empty() || self.has_waiting_again(id) && request.must_follow_replay()).then_some(earlier)
     }
 
     /// The changes of a session that wait and that this one must not overtake: the last for each inode that it names.
-    fn behind(&self, id: SessionId, asked: &Asked) -> BTreeSet<u64> {
-        if !asked.op().is_some_and(is_kept) || planted(Bug::WaitingOvertaken) {
+    fn behind(&self, id: SessionId, request: &ClientRequest) -> BTreeSet<u64> {
+        if !request.op().is_some_and(is_kept) || planted(Bug::WaitingOvertaken) {
             return BTreeSet::new();
         }
-        asked.ops().flat_map(Op::named).filter_map(|ino| self.waits.last(id, ino)).collect()
+        request.ops().flat_map(Op::named).filter_map(|ino| self.waits.last(id, ino)).collect()
     }
 
     /// Whether something waits that a session has entered again.
@@ -105,7 +105,7 @@ impl Queue {
         let is_delegated = |thing| sessions.delegated().holder(thing).is_some_and(|holder| holder != id);
         let is_behind_again = || {
             self.waits.first_again(id).is_some_and(|first| first < order)
-                && waiting.change.as_ref().is_none_or(Asked::follows_again)
+                && waiting.change.as_ref().is_none_or(ClientRequest::must_follow_replay)
         };
         let is_behind = |order: &u64| self.state.waiting.contains_key(order);
         !(waiting.things.iter().any(is_delegated) || waiting.behind.iter().any(is_behind) || is_behind_again())
@@ -126,7 +126,9 @@ impl Queue {
 
     /// The changes of a session that wait.
     pub fn waiting_changes(&self, id: SessionId) -> impl Iterator<Item = &Op> + '_ {
-        self.waiting_of(id).filter_map(|order| self.state.waiting.get(&order)?.change.as_ref()).flat_map(Asked::ops)
+        self.waiting_of(id)
+            .filter_map(|order| self.state.waiting.get(&order)?.change.as_ref())
+            .flat_map(ClientRequest::ops)
     }
 
     /// Whether the request in this frame is a change that waits: what came with it is not kept yet.
@@ -254,7 +256,7 @@ impl Waits {
 impl Waiting {
     /// The inodes that it names, if it is a change.
     pub fn names(&self) -> impl Iterator<Item = Ino> + '_ {
-        self.change.iter().flat_map(Asked::ops).flat_map(Op::named)
+        self.change.iter().flat_map(ClientRequest::ops).flat_map(Op::named)
     }
 }
 

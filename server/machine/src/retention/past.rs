@@ -5,7 +5,7 @@ use crate::effect::Effect;
 use crate::features::Feature;
 use crate::history::{self, Paging};
 use crate::rows::Transaction;
-use crate::sessions::{Sessions, To};
+use crate::sessions::{ReplyTo, Sessions};
 use crate::tree::{self, NoOthers};
 use bytes::Bytes;
 use proto::message::{Answer, Mark, MarkId, Outcome, Promise, Refusal, View};
@@ -16,7 +16,7 @@ impl Retention {
         &mut self,
         txn: &mut Transaction,
         sessions: &Sessions,
-        to: To,
+        to: ReplyTo,
         view: &View,
         mark: &Mark,
         cache: bool,

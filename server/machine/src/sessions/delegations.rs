@@ -123,12 +123,17 @@ impl Sessions {
     }
 
     /// What a request of this session has touched and others are delegated, as far as it has to wait for that.
-    pub fn stands_in_way(&self, results: &Results, id: SessionId, passes_content: bool) -> BTreeSet<Promise> {
+    pub fn stands_in_way(
+        &self,
+        results: &Results,
+        id: SessionId,
+        bypasses_content_delegations: bool,
+    ) -> BTreeSet<Promise> {
         if planted(Bug::IgnoreDelegations) {
             return BTreeSet::new();
         }
         let touched = results.reads.iter().chain(&results.changes).chain(&results.grants);
-        let counts = |thing: &&Promise| !(passes_content && matches!(thing, Promise::Content(_)));
+        let counts = |thing: &&Promise| !(bypasses_content_delegations && matches!(thing, Promise::Content(_)));
         touched.filter(counts).filter(|thing| self.is_delegated_to_other(thing, id)).copied().collect()
     }
 

@@ -84,13 +84,13 @@ impl Sessions {
     pub fn waits<'a>(
         &self,
         things: impl IntoIterator<Item = &'a Promise>,
-        asker: SessionId,
+        requester: SessionId,
     ) -> BTreeSet<(SessionId, PushNo)> {
         if self.things.unconfirmed.is_empty() {
             return BTreeSet::new();
         }
         let about = things.into_iter().flat_map(|thing| self.things.about(*thing));
-        about.filter(|(session, number)| *session != asker && self.is_open(*session, *number)).collect()
+        about.filter(|(session, number)| *session != requester && self.is_open(*session, *number)).collect()
     }
 
     pub(super) fn is_open(&self, session: SessionId, number: PushNo) -> bool {
@@ -251,8 +251,8 @@ impl Sessions {
     /// Asks a session for the room that it does not use, unless it has not answered yet.
     pub fn push_give_back(&mut self, txn: &mut Transaction, id: SessionId, of: Resource) {
         let push = Push::GiveBack(of);
-        let asked = |session: &Shared<Session>| session.pending.values().any(|p| p.body.push == push);
-        if self.state.live.get(&id).is_some_and(|session| !asked(session)) {
+        let is_pending = |session: &Shared<Session>| session.pending.values().any(|p| p.body.push == push);
+        if self.state.live.get(&id).is_some_and(|session| !is_pending(session)) {
             self.push(txn, id, push, BTreeSet::new());
         }
     }

@@ -1,7 +1,7 @@
 //! Tracks what a session's replay has been refused. `tree/replay.rs` has the rules for conflicts.
 
 use super::Sessions;
-use crate::command::Asked;
+use crate::command::ClientRequest;
 use crate::features::Feature;
 use crate::rows::{ReplayContext, RequestContext, Transaction};
 use proto::message::{Op, Outcome, Refusal, Upload};
@@ -11,8 +11,13 @@ use proto::{Epoch, Position, SessionId};
 pub(super) const MAX_TAKEN: usize = 4096;
 
 impl Sessions {
-    pub fn replay_context(&self, txn: &mut Transaction, id: SessionId, asked: &Asked) -> Option<ReplayContext> {
-        let seen = match asked.seen? {
+    pub fn replay_context(
+        &self,
+        txn: &mut Transaction,
+        id: SessionId,
+        request: &ClientRequest,
+    ) -> Option<ReplayContext> {
+        let seen = match request.seen? {
             seen if seen.epoch == txn.ctx.at.epoch => seen,
             // Positions in a lost log cannot be compared, but the mount has seen nothing of the epochs after it.
             seen if seen.epoch < txn.ctx.at.epoch && txn.ctx.has(Feature::ReplayAfterLoss) => {
@@ -22,25 +27,25 @@ impl Sessions {
         };
         let session = &self.state.live[&id];
         let mut own = session.lineage.clone();
-        if let Some(done_in) = asked.done_in {
+        if let Some(done_in) = request.done_in {
             let may_have = self.lineage_of(&mut txn.rows, done_in);
             own.retain(|of| *of == id || !may_have.contains(of));
         }
-        Some(ReplayContext { seen, own, may_be_applied: asked.done_in.is_some(), refused_at: session.refused_at })
+        Some(ReplayContext { seen, own, may_be_applied: request.done_in.is_some(), refused_at: session.refused_at })
     }
 
     /// Whether a change of an earlier epoch names an inode by a number that another one has.
-    pub fn names_taken(&mut self, txn: &mut Transaction, id: SessionId, asked: &Asked, op: &Op) -> bool {
+    pub fn names_taken(&mut self, txn: &mut Transaction, id: SessionId, request: &ClientRequest, op: &Op) -> bool {
         // Clients also replay after a loss that no server has noticed, and so within one epoch.
-        if asked.local
-            || asked.seen.is_none_or(|seen| seen.epoch >= txn.ctx.at.epoch && !txn.ctx.has(Feature::ReplayAfterLoss))
+        if request.local
+            || request.seen.is_none_or(|seen| seen.epoch >= txn.ctx.at.epoch && !txn.ctx.has(Feature::ReplayAfterLoss))
         {
             return false;
         }
         let Some(session) = self.state.live.get_mut(&id) else { return false };
         if let Op::Upload(Upload::Create { new, .. }) = op
             && let Some(ino) = new.ino.filter(|ino| ino.namespace() == txn.ctx.namespace)
-            && asked.done_in.is_none()
+            && request.done_in.is_none()
             && session.taken.len() < MAX_TAKEN
             && txn.rows.exists(ino)
         {
@@ -54,25 +59,25 @@ impl Sessions {
         &mut self,
         ctx: &RequestContext,
         id: SessionId,
-        asked: &Asked,
+        request: &ClientRequest,
 
         result: &Result<Outcome, Refusal>,
     ) {
         let counts = match result {
             Ok(_) => false,
             // A file without a name goes with its session, and what is written to it with that.
-            Err(Refusal::Stale) => !matches!(asked.op(), Some(Op::Upload(Upload::Write { .. }))),
+            Err(Refusal::Stale) => !matches!(request.op(), Some(Op::Upload(Upload::Write { .. }))),
             Err(_) => true,
         };
         if counts
-            && asked.puts_again()
+            && request.is_replayed_addition()
             && let Some(session) = self.state.live.get_mut(&id)
         {
             session.refused_at = Some(ctx.at);
-            if let Some(&Op::Upload(Upload::Write { ino, .. })) = asked.op()
+            if let Some(&Op::Upload(Upload::Write { ino, .. })) = request.op()
                 && matches!(result, Err(Refusal::ForeignChunk | Refusal::QuotaExceeded | Refusal::NoSpace))
                 && ctx.has(Feature::ReplayAfterLoss)
-                && asked.seen.is_some_and(|seen| seen.epoch < ctx.at.epoch)
+                && request.seen.is_some_and(|seen| seen.epoch < ctx.at.epoch)
                 && session.taken.len() < MAX_TAKEN
             {
                 session.taken.insert(ino);

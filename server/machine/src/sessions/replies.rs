@@ -16,7 +16,7 @@ const MAX_HELD_BYTES: u64 = 64 << 20;
 
 /// Whom an answer is for.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub struct To {
+pub struct ReplyTo {
     pub session: SessionId,
     pub number: RequestNo,
     /// Hash of the request's frame.
@@ -26,7 +26,7 @@ pub struct To {
 /// What waits for confirmations before it leaves.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Held {
-    to: To,
+    to: ReplyTo,
     what: Leaving,
     pub(super) bytes: u64,
     pub(super) waits: BTreeSet<(SessionId, PushNo)>,
@@ -41,7 +41,7 @@ enum Leaving {
 
 impl Sessions {
     /// Like [`Self::tell`], but a repeat gets the same reply instead of being executed.
-    pub fn tell_once(&mut self, txn: &mut Transaction, to: To, result: Result<Outcome, Refusal>) {
+    pub fn tell_once(&mut self, txn: &mut Transaction, to: ReplyTo, result: Result<Outcome, Refusal>) {
         let session = self.state.live.get_mut(&to.session).expect("a request's session lives");
         let answer = Answer::bare(txn.ctx.at, session.pushed, result);
         if let Some(remembered) = session.remembered.get_mut(&to.number) {
@@ -51,7 +51,7 @@ impl Sessions {
     }
 
     /// Answers at once something that depends on no promise.
-    pub fn tell(&mut self, txn: &mut Transaction, to: To, result: Result<Outcome, Refusal>) {
+    pub fn tell(&mut self, txn: &mut Transaction, to: ReplyTo, result: Result<Outcome, Refusal>) {
         let session = &self.state.live[&to.session];
         let answer = Answer::bare(txn.ctx.at, session.pushed, result);
         txn.results.effects.push(answer_effect(session.peer(to.session), to.number, to.request, answer));
@@ -99,7 +99,7 @@ impl Sessions {
     }
 
     /// Whether this opens a session while some of the epoch before rely on their promises.
-    fn is_in_grace(&self, to: To) -> bool {
+    fn is_in_grace(&self, to: ReplyTo) -> bool {
         to.number == RequestNo(0) && self.state.grace_until.is_some()
     }
 
@@ -116,7 +116,7 @@ impl Sessions {
     pub fn hold_or_send(
         &mut self,
         results: &mut Results,
-        to: To,
+        to: ReplyTo,
         answer: Answer,
         payload: Bytes,
         mut waits: BTreeSet<(SessionId, PushNo)>,
@@ -137,7 +137,7 @@ impl Sessions {
     pub fn hold_or_push(
         &mut self,
         txn: &mut Transaction,
-        to: To,
+        to: ReplyTo,
         result: Result<Outcome, Refusal>,
         mut waits: BTreeSet<(SessionId, PushNo)>,
     ) {
@@ -171,7 +171,7 @@ impl Sessions {
         self.state.held.insert(id, held);
     }
 
-    fn send(&mut self, results: &mut Results, to: To, answer: Answer, payload: Bytes) {
+    fn send(&mut self, results: &mut Results, to: ReplyTo, answer: Answer, payload: Bytes) {
         self.set_held(to, false);
         // Of an ended session, the successor is told; it has no more answers itself.
         if let Some(session) = self.state.live.get(&to.session) {
@@ -185,7 +185,7 @@ impl Sessions {
 
     /// Notes whether a remembered answer has left. Says whether it is remembered:
     /// one that is not can be asked for again.
-    fn set_held(&mut self, to: To, held: bool) -> bool {
+    fn set_held(&mut self, to: ReplyTo, held: bool) -> bool {
         let Some(session) = self.state.live.get_mut(&to.session) else { return false };
         if to.number == RequestNo(0) {
             session.opened_held = held;
@@ -204,7 +204,7 @@ impl Sessions {
     pub fn compose_answer(
         &mut self,
         ctx: &RequestContext,
-        to: To,
+        to: ReplyTo,
         result: Result<Outcome, Refusal>,
         granted: Vec<Promise>,
         delegated: Vec<Promise>,

@@ -3,7 +3,7 @@
 //! A session keeps one role. Changing a member's role ends the member's sessions.
 
 use super::Sessions;
-use crate::command::{Asked, Command, Modifier};
+use crate::command::{ClientRequest, Command, Modifier};
 use crate::features::Feature;
 use crate::history;
 use crate::notice::Caller;
@@ -51,9 +51,9 @@ pub struct UserEndedRow {
 }
 
 impl Sessions {
-    pub fn is_permitted(&self, id: SessionId, asked: &Asked) -> bool {
+    pub fn is_permitted(&self, id: SessionId, request: &ClientRequest) -> bool {
         let role = self.state.access.get(&id).map_or(Role::Owner, Access::role);
-        role_for_command(&asked.command) <= role && asked.then.iter().all(|later| role_for_op(&later.op) <= role)
+        role_for_command(&request.command) <= role && request.then.iter().all(|later| role_for_op(&later.op) <= role)
     }
 
     pub fn credential_of(&self, id: SessionId) -> Option<&CredentialId> {
@@ -81,8 +81,8 @@ impl Sessions {
     }
 
     /// Copying a folder into a new share makes nobody the author of its files.
-    pub fn author_of(&self, txn: &mut Transaction, session: SessionId, asked: &Asked) -> Option<AuthorId> {
-        let is_copy = matches!(asked.modifier(), Some(Modifier::RelocateCopy(_) | Modifier::RelocateFile { .. }))
+    pub fn author_of(&self, txn: &mut Transaction, session: SessionId, request: &ClientRequest) -> Option<AuthorId> {
+        let is_copy = matches!(request.modifier(), Some(Modifier::RelocateCopy(_) | Modifier::RelocateFile { .. }))
             && txn.is_in_unfinished_share();
         self.state.authors.get(&session).copied().filter(|_| !is_copy)
     }

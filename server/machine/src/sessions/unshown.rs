@@ -3,7 +3,7 @@
 //! A directory's lease covers the attributes of its files. But a session cannot have cached attributes that no reply has
 //! shown it, and every reply that shows a file reads its [`Promise::Content`].
 
-use crate::command::Asked;
+use crate::command::ClientRequest;
 use crate::features::Feature;
 use crate::rows::Transaction;
 use proto::message::{FileKind, Op, Outcome, Promise, Refusal, Upload};
@@ -27,7 +27,13 @@ impl Unshown {
     }
 
     /// Called after each executed request, with the result of its first operation.
-    pub fn track(&mut self, txn: &mut Transaction, asked: &Asked, op: &Op, result: &Result<Outcome, Refusal>) {
+    pub fn track(
+        &mut self,
+        txn: &mut Transaction,
+        request: &ClientRequest,
+        op: &Op,
+        result: &Result<Outcome, Refusal>,
+    ) {
         let session = txn.ctx.by;
         for thing in txn.results.reads.iter().chain(&txn.results.changes).chain(&txn.results.grants) {
             if let Promise::Content(ino) = thing
@@ -37,7 +43,7 @@ impl Unshown {
             }
         }
         // A local change was made under the directory's delegation, so there are no other leases.
-        if !txn.ctx.has(Feature::UnshownFiles) || asked.local {
+        if !txn.ctx.has(Feature::UnshownFiles) || request.local {
             return;
         }
         match (op, result) {

@@ -486,7 +486,7 @@ impl Play {
             self.players[who].forget_all(place.of_frame(frames.len() as u8 - 1));
             let waiting = |frame: usize| self.world.machine.is_waiting(place.of_frame(frame as u8));
             assert!(!(0..frames.len()).any(waiting), "what is its own waits for nobody");
-            self.go_on();
+            self.resume_queued();
             self.take(effects);
         }
         if forfeited {
@@ -497,7 +497,7 @@ impl Play {
     }
 
     /// A record has been applied that may have let others go on, or wait.
-    fn go_on(&mut self) {
+    fn resume_queued(&mut self) {
         let gone: Vec<u64> = self
             .waits
             .keys()
@@ -557,7 +557,7 @@ impl Play {
             _ => self.execute(who, op, offset),
         };
         self.expected.insert((who, number, offset), result);
-        self.go_on();
+        self.resume_queued();
     }
 
     fn offset(&self) -> u64 {
@@ -598,7 +598,7 @@ impl Play {
         if !op.is_change() {
             self.applied(who, index as u64 + 1, &op, offset, &effects);
         }
-        self.go_on();
+        self.resume_queued();
         self.take(effects);
     }
 
@@ -665,7 +665,7 @@ impl Play {
         // Each tick may let somebody go on.
         for from in (0..ms).step_by(500) {
             let effects = self.world.pass_ms((ms - from).min(500));
-            self.go_on();
+            self.resume_queued();
             self.take(effects);
         }
     }

@@ -1,7 +1,7 @@
 //! The variants of create, link and rename for `O_TMPFILE` and `RENAME_WHITEOUT` (machine version 2).
 
 use super::{copies, initial_content, inode_ranges, restore, space, upload};
-use crate::command::{Asked, Modifier};
+use crate::command::{ClientRequest, Modifier};
 use crate::history;
 use crate::rows::{InodeRow, Transaction, inode_key};
 use proto::Ino;
@@ -66,12 +66,12 @@ fn tmpfile(txn: &mut Transaction, dir: Ino, new: &NewInode) -> Result<Outcome, R
 }
 
 /// Checks the request's [`Modifier::Checked`], if it has one.
-pub fn check_precondition(txn: &mut Transaction, asked: &Asked) -> Result<(), Refusal> {
-    let Some(Modifier::Checked(expected)) = asked.modifier() else { return Ok(()) };
+pub fn check_precondition(txn: &mut Transaction, request: &ClientRequest) -> Result<(), Refusal> {
+    let Some(Modifier::Checked(expected)) = request.modifier() else { return Ok(()) };
     let Some(
         Op::Upload(Upload::Rename { to_dir: dir, to: name, .. })
         | Op::Delete(Delete::Unlink { dir, name } | Delete::Rmdir { dir, name }),
-    ) = asked.op()
+    ) = request.op()
     else {
         return Err(Refusal::Invalid);
     };

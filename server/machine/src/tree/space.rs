@@ -1,6 +1,6 @@
 //! Checks that a change fits its reservation, the quota and the disk.
 
-use crate::command::Asked;
+use crate::command::ClientRequest;
 use crate::features::Feature;
 use crate::history;
 use crate::rows::{ExtentRow, RequestContext, Transaction};
@@ -34,10 +34,10 @@ pub(super) fn find_room(
 }
 
 /// Refuses further metadata on a full disk, unless a program may have been told that the change succeeded.
-pub fn check_metadata_space(ctx: &RequestContext, asked: &Asked) -> Result<(), Refusal> {
-    let is_new = !asked.local && asked.seen.is_none() && asked.modifier().is_none();
+pub fn check_metadata_space(ctx: &RequestContext, request: &ClientRequest) -> Result<(), Refusal> {
+    let is_new = !request.local && request.seen.is_none() && request.modifier().is_none();
     let is_full = ctx.room.disk_full && ctx.has(Feature::FullDiskRefusesMetadata);
-    if is_full && is_new && asked.op().is_some_and(Op::adds_unreserved_metadata) {
+    if is_full && is_new && request.op().is_some_and(Op::adds_unreserved_metadata) {
         Err(Refusal::NoSpace)
     } else {
         Ok(())
