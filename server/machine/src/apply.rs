@@ -92,7 +92,7 @@ impl Machine {
                 if !had_xattr_quota && txn.ctx.has(Feature::XattrQuota) {
                     tree::begin_charging_xattrs(&mut txn);
                 }
-                self.clients.bound_kept(&mut txn);
+                self.clients.limit_retained_replies(&mut txn);
                 self.serve_flushed(&mut txn);
                 self.resume_queued(&mut txn);
                 self.clients.uploads.mark_freed(&mut txn, &self.clients.sessions);

@@ -14,7 +14,7 @@ use super::locks::Locks;
 use super::queue::{Bursts, Flushes, Queue};
 use super::quota::Quotas;
 use super::rows::Transaction;
-use super::sessions::{EXPIRY_MS, RESULTS_BYTES, Session, Sessions, bound_results};
+use super::sessions::{EXPIRY_MS, MAX_RESULTS_BYTES, Session, Sessions, bound_results};
 use super::transfers;
 use super::tree;
 use proto::message::{Answer, Push, Refusal};
@@ -48,7 +48,7 @@ impl Clients {
     pub fn end_session(&mut self, txn: &mut Transaction, id: SessionId) {
         let Some(session) = self.sessions.remove_session(id) else { return };
         let mut results = self.results(id, &session);
-        bound_results(&mut results, RESULTS_BYTES);
+        bound_results(&mut results, MAX_RESULTS_BYTES);
         // No successor may use the reservation, and it would block the owner's quota for a day.
         if self.sessions.drop_access(id).is_some_and(|access| access.is_outdated) {
             self.quotas.drop_reserve(id);
@@ -73,32 +73,32 @@ impl Clients {
     /// outcomes that it has not confirmed. A change that still waits will never be executed.
     fn results(&self, id: SessionId, session: &Session) -> Vec<(RequestNo, Answer)> {
         let mut results = BTreeMap::new();
-        for (number, remembered) in &session.remembered {
-            if let Some(answer) = remembered.answer.as_ref().filter(|answer| !answer.is_waiting()) {
-                results.insert(*number, Answer::bare(answer.at, answer.pushed, answer.result.clone()));
+        for (number, cached) in &session.reply_cache {
+            if let Some(reply) = cached.reply.as_ref().filter(|reply| !reply.is_waiting()) {
+                results.insert(*number, Answer::bare(reply.at, reply.pushed, reply.result.clone()));
             }
         }
         for body in self.sessions.outcomes(id, session) {
             if let Push::Outcome { number, result } = &body.push {
-                results.insert(*number, Answer::bare(body.at, session.pushed, result.clone()));
+                results.insert(*number, Answer::bare(body.at, session.last_notification, result.clone()));
             }
         }
         for number in self.queue.unexecuted(id) {
-            results.insert(number, Answer::bare(session.opened_answer.at, session.pushed, Err(Refusal::Again)));
+            results.insert(number, Answer::bare(session.open_reply.at, session.last_notification, Err(Refusal::Again)));
         }
         results.into_iter().collect()
     }
 
     /// Ends a session by a decision that its client could not know of: only when it has given back what it is delegated. What it has
     /// answered for until then is in the log, or will be, and its programs may have been told that nothing can take it away.
-    pub fn end_when_given_back(&mut self, txn: &mut Transaction, id: SessionId) {
+    pub fn end_after_recall(&mut self, txn: &mut Transaction, id: SessionId) {
         if !self.sessions.begin_ending(txn, id) {
             self.end_session(txn, id);
         }
     }
 
     /// Ends those sessions whose time has come by that.
-    pub fn end_given_back(&mut self, txn: &mut Transaction) {
+    pub fn end_recalled_sessions(&mut self, txn: &mut Transaction) {
         let over = self.sessions.ready_to_end();
         for id in over {
             self.end_session(txn, id);
@@ -106,7 +106,7 @@ impl Clients {
     }
 
     /// Ends sessions for which more is kept than for any other, while that is too much.
-    pub fn bound_kept(&mut self, txn: &mut Transaction) {
+    pub fn limit_retained_replies(&mut self, txn: &mut Transaction) {
         while let Some(id) = self.sessions.over_budget() {
             self.end_session(txn, id);
         }
@@ -114,8 +114,8 @@ impl Clients {
 
     /// Ends a session within one lease. The invalidations make its client notice at once.
     pub fn evict(&mut self, txn: &mut Transaction, id: SessionId) {
-        self.sessions.revoke_all(txn, id);
-        self.end_when_given_back(txn, id);
+        self.sessions.invalidate_all(txn, id);
+        self.end_after_recall(txn, id);
     }
 
     /// Ends a session that has been silent for too long.
@@ -145,15 +145,15 @@ impl Clients {
         let ids: Vec<SessionId> = self.sessions.live().keys().copied().collect();
         for id in ids {
             let session = &self.sessions.live()[&id];
-            let is_over = session.delegations.ends.is_some_and(|ends| now >= ends);
+            let is_over = session.delegations.end_deadline.is_some_and(|ends| now >= ends);
             if is_over || now >= session.admitted_at.plus_ms(EXPIRY_MS) {
                 self.expire_session(txn, id);
                 continue;
             }
             if before < session.lease_end() && session.lease_end() <= now {
-                self.sessions.lapse(id);
+                self.sessions.expire_leases(id);
             }
-            self.sessions.tick_pushes(txn, id);
+            self.sessions.tick_notifications(txn, id);
         }
         self.sessions.expire_ended(now);
         if self.sessions.grace_until().is_some_and(|until| now >= until) {

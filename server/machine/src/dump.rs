@@ -15,7 +15,9 @@ use super::queue::{Bursts, Flushes, Parked, Queue, QueueState, Waiting, Watchers
 use super::quota::{Quotas, QuotasState};
 use super::retention::{Cleanup, Holds, Retention, RetentionState};
 use super::rows::Shared;
-use super::sessions::{Access, EndedMark, Held, Session, SessionAuthors, Sessions, SessionsState, Unshown};
+use super::sessions::{
+    Access, HeldReply, RecentlyEnded, Session, SessionAuthors, Sessions, SessionsState, UnseenFiles,
+};
 use proto::keys::ClusterKey;
 use proto::locks::FileLocks;
 use proto::message::{Each, Promise, UserName};
@@ -44,10 +46,10 @@ pub(super) struct MemoryState {
     pub last_moved_append_ms: Option<i64>,
     pub incarnations: BTreeMap<IncarnationId, Incarnation>,
     pub sessions: BTreeMap<SessionId, Shared<Session>>,
-    pub ended: BTreeMap<SessionId, EndedMark>,
+    pub ended: BTreeMap<SessionId, RecentlyEnded>,
     pub ended_order: BTreeSet<(Position, SessionId)>,
     pub nameless: BTreeMap<Ino, BTreeSet<SessionId>>,
-    pub held: BTreeMap<u64, Held>,
+    pub held: BTreeMap<u64, HeldReply>,
     pub next_held: u64,
     pub buckets: BTreeMap<UserName, Bucket>,
     #[serde(default)]
@@ -99,8 +101,9 @@ pub(super) struct MemoryStateV2 {
     pub courtesy: Courtesy,
     #[serde(skip_serializing_if = "Displaced::is_empty")]
     pub displaced: Displaced,
-    #[serde(skip_serializing_if = "Unshown::is_empty")]
-    pub unshown: Unshown,
+    #[serde(skip_serializing_if = "UnseenFiles::is_empty")]
+    #[serde(rename = "unshown")]
+    pub unseen_files: UnseenFiles,
 }
 
 /// The same for machine version 3.
@@ -145,7 +148,7 @@ impl Machine {
             accounts: Accounts::restore(AccountsState { buckets: live.buckets, revocations: live.v2.revocations }),
             relocations: live.v2.relocations,
             preflights: live.v3.preflights,
-            unshown: live.v2.unshown,
+            unseen_files: live.v2.unseen_files,
             clients: Clients {
                 sessions: Sessions::restore(SessionsState {
                     live: live.sessions,
@@ -235,7 +238,7 @@ impl Machine {
                 revocations: accounts.revocations,
                 courtesy: locks.courtesy,
                 displaced: open_files.displaced,
-                unshown: self.unshown.clone(),
+                unseen_files: self.unseen_files.clone(),
             },
             v3: MemoryStateV3 {
                 authors: sessions.authors,

@@ -191,7 +191,7 @@ impl Effect {
         match self {
             Effect::Answer { answer: given, payload, .. } => EACH + answer(given) + payload.len(),
             Effect::Push { body, .. } => match &body.push {
-                proto::message::Push::Invalidate(things) => EACH + things.len() * 16,
+                proto::message::Push::Invalidate(leases) => EACH + leases.len() * 16,
                 proto::message::Push::Accessed(inodes) => EACH + inodes.len() * 24,
                 proto::message::Push::Outcome { result, .. } => EACH + result_bytes(result) as usize,
                 _ => EACH,

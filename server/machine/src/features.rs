@@ -36,7 +36,7 @@ pub enum Feature {
     /// An open, unlinked file can get a name again.
     RelinkedFiles,
     /// Writes to a file that only its creator has seen invalidate no directory lease.
-    UnshownFiles,
+    UnseenFiles,
     /// `UserAdd` may skip namespaces, for a loss of more users than an epoch skips.
     NamespaceGaps,
     /// Checkpoints include `MemoryStateV2`.
@@ -104,7 +104,7 @@ impl Feature {
             | Self::InodeRanges
             | Self::ReplayAfterLoss
             | Self::RelinkedFiles
-            | Self::UnshownFiles
+            | Self::UnseenFiles
             | Self::NamespaceGaps
             | Self::SecondDumpPart => 2,
             Self::ThirdDumpPart

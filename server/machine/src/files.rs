@@ -11,7 +11,7 @@ pub(super) use uploads::{Uploads, UploadsState};
 
 use super::features::Feature;
 use super::rows::{Results, Shared, Transaction};
-use super::sessions::{MAX_KEPT_OPEN, Session, Sessions};
+use super::sessions::{MAX_INHERITED_OPEN_FILES, Session, Sessions};
 use super::tree;
 use crate::limits::limits;
 use proto::planted::{Bug, planted};
@@ -89,8 +89,8 @@ impl OpenFiles {
 
     /// The same for all that the session has open.
     pub fn closed_all(&mut self, txn: &mut Transaction, id: SessionId) {
-        let has = self.state.nameless.iter().filter(|(_, holders)| holders.contains(&id));
-        for ino in has.map(|(ino, _)| *ino).collect::<Vec<Ino>>() {
+        let held = self.state.nameless.iter().filter(|(_, holders)| holders.contains(&id));
+        for ino in held.map(|(ino, _)| *ino).collect::<Vec<Ino>>() {
             self.closed(txn, id, ino);
         }
     }
@@ -118,7 +118,7 @@ impl OpenFiles {
     pub fn note_nameless(&mut self, txn: &mut Transaction, sessions: &mut Sessions, initiator: SessionId) {
         for ino in std::mem::take(&mut txn.results.nameless) {
             let having = |(id, session): (&SessionId, &Shared<Session>)| {
-                let may_have = session.opens_any && session.namespace == ino.namespace();
+                let may_have = session.may_have_any_open && session.namespace == ino.namespace();
                 (may_have || session.opened.contains(&ino)).then_some(*id)
             };
             let holders: BTreeSet<SessionId> = sessions.live().iter().filter_map(having).collect();
@@ -127,7 +127,7 @@ impl OpenFiles {
                 continue;
             }
             for id in holders.iter().filter(|id| **id != initiator) {
-                sessions.push_last_name_gone(txn, *id, ino);
+                sessions.notify_unlinked(txn, *id, ino);
             }
             self.state.nameless.insert(ino, holders);
         }
@@ -144,9 +144,9 @@ impl OpenFiles {
     /// Tells a new session what has lost its last name: its predecessor may not have heard
     /// of it, and it releases what is not open any more.
     pub fn tell_nameless(&mut self, txn: &mut Transaction, sessions: &mut Sessions, id: SessionId) {
-        let has = self.state.nameless.iter().filter(|(_, holders)| holders.contains(&id));
-        for ino in has.map(|(ino, _)| *ino).take(MAX_KEPT_OPEN).collect::<Vec<Ino>>() {
-            sessions.push_last_name_gone(txn, id, ino);
+        let held = self.state.nameless.iter().filter(|(_, holders)| holders.contains(&id));
+        for ino in held.map(|(ino, _)| *ino).take(MAX_INHERITED_OPEN_FILES).collect::<Vec<Ino>>() {
+            sessions.notify_unlinked(txn, id, ino);
         }
     }
 

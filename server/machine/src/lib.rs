@@ -62,7 +62,7 @@ use proto::seal::Key;
 use proto::{Epoch, LogTime, NamespaceId, Position, ServerId, SessionId};
 use retention::Retention;
 use rows::{prefix_end, table};
-use sessions::Unshown;
+use sessions::UnseenFiles;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -73,7 +73,7 @@ pub struct Machine {
     accounts: Accounts,
     relocations: Relocations,
     preflights: Preflights,
-    unshown: Unshown,
+    unseen_files: UnseenFiles,
     clients: Clients,
     partition: u32,
     secrets: Arc<ClusterKey>,

@@ -100,8 +100,8 @@ impl Locks {
     /// Whether another session has a lock on this file, waits for one or may reclaim one.
     pub fn is_locked_by_other(&self, ino: Ino, id: SessionId) -> bool {
         let is_other = |file: &Shared<FileLocks>| {
-            let has = file.held().iter().map(|held| held.session);
-            has.chain(file.waiting().iter().map(|waiter| waiter.wants.session)).any(|session| session != id)
+            let held = file.held().iter().map(|held| held.session);
+            held.chain(file.waiting().iter().map(|waiter| waiter.wants.session)).any(|session| session != id)
         };
         let is_locked = self.state.files.get(&ino).is_some_and(is_other) || self.state.courtesy.has_locks_on(ino);
         is_locked && !planted(Bug::DelegateLocked)
@@ -223,8 +223,8 @@ impl Locks {
     /// The session has ended: what it had is free.
     pub fn end_locks(&mut self, txn: &mut Transaction, sessions: &mut Sessions, queue: &mut Queue, id: SessionId) {
         let waited = queue.waits_for_locks(id);
-        let has = self.holdings.0.get(&id).into_iter().flat_map(|(_, files)| files.keys().copied());
-        let files: BTreeSet<Ino> = waited.chain(has).collect();
+        let held = self.holdings.0.get(&id).into_iter().flat_map(|(_, files)| files.keys().copied());
+        let files: BTreeSet<Ino> = waited.chain(held).collect();
         queue.unpark_all(id);
         if planted(Bug::LockOutlivesSession) {
             return;
@@ -431,7 +431,7 @@ pub fn answered_elsewhere(sessions: &Sessions, id: SessionId, op: &LockOp) -> BT
         LockOp::Unlock { .. } => None,
     };
     let is_elsewhere =
-        |thing: &Promise| sessions.is_delegated_to_other(thing, id) && !planted(Bug::LockIgnoresDelegation);
+        |lease: &Promise| sessions.is_delegated_to_other(lease, id) && !planted(Bug::LockIgnoresDelegation);
     asks.into_iter().filter(is_elsewhere).collect()
 }
 

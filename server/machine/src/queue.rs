@@ -109,10 +109,10 @@ impl Queue {
         reads: &[Promise],
     ) {
         self.state.parked.remove(&(id, number));
-        let waits = sessions.waits(reads, id);
+        let waits = sessions.blocking_notifications(reads, id);
         // An outcome answers no frame.
         let to = ReplyTo { session: id, number, request: [0; 32] };
-        sessions.hold_or_push(txn, to, result, waits);
+        sessions.hold_or_notify(txn, to, result, waits);
     }
 
     /// The session has ended: nobody is told.
@@ -152,7 +152,7 @@ impl Queue {
     }
 
     /// Breaks others' promises of what a request of this session has changed; says what that is.
-    pub fn break_changed(
+    pub fn invalidate_changed(
         &mut self,
         txn: &mut Transaction,
         sessions: &mut Sessions,
@@ -160,7 +160,7 @@ impl Queue {
     ) -> BTreeSet<Promise> {
         let changes: BTreeSet<Promise> = std::mem::take(&mut txn.results.changes).into_iter().collect();
         if !changes.is_empty() {
-            sessions.break_promises(txn, initiator, &changes);
+            sessions.invalidate_leases(txn, initiator, &changes);
             self.wake_watchers(txn, sessions);
         }
         changes

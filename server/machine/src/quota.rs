@@ -131,16 +131,16 @@ impl Quotas {
     fn set_reserve(&mut self, sessions: &Sessions, namespace: NamespaceId, id: SessionId, of: Resource, amount: u64) {
         let namespace = quota_namespace(sessions, id, namespace);
         let reserves = self.state.reserves.entry(namespace).or_default();
-        let has = reserves.entry(id).or_default();
-        has[of] = amount;
-        if *has == Each::default() {
+        let held = reserves.entry(id).or_default();
+        held[of] = amount;
+        if *held == Each::default() {
             self.forget_empty_reserves(namespace);
         }
     }
 
     fn forget_empty_reserves(&mut self, namespace: NamespaceId) {
         if let Some(reserves) = self.state.reserves.get_mut(&namespace) {
-            reserves.retain(|_, has| *has != Each::default());
+            reserves.retain(|_, held| *held != Each::default());
             if reserves.is_empty() {
                 self.state.reserves.remove(&namespace);
             }
@@ -184,7 +184,7 @@ impl Quotas {
         request: Reservation,
     ) -> Result<Outcome, Refusal> {
         let Reservation { of, keep, need, extra, part } = request;
-        let (goes_on, full) = (!sessions.is_broken_off(to.session), self.is_disk_full());
+        let (goes_on, full) = (!sessions.is_fenced(to.session), self.is_disk_full());
         let namespace = sessions.live()[&to.session].namespace;
         let row = txn.rows.quota_row(namespace);
         let quota = |row: &NamespaceRow| if full { Some(0) } else { row.quota[of] };
@@ -231,10 +231,10 @@ impl Quotas {
     ) {
         let namespace = quota_namespace(sessions, but, namespace);
         let Some(reserves) = self.state.reserves.get(&namespace) else { return };
-        let others = reserves.iter().filter(|(id, has)| **id != but && has[of] > 0);
+        let others = reserves.iter().filter(|(id, held)| **id != but && held[of] > 0);
         let holders: Vec<SessionId> = others.map(|(id, _)| *id).collect();
         for id in holders {
-            sessions.push_give_back(txn, id, of);
+            sessions.recall_reservation(txn, id, of);
         }
     }
 
@@ -282,7 +282,7 @@ impl Quotas {
     fn unlimit(&mut self, sessions: &mut Sessions, namespace: NamespaceId, of: Resource) {
         sessions.set_unlimited(namespace, of);
         if let Some(reserves) = self.state.reserves.get_mut(&namespace) {
-            reserves.values_mut().for_each(|has| has[of] = 0);
+            reserves.values_mut().for_each(|held| held[of] = 0);
         }
         self.forget_empty_reserves(namespace);
     }
@@ -342,6 +342,6 @@ fn limit(txn: &mut Transaction, sessions: &mut Sessions, namespace: NamespaceId,
     let affected = sessions.live().iter().filter(|(_, session)| session.namespace == namespace);
     let ids: Vec<SessionId> = affected.map(|(id, _)| *id).collect();
     for id in ids {
-        sessions.push_limited(txn, id, of);
+        sessions.notify_limited(txn, id, of);
     }
 }

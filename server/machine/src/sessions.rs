@@ -9,38 +9,38 @@
 
 mod delegations;
 mod ended;
-mod kept;
 mod leases;
 mod replay;
 mod replies;
+mod retained;
 mod rights;
-mod unshown;
+mod unseen_files;
 
-pub(super) use delegations::{Delegations, Word};
+pub(super) use delegations::{Acceptance, Delegations};
 pub(super) use ended::{
-    EndedMark, EndedRow, MAX_ENDED, MAX_KEPT_OPEN, RESULTS_BYTES, Refused, bound_results, ended_key,
-    forget_old_results, forget_results, user_of_ended,
+    EndedRow, MAX_ENDED, MAX_INHERITED_OPEN_FILES, MAX_RESULTS_BYTES, RecentlyEnded, ReplayFailures, bound_results,
+    ended_key, forget_old_results, forget_results, user_of_ended,
 };
-pub(super) use leases::MAX_MISSED;
-pub(super) use replies::{Held, ReplyTo, answer_effect};
+pub(super) use leases::MAX_MISSED_DEADLINES;
+pub(super) use replies::{HeldReply, ReplyTo, reply_effect};
 pub use rights::Scope;
 pub(super) use rights::{
     Access, SessionAuthors, UserEndedRow, admit, is_revoked, is_user_ended, revocation_key, user_ended_key,
 };
 pub use rights::{open_ticket, seal_ticket};
-pub(super) use unshown::Unshown;
+pub(super) use unseen_files::UnseenFiles;
 
 use super::effect::{Effect, Peer};
 use super::features::Feature;
 use super::rows::{Shared, Transaction};
 use crate::limits::limits;
-use delegations::Delegated;
-use kept::{Kept, weight};
-use leases::{Pending, Things};
+use delegations::DelegationIndex;
+use leases::{NotificationIndex, PendingNotification};
 use proto::message::{Acked, Answer, Each, Outcome, Promise, Refusal, Resource, UserName};
 use proto::planted::{Bug, planted};
 use proto::seal::Key;
 use proto::{Ino, LogTime, NamespaceId, Position, PushNo, RequestNo, SessionId};
+use retained::{RetainedBytes, weight};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,7 +50,7 @@ pub const LEASE_MS: u64 = 10_000;
 pub const EXPIRY_MS: u64 = 60_000;
 
 /// Numbers of one session whose hash and result are remembered.
-const MAX_REMEMBERED: usize = 1024;
+const MAX_CACHED_REPLIES: usize = 1024;
 
 /// All sessions, with their leases, delegations, notifications and replies.
 #[derive(Default)]
@@ -58,9 +58,9 @@ pub struct Sessions {
     state: SessionsState,
     /// Who holds which promise; follows from the sessions.
     holders: BTreeSet<(Promise, SessionId)>,
-    things: Things,
-    delegated: Delegated,
-    kept: Kept,
+    notification_index: NotificationIndex,
+    delegated: DelegationIndex,
+    retained: RetainedBytes,
     /// A delegation has ended in this turn.
     has_freed: bool,
 }
@@ -70,10 +70,10 @@ pub struct Sessions {
 pub struct SessionsState {
     pub live: BTreeMap<SessionId, Shared<Session>>,
     /// Ended sessions that are still told so, and whose id cannot be used again.
-    pub ended: BTreeMap<SessionId, EndedMark>,
+    pub ended: BTreeMap<SessionId, RecentlyEnded>,
     /// The same by the order of their ends.
     pub ended_order: BTreeSet<(Position, SessionId)>,
-    pub held: BTreeMap<u64, Held>,
+    pub held: BTreeMap<u64, HeldReply>,
     pub next_held: u64,
     /// Sessions of the epoch before may rely on their promises until then, so nobody is
     /// told before that a session is open.
@@ -96,24 +96,24 @@ pub struct Session {
     pub bulk_partition: u32,
     /// Hash of the frame that opened it, and what that was answered.
     pub open_hash: [u8; 32],
-    pub opened_answer: Answer,
-    pub opened_held: bool,
+    pub open_reply: Answer,
+    pub is_open_reply_held: bool,
     /// The last number admitted.
     pub admitted: RequestNo,
     pub admitted_at: LogTime,
     pub lineage: Vec<SessionId>,
-    pub remembered: BTreeMap<RequestNo, Remembered>,
+    pub reply_cache: BTreeMap<RequestNo, CachedReply>,
     /// Files that it may have open.
     pub opened: BTreeSet<Ino>,
     /// The last push's number.
-    pub pushed: PushNo,
-    pub pending: BTreeMap<PushNo, Pending>,
+    pub last_notification: PushNo,
+    pub pending: BTreeMap<PushNo, PendingNotification>,
     /// What it has been promised, each with its turn.
-    pub promises: BTreeMap<Promise, u64>,
-    pub promise_order: BTreeMap<u64, Promise>,
-    pub next_promise: u64,
-    /// When its last deadlines passed unconfirmed; at most [`MAX_MISSED`].
-    pub missed: Vec<LogTime>,
+    pub leases: BTreeMap<Promise, u64>,
+    pub lease_order: BTreeMap<u64, Promise>,
+    pub next_lease_order: u64,
+    /// When its last deadlines passed unconfirmed; at most [`MAX_MISSED_DEADLINES`].
+    pub missed_deadlines: Vec<LogTime>,
     /// Gets no promises before this.
     pub barred_until: LogTime,
     /// Of what it adds without reserving room: there is no quota, or it may not have heard of it.
@@ -125,19 +125,19 @@ pub struct Session {
     pub refused_at: Option<Position>,
     /// It has opened more files than are remembered: it may have any of them open.
     #[serde(default)]
-    pub opens_any: bool,
+    pub may_have_any_open: bool,
     /// Numbers that its mount had given to new inodes in an earlier epoch, and that others have. Last, since it is left out where
     /// there are none.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub taken: BTreeSet<Ino>,
+    pub blocked_inodes: BTreeSet<Ino>,
 }
 
 /// An admitted number whose answer has not been taken.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Remembered {
+pub struct CachedReply {
     pub hash: [u8; 32],
     /// Of changes, and of what waits.
-    pub answer: Option<Answer>,
+    pub reply: Option<Answer>,
     /// The answer has not left yet.
     pub held: bool,
 }
@@ -145,9 +145,9 @@ pub struct Remembered {
 impl Sessions {
     pub fn restore(state: SessionsState) -> Sessions {
         let mut sessions = Sessions { state, ..Sessions::default() };
-        sessions.index_promises();
+        sessions.index_leases();
         sessions.index_delegations();
-        sessions.index_kept();
+        sessions.index_retained();
         sessions
     }
 
@@ -159,11 +159,11 @@ impl Sessions {
         &self.state.live
     }
 
-    pub fn ended(&self) -> &BTreeMap<SessionId, EndedMark> {
+    pub fn ended(&self) -> &BTreeMap<SessionId, RecentlyEnded> {
         &self.state.ended
     }
 
-    pub fn delegated(&self) -> &Delegated {
+    pub fn delegated(&self) -> &DelegationIndex {
         &self.delegated
     }
 
@@ -179,12 +179,12 @@ impl Sessions {
         &self.holders
     }
 
-    pub fn things(&self) -> &Things {
-        &self.things
+    pub fn notification_index(&self) -> &NotificationIndex {
+        &self.notification_index
     }
 
-    pub fn kept(&self) -> &Kept {
-        &self.kept
+    pub fn retained(&self) -> &RetainedBytes {
+        &self.retained
     }
 
     /// Checks a request's sequence number. Returns whether it is a repeat, or `None` if it must not be executed.
@@ -193,21 +193,21 @@ impl Sessions {
         let session = self.state.live.get_mut(&id).expect("the caller found the session");
         if number > session.admitted.next() && !planted(Bug::ApplyAcrossGap) {
             let expected = session.admitted.next();
-            self.tell(txn, to, Ok(Outcome::Gap { expected }));
+            self.reply_now(txn, to, Ok(Outcome::Gap { expected }));
             return None;
         }
         let repeat = number <= session.admitted;
         if repeat {
-            match session.remembered.get(&number) {
+            match session.reply_cache.get(&number) {
                 // Its answer has been taken: a late duplicate.
                 None => return None,
                 Some(known) if known.hash != hash => {
-                    self.tell(txn, to, Err(Refusal::NumberReused));
+                    self.reply_now(txn, to, Err(Refusal::NumberReused));
                     return None;
                 }
-                Some(Remembered { answer: Some(answer), held, .. }) if !planted(Bug::SkipDedup) => {
+                Some(CachedReply { reply: Some(reply), held, .. }) if !planted(Bug::SkipDedup) => {
                     if !held {
-                        let effect = answer_effect(session.peer(id), number, hash, answer.clone());
+                        let effect = reply_effect(session.peer(id), number, hash, reply.clone());
                         txn.results.effects.push(effect);
                     }
                     return None;
@@ -218,13 +218,13 @@ impl Sessions {
             session.admitted = number;
             session.admitted_at = txn.ctx.now;
             let mut forgotten = acked.map_or(0, |acked| session.acknowledge(acked));
-            session.remembered.insert(number, Remembered { hash, answer: None, held: false });
-            if session.remembered.len() > MAX_REMEMBERED
-                && let Some((_, first)) = session.remembered.pop_first()
+            session.reply_cache.insert(number, CachedReply { hash, reply: None, held: false });
+            if session.reply_cache.len() > MAX_CACHED_REPLIES
+                && let Some((_, first)) = session.reply_cache.pop_first()
             {
                 forgotten += first.weight();
             }
-            self.kept.remove(id, forgotten);
+            self.retained.remove(id, forgotten);
         }
         Some(repeat)
     }
@@ -246,19 +246,19 @@ impl Sessions {
 
     pub fn add_opened(&mut self, id: SessionId, ino: Ino) {
         let session = self.state.live.get_mut(&id).expect("only its end removes a session");
-        if !session.opens_any {
+        if !session.may_have_any_open {
             session.opened.insert(ino);
         }
         if session.opened.len() > limits().opened {
             session.opened.clear();
-            session.opens_any = true;
+            session.may_have_any_open = true;
         }
     }
 
     /// Returns whether the session may have had the file open.
     pub fn remove_opened(&mut self, id: SessionId, ino: Ino) -> bool {
         let session = self.session_mut(id);
-        session.opened.remove(&ino) || session.opens_any
+        session.opened.remove(&ino) || session.may_have_any_open
     }
 
     pub fn clear_opened(&mut self, id: SessionId) {
@@ -289,9 +289,9 @@ impl Sessions {
     }
 }
 
-impl Remembered {
+impl CachedReply {
     pub fn weight(&self) -> u64 {
-        self.answer.as_ref().map_or(0, |answer| weight(&answer.result))
+        self.reply.as_ref().map_or(0, |reply| weight(&reply.result))
     }
 }
 
@@ -312,27 +312,27 @@ impl Session {
     }
 
     /// Whether it is delegated this since its beginning: it was asked for then.
-    pub fn has_inherited(&self, thing: &Promise) -> bool {
-        let recall = self.delegations.has.get(thing).copied().flatten();
-        recall.is_some_and(|number| self.asks_for_inherited(number))
+    pub fn has_inherited(&self, lease: &Promise) -> bool {
+        let recall = self.delegations.held.get(lease).copied().flatten();
+        recall.is_some_and(|number| self.recalls_inherited(number))
     }
 
     /// Whether this push is of its beginning, and not confirmed.
-    pub fn asks_for_inherited(&self, number: PushNo) -> bool {
-        self.pending.get(&number).is_some_and(|push| push.body.at == self.opened_answer.at)
+    pub fn recalls_inherited(&self, number: PushNo) -> bool {
+        self.pending.get(&number).is_some_and(|notification| notification.body.at == self.open_reply.at)
     }
 
     /// Forgets answers that have been taken; says what they weighed.
     pub fn acknowledge(&mut self, acked: &Acked) -> u64 {
-        let mut taken = 0;
-        while let Some(first) = self.remembered.first_entry()
+        let mut freed_bytes = 0;
+        while let Some(first) = self.reply_cache.first_entry()
             && *first.key() <= acked.floor
         {
-            taken += first.remove().weight();
+            freed_bytes += first.remove().weight();
         }
         for number in acked.also.iter().take(Acked::MAX_ALSO) {
-            taken += self.remembered.remove(number).map_or(0, |remembered| remembered.weight());
+            freed_bytes += self.reply_cache.remove(number).map_or(0, |cached| cached.weight());
         }
-        taken
+        freed_bytes
     }
 }

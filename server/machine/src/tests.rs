@@ -14,19 +14,19 @@ mod group;
 mod history;
 mod hostile;
 mod initial_content;
+mod lease;
 mod lock;
 mod marks;
 mod model;
 mod orphans;
 mod play;
-mod promise;
 mod quota;
 mod relocate;
 mod rename;
 mod rights;
 mod servers;
 mod session;
-mod unshown;
+mod unseen_files;
 mod upload;
 mod users;
 mod view;
@@ -231,7 +231,7 @@ impl World {
     fn open_ticket(&mut self, ticket: &Ticket, predecessors: &[SessionId]) -> Client {
         let last = self.sealed_open(ticket, predecessors);
         let effects = self.effects(&last);
-        assert!(answers(&effects, ticket.session).iter().any(|(n, _)| n.0 == 0), "opened: {effects:?}");
+        assert!(replies(&effects, ticket.session).iter().any(|(n, _)| n.0 == 0), "opened: {effects:?}");
         Client { id: ticket.session, namespace: ticket.namespace, key: ticket.key.clone(), number: 0, last }
     }
 
@@ -277,12 +277,12 @@ impl World {
         client.last = self.sealed_at(client, client.number, time, op, payload);
         let record = client.last.clone();
         let effects = self.effects(&record);
-        answer_of(&effects, client).expect("answered at once").result
+        reply_of(&effects, client).expect("answered at once").result
     }
 
     fn call_with(&mut self, client: &mut Client, op: Op, payload: &[u8]) -> Result<Outcome, Refusal> {
         let effects = self.send_with(client, op, payload);
-        answer_of(&effects, client).expect("answered at once").result
+        reply_of(&effects, client).expect("answered at once").result
     }
 
     fn entry(&mut self, client: &mut Client, op: Op) -> Attr {
@@ -325,20 +325,20 @@ fn to_server() -> Context {
     Context { direction: Direction::ToServer, topic: Topic::Requests, partition: PARTITION, answers: None }
 }
 
-fn answers(effects: &[Effect], session: SessionId) -> Vec<(RequestNo, Answer)> {
+fn replies(effects: &[Effect], session: SessionId) -> Vec<(RequestNo, Answer)> {
     let of_session = |effect: &Effect| match effect {
-        Effect::Answer { to, number, answer, .. } if to.session == session => Some((*number, answer.clone())),
+        Effect::Answer { to, number, answer: reply, .. } if to.session == session => Some((*number, reply.clone())),
         _ => None,
     };
     effects.iter().filter_map(of_session).collect()
 }
 
 /// The answer to the client's last request, if it has left.
-fn answer_of(effects: &[Effect], client: &Client) -> Option<Answer> {
-    answers(effects, client.id).into_iter().find(|(number, _)| number.0 == client.number).map(|(_, answer)| answer)
+fn reply_of(effects: &[Effect], client: &Client) -> Option<Answer> {
+    replies(effects, client.id).into_iter().find(|(number, _)| number.0 == client.number).map(|(_, reply)| reply)
 }
 
-fn pushes(effects: &[Effect], client: &Client) -> Vec<(PushNo, Push)> {
+fn notifications(effects: &[Effect], client: &Client) -> Vec<(PushNo, Push)> {
     let of_client = |effect: &Effect| match effect {
         Effect::Push { to, number, body } if to.session == client.id => Some((*number, body.push.clone())),
         _ => None,

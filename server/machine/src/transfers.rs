@@ -55,7 +55,7 @@ pub fn track(
     }
     let (id, namespace) = (txn.ctx.by, txn.ctx.namespace);
     // Exactly the clients with a journal accept delegations. A mount without one still reserves room.
-    let has_journal = sessions.live().get(&id).is_none_or(|session| session.delegations.able);
+    let has_journal = sessions.live().get(&id).is_none_or(|session| session.delegations.is_supported);
     let is_awaited = !request.local && request.seen.is_none() && request.then.is_empty();
     match (upload, result) {
         (Upload::Create { name, new, .. }, Ok(Outcome::Entry(attr)))

@@ -72,10 +72,10 @@ impl Preflights {
         let others = sessions.live().iter().filter(|(id, session)| {
             **id != requester
                 && session.namespace == dir.namespace()
-                && (session.opens_any || !session.opened.is_empty())
+                && (session.may_have_any_open || !session.opened.is_empty())
         });
         for id in Vec::from_iter(others.map(|(id, _)| *id)) {
-            sessions.revoke(txn, id, vec![question], BTreeSet::from([question]));
+            sessions.invalidate(txn, id, vec![question], BTreeSet::from([question]));
         }
     }
 

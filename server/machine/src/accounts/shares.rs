@@ -143,7 +143,7 @@ fn delete_share(
     let delegated = clients.sessions.delegated().of_others(namespace, owner.session);
     if share.members.is_empty() && !delegated.is_empty() {
         clients.sessions.note_contended(txn.ctx.now, &delegated);
-        if !clients.sessions.forfeit_lapsed(txn.ctx.now, &delegated) {
+        if !clients.sessions.revoke_expired(txn.ctx.now, &delegated) {
             clients.sessions.recall(txn, &delegated);
         }
         return Ok(AccountResponse::Pending);

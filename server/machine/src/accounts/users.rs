@@ -238,7 +238,7 @@ pub fn user_ended(txn: &mut Transaction, clients: &mut Clients, user: &UserName,
     let ended = clients.sessions.live().iter().filter(|(_, session)| of_user(session));
     let ids: Vec<SessionId> = ended.map(|(id, _)| *id).collect();
     for id in ids {
-        clients.end_when_given_back(txn, id);
+        clients.end_after_recall(txn, id);
     }
 }
 

@@ -20,7 +20,7 @@ impl Machine {
     pub(super) fn account_request(&mut self, txn: &mut Transaction, to: ReplyTo, request: &AccountRequest) {
         let session = &self.clients.sessions.live()[&to.session];
         if session.namespace.is_share() {
-            return self.clients.answer(txn, to, Err(Refusal::NotPermitted), Bytes::new(), false);
+            return self.clients.reply(txn, to, Err(Refusal::NotPermitted), Bytes::new(), false);
         }
         let caller = self.clients.sessions.caller(to.session);
         let has_transfers = txn.ctx.has(Feature::ShareTransfers);
@@ -29,7 +29,7 @@ impl Machine {
             AccountResponse::Pending
         };
         let result = match request {
-            _ if session.delegations.ends.is_some() => Err(AccountRefusal::Revoked),
+            _ if session.delegations.end_deadline.is_some() => Err(AccountRefusal::Revoked),
             AccountRequest::CreateShare { name, origin } => {
                 // A share in another partition may have the same path.
                 let created =
@@ -46,7 +46,7 @@ impl Machine {
         // Ending other sessions can execute their waiting requests in this turn.
         txn.results.reset_request();
         txn.ctx.namespace = caller.home;
-        self.clients.answer(txn, to, Ok(Outcome::Done), Response::Account(result).encode(), false);
+        self.clients.reply(txn, to, Ok(Outcome::Done), Response::Account(result).encode(), false);
     }
 
     pub(super) fn account_record(

@@ -34,7 +34,7 @@ impl Machine {
     ) -> Result<OpResult, BTreeSet<Promise>> {
         loop {
             match self.execute(txn, to, request, repeat) {
-                Err(things) if self.clients.sessions.forfeit_lapsed(txn.ctx.now, &things) => {
+                Err(leases) if self.clients.sessions.revoke_expired(txn.ctx.now, &leases) => {
                     self.prepare(txn, to.session, request)
                 }
                 done => return done,
@@ -51,8 +51,8 @@ impl Machine {
     ) -> Result<OpResult, BTreeSet<Promise>> {
         let Clients { sessions, queue, locks, bursts, .. } = &mut self.clients;
         let id = to.session;
-        if sessions.is_broken_off(id) || request.local && sessions.has_forfeited(id) {
-            sessions.break_off(id);
+        if sessions.is_fenced(id) || request.local && sessions.has_lost_delegations(id) {
+            sessions.fence(id);
             return Ok((Err(Refusal::NotDelegated), Bytes::new()));
         }
         Ok(match &request.command {
@@ -98,25 +98,25 @@ impl Machine {
         {
             return Ok((Err(refusal), Bytes::new()));
         }
-        let names_taken = self.clients.sessions.names_taken(txn, id, request, op);
+        let names_blocked_inode = self.clients.sessions.names_blocked_inode(txn, id, request, op);
         let check_delegations = |txn: &Transaction| {
-            let mut things =
-                self.clients.sessions.stands_in_way(&txn.results, id, request.bypasses_content_delegations());
+            let mut leases =
+                self.clients.sessions.blocking_delegations(&txn.results, id, request.bypasses_content_delegations());
             if let Some(holder) = request.flushed {
-                things.retain(|thing| !self.clients.sessions.keeps_delegation(holder, thing));
+                leases.retain(|lease| !self.clients.sessions.keeps_delegation(holder, lease));
             }
-            if things.is_empty() { Ok(()) } else { Err(things) }
+            if leases.is_empty() { Ok(()) } else { Err(leases) }
         };
 
-        let may_conflict = !skips_recalls && self.clients.sessions.delegated().any_but(txn.ctx.namespace, id);
+        let may_conflict = !skips_recalls && self.clients.sessions.delegated().has_other_holder(txn.ctx.namespace, id);
         let others = OtherSessions { sessions: &self.clients.sessions, requester: id };
         let perform = |txn: &mut Transaction| perform_all(txn, request, op, &self.relocations, &others);
         let (mut results, payload) = match op {
-            _ if names_taken => (vec![Err(Refusal::Stale)], Bytes::new()),
+            _ if names_blocked_inode => (vec![Err(Refusal::Stale)], Bytes::new()),
             Op::Lock(op) => {
-                let things = locks::answered_elsewhere(&self.clients.sessions, id, op);
-                if !things.is_empty() {
-                    return Err(things);
+                let leases = locks::answered_elsewhere(&self.clients.sessions, id, op);
+                if !leases.is_empty() {
+                    return Err(leases);
                 }
                 (
                     vec![self.clients.locks.lock_op(txn, &mut self.clients.sessions, &mut self.clients.queue, to, op)],
@@ -132,7 +132,7 @@ impl Machine {
             txn.results.grants.clear();
         } else if (request.bypasses_content_delegations() || request.flushed.is_some()) && may_conflict {
             // It has not waited for another's content, and nobody else may be promised what is delegated.
-            txn.results.grants.retain(|thing| !self.clients.sessions.is_delegated_to_other(thing, id));
+            txn.results.grants.retain(|lease| !self.clients.sessions.is_delegated_to_other(lease, id));
         }
         if request.local {
             let created = request.ops().zip(&results).filter_map(|(op, result)| match (op, result) {
@@ -168,7 +168,7 @@ impl Machine {
         let id = txn.ctx.by;
         self.relocations.track_relocations(txn, request, results);
         transfers::track(txn, &self.clients.sessions, request, op, &results[0]);
-        self.unshown.track(txn, request, op, &results[0]);
+        self.unseen_files.track(txn, request, op, &results[0]);
         self.clients.bursts.track(txn, request, results);
         self.clients.flushes.track(id, op);
         self.clients.sessions.note_refused(&txn.ctx, id, request, &results[0]);
@@ -196,7 +196,7 @@ impl Machine {
             // A linked `O_TMPFILE` file must survive its close.
             self.clients.open_files.forget_nameless(*ino);
         }
-        self.clients.sessions.push_accessed(txn, id);
+        self.clients.sessions.notify_accessed(txn, id);
         tree::settle(txn);
         txn.ctx.at = first;
         self.clients.quotas.spend(&txn.ctx, &self.clients.sessions, id, request.ops());
@@ -209,7 +209,8 @@ impl Others for OtherSessions<'_> {
     }
 
     fn stand_before(&self, leases: &[Promise]) -> bool {
-        !self.sessions.waits(leases, self.requester).is_empty() || leases.iter().any(|lease| self.have(lease))
+        !self.sessions.blocking_notifications(leases, self.requester).is_empty()
+            || leases.iter().any(|lease| self.have(lease))
     }
 }
 

@@ -52,7 +52,7 @@ impl Machine {
             return Ok(());
         }
         match self.execute_or_wait(txn, to, &request, repeat) {
-            Ok((result, payload)) => self.clients.answer(txn, to, result, payload, request.is_change()),
+            Ok((result, payload)) => self.clients.reply(txn, to, result, payload, request.is_change()),
             Err(delegations) => self.clients.flush_or_wait(txn, to, request, repeat, delegations),
         }
         Ok(())
@@ -63,7 +63,7 @@ impl Machine {
         let id = SessionId(frame.header().sender);
         if let Some(mark) = self.clients.sessions.ended().get(&id) {
             let _: Result<Request, Refusal> = self.decrypt(&mark.key, frame)?;
-            txn.results.effects.push(mark.tell(id, frame, txn.ctx.at));
+            txn.results.effects.push(mark.ended_reply(id, frame, txn.ctx.at));
             return Ok(None);
         }
         let session = self.clients.sessions.live().get(&id).ok_or(Stop::Skip("unknown session"))?;
@@ -82,7 +82,7 @@ impl Machine {
         let is_overtaken =
             repeat && to.number < self.clients.sessions.live()[&id].admitted && !planted(Bug::RepeatedViewShowsLater);
         if is_overtaken && request.as_ref().is_ok_and(|request| request.command.is_read_or_call()) {
-            self.clients.answer(txn, to, Err(Refusal::Again), Bytes::new(), false);
+            self.clients.reply(txn, to, Err(Refusal::Again), Bytes::new(), false);
             return Ok(None);
         }
         let admitted = request.and_then(|request| {
@@ -106,14 +106,14 @@ impl Machine {
             Command::Account(request) => self.account_request(txn, to, request),
             Command::Op(Op::Session(op), _) => self.clients.session_op(txn, &self.cluster, to, op, repeat),
             Command::Past { view, mark, cache } => {
-                self.retention.answer_at(txn, &self.clients.sessions, to, view, mark, *cache)
+                self.retention.serve_at_mark(txn, &self.clients.sessions, to, view, mark, *cache)
             }
-            _ if self.clients.sessions.is_broken_off(to.session) => self.clients.refuse(txn, to, Refusal::NotDelegated),
-            Command::Feed(request) => self.clients.answer_feed(txn, to, request),
+            _ if self.clients.sessions.is_fenced(to.session) => self.clients.refuse(txn, to, Refusal::NotDelegated),
+            Command::Feed(request) => self.clients.serve_feed(txn, to, request),
             Command::Preflight(call) => {
                 let response = self.preflights.serve(txn, &mut self.clients.sessions, call);
                 let (result, payload) = respond(response.map(Response::Preflight));
-                self.clients.answer(txn, to, result, payload, false);
+                self.clients.reply(txn, to, result, payload, false);
             }
             _ => return false,
         }
@@ -200,7 +200,7 @@ impl Machine {
         if !self.clients.queue.begin_resuming(&mut self.clients.sessions) {
             return;
         }
-        self.clients.end_given_back(txn);
+        self.clients.end_recalled_sessions(txn);
         let (mut from, mut left) = (0, limits().waited_at_once);
         while left > 0
             && let Some(order) = self.clients.queue.next_free(&self.clients.sessions, from)
@@ -212,16 +212,16 @@ impl Machine {
             self.clients.uploads.mark_freed(txn, &self.clients.sessions);
             self.resume_request(txn, order);
             // Unless something is given back by that, it has freed later ones of its session only.
-            from = if self.clients.queue.confirm_put_off(txn, &mut self.clients.sessions, id) { 0 } else { order + 1 };
+            from = if self.clients.queue.confirm_deferred(txn, &mut self.clients.sessions, id) { 0 } else { order + 1 };
         }
         self.clients.queue.end_resuming(&mut self.clients.sessions, left == 0);
     }
 
     fn resume_request(&mut self, txn: &mut Transaction, order: u64) {
         let Some(waiting) = self.clients.queue.waiting().get(&order).cloned() else { return };
-        let Waiting { to, change, things, .. } = &*waiting;
+        let Waiting { to, change, leases, .. } = &*waiting;
         let Some(request) = change else {
-            self.clients.sessions.note_asked_again(txn.ctx.now, things);
+            self.clients.sessions.note_retry_expected(txn.ctx.now, leases);
             self.clients.queue.stop_waiting(order);
             return self.clients.queue.decide(
                 txn,
@@ -233,7 +233,7 @@ impl Machine {
             );
         };
         if !request.is_barrier() {
-            self.clients.sessions.note_contended(txn.ctx.now, things);
+            self.clients.sessions.note_contended(txn.ctx.now, leases);
         }
         // The frame's number above it is never reached: a change takes more than four of the bytes that may wait.
         txn.ctx.at.index += 1;
@@ -243,7 +243,7 @@ impl Machine {
             Ok((Ok(Outcome::Waiting), _)) => self.clients.queue.stop_waiting(order),
             Ok((result, _)) => {
                 self.clients.queue.stop_waiting(order);
-                let changes = self.clients.queue.break_changed(txn, &mut self.clients.sessions, to.session);
+                let changes = self.clients.queue.invalidate_changed(txn, &mut self.clients.sessions, to.session);
                 if !txn.results.created_locally.is_empty() {
                     let created = txn.results.created_locally.clone();
                     let granted = self.clients.sessions.grant(txn, to.session, created);
@@ -252,10 +252,10 @@ impl Machine {
                 let shown: Vec<Promise> = txn.results.reads.iter().copied().chain(changes).collect();
                 self.clients.queue.decide(txn, &mut self.clients.sessions, to.session, to.number, result, &shown);
             }
-            Err(things) => {
-                self.clients.sessions.note_contended(txn.ctx.now, &things);
-                self.clients.bursts.recall_for(txn, &mut self.clients.sessions, to.session, request, &things);
-                self.clients.queue.wait_again(order, things);
+            Err(leases) => {
+                self.clients.sessions.note_contended(txn.ctx.now, &leases);
+                self.clients.bursts.recall_for(txn, &mut self.clients.sessions, to.session, request, &leases);
+                self.clients.queue.wait_again(order, leases);
             }
         }
     }
@@ -275,7 +275,7 @@ impl Machine {
                 self.serve_view(txn, view);
             } else if is_flushed && may_retry {
                 txn.results.reset_request();
-                self.clients.answer(txn, view.to, Err(Refusal::Again), Bytes::new(), false);
+                self.clients.reply(txn, view.to, Err(Refusal::Again), Bytes::new(), false);
             } else {
                 self.clients.recall_instead(txn, view);
             }
@@ -291,7 +291,7 @@ impl Machine {
         txn.ctx.at.index += 1;
         self.prepare(txn, to.session, &request);
         match self.execute_or_wait(txn, to, &request, repeat) {
-            Ok((result, payload)) => self.clients.answer(txn, to, result, payload, false),
+            Ok((result, payload)) => self.clients.reply(txn, to, result, payload, false),
             Err(leases) => self.clients.wait(txn, to, request, leases, BTreeSet::new()),
         }
     }

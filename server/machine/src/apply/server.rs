@@ -119,7 +119,7 @@ impl Machine {
             self.clients.sessions.begin_grace(&txn.ctx);
         }
         // They wait for confirmations that will not come; whoever asked is told by its next session.
-        self.clients.sessions.keep_back_held();
+        self.clients.sessions.block_held();
         self.clients.locks.drop_locks();
         self.clients.locks.drop_dormant_where(txn, &mut self.clients.open_files, |_| true);
         let sessions: Vec<SessionId> = self.clients.sessions.live().keys().copied().collect();

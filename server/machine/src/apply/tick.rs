@@ -70,7 +70,7 @@ impl Machine {
         let is_usable = |dir: &Ino| txn.rows.exists(*dir) && !self.relocations.has_moved(txn, *dir);
         let dir = dirs.iter().copied().find(is_usable).unwrap_or(Ino::root(txn.ctx.namespace));
         let leases = BTreeSet::from([Promise::Dir(dir), Promise::Inode(ino), Promise::Content(ino)]);
-        self.clients.sessions.forfeit_lapsed(txn.ctx.now, &leases);
+        self.clients.sessions.revoke_expired(txn.ctx.now, &leases);
         if leases.iter().any(|lease| self.clients.sessions.delegated().holder(lease).is_some()) {
             self.clients.sessions.note_contended(txn.ctx.now, &leases);
             self.clients.sessions.recall(txn, &leases);
@@ -99,7 +99,7 @@ impl Machine {
         tree::settle(txn);
         self.relocations.note_changes(txn, || op.named());
         txn.results.changes.extend(leases);
-        self.clients.queue.break_changed(txn, &mut self.clients.sessions, SessionId::default());
+        self.clients.queue.invalidate_changed(txn, &mut self.clients.sessions, SessionId::default());
         Ok(())
     }
 }

@@ -21,48 +21,52 @@ impl Check<'_> {
                 format!("session {id} is not the first entry of its own lineage")
             });
             violations.check(session.admitted_at <= live.now, || format!("session {id} was last active in the future"));
-            let number = session.remembered.last_key_value().map(|(number, _)| *number);
+            let number = session.reply_cache.last_key_value().map(|(number, _)| *number);
             violations.check(number.is_none_or(|number| number <= session.admitted), || {
                 format!("session {id} has a result of {number:?}, and was admitted up to {:?}", session.admitted)
             });
-            let push = session.pending.last_key_value().map(|(number, _)| *number);
-            violations.check(push.is_none_or(|push| push <= session.pushed), || {
+            let notification = session.pending.last_key_value().map(|(number, _)| *number);
+            violations.check(notification.is_none_or(|notification| notification <= session.last_notification), || {
                 format!(
-                    "session {id} has the unconfirmed notification {push:?}, but the last one sent is {:?}",
-                    session.pushed
+                    "session {id} has the unconfirmed notification {notification:?}, but the last one sent is {:?}",
+                    session.last_notification
                 )
             });
-            let ordered: BTreeSet<_> =
-                session.promise_order.iter().map(|(order, promise)| (*promise, *order)).collect();
-            let promised: BTreeSet<_> = session.promises.iter().map(|(promise, order)| (*promise, *order)).collect();
+            let ordered: BTreeSet<_> = session.lease_order.iter().map(|(order, lease)| (*lease, *order)).collect();
+            let leased: BTreeSet<_> = session.leases.iter().map(|(lease, order)| (*lease, *order)).collect();
             violations
-                .check(ordered == promised, || format!("session {id} has leases that do not match its lease order"));
+                .check(ordered == leased, || format!("session {id} has leases that do not match its lease order"));
             let delegations = &session.delegations;
-            for (thing, recall) in &delegations.has {
-                let is_promised = session.promises.contains_key(thing);
-                violations.check(is_promised == recall.is_none(), || {
+            for (lease, recall) in &delegations.held {
+                let is_leased = session.leases.contains_key(lease);
+                violations.check(is_leased == recall.is_none(), || {
                     format!(
-                        "session {id} has a delegation of {thing:?} that is inconsistent with its leases and recalls"
+                        "session {id} has a delegation of {lease:?} that is inconsistent with its leases and recalls"
                     )
                 });
-                let is_asked = recall.is_none_or(|number| session.pending.get(&number).is_some_and(|p| p.open));
-                violations.check(is_asked, || format!("session {id} has a recall of {thing:?} without a notification"));
-                let is_alone = machine.clients.sessions.holders_of(*thing).all(|holder| holder == *id);
-                violations.check(is_alone, || {
-                    format!("session {id} has a delegation of {thing:?}, but other sessions have leases on it")
+                let has_notification =
+                    recall.is_none_or(|number| session.pending.get(&number).is_some_and(|p| p.is_awaited));
+                violations.check(has_notification, || {
+                    format!("session {id} has a recall of {lease:?} without a notification")
                 });
-                let is_its = machine.clients.sessions.delegated().holder(thing) == Some(*id);
+                let is_alone = machine.clients.sessions.holders_of(*lease).all(|holder| holder == *id);
+                violations.check(is_alone, || {
+                    format!("session {id} has a delegation of {lease:?}, but other sessions have leases on it")
+                });
+                let is_own = machine.clients.sessions.delegated().holder(lease) == Some(*id);
                 violations
-                    .check(is_its, || format!("session {id} and another session both have a delegation of {thing:?}"));
+                    .check(is_own, || format!("session {id} and another session both have a delegation of {lease:?}"));
             }
-            let may_have = delegations.has.is_empty() || delegations.able;
+            let may_have = delegations.held.is_empty() || delegations.is_supported;
             violations.check(may_have, || format!("session {id} has a delegation but is not eligible for one"));
         }
         for (ino, holders) in &live.nameless {
             for id in holders {
-                let has =
-                    live.sessions.get(id).is_some_and(|session| session.opens_any || session.opened.contains(ino))
-                        || live.v2.courtesy.keeps_files_for(*id);
+                let has = live
+                    .sessions
+                    .get(id)
+                    .is_some_and(|session| session.may_have_any_open || session.opened.contains(ino))
+                    || live.v2.courtesy.keeps_files_for(*id);
                 violations
                     .check(has, || format!("inode {} is kept for session {id}, which does not have it open", ino.0));
             }
@@ -81,9 +85,10 @@ impl Check<'_> {
                 violations.check(again.clients.sessions.holders() == machine.clients.sessions.holders(), || {
                     "the lease index is inconsistent".into()
                 });
-                violations.check(again.clients.sessions.things() == machine.clients.sessions.things(), || {
-                    "the notification index is inconsistent".into()
-                });
+                violations.check(
+                    again.clients.sessions.notification_index() == machine.clients.sessions.notification_index(),
+                    || "the notification index is inconsistent".into(),
+                );
                 violations.check(again.clients.locks.holdings() == machine.clients.locks.holdings(), || {
                     "the lock index is inconsistent".into()
                 });
@@ -93,7 +98,7 @@ impl Check<'_> {
                 violations.check(again.clients.queue.waits() == machine.clients.queue.waits(), || {
                     "the index of waiting requests is inconsistent".into()
                 });
-                violations.check(again.clients.sessions.kept() == machine.clients.sessions.kept(), || {
+                violations.check(again.clients.sessions.retained() == machine.clients.sessions.retained(), || {
                     "the size of retained replies is inconsistent".into()
                 });
                 violations

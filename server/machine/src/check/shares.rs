@@ -25,7 +25,7 @@ impl Check<'_> {
             let is_valid = live.sessions.get(id).is_some_and(|session| {
                 let Some((home, role)) = access.scope.member else { return !shares.contains_key(&session.namespace) };
                 let current = shares.get(&session.namespace).and_then(|share| share.role_of(&session.user, home));
-                current == Some(role) || session.delegations.ends.is_some()
+                current == Some(role) || session.delegations.end_deadline.is_some()
             });
             violations.check(is_valid, || format!("session {id} has rights that its user lacks"));
         }

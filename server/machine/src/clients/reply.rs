@@ -4,14 +4,14 @@ use super::Clients;
 use crate::command::respond;
 use crate::history;
 use crate::rows::Transaction;
-use crate::sessions::{ReplyTo, Word};
+use crate::sessions::{Acceptance, ReplyTo};
 use bytes::Bytes;
 use proto::SessionId;
 use proto::message::{FeedRequest, Outcome, Promise, Refusal, Response};
 use proto::planted::{Bug, planted};
 
 impl Clients {
-    pub fn answer_feed(&mut self, txn: &mut Transaction, to: ReplyTo, request: &FeedRequest) {
+    pub fn serve_feed(&mut self, txn: &mut Transaction, to: ReplyTo, request: &FeedRequest) {
         let reported = match request {
             FeedRequest::Writing { files, seen } => Some(history::writers::report(txn, files, *seen)),
             FeedRequest::Abandoned { files } => Some(history::writers::abandon(txn, files)),
@@ -25,7 +25,7 @@ impl Clients {
                 self.queue.wake_watchers(txn, &mut self.sessions);
             }
             let (result, payload) = respond(Ok(Response::Feed(response)));
-            return self.answer(txn, to, result, payload, false);
+            return self.reply(txn, to, result, payload, false);
         }
         // Feed readers cache nothing. With leases, a laptop that goes to sleep would stall every writer.
         self.sessions.bar_from_leases(to.session);
@@ -35,63 +35,63 @@ impl Clients {
             Some(response) => respond(response.map(Response::Feed)),
             None => (self.queue.park_watcher(txn, &mut self.sessions, to), Bytes::new()),
         };
-        self.answer(txn, to, result, payload, false);
+        self.reply(txn, to, result, payload, false);
     }
 
     /// Ends a request's turn: breaks others' promises, grants new ones, and answers
     /// now or when it may. What a repeat must hear again is remembered.
-    pub fn answer(
+    pub fn reply(
         &mut self,
         txn: &mut Transaction,
         to: ReplyTo,
         result: Result<Outcome, Refusal>,
         payload: Bytes,
-        remember: bool,
+        should_cache: bool,
     ) {
-        let changes = self.queue.break_changed(txn, &mut self.sessions, to.session);
-        let mut waits = self.sessions.waits(&txn.results.reads, to.session);
-        waits.extend(self.sessions.waits(&changes, to.session));
-        if planted(Bug::ViewBeforeConfirmed) && !remember {
+        let changes = self.queue.invalidate_changed(txn, &mut self.sessions, to.session);
+        let mut waits = self.sessions.blocking_notifications(&txn.results.reads, to.session);
+        waits.extend(self.sessions.blocking_notifications(&changes, to.session));
+        if planted(Bug::ViewBeforeConfirmed) && !should_cache {
             waits.clear();
         }
         let grants = std::mem::take(&mut txn.results.grants);
         let granted = self.sessions.grant(txn, to.session, grants);
         let delegated = self.delegate(txn, to.session, &granted);
-        let answer = self.sessions.compose_answer(&txn.ctx, to, result, granted, delegated, remember);
-        self.sessions.hold_or_send(&mut txn.results, to, answer, payload, waits);
+        let reply = self.sessions.compose_reply(&txn.ctx, to, result, granted, delegated, should_cache);
+        self.sessions.hold_or_send(&mut txn.results, to, reply, payload, waits);
     }
 
     /// Replies with a refusal that a repeat gets too.
     pub fn refuse(&mut self, txn: &mut Transaction, to: ReplyTo, refusal: Refusal) {
-        self.answer(txn, to, Err(refusal), Bytes::new(), true);
+        self.reply(txn, to, Err(refusal), Bytes::new(), true);
     }
 
     /// Delegates to a session what it has just been promised, as far as nobody else has to do with it; says what it
     /// is delegated of that. What it has `created` itself it works in already, whoever waits there and whatever others have not
     /// heard yet. There are as many as promises: with the oldest of those, delegations are asked back.
-    pub fn delegate(&mut self, txn: &mut Transaction, id: SessionId, promised: &[Promise]) -> Vec<Promise> {
+    pub fn delegate(&mut self, txn: &mut Transaction, id: SessionId, leased: &[Promise]) -> Vec<Promise> {
         let delegations = &self.sessions.live()[&id].delegations;
-        if !delegations.able || delegations.word != Word::All {
+        if !delegations.is_supported || delegations.acceptance != Acceptance::All {
             return Vec::new();
         }
-        let is_ending = delegations.ends.is_some();
+        let is_ending = delegations.end_deadline.is_some();
         let mut delegated = Vec::new();
-        for thing in promised {
-            if self.sessions.delegated().holder(thing) != Some(id) {
+        for lease in leased {
+            if self.sessions.delegated().holder(lease) != Some(id) {
                 let is_free = || {
                     !is_ending
-                        && !self.queue.is_contended(&self.sessions, txn.ctx.now, thing)
-                        && self.is_left_to(thing, id)
+                        && !self.queue.is_contended(&self.sessions, txn.ctx.now, lease)
+                        && self.is_exclusive_to(lease, id)
                 };
-                if !txn.results.is_created_locally(thing) && !is_free() {
+                if !txn.results.is_created_locally(lease) && !is_free() {
                     continue;
                 }
-                self.sessions.add_delegation(id, *thing);
-                if let Promise::Content(ino) = thing {
+                self.sessions.add_delegation(id, *lease);
+                if let Promise::Content(ino) = lease {
                     self.locks.content_delegated(*ino, id);
                 }
             }
-            delegated.push(*thing);
+            delegated.push(*lease);
         }
         if is_ending {
             self.sessions.recall(txn, &delegated.iter().copied().collect());
@@ -102,12 +102,12 @@ impl Clients {
     }
 
     /// Whether nobody but this session has to do with a thing.
-    fn is_left_to(&self, thing: &Promise, id: SessionId) -> bool {
-        let is_promised = self.sessions.holders_of(*thing).any(|holder| holder != id) && !planted(Bug::DelegateShared);
-        let is_locked = matches!(thing, Promise::Content(ino) if self.locks.is_locked_by_other(*ino, id));
-        !is_promised
+    fn is_exclusive_to(&self, lease: &Promise, id: SessionId) -> bool {
+        let is_leased = self.sessions.holders_of(*lease).any(|holder| holder != id) && !planted(Bug::DelegateShared);
+        let is_locked = matches!(lease, Promise::Content(ino) if self.locks.is_locked_by_other(*ino, id));
+        !is_leased
             && !is_locked
-            && self.sessions.delegated().holder(thing).is_none()
-            && self.sessions.waits([thing], id).is_empty()
+            && self.sessions.delegated().holder(lease).is_none()
+            && self.sessions.blocking_notifications([lease], id).is_empty()
     }
 }

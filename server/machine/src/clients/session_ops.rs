@@ -20,13 +20,13 @@ impl Clients {
         match op {
             SessionOp::Renew => {}
             // What stands before this has been refused. Its successor has what it is delegated, and gives it back behind that.
-            SessionOp::Confirm { .. } | SessionOp::Undelegated if self.sessions.is_broken_off(to.session) => {}
+            SessionOp::Confirm { .. } | SessionOp::Undelegated if self.sessions.is_fenced(to.session) => {}
             SessionOp::Confirm { pushes } => {
                 for number in pushes {
-                    self.queue.confirm_or_put_off(txn, &mut self.sessions, to.session, *number);
+                    self.queue.confirm_or_defer(txn, &mut self.sessions, to.session, *number);
                 }
             }
-            SessionOp::Repeat { from } => self.sessions.repeat_pushes(txn, to.session, *from),
+            SessionOp::Repeat { from } => self.sessions.resend_notifications(txn, to.session, *from),
             // A late repeat could speak of an older opening than the present one.
             SessionOp::Release { .. } if repeat => {}
             SessionOp::Release { inos } => {
@@ -67,18 +67,20 @@ impl Clients {
                         .free_dormant_files(txn, &mut self.open_files, |dormant| group.contains(&dormant.namespace));
                     txn.ctx.namespace = namespace;
                 }
-                return self.sessions.tell_once(txn, to, outcome);
+                return self.sessions.reply_and_cache(txn, to, outcome);
             }
             SessionOp::Inodes { count } => {
                 let count = (*count).clamp(1, SessionOp::MAX_INODES);
                 let first = tree::next_inos(txn, count);
-                return self.sessions.tell_once(txn, to, first.map(|first| Outcome::Inodes { first, count }));
+                return self.sessions.reply_and_cache(txn, to, first.map(|first| Outcome::Inodes { first, count }));
             }
             // Nor may it speak of what has been granted since.
             SessionOp::Undelegated if repeat => {}
-            SessionOp::Undelegated => self.sessions.undelegated(to.session, self.queue.has_waiting_again(to.session)),
+            SessionOp::Undelegated => {
+                self.sessions.return_all_delegations(to.session, self.queue.has_waiting_again(to.session))
+            }
             SessionOp::Close => {
-                self.sessions.tell(txn, to, Ok(Outcome::Done));
+                self.sessions.reply_now(txn, to, Ok(Outcome::Done));
                 if writers::log_out(txn) {
                     self.queue.wake_watchers(txn, &mut self.sessions);
                 }
@@ -91,13 +93,13 @@ impl Clients {
             }
         }
         let session = &self.sessions.live()[&to.session];
-        let answer = Answer::bare(txn.ctx.at, session.pushed, Ok(Outcome::Done));
+        let reply = Answer::bare(txn.ctx.at, session.last_notification, Ok(Outcome::Done));
         txn.results.effects.push(Effect::Answer {
             to: session.peer(to.session),
             number: to.number,
             request: to.request,
             after_checkpoint,
-            answer,
+            answer: reply,
             payload: Bytes::new(),
         });
     }
@@ -111,6 +113,6 @@ impl Clients {
             Parked::Delegation(order) => self.queue.stop_waiting(order),
         }
         self.queue.decide(txn, &mut self.sessions, id, number, Err(Refusal::Cancelled), &[]);
-        self.queue.confirm_put_off(txn, &mut self.sessions, id);
+        self.queue.confirm_deferred(txn, &mut self.sessions, id);
     }
 }

@@ -19,15 +19,15 @@ impl Clients {
         txn: &mut Transaction,
         to: ReplyTo,
         request: ClientRequest,
-        things: BTreeSet<Promise>,
+        leases: BTreeSet<Promise>,
         behind: BTreeSet<u64>,
     ) {
         txn.results.reset_request();
         // A barrier does not use what it recalls, so the holder may have it back at once.
         if !request.is_barrier() {
-            self.sessions.note_contended(txn.ctx.now, &things);
+            self.sessions.note_contended(txn.ctx.now, &leases);
         }
-        self.bursts.recall_for(txn, &mut self.sessions, to.session, &request, &things);
+        self.bursts.recall_for(txn, &mut self.sessions, to.session, &request, &leases);
         let is_change = request.is_change();
         let copied = |mut request: ClientRequest| {
             request.copy_payloads();
@@ -40,21 +40,21 @@ impl Clients {
             let refusal = match change.as_ref().and_then(ClientRequest::op) {
                 // What comes behind it may name the same. So nothing does, until a successor enters all of it again in its order.
                 Some(Op::Upload(_) | Op::Delete(_)) => {
-                    self.sessions.break_off(to.session);
+                    self.sessions.fence(to.session);
                     Refusal::NotDelegated
                 }
                 // As if it had waited already: that is no program's business, and what it asks for is being given back.
                 _ => Refusal::Again,
             };
-            return self.answer(txn, to, Err(refusal), Bytes::new(), is_change);
+            return self.reply(txn, to, Err(refusal), Bytes::new(), is_change);
         }
         #[cfg(feature = "simulation")]
         if let Some(request) = &change {
             request.report_queued();
         }
-        self.queue.enqueue(Waiting { to, change, things, behind, bytes });
+        self.queue.enqueue(Waiting { to, change, leases, behind, bytes });
         // Remembered for views too: a repeat must not begin anew what has an outcome by then.
-        self.answer(txn, to, Ok(Outcome::Waiting), Bytes::new(), true);
+        self.reply(txn, to, Ok(Outcome::Waiting), Bytes::new(), true);
     }
 
     /// Handles a request that has met these delegations of other sessions.
@@ -78,9 +78,9 @@ impl Clients {
             });
             if leases.is_empty() {
                 txn.results.reset_request();
-                self.sessions.revoke(txn, holder, Vec::new(), BTreeSet::new());
+                self.sessions.invalidate(txn, holder, Vec::new(), BTreeSet::new());
                 request.copy_payloads();
-                let flush = self.sessions.live()[&holder].pushed;
+                let flush = self.sessions.live()[&holder].last_notification;
                 let deadline = txn.ctx.now.plus_ms(FLUSH_TIMEOUT_MS);
                 let view = DeferredView { to, request, repeat, dir, holder, flush, deadline, is_overtaken: false };
                 self.flushes.defer(view);
@@ -92,7 +92,7 @@ impl Clients {
 
     pub fn recall_instead(&mut self, txn: &mut Transaction, DeferredView { to, request, dir, .. }: DeferredView) {
         let mut leases = BTreeSet::from([dir]);
-        self.sessions.forfeit_lapsed(txn.ctx.now, &leases);
+        self.sessions.revoke_expired(txn.ctx.now, &leases);
         leases.retain(|lease| self.sessions.is_delegated_to_other(lease, to.session));
         self.bursts.keep_shared(&leases, None, txn.ctx.now);
         if leases.is_empty() {

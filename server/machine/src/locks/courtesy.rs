@@ -156,7 +156,7 @@ impl Locks {
         let (namespace, courtesy) = (session.namespace, &mut self.state.courtesy);
         let is_last_locker = courtesy.last_lockers.range(inodes_of(namespace)).any(|(_, locker)| *locker == id);
         let has_nothing = !has_files && locks.is_empty() && !is_last_locker;
-        if !ctx.has(Feature::DormantSessions) || session.delegations.ends.is_some() || has_nothing {
+        if !ctx.has(Feature::DormantSessions) || session.delegations.end_deadline.is_some() || has_nothing {
             return false;
         }
         let until = ctx.now.plus_ms(limits().quote_ms);

@@ -6,7 +6,7 @@
 use super::Queue;
 use crate::command::ClientRequest;
 use crate::rows::Transaction;
-use crate::sessions::{Sessions, Word};
+use crate::sessions::{Acceptance, Sessions};
 use proto::message::{Burst, FileKind, Op, Outcome, Promise, Refusal, Upload};
 use proto::{Ino, LogTime, SessionId};
 use serde::{Deserialize, Serialize};
@@ -67,10 +67,11 @@ impl Bursts {
         };
         let (id, lease) = (txn.ctx.by, Promise::Dir(dir));
         let delegations = &sessions.live()[&id].delegations;
-        let is_eligible = delegations.able && delegations.word == Word::All && delegations.ends.is_none();
+        let is_eligible =
+            delegations.is_supported && delegations.acceptance == Acceptance::All && delegations.end_deadline.is_none();
         // A request that needs two directories would starve if each kept passing from one burst to the next.
         let is_awaited = queue.waiting().values().any(|waiting| {
-            let needs_dir = waiting.things.contains(&lease) || waiting.names().any(|named| named == dir);
+            let needs_dir = waiting.leases.contains(&lease) || waiting.names().any(|named| named == dir);
             needs_dir && !waiting.change.as_ref().is_some_and(ClientRequest::is_acquire)
         });
         let is_grantable = txn.results.grants.contains(&lease) && sessions.may_lease(txn.ctx.now, id, lease);
@@ -125,9 +126,9 @@ impl Bursts {
     fn end_slice(&mut self, txn: &mut Transaction, sessions: &mut Sessions, queue: &Queue, dir: Ino) {
         self.slices.remove(&dir);
         let lease = Promise::Dir(dir);
-        if queue.waiting().values().any(|waiting| waiting.things.contains(&lease)) {
+        if queue.waiting().values().any(|waiting| waiting.leases.contains(&lease)) {
             let leases = BTreeSet::from([lease]);
-            sessions.forfeit_lapsed(txn.ctx.now, &leases);
+            sessions.revoke_expired(txn.ctx.now, &leases);
             sessions.recall(txn, &leases);
         }
     }

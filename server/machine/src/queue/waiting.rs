@@ -13,7 +13,7 @@
 use super::{Parked, Queue};
 use crate::command::ClientRequest;
 use crate::rows::{Shared, Transaction};
-use crate::sessions::{ReplyTo, Sessions, Word};
+use crate::sessions::{Acceptance, ReplyTo, Sessions};
 use proto::message::{Op, Promise};
 use proto::planted::{Bug, planted};
 use proto::{Ino, LogTime, Position, PushNo, RequestNo, SessionId};
@@ -32,7 +32,7 @@ pub struct Waiting {
     /// The whole request, of a change.
     pub change: Option<ClientRequest>,
     /// What was delegated to others when it was last looked at.
-    pub things: BTreeSet<Promise>,
+    pub leases: BTreeSet<Promise>,
     /// Earlier ones that it must not overtake; they may have gone by now.
     pub behind: BTreeSet<u64>,
     /// What it takes of [`MAX_WAITING_BYTES`].
@@ -102,13 +102,13 @@ impl Queue {
     /// Whether nothing stands in its way that is known of.
     pub fn is_free(&self, sessions: &Sessions, order: u64, waiting: &Waiting) -> bool {
         let id = waiting.to.session;
-        let is_delegated = |thing| sessions.delegated().holder(thing).is_some_and(|holder| holder != id);
+        let is_delegated = |lease| sessions.delegated().holder(lease).is_some_and(|holder| holder != id);
         let is_behind_again = || {
             self.waits.first_again(id).is_some_and(|first| first < order)
                 && waiting.change.as_ref().is_none_or(ClientRequest::must_follow_replay)
         };
         let is_behind = |order: &u64| self.state.waiting.contains_key(order);
-        !(waiting.things.iter().any(is_delegated) || waiting.behind.iter().any(is_behind) || is_behind_again())
+        !(waiting.leases.iter().any(is_delegated) || waiting.behind.iter().any(is_behind) || is_behind_again())
     }
 
     /// The orders of what of a session waits for a delegation.
@@ -121,7 +121,7 @@ impl Queue {
 
     /// What others were delegated that requests of a session wait for.
     fn awaited(&self, id: SessionId) -> impl Iterator<Item = &Promise> + '_ {
-        self.waiting_of(id).filter_map(|order| self.state.waiting.get(&order)).flat_map(|waiting| &waiting.things)
+        self.waiting_of(id).filter_map(|order| self.state.waiting.get(&order)).flat_map(|waiting| &waiting.leases)
     }
 
     /// The changes of a session that wait.
@@ -153,41 +153,41 @@ impl Queue {
 
     /// The session confirms a push. What it has inherited it keeps, until that push's deadline at most, while something waits that
     /// it has entered again: who comes first in its place may take a name that a program has been given.
-    pub fn confirm_or_put_off(&self, txn: &mut Transaction, sessions: &mut Sessions, id: SessionId, number: PushNo) {
-        if self.has_waiting_again(id) && sessions.put_off(id, number) {
-            self.confirm_put_off(txn, sessions, id);
+    pub fn confirm_or_defer(&self, txn: &mut Transaction, sessions: &mut Sessions, id: SessionId, number: PushNo) {
+        if self.has_waiting_again(id) && sessions.defer_confirmation(id, number) {
+            self.confirm_deferred(txn, sessions, id);
         } else {
             sessions.confirm(txn, id, number);
         }
     }
 
     /// Lets confirmations count that were put off, if their time has come; whether there were any.
-    pub fn confirm_put_off(&self, txn: &mut Transaction, sessions: &mut Sessions, id: SessionId) -> bool {
-        let has_put_off = |id| sessions.live().get(&id).is_some_and(|session| !session.delegations.put_off.is_empty());
+    pub fn confirm_deferred(&self, txn: &mut Transaction, sessions: &mut Sessions, id: SessionId) -> bool {
+        let has_deferred =
+            |id| sessions.live().get(&id).is_some_and(|session| !session.delegations.deferred_confirmations.is_empty());
         // Two that wait for each other would do so until their deadlines.
-        let may_be_crossed = || {
+        let may_deadlock = || {
             self.awaited(id)
-                .filter_map(|thing| sessions.delegated().holder(thing))
-                .any(|holder| holder != id && has_put_off(holder))
+                .filter_map(|lease| sessions.delegated().holder(lease))
+                .any(|holder| holder != id && has_deferred(holder))
         };
         // What has been refused for a forfeit its successor enters again, and inherits these for.
-        let is_due =
-            has_put_off(id) && !sessions.is_broken_off(id) && (!self.has_waiting_again(id) || may_be_crossed());
+        let is_due = has_deferred(id) && !sessions.is_fenced(id) && (!self.has_waiting_again(id) || may_deadlock());
         if is_due {
-            sessions.confirm_all_put_off(txn, id);
+            sessions.confirm_all_deferred(txn, id);
         }
         is_due
     }
 
     /// Whether somebody waits for it, be it for something else as well, or has had to lately.
-    pub fn is_contended(&self, sessions: &Sessions, now: LogTime, thing: &Promise) -> bool {
-        let lately = sessions.was_contended(now, thing);
-        lately || self.state.waiting.values().any(|waiting| waiting.things.contains(thing))
+    pub fn is_contended(&self, sessions: &Sessions, now: LogTime, lease: &Promise) -> bool {
+        let lately = sessions.was_contended(now, lease);
+        lately || self.state.waiting.values().any(|waiting| waiting.leases.contains(lease))
     }
 
     /// Whether the session's locally completed changes take effect as soon as they are in the log.
     pub fn can_flush(&self, sessions: &Sessions, id: SessionId) -> bool {
-        sessions.live().get(&id).is_some_and(|session| session.delegations.word == Word::All)
+        sessions.live().get(&id).is_some_and(|session| session.delegations.acceptance == Acceptance::All)
             && !self.has_waiting_again(id)
     }
 
@@ -201,9 +201,9 @@ impl Queue {
     }
 
     /// A resumed request has met further delegations, and keeps its place.
-    pub fn wait_again(&mut self, order: u64, things: BTreeSet<Promise>) {
+    pub fn wait_again(&mut self, order: u64, leases: BTreeSet<Promise>) {
         if let Some(waiting) = self.state.waiting.get_mut(&order) {
-            waiting.things = things;
+            waiting.leases = leases;
         }
     }
 

@@ -12,7 +12,7 @@ use proto::message::{Answer, Mark, MarkId, Outcome, Promise, Refusal, View};
 
 impl Retention {
     /// Answers a view at a mark. The past never changes, so the view waits for nobody and its leases are not tracked.
-    pub fn answer_at(
+    pub fn serve_at_mark(
         &mut self,
         txn: &mut Transaction,
         sessions: &Sessions,
@@ -33,7 +33,10 @@ impl Retention {
             number: to.number,
             request: to.request,
             after_checkpoint: None,
-            answer: Answer { granted, ..Answer::bare(txn.ctx.at, session.pushed, result.map(|(outcome, _)| outcome)) },
+            answer: Answer {
+                granted,
+                ..Answer::bare(txn.ctx.at, session.last_notification, result.map(|(outcome, _)| outcome))
+            },
             payload,
         });
     }

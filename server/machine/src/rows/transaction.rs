@@ -224,8 +224,8 @@ impl Results {
     }
 
     /// Whether the session works with this already, as it has made it by its own word.
-    pub fn is_created_locally(&self, thing: &Promise) -> bool {
-        self.created_locally.contains(thing) && !planted(Bug::MadeNotDelegated)
+    pub fn is_created_locally(&self, lease: &Promise) -> bool {
+        self.created_locally.contains(lease) && !planted(Bug::MadeNotDelegated)
     }
 
     /// Notes that the outcome shows these attributes.

@@ -1,6 +1,6 @@
 //! Removes sessions, and keeps what a successor needs for its replay.
 
-use super::replay::MAX_TAKEN;
+use super::replay::MAX_BLOCKED_INODES;
 use super::{Session, Sessions};
 use crate::effect::Effect;
 use crate::rows::{Key as RowKey, Rows, Transaction, table};
@@ -12,20 +12,20 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// An ended session's id is remembered for this much log time.
-const ENDED_MS: u64 = 60_000;
+const ENDED_RETENTION_MS: u64 = 60_000;
 /// What an ended session left is kept for its successor this long: 400 days of log time.
-const RESULTS_MS: u64 = 400 * 24 * 3_600_000;
+const RESULTS_RETENTION_MS: u64 = 400 * 24 * 3_600_000;
 /// Ended sessions remembered by id.
 pub const MAX_ENDED: usize = 65_536;
 /// Results of replaced sessions in one answer, encoded; older sessions' are left out first.
-pub const RESULTS_BYTES: usize = 500_000;
+pub const MAX_RESULTS_BYTES: usize = 500_000;
 
 /// Files that an ended session had open and that its successor has open again.
-pub const MAX_KEPT_OPEN: usize = 4096;
+pub const MAX_INHERITED_OPEN_FILES: usize = 4096;
 
 /// What is remembered of an ended session for a minute.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct EndedMark {
+pub struct RecentlyEnded {
     pub key: Key,
     pub replies_partition: u32,
     pub at: Position,
@@ -40,23 +40,23 @@ pub struct EndedRow {
     pub last: RequestNo,
     pub results: Vec<(RequestNo, Answer)>,
     pub lineage: Vec<SessionId>,
-    /// What it had open, at most `MAX_KEPT_OPEN`.
+    /// What it had open, at most `MAX_INHERITED_OPEN_FILES`.
     pub opened: Vec<Ino>,
     /// What it had added of these may not have been reserved.
     pub unlimited: Each<bool>,
     pub at: Position,
     pub until: LogTime,
     /// Last, since it is left out where there is nothing: rows have no fields' names.
-    #[serde(default, skip_serializing_if = "Refused::is_empty")]
-    pub refused: Refused,
+    #[serde(default, skip_serializing_if = "ReplayFailures::is_empty")]
+    pub refused: ReplayFailures,
 }
 
-/// What has been refused of that which was entered again: [`Session::refused_at`] and [`Session::taken`]. What a successor
+/// What has been refused of that which was entered again: [`Session::refused_at`] and [`Session::blocked_inodes`]. What a successor
 /// enters again stands behind it.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub struct Refused {
+pub struct ReplayFailures {
     pub at: Option<Position>,
-    pub taken: BTreeSet<Ino>,
+    pub blocked_inodes: BTreeSet<Ino>,
 }
 
 impl Sessions {
@@ -70,11 +70,11 @@ impl Sessions {
     /// Frees a removed session's leases and delegations, and the replies that waited for it.
     pub fn release_leases(&mut self, txn: &mut Transaction, id: SessionId, session: &Session) {
         self.drop_delegations(id, &session.delegations);
-        for promise in session.promises.keys() {
-            self.holders.remove(&(*promise, id));
+        for lease in session.leases.keys() {
+            self.holders.remove(&(*lease, id));
         }
         for (number, pending) in &session.pending {
-            self.released(txn, id, *number, pending);
+            self.finish_notification(txn, id, *number, pending);
         }
     }
 
@@ -86,27 +86,27 @@ impl Sessions {
         session: Session,
         results: Vec<(RequestNo, Answer)>,
     ) {
-        let until = txn.ctx.now.plus_ms(RESULTS_MS);
+        let until = txn.ctx.now.plus_ms(RESULTS_RETENTION_MS);
         let row = EndedRow {
             user: session.user,
             namespace: session.namespace,
             last: session.admitted,
             results,
             lineage: session.lineage,
-            opened: session.opened.iter().take(MAX_KEPT_OPEN).copied().collect(),
+            opened: session.opened.iter().take(MAX_INHERITED_OPEN_FILES).copied().collect(),
             unlimited: session.unlimited,
             at: txn.ctx.at,
             until,
-            refused: Refused { at: session.refused_at, taken: session.taken },
+            refused: ReplayFailures { at: session.refused_at, blocked_inodes: session.blocked_inodes },
         };
         txn.rows.put(&ended_key(id), &row);
         txn.rows.put(&ended_time_key(until, id), &());
 
-        let mark = EndedMark {
+        let mark = RecentlyEnded {
             key: session.key,
             replies_partition: session.replies_partition,
             at: txn.ctx.at,
-            until: txn.ctx.now.plus_ms(ENDED_MS),
+            until: txn.ctx.now.plus_ms(ENDED_RETENTION_MS),
         };
         self.state.ended_order.insert((mark.at, id));
         self.state.ended.insert(id, mark);
@@ -121,7 +121,7 @@ impl Sessions {
     /// The first step of a session's end. `release_leases` and `record_end` must follow.
     pub fn remove_session(&mut self, id: SessionId) -> Option<Session> {
         let session = self.state.live.remove(&id)?;
-        self.kept.forget(id);
+        self.retained.forget(id);
         self.state.authors.remove(&id);
         Some(session.into_inner())
     }
@@ -142,8 +142,8 @@ impl Sessions {
     }
 }
 
-impl EndedMark {
-    pub fn tell(&self, session: SessionId, frame: &Frame, at: Position) -> Effect {
+impl RecentlyEnded {
+    pub fn ended_reply(&self, session: SessionId, frame: &Frame, at: Position) -> Effect {
         Effect::SessionEnded {
             session,
             replies_partition: self.replies_partition,
@@ -154,14 +154,15 @@ impl EndedMark {
     }
 }
 
-impl Refused {
+impl ReplayFailures {
     fn is_empty(&self) -> bool {
-        self.at.is_none() && self.taken.is_empty()
+        self.at.is_none() && self.blocked_inodes.is_empty()
     }
 
-    pub fn add(&mut self, other: &Refused) {
+    pub fn add(&mut self, other: &ReplayFailures) {
         self.at = self.at.max(other.at);
-        self.taken.extend(other.taken.iter().take(MAX_TAKEN.saturating_sub(self.taken.len())));
+        self.blocked_inodes
+            .extend(other.blocked_inodes.iter().take(MAX_BLOCKED_INODES.saturating_sub(self.blocked_inodes.len())));
     }
 }
 
@@ -169,7 +170,7 @@ impl Session {
     /// Files that others have deleted without this session's noticing. It has probably closed them long ago.
     pub fn deleted_while_silent(&self) -> BTreeSet<Ino> {
         let deleted = self.pending.values().filter_map(|pending| match pending.body.push {
-            Push::LastNameGone(ino) if pending.body.at != self.opened_answer.at => Some(ino),
+            Push::LastNameGone(ino) if pending.body.at != self.open_reply.at => Some(ino),
             _ => None,
         });
         deleted.collect()
@@ -216,25 +217,26 @@ fn ended_time_key(until: LogTime, id: SessionId) -> Vec<u8> {
 /// Keeps what is told of a session's results within so many bytes, and gives what is left of these: most tell only how a request
 /// went that is known anyway to have been applied. Those of many changes go first, since nobody waits for them. That a
 /// request was not applied is left out only where there are hundreds of those.
-pub fn bound_results(results: &mut Vec<(RequestNo, Answer)>, room: usize) -> usize {
-    let is_of_many = |answer: &Answer| matches!(answer.result, Ok(Outcome::Each(_))) && answer.refusal().is_none();
+pub fn bound_results(results: &mut Vec<(RequestNo, Answer)>, budget_bytes: usize) -> usize {
+    let is_successful_batch =
+        |reply: &Answer| matches!(reply.result, Ok(Outcome::Each(_))) && reply.refusal().is_none();
     let bytes =
         |results: &[(RequestNo, Answer)]| rmp_serde::to_vec_named(results).expect("results have an encoding").len();
-    if bytes(results) > room {
-        results.retain(|(_, answer)| !is_of_many(answer));
-        let each = results.iter_mut().filter_map(|(_, answer)| match &mut answer.result {
+    if bytes(results) > budget_bytes {
+        results.retain(|(_, reply)| !is_successful_batch(reply));
+        let each = results.iter_mut().filter_map(|(_, reply)| match &mut reply.result {
             Ok(Outcome::Each(each)) => Some(each),
             _ => None,
         });
         // Of what was answered long ago only the refusals count.
         each.flatten().filter(|result| result.is_ok()).for_each(|result| *result = Ok(Outcome::Done));
     }
-    if bytes(results) > room {
-        results.retain(|(_, answer)| answer.refusal().is_some());
+    if bytes(results) > budget_bytes {
+        results.retain(|(_, reply)| reply.refusal().is_some());
     }
     // Nobody has been refused so much who means well.
-    while bytes(results) > room.max(RESULTS_BYTES / 2) {
+    while bytes(results) > budget_bytes.max(MAX_RESULTS_BYTES / 2) {
         results.drain(..results.len().div_ceil(8));
     }
-    room.saturating_sub(bytes(results))
+    budget_bytes.saturating_sub(bytes(results))
 }

@@ -10,7 +10,7 @@
 //! under what its addressee had been promised: an inode's attributes may be covered
 //! by one thing before a change and by another after it.
 
-use super::kept::push_weight;
+use super::retained::notification_weight;
 use super::{Session, Sessions};
 use crate::effect::Effect;
 use crate::rows::{Shared, Transaction};
@@ -21,39 +21,39 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Promises of one session; beyond them the oldest are revoked.
-const MAX_PROMISES: usize = 65_536;
+const MAX_LEASES: usize = 65_536;
 /// As many at once, since each revocation is a push to be confirmed: a session that works with ever new files would else
 /// confirm one for each.
-const REVOKED_AT_ONCE: usize = 1_024;
+const LEASE_EVICTION_BATCH: usize = 1_024;
 /// A session that lets this many deadlines pass within [`BARRED_MS`] gets no promises for as long.
-pub const MAX_MISSED: usize = 3;
+pub const MAX_MISSED_DEADLINES: usize = 3;
 const BARRED_MS: u64 = 60_000;
 /// An unconfirmed push is sent again after this much log time; a large outcome ever more rarely, up to this.
 const RESEND_MS: u64 = 1_000;
-const RESEND_MOST_MS: u64 = 10_000;
+const MAX_RESEND_MS: u64 = 10_000;
 /// An unconfirmed push is kept for being asked for this long; an outcome until it is confirmed.
-const KEEP_MS: u64 = 60_000;
+const NOTIFICATION_RETENTION_MS: u64 = 60_000;
 
 const FIRST: SessionId = SessionId([0; 16]);
 const LAST: SessionId = SessionId([0xff; 16]);
 
 /// A push that has not been confirmed.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Pending {
+pub struct PendingNotification {
     pub body: PushBody,
     /// What answers wait for it under; empty if none do.
-    pub things: BTreeSet<Promise>,
+    pub leases: BTreeSet<Promise>,
     /// When the addressee relies on nothing any more.
     pub deadline: LogTime,
     /// Whether the deadline is still to come.
-    pub open: bool,
-    pub made: LogTime,
+    pub is_awaited: bool,
+    pub created: LogTime,
     pub sent: LogTime,
 }
 
 /// Indexes that follow from sessions and held answers.
 #[derive(Default, PartialEq, Eq)]
-pub struct Things {
+pub struct NotificationIndex {
     /// Unconfirmed pushes by the things they wait under.
     unconfirmed: BTreeSet<(Promise, SessionId, PushNo)>,
     /// Held answers by the pushes they wait for.
@@ -63,201 +63,205 @@ pub struct Things {
 
 impl Sessions {
     /// Makes the indexes anew after a restore.
-    pub(super) fn index_promises(&mut self) {
+    pub(super) fn index_leases(&mut self) {
         for (id, session) in &self.state.live {
             if !planted(Bug::RestoreForgetsHolders) {
-                self.holders.extend(session.promises.keys().map(|promise| (*promise, *id)));
+                self.holders.extend(session.leases.keys().map(|lease| (*lease, *id)));
             }
             for (number, pending) in &session.pending {
-                self.things.unconfirmed.extend(pending.things.iter().map(|thing| (*thing, *id, *number)));
+                self.notification_index.unconfirmed.extend(pending.leases.iter().map(|lease| (*lease, *id, *number)));
             }
         }
         for (id, held) in &self.state.held {
-            self.things.held_bytes += held.bytes;
+            self.notification_index.held_bytes += held.bytes;
             for wait in &held.waits {
-                self.things.waiting.entry(*wait).or_default().insert(*id);
+                self.notification_index.waiting.entry(*wait).or_default().insert(*id);
             }
         }
     }
 
     /// The pushes that answers showing these things wait for.
-    pub fn waits<'a>(
+    pub fn blocking_notifications<'a>(
         &self,
-        things: impl IntoIterator<Item = &'a Promise>,
+        leases: impl IntoIterator<Item = &'a Promise>,
         requester: SessionId,
     ) -> BTreeSet<(SessionId, PushNo)> {
-        if self.things.unconfirmed.is_empty() {
+        if self.notification_index.unconfirmed.is_empty() {
             return BTreeSet::new();
         }
-        let about = things.into_iter().flat_map(|thing| self.things.about(*thing));
-        about.filter(|(session, number)| *session != requester && self.is_open(*session, *number)).collect()
+        let about = leases.into_iter().flat_map(|lease| self.notification_index.about(*lease));
+        about.filter(|(session, number)| *session != requester && self.is_awaited(*session, *number)).collect()
     }
 
-    pub(super) fn is_open(&self, session: SessionId, number: PushNo) -> bool {
+    pub(super) fn is_awaited(&self, session: SessionId, number: PushNo) -> bool {
         let session = self.state.live.get(&session);
-        session.and_then(|session| session.pending.get(&number)).is_some_and(|pending| pending.open)
+        session.and_then(|session| session.pending.get(&number)).is_some_and(|pending| pending.is_awaited)
     }
 
     /// Everyone else who was promised one of these things is told, once.
-    pub fn break_promises(&mut self, txn: &mut Transaction, initiator: SessionId, changes: &BTreeSet<Promise>) {
+    pub fn invalidate_leases(&mut self, txn: &mut Transaction, initiator: SessionId, changes: &BTreeSet<Promise>) {
         // Who has not confirmed an earlier change of one of these things does not
         // know of this one either.
         let earlier: BTreeSet<(SessionId, PushNo)> =
-            changes.iter().flat_map(|thing| self.things.about(*thing)).collect();
+            changes.iter().flat_map(|lease| self.notification_index.about(*lease)).collect();
         for (id, number) in earlier {
             let session = self.state.live.get_mut(&id);
             if let Some(pending) = session.and_then(|session| session.pending.get_mut(&number)) {
-                pending.things.extend(changes);
-                self.things.unconfirmed.extend(changes.iter().map(|thing| (*thing, id, number)));
+                pending.leases.extend(changes);
+                self.notification_index.unconfirmed.extend(changes.iter().map(|lease| (*lease, id, number)));
             }
         }
 
-        let mut broken: BTreeMap<SessionId, Vec<Promise>> = BTreeMap::new();
-        for thing in changes {
-            for id in self.holders_of(*thing) {
-                let is_forgotten = match thing {
+        let mut invalidated: BTreeMap<SessionId, Vec<Promise>> = BTreeMap::new();
+        for lease in changes {
+            for id in self.holders_of(*lease) {
+                let is_forgotten = match lease {
                     Promise::Inode(_) => planted(Bug::ForgetInodeInvalidation),
                     Promise::Content(_) => planted(Bug::ForgetContentInvalidation),
-                    Promise::Dir(_) => planted(Bug::TellOneHolder) && broken.keys().any(|told| *told != id),
+                    Promise::Dir(_) => {
+                        planted(Bug::TellOneHolder) && invalidated.keys().any(|recipients| *recipients != id)
+                    }
                 };
                 if id != initiator && !is_forgotten {
-                    broken.entry(id).or_default().push(*thing);
+                    invalidated.entry(id).or_default().push(*lease);
                 }
             }
         }
-        for (id, things) in broken {
-            self.revoke(txn, id, things, changes.clone());
+        for (id, leases) in invalidated {
+            self.invalidate(txn, id, leases, changes.clone());
         }
     }
 
     /// Takes promises from a session. Until it confirms that, answers about `about` wait for it.
-    pub fn revoke(&mut self, txn: &mut Transaction, id: SessionId, things: Vec<Promise>, about: BTreeSet<Promise>) {
-        for thing in &things {
-            self.drop_promise(id, *thing);
+    pub fn invalidate(&mut self, txn: &mut Transaction, id: SessionId, leases: Vec<Promise>, about: BTreeSet<Promise>) {
+        for lease in &leases {
+            self.drop_lease(id, *lease);
         }
-        self.push(txn, id, Push::Invalidate(things.clone()), about);
-        let Some(number) = self.state.live.get(&id).map(|session| session.pushed) else { return };
-        self.note_recalled(id, &things, number);
+        self.notify(txn, id, Push::Invalidate(leases.clone()), about);
+        let Some(number) = self.state.live.get(&id).map(|session| session.last_notification) else { return };
+        self.note_recalled(id, &leases, number);
     }
 
     /// Who is promised a thing.
-    pub fn holders_of(&self, thing: Promise) -> impl Iterator<Item = SessionId> + '_ {
-        self.holders.range((thing, FIRST)..=(thing, LAST)).map(|(_, id)| *id)
+    pub fn holders_of(&self, lease: Promise) -> impl Iterator<Item = SessionId> + '_ {
+        self.holders.range((lease, FIRST)..=(lease, LAST)).map(|(_, id)| *id)
     }
 
-    pub(super) fn drop_promise(&mut self, id: SessionId, thing: Promise) {
-        self.holders.remove(&(thing, id));
+    pub(super) fn drop_lease(&mut self, id: SessionId, lease: Promise) {
+        self.holders.remove(&(lease, id));
         if let Some(session) = self.state.live.get_mut(&id)
-            && let Some(order) = session.promises.remove(&thing)
+            && let Some(order) = session.leases.remove(&lease)
         {
-            session.promise_order.remove(&order);
+            session.lease_order.remove(&order);
         }
     }
 
     /// Whether [`Sessions::grant`] would grant this lease.
     pub fn may_lease(&self, now: LogTime, id: SessionId, lease: Promise) -> bool {
-        now >= self.state.live[&id].barred_until && !self.things.is_unconfirmed(lease, id)
+        now >= self.state.live[&id].barred_until && !self.notification_index.is_unconfirmed(lease, id)
     }
 
     /// Promises things to a session, as far as it may have promises.
-    pub fn grant(&mut self, txn: &mut Transaction, id: SessionId, things: Vec<Promise>) -> Vec<Promise> {
+    pub fn grant(&mut self, txn: &mut Transaction, id: SessionId, leases: Vec<Promise>) -> Vec<Promise> {
         let now = txn.ctx.now;
         let session = self.state.live.get_mut(&id).expect("a request's session lives");
         let is_barred = now < session.barred_until;
-        let things: BTreeSet<Promise> = things.into_iter().collect();
+        let leases: BTreeSet<Promise> = leases.into_iter().collect();
         // What it has made itself it relies on, whatever it has not heard yet: that is about something else.
-        let may = |thing: &Promise| {
-            txn.results.is_created_locally(thing) || (!is_barred && !self.things.is_unconfirmed(*thing, id))
+        let is_grantable = |lease: &Promise| {
+            txn.results.is_created_locally(lease) || (!is_barred && !self.notification_index.is_unconfirmed(*lease, id))
         };
-        let granted: Vec<Promise> = things.into_iter().filter(may).collect();
-        for thing in &granted {
-            if let Some(at) = self.state.contended.get_mut(thing) {
+        let granted: Vec<Promise> = leases.into_iter().filter(is_grantable).collect();
+        for lease in &granted {
+            if let Some(at) = self.state.contended.get_mut(lease) {
                 *at = now.min(*at);
             }
-            let order = session.next_promise;
-            session.next_promise += 1;
-            if let Some(before) = session.promises.insert(*thing, order) {
-                session.promise_order.remove(&before);
+            let order = session.next_lease_order;
+            session.next_lease_order += 1;
+            if let Some(before) = session.leases.insert(*lease, order) {
+                session.lease_order.remove(&before);
             }
-            session.promise_order.insert(order, *thing);
-            self.holders.insert((*thing, id));
+            session.lease_order.insert(order, *lease);
+            self.holders.insert((*lease, id));
         }
-        let beyond = session.promises.len().saturating_sub(MAX_PROMISES);
-        let revoked = if beyond > 0 { beyond + REVOKED_AT_ONCE } else { 0 };
-        let oldest: Vec<Promise> = session.promise_order.values().take(revoked).copied().collect();
+        let excess = session.leases.len().saturating_sub(MAX_LEASES);
+        let revoked = if excess > 0 { excess + LEASE_EVICTION_BATCH } else { 0 };
+        let oldest: Vec<Promise> = session.lease_order.values().take(revoked).copied().collect();
         if !oldest.is_empty() {
             // Until this is confirmed the session still relies on them.
-            let things = oldest.iter().copied().collect();
-            self.revoke(txn, id, oldest, things);
+            let leases = oldest.iter().copied().collect();
+            self.invalidate(txn, id, oldest, leases);
         }
         granted
     }
 
     /// A session's lease is over: it relies on nothing, so nothing needs to be pushed. What it is delegated it has until
-    /// somebody else wants it ([`Sessions::forfeit_lapsed`]).
-    pub fn lapse(&mut self, id: SessionId) {
+    /// somebody else wants it ([`Sessions::revoke_expired`]).
+    pub fn expire_leases(&mut self, id: SessionId) {
         let session = &self.state.live[&id];
-        let is_over = |thing: &&Promise| !session.delegations.has.contains_key(thing);
-        for thing in session.promises.keys().filter(is_over).copied().collect::<Vec<_>>() {
-            self.drop_promise(id, thing);
+        let is_over = |lease: &&Promise| !session.delegations.held.contains_key(lease);
+        for lease in session.leases.keys().filter(is_over).copied().collect::<Vec<_>>() {
+            self.drop_lease(id, lease);
         }
     }
 
-    fn push(&mut self, txn: &mut Transaction, id: SessionId, push: Push, things: BTreeSet<Promise>) {
-        let body = PushBody { at: txn.ctx.at, push };
-        self.push_body(txn, id, body, things);
+    fn notify(&mut self, txn: &mut Transaction, id: SessionId, notification: Push, leases: BTreeSet<Promise>) {
+        let body = PushBody { at: txn.ctx.at, push: notification };
+        self.send_notification(txn, id, body, leases);
     }
 
-    pub(super) fn push_body(
+    pub(super) fn send_notification(
         &mut self,
         txn: &mut Transaction,
         id: SessionId,
         body: PushBody,
-        things: BTreeSet<Promise>,
+        leases: BTreeSet<Promise>,
     ) {
         let now = txn.ctx.now;
         let Some(session) = self.state.live.get_mut(&id) else { return };
-        session.pushed = session.pushed.next();
-        let number = session.pushed;
-        self.things.unconfirmed.extend(things.iter().map(|thing| (*thing, id, number)));
+        session.last_notification = session.last_notification.next();
+        let number = session.last_notification;
+        self.notification_index.unconfirmed.extend(leases.iter().map(|lease| (*lease, id, number)));
         txn.results.effects.push(Effect::Push { to: session.peer(id), number, body: body.clone() });
         let deadline = session.lease_end();
-        let open = deadline > now;
-        self.kept.add(id, push_weight(&body.push));
-        session.pending.insert(number, Pending { body, things, deadline, open, made: now, sent: now });
+        let is_awaited = deadline > now;
+        self.retained.add(id, notification_weight(&body.push));
+        session
+            .pending
+            .insert(number, PendingNotification { body, leases, deadline, is_awaited, created: now, sent: now });
     }
 
-    pub fn push_last_name_gone(&mut self, txn: &mut Transaction, id: SessionId, ino: Ino) {
-        self.push(txn, id, Push::LastNameGone(ino), BTreeSet::new());
+    pub fn notify_unlinked(&mut self, txn: &mut Transaction, id: SessionId, ino: Ino) {
+        self.notify(txn, id, Push::LastNameGone(ino), BTreeSet::new());
     }
 
     /// Tells everyone else who was promised attributes that they have been read; nobody waits for it.
-    pub fn push_accessed(&mut self, txn: &mut Transaction, reader: SessionId) {
-        let mut told: BTreeMap<SessionId, Vec<(Ino, Time)>> = BTreeMap::new();
-        for (thing, ino, time) in std::mem::take(&mut txn.results.accesses) {
-            for (_, id) in self.holders.range((thing, FIRST)..=(thing, LAST)).filter(|(_, id)| *id != reader) {
-                told.entry(*id).or_default().push((ino, time));
+    pub fn notify_accessed(&mut self, txn: &mut Transaction, reader: SessionId) {
+        let mut recipients: BTreeMap<SessionId, Vec<(Ino, Time)>> = BTreeMap::new();
+        for (lease, ino, time) in std::mem::take(&mut txn.results.accesses) {
+            for (_, id) in self.holders.range((lease, FIRST)..=(lease, LAST)).filter(|(_, id)| *id != reader) {
+                recipients.entry(*id).or_default().push((ino, time));
             }
         }
-        for (id, inodes) in told {
-            self.push(txn, id, Push::Accessed(inodes), BTreeSet::new());
+        for (id, inodes) in recipients {
+            self.notify(txn, id, Push::Accessed(inodes), BTreeSet::new());
         }
     }
 
-    pub fn push_limited(&mut self, txn: &mut Transaction, id: SessionId, of: Resource) {
-        self.push(txn, id, Push::Limited(of), BTreeSet::new());
+    pub fn notify_limited(&mut self, txn: &mut Transaction, id: SessionId, of: Resource) {
+        self.notify(txn, id, Push::Limited(of), BTreeSet::new());
     }
 
     /// Asks a session for the room that it does not use, unless it has not answered yet.
-    pub fn push_give_back(&mut self, txn: &mut Transaction, id: SessionId, of: Resource) {
-        let push = Push::GiveBack(of);
-        let is_pending = |session: &Shared<Session>| session.pending.values().any(|p| p.body.push == push);
+    pub fn recall_reservation(&mut self, txn: &mut Transaction, id: SessionId, of: Resource) {
+        let notification = Push::GiveBack(of);
+        let is_pending = |session: &Shared<Session>| session.pending.values().any(|p| p.body.push == notification);
         if self.state.live.get(&id).is_some_and(|session| !is_pending(session)) {
-            self.push(txn, id, push, BTreeSet::new());
+            self.notify(txn, id, notification, BTreeSet::new());
         }
     }
 
-    pub fn repeat_pushes(&mut self, txn: &mut Transaction, id: SessionId, from: PushNo) {
+    pub fn resend_notifications(&mut self, txn: &mut Transaction, id: SessionId, from: PushNo) {
         let now = txn.ctx.now;
         let Some(session) = self.state.live.get_mut(&id) else { return };
         let to = session.peer(id);
@@ -271,60 +275,66 @@ impl Sessions {
     pub fn confirm(&mut self, txn: &mut Transaction, id: SessionId, number: PushNo) {
         let session = self.state.live.get_mut(&id);
         if let Some(pending) = session.and_then(|session| session.pending.remove(&number)) {
-            self.kept.remove(id, push_weight(&pending.body.push));
-            self.given_back(id, number, pending.asked_for());
-            self.released(txn, id, number, &pending);
+            self.retained.remove(id, notification_weight(&pending.body.push));
+            self.finish_recall(id, number, pending.invalidated_leases());
+            self.finish_notification(txn, id, number, &pending);
         }
     }
 
     /// A push no longer counts as unconfirmed. It has been taken out of its session.
-    pub(super) fn released(&mut self, txn: &mut Transaction, id: SessionId, number: PushNo, pending: &Pending) {
-        for thing in &pending.things {
-            self.things.unconfirmed.remove(&(*thing, id, number));
+    pub(super) fn finish_notification(
+        &mut self,
+        txn: &mut Transaction,
+        id: SessionId,
+        number: PushNo,
+        pending: &PendingNotification,
+    ) {
+        for lease in &pending.leases {
+            self.notification_index.unconfirmed.remove(&(*lease, id, number));
         }
-        self.release_answers(txn, id, number);
+        self.release_replies(txn, id, number);
     }
 
     /// What passing log time does to pushes: deadlines, resending, forgetting.
-    pub fn tick_pushes(&mut self, txn: &mut Transaction, id: SessionId) {
+    pub fn tick_notifications(&mut self, txn: &mut Transaction, id: SessionId) {
         let now = txn.ctx.now;
         // Most have nothing to look at, and would only be copied where an image shares them.
-        let is_quiet = |session: &Shared<Session>| session.pending.is_empty() && session.missed.is_empty();
-        let Some(session) = self.state.live.get_mut(&id).filter(|session| !is_quiet(session)) else { return };
+        let is_idle = |session: &Shared<Session>| session.pending.is_empty() && session.missed_deadlines.is_empty();
+        let Some(session) = self.state.live.get_mut(&id).filter(|session| !is_idle(session)) else { return };
         let session = &mut **session;
         let to = session.peer(id);
-        let (mut over, mut old) = (Vec::new(), Vec::new());
+        let (mut overdue, mut old) = (Vec::new(), Vec::new());
         for (number, pending) in &mut session.pending {
-            if pending.open && now >= pending.deadline {
-                pending.open = false;
-                over.push((*number, pending.asked_for().to_vec()));
-                if !pending.things.is_empty() {
-                    session.missed.push(now);
+            if pending.is_awaited && now >= pending.deadline {
+                pending.is_awaited = false;
+                overdue.push((*number, pending.invalidated_leases().to_vec()));
+                if !pending.leases.is_empty() {
+                    session.missed_deadlines.push(now);
                 }
             }
             // Whoever waits for an outcome waits for nothing else, however late it hears.
             let is_outcome = matches!(pending.body.push, Push::Outcome { .. });
             // What is large is told ever more rarely: it may be for as long as the session lives.
-            let is_large = push_weight(&pending.body.push) > 0;
-            let told_ms = if is_large { pending.sent.0 - pending.made.0 } else { 0 };
-            let due = pending.sent.plus_ms(told_ms.clamp(RESEND_MS, RESEND_MOST_MS));
-            if (pending.open || is_outcome) && now >= due {
+            let is_large = notification_weight(&pending.body.push) > 0;
+            let age_ms = if is_large { pending.sent.0 - pending.created.0 } else { 0 };
+            let due = pending.sent.plus_ms(age_ms.clamp(RESEND_MS, MAX_RESEND_MS));
+            if (pending.is_awaited || is_outcome) && now >= due {
                 pending.sent = now;
                 let (to, body) = (to.clone(), pending.body.clone());
                 txn.results.effects.push(Effect::Push { to, number: *number, body });
             }
-            if !is_outcome && now >= pending.made.plus_ms(KEEP_MS) {
+            if !is_outcome && now >= pending.created.plus_ms(NOTIFICATION_RETENTION_MS) {
                 old.push(*number);
             }
         }
-        session.missed.retain(|missed| now < missed.plus_ms(BARRED_MS));
-        if session.missed.len() >= MAX_MISSED {
-            session.missed.clear();
+        session.missed_deadlines.retain(|missed_deadlines| now < missed_deadlines.plus_ms(BARRED_MS));
+        if session.missed_deadlines.len() >= MAX_MISSED_DEADLINES {
+            session.missed_deadlines.clear();
             session.barred_until = now.plus_ms(BARRED_MS);
         }
-        for (number, things) in over {
-            self.forfeit_recalled(id, number, &things);
-            self.release_answers(txn, id, number);
+        for (number, leases) in overdue {
+            self.revoke_recalled(id, number, &leases);
+            self.release_replies(txn, id, number);
         }
         for number in old {
             self.confirm(txn, id, number);
@@ -338,24 +348,24 @@ impl Sessions {
     }
 }
 
-impl Pending {
+impl PendingNotification {
     /// What it takes back.
-    pub fn asked_for(&self) -> &[Promise] {
+    pub fn invalidated_leases(&self) -> &[Promise] {
         match &self.body.push {
-            Push::Invalidate(things) => things,
+            Push::Invalidate(leases) => leases,
             _ => &[],
         }
     }
 }
 
-impl Things {
-    fn about(&self, thing: Promise) -> impl Iterator<Item = (SessionId, PushNo)> + '_ {
-        let all = (thing, FIRST, PushNo(0))..=(thing, LAST, PushNo(u64::MAX));
+impl NotificationIndex {
+    fn about(&self, lease: Promise) -> impl Iterator<Item = (SessionId, PushNo)> + '_ {
+        let all = (lease, FIRST, PushNo(0))..=(lease, LAST, PushNo(u64::MAX));
         self.unconfirmed.range(all).map(|(_, session, number)| (*session, *number))
     }
 
-    fn is_unconfirmed(&self, thing: Promise, session: SessionId) -> bool {
-        let all = (thing, session, PushNo(0))..=(thing, session, PushNo(u64::MAX));
+    fn is_unconfirmed(&self, lease: Promise, session: SessionId) -> bool {
+        let all = (lease, session, PushNo(0))..=(lease, session, PushNo(u64::MAX));
         self.unconfirmed.range(all).next().is_some()
     }
 }

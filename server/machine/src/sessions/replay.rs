@@ -8,7 +8,7 @@ use proto::message::{Op, Outcome, Refusal, Upload};
 use proto::{Epoch, Position, SessionId};
 
 /// Numbers that are remembered as taken, for one session: more than a mount has at hand.
-pub(super) const MAX_TAKEN: usize = 4096;
+pub(super) const MAX_BLOCKED_INODES: usize = 4096;
 
 impl Sessions {
     pub fn replay_context(
@@ -35,7 +35,13 @@ impl Sessions {
     }
 
     /// Whether a change of an earlier epoch names an inode by a number that another one has.
-    pub fn names_taken(&mut self, txn: &mut Transaction, id: SessionId, request: &ClientRequest, op: &Op) -> bool {
+    pub fn names_blocked_inode(
+        &mut self,
+        txn: &mut Transaction,
+        id: SessionId,
+        request: &ClientRequest,
+        op: &Op,
+    ) -> bool {
         // Clients also replay after a loss that no server has noticed, and so within one epoch.
         if request.local
             || request.seen.is_none_or(|seen| seen.epoch >= txn.ctx.at.epoch && !txn.ctx.has(Feature::ReplayAfterLoss))
@@ -46,12 +52,12 @@ impl Sessions {
         if let Op::Upload(Upload::Create { new, .. }) = op
             && let Some(ino) = new.ino.filter(|ino| ino.namespace() == txn.ctx.namespace)
             && request.done_in.is_none()
-            && session.taken.len() < MAX_TAKEN
+            && session.blocked_inodes.len() < MAX_BLOCKED_INODES
             && txn.rows.exists(ino)
         {
-            session.taken.insert(ino);
+            session.blocked_inodes.insert(ino);
         }
-        op.named().any(|ino| session.taken.contains(&ino))
+        op.named().any(|ino| session.blocked_inodes.contains(&ino))
     }
 
     /// Remembers that something was refused which may have been to take the place of what goes after it.
@@ -78,9 +84,9 @@ impl Sessions {
                 && matches!(result, Err(Refusal::ForeignChunk | Refusal::QuotaExceeded | Refusal::NoSpace))
                 && ctx.has(Feature::ReplayAfterLoss)
                 && request.seen.is_some_and(|seen| seen.epoch < ctx.at.epoch)
-                && session.taken.len() < MAX_TAKEN
+                && session.blocked_inodes.len() < MAX_BLOCKED_INODES
             {
-                session.taken.insert(ino);
+                session.blocked_inodes.insert(ino);
             }
         }
     }

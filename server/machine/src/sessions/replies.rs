@@ -25,76 +25,77 @@ pub struct ReplyTo {
 
 /// What waits for confirmations before it leaves.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Held {
+pub struct HeldReply {
     to: ReplyTo,
-    what: Leaving,
+    message: HeldMessage,
     pub(super) bytes: u64,
     pub(super) waits: BTreeSet<(SessionId, PushNo)>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-enum Leaving {
-    Answer(Answer, Bytes),
+enum HeldMessage {
+    #[serde(rename = "Answer")]
+    Reply(Answer, Bytes),
     /// Of a request that was parked; its push is numbered when it leaves.
     Outcome(PushBody),
 }
 
 impl Sessions {
-    /// Like [`Self::tell`], but a repeat gets the same reply instead of being executed.
-    pub fn tell_once(&mut self, txn: &mut Transaction, to: ReplyTo, result: Result<Outcome, Refusal>) {
+    /// Like [`Self::reply_now`], but a repeat gets the same reply instead of being executed.
+    pub fn reply_and_cache(&mut self, txn: &mut Transaction, to: ReplyTo, result: Result<Outcome, Refusal>) {
         let session = self.state.live.get_mut(&to.session).expect("a request's session lives");
-        let answer = Answer::bare(txn.ctx.at, session.pushed, result);
-        if let Some(remembered) = session.remembered.get_mut(&to.number) {
-            remembered.answer = Some(answer.clone());
+        let reply = Answer::bare(txn.ctx.at, session.last_notification, result);
+        if let Some(cached) = session.reply_cache.get_mut(&to.number) {
+            cached.reply = Some(reply.clone());
         }
-        txn.results.effects.push(answer_effect(session.peer(to.session), to.number, to.request, answer));
+        txn.results.effects.push(reply_effect(session.peer(to.session), to.number, to.request, reply));
     }
 
     /// Answers at once something that depends on no promise.
-    pub fn tell(&mut self, txn: &mut Transaction, to: ReplyTo, result: Result<Outcome, Refusal>) {
+    pub fn reply_now(&mut self, txn: &mut Transaction, to: ReplyTo, result: Result<Outcome, Refusal>) {
         let session = &self.state.live[&to.session];
-        let answer = Answer::bare(txn.ctx.at, session.pushed, result);
-        txn.results.effects.push(answer_effect(session.peer(to.session), to.number, to.request, answer));
+        let reply = Answer::bare(txn.ctx.at, session.last_notification, result);
+        txn.results.effects.push(reply_effect(session.peer(to.session), to.number, to.request, reply));
     }
 
     /// What the held answers of a session wait for, whether it lives or not.
-    pub fn waits_of_session(&self, id: SessionId) -> BTreeSet<(SessionId, PushNo)> {
+    pub fn blockers_of_session(&self, id: SessionId) -> BTreeSet<(SessionId, PushNo)> {
         self.state.held.values().filter(|held| held.to.session == id).flat_map(|held| held.waits.clone()).collect()
     }
 
     /// Answers that wait for nothing more leave, in the order of their making.
-    pub(super) fn release_answers(&mut self, txn: &mut Transaction, id: SessionId, number: PushNo) {
-        for held_id in self.things.waiting.remove(&(id, number)).unwrap_or_default() {
+    pub(super) fn release_replies(&mut self, txn: &mut Transaction, id: SessionId, number: PushNo) {
+        for held_id in self.notification_index.waiting.remove(&(id, number)).unwrap_or_default() {
             let Some(held) = self.state.held.get_mut(&held_id) else { continue };
             held.waits.remove(&(id, number));
-            if self.may_leave(held_id) {
+            if self.can_release(held_id) {
                 self.release(txn, held_id);
             }
         }
     }
 
     /// Nothing that is held leaves any more, whatever is confirmed.
-    pub fn keep_back_held(&mut self) {
-        self.things.waiting.clear();
+    pub fn block_held(&mut self) {
+        self.notification_index.waiting.clear();
     }
 
     /// What is held is forgotten.
     pub fn drop_held(&mut self) {
         self.state.held.clear();
-        self.things.waiting.clear();
-        self.things.held_bytes = 0;
+        self.notification_index.waiting.clear();
+        self.notification_index.held_bytes = 0;
     }
 
     fn release(&mut self, txn: &mut Transaction, held_id: u64) {
         let Some(held) = self.state.held.remove(&held_id) else { return };
-        self.things.held_bytes = self.things.held_bytes.saturating_sub(held.bytes);
-        match held.what {
-            Leaving::Answer(answer, payload) => self.send(&mut txn.results, held.to, answer, payload),
-            Leaving::Outcome(body) => self.push_body(txn, held.to.session, body, BTreeSet::new()),
+        self.notification_index.held_bytes = self.notification_index.held_bytes.saturating_sub(held.bytes);
+        match held.message {
+            HeldMessage::Reply(reply, payload) => self.send(&mut txn.results, held.to, reply, payload),
+            HeldMessage::Outcome(body) => self.send_notification(txn, held.to.session, body, BTreeSet::new()),
         }
     }
 
-    fn may_leave(&self, held_id: u64) -> bool {
+    fn can_release(&self, held_id: u64) -> bool {
         self.state.held.get(&held_id).is_some_and(|held| held.waits.is_empty() && !self.is_in_grace(held.to))
     }
 
@@ -106,7 +107,7 @@ impl Sessions {
     /// Promises of the epoch before have lapsed: who waited for that is told that its session is open.
     pub fn end_grace(&mut self, txn: &mut Transaction) {
         self.state.grace_until = None;
-        let free: Vec<u64> = self.state.held.keys().copied().filter(|held_id| self.may_leave(*held_id)).collect();
+        let free: Vec<u64> = self.state.held.keys().copied().filter(|held_id| self.can_release(*held_id)).collect();
         for held_id in free {
             self.release(txn, held_id);
         }
@@ -117,65 +118,65 @@ impl Sessions {
         &mut self,
         results: &mut Results,
         to: ReplyTo,
-        answer: Answer,
+        reply: Answer,
         payload: Bytes,
         mut waits: BTreeSet<(SessionId, PushNo)>,
     ) {
-        waits.retain(|(session, number)| self.is_open(*session, *number) && !planted(Bug::AnswerBeforeConfirmed));
+        waits.retain(|(session, number)| self.is_awaited(*session, *number) && !planted(Bug::AnswerBeforeConfirmed));
         if waits.is_empty() && !self.is_in_grace(to) {
-            return self.send(results, to, answer, payload);
+            return self.send(results, to, reply, payload);
         }
-        let encoded = rmp_serde::to_vec(&answer).expect("an answer has an encoding").len();
+        let encoded = rmp_serde::to_vec(&reply).expect("an answer has an encoding").len();
         let bytes = (encoded + payload.len()) as u64;
-        if !self.set_held(to, true) && self.things.held_bytes + bytes > MAX_HELD_BYTES {
+        if !self.set_held(to, true) && self.notification_index.held_bytes + bytes > MAX_HELD_BYTES {
             return;
         }
-        self.hold(Held { to, what: Leaving::Answer(answer, payload), bytes, waits });
+        self.hold(HeldReply { to, message: HeldMessage::Reply(reply, payload), bytes, waits });
     }
 
     /// Pushes the outcome of a request that was parked, or holds it until these pushes are confirmed.
-    pub fn hold_or_push(
+    pub fn hold_or_notify(
         &mut self,
         txn: &mut Transaction,
         to: ReplyTo,
         result: Result<Outcome, Refusal>,
         mut waits: BTreeSet<(SessionId, PushNo)>,
     ) {
-        waits.retain(|(session, number)| self.is_open(*session, *number));
+        waits.retain(|(session, number)| self.is_awaited(*session, *number));
         let body = PushBody { at: txn.ctx.at, push: Push::Outcome { number: to.number, result } };
         if waits.is_empty() {
-            return self.push_body(txn, to.session, body, BTreeSet::new());
+            return self.send_notification(txn, to.session, body, BTreeSet::new());
         }
         // They are bounded by how many requests may be parked.
-        self.hold(Held { to, what: Leaving::Outcome(body), bytes: 0, waits });
+        self.hold(HeldReply { to, message: HeldMessage::Outcome(body), bytes: 0, waits });
     }
 
     /// Outcomes of a session's requests that have not left, or that it has not confirmed.
     pub fn outcomes<'a>(&'a self, id: SessionId, session: &'a Session) -> impl Iterator<Item = &'a PushBody> {
-        let pushed = session.pending.values().map(|pending| &pending.body);
+        let sent = session.pending.values().map(|pending| &pending.body);
         let held =
-            self.state.held.values().filter(move |held| held.to.session == id).filter_map(|held| match &held.what {
-                Leaving::Outcome(body) => Some(body),
-                Leaving::Answer(..) => None,
+            self.state.held.values().filter(move |held| held.to.session == id).filter_map(|held| match &held.message {
+                HeldMessage::Outcome(body) => Some(body),
+                HeldMessage::Reply(..) => None,
             });
-        pushed.filter(|body| matches!(body.push, Push::Outcome { .. })).chain(held)
+        sent.filter(|body| matches!(body.push, Push::Outcome { .. })).chain(held)
     }
 
-    fn hold(&mut self, held: Held) {
+    fn hold(&mut self, held: HeldReply) {
         let id = self.state.next_held;
         self.state.next_held += 1;
         for wait in &held.waits {
-            self.things.waiting.entry(*wait).or_default().insert(id);
+            self.notification_index.waiting.entry(*wait).or_default().insert(id);
         }
-        self.things.held_bytes += held.bytes;
+        self.notification_index.held_bytes += held.bytes;
         self.state.held.insert(id, held);
     }
 
-    fn send(&mut self, results: &mut Results, to: ReplyTo, answer: Answer, payload: Bytes) {
+    fn send(&mut self, results: &mut Results, to: ReplyTo, reply: Answer, payload: Bytes) {
         self.set_held(to, false);
         // Of an ended session, the successor is told; it has no more answers itself.
         if let Some(session) = self.state.live.get(&to.session) {
-            let mut effect = answer_effect(session.peer(to.session), to.number, to.request, answer);
+            let mut effect = reply_effect(session.peer(to.session), to.number, to.request, reply);
             if let Effect::Answer { payload: empty, .. } = &mut effect {
                 *empty = payload;
             }
@@ -188,39 +189,39 @@ impl Sessions {
     fn set_held(&mut self, to: ReplyTo, held: bool) -> bool {
         let Some(session) = self.state.live.get_mut(&to.session) else { return false };
         if to.number == RequestNo(0) {
-            session.opened_held = held;
+            session.is_open_reply_held = held;
             return true;
         }
-        match session.remembered.get_mut(&to.number) {
-            Some(remembered) if remembered.answer.is_some() && remembered.hash == to.request => {
-                remembered.held = held;
+        match session.reply_cache.get_mut(&to.number) {
+            Some(cached) if cached.reply.is_some() && cached.hash == to.request => {
+                cached.held = held;
                 true
             }
             _ => false,
         }
     }
 
-    /// With `remember`, a repeat of the request gets the same reply.
-    pub fn compose_answer(
+    /// With `should_cache`, a repeat of the request gets the same reply.
+    pub fn compose_reply(
         &mut self,
         ctx: &RequestContext,
         to: ReplyTo,
         result: Result<Outcome, Refusal>,
         granted: Vec<Promise>,
         delegated: Vec<Promise>,
-        remember: bool,
+        should_cache: bool,
     ) -> Answer {
         let session = self.state.live.get_mut(&to.session).expect("a request's session lives");
         // A request is answered where it stands, whatever it had done behind that.
         let at = ctx.at.frame_start();
-        let answer = Answer { at, pushed: session.pushed, result, granted, delegated };
-        if remember && let Some(remembered) = session.remembered.get_mut(&to.number) {
-            let before = remembered.weight();
-            remembered.answer = Some(answer.clone());
-            self.kept.add(to.session, remembered.weight());
-            self.kept.remove(to.session, before);
+        let reply = Answer { at, pushed: session.last_notification, result, granted, delegated };
+        if should_cache && let Some(cached) = session.reply_cache.get_mut(&to.number) {
+            let before = cached.weight();
+            cached.reply = Some(reply.clone());
+            self.retained.add(to.session, cached.weight());
+            self.retained.remove(to.session, before);
         }
-        answer
+        reply
     }
 
     /// Holds the replies to opens until the previous epoch's leases have expired.
@@ -230,6 +231,6 @@ impl Sessions {
 }
 
 /// An answer that leaves now.
-pub fn answer_effect(to: Peer, number: RequestNo, request: [u8; 32], answer: Answer) -> Effect {
-    Effect::Answer { to, number, request, after_checkpoint: None, answer, payload: Bytes::new() }
+pub fn reply_effect(to: Peer, number: RequestNo, request: [u8; 32], reply: Answer) -> Effect {
+    Effect::Answer { to, number, request, after_checkpoint: None, answer: reply, payload: Bytes::new() }
 }

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// Leases in one notification, so that it fits into a record.
-const INVALIDATED_AT_ONCE: usize = 4096;
+const MAX_LEASES_PER_INVALIDATION: usize = 4096;
 const TICKET_PURPOSE: &str = "kfs session ticket v1";
 
 /// The fields that machine version 2 adds to a ticket. Version 1 ignores them.
@@ -139,11 +139,11 @@ impl Sessions {
         outdated
     }
 
-    pub fn revoke_all(&mut self, txn: &mut Transaction, id: SessionId) {
+    pub fn invalidate_all(&mut self, txn: &mut Transaction, id: SessionId) {
         let Some(session) = self.state.live.get(&id) else { return };
-        let leases: Vec<Promise> = session.promises.keys().copied().collect();
-        for part in leases.chunks(INVALIDATED_AT_ONCE) {
-            self.revoke(txn, id, part.to_vec(), part.iter().copied().collect());
+        let leases: Vec<Promise> = session.leases.keys().copied().collect();
+        for part in leases.chunks(MAX_LEASES_PER_INVALIDATION) {
+            self.invalidate(txn, id, part.to_vec(), part.iter().copied().collect());
         }
     }
 }

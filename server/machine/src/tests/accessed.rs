@@ -24,10 +24,10 @@ fn a_read_moves_atime_alone_and_breaks_no_promise() {
     let rows = world.kv.rows.len();
     let known = read_at(&mut world, &mut b, ino, read);
     let effects = world.send(&mut a, accessed(&[Access { ino: gone, ..known }, known]));
-    let answer = answer_of(&effects, &a).expect("answered at once, whoever was promised what");
-    assert_eq!((answer.result, answer.granted), (Ok(Outcome::Accessed(vec![(ino, read)])), vec![]));
-    assert_eq!(pushes(&effects, &b), [(PushNo(1), Push::Accessed(vec![(ino, read)]))]);
-    assert!(pushes(&effects, &c).is_empty(), "it was promised nothing");
+    let reply = reply_of(&effects, &a).expect("answered at once, whoever was promised what");
+    assert_eq!((reply.result, reply.granted), (Ok(Outcome::Accessed(vec![(ino, read)])), vec![]));
+    assert_eq!(notifications(&effects, &b), [(PushNo(1), Push::Accessed(vec![(ino, read)]))]);
+    assert!(notifications(&effects, &c).is_empty(), "it was promised nothing");
     assert_eq!(world.kv.rows.len(), rows, "history keeps no atime");
     let mut expected = before;
     expected.atime = read;
@@ -36,8 +36,8 @@ fn a_read_moves_atime_alone_and_breaks_no_promise() {
     // The promise still stands: the next change breaks it.
     world.send(&mut b, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1)] }));
     let effects = world.send(&mut a, truncate(ino, 5));
-    let told = pushes(&effects, &b);
-    assert!(matches!(&told[..], [(PushNo(2), Push::Invalidate(things))] if things.contains(&Promise::Dir(ROOT))));
+    let told = notifications(&effects, &b);
+    assert!(matches!(&told[..], [(PushNo(2), Push::Invalidate(leases))] if leases.contains(&Promise::Dir(ROOT))));
     world.assert_replayable();
 }
 

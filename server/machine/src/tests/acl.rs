@@ -132,10 +132,10 @@ fn another_list_is_a_change_of_attributes() {
     let ino = world.mkfile(&mut a, ROOT, "f");
     world.entry(&mut b, lookup(ROOT, "f"));
     let effects = world.send(&mut a, set_acl(ino, AclKind::Access, Some(acl(7, 6, 5, 6, 1))));
-    assert_eq!(pushes(&effects, &b), [(PushNo(1), Push::Invalidate(vec![Promise::Dir(ROOT)]))]);
-    assert!(answer_of(&effects, &a).is_none(), "the other one relies on the old list until it has confirmed");
+    assert_eq!(notifications(&effects, &b), [(PushNo(1), Push::Invalidate(vec![Promise::Dir(ROOT)]))]);
+    assert!(reply_of(&effects, &a).is_none(), "the other one relies on the old list until it has confirmed");
     let confirmed = world.send(&mut b, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1)] }));
-    assert!(answer_of(&confirmed, &a).is_some());
+    assert!(reply_of(&confirmed, &a).is_some());
     // History has the rights as they were.
     let kept = |world: &World| world.kv.rows.keys().filter(|key| key[0] == b'H').count();
     let before = kept(&world);

@@ -28,7 +28,7 @@ impl World {
     fn again(&mut self, client: &mut Client, seen: Position, op: Op) -> Result<Outcome, Refusal> {
         let payload: &[u8] = if matches!(op, Op::Upload(Upload::Write { .. })) { b"old" } else { &[] };
         let effects = self.send_again(client, seen, op, payload);
-        answer_of(&effects, client).expect("answered at once").result
+        reply_of(&effects, client).expect("answered at once").result
     }
 }
 
@@ -81,7 +81,7 @@ fn what_may_have_been_done_before_follows_what_was_done_since() {
     next.number += 1;
     let record = world.sealed_request(&next, next.number, &again_after(&world, seen, write(file, 0, 3, 3)), b"own");
     let effects = world.effects(&record);
-    assert!(answer_of(&effects, &next).expect("answered at once").result.is_ok());
+    assert!(reply_of(&effects, &next).expect("answered at once").result.is_ok());
 }
 
 /// After a power cut a journal may lack that its changes were sent, and that others followed.
@@ -94,7 +94,7 @@ fn what_may_have_been_done_is_not_done_over_what_came_behind_it() {
         let again = again_after(&world, seen, op);
         let record = world.sealed_request(&back, back.number, &again, b"old");
         let effects = world.effects(&record);
-        assert_eq!(answer_of(&effects, &back).expect("answered at once").result, Err(Refusal::Overtaken), "{again:?}");
+        assert_eq!(reply_of(&effects, &back).expect("answered at once").result, Err(Refusal::Overtaken), "{again:?}");
     }
     assert_eq!(world.getattr(&mut back, file), before);
 }

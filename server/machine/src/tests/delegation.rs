@@ -31,19 +31,19 @@ fn try_lock(ino: Ino) -> Op {
 }
 
 fn outcomes(effects: &[Effect], client: &Client) -> Vec<(u64, Result<Outcome, Refusal>)> {
-    let outcome = |(_, push)| match push {
+    let outcome = |(_, notification)| match notification {
         Push::Outcome { number, result } => Some((number.0, result)),
         _ => None,
     };
-    pushes(effects, client).into_iter().filter_map(outcome).collect()
+    notifications(effects, client).into_iter().filter_map(outcome).collect()
 }
 
 fn recalls(effects: &[Effect], client: &Client) -> Vec<(u64, Vec<Promise>)> {
-    let recall = |(number, push): (PushNo, Push)| match push {
-        Push::Invalidate(things) => Some((number.0, things)),
+    let recall = |(number, notification): (PushNo, Push)| match notification {
+        Push::Invalidate(leases) => Some((number.0, leases)),
         _ => None,
     };
-    pushes(effects, client).into_iter().filter_map(recall).collect()
+    notifications(effects, client).into_iter().filter_map(recall).collect()
 }
 
 impl World {
@@ -62,12 +62,12 @@ impl World {
 
     fn local(&mut self, client: &mut Client, op: Op) -> Result<Outcome, Refusal> {
         let effects = self.send_local(client, op);
-        answer_of(&effects, client).expect("answered at once").result
+        reply_of(&effects, client).expect("answered at once").result
     }
 
-    fn answer(&mut self, client: &mut Client, op: Op) -> Answer {
+    fn reply(&mut self, client: &mut Client, op: Op) -> Answer {
         let effects = self.send(client, op);
-        answer_of(&effects, client).expect("answered at once")
+        reply_of(&effects, client).expect("answered at once")
     }
 
     /// A request that must wait; what came of it beside.
@@ -77,16 +77,16 @@ impl World {
 
     fn parks_with(&mut self, client: &mut Client, op: Op, payload: &[u8]) -> Vec<Effect> {
         let effects = self.send_with(client, op, payload);
-        let answer = answer_of(&effects, client).expect("whoever waits is told at once");
-        assert_eq!(answer.result, Ok(Outcome::Waiting));
-        assert!(answer.granted.is_empty() && answer.delegated.is_empty());
+        let reply = reply_of(&effects, client).expect("whoever waits is told at once");
+        assert_eq!(reply.result, Ok(Outcome::Waiting));
+        assert!(reply.granted.is_empty() && reply.delegated.is_empty());
         effects
     }
 
     /// The directories that a session is delegated, asked back or not.
     fn delegated_to(&self, client: &Client) -> Vec<Promise> {
-        let has = &self.machine.clients.sessions.live()[&client.id].delegations.has;
-        has.keys().filter(|thing| matches!(thing, Promise::Dir(_))).copied().collect()
+        let has = &self.machine.clients.sessions.live()[&client.id].delegations.held;
+        has.keys().filter(|lease| matches!(lease, Promise::Dir(_))).copied().collect()
     }
 
     fn sound(&self) {
@@ -105,7 +105,7 @@ fn alone() -> (World, Client, Client, Ino, Ino) {
     world.send(&mut maker, Op::Session(SessionOp::Close));
     let (mut a, b) = (world.open(DELEGABLE), world.open(1));
     for dir in [ROOT, dir] {
-        assert_eq!(world.answer(&mut a, lookup(dir, "nothing")).delegated, [Promise::Dir(dir)]);
+        assert_eq!(world.reply(&mut a, lookup(dir, "nothing")).delegated, [Promise::Dir(dir)]);
     }
     (world, a, b, file, dir)
 }
@@ -114,23 +114,23 @@ fn alone() -> (World, Client, Client, Ino, Ino) {
 fn whoever_is_alone_is_delegated_directories_and_content_by_every_answer_that_promises_them() {
     let mut world = World::new();
     let (mut a, mut deaf) = (world.open(DELEGABLE), world.open(1));
-    let answer = world.answer(&mut a, lookup(ROOT, "f"));
-    assert_eq!((answer.granted, answer.delegated), (vec![DIR_ROOT], vec![DIR_ROOT]));
-    let answer = world.answer(&mut a, create(ROOT, "f", FileKind::File));
-    let file = entry(answer.result).ino;
-    assert_eq!(answer.delegated, [DIR_ROOT, Promise::Content(file)]);
-    let answer = world.answer(&mut a, link(file, ROOT, "g"));
-    assert_eq!((answer.granted, answer.delegated), (vec![DIR_ROOT], vec![DIR_ROOT]));
+    let reply = world.reply(&mut a, lookup(ROOT, "f"));
+    assert_eq!((reply.granted, reply.delegated), (vec![DIR_ROOT], vec![DIR_ROOT]));
+    let reply = world.reply(&mut a, create(ROOT, "f", FileKind::File));
+    let file = entry(reply.result).ino;
+    assert_eq!(reply.delegated, [DIR_ROOT, Promise::Content(file)]);
+    let reply = world.reply(&mut a, link(file, ROOT, "g"));
+    assert_eq!((reply.granted, reply.delegated), (vec![DIR_ROOT], vec![DIR_ROOT]));
     // What has names in several directories is so by itself.
     let dir = world.mkdir(&mut a, ROOT, "d");
-    let things = [Promise::Dir(dir), Promise::Inode(file)];
-    let answer = world.answer(&mut a, link(file, dir, "g"));
-    assert_eq!((&answer.granted[..], &answer.delegated[..]), (&things[..], &things[..]));
+    let leases = [Promise::Dir(dir), Promise::Inode(file)];
+    let reply = world.reply(&mut a, link(file, dir, "g"));
+    assert_eq!((&reply.granted[..], &reply.delegated[..]), (&leases[..], &leases[..]));
     // Who cannot answer for it is delegated nothing.
     assert_eq!(world.call(&mut deaf, Op::Session(SessionOp::Renew)), Ok(Outcome::Done));
     world.send(&mut a, Op::Session(SessionOp::Close));
-    let answer = world.answer(&mut deaf, Op::View(View::Getattr { ino: dir }));
-    assert_eq!((answer.granted, answer.delegated), (vec![Promise::Dir(dir)], vec![]));
+    let reply = world.reply(&mut deaf, Op::View(View::Getattr { ino: dir }));
+    assert_eq!((reply.granted, reply.delegated), (vec![Promise::Dir(dir)], vec![]));
     world.sound();
 }
 
@@ -139,13 +139,13 @@ fn nobody_is_delegated_what_another_is_promised_or_may_still_rely_on() {
     let mut world = World::new();
     let (mut a, mut b) = (world.open(DELEGABLE), world.open(1));
     world.getattr(&mut b, ROOT);
-    assert_eq!(world.answer(&mut a, lookup(ROOT, "f")).delegated, []);
+    assert_eq!(world.reply(&mut a, lookup(ROOT, "f")).delegated, []);
     // The change breaks the other's promise, but it has not heard of it.
     world.send(&mut a, create(ROOT, "f", FileKind::File));
     assert_eq!(world.delegated_to(&a), []);
     let effects = world.send(&mut b, confirm(1));
-    assert!(!answers(&effects, a.id)[0].1.delegated.contains(&DIR_ROOT));
-    assert_eq!(world.answer(&mut a, lookup(ROOT, "f")).delegated, [DIR_ROOT]);
+    assert!(!replies(&effects, a.id)[0].1.delegated.contains(&DIR_ROOT));
+    assert_eq!(world.reply(&mut a, lookup(ROOT, "f")).delegated, [DIR_ROOT]);
     world.sound();
 }
 
@@ -156,9 +156,9 @@ fn whoever_lists_a_directory_does_not_wait_for_those_who_work_below_it() {
     let list = || Op::View(View::Readdir { dir: ROOT, after: None, limit: 10 });
     world.parks(&mut b, list());
     assert_eq!(outcomes(&world.send(&mut a, confirm(1)), &b), [(b.number, Err(Refusal::Again))]);
-    let answer = world.answer(&mut b, list());
-    let Ok(Outcome::Listing(listing)) = &answer.result else { panic!("{answer:?}") };
-    assert_eq!((listing.entries.len(), &answer.granted[..]), (2, &[DIR_ROOT][..]));
+    let reply = world.reply(&mut b, list());
+    let Ok(Outcome::Listing(listing)) = &reply.result else { panic!("{reply:?}") };
+    assert_eq!((listing.entries.len(), &reply.granted[..]), (2, &[DIR_ROOT][..]));
     assert_eq!(world.delegated_to(&a), [Promise::Dir(dir)]);
     let effects = world.parks(&mut b, Op::View(View::Getattr { ino: dir }));
     assert_eq!(recalls(&effects, &a), [(2, vec![Promise::Dir(dir)])]);
@@ -182,15 +182,15 @@ fn what_shows_or_changes_a_delegated_directory_waits_and_asks_it_back_once() {
     };
     for index in 0..asks(ROOT, ROOT).len() {
         let (mut world, mut a, mut b, file, dir) = alone();
-        let (op, things) = asks(file, dir)[index].clone();
+        let (op, leases) = asks(file, dir)[index].clone();
         let before = world.kv.clone();
         let effects = world.parks_with(&mut b, op.clone(), &[1, 2, 3]);
-        assert_eq!(recalls(&effects, &a), [(1, things.clone())], "{op:?}");
+        assert_eq!(recalls(&effects, &a), [(1, leases.clone())], "{op:?}");
         assert_eq!(world.kv, before, "{op:?} has changed something before its time");
         // Nobody is asked twice, and a repeat brings the same answer.
         let again = b.last.clone();
         let effects = world.effects(&again);
-        assert_eq!(answer_of(&effects, &b).unwrap().result, Ok(Outcome::Waiting));
+        assert_eq!(reply_of(&effects, &b).unwrap().result, Ok(Outcome::Waiting));
         assert_eq!(recalls(&effects, &a), []);
         // What the holder has answered itself stands before its confirmation.
         assert!(world.local(&mut a, create(ROOT, "own", FileKind::File)).is_ok());
@@ -202,7 +202,7 @@ fn what_shows_or_changes_a_delegated_directory_waits_and_asks_it_back_once() {
             Op::View(_) => assert_eq!(*result, Err(Refusal::Again)),
             _ => assert!(result.is_ok(), "{op:?}: {result:?}"),
         }
-        assert!(!world.delegated_to(&a).iter().any(|thing| things.contains(thing)));
+        assert!(!world.delegated_to(&a).iter().any(|lease| leases.contains(lease)));
         world.sound();
     }
 }
@@ -223,9 +223,9 @@ fn names_that_are_made_by_ones_own_word_are_asked_back_with_what_covers_their_in
     let attr = world.getattr(&mut b, file);
     assert_eq!((attr.nlink, attr.mode), (2, 0o640));
     // Now both are promised it, so it is nobody's alone.
-    assert_eq!(world.answer(&mut a, Op::View(View::Getattr { ino: file })).delegated, []);
+    assert_eq!(world.reply(&mut a, Op::View(View::Getattr { ino: file })).delegated, []);
     let effects = world.send_local(&mut a, chmod(file, 0o600));
-    assert!(answer_of(&effects, &a).is_none(), "the other is told first");
+    assert!(reply_of(&effects, &a).is_none(), "the other is told first");
     world.sound();
 }
 
@@ -255,7 +255,7 @@ fn what_one_record_has_asked_for_and_set_going_has_an_order() {
     let view = world.sealed(&b, b.number - 1, renew(), &[]);
     let wait = world.sealed(&b, b.number, write(file, 0, 3, 3), b"abc");
     let effects = world.effects(&join(&[view, wait]));
-    assert_eq!(answer_of(&effects, &b).unwrap().result, Ok(Outcome::Waiting));
+    assert_eq!(reply_of(&effects, &b).unwrap().result, Ok(Outcome::Waiting));
     let asked_at = world.last_position();
     assert!(world.machine.is_waiting(asked_at.of_frame(1)) && !world.machine.is_waiting(asked_at));
     world.restart();
@@ -269,7 +269,7 @@ fn what_one_record_has_asked_for_and_set_going_has_an_order() {
     let written = entry(outcomes(&effects, &b).remove(0).1);
     assert_eq!((written.version, written.version.effect()), (Position { index: 1, ..at }, 1));
     // The directory is the other's no more, or still: in either case later.
-    let made = answer_of(&effects, &a).unwrap();
+    let made = reply_of(&effects, &a).unwrap();
     assert_eq!((made.at, made.at.frame()), (at.of_frame(1), 1));
     assert!(written.version < made.at);
     let Ok(Outcome::Extents { extents, .. }) =
@@ -310,12 +310,12 @@ fn outcomes_wait_as_answers_do_until_others_have_heard() {
     // A third one is promised the directory in which the change will be.
     world.parks(&mut c, Op::View(View::Getattr { ino: dir }));
     world.send(&mut a, confirm(1));
-    assert_eq!(world.answer(&mut c, Op::View(View::Getattr { ino: dir })).granted, [Promise::Dir(dir)]);
+    assert_eq!(world.reply(&mut c, Op::View(View::Getattr { ino: dir })).granted, [Promise::Dir(dir)]);
     world.parks(&mut b, rename((ROOT, "f"), (dir, "g")));
     let effects = world.send(&mut a, confirm(2));
     assert_eq!(outcomes(&effects, &b), []);
-    let [(number, things)] = &recalls(&effects, &c)[..] else { panic!("told") };
-    assert_eq!(things, &[Promise::Dir(dir)]);
+    let [(number, leases)] = &recalls(&effects, &c)[..] else { panic!("told") };
+    assert_eq!(leases, &[Promise::Dir(dir)]);
     let effects = world.send(&mut c, confirm(*number));
     let [(_, Ok(Outcome::Renamed { moved, .. }))] = &outcomes(&effects, &b)[..] else { panic!("{effects:?}") };
     assert_eq!(moved.ino, file);
@@ -337,15 +337,15 @@ fn a_dead_holder_delays_others_by_its_lease_and_forfeits_what_it_has_not_sent() 
     // It has kept the rest. What is not answered yet is taken, and nothing more is delegated.
     assert_eq!(world.delegated_to(&a), [Promise::Dir(dir)]);
     world.send(&mut a, confirm(1));
-    let answer = world.answer(&mut a, create(dir, "k", FileKind::File));
-    assert!(answer.result.is_ok());
-    let made = world.answer(&mut a, create(dir, "sub", FileKind::Dir));
+    let reply = world.reply(&mut a, create(dir, "k", FileKind::File));
+    assert!(reply.result.is_ok());
+    let made = world.reply(&mut a, create(dir, "sub", FileKind::Dir));
     assert_eq!(made.delegated, []);
     // Until it begins anew.
     assert_eq!(world.call(&mut a, undelegated()), Ok(Outcome::Done));
     let said = a.last.clone();
     assert_eq!(world.delegated_to(&a), []);
-    assert_eq!(world.answer(&mut a, Op::View(View::Getattr { ino: dir })).delegated, [Promise::Dir(dir)]);
+    assert_eq!(world.reply(&mut a, Op::View(View::Getattr { ino: dir })).delegated, [Promise::Dir(dir)]);
     assert!(world.local(&mut a, create(dir, "l", FileKind::File)).is_ok());
     // A late repeat says nothing of what came after it.
     world.effects(&said);
@@ -360,20 +360,20 @@ fn behind_what_was_not_taken_nothing_is() {
     world.pass_ms(10_000);
     assert_eq!(world.local(&mut a, create(ROOT, "i", FileKind::File)), Err(Refusal::NotDelegated));
     let again = a.last.clone();
-    assert_eq!(answers(&world.effects(&again), a.id)[0].1.result, Err(Refusal::NotDelegated));
+    assert_eq!(replies(&world.effects(&again), a.id)[0].1.result, Err(Refusal::NotDelegated));
     assert_eq!(world.local(&mut a, create(dir, "i", FileKind::File)), Err(Refusal::NotDelegated));
     for op in [create(dir, "j", FileKind::File), Op::View(View::Getattr { ino: dir }), try_lock(dir)] {
-        assert_eq!(world.answer(&mut a, op).result, Err(Refusal::NotDelegated));
+        assert_eq!(world.reply(&mut a, op).result, Err(Refusal::NotDelegated));
     }
     // Nor after its word that it begins anew: that was for what had been taken.
     assert_eq!(world.call(&mut a, undelegated()), Ok(Outcome::Done));
-    assert_eq!(world.answer(&mut a, create(dir, "k", FileKind::File)).result, Err(Refusal::NotDelegated));
+    assert_eq!(world.reply(&mut a, create(dir, "k", FileKind::File)).result, Err(Refusal::NotDelegated));
     // A successor goes on where that ended.
     let ticket = world.ticket(DELEGABLE + 1);
     let record = world.sealed_open(&ticket, &[a.id]);
     world.effects(&record);
     let mut c = Client { id: ticket.session, key: ticket.key, number: 0, ..a };
-    assert!(world.answer(&mut c, create(dir, "j", FileKind::File)).result.is_ok());
+    assert!(world.reply(&mut c, create(dir, "j", FileKind::File)).result.is_ok());
     world.sound();
 }
 
@@ -386,13 +386,13 @@ fn who_is_silent_forfeits_nothing_until_somebody_wants_it_and_then_all() {
     assert!(world.local(&mut a, create(dir, "late", FileKind::File)).is_ok());
     world.pass_ms(10_000);
     // Nobody waits for whoever does not speak.
-    assert!(world.answer(&mut b, create(ROOT, "f2", FileKind::File)).result.is_ok());
+    assert!(world.reply(&mut b, create(ROOT, "f2", FileKind::File)).result.is_ok());
     assert_eq!(world.delegated_to(&a), []);
     assert_eq!(world.local(&mut a, create(dir, "g", FileKind::File)), Err(Refusal::NotDelegated));
     // A session without any has nothing to lose.
     let mut c = world.open(DELEGABLE + 1);
     world.pass_ms(10_000);
-    assert_eq!(world.answer(&mut c, lookup(ROOT, "f")).delegated, [DIR_ROOT]);
+    assert_eq!(world.reply(&mut c, lookup(ROOT, "f")).delegated, [DIR_ROOT]);
     assert!(world.local(&mut c, create(ROOT, "h", FileKind::File)).is_ok());
     world.sound();
 }
@@ -404,7 +404,7 @@ fn what_is_made_under_a_delegation_is_taken_until_its_session_has_heard_of_the_q
     let decision = Position { epoch: Epoch(1), partition: 0, offset: world.log.len() as u64, index: 0 };
     let quota = Quota { bytes: None, inodes: Some(3) };
     let effects = world.server_record(ServerRecord::Quota { namespace: NAMESPACE, quota, decision });
-    assert_eq!(pushes(&effects, &a), [(PushNo(1), Push::Limited(Resource::Inodes))]);
+    assert_eq!(notifications(&effects, &a), [(PushNo(1), Push::Limited(Resource::Inodes))]);
     assert_eq!(recalls(&effects, &a), [], "nobody else has to do with its directories");
     world.local(&mut a, create(dir, "g", FileKind::File)).expect("was made before it heard");
 
@@ -452,14 +452,14 @@ fn nobody_looks_before_the_successor_of_a_dead_holder_has_sent_what_that_had_ans
     world.parks(&mut b, lookup(dir, "late"));
 
     for (dir, name) in [(ROOT, "g"), (dir, "late")] {
-        world.answer(&mut c, create(dir, name, FileKind::File)).result.expect("nobody was there before");
+        world.reply(&mut c, create(dir, name, FileKind::File)).result.expect("nobody was there before");
     }
     assert_eq!(outcomes(&world.send(&mut c, confirm(1)), &b), [(2, Err(Refusal::Again))]);
     assert_eq!(outcomes(&world.send(&mut c, confirm(2)), &b), [(1, Err(Refusal::Exists))]);
     assert_eq!(world.delegated_to(&c), []);
 
     world.pass_ms(1_000);
-    assert_eq!(world.answer(&mut c, lookup(ROOT, "f")).delegated, [DIR_ROOT]);
+    assert_eq!(world.reply(&mut c, lookup(ROOT, "f")).delegated, [DIR_ROOT]);
     world.sound();
 }
 
@@ -481,7 +481,7 @@ fn a_successor_that_is_slow_to_send_loses_nothing_but_the_wait_of_others() {
         assert_eq!(outcomes(&effects, &b).len(), 1);
         world.send(&mut c, confirm(1));
         world.pass_ms(1_000);
-        assert_eq!(world.answer(&mut c, lookup(ROOT, "f")).delegated, [DIR_ROOT]);
+        assert_eq!(world.reply(&mut c, lookup(ROOT, "f")).delegated, [DIR_ROOT]);
         assert!(world.local(&mut c, create(ROOT, "h", FileKind::File)).is_ok());
         world.sound();
     }
@@ -492,14 +492,14 @@ fn a_directory_that_somebody_had_to_wait_for_is_shared_for_a_while() {
     let (mut world, mut a, mut b, ..) = alone();
     world.parks(&mut b, lookup(ROOT, "f"));
     world.send(&mut a, confirm(1));
-    assert_eq!(world.answer(&mut b, lookup(ROOT, "f")).granted, [DIR_ROOT]);
+    assert_eq!(world.reply(&mut b, lookup(ROOT, "f")).granted, [DIR_ROOT]);
     let effects = world.send(&mut a, create(ROOT, "g", FileKind::File));
     let [(number, _)] = recalls(&effects, &b)[..] else { panic!("told") };
     let effects = world.send(&mut b, confirm(number));
-    assert!(!answers(&effects, a.id)[0].1.delegated.contains(&DIR_ROOT));
-    assert_eq!(world.answer(&mut a, lookup(ROOT, "f")).delegated, []);
+    assert!(!replies(&effects, a.id)[0].1.delegated.contains(&DIR_ROOT));
+    assert_eq!(world.reply(&mut a, lookup(ROOT, "f")).delegated, []);
     world.pass_ms(1_000);
-    assert_eq!(world.answer(&mut a, lookup(ROOT, "f")).delegated, [DIR_ROOT]);
+    assert_eq!(world.reply(&mut a, lookup(ROOT, "f")).delegated, [DIR_ROOT]);
     world.sound();
 }
 
@@ -518,15 +518,15 @@ fn what_a_session_makes_by_its_own_word_is_its_whatever_limits_there_are() {
         world.pass_ms(1_000);
         world.send(&mut a, undelegated());
         if round < 2 {
-            assert_eq!(world.answer(&mut a, lookup(ROOT, "f")).delegated, [DIR_ROOT], "{round}");
+            assert_eq!(world.reply(&mut a, lookup(ROOT, "f")).delegated, [DIR_ROOT], "{round}");
         }
     }
-    let answer = world.answer(&mut a, create(dir, "other", FileKind::Dir));
-    assert_eq!((answer.granted, answer.delegated), (vec![], vec![]));
+    let reply = world.reply(&mut a, create(dir, "other", FileKind::Dir));
+    assert_eq!((reply.granted, reply.delegated), (vec![], vec![]));
     let effects = world.send_local(&mut a, create(dir, "sub", FileKind::Dir));
-    let answer = answer_of(&effects, &a).expect("answered");
-    let Ok(Outcome::Entry(made)) = answer.result else { panic!("made") };
-    assert_eq!((answer.granted, answer.delegated), (vec![Promise::Dir(made.ino)], vec![Promise::Dir(made.ino)]));
+    let reply = reply_of(&effects, &a).expect("answered");
+    let Ok(Outcome::Entry(made)) = reply.result else { panic!("made") };
+    assert_eq!((reply.granted, reply.delegated), (vec![Promise::Dir(made.ino)], vec![Promise::Dir(made.ino)]));
     world.parks(&mut b, create(made.ino, "g", FileKind::File));
     world.sound();
 }
@@ -542,7 +542,7 @@ fn what_a_session_makes_is_its_though_somebody_has_not_heard_of_a_change_beside(
             ROOT
         } else {
             world.send(&mut a, confirm(1));
-            assert!(world.answer(&mut b, lookup(ROOT, "f")).granted.contains(&DIR_ROOT));
+            assert!(world.reply(&mut b, lookup(ROOT, "f")).granted.contains(&DIR_ROOT));
             // The other one has not confirmed that something went from the root to here.
             let effects = world.send(&mut a, rename((ROOT, "f"), (dir, "f")));
             assert_eq!(recalls(&effects, &b).len(), 1);
@@ -581,15 +581,15 @@ fn a_session_that_is_ended_from_outside_gives_back_first_and_what_it_has_answere
     assert!(!lives(&world, &b), "it is delegated nothing");
     assert_eq!(recalls(&effects, &a).len(), 1);
     let effects = world.send_local(&mut a, create(ROOT, "saved", FileKind::Dir));
-    let answer = answer_of(&effects, &a).expect("answered at once");
-    assert_eq!(answer.delegated, [], "it may come behind the push that asks for it back");
-    let made = entry(answer.result).ino;
+    let reply = reply_of(&effects, &a).expect("answered at once");
+    assert_eq!(reply.delegated, [], "it may come behind the push that asks for it back");
+    let made = entry(reply.result).ino;
     assert!(world.local(&mut a, create(made, "within", FileKind::File)).is_ok());
     // What it makes it works in until it has heard that this is asked back, too.
     world.send(&mut a, confirm(1));
     assert!(lives(&world, &a));
     assert!(world.local(&mut a, create(made, "more", FileKind::File)).is_ok());
-    let pushed = world.machine.clients.sessions.live()[&a.id].pushed.0;
+    let pushed = world.machine.clients.sessions.live()[&a.id].last_notification.0;
     let effects: Vec<Effect> = (2..=pushed).flat_map(|number| world.send(&mut a, confirm(number))).collect();
     assert!(effects.iter().any(|effect| matches!(effect, Effect::SessionOver { .. })));
     assert!(!lives(&world, &a));
@@ -616,16 +616,16 @@ fn whoever_is_delegated_very_much_gets_more_and_gives_the_oldest_back() {
     let many: Vec<Promise> = (0..=MOST).map(|n| Promise::Dir(Ino::new(NAMESPACE, 1000 + n))).collect();
     let mut txn =
         super::super::rows::Transaction::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
-    for things in many.chunks(1000) {
-        let granted = world.machine.clients.sessions.grant(&mut txn, a.id, things.to_vec());
-        assert_eq!(world.machine.clients.delegate(&mut txn, a.id, &granted), things);
+    for leases in many.chunks(1000) {
+        let granted = world.machine.clients.sessions.grant(&mut txn, a.id, leases.to_vec());
+        assert_eq!(world.machine.clients.delegate(&mut txn, a.id, &granted), leases);
     }
     let id = a.id;
-    let has = |world: &World| world.machine.clients.sessions.live()[&id].delegations.has.len();
+    let has = |world: &World| world.machine.clients.sessions.live()[&id].delegations.held.len();
     assert_eq!(has(&world), many.len());
     world.send(&mut a, confirm(1));
     assert!((60_000..65_000).contains(&has(&world)), "{}", has(&world));
-    assert_eq!(world.answer(&mut a, lookup(ROOT, "nothing")).delegated, [DIR_ROOT]);
+    assert_eq!(world.reply(&mut a, lookup(ROOT, "nothing")).delegated, [DIR_ROOT]);
 }
 
 #[test]
@@ -637,7 +637,7 @@ fn a_directory_that_gets_another_name_in_its_own_concerns_nobody_above() {
     let other = world.mkdir(&mut maker, dir, "other");
     world.send(&mut maker, Op::Session(SessionOp::Close));
     let (mut a, mut b) = (world.open(DELEGABLE), world.open(1));
-    assert_eq!(world.answer(&mut a, lookup(ROOT, "nothing")).delegated, [DIR_ROOT]);
+    assert_eq!(world.reply(&mut a, lookup(ROOT, "nothing")).delegated, [DIR_ROOT]);
     assert!(world.call(&mut b, rename((dir, "x"), (dir, "y"))).is_ok());
     // One that moves could come to stand below itself.
     world.parks(&mut b, rename((dir, "y"), (other, "y")));
@@ -651,8 +651,8 @@ fn a_revoked_promise_takes_its_delegation_along_when_that_is_confirmed() {
         super::super::rows::Transaction::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
     world.machine.clients.sessions.grant(&mut txn, a.id, many);
     let (_, effects) = txn.finish();
-    let [(number, things)] = &recalls(&effects, &a)[..] else { panic!("revoked") };
-    assert!(things.contains(&DIR_ROOT));
+    let [(number, leases)] = &recalls(&effects, &a)[..] else { panic!("revoked") };
+    assert!(leases.contains(&DIR_ROOT));
     let effects = world.parks(&mut b, create(ROOT, "g", FileKind::File));
     assert_eq!(recalls(&effects, &a), [], "it has been asked for it");
     audit(&world);

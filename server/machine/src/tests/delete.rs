@@ -31,8 +31,8 @@ fn a_nameless_file_stays_until_nobody_has_it_open() {
     assert!(world.call(&mut b, Op::View(View::Extents { ino, from: 0, limit: 10 })).is_ok());
 
     let effects = world.send(&mut a, unlink(ROOT, "f"));
-    let told = pushes(&effects, &b);
-    assert!(told.iter().any(|(_, push)| *push == Push::LastNameGone(ino)), "{told:?}");
+    let told = notifications(&effects, &b);
+    assert!(told.iter().any(|(_, notification)| *notification == Push::LastNameGone(ino)), "{told:?}");
     world.send(&mut b, Op::Session(SessionOp::Confirm { pushes: told.iter().map(|(n, _)| *n).collect() }));
     assert_eq!(world.getattr(&mut b, ino).nlink, 0);
     assert_eq!(world.call(&mut b, link(ino, ROOT, "back")), Err(Refusal::NotFound));
@@ -56,7 +56,7 @@ fn a_successor_has_open_what_its_predecessor_had() {
     let open = world.sealed_open(&ticket, &[a.id]);
     let effects = world.effects(&open);
     let mut b = Client { id: ticket.session, namespace: ticket.namespace, key: ticket.key, number: 0, last: open };
-    assert_eq!(pushes(&effects, &b), vec![(PushNo(1), Push::LastNameGone(gone))]);
+    assert_eq!(notifications(&effects, &b), vec![(PushNo(1), Push::LastNameGone(gone))]);
     assert_eq!(world.getattr(&mut b, gone).size, 10);
     world.restart();
     world.send(&mut b, Op::Session(SessionOp::Release { inos: vec![gone] }));
@@ -67,7 +67,7 @@ fn a_successor_has_open_what_its_predecessor_had() {
     let mut c = world.open_ticket(&world.ticket(3), &[b.id]);
     let mut other = world.open_ticket(&world.ticket(10), &[other.id]);
     let effects = world.send(&mut other, unlink(ROOT, "kept"));
-    assert_eq!(pushes(&effects, &c), vec![(PushNo(1), Push::LastNameGone(kept))]);
+    assert_eq!(notifications(&effects, &c), vec![(PushNo(1), Push::LastNameGone(kept))]);
     assert_eq!(world.getattr(&mut c, kept).nlink, 0);
     world.assert_replayable();
 }

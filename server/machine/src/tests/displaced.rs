@@ -50,7 +50,7 @@ fn a_conflict_link_waits_for_delegations_and_ignores_a_late_release() {
     let client = &mut world.open(DELEGABLE);
     let ino = remove_checked(&mut world, client, ROOT, "file");
     world.call_with(client, write(ino, 0, 1, 1), b"x").unwrap();
-    let recalls = pushes(&world.pass_ms(1000), client).into_iter().map(|(number, _)| number).collect();
+    let recalls = notifications(&world.pass_ms(1000), client).into_iter().map(|(number, _)| number).collect();
     assert_eq!(world.getattr(client, ino).nlink, 0);
     world.send(client, Op::Session(SessionOp::Confirm { pushes: recalls }));
     world.pass_ms(500);

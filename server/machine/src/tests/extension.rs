@@ -24,7 +24,7 @@ impl World {
         extension: Extension,
     ) -> Result<Outcome, Refusal> {
         let effects = self.send_extended(client, op, extension);
-        answer_of(&effects, client).expect("answered at once").result
+        reply_of(&effects, client).expect("answered at once").result
     }
 }
 
@@ -69,7 +69,7 @@ fn a_barrier_outwaits_a_dead_delegation_holder() {
     assert_eq!(world.call_extended(client, Extension::CARRIER, Extension::Barrier), Ok(Outcome::Waiting));
     world.restart();
     let done = Push::Outcome { number: RequestNo(client.number), result: Ok(Outcome::Done) };
-    assert!(pushes(&world.pass_ms(2 * LEASE_MS), client).iter().any(|(_, push)| *push == done));
+    assert!(notifications(&world.pass_ms(2 * LEASE_MS), client).iter().any(|(_, notification)| *notification == done));
 }
 
 #[test]

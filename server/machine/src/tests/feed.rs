@@ -85,7 +85,7 @@ fn a_parked_reader_survives_a_restart_and_waits_for_invalidations() {
     world.restart();
     let effects = world.send(writer, create(ROOT, "f", FileKind::File));
     let again = Push::Outcome { number: RequestNo(reader.number), result: Err(Refusal::Again) };
-    assert_eq!(pushes(&effects, reader), [(PushNo(1), again)], "the reader holds no lease");
+    assert_eq!(notifications(&effects, reader), [(PushNo(1), again)], "the reader holds no lease");
     assert_eq!(ask(world, reader, since(cursor, "")), None);
     let confirmed = world.send(mount, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1)] }));
     assert_eq!(lines(response(&confirmed)), ["Create f"]);
@@ -143,7 +143,7 @@ fn a_save_by_rename_is_finished_once_and_only_new_readers_see_the_close() {
     let latest = head(world, reader);
     assert_eq!(ask(world, reader, with_closes(latest)), None);
     let closing = Extension::Feed(FeedRequest::Writing { files: Vec::new(), seen: world.last_position() });
-    assert_eq!(pushes(&world.send_extended(mount, Extension::CARRIER, closing), reader).len(), 1);
+    assert_eq!(notifications(&world.send_extended(mount, Extension::CARRIER, closing), reader).len(), 1);
 
     assert_eq!(lines(ask(world, reader, since(cursor, ""))), ["Create untracked", "Create new", "Rename new f"]);
     let mut page = ask(world, reader, with_closes(cursor));

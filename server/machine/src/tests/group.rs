@@ -22,13 +22,13 @@ impl World {
     }
 }
 
-fn without_places(answers: Vec<(RequestNo, Answer)>) -> Vec<(RequestNo, Result<Attr, Refusal>)> {
+fn without_places(replies: Vec<(RequestNo, Answer)>) -> Vec<(RequestNo, Result<Attr, Refusal>)> {
     let attr = |result| match result {
         Ok(Outcome::Entry(attr) | Outcome::Removed(attr)) => Ok(Attr { version: Position::default(), ..attr }),
         Ok(other) => panic!("no attributes: {other:?}"),
         Err(refusal) => Err(refusal),
     };
-    answers.into_iter().map(|(number, answer)| (number, attr(answer.result))).collect()
+    replies.into_iter().map(|(number, reply)| (number, attr(reply.result))).collect()
 }
 
 #[test]
@@ -47,13 +47,13 @@ fn requests_in_one_record_do_what_they_do_in_records_of_their_own() {
     let (mut one, mut many) = (World::new(), World::new());
     let (mut a, mut b) = (one.open(1), many.open(1));
     let frames = one.sealed_next(&mut a, &requests);
-    let together = answers(&one.effects(&join(&frames)), a.id);
+    let together = replies(&one.effects(&join(&frames)), a.id);
     let mut apart = Vec::new();
     for (op, payload) in requests {
-        apart.extend(answers(&many.send_with(&mut b, op, payload), b.id));
+        apart.extend(replies(&many.send_with(&mut b, op, payload), b.id));
     }
 
-    let places: Vec<Position> = together.iter().map(|(_, answer)| answer.at).collect();
+    let places: Vec<Position> = together.iter().map(|(_, reply)| reply.at).collect();
     let at = one.last_position();
     assert_eq!(places, (0..7).map(|frame| at.of_frame(frame)).collect::<Vec<_>>());
     assert!(places.is_sorted());
@@ -97,7 +97,7 @@ fn changes_in_one_request_do_what_they_do_in_requests_of_their_own() {
             done_in: None,
         };
         let record = one.sealed_request(&a, a.number, &request, &payload);
-        answers(&one.effects(&record), a.id).remove(0).1
+        replies(&one.effects(&record), a.id).remove(0).1
     };
     assert_eq!(ask(false, &then).result, Err(Refusal::Invalid), "somebody may wait for one of them alone");
     assert_eq!(ask(true, &vec![then[0].clone(); Request::MAX_THEN + 1]).result, Err(Refusal::Invalid));
@@ -107,7 +107,7 @@ fn changes_in_one_request_do_what_they_do_in_requests_of_their_own() {
 
     let mut apart = Vec::new();
     for (op, payload) in changes {
-        apart.extend(answers(&many.send_with(&mut b, op, payload), b.id));
+        apart.extend(replies(&many.send_with(&mut b, op, payload), b.id));
     }
     let each = |(number, result)| (number, Answer::bare(one.last_position(), PushNo(0), result));
     let together = apart.iter().map(|(number, _)| *number).zip(results).map(each).collect();
@@ -162,20 +162,20 @@ fn numbers_count_however_they_are_put_together() {
     let mut c = world.open(1);
     let requests: [(Op, &[u8]); 3] = ["a", "b", "c"].map(|at| (create(ROOT, at, FileKind::File), &[][..]));
     let frames = world.sealed_next(&mut c, &requests);
-    let gaps = answers(&world.effects(&join(&frames[1..])), c.id);
+    let gaps = replies(&world.effects(&join(&frames[1..])), c.id);
     let expected = Ok(Outcome::Gap { expected: RequestNo(1) });
-    assert!(gaps.len() == 2 && gaps.iter().all(|(_, answer)| answer.result == expected), "{gaps:?}");
+    assert!(gaps.len() == 2 && gaps.iter().all(|(_, reply)| reply.result == expected), "{gaps:?}");
 
-    let first = answers(&world.effects(&join(&frames[..2])), c.id);
+    let first = replies(&world.effects(&join(&frames[..2])), c.id);
     let rows = world.kv.clone();
-    assert_eq!(answers(&world.effects(&frames[1]), c.id), first[1..], "alone");
-    let reversed = answers(&world.effects(&join(&[frames[1].clone(), frames[0].clone()])), c.id);
+    assert_eq!(replies(&world.effects(&frames[1]), c.id), first[1..], "alone");
+    let reversed = replies(&world.effects(&join(&[frames[1].clone(), frames[0].clone()])), c.id);
     assert_eq!(reversed, [first[1].clone(), first[0].clone()]);
-    let twice = answers(&world.effects(&join(&[frames[0].clone(), frames[0].clone()])), c.id);
+    let twice = replies(&world.effects(&join(&[frames[0].clone(), frames[0].clone()])), c.id);
     assert_eq!(twice, [first[0].clone(), first[0].clone()]);
     assert_eq!(world.kv, rows, "done once");
     // Some of it again, and something new behind.
-    let all = answers(&world.effects(&join(&frames)), c.id);
+    let all = replies(&world.effects(&join(&frames)), c.id);
     assert_eq!(all[..2], first[..]);
     assert!(all[2].1.result.is_ok());
     audit::audit(&world);
@@ -201,8 +201,8 @@ fn frames_of_others_do_not_come_into_a_record() {
     let forged = world.sealed(&Client { key: Key::from_bytes([66; 32]), ..a.clone() }, 3, request("d").0, &[]);
     let Applied { effects, skipped, .. } = world.apply(&join(&[frames[0].clone(), forged, frames[1].clone()]));
     assert_eq!(skipped, Some("not authentic"));
-    let done = answers(&effects, a.id);
-    assert!(done.len() == 2 && done.iter().all(|(_, answer)| answer.result.is_ok()), "{done:?}");
+    let done = replies(&effects, a.id);
+    assert!(done.len() == 2 && done.iter().all(|(_, reply)| reply.result.is_ok()), "{done:?}");
     world.assert_replayable();
 }
 
@@ -237,10 +237,10 @@ fn a_successor_hears_of_each_refusal_and_of_no_more_than_fits() {
     }
     let ticket = world.ticket(2);
     let record = world.sealed_open(&ticket, &[c.id]);
-    let opened = answers(&world.effects(&record), ticket.session).remove(0).1;
+    let opened = replies(&world.effects(&record), ticket.session).remove(0).1;
     assert!(rmp_serde::to_vec_named(&opened).expect("encodes").len() < 600_000);
     let Ok(Outcome::Opened { ended, .. }) = opened.result else { panic!("{opened:?}") };
-    assert_eq!(ended[0].results.iter().filter(|(_, answer)| answer.refusal().is_some()).count(), 100);
+    assert_eq!(ended[0].results.iter().filter(|(_, reply)| reply.refusal().is_some()).count(), 100);
 }
 
 #[test]
@@ -267,7 +267,7 @@ fn who_takes_no_answers_ends_where_too_much_is_kept_for_all() {
     // Its successor hears of all that was applied, and goes on for ever: it says what it has heard.
     let ticket = world.ticket(2);
     let record = world.sealed_open(&ticket, &[greedy.id]);
-    let opened = answers(&world.effects(&record), ticket.session).remove(0).1.result;
+    let opened = replies(&world.effects(&record), ticket.session).remove(0).1.result;
     let Ok(Outcome::Opened { ended, .. }) = opened else { panic!("{opened:?}") };
     assert_eq!((ended[0].last, ended[0].results.len()), (RequestNo(greedy.number), greedy.number as usize));
     let mut honest = Client { id: ticket.session, key: ticket.key.clone(), number: 0, ..greedy };

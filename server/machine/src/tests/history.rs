@@ -110,7 +110,7 @@ fn the_oldest_history_goes_when_it_takes_too_much() {
     let mut freed = Vec::new();
     for offset in 0..8 {
         let effects = world.send(&mut c, quote(ino, 0, chunk(id, offset)));
-        assert!(matches!(answer_of(&effects, &c).map(|answer| answer.result), Some(Ok(_))));
+        assert!(matches!(reply_of(&effects, &c).map(|reply| reply.result), Some(Ok(_))));
         freed.extend(unreferenced(&effects));
         assert!(namespace(&world).history_bytes <= 5000);
         audit(&world);

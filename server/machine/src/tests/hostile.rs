@@ -23,7 +23,7 @@ fn foreign_and_damaged_records_are_skipped() {
     let unknown = world.sealed(&stranger, 1, create(ROOT, "g", FileKind::File), &[]);
     assert!(world.apply(&unknown).skipped.is_some());
     assert_eq!(world.kv, rows);
-    assert!(answers(&world.effects(&good), c.id)[0].1.result.is_ok());
+    assert!(replies(&world.effects(&good), c.id)[0].1.result.is_ok());
 }
 
 #[test]
@@ -42,8 +42,8 @@ fn nothing_counts_before_the_first_epoch() {
 fn what_a_client_sealed_and_nobody_understands_is_refused_at_its_number() {
     let mut world = World::new();
     let refused = |effects: &[Effect], id: SessionId| {
-        let answers = answers(effects, id);
-        answers.len() == 1 && answers[0].1.result == Err(Refusal::NotUnderstood)
+        let replies = replies(effects, id);
+        replies.len() == 1 && replies[0].1.result == Err(Refusal::NotUnderstood)
     };
     let ticket = world.ticket(1);
     let sealed = seal_ticket(&world.secrets, &ticket).unwrap();
@@ -58,11 +58,11 @@ fn what_a_client_sealed_and_nobody_understands_is_refused_at_its_number() {
         seal(&ticket.key, &head, &to_server(), &"from the future", &[1, 2]).unwrap().record
     };
     let ahead = world.effects(&strange(2));
-    assert_eq!(answers(&ahead, c.id)[0].1.result, Ok(Outcome::Gap { expected: RequestNo(1) }));
+    assert_eq!(replies(&ahead, c.id)[0].1.result, Ok(Outcome::Gap { expected: RequestNo(1) }));
     let (first, rows) = (strange(1), world.kv.clone());
     assert!(refused(&world.effects(&first), c.id));
     assert!(refused(&world.effects(&first), c.id));
-    assert_eq!(answers(&world.effects(&strange(1)), c.id)[0].1.result, Err(Refusal::NumberReused));
+    assert_eq!(replies(&world.effects(&strange(1)), c.id)[0].1.result, Err(Refusal::NumberReused));
     assert_eq!(world.kv, rows);
 
     // The session goes on behind it, and its successor learns what became of it.
@@ -70,7 +70,7 @@ fn what_a_client_sealed_and_nobody_understands_is_refused_at_its_number() {
     world.mkfile(&mut c, ROOT, "f");
     let successor = world.ticket(2);
     let record = world.sealed_open(&successor, &[c.id]);
-    let Ok(Outcome::Opened { ended, .. }) = answers(&world.effects(&record), successor.session).remove(0).1.result
+    let Ok(Outcome::Opened { ended, .. }) = replies(&world.effects(&record), successor.session).remove(0).1.result
     else {
         panic!()
     };

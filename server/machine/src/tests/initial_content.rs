@@ -30,7 +30,7 @@ fn send(world: &mut World, client: &mut Client, op: Op, content: InitialContent)
 
 fn put(world: &mut World, client: &mut Client, name: &str, size: u32) -> Result<Outcome, Refusal> {
     let effects = send(world, client, create(ROOT, name, FileKind::File), content(size));
-    answer_of(&effects, client).expect("a reply").result
+    reply_of(&effects, client).expect("a reply").result
 }
 
 fn payload(effects: Vec<Effect>) -> Bytes {
@@ -54,7 +54,7 @@ fn a_resent_file_is_one_change_in_the_feed_and_stays_in_history() {
     let file = entry(put(world, client, "file", 4));
     assert_eq!((file.size, file.allocated, file.mtime), (4, 4, MTIME));
     world.restart();
-    assert_eq!(entry(answer_of(&world.effects(&client.last), client).expect("a reply").result), file);
+    assert_eq!(entry(reply_of(&world.effects(&client.last), client).expect("a reply").result), file);
     assert_eq!(world.entry(client, lookup(ROOT, "file")), file);
 
     let page = call(world, client, Extension::Feed(FeedRequest::Changes { after, path: Bytes::new(), wait: false }));
@@ -95,7 +95,7 @@ fn a_refused_file_changes_no_row() {
         (unlink(ROOT, "a"), content(4), Refusal::Invalid),
     ] {
         let effects = send(world, client, op.clone(), content.clone());
-        assert_eq!(answer_of(&effects, client).expect("a reply").result, Err(refusal), "{op:?} {content:?}");
+        assert_eq!(reply_of(&effects, client).expect("a reply").result, Err(refusal), "{op:?} {content:?}");
         assert!(world.kv == before, "{op:?} {content:?}");
     }
     entry(put(world, client, "b", 39));
@@ -115,7 +115,7 @@ fn a_file_is_copied_from_history_whole_or_not_at_all() {
     let restore = |world: &mut World, client: &mut Client, mark, ino| {
         let op = create(ROOT, "copy", FileKind::File);
         let effects = world.send_extended(client, op, Extension::Restore { mark, ino });
-        answer_of(&effects, client).expect("a reply").result
+        reply_of(&effects, client).expect("a reply").result
     };
     let (before, mut forged) = (world.kv.clone(), mark);
     forged.at.index += 1;
@@ -156,8 +156,8 @@ fn the_result_waits_for_leases_and_delegations() {
         let holder = &mut world.open(id);
         world.mkdir(holder, ROOT, "dir");
         let effects = send(world, client, create(ROOT, "file", FileKind::File), content(4));
-        assert!(answer_of(&effects, client).is_none_or(|answer| answer.is_waiting()), "{effects:?}");
-        assert!(!pushes(&effects, holder).is_empty());
+        assert!(reply_of(&effects, client).is_none_or(|reply| reply.is_waiting()), "{effects:?}");
+        assert!(!notifications(&effects, holder).is_empty());
         world.restart();
         world.pass_ms(2 * LEASE_MS);
         let ino = world.entry(client, lookup(ROOT, "file")).ino;

@@ -38,12 +38,12 @@ fn cancel(number: u64) -> Op {
 
 /// Outcomes of waiting requests that are pushed to a client, by their numbers.
 fn outcomes(effects: &[Effect], client: &Client) -> Vec<(u64, Result<(), Refusal>)> {
-    let outcome = |(_, push)| match push {
+    let outcome = |(_, notification)| match notification {
         Push::Outcome { number, result: Ok(Outcome::Locked(_)) } => Some((number.0, Ok(()))),
         Push::Outcome { number, result: Err(refusal) } => Some((number.0, Err(refusal))),
         _ => None,
     };
-    pushes(effects, client).into_iter().filter_map(outcome).collect()
+    notifications(effects, client).into_iter().filter_map(outcome).collect()
 }
 
 /// Two sessions, and a file.
@@ -141,7 +141,7 @@ fn who_waits_is_woken_in_the_order_of_coming() {
     let third = world.waits(&mut c, lock(ino, process(2), (20, 29), Exclusive, true));
     // A repeat of a waiting request is answered as before.
     let again = c.last.clone();
-    assert_eq!(answer_of(&world.effects(&again), &c).unwrap().result, Ok(Outcome::Waiting));
+    assert_eq!(reply_of(&world.effects(&again), &c).unwrap().result, Ok(Outcome::Waiting));
     world.restart();
 
     let effects = world.send(&mut a, unlock(ino, process(1), WHOLE));
@@ -166,7 +166,7 @@ fn an_outcome_is_told_until_it_is_confirmed() {
         world.pass_ms(25_000);
         world.send(&mut b, Op::Session(SessionOp::Renew));
     }
-    let told = pushes(&world.send(&mut b, Op::Session(SessionOp::Repeat { from: PushNo(1) })), &b);
+    let told = notifications(&world.send(&mut b, Op::Session(SessionOp::Repeat { from: PushNo(1) })), &b);
     assert_eq!(told.len(), 1);
     world.send(&mut b, Op::Session(SessionOp::Confirm { pushes: vec![told[0].0] }));
     assert_eq!(outcomes(&world.pass_ms(5_000), &b), []);
@@ -180,11 +180,11 @@ fn a_lock_is_told_of_when_others_have_heard_of_what_was_written_under_it() {
     world.tries(&mut a, lock(ino, process(1), WHOLE, Exclusive, true)).unwrap();
     let number = world.waits(&mut b, lock(ino, process(1), WHOLE, Exclusive, true));
     let effects = world.send_with(&mut a, write(ino, 0, 5, 5), &[1; 5]);
-    let push = pushes(&effects, &c)[0].0;
+    let notification = notifications(&effects, &c)[0].0;
     let effects = world.send(&mut a, Op::Session(SessionOp::Close));
     assert_eq!(outcomes(&effects, &b), [], "the third session still believes the old content");
     world.restart();
-    let effects = world.send(&mut c, Op::Session(SessionOp::Confirm { pushes: vec![push] }));
+    let effects = world.send(&mut c, Op::Session(SessionOp::Confirm { pushes: vec![notification] }));
     assert_eq!(outcomes(&effects, &b), [(number, Ok(()))]);
     world.assert_replayable();
 }
@@ -196,7 +196,7 @@ fn whoever_cancels_is_told_once_how_it_ended() {
     let number = world.waits(&mut b, lock(ino, process(1), WHOLE, Exclusive, true));
     let effects = world.send(&mut b, cancel(number));
     assert_eq!(outcomes(&effects, &b), [(number, Err(Refusal::Cancelled))]);
-    assert_eq!(answer_of(&effects, &b).unwrap().result, Ok(Outcome::Done));
+    assert_eq!(reply_of(&effects, &b).unwrap().result, Ok(Outcome::Done));
     let again = b.last.clone();
     assert_eq!(outcomes(&world.effects(&again), &b), []);
     // It does not stand in the way of others, nor get the lock.
@@ -256,7 +256,7 @@ fn who_asks_for_a_lock_in_another_namespace_disturbs_nobody() {
     let mut b = world.open_ticket(&ticket, &[]);
     let effects = world.send(&mut b, lock(ino, process(1), WHOLE, Exclusive, true));
     assert!(!effects.iter().any(|effect| matches!(effect, Effect::Push { .. })), "{effects:?}");
-    assert!(answer_of(&effects, &b).expect("it is answered at once").result.is_err());
+    assert!(reply_of(&effects, &b).expect("it is answered at once").result.is_err());
 }
 
 #[test]
@@ -273,7 +273,7 @@ fn a_lock_that_closes_a_circle_by_being_granted_ends_somebody_s_waiting() {
     world.tries(&mut c, lock(ino, process(3), (9, 9), Exclusive, true)).unwrap();
     let stuck = world.waits(&mut a, lock(ino, p, (8, 9), Exclusive, true));
     let effects = world.send(&mut b, lock(ino, q, (8, 8), Exclusive, true));
-    assert!(answer_of(&effects, &b).unwrap().result.is_ok());
+    assert!(reply_of(&effects, &b).unwrap().result.is_ok());
     assert_eq!(outcomes(&effects, &a), [(stuck, Err(Refusal::Deadlock))]);
     assert_eq!(outcomes(&world.send(&mut a, unlock(ino, p, WHOLE)), &b), [(waiting, Ok(()))]);
     audit(&world);

@@ -58,7 +58,7 @@ impl User {
 
     fn history(&mut self, request: HistoryRequest) -> Result<HistoryResponse, Refusal> {
         let effects = self.world.send_extended(&mut self.client, Extension::CARRIER, Extension::History(request));
-        answer_of(&effects, &self.client).expect("answered").result?;
+        reply_of(&effects, &self.client).expect("answered").result?;
         let response = effects.iter().find_map(|effect| match effect {
             Effect::Answer { payload, .. } => Response::decode(payload),
             _ => None,

@@ -178,7 +178,7 @@ struct Player {
     delegated: BTreeSet<Promise>,
     owed: Vec<Owed>,
     /// What it has answered itself was not taken: nothing of it is any more.
-    broken_off: bool,
+    is_fenced: bool,
     /// Numbers for what it makes itself.
     inodes: Vec<Ino>,
     sent: Vec<Sent>,
@@ -220,41 +220,41 @@ impl Player {
         }
         self.seen = self.seen.max(number.0);
         self.to_confirm.push(number);
-        if let Push::Invalidate(things) = &body.push {
-            self.delegated.retain(|thing| !things.contains(thing));
-            for thing in things {
-                let at = self.invalidated.entry(*thing).or_default();
+        if let Push::Invalidate(leases) = &body.push {
+            self.delegated.retain(|lease| !leases.contains(lease));
+            for lease in leases {
+                let at = self.invalidated.entry(*lease).or_default();
                 *at = (*at).max(body.at);
             }
-            self.attrs.retain(|_, (_, cover, _)| !things.contains(cover));
-            self.names.retain(|(dir, _), _| !things.contains(&Promise::Dir(*dir)));
+            self.attrs.retain(|_, (_, cover, _)| !leases.contains(cover));
+            self.names.retain(|(dir, _), _| !leases.contains(&Promise::Dir(*dir)));
         }
     }
 
     /// Caches what an answer shows, as far as it is promised.
-    fn learn(&mut self, op: &Op, answer: &Answer) {
-        let fresh = |thing: &Promise| {
-            answer.granted.contains(thing)
-                && answer.at >= self.not_before
-                && self.invalidated.get(thing).is_none_or(|at| *at <= answer.at)
+    fn learn(&mut self, op: &Op, reply: &Answer) {
+        let fresh = |lease: &Promise| {
+            reply.granted.contains(lease)
+                && reply.at >= self.not_before
+                && self.invalidated.get(lease).is_none_or(|at| *at <= reply.at)
         };
-        self.delegated.extend(answer.delegated.iter().filter(|thing| fresh(thing)));
-        for attr in shown_attrs(answer) {
+        self.delegated.extend(reply.delegated.iter().filter(|lease| fresh(lease)));
+        for attr in shown_attrs(reply) {
             let cover = super::super::rows::covering_lease(&attr);
             if fresh(&cover) {
-                self.attrs.insert(attr.ino, (attr, cover, answer.at));
+                self.attrs.insert(attr.ino, (attr, cover, reply.at));
             }
         }
-        for (place, ino) in shown_names(op, answer) {
+        for (place, ino) in shown_names(op, reply) {
             if fresh(&Promise::Dir(place.0)) {
-                self.names.insert(place, (ino, answer.at));
+                self.names.insert(place, (ino, reply.at));
             }
         }
     }
 }
 
-fn shown_attrs(answer: &Answer) -> Vec<Attr> {
-    match &answer.result {
+fn shown_attrs(reply: &Answer) -> Vec<Attr> {
+    match &reply.result {
         Ok(Outcome::Entry(attr) | Outcome::Extents { attr, .. } | Outcome::Cloned { to: attr, .. }) => {
             vec![attr.clone()]
         }
@@ -270,8 +270,8 @@ fn shown_attrs(answer: &Answer) -> Vec<Attr> {
     }
 }
 
-fn shown_names(op: &Op, answer: &Answer) -> Vec<((Ino, Name), Option<Ino>)> {
-    match (op, &answer.result) {
+fn shown_names(op: &Op, reply: &Answer) -> Vec<((Ino, Name), Option<Ino>)> {
+    match (op, &reply.result) {
         (Op::View(View::Lookup { dir, name }), Ok(Outcome::Entry(attr)))
         | (Op::Upload(Upload::Create { dir, name, .. } | Upload::Link { dir, name, .. }), Ok(Outcome::Entry(attr))) => {
             vec![((*dir, name.clone()), Some(attr.ino))]
@@ -312,7 +312,7 @@ impl Play {
                 client: world.open(id),
                 delegated: BTreeSet::new(),
                 owed: Vec::new(),
-                broken_off: false,
+                is_fenced: false,
                 inodes: Vec::new(),
                 sent: Vec::new(),
                 arrived: Vec::new(),
@@ -347,9 +347,9 @@ impl Play {
                 let client = &self.players[*who].client;
                 let record = self.world.sealed(client, client.number + 2, lookup(ROOT, "a"), &[]);
                 let effects = self.world.effects(&record);
-                let answer = answers(&effects, self.players[*who].client.id).remove(0).1;
+                let reply = replies(&effects, self.players[*who].client.id).remove(0).1;
                 let expected = RequestNo(self.players[*who].client.number + 1);
-                assert_eq!(answer.result, Ok(Outcome::Gap { expected }));
+                assert_eq!(reply.result, Ok(Outcome::Gap { expected }));
             }
             Step::See { who } => {
                 let player = &mut self.players[*who];
@@ -385,32 +385,32 @@ impl Play {
             return;
         }
         for (_, other) in self.players.iter().enumerate().filter(|(other, _)| *other != who) {
-            let relies = |thing: &Promise| now < other.relied_until && player.delegated.contains(thing);
+            let relies = |lease: &Promise| now < other.relied_until && player.delegated.contains(lease);
             assert!(!other.attrs.values().any(|(_, cover, _)| relies(cover)), "another relies on what is delegated");
             assert!(!other.names.keys().any(|(dir, _)| relies(&Promise::Dir(*dir))), "another relies on it");
         }
         let mut model = self.with_owed(who);
         let (mut op, payload) = pick.op(&model.inodes(true), &model.inodes(false));
-        let is_its = |dir: &Ino| player.delegated.contains(&Promise::Dir(*dir));
+        let is_own = |dir: &Ino| player.delegated.contains(&Promise::Dir(*dir));
         // It knows what stands there by having been shown it, for which it was asked back from whoever was at work there.
         let id = player.client.id;
         let is_left =
-            |thing: Promise| self.world.machine.clients.sessions.delegated().holder(&thing).is_none_or(|of| of == id);
+            |lease: Promise| self.world.machine.clients.sessions.delegated().holder(&lease).is_none_or(|of| of == id);
         let is_shown = |ino: &Ino| is_left(Promise::Content(*ino)) && is_left(Promise::Dir(*ino));
         let is_its_file = |ino: &Ino| player.delegated.contains(&model.covering_lease(*ino)) && is_shown(ino);
         let may = payload.is_empty()
             && match &op {
                 Op::Upload(Upload::Create { dir, name, .. }) => {
                     let is_free = model.named(*dir, name).is_none_or(|ino| is_shown(&ino));
-                    is_its(dir) && is_free && !player.inodes.is_empty()
+                    is_own(dir) && is_free && !player.inodes.is_empty()
                 }
                 Op::Upload(Upload::Setattr { ino, .. }) => is_its_file(ino),
                 Op::Upload(Upload::Link { ino, dir, name }) => {
                     let is_free = model.named(*dir, name).is_none_or(|ino| is_shown(&ino));
-                    is_its(dir) && is_free && is_its_file(ino)
+                    is_own(dir) && is_free && is_its_file(ino)
                 }
                 Op::Delete(Delete::Unlink { dir, name }) => {
-                    is_its(dir) && model.named(*dir, name).is_none_or(|ino| is_its_file(&ino))
+                    is_own(dir) && model.named(*dir, name).is_none_or(|ino| is_its_file(&ino))
                 }
                 Op::Upload(Upload::Rename { from_dir, from, to_dir, to, .. }) => {
                     // Of directories that are moved elsewhere or replaced more is looked at.
@@ -418,8 +418,8 @@ impl Play {
                     let fits = |dir: &Ino, name, dirs: bool| {
                         model.named(*dir, name).is_none_or(|ino| is_its_file(&ino) && (dirs || is_file(&ino)))
                     };
-                    is_its(from_dir)
-                        && is_its(to_dir)
+                    is_own(from_dir)
+                        && is_own(to_dir)
                         && fits(from_dir, from, from_dir == to_dir)
                         && fits(to_dir, to, false)
                 }
@@ -458,21 +458,21 @@ impl Play {
 
     /// Sends what the player has answered itself.
     fn send_owed(&mut self, who: usize) {
-        let mut forfeited = false;
+        let mut is_revoked = false;
         let owed = std::mem::take(&mut self.players[who].owed);
         // All in one record, or each in its own.
         let together = if self.offset().is_multiple_of(2) { owed.len().max(1) } else { 1 };
         for owed in owed.chunks(together) {
             let (offset, at) = (self.offset(), self.world.machine.log_time());
             let id = self.players[who].client.id;
-            forfeited |= self.world.machine.clients.sessions.has_forfeited(id);
+            is_revoked |= self.world.machine.clients.sessions.has_lost_delegations(id);
             let mut frames = Vec::new();
             for Owed { op, result } in owed {
                 let player = &mut self.players[who];
                 let record = self.world.sealed_local(&mut player.client, op.clone());
                 frames.push(record.clone());
                 player.sent.push(Sent { record, op: op.clone(), at, answered: false });
-                let done = match forfeited {
+                let done = match is_revoked {
                     true => Err(Refusal::NotDelegated),
                     false => {
                         assert_eq!(self.model.execute(op, offset), *result, "{op:?} is not what it was answered");
@@ -489,8 +489,8 @@ impl Play {
             self.resume_queued();
             self.take(effects);
         }
-        if forfeited {
-            self.players[who].broken_off = true;
+        if is_revoked {
+            self.players[who].is_fenced = true;
             self.players[who].delegated.clear();
             self.request(who, Op::Session(SessionOp::Undelegated), &[]);
         }
@@ -519,7 +519,7 @@ impl Play {
         let seen_by = |player: &(usize, &Player)| {
             player.0 != who
                 && !player.1.owed.is_empty()
-                && !self.world.machine.clients.sessions.has_forfeited(player.1.client.id)
+                && !self.world.machine.clients.sessions.has_lost_delegations(player.1.client.id)
         };
         let others: Vec<usize> = self.players.iter().enumerate().filter(seen_by).map(|(other, _)| other).collect();
         let seen: Vec<_> = others.into_iter().map(|other| self.with_owed(other).execute(op, offset)).collect();
@@ -537,11 +537,11 @@ impl Play {
     /// A request has been applied: it has been executed, or waits, or has waited for a moment.
     fn applied(&mut self, who: usize, number: u64, op: &Op, offset: u64, effects: &[Effect]) {
         let id = self.players[who].client.id;
-        let told = answers(effects, id).into_iter().find(|(of, _)| of.0 == number).map(|(_, answer)| answer);
+        let told = replies(effects, id).into_iter().find(|(of, _)| of.0 == number).map(|(_, reply)| reply);
         let mut waiting = self.world.machine.clients.queue.waiting().iter();
         let order = waiting.find(|(_, waiting)| (waiting.to.session, waiting.to.number.0) == (id, number));
         let order = order.map(|(order, _)| *order);
-        let result = match (order, told.is_some_and(|answer| answer.is_waiting())) {
+        let result = match (order, told.is_some_and(|reply| reply.is_waiting())) {
             (Some(order), _) => {
                 self.waits.entry(order).or_insert_with(|| Waits { who, number, op: op.clone(), offset });
                 Ok(Seen::Other)
@@ -553,7 +553,7 @@ impl Play {
             }
             // It comes again, and what was sent since would show.
             _ if matches!(op, Op::View(_)) && number < self.players[who].client.number => Err(Refusal::Again),
-            _ if self.players[who].broken_off && !matches!(op, Op::Session(_)) => Err(Refusal::NotDelegated),
+            _ if self.players[who].is_fenced && !matches!(op, Op::Session(_)) => Err(Refusal::NotDelegated),
             _ => self.execute(who, op, offset),
         };
         self.expected.insert((who, number, offset), result);
@@ -615,7 +615,7 @@ impl Play {
                     }
                     self.players[who].arrived.push((number, body));
                 }
-                Effect::Answer { to, number, answer, .. } => self.answered(who_is(to.session), number.0, &answer),
+                Effect::Answer { to, number, answer: reply, .. } => self.answered(who_is(to.session), number.0, &reply),
                 Effect::SessionOver { session } => panic!("{session} is over"),
                 _ => {}
             }
@@ -626,38 +626,38 @@ impl Play {
     fn ended(&mut self, who: usize, number: u64, at: Position, result: &Result<Outcome, Refusal>) {
         let expected = &self.outcomes[&(who, number)];
         assert_eq!(&result.as_ref().map(Seen::of).map_err(|refusal| *refusal), expected);
-        let answer = Answer { at, pushed: PushNo(0), result: result.clone(), granted: vec![], delegated: vec![] };
-        self.shows(who, number, &answer);
+        let reply = Answer { at, pushed: PushNo(0), result: result.clone(), granted: vec![], delegated: vec![] };
+        self.shows(who, number, &reply);
         self.players[who].sent[number as usize - 1].answered = true;
     }
 
     /// An answer leaves: nobody else may still rely on something else.
-    fn shows(&self, who: usize, number: u64, answer: &Answer) -> Op {
+    fn shows(&self, who: usize, number: u64, reply: &Answer) -> Op {
         let now = self.world.machine.log_time();
         let op = self.players[who].sent.get(number as usize - 1).map(|sent| sent.op.clone());
         let op = op.expect("answers follow requests");
         for (other, player) in self.players.iter().enumerate() {
             if other != who && now < player.relied_until {
-                player.must_not_rely_on_less(&op, answer);
+                player.must_not_rely_on_less(&op, reply);
             }
         }
         op
     }
 
-    fn answered(&mut self, who: usize, number: u64, answer: &Answer) {
-        let expected = &self.expected[&(who, number, answer.at.offset)];
-        assert_eq!(&answer.result.as_ref().map(Seen::of).map_err(|refusal| *refusal), expected);
-        let op = (!answer.is_waiting()).then(|| self.shows(who, number, answer));
+    fn answered(&mut self, who: usize, number: u64, reply: &Answer) {
+        let expected = &self.expected[&(who, number, reply.at.offset)];
+        assert_eq!(&reply.result.as_ref().map(Seen::of).map_err(|refusal| *refusal), expected);
+        let op = (!reply.is_waiting()).then(|| self.shows(who, number, reply));
         let player = &mut self.players[who];
         let sent = &mut player.sent[number as usize - 1];
         sent.answered |= op.is_some();
         player.relied_until = player.relied_until.max(sent.at.plus_ms(10_000));
-        if answer.pushed.0 > player.seen {
-            player.catch_up(answer.pushed.0, answer.at);
+        if reply.pushed.0 > player.seen {
+            player.catch_up(reply.pushed.0, reply.at);
         }
         // What an own change that is on its way may concern is not answered for from what is known.
         if let Some(op) = op.filter(|_| !player.is_changing()) {
-            player.learn(&op, answer);
+            player.learn(&op, reply);
         }
     }
 
@@ -683,15 +683,15 @@ impl Play {
 
 impl Player {
     /// Another player is shown this, so nothing older may still be believed here.
-    fn must_not_rely_on_less(&self, op: &Op, answer: &Answer) {
-        for attr in shown_attrs(answer) {
+    fn must_not_rely_on_less(&self, op: &Op, reply: &Answer) {
+        for attr in shown_attrs(reply) {
             if let Some((believed, cover, at)) = self.attrs.get(&attr.ino) {
-                assert!(*at >= answer.at || *believed == attr, "{believed:?} under {cover:?} is over: {attr:?}");
+                assert!(*at >= reply.at || *believed == attr, "{believed:?} under {cover:?} is over: {attr:?}");
             }
         }
-        for (place, ino) in shown_names(op, answer) {
+        for (place, ino) in shown_names(op, reply) {
             if let Some((believed, at)) = self.names.get(&place) {
-                assert!(*at >= answer.at || *believed == ino, "{place:?} is no longer {believed:?} but {ino:?}");
+                assert!(*at >= reply.at || *believed == ino, "{place:?} is no longer {believed:?} but {ino:?}");
             }
         }
     }

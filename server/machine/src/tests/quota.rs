@@ -90,10 +90,10 @@ fn a_session_gives_back_what_it_does_not_keep_and_is_asked_to_when_others_need_i
     let mut b = world.open(2);
     assert_eq!(reserved(world.call(&mut a, reserve(0, 90))), (90, false));
     let effects = world.send(&mut b, reserve(0, 20));
-    assert_eq!(reserved(answer_of(&effects, &b).expect("answered").result), (0, true));
-    assert_eq!(pushes(&effects, &a), [(PushNo(1), Push::GiveBack(Resource::Bytes))]);
+    assert_eq!(reserved(reply_of(&effects, &b).expect("answered").result), (0, true));
+    assert_eq!(notifications(&effects, &a), [(PushNo(1), Push::GiveBack(Resource::Bytes))]);
     let again = world.send(&mut b, reserve(0, 20));
-    assert_eq!(pushes(&again, &a), [], "asked once as long as it has not confirmed");
+    assert_eq!(notifications(&again, &a), [], "asked once as long as it has not confirmed");
     world.call(&mut a, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1)] })).expect("confirms");
     assert_eq!(reserved(world.call(&mut a, reserve(50, 0))), (0, false));
     assert_eq!(reserved(world.call(&mut b, reserve(0, 20))), (20, false));
@@ -117,7 +117,7 @@ fn room_is_reserved_once_however_often_it_is_asked() {
     let effects = world.send(&mut a, reserve(0, 40));
     let record = a.last.clone();
     let again = world.effects(&record);
-    assert_eq!(answer_of(&effects, &a), answer_of(&again, &a));
+    assert_eq!(reply_of(&effects, &a), reply_of(&again, &a));
     assert_eq!(used(&mut world, &mut a), (100, 40));
 }
 
@@ -161,7 +161,7 @@ fn a_session_that_has_not_heard_of_the_quota_writes_freely_until_it_has() {
     let file = world.mkfile(&mut a, ROOT, "a");
     assert_eq!(reserved(world.call(&mut a, reserve(0, 1 << 40))), (1 << 40, false), "nothing is counted");
     let effects = set(&mut world, Some(100), None);
-    assert_eq!(pushes(&effects, &a), [(PushNo(1), Push::Limited(Resource::Bytes))]);
+    assert_eq!(notifications(&effects, &a), [(PushNo(1), Push::Limited(Resource::Bytes))]);
     world.call_with(&mut a, put(file, 0, 90, true), b"abcd").expect("was written before");
     // 50 more lie in its buffer when it hears of it.
     assert_eq!(reserved(world.call(&mut a, reserve(50, 10))), (0, false));
@@ -194,7 +194,7 @@ fn a_quota_that_is_gone_counts_no_more_and_a_new_one_begins_afresh() {
     set(&mut world, None, None);
     world.call_with(&mut a, put(file, 0, 500, true), b"abcd").expect("no quota");
     let effects = set(&mut world, Some(1000), None);
-    assert_eq!(pushes(&effects, &a), [(PushNo(1), Push::Limited(Resource::Bytes))]);
+    assert_eq!(notifications(&effects, &a), [(PushNo(1), Push::Limited(Resource::Bytes))]);
     assert_eq!(reserved(world.call(&mut a, reserve(60, 440))), (440, false));
     assert_eq!(used(&mut world, &mut a), (1000, 1000));
     let late = Position { epoch: Epoch(1), partition: 0, offset: 0, index: 0 };
@@ -250,7 +250,7 @@ fn a_write_that_waits_for_a_delegation_keeps_its_reserve() {
     world.call(&mut a, reserve(0, 0)).expect("has heard");
     assert_eq!(reserved(world.call(&mut b, reserve(0, 60))), (60, false));
     let effects = world.send_with(&mut b, put(file, 0, 60, true), b"abcd");
-    assert_eq!(answer_of(&effects, &b).expect("answered").result, Ok(Outcome::Waiting));
+    assert_eq!(reply_of(&effects, &b).expect("answered").result, Ok(Outcome::Waiting));
     assert_eq!(reserved(world.call(&mut b, reserve(0, 0))), (0, false));
     assert_eq!(
         reserved(world.call(
@@ -261,7 +261,7 @@ fn a_write_that_waits_for_a_delegation_keeps_its_reserve() {
         40
     );
     let effects = world.send(&mut a, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1), PushNo(2)] }));
-    let written = pushes(&effects, &b).into_iter().find_map(|(_, push)| match push {
+    let written = notifications(&effects, &b).into_iter().find_map(|(_, notification)| match notification {
         Push::Outcome { result, .. } => Some(result),
         _ => None,
     });
@@ -287,7 +287,7 @@ fn a_session_of_which_something_was_not_taken_gives_nothing_back() {
             set(&mut world, Some(100), None);
         }
         let effects = world.send_local(&mut a, create(ROOT, "x", FileKind::File));
-        assert_eq!(answer_of(&effects, &a).expect("answered").result, Err(Refusal::NotDelegated));
+        assert_eq!(reply_of(&effects, &a).expect("answered").result, Err(Refusal::NotDelegated));
         assert_eq!(world.call_with(&mut a, put(file, 0, 60, true), b"abcd"), Err(Refusal::NotDelegated));
         // It has heard of the quota by now, and believes to have used what it had reserved.
         world.call(&mut a, reserve(0, 0)).expect("nothing to keep");
@@ -367,9 +367,9 @@ fn bytes_and_inodes_are_reserved_asked_back_and_given_back_apart() {
     assert_eq!(reserved(world.call(&mut a, reserve_inodes(0, 9))), (9, false));
     assert_eq!(reserved(world.call(&mut a, reserve(0, 100))), (100, false));
     let effects = world.send(&mut b, reserve_inodes(0, 1));
-    assert_eq!(pushes(&effects, &a), [(PushNo(1), Push::GiveBack(Resource::Inodes))]);
+    assert_eq!(notifications(&effects, &a), [(PushNo(1), Push::GiveBack(Resource::Inodes))]);
     let effects = world.send(&mut b, reserve(0, 1));
-    assert_eq!(pushes(&effects, &a), [(PushNo(2), Push::GiveBack(Resource::Bytes))]);
+    assert_eq!(notifications(&effects, &a), [(PushNo(2), Push::GiveBack(Resource::Bytes))]);
     assert_eq!(reserved(world.call(&mut a, reserve_inodes(4, 0))), (0, false));
     assert_eq!((inodes(&mut world, &mut b), used(&mut world, &mut b)), ((10, 5), (100, 100)));
     // A quota that is gone takes its reserves along, and leaves those of the other one.
@@ -386,13 +386,13 @@ fn a_create_that_waits_for_a_delegation_keeps_its_reserve() {
     world.mkfile(&mut a, ROOT, "a");
     assert_eq!(reserved(world.call(&mut b, reserve_inodes(0, 2))), (2, false));
     let effects = world.send(&mut b, make(ROOT, "b"));
-    assert_eq!(answer_of(&effects, &b).expect("answered").result, Ok(Outcome::Waiting));
+    assert_eq!(reply_of(&effects, &b).expect("answered").result, Ok(Outcome::Waiting));
     // What is not spoken for goes back; what waits is.
     assert_eq!(reserved(world.call(&mut b, reserve_inodes(0, 0))), (0, false));
     assert_eq!(reserved(world.call(&mut a, reserve_inodes(0, 2))), (2, false));
     assert_eq!(reserved(world.call(&mut a, reserve_inodes(2, 1))).0, 0);
     let effects = world.send(&mut a, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1)] }));
-    let made = pushes(&effects, &b).into_iter().find_map(|(_, push)| match push {
+    let made = notifications(&effects, &b).into_iter().find_map(|(_, notification)| match notification {
         Push::Outcome { result, .. } => Some(result),
         _ => None,
     });
@@ -408,7 +408,7 @@ fn the_successor_of_a_session_that_vanished_makes_what_it_had_reserved() {
     world.pass_ms(61_000);
     let mut successor = world.open_ticket(&world.ticket(4), &[a.id]);
     let effects = world.send(&mut other, create(ROOT, "x", FileKind::File));
-    assert!(answer_of(&effects, &other).is_none(), "that session is over as well");
+    assert!(reply_of(&effects, &other).is_none(), "that session is over as well");
     let mut other = world.open(5);
     assert_eq!(world.call(&mut other, create(ROOT, "x", FileKind::File)), Err(Refusal::QuotaExceeded));
     world.entry(&mut successor, make(ROOT, "a"));
@@ -440,9 +440,9 @@ fn on_a_full_disk_only_what_was_answered_before_is_added() {
     };
     let effects = disk(&mut world, DiskRoom::Full);
     let told = [Push::Limited(Resource::Bytes), Push::Limited(Resource::Inodes)];
-    let heard: Vec<Push> = pushes(&effects, &a).into_iter().map(|(_, push)| push).collect();
+    let heard: Vec<Push> = notifications(&effects, &a).into_iter().map(|(_, notification)| notification).collect();
     assert_eq!(heard, told);
-    assert!(pushes(&disk(&mut world, DiskRoom::Full), &a).is_empty(), "once");
+    assert!(notifications(&disk(&mut world, DiskRoom::Full), &a).is_empty(), "once");
 
     // What it had answered before it heard.
     assert_eq!(reserved(world.call(&mut a, reserve(60, 0))), (0, false));

@@ -95,15 +95,15 @@ fn the_search_for_writers_waits_for_reports_and_keeps_those_inside_the_tree() {
     let outside = scene.world.mkfile(mount, ROOT, "outside");
     let ask = |round| preflight(Preflight::AskWriters { dir, round });
     let effects = scene.world.send_extended(&mut scene.client, Extension::CARRIER, ask(1));
-    assert!(answer_of(&effects, &scene.client).is_none());
-    let (number, question) = pushes(&effects, mount).remove(0);
+    assert!(reply_of(&effects, &scene.client).is_none());
+    let (number, question) = notifications(&effects, mount).remove(0);
     assert_eq!(question, Push::Invalidate(vec![Preflight::question(NAMESPACE)]));
 
     let report = preflight(Preflight::Writing(vec![outside, scene.file, scene.linked]));
     scene.world.send_extended(mount, Extension::CARRIER, report);
     scene.world.restart();
     let effects = scene.world.send(mount, Op::Session(SessionOp::Confirm { pushes: vec![number] }));
-    assert!(answer_of(&effects, &scene.client).is_some());
+    assert!(reply_of(&effects, &scene.client).is_some());
     for (round, files) in [(1, vec![scene.file, scene.linked]), (2, Vec::new())] {
         scene.world.send_extended(&mut scene.client, Extension::CARRIER, ask(round));
         assert_eq!(
@@ -192,5 +192,9 @@ fn the_commit_waits_for_delegations_inside_the_tree() {
     assert_eq!(scene.commit(), Ok(Outcome::Waiting));
     scene.world.mkfile(holder, scene.sub, "late");
     let refused = Push::Outcome { number: RequestNo(scene.client.number), result: Err(Refusal::Conflict) };
-    assert!(pushes(&scene.world.pass_ms(2 * LEASE_MS), &scene.client).iter().any(|(_, push)| *push == refused));
+    assert!(
+        notifications(&scene.world.pass_ms(2 * LEASE_MS), &scene.client)
+            .iter()
+            .any(|(_, notification)| *notification == refused)
+    );
 }

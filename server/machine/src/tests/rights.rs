@@ -150,7 +150,7 @@ impl World {
         };
         let refusal = match effects[..] {
             [Effect::SessionEnded { .. }] => Some(Refusal::SessionEnded),
-            _ => answer_of(&effects, client).expect("a reply").result.err(),
+            _ => reply_of(&effects, client).expect("a reply").result.err(),
         };
         assert!(refusal.is_none() || self.kv == before, "{op:?} changed rows despite {refusal:?}");
         refusal
@@ -419,7 +419,7 @@ fn a_reader_gets_no_delegation_and_a_silent_writer_loses_access_after_one_lease(
     for (id, (user, role)) in (DELEGABLE..).zip(MEMBERS) {
         let client = &mut world.enter(id, user, Some(role)).expect("opens");
         let effects = world.send(client, lookup(shared.root, "file"));
-        assert_eq!(answer_of(&effects, client).expect("a reply").delegated.is_empty(), role == Role::Reader);
+        assert_eq!(reply_of(&effects, client).expect("a reply").delegated.is_empty(), role == Role::Reader);
         world.set_members(&mut home, &MEMBERS[1..]).expect("revokes the writer");
         world.restart();
         assert_eq!(world.machine.has_outdated_sessions(SHARE), role == Role::Writer);

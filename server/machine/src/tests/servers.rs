@@ -43,8 +43,8 @@ fn a_server_is_registered_from_its_first_heartbeat_until_it_is_deregistered() {
 
     let request = AdminRequest { replies_partition: 2, admin: Admin::Servers };
     let effects = world.server_record(ServerRecord::Admin(request));
-    let [Effect::Admin { answer, .. }] = &effects[..] else { panic!("{effects:?}") };
-    let Ok(AdminOutcome::Servers { servers, now_ms, .. }) = &answer.result else { panic!("{answer:?}") };
+    let [Effect::Admin { answer: reply, .. }] = &effects[..] else { panic!("{effects:?}") };
+    let Ok(AdminOutcome::Servers { servers, now_ms, .. }) = &reply.result else { panic!("{reply:?}") };
     assert_eq!((servers.len(), *now_ms, servers[0].partitions.len()), (1, world.append_ms, 2));
 
     world.restart();

@@ -12,14 +12,14 @@ fn numbers_are_admitted_in_order_and_once() {
     let second = world.sealed(&c, 2, create(ROOT, "b", FileKind::File), &[]);
 
     let gap = world.effects(&second);
-    assert_eq!(answers(&gap, c.id)[0].1.result, Ok(Outcome::Gap { expected: RequestNo(1) }));
-    let done = answers(&world.effects(&first), c.id).remove(0);
+    assert_eq!(replies(&gap, c.id)[0].1.result, Ok(Outcome::Gap { expected: RequestNo(1) }));
+    let done = replies(&world.effects(&first), c.id).remove(0);
     assert!(done.1.result.is_ok());
-    assert_eq!(answers(&world.effects(&first), c.id), [done]);
-    assert!(answers(&world.effects(&second), c.id)[0].1.result.is_ok());
+    assert_eq!(replies(&world.effects(&first), c.id), [done]);
+    assert!(replies(&world.effects(&second), c.id)[0].1.result.is_ok());
 
     let other = world.sealed(&c, 2, create(ROOT, "c", FileKind::File), &[]);
-    assert_eq!(answers(&world.effects(&other), c.id)[0].1.result, Err(Refusal::NumberReused));
+    assert_eq!(replies(&world.effects(&other), c.id)[0].1.result, Err(Refusal::NumberReused));
     c.number = 2;
     assert_eq!(world.call(&mut c, lookup(ROOT, "c")), Err(Refusal::NotFound));
 }
@@ -30,7 +30,7 @@ fn a_repeated_view_is_asked_again_behind_changes_of_its_session() {
     let mut world = World::new();
     let c = world.open(1);
     let view = world.sealed(&c, 1, lookup(ROOT, "a"), &[]);
-    let shown = |world: &mut World, record: &Bytes| answers(&world.effects(record), c.id).remove(0).1.result;
+    let shown = |world: &mut World, record: &Bytes| replies(&world.effects(record), c.id).remove(0).1.result;
     assert_eq!(shown(&mut world, &view), Err(Refusal::NotFound));
     assert_eq!(shown(&mut world, &view), Err(Refusal::NotFound));
     let change = world.sealed(&c, 2, create(ROOT, "a", FileKind::File), &[]);
@@ -57,8 +57,8 @@ fn an_open_is_valid_once_and_in_time() {
     let mut world = World::new();
     let ticket = world.ticket(1);
     let record = world.sealed_open(&ticket, &[]);
-    let first = answers(&world.effects(&record), ticket.session);
-    assert_eq!(answers(&world.effects(&record), ticket.session), first);
+    let first = replies(&world.effects(&record), ticket.session);
+    assert_eq!(replies(&world.effects(&record), ticket.session), first);
     let again = world.sealed_open(&ticket, &[]);
     assert!(world.apply(&again).skipped.is_some());
 
@@ -110,10 +110,10 @@ fn a_successor_learns_what_was_applied() {
     let unknown = SessionId([77; 16]);
     let ticket = world.ticket(2);
     let record = world.sealed_open(&ticket, &[c.id, unknown]);
-    let answer = answers(&world.effects(&record), ticket.session).remove(0).1;
-    let Ok(Outcome::Opened { ended, .. }) = answer.result else { panic!() };
+    let reply = replies(&world.effects(&record), ticket.session).remove(0).1;
+    let Ok(Outcome::Opened { ended, .. }) = reply.result else { panic!() };
     assert_eq!((ended[0].known, ended[0].last), (true, RequestNo(2)));
-    let results: Vec<bool> = ended[0].results.iter().map(|(_, answer)| answer.result.is_ok()).collect();
+    let results: Vec<bool> = ended[0].results.iter().map(|(_, reply)| reply.result.is_ok()).collect();
     assert_eq!(results, [true, false]);
     assert!(!ended[1].known);
     let effects = world.send(&mut c, Op::Session(SessionOp::Renew));
@@ -122,8 +122,8 @@ fn a_successor_learns_what_was_applied() {
     // Another user's sessions are nobody's predecessors.
     let stranger = Ticket { user: UserName::new("mallory").unwrap(), ..world.ticket(3) };
     let record = world.sealed_open(&stranger, &[c.id, ticket.session]);
-    let answer = answers(&world.effects(&record), stranger.session).remove(0).1;
-    let Ok(Outcome::Opened { ended, .. }) = answer.result else { panic!() };
+    let reply = replies(&world.effects(&record), stranger.session).remove(0).1;
+    let Ok(Outcome::Opened { ended, .. }) = reply.result else { panic!() };
     assert!(ended.iter().all(|ended| !ended.known));
 
     // Until forgotten, it can be asked again.
@@ -131,8 +131,8 @@ fn a_successor_learns_what_was_applied() {
     assert!(world.call(&mut second, Op::Session(SessionOp::Forget { ended: vec![c.id] })).is_ok());
     let third = world.ticket(4);
     let record = world.sealed_open(&third, &[c.id]);
-    let answer = answers(&world.effects(&record), third.session).remove(0).1;
-    let Ok(Outcome::Opened { ended, .. }) = answer.result else { panic!() };
+    let reply = replies(&world.effects(&record), third.session).remove(0).1;
+    let Ok(Outcome::Opened { ended, .. }) = reply.result else { panic!() };
     assert!(!ended[0].known);
 }
 
@@ -141,7 +141,7 @@ fn close_is_answered_and_final() {
     let mut world = World::new();
     let mut c = world.open(1);
     let effects = world.send(&mut c, Op::Session(SessionOp::Close));
-    assert_eq!(answer_of(&effects, &c).unwrap().result, Ok(Outcome::Done));
+    assert_eq!(reply_of(&effects, &c).unwrap().result, Ok(Outcome::Done));
     assert!(matches!(effects.last(), Some(Effect::SessionOver { .. })));
     assert_eq!(world.machine.sessions().count(), 0);
 }
@@ -216,14 +216,14 @@ fn no_session_is_open_before_those_of_the_epoch_before_have_lapsed() {
     world.tick(0);
     let ticket = world.ticket(2);
     let open = world.sealed_open(&ticket, &[c.id]);
-    assert!(answers(&world.effects(&open), ticket.session).is_empty());
+    assert!(replies(&world.effects(&open), ticket.session).is_empty());
     assert!(world.machine.needs_ticks());
     let early = world.pass_ms(LEASE_MS - 500);
-    assert!(answers(&early, ticket.session).is_empty());
-    assert!(answers(&world.effects(&open), ticket.session).is_empty(), "it is asked for again");
+    assert!(replies(&early, ticket.session).is_empty());
+    assert!(replies(&world.effects(&open), ticket.session).is_empty(), "it is asked for again");
     let in_time = world.pass_ms(500);
-    assert_eq!(answers(&in_time, ticket.session).len(), 1);
-    assert!(!answers(&world.effects(&open), ticket.session).is_empty(), "it is told again from here on");
+    assert_eq!(replies(&in_time, ticket.session).len(), 1);
+    assert!(!replies(&world.effects(&open), ticket.session).is_empty(), "it is told again from here on");
     // From then on it takes no longer than ever.
     world.open(3);
     world.assert_replayable();
@@ -238,13 +238,13 @@ fn an_answer_that_waits_for_others_does_not_leave_when_an_epoch_begins() {
         assert!(world.call(&mut holder, lookup(ROOT, "a")).is_err());
         c.number = 1;
         let change = world.sealed(&c, 1, create(ROOT, "a", FileKind::File), &[]);
-        assert!(answers(&world.effects(&change), c.id).is_empty(), "the holder is told first");
-        assert!(answers(&world.begin_epoch(2), c.id).is_empty());
+        assert!(replies(&world.effects(&change), c.id).is_empty(), "the holder is told first");
+        assert!(replies(&world.begin_epoch(2), c.id).is_empty());
         let ticket = world.ticket(3);
         let open = world.sealed_open(&ticket, &[c.id]);
         world.effects(&open);
         let told = [world.tick(0), world.pass_ms(LEASE_MS)].concat();
-        let (_, opened) = answers(&told, ticket.session).remove(0);
+        let (_, opened) = replies(&told, ticket.session).remove(0);
         let Ok(Outcome::Opened { ended, .. }) = opened.result else { panic!("{opened:?}") };
         assert!(ended[0].results[0].1.result.is_ok(), "the change took effect");
         world.assert_replayable();
@@ -260,7 +260,7 @@ fn only_a_volatile_log_that_had_no_sessions_begins_an_epoch_without_waiting() {
         world.server_record(record);
         let ticket = world.ticket(1);
         let open = world.sealed_open(&ticket, &[]);
-        assert_eq!(answers(&world.effects(&open), ticket.session).is_empty(), !volatile);
+        assert_eq!(replies(&world.effects(&open), ticket.session).is_empty(), !volatile);
     }
 }
 

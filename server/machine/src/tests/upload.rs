@@ -146,12 +146,12 @@ fn only_own_or_referenced_chunks_may_be_quoted() {
     let ino = world.mkfile(&mut b, ROOT, "f");
     assert_eq!(world.call(&mut b, quote(ino, WriteAt::Offsets)), Err(Refusal::ForeignChunk));
     let effects = world.send(&mut a, quote(ino, WriteAt::Offsets));
-    let to_confirm: Vec<PushNo> = pushes(&effects, &b).iter().map(|(n, _)| *n).collect();
+    let to_confirm: Vec<PushNo> = notifications(&effects, &b).iter().map(|(n, _)| *n).collect();
     world.send(&mut b, Op::Session(SessionOp::Confirm { pushes: to_confirm }));
     let effects = world.send(&mut b, quote(ino, WriteAt::End));
-    assert!(pushes(&effects, &a).len() == 1 && answer_of(&effects, &b).is_none());
+    assert!(notifications(&effects, &a).len() == 1 && reply_of(&effects, &b).is_none());
     let confirmed = world.send(&mut a, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1)] }));
-    assert_eq!(entry(answer_of(&confirmed, &b).unwrap().result).size, 18);
+    assert_eq!(entry(reply_of(&confirmed, &b).unwrap().result).size, 18);
 
     // Whoever replaces a session may quote what it uploaded.
     world.send(&mut b, Op::Session(SessionOp::Close));
@@ -320,8 +320,8 @@ fn a_merge_replaces_exactly_the_extents_that_it_names_and_nobody_is_told() {
         assert_eq!(world.call_with(&mut other, wrong, b"all"), Err(Refusal::Overtaken));
     }
     let effects = world.send_with(&mut other, merge(0, 30, 0..3), b"all");
-    assert_eq!(answer_of(&effects, &other).map(|answer| answer.result), Some(Ok(Outcome::Done)));
-    assert_eq!(pushes(&effects, &c), []);
+    assert_eq!(reply_of(&effects, &other).map(|reply| reply.result), Some(Ok(Outcome::Done)));
+    assert_eq!(notifications(&effects, &c), []);
     assert_eq!(extents(&mut world, &mut c, ino), [(0, 30, 0), (40, 10, 0)]);
     assert_eq!(world.getattr(&mut c, ino), attr);
     assert_eq!(world.call_with(&mut c, merge(0, 30, 0..3), b"all"), Err(Refusal::Overtaken));

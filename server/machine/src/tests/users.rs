@@ -30,7 +30,7 @@ impl World {
         let request = AdminRequest { replies_partition: 2, admin };
         let effects = self.server_record(ServerRecord::Admin(request));
         let found = effects.into_iter().find_map(|effect| match effect {
-            Effect::Admin { answer, .. } => Some(answer.result),
+            Effect::Admin { answer: reply, .. } => Some(reply.result),
             _ => None,
         });
         found.expect("admin records are answered")

@@ -44,9 +44,9 @@ fn a_listing_stays_below_a_record() {
         world.mkdir(&mut c, ROOT, &format!("{i:0>250}"));
     }
     let effects = world.send(&mut c, Op::View(View::Readdir { dir: ROOT, after: None, limit: u32::MAX }));
-    let answer = answer_of(&effects, &c).unwrap();
-    assert!(rmp_serde::to_vec_named(&answer).unwrap().len() < 700_000);
-    let Ok(Outcome::Listing(Listing { entries, end: false, .. })) = answer.result else { panic!() };
+    let reply = reply_of(&effects, &c).unwrap();
+    assert!(rmp_serde::to_vec_named(&reply).unwrap().len() < 700_000);
+    let Ok(Outcome::Listing(Listing { entries, end: false, .. })) = reply.result else { panic!() };
     assert!(entries.len() > 800, "{}", entries.len());
     // So do many: of these the first has all the room.
     let empty = entries[0].attr.ino;
@@ -86,15 +86,15 @@ fn extents_bring_content_from_the_state_along() {
     let (mut from, mut seen) = (0, 0);
     loop {
         let effects = world.send(&mut c, Op::View(View::Extents { ino, from, limit: 1000 }));
-        let (answer, payload) = effects
+        let (reply, payload) = effects
             .iter()
             .find_map(|effect| match effect {
-                Effect::Answer { answer, payload, .. } => Some((answer.clone(), payload.clone())),
+                Effect::Answer { answer: reply, payload, .. } => Some((reply.clone(), payload.clone())),
                 _ => None,
             })
             .unwrap();
         assert!(payload.len() <= 256 * 1024);
-        let Ok(Outcome::Extents { extents, end, .. }) = answer.result else { panic!() };
+        let Ok(Outcome::Extents { extents, end, .. }) = reply.result else { panic!() };
         for extent in &extents {
             let (start, len) = extent.inline.expect("small enough for the state");
             assert_eq!(&payload[start as usize..(start + len) as usize], &[seen as u8; 4000]);
@@ -154,9 +154,9 @@ fn a_walk_lists_what_is_inside_behind_each_directory_and_as_readdir_does() {
         assert_eq!(world.call(&mut c, Op::View(readdir)), Ok(Outcome::Listing(listing)));
     }
     let effects = world.send(&mut c, Op::View(View::Walk { dirs: vec![ROOT], limit: 1000 }));
-    let answer = answer_of(&effects, &c).expect("it is answered at once");
+    let reply = reply_of(&effects, &c).expect("it is answered at once");
     let all = [&[ROOT][..], &tops, &inside].concat();
-    assert!(all.iter().all(|dir| answer.granted.contains(&Promise::Dir(*dir))), "{:?}", answer.granted);
+    assert!(all.iter().all(|dir| reply.granted.contains(&Promise::Dir(*dir))), "{:?}", reply.granted);
 }
 
 #[test]
@@ -169,15 +169,15 @@ fn a_walk_ends_where_there_is_no_more_room_and_goes_on_from_there() {
             world.mkfile(&mut c, *top, &format!("f{i}"));
         }
     }
-    let (mut left, mut answers) = (tops.clone(), 0);
+    let (mut left, mut replies) = (tops.clone(), 0);
     while !left.is_empty() {
         let listings = walk(&mut world, &mut c, &left, 16);
         assert!(listings.iter().all(|listing| listing.end && listing.entries.len() == 4));
         assert_eq!(listings.len(), left.len().min(4), "five places each");
         left.drain(..listings.len());
-        answers += 1;
+        replies += 1;
     }
-    assert_eq!(answers, 3);
+    assert_eq!(replies, 3);
     // Whatever has been begun comes whole.
     let listings = walk(&mut world, &mut c, &[ROOT], 5);
     assert!(listings.len() == 1 && listings[0].end && listings[0].entries.len() == 10);

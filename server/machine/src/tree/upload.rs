@@ -237,9 +237,9 @@ pub(super) fn update_dir(txn: &mut Transaction, old: InodeRow, entries: i64, sub
         (new.attr.mtime, new.attr.ctime) = (txn.ctx.time, txn.ctx.time);
     }
     new.attr.version = txn.ctx.at;
-    let thing = Promise::Dir(new.attr.ino);
-    txn.results.changes.push(thing);
-    txn.results.grants.push(thing);
+    let lease = Promise::Dir(new.attr.ino);
+    txn.results.changes.push(lease);
+    txn.results.grants.push(lease);
     save(txn, &old, new);
 }
 

@@ -7,7 +7,7 @@ impl World {
     /// The same for what is entered again.
     fn parks_again(&mut self, client: &mut Client, seen: Position, op: Op) {
         let effects = self.send_again(client, seen, op, &[]);
-        assert_eq!(answer_of(&effects, client).expect("told").result, Ok(Outcome::Waiting));
+        assert_eq!(reply_of(&effects, client).expect("told").result, Ok(Outcome::Waiting));
     }
 
     fn successor(&mut self, of: &Client) -> Client {
@@ -29,7 +29,7 @@ fn a_tree_is_removed_from_its_leaves_in_whichever_order_it_is_given_back() {
     let inner = world.mkdir(&mut b, outer, "inner");
     world.mkdir(&mut b, inner, "leaf");
     world.pass_ms(10_000);
-    assert_eq!(world.answer(&mut a, lookup(inner, "x")).delegated, [Promise::Dir(inner)]);
+    assert_eq!(world.reply(&mut a, lookup(inner, "x")).delegated, [Promise::Dir(inner)]);
     let seen = world.last_position();
     for op in [rmdir(inner, "leaf"), rmdir(outer, "inner"), rmdir(ROOT, "outer"), create(ROOT, "new", FileKind::Dir)] {
         world.parks_again(&mut b, seen, op);
@@ -46,7 +46,7 @@ fn a_mount_finds_what_it_has_made_and_nothing_overtakes_that() {
     let (theirs, own) = (world.mkdir(&mut b, ROOT, "theirs"), world.mkdir(&mut b, ROOT, "own"));
     let file = world.mkfile(&mut b, own, "f");
     world.pass_ms(10_000);
-    assert_eq!(world.answer(&mut a, lookup(theirs, "x")).delegated, [Promise::Dir(theirs)]);
+    assert_eq!(world.reply(&mut a, lookup(theirs, "x")).delegated, [Promise::Dir(theirs)]);
     let seen = world.last_position();
     world.parks_again(&mut b, seen, link(file, theirs, "f"));
     world.parks_again(&mut b, seen, link(file, own, "g"));
@@ -67,8 +67,8 @@ fn what_a_successor_has_inherited_is_not_given_back_while_something_waits_that_i
     let (theirs, own) = (world.mkdir(&mut rival, ROOT, "theirs"), world.mkdir(&mut rival, ROOT, "own"));
     let file = world.mkfile(&mut rival, ROOT, "f");
     world.pass_ms(10_000);
-    assert_eq!(world.answer(&mut holder, lookup(theirs, "x")).delegated, [Promise::Dir(theirs)]);
-    assert_eq!(world.answer(&mut a, lookup(own, "x")).delegated, [Promise::Dir(own)]);
+    assert_eq!(world.reply(&mut holder, lookup(theirs, "x")).delegated, [Promise::Dir(theirs)]);
+    assert_eq!(world.reply(&mut a, lookup(own, "x")).delegated, [Promise::Dir(own)]);
     let seen = world.last_position();
     let mut back = world.successor(&a);
     world.parks(&mut rival, create(own, "lock", FileKind::Dir));
@@ -91,7 +91,7 @@ fn two_successors_do_not_wait_for_each_other() {
     let (of_a, of_b) = (world.mkdir(&mut maker, ROOT, "a"), world.mkdir(&mut maker, ROOT, "b"));
     world.pass_ms(10_000);
     for (client, dir) in [(&mut a, of_a), (&mut b, of_b)] {
-        assert_eq!(world.answer(client, lookup(dir, "x")).delegated, [Promise::Dir(dir)]);
+        assert_eq!(world.reply(client, lookup(dir, "x")).delegated, [Promise::Dir(dir)]);
     }
     let seen = world.last_position();
     let (mut a, mut b) = (world.successor(&a), world.successor(&b));
@@ -110,6 +110,6 @@ fn it_does_not_wait_for_who_has_nothing_but_a_files_content() {
     let seen = world.last_position();
     let mut back = world.successor(&a);
     let effects = world.send_again(&mut back, seen, rename((ROOT, "f"), (ROOT, "f~")), &[]);
-    assert!(matches!(answer_of(&effects, &back).expect("answered").result, Ok(Outcome::Renamed { .. })));
+    assert!(matches!(reply_of(&effects, &back).expect("answered").result, Ok(Outcome::Renamed { .. })));
     world.sound();
 }

@@ -16,7 +16,7 @@ fn bursting() -> (World, Client, Client) {
     world.raise();
     let (mut writer, other) = (world.open(DELEGABLE), world.open(DELEGABLE + 1));
     let effects = world.burst(&mut writer, Burst::Acquire);
-    assert_eq!(answer_of(&effects, &writer).unwrap().delegated, [DIR_ROOT]);
+    assert_eq!(reply_of(&effects, &writer).unwrap().delegated, [DIR_ROOT]);
     (world, writer, other)
 }
 
@@ -25,13 +25,13 @@ fn a_view_runs_after_its_own_flush_and_gets_no_lease() {
     let (mut world, mut writer, mut reader) = bursting();
     for number in [1, 2] {
         let effects = world.send(&mut reader, lookup(ROOT, "new"));
-        assert_eq!((recalls(&effects, &writer), answer_of(&effects, &reader)), (vec![(number, vec![])], None));
+        assert_eq!((recalls(&effects, &writer), reply_of(&effects, &reader)), (vec![(number, vec![])], None));
     }
     assert!(world.effects(&reader.last).is_empty(), "a resent view asks for no further flush");
     world.restart();
-    assert_eq!(answers(&world.send(&mut writer, confirm(1)), reader.id).len(), 1);
+    assert_eq!(replies(&world.send(&mut writer, confirm(1)), reader.id).len(), 1);
     let created = world.local(&mut writer, create(ROOT, "new", FileKind::File));
-    let reply = answer_of(&world.send(&mut writer, confirm(2)), &reader).unwrap();
+    let reply = reply_of(&world.send(&mut writer, confirm(2)), &reader).unwrap();
     assert_eq!((entry(reply.result), reply.granted), (entry(created), vec![]));
     assert_eq!(world.delegated_to(&writer), [DIR_ROOT]);
     world.sound();
@@ -59,7 +59,7 @@ fn a_view_never_runs_after_a_later_change_of_its_session() {
         let effects = world.send(&mut writer, confirm(flush));
         let expected =
             if flush < 5 { (Err(Refusal::Again), vec![]) } else { (Ok(Outcome::Waiting), vec![(6, vec![DIR_ROOT])]) };
-        assert_eq!((answers(&effects, reader.id).remove(0).1.result, recalls(&effects, &writer)), expected);
+        assert_eq!((replies(&effects, reader.id).remove(0).1.result, recalls(&effects, &writer)), expected);
     }
     world.sound();
 }
@@ -71,8 +71,8 @@ fn acquiring_waits_until_other_leases_are_gone() {
     let (mut writer, mut reader) = (world.open(DELEGABLE), world.open(1));
     world.getattr(&mut reader, ROOT);
     let effects = world.burst(&mut writer, Burst::Acquire);
-    assert_eq!((recalls(&effects, &reader), answer_of(&effects, &writer)), (vec![(1, vec![DIR_ROOT])], None));
-    assert_eq!(answer_of(&world.send(&mut reader, confirm(1)), &writer).unwrap().delegated, [DIR_ROOT]);
+    assert_eq!((recalls(&effects, &reader), reply_of(&effects, &writer)), (vec![(1, vec![DIR_ROOT])], None));
+    assert_eq!(reply_of(&world.send(&mut reader, confirm(1)), &writer).unwrap().delegated, [DIR_ROOT]);
     world.sound();
 }
 
@@ -97,7 +97,7 @@ fn a_change_outside_a_burst_recalls_at_once_and_keeps_the_directory_shared() {
     assert_eq!(recalls(&effects, &writer), [(1, vec![DIR_ROOT])]);
     world.send(&mut writer, confirm(1));
     let effects = world.burst(&mut writer, Burst::Acquire);
-    assert_eq!(answer_of(&effects, &writer).unwrap().result, Err(Refusal::Conflict));
+    assert_eq!(reply_of(&effects, &writer).unwrap().result, Err(Refusal::Conflict));
     world.sound();
 }
 
@@ -119,6 +119,6 @@ fn the_extensions_need_version_3_and_fitting_requests() {
         assert_eq!(world.call_extended(&mut client, op, extension), Err(Refusal::Invalid));
     }
     let effects = world.send_extended(&mut client, lookup(ROOT, "f"), Extension::NoRecall);
-    let reply = answer_of(&effects, &client).unwrap();
+    let reply = reply_of(&effects, &client).unwrap();
     assert_eq!((effects.len(), entry(reply.result).kind, reply.granted), (1, FileKind::File, vec![]));
 }

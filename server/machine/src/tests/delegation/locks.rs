@@ -14,7 +14,7 @@ fn unlock(ino: Ino) -> Op {
 /// Whether a session is delegated a file's content when it looks at that.
 fn has_content(world: &mut World, client: &mut Client, ino: Ino) -> bool {
     let looks = Op::View(View::Extents { ino, from: 0, limit: 10 });
-    world.answer(client, looks).delegated.contains(&Promise::Content(ino))
+    world.reply(client, looks).delegated.contains(&Promise::Content(ino))
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn whoever_wants_a_lock_waits_for_who_answers_for_locks_there_and_then_for_the_l
 #[test]
 fn what_somebody_has_locked_is_delegated_to_nobody_else() {
     let (mut world, mut a, mut b, file, _) = alone();
-    assert!(world.answer(&mut b, try_lock(file)).result.is_ok());
+    assert!(world.reply(&mut b, try_lock(file)).result.is_ok());
     assert!(!has_content(&mut world, &mut a, file));
     assert_eq!(world.call(&mut b, unlock(file)), Ok(Outcome::Done));
     assert!(has_content(&mut world, &mut a, file));

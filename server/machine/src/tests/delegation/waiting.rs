@@ -14,7 +14,7 @@ fn changes_of_one_session_to_one_inode_stay_in_order() {
     // Only what is in two is somebody else's; b has all the rest.
     world.pass_ms(10_000);
     for dir in [one, two] {
-        assert_eq!(world.answer(&mut a, lookup(dir, "x")).delegated, [Promise::Dir(dir)]);
+        assert_eq!(world.reply(&mut a, lookup(dir, "x")).delegated, [Promise::Dir(dir)]);
     }
     world.parks(&mut b, link(file, one, "g"));
     let first = b.number;
@@ -44,8 +44,8 @@ fn what_is_freed_may_meet_something_else_and_waits_on() {
     let file = world.mkfile(&mut maker, ROOT, "f");
     world.send(&mut maker, Op::Session(SessionOp::Close));
     let (mut a, mut b, mut c) = (world.open(DELEGABLE), world.open(1), world.open(DELEGABLE + 1));
-    assert_eq!(world.answer(&mut a, lookup(one, "nothing")).delegated, [Promise::Dir(one)]);
-    assert_eq!(world.answer(&mut c, lookup(two, "nothing")).delegated, [Promise::Dir(two)]);
+    assert_eq!(world.reply(&mut a, lookup(one, "nothing")).delegated, [Promise::Dir(one)]);
+    assert_eq!(world.reply(&mut c, lookup(two, "nothing")).delegated, [Promise::Dir(two)]);
 
     let effects = world.parks(&mut b, link(file, one, "g"));
     assert_eq!(recalls(&effects, &a), [(1, vec![Promise::Dir(one)])]);
@@ -82,7 +82,7 @@ fn who_asks_again_late_is_not_overtaken() {
     world.parks(&mut b, lookup(dir, "x"));
     assert_eq!(outcomes(&world.send(&mut a, confirm(1)), &b), [(b.number, Err(Refusal::Again))]);
     world.pass_ms(1_500);
-    let made = world.answer(&mut a, create(dir, "x", FileKind::File));
+    let made = world.reply(&mut a, create(dir, "x", FileKind::File));
     assert!(!made.delegated.contains(&Promise::Dir(dir)), "{made:?}");
     assert!(world.call(&mut b, lookup(dir, "x")).is_ok());
     world.sound();
@@ -98,8 +98,8 @@ fn what_somebody_waits_for_is_delegated_to_nobody() {
     assert_eq!(outcomes(&effects, &b).len(), 1, "the view");
     world.pass_ms(1_000);
     // The rename waits for the root alone by now; but it has to do with this too.
-    let answer = world.answer(&mut c, lookup(dir, "nothing"));
-    assert_eq!((answer.granted, answer.delegated), (vec![Promise::Dir(dir)], vec![]));
+    let reply = world.reply(&mut c, lookup(dir, "nothing"));
+    assert_eq!((reply.granted, reply.delegated), (vec![Promise::Dir(dir)], vec![]));
     let effects = world.send(&mut a, confirm(2));
     let [(number, _)] = recalls(&effects, &c)[..] else { panic!("told") };
     assert_eq!(outcomes(&world.send(&mut c, confirm(number)), &b).len(), 1);
@@ -119,7 +119,7 @@ fn who_waits_may_give_up_and_ends_with_its_session() {
     assert_eq!(entry(outcomes(&effects, &b)[0].1.clone()).mode, 0o640);
 
     world.pass_ms(1_000);
-    assert_eq!(world.answer(&mut a, lookup(ROOT, "f")).delegated, [DIR_ROOT]);
+    assert_eq!(world.reply(&mut a, lookup(ROOT, "f")).delegated, [DIR_ROOT]);
     world.parks(&mut b, chmod(file, 0o666));
     world.send(&mut b, Op::Session(SessionOp::Close));
     audit(&world);
@@ -141,9 +141,9 @@ fn a_successor_hears_what_has_been_executed_of_what_waited() {
     let ticket = world.ticket(3);
     let record = world.sealed_open(&ticket, &[b.id]);
     let effects = world.effects(&record);
-    let opened = answers(&effects, ticket.session).remove(0).1;
+    let opened = replies(&effects, ticket.session).remove(0).1;
     let Ok(Outcome::Opened { ended, .. }) = opened.result else { panic!("opened") };
-    let results: Vec<_> = ended[0].results.iter().map(|(number, answer)| (number.0, answer.result.clone())).collect();
+    let results: Vec<_> = ended[0].results.iter().map(|(number, reply)| (number.0, reply.result.clone())).collect();
     let [(first, Ok(Outcome::Entry(attr))), (second, Err(Refusal::Again))] = &results[..] else {
         panic!("{results:?}");
     };
@@ -161,9 +161,9 @@ fn an_epoch_ends_it_all_and_a_successor_hears_what_was_not_executed() {
     assert!(world.machine.clients.queue.waiting().is_empty() && world.machine.clients.queue.parked().is_empty());
     let ticket = world.ticket(3);
     let record = world.sealed_open(&ticket, &[b.id]);
-    let opened = answers(&world.effects(&record), ticket.session).remove(0).1;
+    let opened = replies(&world.effects(&record), ticket.session).remove(0).1;
     let Ok(Outcome::Opened { ended, .. }) = opened.result else { panic!("opened") };
-    let result = ended[0].results.iter().find(|(of, _)| of.0 == number).map(|(_, answer)| answer.result.clone());
+    let result = ended[0].results.iter().find(|(of, _)| of.0 == number).map(|(_, reply)| reply.result.clone());
     assert_eq!(result, Some(Err(Refusal::Again)));
     world.sound();
 }
@@ -176,7 +176,7 @@ fn a_restart_in_the_middle_changes_nothing() {
     world.parks(&mut b, chmod(file, 0o600));
     world.restart();
     audit(&world);
-    assert_eq!(world.answer(&mut a, lookup(ROOT, "f")).granted, []);
+    assert_eq!(world.reply(&mut a, lookup(ROOT, "f")).granted, []);
     let effects = world.send(&mut a, confirm(1));
     assert_eq!(outcomes(&effects, &b).len(), 2);
     world.restart();
@@ -190,14 +190,14 @@ fn no_more_wait_than_there_is_room_for() {
     let mut waiting = 0;
     loop {
         let effects = world.send_with(&mut b, write(file, 0, 3, 3), &payload);
-        match answer_of(&effects, &b).expect("answered").result {
+        match reply_of(&effects, &b).expect("answered").result {
             Ok(Outcome::Waiting) => waiting += 1,
             result => break assert_eq!(result, Err(Refusal::NotDelegated)),
         }
     }
     // A smaller one does not overtake it.
     let smaller = world.send_with(&mut b, write(file, 0, 3, 3), b"abc");
-    assert_eq!(answer_of(&smaller, &b).expect("answered").result, Err(Refusal::NotDelegated));
+    assert_eq!(reply_of(&smaller, &b).expect("answered").result, Err(Refusal::NotDelegated));
     assert!(waiting > 100 && world.machine.clients.queue.waits().bytes <= 64 << 20, "{waiting}");
     let effects = world.send(&mut a, confirm(1));
     assert_eq!(outcomes(&effects, &b).len(), waiting);
@@ -210,7 +210,7 @@ fn many_changes_that_wait_cost_what_comes_behind_them_nothing() {
     let mut ask = |ino: Ino| {
         b.number += 1;
         let record = world.sealed_request(&b, b.number, &many(ino), &[]);
-        answer_of(&world.effects(&record), &b).expect("answered at once").result
+        reply_of(&world.effects(&record), &b).expect("answered at once").result
     };
     for _ in 0..500 {
         assert_eq!(ask(file), Ok(Outcome::Waiting));
@@ -227,7 +227,7 @@ fn a_large_outcome_is_told_until_it_is_confirmed_and_ever_more_rarely() {
     let (mut world, mut a, mut b, file, _) = alone();
     b.number += 1;
     let record = world.sealed_request(&b, b.number, &many(file), &[]);
-    assert_eq!(answer_of(&world.effects(&record), &b).expect("answered").result, Ok(Outcome::Waiting));
+    assert_eq!(reply_of(&world.effects(&record), &b).expect("answered").result, Ok(Outcome::Waiting));
     let mut told = outcomes(&world.send(&mut a, confirm(1)), &b).len();
     for second in 0..40 {
         told += outcomes(&world.tick(1_000), &b).len();
@@ -271,11 +271,11 @@ fn a_removal_that_is_entered_again_waits_for_all_before_it() {
     let (theirs, own) = (world.mkdir(&mut b, ROOT, "theirs"), world.mkdir(&mut b, ROOT, "own"));
     world.mkfile(&mut b, own, "f");
     world.pass_ms(10_000);
-    assert_eq!(world.answer(&mut a, lookup(theirs, "x")).delegated, [Promise::Dir(theirs)]);
+    assert_eq!(world.reply(&mut a, lookup(theirs, "x")).delegated, [Promise::Dir(theirs)]);
     let seen = world.last_position();
     for op in [create(theirs, "f", FileKind::File), unlink(own, "f")] {
         let effects = world.send_again(&mut b, seen, op, &[]);
-        assert_eq!(answer_of(&effects, &b).expect("told").result, Ok(Outcome::Waiting));
+        assert_eq!(reply_of(&effects, &b).expect("told").result, Ok(Outcome::Waiting));
     }
     // It is as good as gone.
     world.parks(&mut b, lookup(own, "f"));
@@ -296,7 +296,7 @@ pub(super) fn directory_and_content_apart() -> (World, Client, Client, Ino) {
     world.send(&mut b, confirm(1));
     world.send(&mut a, lookup(ROOT, "nothing"));
     world.pass_ms(1_000);
-    assert_eq!(world.answer(&mut a, lookup(ROOT, "nothing")).delegated, [DIR_ROOT]);
+    assert_eq!(world.reply(&mut a, lookup(ROOT, "nothing")).delegated, [DIR_ROOT]);
     assert_eq!(world.machine.clients.sessions.delegated().holder(&Promise::Content(file)), Some(b.id));
     (world, a, b, file)
 }
@@ -325,15 +325,15 @@ fn what_was_answered_and_changes_anothers_content_is_done_at_once_and_asks_it_ba
         let (mut world, mut a, mut b, file) = directory_and_content_apart();
         let effects = world.send_local(&mut a, change(file));
         assert!(world.machine.clients.queue.waiting().is_empty());
-        let (recall, things) = recalls(&effects, &b).remove(0);
-        assert!(things.contains(&Promise::Content(file)));
+        let (recall, leases) = recalls(&effects, &b).remove(0);
+        assert!(leases.contains(&Promise::Content(file)));
         audit(&world);
         // It may have answered that before it heard.
         let locked = world.send_local(&mut b, try_lock(file));
         let effects = [locked, world.send(&mut b, confirm(recall))].concat();
-        assert!(answers(&effects, b.id).iter().all(|(_, answer)| answer.result.is_ok()), "{effects:?}");
-        let (_, answer) = answers(&effects, a.id).remove(0);
-        assert!(answer.result.is_ok() && !answer.granted.contains(&Promise::Content(file)), "{answer:?}");
+        assert!(replies(&effects, b.id).iter().all(|(_, reply)| reply.result.is_ok()), "{effects:?}");
+        let (_, reply) = replies(&effects, a.id).remove(0);
+        assert!(reply.result.is_ok() && !reply.granted.contains(&Promise::Content(file)), "{reply:?}");
         world.sound();
     }
 }

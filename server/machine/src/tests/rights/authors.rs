@@ -24,7 +24,7 @@ fn label(author: &Option<Author>) -> String {
 fn change(world: &mut World, clients: &mut [Client], by: usize, op: Op) {
     let effects = world.send_with(&mut clients[by], op, b"data");
     for client in clients {
-        let pushes = pushes(&effects, client).into_iter().map(|(number, _)| number).collect();
+        let pushes = notifications(&effects, client).into_iter().map(|(number, _)| number).collect();
         world.send(client, Op::Session(SessionOp::Confirm { pushes }));
     }
 }

@@ -16,12 +16,12 @@ const MAX_FILES: usize = 256;
 
 /// Recently created files that only their creator has seen.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub struct Unshown {
+pub struct UnseenFiles {
     creators: BTreeMap<Ino, SessionId>,
     oldest_first: VecDeque<Ino>,
 }
 
-impl Unshown {
+impl UnseenFiles {
     pub fn is_empty(&self) -> bool {
         self.oldest_first.is_empty()
     }
@@ -35,15 +35,15 @@ impl Unshown {
         result: &Result<Outcome, Refusal>,
     ) {
         let session = txn.ctx.by;
-        for thing in txn.results.reads.iter().chain(&txn.results.changes).chain(&txn.results.grants) {
-            if let Promise::Content(ino) = thing
+        for lease in txn.results.reads.iter().chain(&txn.results.changes).chain(&txn.results.grants) {
+            if let Promise::Content(ino) = lease
                 && self.creators.get(ino).is_some_and(|creator| *creator != session)
             {
                 self.creators.remove(ino);
             }
         }
         // A local change was made under the directory's delegation, so there are no other leases.
-        if !txn.ctx.has(Feature::UnshownFiles) || request.local {
+        if !txn.ctx.has(Feature::UnseenFiles) || request.local {
             return;
         }
         match (op, result) {
@@ -52,7 +52,7 @@ impl Unshown {
             }
             (Op::Upload(Upload::Write { ino, .. }), Ok(_)) if self.creators.get(ino) == Some(&session) => {
                 // The reply grants the directory's lease, so it still waits for earlier invalidations.
-                txn.results.reads.extend(txn.results.changes.extract_if(.., |thing| matches!(thing, Promise::Dir(_))));
+                txn.results.reads.extend(txn.results.changes.extract_if(.., |lease| matches!(lease, Promise::Dir(_))));
             }
             _ => {}
         }

@@ -6,7 +6,7 @@
 //! have under way, each with as much of an answer as fits a record, are less. Beyond it the session ends for which most is kept,
 //! as one does that is not heard of: what its successor needs to know is little.
 
-use super::{Remembered, Session, Sessions};
+use super::{CachedReply, Session, Sessions};
 use crate::effect::result_bytes;
 use crate::limits::limits;
 use proto::SessionId;
@@ -14,30 +14,30 @@ use proto::message::{Outcome, Push, Refusal};
 use std::collections::BTreeMap;
 
 /// Results of fewer bytes are not counted: their number is bounded.
-const SMALL_BYTES: u64 = 4096;
+const MIN_COUNTED_BYTES: u64 = 4096;
 
 /// By session, of those that have any. Follows from the sessions.
 #[derive(Default, PartialEq, Eq)]
-pub struct Kept {
+pub struct RetainedBytes {
     sessions: BTreeMap<SessionId, u64>,
     bytes: u64,
 }
 
 impl Sessions {
     /// Makes the index anew after a restore.
-    pub(super) fn index_kept(&mut self) {
+    pub(super) fn index_retained(&mut self) {
         for (id, session) in &self.state.live {
-            self.kept.add(*id, session.kept_bytes());
+            self.retained.add(*id, session.retained_bytes());
         }
     }
 
     /// The session with the most retained replies, if all together exceed the limit.
     pub fn over_budget(&self) -> Option<SessionId> {
-        if self.kept.bytes > limits().kept_bytes { self.kept.most() } else { None }
+        if self.retained.bytes > limits().kept_bytes { self.retained.largest_session() } else { None }
     }
 }
 
-impl Kept {
+impl RetainedBytes {
     pub fn add(&mut self, id: SessionId, bytes: u64) {
         if bytes > 0 {
             *self.sessions.entry(id).or_default() += bytes;
@@ -61,27 +61,27 @@ impl Kept {
     }
 
     /// For whom most is kept.
-    fn most(&self) -> Option<SessionId> {
+    fn largest_session(&self) -> Option<SessionId> {
         self.sessions.iter().max_by_key(|(_, bytes)| **bytes).map(|(id, _)| *id)
     }
 }
 
 impl Session {
-    fn kept_bytes(&self) -> u64 {
-        let pushes = self.pending.values().map(|pending| push_weight(&pending.body.push));
-        self.remembered.values().map(Remembered::weight).chain(pushes).sum()
+    fn retained_bytes(&self) -> u64 {
+        let notifications = self.pending.values().map(|pending| notification_weight(&pending.body.push));
+        self.reply_cache.values().map(CachedReply::weight).chain(notifications).sum()
     }
 }
 
 /// About how many bytes a result takes; none if it is small.
 pub(super) fn weight(result: &Result<Outcome, Refusal>) -> u64 {
     let bytes = result_bytes(result);
-    if bytes < SMALL_BYTES { 0 } else { bytes }
+    if bytes < MIN_COUNTED_BYTES { 0 } else { bytes }
 }
 
 /// The same of a push, which has one if it tells how a request has ended.
-pub(super) fn push_weight(push: &Push) -> u64 {
-    match push {
+pub(super) fn notification_weight(notification: &Push) -> u64 {
+    match notification {
         Push::Outcome { result, .. } => weight(result),
         _ => 0,
     }

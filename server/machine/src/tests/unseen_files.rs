@@ -11,14 +11,14 @@ fn write_invalidates(is_raised: bool, show: impl FnOnce(Ino) -> Op) -> bool {
     let (mut creator, mut other) = (world.open(1), world.open(2));
     let ino = world.mkfile(&mut creator, ROOT, "new");
     let mut effects = world.send(&mut other, show(ino));
-    for (number, _) in pushes(&effects, &creator) {
+    for (number, _) in notifications(&effects, &creator) {
         effects = world.send(&mut creator, Op::Session(SessionOp::Confirm { pushes: vec![number] }));
     }
-    assert!(answer_of(&effects, &other).unwrap().granted.contains(&Promise::Dir(ROOT)));
+    assert!(reply_of(&effects, &other).unwrap().granted.contains(&Promise::Dir(ROOT)));
     world.restart();
     let effects = world.send_with(&mut creator, write(ino, 0, 1, 1), b"x");
-    let is_invalidated = !pushes(&effects, &other).is_empty();
-    assert_eq!(answer_of(&effects, &creator).is_none(), is_invalidated);
+    let is_invalidated = !notifications(&effects, &other).is_empty();
+    assert_eq!(reply_of(&effects, &creator).is_none(), is_invalidated);
     world.assert_replayable();
     is_invalidated
 }
