@@ -11,7 +11,7 @@ use super::features::Feature;
 use super::files::{Displaced, OpenFiles, OpenFilesState, Uploads, UploadsState};
 use super::history::Gaps;
 use super::locks::{Courtesy, Locks, LocksState};
-use super::queue::{Bursts, Flushes, Parked, Queue, QueueState, Waiting, Watchers};
+use super::queue::{Bursts, Flushes, Queue, QueueState, QueuedRequest, WaitReason, Watchers};
 use super::quota::{Quotas, QuotasState};
 use super::retention::{Cleanup, Holds, Retention, RetentionState};
 use super::rows::Shared;
@@ -64,9 +64,9 @@ pub(super) struct MemoryState {
     #[serde(default)]
     pub locks: BTreeMap<Ino, Shared<FileLocks>>,
     #[serde(default)]
-    pub parked: BTreeMap<(SessionId, RequestNo), Parked>,
+    pub queued: BTreeMap<(SessionId, RequestNo), WaitReason>,
     #[serde(default)]
-    pub waiting: BTreeMap<u64, Shared<Waiting>>,
+    pub waiting: BTreeMap<u64, Shared<QueuedRequest>>,
     #[serde(default)]
     pub next_waiting: u64,
     #[serde(default)]
@@ -76,7 +76,7 @@ pub(super) struct MemoryState {
     #[serde(default)]
     pub forsaken: BTreeSet<Ino>,
     #[serde(default)]
-    pub more_are_free: bool,
+    pub has_more_ready: bool,
     #[serde(default)]
     pub disk_full_since: Option<Position>,
     /// Dumped separately, because the version-1 layout above is frozen.
@@ -162,10 +162,10 @@ impl Machine {
                     authors: live.v3.authors,
                 }),
                 queue: Queue::restore(QueueState {
-                    parked: live.parked,
+                    queued: live.queued,
                     waiting: live.waiting,
                     next_waiting: live.next_waiting,
-                    more_are_free: live.more_are_free,
+                    has_more_ready: live.has_more_ready,
                     watchers: live.v2.watchers,
                 }),
                 open_files: OpenFiles::restore(OpenFilesState {
@@ -222,13 +222,13 @@ impl Machine {
             history_turn: retention.history_turn,
             grace_until: sessions.grace_until,
             locks: locks.files,
-            parked: queue.parked,
+            queued: queue.queued,
             waiting: queue.waiting,
             next_waiting: queue.next_waiting,
             contended: sessions.contended,
             has_orphans: self.has_orphans,
             forsaken: open_files.forsaken,
-            more_are_free: queue.more_are_free,
+            has_more_ready: queue.has_more_ready,
             disk_full_since: quotas.disk_full_since,
             v2: MemoryStateV2 {
                 cleanups: retention.cleanups,

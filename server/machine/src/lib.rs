@@ -208,7 +208,7 @@ impl Machine {
         Activity {
             sessions: self.clients.sessions.live().len() as u64,
             locks: self.clients.locks.holdings().all(),
-            waiting: self.clients.queue.parked().len() as u64,
+            waiting: self.clients.queue.queued().len() as u64,
             reserved_bytes: reserved.fold(0, |all: u64, has| all.saturating_add(has.bytes)),
         }
     }

@@ -12,7 +12,7 @@ mod courtesy;
 pub(super) use courtesy::Courtesy;
 
 use super::features::Feature;
-use super::queue::{Parked, Queue};
+use super::queue::{Queue, WaitReason};
 use super::rows::{InodeRow, Shared, Transaction, inode_key};
 use super::sessions::{ReplyTo, Sessions};
 use proto::locks::{FileLocks, Held, MAX_HELD_BY_SESSION, MAX_HELD_ON_FILE, Waiter};
@@ -180,11 +180,11 @@ impl Locks {
             return Err(Refusal::Deadlock);
         }
         let waiting = self.state.files.get(&ino).map_or(0, |file| file.waiting().len());
-        if waiting >= MAX_WAITING_ON_FILE || !queue.may_park(sessions, id) {
+        if waiting >= MAX_WAITING_ON_FILE || !queue.can_queue(sessions, id) {
             return Err(Refusal::NoLocks);
         }
         self.edit_locks(ino, id, |file| file.wait(Waiter { number: to.number, wants }));
-        queue.park(to, Parked::Lock(ino));
+        queue.add_waiter(to, WaitReason::Lock(ino));
         Ok(Outcome::Waiting)
     }
 
@@ -225,7 +225,7 @@ impl Locks {
         let waited = queue.waits_for_locks(id);
         let held = self.holdings.0.get(&id).into_iter().flat_map(|(_, files)| files.keys().copied());
         let files: BTreeSet<Ino> = waited.chain(held).collect();
-        queue.unpark_all(id);
+        queue.remove_session(id);
         if planted(Bug::LockOutlivesSession) {
             return;
         }
@@ -331,7 +331,7 @@ impl Locks {
                 }
                 false => Err(Refusal::NoLocks),
             };
-            queue.decide(txn, sessions, wants.session, number, result, &shown(ino));
+            queue.complete(txn, sessions, wants.session, number, result, &shown(ino));
         }
         self.break_circles(txn, sessions, queue, ino, &granted);
     }
@@ -350,7 +350,7 @@ impl Locks {
             let is_new = granted.iter().any(|held| held.conflicts(&wants));
             if is_new && self.would_deadlock(queue, ino, &wants) {
                 self.stop_waiting_for_lock(ino, wants.session, number);
-                queue.decide(txn, sessions, wants.session, number, Err(Refusal::Deadlock), &[]);
+                queue.complete(txn, sessions, wants.session, number, Err(Refusal::Deadlock), &[]);
             }
         }
     }

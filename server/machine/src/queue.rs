@@ -9,7 +9,7 @@ mod waiting;
 
 pub(super) use burst::Bursts;
 pub(super) use flush::{DeferredView, Flushes};
-pub(super) use waiting::{Waiting, is_kept};
+pub(super) use waiting::{QueuedRequest, is_stored_while_queued};
 
 use super::rows::{Shared, Transaction};
 use super::sessions::{ReplyTo, Sessions};
@@ -17,10 +17,10 @@ use proto::message::{Outcome, Promise, Refusal};
 use proto::{Ino, NamespaceId, RequestNo, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use waiting::Waits;
+use waiting::WaitIndex;
 
 /// Requests of one session that wait, or whose outcome it has not confirmed; a further one is refused.
-const MAX_PARKED: usize = 1024;
+const MAX_QUEUED: usize = 1024;
 
 const FIRST: RequestNo = RequestNo(0);
 const LAST: RequestNo = RequestNo(u64::MAX);
@@ -29,27 +29,27 @@ const LAST: RequestNo = RequestNo(u64::MAX);
 #[derive(Default)]
 pub struct Queue {
     state: QueueState,
-    waits: Waits,
+    waits: WaitIndex,
     /// Something that requests may wait for has been given back in this turn.
-    is_freed: bool,
+    may_have_ready: bool,
 }
 
 /// The part of [`Queue`] that checkpoints store.
 #[derive(Clone, Default)]
 pub struct QueueState {
     /// Requests that wait, by session and number.
-    pub parked: BTreeMap<(SessionId, RequestNo), Parked>,
+    pub queued: BTreeMap<(SessionId, RequestNo), WaitReason>,
     /// Those of them that wait for what others are delegated, in the order of their coming.
-    pub waiting: BTreeMap<u64, Shared<Waiting>>,
+    pub waiting: BTreeMap<u64, Shared<QueuedRequest>>,
     pub next_waiting: u64,
     /// Requests that have waited are free to go on, and more than one turn executes.
-    pub more_are_free: bool,
+    pub has_more_ready: bool,
     pub watchers: Watchers,
 }
 
 /// What a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Parked {
+pub enum WaitReason {
     /// A lock on this inode.
     Lock(Ino),
     /// What others are delegated; its place among those that wait for that.
@@ -70,36 +70,36 @@ impl Queue {
         &self.state
     }
 
-    pub fn parked(&self) -> &BTreeMap<(SessionId, RequestNo), Parked> {
-        &self.state.parked
+    pub fn queued(&self) -> &BTreeMap<(SessionId, RequestNo), WaitReason> {
+        &self.state.queued
     }
 
-    pub fn waiting(&self) -> &BTreeMap<u64, Shared<Waiting>> {
+    pub fn waiting(&self) -> &BTreeMap<u64, Shared<QueuedRequest>> {
         &self.state.waiting
     }
 
-    pub fn waits(&self) -> &Waits {
+    pub fn waits(&self) -> &WaitIndex {
         &self.waits
     }
 
     /// Whether one more request of the session may wait.
-    pub fn may_park(&self, sessions: &Sessions, id: SessionId) -> bool {
-        let untold = sessions.live().get(&id).map_or(0, |session| sessions.outcomes(id, session).count());
-        self.parked_of(id).count() + untold < MAX_PARKED
+    pub fn can_queue(&self, sessions: &Sessions, id: SessionId) -> bool {
+        let unconfirmed = sessions.live().get(&id).map_or(0, |session| sessions.outcomes(id, session).count());
+        self.queued_of(id).count() + unconfirmed < MAX_QUEUED
     }
 
     /// Lets an admitted request wait; its answer is to be `Waiting`.
-    pub fn park(&mut self, to: ReplyTo, what: Parked) {
-        self.state.parked.insert((to.session, to.number), what);
+    pub fn add_waiter(&mut self, to: ReplyTo, reason: WaitReason) {
+        self.state.queued.insert((to.session, to.number), reason);
     }
 
     /// A session's waiting requests, by their numbers.
-    fn parked_of(&self, id: SessionId) -> impl Iterator<Item = (RequestNo, Parked)> + '_ {
-        self.state.parked.range((id, FIRST)..=(id, LAST)).map(|((_, number), what)| (*number, *what))
+    fn queued_of(&self, id: SessionId) -> impl Iterator<Item = (RequestNo, WaitReason)> + '_ {
+        self.state.queued.range((id, FIRST)..=(id, LAST)).map(|((_, number), reason)| (*number, *reason))
     }
 
     /// A waiting request ends with this result, which shows the state of `reads`.
-    pub fn decide(
+    pub fn complete(
         &mut self,
         txn: &mut Transaction,
         sessions: &mut Sessions,
@@ -108,7 +108,7 @@ impl Queue {
         result: Result<Outcome, Refusal>,
         reads: &[Promise],
     ) {
-        self.state.parked.remove(&(id, number));
+        self.state.queued.remove(&(id, number));
         let waits = sessions.blocking_notifications(reads, id);
         // An outcome answers no frame.
         let to = ReplyTo { session: id, number, request: [0; 32] };
@@ -116,11 +116,11 @@ impl Queue {
     }
 
     /// The session has ended: nobody is told.
-    pub fn unpark_all(&mut self, id: SessionId) {
-        let parked: Vec<(RequestNo, Parked)> = self.parked_of(id).collect();
-        for (number, what) in parked {
-            self.state.parked.remove(&(id, number));
-            if let Parked::Delegation(order) = what {
+    pub fn remove_session(&mut self, id: SessionId) {
+        let queued: Vec<(RequestNo, WaitReason)> = self.queued_of(id).collect();
+        for (number, reason) in queued {
+            self.state.queued.remove(&(id, number));
+            if let WaitReason::Delegation(order) = reason {
                 self.stop_waiting(order);
             }
         }
@@ -129,24 +129,24 @@ impl Queue {
     /// Tells the namespace's parked readers to ask again.
     pub fn wake_watchers(&mut self, txn: &mut Transaction, sessions: &mut Sessions) {
         for (session, number) in self.state.watchers.remove(&txn.ctx.namespace).unwrap_or_default() {
-            self.decide(txn, sessions, session, number, Err(Refusal::Again), &[]);
+            self.complete(txn, sessions, session, number, Err(Refusal::Again), &[]);
         }
     }
 
-    pub fn park_watcher(
+    pub fn queue_watcher(
         &mut self,
         txn: &mut Transaction,
         sessions: &mut Sessions,
         to: ReplyTo,
     ) -> Result<Outcome, Refusal> {
-        if !self.may_park(sessions, to.session) {
+        if !self.can_queue(sessions, to.session) {
             return Err(Refusal::Again);
         }
         let watchers = self.state.watchers.entry(txn.ctx.namespace).or_default();
         watchers.retain(|session, _| sessions.live().contains_key(session));
         if let Some(previous) = watchers.insert(to.session, to.number).filter(|number| *number != to.number) {
             // A resent request may have been renumbered, so its old number can be unknown to the client.
-            self.decide(txn, sessions, to.session, previous, Err(Refusal::Cancelled), &[]);
+            self.complete(txn, sessions, to.session, previous, Err(Refusal::Cancelled), &[]);
         }
         Ok(Outcome::Waiting)
     }
@@ -168,9 +168,9 @@ impl Queue {
 
     /// The files on which a session's requests wait for locks.
     pub fn waits_for_locks(&self, id: SessionId) -> impl Iterator<Item = Ino> + '_ {
-        self.parked_of(id).filter_map(|(_, parked)| match parked {
-            Parked::Lock(ino) => Some(ino),
-            Parked::Delegation(_) => None,
+        self.queued_of(id).filter_map(|(_, queued)| match queued {
+            WaitReason::Lock(ino) => Some(ino),
+            WaitReason::Delegation(_) => None,
         })
     }
 }

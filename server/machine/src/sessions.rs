@@ -62,7 +62,7 @@ pub struct Sessions {
     delegated: DelegationIndex,
     retained: RetainedBytes,
     /// A delegation has ended in this turn.
-    has_freed: bool,
+    has_ended_delegation: bool,
 }
 
 /// The part of [`Sessions`] that checkpoints store.

@@ -5,7 +5,7 @@ use crate::command::{BatchedChange, ClientRequest, Command, DecodedRequest, resp
 use crate::effect::{Stop, Urgency};
 use crate::features::Feature;
 use crate::limits::limits;
-use crate::queue::{DeferredView, Waiting};
+use crate::queue::{DeferredView, QueuedRequest};
 use crate::rows::Transaction;
 use crate::sessions::ReplyTo;
 use bytes::Bytes;
@@ -203,7 +203,7 @@ impl Machine {
         self.clients.end_recalled_sessions(txn);
         let (mut from, mut left) = (0, limits().waited_at_once);
         while left > 0
-            && let Some(order) = self.clients.queue.next_free(&self.clients.sessions, from)
+            && let Some(order) = self.clients.queue.next_ready(&self.clients.sessions, from)
         {
             let waiting = &self.clients.queue.waiting()[&order];
             let id = waiting.to.session;
@@ -219,11 +219,11 @@ impl Machine {
 
     fn resume_request(&mut self, txn: &mut Transaction, order: u64) {
         let Some(waiting) = self.clients.queue.waiting().get(&order).cloned() else { return };
-        let Waiting { to, change, leases, .. } = &*waiting;
+        let QueuedRequest { to, change, leases, .. } = &*waiting;
         let Some(request) = change else {
             self.clients.sessions.note_retry_expected(txn.ctx.now, leases);
             self.clients.queue.stop_waiting(order);
-            return self.clients.queue.decide(
+            return self.clients.queue.complete(
                 txn,
                 &mut self.clients.sessions,
                 to.session,
@@ -250,7 +250,7 @@ impl Machine {
                     self.clients.delegate(txn, to.session, &granted);
                 }
                 let shown: Vec<Promise> = txn.results.reads.iter().copied().chain(changes).collect();
-                self.clients.queue.decide(txn, &mut self.clients.sessions, to.session, to.number, result, &shown);
+                self.clients.queue.complete(txn, &mut self.clients.sessions, to.session, to.number, result, &shown);
             }
             Err(leases) => {
                 self.clients.sessions.note_contended(txn.ctx.now, &leases);

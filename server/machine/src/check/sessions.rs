@@ -3,7 +3,7 @@
 
 use super::{Check, name_in};
 use crate::Machine;
-use crate::queue::Parked;
+use crate::queue::WaitReason;
 use crate::rows::{StoredUser, table};
 use proto::SessionId;
 use serde::de::IgnoredAny;
@@ -135,9 +135,9 @@ impl Check<'_> {
             }
             violations.check(!file.is_empty(), || format!("inode {} has an empty list of locks", ino.0));
         }
-        let parked = live.parked.iter().filter(|(_, what)| matches!(what, Parked::Lock(_)));
-        let parked: BTreeSet<_> = parked.map(|(request, _)| *request).collect();
-        violations.check(waiting == parked, || "lock waiters do not match the queued requests".into());
+        let queued = live.queued.iter().filter(|(_, reason)| matches!(reason, WaitReason::Lock(_)));
+        let queued: BTreeSet<_> = queued.map(|(request, _)| *request).collect();
+        violations.check(waiting == queued, || "lock waiters do not match the queued requests".into());
     }
 
     /// That who waits for what others are delegated is parked, lives, and has something to wait for.
@@ -145,11 +145,11 @@ impl Check<'_> {
         let (machine, live) = (self.machine, self.live);
         let violations = &mut self.report.violations;
         let mut orders = BTreeSet::new();
-        for (request, what) in &live.parked {
+        for (request, reason) in &live.queued {
             violations.check(live.sessions.contains_key(&request.0), || {
                 format!("session {} has ended but still has a waiting request", request.0)
             });
-            if let Parked::Delegation(order) = what {
+            if let WaitReason::Delegation(order) = reason {
                 let waits = live.waiting.get(order).map(|waiting| (waiting.to.session, waiting.to.number));
                 violations.check(waits == Some(*request), || format!("{request:?} is queued but not waiting"));
                 orders.insert(*order);
@@ -161,9 +161,9 @@ impl Check<'_> {
                 format!("the request {order} has a queue number that was not issued yet")
             });
             // Those that are left over when many are free go on in later turns.
-            let is_left =
-                machine.clients.queue.is_free(&machine.clients.sessions, *order, waiting) && !live.more_are_free;
-            violations.check(!is_left, || format!("the request {order} waits for nothing"));
+            let is_stuck =
+                machine.clients.queue.is_ready(&machine.clients.sessions, *order, waiting) && !live.has_more_ready;
+            violations.check(!is_stuck, || format!("the request {order} waits for nothing"));
         }
     }
 

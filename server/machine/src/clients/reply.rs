@@ -33,7 +33,7 @@ impl Clients {
         let live = self.sessions.live().iter().filter(|(_, session)| session.namespace == namespace).map(|(id, _)| *id);
         let (result, payload) = match history::read_feed(txn, request, live).transpose() {
             Some(response) => respond(response.map(Response::Feed)),
-            None => (self.queue.park_watcher(txn, &mut self.sessions, to), Bytes::new()),
+            None => (self.queue.queue_watcher(txn, &mut self.sessions, to), Bytes::new()),
         };
         self.reply(txn, to, result, payload, false);
     }

@@ -4,7 +4,7 @@ use super::Clients;
 use crate::cluster::Cluster;
 use crate::effect::Effect;
 use crate::history::writers;
-use crate::queue::Parked;
+use crate::queue::WaitReason;
 use crate::quota::Reservation;
 use crate::rows::Transaction;
 use crate::sessions::{self, ReplyTo};
@@ -77,7 +77,7 @@ impl Clients {
             // Nor may it speak of what has been granted since.
             SessionOp::Undelegated if repeat => {}
             SessionOp::Undelegated => {
-                self.sessions.return_all_delegations(to.session, self.queue.has_waiting_again(to.session))
+                self.sessions.return_all_delegations(to.session, self.queue.has_queued_replay(to.session))
             }
             SessionOp::Close => {
                 self.sessions.reply_now(txn, to, Ok(Outcome::Done));
@@ -106,13 +106,13 @@ impl Clients {
 
     /// Its client gives up. If the request has ended already, that outcome stands.
     fn cancel(&mut self, txn: &mut Transaction, id: SessionId, number: RequestNo) {
-        let Some(what) = self.queue.parked().get(&(id, number)).copied() else { return };
-        match what {
-            Parked::Lock(_) if planted(Bug::CancelForgotten) => {}
-            Parked::Lock(ino) => self.locks.stop_waiting_for_lock(ino, id, number),
-            Parked::Delegation(order) => self.queue.stop_waiting(order),
+        let Some(reason) = self.queue.queued().get(&(id, number)).copied() else { return };
+        match reason {
+            WaitReason::Lock(_) if planted(Bug::CancelForgotten) => {}
+            WaitReason::Lock(ino) => self.locks.stop_waiting_for_lock(ino, id, number),
+            WaitReason::Delegation(order) => self.queue.stop_waiting(order),
         }
-        self.queue.decide(txn, &mut self.sessions, id, number, Err(Refusal::Cancelled), &[]);
+        self.queue.complete(txn, &mut self.sessions, id, number, Err(Refusal::Cancelled), &[]);
         self.queue.confirm_deferred(txn, &mut self.sessions, id);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::Clients;
 use crate::command::{ClientRequest, Command, Modifier};
-use crate::queue::{DeferredView, Waiting, is_kept};
+use crate::queue::{DeferredView, QueuedRequest, is_stored_while_queued};
 use crate::rows::Transaction;
 use crate::sessions::ReplyTo;
 use bytes::Bytes;
@@ -33,10 +33,10 @@ impl Clients {
             request.copy_payloads();
             request
         };
-        let change = (request.is_barrier() || request.is_acquire() || request.op().is_some_and(is_kept))
+        let change = (request.is_barrier() || request.is_acquire() || request.op().is_some_and(is_stored_while_queued))
             .then(|| copied(request));
         let bytes = change.as_ref().map_or(0, ClientRequest::bytes);
-        if !self.queue.may_park(&self.sessions, to.session) || !self.queue.may_keep(to.session, bytes) {
+        if !self.queue.can_queue(&self.sessions, to.session) || !self.queue.has_capacity(to.session, bytes) {
             let refusal = match change.as_ref().and_then(ClientRequest::op) {
                 // What comes behind it may name the same. So nothing does, until a successor enters all of it again in its order.
                 Some(Op::Upload(_) | Op::Delete(_)) => {
@@ -52,7 +52,7 @@ impl Clients {
         if let Some(request) = &change {
             request.report_queued();
         }
-        self.queue.enqueue(Waiting { to, change, leases, behind, bytes });
+        self.queue.enqueue(QueuedRequest { to, change, leases, behind, bytes });
         // Remembered for views too: a repeat must not begin anew what has an outcome by then.
         self.reply(txn, to, Ok(Outcome::Waiting), Bytes::new(), true);
     }

@@ -10,7 +10,7 @@
 //!   gone on, and nobody knows what relies on it.
 //! * Those that are free go on in the order of their coming.
 
-use super::{Parked, Queue};
+use super::{Queue, WaitReason};
 use crate::command::ClientRequest;
 use crate::rows::{Shared, Transaction};
 use crate::sessions::{Acceptance, ReplyTo, Sessions};
@@ -23,11 +23,11 @@ use std::collections::BTreeSet;
 /// What changes that wait may take in memory and in a dump, all together: operations, encoded, and payloads.
 const MAX_WAITING_BYTES: u64 = 64 << 20;
 /// What those of one session may take however much others' do: nobody's session ends for what others let wait.
-const OWN_WAITING_BYTES: u64 = 256 << 10;
+const GUARANTEED_WAITING_BYTES: u64 = 256 << 10;
 
 /// A request that waits.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Waiting {
+pub struct QueuedRequest {
     pub to: ReplyTo,
     /// The whole request, of a change.
     pub change: Option<ClientRequest>,
@@ -41,81 +41,81 @@ pub struct Waiting {
 
 /// Who waits. Follows from `QueueState::waiting`.
 #[derive(Default, PartialEq, Eq)]
-pub struct Waits {
+pub struct WaitIndex {
     /// What of requests that wait is kept, in bytes.
     pub bytes: u64,
     /// The inodes that changes of each session name, with the changes' places among those that wait.
     named: BTreeSet<(SessionId, Ino, u64)>,
     /// What of each session is entered again.
-    again: BTreeSet<(SessionId, u64)>,
+    replays: BTreeSet<(SessionId, u64)>,
 }
 
 impl Queue {
     /// Makes the index anew after a restore.
     pub(super) fn index_waiting(&mut self) {
-        self.waits = Waits::default();
+        self.waits = WaitIndex::default();
         self.state.waiting.iter().for_each(|(order, waiting)| self.waits.insert(*order, waiting));
     }
 
     /// `Some` if a request has to queue behind its session's replay, or behind the listed changes.
     pub fn must_follow(&self, id: SessionId, request: &ClientRequest) -> Option<BTreeSet<u64>> {
         let earlier = self.behind(id, request);
-        (!earlier.is_empty() || self.has_waiting_again(id) && request.must_follow_replay()).then_some(earlier)
+        (!earlier.is_empty() || self.has_queued_replay(id) && request.must_follow_replay()).then_some(earlier)
     }
 
     /// The changes of a session that wait and that this one must not overtake: the last for each inode that it names.
     fn behind(&self, id: SessionId, request: &ClientRequest) -> BTreeSet<u64> {
-        if !request.op().is_some_and(is_kept) || planted(Bug::WaitingOvertaken) {
+        if !request.op().is_some_and(is_stored_while_queued) || planted(Bug::WaitingOvertaken) {
             return BTreeSet::new();
         }
         request.ops().flat_map(Op::named).filter_map(|ino| self.waits.last(id, ino)).collect()
     }
 
     /// Whether something waits that a session has entered again.
-    pub fn has_waiting_again(&self, id: SessionId) -> bool {
-        self.waits.first_again(id).is_some()
+    pub fn has_queued_replay(&self, id: SessionId) -> bool {
+        self.waits.first_replay(id).is_some()
     }
 
     /// Whether there is room for a change of the session that is to wait.
-    pub fn may_keep(&self, id: SessionId, bytes: u64) -> bool {
+    pub fn has_capacity(&self, id: SessionId, bytes: u64) -> bool {
         let own =
             || self.waiting_of(id).filter_map(|order| self.state.waiting.get(&order)).map(|waiting| waiting.bytes);
-        self.waits.bytes + bytes <= MAX_WAITING_BYTES || own().sum::<u64>() + bytes <= OWN_WAITING_BYTES
+        self.waits.bytes + bytes <= MAX_WAITING_BYTES || own().sum::<u64>() + bytes <= GUARANTEED_WAITING_BYTES
     }
 
     /// The request waits no longer; whoever must not overtake it may be free by that.
     pub fn stop_waiting(&mut self, order: u64) {
         if let Some(waiting) = self.state.waiting.remove(&order) {
             self.waits.remove(order, &waiting);
-            self.is_freed = true;
+            self.may_have_ready = true;
         }
     }
 
-    pub fn next_free(&self, sessions: &Sessions, from: u64) -> Option<u64> {
+    pub fn next_ready(&self, sessions: &Sessions, from: u64) -> Option<u64> {
         self.state
             .waiting
             .range(from..)
-            .find(|(order, waiting)| self.is_free(sessions, **order, waiting))
+            .find(|(order, waiting)| self.is_ready(sessions, **order, waiting))
             .map(|(order, _)| *order)
     }
 
     /// Whether nothing stands in its way that is known of.
-    pub fn is_free(&self, sessions: &Sessions, order: u64, waiting: &Waiting) -> bool {
+    pub fn is_ready(&self, sessions: &Sessions, order: u64, waiting: &QueuedRequest) -> bool {
         let id = waiting.to.session;
         let is_delegated = |lease| sessions.delegated().holder(lease).is_some_and(|holder| holder != id);
-        let is_behind_again = || {
-            self.waits.first_again(id).is_some_and(|first| first < order)
+        let is_behind_replay = || {
+            self.waits.first_replay(id).is_some_and(|first| first < order)
                 && waiting.change.as_ref().is_none_or(ClientRequest::must_follow_replay)
         };
         let is_behind = |order: &u64| self.state.waiting.contains_key(order);
-        !(waiting.leases.iter().any(is_delegated) || waiting.behind.iter().any(is_behind) || is_behind_again())
+        !(waiting.leases.iter().any(is_delegated) || waiting.behind.iter().any(is_behind) || is_behind_replay())
     }
 
     /// The orders of what of a session waits for a delegation.
     fn waiting_of(&self, id: SessionId) -> impl Iterator<Item = u64> + '_ {
-        self.parked_of(id).filter_map(|(_, parked)| match parked {
-            Parked::Delegation(order) => Some(order),
-            Parked::Lock(_) => None,
+        self.queued_of(id).filter_map(|(_, queued)| match queued {
+            WaitReason::Delegation(order) => Some(order),
+            WaitReason::Lock(_) => None,
         })
     }
 
@@ -143,18 +143,18 @@ impl Queue {
 
     /// The changes of a session that wait, by their numbers, and so have not been executed.
     pub fn unexecuted(&self, id: SessionId) -> impl Iterator<Item = RequestNo> + '_ {
-        self.parked_of(id).filter_map(|(number, parked)| match parked {
-            Parked::Delegation(order) => {
+        self.queued_of(id).filter_map(|(number, queued)| match queued {
+            WaitReason::Delegation(order) => {
                 self.state.waiting.get(&order).is_some_and(|waiting| waiting.change.is_some()).then_some(number)
             }
-            Parked::Lock(_) => None,
+            WaitReason::Lock(_) => None,
         })
     }
 
     /// The session confirms a push. What it has inherited it keeps, until that push's deadline at most, while something waits that
     /// it has entered again: who comes first in its place may take a name that a program has been given.
     pub fn confirm_or_defer(&self, txn: &mut Transaction, sessions: &mut Sessions, id: SessionId, number: PushNo) {
-        if self.has_waiting_again(id) && sessions.defer_confirmation(id, number) {
+        if self.has_queued_replay(id) && sessions.defer_confirmation(id, number) {
             self.confirm_deferred(txn, sessions, id);
         } else {
             sessions.confirm(txn, id, number);
@@ -172,7 +172,7 @@ impl Queue {
                 .any(|holder| holder != id && has_deferred(holder))
         };
         // What has been refused for a forfeit its successor enters again, and inherits these for.
-        let is_due = has_deferred(id) && !sessions.is_fenced(id) && (!self.has_waiting_again(id) || may_deadlock());
+        let is_due = has_deferred(id) && !sessions.is_fenced(id) && (!self.has_queued_replay(id) || may_deadlock());
         if is_due {
             sessions.confirm_all_deferred(txn, id);
         }
@@ -188,16 +188,16 @@ impl Queue {
     /// Whether the session's locally completed changes take effect as soon as they are in the log.
     pub fn can_flush(&self, sessions: &Sessions, id: SessionId) -> bool {
         sessions.live().get(&id).is_some_and(|session| session.delegations.acceptance == Acceptance::All)
-            && !self.has_waiting_again(id)
+            && !self.has_queued_replay(id)
     }
 
-    pub fn enqueue(&mut self, waiting: Waiting) {
+    pub fn enqueue(&mut self, waiting: QueuedRequest) {
         let order = self.state.next_waiting;
         self.state.next_waiting += 1;
         let to = waiting.to;
         self.waits.insert(order, &waiting);
         self.state.waiting.insert(order, Shared::new(waiting));
-        self.park(to, Parked::Delegation(order));
+        self.add_waiter(to, WaitReason::Delegation(order));
     }
 
     /// A resumed request has met further delegations, and keeps its place.
@@ -209,34 +209,34 @@ impl Queue {
 
     /// Makes the end of this turn look for free requests.
     pub fn resume_soon(&mut self) {
-        self.is_freed = true;
+        self.may_have_ready = true;
     }
 
     /// Whether a queued request may have become free.
     pub fn begin_resuming(&self, sessions: &mut Sessions) -> bool {
-        sessions.take_freed() || self.is_freed || self.state.more_are_free
+        sessions.take_ended_delegation() || self.may_have_ready || self.state.has_more_ready
     }
 
     /// With `has_more`, the next turn continues.
     pub fn end_resuming(&mut self, sessions: &mut Sessions, has_more: bool) {
         // This pass has covered the delegations that ended during it.
-        sessions.take_freed();
-        (self.state.more_are_free, self.is_freed) = (has_more, false);
+        sessions.take_ended_delegation();
+        (self.state.has_more_ready, self.may_have_ready) = (has_more, false);
     }
 }
 
-impl Waits {
-    fn insert(&mut self, order: u64, waiting: &Waiting) {
+impl WaitIndex {
+    fn insert(&mut self, order: u64, waiting: &QueuedRequest) {
         self.bytes += waiting.bytes;
         if waiting.change.as_ref().is_some_and(|change| change.seen.is_some()) {
-            self.again.insert((waiting.to.session, order));
+            self.replays.insert((waiting.to.session, order));
         }
         self.named.extend(waiting.names().map(|ino| (waiting.to.session, ino, order)));
     }
 
-    fn remove(&mut self, order: u64, waiting: &Waiting) {
+    fn remove(&mut self, order: u64, waiting: &QueuedRequest) {
         self.bytes -= waiting.bytes;
-        self.again.remove(&(waiting.to.session, order));
+        self.replays.remove(&(waiting.to.session, order));
         for ino in waiting.names() {
             self.named.remove(&(waiting.to.session, ino, order));
         }
@@ -248,12 +248,12 @@ impl Waits {
     }
 
     /// The first change of a session that is entered again.
-    fn first_again(&self, id: SessionId) -> Option<u64> {
-        self.again.range((id, 0)..=(id, u64::MAX)).next().map(|(_, order)| *order)
+    fn first_replay(&self, id: SessionId) -> Option<u64> {
+        self.replays.range((id, 0)..=(id, u64::MAX)).next().map(|(_, order)| *order)
     }
 }
 
-impl Waiting {
+impl QueuedRequest {
     /// The inodes that it names, if it is a change.
     pub fn names(&self) -> impl Iterator<Item = Ino> + '_ {
         self.change.iter().flat_map(ClientRequest::ops).flat_map(Op::named)
@@ -261,6 +261,6 @@ impl Waiting {
 }
 
 /// Whether it is kept while it waits.
-pub fn is_kept(op: &Op) -> bool {
+pub fn is_stored_while_queued(op: &Op) -> bool {
     matches!(op, Op::Upload(_) | Op::Delete(_) | Op::Lock(_))
 }

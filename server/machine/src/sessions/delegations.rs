@@ -269,7 +269,7 @@ impl Sessions {
         for lease in delegations.held.keys() {
             self.delegated.remove(*lease);
         }
-        self.has_freed |= !delegations.held.is_empty();
+        self.has_ended_delegation |= !delegations.held.is_empty();
     }
 
     /// Ends these delegations of a session, which it has; whether there are any.
@@ -283,7 +283,7 @@ impl Sessions {
             session.delegations.held.remove(lease);
             self.delegated.remove(*lease);
         }
-        self.has_freed = true;
+        self.has_ended_delegation = true;
         true
     }
 
@@ -335,8 +335,8 @@ impl Sessions {
     }
 
     /// Whether a delegation has ended since the last call, so that queued requests may be free.
-    pub fn take_freed(&mut self) -> bool {
-        std::mem::take(&mut self.has_freed)
+    pub fn take_ended_delegation(&mut self) -> bool {
+        std::mem::take(&mut self.has_ended_delegation)
     }
 
     /// Whether a request has recently waited for `lease`.

@@ -303,7 +303,7 @@ fn locks_and_waiters_end_with_their_session() {
     audit(&world);
 
     world.begin_epoch(2);
-    assert!(world.machine.clients.locks.files().is_empty() && world.machine.clients.queue.parked().is_empty());
+    assert!(world.machine.clients.locks.files().is_empty() && world.machine.clients.queue.queued().is_empty());
     audit(&world);
     world.assert_replayable();
 }

@@ -165,7 +165,7 @@ struct Owed {
 }
 
 /// A change that waits in the machine.
-struct Waits {
+struct QueuedChange {
     who: usize,
     number: u64,
     op: Op,
@@ -297,7 +297,7 @@ struct Play {
     /// By player, number and offset of the record that was executed.
     expected: BTreeMap<(usize, u64, u64), Result<Seen, Refusal>>,
     /// What waits, by its order; and how what has waited must have ended.
-    waits: BTreeMap<u64, Waits>,
+    waits: BTreeMap<u64, QueuedChange>,
     outcomes: BTreeMap<(usize, u64), Result<Seen, Refusal>>,
 }
 
@@ -505,7 +505,7 @@ impl Play {
             .copied()
             .collect();
         for order in gone {
-            let Waits { who, number, op, offset } = self.waits.remove(&order).expect("just found");
+            let QueuedChange { who, number, op, offset } = self.waits.remove(&order).expect("just found");
             let result = match op.is_change() {
                 true => self.execute(who, &op, offset),
                 false => Err(Refusal::Again),
@@ -543,7 +543,7 @@ impl Play {
         let order = order.map(|(order, _)| *order);
         let result = match (order, told.is_some_and(|reply| reply.is_waiting())) {
             (Some(order), _) => {
-                self.waits.entry(order).or_insert_with(|| Waits { who, number, op: op.clone(), offset });
+                self.waits.entry(order).or_insert_with(|| QueuedChange { who, number, op: op.clone(), offset });
                 Ok(Seen::Other)
             }
             (None, true) => {

@@ -158,7 +158,7 @@ fn an_epoch_ends_it_all_and_a_successor_hears_what_was_not_executed() {
     let number = b.number;
     world.begin_epoch(2);
     world.after_grace();
-    assert!(world.machine.clients.queue.waiting().is_empty() && world.machine.clients.queue.parked().is_empty());
+    assert!(world.machine.clients.queue.waiting().is_empty() && world.machine.clients.queue.queued().is_empty());
     let ticket = world.ticket(3);
     let record = world.sealed_open(&ticket, &[b.id]);
     let opened = replies(&world.effects(&record), ticket.session).remove(0).1;
