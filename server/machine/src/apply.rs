@@ -98,7 +98,7 @@ impl Machine {
                 self.clients.uploads.mark_freed(&mut txn, &self.clients.sessions);
                 #[cfg(feature = "simulation")]
                 self.clients.quotas.tell_room(&mut txn, &self.clients.sessions);
-                self.quoted = self.quoted.max((at.epoch, txn.results.referenced_before));
+                self.referenced_before = self.referenced_before.max((at.epoch, txn.results.referenced_before));
                 self.has_orphans = txn.ledger.has_orphans;
                 self.notices.append(&mut txn.results.notices);
                 let urgency = txn.results.urgency;

@@ -55,13 +55,13 @@ impl Clients {
         }
         self.flushes.reset_retries(id);
         tree::drop_inode_ranges(txn, id);
-        if let Some(evicted) = self.uploads.quotable_for_now(&txn.ctx, id) {
+        if let Some(evicted) = self.uploads.retain_for_successor(&txn.ctx, id) {
             self.quotas.drop_reserve(evicted);
             transfers::forget(&mut txn.rows, evicted);
             self.forget_writer(txn, evicted);
         }
         self.sessions.release_leases(txn, id, &session);
-        self.open_files.closed_all(txn, id);
+        self.open_files.close_all(txn, id);
         txn.ctx.namespace = session.namespace;
         tree::settle(txn);
         self.locks.end_locks(txn, &mut self.sessions, &mut self.queue, id);
@@ -121,7 +121,7 @@ impl Clients {
     /// Ends a session that has been silent for too long.
     fn expire_session(&mut self, txn: &mut Transaction, id: SessionId) {
         let deleted = self.sessions.live()[&id].deleted_while_silent();
-        let files = self.open_files.nameless_of(id).into_iter().filter(|ino| !deleted.contains(ino)).collect();
+        let files = self.open_files.unlinked_of(id).into_iter().filter(|ino| !deleted.contains(ino)).collect();
         self.suspend_session(txn, id, files);
     }
 

@@ -48,14 +48,14 @@ pub(super) struct MemoryState {
     pub sessions: BTreeMap<SessionId, Shared<Session>>,
     pub ended: BTreeMap<SessionId, RecentlyEnded>,
     pub ended_order: BTreeSet<(Position, SessionId)>,
-    pub nameless: BTreeMap<Ino, BTreeSet<SessionId>>,
+    pub unlinked: BTreeMap<Ino, BTreeSet<SessionId>>,
     pub held: BTreeMap<u64, HeldReply>,
     pub next_held: u64,
     pub buckets: BTreeMap<UserName, Bucket>,
     #[serde(default)]
     pub servers: BTreeMap<ServerId, Registered>,
     #[serde(default)]
-    pub quotable: BTreeMap<SessionId, LogTime>,
+    pub upload_deadlines: BTreeMap<SessionId, LogTime>,
     pub reserves: BTreeMap<NamespaceId, BTreeMap<SessionId, Each<u64>>>,
     #[serde(default)]
     pub history_turn: NamespaceId,
@@ -74,7 +74,7 @@ pub(super) struct MemoryState {
     #[serde(default)]
     pub has_orphans: bool,
     #[serde(default)]
-    pub forsaken: BTreeSet<Ino>,
+    pub pending_free: BTreeSet<Ino>,
     #[serde(default)]
     pub has_more_ready: bool,
     #[serde(default)]
@@ -169,11 +169,11 @@ impl Machine {
                     watchers: live.v2.watchers,
                 }),
                 open_files: OpenFiles::restore(OpenFilesState {
-                    nameless: live.nameless,
-                    forsaken: live.forsaken,
+                    unlinked: live.unlinked,
+                    pending_free: live.pending_free,
                     displaced: live.v2.displaced,
                 }),
-                uploads: Uploads::restore(UploadsState { deadlines: live.quotable }),
+                uploads: Uploads::restore(UploadsState { deadlines: live.upload_deadlines }),
                 locks: Locks::restore(LocksState { files: live.locks, courtesy: live.v2.courtesy }),
                 quotas: Quotas::restore(QuotasState { reserves: live.reserves, disk_full_since: live.disk_full_since }),
                 bursts: live.v3.bursts,
@@ -183,7 +183,7 @@ impl Machine {
             secrets,
             server: None,
             has_orphans: live.has_orphans,
-            quoted: (Epoch(0), 0),
+            referenced_before: (Epoch(0), 0),
             notices: Vec::new(),
         }
     }
@@ -212,12 +212,12 @@ impl Machine {
             sessions: sessions.live,
             ended: sessions.ended,
             ended_order: sessions.ended_order,
-            nameless: open_files.nameless,
+            unlinked: open_files.unlinked,
             held: sessions.held,
             next_held: sessions.next_held,
             buckets: accounts.buckets,
             servers: cluster.servers,
-            quotable: uploads.deadlines,
+            upload_deadlines: uploads.deadlines,
             reserves: quotas.reserves,
             history_turn: retention.history_turn,
             grace_until: sessions.grace_until,
@@ -227,7 +227,7 @@ impl Machine {
             next_waiting: queue.next_waiting,
             contended: sessions.contended,
             has_orphans: self.has_orphans,
-            forsaken: open_files.forsaken,
+            pending_free: open_files.pending_free,
             has_more_ready: queue.has_more_ready,
             disk_full_since: quotas.disk_full_since,
             v2: MemoryStateV2 {

@@ -27,9 +27,9 @@ pub struct OpenFiles {
 #[derive(Clone)]
 pub struct OpenFilesState {
     /// Inodes without names, and who may have them open.
-    pub nameless: BTreeMap<Ino, BTreeSet<SessionId>>,
+    pub unlinked: BTreeMap<Ino, BTreeSet<SessionId>>,
     /// Inodes without names that nobody has open any more, and that are still to be taken out.
-    pub forsaken: BTreeSet<Ino>,
+    pub pending_free: BTreeSet<Ino>,
     pub displaced: Displaced,
 }
 
@@ -45,22 +45,22 @@ impl OpenFiles {
     /// What the session may have open from now on.
     pub fn note_opened(&mut self, results: &mut Results, sessions: &mut Sessions, id: SessionId) {
         for ino in std::mem::take(&mut results.opened) {
-            self.holds_nameless(ino, id);
+            self.add_holder(ino, id);
             sessions.add_opened(id, ino);
         }
     }
 
     /// A file is open for a session too. It need not have lost its name.
-    pub fn holds_nameless(&mut self, ino: Ino, id: SessionId) {
-        if let Some(holders) = self.state.nameless.get_mut(&ino) {
+    pub fn add_holder(&mut self, ino: Ino, id: SessionId) {
+        if let Some(holders) = self.state.unlinked.get_mut(&ino) {
             holders.insert(id);
         }
     }
 
     /// An unlinked file has a name again.
-    pub fn forget_nameless(&mut self, ino: Ino) {
-        self.state.nameless.remove(&ino);
-        self.state.forsaken.remove(&ino);
+    pub fn forget_unlinked(&mut self, ino: Ino) {
+        self.state.unlinked.remove(&ino);
+        self.state.pending_free.remove(&ino);
         self.state.displaced.forget(ino);
     }
 
@@ -68,44 +68,44 @@ impl OpenFiles {
     /// without a request, so the release must not count.
     pub fn outlives_release(&self, txn: &mut Transaction, ino: Ino) -> bool {
         self.state.displaced.is_edited(ino)
-            || txn.ctx.has(Feature::RelinkedFiles) && !self.state.nameless.contains_key(&ino) && txn.rows.exists(ino)
+            || txn.ctx.has(Feature::RelinkedFiles) && !self.state.unlinked.contains_key(&ino) && txn.rows.exists(ino)
     }
 
     /// A session no longer has this open; if nobody has and it has no name, it goes. What is more than one record may take out goes
     /// with a tick.
-    pub fn closed(&mut self, txn: &mut Transaction, id: SessionId, ino: Ino) {
-        let Some(holders) = self.state.nameless.get_mut(&ino) else { return };
+    pub fn close(&mut self, txn: &mut Transaction, id: SessionId, ino: Ino) {
+        let Some(holders) = self.state.unlinked.get_mut(&ino) else { return };
         if !holders.remove(&id) || !holders.is_empty() || self.state.displaced.is_edited(ino) {
             return;
         }
         if txn.ledger.rows_removed >= limits().cut_at_once {
-            self.state.forsaken.insert(ino);
+            self.state.pending_free.insert(ino);
         } else {
-            self.state.nameless.remove(&ino);
+            self.state.unlinked.remove(&ino);
             self.state.displaced.forget(ino);
             tree::free(txn, ino);
         }
     }
 
     /// The same for all that the session has open.
-    pub fn closed_all(&mut self, txn: &mut Transaction, id: SessionId) {
-        let held = self.state.nameless.iter().filter(|(_, holders)| holders.contains(&id));
+    pub fn close_all(&mut self, txn: &mut Transaction, id: SessionId) {
+        let held = self.state.unlinked.iter().filter(|(_, holders)| holders.contains(&id));
         for ino in held.map(|(ino, _)| *ino).collect::<Vec<Ino>>() {
-            self.closed(txn, id, ino);
+            self.close(txn, id, ino);
         }
     }
 
     /// Takes out a tick's share of what nobody has open any more, of one namespace.
-    pub fn free_forsaken(&mut self, txn: &mut Transaction) {
-        let Some(namespace) = self.state.forsaken.first().map(|ino| ino.namespace()) else { return };
+    pub fn free_pending(&mut self, txn: &mut Transaction) {
+        let Some(namespace) = self.state.pending_free.first().map(|ino| ino.namespace()) else { return };
         txn.ctx.namespace = namespace;
         while txn.ledger.rows_removed < limits().cut_at_once
-            && let Some(ino) = self.state.forsaken.first().copied().filter(|ino| ino.namespace() == namespace)
+            && let Some(ino) = self.state.pending_free.first().copied().filter(|ino| ino.namespace() == namespace)
         {
-            self.state.forsaken.remove(&ino);
+            self.state.pending_free.remove(&ino);
             // Its last holder's successor may have it.
-            if self.state.nameless.get(&ino).is_some_and(BTreeSet::is_empty) && !self.state.displaced.is_edited(ino) {
-                self.state.nameless.remove(&ino);
+            if self.state.unlinked.get(&ino).is_some_and(BTreeSet::is_empty) && !self.state.displaced.is_edited(ino) {
+                self.state.unlinked.remove(&ino);
                 self.state.displaced.forget(ino);
                 tree::free(txn, ino);
             }
@@ -115,13 +115,13 @@ impl OpenFiles {
 
     /// Inodes that have lost their last name stay for those who may have them open,
     /// who are told; the others go at once.
-    pub fn note_nameless(&mut self, txn: &mut Transaction, sessions: &mut Sessions, initiator: SessionId) {
-        for ino in std::mem::take(&mut txn.results.nameless) {
-            let having = |(id, session): (&SessionId, &Shared<Session>)| {
+    pub fn note_unlinked(&mut self, txn: &mut Transaction, sessions: &mut Sessions, initiator: SessionId) {
+        for ino in std::mem::take(&mut txn.results.unlinked) {
+            let holder = |(id, session): (&SessionId, &Shared<Session>)| {
                 let may_have = session.may_have_any_open && session.namespace == ino.namespace();
                 (may_have || session.opened.contains(&ino)).then_some(*id)
             };
-            let holders: BTreeSet<SessionId> = sessions.live().iter().filter_map(having).collect();
+            let holders: BTreeSet<SessionId> = sessions.live().iter().filter_map(holder).collect();
             if holders.is_empty() || planted(Bug::FreeOpenFile) {
                 tree::free(txn, ino);
                 continue;
@@ -129,49 +129,49 @@ impl OpenFiles {
             for id in holders.iter().filter(|id| **id != initiator) {
                 sessions.notify_unlinked(txn, *id, ino);
             }
-            self.state.nameless.insert(ino, holders);
+            self.state.unlinked.insert(ino, holders);
         }
     }
 
     /// What a session has open is open for its successor too: whoever uses it may not know yet that its session is another. No row
     /// is read for it, since it can be a million files.
-    pub fn hand_on_nameless(&mut self, from: SessionId, to: SessionId) {
-        for holders in self.state.nameless.values_mut().filter(|holders| holders.contains(&from)) {
+    pub fn inherit_unlinked(&mut self, from: SessionId, to: SessionId) {
+        for holders in self.state.unlinked.values_mut().filter(|holders| holders.contains(&from)) {
             holders.insert(to);
         }
     }
 
     /// Tells a new session what has lost its last name: its predecessor may not have heard
     /// of it, and it releases what is not open any more.
-    pub fn tell_nameless(&mut self, txn: &mut Transaction, sessions: &mut Sessions, id: SessionId) {
-        let held = self.state.nameless.iter().filter(|(_, holders)| holders.contains(&id));
+    pub fn announce_unlinked(&mut self, txn: &mut Transaction, sessions: &mut Sessions, id: SessionId) {
+        let held = self.state.unlinked.iter().filter(|(_, holders)| holders.contains(&id));
         for ino in held.map(|(ino, _)| *ino).take(MAX_INHERITED_OPEN_FILES).collect::<Vec<Ino>>() {
             sessions.notify_unlinked(txn, id, ino);
         }
     }
 
-    pub fn nameless_of(&self, id: SessionId) -> Vec<Ino> {
-        self.state.nameless.iter().filter(|(_, holders)| holders.contains(&id)).map(|(ino, _)| *ino).collect()
+    pub fn unlinked_of(&self, id: SessionId) -> Vec<Ino> {
+        self.state.unlinked.iter().filter(|(_, holders)| holders.contains(&id)).map(|(ino, _)| *ino).collect()
     }
 
     /// Whether files of the namespace have no name any more and are kept for sessions, which may not know yet that
     /// nobody uses them.
-    pub fn has_nameless(&self, namespace: NamespaceId) -> bool {
+    pub fn has_unlinked(&self, namespace: NamespaceId) -> bool {
         let all = Ino::new(namespace, 0)..Ino::new(NamespaceId(namespace.0 + 1), 0);
-        self.state.nameless.range(all).next().is_some()
+        self.state.unlinked.range(all).next().is_some()
     }
 
     /// Hides unlinked files, so that nothing frees them until `reattach`.
     pub fn detach(&mut self, files: &[Ino]) -> Vec<(Ino, BTreeSet<SessionId>)> {
-        files.iter().filter_map(|ino| self.state.nameless.remove_entry(ino)).collect()
+        files.iter().filter_map(|ino| self.state.unlinked.remove_entry(ino)).collect()
     }
 
     pub fn reattach(&mut self, files: Vec<(Ino, BTreeSet<SessionId>)>) {
-        self.state.nameless.extend(files);
+        self.state.unlinked.extend(files);
     }
 
     /// Whether a file waits for a tick to link or free it.
     pub fn has_tick_work(&self) -> bool {
-        self.state.displaced.needs_ticks() || !self.state.forsaken.is_empty()
+        self.state.displaced.needs_ticks() || !self.state.pending_free.is_empty()
     }
 }

@@ -82,7 +82,7 @@ pub struct Machine {
     /// Extents are still to be taken out of files that have ended.
     has_orphans: bool,
     /// The uploads that have been quoted since this program began stand before this.
-    quoted: (Epoch, u64),
+    referenced_before: (Epoch, u64),
     notices: Vec<Notice>,
 }
 
@@ -184,7 +184,7 @@ impl Machine {
     /// Up to where content must have been ingested for all that was quoted since this program
     /// began to be on this server: an epoch, and an offset of its chunks.
     pub fn quoted(&self) -> (Epoch, u64) {
-        self.quoted
+        self.referenced_before
     }
 
     /// Whether the log may forget what it has acknowledged.

@@ -204,7 +204,7 @@ impl Quotas {
         let others = txn.ctx.room.all[of] - had;
         let free = quota.saturating_sub(used).saturating_sub(others).saturating_sub(keeps);
         let may_come = others > 0
-            || need > free && txn.rows.quota_group(namespace).into_iter().any(|of| open_files.has_nameless(of));
+            || need > free && txn.rows.quota_group(namespace).into_iter().any(|of| open_files.has_unlinked(of));
         let amount = match free.checked_sub(need) {
             Some(left) => need + extra.min(left / SHARE),
             None if part || !may_come => free,

@@ -106,7 +106,7 @@ fn erase_entries(txn: &mut Transaction) -> Result<bool, Refusal> {
             }
             let is_dir = child.attr.kind == FileKind::Dir;
             tree::delete_name(txn, &if is_dir { Delete::Rmdir { dir, name } } else { Delete::Unlink { dir, name } })?;
-            std::mem::take(&mut txn.results.nameless).into_iter().for_each(|ino| tree::free(txn, ino));
+            std::mem::take(&mut txn.results.unlinked).into_iter().for_each(|ino| tree::free(txn, ino));
         }
     }
     txn.rows.put(&cursor, &dir);

@@ -153,10 +153,10 @@ impl Relocations {
         if !matches!(op, Op::Delete(_)) {
             return (Err(Refusal::Stale), Bytes::new());
         }
-        let earlier = txn.results.nameless.len();
+        let earlier = txn.results.unlinked.len();
         let done = perform(txn);
         // An open file would otherwise outlive its name and accept writes again.
-        txn.results.nameless.split_off(earlier).into_iter().for_each(|ino| tree::free(txn, ino));
+        txn.results.unlinked.split_off(earlier).into_iter().for_each(|ino| tree::free(txn, ino));
         done
     }
 

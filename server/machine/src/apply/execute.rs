@@ -188,13 +188,13 @@ impl Machine {
             // Freed rows must end after any mark between the request's changes.
             txn.ctx.at.index += request.then.len() as u32;
         }
-        self.clients.open_files.note_nameless(txn, &mut self.clients.sessions, id);
+        self.clients.open_files.note_unlinked(txn, &mut self.clients.sessions, id);
         self.clients.open_files.track_displaced(txn, request, results[0].is_ok());
         if let (Op::Upload(Upload::Link { ino, .. }), Ok(_)) = (op, &results[0])
             && request.modifier() == Some(&Modifier::Tmpfile)
         {
             // A linked `O_TMPFILE` file must survive its close.
-            self.clients.open_files.forget_nameless(*ino);
+            self.clients.open_files.forget_unlinked(*ino);
         }
         self.clients.sessions.notify_accessed(txn, id);
         tree::settle(txn);

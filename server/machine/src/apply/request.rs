@@ -174,7 +174,7 @@ impl Machine {
         txn.ctx.author = self.clients.sessions.author_of(txn, id, request);
         txn.ctx.is_restoring = self.retention.has_hold(session.namespace, id);
         txn.ctx.may_have_completed = request.local || request.seen.is_some();
-        txn.ctx.lineage = self.clients.uploads.quotable(txn.ctx.now, id, &session.lineage);
+        txn.ctx.lineage = self.clients.uploads.referenceable_sessions(txn.ctx.now, id, &session.lineage);
         txn.ctx.payload = request.payload.clone();
         txn.ctx.request_at = request.request_at;
         txn.ctx.time = request.time;

@@ -26,7 +26,7 @@ impl Machine {
         let frees_files = disk == DiskRoom::Full && !txn.ctx.has(Feature::HistoryPolicy);
         self.clients.locks.free_dormant_files(txn, &mut self.clients.open_files, |_| frees_files);
         self.link_displaced(txn);
-        self.clients.open_files.free_forsaken(txn);
+        self.clients.open_files.free_pending(txn);
         tree::free_orphans(txn);
         tree::charge_older_xattrs(txn);
         self.retention.expire_history(txn, &self.clients.sessions, !disk.is_enough());
@@ -42,7 +42,7 @@ impl Machine {
         self.clients.bursts.expire_bursts(txn, &mut self.clients.sessions, &self.clients.queue);
         self.accounts.forget_buckets(now);
         sessions::forget_old_results(txn);
-        if let Some(expired) = self.clients.uploads.expire_quotes(txn) {
+        if let Some(expired) = self.clients.uploads.expire_uploads(txn) {
             self.clients.quotas.drop_reserve(expired);
             transfers::forget(&mut txn.rows, expired);
             self.clients.forget_writer(txn, expired);
@@ -58,7 +58,7 @@ impl Machine {
             txn.ctx.namespace = ino.namespace();
             // After a refusal, the next tick tries again.
             if self.link_as_conflict(txn, ino).is_ok() {
-                self.clients.open_files.forget_nameless(ino);
+                self.clients.open_files.forget_unlinked(ino);
             }
             txn.results.reset_request();
         }

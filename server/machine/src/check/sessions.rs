@@ -15,7 +15,7 @@ impl Check<'_> {
         let live = self.live;
         let violations = &mut self.report.violations;
         for (id, session) in &live.sessions {
-            let lives_only = !live.ended.contains_key(id) && !live.quotable.contains_key(id);
+            let lives_only = !live.ended.contains_key(id) && !live.upload_deadlines.contains_key(id);
             violations.check(lives_only, || format!("session {id} is both live and ended"));
             violations.check(session.lineage.first() == Some(id), || {
                 format!("session {id} is not the first entry of its own lineage")
@@ -60,7 +60,7 @@ impl Check<'_> {
             let may_have = delegations.held.is_empty() || delegations.is_supported;
             violations.check(may_have, || format!("session {id} has a delegation but is not eligible for one"));
         }
-        for (ino, holders) in &live.nameless {
+        for (ino, holders) in &live.unlinked {
             for id in holders {
                 let has = live
                     .sessions
@@ -70,12 +70,12 @@ impl Check<'_> {
                 violations
                     .check(has, || format!("inode {} is kept for session {id}, which does not have it open", ino.0));
             }
-            let awaits_tick = live.forsaken.contains(ino) || live.v2.displaced.is_edited(*ino);
+            let awaits_tick = live.pending_free.contains(ino) || live.v2.displaced.is_edited(*ino);
             violations
                 .check(!holders.is_empty() || awaits_tick, || format!("inode {} is retained for no session", ino.0));
         }
         for id in live.reserves.values().flat_map(std::collections::BTreeMap::keys) {
-            let may_use = live.sessions.contains_key(id) || live.quotable.contains_key(id);
+            let may_use = live.sessions.contains_key(id) || live.upload_deadlines.contains_key(id);
             violations.check(may_use, || format!("session {id} has an unusable quota reservation"));
         }
         let order: BTreeSet<_> = live.ended.iter().map(|(id, mark)| (mark.at, *id)).collect();
@@ -102,7 +102,7 @@ impl Check<'_> {
                     "the size of retained replies is inconsistent".into()
                 });
                 violations
-                    .check(again.clients.uploads.quotable_order() == machine.clients.uploads.quotable_order(), || {
+                    .check(again.clients.uploads.expiry_order() == machine.clients.uploads.expiry_order(), || {
                         "the upload expiry index is inconsistent".into()
                     });
             }
@@ -188,8 +188,8 @@ impl Check<'_> {
             let Some((session, name)) = session.map(|id| SessionId(*id)).zip(name) else {
                 return violations.add(|| "a freed-chunk marker has an invalid chunk name".into());
             };
-            let quotable = live.sessions.contains_key(&session) || live.quotable.contains_key(&session);
-            violations.check(quotable && name.session == session, || {
+            let is_referenceable = live.sessions.contains_key(&session) || live.upload_deadlines.contains_key(&session);
+            violations.check(is_referenceable && name.session == session, || {
                 format!("the chunk {name} is marked as freed, but no session could reference it")
             });
         });

@@ -226,9 +226,9 @@ impl Check<'_> {
                 ino.0, seen.names, seen.named_in, own.parent
             )
         });
-        let holders = self.live.nameless.get(&ino);
-        let nameless = seen.names == 0 && !is_root;
-        violations.check(nameless == holders.is_some(), || {
+        let holders = self.live.unlinked.get(&ino);
+        let unlinked = seen.names == 0 && !is_root;
+        violations.check(unlinked == holders.is_some(), || {
             format!("inode {} has {} names, and is kept for {holders:?}", ino.0, seen.names)
         });
     }

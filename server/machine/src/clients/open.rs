@@ -172,7 +172,7 @@ impl Clients {
         self.sessions.add_session(txn, id, session, access);
         self.sessions.hold_or_send(&mut txn.results, to, reply, Bytes::new(), waits);
         self.sessions.inherit_delegations(txn, id, inherited.delegated);
-        self.open_files.tell_nameless(txn, &mut self.sessions, id);
+        self.open_files.announce_unlinked(txn, &mut self.sessions, id);
         Ok(())
     }
 
@@ -190,7 +190,7 @@ impl Clients {
             inherited.delegated.extend(session.delegations.held.keys());
             inherited.opened.extend(&session.opened);
             inherited.may_have_any_open |= session.may_have_any_open;
-            self.open_files.hand_on_nameless(id, by.session);
+            self.open_files.inherit_unlinked(id, by.session);
             self.suspend_session(txn, id, Vec::new());
         }
         match txn.rows.get::<EndedRow>(&ended_key(id)) {
@@ -202,7 +202,7 @@ impl Clients {
                     // A session that has just been ended tells of it twice: as it lived, and by its row.
                     if !inherited.opened.contains(ino) && txn.rows.exists(*ino) {
                         inherited.opened.insert(*ino);
-                        self.open_files.holds_nameless(*ino, by.session);
+                        self.open_files.add_holder(*ino, by.session);
                     }
                 }
                 if inherited.opened.len() > limits().opened {

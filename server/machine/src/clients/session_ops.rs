@@ -35,7 +35,7 @@ impl Clients {
                         continue;
                     }
                     if self.sessions.remove_opened(to.session, *ino) {
-                        self.open_files.closed(txn, to.session, *ino);
+                        self.open_files.close(txn, to.session, *ino);
                     }
                 }
                 tree::settle(txn);
@@ -85,7 +85,7 @@ impl Clients {
                     self.queue.wake_watchers(txn, &mut self.sessions);
                 }
                 // It has nothing open that a successor could use.
-                self.open_files.closed_all(txn, to.session);
+                self.open_files.close_all(txn, to.session);
                 self.sessions.clear_opened(to.session);
                 self.end_session(txn, to.session);
                 // Everything that it had written stands before this.

@@ -15,7 +15,7 @@ const MAX_ANCESTORS: usize = 16;
 const LINKS_PER_TICK: usize = 64;
 const MAX_EXTENSION_BYTES: usize = 16;
 
-/// The part of `OpenFilesState::nameless` that `Checked` requests have removed.
+/// The part of `OpenFilesState::unlinked` that `Checked` requests have removed.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Displaced {
     origins: BTreeMap<Ino, Origin>,
@@ -40,7 +40,7 @@ impl OpenFiles {
                 Op::Upload(Upload::Rename { to_dir: dir, to: name, .. }) | Op::Delete(Delete::Unlink { dir, name }),
             ) = request.op()
             && has_succeeded
-            && self.state.nameless.contains_key(&ino)
+            && self.state.unlinked.contains_key(&ino)
         {
             let parent = |dir: &Ino| txn.dir(*dir).ok()?.attr.parent.filter(|parent| parent != dir);
             let dirs = std::iter::successors(Some(*dir), parent).take(MAX_ANCESTORS).collect();
@@ -90,7 +90,7 @@ pub fn conflict_name(name: &Name, label: &str) -> Name {
     let dot = (name.len().saturating_sub(MAX_EXTENSION_BYTES).max(1)..name.len()).rfind(|at| name[*at] == b'.');
     let (stem, extension) = name.split_at(dot.unwrap_or(name.len()));
     let suffix = [format!(" (conflict mount {label})").as_bytes(), extension].concat();
-    let room = stem.len().min(Name::MAX_BYTES - suffix.len());
-    let kept = std::str::from_utf8(stem).map_or(room, |text| text.floor_char_boundary(room));
+    let max_stem_bytes = stem.len().min(Name::MAX_BYTES - suffix.len());
+    let kept = std::str::from_utf8(stem).map_or(max_stem_bytes, |text| text.floor_char_boundary(max_stem_bytes));
     Name::new(&[&stem[..kept], &suffix[..]].concat()).expect("the parts are valid and fit")
 }

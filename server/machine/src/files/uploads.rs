@@ -19,14 +19,14 @@ use proto::{LogTime, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Marks of freed chunks that one tick takes away.
-const AT_ONCE: usize = 256;
+const MARKERS_PER_TICK: usize = 256;
 
 /// The ended sessions whose uploads a successor may still reference.
 #[derive(Default)]
 pub struct Uploads {
     state: UploadsState,
     /// Ended sessions that may be quoted from, by when that ends; follows from [`UploadsState::deadlines`].
-    quotable_order: BTreeSet<(LogTime, SessionId)>,
+    expiry_order: BTreeSet<(LogTime, SessionId)>,
 }
 
 /// The part of [`Uploads`] that checkpoints store.
@@ -39,7 +39,7 @@ pub struct UploadsState {
 impl Uploads {
     pub fn restore(state: UploadsState) -> Uploads {
         let mut uploads = Uploads { state, ..Uploads::default() };
-        uploads.index_quotes();
+        uploads.index_deadlines();
         uploads
     }
 
@@ -51,12 +51,12 @@ impl Uploads {
         &self.state.deadlines
     }
 
-    pub fn quotable_order(&self) -> &BTreeSet<(LogTime, SessionId)> {
-        &self.quotable_order
+    pub fn expiry_order(&self) -> &BTreeSet<(LogTime, SessionId)> {
+        &self.expiry_order
     }
 
     /// Which of the sessions that `id` follows, itself included, it may quote from.
-    pub fn quotable(&self, now: LogTime, id: SessionId, lineage: &[SessionId]) -> Vec<SessionId> {
+    pub fn referenceable_sessions(&self, now: LogTime, id: SessionId, lineage: &[SessionId]) -> Vec<SessionId> {
         let in_time = |ended: &SessionId| self.state.deadlines.get(ended).is_some_and(|until| now < *until);
         lineage.iter().filter(|of| **of == id || in_time(of)).copied().collect()
     }
@@ -64,12 +64,12 @@ impl Uploads {
     /// A session has ended: its successors may quote its chunks for a while.
     /// Returns the session that had to make way.
     #[must_use]
-    pub fn quotable_for_now(&mut self, ctx: &RequestContext, id: SessionId) -> Option<SessionId> {
+    pub fn retain_for_successor(&mut self, ctx: &RequestContext, id: SessionId) -> Option<SessionId> {
         let until = ctx.now.plus_ms(limits().quote_ms);
         self.state.deadlines.insert(id, until);
-        self.quotable_order.insert((until, id));
+        self.expiry_order.insert((until, id));
         if self.state.deadlines.len() > MAX_ENDED
-            && let Some((_, first)) = self.quotable_order.pop_first()
+            && let Some((_, first)) = self.expiry_order.pop_first()
         {
             self.state.deadlines.remove(&first);
             return Some(first);
@@ -91,26 +91,26 @@ impl Uploads {
     /// Takes away the marks of a session whose time is over, some at a time.
     /// Returns that session after its last mark.
     #[must_use]
-    pub fn expire_quotes(&mut self, txn: &mut Transaction) -> Option<SessionId> {
-        let (until, id) = self.quotable_order.first().copied()?;
+    pub fn expire_uploads(&mut self, txn: &mut Transaction) -> Option<SessionId> {
+        let (until, id) = self.expiry_order.first().copied()?;
         if txn.ctx.now < until {
             return None;
         }
-        let marks: Vec<(Vec<u8>, ())> = txn.rows.list(&freed_prefix(id), AT_ONCE);
-        let last = marks.len() < AT_ONCE;
-        for (key, ()) in marks {
+        let markers: Vec<(Vec<u8>, ())> = txn.rows.list(&freed_prefix(id), MARKERS_PER_TICK);
+        let last = markers.len() < MARKERS_PER_TICK;
+        for (key, ()) in markers {
             txn.rows.delete(&key);
         }
         if last {
-            self.quotable_order.remove(&(until, id));
+            self.expiry_order.remove(&(until, id));
             self.state.deadlines.remove(&id);
         }
         last.then_some(id)
     }
 
     /// After a restore.
-    fn index_quotes(&mut self) {
-        self.quotable_order = self.state.deadlines.iter().map(|(id, until)| (*until, *id)).collect();
+    fn index_deadlines(&mut self) {
+        self.expiry_order = self.state.deadlines.iter().map(|(id, until)| (*until, *id)).collect();
     }
 }
 

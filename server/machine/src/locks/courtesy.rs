@@ -41,7 +41,7 @@ pub struct Dormant {
     pub user: UserName,
     pub namespace: NamespaceId,
     until: LogTime,
-    /// It is a holder in `OpenFilesState::nameless`.
+    /// It is a holder in `OpenFilesState::unlinked`.
     has_files: bool,
 }
 
@@ -57,8 +57,8 @@ impl Locks {
         if !self.state.courtesy.keeps_files_for(from) {
             return Vec::new();
         }
-        let files = open_files.nameless_of(from);
-        open_files.hand_on_nameless(from, to);
+        let files = open_files.unlinked_of(from);
+        open_files.inherit_unlinked(from, to);
         self.close_dormant_files(txn, open_files, from);
         files
     }
@@ -141,7 +141,7 @@ impl Locks {
     fn close_dormant_files(&mut self, txn: &mut Transaction, open_files: &mut OpenFiles, id: SessionId) {
         if let Some(dormant) = self.state.courtesy.dormant.get_mut(&id).filter(|dormant| dormant.has_files) {
             (dormant.has_files, txn.ctx.namespace) = (false, dormant.namespace);
-            open_files.closed_all(txn, id);
+            open_files.close_all(txn, id);
             tree::settle(txn);
         }
     }

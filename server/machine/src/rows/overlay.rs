@@ -83,7 +83,7 @@ impl Transaction<'_> {
             urgency: _,
             opened,
             accesses,
-            nameless,
+            unlinked,
             effects,
             notices,
             freed,
@@ -99,7 +99,7 @@ impl Transaction<'_> {
         (self.rows.digest, self.ledger) = (digest, ledger);
         let own = &mut self.results;
         (own.reads, own.changes, own.grants, own.created_locally) = (reads, changes, grants, created_locally);
-        (own.opened, own.accesses, own.nameless) = (opened, accesses, nameless);
+        (own.opened, own.accesses, own.unlinked) = (opened, accesses, unlinked);
         own.effects.extend(effects);
         own.notices.extend(notices);
         own.freed.extend(freed);

@@ -71,7 +71,7 @@ pub struct Results {
     /// What was read, by what covers its attributes.
     pub accesses: Vec<(Promise, Ino, Time)>,
     /// Inodes that have lost their last name.
-    pub nameless: Vec<Ino>,
+    pub unlinked: Vec<Ino>,
     pub effects: Vec<Effect>,
     pub notices: Vec<Notice>,
     /// Chunks that nothing refers to any more.
@@ -220,7 +220,7 @@ impl Results {
         self.created_locally.clear();
         self.opened.clear();
         self.accesses.clear();
-        self.nameless.clear();
+        self.unlinked.clear();
     }
 
     /// Whether the session works with this already, as it has made it by its own word.
@@ -285,7 +285,7 @@ impl Default for Results {
             urgency: Urgency::Awaited,
             opened: Vec::new(),
             accesses: Vec::new(),
-            nameless: Vec::new(),
+            unlinked: Vec::new(),
             effects: Vec::new(),
             notices: Vec::new(),
             freed: Vec::new(),

@@ -229,7 +229,7 @@ fn what_was_written_to_an_inode_whose_number_another_one_has_got_leaves_that_alo
 
 #[test]
 fn a_write_that_cannot_be_replayed_blocks_later_writes_to_its_file() {
-    use super::history::{chunk, quote};
+    use super::history::{chunk, write_reference};
     let mut world = World::new();
     world.raise();
     let mut first = world.open(1);
@@ -239,7 +239,7 @@ fn a_write_that_cannot_be_replayed_blocks_later_writes_to_its_file() {
     world.after_grace();
     let ticket = world.ticket(2);
     let mut back = world.open_ticket(&ticket, &[first.id]);
-    assert_eq!(world.again(&mut back, seen, quote(file, 0, chunk(first.id, 1))), Err(Refusal::ForeignChunk));
+    assert_eq!(world.again(&mut back, seen, write_reference(file, 0, chunk(first.id, 1))), Err(Refusal::ForeignChunk));
     for op in [write(file, 1000, 3, 3), truncate(file, 1000)] {
         assert_eq!(world.again(&mut back, seen, op), Err(Refusal::Stale));
     }

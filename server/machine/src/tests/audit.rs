@@ -111,7 +111,7 @@ proptest! {
         // With the last session goes the last reason to keep what has no name.
         ends.world.pass_ms(121_000);
         audit(&ends.world);
-        prop_assert!(ends.world.machine.clients.open_files.state().nameless.is_empty());
+        prop_assert!(ends.world.machine.clients.open_files.state().unlinked.is_empty());
         prop_assert!(!ends.world.machine.needs_ticks());
     }
 }

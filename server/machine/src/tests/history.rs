@@ -60,7 +60,7 @@ pub(super) fn chunk(session: SessionId, offset: u64) -> ChunkName {
     ChunkName { topic, epoch, partition: PARTITION, offset, index: 0, session, hash: [3; 32] }
 }
 
-pub(super) fn quote(ino: Ino, offset: u64, name: ChunkName) -> Op {
+pub(super) fn write_reference(ino: Ino, offset: u64, name: ChunkName) -> Op {
     let source = Source::Chunk(name);
     let piece = Piece { offset, len: 1000, source, chunk_from: 0, key: wrapped_key() };
     Op::Upload(Upload::Write { ino, at: WriteAt::Offsets, pieces: vec![piece], reserved: false })
@@ -74,7 +74,7 @@ fn what_has_ended_is_freed_when_it_is_old() {
     let id = c.id;
     let name = chunk(id, 7);
     let ino = world.mkfile(&mut c, ROOT, "f");
-    world.call(&mut c, quote(ino, 0, name)).unwrap();
+    world.call(&mut c, write_reference(ino, 0, name)).unwrap();
     pass(&mut world, &mut [&mut c], 2 * MINUTE);
     let effects = world.send(&mut c, unlink(ROOT, "f"));
     assert_eq!(unreferenced(&effects), []);
@@ -109,7 +109,7 @@ fn the_oldest_history_goes_when_it_takes_too_much() {
     world.kv.rows.insert(namespace_key(NAMESPACE), encode(&row));
     let mut freed = Vec::new();
     for offset in 0..8 {
-        let effects = world.send(&mut c, quote(ino, 0, chunk(id, offset)));
+        let effects = world.send(&mut c, write_reference(ino, 0, chunk(id, offset)));
         assert!(matches!(reply_of(&effects, &c).map(|reply| reply.result), Some(Ok(_))));
         freed.extend(unreferenced(&effects));
         assert!(namespace(&world).history_bytes <= 5000);
@@ -129,7 +129,7 @@ fn all_of_it_goes_while_a_disk_is_running_full() {
     let mut c = world.open(1);
     let name = chunk(c.id, 7);
     let ino = world.mkfile(&mut c, ROOT, "f");
-    world.call(&mut c, quote(ino, 0, name)).unwrap();
+    world.call(&mut c, write_reference(ino, 0, name)).unwrap();
     pass(&mut world, &mut [&mut c], 2 * MINUTE);
     world.call(&mut c, truncate(ino, 0)).unwrap();
     assert_eq!(unreferenced(&world.tick(500)), []);
@@ -171,13 +171,13 @@ fn what_was_freed_is_dead_for_good() {
     let id = c.id;
     let ino = world.mkfile(&mut c, ROOT, "f");
     let name = chunk(id, 7);
-    world.call(&mut c, quote(ino, 0, name)).unwrap();
+    world.call(&mut c, write_reference(ino, 0, name)).unwrap();
     // Quoted twice, it is freed with its second reference.
-    world.call(&mut c, quote(ino, 5000, name)).unwrap();
+    world.call(&mut c, write_reference(ino, 5000, name)).unwrap();
     assert_eq!(unreferenced(&world.send(&mut c, truncate(ino, 5000))), []);
-    world.call(&mut c, quote(ino, 5000, name)).unwrap();
+    world.call(&mut c, write_reference(ino, 5000, name)).unwrap();
     assert_eq!(unreferenced(&world.send(&mut c, truncate(ino, 0))), [name]);
-    assert_eq!(world.call(&mut c, quote(ino, 0, name)), Err(Refusal::ForeignChunk));
+    assert_eq!(world.call(&mut c, write_reference(ino, 0, name)), Err(Refusal::ForeignChunk));
     // Nor may content be quoted that came in a request and is there no more.
     world.call_with(&mut c, write(ino, 0, 10, 5), &[1; 5]).unwrap();
     let inline = match world.call(&mut c, Op::View(View::Extents { ino, from: 0, limit: 1 })) {
@@ -185,14 +185,14 @@ fn what_was_freed_is_dead_for_good() {
         other => panic!("{other:?}"),
     };
     world.call(&mut c, truncate(ino, 0)).unwrap();
-    assert_eq!(world.call(&mut c, quote(ino, 0, inline)), Err(Refusal::ForeignChunk));
+    assert_eq!(world.call(&mut c, write_reference(ino, 0, inline)), Err(Refusal::ForeignChunk));
     audit(&world);
 
     // A successor knows it too, and the mark goes when nobody could quote it anyway.
     let ticket = world.ticket(2);
     let mut d = world.open_ticket(&ticket, &[c.id]);
-    assert_eq!(world.call(&mut d, quote(ino, 0, name)), Err(Refusal::ForeignChunk));
-    world.call(&mut d, quote(ino, 0, chunk(id, 8))).unwrap();
+    assert_eq!(world.call(&mut d, write_reference(ino, 0, name)), Err(Refusal::ForeignChunk));
+    world.call(&mut d, write_reference(ino, 0, chunk(id, 8))).unwrap();
     assert_eq!(count(&world, table::FREED), 1);
     audit(&world);
     pass(&mut world, &mut [&mut d], 5 * MINUTE);
@@ -206,10 +206,10 @@ fn what_is_freed_by_a_change_that_has_waited_is_dead_for_the_next_one() {
     let mut world = World::new();
     let (mut c, mut holder) = (world.open(1), world.open(DELEGABLE));
     let (ino, name) = (world.mkfile(&mut c, ROOT, "f"), chunk(c.id, 7));
-    world.call(&mut c, quote(ino, 0, name)).unwrap();
+    world.call(&mut c, write_reference(ino, 0, name)).unwrap();
     world.pass_ms(LEASE_MS);
     world.call(&mut holder, lookup(ROOT, "nothing")).unwrap_err();
-    for op in [truncate(ino, 0), quote(ino, 0, name)] {
+    for op in [truncate(ino, 0), write_reference(ino, 0, name)] {
         assert_eq!(world.call(&mut c, op), Ok(Outcome::Waiting));
     }
     let effects = world.send(&mut holder, Op::Session(SessionOp::Undelegated));
@@ -228,11 +228,11 @@ fn a_successor_quotes_for_a_while() {
     let mut d = world.open_ticket(&ticket, &[c.id]);
     world.restart();
     pass(&mut world, &mut [&mut d], 4 * MINUTE);
-    world.call(&mut d, quote(ino, 0, chunk(id, 1))).unwrap();
+    world.call(&mut d, write_reference(ino, 0, chunk(id, 1))).unwrap();
     pass(&mut world, &mut [&mut d], 2 * MINUTE);
-    assert_eq!(world.call(&mut d, quote(ino, 0, chunk(id, 2))), Err(Refusal::ForeignChunk));
+    assert_eq!(world.call(&mut d, write_reference(ino, 0, chunk(id, 2))), Err(Refusal::ForeignChunk));
     // What is referred to can be.
-    world.call(&mut d, quote(ino, 5000, chunk(id, 1))).unwrap();
+    world.call(&mut d, write_reference(ino, 5000, chunk(id, 1))).unwrap();
     assert!(!world.machine.is_live(c.id) && world.machine.is_live(d.id));
     audit(&world);
 }

@@ -139,16 +139,16 @@ fn only_own_or_referenced_chunks_may_be_quoted() {
         session: a.id,
         hash: [3; 32],
     };
-    let quote = |ino, at| {
+    let write_reference = |ino, at| {
         let piece = Piece { offset: 0, len: 9, source: Source::Chunk(chunk), chunk_from: 1, key: wrapped_key() };
         Op::Upload(Upload::Write { ino, at, pieces: vec![piece], reserved: false })
     };
     let ino = world.mkfile(&mut b, ROOT, "f");
-    assert_eq!(world.call(&mut b, quote(ino, WriteAt::Offsets)), Err(Refusal::ForeignChunk));
-    let effects = world.send(&mut a, quote(ino, WriteAt::Offsets));
+    assert_eq!(world.call(&mut b, write_reference(ino, WriteAt::Offsets)), Err(Refusal::ForeignChunk));
+    let effects = world.send(&mut a, write_reference(ino, WriteAt::Offsets));
     let to_confirm: Vec<PushNo> = notifications(&effects, &b).iter().map(|(n, _)| *n).collect();
     world.send(&mut b, Op::Session(SessionOp::Confirm { pushes: to_confirm }));
-    let effects = world.send(&mut b, quote(ino, WriteAt::End));
+    let effects = world.send(&mut b, write_reference(ino, WriteAt::End));
     assert!(notifications(&effects, &a).len() == 1 && reply_of(&effects, &b).is_none());
     let confirmed = world.send(&mut a, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1)] }));
     assert_eq!(entry(reply_of(&confirmed, &b).unwrap().result).size, 18);

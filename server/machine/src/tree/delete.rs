@@ -65,7 +65,7 @@ pub(super) fn lose_name(txn: &mut Transaction, old: InodeRow) -> Attr {
     }
     if new.attr.nlink == 0 {
         txn.results.changes.extend([Promise::Inode(ino), Promise::Content(ino)]);
-        txn.results.nameless.push(ino);
+        txn.results.unlinked.push(ino);
         history::note_loss(txn, &old);
         history::identity::note_unlinked(txn, ino);
     }

@@ -61,7 +61,7 @@ fn tmpfile(txn: &mut Transaction, dir: Ino, new: &NewInode) -> Result<Outcome, R
     txn.rows.put(&inode_key(ino), &InodeRow::new(attr.clone(), txn.ctx.begin(), history::first_writer(&txn.ctx)));
     txn.results.grants.extend([Promise::Dir(dir), Promise::Inode(ino), Promise::Content(ino)]);
     txn.results.opened.push(ino);
-    txn.results.nameless.push(ino);
+    txn.results.unlinked.push(ino);
     Ok(Outcome::Entry(attr))
 }
 

@@ -286,7 +286,7 @@ pub(super) fn checked_pieces(txn: &mut Transaction, base: u64, pieces: &[Piece])
         }
         let chunk = match &piece.source {
             Source::Chunk(name) => {
-                if !may_quote(txn, name) {
+                if !may_reference(txn, name) {
                     return Err(Refusal::ForeignChunk);
                 }
                 *name
@@ -313,7 +313,7 @@ fn inline_name(ctx: &RequestContext, index: u32, from: u32, len: u32) -> Result<
 }
 
 /// Whether this request may quote a chunk.
-fn may_quote(txn: &mut Transaction, name: &ChunkName) -> bool {
+fn may_reference(txn: &mut Transaction, name: &ChunkName) -> bool {
     if txn.is_referenced(name) {
         return true;
     }

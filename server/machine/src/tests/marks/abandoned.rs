@@ -1,7 +1,7 @@
 //! What abandoned and refused uploads leave behind.
 
 use super::*;
-use crate::tests::history::{chunk, quote};
+use crate::tests::history::{chunk, write_reference};
 use crate::{AccountRecord, is_referenced, rows::table};
 
 const PARTIAL: &str = ".kfs-part-0123456789ab-7-0123456789ab";
@@ -17,7 +17,7 @@ fn transfer(version: u32) -> User {
 fn is_kept(mut user: User, names: &[&str]) -> bool {
     let ino = user.world.mkfile(&mut user.client, ROOT, names[0]);
     let chunks = Vec::from_iter((0..20).map(|offset| chunk(user.client.id, offset)));
-    chunks.iter().for_each(|name| user.change(quote(ino, name.offset * 1000, *name)));
+    chunks.iter().for_each(|name| user.change(write_reference(ino, name.offset * 1000, *name)));
     let mut marks = vec![user.mark(When::Now)];
     for pair in names.windows(2) {
         user.change(rename((ROOT, pair[0]), (ROOT, pair[1])));
@@ -59,9 +59,9 @@ fn a_write_over_the_quota_frees_only_its_unreferenced_chunk() {
         user.world.server_record(ServerRecord::Quota { namespace: NAMESPACE, quota, decision });
         user.reopen();
         let (ino, id) = (user.world.mkfile(&mut user.client, ROOT, "file"), user.client.id);
-        user.change(quote(ino, 0, chunk(id, 0)));
-        let refused =
-            [0, 1].map(|offset| freed(&user.world.send(&mut user.client, quote(ino, 1000, chunk(id, offset)))));
+        user.change(write_reference(ino, 0, chunk(id, 0)));
+        let refused = [0, 1]
+            .map(|offset| freed(&user.world.send(&mut user.client, write_reference(ino, 1000, chunk(id, offset)))));
         assert_eq!(refused, [0, expected]);
         audit(&user.world);
     }
@@ -71,7 +71,7 @@ fn a_write_over_the_quota_frees_only_its_unreferenced_chunk() {
 fn a_server_cannot_discard_the_uploads_of_a_session_with_a_journal() {
     for (mut user, expected) in [(User::new(), 0), (transfer(4), 1)] {
         let (ino, session) = (user.world.mkfile(&mut user.client, ROOT, PARTIAL), user.client.id);
-        user.change(quote(ino, 0, chunk(session, 0)));
+        user.change(write_reference(ino, 0, chunk(session, 0)));
         let chunks = vec![chunk(session, 0), chunk(session, 1), chunk(SessionId([77; 16]), 2)];
         let record = user.world.sealed_server_body(&AccountRecord::DiscardUploads { session, chunks });
         assert_eq!(freed(&user.world.effects(&record)), expected);
