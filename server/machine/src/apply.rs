@@ -97,7 +97,7 @@ impl Machine {
                 self.resume_queued(&mut txn);
                 self.clients.uploads.mark_freed(&mut txn, &self.clients.sessions);
                 #[cfg(feature = "simulation")]
-                self.clients.quotas.tell_room(&mut txn, &self.clients.sessions);
+                self.clients.quotas.report_quota(&mut txn, &self.clients.sessions);
                 self.referenced_before = self.referenced_before.max((at.epoch, txn.results.referenced_before));
                 self.has_orphans = txn.ledger.has_orphans;
                 self.notices.append(&mut txn.results.notices);

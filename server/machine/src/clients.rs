@@ -51,12 +51,12 @@ impl Clients {
         bound_results(&mut results, MAX_RESULTS_BYTES);
         // No successor may use the reservation, and it would block the owner's quota for a day.
         if self.sessions.drop_access(id).is_some_and(|access| access.is_outdated) {
-            self.quotas.drop_reserve(id);
+            self.quotas.drop_reservation(id);
         }
         self.flushes.reset_retries(id);
         tree::drop_inode_ranges(txn, id);
         if let Some(evicted) = self.uploads.retain_for_successor(&txn.ctx, id) {
-            self.quotas.drop_reserve(evicted);
+            self.quotas.drop_reservation(evicted);
             transfers::forget(&mut txn.rows, evicted);
             self.forget_writer(txn, evicted);
         }

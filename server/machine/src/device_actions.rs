@@ -24,7 +24,7 @@ pub fn record(txn: &mut Transaction, by: &Caller, share: Option<&ShareRow>, kind
     let Some(key) = list_key(by, &kind).filter(|_| txn.ctx.has(Feature::DeviceActions)) else { return };
     let mut list = unexpired(txn, &key);
     if list.is_empty() {
-        make_room(txn, by.home);
+        evict_lists(txn, by.home);
     }
     let (time, expiry) = (txn.ctx.append_ms.map_or(txn.ctx.time, Time::from_millis), txn.ctx.now.plus_ms(LIFETIME_MS));
     let (action, is_full) =
@@ -65,7 +65,7 @@ fn unexpired(txn: &mut Transaction, key: &[u8]) -> List {
     list
 }
 
-fn make_room(txn: &mut Transaction, home: NamespaceId) {
+fn evict_lists(txn: &mut Transaction, home: NamespaceId) {
     let mut lists = lists(txn, home);
     lists.sort();
     let expired = lists.partition_point(|(expiry, _)| *expiry <= txn.ctx.now);

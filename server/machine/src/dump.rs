@@ -10,7 +10,7 @@ use super::cluster::{Cluster, ClusterState, Incarnation, Registered};
 use super::features::Feature;
 use super::files::{Displaced, OpenFiles, OpenFilesState, Uploads, UploadsState};
 use super::history::Gaps;
-use super::locks::{Courtesy, Locks, LocksState};
+use super::locks::{CourtesyLocks, Locks, LocksState};
 use super::queue::{Bursts, Flushes, Queue, QueueState, QueuedRequest, WaitReason, Watchers};
 use super::quota::{Quotas, QuotasState};
 use super::retention::{Cleanup, Holds, Retention, RetentionState};
@@ -56,7 +56,7 @@ pub(super) struct MemoryState {
     pub servers: BTreeMap<ServerId, Registered>,
     #[serde(default)]
     pub upload_deadlines: BTreeMap<SessionId, LogTime>,
-    pub reserves: BTreeMap<NamespaceId, BTreeMap<SessionId, Each<u64>>>,
+    pub reservations: BTreeMap<NamespaceId, BTreeMap<SessionId, Each<u64>>>,
     #[serde(default)]
     pub history_turn: NamespaceId,
     #[serde(default)]
@@ -97,8 +97,8 @@ pub(super) struct MemoryStateV2 {
     pub access: BTreeMap<SessionId, Access>,
     /// Partition 0: revocations that are not in force everywhere yet.
     pub revocations: Vec<Revocation>,
-    #[serde(skip_serializing_if = "Courtesy::is_empty")]
-    pub courtesy: Courtesy,
+    #[serde(skip_serializing_if = "CourtesyLocks::is_empty")]
+    pub courtesy: CourtesyLocks,
     #[serde(skip_serializing_if = "Displaced::is_empty")]
     pub displaced: Displaced,
     #[serde(skip_serializing_if = "UnseenFiles::is_empty")]
@@ -175,7 +175,10 @@ impl Machine {
                 }),
                 uploads: Uploads::restore(UploadsState { deadlines: live.upload_deadlines }),
                 locks: Locks::restore(LocksState { files: live.locks, courtesy: live.v2.courtesy }),
-                quotas: Quotas::restore(QuotasState { reserves: live.reserves, disk_full_since: live.disk_full_since }),
+                quotas: Quotas::restore(QuotasState {
+                    reservations: live.reservations,
+                    disk_full_since: live.disk_full_since,
+                }),
                 bursts: live.v3.bursts,
                 flushes: live.v3.flushes,
             },
@@ -218,7 +221,7 @@ impl Machine {
             buckets: accounts.buckets,
             servers: cluster.servers,
             upload_deadlines: uploads.deadlines,
-            reserves: quotas.reserves,
+            reservations: quotas.reservations,
             history_turn: retention.history_turn,
             grace_until: sessions.grace_until,
             locks: locks.files,

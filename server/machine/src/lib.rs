@@ -204,10 +204,10 @@ impl Machine {
 
     /// How much there is of what comes and goes, for administrators.
     pub fn activity(&self) -> Activity {
-        let reserved = self.clients.quotas.reserves().values().flat_map(BTreeMap::values);
+        let reserved = self.clients.quotas.reservations().values().flat_map(BTreeMap::values);
         Activity {
             sessions: self.clients.sessions.live().len() as u64,
-            locks: self.clients.locks.holdings().all(),
+            locks: self.clients.locks.lock_counts().all(),
             waiting: self.clients.queue.queued().len() as u64,
             reserved_bytes: reserved.fold(0, |all: u64, has| all.saturating_add(has.bytes)),
         }

@@ -9,7 +9,7 @@
 
 mod courtesy;
 
-pub(super) use courtesy::Courtesy;
+pub(super) use courtesy::CourtesyLocks;
 
 use super::features::Feature;
 use super::queue::{Queue, WaitReason};
@@ -24,25 +24,25 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Requests that wait for one on a file.
 const MAX_WAITING_ON_FILE: usize = 256;
 /// Locks looked at in search of one deadlock; a larger circle is not found.
-const DEADLOCK_STEPS: usize = 65_536;
+const MAX_DEADLOCK_STEPS: usize = 65_536;
 
 /// The locks of live and dormant sessions.
 #[derive(Default)]
 pub struct Locks {
     state: LocksState,
-    holdings: Holdings,
+    lock_counts: LockCounts,
 }
 
 /// The part of [`Locks`] that checkpoints store.
 #[derive(Clone, Default)]
 pub struct LocksState {
     pub files: BTreeMap<Ino, Shared<FileLocks>>,
-    pub courtesy: Courtesy,
+    pub courtesy: CourtesyLocks,
 }
 
 /// How many locks each session has, in all and by file. Follows from the files' locks.
 #[derive(Default, PartialEq, Eq)]
-pub struct Holdings(BTreeMap<SessionId, (usize, BTreeMap<Ino, usize>)>);
+pub struct LockCounts(BTreeMap<SessionId, (usize, BTreeMap<Ino, usize>)>);
 
 impl Locks {
     pub fn restore(state: LocksState) -> Locks {
@@ -55,8 +55,8 @@ impl Locks {
         &self.state
     }
 
-    pub fn holdings(&self) -> &Holdings {
-        &self.holdings
+    pub fn lock_counts(&self) -> &LockCounts {
+        &self.lock_counts
     }
 
     pub fn files(&self) -> &BTreeMap<Ino, Shared<FileLocks>> {
@@ -68,7 +68,7 @@ impl Locks {
         for (ino, file) in &self.state.files {
             let sessions: BTreeSet<SessionId> = file.held().iter().map(|held| held.session).collect();
             for id in sessions {
-                self.holdings.set(id, *ino, file.held_by(id));
+                self.lock_counts.set(id, *ino, file.held_by(id));
             }
         }
     }
@@ -87,7 +87,7 @@ impl Locks {
             LockOp::Test { ino, lock } => {
                 txn.results.reads_inode(*ino);
                 txn.inode(*ino)?;
-                let wants = wanted(to.session, *lock)?;
+                let wants = validate_lock(to.session, *lock)?;
                 let holder = self.state.files.get(ino).and_then(|file| file.holder(&wants));
                 if holder.is_none() {
                     self.state.courtesy.reported_free(*ino, &wants);
@@ -108,7 +108,7 @@ impl Locks {
     }
 
     fn locks_of(&self, id: SessionId) -> Vec<(Ino, Held)> {
-        let files = self.holdings.0.get(&id).into_iter().flat_map(|(_, files)| files.keys());
+        let files = self.lock_counts.0.get(&id).into_iter().flat_map(|(_, files)| files.keys());
         let all = files.flat_map(|ino| self.state.files[ino].held().iter().map(|held| (*ino, *held)));
         all.filter(|(_, held)| held.session == id).collect()
     }
@@ -131,8 +131,8 @@ impl Locks {
             return false;
         }
         for lock in locks {
-            match wanted(id, *lock) {
-                Ok(wants) if !self.is_blocked(ino, &wants) && self.has_room(ino, &wants) => {
+            match validate_lock(id, *lock) {
+                Ok(wants) if !self.is_blocked(ino, &wants) && self.is_within_limits(ino, &wants) => {
                     self.take_lock(version, ino, wants)
                 }
                 _ => {
@@ -157,22 +157,22 @@ impl Locks {
         let id = txn.ctx.by;
         txn.results.reads_inode(ino);
         txn.inode(ino)?;
-        let wants = wanted(id, lock)?;
+        let wants = validate_lock(id, lock)?;
         // Only whoever gets the lock is shown anything of the file: that one waits is told at once.
         txn.results.reads.clear();
-        let mut given_up = false;
-        if lock.owner.kind == LockKind::Flock && !self.has_already(ino, &wants) {
-            given_up = self.edit_locks(ino, id, |file| file.give_up(id, lock.owner, LockRange::WHOLE));
+        let mut was_released = false;
+        if lock.owner.kind == LockKind::Flock && !self.is_held(ino, &wants) {
+            was_released = self.edit_locks(ino, id, |file| file.give_up(id, lock.owner, LockRange::WHOLE));
         }
         if !self.is_blocked(ino, &wants) {
-            if !self.has_room(ino, &wants) {
+            if !self.is_within_limits(ino, &wants) {
                 return Err(Refusal::NoLocks);
             }
             txn.results.reads_inode(ino);
-            self.grant_lock(txn, sessions, queue, ino, wants, given_up);
+            self.grant_lock(txn, sessions, queue, ino, wants, was_released);
             return Ok(Outcome::Locked(locked(txn, ino)));
         }
-        if given_up {
+        if was_released {
             self.wake(txn, sessions, queue, ino);
         }
         let to = waiter.ok_or(Refusal::WouldBlock)?;
@@ -223,7 +223,7 @@ impl Locks {
     /// The session has ended: what it had is free.
     pub fn end_locks(&mut self, txn: &mut Transaction, sessions: &mut Sessions, queue: &mut Queue, id: SessionId) {
         let waited = queue.waits_for_locks(id);
-        let held = self.holdings.0.get(&id).into_iter().flat_map(|(_, files)| files.keys().copied());
+        let held = self.lock_counts.0.get(&id).into_iter().flat_map(|(_, files)| files.keys().copied());
         let files: BTreeSet<Ino> = waited.chain(held).collect();
         queue.remove_session(id);
         if planted(Bug::LockOutlivesSession) {
@@ -238,14 +238,14 @@ impl Locks {
     /// Every session ends at once: nobody is to be woken.
     pub fn drop_locks(&mut self) {
         self.state.files.clear();
-        self.holdings = Holdings::default();
+        self.lock_counts = LockCounts::default();
     }
 
     pub fn stop_waiting_for_lock(&mut self, ino: Ino, id: SessionId, number: RequestNo) {
         self.edit_locks(ino, id, |file| file.stop_waiting(id, number));
     }
 
-    fn has_already(&self, ino: Ino, wants: &Held) -> bool {
+    fn is_held(&self, ino: Ino, wants: &Held) -> bool {
         self.state.files.get(&ino).is_some_and(|file| file.held().contains(wants))
     }
 
@@ -254,8 +254,8 @@ impl Locks {
     }
 
     /// Whether file and session may have what there is when this has been taken.
-    fn has_room(&self, ino: Ino, wants: &Held) -> bool {
-        let total = self.holdings.total(wants.session);
+    fn is_within_limits(&self, ino: Ino, wants: &Held) -> bool {
+        let total = self.lock_counts.total(wants.session);
         let Some(file) = self.state.files.get(&ino) else { return total < MAX_HELD_BY_SESSION };
         // One that is cut leaves two more at most.
         if file.held().len() + 2 <= MAX_HELD_ON_FILE && total + 2 <= MAX_HELD_BY_SESSION {
@@ -275,7 +275,7 @@ impl Locks {
         if file.is_empty() {
             self.state.files.remove(&ino);
         }
-        self.holdings.set(id, ino, count);
+        self.lock_counts.set(id, ino, count);
         done
     }
 
@@ -294,14 +294,14 @@ impl Locks {
         queue: &mut Queue,
         ino: Ino,
         wants: Held,
-        given_up: bool,
+        was_released: bool,
     ) {
         let is_downgrade = self.state.files.get(&ino).is_some_and(|file| file.is_downgrade(&wants));
         self.take_lock(txn.ctx.version, ino, wants);
-        if is_downgrade || given_up {
+        if is_downgrade || was_released {
             self.wake(txn, sessions, queue, ino);
         }
-        self.break_circles(txn, sessions, queue, ino, &[wants]);
+        self.refuse_deadlocked_waiters(txn, sessions, queue, ino, &[wants]);
     }
 
     /// Something was given up: whoever can go on does, in the order of coming.
@@ -319,7 +319,7 @@ impl Locks {
                 continue;
             }
             self.edit_locks(ino, wants.session, |file| file.stop_waiting(wants.session, number));
-            let result = match self.has_room(ino, &wants) {
+            let result = match self.is_within_limits(ino, &wants) {
                 true => {
                     // What it had before and gives up by this may be what an earlier one waits for.
                     if self.state.files.get(&ino).is_some_and(|file| file.is_downgrade(&wants)) {
@@ -331,13 +331,13 @@ impl Locks {
                 }
                 false => Err(Refusal::NoLocks),
             };
-            queue.complete(txn, sessions, wants.session, number, result, &shown(ino));
+            queue.complete(txn, sessions, wants.session, number, result, &leases_of_inode(ino));
         }
-        self.break_circles(txn, sessions, queue, ino, &granted);
+        self.refuse_deadlocked_waiters(txn, sessions, queue, ino, &granted);
     }
 
     /// These locks have just been granted: whoever waits for one of them and so would wait for itself is refused.
-    fn break_circles(
+    fn refuse_deadlocked_waiters(
         &mut self,
         txn: &mut Transaction,
         sessions: &mut Sessions,
@@ -365,17 +365,17 @@ impl Locks {
         let mut seen = BTreeSet::new();
         // By session: many owners of one may stand in the way, and have to be looked for in what it waits for.
         let mut waits = BTreeMap::new();
-        let mut found = self.owners_before(ino, wants, &mut steps);
+        let mut found = self.blocking_owners(ino, wants, &mut steps);
         while let Some((session, owner)) = found.pop() {
             if (session, owner) == requester {
                 return true;
             }
-            if steps > DEADLOCK_STEPS || !seen.insert((session, owner)) {
+            if steps > MAX_DEADLOCK_STEPS || !seen.insert((session, owner)) {
                 continue;
             }
             let of_session = waits.entry(session).or_insert_with(|| self.waits_by_owner(queue, session));
             for (ino, wants) in of_session.get(&owner).into_iter().flatten() {
-                found.extend(self.owners_before(*ino, wants, &mut steps));
+                found.extend(self.blocking_owners(*ino, wants, &mut steps));
             }
         }
         false
@@ -395,7 +395,7 @@ impl Locks {
     }
 
     /// The processes that stand in a lock's way.
-    fn owners_before(&self, ino: Ino, wants: &Held, steps: &mut usize) -> Vec<(SessionId, LockOwner)> {
+    fn blocking_owners(&self, ino: Ino, wants: &Held, steps: &mut usize) -> Vec<(SessionId, LockOwner)> {
         let Some(file) = self.state.files.get(&ino) else { return Vec::new() };
         *steps += file.held().len() + 1;
         let blockers = file.blockers(wants).map(|held| (held.session, held.lock.owner));
@@ -403,7 +403,7 @@ impl Locks {
     }
 }
 
-impl Holdings {
+impl LockCounts {
     fn total(&self, id: SessionId) -> usize {
         self.0.get(&id).map_or(0, |(total, _)| *total)
     }
@@ -424,15 +424,15 @@ impl Holdings {
 }
 
 /// What others are delegated that a request about locks of this session has to wait for.
-pub fn answered_elsewhere(sessions: &Sessions, id: SessionId, op: &LockOp) -> BTreeSet<Promise> {
-    let asks = match op {
+pub fn blocking_delegations(sessions: &Sessions, id: SessionId, op: &LockOp) -> BTreeSet<Promise> {
+    let needed = match op {
         LockOp::Lock { ino, .. } | LockOp::Test { ino, .. } => Some(Promise::Content(*ino)),
         // It gives up what the session has here, and then nobody else is delegated it.
         LockOp::Unlock { .. } => None,
     };
     let is_elsewhere =
         |lease: &Promise| sessions.is_delegated_to_other(lease, id) && !planted(Bug::LockIgnoresDelegation);
-    asks.into_iter().filter(is_elsewhere).collect()
+    needed.into_iter().filter(is_elsewhere).collect()
 }
 
 /// One of which the mount cannot tell what it is may be a process's; and what another kind would give up to get more this one
@@ -442,13 +442,13 @@ fn may_deadlock(owner: &LockOwner) -> bool {
 }
 
 /// What a request asks for, if it can be had at all.
-fn wanted(session: SessionId, lock: Lock) -> Result<Held, Refusal> {
+fn validate_lock(session: SessionId, lock: Lock) -> Result<Held, Refusal> {
     let fits = lock.range.is_valid() && (lock.owner.kind != LockKind::Flock || lock.range == LockRange::WHOLE);
     if fits { Ok(Held { session, lock }) } else { Err(Refusal::Invalid) }
 }
 
 /// What somebody comes to see by having a lock: all that was written under it before.
-fn shown(ino: Ino) -> [Promise; 3] {
+fn leases_of_inode(ino: Ino) -> [Promise; 3] {
     [Promise::Inode(ino), Promise::Dir(ino), Promise::Content(ino)]
 }
 

@@ -10,7 +10,7 @@
 
 use super::files::OpenFiles;
 use super::queue::Queue;
-use super::rows::{NamespaceRow, RequestContext, Room, Rows, Transaction, claimed, namespace_key};
+use super::rows::{Allowance, NamespaceRow, RequestContext, Rows, Transaction, namespace_key, reserved_amount};
 use super::sessions::{self, ReplyTo, Sessions};
 use super::{history, tree};
 use proto::message::{Each, Op, Outcome, Quota, Refusal, Resource};
@@ -19,7 +19,7 @@ use proto::{NamespaceId, Position, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Of what is left, a session gets at most this part beyond what it needs.
-const SHARE: u64 = 16;
+const EXTRA_RESERVATION_DIVISOR: u64 = 16;
 
 /// What a session may say that it had answered before it heard of the quota: more than a mount buffers, and more inodes
 /// than it gives before their requests.
@@ -34,7 +34,7 @@ pub struct Quotas {
 #[derive(Clone)]
 pub struct QuotasState {
     /// What sessions have reserved under a quota, and ended ones for their successors. Each has something.
-    pub reserves: BTreeMap<NamespaceId, BTreeMap<SessionId, Each<u64>>>,
+    pub reservations: BTreeMap<NamespaceId, BTreeMap<SessionId, Each<u64>>>,
     /// Since when the answering server's disk has been full.
     pub disk_full_since: Option<Position>,
 }
@@ -57,8 +57,8 @@ impl Quotas {
         &self.state
     }
 
-    pub fn reserves(&self) -> &BTreeMap<NamespaceId, BTreeMap<SessionId, Each<u64>>> {
-        &self.state.reserves
+    pub fn reservations(&self) -> &BTreeMap<NamespaceId, BTreeMap<SessionId, Each<u64>>> {
+        &self.state.reservations
     }
 
     pub fn disk_full_since(&self) -> Option<Position> {
@@ -85,30 +85,34 @@ impl Quotas {
             .live()
             .values()
             .map(|session| session.namespace)
-            .chain(self.state.reserves.keys().copied())
+            .chain(self.state.reservations.keys().copied())
             .collect();
         for namespace in namespaces {
             let quota = txn.rows.quota(namespace);
             for of in Resource::ALL.into_iter().filter(|of| quota[*of].is_none()) {
-                if full { limit(txn, sessions, namespace, of) } else { self.unlimit(sessions, namespace, of) }
+                if full {
+                    announce_limit(txn, sessions, namespace, of)
+                } else {
+                    self.lift_limit(sessions, namespace, of)
+                }
             }
         }
     }
 
     /// What a session's request may add.
-    pub fn room(&self, sessions: &Sessions, id: SessionId) -> Room {
-        let Some(session) = sessions.live().get(&id) else { return Room::default() };
+    pub fn allowance(&self, sessions: &Sessions, id: SessionId) -> Allowance {
+        let Some(session) = sessions.live().get(&id) else { return Allowance::default() };
         let home = quota_namespace(sessions, id, session.namespace);
         let all = self.reserved(home);
-        let own = self.state.reserves.get(&home).and_then(|reserves| reserves.get(&id));
+        let own = self.state.reservations.get(&home).and_then(|reservations| reservations.get(&id));
         let own = own.copied().unwrap_or_default();
-        Room { unlimited: session.unlimited, own, all, disk_full: self.is_disk_full() }
+        Allowance { unlimited: session.unlimited, own, all, disk_full: self.is_disk_full() }
     }
 
     /// What sessions have reserved in a namespace, all together.
     fn reserved(&self, namespace: NamespaceId) -> Each<u64> {
-        let reserves = self.state.reserves.get(&namespace).into_iter().flat_map(BTreeMap::values);
-        reserves.fold(Each::default(), |all: Each<u64>, more| Each::of(|of| all[of].saturating_add(more[of])))
+        let reservations = self.state.reservations.get(&namespace).into_iter().flat_map(BTreeMap::values);
+        reservations.fold(Each::default(), |all: Each<u64>, more| Each::of(|of| all[of].saturating_add(more[of])))
     }
 
     /// Takes what was reserved for these changes from their session, which counts that from when it sends them.
@@ -119,48 +123,56 @@ impl Quotas {
         id: SessionId,
         ops: impl Iterator<Item = &'a Op>,
     ) {
-        let mut room = ctx.room;
-        ops.for_each(|op| room.spend(op));
+        let mut allowance = ctx.allowance;
+        ops.for_each(|op| allowance.spend(op));
         for of in Resource::ALL {
-            if room.own[of] < ctx.room.own[of] {
-                self.set_reserve(sessions, ctx.namespace, id, of, room.own[of]);
+            if allowance.own[of] < ctx.allowance.own[of] {
+                self.set_reservation(sessions, ctx.namespace, id, of, allowance.own[of]);
             }
         }
     }
 
-    fn set_reserve(&mut self, sessions: &Sessions, namespace: NamespaceId, id: SessionId, of: Resource, amount: u64) {
+    fn set_reservation(
+        &mut self,
+        sessions: &Sessions,
+        namespace: NamespaceId,
+        id: SessionId,
+        of: Resource,
+        amount: u64,
+    ) {
         let namespace = quota_namespace(sessions, id, namespace);
-        let reserves = self.state.reserves.entry(namespace).or_default();
-        let held = reserves.entry(id).or_default();
+        let reservations = self.state.reservations.entry(namespace).or_default();
+        let held = reservations.entry(id).or_default();
         held[of] = amount;
         if *held == Each::default() {
-            self.forget_empty_reserves(namespace);
+            self.forget_empty_reservations(namespace);
         }
     }
 
-    fn forget_empty_reserves(&mut self, namespace: NamespaceId) {
-        if let Some(reserves) = self.state.reserves.get_mut(&namespace) {
-            reserves.retain(|_, held| *held != Each::default());
-            if reserves.is_empty() {
-                self.state.reserves.remove(&namespace);
+    fn forget_empty_reservations(&mut self, namespace: NamespaceId) {
+        if let Some(reservations) = self.state.reservations.get_mut(&namespace) {
+            reservations.retain(|_, held| *held != Each::default());
+            if reservations.is_empty() {
+                self.state.reservations.remove(&namespace);
             }
         }
     }
 
     /// Nobody will use any more what the session had reserved.
-    pub fn drop_reserve(&mut self, id: SessionId) {
+    pub fn drop_reservation(&mut self, id: SessionId) {
         if planted(Bug::ReserveOutlivesSession) {
             return;
         }
-        self.state.reserves.retain(|_, of| {
+        self.state.reservations.retain(|_, of| {
             of.remove(&id);
             !of.is_empty()
         });
     }
 
     /// What an ended session had reserved is its successor's.
-    pub fn inherit_reserve(&mut self, namespace: NamespaceId, from: SessionId, to: SessionId) {
-        let Some(of) = self.state.reserves.get_mut(&namespace).filter(|_| !planted(Bug::ReserveNotInherited)) else {
+    pub fn inherit_reservation(&mut self, namespace: NamespaceId, from: SessionId, to: SessionId) {
+        let Some(of) = self.state.reservations.get_mut(&namespace).filter(|_| !planted(Bug::ReserveNotInherited))
+        else {
             return;
         };
         if let Some(more) = of.remove(&from) {
@@ -184,7 +196,7 @@ impl Quotas {
         request: Reservation,
     ) -> Result<Outcome, Refusal> {
         let Reservation { of, keep, need, extra, part } = request;
-        let (goes_on, full) = (!sessions.is_fenced(to.session), self.is_disk_full());
+        let (is_accepted, full) = (!sessions.is_fenced(to.session), self.is_disk_full());
         let namespace = sessions.live()[&to.session].namespace;
         let row = txn.rows.quota_row(namespace);
         let quota = |row: &NamespaceRow| if full { Some(0) } else { row.quota[of] };
@@ -192,46 +204,46 @@ impl Quotas {
             return Ok(Outcome::Reserved { amount: need.saturating_add(extra), more: false });
         };
         let quota = if tree::is_blocked_by_history(txn, of) { 0 } else { quota };
-        let had = txn.ctx.room.own[of];
-        let is_new = goes_on && sessions.take_unlimited(to.session, of);
+        let had = txn.ctx.allowance.own[of];
+        let is_new = is_accepted && sessions.take_unlimited(to.session, of);
         // What requests that wait will use is used up already for whoever sent them.
         let keep = keep.saturating_add(waiting_reserved(queue, to.session, of));
-        let keeps = match goes_on {
+        let keeps = match is_accepted {
             true => keep.min(if is_new { MAX_UNRESERVED[of] } else { had }),
             false => had,
         };
 
-        let others = txn.ctx.room.all[of] - had;
+        let others = txn.ctx.allowance.all[of] - had;
         let free = quota.saturating_sub(used).saturating_sub(others).saturating_sub(keeps);
-        let may_come = others > 0
+        let may_free_up = others > 0
             || need > free && txn.rows.quota_group(namespace).into_iter().any(|of| open_files.has_unlinked(of));
         let amount = match free.checked_sub(need) {
-            Some(left) => need + extra.min(left / SHARE),
-            None if part || !may_come => free,
+            Some(left) => need + extra.min(left / EXTRA_RESERVATION_DIVISOR),
+            None if part || !may_free_up => free,
             None => 0,
         };
-        self.set_reserve(sessions, namespace, to.session, of, keeps + amount);
+        self.set_reservation(sessions, namespace, to.session, of, keeps + amount);
         if full && need > 0 {
             return Err(Refusal::NoSpace);
         }
         if need > free && others > 0 && !part {
-            self.ask_back(txn, sessions, namespace, of, to.session);
+            self.recall_reservations(txn, sessions, namespace, of, to.session);
         }
-        Ok(Outcome::Reserved { amount, more: amount < need && may_come })
+        Ok(Outcome::Reserved { amount, more: amount < need && may_free_up })
     }
 
     /// Asks the others for what they do not use.
-    fn ask_back(
+    fn recall_reservations(
         &mut self,
         txn: &mut Transaction,
         sessions: &mut Sessions,
         namespace: NamespaceId,
         of: Resource,
-        but: SessionId,
+        requester: SessionId,
     ) {
-        let namespace = quota_namespace(sessions, but, namespace);
-        let Some(reserves) = self.state.reserves.get(&namespace) else { return };
-        let others = reserves.iter().filter(|(id, held)| **id != but && held[of] > 0);
+        let namespace = quota_namespace(sessions, requester, namespace);
+        let Some(reservations) = self.state.reservations.get(&namespace) else { return };
+        let others = reservations.iter().filter(|(id, held)| **id != requester && held[of] > 0);
         let holders: Vec<SessionId> = others.map(|(id, _)| *id).collect();
         for id in holders {
             sessions.recall_reservation(txn, id, of);
@@ -269,8 +281,8 @@ impl Quotas {
         for of in Resource::ALL {
             match (before[of], quota[of]) {
                 (_, None) if self.is_disk_full() => {}
-                (_, None) => self.unlimit(sessions, namespace, of),
-                (None, Some(_)) => limit(txn, sessions, namespace, of),
+                (_, None) => self.lift_limit(sessions, namespace, of),
+                (None, Some(_)) => announce_limit(txn, sessions, namespace, of),
                 (Some(_), Some(_)) => {}
             }
         }
@@ -279,17 +291,17 @@ impl Quotas {
         }
     }
 
-    fn unlimit(&mut self, sessions: &mut Sessions, namespace: NamespaceId, of: Resource) {
+    fn lift_limit(&mut self, sessions: &mut Sessions, namespace: NamespaceId, of: Resource) {
         sessions.set_unlimited(namespace, of);
-        if let Some(reserves) = self.state.reserves.get_mut(&namespace) {
-            reserves.values_mut().for_each(|held| held[of] = 0);
+        if let Some(reservations) = self.state.reservations.get_mut(&namespace) {
+            reservations.values_mut().for_each(|held| held[of] = 0);
         }
-        self.forget_empty_reserves(namespace);
+        self.forget_empty_reservations(namespace);
     }
 
     /// Lets a simulation see whether the quota holds.
     #[cfg(feature = "simulation")]
-    pub fn tell_room(&self, txn: &mut Transaction, sessions: &Sessions) {
+    pub fn report_quota(&self, txn: &mut Transaction, sessions: &Sessions) {
         if let Some(row) = txn.rows.get::<NamespaceRow>(&namespace_key(txn.ctx.namespace)) {
             let full = Quota { bytes: Some(0), inodes: Some(0) };
             let members = || sessions.live().values().filter(|session| session.namespace == txn.ctx.namespace);
@@ -305,7 +317,7 @@ impl Quotas {
     }
 
     /// Moves the reservations of a share's sessions to its new owner's quota.
-    pub fn move_reserves(
+    pub fn move_reservations(
         &mut self,
         rows: &mut Rows,
         sessions: &Sessions,
@@ -314,13 +326,13 @@ impl Quotas {
         to: NamespaceId,
     ) {
         let is_limited = self.limited(rows, share);
-        for (id, reserved) in self.state.reserves.get(&from).cloned().unwrap_or_default() {
+        for (id, reserved) in self.state.reservations.get(&from).cloned().unwrap_or_default() {
             let is_open = sessions.live().get(&id).is_some_and(|session| session.namespace == share);
             if is_open || sessions::user_of_ended(rows, id, share).is_some() {
-                self.drop_reserve(id);
+                self.drop_reservation(id);
                 let kept = Each::of(|of| if is_limited[of] { reserved[of] } else { 0 });
                 if kept != Each::default() {
-                    self.state.reserves.entry(to).or_default().insert(id, kept);
+                    self.state.reservations.entry(to).or_default().insert(id, kept);
                 }
             }
         }
@@ -334,11 +346,11 @@ fn quota_namespace(sessions: &Sessions, id: SessionId, namespace: NamespaceId) -
 
 /// What is reserved for requests of a session that wait.
 fn waiting_reserved(queue: &Queue, id: SessionId, of: Resource) -> u64 {
-    let claims = queue.waiting_changes(id).filter_map(claimed).filter(|(claimed, _)| *claimed == of);
+    let claims = queue.waiting_changes(id).filter_map(reserved_amount).filter(|(resource, _)| *resource == of);
     claims.fold(0, |all: u64, (_, amount)| all.saturating_add(amount))
 }
 
-fn limit(txn: &mut Transaction, sessions: &mut Sessions, namespace: NamespaceId, of: Resource) {
+fn announce_limit(txn: &mut Transaction, sessions: &mut Sessions, namespace: NamespaceId, of: Resource) {
     let affected = sessions.live().iter().filter(|(_, session)| session.namespace == namespace);
     let ids: Vec<SessionId> = affected.map(|(id, _)| *id).collect();
     for id in ids {

@@ -23,7 +23,7 @@ pub use schema::{STATE_CONTENT_BYTES, content, counted_chunk, is_referenced};
 pub(super) use shared::Shared;
 pub(super) use shares::{HISTORY_QUOTA_MULTIPLE, OwnerSettings, Transferred};
 pub use shares::{HistoryLimit, Mirror, PolicyChange, ShareRow};
-pub(super) use transaction::{ReplayContext, RequestContext, Results, Room, Transaction, claimed};
+pub(super) use transaction::{Allowance, ReplayContext, RequestContext, Results, Transaction, reserved_amount};
 pub use users::{StoredUser, user};
 pub(super) use users::{keep_recovery_keys, removed_keys_key, user_key};
 

@@ -251,9 +251,9 @@ fn evict_outdated(txn: &mut Transaction, clients: &mut Clients, share: &ShareRow
     clients.locks.drop_dormant_where(txn, &mut clients.open_files, |dormant| {
         dormant.namespace == namespace && role(&dormant.user).is_none()
     });
-    for id in clients.quotas.reserves().get(&share.owner_home).cloned().unwrap_or_default().into_keys() {
+    for id in clients.quotas.reservations().get(&share.owner_home).cloned().unwrap_or_default().into_keys() {
         if sessions::user_of_ended(&mut txn.rows, id, namespace).is_some_and(|user| role(&user) < Some(Role::Writer)) {
-            clients.quotas.drop_reserve(id);
+            clients.quotas.drop_reservation(id);
         }
     }
 }

@@ -93,7 +93,7 @@ fn move_usage(
         quotas.set_quota(txn, sessions, share, home.quota, home.quota_decision.unwrap_or_default());
     }
     // Reservations cover writes that mounts have already acknowledged.
-    quotas.move_reserves(&mut txn.rows, sessions, share, from, to);
+    quotas.move_reservations(&mut txn.rows, sessions, share, from, to);
     // The share's history may have been what blocked the previous owner's writes.
     retention.enforce_policy(txn, from, PolicyChange::default());
 }

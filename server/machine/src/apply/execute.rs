@@ -114,7 +114,7 @@ impl Machine {
         let (mut results, payload) = match op {
             _ if names_blocked_inode => (vec![Err(Refusal::Stale)], Bytes::new()),
             Op::Lock(op) => {
-                let leases = locks::answered_elsewhere(&self.clients.sessions, id, op);
+                let leases = locks::blocking_delegations(&self.clients.sessions, id, op);
                 if !leases.is_empty() {
                     return Err(leases);
                 }
@@ -225,7 +225,7 @@ fn perform_all(
     let perform = |txn: &mut Transaction, op: &Op, modifier: Option<&Modifier>| {
         relocations.guard(txn, op, |txn| apply(txn, op, modifier, others))
     };
-    let (at, time, request_at, room) = (txn.ctx.at, txn.ctx.time, txn.ctx.request_at, txn.ctx.room);
+    let (at, time, request_at, allowance) = (txn.ctx.at, txn.ctx.time, txn.ctx.request_at, txn.ctx.allowance);
     let (result, payload) =
         match tree::check_precondition(txn, request).and_then(|()| tree::check_metadata_space(&txn.ctx, request)) {
             Ok(()) => perform(txn, op, request.modifier()),
@@ -238,13 +238,13 @@ fn perform_all(
         if !planted(Bug::ChangesUnsettled) {
             tree::settle(txn);
         }
-        txn.ctx.room.spend(before);
+        txn.ctx.allowance.spend(before);
         txn.ctx.at.index += 1;
         (txn.ctx.time, txn.ctx.request_at) = (later.time, request_at.of_change(number));
         txn.ctx.payload = later.payload.clone();
         results.push(perform(txn, &later.op, None).0);
     }
-    (txn.ctx.at, txn.ctx.time, txn.ctx.request_at, txn.ctx.room) = (at, time, request_at, room);
+    (txn.ctx.at, txn.ctx.time, txn.ctx.request_at, txn.ctx.allowance) = (at, time, request_at, allowance);
     (results, payload)
 }
 

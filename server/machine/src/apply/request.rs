@@ -178,7 +178,7 @@ impl Machine {
         txn.ctx.payload = request.payload.clone();
         txn.ctx.request_at = request.request_at;
         txn.ctx.time = request.time;
-        txn.ctx.room = self.clients.quotas.room(&self.clients.sessions, id);
+        txn.ctx.allowance = self.clients.quotas.allowance(&self.clients.sessions, id);
         txn.ctx.replay = self.clients.sessions.replay_context(txn, id, request);
     }
 

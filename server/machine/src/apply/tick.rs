@@ -43,7 +43,7 @@ impl Machine {
         self.accounts.forget_buckets(now);
         sessions::forget_old_results(txn);
         if let Some(expired) = self.clients.uploads.expire_uploads(txn) {
-            self.clients.quotas.drop_reserve(expired);
+            self.clients.quotas.drop_reservation(expired);
             transfers::forget(&mut txn.rows, expired);
             self.clients.forget_writer(txn, expired);
         }

@@ -74,7 +74,7 @@ impl Check<'_> {
             violations
                 .check(!holders.is_empty() || awaits_tick, || format!("inode {} is retained for no session", ino.0));
         }
-        for id in live.reserves.values().flat_map(std::collections::BTreeMap::keys) {
+        for id in live.reservations.values().flat_map(std::collections::BTreeMap::keys) {
             let may_use = live.sessions.contains_key(id) || live.upload_deadlines.contains_key(id);
             violations.check(may_use, || format!("session {id} has an unusable quota reservation"));
         }
@@ -89,7 +89,7 @@ impl Check<'_> {
                     again.clients.sessions.notification_index() == machine.clients.sessions.notification_index(),
                     || "the notification index is inconsistent".into(),
                 );
-                violations.check(again.clients.locks.holdings() == machine.clients.locks.holdings(), || {
+                violations.check(again.clients.locks.lock_counts() == machine.clients.locks.lock_counts(), || {
                     "the lock index is inconsistent".into()
                 });
                 violations.check(again.clients.sessions.delegated() == machine.clients.sessions.delegated(), || {

@@ -209,7 +209,7 @@ impl Clients {
                     inherited.opened.clear();
                     inherited.may_have_any_open = true;
                 }
-                self.quotas.inherit_reserve(txn.rows.quota_namespace(row.namespace), id, by.session);
+                self.quotas.inherit_reservation(txn.rows.quota_namespace(row.namespace), id, by.session);
                 let unreserved = self.may_have_unreserved_changes(&mut txn.rows, id, &row);
                 inherited.unlimited = Each::of(|of| inherited.unlimited[of] || unreserved[of]);
                 if planted(Bug::ReplacedAppliedNothing) {

@@ -89,7 +89,7 @@ impl Clients {
                 self.sessions.clear_opened(to.session);
                 self.end_session(txn, to.session);
                 // Everything that it had written stands before this.
-                return self.quotas.drop_reserve(to.session);
+                return self.quotas.drop_reservation(to.session);
             }
         }
         let session = &self.sessions.live()[&to.session];

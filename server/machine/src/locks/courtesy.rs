@@ -27,7 +27,7 @@ const MAX_DORMANT: usize = 256;
 const MAX_LAST_LOCKERS: usize = 256;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub struct Courtesy {
+pub struct CourtesyLocks {
     dormant: BTreeMap<SessionId, Dormant>,
     /// What dormant sessions held when they ended.
     locks: BTreeMap<Ino, Shared<FileLocks>>,
@@ -188,7 +188,7 @@ impl Locks {
     }
 }
 
-impl Courtesy {
+impl CourtesyLocks {
     pub fn is_empty(&self) -> bool {
         self.dormant.is_empty() && self.locks.is_empty() && self.last_lockers.is_empty()
     }

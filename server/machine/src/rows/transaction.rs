@@ -50,7 +50,7 @@ pub struct RequestContext {
     /// Where the request itself stands in the log: what came in it is named by that.
     pub request_at: Position,
     /// What it may add.
-    pub room: Room,
+    pub allowance: Allowance,
     /// If it is entered again: what it is judged by.
     pub replay: Option<ReplayContext>,
 }
@@ -99,7 +99,7 @@ pub struct Ledger {
 
 /// What a request may add.
 #[derive(Clone, Copy, Default)]
-pub struct Room {
+pub struct Allowance {
     /// The session has not heard of the quota.
     pub unlimited: Each<bool>,
     /// What the session has reserved, and all sessions together.
@@ -207,7 +207,7 @@ impl RequestContext {
 
     /// What is reserved in the namespace.
     pub fn reserved(&self) -> Each<u64> {
-        self.room.all
+        self.allowance.all
     }
 }
 
@@ -294,10 +294,10 @@ impl Default for Results {
     }
 }
 
-impl Room {
+impl Allowance {
     /// A change has been executed, done or refused: what was reserved for it is not needed any more.
     pub fn spend(&mut self, op: &Op) {
-        let Some((of, amount)) = claimed(op).filter(|_| !planted(Bug::ReserveNotSpent)) else { return };
+        let Some((of, amount)) = reserved_amount(op).filter(|_| !planted(Bug::ReserveNotSpent)) else { return };
         let amount = amount.min(self.own[of]);
         self.own[of] -= amount;
         self.all[of] = self.all[of].saturating_sub(amount);
@@ -312,7 +312,7 @@ impl ReplayContext {
 }
 
 /// What a request adds at most, if it says that this was reserved.
-pub fn claimed(op: &Op) -> Option<(Resource, u64)> {
+pub fn reserved_amount(op: &Op) -> Option<(Resource, u64)> {
     match op {
         Op::Upload(Upload::Write { pieces, reserved: true, .. }) => {
             Some((Resource::Bytes, pieces.iter().map(|piece| u64::from(piece.len)).sum()))

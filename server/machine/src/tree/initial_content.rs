@@ -31,7 +31,7 @@ pub(super) fn create_with_content(
         [] => (Vec::new(), 0),
         pieces => (write::checked_pieces(txn, 0, pieces)?, u64::from(content.size)),
     };
-    space::find_room(txn, Resource::Bytes, allocated, false, |_| 0)?;
+    space::check_space(txn, Resource::Bytes, allocated, false, |_| 0)?;
     space::check_history_pressure(txn, &extents, allocated, false)?;
 
     // Nothing may fail after this.

@@ -9,23 +9,23 @@ use proto::planted::{Bug, planted};
 
 /// Looks whether there is room for what adds `amount - covered` to the namespace. `covered` is only looked at
 /// where it matters.
-pub(super) fn find_room(
+pub(super) fn check_space(
     txn: &mut Transaction,
     of: Resource,
     amount: u64,
     reserved: bool,
     covered: impl FnOnce(&mut Transaction) -> u64,
 ) -> Result<(), Refusal> {
-    let own = if reserved { txn.ctx.room.own[of] } else { 0 };
+    let own = if reserved { txn.ctx.allowance.own[of] } else { 0 };
     let beyond = match of {
         Resource::Bytes => Bug::WriteBeyondQuota,
         Resource::Inodes => Bug::CreateBeyondQuota,
     };
-    if amount > own && !txn.ctx.room.unlimited[of] && !planted(beyond) {
-        if txn.ctx.room.disk_full {
+    if amount > own && !txn.ctx.allowance.unlimited[of] && !planted(beyond) {
+        if txn.ctx.allowance.disk_full {
             return Err(Refusal::NoSpace);
         }
-        let limit = own.saturating_add(room_left(txn, of));
+        let limit = own.saturating_add(free_quota(txn, of));
         if amount > limit && amount - covered(txn) > limit {
             return Err(Refusal::QuotaExceeded);
         }
@@ -36,7 +36,7 @@ pub(super) fn find_room(
 /// Refuses further metadata on a full disk, unless a program may have been told that the change succeeded.
 pub fn check_metadata_space(ctx: &RequestContext, request: &ClientRequest) -> Result<(), Refusal> {
     let is_new = !request.local && request.seen.is_none() && request.modifier().is_none();
-    let is_full = ctx.room.disk_full && ctx.has(Feature::FullDiskRefusesMetadata);
+    let is_full = ctx.allowance.disk_full && ctx.has(Feature::FullDiskRefusesMetadata);
     if is_full && is_new && request.op().is_some_and(Op::adds_unreserved_metadata) {
         Err(Refusal::NoSpace)
     } else {
@@ -51,7 +51,7 @@ pub(super) fn check_history_pressure(
     bytes: u64,
     reserved: bool,
 ) -> Result<(), Refusal> {
-    let is_granted = txn.ctx.room.unlimited.bytes || reserved && bytes <= txn.ctx.room.own.bytes;
+    let is_granted = txn.ctx.allowance.unlimited.bytes || reserved && bytes <= txn.ctx.allowance.own.bytes;
     let is_refused = !is_granted
         && is_blocked_by_history(txn, Resource::Bytes)
         && extents.iter().any(|extent| !txn.is_referenced(&extent.chunk));
@@ -63,8 +63,8 @@ pub fn is_blocked_by_history(txn: &mut Transaction, of: Resource) -> bool {
 }
 
 /// What is neither used nor reserved.
-pub(super) fn room_left(txn: &mut Transaction, of: Resource) -> u64 {
+pub(super) fn free_quota(txn: &mut Transaction, of: Resource) -> u64 {
     let Some(row) = txn.rows.quota_row(txn.ctx.namespace) else { return u64::MAX };
-    let left = |quota: u64| quota.saturating_sub(row.used(of)).saturating_sub(txn.ctx.room.all[of]);
+    let left = |quota: u64| quota.saturating_sub(row.used(of)).saturating_sub(txn.ctx.allowance.all[of]);
     row.quota[of].map_or(u64::MAX, left)
 }

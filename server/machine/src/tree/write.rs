@@ -34,7 +34,7 @@ pub(super) fn write(
     let extents = checked_pieces(txn, base, pieces)?;
     let end = extents.last().map_or(old.attr.size, ExtentRow::end);
     let bytes = extents.iter().map(|extent| u64::from(extent.len)).sum();
-    space::find_room(txn, Resource::Bytes, bytes, reserved, |txn| {
+    space::check_space(txn, Resource::Bytes, bytes, reserved, |txn| {
         extents.iter().map(|extent| txn.rows.covered(old.content(), extent.offset, extent.end())).sum()
     })?;
     space::check_history_pressure(txn, &extents, bytes, reserved)?;
@@ -52,7 +52,7 @@ pub(super) fn write(
 pub(super) fn merge(txn: &mut Transaction, ino: Ino, piece: &Piece, of: &[u8; 32]) -> Result<Outcome, Refusal> {
     let (content, pieces) = (file(txn, ino)?.content(), std::slice::from_ref(piece));
     // What is replaced goes to history, where it is not to drive out what users have changed.
-    if txn.ctx.room.disk_full || !history::has_history_to_spare(txn, u64::from(piece.len)) {
+    if txn.ctx.allowance.disk_full || !history::has_history_to_spare(txn, u64::from(piece.len)) {
         return Err(Refusal::NoSpace);
     }
     let merged = checked_pieces(txn, 0, pieces)?;
@@ -136,7 +136,7 @@ pub(super) fn clone_range(txn: &mut Transaction, from: Range, to: Ino, to_offset
 
     let ends = |extent: &ExtentRow| (extent.offset.max(from.offset), extent.end().min(from_end));
     let adds = extents.iter().map(ends).map(|(start, stop)| stop - start).sum();
-    space::find_room(txn, Resource::Bytes, adds, false, |txn| {
+    space::check_space(txn, Resource::Bytes, adds, false, |txn| {
         txn.rows.covered(old.content(), to_offset, end).min(adds)
     })?;
 

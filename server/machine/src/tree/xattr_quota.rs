@@ -46,11 +46,11 @@ pub fn xattr_cursor_key() -> Vec<u8> {
 
 /// Admits or refuses `bytes` more. The change must not fail afterwards.
 pub(super) fn admit(txn: &mut Transaction, bytes: u64) -> Result<(), Refusal> {
-    if bytes == 0 || !txn.ctx.has(Feature::XattrQuota) || txn.ctx.room.unlimited.bytes {
+    if bytes == 0 || !txn.ctx.has(Feature::XattrQuota) || txn.ctx.allowance.unlimited.bytes {
         return Ok(());
     }
     if !txn.ctx.may_have_completed {
-        return if bytes <= space::room_left(txn, Resource::Bytes) { Ok(()) } else { Err(Refusal::QuotaExceeded) };
+        return if bytes <= space::free_quota(txn, Resource::Bytes) { Ok(()) } else { Err(Refusal::QuotaExceeded) };
     }
     // The request does not say whether it has a reservation, so reservations are neither counted nor spent.
     let home = txn.rows.quota_namespace(txn.ctx.namespace);
