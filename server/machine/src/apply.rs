@@ -81,7 +81,7 @@ impl Machine {
         match done {
             Ok(()) => {
                 if !txn.ctx.has(Feature::Marks) && Feature::Marks.is_in(self.cluster.version()) {
-                    history::note_raise(&mut txn);
+                    history::note_upgrade(&mut txn);
                 }
                 let had_authors = txn.ctx.has(Feature::Authors);
                 let had_xattr_quota = txn.ctx.has(Feature::XattrQuota);

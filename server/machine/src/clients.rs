@@ -63,7 +63,7 @@ impl Clients {
         self.sessions.release_leases(txn, id, &session);
         self.open_files.close_all(txn, id);
         txn.ctx.namespace = session.namespace;
-        tree::settle(txn);
+        tree::settle_usage(txn);
         self.locks.end_locks(txn, &mut self.sessions, &mut self.queue, id);
 
         self.sessions.record_end(txn, id, session, results);

@@ -58,7 +58,7 @@ pub(super) struct MemoryState {
     pub upload_deadlines: BTreeMap<SessionId, LogTime>,
     pub reservations: BTreeMap<NamespaceId, BTreeMap<SessionId, Each<u64>>>,
     #[serde(default)]
-    pub history_turn: NamespaceId,
+    pub history_cursor: NamespaceId,
     #[serde(default)]
     pub grace_until: Option<LogTime>,
     #[serde(default)]
@@ -119,7 +119,8 @@ pub(super) struct MemoryStateV3 {
     pub bursts: Bursts,
     pub flushes: Flushes,
     /// Cleanups take turns, from this namespace on.
-    pub cleanup_turn: NamespaceId,
+    #[serde(rename = "cleanup_turn")]
+    pub cleanup_cursor: NamespaceId,
 }
 
 impl Machine {
@@ -139,11 +140,11 @@ impl Machine {
                 servers: live.servers,
             }),
             retention: Retention::restore(RetentionState {
-                history_turn: live.history_turn,
+                history_cursor: live.history_cursor,
                 cleanups: live.v2.cleanups,
                 holds: live.v3.holds,
                 gaps: live.v3.gaps,
-                cleanup_turn: live.v3.cleanup_turn,
+                cleanup_cursor: live.v3.cleanup_cursor,
             }),
             accounts: Accounts::restore(AccountsState { buckets: live.buckets, revocations: live.v2.revocations }),
             relocations: live.v2.relocations,
@@ -222,7 +223,7 @@ impl Machine {
             servers: cluster.servers,
             upload_deadlines: uploads.deadlines,
             reservations: quotas.reservations,
-            history_turn: retention.history_turn,
+            history_cursor: retention.history_cursor,
             grace_until: sessions.grace_until,
             locks: locks.files,
             queued: queue.queued,
@@ -250,7 +251,7 @@ impl Machine {
                 gaps: retention.gaps,
                 bursts: self.clients.bursts.clone(),
                 flushes: self.clients.flushes.clone(),
-                cleanup_turn: retention.cleanup_turn,
+                cleanup_cursor: retention.cleanup_cursor,
             },
         }
     }

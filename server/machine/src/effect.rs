@@ -178,26 +178,26 @@ pub enum NotApplied {
 impl Effect {
     /// About how many bytes it takes in memory.
     pub fn weight(&self) -> usize {
-        const EACH: usize = 256;
+        const ITEM_BYTES: usize = 256;
         let answer = |answer: &Answer| match &answer.result {
-            Ok(Outcome::Listing(listing)) => listing.entries.len() * EACH,
+            Ok(Outcome::Listing(listing)) => listing.entries.len() * ITEM_BYTES,
             Ok(Outcome::Listings { listings, .. }) => {
-                listings.iter().map(|listing| (1 + listing.entries.len()) * EACH).sum()
+                listings.iter().map(|listing| (1 + listing.entries.len()) * ITEM_BYTES).sum()
             }
             Ok(Outcome::Fingerprints { fingerprints, .. }) => size_of_val(&fingerprints[..]),
-            Ok(Outcome::Extents { extents, .. }) => extents.len() * EACH,
+            Ok(Outcome::Extents { extents, .. }) => extents.len() * ITEM_BYTES,
             result => result_bytes(result) as usize,
         };
         match self {
-            Effect::Answer { answer: given, payload, .. } => EACH + answer(given) + payload.len(),
+            Effect::Answer { answer: given, payload, .. } => ITEM_BYTES + answer(given) + payload.len(),
             Effect::Push { body, .. } => match &body.push {
-                proto::message::Push::Invalidate(leases) => EACH + leases.len() * 16,
-                proto::message::Push::Accessed(inodes) => EACH + inodes.len() * 24,
-                proto::message::Push::Outcome { result, .. } => EACH + result_bytes(result) as usize,
-                _ => EACH,
+                proto::message::Push::Invalidate(leases) => ITEM_BYTES + leases.len() * 16,
+                proto::message::Push::Accessed(inodes) => ITEM_BYTES + inodes.len() * 24,
+                proto::message::Push::Outcome { result, .. } => ITEM_BYTES + result_bytes(result) as usize,
+                _ => ITEM_BYTES,
             },
-            Effect::Keep { content, .. } => EACH + content.len(),
-            _ => EACH,
+            Effect::Keep { content, .. } => ITEM_BYTES + content.len(),
+            _ => ITEM_BYTES,
         }
     }
 
@@ -271,8 +271,9 @@ impl Effect {
 /// The approximate size of a result, without listings and extents.
 pub(super) fn result_bytes(result: &Result<Outcome, Refusal>) -> u64 {
     const ATTR_BYTES: u64 = 256;
-    const NAMED_BYTES: u64 = 8;
-    let attr = |attr: &Attr| ATTR_BYTES + attr.rights.as_ref().map_or(0, |rights| NAMED_BYTES * rights.named() as u64);
+    const ACL_ENTRY_BYTES: u64 = 8;
+    let attr =
+        |attr: &Attr| ATTR_BYTES + attr.rights.as_ref().map_or(0, |rights| ACL_ENTRY_BYTES * rights.named() as u64);
     match result {
         Ok(Outcome::Each(results)) => results.iter().map(result_bytes).sum(),
         Ok(Outcome::Entry(entry) | Outcome::Removed(entry) | Outcome::Cloned { to: entry, .. }) => attr(entry),

@@ -110,7 +110,7 @@ impl OpenFiles {
                 tree::free(txn, ino);
             }
         }
-        tree::settle(txn);
+        tree::settle_usage(txn);
     }
 
     /// Inodes that have lost their last name stay for those who may have them open,

@@ -7,7 +7,7 @@
 //! marks up to its end, so a readable mark never lacks a row. From version 3, thinning enforces the limit and frees
 //! a low disk. Earlier versions free the oldest rows instead.
 //!
-//! Work is bounded: a record frees at most [`AT_ONCE`] rows and twice what it adds, and ticks visit namespaces in turn.
+//! Work is bounded: a record frees at most [`MIN_FREE_BATCH`] rows and twice what it adds, and ticks visit namespaces in turn.
 
 mod authors;
 mod content;
@@ -36,7 +36,7 @@ pub(super) use feed_names::{index_name, unindex_name};
 pub(super) use feed_record::{record_change, record_rescan};
 pub(super) use losses::{forget_loss, losses, note_loss, note_overwrite};
 pub(super) use marks::{
-    HOUR_MS, clock_ms, drop_expired_marks, is_readable, mark_by_id, mark_key, note_raise, oldest_time, resolve,
+    HOUR_MS, clock_ms, drop_expired_marks, is_readable, mark_by_id, mark_key, note_upgrade, oldest_time, resolve,
     split_marks, with_mark,
 };
 pub(super) use paging::{Gaps, Paging};
@@ -63,11 +63,11 @@ use proto::{Epoch, Ino, LogTime, NamespaceId, Position};
 use serde::{Deserialize, Serialize};
 
 /// Before history policies, history may take this part of what a namespace may hold.
-const VERSION_2_SHARE: u64 = 5;
+const VERSION_2_QUOTA_DIVISOR: u64 = 5;
 /// Version-1 history does not tell apart versions of one session within this much log time.
-const THIN_MS: u64 = 60_000;
+const COALESCE_MS: u64 = 60_000;
 /// Rows that a record frees beside twice what it adds.
-const AT_ONCE: usize = 16;
+const MIN_FREE_BATCH: usize = 16;
 
 /// The rows that a namespace can have in [`table::HISTORY_STATE`]. The numbers are stored.
 #[derive(Clone, Copy)]
@@ -86,11 +86,11 @@ impl State {
 }
 
 /// A row of [`table::PAST`] or [`table::PINNED`], with its key.
-type Listed = (Vec<u8>, PastRow);
+type IndexEntry = (Vec<u8>, HistoryIndexRow);
 
 /// That a row of history is there, listed by when it ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PastRow {
+pub struct HistoryIndexRow {
     /// The row's own key.
     #[serde(with = "serde_bytes")]
     pub key: Vec<u8>,
@@ -100,7 +100,7 @@ pub struct PastRow {
 
 /// Where the key that a row had before it ended stands in its history key: after
 /// the table and the namespace, before epoch, offset and index of its end.
-pub fn original(key: &[u8]) -> Option<&[u8]> {
+pub fn original_key(key: &[u8]) -> Option<&[u8]> {
     let (key, end) = key.get(5..)?.split_last_chunk::<16>()?;
     if end[0] == 0 { Some(key) } else { key.strip_suffix(&LARGE_EPOCH.to_be_bytes()) }
 }
@@ -140,13 +140,13 @@ pub fn begin_of_row(key: &[u8], value: &[u8]) -> Option<Position> {
 
 /// What a row counts for if it ended before version 3: itself, and the content that it refers to.
 fn weight(key: &[u8], value: &[u8]) -> u64 {
-    let is_extent = original(key).and_then(<[u8]>::first) == Some(&table::EXTENT);
+    let is_extent = original_key(key).and_then(<[u8]>::first) == Some(&table::EXTENT);
     row_bytes(key, value) + if is_extent { u64::from(decode::<ExtentRow>(value).len) } else { 0 }
 }
 
 /// What a later row counts for. [`content`] counts its chunk.
 pub fn row_bytes(key: &[u8], value: &[u8]) -> u64 {
-    match original(key).and_then(<[u8]>::first) {
+    match original_key(key).and_then(<[u8]>::first) {
         // Kept in partition 0, where the user's namespace may not be.
         Some(&table::USER) => 0,
         _ => (key.len() + value.len()) as u64,
@@ -165,11 +165,11 @@ pub fn past_prefix(namespace: NamespaceId) -> Vec<u8> {
 /// Ends a row. Says whether history kept it.
 pub fn retire<T: Serialize>(txn: &mut Transaction, key: &[u8], begin: &Begin, row: &T) -> bool {
     txn.rows.delete(key);
-    remember(txn, key, begin, row)
+    archive(txn, key, begin, row)
 }
 
 /// Keeps in history what stood under `key` until now, unless it is too short-lived.
-pub fn remember<T: Serialize>(txn: &mut Transaction, key: &[u8], begin: &Begin, row: &T) -> bool {
+pub fn archive<T: Serialize>(txn: &mut Transaction, key: &[u8], begin: &Begin, row: &T) -> bool {
     if !is_worth_keeping(txn, key, begin) {
         return false;
     }
@@ -187,7 +187,7 @@ pub fn remember<T: Serialize>(txn: &mut Transaction, key: &[u8], begin: &Begin, 
         .u32(txn.ctx.at.frame().into())
         .u32(txn.ledger.history_rows_added as u32)
         .done();
-    let listed = PastRow { key: kept, bytes };
+    let listed = HistoryIndexRow { key: kept, bytes };
     txn.rows.put(&past, &listed);
     content::track_content(txn, &listed, Transition::Added);
     marks::outdate_newest_mark(txn);
@@ -199,7 +199,7 @@ pub fn remember<T: Serialize>(txn: &mut Transaction, key: &[u8], begin: &Begin, 
 fn is_worth_keeping(txn: &mut Transaction, key: &[u8], begin: &Begin) -> bool {
     let timeline = txn.timeline();
     if timeline.start.is_none() || key.first() == Some(&table::USER) {
-        return begin.by != txn.ctx.by || begin.time.0 / THIN_MS != txn.ctx.now.0 / THIN_MS;
+        return begin.by != txn.ctx.by || begin.time.0 / COALESCE_MS != txn.ctx.now.0 / COALESCE_MS;
     }
     begin.at < timeline.newest_at
         && (timeline.has_marks() || snapshots::is_in_snapshot(txn, begin.at, txn.ctx.at))
@@ -214,7 +214,7 @@ pub fn has_history_to_spare(txn: &mut Transaction, bytes: u64) -> bool {
 
 fn allowed_bytes(txn: &mut Transaction, row: &NamespaceRow) -> u64 {
     if !txn.ctx.has(Feature::HistoryPolicy) {
-        row.capacity_bytes() / VERSION_2_SHARE
+        row.capacity_bytes() / VERSION_2_QUOTA_DIVISOR
     } else {
         policy::history_limit(txn).unwrap_or(u64::MAX)
     }
@@ -225,7 +225,7 @@ pub fn bound_history(txn: &mut Transaction) {
     if txn.ledger.history_rows_added > txn.ledger.history_rows_checked {
         let added = txn.ledger.history_rows_added - txn.ledger.history_rows_checked;
         txn.ledger.history_rows_checked = txn.ledger.history_rows_added;
-        free_history(txn, AT_ONCE + 2 * added, false);
+        free_history(txn, MIN_FREE_BATCH + 2 * added, false);
     }
 }
 
@@ -239,43 +239,43 @@ pub fn free_history(txn: &mut Transaction, limit: usize, all: bool) -> usize {
     let Timeline { horizon, pinned_bytes, .. } = txn.timeline();
     bytes = bytes.saturating_sub(pinned_bytes);
     let (now, keep_ms, partition) = (txn.ctx.now, policy::retention_ms(txn), txn.ctx.at.partition);
-    let mut over: Vec<(Vec<u8>, PastRow)> = Vec::new();
+    let mut expired: Vec<(Vec<u8>, HistoryIndexRow)> = Vec::new();
     let prefix = past_prefix(txn.ctx.namespace);
     txn.rows.scan(&prefix, &prefix_end(&prefix), &mut |key, value| {
         let old = ended(key).is_some_and(|ended| ended.plus_ms(keep_ms) <= now);
-        let row: PastRow = decode(value);
-        if over.len() == limit || !(all || old || end_of(&row.key, partition) < horizon || bytes > allowed) {
+        let row: HistoryIndexRow = decode(value);
+        if expired.len() == limit || !(all || old || end_of(&row.key, partition) < horizon || bytes > allowed) {
             return false;
         }
         bytes = bytes.saturating_sub(row.bytes);
-        over.push((key.to_vec(), row));
+        expired.push((key.to_vec(), row));
         true
     });
-    let freed = over.len();
+    let freed = expired.len();
     if txn.ctx.has(Feature::Marks)
-        && let Some(end) = over.iter().map(|(_, row)| end_of(&row.key, partition)).max()
+        && let Some(end) = expired.iter().map(|(_, row)| end_of(&row.key, partition)).max()
     {
         txn.update_timeline(|timeline| timeline.horizon = horizon.max(next_position(end)));
         marks::drop_expired_marks(txn, limit);
     }
     let has_snapshots = freed > 0 && snapshots::first_snapshot_from(txn, Position::default()).is_some();
-    for (past, row) in over {
+    for (past, row) in expired {
         expire_row(txn, &past, &row, has_snapshots);
     }
     freed
 }
 
 /// Frees a row that no mark sees, or pins it if a snapshot does.
-pub fn expire_row(txn: &mut Transaction, listed: &[u8], row: &PastRow, may_have_snapshots: bool) {
+pub fn expire_row(txn: &mut Transaction, listed: &[u8], row: &HistoryIndexRow, may_have_snapshots: bool) {
     txn.rows.delete(listed);
     if !(may_have_snapshots && snapshots::pin(txn, listed, row)) {
         free_row(txn, listed, row);
     }
 }
 
-pub fn free_row(txn: &mut Transaction, listed: &[u8], row: &PastRow) {
+pub fn free_row(txn: &mut Transaction, listed: &[u8], row: &HistoryIndexRow) {
     // After a removal under machine version 2, this row has the only key to the user's shares.
-    if original(&row.key).is_some_and(|key| key.first() == Some(&table::USER))
+    if original_key(&row.key).is_some_and(|key| key.first() == Some(&table::USER))
         && let Some(user) = txn.rows.get::<StoredUser>(&row.key)
     {
         rows::keep_recovery_keys(txn, &user);
@@ -286,7 +286,7 @@ pub fn free_row(txn: &mut Transaction, listed: &[u8], row: &PastRow) {
         if listed[0] == table::PINNED { Transition::PinnedFreed } else { Transition::Freed },
     );
     txn.rows.delete(&row.key);
-    if let Some(ino) = original(&row.key).and_then(|key| key.strip_prefix(&[table::INODE])?.first_chunk()) {
+    if let Some(ino) = original_key(&row.key).and_then(|key| key.strip_prefix(&[table::INODE])?.first_chunk()) {
         identity::note_freed(txn, Ino(u64::from_be_bytes(*ino)));
     }
     txn.ledger.history_bytes -= row.bytes as i64;
@@ -298,10 +298,10 @@ pub fn listed_rows(
     from: &[u8],
     limit: usize,
     until: Option<Position>,
-) -> (Vec<Listed>, Option<Vec<u8>>) {
-    let mut rows: Vec<Listed> = Vec::new();
+) -> (Vec<IndexEntry>, Option<Vec<u8>>) {
+    let mut rows: Vec<IndexEntry> = Vec::new();
     txn.rows.scan(from, &prefix_end(&Key::new(from[0]).u32(txn.ctx.namespace.0).done()), &mut |key, value| {
-        let row: PastRow = decode(value);
+        let row: HistoryIndexRow = decode(value);
         if until.is_some_and(|until| end_of(&row.key, until.partition) >= until) {
             return false;
         }
@@ -312,6 +312,6 @@ pub fn listed_rows(
     (rows, next)
 }
 
-pub fn begin_of_listed(rows: &mut Rows, row: &PastRow) -> Option<Position> {
-    begin_of_row(original(&row.key)?, &rows.get_bytes(&row.key)?)
+pub fn begin_of_listed(rows: &mut Rows, row: &HistoryIndexRow) -> Option<Position> {
+    begin_of_row(original_key(&row.key)?, &rows.get_bytes(&row.key)?)
 }

@@ -24,8 +24,8 @@ use proto::NamespaceId;
 use std::collections::BTreeMap;
 
 /// Rows that a tick frees before version 3.
-const PER_TICK: usize = 64;
-const PER_TICK_SHORT: usize = 1024;
+const ROWS_PER_TICK: usize = 64;
+const ROWS_PER_TICK_LOW_DISK: usize = 1024;
 
 /// The unfinished work on history, and the holds that limit it.
 pub struct Retention {
@@ -36,12 +36,12 @@ pub struct Retention {
 #[derive(Clone)]
 pub struct RetentionState {
     /// Whose history is looked at next.
-    pub history_turn: NamespaceId,
+    pub history_cursor: NamespaceId,
     pub cleanups: BTreeMap<NamespaceId, Cleanup>,
     pub holds: Holds,
     pub gaps: Gaps,
     /// Cleanups take turns, from this namespace on.
-    pub cleanup_turn: NamespaceId,
+    pub cleanup_cursor: NamespaceId,
 }
 
 impl Retention {
@@ -54,24 +54,24 @@ impl Retention {
     }
 
     /// Frees old history of one namespace, the next in turn.
-    pub fn expire_history(&mut self, txn: &mut Transaction, sessions: &Sessions, disk_short: bool) {
+    pub fn expire_history(&mut self, txn: &mut Transaction, sessions: &Sessions, is_disk_low: bool) {
         self.expire_holds(txn, sessions);
         self.continue_cleanup(txn);
-        let Some(namespace) = next_with_history(txn, self.state.history_turn) else { return };
+        let Some(namespace) = next_with_history(txn, self.state.history_cursor) else { return };
         txn.ctx.namespace = namespace;
         if txn.ctx.has(Feature::HistoryPolicy) {
-            self.state.history_turn = NamespaceId(namespace.0 + 1);
+            self.state.history_cursor = NamespaceId(namespace.0 + 1);
             if !self.state.cleanups.contains_key(&namespace) {
                 self.clean_up(txn);
             }
             return;
         }
-        let limit = if disk_short { PER_TICK_SHORT } else { PER_TICK };
-        let freed = history::free_history(txn, limit, disk_short);
-        tree::settle(txn);
+        let limit = if is_disk_low { ROWS_PER_TICK_LOW_DISK } else { ROWS_PER_TICK };
+        let freed = history::free_history(txn, limit, is_disk_low);
+        tree::settle_usage(txn);
         // One that has more to free stays in turn.
         let next = if freed < limit { namespace.0 + 1 } else { namespace.0 };
-        self.state.history_turn = NamespaceId(next);
+        self.state.history_cursor = NamespaceId(next);
     }
 
     pub fn has_cleanups(&self) -> bool {

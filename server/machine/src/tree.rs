@@ -24,7 +24,7 @@ pub(super) use delete::delete_name;
 pub(super) use inode_ranges::{drop_inode_ranges, next_inos, reserve_inode_ranges};
 pub(super) use modifiers::{check_precondition, upload_with};
 pub(super) use orphans::{free_orphans, namespace_has_orphans};
-pub(super) use replay::may_still;
+pub(super) use replay::check_replay;
 pub(super) use space::{check_metadata_space, is_blocked_by_history};
 pub(super) use upload::ensure_root;
 pub(super) use view::{NoOthers, Others, view};
@@ -42,7 +42,7 @@ use proto::message::{Each, FileKind};
 
 /// Puts an inode's new state in place of `old`, which history keeps if content
 /// or rights have changed. From version 2 it keeps every state that a mark sees.
-fn save(txn: &mut Transaction, old: &InodeRow, mut new: InodeRow) {
+fn save_inode(txn: &mut Transaction, old: &InodeRow, mut new: InodeRow) {
     if old.attr.version != new.attr.version {
         new.writer = history::next_writer(&txn.ctx, old, &new);
     }
@@ -51,7 +51,7 @@ fn save(txn: &mut Transaction, old: &InodeRow, mut new: InodeRow) {
         || a.rights != b.rights
         || (a.kind == FileKind::File && a.version != b.version);
     let key = inode_key(b.ino);
-    if (differs || txn.ctx.has(Feature::Marks)) && history::remember(txn, &key, &old.state_begin(), old) {
+    if (differs || txn.ctx.has(Feature::Marks)) && history::archive(txn, &key, &old.state_begin(), old) {
         new.touched = Some(txn.ctx.at);
     }
     if differs {
@@ -68,7 +68,7 @@ fn save(txn: &mut Transaction, old: &InodeRow, mut new: InodeRow) {
 pub fn free(txn: &mut Transaction, ino: Ino) {
     let Some(row) = txn.rows.get::<InodeRow>(&inode_key(ino)) else { return };
     txn.ctx.namespace = ino.namespace();
-    orphans::end_content(txn, &row);
+    orphans::remove_content(txn, &row);
     if !orphans::is_orphaned(txn, ino) {
         history::end_partial(txn, ino);
     }
@@ -88,7 +88,7 @@ pub fn free(txn: &mut Transaction, ino: Ino) {
 
 /// Brings the namespace's counts and its chunks' references up to date. To be
 /// called once per namespace touched.
-pub fn settle(txn: &mut Transaction) {
+pub fn settle_usage(txn: &mut Transaction) {
     orphans::free_some_orphans(txn);
     history::bound_history(txn);
     let references = std::mem::take(&mut txn.ledger.references);

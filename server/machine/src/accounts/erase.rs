@@ -62,7 +62,7 @@ pub fn erase_step(txn: &mut Transaction, sessions: &Sessions, retention: &mut Re
     if erase_history(txn, sessions, retention).and_then(|()| erase_entries(txn)) == Ok(true) {
         history::erase_feed(txn, STEP);
     }
-    tree::settle(txn);
+    tree::settle_usage(txn);
     txn.results.reset_request();
 }
 

@@ -197,20 +197,20 @@ impl Machine {
             self.clients.open_files.forget_unlinked(*ino);
         }
         self.clients.sessions.notify_accessed(txn, id);
-        tree::settle(txn);
+        tree::settle_usage(txn);
         txn.ctx.at = first;
         self.clients.quotas.spend(&txn.ctx, &self.clients.sessions, id, request.ops());
     }
 }
 
 impl Others for OtherSessions<'_> {
-    fn have(&self, lease: &Promise) -> bool {
+    fn has_delegation(&self, lease: &Promise) -> bool {
         self.sessions.is_delegated_to_other(lease, self.requester)
     }
 
-    fn stand_before(&self, leases: &[Promise]) -> bool {
+    fn would_block(&self, leases: &[Promise]) -> bool {
         !self.sessions.blocking_notifications(leases, self.requester).is_empty()
-            || leases.iter().any(|lease| self.have(lease))
+            || leases.iter().any(|lease| self.has_delegation(lease))
     }
 }
 
@@ -236,7 +236,7 @@ fn perform_all(
     for (number, (before, later)) in (1..).zip(request.ops().zip(&request.then)) {
         // The next one finds what this one has left.
         if !planted(Bug::ChangesUnsettled) {
-            tree::settle(txn);
+            tree::settle_usage(txn);
         }
         txn.ctx.allowance.spend(before);
         txn.ctx.at.index += 1;
@@ -250,7 +250,7 @@ fn perform_all(
 
 /// Does what a request asks of the rows.
 fn apply(txn: &mut Transaction, op: &Op, modifier: Option<&Modifier>, others: &dyn Others) -> OpResult {
-    if let Err(refusal) = tree::may_still(txn, op) {
+    if let Err(refusal) = tree::check_replay(txn, op) {
         return (Err(refusal), Bytes::new());
     }
     let write = history::writers::classify(txn, op);

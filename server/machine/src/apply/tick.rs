@@ -96,7 +96,7 @@ impl Machine {
             tree::upload_with(txn, &link, Some(&Modifier::Tmpfile))
         })?;
         history::record_change(txn, &op, &outcome);
-        tree::settle(txn);
+        tree::settle_usage(txn);
         self.relocations.note_changes(txn, || op.named());
         txn.results.changes.extend(leases);
         self.clients.queue.invalidate_changed(txn, &mut self.clients.sessions, SessionId::default());

@@ -3,7 +3,7 @@
 
 use super::{Check, hex, name_in};
 use crate::features::Feature;
-use crate::history::{Charge, PastRow, Retained, Transition, ended, original, retained_prefix, row_bytes};
+use crate::history::{Charge, HistoryIndexRow, Retained, Transition, ended, original_key, retained_prefix, row_bytes};
 use crate::rows::{ExtentRow, Timeline, prefix_end, table, timeline_key, try_decode};
 use proto::NamespaceId;
 use proto::chunk::ChunkName;
@@ -19,7 +19,7 @@ impl Check<'_> {
         let prefix = [&[table::HISTORY][..], &number.to_be_bytes()].concat();
         let violations = &mut self.report.violations;
         self.kv.scan(&prefix, &prefix_end(&prefix), &mut |key, value| {
-            let is_extent = original(key).and_then(<[u8]>::first) == Some(&table::EXTENT);
+            let is_extent = original_key(key).and_then(<[u8]>::first) == Some(&table::EXTENT);
             let mut extent = None;
             if is_extent {
                 match try_decode::<ExtentRow>(value) {
@@ -40,7 +40,7 @@ impl Check<'_> {
         let mut retained: BTreeMap<ChunkName, Retained> = BTreeMap::new();
         for list in [table::PAST, table::PINNED] {
             let prefix = [&[list][..], &number.to_be_bytes()].concat();
-            self.rows::<PastRow>(&prefix, |violations, key, past| {
+            self.rows::<HistoryIndexRow>(&prefix, |violations, key, past| {
                 pinned_bytes += if list == table::PINNED { past.bytes } else { 0 };
                 bytes += past.bytes;
                 let weight = rows.remove(&past.key).map(|(own_bytes, extent)| match extent {

@@ -12,9 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// What the rows of one inode add up to.
 #[derive(Default)]
-struct Seen {
+struct InodeTally {
     /// The inode's own row, as far as it matters here.
-    row: Option<Own>,
+    row: Option<InodeSummary>,
     names: u32,
     /// A directory that has a name for it.
     named_in: Option<Ino>,
@@ -29,7 +29,7 @@ struct Seen {
     link: bool,
 }
 
-struct Own {
+struct InodeSummary {
     kind: FileKind,
     nlink: u32,
     size: u64,
@@ -44,7 +44,7 @@ struct Own {
 impl Check<'_> {
     /// Gives how often each chunk is referred to.
     pub(super) fn namespace(&mut self, namespace: NamespaceId) -> BTreeMap<ChunkName, u64> {
-        let mut inodes: BTreeMap<Ino, Seen> = BTreeMap::new();
+        let mut inodes: BTreeMap<Ino, InodeTally> = BTreeMap::new();
         let mut references: BTreeMap<ChunkName, u64> = BTreeMap::new();
         let owners = self.inodes(namespace, &mut inodes);
         self.names(namespace, &mut inodes);
@@ -53,12 +53,12 @@ impl Check<'_> {
         let mut uncharged_from = (!Feature::XattrQuota.is_in(self.live.version)).then_some(Ino(0));
         self.rows::<Ino>(&xattr_cursor_key(), |_, _, cursor| uncharged_from = Some(cursor));
         let mut used = 0;
-        for (ino, seen) in &inodes {
-            used += seen.covered;
+        for (ino, tally) in &inodes {
+            used += tally.covered;
             if uncharged_from.is_none_or(|from| *ino < from) {
-                used += seen.xattr_bytes;
+                used += tally.xattr_bytes;
             }
-            self.inode(*ino, seen);
+            self.inode(*ino, tally);
         }
         self.reachable(&inodes);
         let history_bytes = self.history(namespace, &mut references);
@@ -69,7 +69,7 @@ impl Check<'_> {
     }
 
     /// Gives whose extents stand under another number than their inode's.
-    fn inodes(&mut self, namespace: NamespaceId, inodes: &mut BTreeMap<Ino, Seen>) -> BTreeMap<Ino, Ino> {
+    fn inodes(&mut self, namespace: NamespaceId, inodes: &mut BTreeMap<Ino, InodeTally>) -> BTreeMap<Ino, Ino> {
         let mut owners = BTreeMap::new();
         let (applied, now) = (self.machine.last_applied(), self.live.now);
         let is_applied = |at: Position| applied.is_some_and(|applied| at <= Position { index: u32::MAX, ..applied });
@@ -88,8 +88,10 @@ impl Check<'_> {
             violations.check(begun, || {
                 format!("inode {} has a version that starts in the future: {:?}", attr.ino.0, row.begin)
             });
-            violations.check(agrees(&attr), || format!("inode {} has an ACL that contradicts its mode", attr.ino.0));
-            let own = Own {
+            violations.check(has_consistent_acls(&attr), || {
+                format!("inode {} has an ACL that contradicts its mode", attr.ino.0)
+            });
+            let inode = InodeSummary {
                 kind: attr.kind,
                 nlink: attr.nlink,
                 size: attr.size,
@@ -100,13 +102,13 @@ impl Check<'_> {
                 entries: row.entries,
                 xattr_bytes: row.xattr_bytes,
             };
-            inodes.entry(Ino(u64_at(&key[1..]))).or_default().row = Some(own);
+            inodes.entry(Ino(u64_at(&key[1..]))).or_default().row = Some(inode);
         });
         self.report.inodes += count;
         owners
     }
 
-    fn names(&mut self, namespace: NamespaceId, inodes: &mut BTreeMap<Ino, Seen>) {
+    fn names(&mut self, namespace: NamespaceId, inodes: &mut BTreeMap<Ino, InodeTally>) {
         let mut count = 0;
         self.rows::<DirentRow>(&prefix(table::DIRENT, namespace), |violations, key, row| {
             count += 1;
@@ -120,7 +122,7 @@ impl Check<'_> {
             child.names += 1;
             child.is_scattered |= child.named_in.is_some_and(|other| other != dir);
             child.named_in = Some(dir);
-            let is_dir = child.row.as_ref().is_some_and(|own| own.kind == FileKind::Dir);
+            let is_dir = child.row.as_ref().is_some_and(|inode| inode.kind == FileKind::Dir);
             let parent = inodes.entry(dir).or_default();
             parent.entries += 1;
             parent.subdirs += u32::from(is_dir);
@@ -132,7 +134,7 @@ impl Check<'_> {
         &mut self,
         namespace: NamespaceId,
         owners: &BTreeMap<Ino, Ino>,
-        inodes: &mut BTreeMap<Ino, Seen>,
+        inodes: &mut BTreeMap<Ino, InodeTally>,
         references: &mut BTreeMap<ChunkName, u64>,
     ) {
         let mut orphaned = BTreeSet::new();
@@ -156,7 +158,7 @@ impl Check<'_> {
             let is_orphan = orphaned.contains(&content);
             let size = match is_orphan {
                 true => u64::MAX,
-                false => inodes.entry(ino).or_default().row.as_ref().map_or(0, |own| own.size),
+                false => inodes.entry(ino).or_default().row.as_ref().map_or(0, |inode| inode.size),
             };
             let sound = u64_at(&key[9..]) == row.end()
                 && row.len > 0
@@ -177,89 +179,91 @@ impl Check<'_> {
         self.report.extents += count;
     }
 
-    fn values(&mut self, namespace: NamespaceId, inodes: &mut BTreeMap<Ino, Seen>) {
+    fn values(&mut self, namespace: NamespaceId, inodes: &mut BTreeMap<Ino, InodeTally>) {
         self.rows::<ValueRow>(&prefix(table::XATTR, namespace), |_, key, row| {
-            let seen = inodes.entry(Ino(u64_at(&key[1..]))).or_default();
-            seen.xattrs = true;
-            seen.capability |= key[9..] == *Rights::CAPABILITY;
-            seen.xattr_bytes += (key.len() - 9 + row.value.sealed.len()) as u64;
+            let tally = inodes.entry(Ino(u64_at(&key[1..]))).or_default();
+            tally.xattrs = true;
+            tally.capability |= key[9..] == *Rights::CAPABILITY;
+            tally.xattr_bytes += (key.len() - 9 + row.value.sealed.len()) as u64;
         });
         self.rows::<ValueRow>(&prefix(table::LINK, namespace), |_, key, _| {
             inodes.entry(Ino(u64_at(&key[1..]))).or_default().link = true;
         });
     }
 
-    fn inode(&mut self, ino: Ino, seen: &Seen) {
+    fn inode(&mut self, ino: Ino, tally: &InodeTally) {
         let violations = &mut self.report.violations;
-        let Some(own) = &seen.row else {
+        let Some(inode) = &tally.row else {
             return violations.add(|| format!("inode {} is referred to and has no row", ino.0));
         };
-        let is_dir = own.kind == FileKind::Dir;
+        let is_dir = inode.kind == FileKind::Dir;
         let is_root = ino == Ino::root(ino.namespace());
-        let nlink = if is_dir { 2 + seen.subdirs } else { seen.names };
-        violations.check(own.nlink == nlink, || format!("inode {} has {} links and says {}", ino.0, nlink, own.nlink));
-        violations.check(own.entries == seen.entries && (is_dir || seen.entries == 0), || {
-            format!("inode {} has {} entries and says {}", ino.0, seen.entries, own.entries)
+        let nlink = if is_dir { 2 + tally.subdirs } else { tally.names };
+        violations
+            .check(inode.nlink == nlink, || format!("inode {} has {} links and says {}", ino.0, nlink, inode.nlink));
+        violations.check(inode.entries == tally.entries && (is_dir || tally.entries == 0), || {
+            format!("inode {} has {} entries and says {}", ino.0, tally.entries, inode.entries)
         });
-        violations.check(own.allocated == seen.covered && (own.kind == FileKind::File || seen.covered == 0), || {
-            format!("inode {} has {} bytes of extents and says {}", ino.0, seen.covered, own.allocated)
+        violations
+            .check(inode.allocated == tally.covered && (inode.kind == FileKind::File || tally.covered == 0), || {
+                format!("inode {} has {} bytes of extents and says {}", ino.0, tally.covered, inode.allocated)
+            });
+        violations.check(inode.xattr_bytes == tally.xattr_bytes && inode.has_xattrs == tally.xattrs, || {
+            format!("inode {} has {} bytes of attributes and says {}", ino.0, tally.xattr_bytes, inode.xattr_bytes)
         });
-        violations.check(own.xattr_bytes == seen.xattr_bytes && own.has_xattrs == seen.xattrs, || {
-            format!("inode {} has {} bytes of attributes and says {}", ino.0, seen.xattr_bytes, own.xattr_bytes)
+        violations.check(inode.capability == tally.capability, || {
+            format!("inode {} has capabilities: {}, and says {}", ino.0, tally.capability, inode.capability)
         });
-        violations.check(own.capability == seen.capability, || {
-            format!("inode {} has capabilities: {}, and says {}", ino.0, seen.capability, own.capability)
-        });
-        violations.check(seen.link == (own.kind == FileKind::Symlink), || {
-            format!("inode {} is a {:?}; it has a target: {}", ino.0, own.kind, seen.link)
+        violations.check(tally.link == (inode.kind == FileKind::Symlink), || {
+            format!("inode {} is a {:?}; it has a target: {}", ino.0, inode.kind, tally.link)
         });
         let parent = if is_root {
-            own.parent == Some(ino) && seen.names == 0
+            inode.parent == Some(ino) && tally.names == 0
         } else if is_dir {
-            seen.names == 1 && own.parent == seen.named_in
+            tally.names == 1 && inode.parent == tally.named_in
         } else {
-            own.parent.is_none() || (!seen.is_scattered && own.parent == seen.named_in)
+            inode.parent.is_none() || (!tally.is_scattered && inode.parent == tally.named_in)
         };
         violations.check(parent, || {
             format!(
                 "inode {} has {} names, one in {:?}, and its parent is {:?}",
-                ino.0, seen.names, seen.named_in, own.parent
+                ino.0, tally.names, tally.named_in, inode.parent
             )
         });
         let holders = self.live.unlinked.get(&ino);
-        let unlinked = seen.names == 0 && !is_root;
+        let unlinked = tally.names == 0 && !is_root;
         violations.check(unlinked == holders.is_some(), || {
-            format!("inode {} has {} names, and is kept for {holders:?}", ino.0, seen.names)
+            format!("inode {} has {} names, and is kept for {holders:?}", ino.0, tally.names)
         });
     }
 
     /// That every directory is below the root.
-    fn reachable(&mut self, inodes: &BTreeMap<Ino, Seen>) {
+    fn reachable(&mut self, inodes: &BTreeMap<Ino, InodeTally>) {
         let parent = |ino: Ino| inodes.get(&ino)?.row.as_ref()?.parent;
         let mut below: std::collections::BTreeSet<Ino> = std::collections::BTreeSet::new();
-        for (ino, seen) in inodes {
-            if seen.row.as_ref().is_none_or(|own| own.kind != FileKind::Dir) {
+        for (ino, tally) in inodes {
+            if tally.row.as_ref().is_none_or(|inode| inode.kind != FileKind::Dir) {
                 continue;
             }
-            let (mut at, mut way) = (*ino, Vec::new());
+            let (mut at, mut path) = (*ino, Vec::new());
             let reached = loop {
                 if at == Ino::root(at.namespace()) || below.contains(&at) {
                     break true;
                 }
-                way.push(at);
+                path.push(at);
                 match parent(at) {
-                    Some(next) if way.len() <= inodes.len() => at = next,
+                    Some(next) if path.len() <= inodes.len() => at = next,
                     _ => break false,
                 }
             };
             self.report.violations.check(reached, || format!("directory {} is not below the root", ino.0));
             if reached {
-                below.extend(way);
+                below.extend(path);
             }
         }
     }
 
-    fn counts(&mut self, namespace: NamespaceId, inodes: &BTreeMap<Ino, Seen>, used: u64, history_bytes: u64) {
+    fn counts(&mut self, namespace: NamespaceId, inodes: &BTreeMap<Ino, InodeTally>, used: u64, history_bytes: u64) {
         let number = namespace.0;
         let row = self.kv.get(&namespace_key(namespace)).map(|bytes| try_decode::<NamespaceRow>(&bytes));
         let violations = &mut self.report.violations;
@@ -289,7 +293,7 @@ impl Check<'_> {
 }
 
 /// Whether access control lists are lists, and where they may be, and say what the mode says.
-fn agrees(attr: &Attr) -> bool {
+fn has_consistent_acls(attr: &Attr) -> bool {
     let Some(rights) = &attr.rights else { return true };
     let access = rights.access.as_ref().is_none_or(|acl| {
         acl.is_valid() && !acl.is_mode() && acl.shown(attr.mode) == attr.mode && attr.kind != FileKind::Symlink

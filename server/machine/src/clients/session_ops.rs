@@ -38,7 +38,7 @@ impl Clients {
                         self.open_files.close(txn, to.session, *ino);
                     }
                 }
-                tree::settle(txn);
+                tree::settle_usage(txn);
             }
             SessionOp::Cancel { number } => self.cancel(txn, to.session, *number),
             SessionOp::Sync => after_checkpoint = cluster.volatile().then_some(txn.ctx.at),

@@ -3,7 +3,7 @@
 //! A chunk counts once, however many versions reference it, and not at all while a current file does. Rows that ended
 //! before version 3 carry their content in their own weight until they expire, so the upgrade rewrites nothing.
 
-use super::{PastRow, original, row_bytes};
+use super::{HistoryIndexRow, original_key, row_bytes};
 use crate::rows::{ExtentRow, Key, Transaction, chunk_key, decode, table};
 use proto::NamespaceId;
 use proto::chunk::ChunkName;
@@ -64,13 +64,13 @@ pub fn retained_prefix(namespace: NamespaceId) -> Key {
 }
 
 /// Updates the counts of the chunk that a history row references, if it is an extent.
-pub(super) fn track_content(txn: &mut Transaction, row: &PastRow, transition: Transition) {
-    if original(&row.key).and_then(<[u8]>::first) != Some(&table::EXTENT) {
+pub(super) fn track_content(txn: &mut Transaction, row: &HistoryIndexRow, transition: Transition) {
+    if original_key(&row.key).and_then(<[u8]>::first) != Some(&table::EXTENT) {
         return;
     }
     let Some(value) = txn.rows.get_bytes(&row.key) else { return };
     let extent: ExtentRow = decode(&value);
-    // Even a change of 0 makes `settle` recompute the charge.
+    // Even a change of 0 makes `settle_usage` recompute the charge.
     txn.ledger
         .add_references(&extent.chunk, -i64::from(matches!(transition, Transition::Freed | Transition::PinnedFreed)));
     if row.bytes == row_bytes(&row.key, &value) {

@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 /// A loss is complete after this long without another file.
 const GAP_MS: u64 = 60_000;
 /// A loss is large if it removes this part of the tree.
-const LARGE_PART: u64 = 50;
+const LARGE_LOSS_DIVISOR: u64 = 50;
 /// The same for writes in place, which are routine for databases.
-const OVERWRITTEN_PART: u64 = 2;
+const LARGE_OVERWRITE_DIVISOR: u64 = 2;
 const MAX_COUNTED_EXTENTS: usize = 4096;
 const MAX_OPEN: usize = 8;
 /// Makes empty files count.
@@ -39,7 +39,7 @@ struct Loss {
 impl Loss {
     /// The largest tree for which this loss is large.
     fn weight(&self) -> u64 {
-        self.removed_bytes.saturating_mul(LARGE_PART).max(self.bytes.saturating_mul(OVERWRITTEN_PART))
+        self.removed_bytes.saturating_mul(LARGE_LOSS_DIVISOR).max(self.bytes.saturating_mul(LARGE_OVERWRITE_DIVISOR))
     }
 }
 

@@ -22,7 +22,7 @@ const BUSY_FILE_BUDGET: u8 = 20;
 /// Streamed writes are flushed at multiples of this; a finished append rarely ends on one.
 const PAGE_BYTES: u64 = 4096;
 /// The row that holds the time of the raise to version 2, in milliseconds.
-const RAISED_KEY: [u8; 1] = [table::TIMELINE];
+const UPGRADE_TIME_KEY: [u8; 1] = [table::TIMELINE];
 
 /// How a change would destroy a state that no mark has seen.
 #[derive(Clone, Copy)]
@@ -42,9 +42,9 @@ fn millis(time: Time) -> i64 {
 }
 
 /// Records when the partition reached version 2, which dates each namespace's first mark.
-pub fn note_raise(txn: &mut Transaction) {
+pub fn note_upgrade(txn: &mut Transaction) {
     if let Some(append_ms) = txn.ctx.append_ms {
-        txn.rows.put(&RAISED_KEY, &append_ms);
+        txn.rows.put(&UPGRADE_TIME_KEY, &append_ms);
     }
 }
 
@@ -105,7 +105,7 @@ fn dated_timeline(txn: &mut Transaction) -> Timeline {
     if timeline.start.is_none() {
         let now_ms = change_ms(&txn.ctx, &timeline);
         let root_ms = txn.inode(Ino::root(txn.ctx.namespace)).map_or(now_ms, |root| millis(root.attr.ctime));
-        timeline.last_change_ms = txn.rows.get(&RAISED_KEY).unwrap_or(now_ms).max(root_ms).min(now_ms);
+        timeline.last_change_ms = txn.rows.get(&UPGRADE_TIME_KEY).unwrap_or(now_ms).max(root_ms).min(now_ms);
     }
     timeline
 }

@@ -33,12 +33,12 @@ pub struct Paging<'a> {
     gaps: &'a mut Gaps,
     rows_left: usize,
     /// The first scan that was cut short.
-    cut: Option<Gap>,
+    cutoff: Option<Gap>,
 }
 
 impl<'a> Paging<'a> {
     pub fn new(gaps: &'a mut Gaps) -> Paging<'a> {
-        Paging { gaps, rows_left: ROWS_PER_VIEW, cut: None }
+        Paging { gaps, rows_left: ROWS_PER_VIEW, cutoff: None }
     }
 
     /// Whether replies about this key's table have pages.
@@ -46,8 +46,8 @@ impl<'a> Paging<'a> {
         matches!(key.first(), Some(&(table::DIRENT | table::EXTENT)))
     }
 
-    pub fn is_cut(&self) -> bool {
-        self.cut.is_some()
+    pub fn is_truncated(&self) -> bool {
+        self.cutoff.is_some()
     }
 
     /// The last key that a scan can skip.
@@ -58,20 +58,20 @@ impl<'a> Paging<'a> {
     /// Counts examined rows, and returns whether the scan may continue beyond `scanned`.
     pub fn spend(&mut self, rows: usize, scanned: impl FnOnce() -> Gap) -> bool {
         self.rows_left = self.rows_left.saturating_sub(rows);
-        self.cut = (self.rows_left == 0).then(scanned);
-        self.cut.is_none()
+        self.cutoff = (self.rows_left == 0).then(scanned);
+        self.cutoff.is_none()
     }
 
     /// Corrects an outcome that took a cut for the end.
     pub fn finish(self, outcome: &mut Outcome) -> Result<(), Refusal> {
-        let Some(cut) = self.cut else { return Ok(()) };
+        let Some(cutoff) = self.cutoff else { return Ok(()) };
         let (is_empty, end) = match outcome {
             Outcome::Listing(listing) => (listing.entries.is_empty(), &mut listing.end),
             Outcome::Extents { extents, end, .. } => (extents.is_empty(), end),
             Outcome::Fingerprints { fingerprints, end } => (fingerprints.is_empty(), end),
             Outcome::Listings { listings, busy } => {
                 // A prefetch leaves the directory to an ordinary listing.
-                let dir = Ino(u64::from_be_bytes(*cut.from[1..].first_chunk().expect("the key has a directory")));
+                let dir = Ino(u64::from_be_bytes(*cutoff.from[1..].first_chunk().expect("the key has a directory")));
                 listings.truncate(listings.iter().take_while(|listing| listing.dir.ino != dir).count());
                 busy.push(dir);
                 return Ok(());
@@ -80,7 +80,7 @@ impl<'a> Paging<'a> {
         };
         *end = false;
         if is_empty {
-            self.gaps.insert(cut);
+            self.gaps.insert(cutoff);
             return Err(Refusal::Again);
         }
         Ok(())

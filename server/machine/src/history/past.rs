@@ -2,7 +2,7 @@
 
 use super::paging::{Gap, Paging};
 use super::tombstones::{self, is_purged};
-use super::{begin_of_row, end_of, history_key, history_prefix, original};
+use super::{begin_of_row, end_of, history_key, history_prefix, original_key};
 use crate::kv::Kv;
 use crate::rows::{Transaction, link_key, table};
 use proto::message::{FileKind, Upload};
@@ -75,7 +75,7 @@ impl Kv for PastKv<'_> {
 
     fn scan(&mut self, from: &[u8], to: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) {
         let (at, namespace) = (self.at, self.namespace);
-        if self.paging.as_ref().is_some_and(Paging::is_cut) {
+        if self.paging.as_ref().is_some_and(Paging::is_truncated) {
             return;
         }
         let mut passed = self.paging.as_ref().and_then(|paging| paging.skip(at, from));
@@ -86,38 +86,38 @@ impl Kv for PastKv<'_> {
             };
             let mut visible: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
             // The lowest key at which either table's batch was cut off.
-            let mut cut: Option<Vec<u8>> = None;
+            let mut cutoff: Option<Vec<u8>> = None;
             let mut add = |count: &mut usize, key: &[u8], value: &[u8], has_ended: bool| {
                 if !has_ended && begin_of_row(key, value) < Some(at) {
                     visible.insert(key.to_vec(), value.to_vec());
                 }
                 *count += 1;
-                if *count == BATCH && cut.as_deref().is_none_or(|cut| key < cut) {
-                    cut = Some(key.to_vec());
+                if *count == BATCH && cutoff.as_deref().is_none_or(|cutoff| key < cutoff) {
+                    cutoff = Some(key.to_vec());
                 }
                 *count < BATCH
             };
             let (mut live, mut ended) = (0, 0);
             self.kv.scan(&live_from, to, &mut |key, value| add(&mut live, key, value, false));
             self.kv.scan(&ended_from, &history_prefix(namespace, to).done(), &mut |stored, value| {
-                add(&mut ended, original(stored).unwrap_or_default(), value, end_of(stored, at.partition) < at)
+                add(&mut ended, original_key(stored).unwrap_or_default(), value, end_of(stored, at.partition) < at)
             });
-            if let Some(cut) = &cut {
-                visible.retain(|key, _| key < cut);
-                visible.extend(self.get(cut).map(|value| (cut.clone(), value)));
+            if let Some(cutoff) = &cutoff {
+                visible.retain(|key, _| key < cutoff);
+                visible.extend(self.get(cutoff).map(|value| (cutoff.clone(), value)));
             }
             if self.has_tombstones {
                 visible.retain(|key, value| !is_purged(self.kv, key, value));
             }
             let wants_more =
                 visible.iter().filter(|(key, _)| key.as_slice() >= from).all(|(key, value)| visit(key, value));
-            let Some(cut) = cut.filter(|_| wants_more) else { return };
+            let Some(cutoff) = cutoff.filter(|_| wants_more) else { return };
             if let Some(paging) = self.paging.as_mut().filter(|_| Paging::covers(from))
-                && !paging.spend(live + ended, || Gap { namespace, at, from: from.to_vec(), through: cut.clone() })
+                && !paging.spend(live + ended, || Gap { namespace, at, from: from.to_vec(), through: cutoff.clone() })
             {
                 return;
             }
-            passed = Some(cut);
+            passed = Some(cutoff);
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! One policy covers the user's home and the shares that the user owns.
 
-use super::{State, VERSION_2_SHARE, marks};
+use super::{State, VERSION_2_QUOTA_DIVISOR, marks};
 use crate::features::Feature;
 use crate::limits::limits;
 use crate::rows::{HISTORY_QUOTA_MULTIPLE, HistoryLimit, NamespaceRow, PolicyChange, Transaction, namespace_key};
@@ -69,7 +69,7 @@ pub fn owner_policy(txn: &mut Transaction) -> Policy {
 pub fn history_limit(txn: &mut Transaction) -> Option<u64> {
     let quota = txn.rows.quota(txn.ctx.namespace).bytes;
     if !txn.ctx.has(Feature::HistoryPolicy) {
-        return quota.map(|quota| quota / VERSION_2_SHARE);
+        return quota.map(|quota| quota / VERSION_2_QUOTA_DIVISOR);
     }
     let policy = owner_policy(txn);
     let floor = policy.floor.filter(|floor| txn.ctx.now < floor.until).map_or(0, |floor| floor.bytes);

@@ -4,7 +4,7 @@
 //! instead of being freed. Deleting a snapshot starts a sweep of that table.
 
 use super::content::{self, Transition};
-use super::{PastRow, allowed_bytes, begin_of_listed, end_of, free_row, listed_rows, marks};
+use super::{HistoryIndexRow, allowed_bytes, begin_of_listed, end_of, free_row, listed_rows, marks};
 use crate::rows::{Key, NamespaceRow, Transaction, decode, namespace_key, next_position, prefix_end, table};
 use proto::message::{Mark, MarkId, Refusal, Snapshot};
 use proto::{NamespaceId, Position};
@@ -88,13 +88,13 @@ pub(super) fn is_in_snapshot(txn: &mut Transaction, begin: Position, end: Positi
     first_snapshot_from(txn, next_position(begin)).is_some_and(|mark| mark.at <= end)
 }
 
-fn is_needed(txn: &mut Transaction, row: &PastRow) -> bool {
+fn is_needed(txn: &mut Transaction, row: &HistoryIndexRow) -> bool {
     let begin = begin_of_listed(&mut txn.rows, row);
     begin.is_some_and(|begin| is_in_snapshot(txn, begin, end_of(&row.key, txn.ctx.at.partition)))
 }
 
 /// Pins an expired row if a snapshot sees it. `listed` is its key in [`table::PAST`].
-pub(super) fn pin(txn: &mut Transaction, listed: &[u8], row: &PastRow) -> bool {
+pub(super) fn pin(txn: &mut Transaction, listed: &[u8], row: &HistoryIndexRow) -> bool {
     let is_needed = is_needed(txn, row);
     if is_needed {
         txn.rows.put(&Key::new(table::PINNED).bytes(&listed[1..]).done(), row);

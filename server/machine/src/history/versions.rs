@@ -1,7 +1,7 @@
 //! Lists the versions of a path and the names removed from a directory, in pages of bounded work.
 
 use super::past::{self, after_versions};
-use super::{authors, end_of, history_key, history_prefix, marks, original, snapshots};
+use super::{authors, end_of, history_key, history_prefix, marks, original_key, snapshots};
 use crate::kv::Kv;
 use crate::rows::{
     DirentRow, InodeRow, Key, Transaction, decode, dirent_key, inode_key, next_position, prefix_end, table,
@@ -78,7 +78,7 @@ pub fn deleted(txn: &mut Transaction, dir: Ino, after_name: Option<&Name>) -> Re
     let mut ended: Vec<(Name, Vec<u8>, Position)> = Vec::new();
     let (mut next, mut scanned) = (None, 0);
     txn.rows.scan(&from, &prefix_end(&all), &mut |stored, value| {
-        let name = &original(stored).unwrap_or_default()[NAME_OFFSET..];
+        let name = &original_key(stored).unwrap_or_default()[NAME_OFFSET..];
         scanned += 1;
         if ended.pop_if(|(last, ..)| last.as_bytes() == name).is_none() && scanned > PAGE {
             next = ended.last().map(|(name, ..)| name.clone());
@@ -113,7 +113,8 @@ pub fn former(
     let from = cursor.map_or(prefix, |(name, end)| history_key(namespace, &key(name), next_position(*end)));
     let mut ended: Vec<(Name, DirentRow, Position)> = Vec::new();
     txn.rows.scan(&from, &to, &mut |stored, value| {
-        let name = Name::new(&original(stored).unwrap_or_default()[NAME_OFFSET..]).expect("a stored name is a name");
+        let name =
+            Name::new(&original_key(stored).unwrap_or_default()[NAME_OFFSET..]).expect("a stored name is a name");
         ended.push((name, decode(value), end_of(stored, partition)));
         ended.len() < PAGE
     });

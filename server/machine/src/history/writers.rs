@@ -55,8 +55,8 @@ pub fn note_write(txn: &mut Transaction, kind: Option<WriteKind>, outcome: &Outc
 pub fn report(txn: &mut Transaction, writing: &[Ino], seen: Position) -> (FeedResponse, bool) {
     let (session, writing) = (txn.ctx.by, BTreeSet::from_iter(writing));
     // A full list has only the lowest numbers.
-    let cut = writing.last().map(|last| **last).filter(|_| writing.len() >= FeedRequest::MAX_FILES);
-    let is_writing = |ino: Ino| writing.contains(&ino) || cut.is_some_and(|cut| ino > cut);
+    let cutoff = writing.last().map(|last| **last).filter(|_| writing.len() >= FeedRequest::MAX_FILES);
+    let is_writing = |ino: Ino| writing.contains(&ino) || cutoff.is_some_and(|cutoff| ino > cutoff);
     let (closed, left): (Vec<_>, Vec<_>) =
         files(&mut txn.rows, session).partition(|file| file.at <= seen && !is_writing(file.ino));
     for file in &closed {

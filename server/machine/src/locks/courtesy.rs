@@ -142,7 +142,7 @@ impl Locks {
         if let Some(dormant) = self.state.courtesy.dormant.get_mut(&id).filter(|dormant| dormant.has_files) {
             (dormant.has_files, txn.ctx.namespace) = (false, dormant.namespace);
             open_files.close_all(txn, id);
-            tree::settle(txn);
+            tree::settle_usage(txn);
         }
     }
 

@@ -5,8 +5,8 @@
 
 use super::Retention;
 use crate::history::{
-    self, PastRow, State, after_versions, begin_of_row, history_key, is_purged, original, past_prefix, pinned_prefix,
-    tombstone_key, tombstones_of,
+    self, HistoryIndexRow, State, after_versions, begin_of_row, history_key, is_purged, original_key, past_prefix,
+    pinned_prefix, tombstone_key, tombstones_of,
 };
 use crate::kv::Kv;
 use crate::rows::{InodeRow, Transaction, decode, inode_key, table};
@@ -104,8 +104,8 @@ pub(super) fn sweep_purged(txn: &mut Transaction, limit: usize) -> bool {
 }
 
 /// Returns whether the row led to a new tombstone: an emptied file keeps its extents under another number.
-fn free_if_purged(txn: &mut Transaction, listed: &[u8], row: &PastRow) -> bool {
-    let (Some(key), Some(value)) = (original(&row.key), txn.rows.get_bytes(&row.key)) else { return false };
+fn free_if_purged(txn: &mut Transaction, listed: &[u8], row: &HistoryIndexRow) -> bool {
+    let (Some(key), Some(value)) = (original_key(&row.key), txn.rows.get_bytes(&row.key)) else { return false };
     if !is_purged(txn.rows.kv(), key, &value) {
         return false;
     }

@@ -97,9 +97,9 @@ impl Retention {
     /// Runs a tick's cleanup step.
     pub(super) fn continue_cleanup(&mut self, txn: &mut Transaction) {
         let cleanups = &self.state.cleanups;
-        if let Some((&namespace, _)) = cleanups.range(self.state.cleanup_turn..).chain(cleanups).next() {
+        if let Some((&namespace, _)) = cleanups.range(self.state.cleanup_cursor..).chain(cleanups).next() {
             if txn.ctx.has(Feature::HistoryPolicy) {
-                self.state.cleanup_turn = NamespaceId(namespace.0 + 1);
+                self.state.cleanup_cursor = NamespaceId(namespace.0 + 1);
             }
             txn.ctx.namespace = namespace;
             self.clean_up(txn);
@@ -111,7 +111,7 @@ impl Retention {
         let freed = history::free_history(txn, CLEANUP_STEP, false).max(history::drop_expired_marks(txn, CLEANUP_STEP));
         let sweep_from = cleanup.sweep_from.and_then(|from| history::sweep_pinned(txn, &from, CLEANUP_STEP));
         let is_purging = purge::sweep_purged(txn, CLEANUP_STEP);
-        tree::settle(txn);
+        tree::settle_usage(txn);
         let is_thinning = txn.ctx.has(Feature::HistoryPolicy) && thinning::thin(txn, CLEANUP_STEP);
         if freed == CLEANUP_STEP || is_purging || is_thinning || sweep_from.is_some() {
             self.state.cleanups.insert(txn.ctx.namespace, Cleanup { sweep_from });

@@ -6,7 +6,7 @@
 use super::{Retention, first_with_history};
 use crate::cluster::Cluster;
 use crate::features::Feature;
-use crate::history::{self, HOUR_MS, PastRow, State, Sweep, Thinning, end_of, mark_key, past_prefix};
+use crate::history::{self, HOUR_MS, HistoryIndexRow, State, Sweep, Thinning, end_of, mark_key, past_prefix};
 use crate::kv::Kv;
 use crate::notice::Notice;
 use crate::rows::{HistoryLimit, Key, Transaction, decode, prefix_end, table};
@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The searches for one mark cost about as much as freeing this many rows.
 const MARK_COST: usize = 32;
 /// Namespaces that together have less than this part of the limit are spared: thinning them gains little.
-const SPARED_PART: u64 = 16;
+const SPARED_DIVISOR: u64 = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
@@ -114,7 +114,7 @@ fn namespaces_to_thin(txn: &mut Transaction, goal_bytes: u64, reason: ExpiryReas
     if sizes.iter().map(|(bytes, _)| bytes).sum::<u64>() <= goal_bytes {
         return Vec::new();
     }
-    let spared_bytes = goal_bytes / SPARED_PART / sizes.len() as u64;
+    let spared_bytes = goal_bytes / SPARED_DIVISOR / sizes.len() as u64;
     // A user does not choose to receive a share, so it must not cost that user's own versions.
     let (received, own): (Vec<_>, Vec<_>) = sizes
         .iter()
@@ -137,7 +137,7 @@ fn free_expired(txn: &mut Transaction, namespaces: &[NamespaceId], budget: &mut 
     namespaces.iter().any(|namespace| {
         txn.ctx.namespace = *namespace;
         let freed = history::free_history(txn, *budget, false);
-        tree::settle(txn);
+        tree::settle_usage(txn);
         *budget -= freed;
         freed > 0
     })
@@ -226,7 +226,7 @@ fn listing_key_of(txn: &mut Transaction, at: Position) -> Vec<u8> {
     while high - low > 1 {
         let (middle, mut is_earlier) = (u64::midpoint(low, high), false);
         txn.rows.scan(&all.clone().u64(middle).done(), &end, &mut |_, value| {
-            is_earlier = end_of(&decode::<PastRow>(value).key, at.partition) < at;
+            is_earlier = end_of(&decode::<HistoryIndexRow>(value).key, at.partition) < at;
             false
         });
         if is_earlier { low = middle } else { high = middle }
@@ -244,6 +244,6 @@ fn sweep_unmarked(txn: &mut Transaction, sweep: Sweep, budget: &mut usize) -> Op
             history::expire_row(txn, &key, &row, true);
         }
     }
-    tree::settle(txn);
+    tree::settle_usage(txn);
     rest.map(|from| Sweep { from, ..sweep })
 }

@@ -138,7 +138,7 @@ pub struct NamespaceRow {
     /// The next inode's counter.
     pub next: u64,
     /// The epoch in which it was last counted.
-    pub counted: Epoch,
+    pub counter_epoch: Epoch,
     pub bytes_used: u64,
     pub inodes_used: u64,
     /// What its history takes; not part of what is used.

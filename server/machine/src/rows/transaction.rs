@@ -80,7 +80,7 @@ pub struct Results {
     pub referenced_before: u64,
 }
 
-/// The usage that `tree::settle` has yet to store, and the counters that bound a turn's work.
+/// The usage that `tree::settle_usage` has yet to store, and the counters that bound a turn's work.
 #[derive(Default)]
 pub struct Ledger {
     pub references: BTreeMap<ChunkName, i64>,

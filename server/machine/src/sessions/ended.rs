@@ -184,12 +184,12 @@ pub fn user_of_ended(rows: &mut Rows, id: SessionId, namespace: NamespaceId) -> 
 
 /// Forgets what no successor has asked for in all that time; a few at a time.
 pub fn forget_old_results(txn: &mut Transaction) {
-    const AT_ONCE: usize = 16;
+    const MAX_PER_TICK: usize = 16;
     let mut due = Vec::new();
     let (from, to) = (vec![table::ENDED_BY_TIME], RowKey::new(table::ENDED_BY_TIME).u64(txn.ctx.now.0).done());
     txn.rows.scan(&from, &to, &mut |key, _| {
         due.push(key.to_vec());
-        due.len() < AT_ONCE
+        due.len() < MAX_PER_TICK
     });
     for key in due {
         txn.rows.delete(&RowKey::new(table::ENDED).bytes(&key[9..]).done());

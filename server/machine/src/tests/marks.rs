@@ -263,7 +263,7 @@ fn files_deleted_before_the_upgrade_are_offered_only_if_complete() {
     user.change(unlink(ROOT, "whole"));
     user.change(unlink(ROOT, "partial"));
     let extent = crate::rows::extent_key(partial, 7);
-    user.world.kv.rows.retain(|key, _| crate::history::original(key) != Some(&extent[..]));
+    user.world.kv.rows.retain(|key, _| crate::history::original_key(key) != Some(&extent[..]));
     user.world.raise();
     assert_eq!(user.versions("partial"), []);
     let mark = user.versions("whole").pop().expect("one version").last;

@@ -1,6 +1,6 @@
 //! Access control lists: what becomes of mode and list when one of the two changes. Both always change together.
 
-use super::save;
+use super::save_inode;
 use crate::rows::Transaction;
 use proto::Ino;
 use proto::message::{Acl, AclKind, FileKind, Outcome, Promise, Refusal};
@@ -28,6 +28,6 @@ pub(super) fn set_acl(
 
     let mut new = old.clone();
     new.attr.set_acl(which, acl, clear_setgid, txn.ctx.time);
-    save(txn, &old, new.clone());
+    save_inode(txn, &old, new.clone());
     Ok(Outcome::Entry(txn.results.note_changed(new.attr)))
 }

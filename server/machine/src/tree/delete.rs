@@ -1,7 +1,7 @@
 //! Requests that take a name away. An inode that loses its last name is only noted
 //! here: whether some session may have it open is the session's side of the machine.
 
-use super::{free, save, upload};
+use super::{free, save_inode, upload};
 use crate::history;
 use crate::rows::{DirentRow, InodeRow, Transaction, covering_lease};
 use proto::message::{Attr, Delete, FileKind, Outcome, Promise, Refusal};
@@ -25,9 +25,9 @@ fn unlink(txn: &mut Transaction, dir: Ino, name: &Name) -> Result<Outcome, Refus
         return Err(Refusal::IsDirectory);
     }
 
-    upload::leave(txn, dir, name, &DirentRow { deleted_by: txn.ctx.author, ..dirent });
+    upload::remove_entry(txn, dir, name, &DirentRow { deleted_by: txn.ctx.author, ..dirent });
     upload::update_dir(txn, parent, -1, 0);
-    Ok(Outcome::Removed(lose_name(txn, child)))
+    Ok(Outcome::Removed(drop_link(txn, child)))
 }
 
 fn rmdir(txn: &mut Transaction, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
@@ -43,20 +43,20 @@ fn rmdir(txn: &mut Transaction, dir: Ino, name: &Name) -> Result<Outcome, Refusa
         return Err(Refusal::NotEmpty);
     }
 
-    upload::leave(txn, dir, name, &DirentRow { deleted_by: txn.ctx.author, ..dirent });
+    upload::remove_entry(txn, dir, name, &DirentRow { deleted_by: txn.ctx.author, ..dirent });
     upload::update_dir(txn, parent, -1, -1);
-    Ok(Outcome::Removed(lose_name(txn, child)))
+    Ok(Outcome::Removed(drop_link(txn, child)))
 }
 
 /// An inode one of whose names has just gone. A directory goes with its name;
 /// anything else stays, nameless, until it is known that nobody has it open.
-pub(super) fn lose_name(txn: &mut Transaction, old: InodeRow) -> Attr {
+pub(super) fn drop_link(txn: &mut Transaction, old: InodeRow) -> Attr {
     txn.results.changes.push(covering_lease(&old.attr));
     let mut new = old.clone();
     let ino = new.attr.ino;
     new.attr.unlink(txn.ctx.time);
     if new.attr.kind == FileKind::Dir {
-        save(txn, &old, new.clone());
+        save_inode(txn, &old, new.clone());
         free(txn, ino);
         return new.attr;
     }
@@ -69,6 +69,6 @@ pub(super) fn lose_name(txn: &mut Transaction, old: InodeRow) -> Attr {
         history::note_loss(txn, &old);
         history::identity::note_unlinked(txn, ino);
     }
-    save(txn, &old, new.clone());
+    save_inode(txn, &old, new.clone());
     new.attr
 }

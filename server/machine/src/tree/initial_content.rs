@@ -41,7 +41,7 @@ pub(super) fn create_with_content(
     txn.results.opened.retain(|ino| *ino != attr.ino);
     (attr.size, attr.allocated, attr.mtime) = (content.size.into(), allocated, content.mtime.unwrap_or(attr.mtime));
     let row = InodeRow::new(attr.clone(), txn.ctx.begin(), history::first_writer(&txn.ctx));
-    write::place(txn, row.content(), &extents, piece.as_slice());
+    write::insert_extents(txn, row.content(), &extents, piece.as_slice());
     txn.rows.put(&inode_key(attr.ino), &row);
     Ok(Outcome::Entry(attr))
 }

@@ -50,12 +50,12 @@ pub(super) fn next_session_ino(txn: &mut Transaction) -> Result<Ino, Refusal> {
     Ok(ranges.next)
 }
 
-/// How far a counter last used in `counted` advances. Every epoch since may have lost its own advance.
-fn inodes_skipped_since(ctx: &RequestContext, counted: Epoch, next: u64) -> u64 {
-    if let Some(jump) = EpochJump::between(counted, ctx.at.epoch) {
+/// How far a counter last used in `counter_epoch` advances. Every epoch since may have lost its own advance.
+fn inodes_skipped_since(ctx: &RequestContext, counter_epoch: Epoch, next: u64) -> u64 {
+    if let Some(jump) = EpochJump::between(counter_epoch, ctx.at.epoch) {
         return jump.skipped_inodes(next);
     }
-    let epochs = if ctx.has(Feature::InodeRanges) { ctx.at.epoch.0.saturating_sub(counted.0) } else { 1 };
+    let epochs = if ctx.has(Feature::InodeRanges) { ctx.at.epoch.0.saturating_sub(counter_epoch.0) } else { 1 };
     INODES_SKIPPED_PER_EPOCH * u64::from(epochs)
 }
 
@@ -66,7 +66,7 @@ pub(super) fn first_counted_epoch(ctx: &RequestContext) -> Epoch {
 
 /// The number of a new inode: the one that its maker gives it, or a fresh one.
 pub(super) fn new_ino(txn: &mut Transaction, given: Option<Ino>) -> Result<Ino, Refusal> {
-    let row = counted(txn)?;
+    let row = namespace_in_epoch(txn)?;
     let ino = match given {
         // Numbers are handed out once, so whose this is need not be known.
         Some(ino) if ino.namespace() != txn.ctx.namespace || ino.counter() >= row.next => {
@@ -82,7 +82,7 @@ pub(super) fn new_ino(txn: &mut Transaction, given: Option<Ino>) -> Result<Ino, 
 
 /// The first of so many fresh inode numbers.
 pub fn next_inos(txn: &mut Transaction, count: u32) -> Result<Ino, Refusal> {
-    let mut row = counted(txn)?;
+    let mut row = namespace_in_epoch(txn)?;
     let ino = Ino::new(txn.ctx.namespace, row.next);
     row.next = row.next.saturating_add(u64::from(count));
     if row.next >> Ino::COUNTER_BITS != 0 {
@@ -93,12 +93,12 @@ pub fn next_inos(txn: &mut Transaction, count: u32) -> Result<Ino, Refusal> {
 }
 
 /// The namespace's row, whose counter knows of this epoch.
-fn counted(txn: &mut Transaction) -> Result<NamespaceRow, Refusal> {
+fn namespace_in_epoch(txn: &mut Transaction) -> Result<NamespaceRow, Refusal> {
     let key = namespace_key(txn.ctx.namespace);
     let mut row: NamespaceRow = txn.rows.get(&key).ok_or(Refusal::Stale)?;
-    if row.counted != txn.ctx.at.epoch && !planted(Bug::EpochReusesNumbers) {
-        row.next = row.next.saturating_add(inodes_skipped_since(&txn.ctx, row.counted, row.next));
-        row.counted = txn.ctx.at.epoch;
+    if row.counter_epoch != txn.ctx.at.epoch && !planted(Bug::EpochReusesNumbers) {
+        row.next = row.next.saturating_add(inodes_skipped_since(&txn.ctx, row.counter_epoch, row.next));
+        row.counter_epoch = txn.ctx.at.epoch;
         txn.rows.put(&key, &row);
     }
     Ok(row)

@@ -6,7 +6,7 @@
 //! [`Limits::cut_at_once`](crate::limits::Limits::cut_at_once) each, and so does whatever else changes their namespace, a few at a
 //! time, so that they cannot gather. (ext4 frees large files in steps as well, and calls those on its list orphans.)
 
-use super::{settle, write};
+use super::{settle_usage, write};
 use crate::features::Feature;
 use crate::history;
 use crate::limits::limits;
@@ -16,23 +16,23 @@ use crate::rows::{
 use proto::Ino;
 
 /// Extents that a change takes out: more than most add.
-const PER_CHANGE: usize = 4;
+const ORPHANS_PER_CHANGE: usize = 4;
 
 fn orphaned_key(content: Ino) -> Vec<u8> {
     Key::new(table::ORPHANED).u64(content.0).done()
 }
 
 /// Ends all of a file's content.
-pub(super) fn empty(txn: &mut Transaction, row: &mut InodeRow) {
+pub(super) fn truncate_to_zero(txn: &mut Transaction, row: &mut InodeRow) {
     history::note_loss(txn, row);
-    if !end_content(txn, row) {
-        row.content = Some(next_content(txn));
+    if !remove_content(txn, row) {
+        row.content = Some(next_content_id(txn));
     }
     row.attr.allocated = 0;
 }
 
 /// Ends what stands under the number of an inode's content. Whether none of it is left there.
-pub(super) fn end_content(txn: &mut Transaction, row: &InodeRow) -> bool {
+pub(super) fn remove_content(txn: &mut Transaction, row: &InodeRow) -> bool {
     let limit = limits().cut_at_once.saturating_sub(txn.ledger.rows_removed).max(1);
     let mut left = limit;
     let freed = write::clear_some(txn, row.content(), 0, u64::MAX, &mut left);
@@ -46,7 +46,7 @@ pub(super) fn end_content(txn: &mut Transaction, row: &InodeRow) -> bool {
 }
 
 /// A number for content that no inode will ever have.
-fn next_content(txn: &mut Transaction) -> Ino {
+fn next_content_id(txn: &mut Transaction) -> Ino {
     let key = namespace_key(txn.ctx.namespace);
     let mut row: NamespaceRow = txn.rows.get(&key).expect("a namespace with files has a row");
     row.contents += 1;
@@ -63,7 +63,7 @@ pub(super) fn is_orphaned(txn: &mut Transaction, content: Ino) -> bool {
 pub(super) fn free_some_orphans(txn: &mut Transaction) {
     if txn.ledger.has_orphans {
         let (first, last) = inode_range(&txn.ctx);
-        free_orphans_of(txn, first, last, PER_CHANGE);
+        free_orphans_of(txn, first, last, ORPHANS_PER_CHANGE);
     }
 }
 
@@ -90,7 +90,7 @@ pub fn free_orphans(txn: &mut Transaction) {
                 Ino::new(txn.ctx.namespace, (1 << Ino::COUNTER_BITS) - 1),
                 limits().cut_at_once,
             );
-            settle(txn);
+            settle_usage(txn);
         }
         None => txn.ledger.has_orphans = false,
     }

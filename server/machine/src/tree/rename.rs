@@ -1,7 +1,7 @@
 //! Renames, with Linux's order of refusals: missing names first, then loops, then
 //! kinds that do not fit, then directories that are not empty.
 
-use super::{delete, save, upload};
+use super::{delete, save_inode, upload};
 use crate::history::identity;
 use crate::rows::{DirentRow, InodeRow, Transaction, covering_lease, inode_key};
 use proto::message::{Attr, FileKind, Outcome, Promise, Refusal, RenameHow};
@@ -10,18 +10,18 @@ use proto::{Ino, Name};
 
 /// One side of a rename: a directory and a name in it.
 #[derive(Clone, Copy)]
-struct Place<'a> {
+struct EntryName<'a> {
     dir: Ino,
     name: &'a Name,
 }
 
 /// What stands at a place.
-struct Found {
+struct Entry {
     dirent: DirentRow,
     inode: InodeRow,
 }
 
-impl Found {
+impl Entry {
     fn is_dir(&self) -> bool {
         self.inode.attr.kind == FileKind::Dir
     }
@@ -38,12 +38,12 @@ pub(super) fn rename(
     if from_dir.namespace() != to_dir.namespace() {
         return Err(Refusal::CrossNamespace);
     }
-    let (from, to) = (Place { dir: from_dir, name: from }, Place { dir: to_dir, name: to });
+    let (from, to) = (EntryName { dir: from_dir, name: from }, EntryName { dir: to_dir, name: to });
     txn.results.reads.extend([Promise::Dir(from_dir), Promise::Dir(to_dir)]);
     txn.dir(from_dir)?;
     txn.dir(to_dir)?;
-    let moved = found(txn, from).ok_or(Refusal::NotFound)?;
-    let target = found(txn, to);
+    let moved = find_entry(txn, from).ok_or(Refusal::NotFound)?;
+    let target = find_entry(txn, to);
     match (how, &target) {
         (RenameHow::NoReplace, Some(_)) => return Err(Refusal::Exists),
         (RenameHow::Exchange, None) => return Err(Refusal::NotFound),
@@ -83,24 +83,24 @@ pub(super) fn rename(
     }
 }
 
-fn replace(txn: &mut Transaction, from: Place, to: Place, moved: Found, target: Option<Found>) -> Outcome {
+fn replace(txn: &mut Transaction, from: EntryName, to: EntryName, moved: Entry, target: Option<Entry>) -> Outcome {
     if !planted(Bug::RenameKeepsName) {
-        upload::leave(txn, from.dir, from.name, &moved.dirent);
+        upload::remove_entry(txn, from.dir, from.name, &moved.dirent);
     }
     let subdir = i64::from(moved.is_dir());
     update_dir_of(txn, from.dir, -1, -subdir);
     let other = match target {
         Some(target) => {
-            upload::leave(txn, to.dir, to.name, &target.dirent);
+            upload::remove_entry(txn, to.dir, to.name, &target.dirent);
             let replaced_subdir = i64::from(target.is_dir());
-            let gone = delete::lose_name(txn, target.inode);
+            let gone = delete::drop_link(txn, target.inode);
             identity::note_replacement(txn, &gone, &moved.inode.attr);
-            upload::enter(txn, to.dir, to.name, moved.dirent.ino);
+            upload::add_entry(txn, to.dir, to.name, moved.dirent.ino);
             update_dir_of(txn, to.dir, 0, subdir - replaced_subdir);
             Some(gone.into())
         }
         None => {
-            upload::enter(txn, to.dir, to.name, moved.dirent.ino);
+            upload::add_entry(txn, to.dir, to.name, moved.dirent.ino);
             update_dir_of(txn, to.dir, 1, subdir);
             None
         }
@@ -109,11 +109,11 @@ fn replace(txn: &mut Transaction, from: Place, to: Place, moved: Found, target: 
     Outcome::Renamed { moved, other }
 }
 
-fn swap(txn: &mut Transaction, from: Place, to: Place, moved: Found, target: Found) -> Outcome {
-    upload::leave(txn, from.dir, from.name, &moved.dirent);
-    upload::leave(txn, to.dir, to.name, &target.dirent);
-    upload::enter(txn, from.dir, from.name, target.dirent.ino);
-    upload::enter(txn, to.dir, to.name, moved.dirent.ino);
+fn swap(txn: &mut Transaction, from: EntryName, to: EntryName, moved: Entry, target: Entry) -> Outcome {
+    upload::remove_entry(txn, from.dir, from.name, &moved.dirent);
+    upload::remove_entry(txn, to.dir, to.name, &target.dirent);
+    upload::add_entry(txn, from.dir, from.name, target.dirent.ino);
+    upload::add_entry(txn, to.dir, to.name, moved.dirent.ino);
     let gained = i64::from(target.is_dir()) - i64::from(moved.is_dir());
     update_dir_of(txn, from.dir, 0, gained);
     update_dir_of(txn, to.dir, 0, -gained);
@@ -127,7 +127,7 @@ fn after_move(txn: &mut Transaction, old: InodeRow, dir: Ino) -> Attr {
     txn.results.changes.push(covering_lease(&old.attr));
     let mut new = old.clone();
     new.attr.rename(dir, txn.ctx.time);
-    save(txn, &old, new.clone());
+    save_inode(txn, &old, new.clone());
     txn.results.note_changed(new.attr)
 }
 
@@ -137,11 +137,11 @@ fn update_dir_of(txn: &mut Transaction, dir: Ino, entries: i64, subdirs: i64) {
     upload::update_dir(txn, row, entries, subdirs);
 }
 
-fn found(txn: &mut Transaction, place: Place) -> Option<Found> {
+fn find_entry(txn: &mut Transaction, place: EntryName) -> Option<Entry> {
     let dirent = txn.rows.dirent(place.dir, place.name)?;
     let inode = txn.rows.inode_of(&dirent);
     txn.results.reads_attr(&inode.attr);
-    Some(Found { dirent, inode })
+    Some(Entry { dirent, inode })
 }
 
 /// Whether `dir` is `ancestor` or below it. Work grows with the depth.

@@ -16,7 +16,7 @@ use proto::planted::{Bug, planted};
 use proto::{Ino, Name};
 
 /// Whether a change may still be made, if it is entered again. What cannot be made at all is refused where it is tried.
-pub fn may_still(txn: &mut Transaction, op: &Op) -> Result<(), Refusal> {
+pub fn check_replay(txn: &mut Transaction, op: &Op) -> Result<(), Refusal> {
     let Some(replay) = txn.ctx.replay.clone() else { return Ok(()) };
     let mut is_overtaken = false;
     match op {
@@ -33,12 +33,13 @@ pub fn may_still(txn: &mut Transaction, op: &Op) -> Result<(), Refusal> {
                 is_overtaken = has_changed(&mut txn.results, &replay, &inode);
             }
             if let Op::Upload(Upload::Clone { from, .. }) = op {
-                is_overtaken |= has_other_content(txn, &replay, from);
+                is_overtaken |= has_source_changed(txn, &replay, from);
             }
         }
         Op::Upload(Upload::Rename { from_dir, from, to_dir, to, how }) => {
             // An editor moves what it replaces out of the way first.
-            is_overtaken = is_others_file(txn, &replay, *from_dir, from) || is_others_file(txn, &replay, *to_dir, to);
+            is_overtaken = has_conflicting_entry(txn, &replay, *from_dir, from)
+                || has_conflicting_entry(txn, &replay, *to_dir, to);
             if let Some(at) = replay.refused_at.filter(|at| replay.seen < *at)
                 && !is_overtaken
                 && *how == RenameHow::Replace
@@ -49,7 +50,7 @@ pub fn may_still(txn: &mut Transaction, op: &Op) -> Result<(), Refusal> {
             }
         }
         Op::Delete(Delete::Unlink { dir, name }) => {
-            is_overtaken = is_others_file(txn, &replay, *dir, name);
+            is_overtaken = has_conflicting_entry(txn, &replay, *dir, name);
             if !is_overtaken
                 && replay.refused_at.is_some_and(|at| replay.seen < at)
                 && !planted(Bug::RemovedAfterRefused)
@@ -63,7 +64,7 @@ pub fn may_still(txn: &mut Transaction, op: &Op) -> Result<(), Refusal> {
 }
 
 /// Whether others have changed a file's content, unless all of this range is seen to stand as it stood.
-fn has_other_content(txn: &mut Transaction, replay: &ReplayContext, range: &Range) -> bool {
+fn has_source_changed(txn: &mut Transaction, replay: &ReplayContext, range: &Range) -> bool {
     let Ok(inode) = txn.inode(range.ino) else { return false };
     if !has_changed(&mut txn.results, replay, &inode) || inode.attr.version <= replay.seen {
         return false;
@@ -79,7 +80,7 @@ fn entry_in(txn: &mut Transaction, dir: Ino, name: &Name) -> Option<DirentRow> {
 }
 
 /// Whether others have changed a file, or put it under this name.
-fn is_others_file(txn: &mut Transaction, replay: &ReplayContext, dir: Ino, name: &Name) -> bool {
+fn has_conflicting_entry(txn: &mut Transaction, replay: &ReplayContext, dir: Ino, name: &Name) -> bool {
     txn.results.reads.push(Promise::Dir(dir));
     let Some(dirent) = entry_in(txn, dir, name) else { return false };
     let inode = txn.rows.inode_of(&dirent);

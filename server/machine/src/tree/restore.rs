@@ -38,7 +38,7 @@ pub(super) fn create_from_history(
     history::identity::note_restore(txn, &old, mark, &attr);
     let row = InodeRow::new(attr.clone(), txn.ctx.begin(), history::first_writer(&txn.ctx));
     extents.iter_mut().for_each(|extent| extent.begin = txn.ctx.begin());
-    write::place(txn, row.content(), &extents, &[]);
+    write::insert_extents(txn, row.content(), &extents, &[]);
     txn.rows.put(&inode_key(ino), &row);
     Ok(Outcome::Entry(attr))
 }

@@ -1,7 +1,7 @@
 //! Requests that add or change something (renames stand in `rename.rs`, content
 //! in `write.rs`). Checks stand above, changes below: a refused request leaves no trace.
 
-use super::{accessed, acl, inode_ranges, rename, save, space, write, xattr_quota};
+use super::{accessed, acl, inode_ranges, rename, save_inode, space, write, xattr_quota};
 use crate::history;
 use crate::rows::{
     DirentRow, InodeRow, NamespaceRow, Transaction, ValueRow, bytes_total, covering_lease, dirent_key, inode_key,
@@ -63,7 +63,7 @@ pub(super) fn create(txn: &mut Transaction, dir: Ino, name: &Name, new: &NewInod
         txn.rows.put(&link_key(ino), &ValueRow { value: target.clone(), begin: txn.ctx.begin() });
     }
     txn.rows.put(&inode_key(ino), &InodeRow::new(attr.clone(), txn.ctx.begin(), history::first_writer(&txn.ctx)));
-    enter(txn, dir, name, ino);
+    add_entry(txn, dir, name, ino);
     update_dir(txn, parent, 1, i64::from(is_dir));
     txn.results.grants.extend(Promise::inside(ino, attr.kind));
     if !is_dir {
@@ -109,8 +109,8 @@ pub(super) fn link(
     if planted(Bug::LinkDoesNotCount) {
         new.attr.nlink = old.attr.nlink;
     }
-    save(txn, &old, new.clone());
-    enter(txn, dir, name, ino);
+    save_inode(txn, &old, new.clone());
+    add_entry(txn, dir, name, ino);
     update_dir(txn, parent, 1, 0);
     Ok(Outcome::Entry(txn.results.note_changed(new.attr)))
 }
@@ -142,7 +142,7 @@ fn setattr(txn: &mut Transaction, ino: Ino, change: &AttrChange) -> Result<Outco
     if new.attr.kind == FileKind::File && (change.size.is_some() || times.iter().any(Option::is_some)) {
         txn.results.changes.push(Promise::Content(ino));
     }
-    save(txn, &old, new.clone());
+    save_inode(txn, &old, new.clone());
     Ok(Outcome::Entry(txn.results.note_changed(new.attr)))
 }
 
@@ -202,12 +202,12 @@ fn xattrs_changed(txn: &mut Transaction, old: InodeRow, xattr_bytes: u64, (name,
     new.xattr_bytes = xattr_bytes;
     let capability = (name == Rights::CAPABILITY).then_some(is_set);
     new.attr.xattrs_changed(xattr_bytes > 0, capability, txn.ctx.time);
-    save(txn, &old, new.clone());
+    save_inode(txn, &old, new.clone());
     txn.results.note_changed(new.attr)
 }
 
 /// Puts a name into a directory. The directory's own row is [`update_dir`]'s.
-pub(super) fn enter(txn: &mut Transaction, dir: Ino, name: &Name, ino: Ino) {
+pub(super) fn add_entry(txn: &mut Transaction, dir: Ino, name: &Name, ino: Ino) {
     let entry = DirentRow { ino, begin: txn.ctx.begin(), named_by: txn.ctx.author, deleted_by: None };
     txn.rows.put(&dirent_key(dir, &Cursor::of(name)), &entry);
     history::index_name(txn, ino, dir, name);
@@ -217,7 +217,7 @@ pub(super) fn enter(txn: &mut Transaction, dir: Ino, name: &Name, ino: Ino) {
 }
 
 /// Takes a name out of a directory.
-pub(super) fn leave(txn: &mut Transaction, dir: Ino, name: &Name, dirent: &DirentRow) {
+pub(super) fn remove_entry(txn: &mut Transaction, dir: Ino, name: &Name, dirent: &DirentRow) {
     let key = dirent_key(dir, &Cursor::of(name));
     if history::is_upload_name(name) && history::is_partial(txn, dirent.ino) {
         txn.rows.delete(&key);
@@ -240,7 +240,7 @@ pub(super) fn update_dir(txn: &mut Transaction, old: InodeRow, entries: i64, sub
     let lease = Promise::Dir(new.attr.ino);
     txn.results.changes.push(lease);
     txn.results.grants.push(lease);
-    save(txn, &old, new);
+    save_inode(txn, &old, new);
 }
 
 /// Makes a namespace's root, once.
@@ -271,7 +271,7 @@ pub fn ensure_root(txn: &mut Transaction, namespace: NamespaceId, now: Time) {
     // The root's own counter is 1.
     let row = NamespaceRow {
         next: 2,
-        counted: inode_ranges::first_counted_epoch(&txn.ctx),
+        counter_epoch: inode_ranges::first_counted_epoch(&txn.ctx),
         bytes_used: 0,
         inodes_used: 1,
         history_bytes: 0,

@@ -16,81 +16,82 @@ const MAX_PAGE: u32 = 1000;
 /// Fingerprints of one answer: these take about as long to find as a page of entries with their attributes.
 const MAX_FINGERPRINTS: u32 = 32_768;
 /// Bytes of the listings in one answer, estimated from above.
-const LISTING_BYTES: usize = 600_000;
+const MAX_LISTING_BYTES: usize = 600_000;
 /// What a listed entry takes beside its name, from above: attributes with their fields' names.
-const LISTED_BYTES: usize = 450;
+const ENTRY_OVERHEAD_BYTES: usize = 450;
 /// What one named user or group takes in a listing, from above.
-const NAMED_BYTES: usize = 8;
+const ACL_ENTRY_BYTES: usize = 8;
 /// Users and groups that the access control lists in one answer name, in bytes.
-const LISTED_NAMED_BYTES: usize = 150_000;
+const MAX_ACL_BYTES: usize = 150_000;
 /// What a symlink's target takes beside its bytes, from above.
-const TARGET_BYTES: usize = 40;
+const TARGET_OVERHEAD_BYTES: usize = 40;
 /// Targets of symlinks in one answer, in bytes.
-const LISTED_TARGETS_BYTES: usize = 100_000;
+const MAX_TARGETS_BYTES: usize = 100_000;
 /// Bytes of one page of extents, without content.
-const EXTENTS_BYTES: usize = 400_000;
+const MAX_EXTENTS_BYTES: usize = 400_000;
 /// Content from the state that goes along with one page of extents.
 const INLINE_BYTES: usize = 256 * 1024;
 
 /// What is left of the room that one answer has for listings.
-struct Space {
+struct ReplyBudget {
     entries: usize,
     bytes: usize,
-    named_bytes: usize,
+    acl_bytes: usize,
     target_bytes: usize,
 }
 
 /// What a read needs to know about other sessions.
 pub trait Others {
     /// Whether another session has a delegation of `lease`.
-    fn have(&self, lease: &Promise) -> bool;
+    fn has_delegation(&self, lease: &Promise) -> bool;
 
     /// Whether a reply that depends on `leases` would wait for another session.
-    fn stand_before(&self, leases: &[Promise]) -> bool;
+    fn would_block(&self, leases: &[Promise]) -> bool;
 }
 
 /// For reads of the past, which wait for no session.
 pub struct NoOthers;
 
-impl Space {
-    fn new(limit: u32) -> Space {
+impl ReplyBudget {
+    fn new(limit: u32) -> ReplyBudget {
         let entries = limit.clamp(1, MAX_PAGE) as usize;
-        Space { entries, bytes: LISTING_BYTES, named_bytes: LISTED_NAMED_BYTES, target_bytes: LISTED_TARGETS_BYTES }
+        ReplyBudget { entries, bytes: MAX_LISTING_BYTES, acl_bytes: MAX_ACL_BYTES, target_bytes: MAX_TARGETS_BYTES }
     }
 
     fn is_used_up(&self) -> bool {
-        self.entries == 0 || self.bytes == 0 || self.named_bytes == 0
+        self.entries == 0 || self.bytes == 0 || self.acl_bytes == 0
     }
 
     /// Takes room for an entry with this name; whether there is any.
     fn take(&mut self, name: &[u8]) -> bool {
-        let bytes = self.bytes.checked_sub(LISTED_BYTES + name.len());
+        let bytes = self.bytes.checked_sub(ENTRY_OVERHEAD_BYTES + name.len());
         let left = self.entries.checked_sub(1).zip(bytes);
         (self.entries, self.bytes) = left.unwrap_or_default();
         left.is_some()
     }
 
     /// The same for whom its access control lists name.
-    fn take_named(&mut self, attr: &Attr) -> bool {
-        let left = self.named_bytes.checked_sub(attr.rights.as_ref().map_or(0, |rights| rights.named() * NAMED_BYTES));
-        self.named_bytes = left.unwrap_or_default();
+    fn take_acl(&mut self, attr: &Attr) -> bool {
+        let left =
+            self.acl_bytes.checked_sub(attr.rights.as_ref().map_or(0, |rights| rights.named() * ACL_ENTRY_BYTES));
+        self.acl_bytes = left.unwrap_or_default();
         left.is_some()
     }
 
     /// The same for a symlink's target. What finds none is asked for by itself, and shorter ones behind it may.
     fn take_target(&mut self, target: &SealedValue) -> bool {
-        let left = self.target_bytes.checked_sub(target.sealed.len() + TARGET_BYTES);
+        let left = self.target_bytes.checked_sub(target.sealed.len() + TARGET_OVERHEAD_BYTES);
         self.target_bytes = left.unwrap_or(self.target_bytes);
         left.is_some()
     }
 }
 
 impl Others for NoOthers {
-    fn have(&self, _: &Promise) -> bool {
+    fn has_delegation(&self, _: &Promise) -> bool {
         false
     }
 
-    fn stand_before(&self, _: &[Promise]) -> bool {
+    fn would_block(&self, _: &[Promise]) -> bool {
         false
     }
 }
@@ -101,7 +102,7 @@ pub fn view(txn: &mut Transaction, view: &View, others: &dyn Others) -> Result<(
         View::Lookup { dir, name } => lookup(txn, *dir, name)?,
         View::Getattr { ino } => getattr(txn, *ino)?,
         View::Readdir { dir, after, limit } => {
-            Outcome::Listing(readdir(txn, *dir, after.as_ref(), &mut Space::new(*limit), others)?)
+            Outcome::Listing(readdir(txn, *dir, after.as_ref(), &mut ReplyBudget::new(*limit), others)?)
         }
         View::Walk { dirs, limit } => walk(txn, dirs, *limit, others),
         View::Lookups { dir, names } => Outcome::Listing(lookups(txn, *dir, names, others)?),
@@ -115,7 +116,7 @@ pub fn view(txn: &mut Transaction, view: &View, others: &dyn Others) -> Result<(
 }
 
 /// Notes that the answer shows names of this directory, and promises them: those that are not there too.
-fn looks_into(txn: &mut Transaction, dir: Ino) -> Result<Attr, Refusal> {
+fn read_directory(txn: &mut Transaction, dir: Ino) -> Result<Attr, Refusal> {
     txn.results.reads.push(Promise::Dir(dir));
     let row = txn.dir(dir)?;
     txn.results.grants.push(Promise::Dir(dir));
@@ -123,22 +124,22 @@ fn looks_into(txn: &mut Transaction, dir: Ino) -> Result<Attr, Refusal> {
 }
 
 fn lookup(txn: &mut Transaction, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
-    looks_into(txn, dir)?;
+    read_directory(txn, dir)?;
     let dirent = txn.rows.dirent(dir, name).ok_or(Refusal::NotFound)?;
     let attr = txn.rows.inode_of(&dirent).attr;
     Ok(Outcome::Entry(txn.results.note_shown(attr)))
 }
 
 fn lookups(txn: &mut Transaction, dir: Ino, names: &[Name], others: &dyn Others) -> Result<Listing, Refusal> {
-    let attr = looks_into(txn, dir)?;
-    let mut space = Space::new(MAX_PAGE);
-    let fit = names.iter().take_while(|name| space.take(name.as_bytes())).count();
+    let attr = read_directory(txn, dir)?;
+    let mut budget = ReplyBudget::new(MAX_PAGE);
+    let fit = names.iter().take_while(|name| budget.take(name.as_bytes())).count();
     let found = names[..fit].iter().filter_map(|name| Some((name.clone(), txn.rows.dirent(dir, name)?))).collect();
-    Ok(listing(txn, attr, found, fit == names.len(), &mut space, others))
+    Ok(listing(txn, attr, found, fit == names.len(), &mut budget, others))
 }
 
 fn fingerprints(txn: &mut Transaction, dir: Ino, from: u32, limit: u32) -> Result<Outcome, Refusal> {
-    looks_into(txn, dir)?;
+    read_directory(txn, dir)?;
     let limit = limit.clamp(1, MAX_FINGERPRINTS) as usize;
     let all = dirents_of(dir);
     let start = [&all[..], &Cursor::first_with(from).to_be_bytes()].concat();
@@ -161,18 +162,18 @@ fn getattr(txn: &mut Transaction, ino: Ino) -> Result<Outcome, Refusal> {
 
 /// Lists these directories and what is below them, as far as there is room.
 fn walk(txn: &mut Transaction, dirs: &[Ino], limit: u32, others: &dyn Others) -> Outcome {
-    let mut space = Space::new(MAX_PAGE);
+    let mut budget = ReplyBudget::new(MAX_PAGE);
     let enough = (MAX_PAGE - limit.clamp(1, MAX_PAGE)) as usize;
     let mut next: Vec<Ino> = dirs.iter().rev().copied().collect();
     let (mut listings, mut busy) = (Vec::<Listing>::new(), Vec::new());
-    while space.entries > enough
-        && !space.is_used_up()
+    while budget.entries > enough
+        && !budget.is_used_up()
         && let Some(dir) = next.pop()
     {
-        space.take(b"");
+        budget.take(b"");
         let (reads, grants) = (txn.results.reads.len(), txn.results.grants.len());
-        let listing = readdir(txn, dir, None, &mut space, others).ok();
-        let is_free = !others.stand_before(&txn.results.reads[reads..]);
+        let listing = readdir(txn, dir, None, &mut budget, others).ok();
+        let is_free = !others.would_block(&txn.results.reads[reads..]);
         match listing {
             Some(_) if !is_free => busy.push(dir),
             // One that does not end has used up all the room there is. Later it may have more.
@@ -194,10 +195,10 @@ fn readdir(
     txn: &mut Transaction,
     dir: Ino,
     from: Option<&Cursor>,
-    space: &mut Space,
+    budget: &mut ReplyBudget,
     others: &dyn Others,
 ) -> Result<Listing, Refusal> {
-    let attr = looks_into(txn, dir)?;
+    let attr = read_directory(txn, dir)?;
     let all = dirents_of(dir);
     let start = match from {
         // No name contains a zero byte, so this is just after the cursor's own row.
@@ -209,7 +210,7 @@ fn readdir(
     txn.rows.scan(&start, &prefix_end(&all), &mut |key, value| {
         // Table, directory and hash stand before the name.
         let name = &key[all.len() + 8..];
-        if !space.take(name) {
+        if !budget.take(name) {
             end = false;
             return false;
         }
@@ -217,7 +218,7 @@ fn readdir(
         found.push((name, decode::<DirentRow>(value)));
         true
     });
-    Ok(listing(txn, attr, found, end, space, others))
+    Ok(listing(txn, attr, found, end, budget, others))
 }
 
 /// These entries of a directory with their attributes, as far as there is room for those.
@@ -226,28 +227,28 @@ fn listing(
     dir: Attr,
     found: Vec<(Name, DirentRow)>,
     mut end: bool,
-    space: &mut Space,
+    budget: &mut ReplyBudget,
     others: &dyn Others,
 ) -> Listing {
-    end &= space.take_named(&dir);
+    end &= budget.take_acl(&dir);
     let mut entries: Vec<Listed> = Vec::with_capacity(found.len());
     for (name, dirent) in found {
         let attr = txn.rows.inode_of(&dirent).attr;
-        if !space.take_named(&attr) {
+        if !budget.take_acl(&attr) {
             end = false;
             break;
         }
         let covering_lease = covering_lease(&attr);
         // Whoever wants names is not to wait for those who work in a directory below: its attributes are as they are here, and not
         // promised, so whoever needs them asks for them, and waits then.
-        if attr.kind != FileKind::Dir || !others.have(&covering_lease) {
+        if attr.kind != FileKind::Dir || !others.has_delegation(&covering_lease) {
             txn.results.reads_attr(&attr);
             if covering_lease != Promise::Dir(dir.ino) {
                 txn.results.grants.push(covering_lease);
             }
         }
         let target = (attr.kind == FileKind::Symlink).then(|| target(&mut txn.rows, attr.ino));
-        entries.push(Listed { name, attr, target: target.filter(|target| space.take_target(target)) });
+        entries.push(Listed { name, attr, target: target.filter(|target| budget.take_target(target)) });
     }
     Listing { dir, entries, end }
 }
@@ -343,7 +344,7 @@ fn extents(txn: &mut Transaction, ino: Ino, from: u64, limit: u32) -> Result<(Ou
             inline,
         };
         bytes += rmp_serde::to_vec_named(&extent).expect("an extent has an encoding").len();
-        if bytes > EXTENTS_BYTES {
+        if bytes > MAX_EXTENTS_BYTES {
             end = false;
             break;
         }

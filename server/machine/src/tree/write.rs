@@ -4,7 +4,7 @@
 //! replaces moves to history, and the chunks stay referenced from there. Between
 //! extents a file has holes, which read as zeros.
 
-use super::{orphans, save, space};
+use super::{orphans, save_inode, space};
 use crate::history;
 use crate::rows::{ExtentRow, InodeRow, RequestContext, Transaction, decode, extent_key, freed_key, prefix_end};
 use proto::Ino;
@@ -41,7 +41,7 @@ pub(super) fn write(
 
     extents.iter().for_each(|extent| history::note_overwrite(txn, &old, extent.offset, extent.end()));
     let mut new = old.clone();
-    let freed = place(txn, old.content(), &extents, pieces);
+    let freed = insert_extents(txn, old.content(), &extents, pieces);
     new.attr.allocated = (new.attr.allocated + bytes).saturating_sub(freed);
     new.attr.size = old.attr.size.max(end);
     Ok(Outcome::Entry(content_changed(txn, old, new)))
@@ -63,12 +63,12 @@ pub(super) fn merge(txn: &mut Transaction, ino: Ino, piece: &Piece, of: &[u8; 32
     if (reached, &digest) != (Some(end), of) && !planted(Bug::MergeOverNewer) {
         return Err(Refusal::Overtaken);
     }
-    place(txn, content, &merged, pieces);
+    insert_extents(txn, content, &merged, pieces);
     Ok(Outcome::Done)
 }
 
 /// Puts the extents of these pieces over what is there. Returns how many bytes lost their extent.
-pub(super) fn place(txn: &mut Transaction, content: Ino, extents: &[ExtentRow], pieces: &[Piece]) -> u64 {
+pub(super) fn insert_extents(txn: &mut Transaction, content: Ino, extents: &[ExtentRow], pieces: &[Piece]) -> u64 {
     for (index, (extent, piece)) in extents.iter().zip(pieces).enumerate() {
         if let Source::Inline { payload_from, payload_len } = piece.source {
             debug_assert_eq!(extent.chunk.position().effect() % 256, index as u32);
@@ -170,7 +170,7 @@ fn content_changed(txn: &mut Transaction, old: InodeRow, mut new: InodeRow) -> A
     (new.attr.mtime, new.attr.ctime) = (old.attr.mtime, old.attr.ctime);
     new.attr.written(txn.ctx.time);
     new.attr.version = txn.ctx.at;
-    save(txn, &old, new.clone());
+    save_inode(txn, &old, new.clone());
     txn.results.changes.push(Promise::Content(ino));
     txn.results.opened.push(ino);
     txn.results.note_changed(new.attr)
@@ -180,7 +180,7 @@ fn content_changed(txn: &mut Transaction, old: InodeRow, mut new: InodeRow) -> A
 pub(super) fn resize(txn: &mut Transaction, row: &mut InodeRow, size: u64) {
     match size {
         _ if planted(Bug::TruncateKeepsContent) => {}
-        0 => orphans::empty(txn, row),
+        0 => orphans::truncate_to_zero(txn, row),
         _ if size < row.attr.size => {
             history::note_overwrite(txn, row, size, u64::MAX);
             let freed = clear(txn, row.content(), size, u64::MAX);
@@ -203,7 +203,7 @@ fn clear(txn: &mut Transaction, content: Ino, from: u64, to: u64) -> u64 {
 pub(super) fn clear_some(txn: &mut Transaction, content: Ino, from: u64, to: u64, left: &mut usize) -> u64 {
     let (mut freed, mut reached) = (0, from);
     loop {
-        let at_once = CLEAR_BATCH.min(*left);
+        let batch_size = CLEAR_BATCH.min(*left);
         let mut batch: Vec<ExtentRow> = Vec::new();
         // Behind what is gone already: until the next checkpoint that would be passed over each time.
         let (start, stop) =
@@ -214,13 +214,13 @@ pub(super) fn clear_some(txn: &mut Transaction, content: Ino, from: u64, to: u64
             if inside {
                 batch.push(extent);
             }
-            inside && batch.len() < at_once
+            inside && batch.len() < batch_size
         });
         *left -= batch.len();
-        let is_last = batch.len() < at_once || *left == 0;
+        let is_last = batch.len() < batch_size || *left == 0;
         reached = batch.last().map_or(reached, ExtentRow::end);
         for extent in batch {
-            freed += cut(txn, content, &extent, from, to);
+            freed += trim_extent(txn, content, &extent, from, to);
         }
         if is_last {
             return freed;
@@ -229,7 +229,7 @@ pub(super) fn clear_some(txn: &mut Transaction, content: Ino, from: u64, to: u64
 }
 
 /// Ends one extent that overlaps `from..to`, and begins what stays of it.
-fn cut(txn: &mut Transaction, content: Ino, extent: &ExtentRow, from: u64, to: u64) -> u64 {
+fn trim_extent(txn: &mut Transaction, content: Ino, extent: &ExtentRow, from: u64, to: u64) -> u64 {
     let mut kept = 0;
     if !history::retire(txn, &extent_key(content, extent.end()), &extent.begin, extent) {
         txn.ledger.add_references(&extent.chunk, -1);
@@ -319,13 +319,13 @@ fn may_reference(txn: &mut Transaction, name: &ChunkName) -> bool {
     }
     // What came in a request was referred to by that very request. Of an epoch that is over
     // only what was referred to is known to be on a disk.
-    let may = name.topic == Topic::Chunks
+    let is_allowed = name.topic == Topic::Chunks
         && name.epoch == txn.ctx.at.epoch
         && name.partition == txn.ctx.at.partition
         && txn.ctx.lineage.contains(&name.session)
         && txn.rows.get_bytes(&freed_key(name)).is_none();
-    if may {
+    if is_allowed {
         txn.results.referenced_before = txn.results.referenced_before.max(name.offset.saturating_add(1));
     }
-    may
+    is_allowed
 }

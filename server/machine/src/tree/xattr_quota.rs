@@ -3,7 +3,7 @@
 //! Attributes from before the upgrade are charged in bounded steps, in inode order. Until that ends, a cursor separates
 //! the inodes that count from those that do not yet.
 
-use super::{settle, space};
+use super::{settle_usage, space};
 use crate::features::Feature;
 use crate::rows::{InodeRow, Key, Transaction, inode_key, prefix_end, table, xattr_key};
 use proto::Ino;
@@ -29,7 +29,7 @@ pub fn charge_older_xattrs(txn: &mut Transaction) {
         let row: InodeRow = txn.rows.get(&inode_key(ino)).expect("an attribute belongs to an inode");
         txn.ctx.namespace = ino.namespace();
         txn.ledger.add_used_bytes(row.xattr_bytes as i64);
-        settle(txn);
+        settle_usage(txn);
         next = first_with_xattrs(txn, &prefix_end(&xattr_key(ino, b"")));
     }
     txn.ctx.namespace = namespace;
