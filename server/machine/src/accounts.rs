@@ -30,7 +30,7 @@ pub(super) use share_records::{check_forward, share_record, share_summary};
 pub(super) use shares::{change_share, create_share, leave_share, skip_shares};
 pub(super) use transfer::check_transfer;
 pub use user_status::{Memberships, StatusResponse, StatusResult, is_disabled};
-pub(super) use users::{Bucket, deliveries, landed, user_ended, users_into_epoch};
+pub(super) use users::{LoginFailures, begin_epoch, confirm_delivery, deliveries, user_ended};
 pub use users::{UsersRow, home_keys};
 
 use super::notice::{Caller, ShareRequest, StatusRequest};
@@ -49,7 +49,7 @@ pub struct Accounts {
 /// The part of [`Accounts`] that checkpoints store.
 #[derive(Clone)]
 pub struct AccountsState {
-    pub buckets: BTreeMap<UserName, Bucket>,
+    pub login_failures: BTreeMap<UserName, LoginFailures>,
     /// Partition 0: revocations that are not in force everywhere yet.
     pub revocations: Vec<Revocation>,
 }
@@ -99,6 +99,6 @@ impl Accounts {
     }
 
     pub fn has_login_failures(&self) -> bool {
-        !self.state.buckets.is_empty()
+        !self.state.login_failures.is_empty()
     }
 }

@@ -127,7 +127,7 @@ impl Check<'_> {
             table::NAMESPACE,
             table::OUTBOX,
             table::ORPHANED,
-            table::INCARNATION,
+            table::SERVER_RUN,
             table::ENDED,
             table::ENDED_BY_TIME,
             table::USER,

@@ -4,12 +4,12 @@
 
 mod clock;
 mod conditions;
-mod incarnations;
+mod runs;
 mod servers;
 
 pub use conditions::{Condition, Conditions, Problem};
-pub use incarnations::OF_NO_INCARNATION;
-pub(super) use incarnations::{Incarnation, seen_key, staged_key, unstage};
+pub use runs::OF_NO_INCARNATION;
+pub(super) use runs::{ServerRun, run_key, staged_key, unstage};
 pub use servers::Registered;
 
 use super::effect::Stop;
@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Cluster {
     state: ClusterState,
     /// The newest version that this program can behave as.
-    knows: u32,
+    supported_version: u32,
     /// Nothing has shown yet that the log is the one that this state comes from; what is to show it is a further record
     /// of one of these incarnations.
     unproven: Option<BTreeSet<IncarnationId>>,
@@ -40,15 +40,15 @@ pub struct ClusterState {
     pub applied: Option<Position>,
     pub hash: [u8; 32],
     pub now: LogTime,
-    pub last_moved_append_ms: Option<i64>,
-    pub incarnations: BTreeMap<IncarnationId, Incarnation>,
+    pub last_tick_append_ms: Option<i64>,
+    pub runs: BTreeMap<IncarnationId, ServerRun>,
     /// Partition 0: whose checkpoints the log's trimming waits for.
     pub servers: BTreeMap<ServerId, Registered>,
 }
 
 impl Cluster {
     pub fn restore(state: ClusterState) -> Cluster {
-        Cluster { state, knows: MACHINE_VERSION, unproven: None }
+        Cluster { state, supported_version: MACHINE_VERSION, unproven: None }
     }
 
     pub fn state(&self) -> &ClusterState {
@@ -96,7 +96,7 @@ impl Cluster {
         let mut txn =
             Transaction::new(kv, &[0; 32], next_position(self.state.applied.unwrap_or_default()), self.state.now);
         txn.ctx.version = self.state.version;
-        txn.ctx.append_ms = self.state.last_moved_append_ms.filter(|_| self.state.append_time);
+        txn.ctx.append_ms = self.state.last_tick_append_ms.filter(|_| self.state.append_time);
         txn
     }
 
@@ -107,17 +107,17 @@ impl Cluster {
     }
 
     /// Lets a simulation compare machines.
-    fn tell_hash(&self, at: Position) {
+    fn report_hash(&self, at: Position) {
         #[cfg(feature = "simulation")]
         proto::simulation::seen(&proto::simulation::Seen::Hash { at, hash: self.state.hash });
         let _ = at;
     }
 
     pub fn raise_version(&mut self, version: u32) -> Result<(), Stop> {
-        if version > self.knows {
+        if version > self.supported_version {
             return Err(Stop::NotUnderstood(format!(
                 "the log requires state machine version {version}, but this program supports {}",
-                self.knows
+                self.supported_version
             )));
         }
         self.state.version = self.state.version.max(version);
@@ -128,7 +128,7 @@ impl Cluster {
         self.state.epoch = epoch;
         self.state.append_time = append_time;
         self.state.volatile = volatile;
-        self.state.last_moved_append_ms = None;
+        self.state.last_tick_append_ms = None;
         // The servers' progress is in offsets of the previous epoch.
         self.state.servers.clear();
     }
@@ -136,10 +136,10 @@ impl Cluster {
     pub fn mark_applied(&mut self, at: Position, hash: [u8; 32]) {
         self.state.hash = self.chained(hash);
         self.state.applied = Some(at);
-        self.tell_hash(at);
+        self.report_hash(at);
     }
 
     pub fn set_known_version(&mut self, version: u32) {
-        self.knows = version.min(TESTED_VERSION);
+        self.supported_version = version.min(TESTED_VERSION);
     }
 }

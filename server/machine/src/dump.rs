@@ -4,9 +4,9 @@
 //! version-1 programs refuse.
 
 use super::Machine;
-use super::accounts::{Accounts, AccountsState, Bucket, Preflights, Relocations, Revocation};
+use super::accounts::{Accounts, AccountsState, LoginFailures, Preflights, Relocations, Revocation};
 use super::clients::Clients;
-use super::cluster::{Cluster, ClusterState, Incarnation, Registered};
+use super::cluster::{Cluster, ClusterState, Registered, ServerRun};
 use super::features::Feature;
 use super::files::{Displaced, OpenFiles, OpenFilesState, Uploads, UploadsState};
 use super::history::Gaps;
@@ -43,15 +43,15 @@ pub(super) struct MemoryState {
     pub applied: Option<Position>,
     pub hash: [u8; 32],
     pub now: LogTime,
-    pub last_moved_append_ms: Option<i64>,
-    pub incarnations: BTreeMap<IncarnationId, Incarnation>,
+    pub last_tick_append_ms: Option<i64>,
+    pub runs: BTreeMap<IncarnationId, ServerRun>,
     pub sessions: BTreeMap<SessionId, Shared<Session>>,
     pub ended: BTreeMap<SessionId, RecentlyEnded>,
     pub ended_order: BTreeSet<(Position, SessionId)>,
     pub unlinked: BTreeMap<Ino, BTreeSet<SessionId>>,
     pub held: BTreeMap<u64, HeldReply>,
     pub next_held: u64,
-    pub buckets: BTreeMap<UserName, Bucket>,
+    pub login_failures: BTreeMap<UserName, LoginFailures>,
     #[serde(default)]
     pub servers: BTreeMap<ServerId, Registered>,
     #[serde(default)]
@@ -135,8 +135,8 @@ impl Machine {
                 applied: live.applied,
                 hash: live.hash,
                 now: live.now,
-                last_moved_append_ms: live.last_moved_append_ms,
-                incarnations: live.incarnations,
+                last_tick_append_ms: live.last_tick_append_ms,
+                runs: live.runs,
                 servers: live.servers,
             }),
             retention: Retention::restore(RetentionState {
@@ -146,7 +146,10 @@ impl Machine {
                 gaps: live.v3.gaps,
                 cleanup_cursor: live.v3.cleanup_cursor,
             }),
-            accounts: Accounts::restore(AccountsState { buckets: live.buckets, revocations: live.v2.revocations }),
+            accounts: Accounts::restore(AccountsState {
+                login_failures: live.login_failures,
+                revocations: live.v2.revocations,
+            }),
             relocations: live.v2.relocations,
             preflights: live.v3.preflights,
             unseen_files: live.v2.unseen_files,
@@ -211,15 +214,15 @@ impl Machine {
             applied: cluster.applied,
             hash: cluster.hash,
             now: cluster.now,
-            last_moved_append_ms: cluster.last_moved_append_ms,
-            incarnations: cluster.incarnations,
+            last_tick_append_ms: cluster.last_tick_append_ms,
+            runs: cluster.runs,
             sessions: sessions.live,
             ended: sessions.ended,
             ended_order: sessions.ended_order,
             unlinked: open_files.unlinked,
             held: sessions.held,
             next_held: sessions.next_held,
-            buckets: accounts.buckets,
+            login_failures: accounts.login_failures,
             servers: cluster.servers,
             upload_deadlines: uploads.deadlines,
             reservations: quotas.reservations,

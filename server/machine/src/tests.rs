@@ -82,7 +82,7 @@ struct World {
     append_ms: i64,
     epoch: Epoch,
     server: ServerId,
-    incarnation: IncarnationId,
+    run: IncarnationId,
     server_number: u64,
 }
 
@@ -109,7 +109,7 @@ impl World {
             append_ms: 1_700_000_000_000,
             epoch: Epoch(1),
             server: ServerId([9; 16]),
-            incarnation: IncarnationId([9; 16]),
+            run: IncarnationId([9; 16]),
             server_number: 0,
         };
         world.begin_epoch(1);
@@ -124,7 +124,7 @@ impl World {
 
     /// The first record of another incarnation, by which an epoch begins.
     fn epoch_record(&mut self, epoch: u32, from: Option<[u8; 32]>, volatile: bool) -> ServerRecord {
-        (self.epoch, self.incarnation, self.server_number) = (Epoch(epoch), IncarnationId([epoch as u8; 16]), 0);
+        (self.epoch, self.run, self.server_number) = (Epoch(epoch), IncarnationId([epoch as u8; 16]), 0);
         ServerRecord::Epoch { server: self.server, supports: 1, append_time: true, volatile, from, uploads_lost: false }
     }
 
@@ -156,7 +156,7 @@ impl World {
             kind: Kind::Server,
             namespace: NamespaceId(0),
             epoch: self.epoch,
-            sender: self.incarnation.0,
+            sender: self.run.0,
             number: self.server_number,
         };
         self.server_number += 1;

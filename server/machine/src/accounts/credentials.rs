@@ -43,7 +43,7 @@ impl Accounts {
 
         let action = match &id {
             CredentialId::Password => {
-                self.state.buckets.remove(name);
+                self.state.login_failures.remove(name);
                 self.begin_revocation(txn, name, Revoked::Password, by.map(|by| by.session));
                 "changed the password".to_owned()
             }

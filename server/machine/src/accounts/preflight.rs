@@ -41,7 +41,7 @@ impl Preflights {
             }
             Preflight::AskWriters { dir, round } => {
                 txn.dir(*dir)?;
-                self.ask(txn, sessions, *dir, *round);
+                self.request_reports(txn, sessions, *dir, *round);
                 Ok(PreflightResponse::Done)
             }
             Preflight::Writing(files) => {
@@ -60,7 +60,7 @@ impl Preflights {
         self.0.is_empty()
     }
 
-    fn ask(&mut self, txn: &mut Transaction, sessions: &mut Sessions, dir: Ino, round: u64) {
+    fn request_reports(&mut self, txn: &mut Transaction, sessions: &mut Sessions, dir: Ino, round: u64) {
         let (requester, question) = (txn.ctx.by, Preflight::question(txn.ctx.namespace));
         // Holds the reply until the invalidations are confirmed.
         txn.results.reads.push(question);

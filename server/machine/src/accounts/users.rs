@@ -29,13 +29,13 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// Failed attempts before a user's next one has to wait.
-const FREE_FAILURES: u32 = 5;
+const UNTHROTTLED_FAILURES: u32 = 5;
 /// The longest wait between attempts, in seconds of log time.
 const MAX_WAIT_S: u64 = 60;
 /// Failures are forgotten after this much log time.
-const BUCKET_MS: u64 = 3_600_000;
+const FAILURE_RETENTION_MS: u64 = 3_600_000;
 /// Users whose failures are counted; beyond them the one longest ago is forgotten.
-const MAX_BUCKETS: usize = 65_536;
+const MAX_THROTTLED_USERS: usize = 65_536;
 /// Devices of one user.
 pub(super) const MAX_DEVICES: usize = 256;
 /// Users of one page, and its bytes, estimated from above.
@@ -50,7 +50,7 @@ const NAMESPACES_SKIPPED_PER_EPOCH: u32 = 256;
 
 /// How many login attempts of a user have failed lately.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Bucket {
+pub struct LoginFailures {
     failures: u32,
     last: LogTime,
 }
@@ -82,27 +82,28 @@ impl Accounts {
 
     /// Counts an attempt as failed until its success is seen, unless it is too early.
     fn count_attempt(&mut self, now: LogTime, user: UserName) -> Verdict {
-        let buckets = &mut self.state.buckets;
-        let bucket = buckets.entry(user).or_insert(Bucket { failures: 0, last: now });
-        if let Some(beyond) = bucket.failures.checked_sub(FREE_FAILURES) {
+        let login_failures = &mut self.state.login_failures;
+        let entry = login_failures.entry(user).or_insert(LoginFailures { failures: 0, last: now });
+        if let Some(beyond) = entry.failures.checked_sub(UNTHROTTLED_FAILURES) {
             let wait_s = 1_u64.checked_shl(beyond).map_or(MAX_WAIT_S, |wait| wait.min(MAX_WAIT_S));
-            let allowed = bucket.last.plus_ms(wait_s * 1000);
+            let allowed = entry.last.plus_ms(wait_s * 1000);
             if now < allowed {
                 return Verdict::SlowDown { retry_ms: allowed.0 - now.0 };
             }
         }
-        bucket.failures = bucket.failures.saturating_add(1);
-        bucket.last = now;
-        if buckets.len() > MAX_BUCKETS
-            && let Some(oldest) = buckets.iter().min_by_key(|(_, bucket)| bucket.last).map(|(user, _)| user.clone())
+        entry.failures = entry.failures.saturating_add(1);
+        entry.last = now;
+        if login_failures.len() > MAX_THROTTLED_USERS
+            && let Some(oldest) =
+                login_failures.iter().min_by_key(|(_, entry)| entry.last).map(|(user, _)| user.clone())
         {
-            buckets.remove(&oldest);
+            login_failures.remove(&oldest);
         }
         Verdict::Answer
     }
 
     pub fn login_success(&mut self, user: &UserName) {
-        self.state.buckets.remove(user);
+        self.state.login_failures.remove(user);
     }
 
     pub fn admin(
@@ -127,7 +128,7 @@ impl Accounts {
             Admin::UserQuota { user, seen, quota } => user_quota(txn, &user, seen, quota),
             Admin::Usage { namespaces } => usage(txn, &namespaces),
             Admin::UserRemove { user } => self.user_remove(txn, &user),
-            Admin::User { user } => known(&mut txn.rows, &user).map(|user| AdminOutcome::User {
+            Admin::User { user } => find_user(&mut txn.rows, &user).map(|user| AdminOutcome::User {
                 info: user.info(),
                 seen: user.seen,
                 namespace_keys: user.namespace_keys,
@@ -153,7 +154,7 @@ impl Accounts {
         public_key: Vec<u8>,
         namespace_keys: Vec<SealedNamespaceKey>,
     ) -> Result<AdminOutcome, Refusal> {
-        let mut user = known(&mut txn.rows, name)?;
+        let mut user = find_user(&mut txn.rows, name)?;
         if user.seen != seen {
             return Err(Refusal::Conflict);
         }
@@ -172,14 +173,14 @@ impl Accounts {
         user.credentials.push(credential);
         user.seen = txn.ctx.at;
         txn.rows.put(&user_key(name), &user);
-        self.state.buckets.remove(name);
+        self.state.login_failures.remove(name);
         self.begin_revocation(txn, name, Revoked::AllCredentials, None);
         end_sessions_of(txn, &user);
         Ok(AdminOutcome::Done)
     }
 
     fn user_remove(&mut self, txn: &mut Transaction, name: &UserName) -> Result<AdminOutcome, Refusal> {
-        let user = known(&mut txn.rows, name)?;
+        let user = find_user(&mut txn.rows, name)?;
 
         let mut counts = user_counts(&mut txn.rows);
         counts.users = counts.users.saturating_sub(1);
@@ -194,8 +195,8 @@ impl Accounts {
         Ok(AdminOutcome::Done)
     }
 
-    pub fn forget_buckets(&mut self, now: LogTime) {
-        self.state.buckets.retain(|_, bucket| now < bucket.last.plus_ms(BUCKET_MS));
+    pub fn expire_login_failures(&mut self, now: LogTime) {
+        self.state.login_failures.retain(|_, entry| now < entry.last.plus_ms(FAILURE_RETENTION_MS));
     }
 }
 
@@ -243,7 +244,7 @@ pub fn user_ended(txn: &mut Transaction, clients: &mut Clients, user: &UserName,
 }
 
 /// An epoch begins. Partition 0 may have lost decisions that other partitions have seen.
-pub fn users_into_epoch(txn: &mut Transaction, cluster: &Cluster, epoch: Epoch, may_lack_users: bool) {
+pub fn begin_epoch(txn: &mut Transaction, cluster: &Cluster, epoch: Epoch, may_lack_users: bool) {
     // Earlier tickets are void anyway, and a user whose last change was lost could never log in behind it.
     for (key, _) in txn.rows.list::<UserEndedRow>(&[table::USER_ENDED], usize::MAX) {
         txn.rows.delete(&key);
@@ -259,7 +260,7 @@ pub fn users_into_epoch(txn: &mut Transaction, cluster: &Cluster, epoch: Epoch, 
     }
 }
 
-pub fn landed(rows: &mut Rows, decision: Position) {
+pub fn confirm_delivery(rows: &mut Rows, decision: Position) {
     let key = outbox_key(decision);
     if rows.get_bytes(&key).is_some() {
         rows.delete(&key);
@@ -270,7 +271,7 @@ fn user_counts(rows: &mut Rows) -> UsersRow {
     UsersRow::read(rows.kv())
 }
 
-fn known(rows: &mut Rows, name: &UserName) -> Result<StoredUser, Refusal> {
+fn find_user(rows: &mut Rows, name: &UserName) -> Result<StoredUser, Refusal> {
     rows.get(&user_key(name)).ok_or(Refusal::NoSuchUser)
 }
 
@@ -342,7 +343,7 @@ fn device_add(
     seen: Position,
     credential: NewCredential,
 ) -> Result<AdminOutcome, Refusal> {
-    let mut user = known(&mut txn.rows, name)?;
+    let mut user = find_user(&mut txn.rows, name)?;
     if user.seen != seen {
         return Err(Refusal::Conflict);
     }
@@ -363,7 +364,7 @@ fn device_add(
 }
 
 fn user_quota(txn: &mut Transaction, name: &UserName, seen: Position, quota: Quota) -> Result<AdminOutcome, Refusal> {
-    let mut user = known(&mut txn.rows, name)?;
+    let mut user = find_user(&mut txn.rows, name)?;
     if user.seen != seen {
         return Err(Refusal::Conflict);
     }

@@ -1,6 +1,6 @@
 //! Dispatches the records of servers, and starts epochs.
 
-use crate::cluster::seen_key;
+use crate::cluster::run_key;
 use crate::effect::Stop;
 use crate::features::Feature;
 use crate::rows::{EpochJump, Transaction, is_dated};
@@ -38,16 +38,16 @@ impl Machine {
                     self.cluster.raise_version(Feature::DatedEpochs.since())?;
                 }
                 self.begin_epoch(txn, header.epoch, append_time, volatile);
-                self.cluster.begin_incarnation(txn, id, server, supports);
+                self.cluster.begin_run(txn, id, server, supports);
                 return Ok(());
             }
             // Whoever wrote it has begun the epoch here, or seen it begin.
             _ if !is_current_epoch => return Err(Stop::NotBegun(header.epoch)),
             ServerRecord::Incarnation { server, supports } => {
-                if header.number != 0 || txn.rows.get_bytes(&seen_key(id)).is_some() {
+                if header.number != 0 || txn.rows.get_bytes(&run_key(id)).is_some() {
                     return Err(Stop::Skip("duplicate server start"));
                 }
-                self.cluster.begin_incarnation(txn, id, server, supports);
+                self.cluster.begin_run(txn, id, server, supports);
                 return Ok(());
             }
             _ => {}
@@ -99,7 +99,7 @@ impl Machine {
             ServerRecord::Admin(request) => {
                 self.accounts.admin(txn, &self.cluster, &self.secrets, frame, request, append_time_ms)
             }
-            ServerRecord::Landed { decision } => accounts::landed(&mut txn.rows, decision),
+            ServerRecord::Landed { decision } => accounts::confirm_delivery(&mut txn.rows, decision),
             ServerRecord::Incarnation { .. } | ServerRecord::Epoch { .. } => {
                 unreachable!("the caller has handled what opens an incarnation")
             }
@@ -127,8 +127,8 @@ impl Machine {
             self.clients.end_session(txn, id);
         }
         self.clients.sessions.drop_held();
-        self.cluster.end_incarnations(&mut txn.rows);
-        accounts::users_into_epoch(txn, &self.cluster, epoch, self.cluster.epoch() > Epoch(0) && !volatile);
+        self.cluster.end_runs(&mut txn.rows);
+        accounts::begin_epoch(txn, &self.cluster, epoch, self.cluster.epoch() > Epoch(0) && !volatile);
         if let Some(jump) = EpochJump::between(self.cluster.epoch(), epoch) {
             accounts::skip_shares(txn, &self.secrets, jump.skipped_namespaces());
         }

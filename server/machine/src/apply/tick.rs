@@ -40,7 +40,7 @@ impl Machine {
         self.clients.locks.expire_dormant(txn, &mut self.clients.open_files);
         self.clients.sessions.forget_contended(now);
         self.clients.bursts.expire_bursts(txn, &mut self.clients.sessions, &self.clients.queue);
-        self.accounts.forget_buckets(now);
+        self.accounts.expire_login_failures(now);
         sessions::forget_old_results(txn);
         if let Some(expired) = self.clients.uploads.expire_uploads(txn) {
             self.clients.quotas.drop_reservation(expired);

@@ -11,19 +11,19 @@ const MAX_TICK_MS: u64 = 2_000;
 impl Cluster {
     /// Returns the previous log time, if the tick has advanced it.
     pub fn advance_clock(&mut self, by: IncarnationId, elapsed_ms: u64, append_time_ms: i64) -> Option<LogTime> {
-        let incarnation = self.state.incarnations.get_mut(&by)?;
-        if !std::mem::replace(&mut incarnation.ticked, true) {
+        let run = self.state.runs.get_mut(&by)?;
+        if !std::mem::replace(&mut run.ticked, true) {
             // Nobody knows how long this server has been away.
-            self.state.last_moved_append_ms.get_or_insert(append_time_ms);
+            self.state.last_tick_append_ms.get_or_insert(append_time_ms);
             return None;
         }
         let mut by_ms = elapsed_ms.min(MAX_TICK_MS);
         if self.state.append_time {
-            let last = *self.state.last_moved_append_ms.get_or_insert(append_time_ms);
+            let last = *self.state.last_tick_append_ms.get_or_insert(append_time_ms);
             if append_time_ms < last {
                 // The broker's clock was set back, or its leader changed: log time must not stand
                 // still until that clock shows again what it showed before.
-                self.state.last_moved_append_ms = Some(append_time_ms);
+                self.state.last_tick_append_ms = Some(append_time_ms);
             }
             let passed = append_time_ms.saturating_sub(last);
             let passed_ms = u64::try_from(passed).unwrap_or(0);
@@ -34,7 +34,7 @@ impl Cluster {
         }
         let before = self.state.now;
         self.state.now = self.state.now.plus_ms(by_ms);
-        self.state.last_moved_append_ms = Some(append_time_ms);
+        self.state.last_tick_append_ms = Some(append_time_ms);
         Some(before)
     }
 

@@ -65,7 +65,7 @@ impl Cluster {
 
     /// Stores the payload of the heartbeat that was just applied.
     pub fn note_condition(&self, txn: &mut Transaction, by: IncarnationId, payload: &[u8]) {
-        let Some(run) = self.state.incarnations.get(&by).filter(|_| txn.ctx.has(Feature::ServerConditions)) else {
+        let Some(run) = self.state.runs.get(&by).filter(|_| txn.ctx.has(Feature::ServerConditions)) else {
             return;
         };
         let Some(reported) = payload.first().copied().map(Condition) else { return };

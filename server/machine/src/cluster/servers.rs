@@ -61,8 +61,8 @@ impl Cluster {
     ) {
         let now_ms = self.server_time_ms(append_time_ms);
         let Heartbeat { answers, ends, partitions } = heartbeat;
-        let Some(incarnation) = self.state.incarnations.get(&id) else { return };
-        let (server, supports) = (incarnation.server, incarnation.supports);
+        let Some(run) = self.state.runs.get(&id) else { return };
+        let (server, supports) = (run.server, run.supports);
         let servers = &mut self.state.servers;
         if servers.len() >= MAX_SERVERS
             && !servers.contains_key(&server)

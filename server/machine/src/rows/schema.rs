@@ -28,7 +28,7 @@ pub mod table {
     pub const NAMESPACE: u8 = b'N';
     pub const OUTBOX: u8 = b'O';
     pub const ORPHANED: u8 = b'Q';
-    pub const INCARNATION: u8 = b'R';
+    pub const SERVER_RUN: u8 = b'R';
     pub const ENDED: u8 = b'S';
     pub const ENDED_BY_TIME: u8 = b'T';
     pub const USER: u8 = b'U';

@@ -84,13 +84,8 @@ fn what_a_server_sealed_and_this_one_does_not_understand_stops_it() {
     let mut world = World::new();
     let record = world.sealed_server_record(ServerRecord::Version { version: 1000 });
     assert!(world.machine.apply(&mut world.kv, 99, 0, &record).is_err());
-    let head = Head {
-        kind: Kind::Server,
-        namespace: NamespaceId(0),
-        epoch: world.epoch,
-        sender: world.incarnation.0,
-        number: 50,
-    };
+    let head =
+        Head { kind: Kind::Server, namespace: NamespaceId(0), epoch: world.epoch, sender: world.run.0, number: 50 };
     let context = Context { direction: Direction::ServerToLog, ..to_server() };
     let key = world.secrets.server_key(world.epoch);
     let record = seal(&key, &head, &context, &"from the future", &[]).unwrap().record;

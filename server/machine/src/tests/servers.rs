@@ -25,7 +25,7 @@ fn a_server_is_registered_from_its_first_heartbeat_until_it_is_deregistered() {
     assert!(world.machine.servers().is_empty(), "an incarnation alone, as an administrator's, registers nothing");
     let effects = world.server_record(heartbeat(true, vec![progress(0, 5, 1), progress(3, 7, 0)]));
     let [Effect::Heartbeat { server, incarnation, answers: true, .. }] = effects[..] else { panic!("{effects:?}") };
-    assert_eq!((server, incarnation), (world.server, world.incarnation));
+    assert_eq!((server, incarnation), (world.server, world.run));
     let first_ms = world.append_ms;
     assert_eq!(world.known().expect("registered").progressed_ms, first_ms);
 
@@ -112,7 +112,7 @@ fn an_epoch_is_not_followed_where_the_log_is_not_known_to_go_on() {
     let unproven = || restored().on_unproven_log();
     let (proven, mut started, mut applied) = (restored(), unproven(), unproven());
     let tick = world.sealed_server_record(ServerRecord::Tick { elapsed_ms: 1, disk: DiskRoom::Enough });
-    (world.incarnation, world.server_number) = (IncarnationId([3; 16]), 0);
+    (world.run, world.server_number) = (IncarnationId([3; 16]), 0);
     let incarnation = world.sealed_server_record(ServerRecord::Incarnation { server, supports: 1 });
     let epoch = |world: &mut World, from| {
         let record = world.epoch_record(2, from, false);

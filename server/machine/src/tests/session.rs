@@ -171,7 +171,7 @@ fn a_new_incarnation_ends_the_one_before() {
     world.open(1);
     let late = world.sealed_server_record(ServerRecord::Tick { elapsed_ms: 500, disk: DiskRoom::Enough });
     let opening = |world: &mut World| {
-        world.incarnation = IncarnationId([50; 16]);
+        world.run = IncarnationId([50; 16]);
         world.server_number = 0;
         let server = world.server;
         world.sealed_server_record(ServerRecord::Incarnation { server, supports: 1 })

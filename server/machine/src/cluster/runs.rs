@@ -13,14 +13,14 @@ use serde::{Deserialize, Serialize};
 /// Incarnations kept at once. Programs of administrators open one each and never
 /// say that they have ended: of those the one that has spoken least recently goes first. A
 /// server may have nothing to say in a partition for long.
-const MAX_INCARNATIONS: usize = 1024;
+const MAX_RUNS: usize = 1024;
 
 /// Why a server's record is skipped once a later start of the same server has ended
 /// the incarnation that wrote it.
 pub const OF_NO_INCARNATION: &str = "sent by an unknown or ended server run";
 
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Incarnation {
+pub struct ServerRun {
     pub server: ServerId,
     pub supports: u32,
     last_number: u64,
@@ -33,50 +33,50 @@ pub struct Incarnation {
 impl Cluster {
     /// Skips duplicates and the records of ended server runs.
     pub fn admit_server_record(&mut self, ctx: &RequestContext, id: IncarnationId, number: u64) -> Result<(), Stop> {
-        let incarnation = self.state.incarnations.get_mut(&id).ok_or(Stop::Skip(OF_NO_INCARNATION))?;
-        if number <= incarnation.last_number {
+        let run = self.state.runs.get_mut(&id).ok_or(Stop::Skip(OF_NO_INCARNATION))?;
+        if number <= run.last_number {
             return Err(Stop::Skip("duplicate server record"));
         }
-        incarnation.last_number = number;
-        incarnation.last_offset = ctx.at.offset;
+        run.last_number = number;
+        run.last_offset = ctx.at.offset;
         if self.unproven.as_ref().is_some_and(|known| known.contains(&id)) {
             self.unproven = None;
         }
         Ok(())
     }
 
-    pub fn begin_incarnation(&mut self, txn: &mut Transaction, id: IncarnationId, server: ServerId, supports: u32) {
+    pub fn begin_run(&mut self, txn: &mut Transaction, id: IncarnationId, server: ServerId, supports: u32) {
         let before: Vec<IncarnationId> =
-            self.state.incarnations.iter().filter(|(_, other)| other.server == server).map(|(id, _)| *id).collect();
+            self.state.runs.iter().filter(|(_, other)| other.server == server).map(|(id, _)| *id).collect();
         for id in before {
-            self.end_incarnation(&mut txn.rows, id);
+            self.end_run(&mut txn.rows, id);
         }
-        if self.state.incarnations.len() >= MAX_INCARNATIONS
+        if self.state.runs.len() >= MAX_RUNS
             && let Some(idle) = {
-                let idle = |(_, other): &(&IncarnationId, &Incarnation)| (other.supports > 0, other.last_offset);
-                self.state.incarnations.iter().min_by_key(idle).map(|(id, _)| *id)
+                let idle = |(_, other): &(&IncarnationId, &ServerRun)| (other.supports > 0, other.last_offset);
+                self.state.runs.iter().min_by_key(idle).map(|(id, _)| *id)
             }
         {
-            self.end_incarnation(&mut txn.rows, idle);
+            self.end_run(&mut txn.rows, idle);
         }
-        txn.rows.put(&seen_key(id), &());
+        txn.rows.put(&run_key(id), &());
         let last_offset = txn.ctx.at.offset;
-        let incarnation = Incarnation { server, supports, last_number: 0, last_offset, ticked: false };
-        self.state.incarnations.insert(id, incarnation);
+        let run = ServerRun { server, supports, last_number: 0, last_offset, ticked: false };
+        self.state.runs.insert(id, run);
     }
 
-    fn end_incarnation(&mut self, rows: &mut Rows, id: IncarnationId) {
-        self.state.incarnations.remove(&id);
+    fn end_run(&mut self, rows: &mut Rows, id: IncarnationId) {
+        self.state.runs.remove(&id);
         unstage(rows, id);
     }
 
-    pub fn end_incarnations(&mut self, rows: &mut Rows) {
-        let incarnations: Vec<IncarnationId> = self.state.incarnations.keys().copied().collect();
-        for id in incarnations {
-            self.end_incarnation(rows, id);
+    pub fn end_runs(&mut self, rows: &mut Rows) {
+        let runs: Vec<IncarnationId> = self.state.runs.keys().copied().collect();
+        for id in runs {
+            self.end_run(rows, id);
         }
         let mut seen = Vec::new();
-        rows.scan(&[table::INCARNATION], &prefix_end(&[table::INCARNATION]), &mut |key, _| {
+        rows.scan(&[table::SERVER_RUN], &prefix_end(&[table::SERVER_RUN]), &mut |key, _| {
             seen.push(key.to_vec());
             true
         });
@@ -87,7 +87,7 @@ impl Cluster {
 
     /// See `Machine::on_unproven_log`.
     pub fn distrust_log(&mut self) {
-        self.unproven = Some(self.state.incarnations.keys().copied().collect());
+        self.unproven = Some(self.state.runs.keys().copied().collect());
     }
 }
 
@@ -104,8 +104,8 @@ pub fn unstage(rows: &mut Rows, id: IncarnationId) {
     }
 }
 
-pub fn seen_key(id: IncarnationId) -> Vec<u8> {
-    Key::new(table::INCARNATION).bytes(&id.0).done()
+pub fn run_key(id: IncarnationId) -> Vec<u8> {
+    Key::new(table::SERVER_RUN).bytes(&id.0).done()
 }
 
 pub fn staged_key(id: IncarnationId) -> Key {
