@@ -3,7 +3,6 @@
 
 mod accessed;
 mod acl;
-mod again;
 mod audit;
 mod delegation;
 mod delete;
@@ -19,10 +18,11 @@ mod lock;
 mod marks;
 mod model;
 mod orphans;
-mod play;
 mod quota;
+mod random;
 mod relocate;
 mod rename;
+mod replay;
 mod rights;
 mod servers;
 mod session;
@@ -68,7 +68,7 @@ fn chmod(ino: Ino, mode: u32) -> Op {
 }
 
 /// As many changes of an inode as one request may have.
-fn many(ino: Ino) -> Request {
+fn full_batch(ino: Ino) -> Request {
     let (time, op) = (Time::default(), chmod(ino, 0o600));
     let then = vec![Then { time, op: op.clone(), payload_bytes: 0 }; Request::MAX_THEN];
     Request { acked: Acked::default(), time, op, local: true, then, seen: None, done_in: None }

@@ -13,7 +13,7 @@ fn read_at(world: &mut World, client: &mut Client, ino: Ino, atime: Time) -> Acc
 }
 
 #[test]
-fn a_read_moves_atime_alone_and_breaks_no_promise() {
+fn a_read_updates_only_atime_and_invalidates_no_lease() {
     let mut world = World::new();
     let (mut a, mut b, c) = (world.open(1), world.open(2), world.open(3));
     let ino = world.mkfile(&mut a, ROOT, "f");
@@ -36,13 +36,13 @@ fn a_read_moves_atime_alone_and_breaks_no_promise() {
     // The promise still stands: the next change breaks it.
     world.send(&mut b, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1)] }));
     let effects = world.send(&mut a, truncate(ino, 5));
-    let told = notifications(&effects, &b);
-    assert!(matches!(&told[..], [(PushNo(2), Push::Invalidate(leases))] if leases.contains(&Promise::Dir(ROOT))));
+    let received = notifications(&effects, &b);
+    assert!(matches!(&received[..], [(PushNo(2), Push::Invalidate(leases))] if leases.contains(&Promise::Dir(ROOT))));
     world.assert_replayable();
 }
 
 #[test]
-fn what_was_said_later_counts() {
+fn a_later_setattr_wins_over_an_access_report() {
     let mut world = World::new();
     let mut c = world.open(1);
     let ino = world.mkfile(&mut c, ROOT, "f");

@@ -75,7 +75,7 @@ fn a_default_list_is_inherited_instead_of_the_umask() {
 }
 
 #[test]
-fn a_setgid_directory_hands_down_its_group() {
+fn new_inodes_inherit_the_group_of_a_setgid_directory() {
     let mut world = World::new();
     let mut c = world.open(1);
     let dir = world.mkdir(&mut c, ROOT, "d");
@@ -88,7 +88,7 @@ fn a_setgid_directory_hands_down_its_group() {
 }
 
 #[test]
-fn what_is_no_list_is_refused_and_leaves_no_trace() {
+fn an_invalid_acl_is_refused_and_changes_no_row() {
     let mut world = World::new();
     let mut c = world.open(1);
     let ino = world.mkfile(&mut c, ROOT, "f");
@@ -111,7 +111,7 @@ fn what_is_no_list_is_refused_and_leaves_no_trace() {
 }
 
 #[test]
-fn attributes_tell_of_a_capability() {
+fn attributes_report_a_file_capability() {
     let mut world = World::new();
     let mut c = world.open(1);
     let ino = world.mkfile(&mut c, ROOT, "f");
@@ -126,7 +126,7 @@ fn attributes_tell_of_a_capability() {
 }
 
 #[test]
-fn another_list_is_a_change_of_attributes() {
+fn an_acl_change_invalidates_attributes() {
     let mut world = World::new();
     let (mut a, mut b) = (world.open(1), world.open(2));
     let ino = world.mkfile(&mut a, ROOT, "f");
@@ -147,7 +147,7 @@ fn another_list_is_a_change_of_attributes() {
 
 /// Each of a page's entries names as many as it may; the listing still fits a record.
 #[test]
-fn a_listing_of_long_lists_comes_in_shorter_pages() {
+fn a_listing_with_long_acls_has_shorter_pages() {
     let mut world = World::new();
     let mut c = world.open(1);
     let long =

@@ -3,7 +3,7 @@
 
 use super::super::check::check;
 use super::super::rows::{InodeRow, decode, table};
-use super::play::{Pick, picks};
+use super::random::{OpChoice, op_choices};
 use super::*;
 use crate::limits::{Limits, limits, set_limits};
 use proptest::prelude::*;
@@ -16,7 +16,7 @@ pub fn audit(world: &World) {
 
 #[derive(Clone, Debug)]
 enum Step {
-    Request { who: usize, pick: Pick },
+    Request { who: usize, choice: OpChoice },
     Release { who: usize, which: usize },
     Close { who: usize },
     Replace { who: usize },
@@ -26,7 +26,7 @@ enum Step {
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let who = || 0..3_usize;
     let step = prop_oneof![
-        20 => (who(), picks()).prop_map(|(who, pick)| Step::Request { who, pick }),
+        20 => (who(), op_choices()).prop_map(|(who, choice)| Step::Request { who, choice }),
         3 => (who(), any::<usize>()).prop_map(|(who, which)| Step::Release { who, which }),
         1 => who().prop_map(|who| Step::Close { who }),
         1 => who().prop_map(|who| Step::Replace { who }),
@@ -35,13 +35,13 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..120)
 }
 
-struct Ends {
+struct SessionChurn {
     world: World,
     clients: Vec<Client>,
     next: u8,
 }
 
-impl Ends {
+impl SessionChurn {
     fn open(&mut self, predecessors: &[SessionId]) -> Client {
         self.next += 1;
         let ticket = self.world.ticket(self.next);
@@ -68,8 +68,8 @@ impl Ends {
 
     fn step(&mut self, step: Step) {
         match step {
-            Step::Request { who, pick } => {
-                let (op, payload) = pick.op(&self.inodes(true), &self.inodes(false));
+            Step::Request { who, choice } => {
+                let (op, payload) = choice.op(&self.inodes(true), &self.inodes(false));
                 self.send(who, op, &payload);
             }
             Step::Release { who, which } => {
@@ -95,7 +95,7 @@ proptest! {
     #[test]
     fn rows_stay_sound_however_sessions_end(steps in steps()) {
         set_limits(Limits { cut_at_once: 2, ..limits() });
-        let mut ends = Ends { world: World::new(), clients: Vec::new(), next: 0 };
+        let mut ends = SessionChurn { world: World::new(), clients: Vec::new(), next: 0 };
         for _ in 0..3 {
             let client = ends.open(&[]);
             ends.clients.push(client);

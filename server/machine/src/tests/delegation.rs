@@ -1,9 +1,9 @@
 //! Delegations: who is delegated what, how it is asked back and given back, who waits for that, and what becomes of
 //! what a session has answered itself.
 
-mod again;
 mod burst;
 mod locks;
+mod replay;
 mod waiting;
 
 use super::audit::audit;
@@ -71,11 +71,11 @@ impl World {
     }
 
     /// A request that must wait; what came of it beside.
-    fn parks(&mut self, client: &mut Client, op: Op) -> Vec<Effect> {
-        self.parks_with(client, op, &[])
+    fn expect_queued(&mut self, client: &mut Client, op: Op) -> Vec<Effect> {
+        self.expect_queued_with(client, op, &[])
     }
 
-    fn parks_with(&mut self, client: &mut Client, op: Op, payload: &[u8]) -> Vec<Effect> {
+    fn expect_queued_with(&mut self, client: &mut Client, op: Op, payload: &[u8]) -> Vec<Effect> {
         let effects = self.send_with(client, op, payload);
         let reply = reply_of(&effects, client).expect("whoever waits is told at once");
         assert_eq!(reply.result, Ok(Outcome::Waiting));
@@ -89,7 +89,7 @@ impl World {
         has.keys().filter(|lease| matches!(lease, Promise::Dir(_))).copied().collect()
     }
 
-    fn sound(&self) {
+    fn assert_sound(&self) {
         audit(self);
         self.assert_replayable();
     }
@@ -98,11 +98,11 @@ impl World {
 const DIR_ROOT: Promise = Promise::Dir(ROOT);
 
 /// A session that is delegated the root with a file and a directory in it, and one that has to do with nothing.
-fn alone() -> (World, Client, Client, Ino, Ino) {
+fn delegated_root() -> (World, Client, Client, Ino, Ino) {
     let mut world = World::new();
-    let mut maker = world.open(9);
-    let (file, dir) = (world.mkfile(&mut maker, ROOT, "f"), world.mkdir(&mut maker, ROOT, "d"));
-    world.send(&mut maker, Op::Session(SessionOp::Close));
+    let mut creator = world.open(9);
+    let (file, dir) = (world.mkfile(&mut creator, ROOT, "f"), world.mkdir(&mut creator, ROOT, "d"));
+    world.send(&mut creator, Op::Session(SessionOp::Close));
     let (mut a, b) = (world.open(DELEGABLE), world.open(1));
     for dir in [ROOT, dir] {
         assert_eq!(world.reply(&mut a, lookup(dir, "nothing")).delegated, [Promise::Dir(dir)]);
@@ -111,9 +111,9 @@ fn alone() -> (World, Client, Client, Ino, Ino) {
 }
 
 #[test]
-fn whoever_is_alone_is_delegated_directories_and_content_by_every_answer_that_promises_them() {
+fn a_sole_lease_holder_gets_delegations() {
     let mut world = World::new();
-    let (mut a, mut deaf) = (world.open(DELEGABLE), world.open(1));
+    let (mut a, mut plain_client) = (world.open(DELEGABLE), world.open(1));
     let reply = world.reply(&mut a, lookup(ROOT, "f"));
     assert_eq!((reply.granted, reply.delegated), (vec![DIR_ROOT], vec![DIR_ROOT]));
     let reply = world.reply(&mut a, create(ROOT, "f", FileKind::File));
@@ -127,15 +127,15 @@ fn whoever_is_alone_is_delegated_directories_and_content_by_every_answer_that_pr
     let reply = world.reply(&mut a, link(file, dir, "g"));
     assert_eq!((&reply.granted[..], &reply.delegated[..]), (&leases[..], &leases[..]));
     // Who cannot answer for it is delegated nothing.
-    assert_eq!(world.call(&mut deaf, Op::Session(SessionOp::Renew)), Ok(Outcome::Done));
+    assert_eq!(world.call(&mut plain_client, Op::Session(SessionOp::Renew)), Ok(Outcome::Done));
     world.send(&mut a, Op::Session(SessionOp::Close));
-    let reply = world.reply(&mut deaf, Op::View(View::Getattr { ino: dir }));
+    let reply = world.reply(&mut plain_client, Op::View(View::Getattr { ino: dir }));
     assert_eq!((reply.granted, reply.delegated), (vec![Promise::Dir(dir)], vec![]));
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn nobody_is_delegated_what_another_is_promised_or_may_still_rely_on() {
+fn another_sessions_lease_prevents_a_delegation() {
     let mut world = World::new();
     let (mut a, mut b) = (world.open(DELEGABLE), world.open(1));
     world.getattr(&mut b, ROOT);
@@ -146,28 +146,28 @@ fn nobody_is_delegated_what_another_is_promised_or_may_still_rely_on() {
     let effects = world.send(&mut b, confirm(1));
     assert!(!replies(&effects, a.id)[0].1.delegated.contains(&DIR_ROOT));
     assert_eq!(world.reply(&mut a, lookup(ROOT, "f")).delegated, [DIR_ROOT]);
-    world.sound();
+    world.assert_sound();
 }
 
 /// Its attributes are not promised then, so that whoever needs them asks.
 #[test]
-fn whoever_lists_a_directory_does_not_wait_for_those_who_work_below_it() {
-    let (mut world, mut a, mut b, _, dir) = alone();
+fn a_listing_does_not_recall_subdirectories() {
+    let (mut world, mut a, mut b, _, dir) = delegated_root();
     let list = || Op::View(View::Readdir { dir: ROOT, after: None, limit: 10 });
-    world.parks(&mut b, list());
+    world.expect_queued(&mut b, list());
     assert_eq!(outcomes(&world.send(&mut a, confirm(1)), &b), [(b.number, Err(Refusal::Again))]);
     let reply = world.reply(&mut b, list());
     let Ok(Outcome::Listing(listing)) = &reply.result else { panic!("{reply:?}") };
     assert_eq!((listing.entries.len(), &reply.granted[..]), (2, &[DIR_ROOT][..]));
     assert_eq!(world.delegated_to(&a), [Promise::Dir(dir)]);
-    let effects = world.parks(&mut b, Op::View(View::Getattr { ino: dir }));
+    let effects = world.expect_queued(&mut b, Op::View(View::Getattr { ino: dir }));
     assert_eq!(recalls(&effects, &a), [(2, vec![Promise::Dir(dir)])]);
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn what_shows_or_changes_a_delegated_directory_waits_and_asks_it_back_once() {
-    let asks = |file: Ino, dir: Ino| {
+fn a_request_on_a_delegated_directory_waits_and_recalls_it_once() {
+    let requests = |file: Ino, dir: Ino| {
         [
             (lookup(ROOT, "f"), vec![DIR_ROOT]),
             (Op::View(View::Getattr { ino: file }), vec![DIR_ROOT]),
@@ -180,11 +180,11 @@ fn what_shows_or_changes_a_delegated_directory_waits_and_asks_it_back_once() {
             (rmdir(ROOT, "d"), vec![DIR_ROOT, Promise::Dir(dir)]),
         ]
     };
-    for index in 0..asks(ROOT, ROOT).len() {
-        let (mut world, mut a, mut b, file, dir) = alone();
-        let (op, leases) = asks(file, dir)[index].clone();
+    for index in 0..requests(ROOT, ROOT).len() {
+        let (mut world, mut a, mut b, file, dir) = delegated_root();
+        let (op, leases) = requests(file, dir)[index].clone();
         let before = world.kv.clone();
-        let effects = world.parks_with(&mut b, op.clone(), &[1, 2, 3]);
+        let effects = world.expect_queued_with(&mut b, op.clone(), &[1, 2, 3]);
         assert_eq!(recalls(&effects, &a), [(1, leases.clone())], "{op:?}");
         assert_eq!(world.kv, before, "{op:?} has changed something before its time");
         // Nobody is asked twice, and a repeat brings the same answer.
@@ -203,20 +203,20 @@ fn what_shows_or_changes_a_delegated_directory_waits_and_asks_it_back_once() {
             _ => assert!(result.is_ok(), "{op:?}: {result:?}"),
         }
         assert!(!world.delegated_to(&a).iter().any(|lease| leases.contains(lease)));
-        world.sound();
+        world.assert_sound();
     }
 }
 
 #[test]
-fn names_that_are_made_by_ones_own_word_are_asked_back_with_what_covers_their_inode() {
-    let (mut world, mut a, mut b, file, dir) = alone();
+fn locally_created_links_are_recalled_with_their_inode() {
+    let (mut world, mut a, mut b, file, dir) = delegated_root();
     assert!(world.local(&mut a, link(file, ROOT, "g")).is_ok());
     assert_eq!(entry(world.local(&mut a, link(file, dir, "h"))).parent, None);
     assert!(world.local(&mut a, unlink(ROOT, "f")).is_ok());
     // Whichever way another comes to it.
-    let effects = world.parks(&mut b, Op::View(View::Getattr { ino: file }));
+    let effects = world.expect_queued(&mut b, Op::View(View::Getattr { ino: file }));
     assert_eq!(recalls(&effects, &a), [(1, vec![Promise::Inode(file)])]);
-    world.parks(&mut b, lookup(dir, "h"));
+    world.expect_queued(&mut b, lookup(dir, "h"));
     assert!(world.local(&mut a, chmod(file, 0o640)).is_ok());
     world.send(&mut a, confirm(1));
     world.send(&mut a, confirm(2));
@@ -226,45 +226,45 @@ fn names_that_are_made_by_ones_own_word_are_asked_back_with_what_covers_their_in
     assert_eq!(world.reply(&mut a, Op::View(View::Getattr { ino: file })).delegated, []);
     let effects = world.send_local(&mut a, chmod(file, 0o600));
     assert!(reply_of(&effects, &a).is_none(), "the other is told first");
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn what_has_to_do_with_nothing_delegated_does_not_wait() {
-    let (mut world, mut a, mut b, file, _) = alone();
+fn a_request_that_touches_no_delegation_does_not_wait() {
+    let (mut world, mut a, mut b, file, _) = delegated_root();
     assert!(world.call(&mut b, Op::View(View::Statfs)).is_ok());
     let access = Access { ino: file, atime: Time::from_millis(1), ctime: Time::from_millis(1) };
     assert!(world.call(&mut b, Op::Upload(Upload::Accessed { inodes: vec![access] })).is_ok());
     // What is written under a lock stands in the log before that is given up.
     assert!(world.call(&mut b, try_lock(file)).is_ok());
     // In a directory of its own it is at home, whoever has the rest.
-    world.parks(&mut b, create(ROOT, "e", FileKind::Dir));
+    world.expect_queued(&mut b, create(ROOT, "e", FileKind::Dir));
     let effects = world.send(&mut a, confirm(1));
     let Ok(Outcome::Entry(dir)) = outcomes(&effects, &b)[0].1.clone() else { panic!("made") };
     assert_eq!(world.delegated_to(&a).len(), 1, "of the rest");
     assert!(world.call(&mut b, create(dir.ino, "g", FileKind::File)).is_ok());
     assert_eq!(world.call(&mut b, create(dir.ino, "g", FileKind::File)), Err(Refusal::Exists));
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn what_one_record_has_asked_for_and_set_going_has_an_order() {
-    let (mut world, mut a, mut b, file, _) = alone();
+fn a_resumed_request_runs_between_the_frames_of_a_record() {
+    let (mut world, mut a, mut b, file, _) = delegated_root();
     // The second of two waits, with its content.
     b.number += 2;
     let view = world.sealed(&b, b.number - 1, renew(), &[]);
     let wait = world.sealed(&b, b.number, write(file, 0, 3, 3), b"abc");
     let effects = world.effects(&join(&[view, wait]));
     assert_eq!(reply_of(&effects, &b).unwrap().result, Ok(Outcome::Waiting));
-    let asked_at = world.last_position();
-    assert!(world.machine.is_waiting(asked_at.of_frame(1)) && !world.machine.is_waiting(asked_at));
+    let requested_at = world.last_position();
+    assert!(world.machine.is_waiting(requested_at.of_frame(1)) && !world.machine.is_waiting(requested_at));
     world.restart();
 
     // It goes on between two frames of the record that lets it.
     a.number += 2;
-    let gives_back = world.sealed(&a, a.number - 1, confirm(1), &[]);
+    let confirmation = world.sealed(&a, a.number - 1, confirm(1), &[]);
     let after = world.sealed(&a, a.number, create(ROOT, "g", FileKind::File), &[]);
-    let effects = world.effects(&join(&[gives_back, after]));
+    let effects = world.effects(&join(&[confirmation, after]));
     let at = world.last_position();
     let written = entry(outcomes(&effects, &b).remove(0).1);
     assert_eq!((written.version, written.version.effect()), (Position { index: 1, ..at }, 1));
@@ -277,20 +277,20 @@ fn what_one_record_has_asked_for_and_set_going_has_an_order() {
     else {
         panic!("extents")
     };
-    assert_eq!(extents[0].chunk.position(), asked_at.of_frame(1));
-    world.sound();
+    assert_eq!(extents[0].chunk.position(), requested_at.of_frame(1));
+    world.assert_sound();
 }
 
 #[test]
 fn a_change_that_waited_has_the_position_at_which_it_ran_and_its_content_that_of_its_record() {
-    let (mut world, mut a, mut b, file, _) = alone();
-    world.parks_with(&mut b, write(file, 0, 3, 3), b"abc");
-    let asked_at = world.last_position();
-    assert!(world.machine.is_waiting(asked_at), "its content is still to be kept");
-    world.parks(&mut b, chmod(file, 0o600));
+    let (mut world, mut a, mut b, file, _) = delegated_root();
+    world.expect_queued_with(&mut b, write(file, 0, 3, 3), b"abc");
+    let requested_at = world.last_position();
+    assert!(world.machine.is_waiting(requested_at), "its content is still to be kept");
+    world.expect_queued(&mut b, chmod(file, 0o600));
     let effects = world.send(&mut a, confirm(1));
     let ran_at = world.log.len() as u64 - 1;
-    assert!(!world.machine.is_waiting(asked_at));
+    assert!(!world.machine.is_waiting(requested_at));
     let attrs: Vec<Attr> = outcomes(&effects, &b).into_iter().map(|(_, result)| entry(result)).collect();
     assert_eq!((attrs[0].version.offset, attrs[0].version.index), (ran_at, 1));
     assert_eq!((attrs[0].size, attrs[1].size, attrs[1].mode), (3, 3, 0o600));
@@ -299,19 +299,19 @@ fn a_change_that_waited_has_the_position_at_which_it_ran_and_its_content_that_of
     else {
         panic!("extents")
     };
-    assert_eq!(extents[0].chunk.position(), asked_at);
-    world.sound();
+    assert_eq!(extents[0].chunk.position(), requested_at);
+    world.assert_sound();
 }
 
 #[test]
-fn outcomes_wait_as_answers_do_until_others_have_heard() {
-    let (mut world, mut a, mut b, file, dir) = alone();
+fn queued_results_wait_for_invalidations_like_replies() {
+    let (mut world, mut a, mut b, file, dir) = delegated_root();
     let mut c = world.open(2);
     // A third one is promised the directory in which the change will be.
-    world.parks(&mut c, Op::View(View::Getattr { ino: dir }));
+    world.expect_queued(&mut c, Op::View(View::Getattr { ino: dir }));
     world.send(&mut a, confirm(1));
     assert_eq!(world.reply(&mut c, Op::View(View::Getattr { ino: dir })).granted, [Promise::Dir(dir)]);
-    world.parks(&mut b, rename((ROOT, "f"), (dir, "g")));
+    world.expect_queued(&mut b, rename((ROOT, "f"), (dir, "g")));
     let effects = world.send(&mut a, confirm(2));
     assert_eq!(outcomes(&effects, &b), []);
     let [(number, leases)] = &recalls(&effects, &c)[..] else { panic!("told") };
@@ -319,14 +319,14 @@ fn outcomes_wait_as_answers_do_until_others_have_heard() {
     let effects = world.send(&mut c, confirm(*number));
     let [(_, Ok(Outcome::Renamed { moved, .. }))] = &outcomes(&effects, &b)[..] else { panic!("{effects:?}") };
     assert_eq!(moved.ino, file);
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn a_dead_holder_delays_others_by_its_lease_and_forfeits_what_it_has_not_sent() {
-    let (mut world, mut a, mut b, _, dir) = alone();
+fn a_dead_holder_loses_its_delegation_after_one_lease_period() {
+    let (mut world, mut a, mut b, _, dir) = delegated_root();
     world.pass_ms(4_000);
-    world.parks(&mut b, create(ROOT, "g", FileKind::File));
+    world.expect_queued(&mut b, create(ROOT, "g", FileKind::File));
     // Speaking on renews nothing of what is asked back.
     assert!(world.local(&mut a, create(ROOT, "h", FileKind::File)).is_ok());
     let effects = world.pass_ms(5_500);
@@ -350,13 +350,13 @@ fn a_dead_holder_delays_others_by_its_lease_and_forfeits_what_it_has_not_sent() 
     // A late repeat says nothing of what came after it.
     world.effects(&said);
     assert_eq!(world.delegated_to(&a), [Promise::Dir(dir)]);
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn behind_what_was_not_taken_nothing_is() {
-    let (mut world, mut a, mut b, _, dir) = alone();
-    world.parks(&mut b, create(ROOT, "g", FileKind::File));
+fn a_refused_local_change_fences_its_session() {
+    let (mut world, mut a, mut b, _, dir) = delegated_root();
+    world.expect_queued(&mut b, create(ROOT, "g", FileKind::File));
     world.pass_ms(10_000);
     assert_eq!(world.local(&mut a, create(ROOT, "i", FileKind::File)), Err(Refusal::NotDelegated));
     let again = a.last.clone();
@@ -374,12 +374,12 @@ fn behind_what_was_not_taken_nothing_is() {
     world.effects(&record);
     let mut c = Client { id: ticket.session, key: ticket.key, number: 0, ..a };
     assert!(world.reply(&mut c, create(dir, "j", FileKind::File)).result.is_ok());
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn who_is_silent_forfeits_nothing_until_somebody_wants_it_and_then_all() {
-    let (mut world, mut a, mut b, _, dir) = alone();
+fn a_silent_holder_keeps_its_delegations_until_one_is_needed() {
+    let (mut world, mut a, mut b, _, dir) = delegated_root();
     world.send(&mut b, renew());
     world.pass_ms(10_000);
     assert_eq!(world.delegated_to(&a), [DIR_ROOT, Promise::Dir(dir)]);
@@ -394,13 +394,13 @@ fn who_is_silent_forfeits_nothing_until_somebody_wants_it_and_then_all() {
     world.pass_ms(10_000);
     assert_eq!(world.reply(&mut c, lookup(ROOT, "f")).delegated, [DIR_ROOT]);
     assert!(world.local(&mut c, create(ROOT, "h", FileKind::File)).is_ok());
-    world.sound();
+    world.assert_sound();
 }
 
 /// What was made in a directory of its own before it heard of the quota has been answered.
 #[test]
-fn what_is_made_under_a_delegation_is_taken_until_its_session_has_heard_of_the_quota() {
-    let (mut world, mut a, mut b, _, dir) = alone();
+fn local_creates_are_accepted_until_the_session_knows_the_quota() {
+    let (mut world, mut a, mut b, _, dir) = delegated_root();
     let decision = Position { epoch: Epoch(1), partition: 0, offset: world.log.len() as u64, index: 0 };
     let quota = Quota { bytes: None, inodes: Some(3) };
     let effects = world.server_record(ServerRecord::Quota { namespace: NAMESPACE, quota, decision });
@@ -408,48 +408,48 @@ fn what_is_made_under_a_delegation_is_taken_until_its_session_has_heard_of_the_q
     assert_eq!(recalls(&effects, &a), [], "nobody else has to do with its directories");
     world.local(&mut a, create(dir, "g", FileKind::File)).expect("was made before it heard");
 
-    let heard = Op::Session(SessionOp::Reserve { of: Resource::Inodes, keep: 0, need: 1, extra: 0, part: false });
-    assert_eq!(world.call(&mut a, heard), Ok(Outcome::Reserved { amount: 0, more: false }));
+    let reserve = Op::Session(SessionOp::Reserve { of: Resource::Inodes, keep: 0, need: 1, extra: 0, part: false });
+    assert_eq!(world.call(&mut a, reserve), Ok(Outcome::Reserved { amount: 0, more: false }));
     assert_eq!(world.call(&mut a, create(dir, "h", FileKind::File)), Err(Refusal::QuotaExceeded));
     assert_eq!(world.delegated_to(&a), [DIR_ROOT, Promise::Dir(dir)], "and goes on to work in them");
     world.call(&mut b, Op::Session(SessionOp::Close)).expect("closes");
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn undelegated_frees_who_waits() {
-    let (mut world, mut a, mut b, ..) = alone();
-    world.parks(&mut b, create(ROOT, "g", FileKind::File));
+fn returning_all_delegations_resumes_queued_requests() {
+    let (mut world, mut a, mut b, ..) = delegated_root();
+    world.expect_queued(&mut b, create(ROOT, "g", FileKind::File));
     let effects = world.send(&mut a, undelegated());
     // The push stays to be confirmed: what is cached may still be believed.
     assert_eq!(outcomes(&effects, &b), []);
     assert!(world.kv.rows.keys().any(|key| key.ends_with(b"g")));
     let effects = world.send(&mut a, confirm(1));
     assert_eq!(outcomes(&effects, &b).len(), 1);
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn a_holder_that_ends_frees_who_waits() {
-    let (mut world, mut a, mut b, ..) = alone();
-    world.parks(&mut b, create(ROOT, "g", FileKind::File));
+fn closing_the_holder_resumes_queued_requests() {
+    let (mut world, mut a, mut b, ..) = delegated_root();
+    world.expect_queued(&mut b, create(ROOT, "g", FileKind::File));
     let effects = world.send(&mut a, Op::Session(SessionOp::Close));
     assert!(matches!(outcomes(&effects, &b)[..], [(_, Ok(Outcome::Entry(_)))]));
-    world.sound();
+    world.assert_sound();
 }
 
 /// After a crash, others would else see some of what had been answered, and make what stands in the way of the rest.
 #[test]
-fn nobody_looks_before_the_successor_of_a_dead_holder_has_sent_what_that_had_answered() {
-    let (mut world, a, mut b, _, dir) = alone();
-    world.parks(&mut b, create(ROOT, "g", FileKind::File));
+fn other_sessions_wait_for_the_replay_of_a_dead_holder() {
+    let (mut world, a, mut b, _, dir) = delegated_root();
+    world.expect_queued(&mut b, create(ROOT, "g", FileKind::File));
     let ticket = world.ticket(DELEGABLE + 1);
     let record = world.sealed_open(&ticket, &[a.id]);
     let effects = world.effects(&record);
     assert_eq!(outcomes(&effects, &b), []);
     let mut c = Client { id: ticket.session, key: ticket.key, number: 0, ..a };
     assert_eq!(recalls(&effects, &c), [(1, vec![DIR_ROOT, Promise::Dir(dir)])]);
-    world.parks(&mut b, lookup(dir, "late"));
+    world.expect_queued(&mut b, lookup(dir, "late"));
 
     for (dir, name) in [(ROOT, "g"), (dir, "late")] {
         world.reply(&mut c, create(dir, name, FileKind::File)).result.expect("nobody was there before");
@@ -460,19 +460,19 @@ fn nobody_looks_before_the_successor_of_a_dead_holder_has_sent_what_that_had_ans
 
     world.pass_ms(1_000);
     assert_eq!(world.reply(&mut c, lookup(ROOT, "f")).delegated, [DIR_ROOT]);
-    world.sound();
+    world.assert_sound();
 }
 
 /// It has answered nothing under what it was only asked for.
 #[test]
-fn a_successor_that_is_slow_to_send_loses_nothing_but_the_wait_of_others() {
+fn an_expired_inherited_delegation_does_not_fence_the_successor() {
     for is_silent in [false, true] {
-        let (mut world, a, mut b, ..) = alone();
+        let (mut world, a, mut b, ..) = delegated_root();
         let ticket = world.ticket(DELEGABLE + 1);
         let record = world.sealed_open(&ticket, &[a.id]);
         world.effects(&record);
         let mut c = Client { id: ticket.session, key: ticket.key, number: 0, ..a };
-        world.parks(&mut b, create(ROOT, "g", FileKind::File));
+        world.expect_queued(&mut b, create(ROOT, "g", FileKind::File));
         world.pass_ms(9_000);
         if !is_silent {
             world.send(&mut c, renew());
@@ -483,14 +483,14 @@ fn a_successor_that_is_slow_to_send_loses_nothing_but_the_wait_of_others() {
         world.pass_ms(1_000);
         assert_eq!(world.reply(&mut c, lookup(ROOT, "f")).delegated, [DIR_ROOT]);
         assert!(world.local(&mut c, create(ROOT, "h", FileKind::File)).is_ok());
-        world.sound();
+        world.assert_sound();
     }
 }
 
 #[test]
-fn a_directory_that_somebody_had_to_wait_for_is_shared_for_a_while() {
-    let (mut world, mut a, mut b, ..) = alone();
-    world.parks(&mut b, lookup(ROOT, "f"));
+fn a_contended_directory_is_not_delegated_for_a_while() {
+    let (mut world, mut a, mut b, ..) = delegated_root();
+    world.expect_queued(&mut b, lookup(ROOT, "f"));
     world.send(&mut a, confirm(1));
     assert_eq!(world.reply(&mut b, lookup(ROOT, "f")).granted, [DIR_ROOT]);
     let effects = world.send(&mut a, create(ROOT, "g", FileKind::File));
@@ -500,15 +500,15 @@ fn a_directory_that_somebody_had_to_wait_for_is_shared_for_a_while() {
     assert_eq!(world.reply(&mut a, lookup(ROOT, "f")).delegated, []);
     world.pass_ms(1_000);
     assert_eq!(world.reply(&mut a, lookup(ROOT, "f")).delegated, [DIR_ROOT]);
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn what_a_session_makes_by_its_own_word_is_its_whatever_limits_there_are() {
-    let (mut world, mut a, mut b, _, dir) = alone();
+fn a_locally_created_directory_is_delegated_even_to_a_barred_session() {
+    let (mut world, mut a, mut b, _, dir) = delegated_root();
     // Barred, since it confirms nothing in time.
     for round in 0..3 {
-        world.parks(&mut b, create(ROOT, &format!("b{round}"), FileKind::File));
+        world.expect_queued(&mut b, create(ROOT, &format!("b{round}"), FileKind::File));
         for _ in 0..10 {
             world.pass_ms(1_000);
             world.send(&mut a, renew());
@@ -527,18 +527,18 @@ fn what_a_session_makes_by_its_own_word_is_its_whatever_limits_there_are() {
     let reply = reply_of(&effects, &a).expect("answered");
     let Ok(Outcome::Entry(made)) = reply.result else { panic!("made") };
     assert_eq!((reply.granted, reply.delegated), (vec![Promise::Dir(made.ino)], vec![Promise::Dir(made.ino)]));
-    world.parks(&mut b, create(made.ino, "g", FileKind::File));
-    world.sound();
+    world.expect_queued(&mut b, create(made.ino, "g", FileKind::File));
+    world.assert_sound();
 }
 
 /// Its mount has answered for that from the moment of its making.
 #[test]
-fn what_a_session_makes_is_its_though_somebody_has_not_heard_of_a_change_beside() {
-    for is_own_push in [true, false] {
-        let (mut world, mut a, mut b, _, dir) = alone();
+fn a_locally_created_directory_is_delegated_despite_unconfirmed_invalidations() {
+    for is_own_notification in [true, false] {
+        let (mut world, mut a, mut b, _, dir) = delegated_root();
         // The root is asked back, and is its own until it confirms that.
-        world.parks(&mut b, lookup(ROOT, "f"));
-        let parent = if is_own_push {
+        world.expect_queued(&mut b, lookup(ROOT, "f"));
+        let parent = if is_own_notification {
             ROOT
         } else {
             world.send(&mut a, confirm(1));
@@ -563,20 +563,20 @@ fn what_a_session_makes_is_its_though_somebody_has_not_heard_of_a_change_beside(
         };
         let record = world.sealed_request(&a, a.number, &request, &[]);
         world.effects(&record);
-        assert!(world.delegated_to(&a).contains(&Promise::Dir(sub)), "{is_own_push}");
-        world.parks(&mut b, create(sub, "lock", FileKind::File));
-        world.sound();
+        assert!(world.delegated_to(&a).contains(&Promise::Dir(sub)), "{is_own_notification}");
+        world.expect_queued(&mut b, create(sub, "lock", FileKind::File));
+        world.assert_sound();
     }
 }
 
 /// Its programs have been told that nothing can take away any more what they have saved.
 #[test]
-fn a_session_that_is_ended_from_outside_gives_back_first_and_what_it_has_answered_counts() {
+fn a_revoked_session_sends_its_local_changes_before_it_ends() {
     let user = UserName::new("eve").expect("valid");
     let ended =
         |offset| ServerRecord::UserEnded { user: user.clone(), decision: Position { offset, ..Position::default() } };
     let lives = |world: &World, client: &Client| world.machine.sessions().any(|peer| peer.session == client.id);
-    let (mut world, mut a, b, ..) = alone();
+    let (mut world, mut a, b, ..) = delegated_root();
     let effects = world.server_record(ended(1));
     assert!(!lives(&world, &b), "it is delegated nothing");
     assert_eq!(recalls(&effects, &a).len(), 1);
@@ -593,10 +593,10 @@ fn a_session_that_is_ended_from_outside_gives_back_first_and_what_it_has_answere
     let effects: Vec<Effect> = (2..=pushed).flat_map(|number| world.send(&mut a, confirm(number))).collect();
     assert!(effects.iter().any(|effect| matches!(effect, Effect::SessionOver { .. })));
     assert!(!lives(&world, &a));
-    world.sound();
+    world.assert_sound();
 
     // Whoever says nothing, or makes more and more, has no longer than a lease.
-    let (mut world, mut a, ..) = alone();
+    let (mut world, mut a, ..) = delegated_root();
     world.server_record(ended(1));
     for round in 0..9 {
         assert!(world.local(&mut a, create(ROOT, &format!("d{round}"), FileKind::Dir)).is_ok());
@@ -604,16 +604,16 @@ fn a_session_that_is_ended_from_outside_gives_back_first_and_what_it_has_answere
     }
     world.pass_ms(1000);
     assert!(!lives(&world, &a));
-    world.sound();
+    world.assert_sound();
 }
 
 /// Or a mount that has made so many files would wait for the server wherever it works next.
 #[test]
-fn whoever_is_delegated_very_much_gets_more_and_gives_the_oldest_back() {
-    const MOST: u64 = 65_536;
+fn the_oldest_delegations_are_recalled_at_the_limit() {
+    const MAX_LEASES: u64 = 65_536;
     let mut world = World::new();
     let mut a = world.open(DELEGABLE);
-    let many: Vec<Promise> = (0..=MOST).map(|n| Promise::Dir(Ino::new(NAMESPACE, 1000 + n))).collect();
+    let many: Vec<Promise> = (0..=MAX_LEASES).map(|n| Promise::Dir(Ino::new(NAMESPACE, 1000 + n))).collect();
     let mut txn =
         super::super::rows::Transaction::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
     for leases in many.chunks(1000) {
@@ -629,23 +629,23 @@ fn whoever_is_delegated_very_much_gets_more_and_gives_the_oldest_back() {
 }
 
 #[test]
-fn a_directory_that_gets_another_name_in_its_own_concerns_nobody_above() {
+fn a_rename_within_a_directory_recalls_no_ancestor() {
     let mut world = World::new();
-    let mut maker = world.open(9);
-    let dir = world.mkdir(&mut maker, ROOT, "d");
-    world.mkdir(&mut maker, dir, "x");
-    let other = world.mkdir(&mut maker, dir, "other");
-    world.send(&mut maker, Op::Session(SessionOp::Close));
+    let mut creator = world.open(9);
+    let dir = world.mkdir(&mut creator, ROOT, "d");
+    world.mkdir(&mut creator, dir, "x");
+    let other = world.mkdir(&mut creator, dir, "other");
+    world.send(&mut creator, Op::Session(SessionOp::Close));
     let (mut a, mut b) = (world.open(DELEGABLE), world.open(1));
     assert_eq!(world.reply(&mut a, lookup(ROOT, "nothing")).delegated, [DIR_ROOT]);
     assert!(world.call(&mut b, rename((dir, "x"), (dir, "y"))).is_ok());
     // One that moves could come to stand below itself.
-    world.parks(&mut b, rename((dir, "y"), (other, "y")));
+    world.expect_queued(&mut b, rename((dir, "y"), (other, "y")));
 }
 
 #[test]
-fn a_revoked_promise_takes_its_delegation_along_when_that_is_confirmed() {
-    let (mut world, mut a, mut b, ..) = alone();
+fn the_delegation_of_an_evicted_lease_ends_on_confirmation() {
+    let (mut world, mut a, mut b, ..) = delegated_root();
     let many: Vec<Promise> = (0..65_536).map(|n| Promise::Content(Ino::new(NAMESPACE, 1000 + n))).collect();
     let mut txn =
         super::super::rows::Transaction::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
@@ -653,7 +653,7 @@ fn a_revoked_promise_takes_its_delegation_along_when_that_is_confirmed() {
     let (_, effects) = txn.finish();
     let [(number, leases)] = &recalls(&effects, &a)[..] else { panic!("revoked") };
     assert!(leases.contains(&DIR_ROOT));
-    let effects = world.parks(&mut b, create(ROOT, "g", FileKind::File));
+    let effects = world.expect_queued(&mut b, create(ROOT, "g", FileKind::File));
     assert_eq!(recalls(&effects, &a), [], "it has been asked for it");
     audit(&world);
     let effects = world.send(&mut a, confirm(*number));

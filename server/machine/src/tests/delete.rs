@@ -24,16 +24,16 @@ fn unlink_and_rmdir_tell_kinds_apart() {
 }
 
 #[test]
-fn a_nameless_file_stays_until_nobody_has_it_open() {
+fn an_unlinked_file_stays_until_its_last_close() {
     let mut world = World::new();
     let (mut a, mut b) = (world.open(1), world.open(2));
     let ino = world.mkfile(&mut a, ROOT, "f");
     assert!(world.call(&mut b, Op::View(View::Extents { ino, from: 0, limit: 10 })).is_ok());
 
     let effects = world.send(&mut a, unlink(ROOT, "f"));
-    let told = notifications(&effects, &b);
-    assert!(told.iter().any(|(_, notification)| *notification == Push::LastNameGone(ino)), "{told:?}");
-    world.send(&mut b, Op::Session(SessionOp::Confirm { pushes: told.iter().map(|(n, _)| *n).collect() }));
+    let received = notifications(&effects, &b);
+    assert!(received.iter().any(|(_, notification)| *notification == Push::LastNameGone(ino)), "{received:?}");
+    world.send(&mut b, Op::Session(SessionOp::Confirm { pushes: received.iter().map(|(n, _)| *n).collect() }));
     assert_eq!(world.getattr(&mut b, ino).nlink, 0);
     assert_eq!(world.call(&mut b, link(ino, ROOT, "back")), Err(Refusal::NotFound));
 
@@ -44,7 +44,7 @@ fn a_nameless_file_stays_until_nobody_has_it_open() {
 }
 
 #[test]
-fn a_successor_has_open_what_its_predecessor_had() {
+fn a_successor_inherits_open_files() {
     let mut world = World::new();
     let (mut a, other) = (world.open(1), world.open(9));
     let (kept, gone) = (world.mkfile(&mut a, ROOT, "kept"), world.mkfile(&mut a, ROOT, "gone"));
@@ -73,7 +73,7 @@ fn a_successor_has_open_what_its_predecessor_had() {
 }
 
 #[test]
-fn an_expired_session_frees_what_it_had_open() {
+fn an_expired_session_frees_its_unlinked_files() {
     let mut world = World::new();
     let mut a = world.open(1);
     let ino = world.mkfile(&mut a, ROOT, "f");

@@ -4,7 +4,7 @@ use super::*;
 use proto::message::{Envelope, Expected, Extension};
 
 impl World {
-    pub(super) fn raise(&mut self) {
+    pub(super) fn upgrade(&mut self) {
         self.server_record(ServerRecord::Version { version: crate::MACHINE_VERSION });
     }
 
@@ -29,14 +29,14 @@ impl World {
 }
 
 #[test]
-fn envelopes_and_the_new_dump_format_start_with_the_raise() {
+fn envelopes_and_the_new_dump_format_start_with_the_upgrade() {
     let mut world = World::new();
     let client = &mut world.open(1);
     assert_eq!(world.call_extended(client, Extension::CARRIER, Extension::Barrier), Err(Refusal::NotUnderstood));
     assert_eq!(world.machine.dump()[0], 2);
     world.server_record(ServerRecord::Version { version: 2 });
     assert_eq!(world.machine.dump()[0], 3);
-    world.raise();
+    world.upgrade();
     assert_eq!(world.machine.dump()[0], 4);
     world.restart();
     assert_eq!(world.call_extended(client, Extension::CARRIER, Extension::Barrier), Ok(Outcome::Done));
@@ -47,7 +47,7 @@ fn envelopes_and_the_new_dump_format_start_with_the_raise() {
 #[test]
 fn a_checked_rename_replaces_only_the_expected_version() {
     let mut world = World::new();
-    world.raise();
+    world.upgrade();
     let client = &mut world.open(1);
     world.mkfile(client, ROOT, "new");
     let before = world.entry(client, create(ROOT, "file", FileKind::File));
@@ -63,7 +63,7 @@ fn a_checked_rename_replaces_only_the_expected_version() {
 #[test]
 fn a_barrier_outwaits_a_dead_delegation_holder() {
     let mut world = World::new();
-    world.raise();
+    world.upgrade();
     let (holder, client) = (&mut world.open(DELEGABLE), &mut world.open(1));
     world.mkfile(holder, ROOT, "file");
     assert_eq!(world.call_extended(client, Extension::CARRIER, Extension::Barrier), Ok(Outcome::Waiting));
@@ -75,7 +75,7 @@ fn a_barrier_outwaits_a_dead_delegation_holder() {
 #[test]
 fn only_a_linked_tmpfile_survives_its_release() {
     let mut world = World::new();
-    world.raise();
+    world.upgrade();
     let client = &mut world.open(1);
     let mut tmpfile = |kind| world.call_extended(client, create(ROOT, "ignored", kind), Extension::Tmpfile);
     assert_eq!(tmpfile(FileKind::Dir), Err(Refusal::Invalid));
@@ -94,7 +94,7 @@ fn only_a_linked_tmpfile_survives_its_release() {
 #[test]
 fn a_file_linked_and_unlinked_in_one_request_is_freed_on_release() {
     let mut world = World::new();
-    world.raise();
+    world.upgrade();
     let client = &mut world.open(1);
     let ino = entry(world.call_extended(client, create(ROOT, "ignored", FileKind::File), Extension::Tmpfile)).ino;
     entry(world.call_extended(client, link(ino, ROOT, "a"), Extension::Tmpfile));

@@ -9,7 +9,7 @@ use proto::message::{
 
 fn start() -> (World, Client, Client) {
     let mut world = World::new();
-    world.raise();
+    world.upgrade();
     let (writer, reader) = (world.open(1), world.open(2));
     (world, writer, reader)
 }
@@ -21,12 +21,12 @@ fn response(effects: &[Effect]) -> Option<FeedResponse> {
     })
 }
 
-fn ask(world: &mut World, client: &mut Client, request: FeedRequest) -> Option<FeedResponse> {
+fn send_request(world: &mut World, client: &mut Client, request: FeedRequest) -> Option<FeedResponse> {
     response(&world.send_extended(client, Extension::CARRIER, Extension::Feed(request)))
 }
 
 fn head(world: &mut World, client: &mut Client) -> FeedCursor {
-    match ask(world, client, FeedRequest::Head { since: None }) {
+    match send_request(world, client, FeedRequest::Head { since: None }) {
         Some(FeedResponse::Head { cursor, .. }) => cursor,
         other => panic!("{other:?}"),
     }
@@ -54,9 +54,9 @@ fn changes_have_the_paths_of_their_time() {
     world.call(writer, rmdir(ROOT, "e")).unwrap_err();
     world.call(writer, chmod(file, 0o600)).unwrap();
     let all = ["Create ee", "Write ee", "Write d/f", "Rename d e", "Delete ee", "Attributes e/f"];
-    assert_eq!(lines(ask(world, reader, since(cursor, ""))), all);
+    assert_eq!(lines(send_request(world, reader, since(cursor, ""))), all);
     for path in ["e", "e/f"] {
-        assert_eq!(lines(ask(world, reader, since(cursor, path))), ["Rename d e", "Attributes e/f"]);
+        assert_eq!(lines(send_request(world, reader, since(cursor, path))), ["Rename d e", "Attributes e/f"]);
     }
     world.assert_replayable();
 }
@@ -66,27 +66,27 @@ fn indexing_takes_several_steps_and_follows_concurrent_renames() {
     let (world, writer, reader) = &mut start();
     let dir = world.mkdir(writer, ROOT, "d");
     let files = Vec::from_iter((0..4100).map(|number| world.mkfile(writer, dir, &number.to_string())));
-    assert_eq!(ask(world, reader, FeedRequest::Head { since: None }), Some(FeedResponse::Indexing));
+    assert_eq!(send_request(world, reader, FeedRequest::Head { since: None }), Some(FeedResponse::Indexing));
     world.call(writer, rename((ROOT, "d"), (ROOT, "e"))).unwrap();
     let cursor = head(world, reader);
     world.call(writer, truncate(files[7], 1)).unwrap();
-    assert_eq!(lines(ask(world, reader, since(cursor, ""))), ["Write e/7"]);
+    assert_eq!(lines(send_request(world, reader, since(cursor, ""))), ["Write e/7"]);
     let indexed = world.kv.rows.keys().filter(|key| key[0] == table::NAME);
     assert_eq!(indexed.count(), files.len() + 1);
 }
 
 #[test]
-fn a_parked_reader_survives_a_restart_and_waits_for_invalidations() {
+fn a_queued_reader_survives_a_restart_and_waits_for_invalidations() {
     let (world, writer, reader) = &mut start();
     let (cursor, mount) = (head(world, reader), &mut world.open(3));
     world.getattr(mount, ROOT);
     world.getattr(reader, ROOT);
-    assert_eq!(ask(world, reader, since(cursor, "")), None);
+    assert_eq!(send_request(world, reader, since(cursor, "")), None);
     world.restart();
     let effects = world.send(writer, create(ROOT, "f", FileKind::File));
     let again = Push::Outcome { number: RequestNo(reader.number), result: Err(Refusal::Again) };
     assert_eq!(notifications(&effects, reader), [(PushNo(1), again)], "the reader holds no lease");
-    assert_eq!(ask(world, reader, since(cursor, "")), None);
+    assert_eq!(send_request(world, reader, since(cursor, "")), None);
     let confirmed = world.send(mount, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1)] }));
     assert_eq!(lines(response(&confirmed)), ["Create f"]);
 }
@@ -100,10 +100,10 @@ fn old_and_foreign_cursors_are_rejected() {
     let idle = head(world, reader);
     world.pass_ms(2000);
     (0..64).for_each(|size| drop(world.entry(writer, truncate(file, size))));
-    assert_eq!(ask(world, reader, since(old, "")), Some(FeedResponse::Expired));
-    assert_eq!(lines(ask(world, reader, since(idle, ""))).len(), 64);
+    assert_eq!(send_request(world, reader, since(old, "")), Some(FeedResponse::Expired));
+    assert_eq!(lines(send_request(world, reader, since(idle, ""))).len(), 64);
     for foreign in [FeedCursor::new(idle.number, 0), FeedCursor::new(u64::MAX, idle.hash)] {
-        assert_eq!(ask(world, reader, since(foreign, "")), Some(FeedResponse::Diverged));
+        assert_eq!(send_request(world, reader, since(foreign, "")), Some(FeedResponse::Diverged));
     }
 }
 
@@ -113,16 +113,16 @@ fn a_path_beyond_the_limit_asks_for_a_rescan() {
     let deep = (0..17).fold(ROOT, |dir, _| world.mkdir(writer, dir, &"x".repeat(255)));
     let cursor = head(world, reader);
     world.mkfile(writer, deep, "f");
-    assert_eq!(lines(ask(world, reader, since(cursor, ""))), ["Rescan "]);
+    assert_eq!(lines(send_request(world, reader, since(cursor, ""))), ["Rescan "]);
 }
 
 fn report(world: &mut World, mount: &mut Client, files: &[Ino]) {
     let request = FeedRequest::Writing { files: files.to_vec(), seen: world.last_position() };
-    assert!(matches!(ask(world, mount, request), Some(FeedResponse::Closed { has_more: false, .. })));
+    assert!(matches!(send_request(world, mount, request), Some(FeedResponse::Closed { has_more: false, .. })));
 }
 
 fn unclosed(world: &mut World, reader: &mut Client, ino: Ino) -> Option<WriteKind> {
-    match ask(world, reader, FeedRequest::Unclosed { ino }) {
+    match send_request(world, reader, FeedRequest::Unclosed { ino }) {
         Some(FeedResponse::Unclosed(writers)) => writers.first().map(|file| file.kind),
         other => panic!("{other:?}"),
     }
@@ -141,12 +141,15 @@ fn a_save_by_rename_is_finished_once_and_only_new_readers_see_the_close() {
     world.mkfile(mount, ROOT, "new");
     world.call(mount, rename((ROOT, "new"), (ROOT, "f"))).unwrap();
     let latest = head(world, reader);
-    assert_eq!(ask(world, reader, with_closes(latest)), None);
+    assert_eq!(send_request(world, reader, with_closes(latest)), None);
     let closing = Extension::Feed(FeedRequest::Writing { files: Vec::new(), seen: world.last_position() });
     assert_eq!(notifications(&world.send_extended(mount, Extension::CARRIER, closing), reader).len(), 1);
 
-    assert_eq!(lines(ask(world, reader, since(cursor, ""))), ["Create untracked", "Create new", "Rename new f"]);
-    let mut page = ask(world, reader, with_closes(cursor));
+    assert_eq!(
+        lines(send_request(world, reader, since(cursor, ""))),
+        ["Create untracked", "Create new", "Rename new f"]
+    );
+    let mut page = send_request(world, reader, with_closes(cursor));
     if let Some(FeedResponse::Page { changes, .. }) = &mut page {
         changes.retain(|change| !change.is_unclosed);
     }
@@ -164,7 +167,7 @@ fn an_overwrite_outlasts_a_late_report_and_its_session() {
         world.entry(mount, truncate(file, size));
         assert_eq!(unclosed(world, reader, file), Some(kind));
     }
-    assert_eq!(ask(world, mount, late), Some(FeedResponse::Closed { has_more: true, has_feed: true }));
+    assert_eq!(send_request(world, mount, late), Some(FeedResponse::Closed { has_more: true, has_feed: true }));
     report(world, mount, &[file]);
     world.restart();
     let ticket = world.ticket(3);
@@ -172,7 +175,7 @@ fn an_overwrite_outlasts_a_late_report_and_its_session() {
     assert_eq!(unclosed(world, reader, file), Some(WriteKind::Overwrite));
 
     world.send(successor, Op::Session(SessionOp::Close));
-    assert_eq!(lines(ask(world, reader, with_closes(cursor))), ["Write f", "Write f", "Write f", "Close f"]);
+    assert_eq!(lines(send_request(world, reader, with_closes(cursor))), ["Write f", "Write f", "Write f", "Close f"]);
     assert!(world.kv.rows.keys().all(|key| key[0] != table::WRITER));
 }
 
@@ -185,12 +188,12 @@ fn files_beyond_the_tracked_number_stay_unclosed_and_cause_a_rescan() {
     for number in 0..=MAX_TRACKED {
         world.mkfile(mount, ROOT, &number.to_string());
     }
-    let Some(FeedResponse::Page { changes, next, .. }) = ask(world, reader, with_closes(cursor)) else {
+    let Some(FeedResponse::Page { changes, next, .. }) = send_request(world, reader, with_closes(cursor)) else {
         panic!("no page")
     };
     assert_eq!(changes.iter().filter(|change| change.is_unclosed).count(), MAX_TRACKED + 1);
     report(world, mount, &[]);
-    assert_eq!(lines(ask(world, reader, with_closes(next)))[MAX_TRACKED..], ["Rescan "]);
+    assert_eq!(lines(send_request(world, reader, with_closes(next)))[MAX_TRACKED..], ["Rescan "]);
 }
 
 #[test]
@@ -203,12 +206,15 @@ fn an_abandoned_file_gets_no_close_until_it_is_written_again() {
     let successor = &mut world.open_ticket(&ticket, &[mount.id]);
     for dropped in [vec![half], Vec::new()] {
         let request = FeedRequest::Abandoned { files: vec![half] };
-        assert_eq!(ask(world, successor, request), Some(FeedResponse::Files(dropped)));
+        assert_eq!(send_request(world, successor, request), Some(FeedResponse::Files(dropped)));
     }
     report(world, successor, &[]);
     world.entry(successor, truncate(half, 9));
     report(world, successor, &[]);
-    assert_eq!(lines(ask(world, reader, with_closes(cursor))), ["Rescan ", "Close whole", "Write half", "Close half"]);
+    assert_eq!(
+        lines(send_request(world, reader, with_closes(cursor))),
+        ["Rescan ", "Close whole", "Write half", "Close half"]
+    );
     world.assert_replayable();
 }
 
@@ -221,9 +227,9 @@ fn a_mount_can_abandon_files_that_it_cannot_name() {
         let [own, written, _] = ["own", "written", "empty"].map(|name| world.mkfile(mount, ROOT, name));
         world.entry(mount, truncate(written, 9));
         let cursor = head(world, reader);
-        ask(world, mount, FeedRequest::AbandonedExcept { files: vec![own], only_empty });
+        send_request(world, mount, FeedRequest::AbandonedExcept { files: vec![own], only_empty });
         report(world, mount, &[]);
-        assert_eq!(lines(ask(world, reader, with_closes(cursor))), [&["Rescan "], closes].concat());
+        assert_eq!(lines(send_request(world, reader, with_closes(cursor))), [&["Rescan "], closes].concat());
         world.assert_replayable();
     }
 }
@@ -237,7 +243,7 @@ fn a_writer_that_never_returns_causes_a_rescan() {
     world.mkfile(mount, ROOT, "f");
     world.pass_ms(900_000);
     let reader = &mut world.open(3);
-    assert_eq!(lines(ask(world, reader, with_closes(cursor))), ["Create f", "Rescan "]);
+    assert_eq!(lines(send_request(world, reader, with_closes(cursor))), ["Create f", "Rescan "]);
 }
 
 #[test]
@@ -253,8 +259,8 @@ fn the_deletions_of_a_restore_are_known_while_the_feed_has_them() {
     world.call(writer, unlink(ROOT, "pruned")).unwrap();
     world.entry(writer, truncate(files[2], 1));
     let question = FeedRequest::DeletedByRestore { files: files.to_vec() };
-    assert_eq!(ask(world, reader, question.clone()), Some(FeedResponse::Files(vec![files[1]])));
+    assert_eq!(send_request(world, reader, question.clone()), Some(FeedResponse::Files(vec![files[1]])));
     world.pass_ms(2000);
     (0..64).for_each(|size| drop(world.entry(writer, truncate(files[2], size))));
-    assert_eq!(ask(world, reader, question), Some(FeedResponse::Files(Vec::new())));
+    assert_eq!(send_request(world, reader, question), Some(FeedResponse::Files(Vec::new())));
 }

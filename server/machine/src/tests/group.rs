@@ -22,7 +22,7 @@ impl World {
     }
 }
 
-fn without_places(replies: Vec<(RequestNo, Answer)>) -> Vec<(RequestNo, Result<Attr, Refusal>)> {
+fn without_positions(replies: Vec<(RequestNo, Answer)>) -> Vec<(RequestNo, Result<Attr, Refusal>)> {
     let attr = |result| match result {
         Ok(Outcome::Entry(attr) | Outcome::Removed(attr)) => Ok(Attr { version: Position::default(), ..attr }),
         Ok(other) => panic!("no attributes: {other:?}"),
@@ -32,7 +32,7 @@ fn without_places(replies: Vec<(RequestNo, Answer)>) -> Vec<(RequestNo, Result<A
 }
 
 #[test]
-fn requests_in_one_record_do_what_they_do_in_records_of_their_own() {
+fn requests_in_one_record_behave_like_separate_records() {
     let dir = Ino::new(NAMESPACE, 2);
     let file = Ino::new(NAMESPACE, 3);
     let requests: [(Op, &[u8]); 7] = [
@@ -53,11 +53,11 @@ fn requests_in_one_record_do_what_they_do_in_records_of_their_own() {
         apart.extend(replies(&many.send_with(&mut b, op, payload), b.id));
     }
 
-    let places: Vec<Position> = together.iter().map(|(_, reply)| reply.at).collect();
+    let positions: Vec<Position> = together.iter().map(|(_, reply)| reply.at).collect();
     let at = one.last_position();
-    assert_eq!(places, (0..7).map(|frame| at.of_frame(frame)).collect::<Vec<_>>());
-    assert!(places.is_sorted());
-    assert_eq!(without_places(together), without_places(apart));
+    assert_eq!(positions, (0..7).map(|frame| at.of_frame(frame)).collect::<Vec<_>>());
+    assert!(positions.is_sorted());
+    assert_eq!(without_positions(together), without_positions(apart));
     assert_eq!(one.extents(&mut a, file).len(), 2);
     assert_eq!(one.kv.rows.len(), many.kv.rows.len());
     one.restart();
@@ -66,7 +66,7 @@ fn requests_in_one_record_do_what_they_do_in_records_of_their_own() {
 }
 
 #[test]
-fn changes_in_one_request_do_what_they_do_in_requests_of_their_own() {
+fn batched_changes_behave_like_separate_requests() {
     let (dir, file) = (Ino::new(NAMESPACE, 2), Ino::new(NAMESPACE, 3));
     let changes: [(Op, &[u8]); 8] = [
         (create(ROOT, "d", FileKind::Dir), &[]),
@@ -85,7 +85,7 @@ fn changes_in_one_request_do_what_they_do_in_requests_of_their_own() {
     let then = |(op, payload): &(Op, &[u8])| Then { time, op: op.clone(), payload_bytes: payload.len() as u32 };
     let then: Vec<Then> = rest.iter().map(then).collect();
     let payload: Vec<u8> = changes.iter().flat_map(|(_, payload)| payload.iter().copied()).collect();
-    let mut ask = |local, then: &[Then]| {
+    let mut send_request = |local, then: &[Then]| {
         a.number += 1;
         let request = Request {
             acked: Acked::default(),
@@ -99,11 +99,11 @@ fn changes_in_one_request_do_what_they_do_in_requests_of_their_own() {
         let record = one.sealed_request(&a, a.number, &request, &payload);
         replies(&one.effects(&record), a.id).remove(0).1
     };
-    assert_eq!(ask(false, &then).result, Err(Refusal::Invalid), "somebody may wait for one of them alone");
-    assert_eq!(ask(true, &vec![then[0].clone(); Request::MAX_THEN + 1]).result, Err(Refusal::Invalid));
+    assert_eq!(send_request(false, &then).result, Err(Refusal::Invalid), "somebody may wait for one of them alone");
+    assert_eq!(send_request(true, &vec![then[0].clone(); Request::MAX_THEN + 1]).result, Err(Refusal::Invalid));
     let more = Then { payload_bytes: 15, ..then[0].clone() };
-    assert_eq!(ask(true, &[more]).result, Err(Refusal::Invalid), "there is no such payload");
-    let Ok(Outcome::Each(results)) = ask(true, &then).result else { panic!("a result of each") };
+    assert_eq!(send_request(true, &[more]).result, Err(Refusal::Invalid), "there is no such payload");
+    let Ok(Outcome::Each(results)) = send_request(true, &then).result else { panic!("a result of each") };
 
     let mut apart = Vec::new();
     for (op, payload) in changes {
@@ -111,7 +111,7 @@ fn changes_in_one_request_do_what_they_do_in_requests_of_their_own() {
     }
     let each = |(number, result)| (number, Answer::bare(one.last_position(), PushNo(0), result));
     let together = apart.iter().map(|(number, _)| *number).zip(results).map(each).collect();
-    assert_eq!(without_places(together), without_places(apart));
+    assert_eq!(without_positions(together), without_positions(apart));
     assert_eq!(one.extents(&mut a, file).len(), 2);
     assert_eq!(one.kv.rows.len(), many.kv.rows.len());
     one.restart();
@@ -120,7 +120,7 @@ fn changes_in_one_request_do_what_they_do_in_requests_of_their_own() {
 }
 
 #[test]
-fn what_one_record_brings_is_named_by_its_frame() {
+fn inline_content_is_named_after_its_frame() {
     let mut world = World::new();
     let mut c = world.open(1);
     let files = ["a", "b"].map(|at| world.mkfile(&mut c, ROOT, at));
@@ -141,10 +141,10 @@ fn what_one_record_brings_is_named_by_its_frame() {
             _ => None,
         })
         .collect();
-    let places = |names: &[ChunkName]| names.iter().map(ChunkName::position).collect::<Vec<_>>();
-    assert_eq!(places(&kept), [at.of_frame(1), at.of_frame(2)]);
+    let positions = |names: &[ChunkName]| names.iter().map(ChunkName::position).collect::<Vec<_>>();
+    assert_eq!(positions(&kept), [at.of_frame(1), at.of_frame(2)]);
     let names = world.extents(&mut c, files[0]);
-    assert_eq!(places(&names), [at, at.of_frame(1)]);
+    assert_eq!(positions(&names), [at, at.of_frame(1)]);
     assert_eq!(crate::content(&mut world.kv, &names[0]).as_deref(), Some(&b"abc"[..]));
     assert_eq!(world.extents(&mut c, files[1]), [kept[1]]);
 
@@ -157,7 +157,7 @@ fn what_one_record_brings_is_named_by_its_frame() {
 }
 
 #[test]
-fn numbers_count_however_they_are_put_together() {
+fn requests_run_once_and_in_order_however_they_are_grouped() {
     let mut world = World::new();
     let mut c = world.open(1);
     let requests: [(Op, &[u8]); 3] = ["a", "b", "c"].map(|at| (create(ROOT, at, FileKind::File), &[][..]));
@@ -183,7 +183,7 @@ fn numbers_count_however_they_are_put_together() {
 }
 
 #[test]
-fn frames_of_others_do_not_come_into_a_record() {
+fn a_record_cannot_mix_senders() {
     let mut world = World::new();
     let (mut a, mut b) = (world.open(1), world.open(2));
     let request = |at| (create(ROOT, at, FileKind::File), &[][..]);
@@ -207,7 +207,7 @@ fn frames_of_others_do_not_come_into_a_record() {
 }
 
 #[test]
-fn history_lists_what_has_ended_in_each_frame() {
+fn history_indexes_the_rows_of_each_frame() {
     let mut world = World::new();
     let mut c = world.open(1);
     let files = ["a", "b"].map(|at| world.mkfile(&mut c, ROOT, at));
@@ -224,11 +224,11 @@ fn history_lists_what_has_ended_in_each_frame() {
 }
 
 #[test]
-fn a_successor_hears_of_each_refusal_and_of_no_more_than_fits() {
+fn a_successor_gets_every_refusal_within_the_size_limit() {
     let mut world = World::new();
     let mut c = world.open(1);
     let file = world.mkfile(&mut c, ROOT, "f");
-    let mut request = many(file);
+    let mut request = full_batch(file);
     request.then.last_mut().expect("there are several").op = unlink(ROOT, "absent");
     for _ in 0..100 {
         c.number += 1;
@@ -244,15 +244,15 @@ fn a_successor_hears_of_each_refusal_and_of_no_more_than_fits() {
 }
 
 #[test]
-fn who_takes_no_answers_ends_where_too_much_is_kept_for_all() {
+fn a_session_that_acknowledges_no_replies_ends_at_the_memory_limit() {
     set_limits(Limits { kept_bytes: 100_000, ..limits() });
     let mut world = World::new();
     let mut greedy = world.open(1);
     let file = world.mkfile(&mut greedy, ROOT, "f");
-    let ask = |world: &mut World, client: &mut Client, acked| {
+    let send_request = |world: &mut World, client: &mut Client, acked| {
         client.number += 1;
         let acked = Acked { floor: RequestNo(acked), also: Vec::new() };
-        let record = world.sealed_request(client, client.number, &Request { acked, ..many(file) }, &[]);
+        let record = world.sealed_request(client, client.number, &Request { acked, ..full_batch(file) }, &[]);
         world.effects(&record)
     };
     let is_over = |effects: &[Effect], id| {
@@ -260,7 +260,7 @@ fn who_takes_no_answers_ends_where_too_much_is_kept_for_all() {
     };
     let ends = (0..10).any(|_| {
         world.restart();
-        is_over(&ask(&mut world, &mut greedy, 0), greedy.id)
+        is_over(&send_request(&mut world, &mut greedy, 0), greedy.id)
     });
     assert!(ends && !world.machine.is_live(greedy.id));
 
@@ -272,7 +272,7 @@ fn who_takes_no_answers_ends_where_too_much_is_kept_for_all() {
     assert_eq!((ended[0].last, ended[0].results.len()), (RequestNo(greedy.number), greedy.number as usize));
     let mut honest = Client { id: ticket.session, key: ticket.key.clone(), number: 0, ..greedy };
     for number in 0..30 {
-        ask(&mut world, &mut honest, number);
+        send_request(&mut world, &mut honest, number);
     }
     assert!(world.machine.is_live(honest.id));
     audit::audit(&world);

@@ -67,7 +67,7 @@ pub(super) fn write_reference(ino: Ino, offset: u64, name: ChunkName) -> Op {
 }
 
 #[test]
-fn what_has_ended_is_freed_when_it_is_old() {
+fn history_is_freed_after_the_retention_time() {
     set_limits(LIMITS);
     let mut world = World::new();
     let mut c = world.open(1);
@@ -98,7 +98,7 @@ fn what_has_ended_is_freed_when_it_is_old() {
 }
 
 #[test]
-fn the_oldest_history_goes_when_it_takes_too_much() {
+fn the_oldest_history_is_freed_at_the_limit() {
     set_limits(LIMITS);
     let mut world = World::new();
     let mut c = world.open(1);
@@ -123,7 +123,7 @@ fn the_oldest_history_goes_when_it_takes_too_much() {
 }
 
 #[test]
-fn all_of_it_goes_while_a_disk_is_running_full() {
+fn all_history_is_freed_on_a_low_disk() {
     set_limits(LIMITS);
     let mut world = World::new();
     let mut c = world.open(1);
@@ -164,7 +164,7 @@ fn a_tick_frees_a_bounded_part() {
 }
 
 #[test]
-fn what_was_freed_is_dead_for_good() {
+fn a_freed_chunk_cannot_be_referenced_again() {
     set_limits(LIMITS);
     let mut world = World::new();
     let mut c = world.open(1);
@@ -202,7 +202,7 @@ fn what_was_freed_is_dead_for_good() {
 }
 
 #[test]
-fn what_is_freed_by_a_change_that_has_waited_is_dead_for_the_next_one() {
+fn a_queued_change_cannot_reference_a_chunk_that_an_earlier_one_freed() {
     let mut world = World::new();
     let (mut c, mut holder) = (world.open(1), world.open(DELEGABLE));
     let (ino, name) = (world.mkfile(&mut c, ROOT, "f"), chunk(c.id, 7));
@@ -218,7 +218,7 @@ fn what_is_freed_by_a_change_that_has_waited_is_dead_for_the_next_one() {
 }
 
 #[test]
-fn a_successor_quotes_for_a_while() {
+fn a_successor_may_reference_uploads_until_they_expire() {
     set_limits(LIMITS);
     let mut world = World::new();
     let mut c = world.open(1);

@@ -27,7 +27,7 @@ fn foreign_and_damaged_records_are_skipped() {
 }
 
 #[test]
-fn nothing_counts_before_the_first_epoch() {
+fn records_before_the_first_epoch_are_skipped() {
     let secrets = Arc::new(ClusterKey::generate());
     let mut machine = Machine::new(PARTITION, secrets);
     let mut kv = MemoryKv::default();
@@ -39,7 +39,7 @@ fn nothing_counts_before_the_first_epoch() {
 }
 
 #[test]
-fn what_a_client_sealed_and_nobody_understands_is_refused_at_its_number() {
+fn an_undecodable_request_is_refused_and_uses_its_number() {
     let mut world = World::new();
     let refused = |effects: &[Effect], id: SessionId| {
         let replies = replies(effects, id);
@@ -80,7 +80,7 @@ fn what_a_client_sealed_and_nobody_understands_is_refused_at_its_number() {
 }
 
 #[test]
-fn what_a_server_sealed_and_this_one_does_not_understand_stops_it() {
+fn an_undecodable_server_record_stops_the_server() {
     let mut world = World::new();
     let record = world.sealed_server_record(ServerRecord::Version { version: 1000 });
     assert!(world.machine.apply(&mut world.kv, 99, 0, &record).is_err());
@@ -94,7 +94,7 @@ fn what_a_server_sealed_and_this_one_does_not_understand_stops_it() {
 
 proptest! {
     #[test]
-    fn no_bytes_make_it_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn random_bytes_are_skipped_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         let mut machine = Machine::new(PARTITION, Arc::new(ClusterKey::generate()));
         let applied = machine.apply(&mut MemoryKv::default(), 0, 0, &Bytes::from(bytes));
         prop_assert!(applied.is_ok_and(|applied| applied.skipped.is_some()));

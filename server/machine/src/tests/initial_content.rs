@@ -10,7 +10,7 @@ const MTIME: Time = Time { secs: 1_500_000_000, nanos: 7 };
 
 fn start() -> (World, Client) {
     let mut world = World::new();
-    world.raise();
+    world.upgrade();
     let client = world.open(1);
     (world, client)
 }
@@ -79,7 +79,7 @@ fn a_refused_file_changes_no_row() {
     world.server_record(ServerRecord::Quota { namespace: NAMESPACE, quota, decision });
     let client = &mut world.open(1);
     assert_eq!(put(world, client, "a", 60), Err(Refusal::NotUnderstood));
-    world.raise();
+    world.upgrade();
     entry(put(world, client, "a", 60));
 
     let (before, file) = (world.kv.clone(), |name| create(ROOT, name, FileKind::File));
@@ -105,7 +105,7 @@ fn a_refused_file_changes_no_row() {
 #[test]
 fn a_file_is_copied_from_history_whole_or_not_at_all() {
     let world = &mut World::new();
-    world.raise();
+    world.upgrade();
     let (quota, decision) = (Quota { bytes: Some(7), inodes: None }, world.last_position());
     world.server_record(ServerRecord::Quota { namespace: NAMESPACE, quota, decision });
     let client = &mut world.open(1);

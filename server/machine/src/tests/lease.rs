@@ -17,7 +17,7 @@ fn watched() -> (World, Client, Client, Ino) {
 }
 
 #[test]
-fn a_change_is_not_answered_before_others_have_heard() {
+fn the_reply_to_a_change_waits_for_its_invalidations() {
     let (mut world, mut a, mut b, ino) = watched();
     let effects = world.send(&mut a, create(ROOT, "g", FileKind::File));
     assert_eq!(notifications(&effects, &b), [(PushNo(1), Push::Invalidate(vec![Promise::Dir(ROOT)]))]);
@@ -50,7 +50,7 @@ impl World {
 }
 
 #[test]
-fn a_deaf_session_delays_others_by_its_lease_and_no_more() {
+fn an_unconfirmed_invalidation_delays_replies_by_at_most_one_lease_period() {
     let (mut world, mut a, mut b, _) = watched();
     world.pass_ms(4_000);
     world.send(&mut a, create(ROOT, "g", FileKind::File));
@@ -72,7 +72,7 @@ fn a_session_that_ends_delays_nobody() {
 }
 
 #[test]
-fn lapsed_promises_cost_nobody_a_push() {
+fn expired_leases_need_no_invalidation() {
     let (mut world, mut a, b, _) = watched();
     world.pass_ms(10_000);
     let effects = world.send(&mut a, create(ROOT, "g", FileKind::File));
@@ -81,7 +81,7 @@ fn lapsed_promises_cost_nobody_a_push() {
 }
 
 #[test]
-fn what_covers_an_inode_may_change_with_it() {
+fn a_read_after_a_link_waits_for_the_directorys_invalidation() {
     let (mut world, mut a, mut b, ino) = watched();
     let mut c = world.open(3);
     let effects = world.send(&mut a, link(ino, ROOT, "g"));
@@ -93,7 +93,7 @@ fn what_covers_an_inode_may_change_with_it() {
 }
 
 #[test]
-fn no_promise_while_a_push_about_it_is_unconfirmed() {
+fn no_lease_is_granted_while_its_invalidation_is_unconfirmed() {
     let (mut world, mut a, mut b, ino) = watched();
     world.send(&mut a, create(ROOT, "g", FileKind::File));
     let effects = world.send(&mut b, lookup(ROOT, "f"));
@@ -106,7 +106,7 @@ fn no_promise_while_a_push_about_it_is_unconfirmed() {
 }
 
 #[test]
-fn lost_pushes_are_repeated_when_asked_for() {
+fn lost_notifications_are_resent_on_request() {
     let (mut world, mut a, mut b, _) = watched();
     world.send(&mut a, create(ROOT, "g", FileKind::File));
     let effects = world.send(&mut b, Op::Session(SessionOp::Repeat { from: PushNo(1) }));
@@ -116,7 +116,7 @@ fn lost_pushes_are_repeated_when_asked_for() {
 }
 
 #[test]
-fn who_never_confirms_gets_no_promises_for_a_while() {
+fn a_session_that_misses_deadlines_gets_no_leases_for_a_while() {
     let (mut world, mut a, mut b, ino) = watched();
     for i in 0..3 {
         let effects = world.send(&mut a, create(ROOT, &format!("g{i}"), FileKind::File));
@@ -136,7 +136,7 @@ fn who_never_confirms_gets_no_promises_for_a_while() {
 }
 
 #[test]
-fn a_successor_s_answer_waits_for_what_its_predecessor_s_waited_for() {
+fn a_successors_open_waits_for_its_predecessors_invalidations() {
     let (mut world, mut a, mut b, _) = watched();
     world.send(&mut a, create(ROOT, "g", FileKind::File));
     let ticket = world.ticket(3);
@@ -148,7 +148,7 @@ fn a_successor_s_answer_waits_for_what_its_predecessor_s_waited_for() {
 }
 
 #[test]
-fn a_restart_forgets_no_promise_and_no_held_answer() {
+fn leases_and_held_replies_survive_a_restart() {
     let (mut world, mut a, mut b, _) = watched();
     world.restart();
     world.send(&mut a, create(ROOT, "g", FileKind::File));
@@ -159,7 +159,7 @@ fn a_restart_forgets_no_promise_and_no_held_answer() {
 }
 
 #[test]
-fn a_session_that_works_with_ever_new_things_is_told_of_old_ones_now_and_then() {
+fn old_leases_are_evicted_in_batches() {
     let mut world = World::new();
     let b = world.open(2);
     let lease = |n: u64| Promise::Content(Ino::new(NAMESPACE, 1000 + n));
@@ -174,7 +174,7 @@ fn a_session_that_works_with_ever_new_things_is_told_of_old_ones_now_and_then() 
 }
 
 #[test]
-fn the_oldest_of_too_many_promises_are_revoked() {
+fn the_oldest_leases_are_evicted_at_the_limit() {
     let mut world = World::new();
     let (mut a, mut b) = (world.open(1), world.open(2));
     world.getattr(&mut b, ROOT);

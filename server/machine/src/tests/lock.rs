@@ -47,7 +47,7 @@ fn outcomes(effects: &[Effect], client: &Client) -> Vec<(u64, Result<(), Refusal
 }
 
 /// Two sessions, and a file.
-fn two() -> (World, Client, Client, Ino) {
+fn two_sessions() -> (World, Client, Client, Ino) {
     let mut world = World::new();
     let (mut a, b) = (world.open(1), world.open(2));
     let ino = world.mkfile(&mut a, ROOT, "f");
@@ -55,7 +55,7 @@ fn two() -> (World, Client, Client, Ino) {
 }
 
 impl World {
-    fn tries(&mut self, client: &mut Client, op: Op) -> Result<(), Refusal> {
+    fn lock_call(&mut self, client: &mut Client, op: Op) -> Result<(), Refusal> {
         match self.call(client, op)? {
             Outcome::Locked(_) | Outcome::Done => Ok(()),
             other => panic!("not about a lock: {other:?}"),
@@ -71,9 +71,9 @@ impl World {
 
 #[test]
 fn ranges_conflict_where_they_overlap_and_one_is_exclusive() {
-    let (mut world, mut a, mut b, ino) = two();
+    let (mut world, mut a, mut b, ino) = two_sessions();
     let (p, q) = (process(1), process(1));
-    assert_eq!(world.tries(&mut a, lock(ino, p, (10, 19), Exclusive, false)), Ok(()));
+    assert_eq!(world.lock_call(&mut a, lock(ino, p, (10, 19), Exclusive, false)), Ok(()));
     for (at, mode, result) in [
         ((0, 9), Exclusive, Ok(())),
         ((20, LockRange::LAST), Exclusive, Ok(())),
@@ -81,61 +81,61 @@ fn ranges_conflict_where_they_overlap_and_one_is_exclusive() {
         ((0, 10), Exclusive, Err(Refusal::WouldBlock)),
         (WHOLE, Shared, Err(Refusal::WouldBlock)),
     ] {
-        assert_eq!(world.tries(&mut b, lock(ino, q, at, mode, false)), result, "{at:?} {mode:?}");
+        assert_eq!(world.lock_call(&mut b, lock(ino, q, at, mode, false)), result, "{at:?} {mode:?}");
     }
     // The middle is given up and taken by another.
-    assert_eq!(world.tries(&mut a, unlock(ino, p, (13, 15))), Ok(()));
-    assert_eq!(world.tries(&mut b, lock(ino, q, (13, 15), Shared, false)), Ok(()));
-    assert_eq!(world.tries(&mut b, lock(ino, q, (12, 12), Shared, false)), Err(Refusal::WouldBlock));
-    assert_eq!(world.tries(&mut b, lock(ino, q, (16, 16), Shared, false)), Err(Refusal::WouldBlock));
+    assert_eq!(world.lock_call(&mut a, unlock(ino, p, (13, 15))), Ok(()));
+    assert_eq!(world.lock_call(&mut b, lock(ino, q, (13, 15), Shared, false)), Ok(()));
+    assert_eq!(world.lock_call(&mut b, lock(ino, q, (12, 12), Shared, false)), Err(Refusal::WouldBlock));
+    assert_eq!(world.lock_call(&mut b, lock(ino, q, (16, 16), Shared, false)), Err(Refusal::WouldBlock));
     // Downgraded, so both may read.
-    assert_eq!(world.tries(&mut a, lock(ino, p, (10, 19), Shared, false)), Ok(()));
-    assert_eq!(world.tries(&mut b, lock(ino, q, (12, 16), Shared, false)), Ok(()));
-    assert_eq!(world.tries(&mut a, lock(ino, p, (10, 19), Exclusive, false)), Err(Refusal::WouldBlock));
+    assert_eq!(world.lock_call(&mut a, lock(ino, p, (10, 19), Shared, false)), Ok(()));
+    assert_eq!(world.lock_call(&mut b, lock(ino, q, (12, 16), Shared, false)), Ok(()));
+    assert_eq!(world.lock_call(&mut a, lock(ino, p, (10, 19), Exclusive, false)), Err(Refusal::WouldBlock));
     audit(&world);
     world.assert_replayable();
 }
 
 #[test]
-fn flocks_and_ranges_do_not_see_each_other_and_open_files_and_processes_do() {
-    let (mut world, mut a, mut b, ino) = two();
-    assert_eq!(world.tries(&mut a, lock(ino, owner(1, LockKind::Flock), WHOLE, Exclusive, false)), Ok(()));
-    assert_eq!(world.tries(&mut b, lock(ino, process(1), WHOLE, Exclusive, false)), Ok(()));
+fn flocks_ignore_range_locks_but_ofd_and_process_locks_conflict() {
+    let (mut world, mut a, mut b, ino) = two_sessions();
+    assert_eq!(world.lock_call(&mut a, lock(ino, owner(1, LockKind::Flock), WHOLE, Exclusive, false)), Ok(()));
+    assert_eq!(world.lock_call(&mut b, lock(ino, process(1), WHOLE, Exclusive, false)), Ok(()));
     let open_file = lock(ino, owner(1, LockKind::OpenFile), (5, 5), Shared, false);
-    assert_eq!(world.tries(&mut b, open_file.clone()), Err(Refusal::WouldBlock));
+    assert_eq!(world.lock_call(&mut b, open_file.clone()), Err(Refusal::WouldBlock));
     let other_flock = lock(ino, owner(1, LockKind::Flock), WHOLE, Shared, false);
-    assert_eq!(world.tries(&mut b, other_flock), Err(Refusal::WouldBlock));
+    assert_eq!(world.lock_call(&mut b, other_flock), Err(Refusal::WouldBlock));
     let part = lock(ino, owner(1, LockKind::Flock), (0, 5), Shared, false);
-    assert_eq!(world.tries(&mut b, part), Err(Refusal::Invalid));
-    assert_eq!(world.tries(&mut b, lock(ino, process(1), (9, 5), Shared, false)), Err(Refusal::Invalid));
+    assert_eq!(world.lock_call(&mut b, part), Err(Refusal::Invalid));
+    assert_eq!(world.lock_call(&mut b, lock(ino, process(1), (9, 5), Shared, false)), Err(Refusal::Invalid));
 
     // Where the kind is not known, everybody is held against it but its own process.
-    assert_eq!(world.tries(&mut b, unlock(ino, process(1), WHOLE)), Ok(()));
-    assert_eq!(world.tries(&mut a, unlock(ino, owner(1, LockKind::Flock), WHOLE)), Ok(()));
+    assert_eq!(world.lock_call(&mut b, unlock(ino, process(1), WHOLE)), Ok(()));
+    assert_eq!(world.lock_call(&mut a, unlock(ino, owner(1, LockKind::Flock), WHOLE)), Ok(()));
     let unknown = owner(1, LockKind::Unknown);
-    assert_eq!(world.tries(&mut a, lock(ino, unknown, WHOLE, Exclusive, false)), Ok(()));
-    assert_eq!(world.tries(&mut b, open_file), Err(Refusal::WouldBlock));
+    assert_eq!(world.lock_call(&mut a, lock(ino, unknown, WHOLE, Exclusive, false)), Ok(()));
+    assert_eq!(world.lock_call(&mut b, open_file), Err(Refusal::WouldBlock));
     let flock = lock(ino, owner(1, LockKind::Flock), WHOLE, Shared, false);
-    assert_eq!(world.tries(&mut b, flock.clone()), Err(Refusal::WouldBlock));
-    assert_eq!(world.tries(&mut a, flock), Ok(()), "of the same process");
+    assert_eq!(world.lock_call(&mut b, flock.clone()), Err(Refusal::WouldBlock));
+    assert_eq!(world.lock_call(&mut a, flock), Ok(()), "of the same process");
 }
 
 #[test]
-fn a_flock_that_is_converted_is_given_up_first() {
-    let (mut world, mut a, mut b, ino) = two();
+fn converting_a_flock_releases_it_first() {
+    let (mut world, mut a, mut b, ino) = two_sessions();
     let (one, other) = (owner(1, LockKind::Flock), owner(2, LockKind::Flock));
-    assert_eq!(world.tries(&mut a, lock(ino, one, WHOLE, Shared, false)), Ok(()));
-    assert_eq!(world.tries(&mut b, lock(ino, other, WHOLE, Shared, false)), Ok(()));
-    assert_eq!(world.tries(&mut a, lock(ino, one, WHOLE, Exclusive, false)), Err(Refusal::WouldBlock));
+    assert_eq!(world.lock_call(&mut a, lock(ino, one, WHOLE, Shared, false)), Ok(()));
+    assert_eq!(world.lock_call(&mut b, lock(ino, other, WHOLE, Shared, false)), Ok(()));
+    assert_eq!(world.lock_call(&mut a, lock(ino, one, WHOLE, Exclusive, false)), Err(Refusal::WouldBlock));
     // It is lost, as in Linux: the other one is alone.
-    assert_eq!(world.tries(&mut b, lock(ino, other, WHOLE, Exclusive, false)), Ok(()));
+    assert_eq!(world.lock_call(&mut b, lock(ino, other, WHOLE, Exclusive, false)), Ok(()));
 }
 
 #[test]
-fn who_waits_is_woken_in_the_order_of_coming() {
-    let (mut world, mut a, mut b, ino) = two();
+fn waiters_get_the_lock_in_order_of_arrival() {
+    let (mut world, mut a, mut b, ino) = two_sessions();
     let mut c = world.open(3);
-    assert_eq!(world.tries(&mut a, lock(ino, process(1), WHOLE, Exclusive, true)), Ok(()));
+    assert_eq!(world.lock_call(&mut a, lock(ino, process(1), WHOLE, Exclusive, true)), Ok(()));
     let first = world.waits(&mut b, lock(ino, process(1), (0, 9), Exclusive, true));
     let second = world.waits(&mut c, lock(ino, process(1), (5, 5), Exclusive, true));
     let third = world.waits(&mut c, lock(ino, process(2), (20, 29), Exclusive, true));
@@ -155,9 +155,9 @@ fn who_waits_is_woken_in_the_order_of_coming() {
 }
 
 #[test]
-fn an_outcome_is_told_until_it_is_confirmed() {
-    let (mut world, mut a, mut b, ino) = two();
-    world.tries(&mut a, lock(ino, process(1), WHOLE, Exclusive, true)).unwrap();
+fn a_result_is_resent_until_it_is_confirmed() {
+    let (mut world, mut a, mut b, ino) = two_sessions();
+    world.lock_call(&mut a, lock(ino, process(1), WHOLE, Exclusive, true)).unwrap();
     let number = world.waits(&mut b, lock(ino, process(1), WHOLE, Exclusive, true));
     world.send(&mut a, unlock(ino, process(1), WHOLE));
     // Longer than any lease, and than other pushes are kept.
@@ -166,18 +166,18 @@ fn an_outcome_is_told_until_it_is_confirmed() {
         world.pass_ms(25_000);
         world.send(&mut b, Op::Session(SessionOp::Renew));
     }
-    let told = notifications(&world.send(&mut b, Op::Session(SessionOp::Repeat { from: PushNo(1) })), &b);
-    assert_eq!(told.len(), 1);
-    world.send(&mut b, Op::Session(SessionOp::Confirm { pushes: vec![told[0].0] }));
+    let received = notifications(&world.send(&mut b, Op::Session(SessionOp::Repeat { from: PushNo(1) })), &b);
+    assert_eq!(received.len(), 1);
+    world.send(&mut b, Op::Session(SessionOp::Confirm { pushes: vec![received[0].0] }));
     assert_eq!(outcomes(&world.pass_ms(5_000), &b), []);
 }
 
 #[test]
-fn a_lock_is_told_of_when_others_have_heard_of_what_was_written_under_it() {
-    let (mut world, mut a, mut b, ino) = two();
+fn a_lock_grant_waits_for_the_invalidations_of_earlier_writes() {
+    let (mut world, mut a, mut b, ino) = two_sessions();
     let mut c = world.open(3);
     world.call(&mut c, Op::View(View::Extents { ino, from: 0, limit: 9 })).unwrap();
-    world.tries(&mut a, lock(ino, process(1), WHOLE, Exclusive, true)).unwrap();
+    world.lock_call(&mut a, lock(ino, process(1), WHOLE, Exclusive, true)).unwrap();
     let number = world.waits(&mut b, lock(ino, process(1), WHOLE, Exclusive, true));
     let effects = world.send_with(&mut a, write(ino, 0, 5, 5), &[1; 5]);
     let notification = notifications(&effects, &c)[0].0;
@@ -190,9 +190,9 @@ fn a_lock_is_told_of_when_others_have_heard_of_what_was_written_under_it() {
 }
 
 #[test]
-fn whoever_cancels_is_told_once_how_it_ended() {
-    let (mut world, mut a, mut b, ino) = two();
-    world.tries(&mut a, lock(ino, process(1), WHOLE, Exclusive, true)).unwrap();
+fn a_cancelled_request_gets_exactly_one_result() {
+    let (mut world, mut a, mut b, ino) = two_sessions();
+    world.lock_call(&mut a, lock(ino, process(1), WHOLE, Exclusive, true)).unwrap();
     let number = world.waits(&mut b, lock(ino, process(1), WHOLE, Exclusive, true));
     let effects = world.send(&mut b, cancel(number));
     assert_eq!(outcomes(&effects, &b), [(number, Err(Refusal::Cancelled))]);
@@ -201,28 +201,28 @@ fn whoever_cancels_is_told_once_how_it_ended() {
     assert_eq!(outcomes(&world.effects(&again), &b), []);
     // It does not stand in the way of others, nor get the lock.
     assert_eq!(outcomes(&world.send(&mut a, unlock(ino, process(1), WHOLE)), &b), []);
-    assert_eq!(world.tries(&mut a, lock(ino, process(2), WHOLE, Exclusive, false)), Ok(()));
+    assert_eq!(world.lock_call(&mut a, lock(ino, process(2), WHOLE, Exclusive, false)), Ok(()));
     // Too late: it has it.
     let number = world.waits(&mut b, lock(ino, process(1), WHOLE, Exclusive, true));
     assert_eq!(outcomes(&world.send(&mut a, unlock(ino, process(2), WHOLE)), &b), [(number, Ok(()))]);
     assert_eq!(outcomes(&world.send(&mut b, cancel(number)), &b), []);
-    assert_eq!(world.tries(&mut a, lock(ino, process(2), WHOLE, Shared, false)), Err(Refusal::WouldBlock));
+    assert_eq!(world.lock_call(&mut a, lock(ino, process(2), WHOLE, Shared, false)), Err(Refusal::WouldBlock));
     audit(&world);
 }
 
 #[test]
-fn a_circle_of_waiting_processes_is_refused() {
-    let (mut world, mut a, mut b, ino) = two();
+fn a_cycle_of_waiting_processes_is_refused() {
+    let (mut world, mut a, mut b, ino) = two_sessions();
     let other = world.mkfile(&mut a, ROOT, "g");
     let (p, q, r) = (process(1), process(2), process(3));
-    world.tries(&mut a, lock(ino, p, (0, 0), Exclusive, true)).unwrap();
-    world.tries(&mut a, lock(ino, q, (1, 1), Exclusive, true)).unwrap();
-    world.tries(&mut b, lock(other, r, (0, 0), Exclusive, true)).unwrap();
+    world.lock_call(&mut a, lock(ino, p, (0, 0), Exclusive, true)).unwrap();
+    world.lock_call(&mut a, lock(ino, q, (1, 1), Exclusive, true)).unwrap();
+    world.lock_call(&mut b, lock(other, r, (0, 0), Exclusive, true)).unwrap();
     let first = world.waits(&mut a, lock(ino, p, (1, 1), Exclusive, true));
     world.waits(&mut a, lock(other, q, (0, 0), Shared, true));
     // r waits for p, who waits for q, who waits for r: over two files and two mounts.
-    assert_eq!(world.tries(&mut b, lock(ino, r, (0, 0), Exclusive, true)), Err(Refusal::Deadlock));
-    assert_eq!(world.tries(&mut b, lock(ino, r, (0, 0), Exclusive, false)), Err(Refusal::WouldBlock));
+    assert_eq!(world.lock_call(&mut b, lock(ino, r, (0, 0), Exclusive, true)), Err(Refusal::Deadlock));
+    assert_eq!(world.lock_call(&mut b, lock(ino, r, (0, 0), Exclusive, false)), Err(Refusal::WouldBlock));
     // Open files are not looked after, as in Linux.
     world.waits(&mut b, lock(ino, owner(3, LockKind::OpenFile), (0, 0), Exclusive, true));
     let effects = world.send(&mut b, unlock(other, r, WHOLE));
@@ -233,20 +233,20 @@ fn a_circle_of_waiting_processes_is_refused() {
 
 /// Where the mount cannot tell flock(2) from other locks nobody gives up the shared one for more.
 #[test]
-fn two_that_want_more_of_a_lock_that_nobody_can_tell_do_not_wait_for_each_other() {
-    let (mut world, mut a, mut b, ino) = two();
+fn two_upgrades_of_locks_of_unknown_kind_do_not_deadlock() {
+    let (mut world, mut a, mut b, ino) = two_sessions();
     let [p, q] = [1, 2].map(|number| owner(number, LockKind::Unknown));
-    world.tries(&mut a, lock(ino, p, WHOLE, Shared, true)).unwrap();
-    world.tries(&mut b, lock(ino, q, WHOLE, Shared, true)).unwrap();
+    world.lock_call(&mut a, lock(ino, p, WHOLE, Shared, true)).unwrap();
+    world.lock_call(&mut b, lock(ino, q, WHOLE, Shared, true)).unwrap();
     let waits = world.waits(&mut a, lock(ino, p, WHOLE, Exclusive, true));
-    assert_eq!(world.tries(&mut b, lock(ino, q, WHOLE, Exclusive, true)), Err(Refusal::Deadlock));
+    assert_eq!(world.lock_call(&mut b, lock(ino, q, WHOLE, Exclusive, true)), Err(Refusal::Deadlock));
     assert_eq!(outcomes(&world.send(&mut b, unlock(ino, q, WHOLE)), &a), [(waits, Ok(()))]);
     audit(&world);
 }
 
 /// Numbers of inodes can be guessed.
 #[test]
-fn who_asks_for_a_lock_in_another_namespace_disturbs_nobody() {
+fn a_lock_request_in_another_namespace_recalls_nothing() {
     let mut world = World::new();
     let mut a = world.open(DELEGABLE);
     let ino = world.mkfile(&mut a, ROOT, "f");
@@ -260,17 +260,17 @@ fn who_asks_for_a_lock_in_another_namespace_disturbs_nobody() {
 }
 
 #[test]
-fn a_lock_that_closes_a_circle_by_being_granted_ends_somebody_s_waiting() {
-    let (mut world, mut a, mut b, ino) = two();
+fn a_grant_that_creates_a_deadlock_refuses_a_waiter() {
+    let (mut world, mut a, mut b, ino) = two_sessions();
     let (p, q) = (process(1), process(2));
-    world.tries(&mut a, lock(ino, p, (0, 0), Shared, true)).unwrap();
-    world.tries(&mut b, lock(ino, q, (5, 5), Exclusive, true)).unwrap();
+    world.lock_call(&mut a, lock(ino, p, (0, 0), Shared, true)).unwrap();
+    world.lock_call(&mut b, lock(ino, q, (5, 5), Exclusive, true)).unwrap();
     // One of q's threads waits for p; another one of p's has to wait for q, which would be a circle.
     let waiting = world.waits(&mut b, lock(ino, q, (0, 0), Exclusive, true));
-    assert_eq!(world.tries(&mut a, lock(ino, p, (5, 5), Exclusive, true)), Err(Refusal::Deadlock));
+    assert_eq!(world.lock_call(&mut a, lock(ino, p, (5, 5), Exclusive, true)), Err(Refusal::Deadlock));
     // p waits for a third one, and q gets what p then waits for as well.
     let mut c = world.open(3);
-    world.tries(&mut c, lock(ino, process(3), (9, 9), Exclusive, true)).unwrap();
+    world.lock_call(&mut c, lock(ino, process(3), (9, 9), Exclusive, true)).unwrap();
     let stuck = world.waits(&mut a, lock(ino, p, (8, 9), Exclusive, true));
     let effects = world.send(&mut b, lock(ino, q, (8, 8), Exclusive, true));
     assert!(reply_of(&effects, &b).unwrap().result.is_ok());
@@ -281,9 +281,9 @@ fn a_lock_that_closes_a_circle_by_being_granted_ends_somebody_s_waiting() {
 
 #[test]
 fn locks_and_waiters_end_with_their_session() {
-    let (mut world, mut a, mut b, ino) = two();
+    let (mut world, mut a, mut b, ino) = two_sessions();
     let mut c = world.open(3);
-    world.tries(&mut a, lock(ino, process(1), WHOLE, Exclusive, true)).unwrap();
+    world.lock_call(&mut a, lock(ino, process(1), WHOLE, Exclusive, true)).unwrap();
     let first = world.waits(&mut b, lock(ino, process(1), WHOLE, Exclusive, true));
     let second = world.waits(&mut c, lock(ino, process(1), WHOLE, Exclusive, true));
     // A successor has none of it.
@@ -291,7 +291,7 @@ fn locks_and_waiters_end_with_their_session() {
     let open = world.sealed_open(&ticket, &[a.id]);
     assert_eq!(outcomes(&world.effects(&open), &b), [(first, Ok(()))]);
     let mut d = Client { id: ticket.session, namespace: NAMESPACE, key: ticket.key, number: 0, last: open };
-    assert_eq!(world.tries(&mut d, lock(ino, process(1), WHOLE, Shared, false)), Err(Refusal::WouldBlock));
+    assert_eq!(world.lock_call(&mut d, lock(ino, process(1), WHOLE, Shared, false)), Err(Refusal::WouldBlock));
     // One that is not heard of for a minute.
     world.pass_ms(40_000);
     for client in [&mut c, &mut d] {
@@ -299,7 +299,7 @@ fn locks_and_waiters_end_with_their_session() {
     }
     assert_eq!(outcomes(&world.pass_ms(25_000), &c)[0], (second, Ok(())));
     world.send(&mut c, Op::Session(SessionOp::Close));
-    assert_eq!(world.tries(&mut d, lock(ino, process(1), WHOLE, Exclusive, false)), Ok(()));
+    assert_eq!(world.lock_call(&mut d, lock(ino, process(1), WHOLE, Exclusive, false)), Ok(()));
     audit(&world);
 
     world.begin_epoch(2);
@@ -309,9 +309,9 @@ fn locks_and_waiters_end_with_their_session() {
 }
 
 #[test]
-fn whoever_tests_a_lock_is_told_who_stands_in_its_way() {
-    let (mut world, mut a, mut b, ino) = two();
-    world.tries(&mut a, lock(ino, process(1), (10, 19), Exclusive, true)).unwrap();
+fn testing_a_lock_reports_the_conflicting_holder() {
+    let (mut world, mut a, mut b, ino) = two_sessions();
+    world.lock_call(&mut a, lock(ino, process(1), (10, 19), Exclusive, true)).unwrap();
     let test = |owner, at, mode| {
         let lock = Lock { owner, pid: 9, range: range(at), mode };
         Op::Lock(LockOp::Test { ino, lock })
@@ -324,30 +324,34 @@ fn whoever_tests_a_lock_is_told_who_stands_in_its_way() {
 }
 
 #[test]
-fn there_are_only_so_many() {
-    let (mut world, mut a, mut b, ino) = two();
+fn locks_and_waiters_per_file_are_bounded() {
+    let (mut world, mut a, mut b, ino) = two_sessions();
     for n in 0..4096 {
-        assert_eq!(world.tries(&mut a, lock(ino, process(1), (2 * n, 2 * n), Shared, false)), Ok(()));
+        assert_eq!(world.lock_call(&mut a, lock(ino, process(1), (2 * n, 2 * n), Shared, false)), Ok(()));
     }
-    assert_eq!(world.tries(&mut a, lock(ino, process(1), (9999, 9999), Shared, false)), Err(Refusal::NoLocks));
+    assert_eq!(world.lock_call(&mut a, lock(ino, process(1), (9999, 9999), Shared, false)), Err(Refusal::NoLocks));
     // What makes it fewer, or no more, goes on.
-    assert_eq!(world.tries(&mut a, lock(ino, process(1), (1, 1), Shared, false)), Ok(()));
-    assert_eq!(world.tries(&mut a, unlock(ino, process(1), (1, 1))), Ok(()));
-    assert_eq!(world.tries(&mut a, lock(ino, process(1), (0, 100), Exclusive, false)), Ok(()));
+    assert_eq!(world.lock_call(&mut a, lock(ino, process(1), (1, 1), Shared, false)), Ok(()));
+    assert_eq!(world.lock_call(&mut a, unlock(ino, process(1), (1, 1))), Ok(()));
+    assert_eq!(world.lock_call(&mut a, lock(ino, process(1), (0, 100), Exclusive, false)), Ok(()));
     for n in 0..50 {
-        assert_eq!(world.tries(&mut a, lock(ino, process(1), (9000 + 2 * n, 9000 + 2 * n), Shared, false)), Ok(()));
+        assert_eq!(world.lock_call(&mut a, lock(ino, process(1), (9000 + 2 * n, 9000 + 2 * n), Shared, false)), Ok(()));
     }
-    assert_eq!(world.tries(&mut a, unlock(ino, process(1), (50, 50))), Err(Refusal::NoLocks), "one would become two");
+    assert_eq!(
+        world.lock_call(&mut a, unlock(ino, process(1), (50, 50))),
+        Err(Refusal::NoLocks),
+        "one would become two"
+    );
     for _ in 0..256 {
         world.waits(&mut b, lock(ino, process(1), (0, 0), Exclusive, true));
     }
-    assert_eq!(world.tries(&mut b, lock(ino, process(1), (0, 0), Exclusive, true)), Err(Refusal::NoLocks));
+    assert_eq!(world.lock_call(&mut b, lock(ino, process(1), (0, 0), Exclusive, true)), Err(Refusal::NoLocks));
     audit(&world);
 }
 
 /// Every byte of a small file, each with its holders: nothing could be simpler.
 #[derive(Default)]
-struct Bytes16(Vec<[Option<LockMode>; 16]>);
+struct LockModel(Vec<[Option<LockMode>; 16]>);
 
 #[derive(Clone, Debug)]
 struct Step {
@@ -363,9 +367,9 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..60)
 }
 
-impl Bytes16 {
+impl LockModel {
     /// Whether the step can be done; if so it is.
-    fn does(&mut self, step: &Step) -> bool {
+    fn try_apply(&mut self, step: &Step) -> bool {
         let bytes = step.at.0 as usize..=step.at.1 as usize;
         let others = self.0.iter().enumerate().filter(|(who, _)| *who != step.who);
         let in_the_way = others.flat_map(|(_, has)| &has[bytes.clone()]).any(|held| match (step.mode, held) {
@@ -383,10 +387,10 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn ranges_are_what_a_list_of_bytes_is(steps in steps()) {
-        let (mut world, a, b, ino) = two();
+    fn range_locks_match_a_per_byte_model(steps in steps()) {
+        let (mut world, a, b, ino) = two_sessions();
         let mut clients = [a.clone(), a, b];
-        let mut model = Bytes16(vec![[None; 16]; 3]);
+        let mut model = LockModel(vec![[None; 16]; 3]);
         for step in steps {
             let of = process(step.who as u64);
             let op = match step.mode {
@@ -395,8 +399,8 @@ proptest! {
             };
             // The first two are processes of one session.
             let client = &mut clients[step.who.max(1)];
-            let done = world.tries(client, op);
-            let expected = if model.does(&step) { Ok(()) } else { Err(Refusal::WouldBlock) };
+            let done = world.lock_call(client, op);
+            let expected = if model.try_apply(&step) { Ok(()) } else { Err(Refusal::WouldBlock) };
             prop_assert_eq!(done, expected, "{:?}", step);
         }
         // As few as there can be: neighbours of one mode are one.
@@ -408,10 +412,10 @@ proptest! {
 }
 
 #[test]
-fn what_goes_on_is_counted() {
-    let (mut world, mut a, mut b, ino) = two();
+fn activity_counts_sessions_locks_and_waiters() {
+    let (mut world, mut a, mut b, ino) = two_sessions();
     for at in [(0, 9), (20, 29)] {
-        world.tries(&mut a, lock(ino, process(1), at, Exclusive, false)).expect("free");
+        world.lock_call(&mut a, lock(ino, process(1), at, Exclusive, false)).expect("free");
     }
     world.waits(&mut b, lock(ino, process(2), WHOLE, Exclusive, true));
     let busy = Activity { sessions: 2, locks: 2, waiting: 1, reserved_bytes: 0 };
@@ -423,17 +427,17 @@ fn what_goes_on_is_counted() {
 }
 
 #[test]
-fn many_owners_and_all_that_they_wait_for_are_looked_through_once() {
-    let (mut world, mut a, mut b, ino) = two();
+fn deadlock_detection_scales_to_many_owners() {
+    let (mut world, mut a, mut b, ino) = two_sessions();
     for number in 0..4 {
         let other = world.mkfile(&mut a, ROOT, &format!("other {number}"));
-        assert_eq!(world.tries(&mut b, lock(other, process(1), WHOLE, Exclusive, false)), Ok(()));
+        assert_eq!(world.lock_call(&mut b, lock(other, process(1), WHOLE, Exclusive, false)), Ok(()));
         for id in 0..250 {
             world.waits(&mut a, lock(other, process(10_000 + id), WHOLE, Shared, true));
         }
     }
     for id in 0..2000 {
-        assert_eq!(world.tries(&mut a, lock(ino, process(id), WHOLE, Shared, false)), Ok(()));
+        assert_eq!(world.lock_call(&mut a, lock(ino, process(id), WHOLE, Shared, false)), Ok(()));
     }
     // For each owner in the way by itself it would take most of a second for each of these.
     for id in 0..300 {

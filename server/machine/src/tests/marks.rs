@@ -6,7 +6,7 @@ mod identity;
 mod thinning;
 
 use super::audit::audit;
-use super::play::picks;
+use super::random::op_choices;
 use super::*;
 use crate::limits::{Limits, limits, set_limits};
 use proptest::prelude::*;
@@ -125,13 +125,13 @@ impl User {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
     #[test]
-    fn marks_stay_exact_until_purged_and_snapshots_beyond(steps in prop::collection::vec((picks(), 0..24_u8), 50..150)) {
+    fn marks_stay_exact_until_purged_and_snapshots_beyond(steps in prop::collection::vec((op_choices(), 0..24_u8), 50..150)) {
         set_limits(Limits { cut_at_once: 2, ..limits() });
         let mut user = User::new();
         let (mut seen, mut snapshots, mut horizon) = (Vec::new(), Vec::new(), Position::default());
-        for (pick, action) in steps {
+        for (choice, action) in steps {
             let tree = user.tree(None).expect("live");
-            let (op, payload) = pick.op(&tree.1, &tree.2);
+            let (op, payload) = choice.op(&tree.1, &tree.2);
             match action {
                 0..=5 => seen.push((user.mark(When::Now), tree)),
                 6 => user.reopen(),
@@ -264,7 +264,7 @@ fn files_deleted_before_the_upgrade_are_offered_only_if_complete() {
     user.change(unlink(ROOT, "partial"));
     let extent = crate::rows::extent_key(partial, 7);
     user.world.kv.rows.retain(|key, _| crate::history::original_key(key) != Some(&extent[..]));
-    user.world.raise();
+    user.world.upgrade();
     assert_eq!(user.versions("partial"), []);
     let mark = user.versions("whole").pop().expect("one version").last;
     assert_eq!(mark.id, MarkId::LEGACY);

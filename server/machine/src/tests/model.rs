@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 /// What of an inode's attributes the model knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Brief {
+pub struct ModelAttr {
     ino: Ino,
     kind: FileKind,
     mode: u32,
@@ -24,27 +24,27 @@ type Byte = Option<(u64, u32)>;
 
 /// What of an outcome the model knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Seen {
-    Entry(Brief),
-    Listing(BTreeMap<Name, Brief>),
-    Content(Brief, Vec<Byte>),
-    Renamed(Brief, Option<Ino>),
+pub enum ModelOutcome {
+    Entry(ModelAttr),
+    Listing(BTreeMap<Name, ModelAttr>),
+    Content(ModelAttr, Vec<Byte>),
+    Renamed(ModelAttr, Option<Ino>),
     Other,
 }
 
-impl Brief {
-    fn of(attr: &Attr) -> Brief {
+impl ModelAttr {
+    fn of(attr: &Attr) -> ModelAttr {
         let (ino, kind, mode, nlink) = (attr.ino, attr.kind, attr.mode, attr.nlink);
         let size = if kind == FileKind::Dir { 0 } else { attr.size };
         let rights = attr.rights.as_deref().cloned().unwrap_or_default();
-        Brief { ino, kind, mode, nlink, size, allocated: attr.allocated, parent: attr.parent, rights }
+        ModelAttr { ino, kind, mode, nlink, size, allocated: attr.allocated, parent: attr.parent, rights }
     }
 }
 
-impl Seen {
+impl ModelOutcome {
     /// A listing does not recall the delegations of its subdirectories, so it gives no lease on their attributes.
-    pub fn leased(mut self) -> Seen {
-        if let Seen::Listing(entries) = &mut self {
+    pub fn leased(mut self) -> ModelOutcome {
+        if let ModelOutcome::Listing(entries) = &mut self {
             for dir in entries.values_mut().filter(|entry| entry.kind == FileKind::Dir) {
                 (dir.mode, dir.nlink, dir.rights) = Default::default();
             }
@@ -52,14 +52,14 @@ impl Seen {
         self
     }
 
-    pub fn of(outcome: &Outcome) -> Seen {
+    pub fn of(outcome: &Outcome) -> ModelOutcome {
         match outcome {
             Outcome::Entry(attr) | Outcome::Removed(attr) | Outcome::Cloned { to: attr, .. } => {
-                Seen::Entry(Brief::of(attr))
+                ModelOutcome::Entry(ModelAttr::of(attr))
             }
-            Outcome::Listing(Listing { entries, end: true, .. }) => {
-                Seen::Listing(entries.iter().map(|listed| (listed.name.clone(), Brief::of(&listed.attr))).collect())
-            }
+            Outcome::Listing(Listing { entries, end: true, .. }) => ModelOutcome::Listing(
+                entries.iter().map(|listed| (listed.name.clone(), ModelAttr::of(&listed.attr))).collect(),
+            ),
             Outcome::Extents { attr, extents, end: true } => {
                 let mut bytes = vec![None; attr.size as usize];
                 for extent in extents {
@@ -69,13 +69,13 @@ impl Seen {
                         *byte = Some((extent.chunk.offset, extent.chunk_from + i));
                     }
                 }
-                Seen::Content(Brief::of(attr), bytes)
+                ModelOutcome::Content(ModelAttr::of(attr), bytes)
             }
             Outcome::Renamed { moved, other } => {
                 let gone = other.as_ref().filter(|other| other.nlink == 0);
-                Seen::Renamed(Brief::of(moved), gone.map(|gone| gone.ino))
+                ModelOutcome::Renamed(ModelAttr::of(moved), gone.map(|gone| gone.ino))
             }
-            _ => Seen::Other,
+            _ => ModelOutcome::Other,
         }
     }
 }
@@ -138,7 +138,7 @@ impl Model {
     }
 
     /// What the operation does as the record at `offset`.
-    pub fn execute(&mut self, op: &Op, offset: u64) -> Result<Seen, Refusal> {
+    pub fn execute(&mut self, op: &Op, offset: u64) -> Result<ModelOutcome, Refusal> {
         match op {
             Op::View(View::Lookup { dir, name }) => {
                 let ino = *self.dir(*dir)?.entries.get(name).ok_or(Refusal::NotFound)?;
@@ -150,11 +150,11 @@ impl Model {
             }
             Op::View(View::Readdir { dir, .. }) => {
                 let entries = self.dir(*dir)?.entries.clone();
-                Ok(Seen::Listing(entries.into_iter().map(|(name, ino)| (name, self.brief(ino))).collect()))
+                Ok(ModelOutcome::Listing(entries.into_iter().map(|(name, ino)| (name, self.model_attr(ino))).collect()))
             }
             Op::View(View::Extents { ino, .. }) => {
                 let content = self.file(*ino)?.content.clone();
-                Ok(Seen::Content(self.brief(*ino), content))
+                Ok(ModelOutcome::Content(self.model_attr(*ino), content))
             }
             Op::Upload(Upload::Create { dir, name, new }) => self.create(*dir, name, new),
             Op::Upload(Upload::Link { ino, dir, name }) => self.link(*ino, *dir, name),
@@ -235,7 +235,7 @@ impl Model {
                     return Err(Refusal::IsDirectory);
                 }
                 self.nodes.get_mut(dir).unwrap().entries.remove(name);
-                Ok(Seen::Entry(self.lose(ino)))
+                Ok(ModelOutcome::Entry(self.drop_link(ino)))
             }
             Op::Delete(Delete::Rmdir { dir, name }) => {
                 let ino = *self.dir(*dir)?.entries.get(name).ok_or(Refusal::NotFound)?;
@@ -248,9 +248,9 @@ impl Model {
                 let parent = self.nodes.get_mut(dir).unwrap();
                 parent.entries.remove(name);
                 parent.nlink -= 1;
-                Ok(Seen::Entry(self.lose(ino)))
+                Ok(ModelOutcome::Entry(self.drop_link(ino)))
             }
-            Op::Session(_) => Ok(Seen::Other),
+            Op::Session(_) => Ok(ModelOutcome::Other),
             other => panic!("the model does not know {other:?}"),
         }
     }
@@ -273,18 +273,18 @@ impl Model {
         self.nodes[&ino].kind == FileKind::Dir
     }
 
-    fn brief(&self, ino: Ino) -> Brief {
+    fn model_attr(&self, ino: Ino) -> ModelAttr {
         let node = &self.nodes[&ino];
         let (size, allocated) = (node.content.len() as u64, node.content.iter().flatten().count() as u64);
         let Node { kind, mode, nlink, parent, ref rights, .. } = *node;
-        Brief { ino, kind, mode, nlink, size, allocated, parent, rights: rights.clone() }
+        ModelAttr { ino, kind, mode, nlink, size, allocated, parent, rights: rights.clone() }
     }
 
-    fn entry(&self, ino: Ino) -> Seen {
-        Seen::Entry(self.brief(ino))
+    fn entry(&self, ino: Ino) -> ModelOutcome {
+        ModelOutcome::Entry(self.model_attr(ino))
     }
 
-    fn create(&mut self, dir: Ino, name: &Name, new: &NewInode) -> Result<Seen, Refusal> {
+    fn create(&mut self, dir: Ino, name: &Name, new: &NewInode) -> Result<ModelOutcome, Refusal> {
         let ino = new.ino.unwrap_or(Ino::new(NAMESPACE, self.next));
         let parent = self.dir(dir)?;
         if parent.entries.contains_key(name) {
@@ -315,7 +315,7 @@ impl Model {
         Ok(self.entry(ino))
     }
 
-    fn link(&mut self, ino: Ino, dir: Ino, name: &Name) -> Result<Seen, Refusal> {
+    fn link(&mut self, ino: Ino, dir: Ino, name: &Name) -> Result<ModelOutcome, Refusal> {
         self.node(ino)?;
         if self.dir(dir)?.entries.contains_key(name) {
             return Err(Refusal::Exists);
@@ -336,26 +336,26 @@ impl Model {
     }
 
     /// A name of `ino` has gone.
-    fn lose(&mut self, ino: Ino) -> Brief {
+    fn drop_link(&mut self, ino: Ino) -> ModelAttr {
         let node = self.nodes.get_mut(&ino).unwrap();
         if node.kind == FileKind::Dir {
             node.nlink = 0;
-            let brief = self.brief(ino);
+            let model_attr = self.model_attr(ino);
             self.nodes.remove(&ino);
-            return brief;
+            return model_attr;
         }
         node.nlink -= 1;
         if node.nlink == 0 {
             node.parent = None;
         }
-        self.brief(ino)
+        self.model_attr(ino)
     }
 
     fn is_within(&self, dir: Ino, ancestor: Ino) -> bool {
         dir == ancestor || (dir != ROOT && self.is_within(self.nodes[&dir].parent.unwrap(), ancestor))
     }
 
-    fn rename(&mut self, from: (Ino, &Name), to: (Ino, &Name), how: RenameHow) -> Result<Seen, Refusal> {
+    fn rename(&mut self, from: (Ino, &Name), to: (Ino, &Name), how: RenameHow) -> Result<ModelOutcome, Refusal> {
         self.dir(from.0)?;
         self.dir(to.0)?;
         let moved = *self.nodes[&from.0].entries.get(from.1).ok_or(Refusal::NotFound)?;
@@ -374,7 +374,7 @@ impl Model {
                 return Err(if exchange { Refusal::Invalid } else { Refusal::NotEmpty });
             }
             if target == moved {
-                return Ok(Seen::Renamed(self.brief(moved), None));
+                return Ok(ModelOutcome::Renamed(self.model_attr(moved), None));
             }
             if !exchange {
                 if self.is_dir(moved) && !self.is_dir(target) {
@@ -389,28 +389,28 @@ impl Model {
             }
         }
 
-        self.take(from);
+        self.remove_entry(from);
         let mut gone = None;
         if let Some(target) = target {
-            self.take(to);
+            self.remove_entry(to);
             if exchange {
-                self.give(from, target);
+                self.add_entry(from, target);
             } else {
-                gone = (self.lose(target).nlink == 0).then_some(target);
+                gone = (self.drop_link(target).nlink == 0).then_some(target);
             }
         }
-        self.give(to, moved);
-        Ok(Seen::Renamed(self.brief(moved), gone))
+        self.add_entry(to, moved);
+        Ok(ModelOutcome::Renamed(self.model_attr(moved), gone))
     }
 
-    fn take(&mut self, (dir, name): (Ino, &Name)) {
+    fn remove_entry(&mut self, (dir, name): (Ino, &Name)) {
         let node = self.nodes.get_mut(&dir).unwrap();
         let ino = node.entries.remove(name).unwrap();
         let lost = u32::from(self.is_dir(ino));
         self.nodes.get_mut(&dir).unwrap().nlink -= lost;
     }
 
-    fn give(&mut self, (dir, name): (Ino, &Name), ino: Ino) {
+    fn add_entry(&mut self, (dir, name): (Ino, &Name), ino: Ino) {
         let won = u32::from(self.is_dir(ino));
         let node = self.nodes.get_mut(&dir).unwrap();
         node.entries.insert(name.clone(), ino);

@@ -5,11 +5,11 @@ use super::*;
 use crate::limits::{Limits, limits, set_limits};
 use crate::rows::{NamespaceRow, decode, namespace_key, table};
 
-const AT_ONCE: usize = 8;
+const BATCH: usize = 8;
 const EXTENTS: usize = 60;
 
 fn world() -> (World, Client) {
-    set_limits(Limits { cut_at_once: AT_ONCE, ..limits() });
+    set_limits(Limits { cut_at_once: BATCH, ..limits() });
     let mut world = World::new();
     let c = world.open(1);
     (world, c)
@@ -42,7 +42,7 @@ fn drain(world: &mut World, left: usize) {
     while stored(world) > left {
         let before = stored(world);
         world.tick(500);
-        assert!(stored(world) < before && before - stored(world) <= 2 * AT_ONCE);
+        assert!(stored(world) < before && before - stored(world) <= 2 * BATCH);
         audit(world);
     }
     // That nothing is left is found by looking again.
@@ -60,11 +60,11 @@ fn shown(world: &mut World, c: &mut Client, ino: Ino) -> Vec<(u64, u32)> {
 }
 
 #[test]
-fn a_removed_file_counts_for_nothing_at_once() {
+fn a_removed_file_frees_its_quota_at_once() {
     let (mut world, mut c) = world();
     let ino = large(&mut world, &mut c);
     remove(&mut world, &mut c, ino);
-    assert!(stored(&world) >= EXTENTS - 3 * AT_ONCE);
+    assert!(stored(&world) >= EXTENTS - 3 * BATCH);
     assert_eq!(used(&world), 0);
     audit(&world);
 
@@ -82,7 +82,7 @@ fn a_removed_file_counts_for_nothing_at_once() {
 }
 
 #[test]
-fn an_emptied_file_goes_on_without_what_it_had() {
+fn a_truncated_file_does_not_show_its_orphaned_extents() {
     let (mut world, mut c) = world();
     let ino = large(&mut world, &mut c);
     let attr = world.entry(&mut c, truncate(ino, 0));
@@ -92,7 +92,7 @@ fn an_emptied_file_goes_on_without_what_it_had() {
     // It grows again over all of that, which costs no more than growing at all.
     let before = stored(&world);
     world.call(&mut c, truncate(ino, 600)).unwrap();
-    assert!(before - stored(&world) <= AT_ONCE);
+    assert!(before - stored(&world) <= BATCH);
     world.call_with(&mut c, write(ino, 105, 10, 5), &[99; 5]).unwrap();
     assert_eq!((shown(&mut world, &mut c, ino), used(&world)), (vec![(105, 10)], 10));
     audit(&world);
@@ -104,21 +104,21 @@ fn an_emptied_file_goes_on_without_what_it_had() {
 }
 
 #[test]
-fn what_is_removed_again_and_again_does_not_gather() {
+fn orphaned_extents_do_not_accumulate() {
     let (mut world, mut c) = world();
     for _ in 0..10 {
         let ino = large(&mut world, &mut c);
-        assert!(stored(&world) <= EXTENTS + AT_ONCE, "{}", stored(&world));
+        assert!(stored(&world) <= EXTENTS + BATCH, "{}", stored(&world));
         remove(&mut world, &mut c, ino);
     }
     drain(&mut world, 0);
 }
 
 #[test]
-fn files_without_names_go_a_few_at_a_time() {
+fn unlinked_files_are_freed_in_batches() {
     let (mut world, mut c) = world();
     let mut d = world.open(2);
-    let inos: Vec<Ino> = (0..5 * AT_ONCE).map(|number| world.mkfile(&mut c, ROOT, &format!("{number}"))).collect();
+    let inos: Vec<Ino> = (0..5 * BATCH).map(|number| world.mkfile(&mut c, ROOT, &format!("{number}"))).collect();
     for ino in &inos {
         world.call(&mut d, Op::View(View::Extents { ino: *ino, from: 0, limit: 1 })).unwrap();
     }
@@ -128,21 +128,21 @@ fn files_without_names_go_a_few_at_a_time() {
     }
     world.pass_ms(LEASE_MS);
     world.send(&mut c, Op::Session(SessionOp::Release { inos }));
-    assert_eq!(inodes(&world), 1 + 5 * AT_ONCE, "the other one has them open");
+    assert_eq!(inodes(&world), 1 + 5 * BATCH, "the other one has them open");
     world.send(&mut d, Op::Session(SessionOp::Close));
     while inodes(&world) > 1 {
         let before = inodes(&world);
         assert!(world.machine.needs_ticks());
         audit(&world);
         world.tick(500);
-        assert!(inodes(&world) < before && before - inodes(&world) <= AT_ONCE);
+        assert!(inodes(&world) < before && before - inodes(&world) <= BATCH);
     }
     audit(&world);
     world.assert_replayable();
 }
 
 #[test]
-fn who_has_opened_more_than_is_remembered_keeps_all_that_it_has_open() {
+fn a_session_over_the_open_file_limit_keeps_its_unlinked_files() {
     set_limits(Limits { opened: 4, ..limits() });
     let mut world = World::new();
     let mut c = world.open(1);

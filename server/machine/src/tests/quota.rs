@@ -46,7 +46,7 @@ fn limited(bytes: u64) -> (World, Client) {
 }
 
 #[test]
-fn what_is_not_reserved_is_refused_when_it_does_not_fit() {
+fn an_unreserved_write_over_the_quota_is_refused() {
     let (mut world, mut a) = limited(100);
     let file = world.mkfile(&mut a, ROOT, "a");
     world.call_with(&mut a, put(file, 0, 60, false), b"abcd").expect("fits");
@@ -61,7 +61,7 @@ fn what_is_not_reserved_is_refused_when_it_does_not_fit() {
 }
 
 #[test]
-fn what_is_reserved_is_nobody_elses_and_is_used_up_by_its_write() {
+fn a_reservation_is_exclusive_and_is_spent_by_its_write() {
     let (mut world, mut a) = limited(100);
     let mut b = world.open(2);
     let file = world.mkfile(&mut a, ROOT, "a");
@@ -85,7 +85,7 @@ fn what_is_reserved_is_nobody_elses_and_is_used_up_by_its_write() {
 }
 
 #[test]
-fn a_session_gives_back_what_it_does_not_keep_and_is_asked_to_when_others_need_it() {
+fn an_unused_reservation_is_recalled_when_another_session_needs_it() {
     let (mut world, mut a) = limited(100);
     let mut b = world.open(2);
     assert_eq!(reserved(world.call(&mut a, reserve(0, 90))), (90, false));
@@ -104,7 +104,7 @@ fn a_session_gives_back_what_it_does_not_keep_and_is_asked_to_when_others_need_i
 }
 
 #[test]
-fn beside_what_it_needs_a_session_gets_a_small_share() {
+fn an_extra_reservation_is_a_small_part_of_the_free_quota() {
     let (mut world, mut a) = limited(1000);
     let stream = Op::Session(SessionOp::Reserve { of: Resource::Bytes, keep: 0, need: 40, extra: 10_000, part: false });
     assert_eq!(reserved(world.call(&mut a, stream)), (100, false));
@@ -112,7 +112,7 @@ fn beside_what_it_needs_a_session_gets_a_small_share() {
 
 /// Whatever the log repeats, room is reserved once.
 #[test]
-fn room_is_reserved_once_however_often_it_is_asked() {
+fn a_resent_request_reserves_once() {
     let (mut world, mut a) = limited(100);
     let effects = world.send(&mut a, reserve(0, 40));
     let record = a.last.clone();
@@ -122,7 +122,7 @@ fn room_is_reserved_once_however_often_it_is_asked() {
 }
 
 #[test]
-fn a_closed_session_leaves_nothing_and_one_that_vanishes_leaves_its_successor_what_it_had() {
+fn a_reservation_ends_on_close_and_passes_to_a_successor_on_expiry() {
     let (mut world, mut a) = limited(100);
     let mut other = world.open(2);
     let file = world.mkfile(&mut a, ROOT, "a");
@@ -143,7 +143,7 @@ fn a_closed_session_leaves_nothing_and_one_that_vanishes_leaves_its_successor_wh
 }
 
 #[test]
-fn what_nobody_comes_back_for_is_free_when_uploads_are_swept() {
+fn an_unclaimed_reservation_expires_with_the_uploads() {
     set_limits(Limits { quote_ms: 90_000, ..limits() });
     let (mut world, mut a) = limited(100);
     world.call(&mut a, reserve(0, 60)).expect("fits");
@@ -155,7 +155,7 @@ fn what_nobody_comes_back_for_is_free_when_uploads_are_swept() {
 }
 
 #[test]
-fn a_session_that_has_not_heard_of_the_quota_writes_freely_until_it_has() {
+fn a_session_needs_no_reservation_until_it_knows_the_quota() {
     let mut world = World::new();
     let mut a = world.open(1);
     let file = world.mkfile(&mut a, ROOT, "a");
@@ -174,7 +174,7 @@ fn a_session_that_has_not_heard_of_the_quota_writes_freely_until_it_has() {
 
 /// It vanished before it heard of the quota; what it wrote is in its journal.
 #[test]
-fn the_successor_of_a_session_that_has_not_heard_of_the_quota_writes_freely_too() {
+fn a_successor_needs_no_reservation_if_its_predecessor_missed_the_quota() {
     let mut world = World::new();
     let mut a = world.open(1);
     let file = world.mkfile(&mut a, ROOT, "a");
@@ -187,7 +187,7 @@ fn the_successor_of_a_session_that_has_not_heard_of_the_quota_writes_freely_too(
 }
 
 #[test]
-fn a_quota_that_is_gone_counts_no_more_and_a_new_one_begins_afresh() {
+fn removing_a_quota_resets_reservations() {
     let (mut world, mut a) = limited(100);
     let file = world.mkfile(&mut a, ROOT, "a");
     world.call(&mut a, reserve(0, 60)).expect("fits");
@@ -204,7 +204,7 @@ fn a_quota_that_is_gone_counts_no_more_and_a_new_one_begins_afresh() {
 }
 
 #[test]
-fn inodes_are_limited_at_their_making() {
+fn a_create_checks_the_inode_quota() {
     let mut world = World::new();
     set(&mut world, None, Some(3));
     let mut a = world.open(1);
@@ -242,7 +242,7 @@ fn a_copy_counts_what_it_adds() {
 
 /// Whoever sent it has used up what it had reserved; others must not get that before it is executed.
 #[test]
-fn a_write_that_waits_for_a_delegation_keeps_its_reserve() {
+fn a_queued_write_keeps_its_reservation() {
     let mut world = World::new();
     set(&mut world, Some(100), None);
     let (mut a, mut b) = (world.open(DELEGABLE), world.open(1));
@@ -271,19 +271,19 @@ fn a_write_that_waits_for_a_delegation_keeps_its_reserve() {
 
 /// What was not taken is sent again by its successor, and was reserved or needed not to be.
 #[test]
-fn a_session_of_which_something_was_not_taken_gives_nothing_back() {
-    for has_heard in [false, true] {
+fn a_fenced_session_keeps_its_reservation() {
+    for knows_quota in [false, true] {
         let mut world = World::new();
         let (mut a, mut b) = (world.open(DELEGABLE), world.open(1));
         let file = world.mkfile(&mut a, ROOT, "a");
-        if has_heard {
+        if knows_quota {
             set(&mut world, Some(100), None);
             assert_eq!(reserved(world.call(&mut a, reserve(0, 60))), (60, false));
         }
         // It is away while somebody else comes, and loses what it was delegated.
         world.send(&mut b, create(ROOT, "b", FileKind::File));
         world.pass_ms(10_000);
-        if !has_heard {
+        if !knows_quota {
             set(&mut world, Some(100), None);
         }
         let effects = world.send_local(&mut a, create(ROOT, "x", FileKind::File));
@@ -292,7 +292,7 @@ fn a_session_of_which_something_was_not_taken_gives_nothing_back() {
         // It has heard of the quota by now, and believes to have used what it had reserved.
         world.call(&mut a, reserve(0, 0)).expect("nothing to keep");
         let other = world.mkfile(&mut b, ROOT, "c");
-        let rest = if has_heard { 40 } else { 100 };
+        let rest = if knows_quota { 40 } else { 100 };
         assert_eq!(reserved(world.call(&mut b, reserve(0, rest))), (rest, false));
         world.send_with(&mut b, put(other, 0, rest as u32, true), b"abcd");
 
@@ -330,7 +330,7 @@ fn inodes(world: &mut World, client: &mut Client) -> (u64, u64) {
 }
 
 /// A world with a quota of so many inodes, and two sessions that know of it.
-fn counted(inodes: u64) -> (World, Client, Client) {
+fn with_inode_quota(inodes: u64) -> (World, Client, Client) {
     let mut world = World::new();
     set(&mut world, None, Some(inodes));
     let (a, b) = (world.open(DELEGABLE), world.open(1));
@@ -338,8 +338,8 @@ fn counted(inodes: u64) -> (World, Client, Client) {
 }
 
 #[test]
-fn an_inode_that_is_reserved_is_nobody_elses_and_is_used_up_by_what_is_made() {
-    let (mut world, mut a, mut b) = counted(4);
+fn an_inode_reservation_is_exclusive_and_is_spent_by_a_create() {
+    let (mut world, mut a, mut b) = with_inode_quota(4);
     assert_eq!(reserved(world.call(&mut a, reserve_inodes(0, 2))), (2, false));
     assert_eq!(inodes(&mut world, &mut b), (4, 3));
     world.mkfile(&mut a, ROOT, "b");
@@ -360,7 +360,7 @@ fn an_inode_that_is_reserved_is_nobody_elses_and_is_used_up_by_what_is_made() {
 }
 
 #[test]
-fn bytes_and_inodes_are_reserved_asked_back_and_given_back_apart() {
+fn byte_and_inode_reservations_are_independent() {
     let mut world = World::new();
     set(&mut world, Some(100), Some(10));
     let (mut a, mut b) = (world.open(DELEGABLE), world.open(1));
@@ -381,8 +381,8 @@ fn bytes_and_inodes_are_reserved_asked_back_and_given_back_apart() {
 
 /// Others must not get what it had reserved before it is executed, and it is not refused then.
 #[test]
-fn a_create_that_waits_for_a_delegation_keeps_its_reserve() {
-    let (mut world, mut a, mut b) = counted(5);
+fn a_queued_create_keeps_its_reservation() {
+    let (mut world, mut a, mut b) = with_inode_quota(5);
     world.mkfile(&mut a, ROOT, "a");
     assert_eq!(reserved(world.call(&mut b, reserve_inodes(0, 2))), (2, false));
     let effects = world.send(&mut b, make(ROOT, "b"));
@@ -402,8 +402,8 @@ fn a_create_that_waits_for_a_delegation_keeps_its_reserve() {
 }
 
 #[test]
-fn the_successor_of_a_session_that_vanished_makes_what_it_had_reserved() {
-    let (mut world, mut a, mut other) = counted(3);
+fn a_successor_inherits_an_inode_reservation() {
+    let (mut world, mut a, mut other) = with_inode_quota(3);
     assert_eq!(reserved(world.call(&mut a, reserve_inodes(0, 2))), (2, false));
     world.pass_ms(61_000);
     let mut successor = world.open_ticket(&world.ticket(4), &[a.id]);
@@ -420,7 +420,7 @@ fn the_successor_of_a_session_that_vanished_makes_what_it_had_reserved() {
 
 /// Only a tick says so.
 #[test]
-fn a_partition_that_nobody_works_in_hears_that_the_disk_has_room_again() {
+fn an_idle_partition_needs_ticks_while_the_disk_is_full() {
     let mut world = World::new();
     for (disk, needs_ticks) in [(DiskRoom::Full, true), (DiskRoom::Short, false)] {
         world.append_ms += 500;
@@ -430,7 +430,7 @@ fn a_partition_that_nobody_works_in_hears_that_the_disk_has_room_again() {
 }
 
 #[test]
-fn on_a_full_disk_only_what_was_answered_before_is_added() {
+fn a_full_disk_accepts_only_acknowledged_writes() {
     let mut world = World::new();
     let (mut a, mut b) = (world.open(1), world.open(2));
     let file = world.mkfile(&mut a, ROOT, "a");
@@ -439,9 +439,9 @@ fn on_a_full_disk_only_what_was_answered_before_is_added() {
         world.server_record(ServerRecord::Tick { elapsed_ms: 500, disk })
     };
     let effects = disk(&mut world, DiskRoom::Full);
-    let told = [Push::Limited(Resource::Bytes), Push::Limited(Resource::Inodes)];
-    let heard: Vec<Push> = notifications(&effects, &a).into_iter().map(|(_, notification)| notification).collect();
-    assert_eq!(heard, told);
+    let expected = [Push::Limited(Resource::Bytes), Push::Limited(Resource::Inodes)];
+    let received: Vec<Push> = notifications(&effects, &a).into_iter().map(|(_, notification)| notification).collect();
+    assert_eq!(received, expected);
     assert!(notifications(&disk(&mut world, DiskRoom::Full), &a).is_empty(), "once");
 
     // What it had answered before it heard.

@@ -19,7 +19,7 @@ struct Scene {
 impl Scene {
     fn new() -> Scene {
         let mut world = World::new();
-        world.raise();
+        world.upgrade();
         let mut client = world.open(1);
         let dir = world.mkdir(&mut client, ROOT, "dir");
         let sub = world.mkdir(&mut client, dir, "sub");
@@ -93,8 +93,8 @@ fn the_search_for_writers_waits_for_reports_and_keeps_those_inside_the_tree() {
     scene.world.send(&mut scene.client, Op::Session(SessionOp::Close));
     scene.client = scene.world.open(3);
     let outside = scene.world.mkfile(mount, ROOT, "outside");
-    let ask = |round| preflight(Preflight::AskWriters { dir, round });
-    let effects = scene.world.send_extended(&mut scene.client, Extension::CARRIER, ask(1));
+    let send_request = |round| preflight(Preflight::AskWriters { dir, round });
+    let effects = scene.world.send_extended(&mut scene.client, Extension::CARRIER, send_request(1));
     assert!(reply_of(&effects, &scene.client).is_none());
     let (number, question) = notifications(&effects, mount).remove(0);
     assert_eq!(question, Push::Invalidate(vec![Preflight::question(NAMESPACE)]));
@@ -105,7 +105,7 @@ fn the_search_for_writers_waits_for_reports_and_keeps_those_inside_the_tree() {
     let effects = scene.world.send(mount, Op::Session(SessionOp::Confirm { pushes: vec![number] }));
     assert!(reply_of(&effects, &scene.client).is_some());
     for (round, files) in [(1, vec![scene.file, scene.linked]), (2, Vec::new())] {
-        scene.world.send_extended(&mut scene.client, Extension::CARRIER, ask(round));
+        scene.world.send_extended(&mut scene.client, Extension::CARRIER, send_request(round));
         assert_eq!(
             scene.response(preflight(Preflight::Writers)),
             Response::Preflight(PreflightResponse::Writers(files))

@@ -28,7 +28,7 @@ fn tree() -> Tree {
 }
 
 #[test]
-fn refusals_are_linux_s() {
+fn rename_errors_match_linux() {
     let Tree { mut world, mut c, dir, sub, .. } = tree();
     let mut refused = |op| world.call(&mut c, op).unwrap_err();
     assert_eq!(refused(rename(ROOT, "none", ROOT, "x", Replace)), Refusal::NotFound);
@@ -46,7 +46,7 @@ fn refusals_are_linux_s() {
 }
 
 #[test]
-fn a_directory_takes_its_links_along() {
+fn moving_a_directory_updates_link_counts() {
     let Tree { mut world, mut c, dir, sub, .. } = tree();
     let Ok(Outcome::Renamed { moved, other: gone }) = world.call(&mut c, rename(dir, "sub", ROOT, "empty", Replace))
     else {
@@ -73,7 +73,7 @@ fn exchange_swaps_even_a_file_and_a_directory() {
 }
 
 #[test]
-fn names_of_one_inode_stay_both() {
+fn a_rename_between_hard_links_keeps_both() {
     let Tree { mut world, mut c, file, .. } = tree();
     assert!(world.call(&mut c, link(file, ROOT, "also")).is_ok());
     assert!(world.call(&mut c, rename(ROOT, "file", ROOT, "also", Replace)).is_ok());

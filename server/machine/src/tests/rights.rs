@@ -63,7 +63,7 @@ struct Fixture {
 impl Fixture {
     fn new() -> Fixture {
         let mut world = World::new();
-        world.raise();
+        world.upgrade();
         let mut home = world.enter(1, User::Owner, None).expect("opens");
         world.account(&mut home, AccountRequest::CreateShare { name: name("share"), origin: ROOT }).expect("creates");
         let (shared, private) = (world.populate(2, Some(Role::Owner)), world.populate(3, None));

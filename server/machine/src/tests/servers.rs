@@ -103,7 +103,7 @@ fn an_epoch_from_a_state_that_differs_in_memory_alone_stops_the_server() {
 /// The last record that was applied has been trimmed, so nothing shows whether the epoch began before it and stands here
 /// only because it was sent twice.
 #[test]
-fn an_epoch_is_not_followed_where_the_log_is_not_known_to_go_on() {
+fn a_new_epoch_on_an_unverified_log_stops_the_server() {
     let mut world = World::new();
     let (from, server) = (Some(world.machine.dump_hash()), world.server);
     let dump = world.machine.dump();

@@ -26,7 +26,7 @@ fn numbers_are_admitted_in_order_and_once() {
 
 /// It would show a change that its session still puts over what it was shown before it.
 #[test]
-fn a_repeated_view_is_asked_again_behind_changes_of_its_session() {
+fn a_resent_read_must_be_retried_after_a_later_change() {
     let mut world = World::new();
     let c = world.open(1);
     let view = world.sealed(&c, 1, lookup(ROOT, "a"), &[]);
@@ -39,7 +39,7 @@ fn a_repeated_view_is_asked_again_behind_changes_of_its_session() {
 }
 
 #[test]
-fn what_has_been_acknowledged_is_forgotten() {
+fn acknowledged_replies_leave_the_cache() {
     let mut world = World::new();
     let mut c = world.open(1);
     world.mkfile(&mut c, ROOT, "a");
@@ -72,7 +72,7 @@ fn an_open_is_valid_once_and_in_time() {
 }
 
 #[test]
-fn tickets_fit_one_place() {
+fn a_ticket_must_match_its_partition_epoch_and_namespace() {
     let mut world = World::new();
     let good = world.ticket(1);
     let wrong = [
@@ -88,7 +88,7 @@ fn tickets_fit_one_place() {
 }
 
 #[test]
-fn a_session_lives_as_long_as_it_speaks() {
+fn a_session_expires_without_requests() {
     let mut world = World::new();
     let mut c = world.open(1);
     for _ in 0..3 {
@@ -137,7 +137,7 @@ fn a_successor_learns_what_was_applied() {
 }
 
 #[test]
-fn close_is_answered_and_final() {
+fn close_gets_a_reply_and_ends_the_session() {
     let mut world = World::new();
     let mut c = world.open(1);
     let effects = world.send(&mut c, Op::Session(SessionOp::Close));
@@ -166,7 +166,7 @@ fn log_time_is_moved_by_ticks_within_bounds() {
 }
 
 #[test]
-fn a_new_incarnation_ends_the_one_before() {
+fn a_new_server_run_ends_the_previous_run() {
     let mut world = World::new();
     world.open(1);
     let late = world.sealed_server_record(ServerRecord::Tick { elapsed_ms: 500, disk: DiskRoom::Enough });
@@ -209,7 +209,7 @@ fn an_epoch_ends_every_session() {
 
 /// Nobody hears of an epoch at once: who has been promised to hear of changes relies on that for a lease.
 #[test]
-fn no_session_is_open_before_those_of_the_epoch_before_have_lapsed() {
+fn opens_wait_until_the_previous_epochs_leases_expire() {
     let mut world = World::new();
     let c = world.open(1);
     world.begin_epoch(2);
@@ -231,7 +231,7 @@ fn no_session_is_open_before_those_of_the_epoch_before_have_lapsed() {
 
 /// What others have not confirmed when an epoch begins they never will.
 #[test]
-fn an_answer_that_waits_for_others_does_not_leave_when_an_epoch_begins() {
+fn a_new_epoch_drops_held_replies() {
     for ids in [[1, 2], [2, 1]] {
         let mut world = World::new();
         let [mut holder, mut c] = ids.map(|id| world.open(id));
@@ -243,8 +243,8 @@ fn an_answer_that_waits_for_others_does_not_leave_when_an_epoch_begins() {
         let ticket = world.ticket(3);
         let open = world.sealed_open(&ticket, &[c.id]);
         world.effects(&open);
-        let told = [world.tick(0), world.pass_ms(LEASE_MS)].concat();
-        let (_, opened) = replies(&told, ticket.session).remove(0);
+        let received = [world.tick(0), world.pass_ms(LEASE_MS)].concat();
+        let (_, opened) = replies(&received, ticket.session).remove(0);
         let Ok(Outcome::Opened { ended, .. }) = opened.result else { panic!("{opened:?}") };
         assert!(ended[0].results[0].1.result.is_ok(), "the change took effect");
         world.assert_replayable();

@@ -3,10 +3,10 @@
 use super::*;
 
 /// `other` holds the directory's lease, and `show` runs before the creator's write. Returns whether that invalidates it.
-fn write_invalidates(is_raised: bool, show: impl FnOnce(Ino) -> Op) -> bool {
+fn write_invalidates(is_upgraded: bool, show: impl FnOnce(Ino) -> Op) -> bool {
     let mut world = World::new();
-    if is_raised {
-        world.raise();
+    if is_upgraded {
+        world.upgrade();
     }
     let (mut creator, mut other) = (world.open(1), world.open(2));
     let ino = world.mkfile(&mut creator, ROOT, "new");

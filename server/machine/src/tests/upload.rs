@@ -23,7 +23,7 @@ fn mkdir_on_a_taken_name_is_refused_and_leaves_no_trace() {
 }
 
 #[test]
-fn create_sets_what_it_should() {
+fn create_sets_the_attributes_of_file_and_parent() {
     let mut world = World::new();
     let mut c = world.open(1);
     let before = world.getattr(&mut c, ROOT);
@@ -40,7 +40,7 @@ fn create_sets_what_it_should() {
 }
 
 #[test]
-fn names_in_two_directories_give_the_inode_a_promise_of_its_own() {
+fn an_inode_linked_in_two_directories_gets_its_own_lease() {
     let mut world = World::new();
     let mut c = world.open(1);
     let ino = world.mkfile(&mut c, ROOT, "f");
@@ -70,7 +70,7 @@ fn names_in_two_directories_give_the_inode_a_promise_of_its_own() {
 }
 
 #[test]
-fn writes_split_what_they_cover() {
+fn writes_split_overlapping_extents() {
     let mut world = World::new();
     let mut c = world.open(1);
     let ino = world.mkfile(&mut c, ROOT, "f");
@@ -127,7 +127,7 @@ fn large_inline_content_goes_to_the_packs() {
 }
 
 #[test]
-fn only_own_or_referenced_chunks_may_be_quoted() {
+fn a_write_may_use_only_own_or_referenced_chunks() {
     let mut world = World::new();
     let (mut a, mut b) = (world.open(1), world.open(2));
     let chunk = ChunkName {
@@ -196,7 +196,7 @@ fn malformed_writes_are_refused() {
 }
 
 #[test]
-fn xattrs_come_and_go() {
+fn xattrs_can_be_set_listed_and_removed() {
     let mut world = World::new();
     let mut c = world.open(1);
     let ino = world.mkfile(&mut c, ROOT, "f");
@@ -217,7 +217,7 @@ fn xattrs_come_and_go() {
 }
 
 #[test]
-fn times_are_the_request_s_but_not_ahead_of_the_log() {
+fn request_times_are_capped_by_the_append_time() {
     let mut world = World::new();
     let mut c = world.open(1);
     let ino = world.mkfile(&mut c, ROOT, "f");
@@ -231,7 +231,7 @@ fn times_are_the_request_s_but_not_ahead_of_the_log() {
 }
 
 #[test]
-fn what_is_written_behind_a_clients_back_has_its_own_time() {
+fn a_write_back_keeps_the_time_of_its_system_call() {
     let mut world = World::new();
     let mut c = world.open(1);
     let ino = world.mkfile(&mut c, ROOT, "f");
@@ -269,7 +269,7 @@ fn a_file_can_have_65_000_names() {
 }
 
 #[test]
-fn content_in_a_request_is_kept_for_one_piece() {
+fn pieces_cannot_share_inline_content() {
     let mut world = World::new();
     let mut c = world.open(1);
     let ino = world.mkfile(&mut c, ROOT, "f");
@@ -300,7 +300,7 @@ fn a_symlink_keeps_its_target() {
 }
 
 #[test]
-fn a_merge_replaces_exactly_the_extents_that_it_names_and_nobody_is_told() {
+fn a_merge_replaces_exactly_the_named_extents_without_invalidation() {
     let mut world = World::new();
     let (mut c, mut other) = (world.open(1), world.open(2));
     let ino = world.mkfile(&mut c, ROOT, "f");

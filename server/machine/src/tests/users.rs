@@ -79,7 +79,7 @@ fn users_are_added_all_or_none() {
 }
 
 #[test]
-fn a_new_password_ends_sessions_until_landed() {
+fn a_password_reset_ends_sessions_when_it_is_delivered() {
     let mut world = World::new();
     let users = (1..=16).map(|n| new_user(&format!("u{n}"))).collect();
     world.admin(Admin::UserAdd { first_namespace: NamespaceId(1), users }).unwrap();
@@ -117,7 +117,7 @@ fn a_new_password_ends_sessions_until_landed() {
 }
 
 #[test]
-fn a_login_after_the_decision_outlives_its_landing() {
+fn a_login_after_a_removal_survives_its_late_delivery() {
     let mut world = World::new();
     world.admin(Admin::UserAdd { first_namespace: NamespaceId(1), users: vec![new_user("a")] }).unwrap();
     let (user, user_seen) = (user_name("a"), world.seen("a"));
@@ -160,7 +160,7 @@ fn an_epoch_gives_no_namespace_twice_and_locks_nobody_out() {
 }
 
 #[test]
-fn devices_come_beside_the_password_and_go_with_a_new_key_pair() {
+fn a_new_key_pair_removes_the_devices() {
     let mut world = World::new();
     world.admin(Admin::UserAdd { first_namespace: NamespaceId(1), users: vec![new_user("a")] }).unwrap();
     let device = CredentialId::Device("laptop".into());
@@ -197,7 +197,7 @@ fn the_recovery_key_of_a_user_removed_under_version_2_survives_the_erasure() {
     world.send(client, Op::Session(SessionOp::Close));
     world.pass_ms(120_000);
     world.admin(Admin::UserRemove { user: user_name("a") }).unwrap();
-    world.raise();
+    world.upgrade();
     for _ in 0..3 {
         assert_eq!(crate::home_keys(&mut world.kv, &user_name("a"), NAMESPACE), keys);
         let record = world.sealed_server_body(&crate::AccountRecord::Erase { home: NAMESPACE });
@@ -207,7 +207,7 @@ fn the_recovery_key_of_a_user_removed_under_version_2_survives_the_erasure() {
 }
 
 #[test]
-fn guessing_is_slowed_and_devices_are_not() {
+fn password_logins_are_throttled_but_device_logins_are_not() {
     let mut world = World::new();
     for _ in 0..5 {
         assert_eq!(world.attempt("eve", CredentialId::Password), Verdict::Answer);

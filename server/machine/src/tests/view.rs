@@ -14,7 +14,7 @@ fn page(world: &mut World, c: &mut Client, after: Option<Cursor>, limit: u32) ->
 }
 
 #[test]
-fn pages_of_a_listing_are_all_of_it_once() {
+fn a_paged_listing_has_each_entry_once() {
     let mut world = World::new();
     let mut c = world.open(1);
     for i in 0..25 {
@@ -37,7 +37,7 @@ fn pages_of_a_listing_are_all_of_it_once() {
 }
 
 #[test]
-fn a_listing_stays_below_a_record() {
+fn a_listing_fits_in_one_record() {
     let mut world = World::new();
     let mut c = world.open(1);
     for i in 0..1100 {
@@ -57,7 +57,7 @@ fn a_listing_stays_below_a_record() {
 }
 
 #[test]
-fn a_listing_says_where_symlinks_point_to_as_far_as_there_is_room() {
+fn a_listing_includes_the_symlink_targets_that_fit() {
     let mut world = World::new();
     let mut c = world.open(1);
     world.mkfile(&mut c, ROOT, "file");
@@ -66,17 +66,17 @@ fn a_listing_says_where_symlinks_point_to_as_far_as_there_is_room() {
         world.entry(&mut c, Op::Upload(Upload::Create { dir: ROOT, name: name(&format!("long{i}")), new }));
     }
     let listings = walk(&mut world, &mut c, &[ROOT], 1000);
-    let mut told = 0;
+    let mut received = 0;
     for Listed { attr, target, .. } in &listings[0].entries {
         let Some(target) = target else { continue };
         assert_eq!(world.call(&mut c, Op::View(View::Readlink { ino: attr.ino })), Ok(Outcome::Link(target.clone())));
-        told += 1;
+        received += 1;
     }
-    assert!(listings[0].end && listings[0].entries.len() == 41 && (20..30).contains(&told), "{told}");
+    assert!(listings[0].end && listings[0].entries.len() == 41 && (20..30).contains(&received), "{received}");
 }
 
 #[test]
-fn extents_bring_content_from_the_state_along() {
+fn an_extent_map_includes_inline_content() {
     let mut world = World::new();
     let mut c = world.open(1);
     let ino = world.mkfile(&mut c, ROOT, "f");
@@ -109,7 +109,7 @@ fn extents_bring_content_from_the_state_along() {
 }
 
 #[test]
-fn views_know_kinds_and_namespaces() {
+fn reads_check_file_kinds_and_namespaces() {
     let mut world = World::new();
     let mut c = world.open(1);
     let file = world.mkfile(&mut c, ROOT, "f");
@@ -134,7 +134,7 @@ fn walk(world: &mut World, c: &mut Client, dirs: &[Ino], limit: u32) -> Vec<List
 }
 
 #[test]
-fn a_walk_lists_what_is_inside_behind_each_directory_and_as_readdir_does() {
+fn a_walk_is_depth_first_and_matches_readdir() {
     let mut world = World::new();
     let mut c = world.open(1);
     let tops = ["a", "b", "c"].map(|top| world.mkdir(&mut c, ROOT, top));
@@ -160,7 +160,7 @@ fn a_walk_lists_what_is_inside_behind_each_directory_and_as_readdir_does() {
 }
 
 #[test]
-fn a_walk_ends_where_there_is_no_more_room_and_goes_on_from_there() {
+fn a_walk_stops_at_its_limit_and_can_continue() {
     let mut world = World::new();
     let mut c = world.open(1);
     let tops: Vec<Ino> = (0..10).map(|i| world.mkdir(&mut c, ROOT, &format!("top{i}"))).collect();
@@ -196,13 +196,13 @@ fn fingerprints_come_page_by_page_and_are_of_one_directory() {
     });
     all.sort_unstable();
     for (from, page, end) in [(0, &all[..2], false), (all[1], &all[1..3], false), (all[1] + 1, &all[2..], true)] {
-        let told = world.call(&mut c, Op::View(View::Fingerprints { dir, from, limit: 2 }));
-        assert_eq!(told, Ok(Outcome::Fingerprints { fingerprints: page.to_vec(), end }));
+        let received = world.call(&mut c, Op::View(View::Fingerprints { dir, from, limit: 2 }));
+        assert_eq!(received, Ok(Outcome::Fingerprints { fingerprints: page.to_vec(), end }));
     }
 }
 
 #[test]
-fn many_names_are_looked_up_at_once_and_it_is_told_if_not_all_were() {
+fn a_batched_lookup_reports_whether_it_is_complete() {
     let mut world = World::new();
     let mut c = world.open(1);
     let made = ["7", "3", "1500"].map(|at| world.mkfile(&mut c, ROOT, at));

@@ -13,7 +13,7 @@ impl World {
 /// A writer whose time slice in the root has begun, and a second session.
 fn bursting() -> (World, Client, Client) {
     let mut world = World::new();
-    world.raise();
+    world.upgrade();
     let (mut writer, other) = (world.open(DELEGABLE), world.open(DELEGABLE + 1));
     let effects = world.burst(&mut writer, Burst::Acquire);
     assert_eq!(reply_of(&effects, &writer).unwrap().delegated, [DIR_ROOT]);
@@ -34,7 +34,7 @@ fn a_view_runs_after_its_own_flush_and_gets_no_lease() {
     let reply = reply_of(&world.send(&mut writer, confirm(2)), &reader).unwrap();
     assert_eq!((entry(reply.result), reply.granted), (entry(created), vec![]));
     assert_eq!(world.delegated_to(&writer), [DIR_ROOT]);
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
@@ -43,14 +43,14 @@ fn a_holder_that_does_not_flush_is_recalled() {
     world.send(&mut reader, lookup(ROOT, "new"));
     assert!(recalls(&world.pass_ms(1_500), &writer).contains(&(2, vec![DIR_ROOT])));
     assert_eq!(outcomes(&world.pass_ms(LEASE_MS), &reader)[0], (1, Err(Refusal::Again)));
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
 fn a_view_never_runs_after_a_later_change_of_its_session() {
-    let (mut world, mut writer, mut reader, _, dir) = alone();
-    world.raise();
-    world.parks(&mut reader, lookup(dir, "new"));
+    let (mut world, mut writer, mut reader, _, dir) = delegated_root();
+    world.upgrade();
+    world.expect_queued(&mut reader, lookup(dir, "new"));
     world.send(&mut writer, confirm(1));
     world.burst(&mut writer, Burst::Renew { dir: ROOT });
     for flush in 2..=5 {
@@ -61,19 +61,19 @@ fn a_view_never_runs_after_a_later_change_of_its_session() {
             if flush < 5 { (Err(Refusal::Again), vec![]) } else { (Ok(Outcome::Waiting), vec![(6, vec![DIR_ROOT])]) };
         assert_eq!((replies(&effects, reader.id).remove(0).1.result, recalls(&effects, &writer)), expected);
     }
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
 fn acquiring_waits_until_other_leases_are_gone() {
     let mut world = World::new();
-    world.raise();
+    world.upgrade();
     let (mut writer, mut reader) = (world.open(DELEGABLE), world.open(1));
     world.getattr(&mut reader, ROOT);
     let effects = world.burst(&mut writer, Burst::Acquire);
     assert_eq!((recalls(&effects, &reader), reply_of(&effects, &writer)), (vec![(1, vec![DIR_ROOT])], None));
     assert_eq!(reply_of(&world.send(&mut reader, confirm(1)), &writer).unwrap().delegated, [DIR_ROOT]);
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
@@ -86,24 +86,24 @@ fn a_second_burst_gets_the_directory_when_the_slice_is_yielded_or_expires() {
         assert_eq!(recalls(&effects, &first), [(1, vec![DIR_ROOT])]);
         world.send(&mut first, confirm(1));
         assert_eq!(world.delegated_to(&second), [DIR_ROOT]);
-        world.sound();
+        world.assert_sound();
     }
 }
 
 #[test]
 fn a_change_outside_a_burst_recalls_at_once_and_keeps_the_directory_shared() {
     let (mut world, mut writer, mut other) = bursting();
-    let effects = world.parks(&mut other, create(ROOT, "new", FileKind::File));
+    let effects = world.expect_queued(&mut other, create(ROOT, "new", FileKind::File));
     assert_eq!(recalls(&effects, &writer), [(1, vec![DIR_ROOT])]);
     world.send(&mut writer, confirm(1));
     let effects = world.burst(&mut writer, Burst::Acquire);
     assert_eq!(reply_of(&effects, &writer).unwrap().result, Err(Refusal::Conflict));
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
 fn the_extensions_need_version_3_and_fitting_requests() {
-    let (mut world, _, mut client, ..) = alone();
+    let (mut world, _, mut client, ..) = delegated_root();
     world.server_record(ServerRecord::Version { version: 2 });
     let foreign = Extension::Burst(Burst::Renew { dir: Ino::root(NamespaceId(32)) });
     let misfits = [
@@ -114,7 +114,7 @@ fn the_extensions_need_version_3_and_fitting_requests() {
     for (op, extension) in misfits.clone() {
         assert_eq!(world.call_extended(&mut client, op, extension), Err(Refusal::NotUnderstood));
     }
-    world.raise();
+    world.upgrade();
     for (op, extension) in misfits {
         assert_eq!(world.call_extended(&mut client, op, extension), Err(Refusal::Invalid));
     }

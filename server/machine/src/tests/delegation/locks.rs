@@ -18,12 +18,12 @@ fn has_content(world: &mut World, client: &mut Client, ino: Ino) -> bool {
 }
 
 #[test]
-fn whoever_wants_a_lock_waits_for_who_answers_for_locks_there_and_then_for_the_lock() {
-    let (mut world, mut a, mut b, file, _) = alone();
+fn a_lock_request_waits_for_the_recall_and_then_for_the_lock() {
+    let (mut world, mut a, mut b, file, _) = delegated_root();
     assert!(has_content(&mut world, &mut a, file));
     assert!(matches!(world.local(&mut a, try_lock(file)), Ok(Outcome::Locked(_))));
     let [tried, waits] = [try_lock(file), wait_for_lock(file)].map(|op| {
-        world.parks(&mut b, op);
+        world.expect_queued(&mut b, op);
         b.number
     });
     // It has answered for more before it hears.
@@ -35,28 +35,28 @@ fn whoever_wants_a_lock_waits_for_who_answers_for_locks_there_and_then_for_the_l
     assert!(!has_content(&mut world, &mut a, file), "others wait for its locks");
     let effects = world.send(&mut a, unlock(file));
     assert!(matches!(outcomes(&effects, &b)[..], [(number, Ok(Outcome::Locked(_)))] if number == waits));
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn what_somebody_has_locked_is_delegated_to_nobody_else() {
-    let (mut world, mut a, mut b, file, _) = alone();
+fn a_locked_file_is_not_delegated_to_another_session() {
+    let (mut world, mut a, mut b, file, _) = delegated_root();
     assert!(world.reply(&mut b, try_lock(file)).result.is_ok());
     assert!(!has_content(&mut world, &mut a, file));
     assert_eq!(world.call(&mut b, unlock(file)), Ok(Outcome::Done));
     assert!(has_content(&mut world, &mut a, file));
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn who_gives_up_waiting_has_no_lock_whatever_it_waited_for() {
-    let (mut world, mut a, mut b, file, _) = alone();
+fn a_lock_request_cancelled_during_a_recall_gets_no_lock() {
+    let (mut world, mut a, mut b, file, _) = delegated_root();
     assert!(has_content(&mut world, &mut a, file));
-    world.parks(&mut b, wait_for_lock(file));
+    world.expect_queued(&mut b, wait_for_lock(file));
     let number = RequestNo(b.number);
     let effects = world.send(&mut b, Op::Session(SessionOp::Cancel { number }));
     assert_eq!(outcomes(&effects, &b), [(number.0, Err(Refusal::Cancelled))]);
     world.send(&mut a, confirm(1));
     assert!(world.machine.clients.locks.files().is_empty());
-    world.sound();
+    world.assert_sound();
 }

@@ -16,15 +16,15 @@ fn changes_of_one_session_to_one_inode_stay_in_order() {
     for dir in [one, two] {
         assert_eq!(world.reply(&mut a, lookup(dir, "x")).delegated, [Promise::Dir(dir)]);
     }
-    world.parks(&mut b, link(file, one, "g"));
+    world.expect_queued(&mut b, link(file, one, "g"));
     let first = b.number;
     // It has to do with nothing delegated, but with what the one before is about.
-    let effects = world.parks(&mut b, chmod(file, 0o600));
+    let effects = world.expect_queued(&mut b, chmod(file, 0o600));
     assert_eq!(recalls(&effects, &a), []);
     // The same of another inode does not wait.
     assert!(world.call(&mut b, create(own, "h", FileKind::File)).is_ok());
     // Another place, asked back later and given back earlier.
-    world.parks(&mut b, create(two, "h", FileKind::File));
+    world.expect_queued(&mut b, create(two, "h", FileKind::File));
     let third = b.number;
     let effects = world.send(&mut a, confirm(2));
     assert_eq!(outcomes(&effects, &b).iter().map(|(number, _)| *number).collect::<Vec<u64>>(), [third]);
@@ -33,24 +33,24 @@ fn changes_of_one_session_to_one_inode_stay_in_order() {
     let done: Vec<(u64, u32)> =
         outcomes(&effects, &b).into_iter().map(|(number, result)| (number, entry(result).mode)).collect();
     assert_eq!(done, [(first, 0o644), (first + 1, 0o600)]);
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn what_is_freed_may_meet_something_else_and_waits_on() {
+fn a_resumed_request_can_wait_for_another_delegation() {
     let mut world = World::new();
-    let mut maker = world.open(9);
-    let (one, two) = (world.mkdir(&mut maker, ROOT, "one"), world.mkdir(&mut maker, ROOT, "two"));
-    let file = world.mkfile(&mut maker, ROOT, "f");
-    world.send(&mut maker, Op::Session(SessionOp::Close));
+    let mut creator = world.open(9);
+    let (one, two) = (world.mkdir(&mut creator, ROOT, "one"), world.mkdir(&mut creator, ROOT, "two"));
+    let file = world.mkfile(&mut creator, ROOT, "f");
+    world.send(&mut creator, Op::Session(SessionOp::Close));
     let (mut a, mut b, mut c) = (world.open(DELEGABLE), world.open(1), world.open(DELEGABLE + 1));
     assert_eq!(world.reply(&mut a, lookup(one, "nothing")).delegated, [Promise::Dir(one)]);
     assert_eq!(world.reply(&mut c, lookup(two, "nothing")).delegated, [Promise::Dir(two)]);
 
-    let effects = world.parks(&mut b, link(file, one, "g"));
+    let effects = world.expect_queued(&mut b, link(file, one, "g"));
     assert_eq!(recalls(&effects, &a), [(1, vec![Promise::Dir(one)])]);
     // It has not been looked at yet.
-    let effects = world.parks(&mut b, link(file, two, "g"));
+    let effects = world.expect_queued(&mut b, link(file, two, "g"));
     assert_eq!(recalls(&effects, &c), []);
     let effects = world.send(&mut a, confirm(1));
     assert_eq!(outcomes(&effects, &b).len(), 1);
@@ -59,41 +59,41 @@ fn what_is_freed_may_meet_something_else_and_waits_on() {
     let effects = world.send(&mut c, confirm(1));
     let [(number, result)] = &outcomes(&effects, &b)[..] else { panic!("{effects:?}") };
     assert_eq!((*number, entry(result.clone()).nlink), (b.number, 3));
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn where_many_are_free_some_go_on_in_later_turns() {
+fn many_ready_requests_resume_over_several_transactions() {
     set_limits(Limits { waited_at_once: 2, ..limits() });
-    let (mut world, mut a, mut b, file, _) = alone();
+    let (mut world, mut a, mut b, file, _) = delegated_root();
     for mode in [0o600, 0o640, 0o666] {
-        world.parks(&mut b, chmod(file, mode));
+        world.expect_queued(&mut b, chmod(file, mode));
     }
     assert_eq!(outcomes(&world.send(&mut a, confirm(1)), &b).len(), 2);
-    world.sound();
+    world.assert_sound();
     assert_eq!(outcomes(&world.tick(100), &b).len(), 1);
-    world.sound();
+    world.assert_sound();
 }
 
 /// From far away.
 #[test]
-fn who_asks_again_late_is_not_overtaken() {
-    let (mut world, mut a, mut b, _, dir) = alone();
-    world.parks(&mut b, lookup(dir, "x"));
+fn a_directory_stays_undelegated_for_a_slow_retry() {
+    let (mut world, mut a, mut b, _, dir) = delegated_root();
+    world.expect_queued(&mut b, lookup(dir, "x"));
     assert_eq!(outcomes(&world.send(&mut a, confirm(1)), &b), [(b.number, Err(Refusal::Again))]);
     world.pass_ms(1_500);
     let made = world.reply(&mut a, create(dir, "x", FileKind::File));
     assert!(!made.delegated.contains(&Promise::Dir(dir)), "{made:?}");
     assert!(world.call(&mut b, lookup(dir, "x")).is_ok());
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn what_somebody_waits_for_is_delegated_to_nobody() {
-    let (mut world, mut a, mut b, _, dir) = alone();
+fn an_awaited_directory_is_not_delegated() {
+    let (mut world, mut a, mut b, _, dir) = delegated_root();
     let mut c = world.open(DELEGABLE + 1);
-    world.parks(&mut b, lookup(dir, "nothing"));
-    world.parks(&mut b, rename((ROOT, "f"), (dir, "g")));
+    world.expect_queued(&mut b, lookup(dir, "nothing"));
+    world.expect_queued(&mut b, rename((ROOT, "f"), (dir, "g")));
     let effects = world.send(&mut a, confirm(1));
     assert_eq!(outcomes(&effects, &b).len(), 1, "the view");
     world.pass_ms(1_000);
@@ -103,14 +103,14 @@ fn what_somebody_waits_for_is_delegated_to_nobody() {
     let effects = world.send(&mut a, confirm(2));
     let [(number, _)] = recalls(&effects, &c)[..] else { panic!("told") };
     assert_eq!(outcomes(&world.send(&mut c, confirm(number)), &b).len(), 1);
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn who_waits_may_give_up_and_ends_with_its_session() {
-    let (mut world, mut a, mut b, file, _) = alone();
-    world.parks(&mut b, chmod(file, 0o600));
-    world.parks(&mut b, chmod(file, 0o640));
+fn a_queued_request_ends_on_cancel_or_with_its_session() {
+    let (mut world, mut a, mut b, file, _) = delegated_root();
+    world.expect_queued(&mut b, chmod(file, 0o600));
+    world.expect_queued(&mut b, chmod(file, 0o640));
     let first = b.number - 1;
     let effects = world.send(&mut b, Op::Session(SessionOp::Cancel { number: RequestNo(first) }));
     assert_eq!(outcomes(&effects, &b), [(first, Err(Refusal::Cancelled))]);
@@ -120,21 +120,21 @@ fn who_waits_may_give_up_and_ends_with_its_session() {
 
     world.pass_ms(1_000);
     assert_eq!(world.reply(&mut a, lookup(ROOT, "f")).delegated, [DIR_ROOT]);
-    world.parks(&mut b, chmod(file, 0o666));
+    world.expect_queued(&mut b, chmod(file, 0o666));
     world.send(&mut b, Op::Session(SessionOp::Close));
     audit(&world);
     world.send(&mut a, confirm(2));
     assert_eq!(world.getattr(&mut a, file).mode, 0o640);
     assert_eq!(world.machine.clients.queue.waits().bytes, 0);
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn a_successor_hears_what_has_been_executed_of_what_waited() {
-    let (mut world, mut a, mut b, file, dir) = alone();
-    world.parks(&mut b, chmod(file, 0o600));
-    world.parks(&mut b, create(dir, "g", FileKind::File));
-    world.parks(&mut b, Op::View(View::Getattr { ino: dir }));
+fn a_successor_learns_which_queued_changes_were_executed() {
+    let (mut world, mut a, mut b, file, dir) = delegated_root();
+    world.expect_queued(&mut b, chmod(file, 0o600));
+    world.expect_queued(&mut b, create(dir, "g", FileKind::File));
+    world.expect_queued(&mut b, Op::View(View::Getattr { ino: dir }));
     let (done, undone) = (b.number - 2, b.number - 1);
     // The first has been executed, and its session has not heard of it; the second goes with the session.
     world.send(&mut a, confirm(1));
@@ -148,13 +148,13 @@ fn a_successor_hears_what_has_been_executed_of_what_waited() {
         panic!("{results:?}");
     };
     assert_eq!((*first, attr.mode, *second), (done, 0o600, undone));
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn an_epoch_ends_it_all_and_a_successor_hears_what_was_not_executed() {
-    let (mut world, _, mut b, ..) = alone();
-    world.parks(&mut b, create(ROOT, "g", FileKind::File));
+fn a_new_epoch_empties_the_queue_and_reports_unexecuted_changes() {
+    let (mut world, _, mut b, ..) = delegated_root();
+    world.expect_queued(&mut b, create(ROOT, "g", FileKind::File));
     let number = b.number;
     world.begin_epoch(2);
     world.after_grace();
@@ -165,27 +165,27 @@ fn an_epoch_ends_it_all_and_a_successor_hears_what_was_not_executed() {
     let Ok(Outcome::Opened { ended, .. }) = opened.result else { panic!("opened") };
     let result = ended[0].results.iter().find(|(of, _)| of.0 == number).map(|(_, reply)| reply.result.clone());
     assert_eq!(result, Some(Err(Refusal::Again)));
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn a_restart_in_the_middle_changes_nothing() {
-    let (mut world, mut a, mut b, file, _) = alone();
+fn queued_requests_survive_a_restart() {
+    let (mut world, mut a, mut b, file, _) = delegated_root();
     world.restart();
-    world.parks_with(&mut b, write(file, 0, 3, 3), b"abc");
-    world.parks(&mut b, chmod(file, 0o600));
+    world.expect_queued_with(&mut b, write(file, 0, 3, 3), b"abc");
+    world.expect_queued(&mut b, chmod(file, 0o600));
     world.restart();
     audit(&world);
     assert_eq!(world.reply(&mut a, lookup(ROOT, "f")).granted, []);
     let effects = world.send(&mut a, confirm(1));
     assert_eq!(outcomes(&effects, &b).len(), 2);
     world.restart();
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn no_more_wait_than_there_is_room_for() {
-    let (mut world, mut a, mut b, file, _) = alone();
+fn the_size_of_queued_changes_is_bounded() {
+    let (mut world, mut a, mut b, file, _) = delegated_root();
     let payload = vec![1; 500_000];
     let mut waiting = 0;
     loop {
@@ -205,42 +205,42 @@ fn no_more_wait_than_there_is_room_for() {
 }
 
 #[test]
-fn many_changes_that_wait_cost_what_comes_behind_them_nothing() {
-    let (mut world, _, mut b, file, _) = alone();
-    let mut ask = |ino: Ino| {
+fn a_long_queue_does_not_slow_unrelated_changes() {
+    let (mut world, _, mut b, file, _) = delegated_root();
+    let mut send_request = |ino: Ino| {
         b.number += 1;
-        let record = world.sealed_request(&b, b.number, &many(ino), &[]);
+        let record = world.sealed_request(&b, b.number, &full_batch(ino), &[]);
         reply_of(&world.effects(&record), &b).expect("answered at once").result
     };
     for _ in 0..500 {
-        assert_eq!(ask(file), Ok(Outcome::Waiting));
+        assert_eq!(send_request(file), Ok(Outcome::Waiting));
     }
     // To look for its inodes in all that waits would take most of a second for each of these.
     let absent = Ino::new(NAMESPACE, 999);
     for _ in 0..50 {
-        assert_eq!(ask(absent), Ok(Outcome::Each(vec![Err(Refusal::Stale); 1 + Request::MAX_THEN])));
+        assert_eq!(send_request(absent), Ok(Outcome::Each(vec![Err(Refusal::Stale); 1 + Request::MAX_THEN])));
     }
 }
 
 #[test]
-fn a_large_outcome_is_told_until_it_is_confirmed_and_ever_more_rarely() {
-    let (mut world, mut a, mut b, file, _) = alone();
+fn a_large_result_is_resent_with_backoff() {
+    let (mut world, mut a, mut b, file, _) = delegated_root();
     b.number += 1;
-    let record = world.sealed_request(&b, b.number, &many(file), &[]);
+    let record = world.sealed_request(&b, b.number, &full_batch(file), &[]);
     assert_eq!(reply_of(&world.effects(&record), &b).expect("answered").result, Ok(Outcome::Waiting));
-    let mut told = outcomes(&world.send(&mut a, confirm(1)), &b).len();
+    let mut received = outcomes(&world.send(&mut a, confirm(1)), &b).len();
     for second in 0..40 {
-        told += outcomes(&world.tick(1_000), &b).len();
+        received += outcomes(&world.tick(1_000), &b).len();
         if second % 10 == 0 {
             world.send(&mut b, renew());
         }
     }
-    assert!((7..=8).contains(&told), "{told} times");
+    assert!((7..=8).contains(&received), "{received} times");
 }
 
 #[test]
 fn a_walk_waits_for_nobody() {
-    let (mut world, mut a, mut b, _, dir) = alone();
+    let (mut world, mut a, mut b, _, dir) = delegated_root();
     let listed = |world: &mut World, client: &mut Client| -> (Vec<Ino>, Vec<Ino>) {
         match world.call(client, Op::View(View::Walk { dirs: vec![ROOT], limit: 1000 })) {
             Ok(Outcome::Listings { listings, busy }) => {
@@ -260,12 +260,12 @@ fn a_walk_waits_for_nobody() {
     assert_eq!(listed(&mut world, &mut c), busy);
     world.send(&mut b, confirm(1));
     assert_eq!(listed(&mut world, &mut c), all);
-    world.sound();
+    world.assert_sound();
 }
 
 /// The copy may turn out to be impossible.
 #[test]
-fn a_removal_that_is_entered_again_waits_for_all_before_it() {
+fn a_replayed_removal_waits_for_all_earlier_changes() {
     let mut world = World::new();
     let (mut a, mut b) = (world.open(DELEGABLE), world.open(1));
     let (theirs, own) = (world.mkdir(&mut b, ROOT, "theirs"), world.mkdir(&mut b, ROOT, "own"));
@@ -274,17 +274,17 @@ fn a_removal_that_is_entered_again_waits_for_all_before_it() {
     assert_eq!(world.reply(&mut a, lookup(theirs, "x")).delegated, [Promise::Dir(theirs)]);
     let seen = world.last_position();
     for op in [create(theirs, "f", FileKind::File), unlink(own, "f")] {
-        let effects = world.send_again(&mut b, seen, op, &[]);
+        let effects = world.send_replay(&mut b, seen, op, &[]);
         assert_eq!(reply_of(&effects, &b).expect("told").result, Ok(Outcome::Waiting));
     }
     // It is as good as gone.
-    world.parks(&mut b, lookup(own, "f"));
+    world.expect_queued(&mut b, lookup(own, "f"));
     world.restart();
     assert!(world.local(&mut a, create(theirs, "f", FileKind::File)).is_ok());
     let effects = world.send(&mut a, confirm(1));
     let ended = [Refusal::Exists, Refusal::NotWithoutEarlier, Refusal::Again].map(Err);
     assert_eq!(outcomes(&effects, &b), (b.number - 2..).zip(ended).collect::<Vec<_>>());
-    world.sound();
+    world.assert_sound();
 }
 
 /// One session is delegated the root, and another one still the content of a file there.
@@ -292,7 +292,7 @@ pub(super) fn directory_and_content_apart() -> (World, Client, Client, Ino) {
     let mut world = World::new();
     let (mut a, mut b) = (world.open(DELEGABLE), world.open(DELEGABLE + 1));
     let file = world.mkfile(&mut b, ROOT, "f");
-    world.parks(&mut a, lookup(ROOT, "nothing"));
+    world.expect_queued(&mut a, lookup(ROOT, "nothing"));
     world.send(&mut b, confirm(1));
     world.send(&mut a, lookup(ROOT, "nothing"));
     world.pass_ms(1_000);
@@ -303,20 +303,22 @@ pub(super) fn directory_and_content_apart() -> (World, Client, Client, Ino) {
 
 /// An editor saves while the mount that has read the file last is silent. If that waited, the directory would be given back before it.
 #[test]
-fn what_was_answered_under_a_directory_is_not_overtaken_while_another_has_a_files_content() {
+fn a_local_rename_does_not_wait_for_a_content_delegation() {
     let (mut world, mut a, _, file) = directory_and_content_apart();
     let mut c = world.open(1);
-    let [(recall, _)] = recalls(&world.parks(&mut c, create(ROOT, "f~", FileKind::File)), &a)[..] else { panic!() };
+    let [(recall, _)] = recalls(&world.expect_queued(&mut c, create(ROOT, "f~", FileKind::File)), &a)[..] else {
+        panic!()
+    };
     world.send_local(&mut a, rename((ROOT, "f"), (ROOT, "f~")));
     let effects = world.send(&mut a, confirm(recall));
     assert_eq!(outcomes(&effects, &c), [], "the name is taken, by a file whose content is another's");
     assert_eq!(world.call(&mut c, lookup(ROOT, "f")), Err(Refusal::NotFound));
     assert!(world.machine.clients.sessions.delegated().holder(&Promise::Content(file)).is_some());
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn what_was_answered_and_changes_anothers_content_is_done_at_once_and_asks_it_back() {
+fn a_local_change_runs_at_once_and_recalls_a_content_delegation() {
     let touch = |ino| {
         let change = AttrChange { mtime: Some(Time::from_millis(5)), ..AttrChange::default() };
         Op::Upload(Upload::Setattr { ino, change })
@@ -334,6 +336,6 @@ fn what_was_answered_and_changes_anothers_content_is_done_at_once_and_asks_it_ba
         assert!(replies(&effects, b.id).iter().all(|(_, reply)| reply.result.is_ok()), "{effects:?}");
         let (_, reply) = replies(&effects, a.id).remove(0);
         assert!(reply.result.is_ok() && !reply.granted.contains(&Promise::Content(file)), "{reply:?}");
-        world.sound();
+        world.assert_sound();
     }
 }

@@ -16,11 +16,11 @@ struct Sleeper {
 impl Sleeper {
     fn new() -> Sleeper {
         let mut world = World::new();
-        world.raise();
+        world.upgrade();
         let client = &mut world.open(1);
         let (locked, unlinked) = (world.mkfile(client, ROOT, "locked"), world.mkfile(client, ROOT, "unlinked"));
         world.call(client, unlink(ROOT, "unlinked")).expect("unlinks");
-        world.tries(client, lock(locked, process(1), (0, 9), Exclusive, false)).expect("locks");
+        world.lock_call(client, lock(locked, process(1), (0, 9), Exclusive, false)).expect("locks");
         world.pass_ms(EXPIRY_MS);
         assert_eq!(world.machine.sessions().count(), 0);
         world.restart();
@@ -50,8 +50,8 @@ impl Sleeper {
 
     fn other_locks_briefly(&mut self, at: (u64, u64)) {
         let other = &mut self.world.open(3);
-        self.world.tries(other, lock(self.locked, process(1), at, Shared, false)).expect("is granted at once");
-        self.world.tries(other, unlock(self.locked, process(1), at)).expect("unlocks");
+        self.world.lock_call(other, lock(self.locked, process(1), at, Shared, false)).expect("is granted at once");
+        self.world.lock_call(other, unlock(self.locked, process(1), at)).expect("unlocks");
     }
 }
 
@@ -126,8 +126,8 @@ fn an_unlinked_file_goes_when_another_client_needs_its_quota() {
 
 #[test]
 fn a_file_that_another_client_deletes_is_not_kept_for_a_silent_one() {
-    let (mut world, _, mut other, ino) = two();
-    world.raise();
+    let (mut world, _, mut other, ino) = two_sessions();
+    world.upgrade();
     world.pass_ms(EXPIRY_MS / 2);
     world.call(&mut other, unlink(ROOT, "f")).expect("unlinks");
     world.pass_ms(EXPIRY_MS / 2);

@@ -222,16 +222,16 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(8))]
     #[test]
     fn marks_that_survive_thinning_stay_exact_across_the_upgrade(
-        steps in prop::collection::vec((picks(), 0..16_u8), 80..160)
+        steps in prop::collection::vec((op_choices(), 0..16_u8), 80..160)
     ) {
         set_limits(Limits { cut_at_once: 2, ..limits() });
         let mut user = User::at_version(2);
         let (mut seen, mut snapshots) = (Vec::new(), Vec::new());
-        for (step, (pick, action)) in steps.into_iter().enumerate() {
+        for (step, (choice, action)) in steps.into_iter().enumerate() {
             let tree = user.tree(None).expect("live");
-            let (op, payload) = pick.op(&tree.1, &tree.2);
+            let (op, payload) = choice.op(&tree.1, &tree.2);
             match action {
-                _ if step == 30 => user.world.raise(),
+                _ if step == 30 => user.world.upgrade(),
                 0..=6 => seen.push((user.mark(When::Now), tree)),
                 7 => user.reopen(),
                 8..=10 => user.wait([MINUTE_MS, 60 * MINUTE_MS, DAY_MS][usize::from(action - 8)]),

@@ -120,7 +120,7 @@ fn a_running_session_has_an_author_from_the_upgrade_on() {
     let client = &mut world.enter(1, User::Owner, None).expect("opens");
     let file = world.mkfile(client, ROOT, "file");
     assert_eq!(writers(&versions(world, client, "file")), ["-"]);
-    world.raise();
+    world.upgrade();
     world.call_with(client, write(file, 0, 4, 4), b"data").expect("writes");
     assert_eq!(writers(&versions(world, client, "file")), ["-", "Owner"]);
     world.assert_consistent();

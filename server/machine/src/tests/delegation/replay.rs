@@ -5,8 +5,8 @@ use super::*;
 
 impl World {
     /// The same for what is entered again.
-    fn parks_again(&mut self, client: &mut Client, seen: Position, op: Op) {
-        let effects = self.send_again(client, seen, op, &[]);
+    fn expect_queued_replay(&mut self, client: &mut Client, seen: Position, op: Op) {
+        let effects = self.send_replay(client, seen, op, &[]);
         assert_eq!(reply_of(&effects, client).expect("told").result, Ok(Outcome::Waiting));
     }
 
@@ -22,7 +22,7 @@ fn are_done(effects: &[Effect], client: &Client) -> Vec<bool> {
 
 /// Others have only looked while `rm -r` was not heard.
 #[test]
-fn a_tree_is_removed_from_its_leaves_in_whichever_order_it_is_given_back() {
+fn replayed_removals_keep_their_order_across_a_recall() {
     let mut world = World::new();
     let (mut a, mut b) = (world.open(DELEGABLE), world.open(1));
     let outer = world.mkdir(&mut b, ROOT, "outer");
@@ -32,15 +32,15 @@ fn a_tree_is_removed_from_its_leaves_in_whichever_order_it_is_given_back() {
     assert_eq!(world.reply(&mut a, lookup(inner, "x")).delegated, [Promise::Dir(inner)]);
     let seen = world.last_position();
     for op in [rmdir(inner, "leaf"), rmdir(outer, "inner"), rmdir(ROOT, "outer"), create(ROOT, "new", FileKind::Dir)] {
-        world.parks_again(&mut b, seen, op);
+        world.expect_queued_replay(&mut b, seen, op);
     }
     world.restart();
     assert_eq!(are_done(&world.send(&mut a, confirm(1)), &b), [true; 4]);
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
-fn a_mount_finds_what_it_has_made_and_nothing_overtakes_that() {
+fn later_requests_queue_behind_a_queued_replay() {
     let mut world = World::new();
     let (mut a, mut b) = (world.open(DELEGABLE), world.open(1));
     let (theirs, own) = (world.mkdir(&mut b, ROOT, "theirs"), world.mkdir(&mut b, ROOT, "own"));
@@ -48,20 +48,20 @@ fn a_mount_finds_what_it_has_made_and_nothing_overtakes_that() {
     world.pass_ms(10_000);
     assert_eq!(world.reply(&mut a, lookup(theirs, "x")).delegated, [Promise::Dir(theirs)]);
     let seen = world.last_position();
-    world.parks_again(&mut b, seen, link(file, theirs, "f"));
-    world.parks_again(&mut b, seen, link(file, own, "g"));
-    world.parks(&mut b, lookup(own, "g"));
-    world.parks(&mut b, create(ROOT, "later", FileKind::File));
+    world.expect_queued_replay(&mut b, seen, link(file, theirs, "f"));
+    world.expect_queued_replay(&mut b, seen, link(file, own, "g"));
+    world.expect_queued(&mut b, lookup(own, "g"));
+    world.expect_queued(&mut b, create(ROOT, "later", FileKind::File));
     // Whoever gives up in between lets nobody through.
     let cancel = Op::Session(SessionOp::Cancel { number: RequestNo(b.number - 2) });
     assert_eq!(are_done(&world.send(&mut b, cancel), &b), [false]);
     assert_eq!(are_done(&world.send(&mut a, confirm(1)), &b), [true, false, true], "the view is asked again");
-    world.sound();
+    world.assert_sound();
 }
 
 /// Two programs would else both have made one name.
 #[test]
-fn what_a_successor_has_inherited_is_not_given_back_while_something_waits_that_it_has_entered_again() {
+fn inherited_delegations_last_while_a_replay_is_queued() {
     let mut world = World::new();
     let (mut a, mut holder, mut rival) = (world.open(DELEGABLE), world.open(DELEGABLE + 1), world.open(1));
     let (theirs, own) = (world.mkdir(&mut rival, ROOT, "theirs"), world.mkdir(&mut rival, ROOT, "own"));
@@ -70,46 +70,46 @@ fn what_a_successor_has_inherited_is_not_given_back_while_something_waits_that_i
     assert_eq!(world.reply(&mut holder, lookup(theirs, "x")).delegated, [Promise::Dir(theirs)]);
     assert_eq!(world.reply(&mut a, lookup(own, "x")).delegated, [Promise::Dir(own)]);
     let seen = world.last_position();
-    let mut back = world.successor(&a);
-    world.parks(&mut rival, create(own, "lock", FileKind::Dir));
-    world.parks_again(&mut back, seen, link(file, theirs, "f"));
-    world.parks_again(&mut back, seen, link(file, own, "lock"));
-    world.send(&mut back, confirm(1));
-    world.send(&mut back, undelegated());
-    assert_eq!(world.delegated_to(&back), [Promise::Dir(own)]);
+    let mut successor = world.successor(&a);
+    world.expect_queued(&mut rival, create(own, "lock", FileKind::Dir));
+    world.expect_queued_replay(&mut successor, seen, link(file, theirs, "f"));
+    world.expect_queued_replay(&mut successor, seen, link(file, own, "lock"));
+    world.send(&mut successor, confirm(1));
+    world.send(&mut successor, undelegated());
+    assert_eq!(world.delegated_to(&successor), [Promise::Dir(own)]);
     world.restart();
     let effects = world.send(&mut holder, confirm(1));
-    assert_eq!(are_done(&effects, &back), [true, true]);
+    assert_eq!(are_done(&effects, &successor), [true, true]);
     assert_eq!(outcomes(&effects, &rival), [(rival.number, Err(Refusal::Exists))]);
-    world.sound();
+    world.assert_sound();
 }
 
 #[test]
 fn two_successors_do_not_wait_for_each_other() {
     let mut world = World::new();
-    let (mut a, mut b, mut maker) = (world.open(DELEGABLE), world.open(DELEGABLE + 1), world.open(1));
-    let (of_a, of_b) = (world.mkdir(&mut maker, ROOT, "a"), world.mkdir(&mut maker, ROOT, "b"));
+    let (mut a, mut b, mut creator) = (world.open(DELEGABLE), world.open(DELEGABLE + 1), world.open(1));
+    let (of_a, of_b) = (world.mkdir(&mut creator, ROOT, "a"), world.mkdir(&mut creator, ROOT, "b"));
     world.pass_ms(10_000);
     for (client, dir) in [(&mut a, of_a), (&mut b, of_b)] {
         assert_eq!(world.reply(client, lookup(dir, "x")).delegated, [Promise::Dir(dir)]);
     }
     let seen = world.last_position();
     let (mut a, mut b) = (world.successor(&a), world.successor(&b));
-    world.parks_again(&mut a, seen, create(of_b, "x", FileKind::File));
-    world.parks_again(&mut b, seen, create(of_a, "x", FileKind::File));
+    world.expect_queued_replay(&mut a, seen, create(of_b, "x", FileKind::File));
+    world.expect_queued_replay(&mut b, seen, create(of_a, "x", FileKind::File));
     world.send(&mut a, confirm(1));
     let effects = world.send(&mut b, confirm(1));
     assert_eq!([are_done(&effects, &a), are_done(&effects, &b)], [[true]; 2]);
-    world.sound();
+    world.assert_sound();
 }
 
 /// It may be silent, and answers for nothing but locks.
 #[test]
-fn it_does_not_wait_for_who_has_nothing_but_a_files_content() {
+fn a_replay_does_not_wait_for_a_content_only_delegation() {
     let (mut world, a, ..) = directory_and_content_apart();
     let seen = world.last_position();
-    let mut back = world.successor(&a);
-    let effects = world.send_again(&mut back, seen, rename((ROOT, "f"), (ROOT, "f~")), &[]);
-    assert!(matches!(reply_of(&effects, &back).expect("answered").result, Ok(Outcome::Renamed { .. })));
-    world.sound();
+    let mut successor = world.successor(&a);
+    let effects = world.send_replay(&mut successor, seen, rename((ROOT, "f"), (ROOT, "f~")), &[]);
+    assert!(matches!(reply_of(&effects, &successor).expect("answered").result, Ok(Outcome::Renamed { .. })));
+    world.assert_sound();
 }

@@ -10,7 +10,7 @@
 //! other must be as if it had been sent at once, and what is sent must do what it was answered, or be refused as all
 //! that comes after it.
 
-use super::model::{Model, Seen};
+use super::model::{Model, ModelOutcome};
 use super::*;
 use crate::limits::{Limits, limits, set_limits};
 use proptest::prelude::*;
@@ -23,10 +23,10 @@ use std::collections::{BTreeMap, BTreeSet};
 enum Step {
     Request {
         who: usize,
-        pick: Pick,
+        choice: OpChoice,
     },
     /// Sends an earlier frame again.
-    Again {
+    Resend {
         who: usize,
         back: usize,
     },
@@ -53,13 +53,13 @@ enum Step {
     /// The player answers something itself, if it can.
     Local {
         who: usize,
-        pick: Pick,
+        choice: OpChoice,
     },
 }
 
 /// Random choices, from which an operation on what there is can be made.
 #[derive(Clone, Debug)]
-pub struct Pick {
+pub struct OpChoice {
     what: u8,
     dirs: (usize, usize),
     names: (usize, usize),
@@ -68,28 +68,28 @@ pub struct Pick {
     len: u32,
 }
 
-pub fn picks() -> impl Strategy<Value = Pick> {
+pub fn op_choices() -> impl Strategy<Value = OpChoice> {
     (0..31_u8, (any::<usize>(), any::<usize>()), (0..4_usize, 0..4_usize), any::<usize>(), 0..60_u64, 1..30_u32)
-        .prop_map(|(what, dirs, names, ino, offset, len)| Pick { what, dirs, names, ino, offset, len })
+        .prop_map(|(what, dirs, names, ino, offset, len)| OpChoice { what, dirs, names, ino, offset, len })
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let who = || 0..2_usize;
     let step = prop_oneof![
-        20 => (who(), picks()).prop_map(|(who, pick)| Step::Request { who, pick }),
-        2 => (who(), 0..6_usize).prop_map(|(who, back)| Step::Again { who, back }),
+        20 => (who(), op_choices()).prop_map(|(who, choice)| Step::Request { who, choice }),
+        2 => (who(), 0..6_usize).prop_map(|(who, back)| Step::Resend { who, back }),
         1 => who().prop_map(|who| Step::Ahead { who }),
         4 => who().prop_map(|who| Step::See { who }),
         1 => who().prop_map(|who| Step::Lose { who }),
         4 => who().prop_map(|who| Step::Confirm { who }),
         2 => (100..12_000_u64).prop_map(|ms| Step::Tick { ms }),
         1 => Just(Step::Restart),
-        10 => (who(), picks()).prop_map(|(who, pick)| Step::Local { who, pick }),
+        10 => (who(), op_choices()).prop_map(|(who, choice)| Step::Local { who, choice }),
     ];
     prop::collection::vec(step, 1..120)
 }
 
-impl Pick {
+impl OpChoice {
     /// The operation, and its payload.
     pub fn op(&self, dirs: &[Ino], files: &[Ino]) -> (Op, Vec<u8>) {
         const NAMES: [&str; 4] = ["a", "b", "c", "d"];
@@ -155,13 +155,13 @@ struct Sent {
     record: Bytes,
     op: Op,
     at: LogTime,
-    answered: bool,
+    has_reply: bool,
 }
 
 /// What a player has answered itself and not sent.
-struct Owed {
+struct LocalChange {
     op: Op,
-    result: Result<Seen, Refusal>,
+    result: Result<ModelOutcome, Refusal>,
 }
 
 /// A change that waits in the machine.
@@ -172,11 +172,11 @@ struct QueuedChange {
     offset: u64,
 }
 
-struct Player {
+struct ModelClient {
     client: Client,
     /// What it may answer for itself.
     delegated: BTreeSet<Promise>,
-    owed: Vec<Owed>,
+    unsent: Vec<LocalChange>,
     /// What it has answered itself was not taken: nothing of it is any more.
     is_fenced: bool,
     /// Numbers for what it makes itself.
@@ -191,10 +191,10 @@ struct Player {
     invalidated: BTreeMap<Promise, Position>,
     /// Answers from before this are not cached.
     not_before: Position,
-    relied_until: LogTime,
+    lease_end: LogTime,
 }
 
-impl Player {
+impl ModelClient {
     fn forget_all(&mut self, at: Position) {
         self.attrs.clear();
         self.names.clear();
@@ -203,7 +203,7 @@ impl Player {
 
     /// Whether a change of its own is on its way.
     fn is_changing(&self) -> bool {
-        self.sent.iter().any(|sent| !sent.answered && sent.op.is_change())
+        self.sent.iter().any(|sent| !sent.has_reply && sent.op.is_change())
     }
 
     /// All pushes up to this one count as seen, since nothing is cached any more.
@@ -232,7 +232,7 @@ impl Player {
     }
 
     /// Caches what an answer shows, as far as it is promised.
-    fn learn(&mut self, op: &Op, reply: &Answer) {
+    fn cache_reply(&mut self, op: &Op, reply: &Answer) {
         let fresh = |lease: &Promise| {
             reply.granted.contains(lease)
                 && reply.at >= self.not_before
@@ -290,28 +290,28 @@ fn shown_names(op: &Op, reply: &Answer) -> Vec<((Ino, Name), Option<Ino>)> {
     }
 }
 
-struct Play {
+struct Scenario {
     world: World,
     model: Model,
-    players: Vec<Player>,
+    mounts: Vec<ModelClient>,
     /// By player, number and offset of the record that was executed.
-    expected: BTreeMap<(usize, u64, u64), Result<Seen, Refusal>>,
+    expected: BTreeMap<(usize, u64, u64), Result<ModelOutcome, Refusal>>,
     /// What waits, by its order; and how what has waited must have ended.
     waits: BTreeMap<u64, QueuedChange>,
-    outcomes: BTreeMap<(usize, u64), Result<Seen, Refusal>>,
+    outcomes: BTreeMap<(usize, u64), Result<ModelOutcome, Refusal>>,
 }
 
 /// Inodes that a player may make itself.
 const OWN_INODES: u32 = 64;
 
-impl Play {
-    fn new(ids: [u8; 2]) -> Play {
+impl Scenario {
+    fn new(ids: [u8; 2]) -> Scenario {
         let mut world = World::new();
-        let players = ids
-            .map(|id| Player {
+        let mounts = ids
+            .map(|id| ModelClient {
                 client: world.open(id),
                 delegated: BTreeSet::new(),
-                owed: Vec::new(),
+                unsent: Vec::new(),
                 is_fenced: false,
                 inodes: Vec::new(),
                 sent: Vec::new(),
@@ -322,101 +322,101 @@ impl Play {
                 names: BTreeMap::new(),
                 invalidated: BTreeMap::new(),
                 not_before: Position::default(),
-                relied_until: LogTime(0),
+                lease_end: LogTime(0),
             })
             .into();
         let (expected, waits, outcomes) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        let mut play = Play { world, model: Model::new(), players, expected, waits, outcomes };
+        let mut scenario = Scenario { world, model: Model::new(), mounts, expected, waits, outcomes };
         for who in 0..ids.len() {
-            play.request(who, Op::Session(SessionOp::Inodes { count: OWN_INODES }), &[]);
+            scenario.request(who, Op::Session(SessionOp::Inodes { count: OWN_INODES }), &[]);
             let first = 2 + u64::from(OWN_INODES) * who as u64;
-            play.players[who].inodes = (0..u64::from(OWN_INODES)).map(|n| Ino::new(NAMESPACE, first + n)).collect();
-            play.model.give_inodes(OWN_INODES);
+            scenario.mounts[who].inodes = (0..u64::from(OWN_INODES)).map(|n| Ino::new(NAMESPACE, first + n)).collect();
+            scenario.model.give_inodes(OWN_INODES);
         }
-        play
+        scenario
     }
 
     fn step(&mut self, step: &Step) {
         match step {
-            Step::Request { who, pick } => {
-                let (op, payload) = pick.op(&self.model.inodes(true), &self.model.inodes(false));
+            Step::Request { who, choice } => {
+                let (op, payload) = choice.op(&self.model.inodes(true), &self.model.inodes(false));
                 self.request(*who, op, &payload);
             }
-            Step::Again { who, back } => self.again(*who, *back),
+            Step::Resend { who, back } => self.resend(*who, *back),
             Step::Ahead { who } => {
-                let client = &self.players[*who].client;
+                let client = &self.mounts[*who].client;
                 let record = self.world.sealed(client, client.number + 2, lookup(ROOT, "a"), &[]);
                 let effects = self.world.effects(&record);
-                let reply = replies(&effects, self.players[*who].client.id).remove(0).1;
-                let expected = RequestNo(self.players[*who].client.number + 1);
+                let reply = replies(&effects, self.mounts[*who].client.id).remove(0).1;
+                let expected = RequestNo(self.mounts[*who].client.number + 1);
                 assert_eq!(reply.result, Ok(Outcome::Gap { expected }));
             }
             Step::See { who } => {
-                let player = &mut self.players[*who];
-                for (number, body) in std::mem::take(&mut player.arrived) {
-                    player.see(number, &body);
+                let mount = &mut self.mounts[*who];
+                for (number, body) in std::mem::take(&mut mount.arrived) {
+                    mount.see(number, &body);
                 }
             }
-            Step::Lose { who } => self.players[*who].arrived.clear(),
+            Step::Lose { who } => self.mounts[*who].arrived.clear(),
             Step::Confirm { who } => {
-                let pushes = std::mem::take(&mut self.players[*who].to_confirm);
+                let pushes = std::mem::take(&mut self.mounts[*who].to_confirm);
                 self.request(*who, Op::Session(SessionOp::Confirm { pushes }), &[]);
             }
             Step::Tick { ms } => {
                 self.pass(*ms);
-                for who in 0..self.players.len() {
-                    let last = self.players[who].sent.last().map_or(LogTime(0), |sent| sent.at);
+                for who in 0..self.mounts.len() {
+                    let last = self.mounts[who].sent.last().map_or(LogTime(0), |sent| sent.at);
                     if self.world.machine.log_time() >= last.plus_ms(40_000) {
                         self.request(who, Op::Session(SessionOp::Renew), &[]);
                     }
                 }
             }
             Step::Restart => self.world.restart(),
-            Step::Local { who, pick } => self.answer_itself(*who, pick),
+            Step::Local { who, choice } => self.complete_locally(*who, choice),
         }
     }
 
     /// Answers for what it is delegated, as a mount would: what it is about is all its own, and it is not waiting for
     /// an answer about it.
-    fn answer_itself(&mut self, who: usize, pick: &Pick) {
+    fn complete_locally(&mut self, who: usize, choice: &OpChoice) {
         let now = self.world.machine.log_time();
-        let player = &self.players[who];
-        if now >= player.relied_until || player.sent.iter().any(|sent| !sent.answered) {
+        let mount = &self.mounts[who];
+        if now >= mount.lease_end || mount.sent.iter().any(|sent| !sent.has_reply) {
             return;
         }
-        for (_, other) in self.players.iter().enumerate().filter(|(other, _)| *other != who) {
-            let relies = |lease: &Promise| now < other.relied_until && player.delegated.contains(lease);
+        for (_, other) in self.mounts.iter().enumerate().filter(|(other, _)| *other != who) {
+            let relies = |lease: &Promise| now < other.lease_end && mount.delegated.contains(lease);
             assert!(!other.attrs.values().any(|(_, cover, _)| relies(cover)), "another relies on what is delegated");
             assert!(!other.names.keys().any(|(dir, _)| relies(&Promise::Dir(*dir))), "another relies on it");
         }
-        let mut model = self.with_owed(who);
-        let (mut op, payload) = pick.op(&model.inodes(true), &model.inodes(false));
-        let is_own = |dir: &Ino| player.delegated.contains(&Promise::Dir(*dir));
+        let mut model = self.with_unsent(who);
+        let (mut op, payload) = choice.op(&model.inodes(true), &model.inodes(false));
+        let is_own = |dir: &Ino| mount.delegated.contains(&Promise::Dir(*dir));
         // It knows what stands there by having been shown it, for which it was asked back from whoever was at work there.
-        let id = player.client.id;
+        let id = mount.client.id;
         let is_left =
             |lease: Promise| self.world.machine.clients.sessions.delegated().holder(&lease).is_none_or(|of| of == id);
         let is_shown = |ino: &Ino| is_left(Promise::Content(*ino)) && is_left(Promise::Dir(*ino));
-        let is_its_file = |ino: &Ino| player.delegated.contains(&model.covering_lease(*ino)) && is_shown(ino);
+        let is_own_file = |ino: &Ino| mount.delegated.contains(&model.covering_lease(*ino)) && is_shown(ino);
         let may = payload.is_empty()
             && match &op {
                 Op::Upload(Upload::Create { dir, name, .. }) => {
                     let is_free = model.named(*dir, name).is_none_or(|ino| is_shown(&ino));
-                    is_own(dir) && is_free && !player.inodes.is_empty()
+                    is_own(dir) && is_free && !mount.inodes.is_empty()
                 }
-                Op::Upload(Upload::Setattr { ino, .. }) => is_its_file(ino),
+                Op::Upload(Upload::Setattr { ino, .. }) => is_own_file(ino),
                 Op::Upload(Upload::Link { ino, dir, name }) => {
                     let is_free = model.named(*dir, name).is_none_or(|ino| is_shown(&ino));
-                    is_own(dir) && is_free && is_its_file(ino)
+                    is_own(dir) && is_free && is_own_file(ino)
                 }
                 Op::Delete(Delete::Unlink { dir, name }) => {
-                    is_own(dir) && model.named(*dir, name).is_none_or(|ino| is_its_file(&ino))
+                    is_own(dir) && model.named(*dir, name).is_none_or(|ino| is_own_file(&ino))
                 }
                 Op::Upload(Upload::Rename { from_dir, from, to_dir, to, .. }) => {
                     // Of directories that are moved elsewhere or replaced more is looked at.
                     let is_file = |ino: &Ino| model.covering_lease(*ino) != Promise::Dir(*ino);
                     let fits = |dir: &Ino, name, dirs: bool| {
-                        model.named(*dir, name).is_none_or(|ino| is_its_file(&ino) && (dirs || is_file(&ino)))
+                        model.named(*dir, name).is_none_or(|ino| is_own_file(&ino) && (dirs || is_file(&ino)))
                     };
                     is_own(from_dir)
                         && is_own(to_dir)
@@ -429,49 +429,49 @@ impl Play {
             return;
         }
         if let Op::Upload(Upload::Create { new, .. }) = &mut op {
-            new.ino = self.players[who].inodes.pop();
+            new.ino = self.mounts[who].inodes.pop();
         }
         let result = model.execute(&op, 0);
-        let player = &mut self.players[who];
+        let mount = &mut self.mounts[who];
         // Where it will stand is not known, and it is newer than all that is known here.
-        player.attrs.clear();
-        player.names.clear();
-        if let (Op::Upload(Upload::Create { new, .. }), Ok(Seen::Entry(_))) = (&op, &result)
+        mount.attrs.clear();
+        mount.names.clear();
+        if let (Op::Upload(Upload::Create { new, .. }), Ok(ModelOutcome::Entry(_))) = (&op, &result)
             && new.kind == FileKind::Dir
         {
-            player.delegated.extend(new.ino.map(Promise::Dir));
+            mount.delegated.extend(new.ino.map(Promise::Dir));
         }
         // What is refused is not sent.
         if result.is_ok() {
-            player.owed.push(Owed { op, result });
+            mount.unsent.push(LocalChange { op, result });
         }
     }
 
     /// What this player sees: what has been executed, and what it has answered itself.
-    fn with_owed(&self, who: usize) -> Model {
+    fn with_unsent(&self, who: usize) -> Model {
         let mut model = self.model.clone();
-        for owed in &self.players[who].owed {
-            let _ = model.execute(&owed.op, 0);
+        for unsent in &self.mounts[who].unsent {
+            let _ = model.execute(&unsent.op, 0);
         }
         model
     }
 
     /// Sends what the player has answered itself.
-    fn send_owed(&mut self, who: usize) {
+    fn send_unsent(&mut self, who: usize) {
         let mut is_revoked = false;
-        let owed = std::mem::take(&mut self.players[who].owed);
+        let unsent = std::mem::take(&mut self.mounts[who].unsent);
         // All in one record, or each in its own.
-        let together = if self.offset().is_multiple_of(2) { owed.len().max(1) } else { 1 };
-        for owed in owed.chunks(together) {
+        let together = if self.offset().is_multiple_of(2) { unsent.len().max(1) } else { 1 };
+        for unsent in unsent.chunks(together) {
             let (offset, at) = (self.offset(), self.world.machine.log_time());
-            let id = self.players[who].client.id;
+            let id = self.mounts[who].client.id;
             is_revoked |= self.world.machine.clients.sessions.has_lost_delegations(id);
             let mut frames = Vec::new();
-            for Owed { op, result } in owed {
-                let player = &mut self.players[who];
-                let record = self.world.sealed_local(&mut player.client, op.clone());
+            for LocalChange { op, result } in unsent {
+                let mount = &mut self.mounts[who];
+                let record = self.world.sealed_local(&mut mount.client, op.clone());
                 frames.push(record.clone());
-                player.sent.push(Sent { record, op: op.clone(), at, answered: false });
+                mount.sent.push(Sent { record, op: op.clone(), at, has_reply: false });
                 let done = match is_revoked {
                     true => Err(Refusal::NotDelegated),
                     false => {
@@ -479,19 +479,19 @@ impl Play {
                         result.clone()
                     }
                 };
-                self.expected.insert((who, player.client.number, offset), done);
+                self.expected.insert((who, mount.client.number, offset), done);
             }
             let effects = self.world.effects(&join(&frames));
             let place = Position { epoch: Epoch(1), partition: PARTITION, offset, index: 0 };
-            self.players[who].forget_all(place.of_frame(frames.len() as u8 - 1));
+            self.mounts[who].forget_all(place.of_frame(frames.len() as u8 - 1));
             let waiting = |frame: usize| self.world.machine.is_waiting(place.of_frame(frame as u8));
             assert!(!(0..frames.len()).any(waiting), "what is its own waits for nobody");
             self.resume_queued();
             self.take(effects);
         }
         if is_revoked {
-            self.players[who].is_fenced = true;
-            self.players[who].delegated.clear();
+            self.mounts[who].is_fenced = true;
+            self.mounts[who].delegated.clear();
             self.request(who, Op::Session(SessionOp::Undelegated), &[]);
         }
     }
@@ -515,19 +515,19 @@ impl Play {
     }
 
     /// Executes something for a player. For others it must be as if what they have answered themselves had been sent.
-    fn execute(&mut self, who: usize, op: &Op, offset: u64) -> Result<Seen, Refusal> {
-        let seen_by = |player: &(usize, &Player)| {
-            player.0 != who
-                && !player.1.owed.is_empty()
-                && !self.world.machine.clients.sessions.has_lost_delegations(player.1.client.id)
+    fn execute(&mut self, who: usize, op: &Op, offset: u64) -> Result<ModelOutcome, Refusal> {
+        let seen_by = |mount: &(usize, &ModelClient)| {
+            mount.0 != who
+                && !mount.1.unsent.is_empty()
+                && !self.world.machine.clients.sessions.has_lost_delegations(mount.1.client.id)
         };
-        let others: Vec<usize> = self.players.iter().enumerate().filter(seen_by).map(|(other, _)| other).collect();
-        let seen: Vec<_> = others.into_iter().map(|other| self.with_owed(other).execute(op, offset)).collect();
+        let others: Vec<usize> = self.mounts.iter().enumerate().filter(seen_by).map(|(other, _)| other).collect();
+        let seen: Vec<_> = others.into_iter().map(|other| self.with_unsent(other).execute(op, offset)).collect();
         let result = self.model.execute(op, offset);
         for seen in seen {
             assert_eq!(
-                seen.map(Seen::leased),
-                result.clone().map(Seen::leased),
+                seen.map(ModelOutcome::leased),
+                result.clone().map(ModelOutcome::leased),
                 "{op:?} does not see what was answered"
             );
         }
@@ -536,24 +536,24 @@ impl Play {
 
     /// A request has been applied: it has been executed, or waits, or has waited for a moment.
     fn applied(&mut self, who: usize, number: u64, op: &Op, offset: u64, effects: &[Effect]) {
-        let id = self.players[who].client.id;
-        let told = replies(effects, id).into_iter().find(|(of, _)| of.0 == number).map(|(_, reply)| reply);
+        let id = self.mounts[who].client.id;
+        let received = replies(effects, id).into_iter().find(|(of, _)| of.0 == number).map(|(_, reply)| reply);
         let mut waiting = self.world.machine.clients.queue.waiting().iter();
         let order = waiting.find(|(_, waiting)| (waiting.to.session, waiting.to.number.0) == (id, number));
         let order = order.map(|(order, _)| *order);
-        let result = match (order, told.is_some_and(|reply| reply.is_waiting())) {
+        let result = match (order, received.is_some_and(|reply| reply.is_waiting())) {
             (Some(order), _) => {
                 self.waits.entry(order).or_insert_with(|| QueuedChange { who, number, op: op.clone(), offset });
-                Ok(Seen::Other)
+                Ok(ModelOutcome::Other)
             }
             (None, true) => {
                 let result = if op.is_change() { self.execute(who, op, offset) } else { Err(Refusal::Again) };
                 self.outcomes.entry((who, number)).or_insert(result);
-                Ok(Seen::Other)
+                Ok(ModelOutcome::Other)
             }
             // It comes again, and what was sent since would show.
-            _ if matches!(op, Op::View(_)) && number < self.players[who].client.number => Err(Refusal::Again),
-            _ if self.players[who].is_fenced && !matches!(op, Op::Session(_)) => Err(Refusal::NotDelegated),
+            _ if matches!(op, Op::View(_)) && number < self.mounts[who].client.number => Err(Refusal::Again),
+            _ if self.mounts[who].is_fenced && !matches!(op, Op::Session(_)) => Err(Refusal::NotDelegated),
             _ => self.execute(who, op, offset),
         };
         self.expected.insert((who, number, offset), result);
@@ -565,34 +565,34 @@ impl Play {
     }
 
     fn request(&mut self, who: usize, op: Op, payload: &[u8]) {
-        self.send_owed(who);
+        self.send_unsent(who);
         let (offset, at) = (self.offset(), self.world.machine.log_time());
-        let player = &mut self.players[who];
+        let mount = &mut self.mounts[who];
         // An own change is learnt from its answer; and what has once lapsed is not
         // promised again by speaking again.
-        if op.is_change() || at >= player.relied_until {
-            player.forget_all(Position { epoch: Epoch(1), partition: PARTITION, offset, index: 0 });
+        if op.is_change() || at >= mount.lease_end {
+            mount.forget_all(Position { epoch: Epoch(1), partition: PARTITION, offset, index: 0 });
         }
-        if at >= player.relied_until && !player.delegated.is_empty() && op != Op::Session(SessionOp::Undelegated) {
-            player.delegated.clear();
+        if at >= mount.lease_end && !mount.delegated.is_empty() && op != Op::Session(SessionOp::Undelegated) {
+            mount.delegated.clear();
             self.request(who, Op::Session(SessionOp::Undelegated), &[]);
             return self.request(who, op, payload);
         }
-        let number = player.client.number + 1;
-        let mut client = player.client.clone();
+        let number = mount.client.number + 1;
+        let mut client = mount.client.clone();
         let effects = self.world.send_with(&mut client, op.clone(), payload);
-        let player = &mut self.players[who];
-        player.sent.push(Sent { record: client.last.clone(), op: op.clone(), at, answered: false });
-        player.client = client;
+        let mount = &mut self.mounts[who];
+        mount.sent.push(Sent { record: client.last.clone(), op: op.clone(), at, has_reply: false });
+        mount.client = client;
         self.applied(who, number, &op, offset, &effects);
         self.take(effects);
     }
 
-    fn again(&mut self, who: usize, back: usize) {
+    fn resend(&mut self, who: usize, back: usize) {
         let offset = self.offset();
-        let player = &self.players[who];
-        let Some(index) = player.sent.len().checked_sub(1 + back) else { return };
-        let sent = &player.sent[index];
+        let mount = &self.mounts[who];
+        let Some(index) = mount.sent.len().checked_sub(1 + back) else { return };
+        let sent = &mount.sent[index];
         let (record, op) = (sent.record.clone(), sent.op.clone());
         let effects = self.world.effects(&record);
         if !op.is_change() {
@@ -605,17 +605,18 @@ impl Play {
     /// What leaves the machine reaches the players.
     fn take(&mut self, effects: Vec<Effect>) {
         for effect in effects {
-            let who_is =
-                |id: SessionId| self.players.iter().position(|player| player.client.id == id).expect("a player");
+            let who_is = |id: SessionId| self.mounts.iter().position(|mount| mount.client.id == id).expect("a player");
             match effect {
                 Effect::Push { to, number, body } => {
                     let who = who_is(to.session);
                     if let Push::Outcome { number, result } = &body.push {
                         self.ended(who, number.0, body.at, result);
                     }
-                    self.players[who].arrived.push((number, body));
+                    self.mounts[who].arrived.push((number, body));
                 }
-                Effect::Answer { to, number, answer: reply, .. } => self.answered(who_is(to.session), number.0, &reply),
+                Effect::Answer { to, number, answer: reply, .. } => {
+                    self.receive_reply(who_is(to.session), number.0, &reply)
+                }
                 Effect::SessionOver { session } => panic!("{session} is over"),
                 _ => {}
             }
@@ -625,39 +626,39 @@ impl Play {
     /// A request that waited has ended.
     fn ended(&mut self, who: usize, number: u64, at: Position, result: &Result<Outcome, Refusal>) {
         let expected = &self.outcomes[&(who, number)];
-        assert_eq!(&result.as_ref().map(Seen::of).map_err(|refusal| *refusal), expected);
+        assert_eq!(&result.as_ref().map(ModelOutcome::of).map_err(|refusal| *refusal), expected);
         let reply = Answer { at, pushed: PushNo(0), result: result.clone(), granted: vec![], delegated: vec![] };
-        self.shows(who, number, &reply);
-        self.players[who].sent[number as usize - 1].answered = true;
+        self.assert_coherent(who, number, &reply);
+        self.mounts[who].sent[number as usize - 1].has_reply = true;
     }
 
     /// An answer leaves: nobody else may still rely on something else.
-    fn shows(&self, who: usize, number: u64, reply: &Answer) -> Op {
+    fn assert_coherent(&self, who: usize, number: u64, reply: &Answer) -> Op {
         let now = self.world.machine.log_time();
-        let op = self.players[who].sent.get(number as usize - 1).map(|sent| sent.op.clone());
+        let op = self.mounts[who].sent.get(number as usize - 1).map(|sent| sent.op.clone());
         let op = op.expect("answers follow requests");
-        for (other, player) in self.players.iter().enumerate() {
-            if other != who && now < player.relied_until {
-                player.must_not_rely_on_less(&op, reply);
+        for (other, mount) in self.mounts.iter().enumerate() {
+            if other != who && now < mount.lease_end {
+                mount.assert_not_stale(&op, reply);
             }
         }
         op
     }
 
-    fn answered(&mut self, who: usize, number: u64, reply: &Answer) {
+    fn receive_reply(&mut self, who: usize, number: u64, reply: &Answer) {
         let expected = &self.expected[&(who, number, reply.at.offset)];
-        assert_eq!(&reply.result.as_ref().map(Seen::of).map_err(|refusal| *refusal), expected);
-        let op = (!reply.is_waiting()).then(|| self.shows(who, number, reply));
-        let player = &mut self.players[who];
-        let sent = &mut player.sent[number as usize - 1];
-        sent.answered |= op.is_some();
-        player.relied_until = player.relied_until.max(sent.at.plus_ms(10_000));
-        if reply.pushed.0 > player.seen {
-            player.catch_up(reply.pushed.0, reply.at);
+        assert_eq!(&reply.result.as_ref().map(ModelOutcome::of).map_err(|refusal| *refusal), expected);
+        let op = (!reply.is_waiting()).then(|| self.assert_coherent(who, number, reply));
+        let mount = &mut self.mounts[who];
+        let sent = &mut mount.sent[number as usize - 1];
+        sent.has_reply |= op.is_some();
+        mount.lease_end = mount.lease_end.max(sent.at.plus_ms(10_000));
+        if reply.pushed.0 > mount.seen {
+            mount.catch_up(reply.pushed.0, reply.at);
         }
         // What an own change that is on its way may concern is not answered for from what is known.
-        if let Some(op) = op.filter(|_| !player.is_changing()) {
-            player.learn(&op, reply);
+        if let Some(op) = op.filter(|_| !mount.is_changing()) {
+            mount.cache_reply(&op, reply);
         }
     }
 
@@ -673,54 +674,54 @@ impl Play {
     /// Lets everything come to rest, and checks what must then be true.
     fn finish(mut self) {
         self.pass(11_000);
-        for player in &self.players {
-            assert!(player.sent.iter().all(|sent| sent.answered), "every request is answered in the end");
+        for mount in &self.mounts {
+            assert!(mount.sent.iter().all(|sent| sent.has_reply), "every request is answered in the end");
         }
         self.world.assert_replayable();
         super::audit::audit(&self.world);
     }
 }
 
-impl Player {
+impl ModelClient {
     /// Another player is shown this, so nothing older may still be believed here.
-    fn must_not_rely_on_less(&self, op: &Op, reply: &Answer) {
+    fn assert_not_stale(&self, op: &Op, reply: &Answer) {
         for attr in shown_attrs(reply) {
-            if let Some((believed, cover, at)) = self.attrs.get(&attr.ino) {
-                assert!(*at >= reply.at || *believed == attr, "{believed:?} under {cover:?} is over: {attr:?}");
+            if let Some((cached, cover, at)) = self.attrs.get(&attr.ino) {
+                assert!(*at >= reply.at || *cached == attr, "{cached:?} under {cover:?} is over: {attr:?}");
             }
         }
         for (place, ino) in shown_names(op, reply) {
-            if let Some((believed, at)) = self.names.get(&place) {
-                assert!(*at >= reply.at || *believed == ino, "{place:?} is no longer {believed:?} but {ino:?}");
+            if let Some((cached, at)) = self.names.get(&place) {
+                assert!(*at >= reply.at || *cached == ino, "{place:?} is no longer {cached:?} but {ino:?}");
             }
         }
     }
 }
 
-fn play(ids: [u8; 2], steps: &[Step]) {
+fn run_scenario(ids: [u8; 2], steps: &[Step]) {
     set_limits(Limits { cut_at_once: 2, ..limits() });
-    let mut play = Play::new(ids);
+    let mut scenario = Scenario::new(ids);
     for step in steps {
-        play.step(step);
+        scenario.step(step);
     }
-    play.finish();
+    scenario.finish();
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_play_keeps_its_promises(steps in steps()) {
-        play([1, 2], &steps);
+    fn random_scenarios_keep_caches_coherent(steps in steps()) {
+        run_scenario([1, 2], &steps);
     }
 
     #[test]
-    fn every_play_keeps_what_it_answers_itself(steps in steps()) {
-        play([DELEGABLE, DELEGABLE + 1], &steps);
+    fn random_scenarios_keep_the_local_changes_of_two_mounts(steps in steps()) {
+        run_scenario([DELEGABLE, DELEGABLE + 1], &steps);
     }
 
     #[test]
-    fn every_play_keeps_what_one_answers_itself(steps in steps()) {
-        play([1, DELEGABLE], &steps);
+    fn random_scenarios_keep_the_local_changes_of_one_mount(steps in steps()) {
+        run_scenario([1, DELEGABLE], &steps);
     }
 }

@@ -3,7 +3,7 @@
 use super::*;
 
 /// A session with a file, its successor, another one, and what the first had heard of before that did anything.
-fn left() -> (World, Client, Client, Ino, Position) {
+fn replaced_session() -> (World, Client, Client, Ino, Position) {
     let mut world = World::new();
     let mut first = world.open(1);
     let file = world.mkfile(&mut first, ROOT, "f");
@@ -17,7 +17,7 @@ fn left() -> (World, Client, Client, Ino, Position) {
 }
 
 impl World {
-    pub fn send_again(&mut self, client: &mut Client, seen: Position, op: Op, payload: &[u8]) -> Vec<Effect> {
+    pub fn send_replay(&mut self, client: &mut Client, seen: Position, op: Op, payload: &[u8]) -> Vec<Effect> {
         client.number += 1;
         let request = Request { seen: Some(seen), ..Request::bare(Acked::default(), self.now(), op) };
         client.last = self.sealed_request(client, client.number, &request, payload);
@@ -25,9 +25,9 @@ impl World {
         self.effects(&record)
     }
 
-    fn again(&mut self, client: &mut Client, seen: Position, op: Op) -> Result<Outcome, Refusal> {
+    fn replay(&mut self, client: &mut Client, seen: Position, op: Op) -> Result<Outcome, Refusal> {
         let payload: &[u8] = if matches!(op, Op::Upload(Upload::Write { .. })) { b"old" } else { &[] };
-        let effects = self.send_again(client, seen, op, payload);
+        let effects = self.send_replay(client, seen, op, payload);
         reply_of(&effects, client).expect("answered at once").result
     }
 }
@@ -41,68 +41,73 @@ fn append(ino: Ino) -> Op {
 }
 
 #[test]
-fn what_only_its_own_sessions_have_changed_it_changes_again() {
-    let (mut world, mut back, _, file, seen) = left();
+fn a_replay_does_not_conflict_with_its_own_sessions() {
+    let (mut world, mut successor, _, file, seen) = replaced_session();
     for op in [write(file, 0, 3, 3), truncate(file, 1), unlink(ROOT, "f")] {
-        assert!(world.again(&mut back, seen, op.clone()).is_ok(), "{op:?}");
+        assert!(world.replay(&mut successor, seen, op.clone()).is_ok(), "{op:?}");
     }
     world.assert_replayable();
 }
 
 /// Each sleep of a laptop is one.
 #[test]
-fn very_many_sessions_before_do_not_push_out_the_last_one() {
-    let (mut world, mut first, _, file, _) = left();
+fn a_full_lineage_keeps_the_newest_predecessor() {
+    let (mut world, mut first, _, file, _) = replaced_session();
     for id in 10..80 {
         let ticket = world.ticket(id);
         first = world.open_ticket(&ticket, &[first.id]);
     }
     let (seen, ticket) = (world.last_position(), world.ticket(80));
     let mut second = world.open_ticket(&ticket, &[first.id]);
-    world.again(&mut second, seen, write(file, 0, 3, 3)).expect("nobody else has changed it");
+    world.replay(&mut second, seen, write(file, 0, 3, 3)).expect("nobody else has changed it");
     let ticket = world.ticket(81);
     let mut third = world.open_ticket(&ticket, &[first.id, second.id]);
-    world.again(&mut third, seen, write(file, 3, 3, 3)).expect("nobody else has changed it");
+    world.replay(&mut third, seen, write(file, 3, 3, 3)).expect("nobody else has changed it");
 }
 
 /// As what the first session may have done.
-fn again_after(world: &World, seen: Position, op: Op) -> Request {
+fn possibly_applied_replay(world: &World, seen: Position, op: Op) -> Request {
     let done_in = Some(SessionId([1; 16]));
     Request { seen: Some(seen), done_in, ..Request::bare(Acked::default(), world.now(), op) }
 }
 
 /// What is sent after a power cut may meet what was done before it, but not what was done since.
 #[test]
-fn what_may_have_been_done_before_follows_what_was_done_since() {
-    let (mut world, mut back, _, _, seen) = left();
-    let file = world.mkfile(&mut back, ROOT, "since");
+fn a_possibly_applied_change_may_follow_changes_of_later_sessions() {
+    let (mut world, mut successor, _, _, seen) = replaced_session();
+    let file = world.mkfile(&mut successor, ROOT, "since");
     let ticket = world.ticket(4);
-    let mut next = world.open_ticket(&ticket, &[back.id]);
+    let mut next = world.open_ticket(&ticket, &[successor.id]);
     next.number += 1;
-    let record = world.sealed_request(&next, next.number, &again_after(&world, seen, write(file, 0, 3, 3)), b"own");
+    let record =
+        world.sealed_request(&next, next.number, &possibly_applied_replay(&world, seen, write(file, 0, 3, 3)), b"own");
     let effects = world.effects(&record);
     assert!(reply_of(&effects, &next).expect("answered at once").result.is_ok());
 }
 
 /// After a power cut a journal may lack that its changes were sent, and that others followed.
 #[test]
-fn what_may_have_been_done_is_not_done_over_what_came_behind_it() {
-    let (mut world, mut back, _, file, seen) = left();
-    let before = world.getattr(&mut back, file);
+fn a_possibly_applied_change_does_not_overwrite_later_changes_of_its_session() {
+    let (mut world, mut successor, _, file, seen) = replaced_session();
+    let before = world.getattr(&mut successor, file);
     for op in [write(file, 0, 3, 3), append(file), truncate(file, 1), rename((ROOT, "f"), (ROOT, "g"))] {
-        back.number += 1;
-        let again = again_after(&world, seen, op);
-        let record = world.sealed_request(&back, back.number, &again, b"old");
+        successor.number += 1;
+        let replay = possibly_applied_replay(&world, seen, op);
+        let record = world.sealed_request(&successor, successor.number, &replay, b"old");
         let effects = world.effects(&record);
-        assert_eq!(reply_of(&effects, &back).expect("answered at once").result, Err(Refusal::Overtaken), "{again:?}");
+        assert_eq!(
+            reply_of(&effects, &successor).expect("answered at once").result,
+            Err(Refusal::Overtaken),
+            "{replay:?}"
+        );
     }
-    assert_eq!(world.getattr(&mut back, file), before);
+    assert_eq!(world.getattr(&mut successor, file), before);
 }
 
 #[test]
-fn what_somebody_else_has_changed_since_stays() {
-    let (mut world, mut back, mut other, file, seen) = left();
-    world.mkfile(&mut back, ROOT, "new");
+fn a_replay_does_not_undo_another_clients_change() {
+    let (mut world, mut successor, mut other, file, seen) = replaced_session();
+    world.mkfile(&mut successor, ROOT, "new");
     world.pass_ms(LEASE_MS);
     world.call_with(&mut other, write(file, 0, 5, 5), b"newer").expect("written");
     let theirs = world.getattr(&mut other, file);
@@ -113,89 +118,89 @@ fn what_somebody_else_has_changed_since_stays() {
         rename((ROOT, "f"), (ROOT, "f~")),
         unlink(ROOT, "f"),
     ] {
-        assert_eq!(world.again(&mut back, seen, op.clone()), Err(Refusal::Overtaken), "{op:?}");
+        assert_eq!(world.replay(&mut successor, seen, op.clone()), Err(Refusal::Overtaken), "{op:?}");
     }
     assert_eq!(world.getattr(&mut other, file), theirs);
     // What only adds undoes nothing, and does not make it the session's own.
     world.pass_ms(LEASE_MS);
-    assert!(world.again(&mut back, seen, append(file)).is_ok());
-    assert_eq!(world.again(&mut back, seen, truncate(file, 0)), Err(Refusal::Overtaken));
+    assert!(world.replay(&mut successor, seen, append(file)).is_ok());
+    assert_eq!(world.replay(&mut successor, seen, truncate(file, 0)), Err(Refusal::Overtaken));
     // With that known it is as good as any change.
     let known = world.last_position();
-    assert!(world.again(&mut back, known, write(file, 0, 3, 3)).is_ok());
+    assert!(world.replay(&mut successor, known, write(file, 0, 3, 3)).is_ok());
     world.assert_replayable();
 }
 
 /// The content is older than all of this, and the name stands for it since.
 #[test]
-fn what_somebody_else_has_put_in_its_place_stays() {
-    let (mut world, mut back, mut other, _, _) = left();
+fn a_replayed_unlink_spares_a_file_that_another_client_renamed_there() {
+    let (mut world, mut successor, mut other, _, _) = replaced_session();
     world.mkfile(&mut other, ROOT, "old");
     let seen = world.last_position();
     world.call(&mut other, rename((ROOT, "old"), (ROOT, "f"))).expect("renamed");
-    assert_eq!(world.again(&mut back, seen, unlink(ROOT, "f")), Err(Refusal::Overtaken));
+    assert_eq!(world.replay(&mut successor, seen, unlink(ROOT, "f")), Err(Refusal::Overtaken));
     world.assert_replayable();
 }
 
 #[test]
-fn what_may_have_been_copied_stays_where_the_copy_was_refused() {
-    let (mut world, mut back, mut other, _, seen) = left();
-    world.mkfile(&mut back, ROOT, "g");
-    assert!(world.again(&mut back, seen, unlink(ROOT, "g")).is_ok());
+fn a_replayed_unlink_is_refused_after_a_refused_create() {
+    let (mut world, mut successor, mut other, _, seen) = replaced_session();
+    world.mkfile(&mut successor, ROOT, "g");
+    assert!(world.replay(&mut successor, seen, unlink(ROOT, "g")).is_ok());
     world.pass_ms(LEASE_MS);
     world.mkfile(&mut other, ROOT, "copy");
-    assert_eq!(world.again(&mut back, seen, create(ROOT, "copy", FileKind::File)), Err(Refusal::Exists));
-    assert_eq!(world.again(&mut back, seen, unlink(ROOT, "f")), Err(Refusal::NotWithoutEarlier));
+    assert_eq!(world.replay(&mut successor, seen, create(ROOT, "copy", FileKind::File)), Err(Refusal::Exists));
+    assert_eq!(world.replay(&mut successor, seen, unlink(ROOT, "f")), Err(Refusal::NotWithoutEarlier));
     world.pass_ms(LEASE_MS);
     let later = world.last_position();
     // So it is for whoever comes after it. What is removed later has nothing to do with that.
     let ticket = world.ticket(4);
-    let mut next = world.open_ticket(&ticket, &[back.id]);
-    assert_eq!(world.again(&mut next, seen, unlink(ROOT, "f")), Err(Refusal::NotWithoutEarlier));
-    assert!(world.again(&mut next, later, unlink(ROOT, "f")).is_ok());
+    let mut next = world.open_ticket(&ticket, &[successor.id]);
+    assert_eq!(world.replay(&mut next, seen, unlink(ROOT, "f")), Err(Refusal::NotWithoutEarlier));
+    assert!(world.replay(&mut next, later, unlink(ROOT, "f")).is_ok());
     world.assert_replayable();
 }
 
 #[test]
-fn a_copy_is_not_made_of_what_somebody_else_has_changed_since() {
-    let (mut world, mut back, mut other, file, seen) = left();
-    let to = world.mkfile(&mut back, ROOT, "copy");
+fn a_replayed_clone_is_refused_if_its_source_has_changed() {
+    let (mut world, mut successor, mut other, file, seen) = replaced_session();
+    let to = world.mkfile(&mut successor, ROOT, "copy");
     let from = proto::message::Range { ino: file, offset: 0, len: 3 };
     let copy = Op::Upload(Upload::Clone { from, to, to_offset: 0 });
     world.pass_ms(LEASE_MS);
     for (harmless, payload) in [(chmod(file, 0o600), &b""[..]), (append(file), b"new")] {
         world.call_with(&mut other, harmless, payload).expect("is done");
         world.pass_ms(LEASE_MS);
-        assert!(world.again(&mut back, seen, copy.clone()).is_ok());
+        assert!(world.replay(&mut successor, seen, copy.clone()).is_ok());
         world.pass_ms(LEASE_MS);
     }
     world.call(&mut other, truncate(file, 0)).expect("is cut");
-    assert_eq!(world.again(&mut back, seen, copy), Err(Refusal::Overtaken));
+    assert_eq!(world.replay(&mut successor, seen, copy), Err(Refusal::Overtaken));
     world.assert_replayable();
 }
 
 /// `cp source new && mv new f`, where the copy cannot be made any more.
 #[test]
-fn what_was_not_filled_takes_no_files_place() {
-    let (mut world, mut back, _, _, seen) = left();
-    let new = entry(world.again(&mut back, seen, create(ROOT, "new", FileKind::File))).ino;
-    assert!(world.again(&mut back, seen, write(new, 0, 3, 4000)).is_err());
-    world.again(&mut back, seen, chmod(new, 0o600)).expect("undoes nothing");
-    assert_eq!(world.again(&mut back, seen, rename((ROOT, "new"), (ROOT, "f"))), Err(Refusal::NotWithoutEarlier));
+fn an_incomplete_replayed_file_replaces_no_file() {
+    let (mut world, mut successor, _, _, seen) = replaced_session();
+    let new = entry(world.replay(&mut successor, seen, create(ROOT, "new", FileKind::File))).ino;
+    assert!(world.replay(&mut successor, seen, write(new, 0, 3, 4000)).is_err());
+    world.replay(&mut successor, seen, chmod(new, 0o600)).expect("undoes nothing");
+    assert_eq!(world.replay(&mut successor, seen, rename((ROOT, "new"), (ROOT, "f"))), Err(Refusal::NotWithoutEarlier));
     // What is saved behind that has nothing to do with it, and under a free name nothing is lost.
     for op in [
         create(ROOT, "next", FileKind::File),
         rename((ROOT, "next"), (ROOT, "f")),
         rename((ROOT, "new"), (ROOT, "free")),
     ] {
-        assert!(world.again(&mut back, seen, op.clone()).is_ok(), "{op:?}");
+        assert!(world.replay(&mut successor, seen, op.clone()).is_ok(), "{op:?}");
     }
     world.assert_replayable();
 }
 
 /// The log has lost its end, where a mount was given numbers; another one's create has come to stand there.
 #[test]
-fn what_was_written_to_an_inode_whose_number_another_one_has_got_leaves_that_alone() {
+fn a_replay_does_not_touch_a_file_that_reuses_its_inode_number() {
     let mut world = World::new();
     let (first, mut other) = (world.open(1), world.open(2));
     let theirs = world.mkfile(&mut other, ROOT, "theirs");
@@ -203,7 +208,7 @@ fn what_was_written_to_an_inode_whose_number_another_one_has_got_leaves_that_alo
     world.begin_epoch(2);
     world.after_grace();
     let ticket = world.ticket(3);
-    let mut back = world.open_ticket(&ticket, &[first.id]);
+    let mut successor = world.open_ticket(&ticket, &[first.id]);
     let numbered = |at, ino| {
         let mut op = create(ROOT, at, FileKind::File);
         if let Op::Upload(Upload::Create { new, .. }) = &mut op {
@@ -211,19 +216,19 @@ fn what_was_written_to_an_inode_whose_number_another_one_has_got_leaves_that_alo
         }
         op
     };
-    assert!(world.again(&mut back, seen, numbered("mine", theirs)).is_err());
+    assert!(world.replay(&mut successor, seen, numbered("mine", theirs)).is_err());
     for op in [write(theirs, 0, 3, 3), append(theirs), chmod(theirs, 0o777), link(theirs, ROOT, "too")] {
-        assert_eq!(world.again(&mut back, seen, op), Err(Refusal::Stale));
+        assert_eq!(world.replay(&mut successor, seen, op), Err(Refusal::Stale));
     }
     // Its mount is killed before it has sent the rest.
     let ticket = world.ticket(4);
-    let mut back = world.open_ticket(&ticket, &[back.id]);
-    assert_eq!(world.again(&mut back, seen, write(theirs, 3, 3, 3)), Err(Refusal::Stale));
+    let mut successor = world.open_ticket(&ticket, &[successor.id]);
+    assert_eq!(world.replay(&mut successor, seen, write(theirs, 3, 3, 3)), Err(Refusal::Stale));
     let free = Ino(theirs.0 + 1);
     for op in [numbered("next", free), write(free, 0, 3, 3)] {
-        world.again(&mut back, seen, op).expect("nobody has that number");
+        world.replay(&mut successor, seen, op).expect("nobody has that number");
     }
-    world.call(&mut back, truncate(theirs, 1)).expect("what is asked for now means what is there now");
+    world.call(&mut successor, truncate(theirs, 1)).expect("what is asked for now means what is there now");
     world.assert_replayable();
 }
 
@@ -231,17 +236,20 @@ fn what_was_written_to_an_inode_whose_number_another_one_has_got_leaves_that_alo
 fn a_write_that_cannot_be_replayed_blocks_later_writes_to_its_file() {
     use super::history::{chunk, write_reference};
     let mut world = World::new();
-    world.raise();
+    world.upgrade();
     let mut first = world.open(1);
     let (file, other) = (world.mkfile(&mut first, ROOT, "file"), world.mkfile(&mut first, ROOT, "other"));
     let seen = world.last_position();
     world.begin_epoch(2);
     world.after_grace();
     let ticket = world.ticket(2);
-    let mut back = world.open_ticket(&ticket, &[first.id]);
-    assert_eq!(world.again(&mut back, seen, write_reference(file, 0, chunk(first.id, 1))), Err(Refusal::ForeignChunk));
+    let mut successor = world.open_ticket(&ticket, &[first.id]);
+    assert_eq!(
+        world.replay(&mut successor, seen, write_reference(file, 0, chunk(first.id, 1))),
+        Err(Refusal::ForeignChunk)
+    );
     for op in [write(file, 1000, 3, 3), truncate(file, 1000)] {
-        assert_eq!(world.again(&mut back, seen, op), Err(Refusal::Stale));
+        assert_eq!(world.replay(&mut successor, seen, op), Err(Refusal::Stale));
     }
-    world.again(&mut back, seen, write(other, 0, 3, 3)).expect("other files are unaffected");
+    world.replay(&mut successor, seen, write(other, 0, 3, 3)).expect("other files are unaffected");
 }
