@@ -93,7 +93,7 @@ pub(super) struct MemoryStateV2 {
     pub cleanups: BTreeMap<NamespaceId, Cleanup>,
     pub relocations: Relocations,
     pub watchers: Watchers,
-    /// The rights of the sessions that opened after the raise.
+    /// The rights of the sessions that opened after the upgrade to version 2.
     pub access: BTreeMap<SessionId, Access>,
     /// Partition 0: revocations that are not in force everywhere yet.
     pub revocations: Vec<Revocation>,
@@ -106,7 +106,7 @@ pub(super) struct MemoryStateV2 {
     pub unseen_files: UnseenFiles,
 }
 
-/// The same for machine version 3.
+/// In-memory state that machine version 3 adds. It must keep its default value until the version is raised.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct MemoryStateV3 {
@@ -118,7 +118,7 @@ pub(super) struct MemoryStateV3 {
     pub gaps: Gaps,
     pub bursts: Bursts,
     pub flushes: Flushes,
-    /// Cleanups take turns, from this namespace on.
+    /// The namespace at which the round-robin cleanup continues.
     #[serde(rename = "cleanup_turn")]
     pub cleanup_cursor: NamespaceId,
 }

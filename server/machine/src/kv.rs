@@ -1,9 +1,8 @@
-//! Where the machine keeps its rows: an ordered map of bytes, seen narrowly.
+//! The interface to the machine's rows: an ordered map from bytes to bytes.
 //!
-//! The store gives it a write transaction, tests a `BTreeMap`. A `put` is seen by
-//! every later `get` and `scan`. Reading cannot fail from the machine's view: a
-//! store that fails to read stops the server, since a
-//! machine that skips what it cannot read would no longer be the same everywhere.
+//! The server implements it with a write transaction, and tests with a `BTreeMap`. Every later `get` and `scan` sees a
+//! `put`. Reads return no errors: a failed read must stop the server, because skipping a row would let replicas
+//! diverge.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +16,7 @@ pub trait Kv {
 
     fn delete(&mut self, key: &[u8]);
 
-    /// Visits rows with `from <= key < to` in rising order until `visit` says `false`.
+    /// Visits the rows with `from <= key < to` in ascending order, until `visit` returns `false`.
     fn scan(&mut self, from: &[u8], to: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool);
 }
 

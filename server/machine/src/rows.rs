@@ -42,7 +42,7 @@ pub struct Rows<'a> {
 }
 
 impl Rows<'_> {
-    /// For reading only: writes must feed the hash.
+    /// The underlying store, for reading only: a write through it would bypass the state hash.
     pub fn kv(&mut self) -> &mut dyn Kv {
         self.kv
     }
@@ -109,7 +109,7 @@ impl Rows<'_> {
         self.get_bytes(&inode_key(ino)).is_some()
     }
 
-    /// The extents that overlap `from..to`, and where what they tell ends if there are more than `limit`.
+    /// Up to `limit` extents that overlap `from..to`, and the offset up to which that list is complete.
     pub fn extents_in(&mut self, content: Ino, from: u64, to: u64, limit: usize) -> (Vec<ExtentRow>, u64) {
         let mut extents: Vec<ExtentRow> = Vec::new();
         let (start, stop) = (extent_key(content, from.saturating_add(1)), prefix_end(&extent_key(content, u64::MAX)));

@@ -7,16 +7,17 @@
 use super::schema::INODES_SKIPPED_PER_EPOCH;
 use proto::{Epoch, Ino};
 
-/// Counted epochs never get this far: their inode numbers run out at 2^16.
+/// The lowest epoch that is a Unix time. Sequential epochs never reach it: inode numbers run out after 2^16 of them.
 const FIRST_DATED_EPOCH: u32 = 1 << 30;
 /// Leaves numbers for later epochs if the clock is far ahead.
 const LAST_DATED_EPOCH: u32 = u32::MAX - (1 << 24);
-/// Up to this many epochs, counters skip a whole range for each.
+/// Across up to this many epochs, counters skip a fixed range per epoch.
 const MAX_COUNTED_EPOCHS: u32 = 16;
 
-/// A jump uses at most about this part of the remaining inode numbers.
+/// A jump skips at most about the remaining inode numbers divided by this.
 const INODE_SKIP_DIVISOR: u64 = 32;
-/// Per second. Each wrap around 2^35 shifts the results by the golden section of a stride, which spreads them evenly.
+/// Inode numbers skipped per second. Each wrap around 2^35 shifts the results by the golden section of a stride, which
+/// spreads them evenly.
 const INODE_STRIDE: u64 = INODES_SKIPPED_PER_EPOCH + 5065;
 
 const MIN_NAMESPACES: u32 = 256;

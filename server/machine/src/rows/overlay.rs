@@ -1,15 +1,15 @@
-//! A request's work on the rows as long as it is not known whether it may be done: on an overlay, which becomes
-//! the state or is dropped. What becomes of the rows and of the state's hash is the same as without.
+//! Runs a request on an overlay of the rows, which is then committed or discarded. A commit gives the same rows and
+//! state hash as running the request directly.
 
 use super::Rows;
 use super::transaction::{Ledger, Results, Transaction};
 use crate::kv::Kv;
 use std::collections::BTreeMap;
 
-/// Changes that are not made yet, over the rows that they change.
+/// Uncommitted writes on top of the stored rows.
 struct Overlay<'a> {
     base: &'a mut dyn Kv,
-    /// By key the new value; `None` where the row goes.
+    /// The new value of each written key; `None` for a deletion.
     changed: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
@@ -55,8 +55,8 @@ impl Kv for Overlay<'_> {
 }
 
 impl Transaction<'_> {
-    /// Does a request's work if `validate` finds nothing against it afterwards, looking at what it touched; else it has
-    /// never been done. The turn must have nothing of another request in it that is not settled.
+    /// Runs `work` on an overlay, and commits it only if `validate` accepts the result. The transaction must have no
+    /// unsettled usage from an earlier request.
     pub fn attempt<T, E>(
         &mut self,
         work: impl FnOnce(&mut Transaction) -> T,

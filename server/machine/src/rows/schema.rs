@@ -11,7 +11,7 @@ use proto::{Epoch, Ino, LogTime, NamespaceId, Position, SessionId, Time};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 
-/// The tables. The bytes are stored; they never change their meaning.
+/// The first key byte of each table. These bytes are stored, so their meaning never changes.
 pub mod table {
     /// The inode numbers that each live session's creates use.
     pub const INODE_RANGES: u8 = b'A';
@@ -61,24 +61,23 @@ pub mod table {
     pub const IDENTITY: u8 = b'i';
 }
 
-/// The version of how values are written.
+/// The format version that starts each stored value.
 const ROW_VERSION: u8 = 1;
 
-/// Sealed content up to this many bytes stays in the state; more goes to the packs.
+/// An encrypted inline chunk up to this size is stored in a row. Larger chunks go to pack files.
 pub const STATE_CONTENT_BYTES: usize = 4096 + 64;
 
-/// Room for a key and a value before they are written; larger ones cost a reallocation.
+/// The initial capacity of a key's buffer. A longer key costs a reallocation.
 const KEY_CAPACITY_BYTES: usize = 80;
 
-/// An epoch can begin from a state that lacks what was applied last before: so many
-/// counters are left out, since a mount may have the inodes open that were given them.
+/// A new epoch skips inode numbers, because its state may lack the newest inodes, which mounts may still have open.
 pub const INODES_SKIPPED_PER_EPOCH: u64 = 1 << 24;
 
 /// A key under construction.
 #[derive(Clone)]
 pub struct Key(Vec<u8>);
 
-/// What began a row.
+/// The position, time and session of the change that wrote a version of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Begin {
     pub at: Position,
@@ -89,15 +88,16 @@ pub struct Begin {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct InodeRow {
     pub attr: Attr,
-    /// Names in a directory: whether it is empty costs nothing to know.
+    /// The number of entries of a directory, so that testing for emptiness needs no scan.
     pub entries: u64,
-    /// Names and sealed values of all extended attributes together.
+    /// The total size of the names and encrypted values of all extended attributes.
     pub xattr_bytes: u64,
     pub begin: Begin,
-    /// The number under which its extents stand, if not its own.
+    /// The content id that keys the file's extents, if it differs from the inode number.
     #[serde(default)]
     pub content: Option<Ino>,
-    /// Where history last kept this row for a change of times, links or parent. Replay needs `begin` to ignore those.
+    /// The position of the last change of only times, links or parent that history recorded. Such changes leave `begin`
+    /// alone, so that they do not conflict with a replay.
     #[serde(default)]
     pub touched: Option<Position>,
     #[serde(default)]
@@ -110,12 +110,13 @@ pub struct DirentRow {
     pub begin: Begin,
     #[serde(default)]
     pub named_by: Option<AuthorId>,
-    /// Only in history, and not for a rename: someone else may have deleted the file afterwards.
+    /// The author of the deletion; only in history. A rename sets none, because someone else may delete the file
+    /// afterwards.
     #[serde(default)]
     pub deleted_by: Option<AuthorId>,
 }
 
-/// Stored under the extent's end.
+/// Maps a range of a file to a part of a chunk. Its key holds the end offset of the range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExtentRow {
     pub offset: u64,
@@ -137,31 +138,32 @@ pub struct ValueRow {
 pub struct NamespaceRow {
     /// The next inode's counter.
     pub next: u64,
-    /// The epoch in which it was last counted.
+    /// The epoch in which `next` was last advanced.
     pub counter_epoch: Epoch,
     pub bytes_used: u64,
     pub inodes_used: u64,
-    /// What its history takes; not part of what is used.
+    /// The size of the namespace's history, which `bytes_used` does not include.
     #[serde(default)]
     pub history_bytes: u64,
-    /// What it may hold where no quota is set.
+    /// The namespace's capacity if it has no quota.
     #[serde(default = "bytes_total")]
     pub bytes_total: u64,
     pub quota: Quota,
-    /// The place in partition 0 that set the quota, and where the last one landed that found no limit.
+    /// The position in partition 0 that set the quota. `limited_since` is the position in this partition at which each
+    /// resource last went from unlimited to limited.
     pub quota_decision: Option<Position>,
     pub limited_since: Each<Position>,
-    /// Numbers given to content that has another one than its inode: the highest ones, downwards.
+    /// The number of separate content ids allocated. They count down from the highest inode number.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub contents: u64,
 }
 
-/// Valid within one partition.
+/// Identifies a pair of user and device within one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct AuthorId(pub u64);
 
-/// Who made an inode's current content.
+/// The author of an inode's current content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Writer {
     pub author: AuthorId,
@@ -241,12 +243,12 @@ impl InodeRow {
         InodeRow { attr, entries: 0, xattr_bytes: 0, begin, content: None, touched: None, writer }
     }
 
-    /// Marks after this see the row as it is.
+    /// The start of this exact version of the row. All later marks see it unchanged.
     pub fn state_begin(&self) -> Begin {
         Begin { at: self.touched.unwrap_or(self.begin.at), ..self.begin }
     }
 
-    /// The number under which its extents stand.
+    /// The content id that keys the file's extents.
     pub fn content(&self) -> Ino {
         self.content.unwrap_or(self.attr.ino)
     }
@@ -278,7 +280,7 @@ impl NamespaceRow {
         }
     }
 
-    /// Bytes of content that it may hold.
+    /// The most bytes of content that the namespace may hold.
     pub fn capacity_bytes(&self) -> u64 {
         self.quota.bytes.unwrap_or(self.bytes_total)
     }
@@ -305,8 +307,8 @@ pub fn dirent_key(dir: Ino, cursor: &Cursor) -> Vec<u8> {
     Key::new(table::DIRENT).u64(dir.0).u64(cursor.hash).bytes(cursor.name.as_bytes()).done()
 }
 
-/// Extents are keyed by their end: the first one that reaches beyond a place is
-/// then the first row after it, however long extents are.
+/// Extents are keyed by their end offset, so one forward seek finds the extent that covers an offset, whatever its
+/// length.
 pub fn extent_key(ino: Ino, end: u64) -> Vec<u8> {
     Key::new(table::EXTENT).u64(ino.0).u64(end).done()
 }
@@ -327,13 +329,13 @@ pub fn chunk_key(namespace: NamespaceId, name: &[u8]) -> Vec<u8> {
     Key::new(table::CHUNK).u32(namespace.0).bytes(name).done()
 }
 
-/// The chunk whose references a row counts, if it does.
+/// The chunk that a reference count's key names; `None` for other keys.
 pub fn counted_chunk(key: &[u8]) -> Option<ChunkName> {
     let (_, name) = key.strip_prefix(&[table::CHUNK])?.split_first_chunk::<4>()?;
     ChunkName::from_bytes(name.try_into().ok()?).ok()
 }
 
-/// Whether the row holds a counted chunk that is too small for the packs.
+/// Whether the row holds the content of a chunk that is too small for a pack file.
 pub fn is_content_row(key: &[u8]) -> bool {
     key.first() == Some(&table::CONTENT)
 }
@@ -354,7 +356,7 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     end
 }
 
-/// A value as it is stored.
+/// Encodes a row's value for storage.
 pub fn encode<T: Serialize>(row: &T) -> Vec<u8> {
     let mut out = Vec::with_capacity(ROW_CAPACITY_BYTES);
     out.push(ROW_VERSION);
@@ -362,13 +364,13 @@ pub fn encode<T: Serialize>(row: &T) -> Vec<u8> {
     out
 }
 
-/// A value read back. Rows come from this machine only, so one that does not
-/// decode means that the store is damaged, and the server must not go on.
+/// Decodes a row's value. Panics on failure: only the machine writes rows, so the store is damaged and the server must
+/// stop.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> T {
     try_decode(bytes).expect("a stored row reads back as it was written")
 }
 
-/// The same of a row that may be damaged; says what is wrong with it.
+/// Decodes a value that may be damaged. The error describes the damage.
 pub fn try_decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     match bytes.split_first() {
         Some((&ROW_VERSION, row)) => proto::msgpack::decode(row).map_err(|e| e.to_string()),
@@ -377,7 +379,7 @@ pub fn try_decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     }
 }
 
-/// Sealed content that the state itself holds; `None` if it is in the packs, or gone.
+/// The encrypted content of a chunk that is stored in a row; `None` if it is in a pack file or has been freed.
 pub fn content(kv: &mut dyn Kv, name: &ChunkName) -> Option<Bytes> {
     kv.get(&content_key(&name.to_bytes())).map(Bytes::from)
 }
@@ -390,7 +392,7 @@ pub fn bytes_total() -> u64 {
     limits().bytes_total
 }
 
-/// What covers an inode's attributes.
+/// The lease that covers an inode's attributes.
 pub fn covering_lease(attr: &Attr) -> Promise {
     match (attr.kind, attr.parent) {
         (FileKind::Dir, _) => Promise::Dir(attr.ino),

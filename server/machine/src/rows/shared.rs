@@ -1,10 +1,10 @@
-//! A value that an image of the state may share with the state.
+//! A copy-on-write value, which a checkpoint in progress shares with the live state.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-/// Cloned at no cost; whoever changes it while a clone is left changes a copy.
+/// Cloning is cheap. A mutation copies the value if a clone still exists.
 #[derive(Clone)]
 pub struct Shared<T>(Arc<T>);
 

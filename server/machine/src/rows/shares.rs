@@ -31,7 +31,8 @@ pub mod kind {
     pub const ERASING: u8 = b'e';
 }
 
-/// The default limit, in quotas: one for undoing the loss of everything, and one for daily work.
+/// The default history limit, as a multiple of the quota: once for undoing the loss of everything, and once for daily
+/// work.
 pub const HISTORY_QUOTA_MULTIPLE: u64 = 2;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -46,9 +47,9 @@ pub struct ShareRow {
     pub key_epoch: u32,
     pub version: Position,
     pub members: Vec<Member>,
-    /// Oldest first. Former members need their last key to recover unsent changes.
+    /// Former members, oldest first. They need their last key to recover unsent changes.
     pub former: Vec<Member>,
-    /// The row only remains for its former members.
+    /// The row of a deleted share remains only for its former members.
     pub is_deleted: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transferred: Option<Transferred>,
@@ -61,7 +62,7 @@ pub struct Transferred {
     pub keys: OwnerKeys,
 }
 
-/// What one partition knows about a user from the others.
+/// One partition's copy of a user's settings, and of the user's usage in the other partitions.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Mirror {
     pub home: NamespaceId,
@@ -84,7 +85,7 @@ pub enum HistoryLimit {
     Bytes(u64),
 }
 
-/// An administrator's request. Absent fields keep their values.
+/// An administrator's change to a history policy. Absent fields keep their values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyChange {
     pub limit: Option<HistoryLimit>,
@@ -182,7 +183,7 @@ impl ShareRow {
         shares
     }
 
-    /// The same for all users, including deleted shares.
+    /// Up to `limit` shares of any user with numbers above `start`, including deleted shares.
     pub fn all(kv: &mut dyn Kv, start: NamespaceId, limit: usize) -> Vec<NamespaceId> {
         namespaces_after(kv, kind::SHARE, start, limit)
     }
@@ -214,7 +215,7 @@ impl ShareRow {
         [format!("/Shared/{}/", self.creator().0).as_bytes(), self.name.as_bytes()].concat()
     }
 
-    /// The share in the partition of `kv` that has reserved this one's path.
+    /// The share in the partition of `kv` that has reserved this share's path.
     pub fn path_holder(&self, kv: &mut dyn Kv) -> Option<NamespaceId> {
         kv.get(&self.path_key()).map(|row| decode(&row))
     }
@@ -235,7 +236,7 @@ impl ShareRow {
         find(&self.members, user, home).map(|member| member.role)
     }
 
-    /// `None` for a stranger.
+    /// The share as this user may see it; `None` unless the user is its owner, a member or a former member.
     pub fn seen_by(&self, user: &UserName, home: NamespaceId) -> Option<ShareInfo> {
         let mut info = ShareInfo::new(self.namespace, self.creator().0.clone(), self.name.clone(), self.salt);
         (info.role, info.origin, info.is_committed) = (self.role_of(user, home), self.origin, self.is_committed);

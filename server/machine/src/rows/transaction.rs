@@ -1,6 +1,6 @@
 //! The parts of one frame's transaction: row access, request context, results and unsettled usage.
 //!
-//! A turn lasts for one frame and gives no access to any component's in-memory state.
+//! A transaction lasts for one frame and gives no access to any component's in-memory state.
 
 use super::Rows;
 use super::schema::{
@@ -26,7 +26,7 @@ pub struct Transaction<'a> {
     pub ledger: Ledger,
 }
 
-/// Who asks, and when. A frame that resumes queued requests sets it again for each.
+/// The sender, position and time of the current request. A frame that resumes queued requests sets it again for each.
 #[derive(Clone, Default)]
 pub struct RequestContext {
     /// The machine version in force.
@@ -35,7 +35,7 @@ pub struct RequestContext {
     pub append_ms: Option<i64>,
     pub at: Position,
     pub now: LogTime,
-    /// Civil time of the request.
+    /// The wall-clock time of the request.
     pub time: Time,
     pub by: SessionId,
     pub author: Option<AuthorId>,
@@ -44,31 +44,32 @@ pub struct RequestContext {
     /// The change is delegated or replayed, so its program may have been told that it succeeded.
     pub may_have_completed: bool,
     pub namespace: NamespaceId,
-    /// The session and those it replaced: whose chunks it may quote.
+    /// The session and its predecessors, whose uploads the request may reference.
     pub lineage: Vec<SessionId>,
     pub payload: Bytes,
-    /// Where the request itself stands in the log: what came in it is named by that.
+    /// The position of the request's own frame, which names its inline chunks. It is before `at` if the request was
+    /// queued.
     pub request_at: Position,
-    /// What it may add.
+    /// The reservations and limits that apply to the request.
     pub allowance: Allowance,
-    /// If it is entered again: what it is judged by.
+    /// Set if the request is a replay, which is checked for conflicts.
     pub replay: Option<ReplayContext>,
 }
 
-/// The events of a turn. Lower components add them, and higher ones act on them.
+/// The events of a transaction. Lower components add them, and higher components act on them.
 pub struct Results {
-    /// What the outcome depends on.
+    /// The leases that cover the data on which the result depends.
     pub reads: Vec<Promise>,
-    /// What is no longer as it was.
+    /// The leases that the request invalidates.
     pub changes: Vec<Promise>,
-    /// What the outcome promises, if the session may have promises.
+    /// The leases that the reply grants, if the session is eligible.
     pub grants: Vec<Promise>,
-    /// What the session has made by its own word, and works with already.
+    /// The leases that must become delegations, mainly for inodes that the client has created locally and already uses.
     pub created_locally: Vec<Promise>,
     pub urgency: Urgency,
     /// Files that the session may have open from now on.
     pub opened: Vec<Ino>,
-    /// What was read, by what covers its attributes.
+    /// New access times, each with the lease that covers the inode's attributes.
     pub accesses: Vec<(Promise, Ino, Time)>,
     /// Inodes that have lost their last name.
     pub unlinked: Vec<Ino>,
@@ -76,47 +77,47 @@ pub struct Results {
     pub notices: Vec<Notice>,
     /// Chunks that nothing refers to any more.
     pub freed: Vec<ChunkName>,
-    /// The uploads that are quoted stand before this offset of the partition's chunks.
+    /// The uploads that this transaction has referenced are all before this offset of the chunk topic.
     pub referenced_before: u64,
 }
 
-/// The usage that `tree::settle_usage` has yet to store, and the counters that bound a turn's work.
+/// The usage that `tree::settle_usage` has yet to store, and the counters that bound a transaction's work.
 #[derive(Default)]
 pub struct Ledger {
     pub references: BTreeMap<ChunkName, i64>,
     pub bytes_used: i64,
     pub inodes_used: i64,
     pub history_bytes: i64,
-    /// Rows that went to history so far, and those that have been made room for.
+    /// The rows moved to history so far. `history_rows_checked` counts those for which expiry has already run.
     pub history_rows_added: usize,
     pub history_rows_checked: usize,
-    /// Extents are still to be taken out of files that have ended.
+    /// Whether deleted or truncated files still have extents to free.
     pub has_orphans: bool,
-    /// Extents and inodes that have been taken out in this turn.
+    /// The extents and inodes that this transaction has removed.
     pub rows_removed: usize,
     pub cached_timeline: Option<(NamespaceId, Timeline)>,
 }
 
-/// What a request may add.
+/// The reservations and limits that decide how many bytes and inodes a request may add.
 #[derive(Clone, Copy, Default)]
 pub struct Allowance {
-    /// The session has not heard of the quota.
+    /// Whether the session needs no reservation, because it knows of no quota.
     pub unlimited: Each<bool>,
-    /// What the session has reserved, and all sessions together.
+    /// The session's reservation. `all` is the sum over all sessions.
     pub own: Each<u64>,
     pub all: Each<u64>,
     pub disk_full: bool,
 }
 
-/// What a change that is entered again is judged by.
+/// The data needed to check a replayed change for conflicts.
 #[derive(Clone)]
 pub struct ReplayContext {
-    /// The highest position that its mount had heard of when it was made.
+    /// The highest position that the mount had seen when it made the change.
     pub seen: Position,
-    /// The session and those that it follows, but for those in which the change may have been applied.
+    /// The session and its predecessors, except those in which the change may already have been applied.
     pub own: Vec<SessionId>,
     pub may_be_applied: bool,
-    /// The last of its kind that was refused.
+    /// The position of the last refused replay that would have added a name or content.
     pub refused_at: Option<Position>,
 }
 
@@ -129,7 +130,7 @@ impl<'a> Transaction<'a> {
         Transaction { rows: Rows { kv, digest }, ctx, results: Results::default(), ledger: Ledger::default() }
     }
 
-    /// Ends the turn: the state's hash after it, and what the world is to do.
+    /// Ends the transaction. Returns the new state hash and the effects.
     pub fn finish(mut self) -> ([u8; 32], Vec<Effect>) {
         for effect in &self.results.effects {
             effect.digest(&mut self.rows.digest);
@@ -137,7 +138,7 @@ impl<'a> Transaction<'a> {
         (*self.rows.digest.finalize().as_bytes(), self.results.effects)
     }
 
-    /// The inode, if this session may have to do with it.
+    /// Reads an inode, which must be in the request's namespace.
     pub fn inode(&mut self, ino: Ino) -> Result<InodeRow, Refusal> {
         if ino.namespace() != self.ctx.namespace {
             return Err(Refusal::NotPermitted);
@@ -159,7 +160,7 @@ impl<'a> Transaction<'a> {
         self.rows.get_bytes(&key).is_some()
     }
 
-    /// Keeps sealed content: small in the state, larger in the packs.
+    /// Stores an encrypted chunk: in a row if it is small, otherwise in a pack file.
     pub fn store_content(&mut self, name: &ChunkName, content: Bytes) {
         if content.len() <= STATE_CONTENT_BYTES {
             self.rows.put_bytes(&content_key(&name.to_bytes()), &content);
@@ -195,24 +196,24 @@ impl RequestContext {
         feature.is_in(self.version)
     }
 
-    /// The mark of a row that begins here.
+    /// The [`Begin`] of a row that the current request writes.
     pub fn begin(&self) -> Begin {
         Begin { at: self.at, time: self.now, by: self.by }
     }
 
-    /// The mark of a row that began at an earlier position, by nobody's session.
+    /// The [`Begin`] of a row that was written at an earlier position, outside any session.
     pub fn begin_of(&self, at: Position) -> Begin {
         Begin { at, time: LogTime(0), by: SessionId::default() }
     }
 
-    /// What is reserved in the namespace.
+    /// The sum of all reservations in the namespace.
     pub fn reserved(&self) -> Each<u64> {
         self.allowance.all
     }
 }
 
 impl Results {
-    /// Forgets what an earlier request of the turn has touched.
+    /// Clears the per-request results of an earlier request in this transaction.
     pub fn reset_request(&mut self) {
         self.reads.clear();
         self.changes.clear();
@@ -223,7 +224,7 @@ impl Results {
         self.unlinked.clear();
     }
 
-    /// Whether the session works with this already, as it has made it by its own word.
+    /// Whether `lease` belongs to an inode that the client has created locally and already uses.
     pub fn is_created_locally(&self, lease: &Promise) -> bool {
         self.created_locally.contains(lease) && !planted(Bug::MadeNotDelegated)
     }
@@ -236,19 +237,19 @@ impl Results {
         }
     }
 
-    /// Notes that the answer shows these attributes, and promises them.
+    /// Records that the reply shows these attributes, and grants their lease.
     pub fn note_shown(&mut self, attr: Attr) -> Attr {
         self.reads_attr(&attr);
         self.grants.push(covering_lease(&attr));
         attr
     }
 
-    /// That an inode is gone is known by its number alone.
+    /// Records a read of all the inode's own leases. The inode may be deleted, so only its number is known.
     pub fn reads_inode(&mut self, ino: Ino) {
         self.reads.extend([Promise::Inode(ino), Promise::Dir(ino), Promise::Content(ino)]);
     }
 
-    /// Notes that an inode is now like this, and that the answer says so.
+    /// Records that the inode's attributes have changed to `attr`, and that the reply shows them.
     pub fn note_changed(&mut self, attr: Attr) -> Attr {
         let covering_lease = covering_lease(&attr);
         self.changes.push(covering_lease);
@@ -265,7 +266,7 @@ impl Results {
 }
 
 impl Ledger {
-    /// One more (or one less) extent or history row that refers to a chunk.
+    /// Changes a chunk's reference count. Each extent in the tree or in history is one reference.
     pub fn add_references(&mut self, chunk: &ChunkName, by: i64) {
         *self.references.entry(*chunk).or_default() += by;
     }
@@ -295,7 +296,7 @@ impl Default for Results {
 }
 
 impl Allowance {
-    /// A change has been executed, done or refused: what was reserved for it is not needed any more.
+    /// Deducts a change from the reservation, whether it succeeded or was refused.
     pub fn spend(&mut self, op: &Op) {
         let Some((of, amount)) = reserved_amount(op).filter(|_| !planted(Bug::ReserveNotSpent)) else { return };
         let amount = amount.min(self.own[of]);
@@ -305,13 +306,13 @@ impl Allowance {
 }
 
 impl ReplayContext {
-    /// Whether others have done this since.
+    /// Whether a session outside `own` wrote this row version after the position that the mount had seen.
     pub fn is_concurrent_change(&self, begin: &Begin) -> bool {
         begin.at > self.seen && !self.own.contains(&begin.by)
     }
 }
 
-/// What a request adds at most, if it says that this was reserved.
+/// The most that an operation adds, if it claims to have a reservation.
 pub fn reserved_amount(op: &Op) -> Option<(Resource, u64)> {
     match op {
         Op::Upload(Upload::Write { pieces, reserved: true, .. }) => {

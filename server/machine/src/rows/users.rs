@@ -16,7 +16,7 @@ pub struct StoredUser {
     pub uid: u32,
     pub gid: u32,
     pub namespace: NamespaceId,
-    /// Of the request log, where the namespace lives.
+    /// The request partition that holds the user's home.
     pub partition: u32,
     pub credentials: Vec<NewCredential>,
     pub public_key: Vec<u8>,
@@ -48,7 +48,7 @@ impl StoredUser {
     }
 }
 
-/// The user as of now; partition 0 only. A removed user is an unknown one.
+/// Reads a user from partition 0. Returns `None` for an unknown or removed user.
 pub fn user(kv: &mut dyn Kv, name: &UserName) -> Option<StoredUser> {
     kv.get(&user_key(name)).map(|bytes| decode(&bytes))
 }
