@@ -25,10 +25,11 @@ use proto::seal::{self, Context, Direction, Key, SealError};
 use serde::de::DeserializeOwned;
 
 impl Machine {
-    /// Applies the record at `offset`. `append_time_ms` is Kafka's `LogAppendTime`,
-    /// ignored in an epoch whose broker has none. Records are given once each, in
-    /// order; the state moves on by skipped ones too. Each frame of one that has several is
-    /// applied by itself, as if it stood alone there.
+    /// Applies the record at `offset`. `append_time_ms` is Kafka's `LogAppendTime`, which is ignored in an epoch whose
+    /// broker has none.
+    ///
+    /// Pass each record once, in order. A skipped record also advances the state. Each frame of a record is applied in
+    /// its own transaction.
     pub fn apply(
         &mut self,
         kv: &mut dyn Kv,
@@ -45,7 +46,8 @@ impl Machine {
         let mut applied = Applied { effects: Vec::new(), skipped: None, urgency: Urgency::Ahead };
         for (number, frame) in (0..=u8::MAX).zip(&frames) {
             let at = at.of_frame(if planted(Bug::FramesShareAPlace) { 0 } else { number });
-            // Only servers' records and opens can stop a server, and they stand alone: no record is applied by half.
+            // Only server records and session opens can fail here. Both have a single frame, so no record is half
+            // applied.
             let Applied { effects, skipped, urgency } = self.apply_frame(kv, at, append_time_ms, frame)?;
             applied.effects.extend(effects);
             applied.skipped = applied.skipped.or(skipped);
@@ -54,7 +56,7 @@ impl Machine {
         Ok(applied)
     }
 
-    /// Applies one frame of a record, at its place.
+    /// Applies one frame of a record at position `at`.
     fn apply_frame(
         &mut self,
         kv: &mut dyn Kv,
@@ -131,8 +133,8 @@ impl Machine {
         Context { direction, topic: Topic::Requests, partition: self.partition, answers: None }
     }
 
-    /// Opens a client's frame under its session's key. A client is no server: what it
-    /// sealed itself and cannot be read must not stop any.
+    /// Decrypts a client's frame with its session key. An authentic frame that cannot be decoded is only refused,
+    /// because a client must not be able to stop a server.
     fn decrypt<T: DeserializeOwned>(&self, key: &Key, frame: &Frame) -> Result<Result<T, Refusal>, Stop> {
         match seal::open(key, frame, &self.context(Direction::ToServer)) {
             Ok(decrypted) => Ok(Ok(decrypted.body)),
@@ -167,7 +169,8 @@ impl Machine {
     }
 }
 
-/// What a server has sealed and this one does not understand stops it; what none has sealed is skipped.
+/// Maps a decryption error for data from a server. Authentic data that cannot be decoded stops this server; anything
+/// else is skipped.
 fn stop_or_skip(otherwise: &'static str) -> impl Fn(SealError) -> Stop {
     move |error| match error {
         SealError::Unreadable { reason } => Stop::NotUnderstood(reason),

@@ -13,7 +13,7 @@ use proto::planted::{Bug, planted};
 use proto::{Ino, Position, SessionId, Time};
 use serde::{Deserialize, Serialize};
 
-/// What a request asks for.
+/// The operation or call in a request.
 #[derive(Clone)]
 pub enum Command {
     Op(Op, Option<Modifier>),
@@ -66,30 +66,30 @@ pub struct DecodedRequest {
     pub done_in: Option<SessionId>,
 }
 
-/// What a request says, and where.
+/// A client's request with its payload, timestamps and log position, ready to execute or queue.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(into = "StoredRequest", try_from = "StoredRequest")]
 pub struct ClientRequest {
     pub command: Command,
     pub payload: Bytes,
-    /// The client's own time, and the one that counts.
+    /// The timestamp that the client sent. `time` is the same after correcting a clock that is too far ahead.
     pub sent: Time,
     pub time: Time,
     pub request_at: Position,
-    /// Its program has been answered already.
+    /// Whether the client has already completed the request locally, under a delegation.
     pub local: bool,
-    /// What comes right behind it.
+    /// The further changes of the same batch.
     pub then: Vec<BatchedChange>,
     /// See [`Request::seen`].
     pub seen: Option<Position>,
     /// See [`Request::done_in`].
     pub done_in: Option<SessionId>,
 
-    /// While a view runs: the session that has just flushed for it.
+    /// While a deferred read runs: the delegation holder that has just flushed its changes for it.
     pub flushed: Option<SessionId>,
 }
 
-/// One of several changes in a request, but for the first.
+/// A change that follows the first operation of a request.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct BatchedChange {
     pub op: Op,
@@ -98,10 +98,10 @@ pub struct BatchedChange {
     pub payload: Bytes,
 }
 
-/// An outcome, and content from the state that goes along.
+/// The result of an operation, and the payload of its reply.
 pub type OpResult = (Result<Outcome, Refusal>, Bytes);
 
-/// An [`ClientRequest`] in a checkpoint. The names and the order of the fields are frozen.
+/// A [`ClientRequest`] in a checkpoint. The serialised names and the order of the fields are frozen.
 #[derive(Serialize, Deserialize)]
 struct StoredRequest {
     op: Op,
@@ -144,7 +144,7 @@ impl ClientRequest {
         matches!(self.modifier(), Some(Modifier::Acquire))
     }
 
-    /// Whether it is entered again, and puts a name or content somewhere.
+    /// Whether the request is a replay that adds a name or content.
     pub fn is_replayed_addition(&self) -> bool {
         let puts = |upload: &Upload| {
             matches!(
@@ -159,14 +159,14 @@ impl ClientRequest {
         self.seen.is_some() && matches!(self.op(), Some(Op::Upload(upload)) if puts(upload))
     }
 
-    /// Whether it waits behind all that its session has entered again. What was answered under a delegation finds nothing of that
-    /// waiting: the delegation came with the answer to a request that has waited.
+    /// Whether the request must wait behind its session's queued replay. A locally completed change need not: its
+    /// delegation came with the reply to a request that has already waited.
     pub fn must_follow_replay(&self) -> bool {
         let is_ordered = self.command.is_read_or_call() || self.op().is_some_and(|op| op.named().next().is_some());
         is_ordered && !self.local && !planted(Bug::AgainOvertaken)
     }
 
-    /// About how many bytes it takes.
+    /// The approximate size of the request in bytes.
     pub fn bytes(&self) -> u64 {
         let payloads = self.payload.len() + self.then.iter().map(|later| later.payload.len()).sum::<usize>();
         // Checkpoints store this size, so a call counts as it does on the wire.
@@ -174,13 +174,13 @@ impl ClientRequest {
         (carrier + self.ops().map(Op::bytes).sum::<usize>() + payloads) as u64
     }
 
-    /// Copies what came along: else it would hold the whole record, whatever else came in it.
+    /// Copies the payloads, so that a queued request does not keep its whole log record in memory.
     pub fn copy_payloads(&mut self) {
         let payloads = std::iter::once(&mut self.payload).chain(self.then.iter_mut().map(|later| &mut later.payload));
         payloads.for_each(|payload| *payload = Bytes::copy_from_slice(payload));
     }
 
-    /// Lets a simulation know that it waits.
+    /// Tells a simulation that the request is queued.
     #[cfg(feature = "simulation")]
     pub fn report_queued(&self) {
         for (op, sent, ..) in self.each() {
@@ -194,13 +194,13 @@ impl ClientRequest {
         self.op().map(|op| (op, self.sent, self.time, &self.payload)).into_iter().chain(later)
     }
 
-    /// Whether it does not wait for a session that is delegated a file's content without what covers the file. A copy that is
-    /// entered again has to: in a new epoch nothing else of its source is looked at.
+    /// Whether the request need not wait for a session that holds only the delegation of a file's content. A replayed
+    /// clone must wait: in a new epoch, it reads nothing else of its source.
     pub fn bypasses_content_delegations(&self) -> bool {
         self.local || self.seen.is_some() && !matches!(self.op(), Some(Op::Upload(Upload::Clone { .. })))
     }
 
-    /// All that is to be done, in its order.
+    /// All operations of the request, in order.
     pub fn ops(&self) -> impl Iterator<Item = &Op> {
         self.op().into_iter().chain(self.then.iter().map(|later| &later.op))
     }
@@ -225,7 +225,7 @@ impl Command {
         if let Command::Op(op, _) = self { Some(op) } else { None }
     }
 
-    /// Clients order calls like reads, and ask again after `Again`.
+    /// Whether this is a read or a call. Clients order both alike, and retry them after `Again`.
     pub fn is_read_or_call(&self) -> bool {
         matches!(self.op(), None | Some(Op::View(_)))
     }

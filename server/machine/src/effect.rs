@@ -1,6 +1,7 @@
-//! What applying a record asks the world to do. Effects carry no keys' work and no
-//! I/O: the server seals, sends and stores; a replica that keeps quiet drops those
-//! that only speak to clients.
+//! Effects: the actions that the server must carry out after applying a record.
+//!
+//! The machine only describes them; the server encrypts, sends and stores. A standby server drops the effects that are
+//! addressed to clients.
 
 use super::kv::ROW_CAPACITY_BYTES;
 use bytes::Bytes;
@@ -9,24 +10,24 @@ use proto::message::{AdminAnswer, Answer, Attr, Outcome, PushBody, Refusal, Serv
 use proto::seal::Key;
 use proto::{Epoch, IncarnationId, NamespaceId, Position, PushNo, RequestNo, ServerId, SessionId};
 
-/// What stops a record from taking effect.
+/// The reason why a record takes no effect.
 pub(super) enum Stop {
     Skip(&'static str),
     NotUnderstood(String),
-    /// A server's record of a later epoch, whose beginning is not in this log.
+    /// A server record belongs to a later epoch whose start is not in this log.
     NotBegun(Epoch),
-    /// An epoch that begins from a state that is not this one.
+    /// An epoch starts from a different state than this machine's.
     OtherState {
         epoch: Epoch,
         by: ServerId,
         from: [u8; 32],
     },
-    /// An epoch that begins where nothing shows that the log is the one that was applied.
+    /// An epoch starts while the log is not known to continue this state.
     Unproven {
         epoch: Epoch,
         by: ServerId,
     },
-    /// Another server's epoch that goes on without uploads which the log has lost.
+    /// Another server starts an epoch after the log has lost uploads.
     UploadsLost {
         epoch: Epoch,
         by: ServerId,
@@ -35,13 +36,13 @@ pub(super) enum Stop {
 
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// An answer may leave now. `payload` is content that the state itself holds.
+    /// Send a reply now. `payload` is file content from the rows, or the response to a call.
     Answer {
         to: Peer,
         number: RequestNo,
-        /// Hash of the request's frame, which the answer's seal binds.
+        /// The hash of the request's frame, to which the reply's encryption is bound.
         request: [u8; 32],
-        /// Leaves only once a checkpoint covers this position (a `Sync` on a volatile log).
+        /// Send the reply only once a checkpoint covers this position (a `Sync` on a volatile log).
         after_checkpoint: Option<Position>,
         answer: Answer,
         payload: Bytes,
@@ -51,7 +52,7 @@ pub enum Effect {
         number: PushNo,
         body: PushBody,
     },
-    /// A request of a session that has ended: to be told so under its chunk key.
+    /// Tell a client that its session has ended, encrypted with the session's chunk key.
     SessionEnded {
         session: SessionId,
         replies_partition: u32,
@@ -66,12 +67,12 @@ pub enum Effect {
         request: [u8; 32],
         answer: AdminAnswer,
     },
-    /// Whether the login attempt is answered now.
+    /// Whether a login attempt may proceed or is throttled.
     Decision {
         attempt: [u8; 16],
         verdict: Verdict,
     },
-    /// Sealed content to keep in the packs before the next checkpoint.
+    /// Store this encrypted chunk in a pack file before the next checkpoint.
     Keep {
         name: ChunkName,
         content: Bytes,
@@ -80,21 +81,21 @@ pub enum Effect {
     Unreferenced {
         name: ChunkName,
     },
-    /// A decision of partition 0, to be appended to another partition by the
-    /// answering server, again and again until partition 0 has seen `Landed`.
+    /// A decision of partition 0. The active server appends it to another partition, and repeats that until partition 0
+    /// has applied `Landed`.
     Deliver {
         partition: u32,
         decision: Position,
         record: ServerRecord,
     },
-    /// A session now lives, or no longer does: what downloads are checked against.
+    /// A session has opened. The server allows its downloads until `SessionOver`.
     SessionOpened {
         to: Peer,
     },
     SessionOver {
         session: SessionId,
     },
-    /// A server has told how far it is; what of it the state keeps is in `Machine::servers`.
+    /// A server has reported its progress, which `Machine::servers` now shows.
     Heartbeat {
         server: ServerId,
         incarnation: IncarnationId,
@@ -107,7 +108,7 @@ pub enum Effect {
     },
 }
 
-/// Everything needed to seal something for a session and to put it where it reads.
+/// The key and the partitions needed to send a message to a session.
 #[derive(Clone, Debug)]
 pub struct Peer {
     pub session: SessionId,
@@ -123,31 +124,30 @@ pub enum Verdict {
     SlowDown { retry_ms: u64 },
 }
 
-/// What became of a record.
+/// The result of applying a record.
 #[derive(Clone, Debug)]
 pub struct Applied {
-    /// A refusal is an effect too.
+    /// The record's effects, including replies that refuse a request.
     pub effects: Vec<Effect>,
-    /// Why it had no effect: it does not authenticate, is malformed, foreign, void or replayed. Of
-    /// several frames, the first that was skipped. Counted, and remembered by position and hash by the server.
+    /// Why the first skipped frame was skipped: it is unauthentic, malformed, foreign, outdated or a duplicate. The
+    /// server counts such records, and remembers their positions and hashes.
     pub skipped: Option<&'static str>,
-    /// Of several frames, the most urgent one's.
+    /// The highest urgency among the record's frames.
     pub urgency: Urgency,
 }
 
-/// How soon a request's answer is needed, as far as the request shows. No part of the state.
+/// How soon the client needs its reply, judging by the request. This is not part of the replicated state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
-    /// Writes that a mount has answered itself, sent without the answer to the request before.
+    /// Locally completed writes, sent before the reply to the previous request arrived.
     Ahead,
-    /// The same, sent when that had come: the mount may wait for each.
+    /// Locally completed writes, sent after the previous reply arrived. The mount may be waiting for each reply.
     InStep,
-    /// All else.
+    /// Any other request: a program may be waiting for the reply.
     Awaited,
 }
 
-/// What authenticates and cannot be applied here. Skipping it would let replicas
-/// diverge, so the server stops.
+/// An authentic record that this server cannot apply. Skipping it would let replicas diverge, so the server stops.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum NotApplied {
     #[error("the record at {at} is authentic but cannot be decoded ({reason}); run a newer kfs-server")]
@@ -176,7 +176,7 @@ pub enum NotApplied {
 }
 
 impl Effect {
-    /// About how many bytes it takes in memory.
+    /// The approximate size of the effect in memory, in bytes.
     pub fn weight(&self) -> usize {
         const ITEM_BYTES: usize = 256;
         let answer = |answer: &Answer| match &answer.result {
@@ -201,8 +201,8 @@ impl Effect {
         }
     }
 
-    /// Feeds all that tells this effect apart from others into the state's hash.
-    /// Content is known by its name, and keys are in the state already.
+    /// Adds the effect to the state hash. A chunk's name stands for its content, and keys are already part of the
+    /// state.
     pub(super) fn digest(&self, hasher: &mut blake3::Hasher) {
         fn feed<T: serde::Serialize>(hasher: &mut blake3::Hasher, part: &T) {
             let mut bytes = Vec::with_capacity(ROW_CAPACITY_BYTES);
@@ -282,7 +282,7 @@ pub(super) fn result_bytes(result: &Result<Outcome, Refusal>) -> u64 {
     }
 }
 
-/// As much of a hash as a person compares.
+/// The first 16 hex digits of a hash, for messages.
 pub fn short(hash: &[u8; 32]) -> String {
     blake3::Hash::from_bytes(*hash).to_hex()[..16].to_owned()
 }

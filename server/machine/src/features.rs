@@ -5,11 +5,11 @@
 
 use proto::message::{Extension, InitialContent, Preflight, Relative, Relocate, ShareTransfer};
 
-/// The newest behaviour that this program knows; a `Version` record raises the
-/// state's own up to it.
+/// The newest state machine version that this program supports. A `Version` record upgrades the state, at most to this.
 pub const MACHINE_VERSION: u32 = 5;
 
-/// One more than that where upgrades are tested; it only chains hashes another way.
+/// The highest version that a machine accepts. Upgrade tests get one extra version, which only chains hashes
+/// differently.
 pub const TESTED_VERSION: u32 =
     if cfg!(any(test, feature = "simulation")) { MACHINE_VERSION + 1 } else { MACHINE_VERSION };
 
@@ -47,7 +47,8 @@ pub enum Feature {
     Authors,
     /// Bursts of creates, and reads that recall nothing.
     Bursts,
-    /// Epochs numbered by the clock. One raises the version, because earlier ones would exhaust their counters.
+    /// Epochs are numbered by the clock. Such an epoch upgrades the state, because earlier versions would exhaust their
+    /// counters.
     DatedEpochs,
     /// The data of removed users and deleted shares is freed.
     Erasure,

@@ -1,49 +1,48 @@
-//! How long and how much is kept. These are part of the machine's behaviour and of
-//! the housekeeping beside it. The simulator takes smaller ones, the same for all
-//! servers of a run, so that what otherwise takes a month happens within a minute.
+//! Retention times and size limits of the state machine and of the server's maintenance.
+//!
+//! The simulator sets smaller values, equal on all its servers, so that a month's events happen within a minute.
 
 use std::time::Duration;
 
-/// A buffer this full becomes a pack.
+/// The size at which buffered chunks are written as a pack file.
 pub const PACK_BYTES: usize = 32 << 20;
 
-/// A flush of fewer bytes goes into the index database until more has come.
+/// A smaller flush is stored in the index database, until there is enough for a pack file.
 pub const TAIL_BYTES: usize = 4 << 20;
 
-/// What bounds history, packs, and content that nobody refers to.
+/// The limits on history, pack files, unreferenced chunks and the work per record.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// History is kept this long, in milliseconds of log time.
     pub history_ms: u64,
-    /// A session's chunk may be quoted for the first time this long after the
-    /// session's end, in milliseconds of log time. Its locks and unlinked files are kept for a successor just as long.
+    /// How long after a session's end its uploads may still be referenced, in milliseconds of log time. Its locks and
+    /// unlinked files are kept for a successor just as long.
     pub quote_ms: u64,
     /// Bytes that a new namespace may hold. Before machine version 3, history may take a fifth of that.
     pub bytes_total: u64,
-    /// How long a chunk outlives its last reference: a reader that was shown the file
-    /// before may be about to ask for it.
+    /// How long a chunk outlives its last reference. A reader with an older extent map may still request it.
     pub grace: Duration,
-    /// A buffer of content this full becomes a pack.
+    /// See [`PACK_BYTES`].
     pub pack_bytes: usize,
-    /// Fewer bytes than this go into the index database until more has come.
+    /// See [`TAIL_BYTES`].
     pub tail_bytes: usize,
-    /// Between looks at uploads that nothing has quoted.
+    /// The interval between scans for unreferenced uploads.
     pub sweep_every: Duration,
-    /// How often a partition that clients change is checkpointed, where the log lasts.
+    /// The interval between checkpoints of a changing partition, if the log is durable.
     pub checkpoint_every: Duration,
-    /// Requests that a session may have unanswered.
+    /// The most requests that a session may have in flight.
     pub window_requests: u32,
-    /// Extents, and files without a name, that a record or a tick takes out.
+    /// The most extents and unlinked files that one record or tick frees.
     pub cut_at_once: usize,
-    /// Files that a session is remembered to have opened, one by one.
+    /// The most open files that are tracked individually per session.
     pub opened: usize,
-    /// Changes that have waited and are executed in one turn, or a few more; the next one goes on with them.
+    /// About how many queued changes one transaction resumes. The next transaction continues with the rest.
     pub waited_at_once: usize,
-    /// About how many bytes a partition may keep for sessions that have not said that they have heard it.
+    /// About how many bytes of unacknowledged replies and results a partition may retain.
     pub kept_bytes: u64,
 }
 
-/// 30 days, 24 hours, 1 PiB, 10 minutes, 32 MiB, 4 MiB, 10 minutes, 5 seconds, 256, 1024, a million, 1024, 256 MiB.
+/// The production limits.
 const LIMITS: Limits = Limits {
     history_ms: 30 * 24 * 3_600_000,
     quote_ms: 24 * 3_600_000,
@@ -61,7 +60,7 @@ const LIMITS: Limits = Limits {
 };
 
 #[cfg(not(any(test, feature = "simulation")))]
-/// What holds.
+/// The limits in force.
 pub fn limits() -> Limits {
     LIMITS
 }
@@ -75,7 +74,7 @@ mod chosen {
         static CHOSEN: Cell<Limits> = const { Cell::new(LIMITS) };
     }
 
-    /// What holds on this thread.
+    /// The limits in force on this thread.
     pub fn limits() -> Limits {
         CHOSEN.get()
     }

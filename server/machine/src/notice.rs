@@ -22,7 +22,7 @@ pub struct Caller {
 /// Work that a record leaves to the apply loop. Unlike effects, notices are not hashed.
 #[derive(Debug)]
 pub enum Notice {
-    /// The reply to the frame with this hash needs a response.
+    /// An account request. The apply loop must add the response to the reply for the frame with this hash.
     Call {
         caller: Caller,
         frame: [u8; 32],
@@ -85,11 +85,12 @@ pub enum Notice {
 /// An administrator's request about users' access.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum StatusRequest {
-    /// `seen` is the user's last change. → `Done`, once the change is on disk and the revoked sessions have ended.
+    /// Disables or enables a user whose last change was at `seen`. The reply is `Done` once the change is on disk and
+    /// the revoked sessions have ended.
     Set { user: UserName, seen: Position, is_disabled: bool },
-    /// → `Disabled`.
+    /// Lists which of these homes belong to disabled users.
     Disabled { among: Vec<NamespaceId> },
-    /// → `Memberships`.
+    /// Lists the shares that the user is a member of.
     Memberships { user: UserName },
 }
 

@@ -43,7 +43,7 @@ impl Machine {
             }
             _ => Ok(defer(&mut txn.results.notices)),
         };
-        // Ending other sessions can execute their waiting requests in this turn.
+        // Ending other sessions can execute their queued requests in this transaction.
         txn.results.reset_request();
         txn.ctx.namespace = caller.home;
         self.clients.reply(txn, to, Ok(Outcome::Done), Response::Account(result).encode(), false);
@@ -66,7 +66,7 @@ impl Machine {
             AccountRecord::Leave { share, member, version } => {
                 accounts::leave_share(txn, &mut self.clients, &member, share, version)
             }
-            // Partition 0 can be raised a moment earlier. The sender repeats the record.
+            // Partition 0 can be upgraded a moment before this partition. The sender repeats the record.
             AccountRecord::HistoryPolicy { .. } | AccountRecord::ShrinkHistory { .. }
                 if !txn.ctx.has(Feature::HistoryPolicy) => {}
             AccountRecord::HistoryPolicy { replies_partition, user, home, change } => {

@@ -23,8 +23,8 @@ struct OtherSessions<'a> {
 }
 
 impl Machine {
-    /// Executes a request about the tree, its content or locks. If it would show or change what others are delegated
-    /// it has done nothing, and these things stand in its way.
+    /// Executes a request on the tree or on locks. If it would read or change anything that is delegated to another
+    /// session, it has no effect and `Err` lists those delegations.
     pub(super) fn execute_or_wait(
         &mut self,
         txn: &mut Transaction,
@@ -58,7 +58,7 @@ impl Machine {
         Ok(match &request.command {
             Command::Op(op, _) => self.execute_op(txn, to, request, op, repeat)?,
             Command::Barrier => {
-                // A parked barrier ignores newer delegations, or a busy writer would starve it.
+                // A queued barrier ignores newer delegations, or a busy writer would starve it.
                 let has_waited = txn.ctx.at != request.request_at;
                 let held = if has_waited {
                     BTreeSet::new()
@@ -123,7 +123,7 @@ impl Machine {
                     Bytes::new(),
                 )
             }
-            // When something was read is told in passing, and a merge changes nothing that anybody relies on.
+            // Neither needs a recall: access times are best effort, and a merge changes nothing visible.
             Op::Upload(Upload::Accessed { .. } | Upload::Merge { .. }) => perform(txn),
             _ if may_conflict => txn.attempt(perform, check_delegations)?,
             _ => perform(txn),
@@ -131,7 +131,7 @@ impl Machine {
         if skips_recalls {
             txn.results.grants.clear();
         } else if (request.bypasses_content_delegations() || request.flushed.is_some()) && may_conflict {
-            // It has not waited for another's content, and nobody else may be promised what is delegated.
+            // The request has bypassed other sessions' delegations, and must not get leases that conflict with them.
             txn.results.grants.retain(|lease| !self.clients.sessions.is_delegated_to_other(lease, id));
         }
         if request.local {
@@ -144,7 +144,7 @@ impl Machine {
         self.propagate_results(txn, request, op, &results, repeat);
         #[cfg(feature = "simulation")]
         report_applied(request, txn, to, repeat, &results);
-        // Whatever comes next in this turn stands behind all of it.
+        // Later work in this transaction gets a position after all changes of the batch.
         txn.ctx.at.index += request.then.len() as u32;
         let result = match results.len() {
             1 if request.is_acquire() => results
@@ -214,7 +214,7 @@ impl Others for OtherSessions<'_> {
     }
 }
 
-/// Does all that a request asks of the rows, each change at a place and time of its own.
+/// Applies all operations of a request to the rows, each with its own position and time.
 fn perform_all(
     txn: &mut Transaction,
     request: &ClientRequest,
@@ -234,7 +234,7 @@ fn perform_all(
     let mut results = Vec::with_capacity(1 + request.then.len());
     results.push(result);
     for (number, (before, later)) in (1..).zip(request.ops().zip(&request.then)) {
-        // The next one finds what this one has left.
+        // Each change must see the usage and chunk references that the previous change left.
         if !planted(Bug::ChangesUnsettled) {
             tree::settle_usage(txn);
         }
@@ -248,7 +248,7 @@ fn perform_all(
     (results, payload)
 }
 
-/// Does what a request asks of the rows.
+/// Applies one operation to the rows.
 fn apply(txn: &mut Transaction, op: &Op, modifier: Option<&Modifier>, others: &dyn Others) -> OpResult {
     if let Err(refusal) = tree::check_replay(txn, op) {
         return (Err(refusal), Bytes::new());

@@ -16,7 +16,7 @@ use proto::seal::Key;
 use proto::{Position, RequestNo, SessionId, Time};
 use std::collections::BTreeSet;
 
-/// A request's time may be this far ahead of its record's own.
+/// How far a request's timestamp may be ahead of its record's append time.
 const MAX_TIME_AHEAD_MS: i64 = 10_000;
 
 struct Admitted {
@@ -135,7 +135,8 @@ impl Machine {
         Ok(ClientRequest { command, payload, sent, time, request_at, local, then, seen, done_in, flushed: None })
     }
 
-    /// What is the first change's of a payload, and what comes behind it; `None` if that is too much.
+    /// Splits a payload between the first change and the rest of its batch. Returns `None` if the batch is too long or
+    /// the payload too short.
     fn split_payload(
         &self,
         then: Vec<Then>,
@@ -156,7 +157,7 @@ impl Machine {
         Some((first, then.collect()))
     }
 
-    /// The request's own time, unless it is ahead of the record's.
+    /// The client's timestamp, or the append time if the client's clock is too far ahead.
     fn request_time(&self, time: Time, append_time_ms: i64) -> Time {
         let time = Time { secs: time.secs, nanos: time.nanos.min(999_999_999) };
         let append = Time::from_millis(append_time_ms);
@@ -165,7 +166,7 @@ impl Machine {
         if self.cluster.append_time() && is_ahead { append } else { time }
     }
 
-    /// Makes the turn this request's.
+    /// Sets the transaction's context for this request.
     pub(super) fn prepare(&self, txn: &mut Transaction, id: SessionId, request: &ClientRequest) {
         let session = &self.clients.sessions.live()[&id];
         txn.results.reset_request();
@@ -182,7 +183,8 @@ impl Machine {
         txn.ctx.replay = self.clients.sessions.replay_context(txn, id, request);
     }
 
-    /// Before the raise an envelope is refused exactly as a version-1 program refuses it, so that replicas agree.
+    /// Decodes a request with its extension. Before the upgrade to version 2, an extension is refused exactly as a
+    /// version-1 server refuses it, so that replicas agree.
     fn decode_request(&self, key: &Key, frame: &Frame) -> Result<Result<DecodedRequest, Refusal>, Stop> {
         let version = self.cluster.version();
         match self.decrypt::<Request>(key, frame)? {
@@ -195,7 +197,7 @@ impl Machine {
         }
     }
 
-    /// Ends a turn: if something was given back in it, whoever waits for nothing more goes on.
+    /// Runs at the end of a transaction, and resumes the queued requests that are no longer blocked.
     pub(super) fn resume_queued(&mut self, txn: &mut Transaction) {
         if !self.clients.queue.begin_resuming(&mut self.clients.sessions) {
             return;
@@ -208,10 +210,11 @@ impl Machine {
             let waiting = &self.clients.queue.waiting()[&order];
             let id = waiting.to.session;
             left = left.saturating_sub(waiting.change.as_ref().map_or(1, |change| change.ops().count()));
-            // It must not quote what one before it has freed.
+            // The request must not reference a chunk that an earlier request has freed.
             self.clients.uploads.mark_freed(txn, &self.clients.sessions);
             self.resume_request(txn, order);
-            // Unless something is given back by that, it has freed later ones of its session only.
+            // Rescan from the start only if delegations were returned. Otherwise only later requests of the same
+            // session can have become ready.
             from = if self.clients.queue.confirm_deferred(txn, &mut self.clients.sessions, id) { 0 } else { order + 1 };
         }
         self.clients.queue.end_resuming(&mut self.clients.sessions, left == 0);
@@ -235,11 +238,12 @@ impl Machine {
         if !request.is_barrier() {
             self.clients.sessions.note_contended(txn.ctx.now, leases);
         }
-        // The frame's number above it is never reached: a change takes more than four of the bytes that may wait.
+        // The index cannot overflow into its frame number: the queue's size is bounded, and each change takes more than
+        // four bytes of it.
         txn.ctx.at.index += 1;
         self.prepare(txn, to.session, request);
         match self.execute_or_wait(txn, *to, request, false) {
-            // For others' locks from now on.
+            // The request now waits for a lock instead.
             Ok((Ok(Outcome::Waiting), _)) => self.clients.queue.stop_waiting(order),
             Ok((result, _)) => {
                 self.clients.queue.stop_waiting(order);
@@ -260,7 +264,8 @@ impl Machine {
         }
     }
 
-    /// Runs after each frame and before queued changes, because a reply carries the position of the frame's start.
+    /// Serves the reads whose flush is confirmed or overdue. It runs before queued changes resume, because a reply
+    /// carries the position of the frame's start.
     pub(super) fn serve_flushed(&mut self, txn: &mut Transaction) {
         let now = txn.ctx.now;
         let due = self.clients.flushes.take_due(&self.clients.sessions, now);

@@ -41,7 +41,7 @@ impl Machine {
                 self.cluster.begin_run(txn, id, server, supports);
                 return Ok(());
             }
-            // Whoever wrote it has begun the epoch here, or seen it begin.
+            // The sender has seen this epoch start, so this server has missed the `Epoch` record.
             _ if !is_current_epoch => return Err(Stop::NotBegun(header.epoch)),
             ServerRecord::Incarnation { server, supports } => {
                 if header.number != 0 || txn.rows.get_bytes(&run_key(id)).is_some() {
@@ -107,18 +107,18 @@ impl Machine {
         Ok(())
     }
 
-    /// Starts an epoch: every session and incarnation of the one before is over.
+    /// Starts an epoch, which ends all sessions and server runs.
     ///
-    /// Their promises cannot be broken: who holds them hears nothing of this epoch. So they
-    /// get the time of a lease to lapse, as after a restart of an NFS server (RFC 8881,
-    /// section 8.4.2), also where this state knows of none, since it may lack the last that
-    /// was applied. A volatile log lacks only what its server's end cut short.
+    /// The old sessions receive no notifications from the new epoch, so their leases cannot be invalidated. A grace
+    /// period lets them expire, as after the restart of an NFS server (RFC 8881, section 8.4.2). It applies even
+    /// without known sessions, because the state may lack the last records. A volatile log is the exception: it loses
+    /// only the records that its server's exit cut off.
     fn begin_epoch(&mut self, txn: &mut Transaction, epoch: Epoch, append_time: bool, volatile: bool) {
         let has_no_leases = self.cluster.epoch() == Epoch(0) || (volatile && self.clients.sessions.live().is_empty());
         if !has_no_leases {
             self.clients.sessions.begin_grace(&txn.ctx);
         }
-        // They wait for confirmations that will not come; whoever asked is told by its next session.
+        // Held replies wait for confirmations that will never come. Clients get the results in their next session.
         self.clients.sessions.block_held();
         self.clients.locks.drop_locks();
         self.clients.locks.drop_dormant_where(txn, &mut self.clients.open_files, |_| true);
@@ -133,7 +133,7 @@ impl Machine {
             accounts::skip_shares(txn, &self.secrets, jump.skipped_namespaces());
         }
         self.cluster.enter_epoch(epoch, append_time, volatile);
-        // Their tickets were of the epoch before, so their ids cannot come back.
+        // The ended sessions' tickets belong to the previous epoch, so their ids cannot be reused.
         self.clients.sessions.clear_ended();
     }
 }

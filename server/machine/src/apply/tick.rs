@@ -33,7 +33,7 @@ impl Machine {
         self.clients.quotas.set_disk_full(txn, &mut self.clients.sessions, disk == DiskRoom::Full);
     }
 
-    /// Everything that is over by now. Leases that were over `before` have been seen to.
+    /// Expires all state that is due. Earlier ticks have handled the leases that expired by `before`.
     fn expire(&mut self, txn: &mut Transaction, before: LogTime) {
         let now = txn.ctx.now;
         self.clients.expire_sessions(txn, before);
@@ -49,7 +49,7 @@ impl Machine {
         }
     }
 
-    /// Links a tick's share of the edited files.
+    /// Gives conflict names to a batch of the files that were written after sync or restore removed them.
     fn link_displaced(&mut self, txn: &mut Transaction) {
         let time = txn.ctx.time;
         // The tick may have executed a session's waiting request.
