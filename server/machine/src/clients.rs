@@ -34,7 +34,8 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Gives up on the closes of an ended session, which may belong to another namespace than the turn.
+    /// Stops tracking an ended session's unclosed files, and tells feed readers to rescan. The session may belong to
+    /// another namespace than the transaction.
     pub fn forget_writer(&mut self, txn: &mut Transaction, id: SessionId) {
         let Some(namespace) = writers::forget(&mut txn.rows, id) else { return };
         let outer = (std::mem::replace(&mut txn.ctx.namespace, namespace), txn.ctx.author.take());
@@ -43,8 +44,7 @@ impl Clients {
         (txn.ctx.namespace, txn.ctx.author) = outer;
     }
 
-    /// Ends a session: what it held is free, and what it had not acknowledged is
-    /// kept for a successor.
+    /// Ends a session, releases its resources and stores its unacknowledged results for a successor.
     pub fn end_session(&mut self, txn: &mut Transaction, id: SessionId) {
         let Some(session) = self.sessions.remove_session(id) else { return };
         let mut results = self.results(id, &session);
@@ -69,8 +69,8 @@ impl Clients {
         self.sessions.record_end(txn, id, session, results);
     }
 
-    /// What has become of a session's requests that it may not know: answers that it has not taken, and
-    /// outcomes that it has not confirmed. A change that still waits will never be executed.
+    /// The results that a session may have missed: unacknowledged replies and unconfirmed results of queued requests. A
+    /// change that is still queued will never run, and is reported as `Again`.
     fn results(&self, id: SessionId, session: &Session) -> Vec<(RequestNo, Answer)> {
         let mut results = BTreeMap::new();
         for (number, cached) in &session.reply_cache {
@@ -89,15 +89,15 @@ impl Clients {
         results.into_iter().collect()
     }
 
-    /// Ends a session by a decision that its client could not know of: only when it has given back what it is delegated. What it has
-    /// answered for until then is in the log, or will be, and its programs may have been told that nothing can take it away.
+    /// Ends a session against its client's will, once it has returned its delegations. The delay lets its locally
+    /// completed changes reach the log: programs may have been told that they are durable.
     pub fn end_after_recall(&mut self, txn: &mut Transaction, id: SessionId) {
         if !self.sessions.begin_ending(txn, id) {
             self.end_session(txn, id);
         }
     }
 
-    /// Ends those sessions whose time has come by that.
+    /// Completes [`Self::end_after_recall`] for the sessions that have returned all delegations.
     pub fn end_recalled_sessions(&mut self, txn: &mut Transaction) {
         let over = self.sessions.ready_to_end();
         for id in over {
@@ -105,7 +105,7 @@ impl Clients {
         }
     }
 
-    /// Ends sessions for which more is kept than for any other, while that is too much.
+    /// While retained replies exceed the partition's limit, ends the session that has the most.
     pub fn limit_retained_replies(&mut self, txn: &mut Transaction) {
         while let Some(id) = self.sessions.over_budget() {
             self.end_session(txn, id);
@@ -131,7 +131,7 @@ impl Clients {
         if !self.locks.make_dormant(&txn.ctx, &self.sessions, id, !files.is_empty()) {
             return self.end_session(txn, id);
         }
-        // The end would free these.
+        // Ending the session would otherwise free these files.
         let kept = self.open_files.detach(&files);
         self.end_session(txn, id);
         self.open_files.reattach(kept);

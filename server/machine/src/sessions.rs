@@ -44,24 +44,24 @@ use retained::{RetainedBytes, weight};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Promises hold this much log time from a session's last admitted record.
+/// Leases last this much log time after the session's last admitted request.
 pub const LEASE_MS: u64 = 10_000;
 /// A session expires after this much log time without an admitted record.
 pub const EXPIRY_MS: u64 = 60_000;
 
-/// Numbers of one session whose hash and result are remembered.
+/// The most requests per session whose hash and reply are cached.
 const MAX_CACHED_REPLIES: usize = 1024;
 
 /// All sessions, with their leases, delegations, notifications and replies.
 #[derive(Default)]
 pub struct Sessions {
     state: SessionsState,
-    /// Who holds which promise; follows from the sessions.
+    /// The holders of each lease; derived from the sessions.
     holders: BTreeSet<(Promise, SessionId)>,
     notification_index: NotificationIndex,
     delegated: DelegationIndex,
     retained: RetainedBytes,
-    /// A delegation has ended in this turn.
+    /// Whether a delegation has ended in this transaction.
     has_ended_delegation: bool,
 }
 
@@ -69,18 +69,18 @@ pub struct Sessions {
 #[derive(Clone, Default)]
 pub struct SessionsState {
     pub live: BTreeMap<SessionId, Shared<Session>>,
-    /// Ended sessions that are still told so, and whose id cannot be used again.
+    /// Recently ended sessions. Their requests get `SessionEnded`, and their ids cannot be reused.
     pub ended: BTreeMap<SessionId, RecentlyEnded>,
-    /// The same by the order of their ends.
+    /// An index of `ended`, ordered by the position of each session's end.
     pub ended_order: BTreeSet<(Position, SessionId)>,
     pub held: BTreeMap<u64, HeldReply>,
     pub next_held: u64,
-    /// Sessions of the epoch before may rely on their promises until then, so nobody is
-    /// told before that a session is open.
+    /// The end of the grace period, in which the previous epoch's leases may still be in use. Replies to session opens
+    /// are held until then.
     pub grace_until: Option<LogTime>,
-    /// What somebody has had to wait for lately, and until when.
+    /// The leases that requests have recently waited for, each with the time from which its pause in delegation counts.
     pub contended: BTreeMap<Promise, LogTime>,
-    /// The rights of the sessions that opened after the raise.
+    /// The rights of the sessions that opened after the upgrade to version 2.
     pub access: BTreeMap<SessionId, Access>,
     pub authors: SessionAuthors,
 }
@@ -88,57 +88,57 @@ pub struct SessionsState {
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Session {
     pub user: UserName,
-    /// The user's last change that its login took account of.
+    /// The position of the last change to the user's row that the login saw.
     pub user_seen: Position,
     pub namespace: NamespaceId,
     pub key: Key,
     pub replies_partition: u32,
     pub bulk_partition: u32,
-    /// Hash of the frame that opened it, and what that was answered.
+    /// The hash of the frame that opened the session. A resend of that frame gets `open_reply`.
     pub open_hash: [u8; 32],
     pub open_reply: Answer,
     pub is_open_reply_held: bool,
-    /// The last number admitted.
+    /// The number of the last admitted request.
     pub admitted: RequestNo,
     pub admitted_at: LogTime,
     pub lineage: Vec<SessionId>,
     pub reply_cache: BTreeMap<RequestNo, CachedReply>,
-    /// Files that it may have open.
+    /// The files that the session may have open.
     pub opened: BTreeSet<Ino>,
-    /// The last push's number.
+    /// The number of the last notification sent.
     pub last_notification: PushNo,
     pub pending: BTreeMap<PushNo, PendingNotification>,
-    /// What it has been promised, each with its turn.
+    /// The session's leases, each with its key in `lease_order`.
     pub leases: BTreeMap<Promise, u64>,
     pub lease_order: BTreeMap<u64, Promise>,
     pub next_lease_order: u64,
-    /// When its last deadlines passed unconfirmed; at most [`MAX_MISSED_DEADLINES`].
+    /// The times at which the session recently failed to confirm an invalidation; at most [`MAX_MISSED_DEADLINES`].
     pub missed_deadlines: Vec<LogTime>,
-    /// Gets no promises before this.
+    /// The session gets no leases before this time.
     pub barred_until: LogTime,
-    /// Of what it adds without reserving room: there is no quota, or it may not have heard of it.
+    /// The resources that the session may add without a reservation: there is no quota, or it may not know of it yet.
     pub unlimited: Each<bool>,
     #[serde(default)]
     pub delegations: Delegations,
-    /// Where something that it, or one before it, had entered again was refused last.
+    /// The position of the last refused replay of this session or a predecessor.
     #[serde(default)]
     pub refused_at: Option<Position>,
-    /// It has opened more files than are remembered: it may have any of them open.
+    /// The session has opened too many files to track, so any file counts as open.
     #[serde(default)]
     pub may_have_any_open: bool,
-    /// Numbers that its mount had given to new inodes in an earlier epoch, and that others have. Last, since it is left out where
-    /// there are none.
+    /// Inodes that replayed changes must not touch: after a tail loss, another file has the number or a write could not
+    /// be replayed. This field must stay last, because it is omitted when empty.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub blocked_inodes: BTreeSet<Ino>,
 }
 
-/// An admitted number whose answer has not been taken.
+/// An admitted request whose reply the client has not acknowledged.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct CachedReply {
     pub hash: [u8; 32],
-    /// Of changes, and of what waits.
+    /// Cached for changes and queued requests. Other requests run again when they are resent.
     pub reply: Option<Answer>,
-    /// The answer has not left yet.
+    /// Whether the reply still waits for other sessions' confirmations.
     pub held: bool,
 }
 
@@ -199,7 +199,7 @@ impl Sessions {
         let repeat = number <= session.admitted;
         if repeat {
             match session.reply_cache.get(&number) {
-                // Its answer has been taken: a late duplicate.
+                // A late duplicate: the client has already acknowledged the reply.
                 None => return None,
                 Some(known) if known.hash != hash => {
                     self.reply_now(txn, to, Err(Refusal::NumberReused));
@@ -280,7 +280,7 @@ impl Sessions {
         self.state.live.get_mut(&id).expect("a request's session lives")
     }
 
-    /// Whether anything here ends with log time.
+    /// Whether any session state expires with log time.
     pub fn has_deadlines(&self) -> bool {
         !self.state.live.is_empty()
             || !self.state.ended.is_empty()
@@ -306,23 +306,24 @@ impl Session {
         }
     }
 
-    /// Until when its promises hold if nothing more is heard.
+    /// The time at which the session's leases expire, unless it sends another request.
     pub fn lease_end(&self) -> LogTime {
         self.admitted_at.plus_ms(if planted(Bug::LeaseTooShort) { 1000 } else { LEASE_MS })
     }
 
-    /// Whether it is delegated this since its beginning: it was asked for then.
+    /// Whether the session inherited this delegation from a predecessor. Such delegations are recalled when the session
+    /// opens.
     pub fn has_inherited(&self, lease: &Promise) -> bool {
         let recall = self.delegations.held.get(lease).copied().flatten();
         recall.is_some_and(|number| self.recalls_inherited(number))
     }
 
-    /// Whether this push is of its beginning, and not confirmed.
+    /// Whether this notification is unconfirmed and was sent when the session opened.
     pub fn recalls_inherited(&self, number: PushNo) -> bool {
         self.pending.get(&number).is_some_and(|notification| notification.body.at == self.open_reply.at)
     }
 
-    /// Forgets answers that have been taken; says what they weighed.
+    /// Drops acknowledged replies from the cache. Returns their counted size in bytes.
     pub fn acknowledge(&mut self, acked: &Acked) -> u64 {
         let mut freed_bytes = 0;
         while let Some(first) = self.reply_cache.first_entry()

@@ -1,4 +1,4 @@
-//! Opens a session, and passes it what its predecessors have left.
+//! Opens a session, which inherits the state of its predecessors: the earlier sessions of the same client.
 
 use super::Clients;
 use crate::effect::{Effect, Peer, Stop};
@@ -18,20 +18,20 @@ use proto::planted::{Bug, planted};
 use proto::{Ino, LogTime, NamespaceId, PushNo, RequestNo, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A ticket is good for this much log time after its issue.
+/// How long a ticket is valid after its issue, in log time.
 const TICKET_LIFETIME_MS: u64 = 60_000;
-/// Sessions whose chunks a session may quote, itself included: all that it can name, at least.
+/// The most sessions whose uploads a session may reference: itself, and as many predecessors as an open can name.
 const MAX_LINEAGE: usize = Open::MAX_PREDECESSORS + 1;
 
-/// What the sessions that one replaces leave to it.
+/// The state that a new session inherits from its predecessors.
 struct Inheritance {
-    /// Each one's, oldest first.
+    /// The lineage of each predecessor, oldest predecessor first.
     lineages: Vec<Vec<SessionId>>,
-    /// Files that they had open.
+    /// The files that the predecessors had open.
     opened: BTreeSet<Ino>,
     may_have_any_open: bool,
     unlimited: Each<bool>,
-    /// What they were delegated to the end.
+    /// The delegations that the predecessors still held.
     delegated: BTreeSet<Promise>,
     refused: ReplayFailures,
 }
@@ -69,11 +69,12 @@ impl Clients {
             txn.results.effects.push(mark.ended_reply(id, frame, txn.ctx.at));
             return Ok(());
         }
-        // A session may have begun and ended in one moment, and is forgotten as soon as its ticket is over.
+        // The ticket must expire no later than the record of an ended session, even if that session ended at once.
+        // Otherwise it could open the session again.
         let too_late = txn.ctx.now >= ticket.issued.plus_ms(TICKET_LIFETIME_MS);
         let is_void = too_late || sessions::is_user_ended(&mut txn.rows, &ticket.user, ticket.user_seen);
         let Some(access) = sessions::admit(txn, secrets, &ticket, &frame.payload()).filter(|_| !is_void) else {
-            // Authentic, so whoever sent it may know that it has to log in again.
+            // The ticket is authentic, so its sender may learn that it has to log in again.
             txn.results.effects.push(Effect::SessionEnded {
                 session: id,
                 replies_partition: ticket.replies_partition,
@@ -87,7 +88,7 @@ impl Clients {
         let open = match open {
             Ok(open) => open,
             Err(refusal) => {
-                // Nothing is opened, so the ticket stays good for an open that can be read.
+                // No session opens, so the ticket stays valid for another attempt.
                 let reply = Answer::bare(txn.ctx.at, PushNo(0), Err(refusal));
                 let to = Peer {
                     session: id,
@@ -123,7 +124,7 @@ impl Clients {
         for predecessor in ended.iter().filter(|predecessor| predecessor.known) {
             writers::inherit(&mut txn.rows, predecessor.session, id);
         }
-        // All of them share one answer, which is to stay below a record's size.
+        // The results of all predecessors share one reply, which must fit in a record.
         let mut budget_bytes = MAX_RESULTS_BYTES;
         for session in ended.iter_mut().rev() {
             budget_bytes = bound_results(&mut session.results, budget_bytes);
@@ -176,8 +177,8 @@ impl Clients {
         Ok(())
     }
 
-    /// Ends a session that this one replaces, and says what became of it. What it had open
-    /// is open for its successor, who may still be using it.
+    /// Ends the predecessor `id` and returns its results. Its open files pass to the new session, because programs may
+    /// still use them.
     fn replace(&mut self, txn: &mut Transaction, id: SessionId, by: &Ticket, inherited: &mut Inheritance) -> Ended {
         let unknown = Ended { session: id, known: false, last: RequestNo(0), results: Vec::new(), at: txn.ctx.at };
         if let Some(session) = self.sessions.live().get(&id) {
@@ -199,7 +200,7 @@ impl Clients {
                 inherited.refused.add(&row.refused);
                 inherited.opened.extend(self.locks.inherit_dormant_files(txn, &mut self.open_files, id, by.session));
                 for ino in &row.opened {
-                    // A session that has just been ended tells of it twice: as it lived, and by its row.
+                    // If the predecessor was still live, its files were already added above.
                     if !inherited.opened.contains(ino) && txn.rows.exists(*ino) {
                         inherited.opened.insert(*ino);
                         self.open_files.add_holder(*ino, by.session);
@@ -221,7 +222,8 @@ impl Clients {
         }
     }
 
-    /// Of what an ended session may have added what it has not reserved, and its successor still has to send it.
+    /// For each resource: whether the ended session may have acknowledged changes without a reservation, which its
+    /// successor still has to send.
     fn may_have_unreserved_changes(&self, rows: &mut Rows, id: SessionId, row: &EndedRow) -> Each<bool> {
         let since = rows.get::<NamespaceRow>(&namespace_key(row.namespace)).map(|row| row.limited_since);
         let since = |of| since.map(|since| since[of]).max(self.quotas.disk_full_since());
@@ -231,7 +233,7 @@ impl Clients {
     }
 }
 
-/// A session and those that it follows, the nearest first: those that it replaces, the newest first, then those that these had replaced.
+/// The session and its predecessors, nearest first: direct predecessors from newest to oldest, then their predecessors.
 fn lineage(id: SessionId, replaced: &[Vec<SessionId>]) -> Vec<SessionId> {
     let before = (0..MAX_LINEAGE).flat_map(|depth| replaced.iter().rev().filter_map(move |lineage| lineage.get(depth)));
     let mut once = BTreeSet::new();

@@ -38,8 +38,8 @@ impl Clients {
         self.reply(txn, to, result, payload, false);
     }
 
-    /// Ends a request's turn: breaks others' promises, grants new ones, and answers
-    /// now or when it may. What a repeat must hear again is remembered.
+    /// Completes a request: invalidates other sessions' leases, grants new leases, and sends or holds the reply. With
+    /// `should_cache`, a resent request gets the same reply.
     pub fn reply(
         &mut self,
         txn: &mut Transaction,
@@ -61,14 +61,16 @@ impl Clients {
         self.sessions.hold_or_send(&mut txn.results, to, reply, payload, waits);
     }
 
-    /// Replies with a refusal that a repeat gets too.
+    /// Refuses a request, and caches the refusal for resends.
     pub fn refuse(&mut self, txn: &mut Transaction, to: ReplyTo, refusal: Refusal) {
         self.reply(txn, to, Err(refusal), Bytes::new(), true);
     }
 
-    /// Delegates to a session what it has just been promised, as far as nobody else has to do with it; says what it
-    /// is delegated of that. What it has `created` itself it works in already, whoever waits there and whatever others have not
-    /// heard yet. There are as many as promises: with the oldest of those, delegations are asked back.
+    /// Upgrades the leases just granted to delegations, where no other session is involved. Returns those that the
+    /// session now holds as delegations.
+    ///
+    /// An inode that the session created locally is always delegated, because its client already works in it. The limit
+    /// on leases also bounds delegations: evicting a lease recalls its delegation.
     pub fn delegate(&mut self, txn: &mut Transaction, id: SessionId, leased: &[Promise]) -> Vec<Promise> {
         let delegations = &self.sessions.live()[&id].delegations;
         if !delegations.is_supported || delegations.acceptance != Acceptance::All {
@@ -95,13 +97,13 @@ impl Clients {
         }
         if is_ending {
             self.sessions.recall(txn, &delegated.iter().copied().collect());
-            // The push may come before the answer, which would then delegate anew what is given back.
+            // The recall may arrive before the reply, which must not grant a returned delegation again.
             delegated.clear();
         }
         delegated
     }
 
-    /// Whether nobody but this session has to do with a thing.
+    /// Whether no other session has a lease, lock, delegation or unconfirmed invalidation for `lease`.
     fn is_exclusive_to(&self, lease: &Promise, id: SessionId) -> bool {
         let is_leased = self.sessions.holders_of(*lease).any(|holder| holder != id) && !planted(Bug::DelegateShared);
         let is_locked = matches!(lease, Promise::Content(ino) if self.locks.is_locked_by_other(*ino, id));

@@ -19,7 +19,8 @@ impl Clients {
         let mut after_checkpoint = None;
         match op {
             SessionOp::Renew => {}
-            // What stands before this has been refused. Its successor has what it is delegated, and gives it back behind that.
+            // A fenced session keeps its delegations. Its successor inherits them, and returns them after replaying the
+            // refused changes.
             SessionOp::Confirm { .. } | SessionOp::Undelegated if self.sessions.is_fenced(to.session) => {}
             SessionOp::Confirm { pushes } => {
                 for number in pushes {
@@ -27,7 +28,7 @@ impl Clients {
                 }
             }
             SessionOp::Repeat { from } => self.sessions.resend_notifications(txn, to.session, *from),
-            // A late repeat could speak of an older opening than the present one.
+            // A late duplicate could release a file that the session has since reopened.
             SessionOp::Release { .. } if repeat => {}
             SessionOp::Release { inos } => {
                 for ino in inos {
@@ -74,7 +75,7 @@ impl Clients {
                 let first = tree::next_inos(txn, count);
                 return self.sessions.reply_and_cache(txn, to, first.map(|first| Outcome::Inodes { first, count }));
             }
-            // Nor may it speak of what has been granted since.
+            // A late duplicate must not return delegations that were granted since.
             SessionOp::Undelegated if repeat => {}
             SessionOp::Undelegated => {
                 self.sessions.return_all_delegations(to.session, self.queue.has_queued_replay(to.session))
@@ -84,11 +85,11 @@ impl Clients {
                 if writers::log_out(txn) {
                     self.queue.wake_watchers(txn, &mut self.sessions);
                 }
-                // It has nothing open that a successor could use.
+                // A cleanly closed session leaves no open files to a successor.
                 self.open_files.close_all(txn, to.session);
                 self.sessions.clear_opened(to.session);
                 self.end_session(txn, to.session);
-                // Everything that it had written stands before this.
+                // All writes of the session precede its close in the log.
                 return self.quotas.drop_reservation(to.session);
             }
         }
@@ -104,7 +105,7 @@ impl Clients {
         });
     }
 
-    /// Its client gives up. If the request has ended already, that outcome stands.
+    /// Cancels a queued request. If it has already completed, its result stands.
     fn cancel(&mut self, txn: &mut Transaction, id: SessionId, number: RequestNo) {
         let Some(reason) = self.queue.queued().get(&(id, number)).copied() else { return };
         match reason {

@@ -13,7 +13,7 @@ const FLUSH_TIMEOUT_MS: u64 = 1_500;
 const MAX_NAMES: usize = 512;
 
 impl Clients {
-    /// Lets a request wait until these things are given back and those before it have gone.
+    /// Queues a request until the delegations in `leases` are returned and the requests in `behind` have completed.
     pub fn wait(
         &mut self,
         txn: &mut Transaction,
@@ -38,12 +38,12 @@ impl Clients {
         let bytes = change.as_ref().map_or(0, ClientRequest::bytes);
         if !self.queue.can_queue(&self.sessions, to.session) || !self.queue.has_capacity(to.session, bytes) {
             let refusal = match change.as_ref().and_then(ClientRequest::op) {
-                // What comes behind it may name the same. So nothing does, until a successor enters all of it again in its order.
+                // Later changes may depend on this change. Refuse them all, until a successor replays them in order.
                 Some(Op::Upload(_) | Op::Delete(_)) => {
                     self.sessions.fence(to.session);
                     Refusal::NotDelegated
                 }
-                // As if it had waited already: that is no program's business, and what it asks for is being given back.
+                // The client retries without failing the system call, and the recall is already in flight.
                 _ => Refusal::Again,
             };
             return self.reply(txn, to, Err(refusal), Bytes::new(), is_change);
@@ -53,7 +53,7 @@ impl Clients {
             request.report_queued();
         }
         self.queue.enqueue(QueuedRequest { to, change, leases, behind, bytes });
-        // Remembered for views too: a repeat must not begin anew what has an outcome by then.
+        // Cache the reply for reads too: a resend must not restart a request that has completed in the meantime.
         self.reply(txn, to, Ok(Outcome::Waiting), Bytes::new(), true);
     }
 

@@ -1,22 +1,22 @@
-//! Delegations: what nobody else has to do with is left to one session (a directory, a file's content, attributes of
-//! what has names in several directories). It answers for that itself, and sends what it has answered behind that, in
-//! order, as requests that say so (`local`).
+//! Delegations: one session's exclusive right to a directory, a file's content, or the attributes of a file that is
+//! linked in several directories. The holder completes changes locally, and later sends them in order, flagged `local`.
 //!
-//! * Whoever is delegated a thing is promised it too, unless it is being asked back; nobody else is.
-//! * Nobody else's request shows or changes what is delegated before it is given back (`queue/waiting.rs`).
-//!   The exceptions are views after a flush (`queue/flush.rs`) and views that ask for no recall.
-//! * But what a session has answered itself, or enters again, does not wait for a file's content: its own delegations would be given back meanwhile,
-//!   and others come first. Nor need it: whoever has the content without what covers the file answers for nothing but locks.
-//! * It is asked back by the push that breaks the promise. The session confirms that only when all that it has
-//!   answered itself stands in the log before the confirmation: then the delegation is over, and nothing is lost.
-//! * One that ends otherwise is *forfeited*: by a deadline, or when somebody wants anything that is delegated to a session
-//!   whose lease is over (until then an outage costs it nothing). What the session has answered and not sent by then may not
-//!   fit any more, so from there on nothing is taken that it has answered itself, until it says that it begins anew
-//!   (`Undelegated`). Once something was not taken, nothing that follows it is, answered or not, until the session is
-//!   replaced: what takes effect is a prefix of what it has entered.
-//! * What a session is still delegated when another one replaces it goes to that one and is asked back at once: nobody else
-//!   looks before its client has sent again what had been answered and had not come, and that has taken effect.
-//!   Nothing is answered under these, so they end without anything being forfeited.
+//! * The holder also has the lease, until a recall. No other session has it.
+//! * Other sessions' requests neither read nor change delegated data before it is returned (`queue/waiting.rs`). The
+//!   exceptions are reads after a flush (`queue/flush.rs`) and reads that ask for no recall.
+//! * A local or replayed change does not wait for a content delegation, or its session's own delegations could be
+//!   returned meanwhile and other changes overtake it. That is safe: without the lease on the file's attributes, the
+//!   holder of the content completes only locks locally.
+//! * A recall is the notification that invalidates the lease. The holder confirms it only after all its local changes
+//!   are in the log, so nothing is lost.
+//! * A delegation is *revoked* if its recall times out, or if another session needs any delegation of a holder whose
+//!   leases have expired. Until then an outage costs the holder nothing. Its unsent changes may now conflict, so its
+//!   local changes are refused until it sends `Undelegated`.
+//! * After one such refusal the session is *fenced*: its further operations are refused until a successor replaces it.
+//!   The applied changes are therefore a prefix of those that the client made.
+//! * A successor inherits its predecessor's delegations, which are recalled at once. Other sessions thus wait until its
+//!   replay has taken effect. Nothing is completed locally under inherited delegations, so their expiry refuses
+//!   nothing.
 
 use super::{LEASE_MS, Sessions};
 use crate::rows::{Results, Transaction};
@@ -26,54 +26,55 @@ use proto::{LogTime, NamespaceId, PushNo, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What somebody had to wait for is delegated to nobody for this much log time: sessions that work in one
-/// directory share it by promises instead of tossing it to and fro.
+/// After a request has waited for a delegation, it is not granted again for this much log time. Sessions that work in
+/// one directory then share leases instead of passing the delegation back and forth.
 const CONTENDED_MS: u64 = 1_000;
-/// What a view has had to wait for is kept for whoever asks again, for this much more at most: a round trip can be longer.
+/// If a read has waited, the pause in delegation lasts up to this much longer, because its retry may take a slow round
+/// trip.
 const RETRY_WINDOW_MS: u64 = 9_000;
-/// What one push asks for, at most, so that it fits into a record.
+/// The most delegations in one recall, so that it fits in a record.
 const MAX_LEASES_PER_RECALL: usize = 4_096;
-/// Things that are remembered for that; beyond them the longest remembered is forgotten.
+/// The most contended leases that are tracked. The oldest is evicted first.
 const MAX_CONTENDED: usize = 4_096;
 
-/// What one session is delegated, and may be.
+/// One session's delegations, and its eligibility for more.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Delegations {
-    /// It can answer for what it is delegated.
+    /// Whether the client can complete changes locally and may write.
     pub is_supported: bool,
-    /// Each with the push that asks for it back, if one does.
+    /// Each delegation, with the number of the notification that recalls it, if any.
     pub held: BTreeMap<Promise, Option<PushNo>>,
     pub acceptance: Acceptance,
-    /// The session ends as soon as it has given everything back, at the latest then.
+    /// If set, the session ends once it has returned all delegations, and at this time at the latest.
     pub end_deadline: Option<LogTime>,
-    /// Pushes that ask for what it has inherited, and that it has confirmed while something waited that it has entered again.
+    /// Recalls of inherited delegations that the session confirmed while its replay was still queued.
     #[serde(default)]
     pub deferred_confirmations: BTreeSet<PushNo>,
 }
 
-/// What counts of what a session says.
+/// Which of a session's operations the server accepts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Acceptance {
     #[default]
     All,
-    /// Not that something was answered already.
+    /// A delegation was revoked, so locally completed changes are refused.
     #[serde(rename = "Unanswered")]
     NonLocalOnly,
-    /// Nothing: something was not taken, and whatever follows that would come before it.
+    /// The session is fenced: a change was refused, and any later operation would overtake its replay.
     Nothing,
 }
 
-/// Who is delegated what. Follows from the sessions.
+/// The holder of each delegation; derived from the sessions.
 #[derive(Default, PartialEq, Eq)]
 pub struct DelegationIndex {
     holders: BTreeMap<Promise, SessionId>,
     counts: BTreeMap<(NamespaceId, SessionId), usize>,
-    /// Sessions that end when they have given everything back.
+    /// The sessions that end once they have returned all delegations.
     ending: BTreeSet<SessionId>,
 }
 
 impl Sessions {
-    /// Makes the index anew after a restore.
+    /// Rebuilds the delegation index after a checkpoint is loaded.
     pub(super) fn index_delegations(&mut self) {
         for (id, session) in &self.state.live {
             for lease in session.delegations.held.keys() {
@@ -85,7 +86,7 @@ impl Sessions {
         }
     }
 
-    /// A session has begun that replaces those which were delegated these things.
+    /// Gives a new session its predecessors' delegations, and recalls them at once.
     pub fn inherit_delegations(&mut self, txn: &mut Transaction, id: SessionId, leases: BTreeSet<Promise>) {
         let Some(session) = self.state.live.get_mut(&id).filter(|session| session.delegations.is_supported) else {
             return;
@@ -97,7 +98,7 @@ impl Sessions {
         self.recall(txn, &leases);
     }
 
-    /// Remembers that somebody has had to wait for these.
+    /// Records that a request had to wait for these delegations.
     pub fn note_contended(&mut self, now: LogTime, leases: &BTreeSet<Promise>) {
         for lease in leases {
             self.state.contended.insert(*lease, now);
@@ -109,11 +110,12 @@ impl Sessions {
         }
     }
 
-    /// The same for who has to ask again, until that is promised something.
+    /// Keeps these leases contended until the read that waited for them has retried and been granted them.
     pub fn note_retry_expected(&mut self, now: LogTime, leases: &BTreeSet<Promise>) {
         self.note_contended(now, leases);
         let until = now.plus_ms(RETRY_WINDOW_MS);
-        // A listing shows files' attributes and is promised their directory: their content is nothing that it comes back for.
+        // A listing reads files' attributes but gets only their directory's lease. Its retry would never end the pause
+        // for their content.
         for lease in leases.iter().filter(|lease| !matches!(lease, Promise::Content(_))) {
             if let Some(at) = self.state.contended.get_mut(lease) {
                 *at = until;
@@ -125,7 +127,7 @@ impl Sessions {
         self.state.contended.retain(|_, at| now < at.plus_ms(CONTENDED_MS));
     }
 
-    /// What a request of this session has touched and others are delegated, as far as it has to wait for that.
+    /// The other sessions' delegations that a request has touched and must wait for.
     pub fn blocking_delegations(
         &self,
         results: &Results,
@@ -140,13 +142,14 @@ impl Sessions {
         touched.filter(counts).filter(|lease| self.is_delegated_to_other(lease, id)).copied().collect()
     }
 
-    /// Of the session's own namespace: nobody else is disturbed by who guesses a number.
+    /// Whether another session in the same namespace holds this delegation. Guessing a foreign inode number must cause
+    /// no recall.
     pub fn is_delegated_to_other(&self, lease: &Promise, id: SessionId) -> bool {
         let is_own = || self.state.live.get(&id).is_none_or(|session| session.namespace == namespace(*lease));
         self.delegated.holder(lease).is_some_and(|holder| holder != id) && is_own()
     }
 
-    /// Asks for these back, each once.
+    /// Recalls these delegations, except those that are already being recalled.
     pub fn recall(&mut self, txn: &mut Transaction, leases: &BTreeSet<Promise>) {
         let mut from: BTreeMap<SessionId, Vec<Promise>> = BTreeMap::new();
         for lease in leases {
@@ -162,8 +165,8 @@ impl Sessions {
         }
     }
 
-    /// These promises of a session are being broken by the push of this number. What it is delegated of them it has
-    /// until it confirms that.
+    /// Records that notification `number` recalls the session's delegations among `leases`. They last until it is
+    /// confirmed.
     pub(super) fn note_recalled(&mut self, id: SessionId, leases: &[Promise], number: PushNo) {
         let Some(session) = self.state.live.get_mut(&id).filter(|session| !session.delegations.held.is_empty()) else {
             return;
@@ -179,20 +182,20 @@ impl Sessions {
         }
     }
 
-    /// The push of this number, which asked for these things, is confirmed: they are given back.
+    /// Ends the delegations whose recall, notification `number`, has been confirmed.
     pub(super) fn finish_recall(&mut self, id: SessionId, number: PushNo, leases: &[Promise]) {
         let recalled_by = self.recalled_by(id, number, leases);
         self.end_delegations(id, &recalled_by);
     }
 
-    /// It is not confirmed in time: what it asked for is free, and its session has lost its word.
+    /// Revokes the delegations whose recall, notification `number`, was not confirmed in time.
     pub(super) fn revoke_recalled(&mut self, id: SessionId, number: PushNo, leases: &[Promise]) {
         let recalled_by = self.recalled_by(id, number, leases);
         self.revoke_delegations(id, &recalled_by);
     }
 
-    /// Somebody wants these. Sessions that are delegated any of them and whose lease is over have lost all that they are
-    /// delegated. Whether there were any.
+    /// Revokes all delegations of each session that holds one of `leases` and whose leases have expired. Returns
+    /// whether there was such a session.
     pub fn revoke_expired(&mut self, now: LogTime, leases: &BTreeSet<Promise>) -> bool {
         let has_lapsed = |id: &SessionId| now >= self.state.live[id].lease_end();
         let lapsed: BTreeSet<SessionId> =
@@ -205,7 +208,7 @@ impl Sessions {
         !lapsed.is_empty()
     }
 
-    /// Those of these things that the session is delegated until it confirms this very push.
+    /// The session's delegations among `leases` that notification `number` recalls.
     fn recalled_by(&self, id: SessionId, number: PushNo, leases: &[Promise]) -> Vec<Promise> {
         let Some(session) = self.state.live.get(&id) else { return Vec::new() };
         let held = &session.delegations.held;
@@ -227,17 +230,17 @@ impl Sessions {
         }
     }
 
-    /// Whether what the session has answered itself is not taken any more.
+    /// Whether the session's locally completed changes are refused.
     pub fn has_lost_delegations(&self, id: SessionId) -> bool {
         self.acceptance(id) != Acceptance::All && !planted(Bug::ForfeitedGoesOn)
     }
 
-    /// Whether nothing is taken any more.
+    /// Whether all file operations of the session are refused.
     pub fn is_fenced(&self, id: SessionId) -> bool {
         self.acceptance(id) == Acceptance::Nothing && !planted(Bug::ForfeitedGoesOn)
     }
 
-    /// Something that the session has answered itself is not taken.
+    /// Refuses the session's further operations, because its successor must first replay a refused change.
     pub fn fence(&mut self, id: SessionId) {
         if let Some(session) = self.state.live.get_mut(&id) {
             session.delegations.acceptance = Acceptance::Nothing;
@@ -248,8 +251,8 @@ impl Sessions {
         self.state.live.get(&id).map(|session| session.delegations.acceptance).unwrap_or_default()
     }
 
-    /// The session begins anew: all that it has answered itself stands before this, or is lost. What it has entered again may
-    /// still wait: see `Queue::confirm_or_defer`.
+    /// Executes `Undelegated`: every local change of the session is now in the log or abandoned. Inherited delegations
+    /// stay while its replay is queued; see `Queue::confirm_or_defer`.
     pub fn return_all_delegations(&mut self, id: SessionId, has_waiting_replay: bool) {
         let mut all = self.delegations(id);
         if has_waiting_replay {
@@ -263,7 +266,7 @@ impl Sessions {
         }
     }
 
-    /// The session has ended. It has been taken out.
+    /// Removes the delegations of a removed session from the index.
     pub(super) fn drop_delegations(&mut self, id: SessionId, delegations: &Delegations) {
         self.delegated.ending.remove(&id);
         for lease in delegations.held.keys() {
@@ -272,9 +275,9 @@ impl Sessions {
         self.has_ended_delegation |= !delegations.held.is_empty();
     }
 
-    /// Ends these delegations of a session, which it has; whether there are any.
+    /// Ends delegations that the session holds. Returns whether there were any.
     fn end_delegations(&mut self, id: SessionId, ended: &[Promise]) -> bool {
-        // Most have none, and would only be copied where an image shares them.
+        // Avoid a needless copy-on-write of the session.
         if ended.is_empty() {
             return false;
         }
@@ -334,7 +337,7 @@ impl Sessions {
         }
     }
 
-    /// Whether a delegation has ended since the last call, so that queued requests may be free.
+    /// Whether a delegation has ended since the last call, so that queued requests may be ready.
     pub fn take_ended_delegation(&mut self) -> bool {
         std::mem::take(&mut self.has_ended_delegation)
     }
@@ -350,7 +353,7 @@ impl DelegationIndex {
         self.holders.get(lease).copied()
     }
 
-    /// Whether anybody but this session is delegated anything in the namespace.
+    /// Whether a session other than `id` holds a delegation in the namespace.
     pub fn has_other_holder(&self, namespace: NamespaceId, id: SessionId) -> bool {
         let all = (namespace, SessionId([0; 16]))..=(namespace, SessionId([0xff; 16]));
         self.counts.range(all).any(|((_, holder), _)| *holder != id)

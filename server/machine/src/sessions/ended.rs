@@ -13,17 +13,17 @@ use std::collections::BTreeSet;
 
 /// An ended session's id is remembered for this much log time.
 const ENDED_RETENTION_MS: u64 = 60_000;
-/// What an ended session left is kept for its successor this long: 400 days of log time.
+/// How long an ended session's results are kept for its successor: 400 days of log time.
 const RESULTS_RETENTION_MS: u64 = 400 * 24 * 3_600_000;
-/// Ended sessions remembered by id.
+/// The most ended sessions that are tracked in memory.
 pub const MAX_ENDED: usize = 65_536;
-/// Results of replaced sessions in one answer, encoded; older sessions' are left out first.
+/// The limit on the encoded results of all predecessors in one reply. Those of older sessions are dropped first.
 pub const MAX_RESULTS_BYTES: usize = 500_000;
 
-/// Files that an ended session had open and that its successor has open again.
+/// The most open files that an ended session's row passes to its successor.
 pub const MAX_INHERITED_OPEN_FILES: usize = 4096;
 
-/// What is remembered of an ended session for a minute.
+/// The data needed to tell a client that its session has ended. It is kept for a minute.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct RecentlyEnded {
     pub key: Key,
@@ -32,7 +32,7 @@ pub struct RecentlyEnded {
     pub until: LogTime,
 }
 
-/// What is kept of an ended session for its successor.
+/// The stored state of an ended session, for its successor.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct EndedRow {
     pub user: UserName,
@@ -40,19 +40,19 @@ pub struct EndedRow {
     pub last: RequestNo,
     pub results: Vec<(RequestNo, Answer)>,
     pub lineage: Vec<SessionId>,
-    /// What it had open, at most `MAX_INHERITED_OPEN_FILES`.
+    /// The files that the session had open, at most `MAX_INHERITED_OPEN_FILES`.
     pub opened: Vec<Ino>,
-    /// What it had added of these may not have been reserved.
+    /// The resources that the session may have added without a reservation.
     pub unlimited: Each<bool>,
     pub at: Position,
     pub until: LogTime,
-    /// Last, since it is left out where there is nothing: rows have no fields' names.
+    /// This field must stay last: it is omitted when empty, and rows store fields by position.
     #[serde(default, skip_serializing_if = "ReplayFailures::is_empty")]
     pub refused: ReplayFailures,
 }
 
-/// What has been refused of that which was entered again: [`Session::refused_at`] and [`Session::blocked_inodes`]. What a successor
-/// enters again stands behind it.
+/// A session's [`Session::refused_at`] and [`Session::blocked_inodes`]. Its successor continues the same replay, and so
+/// inherits them.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct ReplayFailures {
     pub at: Option<Position>,
@@ -60,7 +60,7 @@ pub struct ReplayFailures {
 }
 
 impl Sessions {
-    /// A session and those that it followed, as far as they are known.
+    /// A session and its known predecessors.
     pub(super) fn lineage_of(&self, rows: &mut Rows, id: SessionId) -> Vec<SessionId> {
         let live = self.state.live.get(&id).map(|session| session.lineage.clone());
         let known = live.or_else(|| rows.get::<EndedRow>(&ended_key(id)).map(|row| row.lineage));
@@ -182,7 +182,7 @@ pub fn user_of_ended(rows: &mut Rows, id: SessionId, namespace: NamespaceId) -> 
     rows.get::<EndedRow>(&ended_key(id)).filter(|row| row.namespace == namespace).map(|row| row.user)
 }
 
-/// Forgets what no successor has asked for in all that time; a few at a time.
+/// Deletes a batch of the ended sessions' rows whose retention time has passed.
 pub fn forget_old_results(txn: &mut Transaction) {
     const MAX_PER_TICK: usize = 16;
     let mut due = Vec::new();
@@ -197,7 +197,7 @@ pub fn forget_old_results(txn: &mut Transaction) {
     }
 }
 
-/// Deletes what an ended session has left, if it was this user's in this namespace. Returns whether it did.
+/// Deletes an ended session's row, if it belongs to this user and namespace. Returns whether it did.
 pub fn forget_results(rows: &mut Rows, id: SessionId, user: &UserName, namespace: NamespaceId) -> bool {
     let row = rows.get::<EndedRow>(&ended_key(id));
     let Some(row) = row.filter(|row| (&row.user, row.namespace) == (user, namespace)) else { return false };
@@ -214,9 +214,10 @@ fn ended_time_key(until: LogTime, id: SessionId) -> Vec<u8> {
     RowKey::new(table::ENDED_BY_TIME).u64(until.0).bytes(&id.0).done()
 }
 
-/// Keeps what is told of a session's results within so many bytes, and gives what is left of these: most tell only how a request
-/// went that is known anyway to have been applied. Those of many changes go first, since nobody waits for them. That a
-/// request was not applied is left out only where there are hundreds of those.
+/// Trims a session's results to `budget_bytes`, and returns the remaining budget.
+///
+/// Successes can be dropped, because the client knows which requests were applied. Those of batches go first, since no
+/// program waits for them. Refusals are dropped only if there are hundreds.
 pub fn bound_results(results: &mut Vec<(RequestNo, Answer)>, budget_bytes: usize) -> usize {
     let is_successful_batch =
         |reply: &Answer| matches!(reply.result, Ok(Outcome::Each(_))) && reply.refusal().is_none();
@@ -228,13 +229,13 @@ pub fn bound_results(results: &mut Vec<(RequestNo, Answer)>, budget_bytes: usize
             Ok(Outcome::Each(each)) => Some(each),
             _ => None,
         });
-        // Of what was answered long ago only the refusals count.
+        // A batch was completed locally, so only its refusals matter.
         each.flatten().filter(|result| result.is_ok()).for_each(|result| *result = Ok(Outcome::Done));
     }
     if bytes(results) > budget_bytes {
         results.retain(|(_, reply)| reply.refusal().is_some());
     }
-    // Nobody has been refused so much who means well.
+    // A well-behaved client never has this many refusals.
     while bytes(results) > budget_bytes.max(MAX_RESULTS_BYTES / 2) {
         results.drain(..results.len().div_ceil(8));
     }

@@ -1,14 +1,10 @@
-//! Promises, the pushes that break them, and the answers that wait for those.
+//! Cache leases, the notifications that invalidate them, and the replies that wait for those notifications.
 //!
-//! A change is applied at once, but no answer that depends on what has changed
-//! leaves, to anyone but the push's addressee, before every session that relied on
-//! it has confirmed its push, has ended, or could no longer rely on anything
-//! because its lease is over. An answer is computed at its place in the log, then
-//! held, never computed again.
+//! A change is applied at once. A reply that depends on it is held until every other session with a lease has confirmed
+//! the invalidation, has ended, or has let its leases expire. The reply is computed once, at its position in the log.
 //!
-//! A push waits for confirmation under everything that its record changed, not only
-//! under what its addressee had been promised: an inode's attributes may be covered
-//! by one thing before a change and by another after it.
+//! An unconfirmed invalidation blocks replies about everything that its record changed, beyond the recipient's own
+//! leases. A change can move an inode's attributes from one lease to another.
 
 use super::retained::notification_weight;
 use super::{Session, Sessions};
@@ -20,30 +16,30 @@ use proto::{Ino, LogTime, PushNo, SessionId, Time};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Promises of one session; beyond them the oldest are revoked.
+/// The most leases per session. Beyond this, the oldest are invalidated.
 const MAX_LEASES: usize = 65_536;
-/// As many at once, since each revocation is a push to be confirmed: a session that works with ever new files would else
-/// confirm one for each.
+/// Leases are evicted in batches. A session that keeps using new files would otherwise confirm one notification per
+/// file.
 const LEASE_EVICTION_BATCH: usize = 1_024;
-/// A session that lets this many deadlines pass within [`BARRED_MS`] gets no promises for as long.
+/// A session that misses this many confirmation deadlines within [`BARRED_MS`] gets no leases for as long.
 pub const MAX_MISSED_DEADLINES: usize = 3;
 const BARRED_MS: u64 = 60_000;
-/// An unconfirmed push is sent again after this much log time; a large outcome ever more rarely, up to this.
+/// An unconfirmed notification is resent after this much log time. A large result backs off, up to [`MAX_RESEND_MS`].
 const RESEND_MS: u64 = 1_000;
 const MAX_RESEND_MS: u64 = 10_000;
-/// An unconfirmed push is kept for being asked for this long; an outcome until it is confirmed.
+/// How long an unconfirmed notification can be requested again. A queued request's result stays until it is confirmed.
 const NOTIFICATION_RETENTION_MS: u64 = 60_000;
 
 const FIRST: SessionId = SessionId([0; 16]);
 const LAST: SessionId = SessionId([0xff; 16]);
 
-/// A push that has not been confirmed.
+/// A notification that its session has not confirmed.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct PendingNotification {
     pub body: PushBody,
-    /// What answers wait for it under; empty if none do.
+    /// Replies that depend on any of these leases wait for the confirmation.
     pub leases: BTreeSet<Promise>,
-    /// When the addressee relies on nothing any more.
+    /// The time at which the recipient's leases expire, so that replies stop waiting.
     pub deadline: LogTime,
     /// Whether the deadline is still to come.
     pub is_awaited: bool,
@@ -51,18 +47,18 @@ pub struct PendingNotification {
     pub sent: LogTime,
 }
 
-/// Indexes that follow from sessions and held answers.
+/// Indexes derived from the sessions and the held replies.
 #[derive(Default, PartialEq, Eq)]
 pub struct NotificationIndex {
-    /// Unconfirmed pushes by the things they wait under.
+    /// Unconfirmed notifications, by the leases whose replies they block.
     unconfirmed: BTreeSet<(Promise, SessionId, PushNo)>,
-    /// Held answers by the pushes they wait for.
+    /// Held replies, by the notifications that they wait for.
     pub(super) waiting: BTreeMap<(SessionId, PushNo), BTreeSet<u64>>,
     pub(super) held_bytes: u64,
 }
 
 impl Sessions {
-    /// Makes the indexes anew after a restore.
+    /// Rebuilds the lease and notification indexes after a checkpoint is loaded.
     pub(super) fn index_leases(&mut self) {
         for (id, session) in &self.state.live {
             if !planted(Bug::RestoreForgetsHolders) {
@@ -80,7 +76,7 @@ impl Sessions {
         }
     }
 
-    /// The pushes that answers showing these things wait for.
+    /// The other sessions' unconfirmed notifications that a reply about `leases` must wait for.
     pub fn blocking_notifications<'a>(
         &self,
         leases: impl IntoIterator<Item = &'a Promise>,
@@ -98,10 +94,9 @@ impl Sessions {
         session.and_then(|session| session.pending.get(&number)).is_some_and(|pending| pending.is_awaited)
     }
 
-    /// Everyone else who was promised one of these things is told, once.
+    /// Sends one invalidation to each other session that holds a lease in `changes`.
     pub fn invalidate_leases(&mut self, txn: &mut Transaction, initiator: SessionId, changes: &BTreeSet<Promise>) {
-        // Who has not confirmed an earlier change of one of these things does not
-        // know of this one either.
+        // A session that has not confirmed an earlier invalidation of these leases is unaware of this change too.
         let earlier: BTreeSet<(SessionId, PushNo)> =
             changes.iter().flat_map(|lease| self.notification_index.about(*lease)).collect();
         for (id, number) in earlier {
@@ -132,7 +127,7 @@ impl Sessions {
         }
     }
 
-    /// Takes promises from a session. Until it confirms that, answers about `about` wait for it.
+    /// Invalidates a session's `leases`. Until it confirms, replies that depend on `about` are held.
     pub fn invalidate(&mut self, txn: &mut Transaction, id: SessionId, leases: Vec<Promise>, about: BTreeSet<Promise>) {
         for lease in &leases {
             self.drop_lease(id, *lease);
@@ -142,7 +137,7 @@ impl Sessions {
         self.note_recalled(id, &leases, number);
     }
 
-    /// Who is promised a thing.
+    /// The sessions that hold a lease.
     pub fn holders_of(&self, lease: Promise) -> impl Iterator<Item = SessionId> + '_ {
         self.holders.range((lease, FIRST)..=(lease, LAST)).map(|(_, id)| *id)
     }
@@ -161,13 +156,14 @@ impl Sessions {
         now >= self.state.live[&id].barred_until && !self.notification_index.is_unconfirmed(lease, id)
     }
 
-    /// Promises things to a session, as far as it may have promises.
+    /// Grants those of `leases` for which the session is eligible, and returns them.
     pub fn grant(&mut self, txn: &mut Transaction, id: SessionId, leases: Vec<Promise>) -> Vec<Promise> {
         let now = txn.ctx.now;
         let session = self.state.live.get_mut(&id).expect("a request's session lives");
         let is_barred = now < session.barred_until;
         let leases: BTreeSet<Promise> = leases.into_iter().collect();
-        // What it has made itself it relies on, whatever it has not heard yet: that is about something else.
+        // The client already relies on an inode that it created locally. Its unconfirmed invalidations concern other
+        // data.
         let is_grantable = |lease: &Promise| {
             txn.results.is_created_locally(lease) || (!is_barred && !self.notification_index.is_unconfirmed(*lease, id))
         };
@@ -188,15 +184,15 @@ impl Sessions {
         let revoked = if excess > 0 { excess + LEASE_EVICTION_BATCH } else { 0 };
         let oldest: Vec<Promise> = session.lease_order.values().take(revoked).copied().collect();
         if !oldest.is_empty() {
-            // Until this is confirmed the session still relies on them.
+            // The session relies on the evicted leases until it confirms their invalidation.
             let leases = oldest.iter().copied().collect();
             self.invalidate(txn, id, oldest, leases);
         }
         granted
     }
 
-    /// A session's lease is over: it relies on nothing, so nothing needs to be pushed. What it is delegated it has until
-    /// somebody else wants it ([`Sessions::revoke_expired`]).
+    /// Drops a silent session's expired leases, which needs no notification. Its delegations stay until another session
+    /// needs them ([`Sessions::revoke_expired`]).
     pub fn expire_leases(&mut self, id: SessionId) {
         let session = &self.state.live[&id];
         let is_over = |lease: &&Promise| !session.delegations.held.contains_key(lease);
@@ -235,7 +231,7 @@ impl Sessions {
         self.notify(txn, id, Push::LastNameGone(ino), BTreeSet::new());
     }
 
-    /// Tells everyone else who was promised attributes that they have been read; nobody waits for it.
+    /// Sends new access times to the other lease holders. No reply waits for these notifications.
     pub fn notify_accessed(&mut self, txn: &mut Transaction, reader: SessionId) {
         let mut recipients: BTreeMap<SessionId, Vec<(Ino, Time)>> = BTreeMap::new();
         for (lease, ino, time) in std::mem::take(&mut txn.results.accesses) {
@@ -252,7 +248,7 @@ impl Sessions {
         self.notify(txn, id, Push::Limited(of), BTreeSet::new());
     }
 
-    /// Asks a session for the room that it does not use, unless it has not answered yet.
+    /// Asks a session to return its unused reservation, unless such a request is still unconfirmed.
     pub fn recall_reservation(&mut self, txn: &mut Transaction, id: SessionId, of: Resource) {
         let notification = Push::GiveBack(of);
         let is_pending = |session: &Shared<Session>| session.pending.values().any(|p| p.body.push == notification);
@@ -281,7 +277,8 @@ impl Sessions {
         }
     }
 
-    /// A push no longer counts as unconfirmed. It has been taken out of its session.
+    /// Removes a notification from the index and releases the replies that waited for it. The caller has removed it
+    /// from its session.
     pub(super) fn finish_notification(
         &mut self,
         txn: &mut Transaction,
@@ -295,10 +292,10 @@ impl Sessions {
         self.release_replies(txn, id, number);
     }
 
-    /// What passing log time does to pushes: deadlines, resending, forgetting.
+    /// Handles the deadlines, resends and expiry of a session's notifications.
     pub fn tick_notifications(&mut self, txn: &mut Transaction, id: SessionId) {
         let now = txn.ctx.now;
-        // Most have nothing to look at, and would only be copied where an image shares them.
+        // Skip idle sessions, to avoid a needless copy-on-write.
         let is_idle = |session: &Shared<Session>| session.pending.is_empty() && session.missed_deadlines.is_empty();
         let Some(session) = self.state.live.get_mut(&id).filter(|session| !is_idle(session)) else { return };
         let session = &mut **session;
@@ -312,9 +309,9 @@ impl Sessions {
                     session.missed_deadlines.push(now);
                 }
             }
-            // Whoever waits for an outcome waits for nothing else, however late it hears.
+            // A client waits for a queued request's result indefinitely, so it is resent past the deadline.
             let is_outcome = matches!(pending.body.push, Push::Outcome { .. });
-            // What is large is told ever more rarely: it may be for as long as the session lives.
+            // Back off for large results, which may be resent for the session's whole life.
             let is_large = notification_weight(&pending.body.push) > 0;
             let age_ms = if is_large { pending.sent.0 - pending.created.0 } else { 0 };
             let due = pending.sent.plus_ms(age_ms.clamp(RESEND_MS, MAX_RESEND_MS));
@@ -349,7 +346,7 @@ impl Sessions {
 }
 
 impl PendingNotification {
-    /// What it takes back.
+    /// The leases that this notification invalidates.
     pub fn invalidated_leases(&self) -> &[Promise] {
         match &self.body.push {
             Push::Invalidate(leases) => leases,

@@ -1,4 +1,4 @@
-//! Tracks what a session's replay has been refused. `tree/replay.rs` has the rules for conflicts.
+//! Tracks the refusals during a session's replay. `tree/replay.rs` has the rules for conflicts.
 
 use super::Sessions;
 use crate::command::ClientRequest;
@@ -7,7 +7,7 @@ use crate::rows::{ReplayContext, RequestContext, Transaction};
 use proto::message::{Op, Outcome, Refusal, Upload};
 use proto::{Epoch, Position, SessionId};
 
-/// Numbers that are remembered as taken, for one session: more than a mount has at hand.
+/// The most blocked inodes per session. It exceeds the inode numbers that a mount allocates in advance.
 pub(super) const MAX_BLOCKED_INODES: usize = 4096;
 
 impl Sessions {
@@ -34,7 +34,8 @@ impl Sessions {
         Some(ReplayContext { seen, own, may_be_applied: request.done_in.is_some(), refused_at: session.refused_at })
     }
 
-    /// Whether a change of an earlier epoch names an inode by a number that another one has.
+    /// Whether a replayed change names a blocked inode. A replayed create blocks its number if another file has taken
+    /// it after a tail loss.
     pub fn names_blocked_inode(
         &mut self,
         txn: &mut Transaction,
@@ -60,7 +61,8 @@ impl Sessions {
         op.named().any(|ino| session.blocked_inodes.contains(&ino))
     }
 
-    /// Remembers that something was refused which may have been to take the place of what goes after it.
+    /// Records a refused replay that would have added data. A later removal or replacement may depend on it, as in a
+    /// copy followed by a delete.
     pub fn note_refused(
         &mut self,
         ctx: &RequestContext,
@@ -71,7 +73,7 @@ impl Sessions {
     ) {
         let counts = match result {
             Ok(_) => false,
-            // A file without a name goes with its session, and what is written to it with that.
+            // A stale write went to an unlinked file, whose data would have ended with its session anyway.
             Err(Refusal::Stale) => !matches!(request.op(), Some(Op::Upload(Upload::Write { .. }))),
             Err(_) => true,
         };

@@ -10,11 +10,10 @@ use proto::{PushNo, RequestNo, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// What held answers to views may take in memory; beyond that they are dropped, and
-/// the client asks again.
+/// The memory limit for held replies. Beyond it, replies to reads are dropped and their clients resend.
 const MAX_HELD_BYTES: u64 = 64 << 20;
 
-/// Whom an answer is for.
+/// Identifies the request that a reply belongs to.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub struct ReplyTo {
     pub session: SessionId,
@@ -23,7 +22,7 @@ pub struct ReplyTo {
     pub request: [u8; 32],
 }
 
-/// What waits for confirmations before it leaves.
+/// A reply or result that is held until other sessions confirm their invalidations.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct HeldReply {
     to: ReplyTo,
@@ -36,12 +35,12 @@ pub struct HeldReply {
 enum HeldMessage {
     #[serde(rename = "Answer")]
     Reply(Answer, Bytes),
-    /// Of a request that was parked; its push is numbered when it leaves.
+    /// The result of a queued request. Its notification gets a number when it is sent.
     Outcome(PushBody),
 }
 
 impl Sessions {
-    /// Like [`Self::reply_now`], but a repeat gets the same reply instead of being executed.
+    /// Like [`Self::reply_now`], but a resent request gets the same reply instead of running again.
     pub fn reply_and_cache(&mut self, txn: &mut Transaction, to: ReplyTo, result: Result<Outcome, Refusal>) {
         let session = self.state.live.get_mut(&to.session).expect("a request's session lives");
         let reply = Answer::bare(txn.ctx.at, session.last_notification, result);
@@ -51,19 +50,19 @@ impl Sessions {
         txn.results.effects.push(reply_effect(session.peer(to.session), to.number, to.request, reply));
     }
 
-    /// Answers at once something that depends on no promise.
+    /// Sends a reply that depends on no lease, without holding it.
     pub fn reply_now(&mut self, txn: &mut Transaction, to: ReplyTo, result: Result<Outcome, Refusal>) {
         let session = &self.state.live[&to.session];
         let reply = Answer::bare(txn.ctx.at, session.last_notification, result);
         txn.results.effects.push(reply_effect(session.peer(to.session), to.number, to.request, reply));
     }
 
-    /// What the held answers of a session wait for, whether it lives or not.
+    /// The notifications that the held replies of a live or ended session wait for.
     pub fn blockers_of_session(&self, id: SessionId) -> BTreeSet<(SessionId, PushNo)> {
         self.state.held.values().filter(|held| held.to.session == id).flat_map(|held| held.waits.clone()).collect()
     }
 
-    /// Answers that wait for nothing more leave, in the order of their making.
+    /// Sends the replies that waited only for this notification, oldest first.
     pub(super) fn release_replies(&mut self, txn: &mut Transaction, id: SessionId, number: PushNo) {
         for held_id in self.notification_index.waiting.remove(&(id, number)).unwrap_or_default() {
             let Some(held) = self.state.held.get_mut(&held_id) else { continue };
@@ -74,12 +73,12 @@ impl Sessions {
         }
     }
 
-    /// Nothing that is held leaves any more, whatever is confirmed.
+    /// Prevents later confirmations from releasing any reply that is currently held.
     pub fn block_held(&mut self) {
         self.notification_index.waiting.clear();
     }
 
-    /// What is held is forgotten.
+    /// Discards all held replies.
     pub fn drop_held(&mut self) {
         self.state.held.clear();
         self.notification_index.waiting.clear();
@@ -99,12 +98,12 @@ impl Sessions {
         self.state.held.get(&held_id).is_some_and(|held| held.waits.is_empty() && !self.is_in_grace(held.to))
     }
 
-    /// Whether this opens a session while some of the epoch before rely on their promises.
+    /// Whether this is the reply to a session open while the previous epoch's leases may still be in use.
     fn is_in_grace(&self, to: ReplyTo) -> bool {
         to.number == RequestNo(0) && self.state.grace_until.is_some()
     }
 
-    /// Promises of the epoch before have lapsed: who waited for that is told that its session is open.
+    /// Ends the grace period after a new epoch, and sends the held replies to session opens.
     pub fn end_grace(&mut self, txn: &mut Transaction) {
         self.state.grace_until = None;
         let free: Vec<u64> = self.state.held.keys().copied().filter(|held_id| self.can_release(*held_id)).collect();
@@ -113,7 +112,7 @@ impl Sessions {
         }
     }
 
-    /// Sends an answer, or holds it until these pushes are confirmed.
+    /// Sends a reply, or holds it until the notifications in `waits` are confirmed.
     pub fn hold_or_send(
         &mut self,
         results: &mut Results,
@@ -134,7 +133,7 @@ impl Sessions {
         self.hold(HeldReply { to, message: HeldMessage::Reply(reply, payload), bytes, waits });
     }
 
-    /// Pushes the outcome of a request that was parked, or holds it until these pushes are confirmed.
+    /// Sends the result of a queued request, or holds it until the notifications in `waits` are confirmed.
     pub fn hold_or_notify(
         &mut self,
         txn: &mut Transaction,
@@ -147,11 +146,11 @@ impl Sessions {
         if waits.is_empty() {
             return self.send_notification(txn, to.session, body, BTreeSet::new());
         }
-        // They are bounded by how many requests may be parked.
+        // The size is not counted, because the limit on queued requests bounds these results.
         self.hold(HeldReply { to, message: HeldMessage::Outcome(body), bytes: 0, waits });
     }
 
-    /// Outcomes of a session's requests that have not left, or that it has not confirmed.
+    /// The results of a session's queued requests that are held or unconfirmed.
     pub fn outcomes<'a>(&'a self, id: SessionId, session: &'a Session) -> impl Iterator<Item = &'a PushBody> {
         let sent = session.pending.values().map(|pending| &pending.body);
         let held =
@@ -174,7 +173,7 @@ impl Sessions {
 
     fn send(&mut self, results: &mut Results, to: ReplyTo, reply: Answer, payload: Bytes) {
         self.set_held(to, false);
-        // Of an ended session, the successor is told; it has no more answers itself.
+        // An ended session gets no replies. Its successor receives the results.
         if let Some(session) = self.state.live.get(&to.session) {
             let mut effect = reply_effect(session.peer(to.session), to.number, to.request, reply);
             if let Effect::Answer { payload: empty, .. } = &mut effect {
@@ -184,8 +183,8 @@ impl Sessions {
         }
     }
 
-    /// Notes whether a remembered answer has left. Says whether it is remembered:
-    /// one that is not can be asked for again.
+    /// Records whether a cached reply is held. Returns `false` if the reply is not cached, so that a resend would
+    /// compute it again.
     fn set_held(&mut self, to: ReplyTo, held: bool) -> bool {
         let Some(session) = self.state.live.get_mut(&to.session) else { return false };
         if to.number == RequestNo(0) {
@@ -201,7 +200,7 @@ impl Sessions {
         }
     }
 
-    /// With `should_cache`, a repeat of the request gets the same reply.
+    /// Builds a reply. With `should_cache`, a resent request gets the same reply.
     pub fn compose_reply(
         &mut self,
         ctx: &RequestContext,
@@ -212,7 +211,7 @@ impl Sessions {
         should_cache: bool,
     ) -> Answer {
         let session = self.state.live.get_mut(&to.session).expect("a request's session lives");
-        // A request is answered where it stands, whatever it had done behind that.
+        // A reply carries the position of its frame's start, even if the request's changes have later positions.
         let at = ctx.at.frame_start();
         let reply = Answer { at, pushed: session.last_notification, result, granted, delegated };
         if should_cache && let Some(cached) = session.reply_cache.get_mut(&to.number) {
@@ -230,7 +229,7 @@ impl Sessions {
     }
 }
 
-/// An answer that leaves now.
+/// The effect that sends a reply without a payload.
 pub fn reply_effect(to: Peer, number: RequestNo, request: [u8; 32], reply: Answer) -> Effect {
     Effect::Answer { to, number, request, after_checkpoint: None, answer: reply, payload: Bytes::new() }
 }

@@ -1,10 +1,9 @@
-//! What is kept for sessions that may not have heard it: answers that they have not acknowledged, and outcomes that they
-//! have not confirmed. How many that are is bounded for each session; those of many changes, to inodes with long
-//! access control lists, can be large, and a session needs no more than a few MiB of requests to have a GiB of them.
+//! Bounds the memory of unacknowledged replies and unconfirmed results.
 //!
-//! So their bytes are bounded for all sessions together (`limits.rs`). No mount comes to that alone: as many requests as it may
-//! have under way, each with as much of an answer as fits a record, are less. Beyond it the session ends for which most is kept,
-//! as one does that is not heard of: what its successor needs to know is little.
+//! Their number is bounded per session, but batches of changes to inodes with long ACLs have large results: a few MiB
+//! of requests can produce a GiB. Their total size is therefore limited too (`limits.rs`). A single mount stays below
+//! the limit even with a full window of record-sized replies. Over the limit, the session with the most bytes ends; its
+//! successor needs only a summary.
 
 use super::{CachedReply, Session, Sessions};
 use crate::effect::result_bytes;
@@ -13,10 +12,10 @@ use proto::SessionId;
 use proto::message::{Outcome, Push, Refusal};
 use std::collections::BTreeMap;
 
-/// Results of fewer bytes are not counted: their number is bounded.
+/// Smaller results are not counted, because their number is bounded.
 const MIN_COUNTED_BYTES: u64 = 4096;
 
-/// By session, of those that have any. Follows from the sessions.
+/// The size of the retained replies, per session and in total. Derived from the sessions.
 #[derive(Default, PartialEq, Eq)]
 pub struct RetainedBytes {
     sessions: BTreeMap<SessionId, u64>,
@@ -24,7 +23,7 @@ pub struct RetainedBytes {
 }
 
 impl Sessions {
-    /// Makes the index anew after a restore.
+    /// Recomputes the sizes after a checkpoint is loaded.
     pub(super) fn index_retained(&mut self) {
         for (id, session) in &self.state.live {
             self.retained.add(*id, session.retained_bytes());
@@ -55,12 +54,12 @@ impl RetainedBytes {
         }
     }
 
-    /// The session has ended.
+    /// Stops counting an ended session.
     pub fn forget(&mut self, id: SessionId) {
         self.bytes -= self.sessions.remove(&id).unwrap_or(0);
     }
 
-    /// For whom most is kept.
+    /// The session with the most retained bytes.
     fn largest_session(&self) -> Option<SessionId> {
         self.sessions.iter().max_by_key(|(_, bytes)| **bytes).map(|(id, _)| *id)
     }
@@ -73,13 +72,13 @@ impl Session {
     }
 }
 
-/// About how many bytes a result takes; none if it is small.
+/// The approximate size of a result in bytes, or 0 if it is too small to count.
 pub(super) fn weight(result: &Result<Outcome, Refusal>) -> u64 {
     let bytes = result_bytes(result);
     if bytes < MIN_COUNTED_BYTES { 0 } else { bytes }
 }
 
-/// The same of a push, which has one if it tells how a request has ended.
+/// The counted size of a notification. Only the result of a queued request has any.
 pub(super) fn notification_weight(notification: &Push) -> u64 {
     match notification {
         Push::Outcome { result, .. } => weight(result),

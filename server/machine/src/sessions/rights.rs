@@ -1,4 +1,4 @@
-//! What each session may do: the scope of its ticket, and the role that each request needs.
+//! Authorises sessions: the scope of each ticket, and the role that each request needs.
 //!
 //! A session keeps one role. Changing a member's role ends the member's sessions.
 
@@ -44,7 +44,7 @@ pub struct Access {
 
 pub type SessionAuthors = BTreeMap<SessionId, AuthorId>;
 
-/// That a user's sessions were ended, in the partition where they were.
+/// The last decision to end a user's sessions that this partition has applied.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct UserEndedRow {
     pub decision: Position,
@@ -73,14 +73,14 @@ impl Sessions {
         self.state.authors.insert(session, id);
     }
 
-    /// Covers the sessions that opened before the version was raised.
+    /// Registers the authors of the sessions that opened before the upgrade to version 3.
     pub fn register_live_authors(&mut self, txn: &mut Transaction) {
         for session in Vec::from_iter(self.state.live.keys().copied()) {
             self.register_author(txn, session);
         }
     }
 
-    /// Copying a folder into a new share makes nobody the author of its files.
+    /// The author to record for a request. Copying a folder into a new share records none.
     pub fn author_of(&self, txn: &mut Transaction, session: SessionId, request: &ClientRequest) -> Option<AuthorId> {
         let is_copy = matches!(request.modifier(), Some(Modifier::RelocateCopy(_) | Modifier::RelocateFile { .. }))
             && txn.is_in_unfinished_share();
@@ -104,7 +104,8 @@ impl Sessions {
         self.state.access.iter().any(|(id, access)| access.is_outdated && self.state.live[id].namespace == share)
     }
 
-    /// A client need not learn that it has turned from owner to writer or back, so it keeps its locks and open files.
+    /// Updates the sessions of a transferred share. They stay open when an owner becomes a writer or the reverse, and
+    /// so keep their locks and open files.
     pub fn update_sessions(&mut self, share: &ShareRow) {
         for (id, access) in &mut self.state.access {
             let session = &self.state.live[id];
@@ -181,7 +182,7 @@ pub fn admit(txn: &mut Transaction, secrets: &ClusterKey, ticket: &Ticket, encry
     is_valid.then(|| Access { scope, quota_namespace: txn.rows.quota_namespace(ticket.namespace), is_outdated: false })
 }
 
-/// Whether a login that saw the user's state at `seen` is void.
+/// Whether a login that read the user's row at `seen` has been revoked.
 pub fn is_revoked(rows: &mut Rows, user: &UserName, credential: Option<&CredentialId>, seen: Position) -> bool {
     let all = revocation_key(user, None);
     if credential.is_some() {
@@ -195,8 +196,8 @@ pub fn is_revoked(rows: &mut Rows, user: &UserName, credential: Option<&Credenti
     is_revoked
 }
 
-/// Whether a login of this user that knew nothing after `seen` is void. Positions
-/// tell it, not times: log time stands still between two ticks.
+/// Whether the user's sessions were ended after a login that read the user's row at `seen`. It compares positions,
+/// because log time stands still between ticks.
 pub fn is_user_ended(rows: &mut Rows, user: &UserName, seen: Position) -> bool {
     rows.get::<UserEndedRow>(&user_ended_key(user)).is_some_and(|row| seen < row.decision)
 }
@@ -260,12 +261,12 @@ fn role_for_lock(lock: &Lock) -> Role {
     if lock.mode == LockMode::Shared { Role::Reader } else { Role::Writer }
 }
 
-/// Seals a ticket for its session's `Open`.
+/// Encrypts a ticket for its session's `Open`.
 pub fn seal_ticket(secrets: &ClusterKey, ticket: &Ticket) -> Result<Vec<u8>, SealError> {
     seal_blob_of(&secrets.ticket_key(), TICKET_PURPOSE, &[], ticket)
 }
 
-/// Opens what [`seal_ticket`] sealed.
+/// Decrypts a ticket from [`seal_ticket`].
 pub fn open_ticket(secrets: &ClusterKey, sealed: &[u8]) -> Result<Ticket, SealError> {
     open_blob_of(&secrets.ticket_key(), TICKET_PURPOSE, &[], sealed)
 }

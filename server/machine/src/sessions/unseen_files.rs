@@ -11,7 +11,7 @@ use proto::{Ino, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Forgetting a file only costs an invalidation.
+/// The most files tracked. Evicting a file only costs an invalidation.
 const MAX_FILES: usize = 256;
 
 /// Recently created files that only their creator has seen.
@@ -26,7 +26,7 @@ impl UnseenFiles {
         self.oldest_first.is_empty()
     }
 
-    /// Called after each executed request, with the result of its first operation.
+    /// Updates the set after a request, and drops the directory's invalidation for a write to an unseen file.
     pub fn track(
         &mut self,
         txn: &mut Transaction,
