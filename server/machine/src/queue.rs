@@ -1,7 +1,8 @@
 //! Owns the requests that wait for a lock, a recall, a flush or the change feed, and the bursts that postpone recalls.
 //!
 //! A queued request gets the reply `Waiting` at once. Its result is a notification, which is held like any reply and
-//! repeated until the client confirms it. The queue is bounded, and executes nothing: `apply` asks it what is free.
+//! repeated until the client confirms it. The queue is bounded and executes nothing: `apply` takes the ready requests
+//! from it.
 
 mod burst;
 mod flush;
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use waiting::WaitIndex;
 
-/// Requests of one session that wait, or whose outcome it has not confirmed; a further one is refused.
+/// The most requests per session that are queued or have an unconfirmed result. Further requests are refused.
 const MAX_QUEUED: usize = 1024;
 
 const FIRST: RequestNo = RequestNo(0);
@@ -30,33 +31,33 @@ const LAST: RequestNo = RequestNo(u64::MAX);
 pub struct Queue {
     state: QueueState,
     waits: WaitIndex,
-    /// Something that requests may wait for has been given back in this turn.
+    /// Whether this transaction may have unblocked a queued request.
     may_have_ready: bool,
 }
 
 /// The part of [`Queue`] that checkpoints store.
 #[derive(Clone, Default)]
 pub struct QueueState {
-    /// Requests that wait, by session and number.
+    /// All queued requests, by session and request number.
     pub queued: BTreeMap<(SessionId, RequestNo), WaitReason>,
-    /// Those of them that wait for what others are delegated, in the order of their coming.
+    /// The queued requests that wait for a recall, in order of arrival.
     pub waiting: BTreeMap<u64, Shared<QueuedRequest>>,
     pub next_waiting: u64,
-    /// Requests that have waited are free to go on, and more than one turn executes.
+    /// Whether more requests were ready than the last transaction could resume.
     pub has_more_ready: bool,
     pub watchers: Watchers,
 }
 
-/// What a request waits for.
+/// The reason why a request is queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WaitReason {
     /// A lock on this inode.
     Lock(Ino),
-    /// What others are delegated; its place among those that wait for that.
+    /// The recall of other sessions' delegations. The number is the request's key in `QueueState::waiting`.
     Delegation(u64),
 }
 
-/// The parked request of each session. Ended sessions are dropped when the next request parks.
+/// Each session's request that waits for the change feed. Ended sessions are dropped when the next request is queued.
 pub type Watchers = BTreeMap<NamespaceId, BTreeMap<SessionId, RequestNo>>;
 
 impl Queue {
@@ -88,7 +89,7 @@ impl Queue {
         self.queued_of(id).count() + unconfirmed < MAX_QUEUED
     }
 
-    /// Lets an admitted request wait; its answer is to be `Waiting`.
+    /// Registers an admitted request as queued. The caller must reply `Waiting`.
     pub fn add_waiter(&mut self, to: ReplyTo, reason: WaitReason) {
         self.state.queued.insert((to.session, to.number), reason);
     }
@@ -98,7 +99,7 @@ impl Queue {
         self.state.queued.range((id, FIRST)..=(id, LAST)).map(|((_, number), reason)| (*number, *reason))
     }
 
-    /// A waiting request ends with this result, which shows the state of `reads`.
+    /// Completes a queued request. Its result is held until the invalidations of `reads` are confirmed.
     pub fn complete(
         &mut self,
         txn: &mut Transaction,
@@ -110,12 +111,12 @@ impl Queue {
     ) {
         self.state.queued.remove(&(id, number));
         let waits = sessions.blocking_notifications(reads, id);
-        // An outcome answers no frame.
+        // The result is sent as a notification, so it needs no request hash.
         let to = ReplyTo { session: id, number, request: [0; 32] };
         sessions.hold_or_notify(txn, to, result, waits);
     }
 
-    /// The session has ended: nobody is told.
+    /// Drops the queued requests of an ended session, without sending results.
     pub fn remove_session(&mut self, id: SessionId) {
         let queued: Vec<(RequestNo, WaitReason)> = self.queued_of(id).collect();
         for (number, reason) in queued {
@@ -126,7 +127,7 @@ impl Queue {
         }
     }
 
-    /// Tells the namespace's parked readers to ask again.
+    /// Tells the namespace's waiting feed readers to retry.
     pub fn wake_watchers(&mut self, txn: &mut Transaction, sessions: &mut Sessions) {
         for (session, number) in self.state.watchers.remove(&txn.ctx.namespace).unwrap_or_default() {
             self.complete(txn, sessions, session, number, Err(Refusal::Again), &[]);
@@ -151,7 +152,7 @@ impl Queue {
         Ok(Outcome::Waiting)
     }
 
-    /// Breaks others' promises of what a request of this session has changed; says what that is.
+    /// Invalidates other sessions' leases on everything that the request has changed. Returns those leases.
     pub fn invalidate_changed(
         &mut self,
         txn: &mut Transaction,

@@ -12,11 +12,11 @@ use proto::{Ino, LogTime, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Clients renew a burst twice a second.
+/// How long a burst lasts without renewal. Clients renew it twice a second.
 const BURST_MS: u64 = 3_000;
 /// How long a directory counts as busy after a create.
 const BUSY_MS: u64 = 1_500;
-/// Clients yield much sooner.
+/// The longest time slice of one burst in a directory. Clients yield much sooner.
 const SLICE_MS: u64 = 1_500;
 const SHARED_MS: u64 = 1_000;
 /// Bounds each map of directories.
@@ -138,7 +138,7 @@ impl Bursts {
         self.sessions.contains_key(&holder) && self.busy.contains_key(&dir)
     }
 
-    /// Called after each executed request.
+    /// Marks the directories in which a bursting session's request has created entries as busy.
     pub fn track(&mut self, txn: &Transaction, request: &ClientRequest, results: &[Result<Outcome, Refusal>]) {
         if !self.sessions.contains_key(&txn.ctx.by) {
             return;
@@ -183,7 +183,7 @@ impl Bursts {
     }
 }
 
-/// Forgetting a directory only costs a recall.
+/// Inserts a directory, evicting another at the limit. An eviction only costs a recall.
 fn insert_bounded<T>(map: &mut BTreeMap<Ino, T>, dir: Ino, value: T) {
     if map.len() >= MAX_DIRS && !map.contains_key(&dir) {
         map.pop_first();

@@ -1,9 +1,9 @@
-//! Serves views of a directory that a burst is filling, without recalling its delegation.
+//! Serves reads of a directory that a burst is filling, without recalling its delegation.
 //!
-//! * Each view sends the holder a flush request and runs when that is confirmed, so it sees every change that was
+//! * Each read sends the holder a flush request and runs when that is confirmed, so it sees every change that was
 //!   complete when it arrived. To the reader it is a slow reply that grants no lease on anything delegated.
-//! * A reply must not reflect its session's later changes. If one comes first, the reader asks again.
-//! * If that keeps happening, or the holder does not confirm in time, the view waits for an ordinary recall.
+//! * A reply must not reflect its session's later changes. If such a change runs first, the reader retries.
+//! * If that keeps happening, or the holder does not confirm in time, the read waits for an ordinary recall.
 
 use super::Queue;
 use super::burst::Bursts;
@@ -15,14 +15,14 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 const MAX_RETRIES: u32 = 3;
-/// Further or larger views recall instead.
+/// The most reads that can wait for a flush. Further reads recall the delegation instead.
 const MAX_VIEWS: usize = 512;
 
-/// The views that wait for a flush.
+/// The reads that wait for a delegation's holder to send its locally completed changes.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Flushes {
     views: BTreeMap<(SessionId, RequestNo), DeferredView>,
-    /// How often in a row each session's changes have overtaken its views.
+    /// How many times in a row each session's changes have overtaken its deferred reads.
     retries: BTreeMap<SessionId, u32>,
 }
 
@@ -77,7 +77,7 @@ impl Flushes {
         self.views.contains_key(&(to.session, to.number))
     }
 
-    /// Called after each executed request.
+    /// Marks a session's deferred reads as overtaken when one of its changes has run.
     pub fn track(&mut self, id: SessionId, op: &Op) {
         if op.outlives_session() && !matches!(op, Op::Upload(Upload::Accessed { .. })) {
             let mut is_first = false;

@@ -1,14 +1,13 @@
-//! Requests that wait until what others are delegated is given back. They are parked: answered `Waiting` at once, and
-//! how they end is a push.
+//! Queues requests until other sessions have returned their delegations.
 //!
-//! * A view is not kept. When nothing stands in its way any more it ends with `Again`, and its client asks again.
-//! * A change, or a request about locks, is kept whole and is executed when nothing stands in its way any more, at the end of
-//!   the turn that saw to that, at a position of its own. It may meet something else that is delegated by then, and waits on.
-//! * Changes of one session that name the same inode stay in order: the later one waits for the earlier one. So a mount does
-//!   not answer for a change itself behind one that may have to wait.
-//! * Behind a change that is entered again (`tree/replay.rs`) all later changes and views of its session wait: its program has
-//!   gone on, and nobody knows what relies on it.
-//! * Those that are free go on in the order of their coming.
+//! * A read is not stored. Once unblocked, it completes with `Again` and its client retries.
+//! * A change or lock request is stored whole. It runs at its own position, at the end of the transaction that unblocks
+//!   it. If it then meets another delegation, it keeps waiting.
+//! * A session's changes to the same inode stay in order. A mount therefore completes no change locally behind a change
+//!   that may be queued.
+//! * All later changes and reads of a session wait behind its replayed change (`tree/replay.rs`). The program has
+//!   already continued, so any of them may depend on that change.
+//! * Ready requests resume in order of arrival.
 
 use super::{Queue, WaitReason};
 use crate::command::ClientRequest;
@@ -20,38 +19,38 @@ use proto::{Ino, LogTime, Position, PushNo, RequestNo, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// What changes that wait may take in memory and in a dump, all together: operations, encoded, and payloads.
+/// The limit on the encoded operations and payloads of all queued changes, in memory and in a dump.
 const MAX_WAITING_BYTES: u64 = 64 << 20;
-/// What those of one session may take however much others' do: nobody's session ends for what others let wait.
+/// Each session may queue this much even if the queue is full, so that other sessions cannot force it to end.
 const GUARANTEED_WAITING_BYTES: u64 = 256 << 10;
 
-/// A request that waits.
+/// A request that waits for a recall or for earlier queued requests.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct QueuedRequest {
     pub to: ReplyTo,
-    /// The whole request, of a change.
+    /// The request to execute; `None` for a read, which its client retries.
     pub change: Option<ClientRequest>,
-    /// What was delegated to others when it was last looked at.
+    /// The delegations that blocked the last attempt.
     pub leases: BTreeSet<Promise>,
-    /// Earlier ones that it must not overtake; they may have gone by now.
+    /// The queue numbers of earlier requests that must run first. They may have completed already.
     pub behind: BTreeSet<u64>,
-    /// What it takes of [`MAX_WAITING_BYTES`].
+    /// The size that counts against [`MAX_WAITING_BYTES`].
     pub bytes: u64,
 }
 
-/// Who waits. Follows from `QueueState::waiting`.
+/// Indexes derived from `QueueState::waiting`.
 #[derive(Default, PartialEq, Eq)]
 pub struct WaitIndex {
-    /// What of requests that wait is kept, in bytes.
+    /// The total size of the stored requests.
     pub bytes: u64,
-    /// The inodes that changes of each session name, with the changes' places among those that wait.
+    /// The session, inode and queue number for each inode that a queued change names.
     named: BTreeSet<(SessionId, Ino, u64)>,
-    /// What of each session is entered again.
+    /// The session and queue number of each queued replay.
     replays: BTreeSet<(SessionId, u64)>,
 }
 
 impl Queue {
-    /// Makes the index anew after a restore.
+    /// Rebuilds the indexes after a checkpoint is loaded.
     pub(super) fn index_waiting(&mut self) {
         self.waits = WaitIndex::default();
         self.state.waiting.iter().for_each(|(order, waiting)| self.waits.insert(*order, waiting));
@@ -63,7 +62,7 @@ impl Queue {
         (!earlier.is_empty() || self.has_queued_replay(id) && request.must_follow_replay()).then_some(earlier)
     }
 
-    /// The changes of a session that wait and that this one must not overtake: the last for each inode that it names.
+    /// The session's queued changes that `request` must follow: the last change for each inode that it names.
     fn behind(&self, id: SessionId, request: &ClientRequest) -> BTreeSet<u64> {
         if !request.op().is_some_and(is_stored_while_queued) || planted(Bug::WaitingOvertaken) {
             return BTreeSet::new();
@@ -71,19 +70,19 @@ impl Queue {
         request.ops().flat_map(Op::named).filter_map(|ino| self.waits.last(id, ino)).collect()
     }
 
-    /// Whether something waits that a session has entered again.
+    /// Whether a replayed change of the session is queued.
     pub fn has_queued_replay(&self, id: SessionId) -> bool {
         self.waits.first_replay(id).is_some()
     }
 
-    /// Whether there is room for a change of the session that is to wait.
+    /// Whether the queue can store `bytes` more for the session.
     pub fn has_capacity(&self, id: SessionId, bytes: u64) -> bool {
         let own =
             || self.waiting_of(id).filter_map(|order| self.state.waiting.get(&order)).map(|waiting| waiting.bytes);
         self.waits.bytes + bytes <= MAX_WAITING_BYTES || own().sum::<u64>() + bytes <= GUARANTEED_WAITING_BYTES
     }
 
-    /// The request waits no longer; whoever must not overtake it may be free by that.
+    /// Removes a request from the recall queue, which may unblock the requests behind it.
     pub fn stop_waiting(&mut self, order: u64) {
         if let Some(waiting) = self.state.waiting.remove(&order) {
             self.waits.remove(order, &waiting);
@@ -99,7 +98,7 @@ impl Queue {
             .map(|(order, _)| *order)
     }
 
-    /// Whether nothing stands in its way that is known of.
+    /// Whether no known delegation or earlier request blocks this request.
     pub fn is_ready(&self, sessions: &Sessions, order: u64, waiting: &QueuedRequest) -> bool {
         let id = waiting.to.session;
         let is_delegated = |lease| sessions.delegated().holder(lease).is_some_and(|holder| holder != id);
@@ -111,7 +110,7 @@ impl Queue {
         !(waiting.leases.iter().any(is_delegated) || waiting.behind.iter().any(is_behind) || is_behind_replay())
     }
 
-    /// The orders of what of a session waits for a delegation.
+    /// The queue numbers of a session's requests that wait for a recall.
     fn waiting_of(&self, id: SessionId) -> impl Iterator<Item = u64> + '_ {
         self.queued_of(id).filter_map(|(_, queued)| match queued {
             WaitReason::Delegation(order) => Some(order),
@@ -119,29 +118,29 @@ impl Queue {
         })
     }
 
-    /// What others were delegated that requests of a session wait for.
+    /// The delegations that a session's queued requests wait for.
     fn awaited(&self, id: SessionId) -> impl Iterator<Item = &Promise> + '_ {
         self.waiting_of(id).filter_map(|order| self.state.waiting.get(&order)).flat_map(|waiting| &waiting.leases)
     }
 
-    /// The changes of a session that wait.
+    /// The operations of a session's queued changes.
     pub fn waiting_changes(&self, id: SessionId) -> impl Iterator<Item = &Op> + '_ {
         self.waiting_of(id)
             .filter_map(|order| self.state.waiting.get(&order)?.change.as_ref())
             .flat_map(ClientRequest::ops)
     }
 
-    /// Whether the request in this frame is a change that waits: what came with it is not kept yet.
+    /// Whether the frame at `at` holds a queued change, whose inline content is not stored yet.
     pub fn is_waiting(&self, at: Position) -> bool {
         self.waiting_frames().any(|request_at| request_at == at.frame_start())
     }
 
-    /// The frames of all such requests.
+    /// The frame positions of all queued changes.
     pub fn waiting_frames(&self) -> impl Iterator<Item = Position> + '_ {
         self.state.waiting.values().filter_map(|waiting| Some(waiting.change.as_ref()?.request_at))
     }
 
-    /// The changes of a session that wait, by their numbers, and so have not been executed.
+    /// The request numbers of a session's queued changes, which have not run yet.
     pub fn unexecuted(&self, id: SessionId) -> impl Iterator<Item = RequestNo> + '_ {
         self.queued_of(id).filter_map(|(number, queued)| match queued {
             WaitReason::Delegation(order) => {
@@ -151,8 +150,9 @@ impl Queue {
         })
     }
 
-    /// The session confirms a push. What it has inherited it keeps, until that push's deadline at most, while something waits that
-    /// it has entered again: who comes first in its place may take a name that a program has been given.
+    /// Confirms a notification, but defers the return of inherited delegations while the session's replay is queued, at
+    /// most until the recall's deadline. Another session could otherwise take a name that a program has already
+    /// created.
     pub fn confirm_or_defer(&self, txn: &mut Transaction, sessions: &mut Sessions, id: SessionId, number: PushNo) {
         if self.has_queued_replay(id) && sessions.defer_confirmation(id, number) {
             self.confirm_deferred(txn, sessions, id);
@@ -161,17 +161,17 @@ impl Queue {
         }
     }
 
-    /// Lets confirmations count that were put off, if their time has come; whether there were any.
+    /// Applies a session's deferred confirmations if they are due. Returns whether it did.
     pub fn confirm_deferred(&self, txn: &mut Transaction, sessions: &mut Sessions, id: SessionId) -> bool {
         let has_deferred =
             |id| sessions.live().get(&id).is_some_and(|session| !session.delegations.deferred_confirmations.is_empty());
-        // Two that wait for each other would do so until their deadlines.
+        // Two sessions that wait for each other's inherited delegations would block until their deadlines.
         let may_deadlock = || {
             self.awaited(id)
                 .filter_map(|lease| sessions.delegated().holder(lease))
                 .any(|holder| holder != id && has_deferred(holder))
         };
-        // What has been refused for a forfeit its successor enters again, and inherits these for.
+        // A fenced session keeps the delegations: its successor needs them to replay the refused changes.
         let is_due = has_deferred(id) && !sessions.is_fenced(id) && (!self.has_queued_replay(id) || may_deadlock());
         if is_due {
             sessions.confirm_all_deferred(txn, id);
@@ -179,7 +179,7 @@ impl Queue {
         is_due
     }
 
-    /// Whether somebody waits for it, be it for something else as well, or has had to lately.
+    /// Whether a request waits for `lease`, or has waited for it recently.
     pub fn is_contended(&self, sessions: &Sessions, now: LogTime, lease: &Promise) -> bool {
         let lately = sessions.was_contended(now, lease);
         lately || self.state.waiting.values().any(|waiting| waiting.leases.contains(lease))
@@ -207,17 +207,17 @@ impl Queue {
         }
     }
 
-    /// Makes the end of this turn look for free requests.
+    /// Makes the end of this transaction look for ready requests.
     pub fn resume_soon(&mut self) {
         self.may_have_ready = true;
     }
 
-    /// Whether a queued request may have become free.
+    /// Whether a queued request may have become ready.
     pub fn begin_resuming(&self, sessions: &mut Sessions) -> bool {
         sessions.take_ended_delegation() || self.may_have_ready || self.state.has_more_ready
     }
 
-    /// With `has_more`, the next turn continues.
+    /// Ends a pass over the ready requests. With `has_more`, the next transaction continues it.
     pub fn end_resuming(&mut self, sessions: &mut Sessions, has_more: bool) {
         // This pass has covered the delegations that ended during it.
         sessions.take_ended_delegation();
@@ -242,25 +242,25 @@ impl WaitIndex {
         }
     }
 
-    /// The last change of a session that names an inode.
+    /// The queue number of the session's last change that names `ino`.
     fn last(&self, id: SessionId, ino: Ino) -> Option<u64> {
         self.named.range((id, ino, 0)..=(id, ino, u64::MAX)).next_back().map(|(.., order)| *order)
     }
 
-    /// The first change of a session that is entered again.
+    /// The queue number of the session's first replayed change.
     fn first_replay(&self, id: SessionId) -> Option<u64> {
         self.replays.range((id, 0)..=(id, u64::MAX)).next().map(|(_, order)| *order)
     }
 }
 
 impl QueuedRequest {
-    /// The inodes that it names, if it is a change.
+    /// The inodes that the request names, if it is a change.
     pub fn names(&self) -> impl Iterator<Item = Ino> + '_ {
         self.change.iter().flat_map(ClientRequest::ops).flat_map(Op::named)
     }
 }
 
-/// Whether it is kept while it waits.
+/// Whether the queue stores this operation to run it later. Clients retry all other operations.
 pub fn is_stored_while_queued(op: &Op) -> bool {
     matches!(op, Op::Upload(_) | Op::Delete(_) | Op::Lock(_))
 }
