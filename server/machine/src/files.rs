@@ -26,9 +26,9 @@ pub struct OpenFiles {
 /// The part of [`OpenFiles`] that checkpoints store.
 #[derive(Clone)]
 pub struct OpenFilesState {
-    /// Inodes without names, and who may have them open.
+    /// Each unlinked inode, with the sessions that may have it open.
     pub unlinked: BTreeMap<Ino, BTreeSet<SessionId>>,
-    /// Inodes without names that nobody has open any more, and that are still to be taken out.
+    /// Unlinked inodes that no session has open, and that a later tick will free.
     pub pending_free: BTreeSet<Ino>,
     pub displaced: Displaced,
 }
@@ -42,7 +42,7 @@ impl OpenFiles {
         &self.state
     }
 
-    /// What the session may have open from now on.
+    /// Records the files that the session's request may have opened.
     pub fn note_opened(&mut self, results: &mut Results, sessions: &mut Sessions, id: SessionId) {
         for ino in std::mem::take(&mut results.opened) {
             self.add_holder(ino, id);
@@ -50,14 +50,14 @@ impl OpenFiles {
         }
     }
 
-    /// A file is open for a session too. It need not have lost its name.
+    /// Keeps an unlinked file for one more session. Does nothing if the file still has a name.
     pub fn add_holder(&mut self, ino: Ino, id: SessionId) {
         if let Some(holders) = self.state.unlinked.get_mut(&ino) {
             holders.insert(id);
         }
     }
 
-    /// An unlinked file has a name again.
+    /// Stops tracking a file that has been linked again.
     pub fn forget_unlinked(&mut self, ino: Ino) {
         self.state.unlinked.remove(&ino);
         self.state.pending_free.remove(&ino);
@@ -71,8 +71,8 @@ impl OpenFiles {
             || txn.ctx.has(Feature::RelinkedFiles) && !self.state.unlinked.contains_key(&ino) && txn.rows.exists(ino)
     }
 
-    /// A session no longer has this open; if nobody has and it has no name, it goes. What is more than one record may take out goes
-    /// with a tick.
+    /// Closes a session's unlinked file, and frees it after its last close. If the record has used up its work budget,
+    /// a later tick frees it.
     pub fn close(&mut self, txn: &mut Transaction, id: SessionId, ino: Ino) {
         let Some(holders) = self.state.unlinked.get_mut(&ino) else { return };
         if !holders.remove(&id) || !holders.is_empty() || self.state.displaced.is_edited(ino) {
@@ -87,7 +87,7 @@ impl OpenFiles {
         }
     }
 
-    /// The same for all that the session has open.
+    /// Closes all unlinked files of a session.
     pub fn close_all(&mut self, txn: &mut Transaction, id: SessionId) {
         let held = self.state.unlinked.iter().filter(|(_, holders)| holders.contains(&id));
         for ino in held.map(|(ino, _)| *ino).collect::<Vec<Ino>>() {
@@ -95,7 +95,7 @@ impl OpenFiles {
         }
     }
 
-    /// Takes out a tick's share of what nobody has open any more, of one namespace.
+    /// Frees one tick's batch of closed, unlinked files, all in one namespace.
     pub fn free_pending(&mut self, txn: &mut Transaction) {
         let Some(namespace) = self.state.pending_free.first().map(|ino| ino.namespace()) else { return };
         txn.ctx.namespace = namespace;
@@ -103,7 +103,7 @@ impl OpenFiles {
             && let Some(ino) = self.state.pending_free.first().copied().filter(|ino| ino.namespace() == namespace)
         {
             self.state.pending_free.remove(&ino);
-            // Its last holder's successor may have it.
+            // The successor of the last holder may have inherited the file.
             if self.state.unlinked.get(&ino).is_some_and(BTreeSet::is_empty) && !self.state.displaced.is_edited(ino) {
                 self.state.unlinked.remove(&ino);
                 self.state.displaced.forget(ino);
@@ -113,8 +113,8 @@ impl OpenFiles {
         tree::settle_usage(txn);
     }
 
-    /// Inodes that have lost their last name stay for those who may have them open,
-    /// who are told; the others go at once.
+    /// Handles the inodes that have just lost their last name. If sessions may have an inode open, it stays and they
+    /// are notified. Otherwise it is freed at once.
     pub fn note_unlinked(&mut self, txn: &mut Transaction, sessions: &mut Sessions, initiator: SessionId) {
         for ino in std::mem::take(&mut txn.results.unlinked) {
             let holder = |(id, session): (&SessionId, &Shared<Session>)| {
@@ -133,16 +133,16 @@ impl OpenFiles {
         }
     }
 
-    /// What a session has open is open for its successor too: whoever uses it may not know yet that its session is another. No row
-    /// is read for it, since it can be a million files.
+    /// Passes a session's unlinked files to its successor, because programs keep using them across sessions. Reads no
+    /// rows, since there can be a million files.
     pub fn inherit_unlinked(&mut self, from: SessionId, to: SessionId) {
         for holders in self.state.unlinked.values_mut().filter(|holders| holders.contains(&from)) {
             holders.insert(to);
         }
     }
 
-    /// Tells a new session what has lost its last name: its predecessor may not have heard
-    /// of it, and it releases what is not open any more.
+    /// Notifies a new session of its unlinked files, so that it releases those that are closed. Its predecessor may
+    /// have missed the notifications.
     pub fn announce_unlinked(&mut self, txn: &mut Transaction, sessions: &mut Sessions, id: SessionId) {
         let held = self.state.unlinked.iter().filter(|(_, holders)| holders.contains(&id));
         for ino in held.map(|(ino, _)| *ino).take(MAX_INHERITED_OPEN_FILES).collect::<Vec<Ino>>() {
@@ -154,8 +154,7 @@ impl OpenFiles {
         self.state.unlinked.iter().filter(|(_, holders)| holders.contains(&id)).map(|(ino, _)| *ino).collect()
     }
 
-    /// Whether files of the namespace have no name any more and are kept for sessions, which may not know yet that
-    /// nobody uses them.
+    /// Whether the namespace has unlinked files that sessions have not released yet.
     pub fn has_unlinked(&self, namespace: NamespaceId) -> bool {
         let all = Ino::new(namespace, 0)..Ino::new(NamespaceId(namespace.0 + 1), 0);
         self.state.unlinked.range(all).next().is_some()

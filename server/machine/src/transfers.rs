@@ -1,10 +1,10 @@
-//! Frees uploads that no write will reference, before their session's day is over. All of its state is in rows.
+//! Frees uploads that no write will reference, before their usual expiry after 24 hours. All of its state is in rows.
 //!
 //! Two kinds of chunks can go without risk to an acknowledged or journaled write:
 //!
-//! * Those of a write that was refused for lack of room while its caller waited. The refusal is final.
+//! * Those of a write that was refused for lack of quota or space while its caller waited. The refusal is final.
 //! * Those of a transfer: a session of `kfs put` or `kfs sync`. It has no journal, acknowledges nothing early, and
-//!   still has the source. Only servers know what was uploaded, so the active one names these chunks in a record.
+//!   still has the source. Only servers know what was uploaded, so the active server names these chunks in a record.
 //!
 //! A write that names a freed chunk is refused, so no file ever lacks content.
 
@@ -54,7 +54,7 @@ pub fn track(
         return;
     }
     let (id, namespace) = (txn.ctx.by, txn.ctx.namespace);
-    // Exactly the clients with a journal accept delegations. A mount without one still reserves room.
+    // Exactly the clients with a journal accept delegations. A mount without a journal still reserves quota.
     let has_journal = sessions.live().get(&id).is_none_or(|session| session.delegations.is_supported);
     let is_awaited = !request.local && request.seen.is_none() && request.then.is_empty();
     match (upload, result) {

@@ -19,7 +19,7 @@ const MAX_EXTENSION_BYTES: usize = 16;
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Displaced {
     origins: BTreeMap<Ino, Origin>,
-    /// These wait for a name, and stay even without a holder.
+    /// Files written after their removal. They wait for a conflict name, even if no session has them open.
     edited: BTreeSet<Ino>,
 }
 

@@ -1,15 +1,13 @@
-//! Which chunks that nothing refers to may still be quoted.
+//! Decides which unreferenced chunks a write may still reference.
 //!
-//! Content travels apart from the log, so the machine never knows what has been
-//! uploaded; it decides what may be quoted. A chunk of a session may be quoted by
-//! that session while it lives, and by its successors until 24 h of log time
-//! after its end, unless it has been referred to before and no longer is: what has once been
-//! freed is dead for good. With an epoch ends what has been uploaded in it and is not yet
-//! referred to: the log that held it may be lost. So a server can drop what has been freed, and what was
-//! never referred to once its session's time is over, and nothing will ask for it.
+//! Chunks travel outside the request log, so the machine does not know which were uploaded. It applies these rules:
 //!
-//! A chunk is only ever referred to in its session's own namespace. Were content to
-//! be quoted across namespaces, a freed reference would no longer mean a dead chunk.
+//! * A live session may reference its own chunks. Its successors may do so for 24 h of log time after its end.
+//! * A chunk that has lost its last reference can never be referenced again.
+//! * Unreferenced chunks expire with their epoch, because the log that held them may be lost.
+//! * A chunk is referenced only in its session's namespace. Otherwise a count of zero would not prove it unused.
+//!
+//! A server can therefore delete a freed chunk, and also an unreferenced chunk once its session's deadline has passed.
 
 use crate::limits::limits;
 use crate::rows::{RequestContext, Transaction, freed_key, freed_prefix};
@@ -18,21 +16,21 @@ use proto::log::Topic;
 use proto::{LogTime, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Marks of freed chunks that one tick takes away.
+/// The most freed-chunk markers that one tick deletes.
 const MARKERS_PER_TICK: usize = 256;
 
 /// The ended sessions whose uploads a successor may still reference.
 #[derive(Default)]
 pub struct Uploads {
     state: UploadsState,
-    /// Ended sessions that may be quoted from, by when that ends; follows from [`UploadsState::deadlines`].
+    /// An index of [`UploadsState::deadlines`], ordered by deadline.
     expiry_order: BTreeSet<(LogTime, SessionId)>,
 }
 
 /// The part of [`Uploads`] that checkpoints store.
 #[derive(Clone, Default)]
 pub struct UploadsState {
-    /// Until when sessions that have ended may be quoted from by their successors.
+    /// For each ended session: until when its successors may reference its uploads.
     pub deadlines: BTreeMap<SessionId, LogTime>,
 }
 
@@ -55,14 +53,14 @@ impl Uploads {
         &self.expiry_order
     }
 
-    /// Which of the sessions that `id` follows, itself included, it may quote from.
+    /// The sessions in `lineage` whose uploads session `id` may reference, including itself.
     pub fn referenceable_sessions(&self, now: LogTime, id: SessionId, lineage: &[SessionId]) -> Vec<SessionId> {
         let in_time = |ended: &SessionId| self.state.deadlines.get(ended).is_some_and(|until| now < *until);
         lineage.iter().filter(|of| **of == id || in_time(of)).copied().collect()
     }
 
-    /// A session has ended: its successors may quote its chunks for a while.
-    /// Returns the session that had to make way.
+    /// Starts the period in which successors may reference an ended session's uploads. Returns the session that was
+    /// evicted to stay within the limit.
     #[must_use]
     pub fn retain_for_successor(&mut self, ctx: &RequestContext, id: SessionId) -> Option<SessionId> {
         let until = ctx.now.plus_ms(limits().quote_ms);
@@ -77,7 +75,7 @@ impl Uploads {
         None
     }
 
-    /// Marks what this record has freed, as long as somebody might quote it again.
+    /// Writes a marker for each chunk that this record has freed, if a session could otherwise reference it again.
     pub fn mark_freed(&mut self, txn: &mut Transaction, sessions: &Sessions) {
         for name in std::mem::take(&mut txn.results.freed) {
             if name.topic == Topic::Chunks
@@ -88,8 +86,7 @@ impl Uploads {
         }
     }
 
-    /// Takes away the marks of a session whose time is over, some at a time.
-    /// Returns that session after its last mark.
+    /// Deletes a batch of the freed-chunk markers of an expired session. Returns that session once all are gone.
     #[must_use]
     pub fn expire_uploads(&mut self, txn: &mut Transaction) -> Option<SessionId> {
         let (until, id) = self.expiry_order.first().copied()?;
@@ -108,13 +105,13 @@ impl Uploads {
         last.then_some(id)
     }
 
-    /// After a restore.
+    /// Rebuilds the expiry index after a checkpoint is loaded.
     fn index_deadlines(&mut self) {
         self.expiry_order = self.state.deadlines.iter().map(|(id, until)| (*until, *id)).collect();
     }
 }
 
-/// When, in log time, a session that has been seen to be over may be quoted from no more.
+/// The log time at which a session's unreferenced uploads have expired, if it had ended by `seen`.
 pub fn quotes_over(seen: LogTime) -> LogTime {
     seen.plus_ms(limits().quote_ms)
 }
