@@ -1,11 +1,12 @@
 //! Owns file locks, their waiters, and the locks that silent sessions leave to a successor.
 //!
 //! * Ranges split, merge and convert as on Linux. Converting a flock releases it first, and so can lose it.
-//! * A new request is checked against held locks only. Waiters get a lock in the turn that frees it, in order of arrival.
+//! * A new request is checked against held locks only. Waiters get a lock in the transaction that frees it, in order of
+//!   arrival.
 //! * A request that would close a cycle of waiting processes is refused.
 //! * Locks and waiters end with their session. A successor may reclaim the locks ([`courtesy`]).
-//! * The holder of a file's delegation grants its locks locally. A file is therefore not delegated while another session
-//!   holds or awaits a lock on it, and other sessions' lock requests wait for a recall.
+//! * The holder of a file's delegation grants its locks locally. A file is therefore not delegated while another
+//!   session holds or awaits a lock on it, and other sessions' lock requests wait for a recall.
 
 mod courtesy;
 
@@ -21,9 +22,9 @@ use proto::planted::{Bug, planted};
 use proto::{Ino, RequestNo, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Requests that wait for one on a file.
+/// The most lock requests that can wait on one file.
 const MAX_WAITING_ON_FILE: usize = 256;
-/// Locks looked at in search of one deadlock; a larger circle is not found.
+/// The most locks that one deadlock search examines. A larger cycle goes undetected.
 const MAX_DEADLOCK_STEPS: usize = 65_536;
 
 /// The locks of live and dormant sessions.
@@ -40,7 +41,7 @@ pub struct LocksState {
     pub courtesy: CourtesyLocks,
 }
 
-/// How many locks each session has, in all and by file. Follows from the files' locks.
+/// The number of locks that each session holds, in total and per file. Derived from the files' locks.
 #[derive(Default, PartialEq, Eq)]
 pub struct LockCounts(BTreeMap<SessionId, (usize, BTreeMap<Ino, usize>)>);
 
@@ -63,7 +64,7 @@ impl Locks {
         &self.state.files
     }
 
-    /// Makes the index anew after a restore.
+    /// Rebuilds the lock counts after a checkpoint is loaded.
     fn index_locks(&mut self) {
         for (ino, file) in &self.state.files {
             let sessions: BTreeSet<SessionId> = file.held().iter().map(|held| held.session).collect();
@@ -158,7 +159,7 @@ impl Locks {
         txn.results.reads_inode(ino);
         txn.inode(ino)?;
         let wants = validate_lock(id, lock)?;
-        // Only whoever gets the lock is shown anything of the file: that one waits is told at once.
+        // Only a grant reveals the file's state. Any other reply need not wait for invalidations.
         txn.results.reads.clear();
         let mut was_released = false;
         if lock.owner.kind == LockKind::Flock && !self.is_held(ino, &wants) {
@@ -206,7 +207,7 @@ impl Locks {
             return Err(Refusal::Invalid);
         }
         let Some(file) = self.state.files.get(&ino) else { return Ok(Outcome::Done) };
-        // The middle of one lock leaves two.
+        // Unlocking the middle of a range splits the lock in two.
         if file.held().len() >= MAX_HELD_ON_FILE {
             let mut after = (**file).clone();
             after.give_up(id, owner, range);
@@ -220,7 +221,7 @@ impl Locks {
         Ok(Outcome::Done)
     }
 
-    /// The session has ended: what it had is free.
+    /// Releases an ended session's locks and drops its queued requests.
     pub fn end_locks(&mut self, txn: &mut Transaction, sessions: &mut Sessions, queue: &mut Queue, id: SessionId) {
         let waited = queue.waits_for_locks(id);
         let held = self.lock_counts.0.get(&id).into_iter().flat_map(|(_, files)| files.keys().copied());
@@ -235,7 +236,7 @@ impl Locks {
         }
     }
 
-    /// Every session ends at once: nobody is to be woken.
+    /// Drops all locks without waking waiters, because all sessions are ending.
     pub fn drop_locks(&mut self) {
         self.state.files.clear();
         self.lock_counts = LockCounts::default();
@@ -253,11 +254,11 @@ impl Locks {
         self.state.files.get(&ino).is_some_and(|file| file.blockers(wants).next().is_some())
     }
 
-    /// Whether file and session may have what there is when this has been taken.
+    /// Whether the file and the session stay within their lock limits if `wants` is granted.
     fn is_within_limits(&self, ino: Ino, wants: &Held) -> bool {
         let total = self.lock_counts.total(wants.session);
         let Some(file) = self.state.files.get(&ino) else { return total < MAX_HELD_BY_SESSION };
-        // One that is cut leaves two more at most.
+        // A new lock that splits an existing lock adds at most two entries.
         if file.held().len() + 2 <= MAX_HELD_ON_FILE && total + 2 <= MAX_HELD_BY_SESSION {
             return true;
         }
@@ -286,7 +287,7 @@ impl Locks {
         }
     }
 
-    /// Takes a lock that nothing stands in the way of.
+    /// Grants a lock that has no conflict.
     fn grant_lock(
         &mut self,
         txn: &mut Transaction,
@@ -304,7 +305,7 @@ impl Locks {
         self.refuse_deadlocked_waiters(txn, sessions, queue, ino, &[wants]);
     }
 
-    /// Something was given up: whoever can go on does, in the order of coming.
+    /// After a release, grants locks to the waiters that are no longer blocked, in order of arrival.
     fn wake(&mut self, txn: &mut Transaction, sessions: &mut Sessions, queue: &mut Queue, ino: Ino) {
         if planted(Bug::UnlockWakesNobody) {
             return;
@@ -321,7 +322,7 @@ impl Locks {
             self.edit_locks(ino, wants.session, |file| file.stop_waiting(wants.session, number));
             let result = match self.is_within_limits(ino, &wants) {
                 true => {
-                    // What it had before and gives up by this may be what an earlier one waits for.
+                    // A downgrade may unblock an earlier waiter.
                     if self.state.files.get(&ino).is_some_and(|file| file.is_downgrade(&wants)) {
                         next = 0;
                     }
@@ -336,7 +337,7 @@ impl Locks {
         self.refuse_deadlocked_waiters(txn, sessions, queue, ino, &granted);
     }
 
-    /// These locks have just been granted: whoever waits for one of them and so would wait for itself is refused.
+    /// Refuses the waiters that the newly `granted` locks have put into a deadlock.
     fn refuse_deadlocked_waiters(
         &mut self,
         txn: &mut Transaction,
@@ -355,7 +356,7 @@ impl Locks {
         }
     }
 
-    /// Whether somebody who stands in the way of this waits, over however many others, for its owner.
+    /// Whether an owner that blocks `wants` waits, directly or indirectly, for the owner of `wants`.
     fn would_deadlock(&self, queue: &Queue, ino: Ino, wants: &Held) -> bool {
         if !may_deadlock(&wants.lock.owner) {
             return false;
@@ -363,7 +364,7 @@ impl Locks {
         let requester = (wants.session, wants.lock.owner);
         let mut steps = 0;
         let mut seen = BTreeSet::new();
-        // By session: many owners of one may stand in the way, and have to be looked for in what it waits for.
+        // Cache the awaited locks per session, because many blocking owners can belong to one session.
         let mut waits = BTreeMap::new();
         let mut found = self.blocking_owners(ino, wants, &mut steps);
         while let Some((session, owner)) = found.pop() {
@@ -381,7 +382,7 @@ impl Locks {
         false
     }
 
-    /// The locks that each owner of a session waits for, and on which file, by rising file and in the order of their coming.
+    /// The locks that each owner in a session waits for, ordered by inode and then by arrival.
     fn waits_by_owner(&self, queue: &Queue, id: SessionId) -> BTreeMap<LockOwner, Vec<(Ino, Held)>> {
         let files: BTreeSet<Ino> = queue.waits_for_locks(id).collect();
         let mut waits: BTreeMap<LockOwner, Vec<(Ino, Held)>> = BTreeMap::new();
@@ -394,7 +395,7 @@ impl Locks {
         waits
     }
 
-    /// The processes that stand in a lock's way.
+    /// The processes whose locks conflict with `wants`.
     fn blocking_owners(&self, ino: Ino, wants: &Held, steps: &mut usize) -> Vec<(SessionId, LockOwner)> {
         let Some(file) = self.state.files.get(&ino) else { return Vec::new() };
         *steps += file.held().len() + 1;
@@ -408,7 +409,7 @@ impl LockCounts {
         self.0.get(&id).map_or(0, |(total, _)| *total)
     }
 
-    /// Of all sessions.
+    /// The number of locks of all sessions.
     pub fn all(&self) -> u64 {
         self.0.values().map(|(total, _)| *total as u64).sum()
     }
@@ -423,11 +424,11 @@ impl LockCounts {
     }
 }
 
-/// What others are delegated that a request about locks of this session has to wait for.
+/// The other sessions' delegations that must be recalled before this lock request can run.
 pub fn blocking_delegations(sessions: &Sessions, id: SessionId, op: &LockOp) -> BTreeSet<Promise> {
     let needed = match op {
         LockOp::Lock { ino, .. } | LockOp::Test { ino, .. } => Some(Promise::Content(*ino)),
-        // It gives up what the session has here, and then nobody else is delegated it.
+        // While this session holds a lock on the file, no other session has its delegation.
         LockOp::Unlock { .. } => None,
     };
     let is_elsewhere =
@@ -435,19 +436,19 @@ pub fn blocking_delegations(sessions: &Sessions, id: SessionId, op: &LockOp) -> 
     needed.into_iter().filter(is_elsewhere).collect()
 }
 
-/// One of which the mount cannot tell what it is may be a process's; and what another kind would give up to get more this one
-/// keeps, so that it could be waited for for ever.
+/// Whether deadlock detection covers this owner. An owner of unknown kind may be a process. Unlike a flock, it also
+/// keeps its shared lock during an upgrade, so two upgrades could wait forever.
 fn may_deadlock(owner: &LockOwner) -> bool {
     matches!(owner.kind, LockKind::Process | LockKind::Unknown)
 }
 
-/// What a request asks for, if it can be had at all.
+/// Validates the range of a requested lock.
 fn validate_lock(session: SessionId, lock: Lock) -> Result<Held, Refusal> {
     let fits = lock.range.is_valid() && (lock.owner.kind != LockKind::Flock || lock.range == LockRange::WHOLE);
     if fits { Ok(Held { session, lock }) } else { Err(Refusal::Invalid) }
 }
 
-/// What somebody comes to see by having a lock: all that was written under it before.
+/// The leases whose invalidations a lock grant waits for, because its new holder sees all earlier writes.
 fn leases_of_inode(ino: Ino) -> [Promise; 3] {
     [Promise::Inode(ino), Promise::Dir(ino), Promise::Content(ino)]
 }

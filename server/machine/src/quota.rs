@@ -18,11 +18,11 @@ use proto::planted::{Bug, planted};
 use proto::{NamespaceId, Position, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Of what is left, a session gets at most this part beyond what it needs.
+/// Beyond its need, a session gets at most the remaining quota divided by this.
 const EXTRA_RESERVATION_DIVISOR: u64 = 16;
 
-/// What a session may say that it had answered before it heard of the quota: more than a mount buffers, and more inodes
-/// than it gives before their requests.
+/// The most that a session may claim to have acknowledged before it learned of the quota. It exceeds a mount's write
+/// buffer and the number of its unsent creates.
 const MAX_UNRESERVED: Each<u64> = Each { bytes: 256 << 20, inodes: 4096 };
 
 /// The sessions' reservations.
@@ -33,9 +33,10 @@ pub struct Quotas {
 /// The part of [`Quotas`] that checkpoints store.
 #[derive(Clone)]
 pub struct QuotasState {
-    /// What sessions have reserved under a quota, and ended ones for their successors. Each has something.
+    /// The reservations under each home's quota, including those that ended sessions leave to successors. No entry is
+    /// all zero.
     pub reservations: BTreeMap<NamespaceId, BTreeMap<SessionId, Each<u64>>>,
-    /// Since when the answering server's disk has been full.
+    /// The position since which the active server's disk has been full.
     pub disk_full_since: Option<Position>,
 }
 
@@ -65,7 +66,7 @@ impl Quotas {
         self.state.disk_full_since
     }
 
-    /// Of what the namespace cannot have as much as it likes.
+    /// For each resource: whether a quota or a full disk limits the namespace.
     pub fn limited(&self, rows: &mut Rows, namespace: NamespaceId) -> Each<bool> {
         let quota = rows.quota(namespace);
         Each::of(|of| self.is_disk_full() || quota[of].is_some())
@@ -75,7 +76,7 @@ impl Quotas {
         self.state.disk_full_since.is_some()
     }
 
-    /// The answering server's disk is full, or is not.
+    /// Records whether the active server's disk is full, and updates the sessions' limits.
     pub fn set_disk_full(&mut self, txn: &mut Transaction, sessions: &mut Sessions, full: bool) {
         if full == self.is_disk_full() {
             return;
@@ -99,7 +100,7 @@ impl Quotas {
         }
     }
 
-    /// What a session's request may add.
+    /// The reservations and limits against which a session's request is checked.
     pub fn allowance(&self, sessions: &Sessions, id: SessionId) -> Allowance {
         let Some(session) = sessions.live().get(&id) else { return Allowance::default() };
         let home = quota_namespace(sessions, id, session.namespace);
@@ -109,13 +110,13 @@ impl Quotas {
         Allowance { unlimited: session.unlimited, own, all, disk_full: self.is_disk_full() }
     }
 
-    /// What sessions have reserved in a namespace, all together.
+    /// The sum of all reservations in a namespace.
     fn reserved(&self, namespace: NamespaceId) -> Each<u64> {
         let reservations = self.state.reservations.get(&namespace).into_iter().flat_map(BTreeMap::values);
         reservations.fold(Each::default(), |all: Each<u64>, more| Each::of(|of| all[of].saturating_add(more[of])))
     }
 
-    /// Takes what was reserved for these changes from their session, which counts that from when it sends them.
+    /// Deducts these changes from their session's reservation. The client has deducted them when it sent them.
     pub fn spend<'a>(
         &mut self,
         ctx: &RequestContext,
@@ -158,7 +159,7 @@ impl Quotas {
         }
     }
 
-    /// Nobody will use any more what the session had reserved.
+    /// Releases a reservation that neither the session nor a successor will use.
     pub fn drop_reservation(&mut self, id: SessionId) {
         if planted(Bug::ReserveOutlivesSession) {
             return;
@@ -169,7 +170,7 @@ impl Quotas {
         });
     }
 
-    /// What an ended session had reserved is its successor's.
+    /// Passes an ended session's reservation to its successor.
     pub fn inherit_reservation(&mut self, namespace: NamespaceId, from: SessionId, to: SessionId) {
         let Some(of) = self.state.reservations.get_mut(&namespace).filter(|_| !planted(Bug::ReserveNotInherited))
         else {
@@ -181,11 +182,12 @@ impl Quotas {
         }
     }
 
-    /// Reserves room, and gives back what the session does not keep: unless something was not taken that it believes
-    /// to have used what it had for, which its successor sends again.
+    /// Reserves quota, and releases the part of the old reservation that the session does not keep. A fenced session
+    /// releases nothing: it counts its refused changes as spent, but its successor will replay them.
     ///
     /// # Errors
-    /// `NoSpace`, if it needs any and the server's disk is full.
+    ///
+    /// `NoSpace` if the session needs more and the server's disk is full.
     pub fn reserve(
         &mut self,
         txn: &mut Transaction,
@@ -206,7 +208,7 @@ impl Quotas {
         let quota = if tree::is_blocked_by_history(txn, of) { 0 } else { quota };
         let had = txn.ctx.allowance.own[of];
         let is_new = is_accepted && sessions.take_unlimited(to.session, of);
-        // What requests that wait will use is used up already for whoever sent them.
+        // The client already counts its queued changes as spent, but they still need their reservation.
         let keep = keep.saturating_add(waiting_reserved(queue, to.session, of));
         let keeps = match is_accepted {
             true => keep.min(if is_new { MAX_UNRESERVED[of] } else { had }),
@@ -232,7 +234,7 @@ impl Quotas {
         Ok(Outcome::Reserved { amount, more: amount < need && may_free_up })
     }
 
-    /// Asks the others for what they do not use.
+    /// Asks the other sessions to return their unused reservations.
     fn recall_reservations(
         &mut self,
         txn: &mut Transaction,
@@ -250,7 +252,7 @@ impl Quotas {
         }
     }
 
-    /// A decision about a namespace's quota has arrived.
+    /// Applies partition 0's decision about a namespace's quota, unless a newer decision has arrived.
     pub fn set_quota(
         &mut self,
         txn: &mut Transaction,
@@ -344,7 +346,7 @@ fn quota_namespace(sessions: &Sessions, id: SessionId, namespace: NamespaceId) -
     sessions.access().get(&id).map_or(namespace, |access| access.quota_namespace)
 }
 
-/// What is reserved for requests of a session that wait.
+/// The amount reserved for a session's queued changes.
 fn waiting_reserved(queue: &Queue, id: SessionId, of: Resource) -> u64 {
     let claims = queue.waiting_changes(id).filter_map(reserved_amount).filter(|(resource, _)| *resource == of);
     claims.fold(0, |all: u64, (_, amount)| all.saturating_add(amount))

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-/// Dormant sessions per namespace. The oldest makes way.
+/// The most dormant sessions per namespace. The oldest is evicted first.
 const MAX_DORMANT: usize = 256;
 /// Files per namespace whose last locker is known.
 const MAX_LAST_LOCKERS: usize = 256;
@@ -29,7 +29,7 @@ const MAX_LAST_LOCKERS: usize = 256;
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct CourtesyLocks {
     dormant: BTreeMap<SessionId, Dormant>,
-    /// What dormant sessions held when they ended.
+    /// The locks that dormant sessions held when they ended.
     locks: BTreeMap<Ino, Shared<FileLocks>>,
     /// The session that was last granted a lock on a file, unless another has been delegated the file since. Its
     /// successor can also reclaim locks that were granted under a delegation and never reached the log.
@@ -41,7 +41,7 @@ pub struct Dormant {
     pub user: UserName,
     pub namespace: NamespaceId,
     until: LogTime,
-    /// It is a holder in `OpenFilesState::unlinked`.
+    /// Whether the session still holds files in `OpenFilesState::unlinked`.
     has_files: bool,
 }
 
@@ -162,7 +162,7 @@ impl Locks {
         let until = ctx.now.plus_ms(limits().quote_ms);
         let dormant = Dormant { user: session.user.clone(), namespace, until, has_files };
         courtesy.dormant.insert(id, dormant);
-        // Before the end, which grants the locks to those who wait for them.
+        // Record the locks before the session ends, because that grants them to their waiters.
         for (ino, held) in locks {
             courtesy.locks.entry(ino).or_insert_with(|| Shared::new(FileLocks::default())).take(held);
         }
@@ -178,7 +178,8 @@ impl Locks {
         }
     }
 
-    /// The holder may now grant locks that the server does not see.
+    /// Forgets another session's claim to the file's locks, since the delegation's holder can now grant locks that the
+    /// server does not see.
     pub fn content_delegated(&mut self, ino: Ino, holder: SessionId) {
         self.state.courtesy.forget_other_locker(ino, holder);
     }
@@ -212,7 +213,7 @@ impl CourtesyLocks {
         }
     }
 
-    /// A session was told that nothing conflicts with this lock, and may act on that.
+    /// Drops the dormant locks that conflict with `lock`. A session was told that it is free, and may act on that.
     pub fn reported_free(&mut self, ino: Ino, lock: &Held) {
         self.forget_other_locker(ino, lock.session);
         self.forget_conflicting(ino, lock);
