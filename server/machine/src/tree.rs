@@ -1,7 +1,7 @@
 //! Owns the current tree: inodes, directory entries, extents and chunk references. All of it is in rows.
 //!
 //! An operation checks first and writes afterwards, so a refusal changes no file. The tree knows no session's state. It
-//! reports the leases that it reads, invalidates and grants in the turn's results.
+//! reports the leases that it reads, invalidates and grants in the transaction's results.
 
 mod accessed;
 mod acl;
@@ -40,8 +40,8 @@ use super::rows::{
 use proto::Ino;
 use proto::message::{Each, FileKind};
 
-/// Puts an inode's new state in place of `old`, which history keeps if content
-/// or rights have changed. From version 2 it keeps every state that a mark sees.
+/// Replaces an inode's row. History keeps `old` if content or permissions have changed, and from version 2 whenever a
+/// mark sees it.
 fn save_inode(txn: &mut Transaction, old: &InodeRow, mut new: InodeRow) {
     if old.attr.version != new.attr.version {
         new.writer = history::next_writer(&txn.ctx, old, &new);
@@ -56,7 +56,8 @@ fn save_inode(txn: &mut Transaction, old: &InodeRow, mut new: InodeRow) {
     }
     if differs {
         (new.begin, new.touched) = (txn.ctx.begin(), None);
-        // What others have done still stands where something is only appended: it stays theirs.
+        // A replayed append leaves another session's change in place. Keep that session, so that later replays still
+        // conflict with it.
         if txn.ctx.replay.as_ref().is_some_and(|replay| replay.is_concurrent_change(&old.begin)) {
             new.begin.by = old.begin.by;
         }
@@ -64,7 +65,7 @@ fn save_inode(txn: &mut Transaction, old: &InodeRow, mut new: InodeRow) {
     txn.rows.put(&key, &new);
 }
 
-/// Moves an inode without names, and all that belongs to it, to history.
+/// Moves an unlinked inode, with its content and attributes, to history.
 pub fn free(txn: &mut Transaction, ino: Ino) {
     let Some(row) = txn.rows.get::<InodeRow>(&inode_key(ino)) else { return };
     txn.ctx.namespace = ino.namespace();
@@ -86,8 +87,8 @@ pub fn free(txn: &mut Transaction, ino: Ino) {
     txn.ledger.rows_removed += 1;
 }
 
-/// Brings the namespace's counts and its chunks' references up to date. To be
-/// called once per namespace touched.
+/// Stores the ledger's usage and chunk reference counts, and frees unreferenced chunks. Call it for each namespace that
+/// the transaction changes.
 pub fn settle_usage(txn: &mut Transaction) {
     orphans::free_some_orphans(txn);
     history::bound_history(txn);

@@ -1,10 +1,11 @@
-//! When inodes were last read. That breaks no promise: who was promised the attributes is told the new time in
-//! passing, and nobody waits for it. So mounts that read the same files do not disturb each other.
+//! Updates access times. That invalidates no lease: holders get the new time in a notification that no reply waits for.
+//! Mounts that read the same files therefore do not delay each other.
 
 use crate::rows::{InodeRow, Transaction, covering_lease, inode_key};
 use proto::message::{Access, Outcome, Refusal, Upload};
 
-/// Inodes that have gone, or have changed since they were read, are passed over: what was said later counts.
+/// Applies reported access times. Skips inodes that were deleted or changed after the read, so that the later change
+/// wins.
 pub(super) fn accessed(txn: &mut Transaction, inodes: &[Access]) -> Result<Outcome, Refusal> {
     if inodes.len() > Upload::MAX_ACCESSED || inodes.iter().any(|access| access.atime.nanos > 999_999_999) {
         return Err(Refusal::Invalid);

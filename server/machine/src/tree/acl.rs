@@ -1,4 +1,4 @@
-//! Access control lists: what becomes of mode and list when one of the two changes. Both always change together.
+//! Sets access control lists, and keeps the mode consistent with them.
 
 use super::save_inode;
 use crate::rows::Transaction;

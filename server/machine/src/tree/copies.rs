@@ -7,7 +7,8 @@ use crate::rows::{InodeRow, Transaction, inode_key};
 use proto::message::{Attr, FileKind, InitialContent, NewInode, Outcome, Refusal};
 use proto::{Ino, Name, Time};
 
-/// A directory keeps the tag of its source. No other request can set that, so members cannot forge it.
+/// Creates an inode of the copy. A directory stores a tag for its source in `rdev`. No other request can set that, so
+/// members cannot forge it.
 pub(super) fn create(txn: &mut Transaction, dir: Ino, name: &Name, new: &NewInode) -> Result<Outcome, Refusal> {
     Ok(match upload::create(txn, dir, name, new)? {
         Outcome::Entry(attr) if attr.kind == FileKind::Dir && txn.ctx.has(Feature::CheckedRelocation) => {

@@ -1,5 +1,5 @@
-//! Requests that take a name away. An inode that loses its last name is only noted
-//! here: whether some session may have it open is the session's side of the machine.
+//! Executes unlink and rmdir. An inode that loses its last name is only reported here; `files` decides whether a
+//! session may still have it open.
 
 use super::{free, save_inode, upload};
 use crate::history;
@@ -48,8 +48,8 @@ fn rmdir(txn: &mut Transaction, dir: Ino, name: &Name) -> Result<Outcome, Refusa
     Ok(Outcome::Removed(drop_link(txn, child)))
 }
 
-/// An inode one of whose names has just gone. A directory goes with its name;
-/// anything else stays, nameless, until it is known that nobody has it open.
+/// Updates an inode that has lost a name. A directory is freed at once. Any other inode stays until no session can have
+/// it open.
 pub(super) fn drop_link(txn: &mut Transaction, old: InodeRow) -> Attr {
     txn.results.changes.push(covering_lease(&old.attr));
     let mut new = old.clone();

@@ -1,8 +1,8 @@
 //! Inode numbers that stay unique when the log loses its newest records (machine version 2).
 //!
-//! After such a loss, clients resend unanswered creates before the new epoch begins. A shared counter would give them
-//! the numbers of lost files, which mounts still use. So each session draws from its own range. It also holds a spare
-//! range, so that its unanswered requests never reach a range whose reservation was lost.
+//! After such a loss, clients resend their creates in flight before the new epoch begins. A shared counter would give
+//! them the numbers of lost files, which mounts still use. So each session draws from its own range. It also holds a
+//! spare range, so that its requests in flight never reach a range whose reservation was lost.
 
 use super::orphans;
 use crate::features::Feature;
@@ -14,7 +14,7 @@ use proto::planted::{Bug, planted};
 use proto::{Epoch, Ino, SessionId};
 use serde::{Deserialize, Serialize};
 
-/// More numbers than a client has unanswered requests.
+/// The size of a range. It exceeds the number of requests that a client can have in flight.
 const RANGE: u32 = 1024;
 
 #[derive(Serialize, Deserialize)]
@@ -64,11 +64,11 @@ pub(super) fn first_counted_epoch(ctx: &RequestContext) -> Epoch {
     if ctx.has(Feature::InodeRanges) { Epoch(1) } else { ctx.at.epoch }
 }
 
-/// The number of a new inode: the one that its maker gives it, or a fresh one.
+/// The number for a new inode: `given` if the client has chosen one, otherwise a fresh number.
 pub(super) fn new_ino(txn: &mut Transaction, given: Option<Ino>) -> Result<Ino, Refusal> {
     let row = namespace_in_epoch(txn)?;
     let ino = match given {
-        // Numbers are handed out once, so whose this is need not be known.
+        // Each number is allocated once, so there is no need to check which session received it.
         Some(ino) if ino.namespace() != txn.ctx.namespace || ino.counter() >= row.next => {
             return Err(Refusal::Invalid);
         }
@@ -80,7 +80,7 @@ pub(super) fn new_ino(txn: &mut Transaction, given: Option<Ino>) -> Result<Ino, 
     Ok(ino)
 }
 
-/// The first of so many fresh inode numbers.
+/// Allocates `count` consecutive inode numbers, and returns the first.
 pub fn next_inos(txn: &mut Transaction, count: u32) -> Result<Ino, Refusal> {
     let mut row = namespace_in_epoch(txn)?;
     let ino = Ino::new(txn.ctx.namespace, row.next);
@@ -92,7 +92,7 @@ pub fn next_inos(txn: &mut Transaction, count: u32) -> Result<Ino, Refusal> {
     Ok(ino)
 }
 
-/// The namespace's row, whose counter knows of this epoch.
+/// The namespace's row, after advancing its inode counter for any new epoch.
 fn namespace_in_epoch(txn: &mut Transaction) -> Result<NamespaceRow, Refusal> {
     let key = namespace_key(txn.ctx.namespace);
     let mut row: NamespaceRow = txn.rows.get(&key).ok_or(Refusal::Stale)?;

@@ -1,10 +1,11 @@
-//! Orphaned extents: of files that were removed or emptied, and had more than one record takes out.
+//! Frees orphaned extents: those of a deleted or truncated file that had more than one record may free.
 //!
-//! They stand under a number that no inode's content has any more, and count for nothing but their chunks' references; an
-//! emptied file goes on under another number. So removing a file of any size costs as little as removing a small one. A row of
-//! [`table::ORPHANED`] says who has ended them, and when. Ticks take them out,
-//! [`Limits::cut_at_once`](crate::limits::Limits::cut_at_once) each, and so does whatever else changes their namespace, a few at a
-//! time, so that they cannot gather. (ext4 frees large files in steps as well, and calls those on its list orphans.)
+//! They stay under a content id that no inode uses, and only keep their chunks referenced. A file truncated to zero
+//! continues under a new id. Deleting a large file is therefore as cheap as deleting a small one, as with ext4's orphan
+//! list. A row of [`table::ORPHANED`] records the session and time of the deletion.
+//!
+//! Each tick frees [`Limits::cut_at_once`](crate::limits::Limits::cut_at_once) extents. Each change in the namespace
+//! also frees a few, so that they cannot accumulate.
 
 use super::{settle_usage, write};
 use crate::features::Feature;
@@ -15,14 +16,14 @@ use crate::rows::{
 };
 use proto::Ino;
 
-/// Extents that a change takes out: more than most add.
+/// The orphaned extents that each change frees: more than most changes add.
 const ORPHANS_PER_CHANGE: usize = 4;
 
 fn orphaned_key(content: Ino) -> Vec<u8> {
     Key::new(table::ORPHANED).u64(content.0).done()
 }
 
-/// Ends all of a file's content.
+/// Removes all of a file's content.
 pub(super) fn truncate_to_zero(txn: &mut Transaction, row: &mut InodeRow) {
     history::note_loss(txn, row);
     if !remove_content(txn, row) {
@@ -31,7 +32,7 @@ pub(super) fn truncate_to_zero(txn: &mut Transaction, row: &mut InodeRow) {
     row.attr.allocated = 0;
 }
 
-/// Ends what stands under the number of an inode's content. Whether none of it is left there.
+/// Removes a file's extents within the work budget, and orphans the rest. Returns whether all were removed.
 pub(super) fn remove_content(txn: &mut Transaction, row: &InodeRow) -> bool {
     let limit = limits().cut_at_once.saturating_sub(txn.ledger.rows_removed).max(1);
     let mut left = limit;
@@ -45,7 +46,7 @@ pub(super) fn remove_content(txn: &mut Transaction, row: &InodeRow) -> bool {
     left > 0
 }
 
-/// A number for content that no inode will ever have.
+/// Allocates a content id that will never be an inode number.
 fn next_content_id(txn: &mut Transaction) -> Ino {
     let key = namespace_key(txn.ctx.namespace);
     let mut row: NamespaceRow = txn.rows.get(&key).expect("a namespace with files has a row");
@@ -54,12 +55,12 @@ fn next_content_id(txn: &mut Transaction) -> Ino {
     Ino::new(txn.ctx.namespace, (1 << Ino::COUNTER_BITS) - row.contents)
 }
 
-/// Whether extents stand under this number that have ended.
+/// Whether this content id has orphaned extents.
 pub(super) fn is_orphaned(txn: &mut Transaction, content: Ino) -> bool {
     txn.ledger.has_orphans && txn.rows.get_bytes(&orphaned_key(content)).is_some()
 }
 
-/// Takes out some of the namespace's.
+/// Frees a few orphaned extents of the current namespace.
 pub(super) fn free_some_orphans(txn: &mut Transaction) {
     if txn.ledger.has_orphans {
         let (first, last) = inode_range(&txn.ctx);
@@ -76,7 +77,7 @@ fn inode_range(ctx: &RequestContext) -> (Ino, Ino) {
     (Ino::new(ctx.namespace, 0), Ino::new(ctx.namespace, (1 << Ino::COUNTER_BITS) - 1))
 }
 
-/// Takes out a tick's share of one namespace's.
+/// Frees one tick's batch of orphaned extents, all in one namespace.
 pub fn free_orphans(txn: &mut Transaction) {
     if !txn.ledger.has_orphans {
         return;
@@ -100,14 +101,14 @@ fn free_orphans_of(txn: &mut Transaction, first: Ino, last: Ino, mut left: usize
     while left > 0
         && let Some((content, ended)) = first_orphaned(txn, first, last)
     {
-        // Version 1 dates them by their end. The horizon needs history in log order.
+        // Version 1 dates the extents by the file's deletion. Later versions need history in log order to expire marks.
         let (now, by) = (txn.ctx.now, txn.ctx.by);
         if !txn.ctx.has(Feature::Marks) {
             (txn.ctx.now, txn.ctx.by) = (ended.time, ended.by);
         }
         let freed = write::clear_some(txn, content, 0, u64::MAX, &mut left);
         (txn.ctx.now, txn.ctx.by) = (now, by);
-        // They have not counted since then.
+        // Undo the deduction: these bytes already left the usage when they were orphaned.
         txn.ledger.add_used_bytes(freed as i64);
         if left > 0 {
             txn.rows.delete(&orphaned_key(content));

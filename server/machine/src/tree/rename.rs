@@ -15,7 +15,7 @@ struct EntryName<'a> {
     name: &'a Name,
 }
 
-/// What stands at a place.
+/// A directory entry with its inode.
 struct Entry {
     dirent: DirentRow,
     inode: InodeRow,
@@ -50,8 +50,8 @@ pub(super) fn rename(
         _ => {}
     }
     let exchange = how == RenameHow::Exchange;
-    // What stays in its directory comes to stand below nothing else, and so those above have nothing to do with it: whoever
-    // is delegated the directory answers for that itself.
+    // A rename within one directory cannot create a loop. It must not read the ancestors, because the directory's
+    // delegation suffices to complete it locally.
     let moves = from_dir != to_dir;
     if moves && moved.is_dir() && is_within(txn, to_dir, moved.dirent.ino) {
         return Err(Refusal::Invalid);
@@ -122,7 +122,7 @@ fn swap(txn: &mut Transaction, from: EntryName, to: EntryName, moved: Entry, tar
     Outcome::Renamed { moved, other }
 }
 
-/// An inode after one of its names has moved to `dir`.
+/// Updates an inode after one of its names has moved to `dir`.
 fn after_move(txn: &mut Transaction, old: InodeRow, dir: Ino) -> Attr {
     txn.results.changes.push(covering_lease(&old.attr));
     let mut new = old.clone();

@@ -1,26 +1,29 @@
-//! Changes that are entered again: a mount had answered for them, or had them in its journal, when its session ended or the log
-//! could not be reached. Their programs have gone on since, and others have worked meanwhile. What would undo that is refused,
-//! and the mount sets it aside:
+//! Checks replayed changes for conflicts.
 //!
-//! * what changes, copies, moves, replaces or removes a file that somebody else has changed or put there, behind all that the mount had
-//!   heard of;
-//! * what removes a file, if an earlier one of these changes was refused: that may have been the copy of this very file;
-//! * what replaces a file by another one, if one of these changes was refused since that got its name: it may have been its content;
-//! * what names an inode that the mount had numbered itself, if the log has lost that it was given the number, and what came to
-//!   stand there before the new epoch has given it to another inode;
-//! * from version 2, changes to a file after a write from a lost log could not be replayed: they would leave zeros in its place.
+//! A mount replays the changes that it had acknowledged or journaled when its session ended or the log was unreachable.
+//! Other clients may have worked since. These changes are refused, and the mount saves them as conflicts:
+//!
+//! * Changing, copying, moving, replacing or removing a file that another client has changed or put there after the
+//!   last position that the mount had seen.
+//! * Removing a file after an earlier replayed change was refused, which may have been the copy of that file.
+//! * Renaming a file over another, if a replayed change was refused since the source got its name. That change may have
+//!   been its content.
+//! * Naming an inode whose number the mount chose, if the log has lost that allocation and given the number to another
+//!   inode before the new epoch.
+//! * From version 2, changing a file after a write from a lost log could not be replayed. That would leave zeros in
+//!   place of the write.
 
 use crate::rows::{DirentRow, InodeRow, ReplayContext, Results, Transaction};
 use proto::message::{Delete, FileKind, Op, Promise, Range, Refusal, RenameHow, Upload, WriteAt};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name};
 
-/// Whether a change may still be made, if it is entered again. What cannot be made at all is refused where it is tried.
+/// Refuses a replayed change that conflicts. The operation itself reports all other errors.
 pub fn check_replay(txn: &mut Transaction, op: &Op) -> Result<(), Refusal> {
     let Some(replay) = txn.ctx.replay.clone() else { return Ok(()) };
     let mut is_overtaken = false;
     match op {
-        // Undoes nothing, but must not stand there twice.
+        // An append overwrites nothing, but must not be applied twice.
         Op::Upload(Upload::Write { at: WriteAt::End, .. }) if !replay.may_be_applied => {}
         Op::Upload(
             Upload::Write { ino, .. }
@@ -37,7 +40,7 @@ pub fn check_replay(txn: &mut Transaction, op: &Op) -> Result<(), Refusal> {
             }
         }
         Op::Upload(Upload::Rename { from_dir, from, to_dir, to, how }) => {
-            // An editor moves what it replaces out of the way first.
+            // Check the source too: an editor first renames the old file out of the way.
             is_overtaken = has_conflicting_entry(txn, &replay, *from_dir, from)
                 || has_conflicting_entry(txn, &replay, *to_dir, to);
             if let Some(at) = replay.refused_at.filter(|at| replay.seen < *at)
@@ -63,7 +66,7 @@ pub fn check_replay(txn: &mut Transaction, op: &Op) -> Result<(), Refusal> {
     if is_overtaken && !planted(Bug::OvertakenApplied) { Err(Refusal::Overtaken) } else { Ok(()) }
 }
 
-/// Whether others have changed a file's content, unless all of this range is seen to stand as it stood.
+/// Whether another session has changed a clone's source file, unless the extents prove that `range` is unchanged.
 fn has_source_changed(txn: &mut Transaction, replay: &ReplayContext, range: &Range) -> bool {
     let Ok(inode) = txn.inode(range.ino) else { return false };
     if !has_changed(&mut txn.results, replay, &inode) || inode.attr.version <= replay.seen {
@@ -79,7 +82,7 @@ fn entry_in(txn: &mut Transaction, dir: Ino, name: &Name) -> Option<DirentRow> {
     txn.dir(dir).ok().and_then(|_| txn.rows.dirent(dir, name))
 }
 
-/// Whether others have changed a file, or put it under this name.
+/// Whether another session has changed the named file, or has given it this name.
 fn has_conflicting_entry(txn: &mut Transaction, replay: &ReplayContext, dir: Ino, name: &Name) -> bool {
     txn.results.reads.push(Promise::Dir(dir));
     let Some(dirent) = entry_in(txn, dir, name) else { return false };
@@ -88,7 +91,7 @@ fn has_conflicting_entry(txn: &mut Transaction, replay: &ReplayContext, dir: Ino
         || (inode.attr.kind != FileKind::Dir && replay.is_concurrent_change(&dirent.begin))
 }
 
-/// Whether others have changed it, unless it is a directory.
+/// Whether another session has changed the inode. Directories never conflict.
 fn has_changed(results: &mut Results, replay: &ReplayContext, inode: &InodeRow) -> bool {
     results.reads_attr(&inode.attr);
     inode.attr.kind != FileKind::Dir && replay.is_concurrent_change(&inode.begin)

@@ -66,7 +66,7 @@ pub(super) fn create_successor(
     Ok(created)
 }
 
-/// Examines no more rows than a view of the past does.
+/// Reads a file's attributes and extents at a mark, within the row budget of one history read.
 fn read_source(txn: &mut Transaction, mark: &Mark, ino: Ino) -> Result<(Attr, Vec<ExtentRow>), Refusal> {
     if !history::is_readable(txn, mark) {
         return Err(Refusal::Stale);

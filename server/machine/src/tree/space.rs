@@ -7,8 +7,8 @@ use crate::rows::{ExtentRow, RequestContext, Transaction};
 use proto::message::{HistoryPressure, Op, Refusal, Resource};
 use proto::planted::{Bug, planted};
 
-/// Looks whether there is room for what adds `amount - covered` to the namespace. `covered` is only looked at
-/// where it matters.
+/// Checks that the reservation, quota and disk allow adding `amount - covered`. `covered` gives the overwritten part,
+/// and is called only if `amount` does not fit.
 pub(super) fn check_space(
     txn: &mut Transaction,
     of: Resource,
@@ -62,7 +62,7 @@ pub fn is_blocked_by_history(txn: &mut Transaction, of: Resource) -> bool {
     of == Resource::Bytes && history::history_pressure(txn) == HistoryPressure::WritesRefused
 }
 
-/// What is neither used nor reserved.
+/// The part of the quota that is neither used nor reserved.
 pub(super) fn free_quota(txn: &mut Transaction, of: Resource) -> u64 {
     let Some(row) = txn.rows.quota_row(txn.ctx.namespace) else { return u64::MAX };
     let left = |quota: u64| quota.saturating_sub(row.used(of)).saturating_sub(txn.ctx.allowance.all[of]);

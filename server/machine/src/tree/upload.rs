@@ -1,5 +1,5 @@
-//! Requests that add or change something (renames stand in `rename.rs`, content
-//! in `write.rs`). Checks stand above, changes below: a refused request leaves no trace.
+//! Executes the operations that create or change inodes. `rename.rs` handles renames, and `write.rs` content. All
+//! checks precede the first write, so a refused request changes nothing.
 
 use super::{accessed, acl, inode_ranges, rename, save_inode, space, write, xattr_quota};
 use crate::history;
@@ -15,9 +15,9 @@ use proto::message::{
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name, NamespaceId, Time};
 
-/// Bytes that sealing may add to a value, from above.
+/// An upper bound on the bytes that encryption adds to a value.
 const VALUE_OVERHEAD_BYTES: usize = 1024;
-/// A symlink's target, sealed; the kernel's own limit is 4096 before.
+/// The size limit of an encrypted symlink target. The kernel limits the plaintext to 4096 bytes.
 const MAX_TARGET_BYTES: usize = 4096 + VALUE_OVERHEAD_BYTES;
 
 pub(super) fn upload(txn: &mut Transaction, upload: &Upload) -> Result<Outcome, Refusal> {
@@ -99,7 +99,7 @@ pub(super) fn link(
         return Err(Refusal::TooManyLinks);
     }
 
-    // What covers the inode may be something else from now on.
+    // The new link can move the inode's attributes to another lease.
     txn.results.changes.push(covering_lease(&old.attr));
     let mut new = old.clone();
     new.attr.link(dir, txn.ctx.time);
@@ -206,7 +206,7 @@ fn xattrs_changed(txn: &mut Transaction, old: InodeRow, xattr_bytes: u64, (name,
     txn.results.note_changed(new.attr)
 }
 
-/// Puts a name into a directory. The directory's own row is [`update_dir`]'s.
+/// Adds a directory entry. The caller must also call [`update_dir`].
 pub(super) fn add_entry(txn: &mut Transaction, dir: Ino, name: &Name, ino: Ino) {
     let entry = DirentRow { ino, begin: txn.ctx.begin(), named_by: txn.ctx.author, deleted_by: None };
     txn.rows.put(&dirent_key(dir, &Cursor::of(name)), &entry);
@@ -216,7 +216,7 @@ pub(super) fn add_entry(txn: &mut Transaction, dir: Ino, name: &Name, ino: Ino) 
     }
 }
 
-/// Takes a name out of a directory.
+/// Removes a directory entry. The caller must also call [`update_dir`].
 pub(super) fn remove_entry(txn: &mut Transaction, dir: Ino, name: &Name, dirent: &DirentRow) {
     let key = dirent_key(dir, &Cursor::of(name));
     if history::is_upload_name(name) && history::is_partial(txn, dirent.ino) {
@@ -227,8 +227,7 @@ pub(super) fn remove_entry(txn: &mut Transaction, dir: Ino, name: &Name, dirent:
     history::unindex_name(txn, dirent.ino, dir, name);
 }
 
-/// A directory after its entries have changed: counts, times, version. Costs
-/// the same however large the directory is.
+/// Updates a directory's counts, times and version after its entries have changed, in constant time.
 pub(super) fn update_dir(txn: &mut Transaction, old: InodeRow, entries: i64, subdirs: i64) {
     let mut new = old.clone();
     new.entries = new.entries.saturating_add_signed(entries);
@@ -243,7 +242,7 @@ pub(super) fn update_dir(txn: &mut Transaction, old: InodeRow, entries: i64, sub
     save_inode(txn, &old, new);
 }
 
-/// Makes a namespace's root, once.
+/// Creates a namespace's root if it is missing, and switches the transaction to that namespace.
 pub fn ensure_root(txn: &mut Transaction, namespace: NamespaceId, now: Time) {
     txn.ctx.namespace = namespace;
     let root = Ino::root(namespace);
@@ -285,7 +284,7 @@ pub fn ensure_root(txn: &mut Transaction, namespace: NamespaceId, now: Time) {
     txn.rows.put(&inode_key(root), &InodeRow::new(attr, txn.ctx.begin(), None));
 }
 
-/// What a sealed value takes, in bytes.
+/// The size of an encrypted value in bytes.
 fn value_bytes(value: &SealedValue) -> usize {
     value.sealed.len()
 }

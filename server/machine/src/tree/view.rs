@@ -1,5 +1,4 @@
-//! Requests that read the state, each at its place in the log. They change
-//! nothing, so a repeat is simply executed again.
+//! Serves metadata reads, each at its position in the log. They change nothing, so a resent read simply runs again.
 
 use crate::rows::{
     DirentRow, ExtentRow, Rows, Transaction, ValueRow, covering_lease, decode, dirent_key, extent_key, link_key,
@@ -11,28 +10,28 @@ use proto::message::{Attr, Cursor, FileKind, Listed, Listing, Outcome, Promise, 
 use proto::{Ino, Name};
 use std::collections::BTreeMap;
 
-/// Entries and extents of one answer.
+/// The most entries or extents in one reply.
 const MAX_PAGE: u32 = 1000;
-/// Fingerprints of one answer: these take about as long to find as a page of entries with their attributes.
+/// The most name fingerprints in one reply. They take about as long to read as a page of entries with attributes.
 const MAX_FINGERPRINTS: u32 = 32_768;
-/// Bytes of the listings in one answer, estimated from above.
+/// The limit on the estimated size of the listings in one reply.
 const MAX_LISTING_BYTES: usize = 600_000;
-/// What a listed entry takes beside its name, from above: attributes with their fields' names.
+/// An upper bound on a listed entry's size without its name: the attributes and their field names.
 const ENTRY_OVERHEAD_BYTES: usize = 450;
-/// What one named user or group takes in a listing, from above.
+/// An upper bound on the size of one named user or group in an ACL.
 const ACL_ENTRY_BYTES: usize = 8;
-/// Users and groups that the access control lists in one answer name, in bytes.
+/// The limit on the named ACL entries in one reply, in bytes.
 const MAX_ACL_BYTES: usize = 150_000;
-/// What a symlink's target takes beside its bytes, from above.
+/// An upper bound on the encoding overhead of a symlink target.
 const TARGET_OVERHEAD_BYTES: usize = 40;
-/// Targets of symlinks in one answer, in bytes.
+/// The limit on the symlink targets in one reply, in bytes.
 const MAX_TARGETS_BYTES: usize = 100_000;
-/// Bytes of one page of extents, without content.
+/// The size limit of one page of extents, without content.
 const MAX_EXTENTS_BYTES: usize = 400_000;
-/// Content from the state that goes along with one page of extents.
+/// The most chunk content from rows that accompanies one page of extents.
 const INLINE_BYTES: usize = 256 * 1024;
 
-/// What is left of the room that one answer has for listings.
+/// The space that remains for listings in one reply.
 struct ReplyBudget {
     entries: usize,
     bytes: usize,
@@ -40,7 +39,7 @@ struct ReplyBudget {
     target_bytes: usize,
 }
 
-/// What a read needs to know about other sessions.
+/// The state of other sessions that a read depends on.
 pub trait Others {
     /// Whether another session has a delegation of `lease`.
     fn has_delegation(&self, lease: &Promise) -> bool;
@@ -62,7 +61,7 @@ impl ReplyBudget {
         self.entries == 0 || self.bytes == 0 || self.acl_bytes == 0
     }
 
-    /// Takes room for an entry with this name; whether there is any.
+    /// Deducts an entry with this name from the budget. Returns whether it fits.
     fn take(&mut self, name: &[u8]) -> bool {
         let bytes = self.bytes.checked_sub(ENTRY_OVERHEAD_BYTES + name.len());
         let left = self.entries.checked_sub(1).zip(bytes);
@@ -70,7 +69,7 @@ impl ReplyBudget {
         left.is_some()
     }
 
-    /// The same for whom its access control lists name.
+    /// Deducts the inode's ACL entries from the budget. Returns whether they fit.
     fn take_acl(&mut self, attr: &Attr) -> bool {
         let left =
             self.acl_bytes.checked_sub(attr.rights.as_ref().map_or(0, |rights| rights.named() * ACL_ENTRY_BYTES));
@@ -78,7 +77,8 @@ impl ReplyBudget {
         left.is_some()
     }
 
-    /// The same for a symlink's target. What finds none is asked for by itself, and shorter ones behind it may.
+    /// Deducts a symlink target if it fits. Otherwise the client reads it separately, and later, shorter targets may
+    /// still fit.
     fn take_target(&mut self, target: &SealedValue) -> bool {
         let left = self.target_bytes.checked_sub(target.sealed.len() + TARGET_OVERHEAD_BYTES);
         self.target_bytes = left.unwrap_or(self.target_bytes);
@@ -96,7 +96,7 @@ impl Others for NoOthers {
     }
 }
 
-/// The outcome, and content from the state that goes along.
+/// Executes a metadata read. Returns its result and any inline file content.
 pub fn view(txn: &mut Transaction, view: &View, others: &dyn Others) -> Result<(Outcome, Bytes), Refusal> {
     let outcome = match view {
         View::Lookup { dir, name } => lookup(txn, *dir, name)?,
@@ -115,7 +115,7 @@ pub fn view(txn: &mut Transaction, view: &View, others: &dyn Others) -> Result<(
     Ok((outcome, Bytes::new()))
 }
 
-/// Notes that the answer shows names of this directory, and promises them: those that are not there too.
+/// Reads a directory's attributes and grants its lease, which also covers the absence of names.
 fn read_directory(txn: &mut Transaction, dir: Ino) -> Result<Attr, Refusal> {
     txn.results.reads.push(Promise::Dir(dir));
     let row = txn.dir(dir)?;
@@ -160,7 +160,7 @@ fn getattr(txn: &mut Transaction, ino: Ino) -> Result<Outcome, Refusal> {
     Ok(Outcome::Entry(txn.results.note_shown(attr)))
 }
 
-/// Lists these directories and what is below them, as far as there is room.
+/// Lists these directories recursively, as far as the reply's budget allows.
 fn walk(txn: &mut Transaction, dirs: &[Ino], limit: u32, others: &dyn Others) -> Outcome {
     let mut budget = ReplyBudget::new(MAX_PAGE);
     let enough = (MAX_PAGE - limit.clamp(1, MAX_PAGE)) as usize;
@@ -176,7 +176,7 @@ fn walk(txn: &mut Transaction, dirs: &[Ino], limit: u32, others: &dyn Others) ->
         let is_free = !others.would_block(&txn.results.reads[reads..]);
         match listing {
             Some(_) if !is_free => busy.push(dir),
-            // One that does not end has used up all the room there is. Later it may have more.
+            // An incomplete listing has used up the budget. Unless it is the first, leave it to a later request.
             Some(listing) if listing.end || listings.is_empty() => {
                 let inside = listing.entries.iter().rev().filter(|entry| entry.attr.kind == FileKind::Dir);
                 next.extend(inside.map(|entry| entry.attr.ino));
@@ -208,7 +208,7 @@ fn readdir(
     let mut found = Vec::new();
     let mut end = true;
     txn.rows.scan(&start, &prefix_end(&all), &mut |key, value| {
-        // Table, directory and hash stand before the name.
+        // The table, directory and hash precede the name.
         let name = &key[all.len() + 8..];
         if !budget.take(name) {
             end = false;
@@ -221,7 +221,7 @@ fn readdir(
     Ok(listing(txn, attr, found, end, budget, others))
 }
 
-/// These entries of a directory with their attributes, as far as there is room for those.
+/// Adds attributes to the entries in `found`, as far as the budget allows.
 fn listing(
     txn: &mut Transaction,
     dir: Attr,
@@ -239,8 +239,8 @@ fn listing(
             break;
         }
         let covering_lease = covering_lease(&attr);
-        // Whoever wants names is not to wait for those who work in a directory below: its attributes are as they are here, and not
-        // promised, so whoever needs them asks for them, and waits then.
+        // A listing must not wait for a delegated subdirectory. It shows the stored attributes without a lease, so a
+        // client that needs them requests them and waits then.
         if attr.kind != FileKind::Dir || !others.has_delegation(&covering_lease) {
             txn.results.reads_attr(&attr);
             if covering_lease != Promise::Dir(dir.ino) {
@@ -263,7 +263,7 @@ fn readlink(txn: &mut Transaction, ino: Ino) -> Result<Outcome, Refusal> {
     Ok(Outcome::Link(target(&mut txn.rows, ino)))
 }
 
-/// What a symlink points to.
+/// The encrypted target of a symlink.
 fn target(rows: &mut Rows, ino: Ino) -> SealedValue {
     let link: ValueRow = rows.get(&link_key(ino)).expect("a symlink has a target");
     link.value
@@ -283,7 +283,7 @@ fn statfs(txn: &mut Transaction) -> Result<Outcome, Refusal> {
     let row = txn.rows.quota_row(txn.ctx.namespace).ok_or(Refusal::Stale)?;
     Ok(Outcome::Statfs {
         bytes_total: row.quota.bytes.unwrap_or(row.bytes_total.max(row.bytes_used)),
-        // What others have reserved nobody else can have.
+        // Reserved space is unavailable, so it counts as used.
         bytes_used: row.bytes_used.saturating_add(txn.ctx.reserved().bytes),
         inodes_total: row.quota.inodes.unwrap_or(1 << Ino::COUNTER_BITS),
         inodes_used: row.inodes_used.saturating_add(txn.ctx.reserved().inodes),
@@ -353,7 +353,7 @@ fn extents(txn: &mut Transaction, ino: Ino, from: u64, limit: u32) -> Result<(Ou
     Ok((Outcome::Extents { attr, extents, end }, payload.freeze()))
 }
 
-/// What the keys of a directory's entries begin with.
+/// The key prefix of a directory's entries.
 fn dirents_of(dir: Ino) -> Vec<u8> {
     [&[table::DIRENT][..], &dir.0.to_be_bytes()].concat()
 }

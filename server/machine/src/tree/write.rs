@@ -1,8 +1,7 @@
-//! A file's content: which bytes are which bytes of which chunk.
+//! Changes a file's extent map, which maps its byte ranges to chunks.
 //!
-//! Extents never overlap. New content splits and trims what it covers; what it
-//! replaces moves to history, and the chunks stay referenced from there. Between
-//! extents a file has holes, which read as zeros.
+//! Extents never overlap. A write splits and trims the extents that it covers. Replaced extents move to history, which
+//! keeps their chunks referenced. Gaps between extents are holes, which read as zeros.
 
 use super::{orphans, save_inode, space};
 use crate::history;
@@ -47,11 +46,11 @@ pub(super) fn write(
     Ok(Outcome::Entry(content_changed(txn, old, new)))
 }
 
-/// Compares and swaps: see [`Upload::Merge`]. Whoever still knows the old extents reads the same by them while history keeps
-/// their chunks, and looks anew when one is missing.
+/// Replaces several extents with one, by compare-and-swap; see [`Upload::Merge`]. A client with the old extent map
+/// reads the same data while history keeps the chunks, and reloads the map when a chunk is missing.
 pub(super) fn merge(txn: &mut Transaction, ino: Ino, piece: &Piece, of: &[u8; 32]) -> Result<Outcome, Refusal> {
     let (content, pieces) = (file(txn, ino)?.content(), std::slice::from_ref(piece));
-    // What is replaced goes to history, where it is not to drive out what users have changed.
+    // The replaced extents go to history, where they must not displace users' versions.
     if txn.ctx.allowance.disk_full || !history::has_history_to_spare(txn, u64::from(piece.len)) {
         return Err(Refusal::NoSpace);
     }
@@ -67,7 +66,7 @@ pub(super) fn merge(txn: &mut Transaction, ino: Ino, piece: &Piece, of: &[u8; 32
     Ok(Outcome::Done)
 }
 
-/// Puts the extents of these pieces over what is there. Returns how many bytes lost their extent.
+/// Inserts extents and stores their inline content. Returns the number of allocated bytes that they replace.
 pub(super) fn insert_extents(txn: &mut Transaction, content: Ino, extents: &[ExtentRow], pieces: &[Piece]) -> u64 {
     for (index, (extent, piece)) in extents.iter().zip(pieces).enumerate() {
         if let Source::Inline { payload_from, payload_len } = piece.source {
@@ -89,7 +88,7 @@ pub(super) fn insert_extents(txn: &mut Transaction, content: Ino, extents: &[Ext
     freed
 }
 
-/// Makes a hole, or the file longer, or both.
+/// Punches a hole, extends the file, or both.
 pub(super) fn fallocate(
     txn: &mut Transaction,
     ino: Ino,
@@ -114,7 +113,7 @@ pub(super) fn fallocate(
     Ok(Outcome::Entry(content_changed(txn, old, new)))
 }
 
-/// Lets a file have bytes of another one, or of itself, without their content's being sent again.
+/// Copies a range within or between files by referencing the same chunks.
 pub(super) fn clone_range(txn: &mut Transaction, from: Range, to: Ino, to_offset: u64) -> Result<Outcome, Refusal> {
     if from.ino.namespace() != to.namespace() {
         return Err(Refusal::CrossNamespace);
@@ -164,7 +163,7 @@ pub(super) fn clone_range(txn: &mut Transaction, from: Range, to: Ino, to_offset
     Ok(Outcome::Cloned { to: attr, len })
 }
 
-/// Notes that a file's content is another one from here on.
+/// Stores an inode after a change of its content, and invalidates its leases.
 fn content_changed(txn: &mut Transaction, old: InodeRow, mut new: InodeRow) -> Attr {
     let ino = new.attr.ino;
     (new.attr.mtime, new.attr.ctime) = (old.attr.mtime, old.attr.ctime);
@@ -176,7 +175,7 @@ fn content_changed(txn: &mut Transaction, old: InodeRow, mut new: InodeRow) -> A
     txn.results.note_changed(new.attr)
 }
 
-/// Brings a file to a size: content beyond it goes, a hole grows before it.
+/// Truncates a file to `size`, or extends it with a hole.
 pub(super) fn resize(txn: &mut Transaction, row: &mut InodeRow, size: u64) {
     match size {
         _ if planted(Bug::TruncateKeepsContent) => {}
@@ -192,20 +191,20 @@ pub(super) fn resize(txn: &mut Transaction, row: &mut InodeRow, size: u64) {
     row.attr.version = txn.ctx.at;
 }
 
-/// Ends all content in `from..to`, trimming extents that reach beyond. Returns
-/// how many bytes lost their extent. Work grows with the number of extents there.
+/// Removes the content in `from..to`, trimming the extents at both ends. Returns the bytes deallocated. The work grows
+/// with the number of extents.
 fn clear(txn: &mut Transaction, content: Ino, from: u64, to: u64) -> u64 {
     let mut all = usize::MAX;
     clear_some(txn, content, from, to, &mut all)
 }
 
-/// The same with as many extents as are `left` to be ended. If none is left then, there may be more.
+/// Like [`clear`], but removes at most `left` extents and deducts them. If `left` reaches 0, more may remain.
 pub(super) fn clear_some(txn: &mut Transaction, content: Ino, from: u64, to: u64, left: &mut usize) -> u64 {
     let (mut freed, mut reached) = (0, from);
     loop {
         let batch_size = CLEAR_BATCH.min(*left);
         let mut batch: Vec<ExtentRow> = Vec::new();
-        // Behind what is gone already: until the next checkpoint that would be passed over each time.
+        // Start after the deleted extents. Until the next checkpoint, every scan would have to skip them again.
         let (start, stop) =
             (extent_key(content, reached.saturating_add(1)), prefix_end(&extent_key(content, u64::MAX)));
         txn.rows.scan(&start, &stop, &mut |_, value| {
@@ -228,7 +227,7 @@ pub(super) fn clear_some(txn: &mut Transaction, content: Ino, from: u64, to: u64
     }
 }
 
-/// Ends one extent that overlaps `from..to`, and begins what stays of it.
+/// Replaces an extent with its parts outside `from..to`. Returns the bytes deallocated.
 fn trim_extent(txn: &mut Transaction, content: Ino, extent: &ExtentRow, from: u64, to: u64) -> u64 {
     let mut kept = 0;
     if !history::retire(txn, &extent_key(content, extent.end()), &extent.begin, extent) {
@@ -262,13 +261,13 @@ fn file(txn: &mut Transaction, ino: Ino) -> Result<InodeRow, Refusal> {
     }
 }
 
-/// The pieces as extents, if all of them may be written.
+/// Validates the pieces of a write and converts them to extents.
 pub(super) fn checked_pieces(txn: &mut Transaction, base: u64, pieces: &[Piece]) -> Result<Vec<ExtentRow>, Refusal> {
     let inline = pieces.iter().map(|piece| match piece.source {
         Source::Inline { payload_len, .. } => u64::from(payload_len),
         Source::Chunk(_) => 0,
     });
-    // Each piece has content of its own, which is kept for each.
+    // Each inline piece is stored separately, so together they must not exceed the payload.
     if pieces.is_empty() || pieces.len() > Upload::MAX_PIECES || inline.sum::<u64>() > txn.ctx.payload.len() as u64 {
         return Err(Refusal::Invalid);
     }
@@ -301,7 +300,7 @@ pub(super) fn checked_pieces(txn: &mut Transaction, base: u64, pieces: &[Piece])
     Ok(extents)
 }
 
-/// The name of content in this request's own payload.
+/// The chunk name for inline content in the request's payload.
 fn inline_name(ctx: &RequestContext, index: u32, from: u32, len: u32) -> Result<ChunkName, Refusal> {
     let end = from.checked_add(len).ok_or(Refusal::Invalid)?;
     let content = ctx.payload.get(from as usize..end as usize).ok_or(Refusal::Invalid)?;
@@ -312,13 +311,13 @@ fn inline_name(ctx: &RequestContext, index: u32, from: u32, len: u32) -> Result<
     Ok(ChunkName::inline(ctx.request_at, index, ctx.by, hash))
 }
 
-/// Whether this request may quote a chunk.
+/// Whether the request may reference this chunk.
 fn may_reference(txn: &mut Transaction, name: &ChunkName) -> bool {
     if txn.is_referenced(name) {
         return true;
     }
-    // What came in a request was referred to by that very request. Of an epoch that is over
-    // only what was referred to is known to be on a disk.
+    // An unreferenced inline chunk has been freed, since its own request referenced it. From an earlier epoch, only
+    // referenced chunks are known to be on disk.
     let is_allowed = name.topic == Topic::Chunks
         && name.epoch == txn.ctx.at.epoch
         && name.partition == txn.ctx.at.partition

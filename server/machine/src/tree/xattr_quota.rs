@@ -11,11 +11,11 @@ use proto::message::{Refusal, Resource};
 
 /// Inodes that one record charges.
 const STEP: usize = 1024;
-/// What a user may add beyond the quota with calls that have already succeeded in a mount. Older mounts reserve nothing
-/// for attributes, so refusing at the quota would lose them.
+/// The bytes that a user may add beyond the quota with calls that have already succeeded in a mount. Older mounts
+/// reserve nothing for attributes, so refusing at the quota would lose them.
 const MAX_OVERDRAFT_BYTES: u64 = 8 << 20;
 
-/// Runs once, when the cluster raises its version.
+/// Starts charging the existing attributes. Runs once, at the upgrade to version 5.
 pub fn begin_charging_xattrs(txn: &mut Transaction) {
     txn.rows.put(&xattr_cursor_key(), &Ino(0));
     charge_older_xattrs(txn);
@@ -68,7 +68,7 @@ pub(super) fn admit(txn: &mut Transaction, bytes: u64) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The attributes of `old` take `bytes` from now on.
+/// Updates the usage when the extended attributes of `old` change to a total of `bytes`.
 pub(super) fn charge(txn: &mut Transaction, old: &InodeRow, bytes: u64) {
     if bytes != old.xattr_bytes
         && txn.ctx.has(Feature::XattrQuota)
