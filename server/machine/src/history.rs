@@ -1,13 +1,15 @@
-//! Owns the record of the past: ended rows, marks, snapshots, authors and the change feed. All of it is in rows.
+//! Owns the record of the past: old row versions, marks, snapshots, authors and the change feed. All of it is in rows.
 //!
-//! An ended row moves to a key with the position of its end, and a second row lists it by the time of its end. It
-//! keeps its chunk referenced, and counts against the history limit instead of the quota.
+//! A row *ends* when it is replaced or deleted. It then moves to a key with the position of its end, and an index row
+//! lists it by the time of its end. It keeps its chunk referenced, and counts against the history limit instead of the
+//! quota.
 //!
-//! From machine version 2, history keeps the rows that [`marks`] see. A row that reaches the retention time expires all
-//! marks up to its end, so a readable mark never lacks a row. From version 3, thinning enforces the limit and frees
-//! a low disk. Earlier versions free the oldest rows instead.
+//! From machine version 2, history keeps the rows that are visible at [`marks`]. A row that reaches the retention time
+//! expires all marks up to its end, so a readable mark never lacks a row. From version 3, thinning enforces the limit
+//! and frees a low disk. Earlier versions free the oldest rows instead.
 //!
-//! Work is bounded: a record frees at most [`MIN_FREE_BATCH`] rows and twice what it adds, and ticks visit namespaces in turn.
+//! Work is bounded: a record frees at most [`MIN_FREE_BATCH`] rows plus twice as many as it adds, and ticks visit
+//! namespaces round-robin.
 
 mod authors;
 mod content;
@@ -62,11 +64,11 @@ use super::rows::{
 use proto::{Epoch, Ino, LogTime, NamespaceId, Position};
 use serde::{Deserialize, Serialize};
 
-/// Before history policies, history may take this part of what a namespace may hold.
+/// Before machine version 3, the history limit is the namespace's capacity divided by this.
 const VERSION_2_QUOTA_DIVISOR: u64 = 5;
-/// Version-1 history does not tell apart versions of one session within this much log time.
+/// Version-1 history merges the versions that one session makes within an interval of this much log time.
 const COALESCE_MS: u64 = 60_000;
-/// Rows that a record frees beside twice what it adds.
+/// A record may free this many history rows, plus two for each row that it adds.
 const MIN_FREE_BATCH: usize = 16;
 
 /// The rows that a namespace can have in [`table::HISTORY_STATE`]. The numbers are stored.
@@ -88,24 +90,24 @@ impl State {
 /// A row of [`table::PAST`] or [`table::PINNED`], with its key.
 type IndexEntry = (Vec<u8>, HistoryIndexRow);
 
-/// That a row of history is there, listed by when it ended.
+/// An entry of the index that orders history rows by the time of their end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryIndexRow {
-    /// The row's own key.
+    /// The key of the history row.
     #[serde(with = "serde_bytes")]
     pub key: Vec<u8>,
-    /// What it counts for.
+    /// The bytes that the row counts against the history limit.
     pub bytes: u64,
 }
 
-/// Where the key that a row had before it ended stands in its history key: after
-/// the table and the namespace, before epoch, offset and index of its end.
+/// Extracts a row's original key from its history key. The table and namespace precede it; the end position follows it.
 pub fn original_key(key: &[u8]) -> Option<&[u8]> {
     let (key, end) = key.get(5..)?.split_last_chunk::<16>()?;
     if end[0] == 0 { Some(key) } else { key.strip_suffix(&LARGE_EPOCH.to_be_bytes()) }
 }
 
-/// A zero byte must follow each name, so that its versions sort before longer names. This precedes larger epochs.
+/// A zero byte must follow each name in a history key, so that its versions sort before longer names. An epoch above
+/// this value starts with another byte, so this value is inserted before it.
 const LARGE_EPOCH: u32 = 0x00ff_ffff;
 
 /// The history key of the version of `key` that ends at `end`.
@@ -115,7 +117,7 @@ pub fn history_key(namespace: NamespaceId, key: &[u8], end: Position) -> Vec<u8>
     prefix.position(end).done()
 }
 
-/// What the history keys of all versions of `key` start with.
+/// The common prefix of the history keys of all versions of `key`.
 pub fn history_prefix(namespace: NamespaceId, key: &[u8]) -> Key {
     Key::new(table::HISTORY).u32(namespace.0).bytes(key)
 }
@@ -126,7 +128,7 @@ pub fn end_of(key: &[u8], partition: u32) -> Position {
     Position { epoch: Epoch((end >> 96) as u32), partition, offset: (end >> 32) as u64, index: end as u32 }
 }
 
-/// Where a row of the tree began; `None` for other tables.
+/// The position at which a tree row's version was written; `None` for other tables.
 pub fn begin_of_row(key: &[u8], value: &[u8]) -> Option<Position> {
     let begin = match *key.first()? {
         table::INODE => decode::<InodeRow>(value).state_begin(),
@@ -138,22 +140,22 @@ pub fn begin_of_row(key: &[u8], value: &[u8]) -> Option<Position> {
     Some(begin.at)
 }
 
-/// What a row counts for if it ended before version 3: itself, and the content that it refers to.
+/// The bytes charged for a history row before machine version 3: the row and the content that it references.
 fn weight(key: &[u8], value: &[u8]) -> u64 {
     let is_extent = original_key(key).and_then(<[u8]>::first) == Some(&table::EXTENT);
     row_bytes(key, value) + if is_extent { u64::from(decode::<ExtentRow>(value).len) } else { 0 }
 }
 
-/// What a later row counts for. [`content`] counts its chunk.
+/// The bytes charged for a history row from machine version 3. [`content`] charges its chunk separately.
 pub fn row_bytes(key: &[u8], value: &[u8]) -> u64 {
     match original_key(key).and_then(<[u8]>::first) {
-        // Kept in partition 0, where the user's namespace may not be.
+        // User rows are in partition 0, which may not hold the user's namespace.
         Some(&table::USER) => 0,
         _ => (key.len() + value.len()) as u64,
     }
 }
 
-/// When the row that this row of [`table::PAST`] lists has ended.
+/// The time at which a history row ended, read from its key in [`table::PAST`].
 pub fn ended(key: &[u8]) -> Option<LogTime> {
     Some(LogTime(u64::from_be_bytes(*key.get(5..)?.first_chunk()?)))
 }
@@ -162,13 +164,13 @@ pub fn past_prefix(namespace: NamespaceId) -> Vec<u8> {
     Key::new(table::PAST).u32(namespace.0).done()
 }
 
-/// Ends a row. Says whether history kept it.
+/// Deletes a row from the current state. Returns whether history keeps it.
 pub fn retire<T: Serialize>(txn: &mut Transaction, key: &[u8], begin: &Begin, row: &T) -> bool {
     txn.rows.delete(key);
     archive(txn, key, begin, row)
 }
 
-/// Keeps in history what stood under `key` until now, unless it is too short-lived.
+/// Copies the old value of `key` to history, unless it was too short-lived to keep. Returns whether it did.
 pub fn archive<T: Serialize>(txn: &mut Transaction, key: &[u8], begin: &Begin, row: &T) -> bool {
     if !is_worth_keeping(txn, key, begin) {
         return false;
@@ -183,7 +185,7 @@ pub fn archive<T: Serialize>(txn: &mut Transaction, key: &[u8], begin: &Begin, r
         .u64(txn.ctx.now.0)
         .u32(epoch)
         .u64(offset)
-        // Each frame of a record counts for itself.
+        // The counter below restarts with each frame, so the key needs the frame's number.
         .u32(txn.ctx.at.frame().into())
         .u32(txn.ledger.history_rows_added as u32)
         .done();
@@ -206,7 +208,7 @@ fn is_worth_keeping(txn: &mut Transaction, key: &[u8], begin: &Begin) -> bool {
         && !partial::is_partial_extent(txn, key)
 }
 
-/// Whether history would take no more than half of what it may with so many bytes more.
+/// Whether history would stay within half of its limit after adding `bytes`.
 pub fn has_history_to_spare(txn: &mut Transaction, bytes: u64) -> bool {
     let row = txn.rows.get::<NamespaceRow>(&namespace_key(txn.ctx.namespace));
     row.is_some_and(|row| row.history_bytes.saturating_add(bytes) <= allowed_bytes(txn, &row) / 2)
@@ -220,7 +222,7 @@ fn allowed_bytes(txn: &mut Transaction, row: &NamespaceRow) -> u64 {
     }
 }
 
-/// Frees what history need not keep any longer, after a record that added to it.
+/// Frees expired history, in proportion to the rows that this transaction has added.
 pub fn bound_history(txn: &mut Transaction) {
     if txn.ledger.history_rows_added > txn.ledger.history_rows_checked {
         let added = txn.ledger.history_rows_added - txn.ledger.history_rows_checked;
@@ -229,7 +231,7 @@ pub fn bound_history(txn: &mut Transaction) {
     }
 }
 
-/// Frees up to `limit` rows of the namespace's history that are over, or of all. Says how many.
+/// Frees up to `limit` expired history rows of the namespace, or with `all` unexpired rows too. Returns their number.
 pub fn free_history(txn: &mut Transaction, limit: usize, all: bool) -> usize {
     let key = namespace_key(txn.ctx.namespace);
     let row = txn.rows.get::<NamespaceRow>(&key);
@@ -292,7 +294,8 @@ pub fn free_row(txn: &mut Transaction, listed: &[u8], row: &HistoryIndexRow) {
     txn.ledger.history_bytes -= row.bytes as i64;
 }
 
-/// Up to `limit` of the namespace's listed rows from a key on that ended before `until`, and the key of the next.
+/// Up to `limit` index entries, starting at the key `from`, of rows that ended before `until`. Also returns the next
+/// key.
 pub fn listed_rows(
     txn: &mut Transaction,
     from: &[u8],

@@ -35,12 +35,12 @@ pub struct Retention {
 /// The part of [`Retention`] that checkpoints store.
 #[derive(Clone)]
 pub struct RetentionState {
-    /// Whose history is looked at next.
+    /// The namespace at which the round-robin expiry of history continues.
     pub history_cursor: NamespaceId,
     pub cleanups: BTreeMap<NamespaceId, Cleanup>,
     pub holds: Holds,
     pub gaps: Gaps,
-    /// Cleanups take turns, from this namespace on.
+    /// The namespace at which the round-robin cleanup continues.
     pub cleanup_cursor: NamespaceId,
 }
 
@@ -53,7 +53,7 @@ impl Retention {
         &self.state
     }
 
-    /// Frees old history of one namespace, the next in turn.
+    /// Frees the expired history of the next namespace, round-robin.
     pub fn expire_history(&mut self, txn: &mut Transaction, sessions: &Sessions, is_disk_low: bool) {
         self.expire_holds(txn, sessions);
         self.continue_cleanup(txn);
@@ -69,7 +69,7 @@ impl Retention {
         let limit = if is_disk_low { ROWS_PER_TICK_LOW_DISK } else { ROWS_PER_TICK };
         let freed = history::free_history(txn, limit, is_disk_low);
         tree::settle_usage(txn);
-        // One that has more to free stays in turn.
+        // Stay on a namespace that has more to free.
         let next = if freed < limit { namespace.0 + 1 } else { namespace.0 };
         self.state.history_cursor = NamespaceId(next);
     }

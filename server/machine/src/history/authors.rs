@@ -18,7 +18,7 @@ pub fn first_writer(ctx: &RequestContext) -> Option<Writer> {
     Some(Writer { author: ctx.author?, others_at: None })
 }
 
-/// The writer after this turn has changed the content of `old` to that of `new`.
+/// The writer to record when this transaction changes a file's content from `old` to `new`.
 pub fn next_writer(ctx: &RequestContext, old: &InodeRow, new: &InodeRow) -> Option<Writer> {
     let author = ctx.author?;
     let others_at = match old.writer {

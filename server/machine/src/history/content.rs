@@ -13,22 +13,22 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retained {
     pub rows: u64,
-    /// The lengths of their extents, added up.
+    /// The total length of the history extents that reference the chunk.
     pub referenced: Charge,
-    /// The highest offset that one has referenced. The server does not know a chunk's plain size.
+    /// The highest chunk offset that any extent has referenced. The server does not know a chunk's plaintext size.
     pub size_bytes: u64,
-    /// The part of the namespace's totals that stands for this chunk.
+    /// The bytes currently charged to the namespace's history for this chunk.
     pub charged: Charge,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Charge {
     pub bytes: u64,
-    /// Included in `bytes`.
+    /// The part of `bytes` that only snapshots keep.
     pub pinned_bytes: u64,
 }
 
-/// What happens to a history row.
+/// A change in the state of a history row.
 #[derive(Clone, Copy)]
 pub enum Transition {
     Added,

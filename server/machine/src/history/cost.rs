@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 /// A request stops after about this many rows.
 const MAX_ROWS: usize = 4096;
 
-/// Starts at byte `from` of the first inode. Assumes that no other file keeps the chunks, and skips missing inodes.
+/// The bytes that deleting `inodes` would add to history, starting at byte `from` of the first. Assumes that no other
+/// file references their chunks, and skips missing inodes.
 pub fn deletion_cost(txn: &mut Transaction, inodes: &[Ino], mut from: u64) -> RelocationCost {
     let (namespace, at) = (txn.ctx.namespace, txn.ctx.at);
     let size = |key: &[u8], value: &[u8]| row_bytes(&history_key(namespace, key, at), value);

@@ -21,7 +21,7 @@ const PAGE_BYTES: usize = 256 << 10;
 pub(super) struct FeedRow {
     /// The next directory entry to index. Recording starts once there is none.
     pub(super) index_from: Option<Bytes>,
-    /// Changes after this number, up to the head, have rows.
+    /// The number of the last trimmed change. All later changes, up to `head`, have rows.
     pub(super) dropped: u64,
     pub(super) head: FeedCursor,
     pub(super) bytes: u64,
@@ -42,7 +42,7 @@ pub(super) struct ChangeRow {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Detail {
     Unclosed,
-    /// The inode has a row in an index for as long as this change has one.
+    /// A restore deleted this inode. Its row in [`table::DELETED_BY_RESTORE`] lasts as long as this change.
     DeletedByRestore(Ino),
 }
 
@@ -65,7 +65,7 @@ impl ChangeRow {
     }
 }
 
-/// Returns `None` if the request has to park. `live` are the namespace's sessions.
+/// Serves a feed request. Returns `None` if it must wait for a change. `live` are the namespace's sessions.
 pub fn read_feed(
     txn: &mut Transaction,
     request: &FeedRequest,

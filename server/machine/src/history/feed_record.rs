@@ -9,7 +9,7 @@ use bytes::Bytes;
 use proto::message::{Attr, Change, ChangeKind, Delete, FeedCursor, FileKind, Op, Outcome, Promise, RenameHow, Upload};
 use proto::{Ino, Name};
 
-/// Per namespace: about a million changes.
+/// The size limit of one namespace's feed: about a million changes.
 const MAX_FEED_BYTES: u64 = 128 << 20;
 /// Hard links that one change is reported for.
 const MAX_NAMES: u32 = 64;
@@ -33,14 +33,15 @@ pub(super) fn record_close(txn: &mut Transaction, ino: Ino) {
     if let Some(feed) = recording_feed(txn)
         && let Ok(inode) = txn.inode(ino)
     {
-        // Readers that ask for no closes would see a rescan, and the write has had its own.
+        // Record no rescan for a close. Readers that ignore closes would see it, and the write has already caused a
+        // rescan.
         let mut changes = changes_of_inode(txn, ChangeKind::Close, &inode.attr);
         changes.retain(Option::is_some);
         append_changes(txn, feed, changes, covering_lease(&inode.attr), None);
     }
 }
 
-/// Tells readers that some files will get no close.
+/// Tells feed readers to rescan, because some written files will get no close event.
 pub fn record_rescan(txn: &mut Transaction) {
     let namespace = txn.ctx.namespace;
     if let Some(feed) = txn.rows.get::<FeedRow>(&feed_key(namespace)).filter(|feed| feed.index_from.is_none()) {
@@ -119,7 +120,7 @@ fn trim_feed(txn: &mut Transaction, feed: &mut FeedRow) {
     }
 }
 
-/// A change is `None` if its paths cannot be given.
+/// The feed entries for an operation, and a lease that it invalidated. An entry is `None` if its paths cannot be given.
 fn describe_change(txn: &mut Transaction, op: &Op, outcome: &Outcome) -> Option<(Promise, Vec<Option<Change>>)> {
     let mut named = |kind, attr: &Attr, dir: &Ino, name: &Name| change_at(txn, kind, attr, *dir, name.as_bytes());
     Some(match (op, outcome) {

@@ -49,7 +49,7 @@ impl Kind {
     }
 }
 
-/// A rename has put `new` in the place of `old`.
+/// Records that a rename has replaced `old` with `new`.
 pub fn note_replacement(txn: &mut Transaction, old: &Attr, new: &Attr) {
     if !can_continue(txn, old, new) || old.nlink > 0 {
         return;
@@ -65,21 +65,21 @@ pub fn note_replacement(txn: &mut Transaction, old: &Attr, new: &Attr) {
     join(txn, old.ino, at, new.ino, own.and_then(|own| own.restored_from));
 }
 
-/// `new` was created as a copy of `source` at `mark`.
+/// Records that `new` was restored from `source` at `mark`.
 pub fn note_restore(txn: &mut Transaction, source: &Attr, mark: &Mark, new: &Attr) {
     if can_continue(txn, source, new) {
         join(txn, source.ino, mark.at, new.ino, Some(source.ino));
     }
 }
 
-/// The inode has lost its last name.
+/// Records where the inode lost its last name.
 pub fn note_unlinked(txn: &mut Transaction, ino: Ino) {
     if let Some(record) = record(txn, ino) {
         txn.rows.put(&record_key(ino), &Record { named_until: Some(txn.ctx.at), ..record });
     }
 }
 
-/// A row of the inode has left the tree or history.
+/// Deletes the inode's identity once neither the tree nor history has a row for it.
 pub fn note_freed(txn: &mut Transaction, ino: Ino) {
     if let Some(record) = record(txn, ino)
         && !has_rows(txn.rows.kv(), ino)
@@ -98,7 +98,8 @@ pub fn successors(txn: &mut Transaction, inodes: &[Ino]) -> Result<HistoryRespon
     Ok(HistoryResponse::Successors(found))
 }
 
-/// `cursor` is the family and inode that ended the previous page.
+/// One page of the inodes in the same families as `inodes`. `cursor` is the family and inode that ended the previous
+/// page.
 pub fn relatives(
     txn: &mut Transaction,
     inodes: &[Ino],

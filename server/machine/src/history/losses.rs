@@ -8,15 +8,15 @@ use crate::rows::{InodeRow, NamespaceRow, Transaction, namespace_key};
 use proto::{LogTime, Position};
 use serde::{Deserialize, Serialize};
 
-/// A loss is complete after this long without another file.
+/// A series of deletions or overwrites ends after a pause this long.
 const GAP_MS: u64 = 60_000;
-/// A loss is large if it removes this part of the tree.
+/// A deletion is large if it removes at least the tree's size divided by this.
 const LARGE_LOSS_DIVISOR: u64 = 50;
-/// The same for writes in place, which are routine for databases.
+/// An overwrite is large if it replaces at least the tree's size divided by this. Databases overwrite routinely.
 const LARGE_OVERWRITE_DIVISOR: u64 = 2;
 const MAX_COUNTED_EXTENTS: usize = 4096;
 const MAX_OPEN: usize = 8;
-/// Makes empty files count.
+/// The nominal size of an inode, so that deleting empty files counts too.
 const INODE_BYTES: u64 = 512;
 
 #[derive(Default, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ impl Loss {
 }
 
 impl Losses {
-    /// Includes the loss that is most likely to become large.
+    /// Whether the mark precedes the latest large loss, or the ongoing loss that is most likely to become large.
     pub fn is_latest(&self, mark: Position) -> bool {
         self.latest.iter().chain(self.open.first()).any(|loss| loss.mark == mark)
     }
@@ -67,7 +67,7 @@ pub fn note_loss(txn: &mut Transaction, file: &InodeRow) {
     }
 }
 
-/// Counts the content in `from..to`, before it is overwritten or cut off.
+/// Counts the content in `from..to`, before it is overwritten or truncated.
 pub fn note_overwrite(txn: &mut Transaction, file: &InodeRow, from: u64, to: u64) {
     if txn.ctx.has(Feature::HistoryPolicy) && from < file.attr.size && !super::is_partial(txn, file.attr.ino) {
         let (extents, _) = txn.rows.extents_in(file.content(), from, to, MAX_COUNTED_EXTENTS);
@@ -76,7 +76,7 @@ pub fn note_overwrite(txn: &mut Transaction, file: &InodeRow, from: u64, to: u64
     }
 }
 
-/// Each part has the position at which it was written, and its size.
+/// Adds destroyed content to the ongoing losses. Each part has the position at which it was written, and its size.
 fn count_loss(txn: &mut Transaction, parts: &[(Position, u64)], is_removal: bool) {
     if !txn.ctx.has(Feature::HistoryPolicy) || parts.iter().all(|(written, _)| *written >= txn.timeline().newest_at) {
         return;

@@ -15,13 +15,13 @@ pub const HOUR_MS: i64 = 60 * MINUTE_MS;
 const PAUSE_MS: i64 = 1000;
 /// How far a change's date may be from its record's append time.
 const MAX_SKEW_MS: i64 = 10_000;
-/// Marks per minute and [`Loss`], so that builds and databases coalesce.
+/// The most extra marks per minute for each kind of [`Loss`], so that the versions of builds and databases coalesce.
 const BUDGET: u8 = 30;
 /// The part of the budget open to files changed within [`PAUSE_MS`]. The rest serves people who work beside a build.
 const BUSY_FILE_BUDGET: u8 = 20;
 /// Streamed writes are flushed at multiples of this; a finished append rarely ends on one.
 const PAGE_BYTES: u64 = 4096;
-/// The row that holds the time of the raise to version 2, in milliseconds.
+/// The row that holds the time of the upgrade to version 2, in milliseconds.
 const UPGRADE_TIME_KEY: [u8; 1] = [table::TIMELINE];
 
 /// How a change would destroy a state that no mark has seen.
@@ -74,7 +74,7 @@ pub fn with_mark<T, E>(
     (timeline.last_change_ms, timeline.has_changes) = (now_ms, true);
     timeline.has_additions |= !matches!(op, Op::Delete(_));
 
-    // The change must already keep what the mark sees.
+    // The change must already see the new mark, so that history keeps the rows that it replaces.
     txn.ledger.cached_timeline = Some((txn.ctx.namespace, timeline));
     let result = change(txn);
     txn.ledger.cached_timeline = Some((txn.ctx.namespace, before));
@@ -84,8 +84,8 @@ pub fn with_mark<T, E>(
     result
 }
 
-/// A mark expires with the first row that ends after it, even if the tree stays the same, as in a merge. It must
-/// then not stand for the state before a later change.
+/// Makes the next change eligible for a new mark. A mark expires with the first row that ends after it, even if the
+/// tree stays the same, as in a merge. It would then expire too early to show the state before a later change.
 pub(super) fn outdate_newest_mark(txn: &mut Transaction) {
     if txn.ctx.has(Feature::HistoryPolicy) {
         txn.update_timeline(|timeline| timeline.has_changes |= timeline.start.is_some());
@@ -99,7 +99,8 @@ fn store_timeline(txn: &mut Transaction, timeline: Timeline, mark: Option<Mark>)
     txn.update_timeline(|stored| *stored = timeline);
 }
 
-/// The timeline. Before the first mark, the tree is known to be unchanged since the raise or its creation.
+/// The timeline, with an estimate of the last change if there is no mark yet. The tree is then unchanged since its
+/// creation or the upgrade to version 2.
 fn dated_timeline(txn: &mut Transaction) -> Timeline {
     let mut timeline = txn.timeline();
     if timeline.start.is_none() {
@@ -110,7 +111,7 @@ fn dated_timeline(txn: &mut Transaction) -> Timeline {
     timeline
 }
 
-/// The broker's time, which no client can advance. Without one, time passes only with changes.
+/// The broker's time, which no client can advance. If the broker stamps no records, the time of the last change.
 pub fn clock_ms(txn: &mut Transaction) -> i64 {
     txn.ctx.append_ms.unwrap_or_else(|| txn.timeline().last_change_ms)
 }
@@ -199,7 +200,8 @@ pub fn resolve(txn: &mut Transaction, when: &When) -> Option<Mark> {
     }
 }
 
-/// A time keeps selecting a thinned or expired mark that a snapshot or a hold keeps, so a restore can be repeated.
+/// The mark that shows the tree at `time`. It can be an expired mark that a snapshot or hold keeps, so that a restore
+/// can be repeated.
 fn mark_at_time(txn: &mut Transaction, time: Time) -> Option<Mark> {
     let retained = split_marks(txn, |mark| mark.time <= time).0;
     if !txn.ctx.has(Feature::HistoryPolicy) {

@@ -1,7 +1,7 @@
-//! Bounds the rows that one view of the past examines, from machine version 3.
+//! Bounds the rows that one read of history examines, from machine version 3.
 //!
-//! A view that runs out of rows returns a short page. Clients continue after a page's last entry, so an empty page is
-//! impossible: the server then remembers the [`Gap`] and answers `Again`, which every client retries.
+//! A read that uses up its budget returns a short page. Clients continue after a page's last entry, so a page must not
+//! be empty. In that case the server remembers the scanned [`Gap`] and replies `Again`, which every client retries.
 
 use crate::rows::table;
 use proto::message::{Outcome, Refusal};
@@ -13,7 +13,7 @@ const ROWS_PER_VIEW: usize = 8192;
 const MAX_GAPS: usize = 1024;
 const MAX_GAPS_PER_NAMESPACE: usize = 128;
 
-/// The most recently used gaps, last.
+/// Key ranges that earlier reads found empty, most recently used last.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Gaps(VecDeque<Gap>);
 
@@ -28,7 +28,7 @@ pub struct Gap {
     pub through: Vec<u8>,
 }
 
-/// The budget of one view.
+/// The row budget of one read.
 pub struct Paging<'a> {
     gaps: &'a mut Gaps,
     rows_left: usize,
@@ -62,7 +62,7 @@ impl<'a> Paging<'a> {
         self.cutoff.is_none()
     }
 
-    /// Corrects an outcome that took a cut for the end.
+    /// Marks a result as incomplete if its scan stopped at the budget.
     pub fn finish(self, outcome: &mut Outcome) -> Result<(), Refusal> {
         let Some(cutoff) = self.cutoff else { return Ok(()) };
         let (is_empty, end) = match outcome {

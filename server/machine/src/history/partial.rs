@@ -23,7 +23,7 @@ pub fn is_partial(txn: &mut Transaction, ino: Ino) -> bool {
     txn.ctx.has(Feature::AbandonedUploads) && txn.rows.get_bytes(&key(ino)).is_some()
 }
 
-/// The file has an ordinary name, or its last extent is gone.
+/// Clears a file's partial flag, once it has an ordinary name or its last extent is gone.
 pub fn end_partial(txn: &mut Transaction, ino: Ino) {
     if is_partial(txn, ino) {
         txn.rows.delete(&key(ino));

@@ -1,4 +1,4 @@
-//! Shows the rows as they were at a mark, so that the ordinary views can read the past.
+//! Shows the rows as they were at a mark, so that the ordinary read code can serve history.
 
 use super::paging::{Gap, Paging};
 use super::tombstones::{self, is_purged};

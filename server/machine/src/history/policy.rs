@@ -65,7 +65,7 @@ pub fn owner_policy(txn: &mut Transaction) -> Policy {
     txn.rows.get(&State::Policy.key(home)).unwrap_or_default()
 }
 
-/// The limit for history that can expire, and again for what snapshots keep.
+/// The owner's history limit in bytes. It applies separately to expiring history and to history that snapshots keep.
 pub fn history_limit(txn: &mut Transaction) -> Option<u64> {
     let quota = txn.rows.quota(txn.ctx.namespace).bytes;
     if !txn.ctx.has(Feature::HistoryPolicy) {
@@ -99,7 +99,8 @@ pub fn has_protected_history(txn: &mut Transaction) -> bool {
     protected_from(txn).is_some() && expiring_bytes(txn) > 0
 }
 
-/// Runs before a home's quota changes to `bytes`. The floor also covers the files that the user must now delete.
+/// Sets a floor for the history limit before a home's quota is lowered to `bytes`. The floor also covers the files that
+/// the user must now delete.
 pub fn keep_history_limit(txn: &mut Transaction, bytes: Option<u64>) {
     let (home, old) = (txn.ctx.namespace, txn.rows.quota(txn.ctx.namespace).bytes.unwrap_or(u64::MAX));
     let Some(new) = bytes.filter(|new| txn.ctx.has(Feature::HistoryPolicy) && !home.is_share() && *new < old) else {
@@ -124,7 +125,7 @@ pub fn user_history_bytes(txn: &mut Transaction) -> u64 {
     for_each_owned(txn, expiring_bytes).into_iter().sum()
 }
 
-/// Runs `read` in each namespace of the current one's owner.
+/// Runs `read` in each namespace that has the same owner as the current namespace.
 pub fn for_each_owned<T>(txn: &mut Transaction, mut read: impl FnMut(&mut Transaction) -> T) -> Vec<T> {
     let (own, mut results) = (txn.ctx.namespace, Vec::new());
     for namespace in txn.rows.quota_group(own) {

@@ -6,11 +6,11 @@ use proto::message::HistoryPressure;
 use proto::{NamespaceId, Position};
 use serde::{Deserialize, Serialize};
 
-/// One user's progress.
+/// The progress of thinning one user's history.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Thinning {
     pub sweep: Option<Sweep>,
-    /// The size that a low disk asks for.
+    /// The size to which history must shrink because the disk is low.
     pub target_bytes: Option<u64>,
     pub pressure: HistoryPressure,
 }

@@ -1,7 +1,7 @@
-//! Snapshots: named marks that keep their rows past the horizon.
+//! Snapshots: named marks whose rows outlive the retention time.
 //!
-//! Creating one writes a single row. When a history row that a snapshot sees expires, it moves to [`table::PINNED`]
-//! instead of being freed. Deleting a snapshot starts a sweep of that table.
+//! Creating a snapshot writes a single row. When a history row that a snapshot sees expires, it moves to
+//! [`table::PINNED`] instead of being freed. Deleting a snapshot starts a sweep of that table.
 
 use super::content::{self, Transition};
 use super::{HistoryIndexRow, allowed_bytes, begin_of_listed, end_of, free_row, listed_rows, marks};
@@ -9,15 +9,15 @@ use crate::rows::{Key, NamespaceRow, Transaction, decode, namespace_key, next_po
 use proto::message::{Mark, MarkId, Refusal, Snapshot};
 use proto::{NamespaceId, Position};
 
-/// Per namespace.
+/// The most holds per namespace. A hold keeps the marks that a restore needs.
 pub const MAX_HOLDS: usize = 32;
 
-/// In the order of their marks.
+/// The namespace's snapshots, in the order of their marks.
 pub fn snapshots(txn: &mut Transaction) -> Vec<Snapshot> {
     snapshots_and_holds(txn).filter(|snapshot| !snapshot.name.is_empty()).collect()
 }
 
-/// Includes held marks.
+/// The marks that snapshots and holds keep.
 pub(super) fn snapshot_marks(txn: &mut Transaction) -> Vec<Mark> {
     snapshots_and_holds(txn).map(|snapshot| snapshot.mark).collect()
 }
@@ -27,7 +27,7 @@ fn snapshots_and_holds(txn: &mut Transaction) -> impl Iterator<Item = Snapshot> 
     rows.into_iter().map(|(_, snapshot)| snapshot)
 }
 
-/// Stores a held mark.
+/// Keeps a mark for a restore, by storing it as a snapshot without a name.
 pub fn pin_mark(txn: &mut Transaction, mark: Mark) {
     let hold = Snapshot::new(String::new(), mark, txn.ctx.time);
     txn.rows.put(&snapshot_key(txn.ctx.namespace, &hold), &hold);

@@ -16,7 +16,8 @@ const PAGE: usize = 128;
 /// Table, directory and hash precede the name in a directory entry's key.
 const NAME_OFFSET: usize = 17;
 
-/// Skips from each mark to the first one at which a row on the path has changed.
+/// Lists one page of a path's versions. It skips from each mark to the next mark at which a row on the path has
+/// changed.
 pub fn versions(txn: &mut Transaction, path: &[Name], from: Position) -> Result<HistoryResponse, Refusal> {
     if path.len() >= LOOKUPS_PER_PAGE {
         return Err(Refusal::TooLarge);
@@ -41,7 +42,8 @@ pub fn versions(txn: &mut Transaction, path: &[Name], from: Position) -> Result<
     Ok(HistoryResponse::Versions { versions, next })
 }
 
-/// What a path names at a position, the entries on the way, and the last position at which that still holds.
+/// Resolves a path at a position. Returns its inode, the entries along it, and the last position at which both are
+/// unchanged.
 fn resolve_path(
     txn: &mut Transaction,
     path: &[Name],
@@ -124,7 +126,7 @@ pub fn former(
     Ok(HistoryResponse::Former { entries: entries.collect(), next })
 }
 
-/// `None` if no mark shows the entry.
+/// Describes a removed directory entry. Returns `None` if no mark shows it.
 fn former_entry(
     txn: &mut Transaction,
     name: Name,

@@ -11,7 +11,8 @@ use proto::{Ino, LogTime, NamespaceId, Position, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Per session; one report reads them all. Further files count as unclosed too, but get a rescan instead of a close.
+/// The most unclosed files tracked per session; one report reads them all. Further files cause a rescan instead of a
+/// close event.
 pub const MAX_TRACKED: usize = if cfg!(test) { 64 } else { 4 * FeedRequest::MAX_FILES };
 
 #[derive(Serialize, Deserialize)]
@@ -24,7 +25,7 @@ struct FileRow {
     at: Position,
 }
 
-/// What `op` is about to do to a file's content, if that is tracked.
+/// The kind of write that `op` is about to make, if the session's writes are tracked.
 pub fn classify(txn: &mut Transaction, op: &Op) -> Option<WriteKind> {
     let Op::Upload(upload) = op else { return None };
     if !txn.ctx.has(Feature::FeedDetails) || !feed::has_feed(txn) {
@@ -44,7 +45,7 @@ pub fn classify(txn: &mut Transaction, op: &Op) -> Option<WriteKind> {
     Some(if offset < txn.inode(*ino).ok()?.attr.size { WriteKind::Overwrite } else { WriteKind::Append })
 }
 
-/// Takes the result of [`classify`] once the operation has succeeded.
+/// Marks a file as unclosed after a successful operation. `kind` comes from [`classify`].
 pub fn note_write(txn: &mut Transaction, kind: Option<WriteKind>, outcome: &Outcome) {
     let (Some(kind), Outcome::Entry(attr) | Outcome::Cloned { to: attr, .. }) = (kind, outcome) else { return };
     let (now, at) = (txn.ctx.now, Position { index: 0, ..txn.ctx.at });
@@ -54,7 +55,7 @@ pub fn note_write(txn: &mut Transaction, kind: Option<WriteKind>, outcome: &Outc
 /// Executes [`FeedRequest::Writing`]. Also returns whether it has closed a file.
 pub fn report(txn: &mut Transaction, writing: &[Ino], seen: Position) -> (FeedResponse, bool) {
     let (session, writing) = (txn.ctx.by, BTreeSet::from_iter(writing));
-    // A full list has only the lowest numbers.
+    // A report at its size limit lists only the lowest inode numbers, so higher inodes may still be open.
     let cutoff = writing.last().map(|last| **last).filter(|_| writing.len() >= FeedRequest::MAX_FILES);
     let is_writing = |ino: Ino| writing.contains(&ino) || cutoff.is_some_and(|cutoff| ino > cutoff);
     let (closed, left): (Vec<_>, Vec<_>) =
@@ -102,7 +103,7 @@ pub fn abandon_except(txn: &mut Transaction, writing: &[Ino], only_empty: bool) 
     (FeedResponse::Files(Vec::new()), has_recorded)
 }
 
-/// A mount that ends in order has closed everything. Returns whether there was a file.
+/// Records a close for each file of a session that ends cleanly. Returns whether there were any.
 pub fn log_out(txn: &mut Transaction) -> bool {
     let files = take(&mut txn.rows, txn.ctx.by).unwrap_or_default();
     files.iter().for_each(|file| feed_record::record_close(txn, file.ino));
@@ -112,7 +113,8 @@ pub fn log_out(txn: &mut Transaction) -> bool {
     !files.is_empty()
 }
 
-/// A successor sends the writes of an outage before its first report.
+/// Passes unclosed files to a successor. Tracking starts at once, because it replays offline writes before its first
+/// report.
 pub fn inherit(rows: &mut Rows, predecessor: SessionId, successor: SessionId) {
     let Some(files) = take(rows, predecessor) else { return };
     let count = count(rows, successor).unwrap_or(0);
@@ -120,7 +122,8 @@ pub fn inherit(rows: &mut Rows, predecessor: SessionId, successor: SessionId) {
     files.into_iter().for_each(|file| add(rows, successor, file));
 }
 
-/// The session has had no successor. Returns its namespace if it has left files, which may be complete or not.
+/// Stops tracking a session that has no successor. Returns its namespace if it left unclosed files, which may be
+/// incomplete.
 pub fn forget(rows: &mut Rows, session: SessionId) -> Option<NamespaceId> {
     take(rows, session)?.into_iter().find(|file| rows.exists(file.ino)).map(|file| file.ino.namespace())
 }

@@ -55,7 +55,7 @@ impl Retention {
     }
 }
 
-/// What the request would destroy.
+/// The destructive action to record for this request, if any.
 fn destruction(txn: &mut Transaction, request: &HistoryRequest) -> Option<ActionKind> {
     match request {
         HistoryRequest::SetRetention { retention_ms } => {

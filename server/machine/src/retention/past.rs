@@ -11,7 +11,7 @@ use bytes::Bytes;
 use proto::message::{Answer, Mark, MarkId, Outcome, Promise, Refusal, View};
 
 impl Retention {
-    /// Answers a view at a mark. The past never changes, so the view waits for nobody and its leases are not tracked.
+    /// Serves a read at a mark. History never changes, so the read waits for no session and its leases are not tracked.
     pub fn serve_at_mark(
         &mut self,
         txn: &mut Transaction,

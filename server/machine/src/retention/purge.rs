@@ -65,7 +65,7 @@ impl Retention {
     }
 }
 
-/// Where the first version of an inode began that ended at or after `from`.
+/// The start position of the inode's first version that ended at or after `from`.
 fn begin_of_version(txn: &mut Transaction, ino: Ino, from: Position) -> Option<Position> {
     let (key, mut begin) = (inode_key(ino), None);
     let start = history_key(txn.ctx.namespace, &key, from);
@@ -103,7 +103,8 @@ pub(super) fn sweep_purged(txn: &mut Transaction, limit: usize) -> bool {
     true
 }
 
-/// Returns whether the row led to a new tombstone: an emptied file keeps its extents under another number.
+/// Frees a history row of a purged inode. Returns whether that added a tombstone, as it does for a truncated file whose
+/// extents have a separate content id.
 fn free_if_purged(txn: &mut Transaction, listed: &[u8], row: &HistoryIndexRow) -> bool {
     let (Some(key), Some(value)) = (original_key(&row.key), txn.rows.get_bytes(&row.key)) else { return false };
     if !is_purged(txn.rows.kv(), key, &value) {

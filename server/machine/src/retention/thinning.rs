@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The searches for one mark cost about as much as freeing this many rows.
 const MARK_COST: usize = 32;
-/// Namespaces that together have less than this part of the limit are spared: thinning them gains little.
+/// Namespaces are not thinned if together they have less than the limit divided by this. Thinning them gains little.
 const SPARED_DIVISOR: u64 = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -120,7 +120,7 @@ fn namespaces_to_thin(txn: &mut Transaction, goal_bytes: u64, reason: ExpiryReas
         .iter()
         .copied()
         .partition(|(_, namespace)| txn.rows.share(*namespace).is_some_and(|share| share.is_received()));
-    // Nor must an unfinished copy, whose history is about to be purged.
+    // Likewise for an unfinished copy into a share, whose history is about to be purged.
     let (copies, own): (Vec<_>, Vec<_>) = own.into_iter().partition(|(_, namespace)| {
         txn.ctx.has(Feature::CheckedRelocation) && txn.rows.share(*namespace).is_some_and(|share| !share.is_committed)
     });
@@ -143,7 +143,7 @@ fn free_expired(txn: &mut Transaction, namespaces: &[NamespaceId], budget: &mut 
     })
 }
 
-/// Switches to the namespace of the mark that goes next.
+/// Chooses the next mark to expire, and switches the transaction to its namespace.
 fn choose_victim(
     txn: &mut Transaction,
     namespaces: &[NamespaceId],
