@@ -56,22 +56,23 @@ pub struct AccountsState {
 
 pub type AccountResult = Result<AccountResponse, AccountRefusal>;
 
-/// A server record of machine version 2. It stops a version-1 server, so none is written before the raise.
+/// A server record that needs machine version 2. It would stop a version-1 server, so none is written before the
+/// upgrade.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum AccountRecord {
     /// Partition 0: an administrator's request for a user.
     Admin { replies_partition: u32, user: UserName, request: AccountRequest },
-    /// Partition 0. Without a caller, an administrator asked.
+    /// Partition 0: changes a password or device. `by` is `None` for an administrator.
     Change { user: UserName, by: Option<Caller>, seen: Position, change: CredentialChange },
-    /// Partition 0, from machine version 3: an administrator's request.
+    /// Partition 0, from machine version 3: an administrator reads or changes a user's access.
     UserStatus { replies_partition: u32, request: StatusRequest },
     /// The share's partition, from machine version 3: a member leaves, unless the share has changed since `version`.
     Leave { share: NamespaceId, member: Caller, version: Position },
-    /// Every partition.
+    /// Every partition: ends the sessions and tickets of a revoked credential.
     Revoke(Revocation),
     /// Partition 0: no partition has a session left that this decision revokes.
     Revoked { decision: Position },
-    /// The user's partition, from machine version 3: an administrator's request.
+    /// The user's partition, from machine version 3: an administrator reads or changes the history policy.
     HistoryPolicy { replies_partition: u32, user: UserName, home: NamespaceId, change: PolicyChange },
     /// The user's partition, from machine version 3: the disk is low, and this user has the most history.
     ShrinkHistory { home: NamespaceId, target_bytes: u64 },
@@ -79,9 +80,9 @@ pub enum AccountRecord {
     FreeDormantFiles { namespace: NamespaceId },
     /// The user's partition, from machine version 3: frees some data of a user who no longer exists, or of a deleted share.
     Erase { home: NamespaceId },
-    /// Partition 0, from machine version 3.
+    /// Partition 0, from machine version 3: an administrator lists, transfers or deletes shares.
     AdminShares { replies_partition: u32, request: ShareRequest },
-    /// The share's partition, from machine version 3.
+    /// The share's partition, from machine version 3: changes a share or its owner's mirrored quota.
     Share(Box<ShareRecord>),
     /// Partition 0, from machine version 4: an administrator asks for the servers' conditions.
     Conditions { replies_partition: u32 },

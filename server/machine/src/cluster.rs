@@ -22,17 +22,17 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The log position, log time and servers of one partition.
 pub struct Cluster {
     state: ClusterState,
-    /// The newest version that this program can behave as.
+    /// The newest machine version that this program supports.
     supported_version: u32,
-    /// Nothing has shown yet that the log is the one that this state comes from; what is to show it is a further record
-    /// of one of these incarnations.
+    /// Set while the log is not known to continue this state. A further record from any of these server runs proves
+    /// that it does.
     unproven: Option<BTreeSet<IncarnationId>>,
 }
 
 /// The part of [`Cluster`] that checkpoints store.
 #[derive(Clone)]
 pub struct ClusterState {
-    /// 0 before the first epoch: then everything but an `Epoch` record is void.
+    /// 0 before the first epoch. Until then, only an `Epoch` record has an effect.
     pub epoch: Epoch,
     pub append_time: bool,
     pub volatile: bool,
@@ -42,7 +42,7 @@ pub struct ClusterState {
     pub now: LogTime,
     pub last_tick_append_ms: Option<i64>,
     pub runs: BTreeMap<IncarnationId, ServerRun>,
-    /// Partition 0: whose checkpoints the log's trimming waits for.
+    /// Partition 0: the registered servers. Log trimming waits for their checkpoints.
     pub servers: BTreeMap<ServerId, Registered>,
 }
 
@@ -91,7 +91,7 @@ impl Cluster {
         &self.unproven
     }
 
-    /// A turn between two records. It must not write.
+    /// A transaction for reading between two records. It must not write.
     pub fn read_transaction<'a>(&self, kv: &'a mut dyn Kv) -> Transaction<'a> {
         let mut txn =
             Transaction::new(kv, &[0; 32], next_position(self.state.applied.unwrap_or_default()), self.state.now);
@@ -100,8 +100,7 @@ impl Cluster {
         txn
     }
 
-    /// What the tested version does otherwise: a server that behaves as another
-    /// version than the state says shows it in its hash.
+    /// Hashes once more under the test-only version, so that upgrade tests notice a server that runs the wrong version.
     fn chained(&self, hash: [u8; 32]) -> [u8; 32] {
         if Feature::TestUpgrade.is_in(self.state.version) { *blake3::hash(&hash).as_bytes() } else { hash }
     }

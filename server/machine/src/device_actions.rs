@@ -16,10 +16,10 @@ const LIFETIME_MS: u64 = 90 * 24 * 3_600_000;
 /// Twice what a user's devices can fill. Only a login with the password can add devices, and so exceed it.
 const MAX_LISTS_PER_USER: usize = 4096;
 
-/// Oldest first, each with the time at which it expires.
+/// One device's actions of one kind, oldest first, each with its expiry time.
 type List = Vec<(LogTime, DeviceAction)>;
 
-/// Records nothing for a login with the password.
+/// Records a device's action. Does nothing for a login with the password.
 pub fn record(txn: &mut Transaction, by: &Caller, share: Option<&ShareRow>, kind: ActionKind) {
     let Some(key) = list_key(by, &kind).filter(|_| txn.ctx.has(Feature::DeviceActions)) else { return };
     let mut list = unexpired(txn, &key);
@@ -30,7 +30,7 @@ pub fn record(txn: &mut Transaction, by: &Caller, share: Option<&ShareRow>, kind
     let (action, is_full) =
         (DeviceAction::new(time, share.map(|share| share.path().into()), kind), list.len() >= MAX_PER_KIND);
     match list.last_mut() {
-        // Clients resend requests, and one purge takes many.
+        // Merge repeated actions: clients resend requests, and one purge takes many requests.
         Some((until, last)) if (&last.share, &last.kind) == (&action.share, &action.kind) => {
             (*until, last.time) = (expiry, time)
         }
@@ -45,7 +45,7 @@ pub fn is_full(txn: &mut Transaction, by: &Caller, kind: &ActionKind) -> bool {
     list_key(by, kind).is_some_and(|key| unexpired(txn, &key).len() >= MAX_PER_KIND)
 }
 
-/// It can include expired entries.
+/// The recorded actions of a device, which can include expired entries.
 pub fn actions_of_device(kv: &mut dyn Kv, home: NamespaceId, device: &str) -> Vec<DeviceAction> {
     let (prefix, mut actions) = (device_prefix(home, device).done(), Vec::new());
     kv.scan(&prefix, &prefix_end(&prefix), &mut |_, list| {
@@ -99,7 +99,7 @@ fn list_key(by: &Caller, kind: &ActionKind) -> Option<Vec<u8>> {
     Some(device_prefix(by.home, device).bytes(&[number]).done())
 }
 
-/// Version 1 accepted device names of any length.
+/// Truncates a device name, because version 1 accepted any length.
 pub fn shortened(device: &str) -> &str {
     &device[..device.floor_char_boundary(UserName::MAX_BYTES)]
 }

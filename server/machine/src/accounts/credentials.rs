@@ -17,7 +17,8 @@ use proto::message::{AccountRefusal, ActionKind, CredentialChange, Device, UserN
 const MAX_CREDENTIAL_BYTES: usize = 512;
 
 impl Accounts {
-    /// A refused change has no reply. The client asks again, and the apply loop then finds the reason.
+    /// Applies a credential change. A refusal has no reply: the client retries, and the apply loop then reports the
+    /// reason.
     pub fn change_credential(
         &mut self,
         txn: &mut Transaction,
@@ -56,7 +57,8 @@ impl Accounts {
                     let device = device_actions::shortened(device).to_owned();
                     device_actions::record(txn, by, None, ActionKind::RevokedDevice { device });
                 }
-                // A device that revokes itself loses the asking session last, which tells it that the rest have ended.
+                // If a device revokes itself, its requesting session ends last. That tells the client that the others
+                // have ended.
                 if let Some(by) = by.filter(|by| by.credential.as_ref() == Some(&id)) {
                     self.begin_revocation(txn, name, Revoked::Device(device.clone()), Some(by.session));
                     txn.ctx.at.index += 1;

@@ -42,7 +42,7 @@ pub fn next_to_erase(kv: &mut dyn Kv, home: NamespaceId) -> Option<NamespaceId> 
     })
 }
 
-/// The first deleted share above `start` that is not erased yet. It takes the place of a home in the steps.
+/// The first deleted share above `start` that is not erased yet. Pass it as the `home` of an `Erase` record.
 pub fn deleted_share(kv: &mut dyn Kv, start: NamespaceId) -> Option<NamespaceId> {
     namespaces_after(kv, kind::ERASING, start, 1).pop()
 }
@@ -66,7 +66,7 @@ pub fn erase_step(txn: &mut Transaction, sessions: &Sessions, retention: &mut Re
     txn.results.reset_request();
 }
 
-/// Without marks and snapshots, history also keeps none of the rows that end afterwards.
+/// Deletes all snapshots and purges history. With no mark left, later deletions add nothing to history.
 fn erase_history(txn: &mut Transaction, sessions: &Sessions, retention: &mut Retention) -> Result<(), Refusal> {
     if txn.timeline().start.is_none() {
         // Until its first mark, a namespace keeps history by the rules of version 1.
@@ -76,7 +76,7 @@ fn erase_history(txn: &mut Transaction, sessions: &Sessions, retention: &mut Ret
     let mut snapshots = history::snapshots(txn);
     if let Some(last) = snapshots.pop() {
         snapshots.iter().for_each(|snapshot| history::delete_snapshot(txn, &snapshot.name));
-        // The request starts one sweep for all of them.
+        // Deleting the last snapshot by request starts one sweep for the rows of all snapshots.
         retention.history_request(txn, sessions, &HistoryRequest::DeleteSnapshot { name: last.name })?;
     }
     retention.history_request(txn, sessions, &HistoryRequest::Purge { before: None }).map(drop)

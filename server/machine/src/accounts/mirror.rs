@@ -18,7 +18,7 @@ use proto::message::Each;
 /// A user's state in one partition.
 pub struct OwnerState {
     pub settings: OwnerSettings,
-    /// Without root directories, since each partition counts one for the home.
+    /// The usage without root directories, which every partition would count again.
     pub used: Each<u64>,
     pub mirror: Option<Mirror>,
 }

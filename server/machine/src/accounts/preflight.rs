@@ -11,7 +11,7 @@ use proto::{Ino, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Each session's last search for writers. Those of ended sessions go with the next call.
+/// Each session's last search for files that are being written. The next call drops the searches of ended sessions.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Preflights(BTreeMap<SessionId, Search>);
 

@@ -30,7 +30,7 @@ struct Relocation {
     linked: BTreeSet<Ino>,
 }
 
-/// In the order of eviction.
+/// The progress of a move into a share. At the limit, lower stages are evicted first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Stage {
     Changed,
@@ -160,7 +160,8 @@ impl Relocations {
         done
     }
 
-    /// Runs before the request, which may take an inode out of the tree.
+    /// Flags the guarded trees that contain a `named` inode as changed. It must run before the request, which may move
+    /// that inode out of the tree.
     pub fn note_changes<I: Iterator<Item = Ino>>(&mut self, txn: &mut Transaction, named: impl Fn() -> I) {
         for (_, tree) in self.0.range_mut(inodes_of(txn.ctx.namespace)) {
             if tree.stage == Stage::Unchanged && named().any(|ino| tree.contains(txn, ino)) {
@@ -191,7 +192,7 @@ impl Relocation {
     }
 }
 
-/// Misses the inodes that have no `Attr::parent`.
+/// Whether `ino` is `dir` or below it. False for inodes without an `Attr::parent`.
 pub(super) fn is_within(txn: &mut Transaction, ino: Ino, dir: Ino) -> bool {
     let parent = |ino: &Ino| txn.rows.get::<InodeRow>(&inode_key(*ino))?.attr.parent.filter(|parent| parent != ino);
     std::iter::successors(Some(ino), parent).any(|above| above == dir)

@@ -16,13 +16,13 @@ use proto::message::UserName;
 use proto::{NamespaceId, Position, SessionId};
 use serde::{Deserialize, Serialize};
 
-/// Applies to the logins that saw the user's state before `decision`.
+/// The revocation of a credential. It affects the logins that read the user's row before `decision`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Revocation {
     pub user: UserName,
     pub revoked: Revoked,
     pub decision: Position,
-    /// The session that asked. It counts as having seen the decision.
+    /// The requesting session, which stays open as if it had logged in after the decision.
     pub except: Option<SessionId>,
 }
 
@@ -41,7 +41,7 @@ pub enum Revoked {
 }
 
 impl Accounts {
-    /// Oldest first.
+    /// The revocations that are not yet in force in every partition, oldest first.
     pub fn pending_revocations(&self) -> &[Revocation] {
         &self.state.revocations
     }
@@ -80,7 +80,7 @@ impl Revocation {
         kv.get(&self.key()).is_some_and(|row| decode::<Position>(&row) >= self.decision)
     }
 
-    /// `None` stands for all credentials.
+    /// The revoked credential, or `None` for all of them.
     fn credential(&self) -> Option<CredentialId> {
         match &self.revoked {
             Revoked::Password => Some(CredentialId::Password),

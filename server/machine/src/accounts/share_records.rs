@@ -18,7 +18,7 @@ use proto::message::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The active server repeats a record until the state shows it, so none has a reply.
+/// A change to a share. It has no reply: the active server repeats the record until the state shows the change.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ShareRecord {
     /// `SetMembers` or `DeleteShare` from an owner whose home is in another partition.
@@ -26,7 +26,7 @@ pub enum ShareRecord {
         caller: Caller,
         request: AccountRequest,
     },
-    /// Without a caller, an administrator asked.
+    /// Gives the share a new owner. `by` is `None` for an administrator.
     Transfer {
         by: Option<Caller>,
         transfer: Box<ShareTransfer>,
@@ -62,7 +62,7 @@ pub struct ShareSummary {
     pub used: Each<u64>,
 }
 
-/// What an administrator needs for a transfer, besides the recovery key.
+/// The keys that an administrator needs to transfer a share, besides the recovery key.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TransferKeys {
     pub share: ShareInfo,
@@ -86,7 +86,7 @@ pub fn share_summary(cluster: &Cluster, kv: &mut dyn Kv, share: &ShareRow, is_ow
     }
 }
 
-/// The refusal that a [`ShareRecord::Forward`] would meet.
+/// Checks a request before it is written as a [`ShareRecord::Forward`].
 pub fn check_forward(
     cluster: &Cluster,
     kv: &mut dyn Kv,
@@ -132,7 +132,8 @@ fn destroy_share(txn: &mut Transaction, clients: &mut Clients, namespace: Namesp
     let Some(mut share) = txn.rows.share(namespace) else { return };
     shares::audit(&mut txn.results, &"an administrator", "deleted", &share);
     txn.rows.delete(&share.name_key());
-    // Links to the path remain. A synced folder would take a new share there for this one without its files.
+    // Reserve the path, since links to it remain. A synced folder would mistake a new share there for this share with
+    // all files deleted.
     if share.is_committed && share.path_holder(txn.rows.kv()).is_none() {
         txn.rows.reserve_path(&share);
     }

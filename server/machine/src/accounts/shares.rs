@@ -109,7 +109,7 @@ fn set_members(
     Ok(AccountResponse::Done)
 }
 
-/// The key epoch stays, because only the owner can derive the next key.
+/// Removes the caller from a share. The key generation stays, because only the owner can derive the next key.
 pub fn leave_share(
     txn: &mut Transaction,
     clients: &mut Clients,
@@ -139,7 +139,7 @@ fn delete_share(
     namespace: NamespaceId,
 ) -> AccountResult {
     let share = owned(txn, owner, namespace)?;
-    // A holder may have created files that the server has not seen.
+    // The holder of a delegation may have created files that the server has not seen.
     let delegated = clients.sessions.delegated().of_others(namespace, owner.session);
     if share.members.is_empty() && !delegated.is_empty() {
         clients.sessions.note_contended(txn.ctx.now, &delegated);
@@ -157,7 +157,8 @@ fn delete_share(
         txn.rows.delete(&key(kind::SHARE, namespace).done());
     }
     evict_outdated(txn, clients, &share);
-    // No session can do this later. The retention also covers the files that are still being freed.
+    // Purge now, because no session can open the share later. Zero retention covers the files that are still being
+    // freed.
     txn.ctx.namespace = namespace;
     for request in [HistoryRequest::SetRetention { retention_ms: 0 }, HistoryRequest::Purge { before: None }] {
         retention.history_request(txn, &clients.sessions, &request).or(Err(AccountRefusal::Invalid))?;
@@ -176,7 +177,7 @@ pub(super) fn remove_from_shares(txn: &mut Transaction, clients: &mut Clients, h
         let (is_owner, keeps_members) = (home == share.owner_home, txn.ctx.has(Feature::ShareTransfers));
         if is_owner && keeps_members {
             if share.members.is_empty() {
-                // A member who has left still has the current key, which would keep the share.
+                // A former member with the current key generation would prevent the share's erasure.
                 share.key_epoch += 1;
                 txn.rows.release_path(&share);
             } else {
@@ -196,7 +197,7 @@ pub(super) fn save_share(txn: &mut Transaction, share: &ShareRow) {
     update_index(txn, share.namespace, &before, &share.users());
 }
 
-/// Each partition takes the share numbers that `Layout::partition_of` maps to it.
+/// Skips `count` share numbers. Each partition uses the numbers that `Layout::partition_of` maps to it.
 pub fn skip_shares(txn: &mut Transaction, secrets: &ClusterKey, count: u32) {
     let next = next_share(txn).0.saturating_add(count * secrets.layout().request_partitions());
     txn.rows.put(&key(kind::NEXT, NamespaceId(0)).done(), &NamespaceId(next));
@@ -275,13 +276,13 @@ pub(super) fn audit(results: &mut Results, by: &impl std::fmt::Display, action: 
     results.notices.push(Notice::Audit(format!("{by} {action} the share {name:?} (namespace {})", namespace.0)));
 }
 
-/// The refusal does not show whether another user's share exists.
+/// The share, if the caller owns it. The refusal does not reveal whether another user's share exists.
 pub(super) fn owned(txn: &mut Transaction, caller: &Caller, share: NamespaceId) -> Result<ShareRow, AccountRefusal> {
     let is_owner = |share: &ShareRow| share.role_of(&caller.user, caller.home) == Some(Role::Owner);
     txn.rows.share(share).filter(is_owner).ok_or(AccountRefusal::NotOwner)
 }
 
-/// Checks a `SetMembers` request. Returns the share in the new key epoch, and the members to give it.
+/// Checks a `SetMembers` request. Returns the share with its new key generation, and its new members.
 pub(super) fn with_members(
     mut share: ShareRow,
     version: Position,

@@ -20,7 +20,7 @@ use proto::NamespaceId;
 use proto::keys::ClusterKey;
 use proto::message::{AccountRefusal, ActionKind, Each, Member, Resource, Role, ShareInfo, ShareTransfer};
 
-/// Checks a transfer before its record is written. Without a caller, an administrator asks.
+/// Checks a share transfer before its record is written. `by` is `None` for an administrator.
 pub fn check_transfer(
     cluster: &Cluster,
     kv: &mut dyn Kv,
@@ -88,7 +88,7 @@ fn move_usage(
     if let Some(row) = txn.rows.get::<NamespaceRow>(&namespace_key(share))
         && let Some(home) = txn.rows.get::<NamespaceRow>(&namespace_key(to))
     {
-        // The previous owner's quota may be the more recent decision.
+        // Clear the decision's position, or `set_quota` could ignore the new owner's quota as outdated.
         txn.rows.put(&namespace_key(share), &NamespaceRow { quota_decision: None, ..row });
         quotas.set_quota(txn, sessions, share, home.quota, home.quota_decision.unwrap_or_default());
     }
@@ -130,7 +130,8 @@ fn transferable(
     if members_after(&share, transfer).len() > ShareInfo::MAX_MEMBERS {
         return Err(AccountRefusal::TooManyMembers);
     }
-    // Nothing but this list shows the previous owner a share that was given away and left.
+    // If a device transfers a share and leaves it, only the device's action list tells the previous owner. The action
+    // must therefore fit in that list.
     let action = ActionKind::TransferredShare { to: to.entry.user.name.clone() };
     if by.is_some_and(|caller| device_actions::is_full(txn, caller, &action)) {
         return Err(AccountRefusal::PasswordRequired);

@@ -1,9 +1,8 @@
-//! Users, credentials and logins: partition 0's own rows.
+//! Stores users and credentials, and throttles logins. These rows exist only in partition 0.
 //!
-//! What is decided here about a namespace of another partition goes into an outbox
-//! and is delivered there as a server record, again and again until it has landed;
-//! the target drops what it has seen. Logins with a password are slowed down here,
-//! by user, so that every replica decides the same.
+//! A decision that affects another partition goes into an outbox. It is resent as a server record until its delivery is
+//! confirmed, and the target ignores duplicates. Password logins are throttled per user inside the state machine, so
+//! that all replicas agree.
 
 use super::revocation::{self, Revoked};
 use super::{Accounts, user_status};
@@ -28,24 +27,24 @@ use proto::{Epoch, IncarnationId, LogTime, NamespaceId, Position, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Failed attempts before a user's next one has to wait.
+/// Failed logins before a user's further attempts are delayed.
 const UNTHROTTLED_FAILURES: u32 = 5;
 /// The longest wait between attempts, in seconds of log time.
 const MAX_WAIT_S: u64 = 60;
 /// Failures are forgotten after this much log time.
 const FAILURE_RETENTION_MS: u64 = 3_600_000;
-/// Users whose failures are counted; beyond them the one longest ago is forgotten.
+/// The most users whose login failures are tracked. The user with the oldest failure is evicted first.
 const MAX_THROTTLED_USERS: usize = 65_536;
-/// Devices of one user.
+/// The most devices per user.
 pub(super) const MAX_DEVICES: usize = 256;
-/// Users of one page, and its bytes, estimated from above.
+/// The most users in one page of the user list, and an upper estimate of the page's bytes.
 const MAX_USERS_PAGE: usize = 1000;
 const USERS_PAGE_BYTES: usize = 600_000;
-/// Users of one import.
+/// The most users in one import.
 const MAX_IMPORT: usize = 1_000_000;
 
-/// Namespaces that are left out with each epoch. Its state may lack the last users that were added, and have their files.
-/// Not more: from namespace 8192 on inode numbers exceed 2^53, which programs that keep them as doubles cannot tell apart.
+/// A new epoch skips namespace numbers, because its state may lack the newest users but have their files. The gap is
+/// small: from namespace 8192 on, inode numbers exceed 2^53 and lose precision in programs that store them as doubles.
 const NAMESPACES_SKIPPED_PER_EPOCH: u32 = 256;
 
 /// How many login attempts of a user have failed lately.
@@ -73,14 +72,14 @@ pub struct UsersRow {
 impl Accounts {
     pub fn login_attempt(&mut self, txn: &mut Transaction, attempt: [u8; 16], user: UserName, by: CredentialId) {
         let verdict = match by {
-            // Its secret cannot be guessed, and a known device is never locked out.
+            // A device's secret cannot be guessed, so devices are never locked out.
             CredentialId::Device(_) => Verdict::Answer,
             CredentialId::Password => self.count_attempt(txn.ctx.now, user),
         };
         txn.results.effects.push(Effect::Decision { attempt, verdict });
     }
 
-    /// Counts an attempt as failed until its success is seen, unless it is too early.
+    /// Delays an attempt that comes too early. Any other attempt counts as failed until its success is logged.
     fn count_attempt(&mut self, now: LogTime, user: UserName) -> Verdict {
         let login_failures = &mut self.state.login_failures;
         let entry = login_failures.entry(user).or_insert(LoginFailures { failures: 0, last: now });
@@ -165,7 +164,7 @@ impl Accounts {
         if public_key.is_empty() {
             user.credentials.retain(|other| other.id != CredentialId::Password);
         } else {
-            // Nothing sealed to the old key pair can be opened with the new one.
+            // The new key pair cannot decrypt anything that was encrypted for the old pair.
             user.credentials.clear();
             user.public_key = public_key;
             user.namespace_keys = namespace_keys;
@@ -226,11 +225,11 @@ impl UsersRow {
     }
 }
 
-/// A decision about a user has arrived in the partition of its namespace.
+/// Applies partition 0's decision to end a user's sessions.
 pub fn user_ended(txn: &mut Transaction, clients: &mut Clients, user: &UserName, decision: Position) {
     let key = user_ended_key(user);
     if txn.rows.get::<UserEndedRow>(&key).is_some_and(|row| decision <= row.decision) {
-        // Delivered again; sessions opened since then are none of its business.
+        // A duplicate delivery must not end the sessions that have opened since.
         return;
     }
     txn.rows.put(&key, &UserEndedRow { decision });
@@ -243,9 +242,9 @@ pub fn user_ended(txn: &mut Transaction, clients: &mut Clients, user: &UserName,
     }
 }
 
-/// An epoch begins. Partition 0 may have lost decisions that other partitions have seen.
+/// Resets account state for a new epoch. Partition 0 may have lost decisions that other partitions have applied.
 pub fn begin_epoch(txn: &mut Transaction, cluster: &Cluster, epoch: Epoch, may_lack_users: bool) {
-    // Earlier tickets are void anyway, and a user whose last change was lost could never log in behind it.
+    // Earlier tickets are invalid anyway. These rows would lock out a user whose last change partition 0 has lost.
     for (key, _) in txn.rows.list::<UserEndedRow>(&[table::USER_ENDED], usize::MAX) {
         txn.rows.delete(&key);
     }
@@ -399,7 +398,7 @@ fn user_list(rows: &mut Rows, from: Option<UserName>) -> AdminOutcome {
     AdminOutcome::Users { users, end }
 }
 
-/// Decides that a user's sessions end, where they are.
+/// Tells the user's partition to end the user's sessions.
 fn end_sessions_of(txn: &mut Transaction, user: &StoredUser) {
     let decision = txn.ctx.at;
     let record = ServerRecord::UserEnded { user: user.name.clone(), decision };
@@ -426,7 +425,7 @@ pub fn home_keys(kv: &mut dyn Kv, name: &UserName, home: NamespaceId) -> Vec<Sea
     found.map(|user| user.namespace_keys).unwrap_or_default()
 }
 
-/// What has been decided and has not landed.
+/// The decisions in the outbox, whose delivery is not confirmed yet.
 pub fn deliveries(kv: &mut dyn Kv) -> Vec<Effect> {
     let mut effects = Vec::new();
     kv.scan(&[table::OUTBOX], &prefix_end(&[table::OUTBOX]), &mut |_, value| {
@@ -444,7 +443,7 @@ fn outbox_key(decision: Position) -> Vec<u8> {
     Key::new(table::OUTBOX).u32(decision.epoch.0).u64(decision.offset).u32(decision.index).done()
 }
 
-/// What namespaces of this partition hold; one that nobody has opened yet holds nothing.
+/// The usage of namespaces in this partition. It is zero for a namespace that was never opened.
 fn usage(txn: &mut Transaction, namespaces: &[NamespaceId]) -> Result<AdminOutcome, Refusal> {
     if namespaces.len() > Admin::MAX_USAGES {
         return Err(Refusal::TooLarge);

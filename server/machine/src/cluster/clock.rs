@@ -1,5 +1,5 @@
-//! Log time: moved by ticks in the log only. No clock can make it jump, since a
-//! tick counts for at most what the broker's own time has passed, and for 2 s.
+//! Advances log time, which only tick records move. A wrong clock cannot make it jump: a tick counts for at most 2 s,
+//! and for no more than has passed on the broker's clock.
 
 use super::Cluster;
 use proto::planted::{Bug, planted};
@@ -13,7 +13,7 @@ impl Cluster {
     pub fn advance_clock(&mut self, by: IncarnationId, elapsed_ms: u64, append_time_ms: i64) -> Option<LogTime> {
         let run = self.state.runs.get_mut(&by)?;
         if !std::mem::replace(&mut run.ticked, true) {
-            // Nobody knows how long this server has been away.
+            // The first tick of a run does not count, because the server's downtime is unknown.
             self.state.last_tick_append_ms.get_or_insert(append_time_ms);
             return None;
         }
@@ -21,8 +21,8 @@ impl Cluster {
         if self.state.append_time {
             let last = *self.state.last_tick_append_ms.get_or_insert(append_time_ms);
             if append_time_ms < last {
-                // The broker's clock was set back, or its leader changed: log time must not stand
-                // still until that clock shows again what it showed before.
+                // The broker's clock was set back, or the leader changed. Log time must not stall until that clock
+                // catches up.
                 self.state.last_tick_append_ms = Some(append_time_ms);
             }
             let passed = append_time_ms.saturating_sub(last);

@@ -17,7 +17,7 @@ pub type Conditions = BTreeMap<ServerId, Condition>;
 #[serde(transparent)]
 pub struct Condition(u8);
 
-/// The numbers are stored.
+/// A problem that a server reports. The numbers are stored, so they must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Problem {
     /// The server cannot store new content or metadata.
@@ -36,7 +36,7 @@ impl Condition {
         self.0 & problem as u8 != 0
     }
 
-    /// The worst comes first.
+    /// The problems in the set, worst first.
     pub fn problems(self) -> impl Iterator<Item = Problem> {
         let all = [Problem::Full, Problem::LowDisk, Problem::Lagging, Problem::RestorePoints];
         all.into_iter().filter(move |problem| self.has(*problem))
@@ -56,7 +56,7 @@ impl Condition {
 }
 
 impl Cluster {
-    /// Only registered servers have an entry.
+    /// The last reported condition of each registered server.
     pub fn conditions(&self, kv: &mut dyn Kv) -> Conditions {
         let mut all: Conditions = kv.get(&key()).map(|row| decode(&row)).unwrap_or_default();
         all.retain(|server, _| self.state.servers.contains_key(server));

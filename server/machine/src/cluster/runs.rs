@@ -1,8 +1,7 @@
 //! Admits the records of server runs.
 //!
-//! Each start of a server is a new incarnation, whose records are numbered. Late
-//! or replayed records of an ended one are void, and so is whatever comes from an
-//! incarnation that never opened here.
+//! Each start of a server begins a new run, whose records are numbered. Duplicates are skipped, and so are the records
+//! of a run that has ended or never started in this partition.
 
 use super::Cluster;
 use crate::effect::Stop;
@@ -10,13 +9,11 @@ use crate::rows::{Key, RequestContext, Rows, Transaction, prefix_end, table};
 use proto::{IncarnationId, ServerId};
 use serde::{Deserialize, Serialize};
 
-/// Incarnations kept at once. Programs of administrators open one each and never
-/// say that they have ended: of those the one that has spoken least recently goes first. A
-/// server may have nothing to say in a partition for long.
+/// The most runs tracked at once. Each administrative command starts a run and never ends it, so the least recently
+/// active of those is evicted first. Servers go last, because they can be idle in a partition for long.
 const MAX_RUNS: usize = 1024;
 
-/// Why a server's record is skipped once a later start of the same server has ended
-/// the incarnation that wrote it.
+/// The reason for skipping a record whose server run is unknown, or was ended by a restart of that server.
 pub const OF_NO_INCARNATION: &str = "sent by an unknown or ended server run";
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -24,9 +21,9 @@ pub struct ServerRun {
     pub server: ServerId,
     pub supports: u32,
     last_number: u64,
-    /// Offset of its last record.
+    /// The offset of the run's last record.
     last_offset: u64,
-    /// Whether it has sent its first tick, which moves nothing.
+    /// Whether the run has sent its first tick, which does not advance log time.
     pub ticked: bool,
 }
 
@@ -91,7 +88,7 @@ impl Cluster {
     }
 }
 
-/// Drops what an incarnation has staged.
+/// Deletes the users that a run has staged for an import.
 pub fn unstage(rows: &mut Rows, id: IncarnationId) {
     let prefix = staged_key(id).done();
     let mut keys = Vec::new();

@@ -1,8 +1,8 @@
-//! Which servers there are and how far each has come, as they say in partition 0.
+//! Tracks the registered servers and their progress, from their heartbeats in partition 0.
 //!
-//! A server is registered from its first heartbeat until it is deregistered, alive or
-//! not: what it has not brought to disk stays in the log. Who answers is not decided
-//! here (`crate::replica`); the state only keeps what everybody said last.
+//! A server stays registered from its first heartbeat until it is deregistered, even if it is down, so the log keeps
+//! the records that it has not stored. The server's `replica` module elects the active server; this module only keeps
+//! the last reports.
 
 use super::Cluster;
 use crate::effect::Effect;
@@ -14,39 +14,38 @@ use proto::{IncarnationId, ServerId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Servers registered at once. A cluster has a handful; beyond this the one heard
-/// longest ago is deregistered.
+/// The most registered servers, far more than a cluster needs. Beyond this, the server with the oldest heartbeat is
+/// deregistered.
 const MAX_SERVERS: usize = 256;
 
 /// A server, as of its last heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registered {
     pub incarnation: IncarnationId,
-    /// The newest machine version that it can run.
+    /// The newest machine version that the server supports.
     pub supports: u32,
-    /// It was the last one to claim that it answers, and has not taken that back.
+    /// Whether the server was the last to claim the active role, and still claims it.
     pub answers: bool,
-    /// When it was heard, in milliseconds of the broker's time, or of log time where
-    /// the broker stamps no records.
+    /// The time of the last heartbeat in milliseconds: the broker's time, or log time if the broker stamps no records.
     pub heard_ms: i64,
-    /// When it last said that it had brought more to disk.
+    /// When the server last reported that it had stored more on disk.
     pub progressed_ms: i64,
-    /// What it has said last of each partition.
+    /// The last reported progress in each partition.
     pub progress: BTreeMap<u32, Progress>,
-    /// It has said that it does not run ([`Heartbeat::ends`]).
+    /// Whether the server has reported that it is stopped ([`Heartbeat::ends`]).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ended: bool,
 }
 
 impl Registered {
-    /// By partition: the first offset that it has not applied, where it has told of that.
+    /// For each partition, the first offset that the server has not applied, if it has reported any.
     pub fn applied(&self) -> [Option<u64>; REQUEST_PARTITIONS as usize] {
         std::array::from_fn(|at| self.progress.get(&(at as u32)).map(|progress| progress.applied))
     }
 }
 
 impl Cluster {
-    /// Now, on the scale of [`Registered::heard_ms`].
+    /// The current time, on the clock of [`Registered::heard_ms`].
     fn server_time_ms(&self, append_time_ms: i64) -> i64 {
         if self.state.append_time { append_time_ms } else { i64::try_from(self.state.now.0).unwrap_or(i64::MAX) }
     }
@@ -72,7 +71,7 @@ impl Cluster {
             results.effects.push(Effect::Deregistered { server: silent });
         }
         if answers {
-            // One that has died cannot say that it answers no longer.
+            // A crashed server cannot withdraw its own claim to be active.
             servers.values_mut().for_each(|other| other.answers = false);
         }
         let new = Registered {
