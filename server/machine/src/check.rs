@@ -1,10 +1,8 @@
-//! What must be true of a partition's state, whatever has happened to it: links and
-//! counts, extents, references, history, sessions. Tests ask after every play, the
-//! simulator at its ends, operators by `kfs-server check`.
+//! Checks the invariants of a partition's state: links, counts, extents, chunk references, history and sessions. Tests,
+//! the simulator and `kfs-server check` use it.
 //!
-//! Everything is read once, in the order of the keys, one namespace at a time;
-//! memory grows with the largest namespace's inodes and chunks. A row that cannot be
-//! read is a violation and not a panic.
+//! Rows are read once, in key order, one namespace at a time. Memory grows with the inodes and chunks of the largest
+//! namespace. An unreadable row is reported as a violation and causes no panic.
 
 pub mod files;
 mod history;
@@ -24,10 +22,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 
-/// Violations that are told in full; beyond them they are only counted.
+/// The most violations that are described. Further violations are only counted.
 pub const MAX_TOLD: usize = 100;
 
-/// What was found in one partition's state.
+/// The statistics and violations of one partition's state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct StateReport {
     pub partition: u32,
@@ -39,7 +37,7 @@ pub struct StateReport {
     pub inodes: u64,
     pub names: u64,
     pub extents: u64,
-    /// Distinct chunks that something refers to, history included.
+    /// The number of distinct referenced chunks, including those of history.
     pub chunks: u64,
     pub used_bytes: u64,
     pub history_rows: u64,
@@ -47,11 +45,11 @@ pub struct StateReport {
     pub violations: Violations,
 }
 
-/// What is not as it must be.
+/// The invariant violations that a check has found.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Violations {
     pub count: u64,
-    /// The first [`MAX_TOLD`], each a line.
+    /// One line for each of the first [`MAX_TOLD`] violations.
     pub told: Vec<String>,
 }
 
@@ -77,7 +75,7 @@ impl Violations {
     }
 }
 
-/// A check under way.
+/// The state of a running check.
 struct Check<'a> {
     machine: &'a Machine,
     live: &'a MemoryState,
@@ -85,9 +83,8 @@ struct Check<'a> {
     report: StateReport,
 }
 
-/// Checks a partition's machine with its rows. Names every chunk that something
-/// refers to and the rows do not hold to `packed`, once per namespace, with the
-/// namespace: it must be in the packs, once it has been ingested.
+/// Checks a partition's machine and rows. Calls `packed` once per namespace for each referenced chunk that is not
+/// stored in a row. Such a chunk must be in a pack file once the server has ingested it.
 pub fn check(machine: &Machine, kv: &mut dyn Kv, packed: &mut dyn FnMut(NamespaceId, &ChunkName)) -> StateReport {
     let live = &machine.memory_state();
     let applied = machine.last_applied().map(|at| at.offset);
@@ -110,7 +107,7 @@ pub fn check(machine: &Machine, kv: &mut dyn Kv, packed: &mut dyn FnMut(Namespac
 }
 
 impl Check<'_> {
-    /// That there are no rows but those of known tables, and no namespace without its row.
+    /// Checks that every row belongs to a known table.
     fn tables(&mut self) {
         const KNOWN: &[u8] = &[
             table::INODE_RANGES,
@@ -162,7 +159,7 @@ impl Check<'_> {
         }
     }
 
-    /// Every namespace that any row is about.
+    /// All namespaces that appear in row keys.
     fn namespaces(&mut self) -> Vec<NamespaceId> {
         let mut found = std::collections::BTreeSet::new();
         let by_number = [table::NAMESPACE, table::CHUNK, table::HISTORY, table::PAST];
@@ -192,8 +189,8 @@ impl Check<'_> {
         found.into_iter().collect()
     }
 
-    /// That the chunks' counts are what refers to them. A chunk is referred to in
-    /// one namespace only, or freeing it there would take it from another.
+    /// Checks the chunks' reference counts. Only one namespace may reference a chunk, or freeing it would destroy
+    /// another namespace's data.
     fn references(
         &mut self,
         namespace: NamespaceId,
@@ -234,7 +231,7 @@ impl Check<'_> {
         }
     }
 
-    /// That content in the rows is whole and referred to.
+    /// Checks that each chunk stored in a row matches its hash and is referenced.
     fn content(&mut self) {
         let mut names = Vec::new();
         let violations = &mut self.report.violations;
@@ -265,7 +262,7 @@ impl Check<'_> {
         found
     }
 
-    /// Visits all rows under a prefix that can be read.
+    /// Visits all rows under a prefix, and reports those that cannot be decoded.
     fn rows<T: DeserializeOwned>(&mut self, prefix: &[u8], mut visit: impl FnMut(&mut Violations, &[u8], T)) {
         let violations = &mut self.report.violations;
         self.kv.scan(prefix, &prefix_end(prefix), &mut |key, value| {
@@ -282,7 +279,7 @@ fn name_in(bytes: &[u8]) -> Option<ChunkName> {
     ChunkName::from_bytes(bytes.try_into().ok()?).ok()
 }
 
-/// The number that a key's field holds; fields that are too short hold 0.
+/// Reads a big-endian key field. Returns 0 if the field is too short.
 fn u32_at(bytes: &[u8]) -> u32 {
     bytes.first_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes))
 }

@@ -1,5 +1,4 @@
-//! One namespace's history: each row that has ended is listed once, by its end, and
-//! nothing is listed that is not there.
+//! Checks one namespace's history: each history row has exactly one index entry, and each entry has its row.
 
 use super::{Check, hex, name_in};
 use crate::features::Feature;
@@ -11,7 +10,7 @@ use proto::message::Mark;
 use std::collections::BTreeMap;
 
 impl Check<'_> {
-    /// Adds what history refers to. Gives the bytes that it takes.
+    /// Checks history and adds its chunks to `references`. Returns its size in bytes.
     pub(super) fn history(&mut self, namespace: NamespaceId, references: &mut BTreeMap<ChunkName, u64>) -> u64 {
         let number = namespace.0;
         let mut rows: BTreeMap<Vec<u8>, (u64, Option<ExtentRow>)> = BTreeMap::new();
@@ -93,7 +92,7 @@ impl Check<'_> {
         sum
     }
 
-    /// Marks are numbered in log order, and the timeline agrees with them and the pinned rows.
+    /// Checks that marks are numbered in log order, and that the timeline agrees with the marks and the pinned rows.
     fn timeline(&mut self, namespace: NamespaceId, pinned_bytes: u64) {
         let (number, mut timeline) = (namespace.0, Timeline::default());
         self.rows::<Timeline>(&timeline_key(namespace), |_, _, row| timeline = row);

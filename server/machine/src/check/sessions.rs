@@ -1,5 +1,4 @@
-//! What is alive: sessions, what they were promised and have open, what was pushed
-//! and is held, who has ended; and the indexes that follow from them.
+//! Checks live and ended sessions: their leases, open files, notifications and locks, and the derived indexes.
 
 use super::{Check, name_in};
 use crate::Machine;
@@ -115,7 +114,7 @@ impl Check<'_> {
         self.users();
     }
 
-    /// That locks are of sessions that live and can be had together, and that who waits is parked.
+    /// Checks that locks belong to live sessions and do not conflict, and that each waiter is queued.
     fn locks(&mut self) {
         let live = self.live;
         let violations = &mut self.report.violations;
@@ -140,7 +139,7 @@ impl Check<'_> {
         violations.check(waiting == queued, || "lock waiters do not match the queued requests".into());
     }
 
-    /// That who waits for what others are delegated is parked, lives, and has something to wait for.
+    /// Checks that each request that waits for a recall is queued, has a live session and is still blocked.
     fn waiting(&mut self) {
         let (machine, live) = (self.machine, self.live);
         let violations = &mut self.report.violations;
@@ -160,14 +159,14 @@ impl Check<'_> {
             violations.check(*order < live.next_waiting, || {
                 format!("the request {order} has a queue number that was not issued yet")
             });
-            // Those that are left over when many are free go on in later turns.
+            // If many requests are ready at once, some resume in later transactions.
             let is_stuck =
                 machine.clients.queue.is_ready(&machine.clients.sessions, *order, waiting) && !live.has_more_ready;
             violations.check(!is_stuck, || format!("the request {order} waits for nothing"));
         }
     }
 
-    /// That what ended sessions have left is listed by its time.
+    /// Checks that the expiry index lists exactly the rows of ended sessions.
     fn ended(&mut self) {
         let (mut by_id, mut by_time) = (BTreeSet::new(), BTreeSet::new());
         self.rows::<IgnoredAny>(&[table::ENDED], |_, key, _| {
@@ -179,7 +178,7 @@ impl Check<'_> {
         self.report.violations.check(by_id == by_time, || "the expiry index of ended sessions is inconsistent".into());
     }
 
-    /// That chunks are marked as freed only while somebody might quote them again.
+    /// Checks that a freed-chunk marker exists only while a session could still reference the chunk.
     fn freed(&mut self) {
         let live = self.live;
         self.rows::<IgnoredAny>(&[table::FREED], |violations, key, _| {

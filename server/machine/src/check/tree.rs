@@ -1,5 +1,4 @@
-//! One namespace's tree: inodes, names, extents, attributes' values, and what the
-//! namespace counts of them.
+//! Checks one namespace's tree: inodes, directory entries, extents, extended attributes and usage counters.
 
 use super::{Check, u64_at};
 use crate::features::Feature;
@@ -10,15 +9,15 @@ use proto::message::{Attr, Cursor, FileKind, Rights};
 use proto::{Ino, Name, NamespaceId, Position};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What the rows of one inode add up to.
+/// The totals over all rows that belong to one inode.
 #[derive(Default)]
 struct InodeTally {
-    /// The inode's own row, as far as it matters here.
+    /// The relevant fields of the inode's own row.
     row: Option<InodeSummary>,
     names: u32,
-    /// A directory that has a name for it.
+    /// A directory that has an entry for the inode.
     named_in: Option<Ino>,
-    /// Another one has too.
+    /// Whether the inode has entries in several directories.
     is_scattered: bool,
     entries: u64,
     subdirs: u32,
@@ -42,7 +41,7 @@ struct InodeSummary {
 }
 
 impl Check<'_> {
-    /// Gives how often each chunk is referred to.
+    /// Checks one namespace. Returns the number of references to each chunk.
     pub(super) fn namespace(&mut self, namespace: NamespaceId) -> BTreeMap<ChunkName, u64> {
         let mut inodes: BTreeMap<Ino, InodeTally> = BTreeMap::new();
         let mut references: BTreeMap<ChunkName, u64> = BTreeMap::new();
@@ -68,7 +67,7 @@ impl Check<'_> {
         references
     }
 
-    /// Gives whose extents stand under another number than their inode's.
+    /// Checks the inode rows. Returns a map from content id to inode, for the files where the two differ.
     fn inodes(&mut self, namespace: NamespaceId, inodes: &mut BTreeMap<Ino, InodeTally>) -> BTreeMap<Ino, Ino> {
         let mut owners = BTreeMap::new();
         let (applied, now) = (self.machine.last_applied(), self.live.now);
@@ -237,7 +236,7 @@ impl Check<'_> {
         });
     }
 
-    /// That every directory is below the root.
+    /// Checks that every directory is reachable from the root.
     fn reachable(&mut self, inodes: &BTreeMap<Ino, InodeTally>) {
         let parent = |ino: Ino| inodes.get(&ino)?.row.as_ref()?.parent;
         let mut below: std::collections::BTreeSet<Ino> = std::collections::BTreeSet::new();
@@ -292,7 +291,7 @@ impl Check<'_> {
     }
 }
 
-/// Whether access control lists are lists, and where they may be, and say what the mode says.
+/// Whether the inode's ACLs are valid, are allowed for its kind and match its mode.
 fn has_consistent_acls(attr: &Attr) -> bool {
     let Some(rights) = &attr.rights else { return true };
     let access = rights.access.as_ref().is_none_or(|acl| {
@@ -302,8 +301,7 @@ fn has_consistent_acls(attr: &Attr) -> bool {
     access && default && **rights != Rights::default()
 }
 
-/// What keys of a table begin with whose inode is of this namespace: all of an
-/// inode's number above its counter.
+/// The key prefix of a namespace in a table that is keyed by inode: the bytes of the inode number above its counter.
 fn prefix(table: u8, namespace: NamespaceId) -> Vec<u8> {
     const _: () = assert!(Ino::COUNTER_BITS.is_multiple_of(8));
     let ino = Ino::new(namespace, 0).0.to_be_bytes();
