@@ -1,5 +1,5 @@
-//! A world for the machine's tests: one machine, its rows, the log it was fed, and
-//! clients that seal what they send as real ones do.
+//! The fixture of the machine's tests: one machine, its rows, its log, and clients that encrypt requests as real
+//! clients do.
 
 mod accessed;
 mod acl;
@@ -56,7 +56,7 @@ const NAMESPACE: NamespaceId = NamespaceId(16);
 const ROOT: Ino = Ino((16 << Ino::COUNTER_BITS) | 1);
 const PARTITION: u32 = 0;
 
-/// Sessions with ids from this one on can answer for what they are delegated.
+/// Sessions with this id or higher accept delegations.
 const DELEGABLE: u8 = 100;
 
 fn name(name: &str) -> Name {
@@ -67,7 +67,7 @@ fn chmod(ino: Ino, mode: u32) -> Op {
     Op::Upload(Upload::Setattr { ino, change: AttrChange { mode: Some(mode), ..AttrChange::default() } })
 }
 
-/// As many changes of an inode as one request may have.
+/// A request with the largest allowed batch of changes to one inode.
 fn full_batch(ino: Ino) -> Request {
     let (time, op) = (Time::default(), chmod(ino, 0o600));
     let then = vec![Then { time, op: op.clone(), payload_bytes: 0 }; Request::MAX_THEN];
@@ -86,19 +86,19 @@ struct World {
     server_number: u64,
 }
 
-/// What a client keeps to speak.
+/// The client's side of a session.
 #[derive(Clone)]
 struct Client {
     id: SessionId,
     namespace: NamespaceId,
     key: Key,
     number: u64,
-    /// The last record it sent.
+    /// The last record that the client sent.
     last: Bytes,
 }
 
 impl World {
-    /// Epoch 1 has begun, by a server that has ticked once.
+    /// A machine in epoch 1, whose server has sent its first tick.
     fn new() -> World {
         let secrets = Arc::new(ClusterKey::generate());
         let mut world = World {
@@ -122,7 +122,7 @@ impl World {
         self.server_record(record)
     }
 
-    /// The first record of another incarnation, by which an epoch begins.
+    /// Switches to a new server run, and returns its record that starts the epoch.
     fn epoch_record(&mut self, epoch: u32, from: Option<[u8; 32]>, volatile: bool) -> ServerRecord {
         (self.epoch, self.run, self.server_number) = (Epoch(epoch), IncarnationId([epoch as u8; 16]), 0);
         ServerRecord::Epoch { server: self.server, supports: 1, append_time: true, volatile, from, uploads_lost: false }
@@ -134,7 +134,7 @@ impl World {
         self.machine.apply(&mut self.kv, offset, self.append_ms, record).expect("tests write what is understood")
     }
 
-    /// Where the last record stands.
+    /// The position of the last record.
     fn last_position(&self) -> Position {
         let (offset, ..) = self.log.last().expect("there is one");
         Position { epoch: self.epoch, partition: PARTITION, offset: *offset, index: 0 }
@@ -188,7 +188,7 @@ impl World {
         effects
     }
 
-    /// Lets sessions be opened in an epoch that is not the first.
+    /// Waits out the grace period of a new epoch, so that sessions can open.
     fn after_grace(&mut self) {
         self.tick(0);
         self.pass_ms(LEASE_MS);
@@ -235,7 +235,7 @@ impl World {
         Client { id: ticket.session, namespace: ticket.namespace, key: ticket.key.clone(), number: 0, last }
     }
 
-    /// What requests of now say.
+    /// The timestamp for a request that is sent now.
     fn now(&self) -> Time {
         Time { secs: self.append_ms / 1000, nanos: 5 }
     }
@@ -266,12 +266,12 @@ impl World {
         self.send_with(client, op, &[])
     }
 
-    /// Sends a request that is answered at once.
+    /// Sends a request that must get its reply at once.
     fn call(&mut self, client: &mut Client, op: Op) -> Result<Outcome, Refusal> {
         self.call_with(client, op, &[])
     }
 
-    /// Sends a request of an earlier (or later) time than now.
+    /// Sends a request with the given timestamp.
     fn call_at(&mut self, client: &mut Client, time: Time, op: Op, payload: &[u8]) -> Result<Outcome, Refusal> {
         client.number += 1;
         client.last = self.sealed_at(client, client.number, time, op, payload);
@@ -301,7 +301,7 @@ impl World {
         self.entry(client, create(dir, name, FileKind::File)).ino
     }
 
-    /// The same log gives another machine the same state, in every byte.
+    /// Asserts that applying the same log to a new machine gives a byte-identical state.
     fn assert_replayable(&self) {
         let (mut machine, mut kv) = (Machine::new(PARTITION, self.secrets.clone()), MemoryKv::default());
         for (offset, append_ms, record) in &self.log {
@@ -312,7 +312,7 @@ impl World {
         assert_eq!(machine.state_hash(), self.machine.state_hash());
     }
 
-    /// Goes on with a machine read back from a dump.
+    /// Replaces the machine with one restored from its dump.
     fn restart(&mut self) {
         let dump = self.machine.dump();
         let restored = Machine::restore(PARTITION, self.secrets.clone(), &dump).expect("just dumped");
@@ -333,7 +333,7 @@ fn replies(effects: &[Effect], session: SessionId) -> Vec<(RequestNo, Answer)> {
     effects.iter().filter_map(of_session).collect()
 }
 
-/// The answer to the client's last request, if it has left.
+/// The reply to the client's last request, if it was sent.
 fn reply_of(effects: &[Effect], client: &Client) -> Option<Answer> {
     replies(effects, client.id).into_iter().find(|(number, _)| number.0 == client.number).map(|(_, reply)| reply)
 }
@@ -409,7 +409,7 @@ fn write(ino: Ino, offset: u64, len: u32, payload_len: u32) -> Op {
     Op::Upload(Upload::Write { ino, at: WriteAt::Offsets, pieces: vec![piece], reserved: false })
 }
 
-/// A symlink to there.
+/// A symlink with the target `to`.
 fn symlink(to: &[u8]) -> NewInode {
     NewInode {
         kind: FileKind::Symlink,

@@ -7,7 +7,7 @@ fn accessed(inodes: &[Access]) -> Op {
     Op::Upload(Upload::Accessed { inodes: inodes.to_vec() })
 }
 
-/// By somebody who knows the inode as it is.
+/// An access report from a client that knows the inode's current ctime.
 fn read_at(world: &mut World, client: &mut Client, ino: Ino, atime: Time) -> Access {
     Access { ino, atime, ctime: world.getattr(client, ino).ctime }
 }
@@ -33,7 +33,7 @@ fn a_read_updates_only_atime_and_invalidates_no_lease() {
     expected.atime = read;
     assert_eq!(world.getattr(&mut b, ino), expected);
 
-    // The promise still stands: the next change breaks it.
+    // The lease is still valid, so the next change invalidates it.
     world.send(&mut b, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1)] }));
     let effects = world.send(&mut a, truncate(ino, 5));
     let received = notifications(&effects, &b);
@@ -53,11 +53,11 @@ fn a_later_setattr_wins_over_an_access_report() {
     let past = Time { secs: 5, nanos: 0 };
     let change = AttrChange { atime: Some(past), ..AttrChange::default() };
     world.entry(&mut c, Op::Upload(Upload::Setattr { ino, change }));
-    // However far ahead the reader's clock is.
+    // The setattr wins even if the reader's clock is far ahead.
     let ahead = Access { atime: Time { secs: 1 << 40, nanos: 0 }, ..known };
     assert_eq!(world.call(&mut c, accessed(&[known, ahead])), Ok(Outcome::Accessed(vec![])));
     assert_eq!(world.getattr(&mut c, ino).atime, past);
-    // A clock that is ahead does not take atime with it.
+    // The access time is capped at the request's time.
     world.pass_ms(2000);
     let ahead = read_at(&mut world, &mut c, ino, ahead.atime);
     world.call(&mut c, accessed(&[ahead])).unwrap();

@@ -32,11 +32,11 @@ fn an_access_list_and_the_mode_change_together() {
     assert!(attr.ctime.secs > before.secs);
     let attr = world.entry(&mut c, chmod(ino, 0o2640));
     assert_eq!((attr.mode, rights(&attr).access), (0o2640, Some(acl(6, 6, 5, 4, 0))));
-    // A list that says no more than a mode is kept as one.
+    // An ACL that is equivalent to a mode is stored as the mode.
     let op = Op::Upload(Upload::SetAcl { ino, which: AclKind::Access, acl: Some(plain(7, 5, 1)), clear_setgid: true });
     let attr = world.entry(&mut c, op);
     assert_eq!((attr.mode, &attr.rights), (0o751, &None));
-    // Taking away what is not there changes nothing, not even ctime.
+    // Removing an absent ACL changes nothing, not even ctime.
     world.pass_ms(2000);
     assert_eq!(world.entry(&mut c, set_acl(ino, AclKind::Access, None)), attr);
     world.entry(&mut c, set_acl(ino, AclKind::Access, Some(acl(7, 6, 5, 6, 1))));
@@ -64,7 +64,7 @@ fn a_default_list_is_inherited_instead_of_the_umask() {
     let elsewhere = world.entry(&mut c, make(ROOT, "f", FileKind::File, 0o666, 0o027));
     assert_eq!((elsewhere.mode, elsewhere.rights), (0o640, None));
 
-    // A default list that is no more than a mode makes no access list.
+    // A default ACL that is equivalent to a mode gives new files no access ACL.
     world.entry(&mut c, set_acl(dir, AclKind::Default, Some(plain(6, 4, 0))));
     let file = world.entry(&mut c, make(dir, "g", FileKind::File, 0o777, 0));
     assert_eq!((file.mode, file.rights), (0o640, None));
@@ -136,7 +136,7 @@ fn an_acl_change_invalidates_attributes() {
     assert!(reply_of(&effects, &a).is_none(), "the other one relies on the old list until it has confirmed");
     let confirmed = world.send(&mut b, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1)] }));
     assert!(reply_of(&confirmed, &a).is_some());
-    // History has the rights as they were.
+    // History keeps the previous ACL.
     let kept = |world: &World| world.kv.rows.keys().filter(|key| key[0] == b'H').count();
     let before = kept(&world);
     world.pass_ms(70_000);
@@ -145,7 +145,7 @@ fn an_acl_change_invalidates_attributes() {
     assert!(kept(&world) > before);
 }
 
-/// Each of a page's entries names as many as it may; the listing still fits a record.
+/// A page must fit in a record even if every entry has the longest allowed ACLs.
 #[test]
 fn a_listing_with_long_acls_has_shorter_pages() {
     let mut world = World::new();

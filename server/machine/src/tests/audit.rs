@@ -1,5 +1,4 @@
-//! What must be true of the rows whatever has happened, and random plays in which
-//! sessions close, expire and replace each other, to see that it is.
+//! Checks the state's invariants after random scenarios in which sessions close, expire and replace each other.
 
 use super::super::check::check;
 use super::super::rows::{InodeRow, decode, table};
@@ -8,7 +7,7 @@ use super::*;
 use crate::limits::{Limits, limits, set_limits};
 use proptest::prelude::*;
 
-/// Whatever has happened, the state's invariants hold.
+/// Asserts that the state's invariants hold.
 pub fn audit(world: &World) {
     let report = check(&world.machine, &mut world.kv.clone(), &mut |_, _| {});
     assert_eq!(report.violations.told, Vec::<String>::new());
@@ -108,7 +107,7 @@ proptest! {
         audit(&ends.world);
         ends.world.assert_replayable();
 
-        // With the last session goes the last reason to keep what has no name.
+        // All unlinked files are freed once the last session has expired.
         ends.world.pass_ms(121_000);
         audit(&ends.world);
         prop_assert!(ends.world.machine.clients.open_files.state().unlinked.is_empty());

@@ -1,5 +1,4 @@
-//! Delegations: who is delegated what, how it is asked back and given back, who waits for that, and what becomes of
-//! what a session has answered itself.
+//! Delegations: grants, recalls, revocations, queued requests and locally completed changes.
 
 mod burst;
 mod locks;
@@ -47,7 +46,7 @@ fn recalls(effects: &[Effect], client: &Client) -> Vec<(u64, Vec<Promise>)> {
 }
 
 impl World {
-    /// Sends what its program has been answered already.
+    /// Sends a locally completed change.
     pub fn send_local(&mut self, client: &mut Client, op: Op) -> Vec<Effect> {
         let record = self.sealed_local(client, op);
         self.effects(&record)
@@ -70,7 +69,7 @@ impl World {
         reply_of(&effects, client).expect("answered at once")
     }
 
-    /// A request that must wait; what came of it beside.
+    /// Sends a request that must be queued, and returns the effects.
     fn expect_queued(&mut self, client: &mut Client, op: Op) -> Vec<Effect> {
         self.expect_queued_with(client, op, &[])
     }
@@ -83,7 +82,7 @@ impl World {
         effects
     }
 
-    /// The directories that a session is delegated, asked back or not.
+    /// The directories delegated to a session, including those being recalled.
     fn delegated_to(&self, client: &Client) -> Vec<Promise> {
         let has = &self.machine.clients.sessions.live()[&client.id].delegations.held;
         has.keys().filter(|lease| matches!(lease, Promise::Dir(_))).copied().collect()
@@ -97,7 +96,7 @@ impl World {
 
 const DIR_ROOT: Promise = Promise::Dir(ROOT);
 
-/// A session that is delegated the root with a file and a directory in it, and one that has to do with nothing.
+/// Returns a session that holds the delegations of `/` and `/d`, a session without leases, the file `/f`, and `/d`.
 fn delegated_root() -> (World, Client, Client, Ino, Ino) {
     let mut world = World::new();
     let mut creator = world.open(9);
@@ -121,12 +120,12 @@ fn a_sole_lease_holder_gets_delegations() {
     assert_eq!(reply.delegated, [DIR_ROOT, Promise::Content(file)]);
     let reply = world.reply(&mut a, link(file, ROOT, "g"));
     assert_eq!((reply.granted, reply.delegated), (vec![DIR_ROOT], vec![DIR_ROOT]));
-    // What has names in several directories is so by itself.
+    // A file that is linked in several directories has its own delegation.
     let dir = world.mkdir(&mut a, ROOT, "d");
     let leases = [Promise::Dir(dir), Promise::Inode(file)];
     let reply = world.reply(&mut a, link(file, dir, "g"));
     assert_eq!((&reply.granted[..], &reply.delegated[..]), (&leases[..], &leases[..]));
-    // Who cannot answer for it is delegated nothing.
+    // A client that does not support delegations gets only leases.
     assert_eq!(world.call(&mut plain_client, Op::Session(SessionOp::Renew)), Ok(Outcome::Done));
     world.send(&mut a, Op::Session(SessionOp::Close));
     let reply = world.reply(&mut plain_client, Op::View(View::Getattr { ino: dir }));
@@ -140,7 +139,7 @@ fn another_sessions_lease_prevents_a_delegation() {
     let (mut a, mut b) = (world.open(DELEGABLE), world.open(1));
     world.getattr(&mut b, ROOT);
     assert_eq!(world.reply(&mut a, lookup(ROOT, "f")).delegated, []);
-    // The change breaks the other's promise, but it has not heard of it.
+    // The change invalidates the lease of `b`, which has not confirmed that yet.
     world.send(&mut a, create(ROOT, "f", FileKind::File));
     assert_eq!(world.delegated_to(&a), []);
     let effects = world.send(&mut b, confirm(1));
@@ -149,7 +148,7 @@ fn another_sessions_lease_prevents_a_delegation() {
     world.assert_sound();
 }
 
-/// Its attributes are not promised then, so that whoever needs them asks.
+/// The listing grants no lease on a delegated subdirectory, so a client must request its attributes separately.
 #[test]
 fn a_listing_does_not_recall_subdirectories() {
     let (mut world, mut a, mut b, _, dir) = delegated_root();
@@ -187,12 +186,12 @@ fn a_request_on_a_delegated_directory_waits_and_recalls_it_once() {
         let effects = world.expect_queued_with(&mut b, op.clone(), &[1, 2, 3]);
         assert_eq!(recalls(&effects, &a), [(1, leases.clone())], "{op:?}");
         assert_eq!(world.kv, before, "{op:?} has changed something before its time");
-        // Nobody is asked twice, and a repeat brings the same answer.
+        // A resend gets the same reply and causes no second recall.
         let again = b.last.clone();
         let effects = world.effects(&again);
         assert_eq!(reply_of(&effects, &b).unwrap().result, Ok(Outcome::Waiting));
         assert_eq!(recalls(&effects, &a), []);
-        // What the holder has answered itself stands before its confirmation.
+        // The holder sends its local changes before its confirmation.
         assert!(world.local(&mut a, create(ROOT, "own", FileKind::File)).is_ok());
         audit(&world);
         let effects = world.send(&mut a, confirm(1));
@@ -213,7 +212,7 @@ fn locally_created_links_are_recalled_with_their_inode() {
     assert!(world.local(&mut a, link(file, ROOT, "g")).is_ok());
     assert_eq!(entry(world.local(&mut a, link(file, dir, "h"))).parent, None);
     assert!(world.local(&mut a, unlink(ROOT, "f")).is_ok());
-    // Whichever way another comes to it.
+    // Another session waits whether it uses the inode number or a name.
     let effects = world.expect_queued(&mut b, Op::View(View::Getattr { ino: file }));
     assert_eq!(recalls(&effects, &a), [(1, vec![Promise::Inode(file)])]);
     world.expect_queued(&mut b, lookup(dir, "h"));
@@ -222,7 +221,7 @@ fn locally_created_links_are_recalled_with_their_inode() {
     world.send(&mut a, confirm(2));
     let attr = world.getattr(&mut b, file);
     assert_eq!((attr.nlink, attr.mode), (2, 0o640));
-    // Now both are promised it, so it is nobody's alone.
+    // Both sessions now hold the lease, so neither gets the delegation.
     assert_eq!(world.reply(&mut a, Op::View(View::Getattr { ino: file })).delegated, []);
     let effects = world.send_local(&mut a, chmod(file, 0o600));
     assert!(reply_of(&effects, &a).is_none(), "the other is told first");
@@ -235,9 +234,9 @@ fn a_request_that_touches_no_delegation_does_not_wait() {
     assert!(world.call(&mut b, Op::View(View::Statfs)).is_ok());
     let access = Access { ino: file, atime: Time::from_millis(1), ctime: Time::from_millis(1) };
     assert!(world.call(&mut b, Op::Upload(Upload::Accessed { inodes: vec![access] })).is_ok());
-    // What is written under a lock stands in the log before that is given up.
+    // A lock needs no recall of the directory: writes under a lock reach the log before the unlock.
     assert!(world.call(&mut b, try_lock(file)).is_ok());
-    // In a directory of its own it is at home, whoever has the rest.
+    // `b` works in its new directory without waiting, whatever else is delegated.
     world.expect_queued(&mut b, create(ROOT, "e", FileKind::Dir));
     let effects = world.send(&mut a, confirm(1));
     let Ok(Outcome::Entry(dir)) = outcomes(&effects, &b)[0].1.clone() else { panic!("made") };
@@ -250,7 +249,7 @@ fn a_request_that_touches_no_delegation_does_not_wait() {
 #[test]
 fn a_resumed_request_runs_between_the_frames_of_a_record() {
     let (mut world, mut a, mut b, file, _) = delegated_root();
-    // The second of two waits, with its content.
+    // The record's second frame is queued with its inline content.
     b.number += 2;
     let view = world.sealed(&b, b.number - 1, renew(), &[]);
     let wait = world.sealed(&b, b.number, write(file, 0, 3, 3), b"abc");
@@ -260,7 +259,7 @@ fn a_resumed_request_runs_between_the_frames_of_a_record() {
     assert!(world.machine.is_waiting(requested_at.of_frame(1)) && !world.machine.is_waiting(requested_at));
     world.restart();
 
-    // It goes on between two frames of the record that lets it.
+    // The write resumes between the two frames of the record that unblocks it.
     a.number += 2;
     let confirmation = world.sealed(&a, a.number - 1, confirm(1), &[]);
     let after = world.sealed(&a, a.number, create(ROOT, "g", FileKind::File), &[]);
@@ -268,7 +267,7 @@ fn a_resumed_request_runs_between_the_frames_of_a_record() {
     let at = world.last_position();
     let written = entry(outcomes(&effects, &b).remove(0).1);
     assert_eq!((written.version, written.version.effect()), (Position { index: 1, ..at }, 1));
-    // The directory is the other's no more, or still: in either case later.
+    // The create has a later position than the resumed write, whoever holds the directory by then.
     let made = reply_of(&effects, &a).unwrap();
     assert_eq!((made.at, made.at.frame()), (at.of_frame(1), 1));
     assert!(written.version < made.at);
@@ -307,7 +306,7 @@ fn a_change_that_waited_has_the_position_at_which_it_ran_and_its_content_that_of
 fn queued_results_wait_for_invalidations_like_replies() {
     let (mut world, mut a, mut b, file, dir) = delegated_root();
     let mut c = world.open(2);
-    // A third one is promised the directory in which the change will be.
+    // A third session holds a lease on the rename's target directory.
     world.expect_queued(&mut c, Op::View(View::Getattr { ino: dir }));
     world.send(&mut a, confirm(1));
     assert_eq!(world.reply(&mut c, Op::View(View::Getattr { ino: dir })).granted, [Promise::Dir(dir)]);
@@ -327,27 +326,27 @@ fn a_dead_holder_loses_its_delegation_after_one_lease_period() {
     let (mut world, mut a, mut b, _, dir) = delegated_root();
     world.pass_ms(4_000);
     world.expect_queued(&mut b, create(ROOT, "g", FileKind::File));
-    // Speaking on renews nothing of what is asked back.
+    // Further requests do not extend the recall's deadline.
     assert!(world.local(&mut a, create(ROOT, "h", FileKind::File)).is_ok());
     let effects = world.pass_ms(5_500);
     assert_eq!(outcomes(&effects, &b), []);
     let effects = world.pass_ms(500);
     assert!(matches!(outcomes(&effects, &b)[..], [(_, Ok(Outcome::Entry(_)))]));
     audit(&world);
-    // It has kept the rest. What is not answered yet is taken, and nothing more is delegated.
+    // `a` keeps its other delegation and can send ordinary changes, but gets no new delegations.
     assert_eq!(world.delegated_to(&a), [Promise::Dir(dir)]);
     world.send(&mut a, confirm(1));
     let reply = world.reply(&mut a, create(dir, "k", FileKind::File));
     assert!(reply.result.is_ok());
     let made = world.reply(&mut a, create(dir, "sub", FileKind::Dir));
     assert_eq!(made.delegated, []);
-    // Until it begins anew.
+    // After `Undelegated`, it is eligible again.
     assert_eq!(world.call(&mut a, undelegated()), Ok(Outcome::Done));
     let said = a.last.clone();
     assert_eq!(world.delegated_to(&a), []);
     assert_eq!(world.reply(&mut a, Op::View(View::Getattr { ino: dir })).delegated, [Promise::Dir(dir)]);
     assert!(world.local(&mut a, create(dir, "l", FileKind::File)).is_ok());
-    // A late repeat says nothing of what came after it.
+    // A late duplicate does not return delegations that were granted since.
     world.effects(&said);
     assert_eq!(world.delegated_to(&a), [Promise::Dir(dir)]);
     world.assert_sound();
@@ -365,10 +364,10 @@ fn a_refused_local_change_fences_its_session() {
     for op in [create(dir, "j", FileKind::File), Op::View(View::Getattr { ino: dir }), try_lock(dir)] {
         assert_eq!(world.reply(&mut a, op).result, Err(Refusal::NotDelegated));
     }
-    // Nor after its word that it begins anew: that was for what had been taken.
+    // `Undelegated` does not lift the fence: the client sent it assuming that its changes were accepted.
     assert_eq!(world.call(&mut a, undelegated()), Ok(Outcome::Done));
     assert_eq!(world.reply(&mut a, create(dir, "k", FileKind::File)).result, Err(Refusal::NotDelegated));
-    // A successor goes on where that ended.
+    // A successor can continue.
     let ticket = world.ticket(DELEGABLE + 1);
     let record = world.sealed_open(&ticket, &[a.id]);
     world.effects(&record);
@@ -385,11 +384,11 @@ fn a_silent_holder_keeps_its_delegations_until_one_is_needed() {
     assert_eq!(world.delegated_to(&a), [DIR_ROOT, Promise::Dir(dir)]);
     assert!(world.local(&mut a, create(dir, "late", FileKind::File)).is_ok());
     world.pass_ms(10_000);
-    // Nobody waits for whoever does not speak.
+    // No request waits for a holder whose leases have expired.
     assert!(world.reply(&mut b, create(ROOT, "f2", FileKind::File)).result.is_ok());
     assert_eq!(world.delegated_to(&a), []);
     assert_eq!(world.local(&mut a, create(dir, "g", FileKind::File)), Err(Refusal::NotDelegated));
-    // A session without any has nothing to lose.
+    // Silence costs nothing to a session without delegations.
     let mut c = world.open(DELEGABLE + 1);
     world.pass_ms(10_000);
     assert_eq!(world.reply(&mut c, lookup(ROOT, "f")).delegated, [DIR_ROOT]);
@@ -397,7 +396,7 @@ fn a_silent_holder_keeps_its_delegations_until_one_is_needed() {
     world.assert_sound();
 }
 
-/// What was made in a directory of its own before it heard of the quota has been answered.
+/// The mount has already acknowledged the creates that it completed before it learned of the quota.
 #[test]
 fn local_creates_are_accepted_until_the_session_knows_the_quota() {
     let (mut world, mut a, mut b, _, dir) = delegated_root();
@@ -421,7 +420,7 @@ fn returning_all_delegations_resumes_queued_requests() {
     let (mut world, mut a, mut b, ..) = delegated_root();
     world.expect_queued(&mut b, create(ROOT, "g", FileKind::File));
     let effects = world.send(&mut a, undelegated());
-    // The push stays to be confirmed: what is cached may still be believed.
+    // The result still waits for the confirmation, because `a` may still use its cache.
     assert_eq!(outcomes(&effects, &b), []);
     assert!(world.kv.rows.keys().any(|key| key.ends_with(b"g")));
     let effects = world.send(&mut a, confirm(1));
@@ -438,7 +437,7 @@ fn closing_the_holder_resumes_queued_requests() {
     world.assert_sound();
 }
 
-/// After a crash, others would else see some of what had been answered, and make what stands in the way of the rest.
+/// After a crash, other sessions would otherwise see only some acknowledged changes, and could conflict with the rest.
 #[test]
 fn other_sessions_wait_for_the_replay_of_a_dead_holder() {
     let (mut world, a, mut b, _, dir) = delegated_root();
@@ -463,7 +462,7 @@ fn other_sessions_wait_for_the_replay_of_a_dead_holder() {
     world.assert_sound();
 }
 
-/// It has answered nothing under what it was only asked for.
+/// A successor completes nothing locally under inherited delegations.
 #[test]
 fn an_expired_inherited_delegation_does_not_fence_the_successor() {
     for is_silent in [false, true] {
@@ -506,7 +505,7 @@ fn a_contended_directory_is_not_delegated_for_a_while() {
 #[test]
 fn a_locally_created_directory_is_delegated_even_to_a_barred_session() {
     let (mut world, mut a, mut b, _, dir) = delegated_root();
-    // Barred, since it confirms nothing in time.
+    // `a` misses three deadlines, and is barred from leases.
     for round in 0..3 {
         world.expect_queued(&mut b, create(ROOT, &format!("b{round}"), FileKind::File));
         for _ in 0..10 {
@@ -531,19 +530,19 @@ fn a_locally_created_directory_is_delegated_even_to_a_barred_session() {
     world.assert_sound();
 }
 
-/// Its mount has answered for that from the moment of its making.
+/// The mount completes changes in a new directory locally from the moment it creates it.
 #[test]
 fn a_locally_created_directory_is_delegated_despite_unconfirmed_invalidations() {
     for is_own_notification in [true, false] {
         let (mut world, mut a, mut b, _, dir) = delegated_root();
-        // The root is asked back, and is its own until it confirms that.
+        // The root is recalled, but `a` holds it until it confirms.
         world.expect_queued(&mut b, lookup(ROOT, "f"));
         let parent = if is_own_notification {
             ROOT
         } else {
             world.send(&mut a, confirm(1));
             assert!(world.reply(&mut b, lookup(ROOT, "f")).granted.contains(&DIR_ROOT));
-            // The other one has not confirmed that something went from the root to here.
+            // `b` does not confirm the invalidation for this rename out of the root.
             let effects = world.send(&mut a, rename((ROOT, "f"), (dir, "f")));
             assert_eq!(recalls(&effects, &b).len(), 1);
             dir
@@ -569,7 +568,7 @@ fn a_locally_created_directory_is_delegated_despite_unconfirmed_invalidations() 
     }
 }
 
-/// Its programs have been told that nothing can take away any more what they have saved.
+/// The mount's programs have been told that their saved data is durable.
 #[test]
 fn a_revoked_session_sends_its_local_changes_before_it_ends() {
     let user = UserName::new("eve").expect("valid");
@@ -585,7 +584,7 @@ fn a_revoked_session_sends_its_local_changes_before_it_ends() {
     assert_eq!(reply.delegated, [], "it may come behind the push that asks for it back");
     let made = entry(reply.result).ino;
     assert!(world.local(&mut a, create(made, "within", FileKind::File)).is_ok());
-    // What it makes it works in until it has heard that this is asked back, too.
+    // The session works in its new directory until it confirms that recall too.
     world.send(&mut a, confirm(1));
     assert!(lives(&world, &a));
     assert!(world.local(&mut a, create(made, "more", FileKind::File)).is_ok());
@@ -595,7 +594,7 @@ fn a_revoked_session_sends_its_local_changes_before_it_ends() {
     assert!(!lives(&world, &a));
     world.assert_sound();
 
-    // Whoever says nothing, or makes more and more, has no longer than a lease.
+    // A session that never confirms, or keeps creating directories, ends after one lease period.
     let (mut world, mut a, ..) = delegated_root();
     world.server_record(ended(1));
     for round in 0..9 {
@@ -607,7 +606,7 @@ fn a_revoked_session_sends_its_local_changes_before_it_ends() {
     world.assert_sound();
 }
 
-/// Or a mount that has made so many files would wait for the server wherever it works next.
+/// Otherwise a mount that has created this many files would get no further delegations.
 #[test]
 fn the_oldest_delegations_are_recalled_at_the_limit() {
     const MAX_LEASES: u64 = 65_536;
@@ -639,7 +638,7 @@ fn a_rename_within_a_directory_recalls_no_ancestor() {
     let (mut a, mut b) = (world.open(DELEGABLE), world.open(1));
     assert_eq!(world.reply(&mut a, lookup(ROOT, "nothing")).delegated, [DIR_ROOT]);
     assert!(world.call(&mut b, rename((dir, "x"), (dir, "y"))).is_ok());
-    // One that moves could come to stand below itself.
+    // Moving to another directory reads the ancestors, to rule out a loop.
     world.expect_queued(&mut b, rename((dir, "y"), (other, "y")));
 }
 

@@ -1,4 +1,4 @@
-//! unlink and rmdir, and when what they removed is really freed.
+//! Unlink and rmdir, and when the removed inodes are freed.
 
 use super::*;
 
@@ -51,7 +51,7 @@ fn a_successor_inherits_open_files() {
     world.call_with(&mut a, write(gone, 0, 10, 10), &[1; 10]).unwrap();
     assert!(world.call(&mut a, unlink(ROOT, "gone")).is_ok());
 
-    // Replaced while it lives: it is told again of the file without a name.
+    // The successor of a live session is notified of the unlinked file.
     let ticket = world.ticket(2);
     let open = world.sealed_open(&ticket, &[a.id]);
     let effects = world.effects(&open);
@@ -62,7 +62,7 @@ fn a_successor_inherits_open_files() {
     world.send(&mut b, Op::Session(SessionOp::Release { inos: vec![gone] }));
     assert_eq!(world.call(&mut b, Op::View(View::Getattr { ino: gone })), Err(Refusal::Stale));
 
-    // Replaced when it has expired: what still has a name is open again.
+    // The successor of an expired session inherits the open files that still have a name.
     world.pass_ms(61_000);
     let mut c = world.open_ticket(&world.ticket(3), &[b.id]);
     let mut other = world.open_ticket(&world.ticket(10), &[other.id]);

@@ -1,4 +1,4 @@
-//! The change feed: paths, cursors, parking and retention.
+//! The change feed: paths, cursors, waiting readers and retention.
 
 use super::*;
 use crate::limits::{Limits, limits, set_limits};

@@ -1,4 +1,4 @@
-//! Records of several frames: each counts as if it stood alone, at a place of its own.
+//! Records with several frames. Each frame is applied separately, at its own position.
 
 use super::*;
 use crate::limits::{Limits, limits, set_limits};
@@ -124,7 +124,7 @@ fn inline_content_is_named_after_its_frame() {
     let mut world = World::new();
     let mut c = world.open(1);
     let files = ["a", "b"].map(|at| world.mkfile(&mut c, ROOT, at));
-    // The same bytes, as no client would seal them twice: only the frames tell them apart.
+    // Both writes have the same ciphertext, unlike a real client's, so only the frame distinguishes their chunks.
     let content = [4; 9000];
     let small: (Op, &[u8]) = (write(files[0], 0, 3, 3), b"abc");
     let (first, second) = (write(files[0], 10, 9000, 9000), write(files[1], 0, 9000, 9000));
@@ -148,7 +148,7 @@ fn inline_content_is_named_after_its_frame() {
     assert_eq!(crate::content(&mut world.kv, &names[0]).as_deref(), Some(&b"abc"[..]));
     assert_eq!(world.extents(&mut c, files[1]), [kept[1]]);
 
-    // One of them goes, and the other stays.
+    // Freeing one chunk leaves the other.
     let gone = world.send(&mut c, truncate(files[0], 0));
     assert!(gone.iter().any(|effect| matches!(effect, Effect::Unreferenced { name } if *name == kept[0])));
     assert_eq!(world.extents(&mut c, files[1]), [kept[1]]);
@@ -174,7 +174,7 @@ fn requests_run_once_and_in_order_however_they_are_grouped() {
     let twice = replies(&world.effects(&join(&[frames[0].clone(), frames[0].clone()])), c.id);
     assert_eq!(twice, [first[0].clone(), first[0].clone()]);
     assert_eq!(world.kv, rows, "done once");
-    // Some of it again, and something new behind.
+    // Two duplicates, followed by a new request.
     let all = replies(&world.effects(&join(&frames)), c.id);
     assert_eq!(all[..2], first[..]);
     assert!(all[2].1.result.is_ok());
@@ -197,7 +197,7 @@ fn a_record_cannot_mix_senders() {
         assert_eq!(world.apply(&record).skipped, Some("malformed"));
     }
     assert_eq!(world.kv, rows);
-    // What is forged takes nothing along.
+    // A forged frame does not affect the other frames of its record.
     let forged = world.sealed(&Client { key: Key::from_bytes([66; 32]), ..a.clone() }, 3, request("d").0, &[]);
     let Applied { effects, skipped, .. } = world.apply(&join(&[frames[0].clone(), forged, frames[1].clone()]));
     assert_eq!(skipped, Some("not authentic"));
@@ -211,7 +211,7 @@ fn history_indexes_the_rows_of_each_frame() {
     let mut world = World::new();
     let mut c = world.open(1);
     let files = ["a", "b"].map(|at| world.mkfile(&mut c, ROOT, at));
-    // What lived for less is not kept.
+    // Version-1 history omits versions that lasted less than a minute.
     world.pass_ms(50_000);
     world.send(&mut c, Op::Session(SessionOp::Renew));
     world.pass_ms(50_000);
@@ -264,7 +264,7 @@ fn a_session_that_acknowledges_no_replies_ends_at_the_memory_limit() {
     });
     assert!(ends && !world.machine.is_live(greedy.id));
 
-    // Its successor hears of all that was applied, and goes on for ever: it says what it has heard.
+    // The successor gets all results. It acknowledges its replies, and so stays live.
     let ticket = world.ticket(2);
     let record = world.sealed_open(&ticket, &[greedy.id]);
     let opened = replies(&world.effects(&record), ticket.session).remove(0).1.result;

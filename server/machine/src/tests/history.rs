@@ -1,5 +1,4 @@
-//! What has ended stays for its time, counts apart, and then goes; and content that
-//! nothing refers to can be quoted as long as it is there, and no longer.
+//! The retention and accounting of history, and how long writes may reference uploaded chunks.
 
 use super::audit::audit;
 use super::*;
@@ -25,7 +24,7 @@ const LIMITS: Limits = Limits {
     kept_bytes: 256 << 20,
 };
 
-/// Lets log time pass while sessions live on.
+/// Advances log time while renewing the sessions.
 fn pass(world: &mut World, clients: &mut [&mut Client], ms: u64) -> Vec<Effect> {
     let mut effects = Vec::new();
     for _ in 0..ms / 30_000 {
@@ -78,7 +77,7 @@ fn history_is_freed_after_the_retention_time() {
     pass(&mut world, &mut [&mut c], 2 * MINUTE);
     let effects = world.send(&mut c, unlink(ROOT, "f"));
     assert_eq!(unreferenced(&effects), []);
-    // The inode is kept while its maker may have it open.
+    // The inode is kept while its creator may have it open.
     let effects = world.send(&mut c, Op::Session(SessionOp::Release { inos: vec![ino] }));
     assert_eq!(unreferenced(&effects), []);
     let row = namespace(&world);
@@ -172,13 +171,13 @@ fn a_freed_chunk_cannot_be_referenced_again() {
     let ino = world.mkfile(&mut c, ROOT, "f");
     let name = chunk(id, 7);
     world.call(&mut c, write_reference(ino, 0, name)).unwrap();
-    // Quoted twice, it is freed with its second reference.
+    // A chunk with two references is freed only when both are gone.
     world.call(&mut c, write_reference(ino, 5000, name)).unwrap();
     assert_eq!(unreferenced(&world.send(&mut c, truncate(ino, 5000))), []);
     world.call(&mut c, write_reference(ino, 5000, name)).unwrap();
     assert_eq!(unreferenced(&world.send(&mut c, truncate(ino, 0))), [name]);
     assert_eq!(world.call(&mut c, write_reference(ino, 0, name)), Err(Refusal::ForeignChunk));
-    // Nor may content be quoted that came in a request and is there no more.
+    // A freed inline chunk cannot be referenced either.
     world.call_with(&mut c, write(ino, 0, 10, 5), &[1; 5]).unwrap();
     let inline = match world.call(&mut c, Op::View(View::Extents { ino, from: 0, limit: 1 })) {
         Ok(Outcome::Extents { extents, .. }) => extents[0].chunk,
@@ -188,7 +187,7 @@ fn a_freed_chunk_cannot_be_referenced_again() {
     assert_eq!(world.call(&mut c, write_reference(ino, 0, inline)), Err(Refusal::ForeignChunk));
     audit(&world);
 
-    // A successor knows it too, and the mark goes when nobody could quote it anyway.
+    // A successor is refused too. The freed-chunk marker expires with the session's uploads.
     let ticket = world.ticket(2);
     let mut d = world.open_ticket(&ticket, &[c.id]);
     assert_eq!(world.call(&mut d, write_reference(ino, 0, name)), Err(Refusal::ForeignChunk));
@@ -231,7 +230,7 @@ fn a_successor_may_reference_uploads_until_they_expire() {
     world.call(&mut d, write_reference(ino, 0, chunk(id, 1))).unwrap();
     pass(&mut world, &mut [&mut d], 2 * MINUTE);
     assert_eq!(world.call(&mut d, write_reference(ino, 0, chunk(id, 2))), Err(Refusal::ForeignChunk));
-    // What is referred to can be.
+    // A chunk that is already referenced stays usable.
     world.call(&mut d, write_reference(ino, 5000, chunk(id, 1))).unwrap();
     assert!(!world.machine.is_live(c.id) && world.machine.is_live(d.id));
     audit(&world);

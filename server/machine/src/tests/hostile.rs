@@ -65,7 +65,7 @@ fn an_undecodable_request_is_refused_and_uses_its_number() {
     assert_eq!(replies(&world.effects(&strange(1)), c.id)[0].1.result, Err(Refusal::NumberReused));
     assert_eq!(world.kv, rows);
 
-    // The session goes on behind it, and its successor learns what became of it.
+    // The session continues after the refused request, and its successor receives the refusal.
     c.number = 1;
     world.mkfile(&mut c, ROOT, "f");
     let successor = world.ticket(2);

@@ -1,4 +1,4 @@
-//! Promises: pushes, confirmations, held answers, leases.
+//! Leases: invalidations, confirmations, held replies and expiry.
 
 use super::super::rows::Transaction;
 use super::*;
@@ -22,14 +22,14 @@ fn the_reply_to_a_change_waits_for_its_invalidations() {
     let effects = world.send(&mut a, create(ROOT, "g", FileKind::File));
     assert_eq!(notifications(&effects, &b), [(PushNo(1), Push::Invalidate(vec![Promise::Dir(ROOT)]))]);
     assert!(reply_of(&effects, &a).is_none());
-    // A repeat of the request brings no answer forth either.
+    // Resending the request does not release the reply.
     let again = a.last.clone();
     assert!(reply_of(&world.effects(&again), &a).is_none());
-    // A third session sees nothing of it, an unrelated answer is not held.
+    // A third session cannot see the change yet, but its unrelated reply is not held.
     let mut c = world.open_ticket_held(3);
     assert!(reply_of(&world.send(&mut c, lookup(ROOT, "g")), &c).is_none());
     assert!(reply_of(&world.send(&mut c, Op::View(View::Statfs)), &c).is_some());
-    // The addressee itself may ask.
+    // Replies to the invalidation's recipient are not held.
     assert!(reply_of(&world.send(&mut b, Op::View(View::Getattr { ino })), &b).is_some());
 
     let effects = world.send(&mut b, confirm(&[1]));
@@ -40,7 +40,7 @@ fn the_reply_to_a_change_waits_for_its_invalidations() {
 }
 
 impl World {
-    /// Opens a session whose answer is held.
+    /// Opens a session whose reply is held.
     fn open_ticket_held(&mut self, id: u8) -> Client {
         let ticket = self.ticket(id);
         let last = self.sealed_open(&ticket, &[]);
@@ -54,7 +54,7 @@ fn an_unconfirmed_invalidation_delays_replies_by_at_most_one_lease_period() {
     let (mut world, mut a, mut b, _) = watched();
     world.pass_ms(4_000);
     world.send(&mut a, create(ROOT, "g", FileKind::File));
-    // Sending on renews nothing of what the push concerns.
+    // Renewing the session does not extend the invalidation's deadline.
     world.send(&mut b, Op::Session(SessionOp::Renew));
     let effects = world.pass_ms(5_500);
     assert!(replies(&effects, a.id).is_empty());
@@ -86,7 +86,7 @@ fn a_read_after_a_link_waits_for_the_directorys_invalidation() {
     let mut c = world.open(3);
     let effects = world.send(&mut a, link(ino, ROOT, "g"));
     assert_eq!(notifications(&effects, &b).len(), 1);
-    // The inode is now covered by itself; b still believes what the directory covered.
+    // `b` still caches the old attributes under the directory's lease.
     assert!(reply_of(&world.send(&mut c, Op::View(View::Getattr { ino })), &c).is_none());
     let effects = world.send(&mut b, confirm(&[1]));
     assert_eq!(entry(reply_of(&effects, &c).unwrap().result).nlink, 2);
@@ -169,7 +169,7 @@ fn old_leases_are_evicted_in_batches() {
         world.machine.clients.sessions.grant(&mut txn, b.id, vec![lease(n)]);
         pushed += notifications(&txn.finish().1, &b).len();
     }
-    // Each is a round trip, and a record of confirmation.
+    // Each notification costs a round trip and a confirmation record.
     assert_eq!(pushed, 3);
 }
 
@@ -185,10 +185,10 @@ fn the_oldest_leases_are_evicted_at_the_limit() {
     let [(PushNo(1), Push::Invalidate(leases))] = &notifications(&effects, &b)[..] else {
         panic!("one push: {effects:?}")
     };
-    // With as many others as make it rare.
+    // A whole batch is evicted, so that evictions are rare.
     assert_eq!((leases[0], leases.len()), (Promise::Dir(ROOT), 1_025));
 
-    // Until it has confirmed, it relies on what was revoked.
+    // `b` relies on the evicted leases until it confirms.
     let effects = world.send(&mut a, create(ROOT, "g", FileKind::File));
     assert!(notifications(&effects, &b).is_empty() && reply_of(&effects, &a).is_none());
     let effects = world.send(&mut b, confirm(&[1]));

@@ -1,5 +1,4 @@
-//! Locks: ranges as Linux has them, flock, waiting and waking, cancelling, deadlocks, and
-//! what becomes of them when a session ends.
+//! Locks: Linux range semantics, flock, waiting, cancellation, deadlocks and the end of a session.
 
 mod courtesy;
 
@@ -36,7 +35,7 @@ fn cancel(number: u64) -> Op {
     Op::Session(SessionOp::Cancel { number: RequestNo(number) })
 }
 
-/// Outcomes of waiting requests that are pushed to a client, by their numbers.
+/// The results of queued requests that were sent to a client, with their request numbers.
 fn outcomes(effects: &[Effect], client: &Client) -> Vec<(u64, Result<(), Refusal>)> {
     let outcome = |(_, notification)| match notification {
         Push::Outcome { number, result: Ok(Outcome::Locked(_)) } => Some((number.0, Ok(()))),
@@ -62,7 +61,7 @@ impl World {
         }
     }
 
-    /// A request that must wait; its number.
+    /// Sends a request that must be queued, and returns its number.
     fn waits(&mut self, client: &mut Client, op: Op) -> u64 {
         assert_eq!(self.call(client, op), Ok(Outcome::Waiting));
         client.number
@@ -83,7 +82,7 @@ fn ranges_conflict_where_they_overlap_and_one_is_exclusive() {
     ] {
         assert_eq!(world.lock_call(&mut b, lock(ino, q, at, mode, false)), result, "{at:?} {mode:?}");
     }
-    // The middle is given up and taken by another.
+    // `a` unlocks the middle of its range, and `b` locks it.
     assert_eq!(world.lock_call(&mut a, unlock(ino, p, (13, 15))), Ok(()));
     assert_eq!(world.lock_call(&mut b, lock(ino, q, (13, 15), Shared, false)), Ok(()));
     assert_eq!(world.lock_call(&mut b, lock(ino, q, (12, 12), Shared, false)), Err(Refusal::WouldBlock));
@@ -109,7 +108,7 @@ fn flocks_ignore_range_locks_but_ofd_and_process_locks_conflict() {
     assert_eq!(world.lock_call(&mut b, part), Err(Refusal::Invalid));
     assert_eq!(world.lock_call(&mut b, lock(ino, process(1), (9, 5), Shared, false)), Err(Refusal::Invalid));
 
-    // Where the kind is not known, everybody is held against it but its own process.
+    // A lock of unknown kind conflicts with both kinds, except within its own process.
     assert_eq!(world.lock_call(&mut b, unlock(ino, process(1), WHOLE)), Ok(()));
     assert_eq!(world.lock_call(&mut a, unlock(ino, owner(1, LockKind::Flock), WHOLE)), Ok(()));
     let unknown = owner(1, LockKind::Unknown);
@@ -127,7 +126,7 @@ fn converting_a_flock_releases_it_first() {
     assert_eq!(world.lock_call(&mut a, lock(ino, one, WHOLE, Shared, false)), Ok(()));
     assert_eq!(world.lock_call(&mut b, lock(ino, other, WHOLE, Shared, false)), Ok(()));
     assert_eq!(world.lock_call(&mut a, lock(ino, one, WHOLE, Exclusive, false)), Err(Refusal::WouldBlock));
-    // It is lost, as in Linux: the other one is alone.
+    // As on Linux, the failed conversion has lost the shared lock.
     assert_eq!(world.lock_call(&mut b, lock(ino, other, WHOLE, Exclusive, false)), Ok(()));
 }
 
@@ -139,7 +138,7 @@ fn waiters_get_the_lock_in_order_of_arrival() {
     let first = world.waits(&mut b, lock(ino, process(1), (0, 9), Exclusive, true));
     let second = world.waits(&mut c, lock(ino, process(1), (5, 5), Exclusive, true));
     let third = world.waits(&mut c, lock(ino, process(2), (20, 29), Exclusive, true));
-    // A repeat of a waiting request is answered as before.
+    // A resend of a queued request gets `Waiting` again.
     let again = c.last.clone();
     assert_eq!(reply_of(&world.effects(&again), &c).unwrap().result, Ok(Outcome::Waiting));
     world.restart();
@@ -160,7 +159,7 @@ fn a_result_is_resent_until_it_is_confirmed() {
     world.lock_call(&mut a, lock(ino, process(1), WHOLE, Exclusive, true)).unwrap();
     let number = world.waits(&mut b, lock(ino, process(1), WHOLE, Exclusive, true));
     world.send(&mut a, unlock(ino, process(1), WHOLE));
-    // Longer than any lease, and than other pushes are kept.
+    // Wait longer than a lease, and longer than other notifications are kept.
     for _ in 0..3 {
         assert_eq!(outcomes(&world.pass_ms(2_000), &b).first(), Some(&(number, Ok(()))));
         world.pass_ms(25_000);
@@ -199,10 +198,10 @@ fn a_cancelled_request_gets_exactly_one_result() {
     assert_eq!(reply_of(&effects, &b).unwrap().result, Ok(Outcome::Done));
     let again = b.last.clone();
     assert_eq!(outcomes(&world.effects(&again), &b), []);
-    // It does not stand in the way of others, nor get the lock.
+    // The cancelled request neither blocks others nor gets the lock.
     assert_eq!(outcomes(&world.send(&mut a, unlock(ino, process(1), WHOLE)), &b), []);
     assert_eq!(world.lock_call(&mut a, lock(ino, process(2), WHOLE, Exclusive, false)), Ok(()));
-    // Too late: it has it.
+    // A cancellation after the grant has no effect.
     let number = world.waits(&mut b, lock(ino, process(1), WHOLE, Exclusive, true));
     assert_eq!(outcomes(&world.send(&mut a, unlock(ino, process(2), WHOLE)), &b), [(number, Ok(()))]);
     assert_eq!(outcomes(&world.send(&mut b, cancel(number)), &b), []);
@@ -223,7 +222,7 @@ fn a_cycle_of_waiting_processes_is_refused() {
     // r waits for p, who waits for q, who waits for r: over two files and two mounts.
     assert_eq!(world.lock_call(&mut b, lock(ino, r, (0, 0), Exclusive, true)), Err(Refusal::Deadlock));
     assert_eq!(world.lock_call(&mut b, lock(ino, r, (0, 0), Exclusive, false)), Err(Refusal::WouldBlock));
-    // Open files are not looked after, as in Linux.
+    // As on Linux, deadlock detection ignores open file description locks.
     world.waits(&mut b, lock(ino, owner(3, LockKind::OpenFile), (0, 0), Exclusive, true));
     let effects = world.send(&mut b, unlock(other, r, WHOLE));
     assert_eq!(outcomes(&effects, &a).len(), 1);
@@ -231,7 +230,7 @@ fn a_cycle_of_waiting_processes_is_refused() {
     audit(&world);
 }
 
-/// Where the mount cannot tell flock(2) from other locks nobody gives up the shared one for more.
+/// If the mount cannot tell flock(2) from other locks, an upgrade does not release the shared lock first.
 #[test]
 fn two_upgrades_of_locks_of_unknown_kind_do_not_deadlock() {
     let (mut world, mut a, mut b, ino) = two_sessions();
@@ -244,7 +243,7 @@ fn two_upgrades_of_locks_of_unknown_kind_do_not_deadlock() {
     audit(&world);
 }
 
-/// Numbers of inodes can be guessed.
+/// Inode numbers can be guessed.
 #[test]
 fn a_lock_request_in_another_namespace_recalls_nothing() {
     let mut world = World::new();
@@ -265,10 +264,10 @@ fn a_grant_that_creates_a_deadlock_refuses_a_waiter() {
     let (p, q) = (process(1), process(2));
     world.lock_call(&mut a, lock(ino, p, (0, 0), Shared, true)).unwrap();
     world.lock_call(&mut b, lock(ino, q, (5, 5), Exclusive, true)).unwrap();
-    // One of q's threads waits for p; another one of p's has to wait for q, which would be a circle.
+    // A thread of q waits for p. If p also waited for q, they would deadlock.
     let waiting = world.waits(&mut b, lock(ino, q, (0, 0), Exclusive, true));
     assert_eq!(world.lock_call(&mut a, lock(ino, p, (5, 5), Exclusive, true)), Err(Refusal::Deadlock));
-    // p waits for a third one, and q gets what p then waits for as well.
+    // p waits for a third process. q then locks a part of the range that p waits for.
     let mut c = world.open(3);
     world.lock_call(&mut c, lock(ino, process(3), (9, 9), Exclusive, true)).unwrap();
     let stuck = world.waits(&mut a, lock(ino, p, (8, 9), Exclusive, true));
@@ -286,13 +285,13 @@ fn locks_and_waiters_end_with_their_session() {
     world.lock_call(&mut a, lock(ino, process(1), WHOLE, Exclusive, true)).unwrap();
     let first = world.waits(&mut b, lock(ino, process(1), WHOLE, Exclusive, true));
     let second = world.waits(&mut c, lock(ino, process(1), WHOLE, Exclusive, true));
-    // A successor has none of it.
+    // A successor inherits no locks.
     let ticket = world.ticket(4);
     let open = world.sealed_open(&ticket, &[a.id]);
     assert_eq!(outcomes(&world.effects(&open), &b), [(first, Ok(()))]);
     let mut d = Client { id: ticket.session, namespace: NAMESPACE, key: ticket.key, number: 0, last: open };
     assert_eq!(world.lock_call(&mut d, lock(ino, process(1), WHOLE, Shared, false)), Err(Refusal::WouldBlock));
-    // One that is not heard of for a minute.
+    // `b` is silent for a minute and expires.
     world.pass_ms(40_000);
     for client in [&mut c, &mut d] {
         world.send(client, Op::Session(SessionOp::Renew));
@@ -330,7 +329,7 @@ fn locks_and_waiters_per_file_are_bounded() {
         assert_eq!(world.lock_call(&mut a, lock(ino, process(1), (2 * n, 2 * n), Shared, false)), Ok(()));
     }
     assert_eq!(world.lock_call(&mut a, lock(ino, process(1), (9999, 9999), Shared, false)), Err(Refusal::NoLocks));
-    // What makes it fewer, or no more, goes on.
+    // Operations that stay within the limit still succeed.
     assert_eq!(world.lock_call(&mut a, lock(ino, process(1), (1, 1), Shared, false)), Ok(()));
     assert_eq!(world.lock_call(&mut a, unlock(ino, process(1), (1, 1))), Ok(()));
     assert_eq!(world.lock_call(&mut a, lock(ino, process(1), (0, 100), Exclusive, false)), Ok(()));
@@ -349,7 +348,7 @@ fn locks_and_waiters_per_file_are_bounded() {
     audit(&world);
 }
 
-/// Every byte of a small file, each with its holders: nothing could be simpler.
+/// A reference model: each owner's lock mode on each byte of a 16-byte file.
 #[derive(Default)]
 struct LockModel(Vec<[Option<LockMode>; 16]>);
 
@@ -368,7 +367,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 impl LockModel {
-    /// Whether the step can be done; if so it is.
+    /// Applies the step unless it conflicts. Returns whether it did.
     fn try_apply(&mut self, step: &Step) -> bool {
         let bytes = step.at.0 as usize..=step.at.1 as usize;
         let others = self.0.iter().enumerate().filter(|(who, _)| *who != step.who);
@@ -403,7 +402,7 @@ proptest! {
             let expected = if model.try_apply(&step) { Ok(()) } else { Err(Refusal::WouldBlock) };
             prop_assert_eq!(done, expected, "{:?}", step);
         }
-        // As few as there can be: neighbours of one mode are one.
+        // Adjacent ranges with the same owner and mode must be merged.
         let runs = model.0.iter().map(|has| (0..16).filter(|at| has[*at].is_some() && (*at == 0 || has[at - 1] != has[*at])).count());
         let held = world.machine.clients.locks.files().get(&ino).map_or(0, |file| file.held().len());
         prop_assert_eq!(held, runs.sum::<usize>());
@@ -439,7 +438,7 @@ fn deadlock_detection_scales_to_many_owners() {
     for id in 0..2000 {
         assert_eq!(world.lock_call(&mut a, lock(ino, process(id), WHOLE, Shared, false)), Ok(()));
     }
-    // For each owner in the way by itself it would take most of a second for each of these.
+    // Searching separately for each blocking owner would take most of a second per request.
     for id in 0..300 {
         let wanted = world.call(&mut b, lock(ino, process(id), WHOLE, Exclusive, true));
         assert_eq!(wanted, if id < 256 { Ok(Outcome::Waiting) } else { Err(Refusal::NoLocks) });

@@ -19,7 +19,7 @@ struct User {
     client: Client,
 }
 
-/// Everything that views show, and the directories and other inodes found.
+/// The results of reading a whole tree, with the directories and files found.
 type ViewedTree = (Vec<Outcome>, Vec<Ino>, Vec<Ino>);
 
 impl User {

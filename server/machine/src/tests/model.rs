@@ -1,11 +1,11 @@
-//! A filesystem as simple as can be, to compare the machine's answers with. Inodes
-//! without names stay for ever here, so its sessions must not end while it is used.
+//! A minimal reference filesystem, to compare the machine's replies with. It never frees unlinked inodes, so sessions
+//! must not end while it is in use.
 
 use super::*;
 use proto::message::{Acl, AclKind, RenameHow, Rights};
 use std::collections::BTreeMap;
 
-/// What of an inode's attributes the model knows.
+/// The inode attributes that the model tracks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ModelAttr {
     ino: Ino,
@@ -14,15 +14,15 @@ pub struct ModelAttr {
     nlink: u32,
     size: u64,
     allocated: u64,
-    /// The directory that covers it.
+    /// The directory whose lease covers the inode.
     parent: Option<Ino>,
     rights: Rights,
 }
 
-/// Which byte of the content of which record.
+/// The origin of a file's byte: a record's offset and an offset in its content. `None` in a hole.
 type Byte = Option<(u64, u32)>;
 
-/// What of an outcome the model knows.
+/// The parts of a result that the model tracks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ModelOutcome {
     Entry(ModelAttr),
@@ -86,7 +86,7 @@ struct Node {
     mode: u32,
     nlink: u32,
     entries: BTreeMap<Name, Ino>,
-    /// Where a directory is; the covering directory of anything else.
+    /// A directory's parent. For other inodes, the directory whose lease covers them.
     parent: Option<Ino>,
     content: Vec<Byte>,
     rights: Rights,
@@ -112,12 +112,12 @@ impl Model {
         Model { nodes: BTreeMap::from([(ROOT, root)]), next: 2 }
     }
 
-    /// So many numbers are given out for inodes to come.
+    /// Skips `count` inode numbers, which were allocated to a client.
     pub fn give_inodes(&mut self, count: u32) {
         self.next += u64::from(count);
     }
 
-    /// What covers an inode's attributes.
+    /// The lease that covers an inode's attributes.
     pub fn covering_lease(&self, ino: Ino) -> Promise {
         let parent = self.nodes.get(&ino).and_then(|node| node.parent);
         match parent {
@@ -127,17 +127,17 @@ impl Model {
         }
     }
 
-    /// What a name stands for.
+    /// The inode that a directory entry names.
     pub fn named(&self, dir: Ino, name: &Name) -> Option<Ino> {
         self.nodes.get(&dir)?.entries.get(name).copied()
     }
 
-    /// Every inode that there has been and is, in order.
+    /// All directories, or all other inodes including unlinked ones, in order.
     pub fn inodes(&self, dirs: bool) -> Vec<Ino> {
         self.nodes.iter().filter(|(_, node)| (node.kind == FileKind::Dir) == dirs).map(|(ino, _)| *ino).collect()
     }
 
-    /// What the operation does as the record at `offset`.
+    /// Executes the operation as the record at `offset`.
     pub fn execute(&mut self, op: &Op, offset: u64) -> Result<ModelOutcome, Refusal> {
         match op {
             Op::View(View::Lookup { dir, name }) => {
@@ -335,7 +335,7 @@ impl Model {
         Ok(self.entry(ino))
     }
 
-    /// A name of `ino` has gone.
+    /// Updates an inode that has lost a name.
     fn drop_link(&mut self, ino: Ino) -> ModelAttr {
         let node = self.nodes.get_mut(&ino).unwrap();
         if node.kind == FileKind::Dir {

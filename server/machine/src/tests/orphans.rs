@@ -1,4 +1,4 @@
-//! A file with more extents than one record takes out is gone, or empty, at once all the same.
+//! A file is deleted or truncated at once, even if it has more extents than one record may free.
 
 use super::audit::audit;
 use super::*;
@@ -37,7 +37,7 @@ fn used(world: &World) -> u64 {
     decode::<NamespaceRow>(&world.kv.rows[&namespace_key(NAMESPACE)]).bytes_used
 }
 
-/// Ticks until so many extents are left, with a bounded part each.
+/// Ticks until `left` extents remain, and asserts that each tick frees a bounded number.
 fn drain(world: &mut World, left: usize) {
     while stored(world) > left {
         let before = stored(world);
@@ -45,7 +45,7 @@ fn drain(world: &mut World, left: usize) {
         assert!(stored(world) < before && before - stored(world) <= 2 * BATCH);
         audit(world);
     }
-    // That nothing is left is found by looking again.
+    // A further tick finds that no orphans remain.
     world.pass_ms(1500);
     assert!(!world.machine.has_orphans);
     audit(world);
@@ -68,13 +68,13 @@ fn a_removed_file_frees_its_quota_at_once() {
     assert_eq!(used(&world), 0);
     audit(&world);
 
-    // Its number is nobody else's meanwhile.
+    // The inode number cannot be reused while it has orphaned extents.
     let mut again = create(ROOT, "g", FileKind::File);
     let Op::Upload(Upload::Create { new, .. }) = &mut again else { panic!("{again:?}") };
     new.ino = Some(ino);
     assert_eq!(world.call(&mut c, again), Err(Refusal::Exists));
 
-    // They go though nobody is there any more.
+    // The extents are freed even without a live session.
     world.call(&mut c, Op::Session(SessionOp::Close)).unwrap();
     world.restart();
     assert!(world.machine.needs_ticks());
@@ -89,7 +89,7 @@ fn a_truncated_file_does_not_show_its_orphaned_extents() {
     assert_eq!((attr.allocated, used(&world), shown(&mut world, &mut c, ino)), (0, 0, vec![]));
     audit(&world);
 
-    // It grows again over all of that, which costs no more than growing at all.
+    // Extending the file over the orphaned range does not have to free it first.
     let before = stored(&world);
     world.call(&mut c, truncate(ino, 600)).unwrap();
     assert!(before - stored(&world) <= BATCH);
@@ -150,7 +150,7 @@ fn a_session_over_the_open_file_limit_keeps_its_unlinked_files() {
     world.call(&mut c, unlink(ROOT, "0")).unwrap();
     world.call_with(&mut c, write(inos[0], 0, 10, 5), &[1; 5]).unwrap();
     audit(&world);
-    // So has its successor, until it says otherwise.
+    // The successor keeps the file too, until it releases it.
     let ticket = world.ticket(2);
     let mut d = world.open_ticket(&ticket, &[c.id]);
     world.call_with(&mut d, write(inos[0], 10, 10, 5), &[2; 5]).unwrap();

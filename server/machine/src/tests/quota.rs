@@ -1,4 +1,4 @@
-//! Quotas: what may be written and made, and what is reserved.
+//! Quotas and reservations of bytes and inodes.
 
 mod xattrs;
 
@@ -37,7 +37,7 @@ fn used(world: &mut World, client: &mut Client) -> (u64, u64) {
     }
 }
 
-/// A world with a quota of so many bytes, and a session that knows of it.
+/// A fixture with a quota of `bytes`, and a session that knows of it.
 fn limited(bytes: u64) -> (World, Client) {
     let mut world = World::new();
     set(&mut world, Some(bytes), None);
@@ -75,7 +75,7 @@ fn a_reservation_is_exclusive_and_is_spent_by_its_write() {
     assert_eq!(used(&mut world, &mut a), (100, 100));
     assert_eq!(world.machine.activity().reserved_bytes, 30);
     assert_eq!(world.call_with(&mut a, put(file, 70, 1, true), b"abcd"), Err(Refusal::QuotaExceeded));
-    // Over what is there: the room that it does not need is free.
+    // An overwrite adds nothing, so its reservation becomes free.
     world.send_with(&mut b, put(file, 10, 30, true), b"abcd");
     assert_eq!(used(&mut world, &mut a), (100, 70));
     world.restart();
@@ -97,7 +97,7 @@ fn an_unused_reservation_is_recalled_when_another_session_needs_it() {
     world.call(&mut a, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1)] })).expect("confirms");
     assert_eq!(reserved(world.call(&mut a, reserve(50, 0))), (0, false));
     assert_eq!(reserved(world.call(&mut b, reserve(0, 20))), (20, false));
-    // Whoever takes less gets what there is.
+    // A request that accepts a partial reservation gets the remaining quota.
     let part = Op::Session(SessionOp::Reserve { of: Resource::Bytes, keep: 20, need: 100, extra: 0, part: true });
     assert_eq!(reserved(world.call(&mut b, part)), (30, true));
     assert_eq!(used(&mut world, &mut a), (100, 100));
@@ -110,7 +110,7 @@ fn an_extra_reservation_is_a_small_part_of_the_free_quota() {
     assert_eq!(reserved(world.call(&mut a, stream)), (100, false));
 }
 
-/// Whatever the log repeats, room is reserved once.
+/// The log can contain a request twice.
 #[test]
 fn a_resent_request_reserves_once() {
     let (mut world, mut a) = limited(100);
@@ -129,7 +129,7 @@ fn a_reservation_ends_on_close_and_passes_to_a_successor_on_expiry() {
     world.call(&mut other, reserve(0, 30)).expect("fits");
     world.call(&mut other, Op::Session(SessionOp::Close)).expect("closes");
     world.call(&mut a, reserve(0, 60)).expect("fits");
-    // It expires, and somebody else takes all that is left.
+    // `a` expires, and another session reserves the remaining quota.
     world.pass_ms(61_000);
     let mut other = world.open(3);
     assert_eq!(used(&mut world, &mut other), (100, 60));
@@ -163,7 +163,7 @@ fn a_session_needs_no_reservation_until_it_knows_the_quota() {
     let effects = set(&mut world, Some(100), None);
     assert_eq!(notifications(&effects, &a), [(PushNo(1), Push::Limited(Resource::Bytes))]);
     world.call_with(&mut a, put(file, 0, 90, true), b"abcd").expect("was written before");
-    // 50 more lie in its buffer when it hears of it.
+    // The mount has 50 more dirty bytes when it learns of the quota.
     assert_eq!(reserved(world.call(&mut a, reserve(50, 10))), (0, false));
     world.call_with(&mut a, put(file, 90, 50, true), b"abcd").expect("was written before");
     assert_eq!(world.call_with(&mut a, put(file, 140, 1, true), b"abcd"), Err(Refusal::QuotaExceeded));
@@ -172,7 +172,7 @@ fn a_session_needs_no_reservation_until_it_knows_the_quota() {
     world.assert_replayable();
 }
 
-/// It vanished before it heard of the quota; what it wrote is in its journal.
+/// The predecessor expired before the quota was set, and its writes are in the journal.
 #[test]
 fn a_successor_needs_no_reservation_if_its_predecessor_missed_the_quota() {
     let mut world = World::new();
@@ -240,7 +240,7 @@ fn a_copy_counts_what_it_adds() {
     assert_eq!(used(&mut world, &mut a), (100, 100));
 }
 
-/// Whoever sent it has used up what it had reserved; others must not get that before it is executed.
+/// The client counts the reservation as spent. Other sessions must not get that quota before the write runs.
 #[test]
 fn a_queued_write_keeps_its_reservation() {
     let mut world = World::new();
@@ -269,7 +269,7 @@ fn a_queued_write_keeps_its_reservation() {
     world.assert_replayable();
 }
 
-/// What was not taken is sent again by its successor, and was reserved or needed not to be.
+/// The successor replays the refused changes, which either had a reservation or needed none.
 #[test]
 fn a_fenced_session_keeps_its_reservation() {
     for knows_quota in [false, true] {
@@ -280,7 +280,7 @@ fn a_fenced_session_keeps_its_reservation() {
             set(&mut world, Some(100), None);
             assert_eq!(reserved(world.call(&mut a, reserve(0, 60))), (60, false));
         }
-        // It is away while somebody else comes, and loses what it was delegated.
+        // `a` is silent during a recall, so its delegation is revoked.
         world.send(&mut b, create(ROOT, "b", FileKind::File));
         world.pass_ms(10_000);
         if !knows_quota {
@@ -289,7 +289,7 @@ fn a_fenced_session_keeps_its_reservation() {
         let effects = world.send_local(&mut a, create(ROOT, "x", FileKind::File));
         assert_eq!(reply_of(&effects, &a).expect("answered").result, Err(Refusal::NotDelegated));
         assert_eq!(world.call_with(&mut a, put(file, 0, 60, true), b"abcd"), Err(Refusal::NotDelegated));
-        // It has heard of the quota by now, and believes to have used what it had reserved.
+        // `a` now knows of the quota, and believes that it has spent its reservation.
         world.call(&mut a, reserve(0, 0)).expect("nothing to keep");
         let other = world.mkfile(&mut b, ROOT, "c");
         let rest = if knows_quota { 40 } else { 100 };
@@ -329,7 +329,7 @@ fn inodes(world: &mut World, client: &mut Client) -> (u64, u64) {
     }
 }
 
-/// A world with a quota of so many inodes, and two sessions that know of it.
+/// A fixture with a quota of `inodes`, and two sessions that know of it.
 fn with_inode_quota(inodes: u64) -> (World, Client, Client) {
     let mut world = World::new();
     set(&mut world, None, Some(inodes));
@@ -348,7 +348,7 @@ fn an_inode_reservation_is_exclusive_and_is_spent_by_a_create() {
 
     world.entry(&mut a, make(ROOT, "d"));
     assert_eq!(inodes(&mut world, &mut b), (4, 4));
-    // Whoever made it counts it as used up from when it was sent, whatever came of it.
+    // A create spends its reservation even if it is refused.
     assert_eq!(world.call(&mut a, make(ROOT, "d")), Err(Refusal::Exists));
     assert_eq!(inodes(&mut world, &mut b), (4, 3));
     assert_eq!(reserved(world.call(&mut b, reserve_inodes(0, 1))), (1, false));
@@ -372,14 +372,14 @@ fn byte_and_inode_reservations_are_independent() {
     assert_eq!(notifications(&effects, &a), [(PushNo(2), Push::GiveBack(Resource::Bytes))]);
     assert_eq!(reserved(world.call(&mut a, reserve_inodes(4, 0))), (0, false));
     assert_eq!((inodes(&mut world, &mut b), used(&mut world, &mut b)), ((10, 5), (100, 100)));
-    // A quota that is gone takes its reserves along, and leaves those of the other one.
+    // Removing the inode quota drops its reservations, and keeps those of bytes.
     set(&mut world, Some(100), None);
     assert_eq!((inodes(&mut world, &mut b).1, used(&mut world, &mut b)), (1, (100, 100)));
     world.assert_replayable();
     super::audit::audit(&world);
 }
 
-/// Others must not get what it had reserved before it is executed, and it is not refused then.
+/// Other sessions must not get the reserved inode before the create runs, so that it cannot be refused.
 #[test]
 fn a_queued_create_keeps_its_reservation() {
     let (mut world, mut a, mut b) = with_inode_quota(5);
@@ -387,7 +387,7 @@ fn a_queued_create_keeps_its_reservation() {
     assert_eq!(reserved(world.call(&mut b, reserve_inodes(0, 2))), (2, false));
     let effects = world.send(&mut b, make(ROOT, "b"));
     assert_eq!(reply_of(&effects, &b).expect("answered").result, Ok(Outcome::Waiting));
-    // What is not spoken for goes back; what waits is.
+    // The unused inode is returned, but the queued create's inode stays reserved.
     assert_eq!(reserved(world.call(&mut b, reserve_inodes(0, 0))), (0, false));
     assert_eq!(reserved(world.call(&mut a, reserve_inodes(0, 2))), (2, false));
     assert_eq!(reserved(world.call(&mut a, reserve_inodes(2, 1))).0, 0);
@@ -418,7 +418,7 @@ fn a_successor_inherits_an_inode_reservation() {
     super::audit::audit(&world);
 }
 
-/// Only a tick says so.
+/// Only a tick can report that the disk has space again.
 #[test]
 fn an_idle_partition_needs_ticks_while_the_disk_is_full() {
     let mut world = World::new();
@@ -444,7 +444,7 @@ fn a_full_disk_accepts_only_acknowledged_writes() {
     assert_eq!(received, expected);
     assert!(notifications(&disk(&mut world, DiskRoom::Full), &a).is_empty(), "once");
 
-    // What it had answered before it heard.
+    // The mount acknowledged these bytes before it learned of the full disk.
     assert_eq!(reserved(world.call(&mut a, reserve(60, 0))), (0, false));
     world.call_with(&mut a, put(file, 0, 60, true), b"abcd").expect("was written before");
     for op in [reserve(0, 1), put(file, 0, 1, false), put(file, 60, 1, true)] {
@@ -453,7 +453,7 @@ fn a_full_disk_accepts_only_acknowledged_writes() {
     let inode = || Op::Session(SessionOp::Reserve { of: Resource::Inodes, keep: 0, need: 1, extra: 9, part: true });
     assert_eq!(world.call(&mut b, inode()), Err(Refusal::NoSpace));
     assert_eq!(world.call(&mut b, create(ROOT, "b", FileKind::File)), Err(Refusal::NoSpace));
-    // Whoever comes now is told at once, and a quota that is taken away gives nobody room.
+    // A new session is limited from the start, and removing a quota does not lift the limit.
     let mut late = world.open_ticket(&world.ticket(4), &[]);
     set(&mut world, Some(100), None);
     set(&mut world, None, None);

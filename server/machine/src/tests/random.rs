@@ -1,14 +1,13 @@
-//! Random plays of two sessions against the model filesystem: requests, repeats,
-//! gaps, lost and late pushes, ticks, restarts from a dump.
+//! Runs random scenarios of two sessions against the model filesystem: requests, resends, gaps, lost and late
+//! notifications, ticks and restarts. The clients cache under their leases, as mounts do.
 //!
-//! The players cache what they are promised, as mounts do. Checked is that every
-//! answer is the model's, that each change happens once, that no answer leaves
-//! while another player still relies on something else, that in the end every
-//! request is answered, and that a machine fed the same log is equal in every byte.
+//! The tests check that:
 //!
-//! Players that can answer for what they are delegated do so, and send it later. Then what is executed meanwhile for the
-//! other must be as if it had been sent at once, and what is sent must do what it was answered, or be refused as all
-//! that comes after it.
+//! * Every request gets a reply that matches the model, and each change takes effect once.
+//! * No reply is sent while the other client's cache contradicts it.
+//! * The same log gives another machine a byte-identical state.
+//! * The other client sees locally completed changes as if they had been sent at once.
+//! * A local change has the result that its client reported, or is refused together with all later changes.
 
 use super::model::{Model, ModelOutcome};
 use super::*;
@@ -30,19 +29,19 @@ enum Step {
         who: usize,
         back: usize,
     },
-    /// Sends a frame before the one that comes before it.
+    /// Sends a request that skips a sequence number.
     Ahead {
         who: usize,
     },
-    /// The player sees the pushes that have arrived.
+    /// The client processes the notifications that have arrived.
     See {
         who: usize,
     },
-    /// They are lost instead.
+    /// The notifications that have arrived are lost.
     Lose {
         who: usize,
     },
-    /// What has been seen is confirmed.
+    /// The client confirms the notifications that it has processed.
     Confirm {
         who: usize,
     },
@@ -50,14 +49,14 @@ enum Step {
         ms: u64,
     },
     Restart,
-    /// The player answers something itself, if it can.
+    /// The client completes a change locally, if it can.
     Local {
         who: usize,
         choice: OpChoice,
     },
 }
 
-/// Random choices, from which an operation on what there is can be made.
+/// Random values that select an operation on the existing inodes.
 #[derive(Clone, Debug)]
 pub struct OpChoice {
     what: u8,
@@ -150,7 +149,7 @@ impl OpChoice {
     }
 }
 
-/// What a player sent, and when in log time.
+/// A request that a client has sent, with the log time of sending.
 struct Sent {
     record: Bytes,
     op: Op,
@@ -158,13 +157,13 @@ struct Sent {
     has_reply: bool,
 }
 
-/// What a player has answered itself and not sent.
+/// A change that a client has completed locally and not sent yet.
 struct LocalChange {
     op: Op,
     result: Result<ModelOutcome, Refusal>,
 }
 
-/// A change that waits in the machine.
+/// A request in the machine's queue.
 struct QueuedChange {
     who: usize,
     number: u64,
@@ -174,22 +173,22 @@ struct QueuedChange {
 
 struct ModelClient {
     client: Client,
-    /// What it may answer for itself.
+    /// The delegations that the client believes it holds.
     delegated: BTreeSet<Promise>,
     unsent: Vec<LocalChange>,
-    /// What it has answered itself was not taken: nothing of it is any more.
+    /// A local change was refused, so the server refuses all further operations.
     is_fenced: bool,
-    /// Numbers for what it makes itself.
+    /// Inode numbers for local creates.
     inodes: Vec<Ino>,
     sent: Vec<Sent>,
     arrived: Vec<(PushNo, PushBody)>,
     seen: u64,
     to_confirm: Vec<PushNo>,
-    /// Attributes, under what covers them.
+    /// Cached attributes, each with its lease and the position of its reply.
     attrs: BTreeMap<Ino, (Attr, Promise, Position)>,
     names: BTreeMap<(Ino, Name), (Option<Ino>, Position)>,
     invalidated: BTreeMap<Promise, Position>,
-    /// Answers from before this are not cached.
+    /// Replies from before this position are not cached.
     not_before: Position,
     lease_end: LogTime,
 }
@@ -201,12 +200,12 @@ impl ModelClient {
         self.not_before = self.not_before.max(at);
     }
 
-    /// Whether a change of its own is on its way.
+    /// Whether one of the client's changes is in flight.
     fn is_changing(&self) -> bool {
         self.sent.iter().any(|sent| !sent.has_reply && sent.op.is_change())
     }
 
-    /// All pushes up to this one count as seen, since nothing is cached any more.
+    /// Drops the whole cache, so that all notifications up to `to` count as processed.
     fn catch_up(&mut self, to: u64, at: Position) {
         self.forget_all(at);
         self.delegated.clear();
@@ -231,7 +230,7 @@ impl ModelClient {
         }
     }
 
-    /// Caches what an answer shows, as far as it is promised.
+    /// Caches the parts of a reply that its leases cover.
     fn cache_reply(&mut self, op: &Op, reply: &Answer) {
         let fresh = |lease: &Promise| {
             reply.granted.contains(lease)
@@ -294,14 +293,14 @@ struct Scenario {
     world: World,
     model: Model,
     mounts: Vec<ModelClient>,
-    /// By player, number and offset of the record that was executed.
+    /// The expected replies, by client, request number and offset of the executed record.
     expected: BTreeMap<(usize, u64, u64), Result<ModelOutcome, Refusal>>,
-    /// What waits, by its order; and how what has waited must have ended.
+    /// The queued requests, by queue number. `outcomes` has their expected results once they have run.
     waits: BTreeMap<u64, QueuedChange>,
     outcomes: BTreeMap<(usize, u64), Result<ModelOutcome, Refusal>>,
 }
 
-/// Inodes that a player may make itself.
+/// The inode numbers that each client gets for local creates.
 const OWN_INODES: u32 = 64;
 
 impl Scenario {
@@ -376,8 +375,8 @@ impl Scenario {
         }
     }
 
-    /// Answers for what it is delegated, as a mount would: what it is about is all its own, and it is not waiting for
-    /// an answer about it.
+    /// Completes a change locally as a mount would: only with all delegations that it needs, and with no request in
+    /// flight.
     fn complete_locally(&mut self, who: usize, choice: &OpChoice) {
         let now = self.world.machine.log_time();
         let mount = &self.mounts[who];
@@ -392,7 +391,7 @@ impl Scenario {
         let mut model = self.with_unsent(who);
         let (mut op, payload) = choice.op(&model.inodes(true), &model.inodes(false));
         let is_own = |dir: &Ino| mount.delegated.contains(&Promise::Dir(*dir));
-        // It knows what stands there by having been shown it, for which it was asked back from whoever was at work there.
+        // A real mount knows an inode only from a reply, which would have recalled other sessions' delegations of it.
         let id = mount.client.id;
         let is_left =
             |lease: Promise| self.world.machine.clients.sessions.delegated().holder(&lease).is_none_or(|of| of == id);
@@ -413,7 +412,7 @@ impl Scenario {
                     is_own(dir) && model.named(*dir, name).is_none_or(|ino| is_own_file(&ino))
                 }
                 Op::Upload(Upload::Rename { from_dir, from, to_dir, to, .. }) => {
-                    // Of directories that are moved elsewhere or replaced more is looked at.
+                    // Moving or replacing a directory reads more than the two parents.
                     let is_file = |ino: &Ino| model.covering_lease(*ino) != Promise::Dir(*ino);
                     let fits = |dir: &Ino, name, dirs: bool| {
                         model.named(*dir, name).is_none_or(|ino| is_own_file(&ino) && (dirs || is_file(&ino)))
@@ -433,7 +432,7 @@ impl Scenario {
         }
         let result = model.execute(&op, 0);
         let mount = &mut self.mounts[who];
-        // Where it will stand is not known, and it is newer than all that is known here.
+        // The change has no position yet, and is newer than everything in the cache.
         mount.attrs.clear();
         mount.names.clear();
         if let (Op::Upload(Upload::Create { new, .. }), Ok(ModelOutcome::Entry(_))) = (&op, &result)
@@ -441,13 +440,13 @@ impl Scenario {
         {
             mount.delegated.extend(new.ino.map(Promise::Dir));
         }
-        // What is refused is not sent.
+        // A change that fails locally is not sent.
         if result.is_ok() {
             mount.unsent.push(LocalChange { op, result });
         }
     }
 
-    /// What this player sees: what has been executed, and what it has answered itself.
+    /// The filesystem as this client sees it: the executed changes, then its unsent local changes.
     fn with_unsent(&self, who: usize) -> Model {
         let mut model = self.model.clone();
         for unsent in &self.mounts[who].unsent {
@@ -456,11 +455,11 @@ impl Scenario {
         model
     }
 
-    /// Sends what the player has answered itself.
+    /// Sends the client's locally completed changes.
     fn send_unsent(&mut self, who: usize) {
         let mut is_revoked = false;
         let unsent = std::mem::take(&mut self.mounts[who].unsent);
-        // All in one record, or each in its own.
+        // Send the changes either in one record or in one record each.
         let together = if self.offset().is_multiple_of(2) { unsent.len().max(1) } else { 1 };
         for unsent in unsent.chunks(together) {
             let (offset, at) = (self.offset(), self.world.machine.log_time());
@@ -496,7 +495,7 @@ impl Scenario {
         }
     }
 
-    /// A record has been applied that may have let others go on, or wait.
+    /// Applies to the model the queued requests that the last record has resumed.
     fn resume_queued(&mut self) {
         let gone: Vec<u64> = self
             .waits
@@ -514,7 +513,8 @@ impl Scenario {
         }
     }
 
-    /// Executes something for a player. For others it must be as if what they have answered themselves had been sent.
+    /// Executes an operation on the model. The result must be the same with the other client's unsent changes applied
+    /// first.
     fn execute(&mut self, who: usize, op: &Op, offset: u64) -> Result<ModelOutcome, Refusal> {
         let seen_by = |mount: &(usize, &ModelClient)| {
             mount.0 != who
@@ -534,7 +534,7 @@ impl Scenario {
         result
     }
 
-    /// A request has been applied: it has been executed, or waits, or has waited for a moment.
+    /// Records the expected reply to a request that was executed, queued, or queued and resumed at once.
     fn applied(&mut self, who: usize, number: u64, op: &Op, offset: u64, effects: &[Effect]) {
         let id = self.mounts[who].client.id;
         let received = replies(effects, id).into_iter().find(|(of, _)| of.0 == number).map(|(_, reply)| reply);
@@ -551,7 +551,7 @@ impl Scenario {
                 self.outcomes.entry((who, number)).or_insert(result);
                 Ok(ModelOutcome::Other)
             }
-            // It comes again, and what was sent since would show.
+            // A resent read would show the client's later changes.
             _ if matches!(op, Op::View(_)) && number < self.mounts[who].client.number => Err(Refusal::Again),
             _ if self.mounts[who].is_fenced && !matches!(op, Op::Session(_)) => Err(Refusal::NotDelegated),
             _ => self.execute(who, op, offset),
@@ -568,8 +568,7 @@ impl Scenario {
         self.send_unsent(who);
         let (offset, at) = (self.offset(), self.world.machine.log_time());
         let mount = &mut self.mounts[who];
-        // An own change is learnt from its answer; and what has once lapsed is not
-        // promised again by speaking again.
+        // The client learns the effect of its own change from the reply. A new request does not revive expired leases.
         if op.is_change() || at >= mount.lease_end {
             mount.forget_all(Position { epoch: Epoch(1), partition: PARTITION, offset, index: 0 });
         }
@@ -602,7 +601,7 @@ impl Scenario {
         self.take(effects);
     }
 
-    /// What leaves the machine reaches the players.
+    /// Delivers replies and notifications to the clients.
     fn take(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             let who_is = |id: SessionId| self.mounts.iter().position(|mount| mount.client.id == id).expect("a player");
@@ -623,7 +622,7 @@ impl Scenario {
         }
     }
 
-    /// A request that waited has ended.
+    /// Checks the result of a queued request.
     fn ended(&mut self, who: usize, number: u64, at: Position, result: &Result<Outcome, Refusal>) {
         let expected = &self.outcomes[&(who, number)];
         assert_eq!(&result.as_ref().map(ModelOutcome::of).map_err(|refusal| *refusal), expected);
@@ -632,7 +631,7 @@ impl Scenario {
         self.mounts[who].sent[number as usize - 1].has_reply = true;
     }
 
-    /// An answer leaves: nobody else may still rely on something else.
+    /// Asserts that no other client's valid cache contradicts this reply.
     fn assert_coherent(&self, who: usize, number: u64, reply: &Answer) -> Op {
         let now = self.world.machine.log_time();
         let op = self.mounts[who].sent.get(number as usize - 1).map(|sent| sent.op.clone());
@@ -656,14 +655,14 @@ impl Scenario {
         if reply.pushed.0 > mount.seen {
             mount.catch_up(reply.pushed.0, reply.at);
         }
-        // What an own change that is on its way may concern is not answered for from what is known.
+        // Cache nothing while a change in flight could outdate it.
         if let Some(op) = op.filter(|_| !mount.is_changing()) {
             mount.cache_reply(&op, reply);
         }
     }
 
     fn pass(&mut self, ms: u64) {
-        // Each tick may let somebody go on.
+        // Each tick may resume a queued request.
         for from in (0..ms).step_by(500) {
             let effects = self.world.pass_ms((ms - from).min(500));
             self.resume_queued();
@@ -671,7 +670,7 @@ impl Scenario {
         }
     }
 
-    /// Lets everything come to rest, and checks what must then be true.
+    /// Lets all leases expire, and checks the final state.
     fn finish(mut self) {
         self.pass(11_000);
         for mount in &self.mounts {
@@ -683,7 +682,7 @@ impl Scenario {
 }
 
 impl ModelClient {
-    /// Another player is shown this, so nothing older may still be believed here.
+    /// Asserts that this client caches nothing older than a reply to the other client shows.
     fn assert_not_stale(&self, op: &Op, reply: &Answer) {
         for attr in shown_attrs(reply) {
             if let Some((cached, cover, at)) = self.attrs.get(&attr.ino) {

@@ -61,7 +61,7 @@ impl Scene {
         response.expect("a response")
     }
 
-    /// Also sets a mark.
+    /// Sets a mark, and returns the size of history.
     fn history_bytes(&mut self) -> u64 {
         self.response(Extension::History(HistoryRequest::Resolve(When::Now)));
         match self.response(Extension::History(HistoryRequest::Usage)) {
@@ -126,7 +126,7 @@ fn the_measured_cost_includes_old_versions_that_share_a_chunk_with_the_file() {
     scene.call(unlink(scene.sub, "file")).unwrap();
     scene.call(Op::Session(SessionOp::Release { inos: vec![scene.file] })).unwrap();
     let added = scene.history_bytes() - before;
-    // The rest is the name and its directory.
+    // The difference comes from the rows of the directory and its entry.
     assert!(added > 100_000 && added.abs_diff(cost.history_bytes) < 500, "{added}, {cost:?}");
 }
 

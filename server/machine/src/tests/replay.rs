@@ -1,14 +1,15 @@
-//! What is entered again in another session must not undo what others have done since.
+//! A replay must not undo the changes that other clients have made since.
 
 use super::*;
 
-/// A session with a file, its successor, another one, and what the first had heard of before that did anything.
+/// Returns the successor of a session that created a file, an unrelated session, the file, and the position of its
+/// creation.
 fn replaced_session() -> (World, Client, Client, Ino, Position) {
     let mut world = World::new();
     let mut first = world.open(1);
     let file = world.mkfile(&mut first, ROOT, "f");
     let seen = world.last_position();
-    // Its own changes since count for nothing, whichever session they came in.
+    // The client's own later changes are no conflict, in any of its sessions.
     world.call_with(&mut first, write(file, 0, 3, 3), b"own").expect("written");
     let ticket = world.ticket(2);
     let second = world.open_ticket(&ticket, &[first.id]);
@@ -49,7 +50,7 @@ fn a_replay_does_not_conflict_with_its_own_sessions() {
     world.assert_replayable();
 }
 
-/// Each sleep of a laptop is one.
+/// Each time a laptop sleeps, its mount needs a new session.
 #[test]
 fn a_full_lineage_keeps_the_newest_predecessor() {
     let (mut world, mut first, _, file, _) = replaced_session();
@@ -65,13 +66,13 @@ fn a_full_lineage_keeps_the_newest_predecessor() {
     world.replay(&mut third, seen, write(file, 3, 3, 3)).expect("nobody else has changed it");
 }
 
-/// As what the first session may have done.
+/// A replayed request that the first session may already have applied.
 fn possibly_applied_replay(world: &World, seen: Position, op: Op) -> Request {
     let done_in = Some(SessionId([1; 16]));
     Request { seen: Some(seen), done_in, ..Request::bare(Acked::default(), world.now(), op) }
 }
 
-/// What is sent after a power cut may meet what was done before it, but not what was done since.
+/// After a power cut, a replay can conflict with the client's changes from before the cut, but not with later changes.
 #[test]
 fn a_possibly_applied_change_may_follow_changes_of_later_sessions() {
     let (mut world, mut successor, _, _, seen) = replaced_session();
@@ -85,7 +86,7 @@ fn a_possibly_applied_change_may_follow_changes_of_later_sessions() {
     assert!(reply_of(&effects, &next).expect("answered at once").result.is_ok());
 }
 
-/// After a power cut a journal may lack that its changes were sent, and that others followed.
+/// After a power cut, the journal may not show that a change was sent and that further changes followed.
 #[test]
 fn a_possibly_applied_change_does_not_overwrite_later_changes_of_its_session() {
     let (mut world, mut successor, _, file, seen) = replaced_session();
@@ -121,17 +122,17 @@ fn a_replay_does_not_undo_another_clients_change() {
         assert_eq!(world.replay(&mut successor, seen, op.clone()), Err(Refusal::Overtaken), "{op:?}");
     }
     assert_eq!(world.getattr(&mut other, file), theirs);
-    // What only adds undoes nothing, and does not make it the session's own.
+    // An append overwrites nothing, and does not hide the other client's change from later replays.
     world.pass_ms(LEASE_MS);
     assert!(world.replay(&mut successor, seen, append(file)).is_ok());
     assert_eq!(world.replay(&mut successor, seen, truncate(file, 0)), Err(Refusal::Overtaken));
-    // With that known it is as good as any change.
+    // A change made after seeing the other client's write is no conflict.
     let known = world.last_position();
     assert!(world.replay(&mut successor, known, write(file, 0, 3, 3)).is_ok());
     world.assert_replayable();
 }
 
-/// The content is older than all of this, and the name stands for it since.
+/// The file's content predates the position that the mount had seen. Only its name is newer.
 #[test]
 fn a_replayed_unlink_spares_a_file_that_another_client_renamed_there() {
     let (mut world, mut successor, mut other, _, _) = replaced_session();
@@ -153,7 +154,7 @@ fn a_replayed_unlink_is_refused_after_a_refused_create() {
     assert_eq!(world.replay(&mut successor, seen, unlink(ROOT, "f")), Err(Refusal::NotWithoutEarlier));
     world.pass_ms(LEASE_MS);
     let later = world.last_position();
-    // So it is for whoever comes after it. What is removed later has nothing to do with that.
+    // The next successor inherits the refusal. A removal made after the refusal is unaffected.
     let ticket = world.ticket(4);
     let mut next = world.open_ticket(&ticket, &[successor.id]);
     assert_eq!(world.replay(&mut next, seen, unlink(ROOT, "f")), Err(Refusal::NotWithoutEarlier));
@@ -187,7 +188,7 @@ fn an_incomplete_replayed_file_replaces_no_file() {
     assert!(world.replay(&mut successor, seen, write(new, 0, 3, 4000)).is_err());
     world.replay(&mut successor, seen, chmod(new, 0o600)).expect("undoes nothing");
     assert_eq!(world.replay(&mut successor, seen, rename((ROOT, "new"), (ROOT, "f"))), Err(Refusal::NotWithoutEarlier));
-    // What is saved behind that has nothing to do with it, and under a free name nothing is lost.
+    // A later save is unaffected, and a rename to an unused name loses nothing.
     for op in [
         create(ROOT, "next", FileKind::File),
         rename((ROOT, "next"), (ROOT, "f")),
@@ -198,7 +199,7 @@ fn an_incomplete_replayed_file_replaces_no_file() {
     world.assert_replayable();
 }
 
-/// The log has lost its end, where a mount was given numbers; another one's create has come to stand there.
+/// A tail loss has dropped a mount's allocation of inode numbers, and another client's create has taken one of them.
 #[test]
 fn a_replay_does_not_touch_a_file_that_reuses_its_inode_number() {
     let mut world = World::new();
@@ -220,7 +221,7 @@ fn a_replay_does_not_touch_a_file_that_reuses_its_inode_number() {
     for op in [write(theirs, 0, 3, 3), append(theirs), chmod(theirs, 0o777), link(theirs, ROOT, "too")] {
         assert_eq!(world.replay(&mut successor, seen, op), Err(Refusal::Stale));
     }
-    // Its mount is killed before it has sent the rest.
+    // The mount is killed before it has replayed the rest.
     let ticket = world.ticket(4);
     let mut successor = world.open_ticket(&ticket, &[successor.id]);
     assert_eq!(world.replay(&mut successor, seen, write(theirs, 3, 3, 3)), Err(Refusal::Stale));

@@ -1,4 +1,4 @@
-//! Who may send which request to a share, and what revocations end.
+//! The role that each request to a share needs, and the effects of revocations.
 
 mod authors;
 mod device_actions;

@@ -29,7 +29,7 @@ fn a_server_is_registered_from_its_first_heartbeat_until_it_is_deregistered() {
     let first_ms = world.append_ms;
     assert_eq!(world.known().expect("registered").progressed_ms, first_ms);
 
-    // What is not told of again stays; nothing on disk is no progress.
+    // An omitted partition keeps its last report. Unchanged offsets do not count as progress.
     world.append_ms += 1000;
     world.server_record(heartbeat(false, vec![progress(0, 5, 1)]));
     let known = world.known().expect("registered");
@@ -60,7 +60,7 @@ fn a_server_is_registered_from_its_first_heartbeat_until_it_is_deregistered() {
     world.assert_replayable();
 }
 
-/// As where a log was made anew and trimmed to the very offset that comes next here.
+/// This happens if the log was recreated, and then trimmed to exactly this server's next offset.
 #[test]
 fn a_server_record_of_an_epoch_that_has_not_begun_stops_the_server() {
     let mut world = World::new();
@@ -83,7 +83,8 @@ fn an_epoch_from_another_state_stops_the_server() {
     assert_eq!((world.kv, world.machine.dump()), (rows, dump));
 }
 
-/// The last record of a lost end and the one that came to stand in its place have changed no row and told nobody anything.
+/// After a tail loss, two servers have applied different records at one offset. Neither record changed a row or had an
+/// effect.
 #[test]
 fn an_epoch_from_a_state_that_differs_in_memory_alone_stops_the_server() {
     let mut world = World::new();
@@ -100,8 +101,7 @@ fn an_epoch_from_a_state_that_differs_in_memory_alone_stops_the_server() {
     assert!(matches!(error, NotApplied::OtherState { .. }), "{error}");
 }
 
-/// The last record that was applied has been trimmed, so nothing shows whether the epoch began before it and stands here
-/// only because it was sent twice.
+/// The last applied record has been trimmed, so the `Epoch` record could be a duplicate of one in the trimmed part.
 #[test]
 fn a_new_epoch_on_an_unverified_log_stops_the_server() {
     let mut world = World::new();
@@ -119,14 +119,14 @@ fn a_new_epoch_on_an_unverified_log_stops_the_server() {
         world.sealed_server_record(record)
     };
     let record = epoch(&mut world, from);
-    // Nor where the server that begins it says that its log is whole: it may be the second one that begins there.
+    // An epoch that names no state is refused too: another epoch may have started in the trimmed part.
     let another = epoch(&mut world, None);
     for record in [&record, &another] {
         let error = { unproven() }.apply(&mut world.kv.clone(), 99, 0, record).expect_err("it must not go on");
         assert!(matches!(error, NotApplied::Unproven { .. }), "{error}");
     }
     { proven }.apply(&mut world.kv.clone(), 99, 0, &record).expect("it goes on");
-    // A server that has started by then, this one maybe, knows no more about it.
+    // The start of a new server run, possibly of this server, does not verify the log.
     let kv = &mut world.kv.clone();
     started.apply(kv, 99, 0, &incarnation).expect("a server that starts");
     let error = started.apply(kv, 100, 0, &another).expect_err("it must not go on");

@@ -24,7 +24,7 @@ fn numbers_are_admitted_in_order_and_once() {
     assert_eq!(world.call(&mut c, lookup(ROOT, "c")), Err(Refusal::NotFound));
 }
 
-/// It would show a change that its session still puts over what it was shown before it.
+/// The read would show a change that the client still applies on top of its earlier replies.
 #[test]
 fn a_resent_read_must_be_retried_after_a_later_change() {
     let mut world = World::new();
@@ -63,11 +63,11 @@ fn an_open_is_valid_once_and_in_time() {
     assert!(world.apply(&again).skipped.is_some());
 
     world.pass_ms(60_500);
-    // Expired, and remembered as such.
+    // The session has expired, and its id is still known.
     assert!(matches!(world.effects(&record)[..], [Effect::SessionEnded { .. }]));
     world.pass_ms(61_000);
     assert!(!world.machine.needs_ticks());
-    // Forgotten, but the ticket is too old by now.
+    // The id is forgotten, but the ticket has expired.
     assert!(matches!(world.effects(&record)[..], [Effect::SessionEnded { .. }]));
 }
 
@@ -119,14 +119,14 @@ fn a_successor_learns_what_was_applied() {
     let effects = world.send(&mut c, Op::Session(SessionOp::Renew));
     assert!(matches!(effects[..], [Effect::SessionEnded { .. }]));
 
-    // Another user's sessions are nobody's predecessors.
+    // A session cannot name another user's sessions as predecessors.
     let stranger = Ticket { user: UserName::new("mallory").unwrap(), ..world.ticket(3) };
     let record = world.sealed_open(&stranger, &[c.id, ticket.session]);
     let reply = replies(&world.effects(&record), stranger.session).remove(0).1;
     let Ok(Outcome::Opened { ended, .. }) = reply.result else { panic!() };
     assert!(ended.iter().all(|ended| !ended.known));
 
-    // Until forgotten, it can be asked again.
+    // The results stay available until the client sends `Forget`.
     let mut second = Client { id: ticket.session, number: 0, key: ticket.key.clone(), ..c.clone() };
     assert!(world.call(&mut second, Op::Session(SessionOp::Forget { ended: vec![c.id] })).is_ok());
     let third = world.ticket(4);
@@ -159,7 +159,7 @@ fn log_time_is_moved_by_ticks_within_bounds() {
     world.append_ms += 100;
     world.server_record(ServerRecord::Tick { elapsed_ms: 2_000, disk: DiskRoom::Enough });
     assert_eq!(world.machine.log_time(), start.plus_ms(2_600));
-    // A broker's clock set back stops time and no more.
+    // Setting the broker's clock back pauses log time, but does not reverse it.
     world.append_ms -= 10_000;
     world.server_record(ServerRecord::Tick { elapsed_ms: 2_000, disk: DiskRoom::Enough });
     assert_eq!(world.machine.log_time(), start.plus_ms(2_600));
@@ -201,13 +201,13 @@ fn an_epoch_ends_every_session() {
     assert!(world.call(&mut d, lookup(ROOT, "a")).is_ok());
     assert_eq!(world.machine.epoch(), Epoch(2));
 
-    // Inodes that were made after the state from which it began keep their numbers for themselves.
+    // The new epoch skips the inode numbers that lost records may have used.
     let after = world.mkfile(&mut d, ROOT, "b");
     assert!(after.0 - before.0 > 1 << 20, "{before:?} {after:?}");
     assert_eq!(world.mkfile(&mut d, ROOT, "c").0, after.0 + 1);
 }
 
-/// Nobody hears of an epoch at once: who has been promised to hear of changes relies on that for a lease.
+/// Clients do not learn of a new epoch at once, and rely on their leases until those expire.
 #[test]
 fn opens_wait_until_the_previous_epochs_leases_expire() {
     let mut world = World::new();
@@ -224,12 +224,12 @@ fn opens_wait_until_the_previous_epochs_leases_expire() {
     let in_time = world.pass_ms(500);
     assert_eq!(replies(&in_time, ticket.session).len(), 1);
     assert!(!replies(&world.effects(&open), ticket.session).is_empty(), "it is told again from here on");
-    // From then on it takes no longer than ever.
+    // After the grace period, sessions open without delay.
     world.open(3);
     world.assert_replayable();
 }
 
-/// What others have not confirmed when an epoch begins they never will.
+/// Invalidations that are unconfirmed at the start of an epoch will never be confirmed.
 #[test]
 fn a_new_epoch_drops_held_replies() {
     for ids in [[1, 2], [2, 1]] {
@@ -251,7 +251,7 @@ fn a_new_epoch_drops_held_replies() {
     }
 }
 
-/// The state may lack sessions, unless the log ends with its server.
+/// The state may lack recent sessions, unless the log is volatile and so stopped together with its server.
 #[test]
 fn only_a_volatile_log_that_had_no_sessions_begins_an_epoch_without_waiting() {
     for volatile in [false, true] {

@@ -49,7 +49,7 @@ fn an_inode_linked_in_two_directories_gets_its_own_lease() {
     assert_eq!((attr.nlink, attr.parent), (2, Some(ROOT)));
     let attr = world.entry(&mut c, link(ino, dir, "g"));
     assert_eq!((attr.nlink, attr.parent), (3, None));
-    // Which of its names is left is not looked for.
+    // The parent stays unknown, because the server does not search for the remaining name.
     for taken in ["f", "g"] {
         world.call(&mut c, unlink(ROOT, taken)).unwrap();
     }
@@ -98,7 +98,7 @@ fn content_in_the_state_goes_with_its_last_reference() {
     assert_eq!(contents(&world), 1);
     // Within a minute of one session, history keeps nothing.
     let effects = world.send(&mut c, truncate(ino, 0));
-    // It was never anywhere else.
+    // The chunk was only in a row, so no pack file has anything to free.
     assert!(!effects.iter().any(|effect| matches!(effect, Effect::Unreferenced { .. })));
     assert_eq!(contents(&world), 0);
 
@@ -153,7 +153,7 @@ fn a_write_may_use_only_own_or_referenced_chunks() {
     let confirmed = world.send(&mut a, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1)] }));
     assert_eq!(entry(reply_of(&confirmed, &b).unwrap().result).size, 18);
 
-    // Whoever replaces a session may quote what it uploaded.
+    // A successor may reference its predecessor's uploads.
     world.send(&mut b, Op::Session(SessionOp::Close));
     let ticket = world.ticket(3);
     let mut successor = world.open_ticket(&ticket, &[a.id]);
@@ -253,7 +253,7 @@ fn a_write_back_keeps_the_time_of_its_system_call() {
     assert_eq!(write_at(written), written);
     // The next part of the same system call.
     assert_eq!(write_at(written), written);
-    // Another client has changed the file since: the time still moves, and not back.
+    // A write with an older timestamp still moves mtime forward.
     assert_eq!(write_at(made), Time { secs: made.secs + 1, nanos: 0 });
 }
 
@@ -315,7 +315,7 @@ fn a_merge_replaces_exactly_the_named_extents_without_invalidation() {
         let of = Upload::digest(read[of].iter().map(|extent| (extent.chunk, extent.chunk_from, extent.len)));
         Op::Upload(Upload::Merge { ino, piece, of })
     };
-    // Other content, parts of extents, a hole, and what is behind the end.
+    // These merges name other content, parts of extents, a hole, and a range beyond the end.
     for wrong in [merge(0, 20, 1..3), merge(5, 15, 0..2), merge(0, 15, 0..2), merge(20, 30, 2..4), merge(50, 5, 0..0)] {
         assert_eq!(world.call_with(&mut other, wrong, b"all"), Err(Refusal::Overtaken));
     }

@@ -1,4 +1,4 @@
-//! Users, their credentials, and the slowing of guesses.
+//! Users, their credentials and login throttling.
 
 use super::super::effect::Verdict;
 use super::*;
@@ -104,8 +104,8 @@ fn a_password_reset_ends_sessions_when_it_is_delivered() {
     world.server_record(ServerRecord::Landed { decision });
     assert!(world.machine.deliveries(&mut world.kv).is_empty());
 
-    // A ticket of a login before it is void, however late its log time; one of a login
-    // with the new password is good in the same moment, and a late repeat changes nothing.
+    // A ticket from before the reset is invalid, whatever its log time. A ticket for the new password is valid at once,
+    // and a duplicate delivery changes nothing.
     let old = Ticket { session: SessionId([2; 16]), issued: LogTime(1_000_000), user_seen: seen, ..ticket.clone() };
     let sealed = world.sealed_open(&old, &[]);
     assert!(matches!(world.effects(&sealed)[..], [Effect::SessionEnded { .. }]));
@@ -130,7 +130,7 @@ fn a_login_after_a_removal_survives_its_late_delivery() {
     let user_seen = world.seen("a");
     assert!(user_seen > decision);
 
-    // The removal lands late, after a login of the user of that name that came after it.
+    // The removal is delivered late, after a new user with the same name has logged in.
     let after = Ticket { user, user_seen, ..world.ticket(2) };
     let mut c = world.open_ticket(&after, &[]);
     let effects = world.server_record(record);
@@ -143,7 +143,7 @@ fn a_login_after_a_removal_survives_its_late_delivery() {
     world.assert_replayable();
 }
 
-/// Partition 0 has lost that a user was added, and that another one's password was changed. Their partitions have not.
+/// Partition 0 has lost one user's creation and another user's password change, but their partitions have applied both.
 #[test]
 fn an_epoch_gives_no_namespace_twice_and_locks_nobody_out() {
     let mut world = World::new();

@@ -1,4 +1,4 @@
-//! Views: listings page by page, attributes, content maps.
+//! Metadata reads: paged listings, attributes and extent maps.
 
 use super::*;
 use proto::message::Cursor;
@@ -48,7 +48,7 @@ fn a_listing_fits_in_one_record() {
     assert!(rmp_serde::to_vec_named(&reply).unwrap().len() < 700_000);
     let Ok(Outcome::Listing(Listing { entries, end: false, .. })) = reply.result else { panic!() };
     assert!(entries.len() > 800, "{}", entries.len());
-    // So do many: of these the first has all the room.
+    // A walk fits in a record too. Only its first listing may be incomplete.
     let empty = entries[0].attr.ino;
     let listings = walk(&mut world, &mut c, &[empty, ROOT, empty], 1000);
     assert_eq!(listings.iter().map(|listing| listing.dir.ino).collect::<Vec<_>>(), [empty]);
@@ -142,7 +142,7 @@ fn a_walk_is_depth_first_and_matches_readdir() {
     world.mkfile(&mut c, inside[1], "f");
     let file = world.mkfile(&mut c, ROOT, "f");
 
-    // What is no directory of this namespace, or not there, is left out.
+    // The walk skips files, missing inodes and directories of other namespaces.
     let others = [file, Ino::new(NAMESPACE, 99), Ino::root(NamespaceId(5))];
     let listings = walk(&mut world, &mut c, &[&others[..], &tops].concat(), u32::MAX);
     let order: Vec<Ino> = listings.iter().map(|listing| listing.dir.ino).collect();
@@ -178,7 +178,7 @@ fn a_walk_stops_at_its_limit_and_can_continue() {
         replies += 1;
     }
     assert_eq!(replies, 3);
-    // Whatever has been begun comes whole.
+    // A listing that has started is completed, even beyond the limit.
     let listings = walk(&mut world, &mut c, &[ROOT], 5);
     assert!(listings.len() == 1 && listings[0].end && listings[0].entries.len() == 10);
     assert_eq!(walk(&mut world, &mut c, &[], 5), []);

@@ -1,4 +1,4 @@
-//! Flushes, time slices and views without a recall.
+//! Flushes, time slices and reads without a recall.
 
 use super::*;
 use proto::message::{Burst, Extension};

@@ -11,7 +11,7 @@ fn unlock(ino: Ino) -> Op {
     Op::Lock(LockOp::Unlock { ino, owner: LockOwner { id: 1, kind: LockKind::Process }, range: LockRange::WHOLE })
 }
 
-/// Whether a session is delegated a file's content when it looks at that.
+/// Reads a file's extent map, and returns whether that delegates its content.
 fn has_content(world: &mut World, client: &mut Client, ino: Ino) -> bool {
     let looks = Op::View(View::Extents { ino, from: 0, limit: 10 });
     world.reply(client, looks).delegated.contains(&Promise::Content(ino))
@@ -26,7 +26,7 @@ fn a_lock_request_waits_for_the_recall_and_then_for_the_lock() {
         world.expect_queued(&mut b, op);
         b.number
     });
-    // It has answered for more before it hears.
+    // The holder completes more lock operations before the recall arrives.
     assert_eq!(world.local(&mut a, unlock(file)), Ok(Outcome::Done));
     assert!(matches!(world.local(&mut a, try_lock(file)), Ok(Outcome::Locked(_))));
     let effects = world.send(&mut a, confirm(1));

@@ -1,10 +1,11 @@
-//! What is entered again and meets what others are delegated: its programs have gone on, and rely on its order.
+//! Replays that meet other sessions' delegations. Their programs have already continued, and rely on the order of
+//! changes.
 
 use super::waiting::directory_and_content_apart;
 use super::*;
 
 impl World {
-    /// The same for what is entered again.
+    /// Sends a replayed change that must be queued.
     fn expect_queued_replay(&mut self, client: &mut Client, seen: Position, op: Op) {
         let effects = self.send_replay(client, seen, op, &[]);
         assert_eq!(reply_of(&effects, client).expect("told").result, Ok(Outcome::Waiting));
@@ -20,7 +21,7 @@ fn are_done(effects: &[Effect], client: &Client) -> Vec<bool> {
     outcomes(effects, client).iter().map(|(_, result)| result.is_ok()).collect()
 }
 
-/// Others have only looked while `rm -r` was not heard.
+/// `rm -r` ran offline, while another client only read the tree.
 #[test]
 fn replayed_removals_keep_their_order_across_a_recall() {
     let mut world = World::new();
@@ -52,14 +53,14 @@ fn later_requests_queue_behind_a_queued_replay() {
     world.expect_queued_replay(&mut b, seen, link(file, own, "g"));
     world.expect_queued(&mut b, lookup(own, "g"));
     world.expect_queued(&mut b, create(ROOT, "later", FileKind::File));
-    // Whoever gives up in between lets nobody through.
+    // Cancelling a request in the middle unblocks none of the later requests.
     let cancel = Op::Session(SessionOp::Cancel { number: RequestNo(b.number - 2) });
     assert_eq!(are_done(&world.send(&mut b, cancel), &b), [false]);
     assert_eq!(are_done(&world.send(&mut a, confirm(1)), &b), [true, false, true], "the view is asked again");
     world.assert_sound();
 }
 
-/// Two programs would else both have made one name.
+/// Otherwise two programs would both have created the same name successfully.
 #[test]
 fn inherited_delegations_last_while_a_replay_is_queued() {
     let mut world = World::new();
@@ -103,7 +104,7 @@ fn two_successors_do_not_wait_for_each_other() {
     world.assert_sound();
 }
 
-/// It may be silent, and answers for nothing but locks.
+/// The holder may be silent, and can complete only locks locally.
 #[test]
 fn a_replay_does_not_wait_for_a_content_only_delegation() {
     let (mut world, a, ..) = directory_and_content_apart();

@@ -1,4 +1,4 @@
-//! Whoever waits for what another session is delegated: in which order they go on, how they end, and what is kept.
+//! Requests that wait for a recall: their order, their results and the queue's limits.
 
 use super::*;
 use crate::limits::{Limits, limits, set_limits};
@@ -11,19 +11,19 @@ fn changes_of_one_session_to_one_inode_stay_in_order() {
     let own = world.mkdir(&mut b, ROOT, "own");
     let file = world.mkfile(&mut b, own, "f");
     world.send(&mut b, link(file, two, "f"));
-    // Only what is in two is somebody else's; b has all the rest.
+    // The leases of `b` expire, and `a` gets the delegations of `one` and `two`.
     world.pass_ms(10_000);
     for dir in [one, two] {
         assert_eq!(world.reply(&mut a, lookup(dir, "x")).delegated, [Promise::Dir(dir)]);
     }
     world.expect_queued(&mut b, link(file, one, "g"));
     let first = b.number;
-    // It has to do with nothing delegated, but with what the one before is about.
+    // The chmod touches no delegation, but names the same inode as the queued link.
     let effects = world.expect_queued(&mut b, chmod(file, 0o600));
     assert_eq!(recalls(&effects, &a), []);
-    // The same of another inode does not wait.
+    // A change to another inode does not wait.
     assert!(world.call(&mut b, create(own, "h", FileKind::File)).is_ok());
-    // Another place, asked back later and given back earlier.
+    // A second directory is recalled later, but returned first.
     world.expect_queued(&mut b, create(two, "h", FileKind::File));
     let third = b.number;
     let effects = world.send(&mut a, confirm(2));
@@ -49,7 +49,7 @@ fn a_resumed_request_can_wait_for_another_delegation() {
 
     let effects = world.expect_queued(&mut b, link(file, one, "g"));
     assert_eq!(recalls(&effects, &a), [(1, vec![Promise::Dir(one)])]);
-    // It has not been looked at yet.
+    // The second link queues behind the first without running, so it recalls nothing yet.
     let effects = world.expect_queued(&mut b, link(file, two, "g"));
     assert_eq!(recalls(&effects, &c), []);
     let effects = world.send(&mut a, confirm(1));
@@ -75,7 +75,7 @@ fn many_ready_requests_resume_over_several_transactions() {
     world.assert_sound();
 }
 
-/// From far away.
+/// The reader has a long round trip.
 #[test]
 fn a_directory_stays_undelegated_for_a_slow_retry() {
     let (mut world, mut a, mut b, _, dir) = delegated_root();
@@ -97,7 +97,7 @@ fn an_awaited_directory_is_not_delegated() {
     let effects = world.send(&mut a, confirm(1));
     assert_eq!(outcomes(&effects, &b).len(), 1, "the view");
     world.pass_ms(1_000);
-    // The rename waits for the root alone by now; but it has to do with this too.
+    // Only the root still blocks the rename, but it needs `dir` too.
     let reply = world.reply(&mut c, lookup(dir, "nothing"));
     assert_eq!((reply.granted, reply.delegated), (vec![Promise::Dir(dir)], vec![]));
     let effects = world.send(&mut a, confirm(2));
@@ -136,7 +136,7 @@ fn a_successor_learns_which_queued_changes_were_executed() {
     world.expect_queued(&mut b, create(dir, "g", FileKind::File));
     world.expect_queued(&mut b, Op::View(View::Getattr { ino: dir }));
     let (done, undone) = (b.number - 2, b.number - 1);
-    // The first has been executed, and its session has not heard of it; the second goes with the session.
+    // The first change runs, but its result stays unconfirmed. The second is dropped with the session.
     world.send(&mut a, confirm(1));
     let ticket = world.ticket(3);
     let record = world.sealed_open(&ticket, &[b.id]);
@@ -195,7 +195,7 @@ fn the_size_of_queued_changes_is_bounded() {
             result => break assert_eq!(result, Err(Refusal::NotDelegated)),
         }
     }
-    // A smaller one does not overtake it.
+    // A smaller write does not overtake the refused write.
     let smaller = world.send_with(&mut b, write(file, 0, 3, 3), b"abc");
     assert_eq!(reply_of(&smaller, &b).expect("answered").result, Err(Refusal::NotDelegated));
     assert!(waiting > 100 && world.machine.clients.queue.waits().bytes <= 64 << 20, "{waiting}");
@@ -215,7 +215,7 @@ fn a_long_queue_does_not_slow_unrelated_changes() {
     for _ in 0..500 {
         assert_eq!(send_request(file), Ok(Outcome::Waiting));
     }
-    // To look for its inodes in all that waits would take most of a second for each of these.
+    // Without an index, searching the queue would take most of a second for each of these requests.
     let absent = Ino::new(NAMESPACE, 999);
     for _ in 0..50 {
         assert_eq!(send_request(absent), Ok(Outcome::Each(vec![Err(Refusal::Stale); 1 + Request::MAX_THEN])));
@@ -254,7 +254,7 @@ fn a_walk_waits_for_nobody() {
     assert!(world.delegated_to(&a).contains(&DIR_ROOT), "which is not asked for it");
     world.send(&mut a, Op::Session(SessionOp::Close));
     assert_eq!(listed(&mut world, &mut b), all);
-    // A change of what another has been promised, and has not confirmed.
+    // `c` changes a directory, and its lease holder `b` has not confirmed the invalidation.
     let mut c = world.open(2);
     world.send(&mut c, create(dir, "new", FileKind::File));
     assert_eq!(listed(&mut world, &mut c), busy);
@@ -263,7 +263,7 @@ fn a_walk_waits_for_nobody() {
     world.assert_sound();
 }
 
-/// The copy may turn out to be impossible.
+/// The earlier change may be the file's copy, and may be refused.
 #[test]
 fn a_replayed_removal_waits_for_all_earlier_changes() {
     let mut world = World::new();
@@ -277,7 +277,7 @@ fn a_replayed_removal_waits_for_all_earlier_changes() {
         let effects = world.send_replay(&mut b, seen, op, &[]);
         assert_eq!(reply_of(&effects, &b).expect("told").result, Ok(Outcome::Waiting));
     }
-    // It is as good as gone.
+    // A lookup waits too, because the client considers the file deleted.
     world.expect_queued(&mut b, lookup(own, "f"));
     world.restart();
     assert!(world.local(&mut a, create(theirs, "f", FileKind::File)).is_ok());
@@ -287,7 +287,7 @@ fn a_replayed_removal_waits_for_all_earlier_changes() {
     world.assert_sound();
 }
 
-/// One session is delegated the root, and another one still the content of a file there.
+/// One session holds the root's delegation, and another still holds the content delegation of a file in it.
 pub(super) fn directory_and_content_apart() -> (World, Client, Client, Ino) {
     let mut world = World::new();
     let (mut a, mut b) = (world.open(DELEGABLE), world.open(DELEGABLE + 1));
@@ -301,7 +301,8 @@ pub(super) fn directory_and_content_apart() -> (World, Client, Client, Ino) {
     (world, a, b, file)
 }
 
-/// An editor saves while the mount that has read the file last is silent. If that waited, the directory would be given back before it.
+/// An editor saves while the mount that last read the file is silent. If the rename were queued, the directory would be
+/// returned before it ran.
 #[test]
 fn a_local_rename_does_not_wait_for_a_content_delegation() {
     let (mut world, mut a, _, file) = directory_and_content_apart();
@@ -330,7 +331,7 @@ fn a_local_change_runs_at_once_and_recalls_a_content_delegation() {
         let (recall, leases) = recalls(&effects, &b).remove(0);
         assert!(leases.contains(&Promise::Content(file)));
         audit(&world);
-        // It may have answered that before it heard.
+        // `b` may have granted this lock locally before the recall arrived.
         let locked = world.send_local(&mut b, try_lock(file));
         let effects = [locked, world.send(&mut b, confirm(recall))].concat();
         assert!(replies(&effects, b.id).iter().all(|(_, reply)| reply.result.is_ok()), "{effects:?}");

@@ -1,4 +1,4 @@
-//! What an expired session leaves for its successor.
+//! The locks and unlinked files that an expired session leaves to its successor.
 
 use super::*;
 use crate::AccountRecord;

@@ -1,4 +1,4 @@
-//! What abandoned and refused uploads leave behind.
+//! The cleanup of abandoned and refused uploads.
 
 use super::*;
 use crate::tests::history::{chunk, write_reference};

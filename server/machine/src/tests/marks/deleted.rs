@@ -1,4 +1,4 @@
-//! Deleted files in machine version 3: purging single ones, and listing past very many.
+//! Deleted files in machine version 3: purging single files, and listing a directory with very many former names.
 
 use super::*;
 use crate::kv::Kv;
@@ -16,7 +16,7 @@ fn a_purged_file_leaves_every_mark_under_all_its_names() {
     let (other, secret) = (user.file("other", 4), user.file("draft", 4));
     let mut marks = Vec::new();
     for round in 0..3 {
-        // With this many extents, the emptied file continues under another number.
+        // With this many extents, the truncated file gets a new content id.
         user.change(truncate(secret, 0));
         (0..12).for_each(|part| user.change(write(secret, 4 * part, 4, 4)));
         user.change(chmod(other, 0o600 + round));

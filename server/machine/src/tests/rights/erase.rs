@@ -1,4 +1,4 @@
-//! What is freed after a user's removal, and what stays.
+//! The erasure of a removed user's home and shares.
 
 use super::*;
 use crate::check::{StateReport, check};

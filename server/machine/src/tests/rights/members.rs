@@ -1,4 +1,4 @@
-//! Who may leave a share, and what disabling a user ends.
+//! Leaving a share, and disabling a user.
 
 use super::*;
 use crate::{StatusRequest, is_disabled};

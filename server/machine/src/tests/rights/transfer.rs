@@ -1,4 +1,4 @@
-//! Who may transfer a share, what moves with it, and what an administrator's deletion frees.
+//! The transfer of a share with its usage and history, and its deletion by an administrator.
 
 use super::*;
 use crate::{Caller, HistoryLimit, Mirror, PolicyChange, ShareRecord, deleted_share, is_referenced};
