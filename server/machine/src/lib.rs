@@ -1,8 +1,24 @@
-//! The deterministic state machine over one partition of the request log.
+//! The deterministic state machine of kfs-server. It applies one partition of the request log, and returns the replies,
+//! notifications and other [effects](effect) that the server must carry out.
 //!
-//! Equal records give equal states, replies and notifications on every server. The machine uses no clock, I/O,
-//! randomness or hash map. Large state lives in rows ([`kv`]). The rest belongs to the components of [`Machine`], and
-//! each checkpoint stores it. `README.md` lists the components; `apply/request.rs` shows the path of a request.
+//! Large state lives in key-value rows ([`kv`]). The rest belongs to the components of [`Machine`], and each checkpoint
+//! stores it as a *dump*. `../README.md` lists the components.
+//!
+//! # Invariants
+//!
+//! * Equal records give equal states and effects on every server. The machine uses no clock, I/O, randomness or hash
+//!   map.
+//! * A session's requests are admitted in order, and a resent change takes effect once.
+//! * No reply shows a change while another session can still rely on a lease that the change invalidates.
+//! * Rows, dumps and state hashes of a released machine version never change. New behaviour needs a [`Feature`].
+//!   Variant names and the order of fields are stored. Field names are stored in server records and in the dump parts
+//!   of versions 2 and 3.
+//!
+//! # Files to read first
+//!
+//! * `src/apply/request.rs`: the path of a request, from its frame to its reply.
+//! * `src/rows/transaction.rs`: the state that one frame reads and produces.
+//! * `src/sessions/leases.rs`: how client caches stay coherent.
 
 pub mod check;
 pub mod effect;
@@ -66,7 +82,7 @@ use sessions::UnseenFiles;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// One partition's machine. Its rows are given to each call.
+/// The state machine of one partition. The caller owns the rows and passes them to each call.
 pub struct Machine {
     cluster: Cluster,
     retention: Retention,
@@ -77,20 +93,20 @@ pub struct Machine {
     clients: Clients,
     partition: u32,
     secrets: Arc<ClusterKey>,
-    /// Whose packs hold the content that the state refers to, where a server runs it.
+    /// The server that runs this machine and stores its pack files, if any.
     server: Option<ServerId>,
-    /// Extents are still to be taken out of files that have ended.
+    /// Whether deleted or truncated files still have extents to free.
     has_orphans: bool,
-    /// The uploads that have been quoted since this program began stand before this.
+    /// See [`Machine::quoted`].
     referenced_before: (Epoch, u64),
     notices: Vec<Notice>,
 }
 
-/// A machine's in-memory part at one moment. Taking it costs little, since what is
-/// large is shared until it changes; encoding it may take as long as it likes.
+/// A copy-on-write copy of the machine's in-memory state. It is cheap to take, and can be encoded later without
+/// blocking the machine.
 pub struct Image(MemoryState);
 
-/// A dump that cannot be read back.
+/// A checkpoint's in-memory state could not be decoded.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "cannot read the checkpoint of partition {partition}: {reason}; restore a snapshot, or run the kfs-server \
@@ -102,27 +118,29 @@ pub struct DumpError {
 }
 
 impl Machine {
-    /// The machine of a partition that nothing has been applied to.
+    /// Creates the machine of an empty partition.
     pub fn new(partition: u32, secrets: Arc<ClusterKey>) -> Machine {
         Machine::from_state(partition, secrets, MemoryState { version: 1, ..MemoryState::default() })
     }
 
-    /// The same where the record before the next one has been trimmed: that the log goes on from here, nobody can say
-    /// before a server of this epoch is seen to go on in it. What clients send shows nothing, since it may come late. An
-    /// epoch that begins there may have begun before, and this be another attempt or the same record once more; so no
-    /// epoch is followed, even if it is said to begin from this very state.
+    /// Marks the log as unverified, because the last applied record has been trimmed and cannot be compared.
+    ///
+    /// The next record from a server run that this state already knows verifies the log. Client records prove nothing,
+    /// since they can arrive late. Until then the machine refuses every new epoch, even with a matching state hash: the
+    /// epoch may have started in the trimmed part, so that its record is a retry or a duplicate.
     pub fn on_unproven_log(mut self) -> Machine {
         self.cluster.distrust_log();
         self
     }
 
-    /// The same as this server runs it: it follows no other one's epoch in which content is only where that begins.
+    /// Names the server that runs this machine. The machine then refuses an epoch that another server starts after the
+    /// log has lost uploads, because only that server may have their content.
     pub fn of_server(mut self, server: ServerId) -> Machine {
         self.server = Some(server);
         self
     }
 
-    /// The in-memory part as it is now, to be kept with the rows as they are now.
+    /// Captures the in-memory state. A checkpoint must store it with the rows of the same moment.
     pub fn image(&self) -> Image {
         Image(self.memory_state())
     }
@@ -132,20 +150,20 @@ impl Machine {
         self.memory_state().dump()
     }
 
-    /// The machine that was dumped, given the rows of that moment.
+    /// Restores a machine from a dump. It must be used with the rows of the same checkpoint.
     pub fn restore(partition: u32, secrets: Arc<ClusterKey>, dump: &[u8]) -> Result<Machine, DumpError> {
         let live = MemoryState::from_dump(dump).map_err(|reason| DumpError { partition, reason })?;
         Ok(Machine::from_state(partition, secrets, live))
     }
 
-    /// The same as a program of this version would run it, older or, in tests, newer
-    /// than [`MACHINE_VERSION`].
+    /// Sets the newest version that the machine supports, to emulate another release. Only tests can exceed
+    /// [`MACHINE_VERSION`].
     pub fn knowing(mut self, version: u32) -> Machine {
         self.cluster.set_known_version(version);
         self
     }
 
-    /// Whether something here can expire, so that log time must move.
+    /// Whether any state can expire or awaits cleanup, so that the server must send ticks to advance log time.
     pub fn needs_ticks(&self) -> bool {
         self.clients.sessions.has_deadlines()
             || self.clients.open_files.has_tick_work()
@@ -160,34 +178,35 @@ impl Machine {
         self.cluster.now()
     }
 
-    /// A chain over everything applied so far: equal on machines that are equal.
+    /// A hash chain over all row writes and effects so far. Replicas at the same position have the same hash.
     pub fn state_hash(&self) -> [u8; 32] {
         self.cluster.hash()
     }
 
-    /// What an epoch is said to begin from: [`Machine::state_hash`] and all that is in memory. The chain alone is the same after two
-    /// different records which change no row and tell nobody anything, as two ticks do. It costs a dump.
+    /// The hash of the whole in-memory state, including [`Machine::state_hash`]. It identifies the state from which an
+    /// epoch starts, and costs a dump. The state hash alone misses records without row writes or effects, such as
+    /// ticks.
     pub fn dump_hash(&self) -> [u8; 32] {
         *blake3::hash(&self.dump()).as_bytes()
     }
 
-    /// 0 before the first `Epoch` record.
+    /// The current epoch, or 0 before the first `Epoch` record.
     pub fn epoch(&self) -> Epoch {
         self.cluster.epoch()
     }
 
-    /// Where the last record given to [`Machine::apply`] stood, skipped or not.
+    /// The position of the last record passed to [`Machine::apply`], even if it was skipped.
     pub fn last_applied(&self) -> Option<Position> {
         self.cluster.applied()
     }
 
-    /// Up to where content must have been ingested for all that was quoted since this program
-    /// began to be on this server: an epoch, and an offset of its chunks.
+    /// The epoch and chunk-topic offset up to which the server must store uploads, to have every chunk that a write has
+    /// referenced since this process started.
     pub fn quoted(&self) -> (Epoch, u64) {
         self.referenced_before
     }
 
-    /// Whether the log may forget what it has acknowledged.
+    /// Whether the log can lose acknowledged records.
     pub fn volatile(&self) -> bool {
         self.cluster.volatile()
     }
@@ -202,7 +221,7 @@ impl Machine {
         self.cluster.servers()
     }
 
-    /// How much there is of what comes and goes, for administrators.
+    /// Counts of sessions, locks, queued requests and reserved bytes, for administrators.
     pub fn activity(&self) -> Activity {
         let reserved = self.clients.quotas.reservations().values().flat_map(BTreeMap::values);
         Activity {
@@ -218,18 +237,18 @@ impl Machine {
         self.cluster.append_time()
     }
 
-    /// The sessions that live.
+    /// The live sessions.
     pub fn sessions(&self) -> impl Iterator<Item = Peer> + '_ {
         self.clients.sessions.live().iter().map(|(id, session)| session.peer(*id))
     }
 
-    /// The keys of the sessions that live or have ended lately, for whoever reads the log.
+    /// The keys of live and recently ended sessions, for tools that decrypt the log.
     pub fn session_keys(&self) -> impl Iterator<Item = (SessionId, Key)> + '_ {
         let live = self.clients.sessions.live().iter().map(|(id, session)| (*id, session.key.clone()));
         live.chain(self.clients.sessions.ended().iter().map(|(id, mark)| (*id, mark.key.clone())))
     }
 
-    /// What has been decided here and not yet landed elsewhere.
+    /// The decisions of partition 0 whose delivery to another partition is not confirmed yet.
     pub fn deliveries(&mut self, kv: &mut dyn Kv) -> Vec<Effect> {
         accounts::deliveries(kv)
     }
@@ -244,7 +263,7 @@ impl Machine {
         retention::largest_history(&self.cluster, kv)
     }
 
-    /// What the registered servers last reported; partition 0 only.
+    /// The problems that each registered server last reported; partition 0 only.
     pub fn conditions(&self, kv: &mut dyn Kv) -> Conditions {
         self.cluster.conditions(kv)
     }
@@ -253,7 +272,7 @@ impl Machine {
         self.clients.quotas.is_disk_full()
     }
 
-    /// Oldest first.
+    /// The revocations that are not yet in force in every partition, oldest first.
     pub fn pending_revocations(&self) -> &[Revocation] {
         self.accounts.pending_revocations()
     }
@@ -279,7 +298,7 @@ impl Machine {
         accounts::share_summary(&self.cluster, kv, share, is_owner_removed)
     }
 
-    /// The refusal that a [`ShareRecord::Forward`] would meet.
+    /// Checks a request before it is written as a [`ShareRecord::Forward`].
     pub fn check_forward(
         &self,
         kv: &mut dyn Kv,
@@ -289,7 +308,7 @@ impl Machine {
         accounts::check_forward(&self.cluster, kv, caller, request)
     }
 
-    /// Checks a transfer before its record is written. Without a caller, an administrator asks.
+    /// Checks a share transfer before its record is written. `by` is `None` for an administrator.
     pub fn check_transfer(
         &self,
         kv: &mut dyn Kv,
@@ -300,12 +319,12 @@ impl Machine {
         accounts::check_transfer(&self.cluster, kv, by, transfer, recipient)
     }
 
-    /// Whether the request in this frame is a change that waits: what came with it is not kept yet.
+    /// Whether the frame at `at` holds a queued change, whose inline content is not stored yet.
     pub fn is_waiting(&self, at: Position) -> bool {
         self.clients.queue.is_waiting(at)
     }
 
-    /// The frames of all such requests.
+    /// The frame positions of all queued changes.
     pub fn waiting_frames(&self) -> impl Iterator<Item = Position> + '_ {
         self.clients.queue.waiting_frames()
     }
@@ -315,7 +334,7 @@ impl Machine {
         std::mem::take(&mut self.notices)
     }
 
-    /// Whether any namespace has history, which ticks would free while a disk is running full.
+    /// Whether any namespace has history that could be freed on a low disk.
     pub fn has_history(kv: &mut dyn Kv) -> bool {
         let mut found = false;
         kv.scan(&[table::PAST], &prefix_end(&[table::PAST]), &mut |_, _| {
@@ -325,15 +344,15 @@ impl Machine {
         found
     }
 
-    /// Whether a session lives here.
+    /// Whether the session is live in this partition.
     pub fn is_live(&self, session: SessionId) -> bool {
         self.clients.sessions.live().contains_key(&session)
     }
 }
 
 impl Image {
-    /// What [`Machine::restore`] reads. It holds sessions' keys, so it belongs beside
-    /// the cluster key and nowhere else.
+    /// Encodes the state for [`Machine::restore`]. The result contains session keys, so protect it like the cluster
+    /// key.
     pub fn dump(&self) -> Vec<u8> {
         self.0.dump()
     }
