@@ -22,9 +22,9 @@ use std::time::Duration;
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::MountFlags;
 
-use super::control::mount_alone;
-use super::detach::{How, detach};
-use super::mountinfo::{MountEntry, MountIdentity, Place, examine};
+use super::control::lock_mounting;
+use super::detach::{DetachMode, detach};
+use super::mountinfo::{MountEntry, MountIdentity, MountpointState, examine};
 use super::options::{Labels, MountOptions};
 
 /// The read-ahead that [`set_read_ahead`] asks for, in KiB: the fastest of those measured.
@@ -124,7 +124,7 @@ pub fn attach_with(
     labels: &Labels,
 ) -> Result<Attached, AttachError> {
     // Without a place for that it works all the same, as long as nobody else mounts there now.
-    let _alone = mount_alone().inspect_err(|e| tracing::debug!("cannot lock out concurrent mounts: {e}"));
+    let _lock = lock_mounting().inspect_err(|e| tracing::debug!("cannot lock out concurrent mounts: {e}"));
     let (dir, dead) = usable_mountpoint(dir, options)?;
     let fd = match dead {
         None => mount(source, &dir, options, labels)?,
@@ -199,7 +199,7 @@ fn bare_mountpoint(dir: &Path, options: &MountOptions) -> Result<PathBuf, Attach
         tracing::info!(dir = %dir.display(), source = ?dead.source, "detaching a dead kfs mount");
         MountIdentity::of(&dead)
             .map_err(|e| e.to_string())
-            .and_then(|identity| detach(&identity, How::Lazy).map_err(|e| e.to_string()))
+            .and_then(|identity| detach(&identity, DetachMode::Lazy).map_err(|e| e.to_string()))
             .map_err(|why| AttachError::DeadKfs { dir, why })?;
     }
     Err(AttachError::DeadKfs { dir: dir.to_owned(), why: "dead mounts are stacked there".to_owned() })
@@ -207,16 +207,16 @@ fn bare_mountpoint(dir: &Path, options: &MountOptions) -> Result<PathBuf, Attach
 
 /// A directory to mount on, as far as can be seen, and the dead kfs mount that is there.
 fn usable_mountpoint(dir: &Path, options: &MountOptions) -> Result<(PathBuf, Option<MountEntry>), AttachError> {
-    let (dir, place) = examine(dir).map_err(|why| not_permitted_or_other(dir, why))?;
-    match place {
-        Place::Empty => Ok((dir, None)),
-        Place::NotEmpty if options.nonempty => Ok((dir, None)),
-        Place::NotEmpty => Err(AttachError::NotEmpty(dir)),
-        Place::Missing => Err(AttachError::Missing(dir)),
-        Place::NotADirectory => Err(AttachError::NotADirectory(dir)),
-        Place::Mounted(entry) => Err(AttachError::AlreadyMounted { dir, what: entry.source }),
-        Place::DeadForeign(entry) => Err(AttachError::DeadForeign { dir, fstype: entry.fstype }),
-        Place::DeadKfs(entry) => Ok((dir, Some(entry))),
+    let (dir, state) = examine(dir).map_err(|why| not_permitted_or_other(dir, why))?;
+    match state {
+        MountpointState::Empty => Ok((dir, None)),
+        MountpointState::NotEmpty if options.nonempty => Ok((dir, None)),
+        MountpointState::NotEmpty => Err(AttachError::NotEmpty(dir)),
+        MountpointState::Missing => Err(AttachError::Missing(dir)),
+        MountpointState::NotADirectory => Err(AttachError::NotADirectory(dir)),
+        MountpointState::Mounted(entry) => Err(AttachError::AlreadyMounted { dir, what: entry.source }),
+        MountpointState::DeadForeign(entry) => Err(AttachError::DeadForeign { dir, fstype: entry.fstype }),
+        MountpointState::DeadKfs(entry) => Ok((dir, Some(entry))),
     }
 }
 
@@ -241,15 +241,15 @@ fn open_dev_fuse() -> Result<OwnedFd, AttachError> {
 
 /// What the kernel's FUSE is told of a mount by root, each with its value if it has one.
 fn fuse_options(fd: &OwnedFd, options: &MountOptions) -> Vec<(&'static str, Option<String>)> {
-    let mut told = vec![
+    let mut pairs = vec![
         ("fd", Some(fd.as_raw_fd().to_string())),
         ("rootmode", Some("40000".to_owned())),
         ("user_id", Some(rustix::process::geteuid().as_raw().to_string())),
         ("group_id", Some(rustix::process::getegid().as_raw().to_string())),
         ("default_permissions", None),
     ];
-    told.extend(options.allow_other.then_some(("allow_other", None)));
-    told
+    pairs.extend(options.allow_other.then_some(("allow_other", None)));
+    pairs
 }
 
 /// Mounts beneath a dead mount and detaches that, so that in between nobody saves anything in the directory below. Needs root
@@ -290,16 +290,16 @@ fn replace(dead: &MountEntry, source: &OsStr, options: &MountOptions, labels: &L
     let mount = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?;
     let beneath = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_BENEATH;
     move_mount(&mount, "", rustix::fs::CWD, identity.mountpoint(), beneath)?;
-    detach(&identity, How::Lazy).map_err(io::Error::other)?;
+    detach(&identity, DetachMode::Lazy).map_err(io::Error::other)?;
     Ok(fd)
 }
 
 fn mount_as_root(source: &OsStr, dir: &Path, options: &MountOptions, labels: &Labels) -> Result<OwnedFd, AttachError> {
     use rustix::io::Errno;
     let fd = open_dev_fuse()?;
-    let told = fuse_options(&fd, options).into_iter();
-    let told = told.map(|(name, value)| value.map_or(name.to_owned(), |value| format!("{name}={value}")));
-    let data = CString::new(told.collect::<Vec<_>>().join(",") + &labels.to_options()).expect("options hold no NUL");
+    let pairs = fuse_options(&fd, options).into_iter();
+    let pairs = pairs.map(|(name, value)| value.map_or(name.to_owned(), |value| format!("{name}={value}")));
+    let data = CString::new(pairs.collect::<Vec<_>>().join(",") + &labels.to_options()).expect("options hold no NUL");
     let source = CString::new(source.as_bytes()).map_err(|_| AttachError::SourceNul)?;
     rustix::mount::mount(&source, dir, c"fuse.kfs", flags(options), data.as_c_str()).map_err(|e| match e {
         Errno::PERM | Errno::ACCESS => AttachError::NotPermitted {
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn the_helpers_complaints_become_ours() {
+    fn fusermount_messages_map_to_specific_errors() {
         let of = |stderr: &str| helper_error(Path::new("/d"), stderr).to_string();
         assert!(
             of("fusermount3: option allow_other only allowed if 'user_allow_other' is set in /etc/fuse.conf\n")

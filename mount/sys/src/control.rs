@@ -32,11 +32,11 @@ pub const LINE_BYTES_MAX: usize = 1 << 20;
 /// How long a client waits for the daemon's first line, or for a status.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// What has been said is heard, however late that is.
-const HEARD_WITHIN: Duration = Duration::from_millis(10);
+const MIN_HELLO_WAIT: Duration = Duration::from_millis(10);
 /// How long one program may mount while others wait.
-const MOUNTS_WITHIN: Duration = Duration::from_secs(30);
+const MOUNT_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often whoever waits for a lock looks.
-const LOCK_AGAIN: Duration = Duration::from_millis(10);
+const LOCK_POLL: Duration = Duration::from_millis(10);
 /// Sockets looked at in one directory, at most.
 const SOCKETS_MAX: usize = 1024;
 const ACCOUNT_DIRS: [&str; 2] = ["/run/kfs-accounts", "/tmp/kfs-accounts"];
@@ -121,7 +121,7 @@ impl std::fmt::Display for Pending {
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "ask", rename_all = "snake_case")]
-enum Ask {
+enum Request {
     Status,
     Drain,
     Flush {
@@ -136,7 +136,7 @@ enum Ask {
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Answer {
+enum Reply {
     Status(serde_json::Value),
     Progress(Pending),
     Drained(Pending),
@@ -153,7 +153,7 @@ enum Answer {
 pub enum ControlError {
     #[error("no kfs mount of yours runs on {}; list your mounts with `kfs status`", .0.display())]
     NoDaemon(PathBuf),
-    #[error("the mount on {} {}", shown(.0), why_mute(.0))]
+    #[error("the mount on {} {}", shown(.0), why_unresponsive(.0))]
     Mute(PathBuf),
     #[error("cannot use {} for control sockets: {why}", .dir.display())]
     Dir { dir: PathBuf, why: String },
@@ -167,7 +167,7 @@ pub enum ControlError {
     Mounts(io::Error),
 }
 
-fn why_mute(mountpoint: &Path) -> String {
+fn why_unresponsive(mountpoint: &Path) -> String {
     let me = rustix::process::geteuid();
     let owner = read().ok().and_then(|mounts| at(&mounts, mountpoint)?.user_id());
     match owner.filter(|owner| !me.is_root() && *owner != me.as_raw()) {
@@ -191,7 +191,7 @@ impl RunDir {
     pub fn mine() -> Result<Self, ControlError> {
         let uid = rustix::process::geteuid().as_raw();
         let mut refused = None;
-        for path in places(uid) {
+        for path in candidate_dirs(uid) {
             match Self::at(&path) {
                 Ok(dir) => return Ok(dir),
                 Err(e) => refused = Some(e),
@@ -225,11 +225,11 @@ impl RunDir {
     }
 }
 
-/// Waits until no other program of this user is mounting, at most [`MOUNTS_WITHIN`]: what stands at a directory is known by
+/// Waits until no other program of this user is mounting, at most [`MOUNT_LOCK_TIMEOUT`]: what stands at a directory is known by
 /// looking, and two that look at once would take each other's mount for their own. Lasts as long as what it gives.
-pub(super) fn mount_alone() -> io::Result<File> {
+pub(super) fn lock_mounting() -> io::Result<File> {
     let dir = File::open(RunDir::mine().map_err(io::Error::other)?.path)?;
-    lock_within(&dir, MOUNTS_WITHIN)?;
+    lock_within(&dir, MOUNT_LOCK_TIMEOUT)?;
     Ok(dir)
 }
 
@@ -238,37 +238,37 @@ pub(super) fn lock_within(file: &File, limit: Duration) -> io::Result<()> {
     let begun = Instant::now();
     loop {
         match file.try_lock() {
-            Err(TryLockError::WouldBlock) if begun.elapsed() < limit => std::thread::sleep(LOCK_AGAIN),
+            Err(TryLockError::WouldBlock) if begun.elapsed() < limit => std::thread::sleep(LOCK_POLL),
             done => return Ok(done?),
         }
     }
 }
 
-fn places(uid: u32) -> Vec<PathBuf> {
+fn candidate_dirs(uid: u32) -> Vec<PathBuf> {
     if uid == 0 && !rustix::process::geteuid().is_root() {
         return ACCOUNT_DIRS.map(PathBuf::from).into();
     }
     if uid == 0 {
         return vec![PathBuf::from("/run/kfs"), PathBuf::from("/tmp/kfs-0")];
     }
-    let mut places = Vec::new();
+    let mut candidate_dirs = Vec::new();
     if uid == rustix::process::geteuid().as_raw()
         && let Some(dir) = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|dir| dir.is_absolute())
     {
-        places.push(dir.join("kfs"));
+        candidate_dirs.push(dir.join("kfs"));
     }
     let usual = PathBuf::from(format!("/run/user/{uid}/kfs"));
-    if !places.contains(&usual) {
-        places.push(usual);
+    if !candidate_dirs.contains(&usual) {
+        candidate_dirs.push(usual);
     }
-    places.push(PathBuf::from(format!("/tmp/kfs-{uid}")));
-    places
+    candidate_dirs.push(PathBuf::from(format!("/tmp/kfs-{uid}")));
+    candidate_dirs
 }
 
 /// Those of a user's places that are there, and that nobody else can have written to.
 fn run_dirs(uid: u32) -> impl Iterator<Item = PathBuf> {
     let is_safe = move |dir: &PathBuf| std::fs::symlink_metadata(dir).is_ok_and(|meta| is_owned_by(&meta, uid));
-    places(uid).into_iter().filter(is_safe)
+    candidate_dirs(uid).into_iter().filter(is_safe)
 }
 
 fn is_owned_by(meta: &Metadata, uid: u32) -> bool {
@@ -297,17 +297,18 @@ pub fn connect_for(dir: &Path) -> Result<Connection, ControlError> {
     if let Some(owner) = entry.as_ref().and_then(|entry| entry.user_id()).filter(|owner| !owners.contains(owner)) {
         owners.push(owner);
     }
-    let found = |at| owners.iter().flat_map(move |uid| connect_below(*uid, at));
+    let found = |at| owners.iter().flat_map(move |uid| connect_for_uid(*uid, at));
     let entry = entry.filter(MountEntry::is_kfs);
-    let is_now = |connection: &Connection| entry.as_ref().is_some_and(|entry| connection.hello.mount.is_entry(entry));
+    let is_current =
+        |connection: &Connection| entry.as_ref().is_some_and(|entry| connection.hello.mount.is_entry(entry));
     let by_path = found(Some(&path)).filter(|connection| connection.hello.mount.mountpoint() == path);
     // What is mounted there now comes first, then the youngest.
-    let best = by_path.max_by_key(|connection| (is_now(connection), connection.hello.mount.unique));
+    let best = by_path.max_by_key(|connection| (is_current(connection), connection.hello.mount.unique));
     if entry.is_none() {
         return best.ok_or_else(|| ControlError::NoDaemon(dir.to_owned()));
     }
     match best {
-        Some(connection) if is_now(&connection) => Ok(connection),
+        Some(connection) if is_current(&connection) => Ok(connection),
         // It may have been mounted elsewhere, and moved or bound here.
         other => found(None)
             .find(|connection| entry.as_ref().is_some_and(|entry| connection.hello.serves(entry)))
@@ -335,18 +336,18 @@ pub fn connect_at(mountpoint: &Path) -> Vec<Connection> {
 
 fn connect_own(at: Option<&Path>) -> Vec<Connection> {
     let owners = BTreeSet::from([0, rustix::process::geteuid().as_raw()]);
-    owners.into_iter().flat_map(|uid| connect_below(uid, at)).collect()
+    owners.into_iter().flat_map(|uid| connect_for_uid(uid, at)).collect()
 }
 
 /// This user's mounts that none of these speaks for: their daemons have been stopped, or killed for good.
 pub fn mute(connections: &[Connection]) -> Result<Vec<PathBuf>, ControlError> {
     let uid = rustix::process::geteuid().as_raw();
     let mounts = read().map_err(ControlError::Mounts)?;
-    let is_mute = |entry: &&MountEntry| {
-        let speaks = |connection: &Connection| connection.hello.mount.is_entry(entry) || connection.hello.serves(entry);
-        entry.is_kfs() && entry.user_id() == Some(uid) && !connections.iter().any(speaks)
+    let is_unresponsive = |entry: &&MountEntry| {
+        let serves = |connection: &Connection| connection.hello.mount.is_entry(entry) || connection.hello.serves(entry);
+        entry.is_kfs() && entry.user_id() == Some(uid) && !connections.iter().any(serves)
     };
-    Ok(mounts.iter().filter(is_mute).map(|entry| entry.mountpoint.clone()).collect())
+    Ok(mounts.iter().filter(is_unresponsive).map(|entry| entry.mountpoint.clone()).collect())
 }
 
 /// Where what `connection` speaks for is mounted now, if it is: its own mount, else a bind mount.
@@ -356,9 +357,9 @@ pub fn mounted_at(connection: &Connection) -> Result<Option<PathBuf>, ControlErr
     Ok(connection.hello.mount.find(&mounts).or_else(bound).map(|entry| entry.mountpoint.clone()))
 }
 
-fn connect_below(uid: u32, mountpoint: Option<&Path>) -> Vec<Connection> {
+fn connect_for_uid(uid: u32, mountpoint: Option<&Path>) -> Vec<Connection> {
     let prefix = mountpoint.map(socket_prefix).unwrap_or_default();
-    greeted(run_dirs(uid).flat_map(|dir| sockets(&dir, &prefix)), uid)
+    connect_responsive(run_dirs(uid).flat_map(|dir| sockets(&dir, &prefix)), uid)
 }
 
 fn sockets(dir: &Path, prefix: &str) -> Vec<PathBuf> {
@@ -372,20 +373,20 @@ fn sockets(dir: &Path, prefix: &str) -> Vec<PathBuf> {
 }
 
 /// Those that answer. All have the same [`ANSWER_TIMEOUT`]: however many do not, root's `umount` waits no longer.
-fn greeted(sockets: impl Iterator<Item = PathBuf>, uid: u32) -> Vec<Connection> {
+fn connect_responsive(sockets: impl Iterator<Item = PathBuf>, uid: u32) -> Vec<Connection> {
     let deadline = Instant::now() + ANSWER_TIMEOUT;
-    let called: Vec<Called> = sockets.filter_map(|path| Called::connect(&path, uid).ok()).collect();
-    let hello = |called: Called| called.hello(deadline.max(Instant::now() + HEARD_WITHIN)).ok();
-    called.into_iter().filter_map(hello).collect()
+    let connecting: Vec<Connecting> = sockets.filter_map(|path| Connecting::connect(&path, uid).ok()).collect();
+    let hello = |connecting: Connecting| connecting.hello(deadline.max(Instant::now() + MIN_HELLO_WAIT)).ok();
+    connecting.into_iter().filter_map(hello).collect()
 }
 
 /// A daemon that has not said who it is.
-struct Called {
+struct Connecting {
     stream: UnixStream,
     process: Option<OwnedFd>,
 }
 
-impl Called {
+impl Connecting {
     /// Connects to the socket at `path`, which must belong to a process of `uid` or root. Does not wait for one that
     /// lets nobody in.
     fn connect(path: &Path, uid: u32) -> io::Result<Self> {
@@ -425,8 +426,8 @@ impl Connection {
     /// Asks for the status. Waits at most [`ANSWER_TIMEOUT`].
     pub fn status(&mut self) -> Result<serde_json::Value, ControlError> {
         let deadline = Instant::now() + ANSWER_TIMEOUT;
-        match self.ask(&Ask::Status).and_then(|()| self.answer(deadline)) {
-            Ok(Answer::Status(status)) => Ok(status),
+        match self.send(&Request::Status).and_then(|()| self.read_reply(deadline)) {
+            Ok(Reply::Status(status)) => Ok(status),
             other => Err(self.failed(other, ANSWER_TIMEOUT)),
         }
     }
@@ -435,15 +436,15 @@ impl Connection {
     /// what could not be sent within `timeout`.
     pub fn drain(&mut self, timeout: Duration, mut progress: impl FnMut(Pending)) -> Result<Pending, ControlError> {
         let deadline = Instant::now() + timeout;
-        let mut answer = self.ask(&Ask::Drain).and_then(|()| self.answer(deadline));
+        let mut reply = self.send(&Request::Drain).and_then(|()| self.read_reply(deadline));
         let mut last = None;
-        while let Ok(Answer::Progress(pending)) = answer {
+        while let Ok(Reply::Progress(pending)) = reply {
             last = Some(pending);
             progress(pending);
-            answer = self.answer(deadline);
+            reply = self.read_reply(deadline);
         }
-        match (answer, last) {
-            (Ok(Answer::Drained(left)), _) => Ok(left),
+        match (reply, last) {
+            (Ok(Reply::Drained(left)), _) => Ok(left),
             // The daemon has answered; whom it sends to has not.
             (Err(e), Some(left)) if e.kind() == io::ErrorKind::TimedOut => Ok(left),
             (other, _) => Err(self.failed(other, timeout)),
@@ -453,29 +454,29 @@ impl Connection {
     /// Waits until all changes of the mount are durable. The inner error says why they are not.
     pub fn flush(&mut self, timeout: Duration) -> Result<Result<(), String>, ControlError> {
         let limit = timeout + ANSWER_TIMEOUT;
-        match self.ask(&Ask::Flush { timeout }).and_then(|()| self.answer(Instant::now() + limit)) {
-            Ok(Answer::Flushed(result)) => Ok(result),
-            Ok(Answer::Error(_)) => {
-                Ok(Err("the mount runs an older release of kfs; unmount it and mount again".into()))
-            }
+        match self.send(&Request::Flush { timeout }).and_then(|()| self.read_reply(Instant::now() + limit)) {
+            Ok(Reply::Flushed(result)) => Ok(result),
+            Ok(Reply::Error(_)) => Ok(Err("the mount runs an older release of kfs; unmount it and mount again".into())),
             other => Err(self.failed(other, limit)),
         }
     }
 
     /// Fails for a mount of an older release.
     pub fn user(mut self) -> Result<MountUser, ControlError> {
-        match self.ask(&Ask::User).and_then(|()| self.answer(Instant::now() + ANSWER_TIMEOUT)) {
-            Ok(Answer::User(Some(user))) => Ok(user),
+        match self.send(&Request::User).and_then(|()| self.read_reply(Instant::now() + ANSWER_TIMEOUT)) {
+            Ok(Reply::User(Some(user))) => Ok(user),
             other => Err(self.failed(other, ANSWER_TIMEOUT)),
         }
     }
 
     /// Switches the connection to the protocol of [`server::Controlled::relay`]. Also returns the mount's machine version.
     pub fn into_relay(mut self) -> Result<(UnixStream, u32), ControlError> {
-        match self.ask(&Ask::Relay { wants_version: true }).and_then(|()| self.answer(Instant::now() + ANSWER_TIMEOUT))
+        match self
+            .send(&Request::Relay { wants_version: true })
+            .and_then(|()| self.read_reply(Instant::now() + ANSWER_TIMEOUT))
         {
-            Ok(Answer::Relaying) => Ok((self.stream.into_inner(), 2)),
-            Ok(Answer::RelayingUpTo(version)) => Ok((self.stream.into_inner(), version)),
+            Ok(Reply::Relaying) => Ok((self.stream.into_inner(), 2)),
+            Ok(Reply::RelayingUpTo(version)) => Ok((self.stream.into_inner(), version)),
             other => Err(self.failed(other, ANSWER_TIMEOUT)),
         }
     }
@@ -497,20 +498,20 @@ impl Connection {
         }
     }
 
-    fn ask(&mut self, ask: &Ask) -> io::Result<()> {
-        let mut line = serde_json::to_vec(ask)?;
+    fn send(&mut self, request: &Request) -> io::Result<()> {
+        let mut line = serde_json::to_vec(request)?;
         line.push(b'\n');
         self.stream.get_mut().write_all(&line)
     }
 
-    fn answer(&mut self, deadline: Instant) -> io::Result<Answer> {
+    fn read_reply(&mut self, deadline: Instant) -> io::Result<Reply> {
         Ok(serde_json::from_str(&read_line(&mut self.stream, deadline)?)?)
     }
 
-    fn failed(&self, answer: io::Result<Answer>, waited: Duration) -> ControlError {
+    fn failed(&self, reply: io::Result<Reply>, waited: Duration) -> ControlError {
         let (mountpoint, pid) = (self.hello.mountpoint.clone(), self.hello.pid);
-        match answer {
-            Ok(Answer::Error(said)) => ControlError::Refused { mountpoint, pid, said },
+        match reply {
+            Ok(Reply::Error(said)) => ControlError::Refused { mountpoint, pid, said },
             Ok(_) => ControlError::Broken { mountpoint, pid, why: io::Error::other("unexpected reply") },
             Err(e) if e.kind() == io::ErrorKind::TimedOut => ControlError::Silent { mountpoint, pid, waited },
             Err(why) => ControlError::Broken { mountpoint, pid, why },
@@ -527,8 +528,8 @@ fn read_line(stream: &mut BufReader<UnixStream>, deadline: Instant) -> io::Resul
             return Err(io::ErrorKind::TimedOut.into());
         }
         stream.get_ref().set_read_timeout(Some(left))?;
-        let room = (LINE_BYTES_MAX - line.len()) as u64;
-        match stream.by_ref().take(room).read_until(b'\n', &mut line) {
+        let max_bytes = (LINE_BYTES_MAX - line.len()) as u64;
+        match stream.by_ref().take(max_bytes).read_until(b'\n', &mut line) {
             Ok(_) if line.ends_with(b"\n") => {
                 line.pop();
                 return String::from_utf8(line).map_err(io::Error::other);
@@ -548,7 +549,7 @@ mod tests {
     use std::os::unix::net::UnixListener;
 
     #[test]
-    fn who_never_answers_holds_up_nobody_for_longer() {
+    fn silent_sockets_share_one_timeout() {
         let dir = tempfile::tempdir().expect("makes a directory");
         let listen = |name: &str| UnixListener::bind(dir.path().join(name)).expect("binds");
         let _silent: Vec<UnixListener> = (0..10).map(|number| listen(&format!("m-{number}.sock"))).collect();
@@ -556,15 +557,15 @@ mod tests {
         let mounts = read().expect("there are mounts");
         let mount = MountIdentity::of(&mounts[0]).expect("it is there");
         let hello = Hello::new(&mount, OsStr::new("kfs"), Duration::ZERO);
-        let answers = std::thread::spawn(move || {
+        let daemon_thread = std::thread::spawn(move || {
             let (mut stream, _) = daemon.accept().expect("is called");
             let line = serde_json::to_string(&hello).expect("has an encoding");
             stream.write_all(format!("{line}\n").as_bytes()).expect("says who it is");
         });
         let begun = Instant::now();
-        let found = greeted(sockets(dir.path(), "m").into_iter(), rustix::process::geteuid().as_raw());
+        let found = connect_responsive(sockets(dir.path(), "m").into_iter(), rustix::process::geteuid().as_raw());
         assert_eq!(found.len(), 1);
         assert!(begun.elapsed() < ANSWER_TIMEOUT * 5, "each was waited for");
-        answers.join().expect("answers");
+        daemon_thread.join().expect("answers");
     }
 }

@@ -82,12 +82,12 @@ pub fn daemonize() -> Result<Side, DaemonError> {
     // The caller's stdio buffers must not be written twice.
     let _ = io::stdout().flush();
     // Until the caller knows whom to pass a signal on to, one waits.
-    let held = Held::signals();
+    let blocked = BlockedSignals::new();
     // SAFETY: there is one thread only, so the child may do everything that the parent could.
     match unsafe { libc::fork() } {
         -1 => Err(io::Error::last_os_error().into()),
         0 => {
-            drop((read_end, held));
+            drop((read_end, blocked));
             close_all_but(write_end.as_fd())?;
             std::env::set_current_dir("/")?;
             replace_stdio(&[0], None)?;
@@ -95,7 +95,7 @@ pub fn daemonize() -> Result<Side, DaemonError> {
         }
         daemon => {
             forward_signals_to(daemon);
-            drop((write_end, held));
+            drop((write_end, blocked));
             Ok(Side::Caller(Waiting { pipe: read_end.into(), daemon }))
         }
     }
@@ -120,7 +120,7 @@ impl Waiting {
             }
             _ => Outcome {
                 code: 1,
-                message: Some(format!("nothing was mounted: the daemon {}", how_ended(self.daemon))),
+                message: Some(format!("nothing was mounted: the daemon {}", describe_exit(self.daemon))),
             },
         }
     }
@@ -209,26 +209,26 @@ pub(super) fn close_all_but(kept: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 /// Signals that end a program wait until this is dropped.
-struct Held {
+struct BlockedSignals {
     before: libc::sigset_t,
 }
 
-impl Held {
-    fn signals() -> Held {
+impl BlockedSignals {
+    fn new() -> BlockedSignals {
         // SAFETY: both sets are ours, and are filled in before they are read.
         unsafe {
-            let (mut held, mut before) = (std::mem::zeroed(), std::mem::zeroed());
-            libc::sigemptyset(&mut held);
+            let (mut blocked, mut before) = (std::mem::zeroed(), std::mem::zeroed());
+            libc::sigemptyset(&mut blocked);
             for signal in FORWARDED_SIGNALS {
-                libc::sigaddset(&mut held, signal);
+                libc::sigaddset(&mut blocked, signal);
             }
-            libc::pthread_sigmask(libc::SIG_BLOCK, &held, &mut before);
-            Held { before }
+            libc::pthread_sigmask(libc::SIG_BLOCK, &blocked, &mut before);
+            BlockedSignals { before }
         }
     }
 }
 
-impl Drop for Held {
+impl Drop for BlockedSignals {
     fn drop(&mut self) {
         // SAFETY: as above.
         unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, &self.before, std::ptr::null_mut()) };
@@ -262,7 +262,7 @@ fn forward_signals_to(daemon: libc::pid_t) {
     }
 }
 
-fn how_ended(child: libc::pid_t) -> String {
+fn describe_exit(child: libc::pid_t) -> String {
     let mut status = 0;
     loop {
         // SAFETY: our own child, not yet waited for. Its end of the pipe has closed, so it has

@@ -19,7 +19,7 @@ use super::mountinfo::{MountEntry, MountIdentity, at, open_mountpoint, read};
 
 /// How to unmount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum How {
+pub enum DetachMode {
     /// Only if nobody uses it; else [`DetachError::Busy`].
     Idle,
     /// At once: out of sight now, gone when the last user has left it.
@@ -28,6 +28,9 @@ pub enum How {
     /// connections. Data on the way to the daemon is lost.
     Force,
 }
+
+#[doc(hidden)]
+pub use DetachMode as How;
 
 /// What came of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +57,7 @@ pub enum DetachError {
 }
 
 /// Unmounts the mount `identity`, wherever in this mount namespace it has been moved to.
-pub fn detach(identity: &MountIdentity, how: How) -> Result<Detached, DetachError> {
+pub fn detach(identity: &MountIdentity, mode: DetachMode) -> Result<Detached, DetachError> {
     let other = |why: io::Error| DetachError::Other { dir: identity.mountpoint().to_owned(), why };
     let mounts = read().map_err(other)?;
     let Some(entry) = identity.find(&mounts) else { return Ok(Detached::WasGone) };
@@ -75,10 +78,10 @@ pub fn detach(identity: &MountIdentity, how: How) -> Result<Detached, DetachErro
             let path = format!("/proc/self/fd/{}", handle.as_raw_fd());
             rustix::mount::unmount(path, flags | UnmountFlags::DETACH).map_err(|e| unmount_error(&dir, e))
         };
-        match how {
-            How::Lazy => lazily(UnmountFlags::empty()),
-            How::Force => lazily(UnmountFlags::FORCE),
-            How::Idle => {
+        match mode {
+            DetachMode::Lazy => lazily(UnmountFlags::empty()),
+            DetachMode::Force => lazily(UnmountFlags::FORCE),
+            DetachMode::Idle => {
                 // A descriptor of the mount would keep it busy.
                 drop(handle);
                 rustix::mount::unmount(&dir, UnmountFlags::NOFOLLOW).map_err(|e| unmount_error(&dir, e))
@@ -86,10 +89,10 @@ pub fn detach(identity: &MountIdentity, how: How) -> Result<Detached, DetachErro
         }
     } else {
         drop(handle);
-        if how == How::Force {
-            abort_by_number(entry);
+        if mode == DetachMode::Force {
+            abort_through_sysfs(entry);
         }
-        by_helper(&dir, how != How::Idle)
+        detach_with_fusermount(&dir, mode != DetachMode::Idle)
     };
     match result {
         Ok(()) => {
@@ -111,7 +114,7 @@ pub(super) fn abort(identity: &MountIdentity) {
     let Ok(mounts) = read() else { return };
     let Some(entry) = identity.find(&mounts) else { return };
     if !is_root() {
-        return abort_by_number(entry);
+        return abort_through_sysfs(entry);
     }
     // A forced umount aborts first, and then finds the mount in use: by this descriptor.
     if let Ok(handle) = open_mountpoint(&entry.mountpoint)
@@ -122,7 +125,7 @@ pub(super) fn abort(identity: &MountIdentity) {
 }
 
 /// The same for who may not unmount by force: the connection is theirs who have mounted.
-fn abort_by_number(entry: &MountEntry) {
+fn abort_through_sysfs(entry: &MountEntry) {
     let _ = std::fs::write(format!("/sys/fs/fuse/connections/{}/abort", entry.device.1), "1");
 }
 
@@ -136,7 +139,7 @@ fn unmount_error(dir: &Path, errno: rustix::io::Errno) -> DetachError {
     }
 }
 
-fn by_helper(dir: &Path, lazily: bool) -> Result<(), DetachError> {
+fn detach_with_fusermount(dir: &Path, lazily: bool) -> Result<(), DetachError> {
     let helper = find_fusermount().ok_or(DetachError::NoFusermount)?;
     let mut command = Command::new(helper);
     command.arg("-u").env("LC_ALL", "C").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
@@ -147,15 +150,18 @@ fn by_helper(dir: &Path, lazily: bool) -> Result<(), DetachError> {
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let said = said.trim().trim_start_matches("fusermount3:").trim().replace('\n', "; ");
+    let message = String::from_utf8_lossy(&output.stderr);
+    let message = message.trim().trim_start_matches("fusermount3:").trim().replace('\n', "; ");
     let dir = dir.to_owned();
-    Err(if said.contains("busy") {
+    Err(if message.contains("busy") {
         DetachError::Busy(dir)
-    } else if said.contains("ermission denied") || said.contains("not permitted") || said.contains("not found in") {
-        DetachError::NotPermitted { dir, why: said }
+    } else if message.contains("ermission denied")
+        || message.contains("not permitted")
+        || message.contains("not found in")
+    {
+        DetachError::NotPermitted { dir, why: message }
     } else {
-        DetachError::Other { dir, why: io::Error::other(said) }
+        DetachError::Other { dir, why: io::Error::other(message) }
     })
 }
 

@@ -5,28 +5,28 @@
 const FSETID: u64 = 1 << 4;
 
 /// CAP_CHOWN and CAP_FOWNER: whoever has one of them may do as an owner does, or become one.
-const OWNERS: u64 = 1 | 1 << 3;
+const OWNER_CAPABILITIES: u64 = 1 | 1 << 3;
 
 /// Whether the thread `tid` may do what only an inode's owner may, whoever that is. Where that cannot be seen, or the capability may
 /// be of a user namespace of its own, the kernel has judged.
 pub fn acts_as_owner(tid: u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{tid}/status"));
-    status.map_or(true, |status| capabilities(&status) & OWNERS != 0)
+    status.map_or(true, |status| capabilities(&status) & OWNER_CAPABILITIES != 0)
 }
 
 /// Whether the thread `tid`, which acts as `uid` and `gid`, may keep the setgid bit of what is `group`'s.
 pub fn keeps_setgid(tid: u32, uid: u32, gid: u32, group: u32) -> bool {
-    gid == group || judged(tid, uid, |status| is_of(status, group) || is_capable(status, uid))
+    gid == group || check_status(tid, uid, |status| is_member(status, group) || has_fsetid(status, uid))
 }
 
 /// Whether the thread `tid`, which acts as `uid`, may keep setuid and setgid bits of what it changes.
 pub fn keeps_setid(tid: u32, uid: u32) -> bool {
-    judged(tid, uid, |status| is_capable(status, uid))
+    check_status(tid, uid, |status| has_fsetid(status, uid))
 }
 
-fn judged(tid: u32, uid: u32, judge: impl FnOnce(&str) -> bool) -> bool {
+fn check_status(tid: u32, uid: u32, check: impl FnOnce(&str) -> bool) -> bool {
     match std::fs::read_to_string(format!("/proc/{tid}/status")) {
-        Ok(status) => judge(&status),
+        Ok(status) => check(&status),
         // Outside our pid namespace, or hidden: root has what root usually has.
         Err(_) => uid == 0,
     }
@@ -36,7 +36,7 @@ fn field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
     status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
-fn is_of(status: &str, group: u32) -> bool {
+fn is_member(status: &str, group: u32) -> bool {
     let mut groups = field(status, "Groups").unwrap_or_default().split_ascii_whitespace();
     groups.any(|id| id.parse() == Ok(group))
 }
@@ -45,7 +45,7 @@ fn capabilities(status: &str) -> u64 {
     field(status, "CapEff").and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok()).unwrap_or(0)
 }
 
-fn is_capable(status: &str, uid: u32) -> bool {
+fn has_fsetid(status: &str, uid: u32) -> bool {
     // Capabilities in a user namespace of one's own look the same, so they count for root alone.
     uid == 0 && capabilities(status) & FSETID != 0
 }
@@ -57,9 +57,9 @@ mod tests {
     #[test]
     fn groups_and_capabilities_are_found() {
         let status = "Name:\tx\nUid:\t5\t5\t5\t5\nGroups:\t4 24 1000 \nCapEff:\t0000000000000010\n";
-        assert!(is_of(status, 24) && is_of(status, 1000) && !is_of(status, 100));
-        assert!(!is_capable(status, 5), "a capability of who is not root may be of another namespace");
-        assert!(is_capable(status, 0) && !is_capable("Groups:\t\nCapEff:\t0000000000000000\n", 0));
+        assert!(is_member(status, 24) && is_member(status, 1000) && !is_member(status, 100));
+        assert!(!has_fsetid(status, 5), "a capability of who is not root may be of another namespace");
+        assert!(has_fsetid(status, 0) && !has_fsetid("Groups:\t\nCapEff:\t0000000000000000\n", 0));
         assert!(keeps_setgid(std::process::id(), 1, 100, 100));
         assert!(keeps_setgid(u32::MAX, 0, 1, 100) && !keeps_setgid(u32::MAX, 1, 1, 100));
         assert!(keeps_setid(u32::MAX, 0) && !keeps_setid(u32::MAX, 1) && !keeps_setid(std::process::id(), 1));

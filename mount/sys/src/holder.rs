@@ -7,13 +7,13 @@ use std::path::PathBuf;
 /// The path by which the process has opened the inode, if that can be told.
 pub fn path_of(pid: u32, ino: u64) -> Option<PathBuf> {
     let open = fs::read_dir(format!("/proc/{pid}/fdinfo")).ok()?;
-    let is_it =
+    let has_inode =
         |info: &str| info.lines().any(|line| line.strip_prefix("ino:").map(str::trim) == Some(&ino.to_string()));
     open.filter_map(Result::ok).find_map(|entry| {
         // Neither of them touches the file.
         let info = fs::read_to_string(entry.path()).ok()?;
         let path = || fs::read_link(format!("/proc/{pid}/fd/{}", entry.file_name().to_str()?)).ok();
-        is_it(&info).then(path)?
+        has_inode(&info).then(path)?
     })
 }
 

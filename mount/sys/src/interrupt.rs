@@ -50,7 +50,7 @@ pub enum Kind {
 impl Kind {
     /// How long a wait of this kind lasts before its caller is looked at. Who is killed closes all that it
     /// has open, one after the other.
-    fn patience(self) -> Duration {
+    fn grace_period(self) -> Duration {
         match self {
             Self::Ordinary | Self::BufferedRead | Self::BlockingLock => PATIENCE,
             Self::Flush | Self::Parting => PATIENCE / 4,
@@ -60,12 +60,15 @@ impl Kind {
 
 /// Why the wait must end. Every one of them is EINTR to the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Why {
+pub enum Reason {
     /// The caller is being killed, is exiting, or has gone.
     Ending,
     /// This signal waits for the caller.
     Signal(u8),
 }
+
+#[doc(hidden)]
+pub use Reason as Why;
 
 /// The watcher; clones share one thread, which ends with the last of them.
 #[derive(Clone, Debug)]
@@ -98,7 +101,7 @@ struct Wait {
     ignores_handled: bool,
     /// A signal for the whole process that was seen once: another thread may still take it.
     seen: Option<u8>,
-    end: oneshot::Sender<Why>,
+    end: oneshot::Sender<Reason>,
 }
 
 impl Watcher {
@@ -112,21 +115,21 @@ impl Watcher {
 
     /// Resolves when the operation of kind `kind` by thread `tid` must end with EINTR; never
     /// otherwise. Made for `tokio::select!` beside the operation itself; costs nothing but a timer
-    /// during the first [`Kind::patience`]. Dropping it ends the watch.
-    pub async fn interrupted(&self, tid: u32, kind: Kind) -> Why {
+    /// during the first [`Kind::grace_period`]. Dropping it ends the watch.
+    pub async fn interrupted(&self, tid: u32, kind: Kind) -> Reason {
         self.watch(tid, kind, false).await
     }
 
     /// Like [`Self::interrupted`], but ignores the signals for which the caller has a handler.
-    pub async fn killed(&self, tid: u32, kind: Kind) -> Why {
+    pub async fn killed(&self, tid: u32, kind: Kind) -> Reason {
         self.watch(tid, kind, true).await
     }
 
-    async fn watch(&self, tid: u32, kind: Kind, ignores_handled: bool) -> Why {
+    async fn watch(&self, tid: u32, kind: Kind, ignores_handled: bool) -> Reason {
         if tid == 0 {
             return std::future::pending().await;
         }
-        tokio::time::sleep(kind.patience()).await;
+        tokio::time::sleep(kind.grace_period()).await;
         let (end, ended) = oneshot::channel();
         let shared = &self.handle.shared;
         let Some(number) = shared.add(tid, Wait { kind, ignores_handled, seen: None, end }) else {
@@ -134,7 +137,7 @@ impl Watcher {
         };
         let _remove = Remove { shared, key: (tid, number) };
         match ended.await {
-            Ok(why) => why,
+            Ok(reason) => reason,
             Err(_) => std::future::pending().await,
         }
     }
@@ -200,8 +203,8 @@ impl Shared {
             after = tids.last().copied().unwrap_or(0);
             for tid in tids {
                 // Not under the lock: this is a system call or five.
-                let caller = Caller::look(tid);
-                self.lock().judge(tid, &caller);
+                let caller = Caller::inspect(tid);
+                self.lock().interrupt_waits(tid, &caller);
             }
             std::thread::sleep(ROUND);
         }
@@ -225,27 +228,27 @@ impl State {
         tids
     }
 
-    fn judge(&mut self, tid: u32, caller: &Caller) {
+    fn interrupt_waits(&mut self, tid: u32, caller: &Caller) {
         let keys: Vec<_> = self.waits.range((tid, 0)..=(tid, u64::MAX)).map(|(key, _)| *key).collect();
         for key in keys {
             let Entry::Occupied(mut wait) = self.waits.entry(key) else { continue };
             let caller = if wait.get().ignores_handled { caller.blocking_handled() } else { *caller };
-            let why = match caller.verdict(wait.get().kind) {
+            let reason = match caller.verdict(wait.get().kind) {
                 Verdict::Wait => {
                     wait.get_mut().seen = None;
                     continue;
                 }
                 // A signal for the process is taken within microseconds if a thread is free for
                 // it; if it is still there in the next round, it waits for this one.
-                Verdict::IfStill(signal) if wait.get().seen != Some(signal) => {
+                Verdict::EndIfStillPending(signal) if wait.get().seen != Some(signal) => {
                     wait.get_mut().seen = Some(signal);
                     continue;
                 }
-                Verdict::IfStill(signal) => Why::Signal(signal),
-                Verdict::End(why) => why,
+                Verdict::EndIfStillPending(signal) => Reason::Signal(signal),
+                Verdict::End(reason) => reason,
             };
             // The waiter may have ended by itself just now.
-            let _ = wait.remove().end.send(why);
+            let _ = wait.remove().end.send(reason);
         }
     }
 }
@@ -276,8 +279,8 @@ struct Signals {
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Wait,
-    IfStill(u8),
-    End(Why),
+    EndIfStillPending(u8),
+    End(Reason),
 }
 
 const fn set(signals: &[i32]) -> u64 {
@@ -290,7 +293,7 @@ const fn set(signals: &[i32]) -> u64 {
 }
 
 const KILL: u64 = set(&[libc::SIGKILL]);
-const ASKS_TO_END: u64 = set(&[libc::SIGINT, libc::SIGTERM, libc::SIGHUP, libc::SIGQUIT]);
+const TERMINATION_SIGNALS: u64 = set(&[libc::SIGINT, libc::SIGTERM, libc::SIGHUP, libc::SIGQUIT]);
 /// Uncaught, these dump core; the kernel does not turn them into a pending SIGKILL.
 const DUMPS_CORE: u64 = set(&[
     libc::SIGQUIT,
@@ -306,12 +309,12 @@ const DUMPS_CORE: u64 = set(&[
 ]);
 
 impl Caller {
-    fn look(tid: u32) -> Self {
+    fn inspect(tid: u32) -> Self {
         let status = match std::fs::read(format!("/proc/{tid}/status")) {
             Ok(status) => status,
             Err(e) if e.kind() == io::ErrorKind::NotFound || e.raw_os_error() == Some(libc::ESRCH) => {
                 // A /proc with hidepid= shows nothing of other users' processes.
-                return if is_there(tid) { Self::Unknown } else { Self::Gone };
+                return if thread_exists(tid) { Self::Unknown } else { Self::Gone };
             }
             Err(_) => return Self::Unknown,
         };
@@ -348,42 +351,42 @@ impl Caller {
         let signals = match self {
             // A buffered read too: its page stays locked until it is answered, and the next open of
             // the file waits for that, unkillably. Others who want the page ask again.
-            Self::Gone => return Verdict::End(Why::Ending),
+            Self::Gone => return Verdict::End(Reason::Ending),
             Self::Unknown => return Verdict::Wait,
             Self::Alive(signals) => signals,
         };
-        let is_going = match kind {
+        let is_exiting = match kind {
             Kind::Ordinary | Kind::BufferedRead | Kind::BlockingLock => false,
             Kind::Flush => signals.exiting,
             Kind::Parting => signals.killed,
         };
-        if is_going || signals.is_killed_now() {
-            return Verdict::End(Why::Ending);
+        if is_exiting || signals.is_killed_now() {
+            return Verdict::End(Reason::Ending);
         }
-        let open = !signals.blocked & !signals.ignored;
+        let deliverable = !signals.blocked & !signals.ignored;
         let fatal = DUMPS_CORE & !signals.caught;
         // The kernel turns these into SIGKILL, but not for a sleeper that has another signal pending.
-        let kills = ASKS_TO_END & !DUMPS_CORE & !signals.caught;
+        let kills = TERMINATION_SIGNALS & !DUMPS_CORE & !signals.caught;
         let ends = match kind {
-            Kind::BufferedRead => open & kills,
-            Kind::Flush => open & (fatal | kills),
-            Kind::Parting => open & fatal,
-            Kind::Ordinary => open & (ASKS_TO_END | fatal),
-            Kind::BlockingLock => open & (ASKS_TO_END | fatal | signals.caught),
+            Kind::BufferedRead => deliverable & kills,
+            Kind::Flush => deliverable & (fatal | kills),
+            Kind::Parting => deliverable & fatal,
+            Kind::Ordinary => deliverable & (TERMINATION_SIGNALS | fatal),
+            Kind::BlockingLock => deliverable & (TERMINATION_SIGNALS | fatal | signals.caught),
         };
         if signals.pending_thread & ends != 0 {
-            return Verdict::End(Why::Signal(lowest(signals.pending_thread & ends)));
+            return Verdict::End(Reason::Signal(lowest(signals.pending_thread & ends)));
         }
         match signals.pending_process & ends {
             0 => Verdict::Wait,
-            pending => Verdict::IfStill(lowest(pending)),
+            pending => Verdict::EndIfStillPending(lowest(pending)),
         }
     }
 }
 
 /// Whether a process has been killed or has ended, but for threads that cannot go yet. Its number is its own until they have.
 pub(super) fn is_ending(pid: u32) -> bool {
-    matches!(Caller::look(pid), Caller::Alive(signals) if signals.exiting || signals.is_killed_now())
+    matches!(Caller::inspect(pid), Caller::Alive(signals) if signals.exiting || signals.is_killed_now())
 }
 
 impl Signals {
@@ -394,7 +397,7 @@ impl Signals {
 }
 
 /// Whether there is such a thread, whoever may look at it.
-fn is_there(tid: u32) -> bool {
+fn thread_exists(tid: u32) -> bool {
     let tid = i32::try_from(tid).ok().and_then(rustix::process::Pid::from_raw);
     tid.is_some_and(|tid| rustix::process::test_kill_process(tid) != Err(rustix::io::Errno::SRCH))
 }
@@ -436,8 +439,8 @@ mod tests {
     #[test]
     fn sigkill_ends_everything_at_once() {
         for kind in ALL {
-            assert_eq!(caller(|s| s.pending_thread = KILL).verdict(kind), Verdict::End(Why::Ending));
-            assert_eq!(caller(|s| s.pending_process = KILL).verdict(kind), Verdict::End(Why::Ending));
+            assert_eq!(caller(|s| s.pending_thread = KILL).verdict(kind), Verdict::End(Reason::Ending));
+            assert_eq!(caller(|s| s.pending_process = KILL).verdict(kind), Verdict::End(Reason::Ending));
         }
     }
 
@@ -445,7 +448,7 @@ mod tests {
     fn a_caught_sigint_ends_ordinary_waits_and_locks_alone() {
         let int = set(&[libc::SIGINT]);
         let pending = caller(|s| (s.pending_thread, s.caught) = (int, int));
-        let end = Verdict::End(Why::Signal(2));
+        let end = Verdict::End(Reason::Signal(2));
         assert_eq!(ALL.map(|kind| pending.verdict(kind) == end), [true, false, true, false, false]);
         let blocked = caller(|s| (s.pending_thread, s.caught, s.blocked) = (int, int, int));
         assert!(ALL.iter().all(|kind| blocked.verdict(*kind) == Verdict::Wait));
@@ -457,7 +460,7 @@ mod tests {
         let verdict = |pending: u64| {
             caller(|s| (s.pending_thread, s.caught) = (pending, hup)).blocking_handled().verdict(Kind::Ordinary)
         };
-        assert_eq!([verdict(hup), verdict(hup | term)], [Verdict::Wait, Verdict::End(Why::Signal(15))]);
+        assert_eq!([verdict(hup), verdict(hup | term)], [Verdict::Wait, Verdict::End(Reason::Signal(15))]);
     }
 
     #[test]
@@ -471,17 +474,17 @@ mod tests {
     }
 
     #[test]
-    fn a_signal_for_the_process_must_stay_for_two_looks() {
+    fn a_signal_for_the_process_must_be_pending_in_two_rounds() {
         let (end, mut ended) = oneshot::channel();
         let mut state = State::default();
         state.waits.insert((7, 0), Wait { kind: Kind::Ordinary, ignores_handled: false, seen: None, end });
         let pending = caller(|s| s.pending_process = set(&[libc::SIGTERM]));
-        state.judge(7, &pending);
-        state.judge(7, &caller(|_| {}));
-        state.judge(7, &pending);
+        state.interrupt_waits(7, &pending);
+        state.interrupt_waits(7, &caller(|_| {}));
+        state.interrupt_waits(7, &pending);
         assert!(ended.try_recv().is_err(), "it had gone in between");
-        state.judge(7, &pending);
-        assert_eq!(ended.try_recv(), Ok(Why::Signal(15)));
+        state.interrupt_waits(7, &pending);
+        assert_eq!(ended.try_recv(), Ok(Reason::Signal(15)));
         assert!(state.waits.is_empty());
     }
 
@@ -524,8 +527,8 @@ mod tests {
         let is_killed = |stat: String| matches!(Caller::parse(status, stat.as_bytes()), Caller::Alive(s) if s.killed);
         assert!(is_killed(code(9)) && is_killed(code(131)) && !is_killed(code(0)) && !is_killed(code(4 << 8)));
         assert_eq!(Caller::parse(b"State:\tS\n", b""), Caller::Unknown);
-        assert!(matches!(Caller::look(std::process::id()), Caller::Alive(s) if !s.exiting));
-        assert_eq!(Caller::look(u32::MAX), Caller::Gone);
+        assert!(matches!(Caller::inspect(std::process::id()), Caller::Alive(s) if !s.exiting));
+        assert_eq!(Caller::inspect(u32::MAX), Caller::Gone);
     }
 
     #[test]
@@ -554,7 +557,7 @@ mod tests {
         let watch = watcher.interrupted(me, Kind::Ordinary);
         assert!(tokio::time::timeout(PATIENCE * 4, watch).await.is_err(), "nobody interrupts this test");
         assert_eq!(watcher.watched(), 0);
-        assert_eq!(watcher.interrupted(u32::MAX, Kind::Ordinary).await, Why::Ending);
+        assert_eq!(watcher.interrupted(u32::MAX, Kind::Ordinary).await, Reason::Ending);
         let never = watcher.interrupted(0, Kind::Ordinary);
         assert!(tokio::time::timeout(PATIENCE * 2, never).await.is_err());
     }

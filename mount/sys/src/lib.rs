@@ -7,11 +7,11 @@
 //! | [`helper`], [`umount`] | what mount(8) and umount(8) call |
 //! | [`mountinfo`] | what is mounted, and whether a directory can be mounted on |
 //! | [`attach`], [`detach`] | the mount made and undone |
-//! | [`daemon`], [`guardian`] | the processes: caller, daemon, and who mounts again after a kill -9 |
+//! | [`daemon`], [`supervisor`] | the processes: caller, daemon, and who mounts again after a kill -9 |
 //! | [`control`] | the socket for `kfs status` and the drain |
 //! | [`signals`], [`interrupt`], [`users_of`] | Ctrl-C on the daemon, Ctrl-C on its callers, who keeps it busy |
 //!
-//! The order matters: forks come before threads (`daemonize` and `Guardian::fork` refuse otherwise),
+//! The order matters: forks come before threads (`daemonize` and `Supervisor::fork` refuse otherwise),
 //! so a tokio runtime, a Kafka client or a log writer's thread is started after them, and a password
 //! is asked for before them, while there is a terminal. Put together:
 //!
@@ -28,7 +28,7 @@
 //! use kfs_sys::daemon::{Readiness, Side, daemonize};
 //! use kfs_sys::options::{MountOptions, Source, UMOUNT_TIMEOUT_DEFAULT};
 //! use kfs_sys::signals::{Signals, Stop};
-//! use kfs_sys::{attach, detach, guardian::Guardian};
+//! use kfs_sys::{attach, detach, supervisor::Supervisor};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let options = MountOptions::parse("ro,timeout=10".as_ref())?;
@@ -48,12 +48,12 @@
 //!         }
 //!     }
 //! };
-//! let mut guardian = Guardian::fork()?;
+//! let mut supervisor = Supervisor::fork()?;
 //! // From here on threads are welcome: runtime, Kafka, login. Whatever fails until `ready` is told
 //! // to the caller by `readiness.failed(code, message)`.
 //! let runtime = tokio::runtime::Runtime::new()?;
 //! let attached = attach::attach(&source.text, &dir, &options)?;
-//! guardian.watch(&attached.identity)?;
+//! supervisor.watch(&attached.identity)?;
 //! // `Session::from_fd(filesystem, attached.fd, SessionACL::All, config)`: the kernel already checks
 //! // who may enter, and read-ahead can be set once the handshake is done.
 //! fuse_session(attached.fd)?;
@@ -67,7 +67,7 @@
 //!     readiness.ready(None)?;
 //!     if signals.next().await == Stop::Drain {
 //!         // drain; a second signal (`Stop::AtOnce`) ends that
-//!         detach::detach(&attached.identity, detach::How::Lazy)?;
+//!         detach::detach(&attached.identity, detach::DetachMode::Lazy)?;
 //!     }
 //!     Ok::<(), Box<dyn std::error::Error>>(())
 //! })?;
@@ -81,7 +81,6 @@ pub mod control;
 pub mod daemon;
 pub mod detach;
 pub mod group;
-pub mod guardian;
 pub mod helper;
 pub mod holder;
 pub mod interrupt;
@@ -91,6 +90,7 @@ pub mod mountinfo;
 pub mod options;
 pub mod rate;
 pub mod signals;
+pub mod supervisor;
 pub mod syscall;
 pub mod systemd;
 pub mod text;
@@ -99,6 +99,9 @@ pub mod users_of;
 mod utab;
 pub mod warm;
 pub mod worker;
+
+#[doc(hidden)]
+pub use supervisor as guardian;
 
 /// The mount options, for `--help`.
 pub const OPTIONS_HELP: &str = include_str!("options/help.txt");

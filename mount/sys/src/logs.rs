@@ -16,15 +16,15 @@ pub fn start(mounted: Option<PathBuf>) {
     let filter = EnvFilter::try_from_env("KFS_LOG").unwrap_or_else(|_| EnvFilter::new("warn"));
     let format = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| Tee).with_ansi(false);
     // Where stderr is a file on a full disk, a mount loses a line and not its life.
-    let _ = format.with_timer(When { mounted }).log_internal_errors(false).try_init();
+    let _ = format.with_timer(LinePrefix { mounted }).log_internal_errors(false).try_init();
 }
 
 /// What a line begins with.
-struct When {
+struct LinePrefix {
     mounted: Option<PathBuf>,
 }
 
-impl FormatTime for When {
+impl FormatTime for LinePrefix {
     fn format_time(&self, line: &mut Writer<'_>) -> std::fmt::Result {
         SystemTime.format_time(line)?;
         self.mounted.as_ref().map_or(Ok(()), |dir| write!(line, " {}", dir.display()))

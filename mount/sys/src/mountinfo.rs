@@ -223,7 +223,7 @@ fn ids_of(handle: &OwnedFd) -> io::Result<(u64, Option<u64>)> {
 
 /// Whether a mounted filesystem answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answers {
+pub enum ProbeResult {
     /// It does.
     Yes,
     /// Its daemon is gone: ENOTCONN.
@@ -232,9 +232,12 @@ pub enum Answers {
     Hangs,
 }
 
+#[doc(hidden)]
+pub use ProbeResult as Answers;
+
 /// Asks the filesystem at `mountpoint` for its root's attributes, in a process of its own that may
 /// hang in the caller's place, and waits for it at most `timeout`. Has nothing mounted by an automount there.
-pub fn probe(mountpoint: &Path, timeout: Duration) -> io::Result<Answers> {
+pub fn probe(mountpoint: &Path, timeout: Duration) -> io::Result<ProbeResult> {
     let path = CString::new(mountpoint.as_os_str().as_bytes())?;
     // SAFETY: the child calls only async-signal-safe functions (close_range, statx, _exit) and
     // allocates nothing, so this is right even when other threads exist.
@@ -264,11 +267,11 @@ pub fn probe(mountpoint: &Path, timeout: Duration) -> io::Result<Answers> {
             0 => {
                 // SAFETY: still our own child. It ends when the filesystem lets it go.
                 unsafe { libc::kill(child, libc::SIGKILL) };
-                return Ok(Answers::Hangs);
+                return Ok(ProbeResult::Hangs);
             }
             pid if pid == child => {
                 let dead = libc::WIFEXITED(status) && libc::WEXITSTATUS(status) == 1;
-                return Ok(if dead { Answers::Dead } else { Answers::Yes });
+                return Ok(if dead { ProbeResult::Dead } else { ProbeResult::Yes });
             }
             _ if io::Error::last_os_error().kind() == io::ErrorKind::Interrupted => {}
             _ => return Err(io::Error::last_os_error()),
@@ -278,7 +281,7 @@ pub fn probe(mountpoint: &Path, timeout: Duration) -> io::Result<Answers> {
 
 /// The state of a directory that shall become a mountpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum MountpointState {
     /// A directory without entries.
     Empty,
     /// A directory with entries.
@@ -295,43 +298,48 @@ pub enum Place {
     DeadForeign(MountEntry),
 }
 
+#[doc(hidden)]
+pub use MountpointState as Place;
+
 /// Says in which state `dir` is. Returns the path that the kernel knows it by beside the state.
 /// Waits at most two seconds for a filesystem that is mounted there, and for what an automount there mounts as long as that
 /// takes.
 ///
 /// # Errors
 /// A directory above that cannot be searched, or an unreadable `dir`.
-pub fn examine(dir: &Path) -> io::Result<(PathBuf, Place)> {
+pub fn examine(dir: &Path) -> io::Result<(PathBuf, MountpointState)> {
     let mounts = read()?;
     let (path, mounted) = match resolve(dir, &mounts) {
         Ok(found) => found,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok((dir.to_owned(), Place::Missing)),
-        Err(e) if e.kind() == io::ErrorKind::NotADirectory => return Ok((dir.to_owned(), Place::NotADirectory)),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok((dir.to_owned(), MountpointState::Missing)),
+        Err(e) if e.kind() == io::ErrorKind::NotADirectory => {
+            return Ok((dir.to_owned(), MountpointState::NotADirectory));
+        }
         Err(e) => return Err(e),
     };
     let is_automount = mounted.as_ref().is_some_and(|entry| entry.fstype == "autofs");
     if let Some(entry) = mounted {
         match (probe(&path, PROBE_TIMEOUT)?, entry.is_kfs()) {
-            (Answers::Dead, true) => return Ok((path, Place::DeadKfs(entry))),
-            (_, true) => return Ok((path, Place::Mounted(entry))),
-            (Answers::Dead | Answers::Hangs, false) => return Ok((path, Place::DeadForeign(entry))),
-            (Answers::Yes, false) => {}
+            (ProbeResult::Dead, true) => return Ok((path, MountpointState::DeadKfs(entry))),
+            (_, true) => return Ok((path, MountpointState::Mounted(entry))),
+            (ProbeResult::Dead | ProbeResult::Hangs, false) => return Ok((path, MountpointState::DeadForeign(entry))),
+            (ProbeResult::Yes, false) => {}
         }
     }
-    let place = match std::fs::symlink_metadata(&path) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Place::Missing,
+    let state = match std::fs::symlink_metadata(&path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => MountpointState::Missing,
         Err(e) => return Err(e),
-        Ok(meta) if !meta.is_dir() => Place::NotADirectory,
+        Ok(meta) if !meta.is_dir() => MountpointState::NotADirectory,
         Ok(_) => match std::fs::read_dir(&path)?.next() {
-            None => Place::Empty,
-            Some(_) => Place::NotEmpty,
+            None => MountpointState::Empty,
+            Some(_) => MountpointState::NotEmpty,
         },
     };
     // Unless this was started by the automounter, which sees its own bare directory, looking there has had it mounted.
     let mounts = if is_automount { read()? } else { Vec::new() };
     match at(&mounts, &path).filter(|entry| entry.is_kfs()) {
-        Some(entry) => Ok((path, Place::Mounted(entry.clone()))),
-        None => Ok((path, place)),
+        Some(entry) => Ok((path, MountpointState::Mounted(entry.clone()))),
+        None => Ok((path, state)),
     }
 }
 
@@ -365,7 +373,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_not_told_the_unique_number_knows_a_mount_by_the_others() {
+    fn without_the_unique_id_mounts_compare_by_id_and_device() {
         let mount = |id, unique| MountIdentity { id, unique, device: Default::default(), mountpoint: Vec::new() };
         let others = [mount(7, Some(70)), mount(7, None), mount(7, Some(71)), mount(8, None)];
         assert_eq!(others.map(|other| mount(7, Some(70)).is_same(&other)), [true, true, false, false]);
@@ -397,20 +405,20 @@ mod tests {
     }
 
     #[test]
-    fn places_are_told_apart() {
+    fn mountpoint_states_are_distinguished() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let real = std::fs::canonicalize(dir.path()).expect("exists");
         let state = |path: &Path| examine(path).expect("examined");
-        assert_eq!(state(dir.path()), (real.clone(), Place::Empty));
+        assert_eq!(state(dir.path()), (real.clone(), MountpointState::Empty));
         std::fs::write(real.join("file"), "x").expect("written");
-        assert_eq!(state(dir.path()).1, Place::NotEmpty);
-        assert_eq!(state(&real.join("file")).1, Place::NotADirectory);
-        assert_eq!(state(&real.join("file/below")).1, Place::NotADirectory);
-        assert_eq!(state(&real.join("none")).1, Place::Missing);
-        assert_eq!(state(&real.join("none/below")).1, Place::Missing);
+        assert_eq!(state(dir.path()).1, MountpointState::NotEmpty);
+        assert_eq!(state(&real.join("file")).1, MountpointState::NotADirectory);
+        assert_eq!(state(&real.join("file/below")).1, MountpointState::NotADirectory);
+        assert_eq!(state(&real.join("none")).1, MountpointState::Missing);
+        assert_eq!(state(&real.join("none/below")).1, MountpointState::Missing);
         std::fs::create_dir(real.join("d")).expect("created");
         std::os::unix::fs::symlink("d", real.join("link")).expect("linked");
-        assert_eq!(state(&real.join("link")), (real.join("d"), Place::Empty));
+        assert_eq!(state(&real.join("link")), (real.join("d"), MountpointState::Empty));
         std::os::unix::fs::symlink("loop", real.join("loop")).expect("linked");
         assert!(examine(&real.join("loop")).is_err());
     }
@@ -422,6 +430,6 @@ mod tests {
         let identity = MountIdentity::of(root).expect("identified");
         let line = serde_json::to_string(&identity).expect("serializes");
         assert_eq!(serde_json::from_str::<MountIdentity>(&line).expect("parses"), identity);
-        assert_eq!(probe(Path::new("/"), Duration::from_secs(5)).expect("probed"), Answers::Yes);
+        assert_eq!(probe(Path::new("/"), Duration::from_secs(5)).expect("probed"), ProbeResult::Yes);
     }
 }

@@ -259,7 +259,7 @@ impl MountOptions {
             b"credential" => self.credential = Some(path("credential", value)?),
             b"config" => self.config = Some(path("config", value)?),
             b"remount" => self.remount = flag("remount", value, true)?,
-            _ if is_for_others(name) => {}
+            _ if is_ignored_option(name) => {}
             _ => return Err(OptionError::Unknown(text(name))),
         }
         Ok(())
@@ -267,7 +267,7 @@ impl MountOptions {
 }
 
 /// Options that mount(8), systemd or autofs act on, and that mean nothing to us.
-fn is_for_others(name: &[u8]) -> bool {
+fn is_ignored_option(name: &[u8]) -> bool {
     const NAMES: [&[u8]; 29] = [
         b"",
         b"_netdev",
@@ -301,8 +301,8 @@ fn is_for_others(name: &[u8]) -> bool {
         b"nogroup",
     ];
     // What the kernel shows of a FUSE mount, and what `utab.rs` notes; at a remount mount(8) hands it back to us.
-    const SHOWN: [&[u8]; 6] = [b"seclabel", b"user_id", b"group_id", b"max_read", b"blksize", b"uhelper"];
-    NAMES.contains(&name) || SHOWN.contains(&name) || name.starts_with(b"x-") || name.starts_with(b"X-")
+    const FROM_MOUNT_TABLE: [&[u8]; 6] = [b"seclabel", b"user_id", b"group_id", b"max_read", b"blksize", b"uhelper"];
+    NAMES.contains(&name) || FROM_MOUNT_TABLE.contains(&name) || name.starts_with(b"x-") || name.starts_with(b"X-")
 }
 
 /// Splits at commas outside double quotes (mount(8) quotes values that hold a comma) and takes the
@@ -334,13 +334,17 @@ fn flag(name: &'static str, value: Option<&[u8]>, means: bool) -> Result<bool, O
     }
 }
 
-fn needed<'a>(name: &'static str, value: Option<&'a [u8]>, allowed: &'static str) -> Result<&'a [u8], OptionError> {
+fn required_value<'a>(
+    name: &'static str,
+    value: Option<&'a [u8]>,
+    allowed: &'static str,
+) -> Result<&'a [u8], OptionError> {
     value.filter(|value| !value.is_empty()).ok_or(OptionError::NeedsValue { name, allowed })
 }
 
 fn id(name: &'static str, value: Option<&[u8]>, look_up: fn(&str) -> Option<u32>) -> Result<u32, OptionError> {
     let allowed = "NAME that exists on this machine, or NUMBER below 4294967295, like 1000";
-    let value = needed(name, value, allowed)?;
+    let value = required_value(name, value, allowed)?;
     // u32::MAX means "no id" to every system call that takes one.
     match decimal(value).or_else(|| look_up(str::from_utf8(value).ok()?).map(u64::from)) {
         Some(number) if number < u64::from(u32::MAX) => Ok(number as u32),
@@ -350,7 +354,7 @@ fn id(name: &'static str, value: Option<&[u8]>, look_up: fn(&str) -> Option<u32>
 
 fn umask(value: Option<&[u8]>) -> Result<u32, OptionError> {
     let (name, allowed) = ("umask", "OCTAL up to 777, like 022");
-    let value = needed(name, value, allowed)?;
+    let value = required_value(name, value, allowed)?;
     let bad = || OptionError::BadValue { name, value: text(value), allowed };
     let digits = std::str::from_utf8(value).ok().filter(|v| v.bytes().all(|b| b.is_ascii_digit())).ok_or_else(bad)?;
     u32::from_str_radix(digits, 8).ok().filter(|mask| *mask <= 0o777).ok_or_else(bad)
@@ -358,7 +362,7 @@ fn umask(value: Option<&[u8]>) -> Result<u32, OptionError> {
 
 fn duration(name: &'static str, value: Option<&[u8]>) -> Result<Duration, OptionError> {
     let allowed = "TIME from 1ms to 24h, like 30, 30s, 500ms or 2m (plain numbers are seconds)";
-    let value = needed(name, value, allowed)?;
+    let value = required_value(name, value, allowed)?;
     word(value)
         .and_then(|word| parse_duration(word).ok())
         .filter(|time| *time <= DURATION_MAX)
@@ -366,7 +370,7 @@ fn duration(name: &'static str, value: Option<&[u8]>) -> Result<Duration, Option
 }
 
 fn size(name: &'static str, value: Option<&[u8]>, min: u64, allowed: &'static str) -> Result<u64, OptionError> {
-    let value = needed(name, value, allowed)?;
+    let value = required_value(name, value, allowed)?;
     word(value)
         .and_then(|word| parse_size(word).ok())
         .filter(|bytes| (min..=SIZE_BYTES_MAX).contains(bytes))
@@ -375,7 +379,7 @@ fn size(name: &'static str, value: Option<&[u8]>, min: u64, allowed: &'static st
 
 fn path(name: &'static str, value: Option<&[u8]>) -> Result<PathBuf, OptionError> {
     let allowed = "FILE";
-    let value = needed(name, value, allowed)?;
+    let value = required_value(name, value, allowed)?;
     std::path::absolute(OsStr::from_bytes(value)).map_err(|_| OptionError::BadValue {
         name,
         value: text(value),

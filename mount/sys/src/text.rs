@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn odd_names_cannot_speak_to_the_terminal() {
+    fn control_characters_in_names_are_escaped() {
         assert_eq!(printable("grüße".as_bytes()), "grüße");
         assert_eq!(printable(b"a\x1b[31m"), "a\\x1b[31m");
         assert_eq!(printable(b"\xff"), "\\xff");

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::control::{Connection, ControlError, Pending, connect_for};
-use super::detach::{DetachError, Detached, How, detach};
+use super::detach::{DetachError, DetachMode, Detached, detach};
 use super::helper::{CommandLine, RemountError, UsageError, check_type, enter_namespace};
 use super::mountinfo::{MountEntry, MountIdentity, read, resolve};
 use super::options::UMOUNT_TIMEOUT_DEFAULT;
@@ -21,9 +21,9 @@ use super::users_of::{User, users_of};
 /// Users named in an error, at most.
 const USERS_NAMED_MAX: usize = 5;
 /// So long a daemon that nobody waits for may take to send the last of it before somebody is told.
-const SOON: Duration = Duration::from_millis(500);
+const LAZY_DRAIN_WAIT: Duration = Duration::from_millis(500);
 /// A daemon that has nothing to send or to serve ends within this time: it waits 2 s for the server to hear of that.
-const ENDS_WITHIN: Duration = Duration::from_secs(3);
+const EXIT_WAIT: Duration = Duration::from_secs(3);
 
 /// What umount(8) asks for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -133,8 +133,8 @@ pub enum UmountError {
     Mounts { what: PathBuf, why: io::Error },
 }
 
-/// Unmounts. `tell` hears of every [`Step`].
-pub fn umount(call: &UmountCall, mut tell: impl FnMut(&Step)) -> Result<(), UmountError> {
+/// Unmounts. `report` hears of every [`Step`].
+pub fn umount(call: &UmountCall, mut report: impl FnMut(&Step)) -> Result<(), UmountError> {
     if let Some(namespace) = &call.namespace {
         enter_namespace(namespace)?;
     }
@@ -142,25 +142,26 @@ pub fn umount(call: &UmountCall, mut tell: impl FnMut(&Step)) -> Result<(), Umou
     let mounts = |why: io::Error| UmountError::Mounts { what: call.what.clone(), why };
     let identity = MountIdentity::of(&entry).map_err(mounts)?;
     if call.force || call.lazy {
-        detach(&identity, if call.force { How::Force } else { How::Lazy }).map_err(UmountError::Detach)?;
-        tell(&left_behind(&entry.mountpoint, &identity).unwrap_or(Step::Unmounted));
+        detach(&identity, if call.force { DetachMode::Force } else { DetachMode::Lazy })
+            .map_err(UmountError::Detach)?;
+        report(&unsent_after_detach(&entry.mountpoint, &identity).unwrap_or(Step::Unmounted));
         return Ok(());
     }
 
     let begin = Instant::now();
-    let (connection, timeout) = drain(&entry, &identity, &mut tell);
-    match detach(&identity, How::Idle) {
+    let (connection, timeout) = drain(&entry, &identity, &mut report);
+    match detach(&identity, DetachMode::Idle) {
         Ok(Detached::Done | Detached::WasGone) => {}
         Err(DetachError::Busy(dir)) if call.read_only_instead => {
             let options = super::options::MountOptions { read_only: Some(true), ..Default::default() };
             super::helper::remount(&dir, &options)?;
-            tell(&Step::MadeReadOnly);
+            report(&Step::MadeReadOnly);
             return Ok(());
         }
         Err(DetachError::Busy(dir)) => return Err(UmountError::Busy { dir, users: named(&users_of(&identity)) }),
         Err(e) => return Err(UmountError::Detach(e)),
     }
-    tell(&connection.map_or(Step::Unmounted, |daemon| await_end(daemon, begin, timeout)));
+    report(&connection.map_or(Step::Unmounted, |daemon| await_end(daemon, begin, timeout)));
     Ok(())
 }
 
@@ -169,11 +170,11 @@ fn await_end(mut daemon: Connection, begin: Instant, timeout: Duration) -> Step 
     let pid = daemon.hello().pid;
     let left = || timeout.saturating_sub(begin.elapsed());
     // A daemon whose time is up still needs a moment to exit.
-    if daemon.wait_for_end(timeout.min(ENDS_WITHIN)) {
+    if daemon.wait_for_end(timeout.min(EXIT_WAIT)) {
         return Step::Unmounted;
     }
     let has_sent = !left().is_zero() && daemon.drain(left(), |_| ()).is_ok_and(|left| left == Pending::default());
-    match daemon.wait_for_end(if has_sent { left().min(ENDS_WITHIN) } else { left() }) {
+    match daemon.wait_for_end(if has_sent { left().min(EXIT_WAIT) } else { left() }) {
         true => Step::Unmounted,
         false if has_sent => Step::MountedElsewhere { pid },
         false => Step::StillDraining { pid },
@@ -181,9 +182,9 @@ fn await_end(mut daemon: Connection, begin: Instant, timeout: Duration) -> Step 
 }
 
 /// What the daemon of a mount that has been detached still has to send, if that is not over soon.
-fn left_behind(dir: &Path, identity: &MountIdentity) -> Option<Step> {
+fn unsent_after_detach(dir: &Path, identity: &MountIdentity) -> Option<Step> {
     let mut daemon = connect_for(dir).ok().filter(|daemon| daemon.hello().mount.is_same(identity))?;
-    let left = daemon.drain(SOON, |_| ()).ok().filter(|left| *left != Pending::default())?;
+    let left = daemon.drain(LAZY_DRAIN_WAIT, |_| ()).ok().filter(|left| *left != Pending::default())?;
     Some(Step::LeftBehind { pid: daemon.hello().pid, left })
 }
 
@@ -208,39 +209,43 @@ fn find(what: &Path) -> Result<MountEntry, UmountError> {
 
 /// Drains as well as it can be done, and returns the daemon, whose end is to be awaited, and for how
 /// long all of it may take.
-fn drain(entry: &MountEntry, identity: &MountIdentity, tell: &mut impl FnMut(&Step)) -> (Option<Connection>, Duration) {
+fn drain(
+    entry: &MountEntry,
+    identity: &MountIdentity,
+    report: &mut impl FnMut(&Step),
+) -> (Option<Connection>, Duration) {
     let mut connection = match connect_for(&entry.mountpoint) {
         Ok(connection) if connection.hello().mount.is_same(identity) => connection,
         Ok(connection) if connection.hello().serves(entry) && is_last(entry) => connection,
         // Its daemon is dead, goes on for other mounts, or is not one that we may ask.
         Ok(_) | Err(ControlError::NoDaemon(_) | ControlError::Mute(_)) => return (None, UMOUNT_TIMEOUT_DEFAULT),
         Err(e) => {
-            tell(&Step::NotDrained(e.to_string()));
+            report(&Step::NotDrained(e.to_string()));
             return (None, UMOUNT_TIMEOUT_DEFAULT);
         }
     };
-    let said = Duration::from_millis(connection.hello().umount_timeout_ms);
+    let requested = Duration::from_millis(connection.hello().umount_timeout_ms);
     // Another user's daemon does not decide for how long a shutdown waits.
     let is_own = entry.user_id() == Some(rustix::process::geteuid().as_raw());
-    let timeout = if is_own { said } else { said.min(UMOUNT_TIMEOUT_DEFAULT) };
-    let mut told = Pending::default();
+    let timeout = if is_own { requested } else { requested.min(UMOUNT_TIMEOUT_DEFAULT) };
+    let mut reported = Pending::default();
     let mut progress = |pending| {
-        if std::mem::replace(&mut told, pending) != pending {
-            tell(&Step::Draining(pending, timeout));
+        if std::mem::replace(&mut reported, pending) != pending {
+            report(&Step::Draining(pending, timeout));
         }
     };
     match connection.drain(timeout, &mut progress) {
         Ok(left) if left == Pending::default() => {}
-        Ok(left) => tell(&Step::NotDrained(format!("{left} are left"))),
-        Err(e) => tell(&Step::NotDrained(e.to_string())),
+        Ok(left) => report(&Step::NotDrained(format!("{left} are left"))),
+        Err(e) => report(&Step::NotDrained(e.to_string())),
     }
     (Some(connection), timeout)
 }
 
 /// Whether `entry` is the last mount that is seen of its filesystem.
 fn is_last(entry: &MountEntry) -> bool {
-    let is_beside = |other: &MountEntry| other.device == entry.device && other.id != entry.id;
-    read().is_ok_and(|all| !all.iter().any(is_beside))
+    let is_same_filesystem = |other: &MountEntry| other.device == entry.device && other.id != entry.id;
+    read().is_ok_and(|all| !all.iter().any(is_same_filesystem))
 }
 
 /// Users for an error message.

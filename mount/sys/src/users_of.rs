@@ -60,7 +60,7 @@ impl std::fmt::Display for User {
 /// The processes that use the mount, this one excepted, by pid.
 pub fn users_of(mount: &MountIdentity) -> Vec<User> {
     let deadline = Instant::now() + SCAN_TIMEOUT;
-    let mut places = Places { mount, by_namespace: HashMap::new() };
+    let mut mountpoints = Mountpoints { mount, by_namespace: HashMap::new() };
     let mut pids: Vec<u32> = std::fs::read_dir("/proc")
         .into_iter()
         .flatten()
@@ -75,7 +75,7 @@ pub fn users_of(mount: &MountIdentity) -> Vec<User> {
             break;
         }
         let proc = PathBuf::from(format!("/proc/{pid}"));
-        if let Some(how) = places.use_by(&proc) {
+        if let Some(how) = mountpoints.use_by(&proc) {
             let name = std::fs::read(proc.join("comm")).unwrap_or_default();
             users.push(User { pid, program: String::from_utf8_lossy(&name).trim_end().to_owned(), how });
         }
@@ -83,31 +83,32 @@ pub fn users_of(mount: &MountIdentity) -> Vec<User> {
     users
 }
 
-struct Places<'a> {
+struct Mountpoints<'a> {
     mount: &'a MountIdentity,
     /// Where the device is mounted, by mount namespace.
     by_namespace: HashMap<OsString, Vec<PathBuf>>,
 }
 
-impl Places<'_> {
+impl Mountpoints<'_> {
     fn use_by(&mut self, proc: &Path) -> Option<Use> {
         // The kernel's own threads use nothing, and may have a root of their own (Linux 7), from which no mount is seen.
         std::fs::read_link(proc.join("exe")).ok()?;
         let namespace = std::fs::read_link(proc.join("ns/mnt")).ok()?.into_os_string();
         let device = self.mount.device;
-        let places = self.by_namespace.entry(namespace).or_insert_with(|| {
+        let mountpoints = self.by_namespace.entry(namespace).or_insert_with(|| {
             let mounts = read_from(&proc.join("mountinfo")).unwrap_or_default();
             mounts.into_iter().filter(|m| m.device == device).map(|m| m.mountpoint).collect()
         });
         let is_inside = |link: &Path| {
-            std::fs::read_link(link).is_ok_and(|target| places.iter().any(|place| target.starts_with(place)))
+            std::fs::read_link(link)
+                .is_ok_and(|target| mountpoints.iter().any(|mountpoint| target.starts_with(mountpoint)))
         };
         let links = [("cwd", Use::CurrentDirectory), ("root", Use::Root), ("exe", Use::Program)];
         if let Some((_, how)) = links.iter().find(|(name, _)| is_inside(&proc.join(name))) {
             return Some(*how);
         }
         let mut open = std::fs::read_dir(proc.join("fd")).into_iter().flatten().flatten();
-        let detached = places.is_empty();
+        let detached = mountpoints.is_empty();
         if open.any(|fd| is_inside(&fd.path()) || (detached && is_open_on(self.mount.id, proc, &fd.file_name()))) {
             return Some(Use::OpenFile);
         }

@@ -5,7 +5,7 @@
 //!   ours, and unmounts without a drain: tried with util-linux 2.38.
 //! * Best effort: without the entry a plain umount still works, it only leaves the daemon draining
 //!   in the background. Entries without a mount are passed over by umount(8).
-//! * The file is replaced whole under libmount's own lock, which is waited for [`LOCKED_WITHIN`] at
+//! * The file is replaced whole under libmount's own lock, which is waited for [`LOCK_TIMEOUT`] at
 //!   most. Lines of others are kept byte for byte.
 
 use std::ffi::OsStr;
@@ -20,7 +20,7 @@ use super::control::lock_within;
 
 const DIR: &str = "/run/mount";
 /// How long libmount's lock is waited for.
-pub const LOCKED_WITHIN: Duration = Duration::from_millis(500);
+pub const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 /// A larger file is left alone, in bytes.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
@@ -75,7 +75,7 @@ fn change(edit: impl FnOnce(&mut Vec<Vec<u8>>) -> bool) -> io::Result<()> {
         File::options().read(true).write(true).create(true).truncate(false).mode(0o644).open(Path::new(DIR).join(name))
     };
     let lock = open("utab.lock")?;
-    lock_within(&lock, LOCKED_WITHIN)?;
+    lock_within(&lock, LOCK_TIMEOUT)?;
     let mut text = Vec::new();
     open("utab")?.take(FILE_BYTES_MAX + 1).read_to_end(&mut text)?;
     if text.len() as u64 > FILE_BYTES_MAX {

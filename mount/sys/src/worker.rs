@@ -20,18 +20,18 @@ impl<T> Clone for Tasks<T> {
 }
 
 struct Queue<T> {
-    state: Mutex<Waiting<T>>,
-    more: Condvar,
+    state: Mutex<State<T>>,
+    changed: Condvar,
 }
 
 #[derive(Default)]
-struct Waiting<T> {
+struct State<T> {
     tasks: T,
-    over: bool,
+    is_stopped: bool,
 }
 
 impl<T> Queue<T> {
-    fn state(&self) -> MutexGuard<'_, Waiting<T>> {
+    fn state(&self) -> MutexGuard<'_, State<T>> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -40,7 +40,7 @@ impl<T> Tasks<T> {
     /// Adds to what is to be done.
     pub fn add(&self, add: impl FnOnce(&mut T)) {
         add(&mut self.queue.state().tasks);
-        self.queue.more.notify_one();
+        self.queue.changed.notify_one();
     }
 }
 
@@ -58,7 +58,7 @@ impl<T: Default + Send + 'static> Worker<T> {
 
     /// One without a thread.
     pub fn idle() -> (Worker<T>, Tasks<T>) {
-        let queue = Arc::new(Queue { state: Mutex::new(Waiting::default()), more: Condvar::new() });
+        let queue = Arc::new(Queue { state: Mutex::new(State::default()), changed: Condvar::new() });
         (Worker { queue: queue.clone() }, Tasks { queue })
     }
 
@@ -76,8 +76,8 @@ impl<T: Default + Send + 'static> Worker<T> {
                 let task = loop {
                     match next(&mut state.tasks) {
                         Some(task) => break task,
-                        None if state.over => return,
-                        None => state = waiting.more.wait(state).unwrap_or_else(PoisonError::into_inner),
+                        None if state.is_stopped => return,
+                        None => state = waiting.changed.wait(state).unwrap_or_else(PoisonError::into_inner),
                     }
                 };
                 drop(state);
@@ -90,7 +90,7 @@ impl<T: Default + Send + 'static> Worker<T> {
 
 impl<T: Default> Drop for Worker<T> {
     fn drop(&mut self) {
-        *self.queue.state() = Waiting { tasks: T::default(), over: true };
-        self.queue.more.notify_all();
+        *self.queue.state() = State { tasks: T::default(), is_stopped: true };
+        self.queue.changed.notify_all();
     }
 }

@@ -20,7 +20,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::{Answer, Ask, Hello, MountUser, Pending, RunDir, SOCKETS_MAX, socket_prefix};
+use super::{Hello, MountUser, Pending, Reply, Request, RunDir, SOCKETS_MAX, socket_prefix};
 
 /// Connections served at once, at most; further ones wait.
 pub const CONNECTIONS_MAX: usize = 16;
@@ -29,7 +29,7 @@ const COMMANDS_MAX: usize = 64;
 /// How long a connection may stay silent, or take to accept a line.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A question is one short line.
-const ASK_BYTES_MAX: u64 = 4096;
+const MAX_REQUEST_BYTES: u64 = 4096;
 pub const RELAYED_MACHINE_VERSION: u32 = 5;
 
 /// A drain under way: resolves to what could not be sent, or why it failed.
@@ -118,10 +118,10 @@ impl ControlServer {
     /// Answers until dropped. Needs a tokio runtime with I/O and time.
     pub async fn serve(self, controlled: Arc<dyn Controlled>) -> io::Result<()> {
         let listener = UnixListener::from_std(self.listener.try_clone()?)?;
-        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         let commands = Arc::new(Semaphore::new(COMMANDS_MAX));
         loop {
-            let place = places.clone().acquire_owned().await.expect("never closed");
+            let permit = permits.clone().acquire_owned().await.expect("never closed");
             let stream = match listener.accept().await {
                 Ok((stream, _)) => stream,
                 Err(e) => {
@@ -134,7 +134,7 @@ impl ControlServer {
             let hello = line(&Hello { is_served: controlled.is_served(), ..self.hello.clone() })?;
             let (controlled, account, commands) = (controlled.clone(), self.account, commands.clone());
             tokio::spawn(async move {
-                if let Err(e) = converse(stream, &hello, account, &controlled, place, &commands).await {
+                if let Err(e) = serve_connection(stream, &hello, account, &controlled, permit, &commands).await {
                     tracing::debug!("a control connection ended: {e}");
                 }
             });
@@ -154,12 +154,12 @@ fn line(value: &impl serde::Serialize) -> io::Result<Vec<u8>> {
     Ok(line)
 }
 
-async fn converse(
+async fn serve_connection(
     stream: UnixStream,
     hello: &[u8],
     account: Option<u32>,
     controlled: &Arc<dyn Controlled>,
-    mut place: OwnedSemaphorePermit,
+    mut permit: OwnedSemaphorePermit,
     commands: &Arc<Semaphore>,
 ) -> io::Result<()> {
     let peer = stream.peer_cred()?.uid();
@@ -170,50 +170,51 @@ async fn converse(
     send(&mut stream, hello).await?;
     loop {
         let mut text = Vec::new();
-        let mut asked = (&mut stream).take(ASK_BYTES_MAX);
-        tokio::time::timeout(IDLE_TIMEOUT, asked.read_until(b'\n', &mut text)).await??;
+        let mut limited = (&mut stream).take(MAX_REQUEST_BYTES);
+        tokio::time::timeout(IDLE_TIMEOUT, limited.read_until(b'\n', &mut text)).await??;
         if text.is_empty() {
             return Ok(());
         }
-        let ask = serde_json::from_slice::<Ask>(&text);
-        if matches!(ask, Ok(Ask::Flush { .. } | Ask::Relay { .. })) && !Arc::ptr_eq(place.semaphore(), commands) {
+        let request = serde_json::from_slice::<Request>(&text);
+        if matches!(request, Ok(Request::Flush { .. } | Request::Relay { .. }))
+            && !Arc::ptr_eq(permit.semaphore(), commands)
+        {
             let Ok(free) = commands.clone().try_acquire_owned() else {
                 let refusal = format!("{COMMANDS_MAX} commands are using this mount; wait for one to end");
-                let is_flush = matches!(ask, Ok(Ask::Flush { .. }));
-                let refusal = if is_flush { Answer::Flushed(Err(refusal)) } else { Answer::Error(refusal) };
-                return answer(&mut stream, &refusal).await;
+                let is_flush = matches!(request, Ok(Request::Flush { .. }));
+                let refusal = if is_flush { Reply::Flushed(Err(refusal)) } else { Reply::Error(refusal) };
+                return send_reply(&mut stream, &refusal).await;
             };
-            place = free;
+            permit = free;
         }
-        match ask {
-            Ok(Ask::Status) => {
+        match request {
+            Ok(Request::Status) => {
                 let controlled = controlled.clone();
                 let status = move || if account.is_some() { controlled.account_status() } else { controlled.status() };
                 let status = tokio::task::spawn_blocking(status).await?;
-                answer(&mut stream, &Answer::Status(status)).await?;
+                send_reply(&mut stream, &Reply::Status(status)).await?;
             }
-            Ok(Ask::Flush { timeout }) => {
+            Ok(Request::Flush { timeout }) => {
                 let result = tokio::select! {
                     result = controlled.flush(timeout) => result,
                     _ = stream.fill_buf() => return Ok(()),
                 };
-                answer(&mut stream, &Answer::Flushed(result)).await?;
+                send_reply(&mut stream, &Reply::Flushed(result)).await?;
             }
-            Ok(Ask::User) => answer(&mut stream, &Answer::User(controlled.user())).await?,
-            Ok(Ask::Relay { .. } | Ask::Drain) if account.is_some() => {
+            Ok(Request::User) => send_reply(&mut stream, &Reply::User(controlled.user())).await?,
+            Ok(Request::Relay { .. } | Request::Drain) if account.is_some() => {
                 let refusal = "only root may unmount it or use its login".to_owned();
-                return answer(&mut stream, &Answer::Error(refusal)).await;
+                return send_reply(&mut stream, &Reply::Error(refusal)).await;
             }
-            Ok(Ask::Relay { wants_version }) => {
-                let ready =
-                    if wants_version { Answer::RelayingUpTo(RELAYED_MACHINE_VERSION) } else { Answer::Relaying };
-                answer(&mut stream, &ready).await?;
+            Ok(Request::Relay { wants_version }) => {
+                let ready = if wants_version { Reply::RelayingUpTo(RELAYED_MACHINE_VERSION) } else { Reply::Relaying };
+                send_reply(&mut stream, &ready).await?;
                 controlled.relay(stream.into_inner()).await;
                 return Ok(());
             }
-            Ok(Ask::Drain) => drain(&mut stream, controlled.as_ref()).await?,
+            Ok(Request::Drain) => drain(&mut stream, controlled.as_ref()).await?,
             Err(e) => {
-                answer(&mut stream, &Answer::Error(format!("invalid request: {e}"))).await?;
+                send_reply(&mut stream, &Reply::Error(format!("invalid request: {e}"))).await?;
                 return Ok(());
             }
         }
@@ -226,19 +227,19 @@ async fn drain(stream: &mut BufReader<UnixStream>, controlled: &dyn Controlled) 
     loop {
         tokio::select! {
             biased;
-            Some(pending) = progress.recv() => answer(stream, &Answer::Progress(pending)).await?,
+            Some(pending) = progress.recv() => send_reply(stream, &Reply::Progress(pending)).await?,
             done = &mut draining => {
                 return match done {
-                    Ok(left) => answer(stream, &Answer::Drained(left)).await,
-                    Err(why) => answer(stream, &Answer::Error(why)).await,
+                    Ok(left) => send_reply(stream, &Reply::Drained(left)).await,
+                    Err(why) => send_reply(stream, &Reply::Error(why)).await,
                 };
             }
         }
     }
 }
 
-async fn answer(stream: &mut BufReader<UnixStream>, answer: &Answer) -> io::Result<()> {
-    send(stream, &line(answer)?).await
+async fn send_reply(stream: &mut BufReader<UnixStream>, reply: &Reply) -> io::Result<()> {
+    send(stream, &line(reply)?).await
 }
 
 async fn send(stream: &mut BufReader<UnixStream>, line: &[u8]) -> io::Result<()> {
@@ -261,7 +262,7 @@ fn remove_dead(dir: &Path) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::{ControlError, greeted};
+    use crate::control::{ControlError, connect_responsive};
     use crate::mountinfo::{self, MountIdentity};
 
     struct Idle;
@@ -292,7 +293,7 @@ mod tests {
         let server = ControlServer::bind(&run_dir, Hello::new(&mount, "kfs".as_ref(), Duration::ZERO)).unwrap();
         let (path, uid) = (server.path().to_owned(), rustix::process::geteuid().as_raw());
         runtime.spawn(server.serve(Arc::new(Idle)));
-        let connect = || greeted([path.clone()].into_iter(), uid).remove(0);
+        let connect = || connect_responsive([path.clone()].into_iter(), uid).remove(0);
         let _commands = Vec::from_iter((0..COMMANDS_MAX).map(|_| connect().into_relay().unwrap()));
         assert!(connect().into_relay().unwrap_err().to_string().contains("wait for one to end"));
         assert_eq!(connect().status().unwrap(), "for root");
@@ -308,7 +309,7 @@ mod tests {
         let server = ControlServer::bind_for_account(&run_dir, hello, uid).unwrap();
         let (path, runtime) = (server.path().to_owned(), tokio::runtime::Runtime::new().unwrap());
         runtime.spawn(server.serve(Arc::new(Idle)));
-        let mut connection = greeted([path].into_iter(), uid).remove(0);
+        let mut connection = connect_responsive([path].into_iter(), uid).remove(0);
         assert!(connection.hello().options.is_empty());
         assert!(connection.status().unwrap().is_null());
         assert!(connection.flush(Duration::ZERO).unwrap().is_err());

@@ -14,7 +14,7 @@ const SUFFIX: &str = "waits";
 
 /// What a mount that waits says of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Waits {
+pub struct WaitingMount {
     pub source: String,
     /// Where it is to be mounted.
     pub mountpoint: PathBuf,
@@ -22,6 +22,9 @@ pub struct Waits {
     /// What was in the way the last time.
     pub why: String,
 }
+
+#[doc(hidden)]
+pub use WaitingMount as Waits;
 
 /// A mount's note, which goes with this.
 #[derive(Debug)]
@@ -53,9 +56,9 @@ impl Note {
     ///
     /// # Errors
     /// A full disk, above all.
-    pub fn say(&self, waits: &Waits) -> io::Result<()> {
+    pub fn say(&self, waiting: &WaitingMount) -> io::Result<()> {
         // Who reads takes the first line, whatever is left of a longer one.
-        let mut line = serde_json::to_vec(waits)?;
+        let mut line = serde_json::to_vec(waiting)?;
         line.push(b'\n');
         self.file.write_all_at(&line, 0)
     }
@@ -68,18 +71,18 @@ impl Drop for Note {
 }
 
 /// This user's mounts that wait.
-pub fn all() -> Vec<Waits> {
-    run_dirs(rustix::process::geteuid().as_raw()).flat_map(|dir| below(&dir)).collect()
+pub fn all() -> Vec<WaitingMount> {
+    run_dirs(rustix::process::geteuid().as_raw()).flat_map(|dir| read_all(&dir)).collect()
 }
 
-fn below(dir: &Path) -> Vec<Waits> {
+fn read_all(dir: &Path) -> Vec<WaitingMount> {
     let Ok(entries) = std::fs::read_dir(dir) else { return Vec::new() };
     let paths = entries.flatten().take(SOCKETS_MAX).map(|entry| entry.path());
     paths.filter(|path| path.extension().is_some_and(|end| end == SUFFIX)).filter_map(|path| read(&path)).collect()
 }
 
 /// `None` of one that waits no more, whose note goes.
-fn read(path: &Path) -> Option<Waits> {
+fn read(path: &Path) -> Option<WaitingMount> {
     let file = File::open(path).ok()?;
     if !matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) {
         let _ = std::fs::remove_file(path);
@@ -95,22 +98,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_note_says_the_last_word_and_goes_with_its_mount() {
+    fn a_note_shows_the_latest_reason_and_is_removed_with_its_mount() {
         let dir = tempfile::tempdir().expect("makes a directory");
         let path = dir.path().join("1.waits");
         let file = File::create(&path).expect("makes a file");
         file.try_lock().expect("nobody has it");
         let note = Note { file, path: path.clone() };
-        assert_eq!(below(dir.path()), [], "it has said nothing");
-        let waits = |why: &str| Waits { source: "kfs:".into(), mountpoint: "/mnt".into(), pid: 1, why: why.into() };
+        assert_eq!(read_all(dir.path()), [], "it has said nothing");
+        let waiting =
+            |why: &str| WaitingMount { source: "kfs:".into(), mountpoint: "/mnt".into(), pid: 1, why: why.into() };
         for why in ["no broker answers", "no server"] {
-            note.say(&waits(why)).expect("there is room");
-            assert_eq!(below(dir.path()), [waits(why)]);
+            note.say(&waiting(why)).expect("there is room");
+            assert_eq!(read_all(dir.path()), [waiting(why)]);
         }
         drop(note);
         assert!(!path.exists());
         std::fs::write(&path, "killed").expect("makes a file");
-        assert_eq!(below(dir.path()), []);
+        assert_eq!(read_all(dir.path()), []);
         assert!(!path.exists());
     }
 }

@@ -1,6 +1,6 @@
 //! Mount options that [`MountOptions`] cannot hold, because a new public field would break its users.
 
-use super::{MountOptions, OptionError, needed, split_unquoted, text};
+use super::{MountOptions, OptionError, required_value, split_unquoted, text};
 use crate::rate::Rate;
 use proto::metrics::parse_address;
 use std::collections::BTreeMap;
@@ -118,7 +118,7 @@ fn checked(
     allowed: &'static str,
     is_valid: impl Fn(&str) -> bool,
 ) -> Result<String, OptionError> {
-    let value = text(needed(name, value, allowed)?);
+    let value = text(required_value(name, value, allowed)?);
     if is_valid(&value) { Ok(value) } else { Err(OptionError::BadValue { name, value, allowed }) }
 }
 

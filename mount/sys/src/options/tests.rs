@@ -35,27 +35,27 @@ fn the_later_option_wins() {
 }
 
 #[test]
-fn whoever_wants_all_synced_has_no_journal() {
+fn sync_and_dirsync_disable_the_journal() {
     let journal = |text| parse(text).expect("known").journal_bytes();
     assert_eq!(["sync", "dirsync,journal=1G", "sync,async"].map(journal), [Some(0), Some(0), None]);
 }
 
 #[test]
-fn by_hand_programs_of_root_and_devices_are_asked_for() {
+fn a_direct_mount_defaults_to_nosuid_and_nodev() {
     let by_hand = |text| parse(text).map(|options| options.by_hand()).map(|options| (options.suid, options.dev));
     assert_eq!(by_hand("allow_other"), Ok((Some(false), Some(false))));
     assert_eq!(by_hand("suid,dev"), Ok((Some(true), Some(true))));
 }
 
 #[test]
-fn options_for_others_are_ignored() {
+fn options_for_other_programs_are_ignored() {
     let given = "_netdev,nofail,user,user=ann,users,auto,noauto,defaults,x-systemd.automount,x-a=b,comment=hi there,\
                  nodiratime,strictatime,lazytime,noatime,atime";
     assert_eq!(parse(given), Ok(MountOptions::default()));
 }
 
 #[test]
-fn what_mount_8_hands_back_at_a_remount_parses() {
+fn the_options_that_mount_8_passes_at_a_remount_parse() {
     let given = "rw,nosuid,relatime,remount,noexec,user_id=0,group_id=0,default_permissions,allow_other,max_read=131072,\
                  _netdev,uhelper=fuse.kfs";
     let options = parse(given).expect("tried with util-linux 2.38");

@@ -22,60 +22,63 @@ use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};
 
 use super::daemon::{DaemonError, close_all_but, pipe, replace_stdio, single_threaded};
-use super::detach::{How, abort, detach};
+use super::detach::{DetachMode, abort, detach};
 use super::interrupt::is_ending;
-use super::mountinfo::{Answers, MountIdentity, PROBE_TIMEOUT, probe, read};
+use super::mountinfo::{MountIdentity, PROBE_TIMEOUT, ProbeResult, probe, read};
 
 /// What a terminal or a service manager sends to a whole group.
-const IGNORED: [libc::c_int; 6] =
+const IGNORED_SIGNALS: [libc::c_int; 6] =
     [libc::SIGINT, libc::SIGHUP, libc::SIGTERM, libc::SIGQUIT, libc::SIGUSR1, libc::SIGUSR2];
 
 /// A daemon that lived for less is succeeded only when that much has passed: one that cannot live must not take the machine.
-const LIVES: Duration = Duration::from_secs(5);
+const MIN_RESTART_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a killed daemon may take to go before it is succeeded all the same, in milliseconds: a thread of it may be waiting for
 /// a disk.
-const GOES_MS: libc::c_int = 60_000;
+const EXIT_TIMEOUT_MS: libc::c_int = 60_000;
 
 /// How often it looks whether the daemon is dead and cannot go, in milliseconds.
-const LOOK_MS: libc::c_int = 5_000;
+const POLL_MS: libc::c_int = 5_000;
 
 /// The daemon's handle. The guardian acts when it is dropped, which the daemon's end does as well.
 #[derive(Debug)]
-pub struct Guardian {
+pub struct Supervisor {
     pipe: File,
     pid: u32,
 }
+
+#[doc(hidden)]
+pub use Supervisor as Guardian;
 
 /// Which of the two processes this is, after a fork of one that can be succeeded.
 #[derive(Debug)]
 pub enum Role {
     /// The daemon.
-    Watched(Guardian),
+    Watched(Supervisor),
     /// The guardian: the daemon has been killed, and this process is to serve in its place, where its dead mount is.
     Successor(MountIdentity),
 }
 
-impl Guardian {
+impl Supervisor {
     /// Starts a guardian that detaches what the daemon leaves. Call it before any thread exists.
     pub fn fork() -> Result<Self, DaemonError> {
         let forked = fork(|mut watch| {
-            if let Some(identity) = watch.mount_at_end().flatten() {
+            if let Some(identity) = watch.wait_for_last_mount().flatten() {
                 // There is nobody to tell. Who mounts there next finds it dead and detaches it.
-                let _ = detach(&identity, How::Force);
+                let _ = detach(&identity, DetachMode::Force);
             }
             None::<Infallible>
         });
-        forked.map(|Ok(guardian)| guardian)
+        forked.map(|Ok(supervisor)| supervisor)
     }
 
-    /// Starts one that succeeds the daemon when it is killed; `left` is the dead mount that this daemon is to replace, if it is a
+    /// Starts one that succeeds the daemon when it is killed; `dead_mount` is the dead mount that this daemon is to replace, if it is a
     /// successor itself. Call it before any thread exists, and with no file open: the successor has only its standard
     /// descriptors.
-    pub fn fork_successor(left: Option<MountIdentity>) -> Result<Role, DaemonError> {
-        Ok(match fork(|watch| inherit(watch, left))? {
-            Ok(guardian) => Role::Watched(guardian),
-            Err(left) => Role::Successor(left),
+    pub fn fork_successor(dead_mount: Option<MountIdentity>) -> Result<Role, DaemonError> {
+        Ok(match fork(|watch| wait_to_restart(watch, dead_mount))? {
+            Ok(supervisor) => Role::Watched(supervisor),
+            Err(dead_mount) => Role::Successor(dead_mount),
         })
     }
 
@@ -103,8 +106,8 @@ impl Guardian {
     }
 }
 
-/// Forks. The child does `then`; unless that gives something, it ends.
-fn fork<T>(then: impl FnOnce(Watch) -> Option<T>) -> Result<Result<Guardian, T>, DaemonError> {
+/// Forks. The child does `in_child`; unless that gives something, it ends.
+fn fork<T>(in_child: impl FnOnce(DaemonPipe) -> Option<T>) -> Result<Result<Supervisor, T>, DaemonError> {
     single_threaded()?;
     let (read_end, write_end) = pipe()?;
     let daemon = std::process::id();
@@ -115,8 +118,8 @@ fn fork<T>(then: impl FnOnce(Watch) -> Option<T>) -> Result<Result<Guardian, T>,
             drop(write_end);
             // A panic must not unwind into the caller's stack, which is not this process's.
             let done = std::panic::catch_unwind(AssertUnwindSafe(|| {
-                let file = become_nobody_s(read_end).ok()?;
-                then(Watch { file, daemon })
+                let file = become_supervisor(read_end).ok()?;
+                in_child(DaemonPipe { file, daemon })
             }));
             match done {
                 Ok(Some(given)) => Ok(Err(given)),
@@ -124,37 +127,37 @@ fn fork<T>(then: impl FnOnce(Watch) -> Option<T>) -> Result<Result<Guardian, T>,
                 _ => unsafe { libc::_exit(0) },
             }
         }
-        pid => Ok(Ok(Guardian { pipe: write_end.into(), pid: pid.unsigned_abs() })),
+        pid => Ok(Ok(Supervisor { pipe: write_end.into(), pid: pid.unsigned_abs() })),
     }
 }
 
 /// The end of the pipe that tells of the daemon's life, and of its mount.
-struct Watch {
+struct DaemonPipe {
     file: File,
     daemon: u32,
 }
 
-impl Watch {
+impl DaemonPipe {
     /// Waits until the daemon has ended, however that came. Gives the mount that it told of, or that this has gone, if it told of
     /// any.
-    fn mount_at_end(&mut self) -> Option<Option<MountIdentity>> {
+    fn wait_for_last_mount(&mut self) -> Option<Option<MountIdentity>> {
         let lines = BufReader::new(self).lines().map_while(Result::ok);
         lines.filter_map(|line| serde_json::from_str(&line).ok()).last()
     }
 
-    /// Waits until no thread of it is left, and so nobody holds its journal; at most [`GOES_MS`].
-    fn until_gone(&self) {
+    /// Waits until no thread of it is left, and so nobody holds its journal; at most [`EXIT_TIMEOUT_MS`].
+    fn wait_for_exit(&self) {
         let mut pipe = libc::pollfd { fd: self.file.as_raw_fd(), events: 0, revents: 0 };
         // SAFETY: one descriptor, which is open.
-        unsafe { libc::poll(&mut pipe, 1, GOES_MS) };
+        unsafe { libc::poll(&mut pipe, 1, EXIT_TIMEOUT_MS) };
     }
 }
 
-impl Read for Watch {
+impl Read for DaemonPipe {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let mut pipe = libc::pollfd { fd: self.file.as_raw_fd(), events: libc::POLLIN, revents: 0 };
         // SAFETY: one descriptor, which is open.
-        while unsafe { libc::poll(&mut pipe, 1, LOOK_MS) } == 0 {
+        while unsafe { libc::poll(&mut pipe, 1, POLL_MS) } == 0 {
             // What it has said until then counts.
             // SAFETY: as above.
             if is_ending(self.daemon) && unsafe { libc::poll(&mut pipe, 1, 0) } == 0 {
@@ -166,20 +169,20 @@ impl Read for Watch {
 }
 
 /// Waits for the daemon's end. Gives the mount that is to be mounted again, once it is time for that.
-fn inherit(mut watch: Watch, left: Option<MountIdentity>) -> Option<MountIdentity> {
+fn wait_to_restart(mut watch: DaemonPipe, dead_mount: Option<MountIdentity>) -> Option<MountIdentity> {
     let begun = Instant::now();
-    let identity = watch.mount_at_end().unwrap_or(left)?.now()?;
+    let identity = watch.wait_for_last_mount().unwrap_or(dead_mount)?.now()?;
     if !is_on_automount(&identity) {
         // A thread of the daemon that still waits in the kernel keeps the mount from being dead, and often waits for the mount.
         abort(&identity);
-        watch.until_gone();
-        if matches!(probe(identity.mountpoint(), PROBE_TIMEOUT), Ok(Answers::Dead)) {
-            std::thread::sleep(LIVES.saturating_sub(begun.elapsed()));
+        watch.wait_for_exit();
+        if matches!(probe(identity.mountpoint(), PROBE_TIMEOUT), Ok(ProbeResult::Dead)) {
+            std::thread::sleep(MIN_RESTART_INTERVAL.saturating_sub(begun.elapsed()));
             become_daemon();
             return Some(identity);
         }
     }
-    let _ = detach(&identity, How::Force);
+    let _ = detach(&identity, DetachMode::Force);
     None
 }
 
@@ -192,7 +195,7 @@ fn is_on_automount(identity: &MountIdentity) -> bool {
 
 /// Takes back what a guardian is and a daemon is not.
 fn become_daemon() {
-    for signal in IGNORED {
+    for signal in IGNORED_SIGNALS {
         // SAFETY: the default action runs no code of ours.
         unsafe { libc::signal(signal, libc::SIG_DFL) };
     }
@@ -200,10 +203,10 @@ fn become_daemon() {
 }
 
 /// Lets go of everything that belongs to the caller, and returns the pipe under its new number.
-fn become_nobody_s(pipe: OwnedFd) -> io::Result<File> {
+fn become_supervisor(pipe: OwnedFd) -> io::Result<File> {
     const PIPE: i32 = 3;
     rustix::process::setsid()?;
-    for signal in IGNORED {
+    for signal in IGNORED_SIGNALS {
         // SAFETY: ignoring a signal runs no code.
         unsafe { libc::signal(signal, libc::SIG_IGN) };
     }
