@@ -31,7 +31,7 @@ impl Account {
         let retry = Retry::new(self.context.config.timeout);
         loop {
             let call = Extension::Account(Box::new(request.clone()));
-            match self.session.request(call, &self.context.patience()).await? {
+            match self.session.request(call, &self.context.wait_limit()).await? {
                 Response::Account(Ok(AccountResponse::Pending)) => retry.wait().await?,
                 Response::Account(result) => return self.verified(&request, result?),
                 _ => return Err(AccountError::UNEXPECTED),

@@ -48,7 +48,7 @@ pub struct Link {
 
 impl Link {
     /// Chunks that may be asked for and not have come.
-    pub fn most_chunks(&self) -> usize {
+    pub fn max_chunks_in_flight(&self) -> usize {
         (self.window_bytes as usize / SEALED_MAX_BYTES).max(1)
     }
 }
@@ -70,7 +70,7 @@ impl From<LoggedIn> for (Identity, Link, Vec<u8>) {
                 window: done.window_requests as usize,
                 // Half, because a slow server makes the client send its requests again.
                 window_bytes: done.volatile.then_some(done.window_bytes as usize / 2),
-                quote_ms: done.quote_ms,
+                reference_ttl_ms: done.quote_ms,
             },
             window_bytes: done.window_bytes,
             server_ahead_ms: login.server_ahead_ms,

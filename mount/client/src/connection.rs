@@ -9,8 +9,8 @@ use super::account::Account;
 use super::auth::LoggedIn;
 use super::context::{ClientContext, lock};
 use super::core::Core;
-use super::journal::{Adopted, Journal, NameIndex, OpenFiles, Turn};
-use super::leases::Leases;
+use super::journal::{Adopted, Journal, NameIndex, OpenFiles, ReplayLock};
+use super::leases::LeaseState;
 use super::reservations::{InodePool, Quota};
 use super::retention::Retention;
 use super::session::{FirstOpen, QuotaListener, Session};
@@ -41,7 +41,7 @@ const POLL: Duration = Duration::from_millis(5);
 
 pub struct Connection {
     pub context: Arc<ClientContext>,
-    pub leases: Arc<Leases>,
+    pub leases: Arc<LeaseState>,
     pub session: Arc<Session>,
     /// Shared with the journal, if there is one.
     pub names: Arc<NameIndex>,
@@ -78,13 +78,13 @@ impl Connection {
     ) -> Result<Connection, ConnectError> {
         let timeout = config.timeout;
         let (identity, link, ticket) = login.into();
-        let (journal, adopted, mut turn) = match &config.journal {
+        let (journal, adopted, mut replay_lock) = match &config.journal {
             Some(journal) => {
                 let key = identity.keys.journal_key();
-                let turn = Turn::wait(journal, key, &config.prefix, started, timeout).await?;
+                let replay_lock = ReplayLock::wait(journal, key, &config.prefix, started, timeout).await?;
                 let (journal, adopted) = Journal::open(journal, key, &config.prefix, &config.clock);
-                let turn = (!adopted.entries.is_empty()).then_some(turn);
-                (Some(Arc::new(journal)), adopted, turn)
+                let replay_lock = (!adopted.entries.is_empty()).then_some(replay_lock);
+                (Some(Arc::new(journal)), adopted, replay_lock)
             }
             None => (None, Adopted::default(), None),
         };
@@ -99,7 +99,7 @@ impl Connection {
             Replayer { context: Arc::clone(&context), session: session(), retention, uploader, failed_calls };
         // The simulator's recorded seeds depend on the order of these tasks.
         let spawn = |task| lock(&this.tasks).push(task);
-        spawn(task::spawn(session().keep_time()));
+        spawn(task::spawn(session().run_timers()));
         spawn(task::spawn(Arc::clone(&this.downloader).run()));
         spawn(task::spawn(replayer.clone().upload_stale_chunks()));
         spawn(task::spawn(Arc::clone(&this.retention).run()));
@@ -109,33 +109,33 @@ impl Connection {
         let home = home.map(|home| Home { account: home.account.clone(), inbox: Arc::clone(&home.inbox) });
         let reconnector = Reconnector { context, session: session(), inbox: Arc::clone(&this.inbox), home };
 
-        let begun = async {
+        let startup = async {
             reconnector.open_session(link, ticket).await?;
             // From here on a failing open is replaced by another login.
             spawn(task::spawn(reconnector.run()));
-            let left = timeout.saturating_sub(started.elapsed()).max(Duration::from_secs(1));
-            let Ok(Ok((ended, limited))) = tokio::time::timeout(left, first_open).await else {
+            let remaining = timeout.saturating_sub(started.elapsed()).max(Duration::from_secs(1));
+            let Ok(Ok((ended, limited))) = tokio::time::timeout(remaining, first_open).await else {
                 return Err(ConnectError::NoServer {
                     brokers: this.context.config.brokers.clone(),
                     prefix: this.context.config.prefix.clone(),
                     waited: started.elapsed(),
                 });
             };
-            Ok((replayer.adopt(adopted, ended, &mut turn).await?, limited))
+            Ok((replayer.adopt(adopted, ended, &mut replay_lock).await?, limited))
         };
-        let (adopting, limited) = match begun.await {
-            Ok(begun) => begun,
+        let (adopting, limited) = match startup.await {
+            Ok(startup) => startup,
             Err(error) => {
                 // Keep the turn until the journals are unlocked, so that the next client finds them.
                 match error {
-                    ConnectError::Left { .. } => this.leave().await,
+                    ConnectError::Left { .. } => this.close_locally().await,
                     _ => this.close().await,
                 }
                 return Err(error);
             }
         };
         // This returns unused reservations, so it follows the replayed changes that need them.
-        Resource::ALL.into_iter().filter(|of| limited[*of]).for_each(|of| this.quota.limited(of));
+        Resource::ALL.into_iter().filter(|of| limited[*of]).for_each(|of| this.quota.on_quota_set(of));
         // A longer replay continues in the background.
         if tokio::time::timeout(timeout, adopting).await.is_ok() {
             // The checkpoint removes the adopted journals, which would otherwise look unsent.
@@ -148,7 +148,7 @@ impl Connection {
         let now_ms = monotonic_ms();
         let (upload_bytes, download_bytes) = (self.uploader.bytes_in_flight(), self.downloader.bytes_in_flight());
         self.session.inspect(|core| {
-            let oldest = core.unanswered().map(|entry| entry.entered_ms).min();
+            let oldest = core.pending().map(|entry| entry.submitted_ms).min();
             let retained = core.retained.entries().filter(|entry| entry.journaled.is_some()).count();
             ClientStatus {
                 user: self.context.config.user.to_string(),
@@ -158,9 +158,9 @@ impl Connection {
                 session: core.session().map(|session| session.to_string()),
                 online: core.is_live() && core.offline_since_ms().is_none(),
                 offline_ms: core.offline_since_ms().map(|since| now_ms.saturating_sub(since)),
-                last_heard_ms: now_ms.saturating_sub(core.heard_ms()),
-                unanswered: core.unanswered().count(),
-                oldest_unanswered_ms: oldest.map(|entered| now_ms.saturating_sub(entered)),
+                last_heard_ms: now_ms.saturating_sub(core.last_received_ms()),
+                unanswered: core.pending().count(),
+                oldest_unanswered_ms: oldest.map(|last_order| now_ms.saturating_sub(last_order)),
                 upload_bytes,
                 download_bytes,
                 promises: self.leases.table.held(),
@@ -169,7 +169,7 @@ impl Connection {
                     let status = journal.status();
                     JournalStatus { entries: status.entries.saturating_sub(retained), ..status }
                 }),
-                last_trouble: self.context.faults.shown(now_ms),
+                last_trouble: self.context.faults.current(now_ms),
                 counters: self.context.counters.snapshot(),
             }
         })
@@ -178,7 +178,7 @@ impl Connection {
     pub async fn drain(&self, limit: Duration) {
         self.session.send_held();
         let deadline = Instant::now() + limit;
-        let is_pending = || self.session.inspect(|core| core.unanswered().next().is_some());
+        let is_pending = || self.session.inspect(|core| core.pending().next().is_some());
         while is_pending() && Instant::now() < deadline && !self.context.is_login_refused() {
             sleep(Duration::from_millis(10).min(limit)).await;
         }
@@ -203,11 +203,11 @@ impl Connection {
             // If the server does not hear of it, the session expires by itself.
             let _ = tokio::time::timeout(CLOSE_WAIT, closed).await;
         }
-        self.leave().await;
+        self.close_locally().await;
     }
 
     /// Closes without telling the server, so that a successor inherits the reservations and delegations.
-    async fn leave(&self) {
+    async fn close_locally(&self) {
         self.retention.save_conflicts().await;
         self.stop_tasks();
         // Closing hands every waiting entry back; what is not known to be applied stays in the journal.
@@ -242,14 +242,14 @@ impl Connection {
         let started_ms = monotonic_ms();
         let since = |ms: u64| Duration::from_millis(monotonic_ms().saturating_sub(ms));
         loop {
-            let (is_done, heard_ms) = self.session.inspect(|core| {
+            let (is_done, last_received_ms) = self.session.inspect(|core| {
                 let is_empty = core.retained.entries().len() == 0;
-                (is_empty && !core.unanswered().any(|entry| entry.is_replay), core.heard_ms())
+                (is_empty && !core.pending().any(|entry| entry.is_replay), core.last_received_ms())
             });
             if is_done {
                 return;
             }
-            let is_silent = since(heard_ms.max(started_ms)) >= silence;
+            let is_silent = since(last_received_ms.max(started_ms)) >= silence;
             let waits_for_space = self.session.inspect(|core| core.retained.waits_for_space());
             if since(started_ms) >= limit || is_silent || waits_for_space || self.context.is_login_refused() {
                 break;
@@ -268,7 +268,7 @@ impl Connection {
         home: Option<&Connection>,
     ) -> (Connection, oneshot::Receiver<FirstOpen>) {
         let is_share = home.is_some();
-        let leases = Arc::new(Leases::new());
+        let leases = Arc::new(LeaseState::new());
         let names = journal.as_ref().map(|journal| journal.names()).unwrap_or_default();
         let uploader = Arc::new(Uploader::new(Arc::clone(&context), journal.clone()));
         let bandwidth = home.map_or_else(Arc::default, |home| Arc::clone(&home.bandwidth));

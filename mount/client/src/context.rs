@@ -8,7 +8,7 @@ pub use faults::without_numbers;
 pub use request_times::RequestTimes;
 
 use super::auth::{Identity, Link};
-use super::types::{ClientConfig, Counters, Patience, Terms};
+use super::types::{ClientConfig, Counters, RequestOptions, WaitLimit};
 use faults::FaultLog;
 use proto::Time;
 use proto::clock::monotonic_ms;
@@ -74,9 +74,9 @@ impl ClientContext {
         self.share_changes.send_replace(());
     }
 
-    pub fn patience(&self) -> Patience {
-        let patience = if self.config.hard { Patience::for_ever() } else { Patience::within(self.config.timeout) };
-        patience.unless(Arc::clone(&self.login_refused))
+    pub fn wait_limit(&self) -> WaitLimit {
+        let wait_limit = if self.config.hard { WaitLimit::for_ever() } else { WaitLimit::within(self.config.timeout) };
+        wait_limit.unless(Arc::clone(&self.login_refused))
     }
 
     /// The server's time, as far as that is known: this machine's clock may be wrong, and be set meanwhile.
@@ -85,15 +85,15 @@ impl ClientContext {
     }
 
     /// The terms of a request that is made now and valid in any session.
-    pub fn terms(&self) -> Terms {
-        Terms { time: self.now(), only_in: None, local: None, known: None }
+    pub fn request_options(&self) -> RequestOptions {
+        RequestOptions { time: self.now(), only_in: None, local: None, known: None }
     }
 
     pub fn log_error(&self, error: &LogError) {
-        self.faults.tell(monotonic_ms(), error.to_string());
+        self.faults.record(monotonic_ms(), error.to_string());
     }
 
-    pub fn quarantined(&self, error: &SealError) {
+    pub fn skip_invalid_record(&self, error: &SealError) {
         self.counters.quarantined.fetch_add(1, Ordering::Relaxed);
         tracing::warn!("skipped an invalid record for this session: {error}");
     }
@@ -106,8 +106,8 @@ pub struct Counts {
     pub reads: AtomicU64,
     pub sent: AtomicU64,
     pub resent: AtomicU64,
-    pub answers: AtomicU64,
-    pub pushes: AtomicU64,
+    pub replies: AtomicU64,
+    pub notifications: AtomicU64,
     pub quarantined: AtomicU64,
     pub sessions: AtomicU64,
     /// The highest order of those that have got to the log.
@@ -128,8 +128,8 @@ impl Counts {
             reads: load(&self.reads),
             records_sent: load(&self.sent),
             records_resent: load(&self.resent),
-            answers: load(&self.answers),
-            pushes: load(&self.pushes),
+            answers: load(&self.replies),
+            pushes: load(&self.notifications),
             quarantined: load(&self.quarantined),
             sessions: load(&self.sessions),
             chunks_uploaded: load(&self.uploaded),

@@ -27,27 +27,27 @@ mod liveness;
 mod locks;
 mod no_recall;
 mod notifications;
-mod parked;
 mod queue;
 mod receive;
 mod renewals;
 mod replace;
 mod retained;
+mod round_trips;
 mod send;
-mod trips;
+mod server_queue;
 mod window;
 mod withdraw;
 
 #[cfg(test)]
 mod tests;
 
-pub(crate) use entry::{Entry, Journaled, Waiter, is_written};
+pub(crate) use entry::{Entry, Journaled, Waiter, is_buffered_write};
 pub(crate) use queue::BATCH_IDLE_MS;
-pub use trips::Trips;
+pub use round_trips::RoundTrips;
 pub(super) use window::Stored;
 
-use super::leases::{Invalidation, Promises};
-use super::types::{CallError, Known, Reply};
+use super::leases::{Invalidation, Leases};
+use super::types::{CallError, Reply, SessionPosition};
 use alarm::Alarm;
 use bytes::Bytes;
 use close_reports::CloseReports;
@@ -58,7 +58,6 @@ use liveness::Liveness;
 use locks::HeldLocks;
 use no_recall::NoRecall;
 use notifications::Notifications;
-use parked::Parked;
 use proto::chunk::ChunkName;
 use proto::message::{Each, Ended, Envelope, Mark, Op, Open, Request, Resource};
 use proto::seal::SealError;
@@ -66,6 +65,7 @@ use proto::{Epoch, Ino, RequestNo, SessionId};
 use queue::Queue;
 use renewals::Renewals;
 use retained::Retained;
+use server_queue::ServerQueue;
 use std::sync::Arc;
 use window::Window;
 
@@ -87,7 +87,7 @@ pub(crate) struct SessionLimits {
     /// Bounds the bytes of unanswered requests on the embedded broker, which drops old records even if they are unread.
     pub window_bytes: Option<usize>,
     /// See [`proto::message::LoginDone::quote_ms`].
-    pub quote_ms: u64,
+    pub reference_ttl_ms: u64,
 }
 
 /// What the world is to do, in this order.
@@ -100,7 +100,7 @@ pub(crate) enum Action<W> {
         frame: Bytes,
         journaled: Vec<Journaled>,
         /// It was sent before.
-        again: bool,
+        is_resend: bool,
     },
     /// What these were sent as has come to nothing. Their journals must be told before the server hears that its word has been
     /// taken: it forgets it then, and would be thought to have applied them.
@@ -117,14 +117,14 @@ pub(crate) enum Action<W> {
         limited: Each<bool>,
     },
     /// A quota has been set.
-    Limited(Resource),
+    QuotaSet(Resource),
     /// What is reserved and not used is to be given back.
-    GiveBack(Resource),
+    ReturnReservation(Resource),
     Invalidate(Invalidation),
     /// [`Core::wants_session`] has become true.
     WantSession,
-    /// [`Core::wants_content`] has something.
-    WantContent,
+    /// [`Core::stale_chunks`] has something.
+    UploadStaleChunks,
     /// A server has these changes on disk, so their copies can go.
     Released(Vec<Entry<W>>),
     /// [`Core::repair`] needs this chunk's content.
@@ -142,7 +142,7 @@ pub(crate) struct Core<W> {
     renewals: Renewals,
     queue: Queue<W>,
     window: Window<W>,
-    parked: Parked<W>,
+    server_queue: ServerQueue<W>,
     locks: HeldLocks,
     grants: Grants,
     notifications: Notifications,
@@ -151,7 +151,7 @@ pub(crate) struct Core<W> {
     pub retained: Retained<W>,
     pub incomplete: IncompleteFiles,
     /// Of this session, once something has been answered.
-    pub trips: Option<Trips>,
+    pub round_trips: Option<RoundTrips>,
     /// See [`super::Client::pin`].
     pub pinned: Option<Mark>,
     alarm: Alarm,
@@ -160,7 +160,7 @@ pub(crate) struct Core<W> {
 impl<W: Waiter> Core<W> {
     /// A core without a session. `predecessors` are those of journals to be adopted.
     /// With `delegable` its sessions can be delegated what nobody else has to do with.
-    pub(crate) fn new(promises: Arc<Promises>, predecessors: Vec<SessionId>, delegable: bool) -> Core<W> {
+    pub(crate) fn new(leases: Arc<Leases>, predecessors: Vec<SessionId>, delegable: bool) -> Core<W> {
         let is_adopting = !predecessors.is_empty();
         Core {
             lifecycle: Lifecycle::new(predecessors),
@@ -168,15 +168,15 @@ impl<W: Waiter> Core<W> {
             renewals: Renewals::default(),
             queue: Queue::new(),
             window: Window::new(),
-            parked: Parked::new(),
+            server_queue: ServerQueue::new(),
             locks: HeldLocks::default(),
-            grants: Grants::new(promises, delegable),
+            grants: Grants::new(leases, delegable),
             notifications: Notifications::new(is_adopting),
             no_recall: NoRecall::default(),
             close_reports: CloseReports::default(),
             retained: Retained::default(),
             incomplete: IncompleteFiles::default(),
-            trips: None,
+            round_trips: None,
             pinned: None,
             alarm: Alarm::new(u64::MAX),
         }
@@ -187,13 +187,13 @@ impl<W: Waiter> Core<W> {
         self.lifecycle.session()
     }
 
-    pub(crate) fn known(&self) -> Known {
-        Known { session: self.session().filter(|_| self.is_live()), seen: self.grants.seen() }
+    pub(crate) fn position(&self) -> SessionPosition {
+        SessionPosition { session: self.session().filter(|_| self.is_live()), seen: self.grants.seen() }
     }
 
     /// Since when something waits to be sent that its program was told is done, the oldest of it.
-    pub(crate) fn behind_since_ms(&self) -> u64 {
-        self.queue.front().filter(|entry| entry.answered).map_or(u64::MAX, |entry| entry.entered_ms)
+    pub(crate) fn unsent_since_ms(&self) -> u64 {
+        self.queue.front().filter(|entry| entry.is_completed).map_or(u64::MAX, |entry| entry.submitted_ms)
     }
 
     /// Does what is due by now.
@@ -203,13 +203,15 @@ impl<W: Waiter> Core<W> {
         }
         match self.lifecycle.phase() {
             Phase::Login | Phase::Closed => {}
-            Phase::Opening { since_ms } if self.liveness.abandons_open(now_ms, since_ms) => self.ended(now_ms, out),
+            Phase::Opening { since_ms } if self.liveness.abandons_open(now_ms, since_ms) => {
+                self.end_session(now_ms, out)
+            }
             Phase::Opening { .. } => out.extend(self.lifecycle.resend_open(now_ms)),
             Phase::Live => {
                 self.resend_due(now_ms, out);
                 self.flush(now_ms, out);
                 self.renew(now_ms, out);
-                self.pump(now_ms, out);
+                self.send_ready(now_ms, out);
             }
         }
         self.alarm = Alarm::new(self.next_deadline_ms());
@@ -251,21 +253,21 @@ impl<W: Waiter> Core<W> {
         self.liveness.silent_since_ms()
     }
 
-    pub(crate) fn heard_ms(&self) -> u64 {
-        self.liveness.heard_ms()
+    pub(crate) fn last_received_ms(&self) -> u64 {
+        self.liveness.last_received_ms()
     }
 
     /// Requests of callers that are not answered, in order; no looks that nobody waits for any more, and no merges.
-    pub(crate) fn unanswered(&self) -> impl Iterator<Item = &Entry<W>> {
+    pub(crate) fn pending(&self) -> impl Iterator<Item = &Entry<W>> {
         let flight = self.window.entries().flat_map(Entry::all);
         // A lock that is waited for is nothing that is still to be done; a change that waits in the server ends with the session.
-        let parked = self.parked.changes();
-        flight.chain(parked).chain(self.queue.entries()).filter(|entry| entry.is_wanted())
+        let server_queue = self.server_queue.changes();
+        flight.chain(server_queue).chain(self.queue.entries()).filter(|entry| entry.is_wanted())
     }
 
     /// The order of the last request entered.
-    pub(crate) fn entered(&self) -> u64 {
-        self.queue.entered()
+    pub(crate) fn last_order(&self) -> u64 {
+        self.queue.last_order()
     }
 
     /// The id that a file's valid locks go by. Locks under any other id are lost.
@@ -284,7 +286,7 @@ impl<W: Waiter> Core<W> {
 
     /// Whether a request is queued on the server for another session's delegation.
     pub(crate) fn awaits_recall(&self) -> bool {
-        self.parked.entries().any(|entry| !matches!(entry.op, Op::Lock(_)))
+        self.server_queue.entries().any(|entry| !matches!(entry.op, Op::Lock(_)))
     }
 
     /// Returns the previous setting.
@@ -300,7 +302,7 @@ impl<W: Waiter> Core<W> {
                 next = next.min(self.lifecycle.resend_due_ms());
             }
             Phase::Live => {
-                next = next.min(self.window.deadline_ms(self.liveness.heard_ms()));
+                next = next.min(self.window.deadline_ms(self.liveness.last_received_ms()));
                 next = next.min(self.notifications.deadline_ms());
                 next = next.min(self.queue.deadline_ms());
                 if !self.window.is_renewing() {

@@ -18,14 +18,14 @@ mod paths;
 #[cfg(test)]
 mod tests;
 
+pub use conflict::{Conflict, set_aside};
 pub(super) use conflict::{Saved, damage_notice, is_damaged_journal};
-pub use conflict::{SetAside, set_aside};
 pub(crate) use open_files::{OpenFiles, OpenSlot};
 pub use paths::{Links, NameIndex};
 
 use super::core::Journaled;
 use super::core::attempts::Attempts;
-use super::core::content::quotes;
+use super::core::content::referenced_chunks;
 use super::core::incomplete::written_file;
 use super::types::{CallError, ConnectError, JournalConfig, JournalStatus, describe};
 use bytes::Bytes;
@@ -46,7 +46,7 @@ use std::{fs, io};
 use tokio::time::Instant;
 
 /// How often a client that is to begin looks whether another one has sent all that earlier ones have left.
-const TURN_AGAIN: Duration = Duration::from_millis(100);
+const REPLAY_LOCK_POLL: Duration = Duration::from_millis(100);
 
 /// Files end in this; their names begin with a tag of the user and cluster.
 const SUFFIX: &str = "journal";
@@ -61,14 +61,14 @@ const EMPTY_ABOVE_BYTES: u64 = 1 << 20;
 const COMPACT_ABOVE_BYTES: u64 = 16 << 20;
 
 /// How long after a failure the own file is not tried again.
-const MAKE_AGAIN_MS: i64 = 10_000;
+const CREATE_RETRY_MS: i64 = 10_000;
 
 /// The journals of one client: its own, and those that it has adopted.
 pub(super) struct Journal {
     dir: PathBuf,
     own_path: PathBuf,
     max_bytes: u64,
-    leaves_bytes: u64,
+    min_free_bytes: u64,
     key: Key,
     clock: Clock,
     names: Arc<NameIndex>,
@@ -87,7 +87,7 @@ struct State {
     /// Why nothing new is journaled.
     broken: Option<String>,
     /// The own file could not be made; from then on, by the clock in milliseconds, it is tried again.
-    make_at_ms: Option<i64>,
+    create_at_ms: Option<i64>,
 }
 
 /// What earlier clients have left.
@@ -118,7 +118,7 @@ pub(super) struct AdoptedEntry {
     pub is_refused: bool,
     /// The machine may have lost its power since, and with it what was noted last: above all that this was sent, in this session or
     /// one before.
-    pub may_lack_notes_of: Option<SessionId>,
+    pub unsynced_session: Option<SessionId>,
     /// The last session in which its file knows something to have been sent.
     pub file_sent_in: Option<SessionId>,
 }
@@ -137,12 +137,12 @@ impl AdoptedEntry {
     pub fn done_in(&self, ended: &[Ended]) -> Option<SessionId> {
         let last_number =
             |session| ended.iter().find(|ended| ended.session == session && ended.known).map(|ended| ended.last);
-        let noted = self.may_lack_notes_of?;
+        let noted = self.unsynced_session?;
         // One that was never opened, or has had no request, has sent nothing again.
-        let has_worked = last_number(noted).is_some_and(|last| last > RequestNo(0));
-        let last = self.file_sent_in.filter(|_| !has_worked).unwrap_or(noted);
-        let is_told = self.sent.is_some_and(|(session, _)| session == last) && last_number(last).is_some();
-        (!is_told).then_some(last)
+        let had_requests = last_number(noted).is_some_and(|last| last > RequestNo(0));
+        let last = self.file_sent_in.filter(|_| !had_requests).unwrap_or(noted);
+        let is_recorded = self.sent.is_some_and(|(session, _)| session == last) && last_number(last).is_some();
+        (!is_recorded).then_some(last)
     }
 }
 
@@ -178,19 +178,19 @@ pub fn unheld(dir: &Path) -> io::Result<Vec<PathBuf>> {
 ///
 /// # Errors
 /// See [`unheld`].
-pub(super) fn left(dir: &Path, key: &Key, prefix: &str) -> io::Result<Vec<PathBuf>> {
-    let (mut left, tag) = (unheld(dir)?, tag_of(key, prefix));
-    left.retain(|path| has_tag(path, &tag));
-    Ok(left)
+pub(super) fn orphaned(dir: &Path, key: &Key, prefix: &str) -> io::Result<Vec<PathBuf>> {
+    let (mut orphaned, tag) = (unheld(dir)?, tag_of(key, prefix));
+    orphaned.retain(|path| has_tag(path, &tag));
+    Ok(orphaned)
 }
 
 /// The right to send what earlier clients have left. While somebody has it no other client begins: what that did would come before
 /// older changes, and be undone by them.
-pub struct Turn {
+pub struct ReplayLock {
     _lock: Option<fs::File>,
 }
 
-impl Turn {
+impl ReplayLock {
     /// Waits while another client has it, at most until `timeout` after `started`.
     pub(super) async fn wait(
         config: &JournalConfig,
@@ -198,27 +198,27 @@ impl Turn {
         prefix: &str,
         started: Instant,
         timeout: Duration,
-    ) -> Result<Turn, ConnectError> {
+    ) -> Result<ReplayLock, ConnectError> {
         loop {
-            if let Some(turn) = Turn::take(config, key, prefix) {
-                return Ok(turn);
+            if let Some(lock) = ReplayLock::take(config, key, prefix) {
+                return Ok(lock);
             }
             let waited = started.elapsed();
             if waited >= timeout {
                 return Err(ConnectError::Left { error: CallError::TimedOut { waited } });
             }
-            tokio::time::sleep(TURN_AGAIN).await;
+            tokio::time::sleep(REPLAY_LOCK_POLL).await;
         }
     }
 
     /// `None` while another client has it. Where the disk cannot tell there is no journal either, which says so itself.
-    fn take(config: &JournalConfig, key: &Key, prefix: &str) -> Option<Turn> {
+    fn take(config: &JournalConfig, key: &Key, prefix: &str) -> Option<ReplayLock> {
         let path = config.dir.join(format!("{}.turn", tag_of(key, prefix)));
         let open = || fs::OpenOptions::new().create(true).append(true).mode(0o600).open(&path);
-        let Ok(lock) = make_dir(&config.dir).and_then(|()| open()) else { return Some(Turn { _lock: None }) };
+        let Ok(lock) = make_dir(&config.dir).and_then(|()| open()) else { return Some(ReplayLock { _lock: None }) };
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
             Err(rustix::io::Errno::WOULDBLOCK) => None,
-            _ => Some(Turn { _lock: Some(lock) }),
+            _ => Some(ReplayLock { _lock: Some(lock) }),
         }
     }
 }
@@ -241,14 +241,14 @@ impl Journal {
             unjournaled: BTreeMap::new(),
             session: None,
             broken: None,
-            make_at_ms: None,
+            create_at_ms: None,
         };
         let mut adopted = Adopted::default();
-        let made = make_dir(&config.dir).and_then(|()| state.adopt(&config.dir, &tag, &key, &mut adopted));
+        let created = make_dir(&config.dir).and_then(|()| state.adopt(&config.dir, &tag, &key, &mut adopted));
         // Later than all that it has adopted, whatever the clock says: the next one sends them in this order.
-        let last_ms = state.files.values().map(|file| file.made_ms().saturating_add(1)).max().unwrap_or(0);
-        let made = made.and_then(|()| JournalFile::create(&own_path, last_ms.max(clock.now_ms().max(0) as u64)));
-        match made {
+        let last_ms = state.files.values().map(|file| file.created_ms().saturating_add(1)).max().unwrap_or(0);
+        let created = created.and_then(|()| JournalFile::create(&own_path, last_ms.max(clock.now_ms().max(0) as u64)));
+        match created {
             Ok(file) => {
                 state.files.insert(Journaled::OWN_FILE, file);
             }
@@ -256,7 +256,7 @@ impl Journal {
                 let reason = format!("cannot keep a journal in {}: {error}", config.dir.display());
                 tracing::warn!("{reason}; close() waits for the server until the journal works again");
                 state.broken = Some(reason);
-                state.make_at_ms = Some(clock.now_ms() + MAKE_AGAIN_MS);
+                state.create_at_ms = Some(clock.now_ms() + CREATE_RETRY_MS);
             }
         }
         let open_files = OpenFiles::beside(&own_path);
@@ -265,7 +265,7 @@ impl Journal {
             dir: config.dir.clone(),
             own_path,
             max_bytes: config.max_bytes,
-            leaves_bytes: config.leaves_bytes,
+            min_free_bytes: config.leaves_bytes,
             key,
             clock: clock.clone(),
             names: Arc::default(),
@@ -309,8 +309,8 @@ impl Journal {
         let links = self.names.links(op);
         let mut state = self.state();
         let entry = state.next_entry;
-        let quotes = quotes(op);
-        let lacks_content = state.files.get(&Journaled::OWN_FILE).is_some_and(|file| !file.has(&quotes));
+        let chunks = referenced_chunks(op);
+        let lacks_content = state.files.get(&Journaled::OWN_FILE).is_some_and(|file| !file.has(&chunks));
         let follows_unjournaled = written_file(op).is_some_and(|ino| state.unjournaled.contains_key(&ino));
         let request = Request {
             entry,
@@ -322,9 +322,11 @@ impl Journal {
             follows_unjournaled,
             links,
         };
-        let room = (payload.len() + 64 * quotes.len() + request.links.bytes() + 4096) as u64;
+        let needed_bytes = (payload.len() + 64 * chunks.len() + request.links.bytes() + 4096) as u64;
         if lacks_content
-            || self.write(&mut state, room, |file, key| file.add_request(key, request, payload, quotes)).is_none()
+            || self
+                .write(&mut state, needed_bytes, |file, key| file.add_request(key, request, payload, chunks))
+                .is_none()
         {
             if let Some(ino) = written_file(op) {
                 *state.unjournaled.entry(ino).or_default() += 1;
@@ -343,15 +345,16 @@ impl Journal {
             state.unjournaled.insert(ino, count - 1);
         }
         if let Some(file) = state.files.get_mut(&Journaled::OWN_FILE) {
-            file.drop_unquoted(&quotes(op));
+            file.drop_unreferenced(&referenced_chunks(op));
         }
     }
 
     /// Whether the uploads in flight may no longer fit, even after a rewrite.
     pub(super) fn is_nearly_full(&self) -> bool {
-        let room = self.max_bytes / 16;
-        let is_full =
-            |file: &JournalFile| file.bytes() + room > self.max_bytes && file.live_bytes() + room > self.max_bytes / 2;
+        let needed_bytes = self.max_bytes / 16;
+        let is_full = |file: &JournalFile| {
+            file.bytes() + needed_bytes > self.max_bytes && file.live_bytes() + needed_bytes > self.max_bytes / 2
+        };
         self.state().files.get(&Journaled::OWN_FILE).is_some_and(is_full)
     }
 
@@ -380,14 +383,14 @@ impl Journal {
     /// Keeps uploaded content until the request that quotes it is over. If it does not
     /// fit (`false`), nothing but the log has it after a crash, as without a journal.
     pub(super) fn keep(&self, name: &ChunkName, sealed: &Bytes) -> bool {
-        let is_short = |disk: StatVfs| disk.f_bavail.saturating_mul(disk.f_frsize) < self.leaves_bytes;
-        if self.leaves_bytes > 0 && statvfs(&self.dir).is_ok_and(is_short) {
+        let is_short = |disk: StatVfs| disk.f_bavail.saturating_mul(disk.f_frsize) < self.min_free_bytes;
+        if self.min_free_bytes > 0 && statvfs(&self.dir).is_ok_and(is_short) {
             return false;
         }
         let mut state = self.state();
         let content = Content { name: *name };
-        let room = sealed.len() as u64 + 4096;
-        self.write(&mut state, room, |file, key| file.add_content(key, &content, sealed)).is_some()
+        let needed_bytes = sealed.len() as u64 + 4096;
+        self.write(&mut state, needed_bytes, |file, key| file.add_content(key, &content, sealed)).is_some()
     }
 
     /// Notes that changes are about to be sent in a session, under these numbers, or [`Journal::NOT_SENT`].
@@ -396,9 +399,9 @@ impl Journal {
             return;
         }
         let mut state = self.state();
-        for together in numbers.chunk_by(|(a, _), (b, _)| a.file == b.file) {
-            let entries: Vec<(u64, RequestNo)> = together.iter().map(|(of, number)| (of.entry, *number)).collect();
-            if let Some(file) = state.files.get_mut(&together[0].0.file)
+        for batch in numbers.chunk_by(|(a, _), (b, _)| a.file == b.file) {
+            let entries: Vec<(u64, RequestNo)> = batch.iter().map(|(of, number)| (of.entry, *number)).collect();
+            if let Some(file) = state.files.get_mut(&batch[0].0.file)
                 && let Err(error) = file.sent(&self.key, session, &entries)
             {
                 tracing::warn!("cannot record a sent request in {}: {error}", file.path().display());
@@ -418,28 +421,28 @@ impl Journal {
 
     /// The change was answered.
     pub(super) fn done(&self, journaled: Journaled) {
-        self.over(journaled, |file| file.done(journaled.entry));
+        self.finish_entry(journaled, |file| file.done(journaled.entry));
     }
 
     /// The same for one that was applied, which costs less: the next mount learns it from the server if this one is killed
-    /// before [`Journal::tell_applied`].
+    /// before [`Journal::flush_applied`].
     pub(super) fn applied(&self, journaled: Journaled) {
         match journaled.is_adopted() {
             true => self.done(journaled),
-            false => self.over(journaled, |file| file.applied(&self.key, journaled.entry)),
+            false => self.finish_entry(journaled, |file| file.applied(&self.key, journaled.entry)),
         }
     }
 
     /// Notes all that was applied. To be done before the server may forget in which session that was.
-    pub(super) fn tell_applied(&self) {
+    pub(super) fn flush_applied(&self) {
         if let Some(file) = self.state().files.get_mut(&Journaled::OWN_FILE)
-            && let Err(error) = file.tell_over(&self.key)
+            && let Err(error) = file.flush_done(&self.key)
         {
             tracing::warn!("cannot record replies in {}: {error}", file.path().display());
         }
     }
 
-    fn over(&self, journaled: Journaled, note: impl FnOnce(&mut JournalFile) -> io::Result<()>) {
+    fn finish_entry(&self, journaled: Journaled, note: impl FnOnce(&mut JournalFile) -> io::Result<()>) {
         let mut state = self.state();
         let session = state.session;
         // The file may hold the content of unjournaled writes.
@@ -511,13 +514,13 @@ impl Journal {
 
     /// Lets go of all files; those without pending entries are removed.
     pub(super) fn close(&self) {
-        self.tell_applied();
+        self.flush_applied();
         let mut state = self.state();
-        state.make_at_ms = None;
+        state.create_at_ms = None;
         for (_, file) in std::mem::take(&mut state.files) {
             if file.entries() == 0 {
                 file.remove();
-            } else if let Err(error) = file.end() {
+            } else if let Err(error) = file.close() {
                 tracing::warn!("cannot sync the journal {}: {error}", file.path().display());
             }
         }
@@ -528,18 +531,18 @@ impl Journal {
     fn write(
         &self,
         state: &mut State,
-        room: u64,
+        needed_bytes: u64,
         write: impl FnOnce(&mut JournalFile, &Key) -> io::Result<()>,
     ) -> Option<()> {
-        if state.make_at_ms.is_some() {
-            self.make_again(state);
+        if state.create_at_ms.is_some() {
+            self.retry_create(state);
         }
         let session = state.session;
         let file = state.files.get_mut(&Journaled::OWN_FILE)?;
         let outcome = (|| {
-            if file.bytes() + room > self.max_bytes {
+            if file.bytes() + needed_bytes > self.max_bytes {
                 // Half of it must be over, else every write would copy the file.
-                if file.live_bytes() + room > self.max_bytes / 2 {
+                if file.live_bytes() + needed_bytes > self.max_bytes / 2 {
                     return Ok(None);
                 }
                 file.rewrite(&self.key, session)?;
@@ -563,13 +566,13 @@ impl Journal {
     }
 
     /// Makes the own file, if the disk that had no room for it has some by now.
-    fn make_again(&self, state: &mut State) {
+    fn retry_create(&self, state: &mut State) {
         let now_ms = self.clock.now_ms();
-        if state.make_at_ms.is_none_or(|at| now_ms < at) {
+        if state.create_at_ms.is_none_or(|at| now_ms < at) {
             return;
         }
-        let made = make_dir(&self.dir).and_then(|()| JournalFile::create(&self.own_path, now_ms.max(0) as u64));
-        state.make_at_ms = match made {
+        let created = make_dir(&self.dir).and_then(|()| JournalFile::create(&self.own_path, now_ms.max(0) as u64));
+        state.create_at_ms = match created {
             Ok(mut file) => {
                 // Where this fails, the entries themselves name it.
                 let noted = state.session.map_or(Ok(()), |session| file.note_session(&self.key, session));
@@ -577,7 +580,7 @@ impl Journal {
                 state.files.insert(Journaled::OWN_FILE, file);
                 None
             }
-            Err(_) => Some(now_ms + MAKE_AGAIN_MS),
+            Err(_) => Some(now_ms + CREATE_RETRY_MS),
         };
     }
 
@@ -627,7 +630,7 @@ impl State {
             }
         }
         // Two made in one millisecond, or by a clock that was set back: by name, in whatever order the directory is.
-        found.sort_by_key(|file| (file.made_ms(), file.path().to_owned()));
+        found.sort_by_key(|file| (file.created_ms(), file.path().to_owned()));
         let mut seen = HashSet::new();
         let mut damaged_sessions: Vec<SessionId> = Vec::new();
         for (index, file) in found.into_iter().enumerate() {
@@ -655,7 +658,7 @@ impl State {
             // Journals end with the same session if one mount held both, so the later may depend on the earlier.
             let follows_damage = file.session().is_some_and(|session| damaged_sessions.contains(&session));
             let is_damaged = file.is_damaged() || follows_damage && !requests.is_empty();
-            if !file.is_whole() || is_damaged {
+            if !file.has_all_writes() || is_damaged {
                 OpenFiles::distrust(file.path());
             }
             if is_damaged {
@@ -667,7 +670,7 @@ impl State {
                 file.remove();
                 continue;
             }
-            let may_lack_notes_of = file.session().filter(|_| !file.is_whole());
+            let unsynced_session = file.session().filter(|_| !file.has_all_writes());
             let number = Journaled::OWN_FILE + 1 + index as u32;
             for Pending { request, sent, earlier, payload, is_refused } in requests {
                 adopted.entries.push(AdoptedEntry {
@@ -681,15 +684,15 @@ impl State {
                     only_in: request.only_in,
                     seen: request.seen,
                     is_refused,
-                    may_lack_notes_of,
+                    unsynced_session,
                     file_sent_in: file.sent_in(),
                 });
             }
             self.files.insert(number, file);
         }
         let earlier = adopted.entries.iter().flat_map(|entry| entry.earlier.sessions());
-        let room = Open::MAX_PREDECESSORS - seen.len();
-        adopted.sessions.splice(..0, earlier.filter(|session| seen.insert(*session)).take(room));
+        let needed_bytes = Open::MAX_PREDECESSORS - seen.len();
+        adopted.sessions.splice(..0, earlier.filter(|session| seen.insert(*session)).take(needed_bytes));
         Ok(())
     }
 }

@@ -3,8 +3,8 @@
 mod kernel;
 mod table;
 
-pub use kernel::{Forget, KEEP_MS, Shown, Since};
-pub use table::{AsOf, Continued, Grant, LEASE_MS, Promises};
+pub use kernel::{KEEP_MS, KernelEntries, RecallCount, StaleEntries};
+pub use table::{Grant, LEASE_MS, LeaseGeneration, Leases, RenewedGrant};
 
 use proto::message::Promise;
 use proto::{Ino, Position, Time};
@@ -14,7 +14,7 @@ use tokio::sync::broadcast;
 /// Invalidations that a receiver may lag behind.
 const INVALIDATIONS: usize = 1024;
 
-/// What caches beyond the client's sight must drop. [`Promises`] says so already
+/// What caches beyond the client's sight must drop. [`Leases`] says so already
 /// when this is sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Invalidation {
@@ -31,23 +31,28 @@ pub enum Invalidation {
 }
 
 /// See [`super::Client::set_forgetter`].
-pub type Forgetter = Box<dyn Fn(Forget, Box<dyn FnOnce() + Send>) + Send + Sync>;
+pub type KernelInvalidator = Box<dyn Fn(StaleEntries, Box<dyn FnOnce() + Send>) + Send + Sync>;
 
-pub struct Leases {
-    pub table: Arc<Promises>,
-    pub kernel: Shown,
-    forgetter: OnceLock<Forgetter>,
+pub struct LeaseState {
+    pub table: Arc<Leases>,
+    pub kernel: KernelEntries,
+    invalidator: OnceLock<KernelInvalidator>,
     invalidations: broadcast::Sender<Invalidation>,
 }
 
-impl Leases {
-    pub fn new() -> Leases {
+impl LeaseState {
+    pub fn new() -> LeaseState {
         let invalidations = broadcast::Sender::new(INVALIDATIONS);
-        Leases { table: Arc::default(), kernel: Shown::default(), forgetter: OnceLock::new(), invalidations }
+        LeaseState {
+            table: Arc::default(),
+            kernel: KernelEntries::default(),
+            invalidator: OnceLock::new(),
+            invalidations,
+        }
     }
 
-    pub fn set_forgetter(&self, forgetter: Forgetter) {
-        let _ = self.forgetter.set(forgetter);
+    pub fn set_kernel_invalidator(&self, invalidator: KernelInvalidator) {
+        let _ = self.invalidator.set(invalidator);
     }
 
     pub fn invalidations(&self) -> broadcast::Receiver<Invalidation> {
@@ -60,12 +65,12 @@ impl Leases {
     }
 
     /// Takes the entries that the kernel must drop, if any, with the callback that drops them.
-    pub fn recall(&self, invalidation: &Invalidation) -> Option<(Forget, &Forgetter)> {
-        let forget = match invalidation {
+    pub fn recall(&self, invalidation: &Invalidation) -> Option<(StaleEntries, &KernelInvalidator)> {
+        let stale = match invalidation {
             Invalidation::Promises(leases) => self.kernel.recall(leases),
             Invalidation::All => self.kernel.recall_all(),
             _ => return None,
         };
-        Some(forget).filter(|forget| !forget.is_empty()).zip(self.forgetter.get())
+        Some(stale).filter(|stale| !stale.is_empty()).zip(self.invalidator.get())
     }
 }

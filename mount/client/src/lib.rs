@@ -24,19 +24,32 @@ mod types;
 pub use auth::{ContentKeys, KeyError, SealedContent, part};
 pub use auth::{KnownKeys, Subject, state_dir, try_login};
 pub use context::{RequestTimes, without_numbers};
-pub use core::Trips;
+pub use core::RoundTrips;
 pub use journal::Links;
-pub use journal::{SetAside, Turn, set_aside, unheld as unheld_journals};
-pub use leases::{AsOf, Continued, Forget, Forgetter, Grant, Invalidation, KEEP_MS, LEASE_MS, Promises, Shown, Since};
+pub use journal::{Conflict, ReplayLock, set_aside, unheld as unheld_journals};
+pub use leases::{
+    Grant, Invalidation, KEEP_MS, KernelEntries, KernelInvalidator, LEASE_MS, LeaseGeneration, Leases, RecallCount,
+    RenewedGrant, StaleEntries,
+};
 pub use ops::{BufferedWrite, conflicts, keyring};
-pub use session::{First, Submitted};
+pub use session::{FirstResponse, Submitted};
 pub use session::{OpenInode, WriteAccess};
 pub use transfer::Partial;
 pub use transfer::{Download, Reader, UPLOADS_MOST};
 pub use types::{
     AccountError, CallError, ClientConfig, ClientStatus, ConnectError, Counters, ExtensionError, Interrupt,
-    JournalConfig, JournalStatus, Known, Own, Patience, Reply, Secret, Terms, Trouble, Unanswered, describe,
-    describe_inode,
+    JournalConfig, JournalStatus, LastFault, PendingChange, Reply, RequestOptions, Secret, SessionPosition,
+    UsedDelegations, WaitLimit, describe, describe_inode,
+};
+
+// The names under which these types were released.
+#[doc(hidden)]
+pub use self::{
+    Conflict as SetAside, FirstResponse as First, KernelEntries as Shown, KernelInvalidator as Forgetter,
+    LastFault as Trouble, LeaseGeneration as AsOf, Leases as Promises, PendingChange as Unanswered,
+    RecallCount as Since, RenewedGrant as Continued, ReplayLock as Turn, RequestOptions as Terms, Reservation as Room,
+    RoundTrips as Trips, SessionPosition as Known, StaleEntries as Forget, UsedDelegations as Own,
+    WaitLimit as Patience,
 };
 
 use bytes::Bytes;
@@ -63,13 +76,13 @@ pub struct Client {
 }
 
 /// Room taken for what is about to be written or made; free again when it is dropped.
-pub struct Room {
+pub struct Reservation {
     client: Client,
     of: Resource,
     amount: u64,
 }
 
-impl Room {
+impl Reservation {
     pub fn amount(&self) -> usize {
         self.amount as usize
     }
@@ -80,10 +93,10 @@ impl Room {
     }
 }
 
-impl Drop for Room {
+impl Drop for Reservation {
     fn drop(&mut self) {
         if self.amount > 0 {
-            self.client.inner.quota.untake_room(self.of, self.amount);
+            self.client.inner.quota.put_back(self.of, self.amount);
         }
     }
 }
@@ -150,8 +163,8 @@ impl Client {
     }
 
     /// The configured patience: `timeout`, or none when `hard`; no interrupt.
-    pub fn patience(&self) -> Patience {
-        self.inner.context.patience()
+    pub fn patience(&self) -> WaitLimit {
+        self.inner.context.wait_limit()
     }
 
     /// How long a caller waits in silence that need not wait for ever.
@@ -161,25 +174,25 @@ impl Client {
 
     /// Sends one request and waits for its answer. `payload` travels raw beside
     /// it. If the caller gives up, a change other than a write is withdrawn, unless Kafka already has it.
-    pub async fn call(&self, op: Op, payload: Bytes, patience: &Patience) -> Result<Reply, CallError> {
-        let submitted = self.inner.session.submit_awaited(op, payload, self.inner.context.terms());
-        self.inner.session.wait_for(submitted, patience).await
+    pub async fn call(&self, op: Op, payload: Bytes, wait_limit: &WaitLimit) -> Result<Reply, CallError> {
+        let submitted = self.inner.session.submit_awaited(op, payload, self.inner.context.request_options());
+        self.inner.session.wait_for(submitted, wait_limit).await
     }
 
     /// Waits for what hangs on requests: on a slow link as long as others still get there that go before.
-    pub async fn wait<T>(&self, work: impl Future<Output = T>, patience: &Patience) -> Result<T, CallError> {
-        patience.wait_while(work, self.gone_up()).await
+    pub async fn wait<T>(&self, work: impl Future<Output = T>, wait_limit: &WaitLimit) -> Result<T, CallError> {
+        wait_limit.wait_while(work, self.gone_up()).await
     }
 
     /// What is known now.
-    pub fn known(&self) -> Known {
-        self.inner.session.inspect(Core::known)
+    pub fn known(&self) -> SessionPosition {
+        self.inner.session.inspect(Core::position)
     }
 
     /// Somebody waits for answers to what has been submitted: none of it is held back any longer. Counted for
     /// whoever wants to know how often.
     pub fn somebody_waits(&self) {
-        self.inner.session.somebody_waits();
+        self.inner.session.caller_waits();
     }
 
     /// Enters the request into the ordered stream now: requests submitted one
@@ -190,19 +203,27 @@ impl Client {
     }
 
     /// The same on terms of its own.
-    pub fn submit_on(&self, terms: Terms, op: Op, payload: Bytes) -> Submitted {
-        self.inner.session.submit(op, payload, terms)
+    pub fn submit_on(&self, options: RequestOptions, op: Op, payload: Bytes) -> Submitted {
+        self.inner.session.submit(op, payload, options)
     }
 
     /// The same if whoever asked may be answered at once on these terms, and else not at all. It uses this room.
-    pub fn submit_answered(&self, terms: Terms, op: Op, room: Option<Room>) -> Option<Submitted> {
-        let Some(room) = room else { return self.inner.session.submit_answered(op, terms) };
-        self.inner.quota.submit_answered_reserved(terms, op, (room.of, room.amount)).inspect(|_| room.keep())
+    pub fn submit_answered(
+        &self,
+        options: RequestOptions,
+        op: Op,
+        reservation: Option<Reservation>,
+    ) -> Option<Submitted> {
+        let Some(reservation) = reservation else { return self.inner.session.submit_local(op, options) };
+        self.inner
+            .quota
+            .submit_local_reserved(options, op, (reservation.of, reservation.amount))
+            .inspect(|_| reservation.keep())
     }
 
     /// Sends a change whose caller is told of success at once, although no delegation covers it.
-    pub fn submit_accepted(&self, terms: Terms, op: Op) -> Submitted {
-        self.inner.session.submit_accepted(op, terms)
+    pub fn submit_accepted(&self, options: RequestOptions, op: Op) -> Submitted {
+        self.inner.session.submit_accepted(op, options)
     }
 
     /// Enters looks that nobody waits for yet, in as few records as they fit in.
@@ -212,7 +233,7 @@ impl Client {
 
     /// Whether what is delegated may be answered for here, right now.
     pub fn may_answer(&self) -> bool {
-        self.inner.session.may_answer()
+        self.inner.session.may_complete_locally()
     }
 
     /// A number for what is made under a delegation, if one is at hand; else one is on its way.
@@ -220,16 +241,16 @@ impl Client {
         self.inner.inodes.take(self.inner.context.link()?.epoch)
     }
 
-    /// Lets a request that waits in the server ([`First::Parked`]) end soon: with what it waits for,
+    /// Lets a request that waits in the server ([`FirstResponse::Parked`]) end soon: with what it waits for,
     /// if that comes first, else with [`proto::message::Refusal::Cancelled`].
     pub fn cancel(&self, session: SessionId, number: RequestNo) {
         self.inner.session.cancel(session, number);
     }
 
     /// Takes so much room, if it is there without asking: always, where there is no quota.
-    pub fn take_room(&self, of: Resource, amount: usize) -> Option<Room> {
+    pub fn take_room(&self, of: Resource, amount: usize) -> Option<Reservation> {
         let amount = amount as u64;
-        self.inner.quota.take_room(of, amount).then(|| Room { client: self.clone(), of, amount })
+        self.inner.quota.try_take(of, amount).then(|| Reservation { client: self.clone(), of, amount })
     }
 
     /// Asks the server for so much room, or with `part` for what there is. `None` says that there is none,
@@ -239,36 +260,50 @@ impl Client {
         of: Resource,
         amount: usize,
         part: bool,
-        patience: &Patience,
-    ) -> Result<(Option<Room>, bool), CallError> {
-        let asked = self.wait(self.inner.quota.ask_for_room(of, amount as u64, part), patience).await??;
-        let room = (asked.taken > 0).then(|| Room { client: self.clone(), of, amount: asked.taken });
-        Ok((room, asked.more))
+        wait_limit: &WaitLimit,
+    ) -> Result<(Option<Reservation>, bool), CallError> {
+        let reserved = self.wait(self.inner.quota.reserve(of, amount as u64, part), wait_limit).await??;
+        let reservation =
+            (reserved.taken > 0).then(|| Reservation { client: self.clone(), of, amount: reserved.taken });
+        Ok((reservation, reserved.more))
     }
 
     /// Content that had room is not written after all, or takes no more than before.
     pub fn return_room(&self, bytes: usize) {
         if bytes > 0 {
-            self.inner.quota.untake_room(Resource::Bytes, bytes as u64);
+            self.inner.quota.put_back(Resource::Bytes, bytes as u64);
         }
     }
 
     /// [`Client::submit_on`] for a request without content, which uses this room.
-    pub fn submit_with(&self, terms: Terms, op: Op, room: Option<Room>) -> Submitted {
-        let Some(room) = room else { return self.submit_on(terms, op, Bytes::new()) };
-        let reserved = (room.of, room.amount());
-        room.keep();
-        self.submit_reserved(terms, op, Bytes::new(), reserved)
+    pub fn submit_with(&self, options: RequestOptions, op: Op, reservation: Option<Reservation>) -> Submitted {
+        let Some(reservation) = reservation else { return self.submit_on(options, op, Bytes::new()) };
+        let reserved = (reservation.of, reservation.amount());
+        reservation.keep();
+        self.submit_reserved(options, op, Bytes::new(), reserved)
     }
 
     /// [`Client::submit_on`] for a request for which so much room was taken and kept.
-    pub fn submit_reserved(&self, terms: Terms, op: Op, payload: Bytes, (of, amount): (Resource, usize)) -> Submitted {
-        self.inner.quota.spending((of, amount as u64), || self.inner.session.submit(op, payload, terms))
+    pub fn submit_reserved(
+        &self,
+        options: RequestOptions,
+        op: Op,
+        payload: Bytes,
+        (of, amount): (Resource, usize),
+    ) -> Submitted {
+        self.inner.quota.spending((of, amount as u64), || self.inner.session.submit(op, payload, options))
     }
 
     /// [`Client::submit_reserved`] for a write, followed by a view in the same record.
-    pub fn write_and_look(&self, terms: Terms, op: Op, payload: Bytes, bytes: usize, view: View) -> [Submitted; 2] {
-        let submit = || self.inner.session.submit_and_look(op, payload, terms, view);
+    pub fn write_and_look(
+        &self,
+        options: RequestOptions,
+        op: Op,
+        payload: Bytes,
+        bytes: usize,
+        view: View,
+    ) -> [Submitted; 2] {
+        let submit = || self.inner.session.submit_with_view(op, payload, options, view);
         self.inner.quota.spending((Resource::Bytes, bytes as u64), submit)
     }
 
@@ -281,7 +316,7 @@ impl Client {
     pub fn free_unused(&self) {
         for of in Resource::ALL.into_iter().filter(|of| self.is_limited(*of)) {
             self.inner.session.release_now();
-            self.inner.quota.give_back_room(of);
+            self.inner.quota.return_unused(of);
         }
     }
 
@@ -294,14 +329,14 @@ impl Client {
     /// Uploads sealed content as a chunk and gives its name. Waits while too many
     /// uploaded bytes are not yet quoted by an answered request. Where the log
     /// cannot tell the offset it is uploaded again.
-    pub async fn upload_chunk(&self, content: &SealedContent, patience: &Patience) -> Result<ChunkName, CallError> {
+    pub async fn upload_chunk(&self, content: &SealedContent, wait_limit: &WaitLimit) -> Result<ChunkName, CallError> {
         let upload = self.inner.uploader.upload(content, self.inner.wait_for_copy_space());
-        patience.wait_for_content(upload, self.gone_up()).await?
+        wait_limit.wait_for_content(upload, self.gone_up()).await?
     }
 
     /// Frees the copy of an uploaded chunk that no request will reference.
     pub fn discard_chunk(&self, name: &ChunkName) {
-        self.inner.uploader.take_back(name);
+        self.inner.uploader.take_copy(name);
     }
 
     /// What rises while chunks are uploaded, and while requests get to the log that were entered before the last one until
@@ -340,10 +375,10 @@ impl Client {
         &self,
         chunk: &ChunkName,
         reader: Option<Reader>,
-        patience: &Patience,
+        wait_limit: &WaitLimit,
     ) -> Result<Bytes, CallError> {
         let started = self.inner.downloader.download(std::slice::from_ref(chunk), reader).pop();
-        self.downloaded(started.ok_or(CallError::Closed)?, patience).await
+        self.downloaded(started.ok_or(CallError::Closed)?, wait_limit).await
     }
 
     /// Begins to download several chunks, in as few records as they fit in.
@@ -356,19 +391,19 @@ impl Client {
         &self,
         name: &ChunkName,
         blocks: BlockSet,
-        patience: &Patience,
+        wait_limit: &WaitLimit,
     ) -> Result<Option<Partial>, CallError> {
-        transfer::download_blocks(&self.inner.downloader, name, blocks, patience).await
+        transfer::download_blocks(&self.inner.downloader, name, blocks, wait_limit).await
     }
 
     /// Somebody waits for these now, as far as they are being downloaded.
     pub fn hurry(&self, chunks: &[ChunkName], reader: Reader) {
-        self.inner.downloader.hurry(chunks, reader);
+        self.inner.downloader.prioritize(chunks, reader);
     }
 
     /// What a download gives.
-    pub async fn downloaded(&self, download: Download, patience: &Patience) -> Result<Bytes, CallError> {
-        patience.wait_for_content(download.done(), || self.download_progress()).await?
+    pub async fn downloaded(&self, download: Download, wait_limit: &WaitLimit) -> Result<Bytes, CallError> {
+        wait_limit.wait_for_content(download.done(), || self.download_progress()).await?
     }
 
     /// The session that is open now: part of the names of content that its requests carry.
@@ -387,8 +422,8 @@ impl Client {
     }
 
     /// How long requests take until they are answered.
-    pub fn trips(&self) -> Trips {
-        self.inner.session.inspect(|core| core.trips.unwrap_or_default())
+    pub fn trips(&self) -> RoundTrips {
+        self.inner.session.inspect(|core| core.round_trips.unwrap_or_default())
     }
 
     /// Bytes of content that may be uploaded and not yet quoted by an answered
@@ -398,19 +433,19 @@ impl Client {
     }
 
     /// What may be cached, right now.
-    pub fn promises(&self) -> &Promises {
+    pub fn promises(&self) -> &Leases {
         &self.inner.leases.table
     }
 
     /// What the kernel may keep.
-    pub fn shown(&self) -> &Shown {
+    pub fn shown(&self) -> &KernelEntries {
         &self.inner.leases.kernel
     }
 
     /// Who makes the kernel forget. It must only queue, and call what it is given when that is done.
     /// Only the first one counts.
-    pub fn set_forgetter(&self, forgetter: Forgetter) {
-        self.inner.leases.set_forgetter(forgetter);
+    pub fn set_forgetter(&self, invalidator: KernelInvalidator) {
+        self.inner.leases.set_kernel_invalidator(invalidator);
     }
 
     /// Invalidations from now on. A receiver that lags behind (1024) must drop everything.
@@ -437,7 +472,7 @@ impl Client {
     /// The journals in `dir` of clients of this user and cluster that have ended, with changes that nobody sends: the next
     /// client that connects with a journal there does. Reads the directory.
     pub fn left_journals(&self, dir: &Path) -> std::io::Result<Vec<PathBuf>> {
-        journal::left(dir, self.keys().journal_key(), &self.inner.context.config.prefix)
+        journal::orphaned(dir, self.keys().journal_key(), &self.inner.context.config.prefix)
     }
 
     /// Waits until no other client sends such journals, and keeps all from beginning with that. A client with a journal does so
@@ -445,9 +480,9 @@ impl Client {
     ///
     /// # Errors
     /// [`ConnectError::Left`] after this client's timeout.
-    pub async fn turn(&self, journals: &JournalConfig) -> Result<Turn, ConnectError> {
+    pub async fn turn(&self, journals: &JournalConfig) -> Result<ReplayLock, ConnectError> {
         let ClientConfig { prefix, timeout, .. } = &self.inner.context.config;
-        Turn::wait(journals, self.keys().journal_key(), prefix, Instant::now(), *timeout).await
+        ReplayLock::wait(journals, self.keys().journal_key(), prefix, Instant::now(), *timeout).await
     }
 
     pub fn status(&self) -> ClientStatus {
@@ -463,19 +498,19 @@ impl Client {
     /// that it cannot be told from there, so that the server's answers are to be waited for.
     ///
     /// # Errors
-    /// As `patience` ends; not as long as the log tells of more and more requests.
-    pub async fn stored(&self, patience: &Patience) -> Result<bool, CallError> {
+    /// As `wait_limit` ends; not as long as the log tells of more and more requests.
+    pub async fn stored(&self, wait_limit: &WaitLimit) -> Result<bool, CallError> {
         if self.volatile() {
             return Ok(false);
         }
-        patience.wait_for_content(self.inner.session.stored(), self.gone_up()).await
+        wait_limit.wait_for_content(self.inner.session.stored(), self.gone_up()).await
     }
 
     /// The second half of an fsync, after the answers to all that it covers: with a
     /// volatile broker it waits for the server's checkpoint, else it is done at once.
-    pub async fn sync(&self, patience: &Patience) -> Result<(), CallError> {
+    pub async fn sync(&self, wait_limit: &WaitLimit) -> Result<(), CallError> {
         if self.volatile() {
-            self.call(Op::Session(SessionOp::Sync), Bytes::new(), patience).await?;
+            self.call(Op::Session(SessionOp::Sync), Bytes::new(), wait_limit).await?;
         }
         Ok(())
     }
@@ -501,10 +536,10 @@ impl Client {
     }
 
     /// Changes that the server has not answered for, the oldest first.
-    pub fn unanswered(&self) -> Vec<Unanswered> {
+    pub fn unanswered(&self) -> Vec<PendingChange> {
         self.inner.session.inspect(|core| {
-            let changes = core.unanswered().filter(|entry| entry.op.outlives_session() && !entry.is_withdrawn);
-            changes.map(|entry| Unanswered { op: entry.op.clone(), is_kept: entry.journaled.is_some() }).collect()
+            let changes = core.pending().filter(|entry| entry.op.outlives_session() && !entry.is_withdrawn);
+            changes.map(|entry| PendingChange { op: entry.op.clone(), is_kept: entry.journaled.is_some() }).collect()
         })
     }
 

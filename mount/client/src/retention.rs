@@ -5,7 +5,7 @@
 
 use super::context::lock;
 use super::core::incomplete::NO_SESSION;
-use super::core::{Action, Entry, Journaled, is_written};
+use super::core::{Action, Entry, Journaled, is_buffered_write};
 use super::journal::Journal;
 use super::transfer::Uploader;
 use super::types::{CallError, Reply};
@@ -38,7 +38,7 @@ pub struct Retention {
 struct Refused {
     journaled: Journaled,
     op: Op,
-    why: String,
+    reason: String,
 }
 
 impl Retention {
@@ -89,7 +89,7 @@ impl Retention {
         if let (Some(journal), Some(journaled)) = (&self.journal, entry.journaled) {
             match result {
                 Err(error) => match conflict_reason(entry, journaled, error) {
-                    Some(why) => self.queue_conflict(journal, journaled, &entry.op, why),
+                    Some(reason) => self.queue_conflict(journal, journaled, &entry.op, reason),
                     None => journal.done(journaled),
                 },
                 // Another client removed the file before it could see this write.
@@ -125,13 +125,13 @@ impl Retention {
 
     /// Takes a chunk's copy for another upload.
     pub fn take_content(&self, name: &ChunkName) -> Option<Bytes> {
-        self.uploader.take_back(name).or_else(|| self.journal.as_ref()?.content(name))
+        self.uploader.take_copy(name).or_else(|| self.journal.as_ref()?.content(name))
     }
 
     /// The journal marks the change as rejected until its conflict is saved.
-    pub fn queue_conflict(&self, journal: &Journal, journaled: Journaled, op: &Op, why: String) {
+    pub fn queue_conflict(&self, journal: &Journal, journaled: Journaled, op: &Op, reason: String) {
         journal.refused(journaled);
-        lock(&self.conflicts).push_back(Refused { journaled, op: op.clone(), why });
+        lock(&self.conflicts).push_back(Refused { journaled, op: op.clone(), reason });
         self.queued.notify_one();
     }
 
@@ -145,12 +145,12 @@ impl Retention {
     /// Returns once all queued conflicts are saved.
     pub async fn save_conflicts(&self) {
         let Some(journal) = &self.journal else { return };
-        let _turn = self.saving.lock().await;
+        let _saving = self.saving.lock().await;
         loop {
-            let Some(Refused { journaled, op, why }) = lock(&self.conflicts).pop_front() else { return };
+            let Some(Refused { journaled, op, reason }) = lock(&self.conflicts).pop_front() else { return };
             let journal = Arc::clone(journal);
             // A panic there leaves it to the next mount.
-            let _ = proto::task::offload(move || journal.conflict(journaled, &op, &why)).await;
+            let _ = proto::task::offload(move || journal.conflict(journaled, &op, &reason)).await;
         }
     }
 
@@ -170,7 +170,7 @@ impl Retention {
 
     /// Drops the content of a change that will not be sent again, apart from its journal entry.
     fn drop_content<W>(&self, entry: &Entry<W>) {
-        self.uploader.quoted(&entry.op);
+        self.uploader.release_chunks(&entry.op);
         if let (Some(journal), None) = (&self.journal, entry.journaled) {
             journal.unjournaled_done(&entry.op);
         }
@@ -184,15 +184,15 @@ fn conflict_reason<W>(entry: &Entry<W>, journaled: Journaled, error: &CallError)
         _ if entry.is_withdrawn => None,
         _ if entry.only_in == Some(NO_SESSION) => Some(EARLIER_WRITE_LOST.to_owned()),
         // No caller is left to receive the error.
-        _ if journaled.is_adopted() || entry.answered => Some(error.to_string()),
+        _ if journaled.is_adopted() || entry.is_completed => Some(error.to_string()),
         // A later holder of the lock may have written the same range.
         CallError::SessionLost if entry.only_in.is_some() => Some(LOCK_LOST.to_owned()),
         // The file has moved into a share while it was open.
-        CallError::Refused { refusal: proto::message::Refusal::Stale, .. } if is_written(&entry.op) => {
+        CallError::Refused { refusal: proto::message::Refusal::Stale, .. } if is_buffered_write(&entry.op) => {
             Some(error.to_string())
         }
         // The writer may be gone. In the same session it gets the error, and saving its retries would fill the disk.
-        _ if is_written(&entry.op) && entry.of_earlier => Some(error.to_string()),
+        _ if is_buffered_write(&entry.op) && entry.is_carried_over => Some(error.to_string()),
         _ => None,
     }
 }

@@ -14,7 +14,7 @@ mod waiter;
 mod writers;
 
 pub use messages::Incoming;
-pub use waiter::{First, Submitted};
+pub use waiter::{FirstResponse, Submitted};
 
 use super::auth::Link;
 use super::context::{ClientContext, lock};
@@ -22,9 +22,11 @@ use super::core::attempts::Attempts;
 use super::core::incomplete::{NO_SESSION, written_file};
 use super::core::{Action, BATCH_IDLE_MS, Core, Entry, Journaled, Stored};
 use super::journal::{AdoptedEntry, Journal};
-use super::leases::{Invalidation, Leases};
+use super::leases::{Invalidation, LeaseState};
 use super::retention::{PROVISIONAL, Retention};
-use super::types::{CallError, ExtensionError, Known, Own, Patience, Reply, Terms, describe};
+use super::types::{
+    CallError, ExtensionError, Reply, RequestOptions, SessionPosition, UsedDelegations, WaitLimit, describe,
+};
 use appends::Appends;
 use bytes::Bytes;
 use delivery::Delivery;
@@ -53,7 +55,7 @@ use writers::Writers;
 
 /// Changes stop completing locally while one has been unsent for this long. A recall waits for all of them, and after
 /// 10 s the server revokes the delegation and the locks.
-const BEHIND_MS: u64 = 6_000;
+const MAX_UNSENT_MS: u64 = 6_000;
 
 /// The sessions that the first one replaced, and the resources that have a quota.
 pub type FirstOpen = (Vec<Ended>, Each<bool>);
@@ -62,20 +64,20 @@ pub struct Session {
     context: Arc<ClientContext>,
     pub delivery: Delivery,
     pub writers: Writers,
-    leases: Arc<Leases>,
+    leases: Arc<LeaseState>,
     me: Weak<Session>,
     state: Mutex<State>,
     retention: Arc<Retention>,
     quota: OnceLock<Weak<dyn QuotaListener>>,
     /// Held while polling the appends, which keep only one waker.
     polling: tokio::sync::Mutex<()>,
-    /// See [`Core::behind_since_ms`].
-    behind_since_ms: AtomicU64,
+    /// See [`Core::unsent_since_ms`].
+    unsent_since_ms: AtomicU64,
     timer: Timer,
     batch: Mutex<batch::Batch>,
     /// The core needs a new session; it needs chunks uploaded again.
     login_wanted: Notify,
-    content_wanted: Notify,
+    upload_wanted: Notify,
 }
 
 struct State {
@@ -106,16 +108,16 @@ enum Origin {
 pub trait QuotaListener: Send + Sync {
     fn is_limited(&self, of: Resource) -> bool;
     /// The resource has a quota.
-    fn limited(&self, of: Resource);
+    fn on_quota_set(&self, of: Resource);
     /// Returns the unused part of the reservation.
-    fn give_back_room(&self, of: Resource);
+    fn return_unused(&self, of: Resource);
 }
 
 impl Session {
     /// `predecessors` are the sessions of the adopted journals.
     pub fn new(
         context: &Arc<ClientContext>,
-        leases: &Arc<Leases>,
+        leases: &Arc<LeaseState>,
         retention: &Arc<Retention>,
         predecessors: Vec<SessionId>,
         is_share: bool,
@@ -137,11 +139,11 @@ impl Session {
             retention: Arc::clone(retention),
             quota: OnceLock::new(),
             polling: tokio::sync::Mutex::default(),
-            behind_since_ms: AtomicU64::new(u64::MAX),
+            unsent_since_ms: AtomicU64::new(u64::MAX),
             timer: Timer::new(),
             batch: Mutex::default(),
             login_wanted: Notify::new(),
-            content_wanted: Notify::new(),
+            upload_wanted: Notify::new(),
         });
         (session, first_open)
     }
@@ -162,7 +164,7 @@ impl Session {
         if kept_ms > 0 {
             tokio::time::sleep(Duration::from_millis(kept_ms)).await;
         }
-        self.act(|state, now_ms, actions| {
+        self.run_step(|state, now_ms, actions| {
             start_readers();
             state.link = Some(Arc::clone(link));
             state.core.open(now_ms, link.session, seal, link.limits, actions)
@@ -170,7 +172,7 @@ impl Session {
     }
 
     pub fn close(&self) {
-        self.act(|state, now_ms, actions| state.core.close(now_ms, actions));
+        self.run_step(|state, now_ms, actions| state.core.close(now_ms, actions));
     }
 
     /// Resolves when [`Core::wants_session`] may have become true.
@@ -182,24 +184,24 @@ impl Session {
     pub fn receive(&self, session: SessionId, messages: Vec<Incoming>) {
         let mut messages = messages.into_iter().peekable();
         while messages.peek().is_some() {
-            self.act(|state, now_ms, actions| {
-                while let Some(Incoming::Answer { number, hash, answer, payload }) =
-                    messages.next_if(|message| matches!(message, Incoming::Answer { .. }))
+            self.run_step(|state, now_ms, actions| {
+                while let Some(Incoming::Reply { number, hash, reply, payload }) =
+                    messages.next_if(|message| matches!(message, Incoming::Reply { .. }))
                 {
                     // Another session may have begun while the record was being opened.
-                    if state.core.awaited(session, number) == Some(hash) {
-                        state.core.answer(now_ms, number, answer, payload, actions);
+                    if state.core.awaited_hash(session, number) == Some(hash) {
+                        state.core.on_reply(now_ms, number, reply, payload, actions);
                     }
                 }
             });
             // A separate step, so that the kernel is invalidated before the next message.
-            if let Some(Incoming::Push(number, body)) = messages.next() {
-                self.act(|state, now_ms, actions| {
+            if let Some(Incoming::Notification(number, body)) = messages.next() {
+                self.run_step(|state, now_ms, actions| {
                     if state.core.session() == Some(session) {
                         for report in self.writers.reports(&body.push, now_ms) {
                             state.core.submit(now_ms, report, actions);
                         }
-                        state.core.push(now_ms, number, body, actions);
+                        state.core.on_notification(now_ms, number, body, actions);
                     }
                 });
             }
@@ -208,29 +210,29 @@ impl Session {
 
     /// Sends the pending confirmations.
     pub fn flush(&self) {
-        self.act(|state, now_ms, actions| state.core.flush(now_ms, actions));
+        self.run_step(|state, now_ms, actions| state.core.flush(now_ms, actions));
     }
 
     pub fn retain_adopted(&self, journal: &Journal, adopted: AdoptedEntry) {
         let attempts = adopted.attempts();
         let AdoptedEntry { op, payload, time, journaled, seen, .. } = adopted;
         let entry =
-            Entry { payload, time, journaled: Some(journaled), seen, attempts, ..Entry::own(op, monotonic_ms()) };
+            Entry { payload, time, journaled: Some(journaled), seen, attempts, ..Entry::internal(op, monotonic_ms()) };
         match entry.is_retained(&Outcome::Done) {
-            true => self.act(|state, now_ms, _| state.core.retain_adopted(now_ms, entry)),
+            true => self.run_step(|state, now_ms, _| state.core.retain_adopted(now_ms, entry)),
             false => journal.done(journaled),
         }
     }
 
     pub fn finish_adoption(&self) {
-        self.act(|state, now_ms, actions| state.core.adopted(now_ms, actions));
+        self.run_step(|state, now_ms, actions| state.core.adopted(now_ms, actions));
     }
 
     /// Waits until the next request references chunks that must be uploaded again.
     pub async fn stale_chunks(&self) -> BTreeSet<ChunkName> {
         loop {
-            match self.inspect(Core::wants_content) {
-                names if names.is_empty() => self.content_wanted.notified().await,
+            match self.inspect(Core::stale_chunks) {
+                names if names.is_empty() => self.upload_wanted.notified().await,
                 names => return names,
             }
         }
@@ -238,7 +240,7 @@ impl Session {
 
     /// Gives each stale chunk its new name, or `None` if the client has no copy.
     pub fn rename_chunks(&self, names: &BTreeMap<ChunkName, Option<ChunkName>>) {
-        self.act(|state, now_ms, actions| state.core.content_uploaded(now_ms, names, actions));
+        self.run_step(|state, now_ms, actions| state.core.rename_chunks(now_ms, names, actions));
     }
 
     pub fn set_quota_listener(&self, listener: Weak<dyn QuotaListener>) {
@@ -246,42 +248,44 @@ impl Session {
     }
 
     /// Counts a waiting caller and sends the current batch.
-    pub fn somebody_waits(&self) {
+    pub fn caller_waits(&self) {
         self.context.counters.waits.fetch_add(1, Ordering::Relaxed);
         self.send_held();
     }
 
     pub fn send_held(&self) {
-        self.act(|state, now_ms, actions| state.core.hurry(now_ms, actions));
+        self.run_step(|state, now_ms, actions| state.core.hurry(now_ms, actions));
     }
 
     /// Whether changes may complete locally. That needs a journal and a short backlog.
-    pub fn may_answer(&self) -> bool {
+    pub fn may_complete_locally(&self) -> bool {
         self.retention.journal().is_some()
-            && monotonic_ms() < self.behind_since_ms.load(Ordering::Relaxed).saturating_add(BEHIND_MS)
+            && monotonic_ms() < self.unsent_since_ms.load(Ordering::Relaxed).saturating_add(MAX_UNSENT_MS)
     }
 
-    pub fn submit(&self, op: Op, payload: Bytes, terms: Terms) -> Submitted {
-        self.submit_from(Origin::Plain, op, payload, terms)
+    pub fn submit(&self, op: Op, payload: Bytes, options: RequestOptions) -> Submitted {
+        self.submit_from(Origin::Plain, op, payload, options)
     }
 
     /// Submits a request whose caller waits for the reply, and calls [`Session::withdraw`] if it gives up.
-    pub fn submit_awaited(&self, op: Op, payload: Bytes, terms: Terms) -> Submitted {
-        self.submit_from(if is_withdrawable(&op) { Origin::Provisional } else { Origin::Plain }, op, payload, terms)
+    pub fn submit_awaited(&self, op: Op, payload: Bytes, options: RequestOptions) -> Submitted {
+        self.submit_from(if is_withdrawable(&op) { Origin::Provisional } else { Origin::Plain }, op, payload, options)
     }
 
     /// Sends a change whose caller is told of success at once. Like a write, it is retried indefinitely.
-    pub fn submit_accepted(&self, op: Op, terms: Terms) -> Submitted {
-        let submitted = self.submit_from(Origin::Accepted, op, Bytes::new(), terms);
+    pub fn submit_accepted(&self, op: Op, options: RequestOptions) -> Submitted {
+        let submitted = self.submit_from(Origin::Accepted, op, Bytes::new(), options);
         self.send_held();
         submitted
     }
 
     /// Keeps a change from taking effect, unless Kafka has it. `submitted` then resolves to its fate.
     pub fn withdraw(&self, submitted: &Submitted) {
-        let is_in_producer = self.act(|state, now_ms, actions| {
-            let entry = state.core.unanswered().find(|entry| entry.first_order == submitted.order);
-            let Some(entry) = entry.filter(|entry| !entry.answered && is_withdrawable(&entry.op)) else { return false };
+        let is_in_producer = self.run_step(|state, now_ms, actions| {
+            let entry = state.core.pending().find(|entry| entry.first_order == submitted.order);
+            let Some(entry) = entry.filter(|entry| !entry.is_completed && is_withdrawable(&entry.op)) else {
+                return false;
+            };
             note_withdrawn(entry.time, &entry.op);
             state.core.withdraw(now_ms, submitted.order, actions)
         });
@@ -291,40 +295,40 @@ impl Session {
         }
     }
 
-    fn submit_from(&self, origin: Origin, op: Op, payload: Bytes, terms: Terms) -> Submitted {
+    fn submit_from(&self, origin: Origin, op: Op, payload: Bytes, options: RequestOptions) -> Submitted {
         self.context.counters.requests.fetch_add(1, Ordering::Relaxed);
         let (caller, mut submitted) = Submitted::new(&op);
-        (submitted.may_answer, submitted.order) = self.enter(Some(caller), op, payload, terms, origin);
+        (submitted.is_local, submitted.order) = self.check_and_submit(Some(caller), op, payload, options, origin);
         submitted
     }
 
     /// Submits a request that is made now and valid in any session.
     pub fn submit_now(&self, op: Op, payload: Bytes) -> Submitted {
-        self.submit(op, payload, self.context.terms())
+        self.submit(op, payload, self.context.request_options())
     }
 
     /// Submits a request of the client's own, which the counters omit.
     pub fn submit_uncounted(&self, op: SessionOp) -> Submitted {
         let op = Op::Session(op);
         let (caller, submitted) = Submitted::new(&op);
-        self.enter(Some(caller), op, Bytes::new(), self.context.terms(), Origin::Plain);
+        self.check_and_submit(Some(caller), op, Bytes::new(), self.context.request_options(), Origin::Plain);
         submitted
     }
 
     /// Submits a request whose reply is not needed.
     pub fn notify(&self, op: SessionOp) {
-        self.enter(None, Op::Session(op), Bytes::new(), self.context.terms(), Origin::Plain);
+        self.check_and_submit(None, Op::Session(op), Bytes::new(), self.context.request_options(), Origin::Plain);
     }
 
     /// Like [`Session::submit`], followed by a view in the same record.
-    pub fn submit_and_look(&self, op: Op, payload: Bytes, terms: Terms, view: View) -> [Submitted; 2] {
+    pub fn submit_with_view(&self, op: Op, payload: Bytes, options: RequestOptions, view: View) -> [Submitted; 2] {
         self.context.counters.requests.fetch_add(2, Ordering::Relaxed);
         let (caller, mut submitted) = Submitted::new(&op);
-        self.act(|state, now_ms, actions| {
-            let terms = self.checked(state, &op, terms);
-            (submitted.may_answer, submitted.order) =
-                self.take(state, now_ms, (Some(caller), op, payload), terms, Origin::Plain, actions);
-            [submitted, self.look(state, now_ms, view, actions)]
+        self.run_step(|state, now_ms, actions| {
+            let options = self.checked_options(state, &op, options);
+            (submitted.is_local, submitted.order) =
+                self.journal_and_submit(state, now_ms, (Some(caller), op, payload), options, Origin::Plain, actions);
+            [submitted, self.submit_view(state, now_ms, view, actions)]
         })
     }
 
@@ -341,10 +345,10 @@ impl Session {
         if let Some(times) = self.context.request_times.get() {
             times.add(time);
         }
-        submitted.order = self.act(|state, now_ms, actions| {
+        submitted.order = self.run_step(|state, now_ms, actions| {
             // On replay, the server needs this to refuse a rename after a failed write.
-            let seen = state.core.known().seen;
-            state.core.submit(now_ms, Entry { waiter, extension, time, seen, ..Entry::own(op, now_ms) }, actions)
+            let seen = state.core.position().seen;
+            state.core.submit(now_ms, Entry { waiter, extension, time, seen, ..Entry::internal(op, now_ms) }, actions)
         });
         submitted
     }
@@ -355,20 +359,20 @@ impl Session {
     }
 
     /// Sends an extended request and decodes its response.
-    pub async fn request(&self, call: Extension, patience: &Patience) -> Result<Response, ExtensionError> {
-        let reply = self.wait_for(self.submit_extended(Extension::CARRIER, call), patience).await?;
+    pub async fn request(&self, call: Extension, wait_limit: &WaitLimit) -> Result<Response, ExtensionError> {
+        let reply = self.wait_for(self.submit_extended(Extension::CARRIER, call), wait_limit).await?;
         Ok(Response::decode(&reply.payload).ok_or(CallError::WrongAnswer { op: "extension" })?)
     }
 
-    pub async fn wait_for(&self, mut submitted: Submitted, patience: &Patience) -> Result<Reply, CallError> {
-        self.somebody_waits();
-        let waited = patience.wait_while(&mut submitted, self.progress()).await;
+    pub async fn wait_for(&self, mut submitted: Submitted, wait_limit: &WaitLimit) -> Result<Reply, CallError> {
+        self.caller_waits();
+        let waited = wait_limit.wait_while(&mut submitted, self.progress()).await;
         waited.inspect_err(|_| self.withdraw(&submitted))?
     }
 
     /// See [`crate::Client::gone_up`].
     pub fn progress(&self) -> impl Fn() -> u64 + use<'_> {
-        let (counters, before) = (&self.context.counters, self.state().core.entered().saturating_sub(1));
+        let (counters, before) = (&self.context.counters, self.state().core.last_order().saturating_sub(1));
         move || {
             let orders = [&counters.appended, &counters.applied].map(|order| order.load(Ordering::Relaxed).min(before));
             counters.uploaded.load(Ordering::Relaxed) + orders.iter().sum::<u64>()
@@ -381,9 +385,9 @@ impl Session {
 
     /// Submits a view that recalls, if the others do not.
     pub fn submit_recalling(&self, view: View) -> Option<Submitted> {
-        self.act(|state, now_ms, actions| {
+        self.run_step(|state, now_ms, actions| {
             let from_ms = state.core.skip_recalls_from(None)?;
-            let submitted = self.look(state, now_ms, view, actions);
+            let submitted = self.submit_view(state, now_ms, view, actions);
             state.core.skip_recalls_from(Some(from_ms));
             Some(submitted)
         })
@@ -394,21 +398,21 @@ impl Session {
     }
 
     /// Submits the request only if it can complete locally.
-    pub fn submit_answered(&self, op: Op, terms: Terms) -> Option<Submitted> {
+    pub fn submit_local(&self, op: Op, options: RequestOptions) -> Option<Submitted> {
         let (caller, mut submitted) = Submitted::new(&op);
-        (submitted.may_answer, submitted.order) = self.act(|state, now_ms, actions| {
-            terms.local.as_ref().filter(|own| self.stands(state, own, &op))?;
+        (submitted.is_local, submitted.order) = self.run_step(|state, now_ms, actions| {
+            options.local.as_ref().filter(|used| self.is_covered(state, used, &op))?;
             let mut origin = Origin::Plain;
             // Without a journal entry its caller must wait, and must be able to withdraw it.
             if op.outlives_session() {
-                let (journal, seen) = (self.retention.journal()?, terms.known.unwrap_or(state.core.known()).seen);
-                let Some(journaled) = journal.request(&op, &Bytes::new(), terms.time, terms.only_in, seen) else {
+                let (journal, seen) = (self.retention.journal()?, options.known.unwrap_or(state.core.position()).seen);
+                let Some(journaled) = journal.request(&op, &Bytes::new(), options.time, options.only_in, seen) else {
                     journal.unjournaled_done(&op);
                     return None;
                 };
                 origin = Origin::Journal { journaled, done_in: None, attempts: Attempts::default() };
             }
-            Some(self.take(state, now_ms, (Some(caller), op, Bytes::new()), terms, origin, actions))
+            Some(self.journal_and_submit(state, now_ms, (Some(caller), op, Bytes::new()), options, origin, actions))
         })?;
         self.context.counters.requests.fetch_add(1, Ordering::Relaxed);
         Some(submitted)
@@ -417,8 +421,8 @@ impl Session {
     /// Submits prefetches in as few records as possible.
     pub fn look_ahead(&self, views: Vec<View>) -> Vec<Submitted> {
         self.context.counters.requests.fetch_add(views.len() as u64, Ordering::Relaxed);
-        self.act(|state, now_ms, actions| {
-            views.into_iter().map(|view| self.look(state, now_ms, view, actions)).collect()
+        self.run_step(|state, now_ms, actions| {
+            views.into_iter().map(|view| self.submit_view(state, now_ms, view, actions)).collect()
         })
     }
 
@@ -427,16 +431,16 @@ impl Session {
         let attempts = entry.attempts();
         let AdoptedEntry { op, payload, time, journaled, seen, .. } = entry;
         let (caller, mut submitted) = Submitted::new(&op);
-        let known = Some(Known { session: None, seen });
-        let terms = Terms { time, only_in: None, local: None, known };
+        let known = Some(SessionPosition { session: None, seen });
+        let options = RequestOptions { time, only_in: None, local: None, known };
         (_, submitted.order) =
-            self.enter(Some(caller), op, payload, terms, Origin::Journal { journaled, done_in, attempts });
+            self.check_and_submit(Some(caller), op, payload, options, Origin::Journal { journaled, done_in, attempts });
         submitted
     }
 
     /// Cancels a request that is queued on the server.
     pub fn cancel(&self, session: SessionId, number: RequestNo) {
-        self.act(|state, now_ms, actions| {
+        self.run_step(|state, now_ms, actions| {
             if state.core.session() == Some(session) {
                 state.core.cancel(now_ms, number, actions);
             }
@@ -445,7 +449,7 @@ impl Session {
 
     /// Waits until the log has all locally completed changes. After `false`, the caller must wait for their replies.
     pub async fn stored(&self) -> bool {
-        let upto = self.state().core.entered();
+        let upto = self.state().core.last_order();
         self.send_held();
         let before = self.state().core.stored(monotonic_ms(), upto);
         if before == Stored::Awaited {
@@ -469,21 +473,21 @@ impl Session {
     }
 
     pub fn set_open(&self, ino: Ino) {
-        self.act(|state, now_ms, _| state.inodes.open(&mut state.core, now_ms, ino));
+        self.run_step(|state, now_ms, _| state.inodes.open(&mut state.core, now_ms, ino));
     }
 
     pub fn set_closed(&self, ino: Ino) {
         let has_quota = self.has_quota();
-        self.act(|state, now_ms, _| state.inodes.close(&mut state.core, now_ms, has_quota, ino));
+        self.run_step(|state, now_ms, _| state.inodes.close(&mut state.core, now_ms, has_quota, ino));
     }
 
     pub fn request_checkpoint(&self) {
-        self.act(|state, _, _| state.core.request_checkpoint());
+        self.run_step(|state, _, _| state.core.request_checkpoint());
     }
 
     /// Releases closed, unlinked inodes before any later request.
     pub fn release_now(&self) {
-        self.act(|state, now_ms, actions| {
+        self.run_step(|state, now_ms, actions| {
             if state.core.is_live() && state.inodes.has_releases() {
                 state.inodes.release(&mut state.core, now_ms, actions);
             }
@@ -495,7 +499,7 @@ impl Session {
         let known = ended.iter().filter(|ended| ended.known).map(|ended| ended.session);
         let ended = self.state().core.retained.forgettable(known);
         if let Some(journal) = self.retention.journal() {
-            journal.tell_applied();
+            journal.flush_applied();
         }
         if !ended.is_empty() {
             self.notify(SessionOp::Forget { ended });
@@ -503,10 +507,10 @@ impl Session {
     }
 
     /// Runs the session's timers until it is aborted.
-    pub async fn keep_time(self: Arc<Self>) {
-        let mut entered = 0;
+    pub async fn run_timers(self: Arc<Self>) {
+        let mut last_order = 0;
         loop {
-            let (wake_ms, heard_ms) = self.act(|state, now_ms, actions| {
+            let (wake_ms, last_received_ms) = self.run_step(|state, now_ms, actions| {
                 state.core.poll(now_ms, actions);
                 state.inodes.poll(&mut state.core, now_ms, actions);
                 if now_ms >= state.appends.due_ms() {
@@ -518,65 +522,78 @@ impl Session {
                     }
                 }
                 // Each change sets a deadline for its batch. A timer that is armed earlier need not be woken for that.
-                let is_busy = std::mem::replace(&mut entered, state.core.entered()) != state.core.entered();
+                let is_busy = std::mem::replace(&mut last_order, state.core.last_order()) != state.core.last_order();
                 let wake_ms = state.wake_ms().min(if is_busy { now_ms + BATCH_IDLE_MS } else { u64::MAX });
                 self.timer.arm(wake_ms);
-                (wake_ms, state.core.heard_ms())
+                (wake_ms, state.core.last_received_ms())
             });
-            self.context.faults.heard(heard_ms);
+            self.context.faults.note_contact(last_received_ms);
             self.timer.sleep_until(wake_ms).await;
         }
     }
 
-    fn look(&self, state: &mut State, now_ms: u64, view: View, actions: &mut Vec<Action<Caller>>) -> Submitted {
+    fn submit_view(&self, state: &mut State, now_ms: u64, view: View, actions: &mut Vec<Action<Caller>>) -> Submitted {
         let op = Op::View(view);
         let (caller, mut submitted) = Submitted::new(&op);
-        (_, submitted.order) =
-            self.take(state, now_ms, (Some(caller), op, Bytes::new()), self.context.terms(), Origin::Plain, actions);
+        (_, submitted.order) = self.journal_and_submit(
+            state,
+            now_ms,
+            (Some(caller), op, Bytes::new()),
+            self.context.request_options(),
+            Origin::Plain,
+            actions,
+        );
         submitted
     }
 
-    fn enter(&self, waiter: Option<Caller>, op: Op, payload: Bytes, terms: Terms, origin: Origin) -> (bool, u64) {
-        self.act(|state, now_ms, actions| {
-            let terms = self.checked(state, &op, terms);
-            self.take(state, now_ms, (waiter, op, payload), terms, origin, actions)
+    fn check_and_submit(
+        &self,
+        waiter: Option<Caller>,
+        op: Op,
+        payload: Bytes,
+        options: RequestOptions,
+        origin: Origin,
+    ) -> (bool, u64) {
+        self.run_step(|state, now_ms, actions| {
+            let options = self.checked_options(state, &op, options);
+            self.journal_and_submit(state, now_ms, (waiter, op, payload), options, origin, actions)
         })
     }
 
     /// The terms on which a request can be entered now.
-    fn checked(&self, state: &mut State, op: &Op, mut terms: Terms) -> Terms {
+    fn checked_options(&self, state: &mut State, op: &Op, mut options: RequestOptions) -> RequestOptions {
         // What was done in an earlier session is judged by what was known then, and may be refused.
-        let is_earlier = terms.known.is_some_and(|known| known.session != state.core.known().session);
+        let is_earlier = options.known.is_some_and(|known| known.session != state.core.position().session);
         if state.core.incomplete.rejects(op) {
-            (terms.only_in, terms.local) = (Some(NO_SESSION), None);
+            (options.only_in, options.local) = (Some(NO_SESSION), None);
         }
-        terms.local.take_if(|own| is_earlier || !self.stands(state, own, op));
-        terms
+        options.local.take_if(|used| is_earlier || !self.is_covered(state, used, op));
+        options
     }
 
     /// Whether the delegation still covers the request. This needs the lock, or a recall could be confirmed first.
-    fn stands(&self, state: &mut State, own: &Own, op: &Op) -> bool {
+    fn is_covered(&self, state: &mut State, used: &UsedDelegations, op: &Op) -> bool {
         let may_be_refused = op.adds_unreserved_metadata() && state.core.retained.is_server_full();
-        own.as_of == self.leases.table.as_of() && !may_be_refused && !state.core.may_park_behind(op)
+        used.as_of == self.leases.table.as_of() && !may_be_refused && !state.core.may_queue_behind(op)
     }
 
-    /// Returns whether the request completed locally, and its order. `local` must have passed [`Session::stands`].
-    fn take(
+    /// Returns whether the request completed locally, and its order. `local` must have passed [`Session::is_covered`].
+    fn journal_and_submit(
         &self,
         state: &mut State,
         now_ms: u64,
         (waiter, op, payload): (Option<Caller>, Op, Bytes),
-        Terms { time, only_in, local, known }: Terms,
+        RequestOptions { time, only_in, local, known }: RequestOptions,
         origin: Origin,
         actions: &mut Vec<Action<Caller>>,
     ) -> (bool, u64) {
-        let (local, under) = (local.is_some(), local.map_or(Vec::new(), |own| own.under));
+        let (local, delegations) = (local.is_some(), local.map_or(Vec::new(), |used| used.under));
         // Under the lock, so that the journal has changes in the order in which they are entered.
         let outlives_session = op.outlives_session();
         if let Some(times) = self.context.request_times.get().filter(|_| op.is_change()) {
             times.add(time);
         }
-        let now = state.core.known();
+        let now = state.core.position();
         let known = known.unwrap_or(now);
         let (is_provisional, is_accepted) = (matches!(origin, Origin::Provisional), matches!(origin, Origin::Accepted));
         let (journaled, done_in, attempts) = match origin {
@@ -599,15 +616,15 @@ impl Session {
             time,
             journaled,
             only_in,
-            answered: local || is_accepted,
+            is_completed: local || is_accepted,
             is_provisional,
             local,
-            under,
+            delegations,
             seen: known.seen,
-            of_earlier: known.session != now.session,
+            is_carried_over: known.session != now.session,
             done_in,
             attempts,
-            ..Entry::own(op, now_ms)
+            ..Entry::internal(op, now_ms)
         };
         let order = state.core.submit(now_ms, entry, actions);
         (local && (journaled.is_some() || !outlives_session), order)
@@ -625,7 +642,7 @@ impl Session {
     }
 
     /// Runs a step of the core and sends its requests under the lock, then carries out the other actions without it.
-    fn act<T>(&self, step: impl FnOnce(&mut State, u64, &mut Vec<Action<Caller>>) -> T) -> T {
+    fn run_step<T>(&self, step: impl FnOnce(&mut State, u64, &mut Vec<Action<Caller>>) -> T) -> T {
         let mut actions = Vec::new();
         let now_ms = monotonic_ms();
         let (out, wake_ms) = {
@@ -637,7 +654,7 @@ impl Session {
                 self.retention.note_sent(link.session, &actions);
                 state.appends.send(&self.context, &state.core, link, now_ms, &mut actions);
             }
-            self.behind_since_ms.store(state.core.behind_since_ms(), Ordering::Relaxed);
+            self.unsent_since_ms.store(state.core.unsent_since_ms(), Ordering::Relaxed);
             (out, state.wake_ms())
         };
         self.timer.wake_by(now_ms, wake_ms);
@@ -651,15 +668,16 @@ impl Session {
     fn invalidate_kernel(&self, state: &mut State, now_ms: u64, actions: &[Action<Caller>]) {
         for action in actions {
             let Action::Invalidate(invalidation) = action else { continue };
-            let Some((forget, forgetter)) = self.leases.recall(invalidation) else { continue };
-            let number = (forget.until_ms > now_ms).then(|| state.core.kernel_forgets(forget.until_ms));
+            let Some((stale, invalidator)) = self.leases.recall(invalidation) else { continue };
+            let number = (stale.until_ms > now_ms).then(|| state.core.begin_kernel_invalidation(stale.until_ms));
             let me = self.me.clone();
             let done = move || {
                 if let (Some(session), Some(number)) = (me.upgrade(), number) {
-                    session.act(|state, now_ms, actions| state.core.kernel_forgot(now_ms, number, actions));
+                    session
+                        .run_step(|state, now_ms, actions| state.core.end_kernel_invalidation(now_ms, number, actions));
                 }
             };
-            forgetter(forget, Box::new(done));
+            invalidator(stale, Box::new(done));
         }
     }
 
@@ -674,16 +692,16 @@ impl Session {
             }
             Action::Repair(name) => {
                 let content = self.retention.copy_for_repair(name);
-                self.act(|state, now_ms, actions| state.core.repair(now_ms, name, content, actions));
+                self.run_step(|state, now_ms, actions| state.core.repair(now_ms, name, content, actions));
             }
             Action::Replaying { changes } => self.retention.replaying(changes),
-            Action::Limited(of) => self.quota().iter().for_each(|quota| quota.limited(of)),
-            Action::GiveBack(of) => self.quota().iter().for_each(|quota| quota.give_back_room(of)),
+            Action::QuotaSet(of) => self.quota().iter().for_each(|quota| quota.on_quota_set(of)),
+            Action::ReturnReservation(of) => self.quota().iter().for_each(|quota| quota.return_unused(of)),
             Action::WantSession => self.login_wanted.notify_one(),
-            Action::WantContent => self.content_wanted.notify_one(),
+            Action::UploadStaleChunks => self.upload_wanted.notify_one(),
             Action::Invalidate(invalidation) => {
                 if let Invalidation::LastNameGone(ino) = invalidation {
-                    self.last_name_gone(ino);
+                    self.note_unlinked(ino);
                 }
                 self.leases.publish(invalidation);
             }
@@ -715,13 +733,13 @@ impl Session {
             {
                 self.track_tmpfile(attr, entry.waiter.is_some());
             }
-            Ok(Reply { outcome: Outcome::Removed(gone), .. }) => self.lost_a_name(gone),
-            Ok(Reply { outcome: Outcome::Renamed { other: Some(gone), .. }, .. }) => self.lost_a_name(gone),
+            Ok(Reply { outcome: Outcome::Removed(gone), .. }) => self.note_link_count(gone),
+            Ok(Reply { outcome: Outcome::Renamed { other: Some(gone), .. }, .. }) => self.note_link_count(gone),
             // A client that opens or changes a file just after its last unlink gets no notification.
             Ok(Reply {
                 outcome: Outcome::Entry(attr) | Outcome::Extents { attr, .. } | Outcome::Cloned { to: attr, .. },
                 ..
-            }) => self.lost_a_name(attr),
+            }) => self.note_link_count(attr),
             _ => {}
         }
         if let Some(caller) = entry.waiter {
@@ -737,19 +755,19 @@ impl Session {
             // The caller is about to open it, so only its close may release it.
             self.state().inodes.keep_until_closed(attr.ino);
         } else {
-            self.last_name_gone(attr.ino);
+            self.note_unlinked(attr.ino);
         }
     }
 
-    fn lost_a_name(&self, attr: &Attr) {
+    fn note_link_count(&self, attr: &Attr) {
         if attr.nlink == 0 && attr.kind != FileKind::Dir {
-            self.last_name_gone(attr.ino);
+            self.note_unlinked(attr.ino);
         }
     }
 
-    fn last_name_gone(&self, ino: Ino) {
+    fn note_unlinked(&self, ino: Ino) {
         let has_quota = self.has_quota();
-        self.act(|state, now_ms, _| state.inodes.unlinked(now_ms, has_quota, ino));
+        self.run_step(|state, now_ms, _| state.inodes.unlinked(now_ms, has_quota, ino));
     }
 
     fn has_quota(&self) -> bool {
@@ -775,7 +793,7 @@ impl Session {
                 // The reservation follows the requests in flight.
                 let Some(quota) = self.quota() else { return };
                 let is_new = |of: &Resource| limited[*of] && !quota.is_limited(*of);
-                Resource::ALL.into_iter().filter(is_new).for_each(|of| quota.limited(of));
+                Resource::ALL.into_iter().filter(is_new).for_each(|of| quota.on_quota_set(of));
             }
         }
     }

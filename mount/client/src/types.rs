@@ -8,6 +8,6 @@ mod timeout;
 
 pub use config::{ClientConfig, JournalConfig, Secret};
 pub use error::{AccountError, CallError, ConnectError, ExtensionError};
-pub use request::{Known, MAX_WAITING, Own, Reply, Terms};
-pub use status::{ClientStatus, Counters, JournalStatus, Trouble, Unanswered, describe, describe_inode};
-pub use timeout::{Interrupt, Patience};
+pub use request::{MAX_WAITING, Reply, RequestOptions, SessionPosition, UsedDelegations};
+pub use status::{ClientStatus, Counters, JournalStatus, LastFault, PendingChange, describe, describe_inode};
+pub use timeout::{Interrupt, WaitLimit};

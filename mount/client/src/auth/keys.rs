@@ -13,7 +13,7 @@ use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 pub struct ContentKeys {
     namespace: NamespaceId,
     /// By key epoch; never empty.
-    epochs: RwLock<BTreeMap<u32, NamespaceKey>>,
+    generations: RwLock<BTreeMap<u32, NamespaceKey>>,
     journal: Key,
     /// Lets a share's owner read what was written under a rotation that a server restore has undone.
     secret: Option<ShareSecret>,
@@ -43,8 +43,8 @@ pub enum KeyError {
 
 impl ContentKeys {
     pub(super) fn of_home(user: &UserName, namespace: NamespaceId, key: NamespaceKey) -> ContentKeys {
-        let (journal, epochs) = (key.journal_key(user.as_str()), RwLock::new(BTreeMap::from([(key.epoch, key)])));
-        ContentKeys { namespace, epochs, journal, secret: None, is_creator: true }
+        let (journal, generations) = (key.journal_key(user.as_str()), RwLock::new(BTreeMap::from([(key.epoch, key)])));
+        ContentKeys { namespace, generations, journal, secret: None, is_creator: true }
     }
 
     /// The keys of a share. Its journal key derives from these home keys, so other members do not have it.
@@ -52,7 +52,7 @@ impl ContentKeys {
         let id = [&share.namespace.0.to_le_bytes()[..], &share.salt].concat();
         ContentKeys {
             namespace: share.namespace,
-            epochs: RwLock::new(newest.share_epochs().map(|key| (key.epoch, key)).collect()),
+            generations: RwLock::new(newest.share_epochs().map(|key| (key.epoch, key)).collect()),
             journal: self.journal.derive("kfs 2026-12 share journal key v1", &id),
             secret,
             is_creator: share.origin.namespace() == self.namespace,
@@ -61,7 +61,7 @@ impl ContentKeys {
 
     /// The secret of a share that the user of these home keys created.
     pub(crate) fn share_secret(&self, share: &ShareInfo) -> ShareSecret {
-        ShareSecret::derive(self.epochs().values().next().expect("never empty"), share.namespace, &share.salt)
+        ShareSecret::derive(self.generations().values().next().expect("never empty"), share.namespace, &share.salt)
     }
 
     /// Whether the namespace is this user's home, or a share made from it.
@@ -71,12 +71,14 @@ impl ContentKeys {
 
     /// Adds the later key epochs of `other`, if the current key derives from them.
     pub(crate) fn update(&self, other: &ContentKeys) {
-        if other.newest_epoch() > self.newest_epoch() && other.newest().fingerprint() == self.newest().fingerprint() {
-            self.epochs.write().unwrap_or_else(PoisonError::into_inner).extend(other.epochs().clone());
+        if other.newest_generation() > self.newest_generation()
+            && other.newest().fingerprint() == self.newest().fingerprint()
+        {
+            self.generations.write().unwrap_or_else(PoisonError::into_inner).extend(other.generations().clone());
         }
     }
 
-    pub(crate) fn newest_epoch(&self) -> u32 {
+    pub(crate) fn newest_generation(&self) -> u32 {
         self.newest().epoch
     }
 
@@ -86,7 +88,7 @@ impl ContentKeys {
     }
 
     pub fn open_value(&self, purpose: ValuePurpose, value: &SealedValue) -> Result<Vec<u8>, KeyError> {
-        Ok(value.open(&self.epoch(value.key_epoch)?, self.namespace, purpose)?)
+        Ok(value.open(&self.key_of_generation(value.key_epoch)?, self.namespace, purpose)?)
     }
 
     /// Seals at most [`proto::chunk::CHUNK_BYTES`] of content under a key of its own, wrapped for extents.
@@ -107,7 +109,7 @@ impl ContentKeys {
     }
 
     pub fn unwrap(&self, hash: &[u8; 32], key: &WrappedKey) -> Result<ContentKey, KeyError> {
-        Ok(key.unwrap(&self.epoch(key.key_epoch)?, self.namespace, hash)?)
+        Ok(key.unwrap(&self.key_of_generation(key.key_epoch)?, self.namespace, hash)?)
     }
 
     /// What seals this user's journals.
@@ -116,16 +118,16 @@ impl ContentKeys {
     }
 
     fn newest(&self) -> NamespaceKey {
-        self.epochs().last_key_value().expect("never empty").1.clone()
+        self.generations().last_key_value().expect("never empty").1.clone()
     }
 
-    fn epoch(&self, needed: u32) -> Result<NamespaceKey, KeyError> {
-        let known = self.epochs().get(&needed).cloned();
+    fn key_of_generation(&self, needed: u32) -> Result<NamespaceKey, KeyError> {
+        let known = self.generations().get(&needed).cloned();
         known.or_else(|| self.secret.as_ref()?.key(needed)).ok_or(KeyError::NoEpoch { needed })
     }
 
-    fn epochs(&self) -> RwLockReadGuard<'_, BTreeMap<u32, NamespaceKey>> {
-        self.epochs.read().unwrap_or_else(PoisonError::into_inner)
+    fn generations(&self) -> RwLockReadGuard<'_, BTreeMap<u32, NamespaceKey>> {
+        self.generations.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -144,11 +146,11 @@ mod tests {
     #[test]
     fn only_the_owner_reads_content_from_an_undone_rotation() {
         let home = ContentKeys::of_home(&UserName::new("ann").unwrap(), NamespaceId(1), NamespaceKey::generate(1));
-        let keys = |role, epoch| {
+        let keys = |role, generation| {
             let (owner, name) = (UserName::new("ann").unwrap(), proto::Name::new(b"s").unwrap());
             let share = ShareInfo::new(NamespaceId::FIRST_SHARE, owner, name, [1; 32]);
             let secret = (role == Role::Owner).then(|| home.share_secret(&share));
-            home.of_share(&share, home.share_secret(&share).key(epoch).unwrap(), secret)
+            home.of_share(&share, home.share_secret(&share).key(generation).unwrap(), secret)
         };
         let SealedContent { sealed, hash, key } = keys(Role::Writer, 3).seal_content(b"text").unwrap();
         assert_eq!(keys(Role::Owner, 2).open_content(&key, &hash, &sealed).unwrap(), &b"text"[..]);
@@ -160,13 +162,13 @@ mod tests {
         let owner = UserName::new("ann").unwrap();
         let home = ContentKeys::of_home(&owner, NamespaceId(1), NamespaceKey::generate(1));
         let share = ShareInfo::new(NamespaceId::FIRST_SHARE, owner, proto::Name::new(b"s").unwrap(), [1; 32]);
-        let keys = |epoch| home.of_share(&share, home.share_secret(&share).key(epoch).unwrap(), None);
+        let keys = |generation| home.of_share(&share, home.share_secret(&share).key(generation).unwrap(), None);
         let open = keys(2);
-        for epoch in [3, u32::MAX] {
-            open.update(&home.of_share(&share, NamespaceKey::generate(epoch), None));
-            assert_eq!(open.newest_epoch(), 2);
+        for generation in [3, u32::MAX] {
+            open.update(&home.of_share(&share, NamespaceKey::generate(generation), None));
+            assert_eq!(open.newest_generation(), 2);
         }
         open.update(&keys(4));
-        assert_eq!(open.newest_epoch(), 4);
+        assert_eq!(open.newest_generation(), 4);
     }
 }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use zeroize::Zeroizing;
 
 /// Silence after which a login's frame is sent again; doubled each time.
-const RESEND: Duration = Duration::from_secs(1);
+const RESEND_AFTER: Duration = Duration::from_secs(1);
 
 /// The log usually has the same timeout as the login, and its error names the cause.
 const LOG_ERROR_GRACE: Duration = Duration::from_secs(1);
@@ -36,31 +36,31 @@ pub struct LoggedIn {
     pub server_ahead_ms: i64,
 }
 
-/// Logs in, within `patience`. Where it is told to come later it does, if there is time for that: a user who logs in many
+/// Logs in, within `timeout`. Where it is told to come later it does, if there is time for that: a user who logs in many
 /// times at once, as a cluster's machines do when they start, looks like somebody who guesses.
-pub async fn login(config: &ClientConfig, patience: Duration) -> Result<LoggedIn, ConnectError> {
-    try_login(config, patience).await?.ok_or_else(|| ConnectError::WrongLogin { user: config.user.clone() })
+pub async fn login(config: &ClientConfig, timeout: Duration) -> Result<LoggedIn, ConnectError> {
+    try_login(config, timeout).await?.ok_or_else(|| ConnectError::WrongLogin { user: config.user.clone() })
 }
 
 /// [`login`], with `None` if the server declines a correct secret, as it does for a disabled user.
-pub async fn try_login(config: &ClientConfig, patience: Duration) -> Result<Option<LoggedIn>, ConnectError> {
-    let deadline = Instant::now() + patience;
+pub async fn try_login(config: &ClientConfig, timeout: Duration) -> Result<Option<LoggedIn>, ConnectError> {
+    let deadline = Instant::now() + timeout;
     config.log.prepare_append(Topic::Auth, Some(0));
     let opened = timeout_at(deadline + LOG_ERROR_GRACE, login_replies(config)).await;
     let mut replies = opened.map_err(|_| LogError::Unreachable {
         brokers: config.brokers.clone(),
-        reason: format!("no reply within {} s", patience.as_secs()),
+        reason: format!("no reply within {} s", timeout.as_secs()),
     })??;
-    try_until(config, &mut replies, deadline, patience).await
+    try_until(config, &mut replies, deadline, timeout).await
 }
 
 /// [`try_login`] with a consumer from [`login_replies`], which several attempts can share.
 pub async fn try_login_with(
     config: &ClientConfig,
     replies: &mut Tail,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Option<LoggedIn>, ConnectError> {
-    try_until(config, replies, Instant::now() + patience, patience).await
+    try_until(config, replies, Instant::now() + timeout, timeout).await
 }
 
 /// Opens a consumer of `auth`, within the log's timeout.
@@ -74,7 +74,7 @@ async fn try_until(
     config: &ClientConfig,
     replies: &mut Tail,
     deadline: Instant,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Option<LoggedIn>, ConnectError> {
     let given = password(&config.secret);
     let mut secret = match config.secret {
@@ -82,7 +82,7 @@ async fn try_until(
         Secret::Device(_) => Zeroizing::new(given.to_vec()),
     };
     loop {
-        match try_once(config, replies, secret.clone(), deadline, patience).await {
+        match try_once(config, replies, secret.clone(), deadline, timeout).await {
             // kfs 0.1.0 registered a password together with its file's byte order mark.
             Err(ConnectError::WrongLogin { .. }) if *secret != given => secret = Zeroizing::new(given.to_vec()),
             Err(ConnectError::SlowDown { retry, .. }) if retry < deadline.saturating_duration_since(Instant::now()) => {
@@ -94,23 +94,23 @@ async fn try_until(
 }
 
 /// An answer that takes longer has not come from a server that was asked at once, in milliseconds.
-const PROMPT_MS: i64 = 200;
+const MAX_ROUND_TRIP_MS: i64 = 200;
 
 async fn try_once(
     config: &ClientConfig,
-    tail: &mut Tail,
+    consumer: &mut Tail,
     secret: Zeroizing<Vec<u8>>,
     deadline: Instant,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Option<LoggedIn>, ConnectError> {
-    let mut attempt = Attempt { config, id: random(), tail, key: public_key(), deadline, patience };
+    let mut attempt = Attempt { config, id: random(), consumer, key: public_key(), deadline, timeout };
     let credential = match &config.secret {
         Secret::Password(_) => CredentialId::Password,
         Secret::Device(device) => device.id(),
     };
-    let (state, ke1) = ClientLogin::start(&secret).map_err(|error| unusable(config, error))?;
+    let (state, ke1) = ClientLogin::start(&secret).map_err(|error| login_error(config, error))?;
     let start = LoginRequest::Start { user: config.user.clone(), credential: credential.clone(), ke1: ke1.clone() };
-    let (ke2, half_state) = match attempt.ask(1, &start).await? {
+    let (ke2, half_state) = match attempt.exchange(1, &start).await? {
         LoginAnswer::Challenge { ke2, half_state } => (ke2, half_state),
         LoginAnswer::SlowDown { retry_ms } => {
             return Err(ConnectError::SlowDown { user: config.user.clone(), retry: Duration::from_millis(retry_ms) });
@@ -129,16 +129,16 @@ async fn try_once(
         Err(error) => {
             // An empty proof lets the server audit the failure now. Otherwise it does so when the challenge expires.
             let report = attempt.sealed(2, &LoginRequest::Finish { half_state, ke1, ke3: Vec::new() })?;
-            let _ = tokio::time::timeout(RESEND, config.log.append(Topic::Auth, 0, report)).await;
-            return Err(unusable(config, error));
+            let _ = tokio::time::timeout(RESEND_AFTER, config.log.append(Topic::Auth, 0, report)).await;
+            return Err(login_error(config, error));
         }
     };
     // Hashing a password can take seconds on a busy machine, which is no sign of an outage.
     attempt.deadline += hashing.elapsed();
 
-    let asked_ms = proto::clock::monotonic_ms() as i64;
-    let answer = attempt.ask(2, &LoginRequest::Finish { half_state, ke1, ke3: finished.ke3.clone() }).await?;
-    let sealed = match answer {
+    let sent_ms = proto::clock::monotonic_ms() as i64;
+    let reply = attempt.exchange(2, &LoginRequest::Finish { half_state, ke1, ke3: finished.ke3.clone() }).await?;
+    let sealed = match reply {
         LoginAnswer::Done { sealed } => sealed,
         LoginAnswer::Refused => return Ok(None),
         LoginAnswer::SlowDown { retry_ms } => {
@@ -146,30 +146,30 @@ async fn try_once(
         }
         LoginAnswer::Challenge { .. } => return Err(protocol("the login challenge arrived twice")),
     };
-    let answered_ms = proto::clock::monotonic_ms() as i64;
+    let replied_ms = proto::clock::monotonic_ms() as i64;
     let done = LoginDone::open(&finished.session_secret.login_key(), finished.session, &sealed)
         .map_err(|error| protocol(error.to_string()))?;
     let keys_failed = |reason: String| ConnectError::Keys { user: config.user.clone(), reason };
     let pair = KeyPair::unwrap(&done.wrapped_private_key, &finished.export_key, config.user.as_str(), &credential)
         .map_err(|error| keys_failed(error.to_string()))?;
-    let (pair, home) = open_home_key(pair, &done).map_err(keys_failed)?;
+    let (pair, home) = decrypt_home_key(pair, &done).map_err(keys_failed)?;
     let own = UserKey::new(config.user.clone(), done.namespace, pair.public());
     // Its clock was read somewhere in between. What takes long has mostly waited to be asked again, and a clock that is ahead
     // moves those of all other mounts.
-    let back_ms = (answered_ms - asked_ms).min(PROMPT_MS) / 2;
+    let one_way_ms = (replied_ms - sent_ms).min(MAX_ROUND_TRIP_MS) / 2;
     Ok(Some(LoggedIn {
         key: finished.session_secret.partition_key(done.partition),
         keys: ContentKeys::of_home(&config.user, done.namespace, home.clone()),
         pair,
         trust: Arc::new(Trust::new(own, home)),
         role: Role::Owner,
-        server_ahead_ms: done.server_time_ms.saturating_sub(answered_ms - back_ms),
+        server_ahead_ms: done.server_time_ms.saturating_sub(replied_ms - one_way_ms),
         done,
     }))
 }
 
 /// Returns the pair bound to the home's only key. A pair from an older credential accepts any key.
-fn open_home_key(pair: KeyPair, done: &LoginDone) -> Result<(KeyPair, NamespaceKey), String> {
+fn decrypt_home_key(pair: KeyPair, done: &LoginDone) -> Result<(KeyPair, NamespaceKey), String> {
     const FORGED: &str = "the server sent a home key that is not this account's; tell your administrator";
     let mut offered = done.namespace_keys.iter().filter(|key| key.recipient == pair.public().as_bytes());
     let sealed = offered
@@ -187,15 +187,15 @@ fn open_home_key(pair: KeyPair, done: &LoginDone) -> Result<(KeyPair, NamespaceK
 struct Attempt<'a> {
     config: &'a ClientConfig,
     id: [u8; 16],
-    tail: &'a mut Tail,
+    consumer: &'a mut Tail,
     key: Key,
     deadline: Instant,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Attempt<'_> {
     /// Sends a step and waits for its answer; sends it again while nothing comes.
-    async fn ask(&mut self, number: u64, request: &LoginRequest) -> Result<LoginAnswer, ConnectError> {
+    async fn exchange(&mut self, number: u64, request: &LoginRequest) -> Result<LoginAnswer, ConnectError> {
         let record = self.sealed(number, request)?;
         let context = Context {
             direction: Direction::ToClient,
@@ -203,10 +203,10 @@ impl Attempt<'_> {
             partition: 0,
             answers: Some(record_hash(&record)),
         };
-        let mut silence = RESEND;
+        let mut silence = RESEND_AFTER;
         loop {
             let mut appended = self.config.log.append(Topic::Auth, 0, record.clone());
-            let again = (Instant::now() + silence).min(self.deadline);
+            let resend_at = (Instant::now() + silence).min(self.deadline);
             let mut stored = false;
             loop {
                 tokio::select! {
@@ -219,10 +219,10 @@ impl Attempt<'_> {
                             Err(error) => return Err(error.into()),
                         }
                     }
-                    next = self.tail.next() => match next {
+                    next = self.consumer.next() => match next {
                         Some(Ok(record)) => {
-                            if let Some(answer) = self.answer(number, record.value, &context)? {
-                                return Ok(answer);
+                            if let Some(reply) = self.decode_reply(number, record.value, &context)? {
+                                return Ok(reply);
                             }
                         }
                         Some(Err(error @ (LogError::Refused { .. } | LogError::NoTopic { .. } | LogError::OutOfRange { .. }))) => {
@@ -232,20 +232,20 @@ impl Attempt<'_> {
                         None => return Err(protocol("the Kafka consumer has stopped")),
                     },
                     // A copy would only queue behind a record that Kafka has not taken yet.
-                    () = tokio::time::sleep_until(if stored { again } else { self.deadline }) => break,
+                    () = tokio::time::sleep_until(if stored { resend_at } else { self.deadline }) => break,
                 }
             }
             if Instant::now() >= self.deadline {
                 if !stored {
                     return Err(ConnectError::Log(LogError::Unreachable {
                         brokers: self.config.brokers.clone(),
-                        reason: format!("a record was not acknowledged within {} s", self.patience.as_secs()),
+                        reason: format!("a record was not acknowledged within {} s", self.timeout.as_secs()),
                     }));
                 }
                 return Err(ConnectError::NoServer {
                     brokers: self.config.brokers.clone(),
                     prefix: self.config.prefix.clone(),
-                    waited: self.patience,
+                    waited: self.timeout,
                 });
             }
             silence = (silence * 2).min(Duration::from_secs(8));
@@ -260,7 +260,7 @@ impl Attempt<'_> {
     }
 
     /// The answer in a record, if it is the one awaited. What anyone else wrote is passed over.
-    fn answer(&self, number: u64, record: Bytes, context: &Context) -> Result<Option<LoginAnswer>, ConnectError> {
+    fn decode_reply(&self, number: u64, record: Bytes, context: &Context) -> Result<Option<LoginAnswer>, ConnectError> {
         let Ok(frame) = Frame::parse(record) else { return Ok(None) };
         let header = frame.header();
         if header.kind != Kind::LoginAnswer || header.sender != self.id || header.number != number {
@@ -278,7 +278,7 @@ fn password(secret: &Secret) -> &[u8] {
     }
 }
 
-fn unusable(config: &ClientConfig, error: LoginError) -> ConnectError {
+fn login_error(config: &ClientConfig, error: LoginError) -> ConnectError {
     match error {
         LoginError::WrongPassword | LoginError::PasswordTooLong => {
             ConnectError::WrongLogin { user: config.user.clone() }

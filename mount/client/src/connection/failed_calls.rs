@@ -25,7 +25,7 @@ pub struct FailedCall {
     number: u64,
     namespace: NamespaceId,
     /// The change in words, with escaped paths.
-    what: String,
+    description: String,
 }
 
 #[derive(Default)]
@@ -38,20 +38,20 @@ struct Calls {
 }
 
 impl FailedCalls {
-    pub fn add(&self, namespace: NamespaceId, what: String, effect: Effect) -> FailedCall {
+    pub fn add(&self, namespace: NamespaceId, description: String, effect: Effect) -> FailedCall {
         let number = {
             let mut calls = lock(&self.0);
             calls.count += 1;
             calls.count
         };
-        let call = FailedCall { number, namespace, what };
+        let call = FailedCall { number, namespace, description };
         self.update(call.clone(), effect);
         call
     }
 
     pub fn update(&self, call: FailedCall, effect: Effect) {
         let place = if call.namespace.is_share() { format!(" in share {}", call.namespace.0) } else { String::new() };
-        tracing::warn!("a failed call {}{place}", call.words(effect));
+        tracing::warn!("a failed call {}{place}", call.describe(effect));
         let listed = &mut lock(&self.0).listed;
         if effect == Effect::Withdrawn {
             listed.remove(&call.number);
@@ -67,18 +67,18 @@ impl FailedCalls {
     pub fn of(&self, namespace: NamespaceId) -> Vec<String> {
         let calls = lock(&self.0);
         let own = calls.listed.values().filter(|(call, _)| call.namespace == namespace);
-        own.map(|(call, effect)| call.words(*effect)).collect()
+        own.map(|(call, effect)| call.describe(*effect)).collect()
     }
 }
 
 impl FailedCall {
-    fn words(&self, effect: Effect) -> String {
+    fn describe(&self, effect: Effect) -> String {
         let effect = match effect {
             Effect::Pending => "may still take effect",
             Effect::Applied => "took effect",
             Effect::Withdrawn => "was withdrawn",
             Effect::Unknown => "may have taken effect",
         };
-        format!("{effect}: {}", self.what)
+        format!("{effect}: {}", self.description)
     }
 }

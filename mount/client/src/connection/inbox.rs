@@ -31,8 +31,8 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 /// The delay before a failed consumer restarts.
-const READ_AGAIN: Duration = Duration::from_millis(250);
-const READ_AGAIN_MAX: Duration = Duration::from_secs(8);
+const RESTART_DELAY: Duration = Duration::from_millis(250);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(8);
 
 type ReaderTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -60,9 +60,10 @@ impl Inbox {
         }
         // Each of the three partitions may have another leader.
         self.context.config.log.prepare_append(Topic::Requests, Some(link.partition));
-        let reply_tail = tail(self, Topic::Replies, link.replies_partition);
-        let (reply_tail, bulk) = try_join(reply_tail, tail(self, Topic::Bulk, link.bulk_partition)).await?;
-        let replies = replies(Arc::clone(self), Arc::clone(link), reply_tail);
+        let reply_records = open_consumer(self, Topic::Replies, link.replies_partition);
+        let (reply_records, bulk) =
+            try_join(reply_records, open_consumer(self, Topic::Bulk, link.bulk_partition)).await?;
+        let replies = replies(Arc::clone(self), Arc::clone(link), reply_records);
         Ok(vec![Box::pin(replies), Box::pin(bulk::receive(Arc::clone(self), Arc::clone(link), bulk))])
     }
 
@@ -78,7 +79,7 @@ impl Inbox {
         self.routes.set_reading(link);
     }
 
-    fn reply(&self, link: &Link, record: Record) {
+    fn receive_record(&self, link: &Link, record: Record) {
         let (partition, appended_ms) = (record.partition, record.append_time_ms);
         let Ok(frames) = frames(record.value) else { return };
         if frames[0].header().sender != link.session.0 {
@@ -86,20 +87,20 @@ impl Inbox {
         }
         let awaited: Vec<Option<[u8; 32]>> = self.session.inspect(|core| {
             let number = |frame: &Frame| RequestNo(frame.header().number);
-            frames.iter().map(|frame| core.awaited(link.session, number(frame))).collect()
+            frames.iter().map(|frame| core.awaited_hash(link.session, number(frame))).collect()
         });
-        let told =
-            frames.iter().zip(awaited).filter_map(|(frame, hash)| self.opened_reply(link, partition, frame, hash));
-        let told: Vec<Incoming> = told.collect();
+        let messages =
+            frames.iter().zip(awaited).filter_map(|(frame, hash)| self.decrypt_frame(link, partition, frame, hash));
+        let messages: Vec<Incoming> = messages.collect();
         let steady_nanos = self.context.config.clock.steady_nanos();
-        for outcome in told.iter().filter_map(Incoming::outcome) {
+        for outcome in messages.iter().filter_map(Incoming::outcome) {
             self.context.time.see(outcome, appended_ms, steady_nanos);
         }
-        self.session.receive(link.session, told);
+        self.session.receive(link.session, messages);
     }
 
     /// Decrypts a notification or an awaited reply.
-    fn opened_reply(&self, link: &Link, partition: u32, frame: &Frame, awaited: Option<[u8; 32]>) -> Option<Incoming> {
+    fn decrypt_frame(&self, link: &Link, partition: u32, frame: &Frame, awaited: Option<[u8; 32]>) -> Option<Incoming> {
         let context = |answers| Context { direction: Direction::ToClient, topic: Topic::Replies, partition, answers };
         let header = frame.header();
         let (announcement, no_request) = ShareInfo::ANNOUNCEMENT;
@@ -112,25 +113,25 @@ impl Inbox {
             Kind::Answer => {
                 let hash = awaited?;
                 let context = context(Some(hash));
-                let answer = match open::<Answer>(&link.key, frame, &context) {
+                let reply = match open::<Answer>(&link.key, frame, &context) {
                     Ok(Opened { body, .. }) => body,
-                    Err(error) => self.notice_of_end(link, frame, &context).or_else(|| {
-                        self.context.quarantined(&error);
+                    Err(error) => self.decrypt_session_end(link, frame, &context).or_else(|| {
+                        self.context.skip_invalid_record(&error);
                         None
                     })?,
                 };
-                let payload = Response::decrypt_payload(&link.key, &answer, frame.payload());
-                let payload = payload.inspect_err(|error| self.context.quarantined(error)).ok()?;
-                self.context.counters.answers.fetch_add(1, Ordering::Relaxed);
-                Some(Incoming::Answer { number: RequestNo(header.number), hash, answer, payload })
+                let payload = Response::decrypt_payload(&link.key, &reply, frame.payload());
+                let payload = payload.inspect_err(|error| self.context.skip_invalid_record(error)).ok()?;
+                self.context.counters.replies.fetch_add(1, Ordering::Relaxed);
+                Some(Incoming::Reply { number: RequestNo(header.number), hash, reply, payload })
             }
             Kind::Push => match open::<PushBody>(&link.key, frame, &context(None)) {
                 Ok(Opened { body, .. }) => {
-                    self.context.counters.pushes.fetch_add(1, Ordering::Relaxed);
-                    Some(Incoming::Push(PushNo(header.number), body))
+                    self.context.counters.notifications.fetch_add(1, Ordering::Relaxed);
+                    Some(Incoming::Notification(PushNo(header.number), body))
                 }
                 Err(error) => {
-                    self.context.quarantined(&error);
+                    self.context.skip_invalid_record(&error);
                     None
                 }
             },
@@ -139,14 +140,14 @@ impl Inbox {
     }
 
     /// A server without the session's key reports its end under the chunk key, which authenticates no other reply.
-    fn notice_of_end(&self, link: &Link, frame: &Frame, context: &Context) -> Option<Answer> {
-        let answer = open::<Answer>(&link.chunk_key, frame, context).ok()?.body;
-        matches!(answer.result, Err(Refusal::SessionEnded)).then_some(answer)
+    fn decrypt_session_end(&self, link: &Link, frame: &Frame, context: &Context) -> Option<Answer> {
+        let reply = open::<Answer>(&link.chunk_key, frame, context).ok()?.body;
+        matches!(reply.result, Err(Refusal::SessionEnded)).then_some(reply)
     }
 }
 
 /// Reads a partition from its end on.
-async fn tail(inbox: &Arc<Inbox>, topic: Topic, partition: u32) -> Result<Tail, ConnectError> {
+async fn open_consumer(inbox: &Arc<Inbox>, topic: Topic, partition: u32) -> Result<Tail, ConnectError> {
     let log = Arc::clone(&inbox.context.config.log);
     task::offload(move || log.read_from(&[(topic, partition, Start::End)]))
         .await
@@ -154,13 +155,13 @@ async fn tail(inbox: &Arc<Inbox>, topic: Topic, partition: u32) -> Result<Tail, 
         .map_err(ConnectError::Log)
 }
 
-/// Retries [`tail`]. Push numbers reveal missed notifications, and unacknowledged requests are resent.
-async fn tail_again(inbox: &Arc<Inbox>, topic: Topic, partition: u32) -> Tail {
-    let mut backoff = Backoff::new(READ_AGAIN, READ_AGAIN_MAX, inbox.context.jitter_seed());
+/// Retries [`open_consumer`]. Push numbers reveal missed notifications, and unacknowledged requests are resent.
+async fn reopen_consumer(inbox: &Arc<Inbox>, topic: Topic, partition: u32) -> Tail {
+    let mut backoff = Backoff::new(RESTART_DELAY, MAX_RESTART_DELAY, inbox.context.jitter_seed());
     loop {
         tokio::time::sleep(backoff.next_delay()).await;
-        match tail(inbox, topic, partition).await {
-            Ok(tail) => return tail,
+        match open_consumer(inbox, topic, partition).await {
+            Ok(records) => return records,
             Err(ConnectError::Log(error)) => inbox.context.log_error(&error),
             Err(_) => {}
         }
@@ -168,18 +169,18 @@ async fn tail_again(inbox: &Arc<Inbox>, topic: Topic, partition: u32) -> Tail {
 }
 
 /// Receives one session's replies and notifications until aborted. After a gap it resumes at the partition's end.
-async fn replies(inbox: Arc<Inbox>, link: Arc<Link>, mut tail: Tail) {
+async fn replies(inbox: Arc<Inbox>, link: Arc<Link>, mut records: Tail) {
     loop {
-        let (lost, told) = oneshot::channel();
-        let sink = Consumer { inbox: Arc::clone(&inbox), link: Arc::clone(&link), routed: Vec::new(), lost };
-        match tail.hand_to("kfs-replies", sink) {
+        let (running, stopped) = oneshot::channel();
+        let sink = Consumer { inbox: Arc::clone(&inbox), link: Arc::clone(&link), routed: Vec::new(), running };
+        match records.hand_to("kfs-replies", sink) {
             Ok(_reading) => {
                 // Told by being dropped too: then the reader has ended by itself.
-                let _ = told.await;
+                let _ = stopped.await;
             }
             Err(error) => inbox.context.log_error(&error),
         }
-        tail = tail_again(&inbox, Topic::Replies, link.replies_partition).await;
+        records = reopen_consumer(&inbox, Topic::Replies, link.replies_partition).await;
         // The gap may have held an announcement.
         inbox.context.notify_share_change();
     }
@@ -192,7 +193,7 @@ struct Consumer {
     routed: Vec<Arc<Inbox>>,
     /// Dropped when the reading ends.
     #[expect(dead_code, reason = "being dropped is what tells")]
-    lost: oneshot::Sender<()>,
+    running: oneshot::Sender<()>,
 }
 
 impl Sink for Consumer {
@@ -201,10 +202,10 @@ impl Sink for Consumer {
             // The woken callers run on this thread.
             Ok(record) => match self.inbox.routes.find(&record) {
                 Some((share, link)) => {
-                    inline::run_woken(|| share.reply(&link, record));
+                    inline::run_woken(|| share.receive_record(&link, record));
                     self.routed.push(share);
                 }
-                None => inline::run_woken(|| self.inbox.reply(&self.link, record)),
+                None => inline::run_woken(|| self.inbox.receive_record(&self.link, record)),
             },
             Err(error) => {
                 self.inbox.context.log_error(&error);

@@ -19,14 +19,14 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 const LINK_POLL: Duration = Duration::from_millis(250);
 
 /// Between logins that failed: first, and at most.
-const LOGIN_AGAIN: Duration = Duration::from_millis(500);
-const LOGIN_AGAIN_MAX: Duration = Duration::from_secs(10);
+const LOGIN_RETRY: Duration = Duration::from_millis(500);
+const MAX_LOGIN_RETRY: Duration = Duration::from_secs(10);
 /// The same after a refused password. Each attempt counts as a guess, and can delay the user's logins for a minute.
-const LOGIN_REFUSED: Duration = Duration::from_secs(60);
-const LOGIN_REFUSED_MAX: Duration = Duration::from_secs(15 * 60);
+const REFUSED_RETRY: Duration = Duration::from_secs(60);
+const MAX_REFUSED_RETRY: Duration = Duration::from_secs(15 * 60);
 
 /// A refused share asks for a ticket at least this often, in case the announcement of a new grant was lost.
-const RETRY_MAX: Duration = Duration::from_secs(30);
+const MAX_TICKET_RETRY: Duration = Duration::from_secs(30);
 
 /// The parts of the user's home client that the client of a share uses.
 pub struct Home {
@@ -75,7 +75,7 @@ impl Reconnector {
                     match self.open_session(link, ticket).await {
                         Ok(()) => {
                             tracing::info!("the session ended; opened a new one");
-                            self.context.faults.is_over();
+                            self.context.faults.session_replaced();
                             self.context.set_login_refused(false);
                             backoff.next()
                         }
@@ -89,7 +89,7 @@ impl Reconnector {
                 Err(error) => self.failed_to_replace(&error, &mut backoff),
             };
             match changes {
-                Some(mut changes) => drop(tokio::time::timeout(wait.min(RETRY_MAX), changes.changed()).await),
+                Some(mut changes) => drop(tokio::time::timeout(wait.min(MAX_TICKET_RETRY), changes.changed()).await),
                 None => tokio::time::sleep(wait).await,
             }
         }
@@ -117,13 +117,13 @@ impl Reconnector {
         let login = match &self.home {
             Some(home) => home.account.share_login(namespace).await.map_err(|error| home.account.login_error(error))?,
             None => {
-                let mut tail = match replies.take() {
-                    Some(tail) => tail,
+                let mut consumer = match replies.take() {
+                    Some(consumer) => consumer,
                     None => login_replies(&self.context.config).await?,
                 };
-                let result = try_login_with(&self.context.config, &mut tail, LOGIN_TIMEOUT).await;
+                let result = try_login_with(&self.context.config, &mut consumer, LOGIN_TIMEOUT).await;
                 if let Err(ConnectError::NoServer { .. } | ConnectError::Log(LogError::Unreachable { .. })) = result {
-                    *replies = Some(tail);
+                    *replies = Some(consumer);
                 }
                 let Some(login) = result? else { return Ok(None) };
                 login
@@ -131,8 +131,8 @@ impl Reconnector {
         };
         let (identity, link, ticket): (Identity, _, _) = login.into();
         self.context.identity.keys.update(&identity.keys);
-        let who = |identity: &Identity| (identity.namespace, *identity.keys.journal_key().as_bytes());
-        match who(&identity) == who(&self.context.identity) {
+        let user_of = |identity: &Identity| (identity.namespace, *identity.keys.journal_key().as_bytes());
+        match user_of(&identity) == user_of(&self.context.identity) {
             true => Ok(Some((link, ticket))),
             false => Err(ConnectError::AnotherUser { user: self.context.config.user.clone() }),
         }
@@ -153,7 +153,7 @@ impl Reconnector {
 
     fn report_failure(&self, reason: &str, is_refused: bool) {
         let fault = format!("the session has ended and could not be replaced yet: {reason}");
-        self.context.faults.tell(monotonic_ms(), fault);
+        self.context.faults.record(monotonic_ms(), fault);
         // Only a new session ends a refusal. If an outage did, it would unlock the cache of a revoked mount.
         if is_refused {
             self.context.set_login_refused(true);
@@ -168,24 +168,24 @@ fn is_refusal(error: &ConnectError) -> bool {
 
 /// How long to wait between logins that fail.
 struct Backoff {
-    again: connection::Backoff,
+    retries: connection::Backoff,
     refused: Duration,
     declined: Duration,
 }
 
 impl Backoff {
     fn new(seed: u64) -> Backoff {
-        let again = connection::Backoff::new(LOGIN_AGAIN, LOGIN_AGAIN_MAX, seed);
-        Backoff { again, refused: LOGIN_REFUSED, declined: LOGIN_AGAIN }
+        let retries = connection::Backoff::new(LOGIN_RETRY, MAX_LOGIN_RETRY, seed);
+        Backoff { retries, refused: REFUSED_RETRY, declined: LOGIN_RETRY }
     }
 
     fn next(&mut self) -> Duration {
-        self.again.next_delay()
+        self.retries.next_delay()
     }
 
     /// A correct secret does not count as a guess, so a mount can resume soon after its user is enabled.
     fn after_decline(&mut self) -> Duration {
-        self.declined = (self.declined * 2).min(LOGIN_REFUSED);
+        self.declined = (self.declined * 2).min(REFUSED_RETRY);
         self.declined
     }
 
@@ -194,11 +194,11 @@ impl Backoff {
         match error {
             _ if is_refusal(error) => {
                 let refused = self.refused;
-                self.refused = (refused * 2).min(LOGIN_REFUSED_MAX);
+                self.refused = (refused * 2).min(MAX_REFUSED_RETRY);
                 refused
             }
             // This reply is not authenticated, and a server asks for at most a minute.
-            ConnectError::SlowDown { retry, .. } => (*retry).clamp(next, LOGIN_REFUSED),
+            ConnectError::SlowDown { retry, .. } => (*retry).clamp(next, REFUSED_RETRY),
             _ => next,
         }
     }
@@ -210,7 +210,7 @@ mod tests {
     use proto::message::UserName;
 
     #[test]
-    fn a_password_that_is_wrong_by_now_is_tried_ever_less_often() {
+    fn retries_of_a_refused_password_back_off() {
         let user = UserName::new("ann").expect("a name");
         let mut backoff = Backoff::new(0);
         let tried: Vec<u64> =
@@ -219,15 +219,15 @@ mod tests {
     }
 
     #[test]
-    fn nobody_can_send_a_mount_away_for_ever() {
+    fn the_retry_delay_from_a_server_is_bounded() {
         let user = UserName::new("ann").expect("a name");
         let mut backoff = Backoff::new(0);
-        let mut told = |retry| backoff.after(&ConnectError::SlowDown { user: user.clone(), retry });
-        assert_eq!(told(Duration::from_millis(u64::MAX)), Duration::from_secs(60));
-        assert_eq!(told(Duration::from_secs(8)), Duration::from_secs(8));
+        let mut delay_after = |retry| backoff.after(&ConnectError::SlowDown { user: user.clone(), retry });
+        assert_eq!(delay_after(Duration::from_millis(u64::MAX)), Duration::from_secs(60));
+        assert_eq!(delay_after(Duration::from_secs(8)), Duration::from_secs(8));
         let mut other = Backoff::new(0);
         let [_, _, third] = [(); 3].map(|()| other.next());
         assert!((Duration::from_secs(1)..=Duration::from_secs(2)).contains(&third));
-        assert_eq!(told(Duration::ZERO), third, "as after any other failure");
+        assert_eq!(delay_after(Duration::ZERO), third, "as after any other failure");
     }
 }

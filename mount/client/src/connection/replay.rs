@@ -4,7 +4,7 @@ use super::failed_calls::{Effect, FailedCalls};
 use crate::context::ClientContext;
 use crate::core::attempts::Fate;
 use crate::core::{Core, content};
-use crate::journal::{Adopted, AdoptedEntry, Journal, Turn};
+use crate::journal::{Adopted, AdoptedEntry, Journal, ReplayLock};
 use crate::retention::{EARLIER_WRITE_LOST, LOCK_LOST, PROVISIONAL, Retention};
 use crate::session::{Session, note_withdrawn};
 use crate::transfer::Uploader;
@@ -38,7 +38,7 @@ impl Replayer {
         &self,
         adopted: Adopted,
         ended: Vec<Ended>,
-        turn: &mut Option<Turn>,
+        replay_lock: &mut Option<ReplayLock>,
     ) -> Result<JoinHandle<()>, ConnectError> {
         let Some(journal) = self.retention.journal() else { return Ok(task::spawn(async {})) };
         let mut sent = Vec::new();
@@ -49,7 +49,7 @@ impl Replayer {
         // A server that has forgotten the killed mount would count each replayed write as a finished file.
         let tracking = open_files.has_adopted().then(|| self.session.report(FeedRequest::start_reports()));
         for mut entry in unapplied {
-            entry.op = self.with_content(&entry.op).await.map_err(|error| ConnectError::Left { error })?;
+            entry.op = self.reupload_chunks(&entry.op).await.map_err(|error| ConnectError::Left { error })?;
             let done_in = entry.done_in(&ended);
             sent.push(self.session.submit_journaled(entry, done_in));
         }
@@ -57,7 +57,7 @@ impl Replayer {
         if !sent.is_empty() {
             tracing::info!("replayed {} requests from an earlier mount's journal", sent.len());
         }
-        let (session, turn) = (Arc::clone(&self.session), turn.take());
+        let (session, replay_lock) = (Arc::clone(&self.session), replay_lock.take());
         let finishing = async move {
             for submitted in tracking.into_iter().chain(sent) {
                 // The session saves a rejected change as a conflict.
@@ -69,7 +69,7 @@ impl Replayer {
                 report_abandoned(&session, &report).await;
             }
             open_files.forget_abandoned();
-            drop(turn);
+            drop(replay_lock);
         };
         Ok(task::spawn(finishing))
     }
@@ -79,11 +79,11 @@ impl Replayer {
         loop {
             let mut names = BTreeMap::new();
             for name in self.session.stale_chunks().await {
-                let again = match self.retention.take_content(&name) {
+                let upload = match self.retention.take_content(&name) {
                     Some(content) => self.uploader.upload_again(content, name.hash).await.ok(),
                     None => None,
                 };
-                names.insert(name, again);
+                names.insert(name, upload);
             }
             self.session.rename_chunks(&names);
         }
@@ -97,10 +97,10 @@ impl Replayer {
             return None;
         }
         let is_new_epoch =
-            entry.seen.map(|seen| seen.epoch) != self.session.inspect(Core::known).seen.map(|seen| seen.epoch);
-        let why = match fate {
+            entry.seen.map(|seen| seen.epoch) != self.session.inspect(Core::position).seen.map(|seen| seen.epoch);
+        let reason = match fate {
             _ if entry.is_refused => "the server rejected the change".to_owned(),
-            Fate::Executed(answer) => match answer.and_then(Answer::refusal) {
+            Fate::Executed(reply) => match reply.and_then(Answer::refusal) {
                 Some(refusal) => refusal.to_string(),
                 None => {
                     self.session.retain_adopted(journal, entry);
@@ -112,7 +112,7 @@ impl Replayer {
             Fate::NotExecuted if entry.follows_unjournaled && is_new_epoch => EARLIER_WRITE_LOST.to_owned(),
             Fate::NotExecuted => return Some(entry),
         };
-        self.retention.queue_conflict(journal, entry.journaled, &entry.op, why);
+        self.retention.queue_conflict(journal, entry.journaled, &entry.op, reason);
         None
     }
 
@@ -120,11 +120,11 @@ impl Replayer {
     fn settle_provisional(&self, journal: &Journal, entry: AdoptedEntry, fate: Fate<'_>, ended: &[Ended]) {
         let is_known = |session| ended.iter().any(|ended| ended.session == session && ended.known);
         // After a power cut, the journal may lack the notes that the change was sent and acknowledged.
-        let has_notes = entry.may_lack_notes_of.is_none();
+        let is_complete = entry.unsynced_session.is_none();
         let effect = match fate {
-            Fate::Executed(Some(answer)) if answer.refusal().is_some() => Effect::Withdrawn,
-            Fate::Executed(Some(_)) if has_notes => Effect::Applied,
-            Fate::NotExecuted if has_notes && entry.attempts().sessions().all(is_known) => Effect::Withdrawn,
+            Fate::Executed(Some(reply)) if reply.refusal().is_some() => Effect::Withdrawn,
+            Fate::Executed(Some(_)) if is_complete => Effect::Applied,
+            Fate::NotExecuted if is_complete && entry.attempts().sessions().all(is_known) => Effect::Withdrawn,
             _ => Effect::Unknown,
         };
         self.failed_calls.add(self.context.identity.namespace, journal.describe(entry.journaled, &entry.op), effect);
@@ -139,16 +139,16 @@ impl Replayer {
     }
 
     /// Uploads the request's journaled chunks again, because they may never have reached the log.
-    async fn with_content(&self, op: &Op) -> Result<Op, CallError> {
+    async fn reupload_chunks(&self, op: &Op) -> Result<Op, CallError> {
         let mut names = BTreeMap::new();
-        for name in content::quotes(op) {
+        for name in content::referenced_chunks(op) {
             if let Some(content) = self.retention.take_content(&name) {
                 let uploaded = || self.context.counters.uploaded.load(Ordering::Relaxed);
-                let again = self.uploader.upload_again(content, name.hash);
+                let upload = self.uploader.upload_again(content, name.hash);
                 // Mounting times out even with `hard`.
-                let patience = self.context.patience().bounded(self.context.config.timeout);
-                let again = patience.wait_for_content(again, uploaded).await??;
-                names.insert(name, Some(again));
+                let wait_limit = self.context.wait_limit().bounded(self.context.config.timeout);
+                let upload = wait_limit.wait_for_content(upload, uploaded).await??;
+                names.insert(name, Some(upload));
             }
         }
         let mut op = op.clone();

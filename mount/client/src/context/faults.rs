@@ -2,34 +2,34 @@
 //!
 //! An outage repeats several faults whose messages differ only in numbers. Each is logged once.
 
-use crate::types::Trouble;
+use crate::types::LastFault;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The same trouble after so long a time without any is told again.
 const QUIET_MS: u64 = 60_000;
 
 /// It is over when the server has been heard so long after it was last met.
-const OVER_MS: u64 = 2_000;
+const RESOLVED_AFTER_MS: u64 = 2_000;
 
 /// Kinds of trouble that are remembered.
-const MAX_MET: usize = 8;
+const MAX_RECENT: usize = 8;
 
 #[derive(Default)]
-pub struct FaultLog(Mutex<Troubles>);
+pub struct FaultLog(Mutex<Faults>);
 
 #[derive(Default)]
-struct Troubles {
-    last: Option<Told>,
+struct Faults {
+    last: Option<Fault>,
     /// Each without its numbers, and when it was last met.
-    met: Vec<(String, u64)>,
+    recent: Vec<(String, u64)>,
 }
 
-struct Told {
+struct Fault {
     what: String,
     at_ms: u64,
     /// It was logged, and so its end is.
     is_logged: bool,
-    is_over: bool,
+    is_resolved: bool,
 }
 
 /// What a reason is compared by: the numbers in it only tell how long it has lasted, or how often it was met.
@@ -39,68 +39,70 @@ pub fn without_numbers(reason: &str) -> String {
 
 impl FaultLog {
     /// Logs what has gone wrong now, unless it only goes on.
-    pub fn tell(&self, now_ms: u64, what: String) {
-        if self.is_news(now_ms, &what) {
+    pub fn record(&self, now_ms: u64, what: String) {
+        if self.note_fault(now_ms, &what) {
             tracing::warn!("{what}");
         }
     }
 
-    fn is_news(&self, now_ms: u64, what: &str) -> bool {
-        let Troubles { last, met } = &mut *self.troubles();
-        met.retain(|(_, at_ms)| now_ms < at_ms + QUIET_MS);
+    fn note_fault(&self, now_ms: u64, what: &str) -> bool {
+        let Faults { last, recent } = &mut *self.faults();
+        recent.retain(|(_, at_ms)| now_ms < at_ms + QUIET_MS);
         let kind = without_numbers(what);
-        let goes_on = match met.iter_mut().find(|(other, _)| *other == kind) {
+        let is_repeat = match recent.iter_mut().find(|(other, _)| *other == kind) {
             Some((_, at_ms)) => {
                 *at_ms = now_ms;
                 true
             }
             None => {
-                if met.len() == MAX_MET {
-                    met.remove(0);
+                if recent.len() == MAX_RECENT {
+                    recent.remove(0);
                 }
-                met.push((kind, now_ms));
+                recent.push((kind, now_ms));
                 false
             }
         };
-        let is_logged = !goes_on || last.as_ref().is_some_and(|told| told.is_logged && !told.is_over);
-        *last = Some(Told { what: what.to_owned(), at_ms: now_ms, is_logged, is_over: false });
-        !goes_on
+        let is_logged = !is_repeat || last.as_ref().is_some_and(|fault| fault.is_logged && !fault.is_resolved);
+        *last = Some(Fault { what: what.to_owned(), at_ms: now_ms, is_logged, is_resolved: false });
+        !is_repeat
     }
 
     /// The server was last heard then.
-    pub fn heard(&self, heard_ms: u64) {
-        if self.ends(heard_ms) {
+    pub fn note_contact(&self, last_received_ms: u64) {
+        if self.resolve(last_received_ms) {
             tracing::warn!("the server is reachable again");
         }
     }
 
     /// Whether that ends trouble of which there was word.
-    fn ends(&self, heard_ms: u64) -> bool {
-        let last = &mut self.troubles().last;
-        let Some(told) = last.as_mut().filter(|told| !told.is_over && heard_ms > told.at_ms + OVER_MS) else {
+    fn resolve(&self, last_received_ms: u64) -> bool {
+        let last = &mut self.faults().last;
+        let Some(fault) =
+            last.as_mut().filter(|fault| !fault.is_resolved && last_received_ms > fault.at_ms + RESOLVED_AFTER_MS)
+        else {
             return false;
         };
-        told.is_over = true;
-        told.is_logged
+        fault.is_resolved = true;
+        fault.is_logged
     }
 
-    fn troubles(&self) -> MutexGuard<'_, Troubles> {
+    fn faults(&self) -> MutexGuard<'_, Faults> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Another session has been opened: what is heard next ends it, and whatever comes now is new.
-    pub fn is_over(&self) {
-        let mut troubles = self.troubles();
-        troubles.met.clear();
-        if let Some(told) = &mut troubles.last {
-            told.at_ms = 0;
+    pub fn session_replaced(&self) {
+        let mut faults = self.faults();
+        faults.recent.clear();
+        if let Some(fault) = &mut faults.last {
+            fault.at_ms = 0;
         }
     }
 
-    pub fn shown(&self, now_ms: u64) -> Option<Trouble> {
-        let troubles = self.troubles();
-        let last = troubles.last.as_ref().filter(|told| !told.is_over && told.at_ms > 0);
-        last.map(|told| Trouble { what: told.what.clone(), ago_ms: now_ms.saturating_sub(told.at_ms) })
+    pub fn current(&self, now_ms: u64) -> Option<LastFault> {
+        let faults = self.faults();
+        let last = faults.last.as_ref().filter(|fault| !fault.is_resolved && fault.at_ms > 0);
+        last.map(|fault| LastFault { what: fault.what.clone(), ago_ms: now_ms.saturating_sub(fault.at_ms) })
     }
 }
 
@@ -109,32 +111,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn trouble_is_told_when_it_begins_and_when_it_begins_again() {
+    fn a_fault_is_logged_when_it_starts_and_when_it_recurs() {
         let last = FaultLog::default();
         assert!(
-            last.is_news(1, "away 1 ms") && !last.is_news(50_000, "away 2 ms") && !last.is_news(100_000, "away 3 ms")
+            last.note_fault(1, "away 1 ms")
+                && !last.note_fault(50_000, "away 2 ms")
+                && !last.note_fault(100_000, "away 3 ms")
         );
-        assert!(last.is_news(160_002, "away 4 ms"));
-        assert_eq!(last.shown(161_002), Some(Trouble { what: "away 4 ms".to_owned(), ago_ms: 1_000 }));
-        last.is_over();
-        assert_eq!(last.shown(161_002), None);
-        assert!(last.ends(161_002), "its end is told");
-        assert!(last.is_news(161_002, "away 5 ms"));
+        assert!(last.note_fault(160_002, "away 4 ms"));
+        assert_eq!(last.current(161_002), Some(LastFault { what: "away 4 ms".to_owned(), ago_ms: 1_000 }));
+        last.session_replaced();
+        assert_eq!(last.current(161_002), None);
+        assert!(last.resolve(161_002), "its end is told");
+        assert!(last.note_fault(161_002, "away 5 ms"));
     }
 
     #[test]
-    fn what_goes_wrong_in_turn_is_told_once_each() {
+    fn alternating_faults_are_logged_once_each() {
         let last = FaultLog::default();
-        let news = |at: u64| last.is_news(at * 10_000 + 1, ["cannot append", "cannot log in"][at as usize % 2]);
-        assert_eq!((0..360).filter(|at| news(*at)).count(), 2);
+        let is_logged = |at: u64| last.note_fault(at * 10_000 + 1, ["cannot append", "cannot log in"][at as usize % 2]);
+        assert_eq!((0..360).filter(|at| is_logged(*at)).count(), 2);
     }
 
     #[test]
-    fn the_end_of_trouble_is_told_once_and_not_each_time_that_it_comes_and_goes() {
+    fn recovery_from_a_flapping_fault_is_logged_once() {
         let last = FaultLog::default();
-        assert!(!last.ends(1) && last.is_news(1_000, "away"));
-        assert!(!last.ends(1_500) && last.ends(4_000) && !last.ends(5_000));
-        assert_eq!(last.shown(5_000), None);
-        assert!(!last.is_news(6_000, "away") && !last.ends(9_000), "neither is told again so soon");
+        assert!(!last.resolve(1) && last.note_fault(1_000, "away"));
+        assert!(!last.resolve(1_500) && last.resolve(4_000) && !last.resolve(5_000));
+        assert_eq!(last.current(5_000), None);
+        assert!(!last.note_fault(6_000, "away") && !last.resolve(9_000), "neither is told again so soon");
     }
 }

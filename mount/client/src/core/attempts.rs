@@ -52,8 +52,8 @@ impl Fate<'_> {
     pub fn of(attempts: impl IntoIterator<Item = Attempt>, ended: &[Ended]) -> Fate<'_> {
         let executed = attempts.into_iter().find_map(|(session, number)| {
             let ended = ended.iter().find(|ended| ended.session == session && ended.known)?;
-            let answer = ended.results.iter().find(|(of, _)| *of == number).map(|(_, answer)| answer);
-            (number <= ended.last && !answer.is_some_and(Answer::is_void)).then_some(answer)
+            let reply = ended.results.iter().find(|(of, _)| *of == number).map(|(_, reply)| reply);
+            (number <= ended.last && !reply.is_some_and(Answer::is_void)).then_some(reply)
         });
         executed.map_or(Fate::NotExecuted, Fate::Executed)
     }

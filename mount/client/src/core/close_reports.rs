@@ -19,7 +19,7 @@ impl CloseReports {
     pub fn begin_session<W: Waiter>(&self, now_ms: u64, queue: &mut Queue<W>) {
         if self.is_enabled && !queue.front().is_some_and(Entry::is_close_report) {
             let extension = Some(Box::new(Extension::Feed(FeedRequest::start_reports())));
-            queue.put_back(Entry { extension, ..Entry::own(Extension::CARRIER, now_ms) });
+            queue.put_back(Entry { extension, ..Entry::internal(Extension::CARRIER, now_ms) });
         }
     }
 }

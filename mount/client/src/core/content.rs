@@ -7,7 +7,7 @@ use proto::message::{Op, Source, Upload};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The chunks of the log that a request quotes, each once.
-pub(crate) fn quotes(op: &Op) -> BTreeSet<ChunkName> {
+pub(crate) fn referenced_chunks(op: &Op) -> BTreeSet<ChunkName> {
     let Op::Upload(Upload::Write { pieces, .. }) = op else { return BTreeSet::new() };
     let names = pieces.iter().filter_map(|piece| match piece.source {
         Source::Chunk(name) => Some(name),
@@ -59,10 +59,10 @@ mod tests {
 
     /// A chunk that is asked for twice would be found gone the second time.
     #[test]
-    fn pieces_that_alternate_between_chunks_quote_each_once_and_all_get_its_new_name() {
+    fn a_chunk_in_several_pieces_is_listed_once_and_renamed_in_all() {
         let (a, b) = (chunk(1, 1), chunk(1, 2));
         let mut op = write(&[a, b, a]);
-        assert_eq!(quotes(&op), BTreeSet::from([a, b]));
+        assert_eq!(referenced_chunks(&op), BTreeSet::from([a, b]));
 
         let (new_a, new_b) = (chunk(2, 8), chunk(2, 9));
         assert!(rename(&mut op, &BTreeMap::from([(a, Some(new_a)), (b, Some(new_b))])).is_empty());

@@ -40,7 +40,7 @@ impl<W: Waiter> Core<W> {
             Some(_) => {}
             None => {
                 self.retained.forget_chunk(&name);
-                self.pump(now_ms, out);
+                self.send_ready(now_ms, out);
             }
         }
     }
@@ -49,17 +49,17 @@ impl<W: Waiter> Core<W> {
     ///
     /// The server cannot refuse a change that was completed under a delegation and a reservation. Such a change is safe once
     /// the log has it, unless the delegation may have been revoked by then.
-    pub(crate) fn stored(&self, now_ms: u64, upto: u64) -> Stored {
+    pub(crate) fn stored(&self, now_ms: u64, up_to: u64) -> Stored {
         if planted(Bug::SyncedBeforeStored) {
             return Stored::Safe;
         }
-        let is_meant = |entry: &Entry<W>| entry.answered && (entry.order <= upto || entry.asked_again);
-        let is_behind = self.queue.entries().chain(self.parked.entries()).any(is_meant);
-        let may_be_over = self.notifications.has_overdue_recall(now_ms) || self.grants.is_giving_up();
-        if !self.is_live() || !self.grants.table().count(now_ms) || is_behind || may_be_over {
+        let is_selected = |entry: &Entry<W>| entry.is_completed && (entry.order <= up_to || entry.is_retry);
+        let is_behind = self.queue.entries().chain(self.server_queue.entries()).any(is_selected);
+        let may_be_revoked = self.notifications.has_overdue_recall(now_ms) || self.grants.is_returning();
+        if !self.is_live() || !self.grants.table().are_valid(now_ms) || is_behind || may_be_revoked {
             return Stored::Unknown;
         }
-        self.window.stored(is_meant)
+        self.window.stored(is_selected)
     }
 
     pub(super) fn retain(&mut self, now_ms: u64, entry: &Entry<W>, outcome: &Outcome, at: Position) {
@@ -73,7 +73,7 @@ impl<W: Waiter> Core<W> {
     /// Whether the next request waits for repairs or for a checkpoint.
     pub(super) fn waits_for_disk(&self) -> bool {
         // Other sessions wait for the changes that precede a confirmation.
-        let may_wait = |entry: &Entry<W>| entry.op.outlives_session() && !self.queue.is_owed();
+        let may_wait = |entry: &Entry<W>| entry.op.outlives_session() && !self.queue.is_server_waiting();
         self.retained.is_verifying() || self.retained.is_full() && self.queue.front().is_some_and(may_wait)
     }
 
@@ -93,11 +93,11 @@ impl<W: Waiter> Core<W> {
 
     fn send_renewal(&mut self, now_ms: u64, query: Option<Query>, out: &mut Vec<Action<W>>) {
         let payload = query.map(|query| query.encode()).unwrap_or_default();
-        self.number(now_ms, Entry { payload, ..Entry::own(Op::Session(SessionOp::Renew), now_ms) }, out);
+        self.send_entry(now_ms, Entry { payload, ..Entry::internal(Op::Session(SessionOp::Renew), now_ms) }, out);
     }
 
     /// Takes in the payloads of a renewal and of its reply.
-    pub(super) fn renewed(&mut self, now_ms: u64, query: &[u8], report: &[u8], out: &mut Vec<Action<W>>) {
+    pub(super) fn on_renewal_reply(&mut self, now_ms: u64, query: &[u8], report: &[u8], out: &mut Vec<Action<W>>) {
         if let Some(query) = Query::decode(query) {
             // An older server never reports, so its acknowledgement has to do.
             let assumed = || Report::new(u64::MAX, 0, vec![ChunkState::Durable; query.chunks.len()]);
@@ -124,17 +124,17 @@ impl<W: Waiter> Core<W> {
         let executed = self.queue.extract(|entry| {
             let earlier = entry.attempts.iter().filter(|(session, _)| Some(*session) != self.window.session());
             match Fate::of(earlier, ended) {
-                Fate::Executed(answer) => Some(answer),
+                Fate::Executed(reply) => Some(reply),
                 Fate::NotExecuted => None,
             }
         });
-        for (entry, answer) in executed {
-            let result = match answer {
-                Some(answer) if !matches!(answer.result, Ok(Outcome::Each(_))) => answer.result.clone(),
-                _ => answer.and_then(Answer::refusal).map_or(Ok(Outcome::Done), Err),
+        for (entry, reply) in executed {
+            let result = match reply {
+                Some(reply) if !matches!(reply.result, Ok(Outcome::Each(_))) => reply.result.clone(),
+                _ => reply.and_then(Answer::refusal).map_or(Ok(Outcome::Done), Err),
             };
-            let answer = Answer::bare(answer.map_or(opened_at, |answer| answer.at), PushNo(0), result);
-            self.finish(now_ms, Entry { local: false, ..entry }, answer, Bytes::new(), out);
+            let reply = Answer::bare(reply.map_or(opened_at, |reply| reply.at), PushNo(0), result);
+            self.finish(now_ms, Entry { local: false, ..entry }, reply, Bytes::new(), out);
         }
     }
 

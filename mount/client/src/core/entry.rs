@@ -15,7 +15,7 @@ pub(crate) trait Waiter {
     fn is_gone(&self) -> bool;
 
     /// The request has been admitted under this number and waits; its answer comes later.
-    fn parked(&mut self, session: SessionId, number: RequestNo);
+    fn queued(&mut self, session: SessionId, number: RequestNo);
 }
 
 /// A change's place in the journal.
@@ -46,17 +46,17 @@ pub(crate) struct Entry<W> {
     /// For what is written under a lock: valid only in this session, or in one that has reclaimed the lock from it.
     pub only_in: Option<SessionId>,
     /// Whoever asked has been answered already, under a delegation.
-    pub answered: bool,
+    pub is_completed: bool,
     /// That was in the present session.
     pub local: bool,
     /// What was delegated then that it has to do with.
-    pub under: Vec<Promise>,
+    pub delegations: Vec<Promise>,
     /// It has waited in the server and is entered once more, by another order.
-    pub asked_again: bool,
+    pub is_retry: bool,
     /// The highest position that had been heard of when it was done.
     pub seen: Option<Position>,
     /// That was in an earlier session.
-    pub of_earlier: bool,
+    pub is_carried_over: bool,
     /// It may have been applied there: see [`Request::done_in`].
     pub done_in: Option<SessionId>,
     pub attempts: Attempts,
@@ -72,14 +72,14 @@ pub(crate) struct Entry<W> {
     pub uncopied: BTreeSet<ChunkName>,
     /// Rises with each request entered; the log has them in this order.
     pub order: u64,
-    pub entered_ms: u64,
+    pub submitted_ms: u64,
     /// What was entered right behind it and leaves in the same request; they have none of their own.
-    pub then: Vec<Entry<W>>,
+    pub batched: Vec<Entry<W>>,
 }
 
 impl<W> Entry<W> {
     /// A request of the client's own, without a caller.
-    pub fn own(op: Op, now_ms: u64) -> Entry<W> {
+    pub fn internal(op: Op, now_ms: u64) -> Entry<W> {
         Entry {
             waiter: None,
             op,
@@ -88,12 +88,12 @@ impl<W> Entry<W> {
             time: Time::default(),
             journaled: None,
             only_in: None,
-            answered: false,
+            is_completed: false,
             local: false,
-            under: Vec::new(),
-            asked_again: false,
+            delegations: Vec::new(),
+            is_retry: false,
             seen: None,
-            of_earlier: false,
+            is_carried_over: false,
             done_in: None,
             attempts: Attempts::default(),
             is_replay: false,
@@ -102,63 +102,63 @@ impl<W> Entry<W> {
             first_order: 0,
             uncopied: Default::default(),
             order: 0,
-            entered_ms: now_ms,
-            then: Vec::new(),
+            submitted_ms: now_ms,
+            batched: Vec::new(),
         }
     }
 
     /// The entry and those that share its request.
     pub fn all(&self) -> impl Iterator<Item = &Entry<W>> {
-        std::iter::once(self).chain(&self.then)
+        std::iter::once(self).chain(&self.batched)
     }
 
     /// The same, each for itself.
-    pub fn apart(mut self) -> impl DoubleEndedIterator<Item = Entry<W>> {
-        let then = std::mem::take(&mut self.then);
+    pub fn unbatch(mut self) -> impl DoubleEndedIterator<Item = Entry<W>> {
+        let then = std::mem::take(&mut self.batched);
         std::iter::once(self).chain(then)
     }
 
     /// What is sent of it, and its payload. The operations are in there until [`Entry::restore`].
     pub(super) fn request(&mut self, acked: Acked) -> (Request, Bytes) {
-        let taken = |op: &mut Op| std::mem::replace(op, Op::Session(SessionOp::Renew));
-        let payload = match self.then.is_empty() {
+        let take_op = |op: &mut Op| std::mem::replace(op, Op::Session(SessionOp::Renew));
+        let payload = match self.batched.is_empty() {
             true => self.payload.clone(),
             false => self.all().map(|entry| &entry.payload[..]).collect::<Vec<_>>().concat().into(),
         };
-        let then = self.then.iter_mut().map(|entry| Then {
+        let then = self.batched.iter_mut().map(|entry| Then {
             time: entry.time,
-            op: taken(&mut entry.op),
+            op: take_op(&mut entry.op),
             payload_bytes: entry.payload.len() as u32,
         });
         let then = then.collect();
-        let seen = self.seen.filter(|_| self.is_judged());
-        let (op, done_in) = (taken(&mut self.op), self.done_in);
+        let seen = self.seen.filter(|_| self.needs_conflict_check());
+        let (op, done_in) = (take_op(&mut self.op), self.done_in);
         (Request { acked, time: self.time, op, local: self.local, then, seen, done_in }, payload)
     }
 
     /// Whether what others have done since may stand in its way: what is entered again. What only adds a name has its program's
     /// attention as long as that waits, and no removal behind it depends on it then.
-    fn is_judged(&self) -> bool {
-        let is_told = self.answered || self.journaled.is_some_and(Journaled::is_adopted);
-        let adds = matches!(self.op, Op::Upload(Upload::Create { .. } | Upload::Link { .. }));
-        self.of_earlier && self.op.outlives_session() && (is_told || !adds)
+    fn needs_conflict_check(&self) -> bool {
+        let was_completed = self.is_completed || self.journaled.is_some_and(Journaled::is_adopted);
+        let adds_name = matches!(self.op, Op::Upload(Upload::Create { .. } | Upload::Link { .. }));
+        self.is_carried_over && self.op.outlives_session() && (was_completed || !adds_name)
     }
 
     pub(super) fn restore(&mut self, request: Request) {
         self.op = request.op;
-        for (entry, then) in self.then.iter_mut().zip(request.then) {
+        for (entry, then) in self.batched.iter_mut().zip(request.then) {
             entry.op = then.op;
         }
     }
 
     /// Whether it is a change that may meet what others are delegated, and keep later ones behind it.
-    pub(super) fn may_be_parked(&self) -> bool {
+    pub(super) fn may_queue_on_server(&self) -> bool {
         !self.local && self.op.named().next().is_some()
     }
 
     /// Whether the caches already show this change, and apply it over the replies that precede it.
     pub(super) fn is_overlaid(&self) -> bool {
-        self.local || self.answered && !self.of_earlier
+        self.local || self.is_completed && !self.is_carried_over
     }
 
     /// Whether the core retains this request once it is acknowledged with `outcome`.
@@ -183,17 +183,17 @@ impl<W> Entry<W> {
             seen: self.seen,
             order: self.order,
             attempts: self.attempts.clone(),
-            answered: true,
+            is_completed: true,
             is_replay: true,
-            ..Entry::own(op, now_ms)
+            ..Entry::internal(op, now_ms)
         }
     }
 
     /// Whether the file was removed before this write, which its program considers complete, reached it.
     pub fn wrote_to_removed_file(&self, outcome: &Outcome) -> bool {
         matches!(outcome, Outcome::Entry(Attr { nlink: 0, .. }))
-            && is_written(&self.op)
-            && self.journaled.is_some_and(|journaled: Journaled| self.answered || journaled.is_adopted())
+            && is_buffered_write(&self.op)
+            && self.journaled.is_some_and(|journaled: Journaled| self.is_completed || journaled.is_adopted())
     }
 
     /// Whether it must reach the server before the invalidation of `leases` is confirmed.
@@ -222,17 +222,17 @@ impl<W> Entry<W> {
 impl<W: Waiter> Entry<W> {
     /// Whether a caller depends on this request.
     pub(super) fn is_wanted(&self) -> bool {
-        !is_upkeep(&self.op) && !self.is_close_report() && !self.is_moot() && !self.op.is_merge()
+        !is_control(&self.op) && !self.is_close_report() && !self.is_abandoned_view() && !self.op.is_merge()
     }
 
     /// It is a view that nobody waits for any more.
-    pub(super) fn is_moot(&self) -> bool {
+    pub(super) fn is_abandoned_view(&self) -> bool {
         is_view(self) && self.waiter.as_ref().is_some_and(W::is_gone)
     }
 }
 
 /// Whether it is content that was in the buffer: its program was told that it is written.
-pub(crate) fn is_written(op: &Op) -> bool {
+pub(crate) fn is_buffered_write(op: &Op) -> bool {
     matches!(op, Op::Upload(Upload::Write { reserved: true, .. }))
 }
 
@@ -241,7 +241,7 @@ pub(super) fn is_view<W>(entry: &Entry<W>) -> bool {
 }
 
 /// Records of the session's own, outside the window; a new session does not need them again.
-pub(super) fn is_upkeep(op: &Op) -> bool {
+pub(super) fn is_control(op: &Op) -> bool {
     matches!(
         op,
         Op::Session(

@@ -4,22 +4,22 @@
 //! * When leases are dropped, a late reply from an earlier position cannot restore them.
 //! * When leases end without a recall, the session gives up all its delegations.
 
-mod delegated;
+mod delegations;
 mod touch;
 
 use super::alarm::Alarm;
 use super::queue::Queue;
 use super::{Action, Entry, Waiter};
-use crate::leases::{Continued, Grant, Invalidation, Promises};
-use delegated::Delegated;
+use crate::leases::{Grant, Invalidation, Leases, RenewedGrant};
+use delegations::Delegations;
 use proto::Position;
 use proto::message::{Answer, Outcome, Promise};
 use proto::planted::{Bug, planted};
 use std::sync::Arc;
 
 pub(super) struct Grants {
-    promises: Arc<Promises>,
-    delegated: Delegated,
+    table: Arc<Leases>,
+    delegations: Delegations,
     seen: Option<Position>,
     /// The order of the last completed change that was carried over from an earlier session. The mount shows it over
     /// earlier replies although the server may still refuse it, so those replies grant no leases.
@@ -27,15 +27,16 @@ pub(super) struct Grants {
 }
 
 impl Grants {
-    pub fn new(promises: Arc<Promises>, delegable: bool) -> Grants {
-        Grants { promises, delegated: Delegated::new(delegable), seen: None, last_carried: 0 }
+    pub fn new(table: Arc<Leases>, delegable: bool) -> Grants {
+        Grants { table, delegations: Delegations::new(delegable), seen: None, last_carried: 0 }
     }
 
     /// A session starts without leases or delegations.
     pub fn begin_session<W: Waiter>(&mut self, queue: &Queue<W>) {
-        self.delegated.anew(queue.entered());
-        self.promises.gave_up();
-        self.last_carried = queue.entries().filter(|entry| entry.answered).map(|entry| entry.order).max().unwrap_or(0);
+        self.delegations.begin_session(queue.last_order());
+        self.table.delegations_returned();
+        self.last_carried =
+            queue.entries().filter(|entry| entry.is_completed).map(|entry| entry.order).max().unwrap_or(0);
         self.drop_leases();
     }
 
@@ -48,35 +49,35 @@ impl Grants {
         &mut self,
         now_ms: u64,
         entry: &Entry<W>,
-        answer: &Answer,
-    ) -> (Vec<(Promise, Grant)>, Vec<Continued>) {
-        let (at, last) = (answer.at, entry.then.last().map_or(entry.order, |last| last.order));
-        let result = |index: usize| match &answer.result {
+        reply: &Answer,
+    ) -> (Vec<(Promise, Grant)>, Vec<RenewedGrant>) {
+        let (at, last) = (reply.at, entry.batched.last().map_or(entry.order, |last| last.order));
+        let result = |index: usize| match &reply.result {
             Ok(Outcome::Each(results)) => results.get(index),
             shared => Some(shared),
         };
         let done =
             entry.all().enumerate().filter_map(|(index, entry)| Some((&entry.op, result(index)?.as_ref().ok()?)));
         let mut touched: Vec<Promise> = done.flat_map(|(op, outcome)| touch::touched(op, outcome)).collect();
-        if !entry.then.is_empty() {
+        if !entry.batched.is_empty() {
             touched.sort_unstable();
             touched.dedup();
         }
-        let promised: &[Promise] = if last < self.last_carried { &[] } else { &answer.granted };
+        let offered: &[Promise] = if last < self.last_carried { &[] } else { &reply.granted };
         let (granted, continued) = if touched.is_empty() {
-            (self.promises.granted(at, promised), Vec::new())
+            (self.table.granted(at, offered), Vec::new())
         } else if entry.local {
-            (self.promises.settled(at, &touched, promised), Vec::new())
+            (self.table.local_change_applied(at, &touched, offered), Vec::new())
         } else {
-            self.promises.changed_here(now_ms, at, &touched, promised)
+            self.table.changed_here(now_ms, at, &touched, offered)
         };
-        if self.delegated.takes(last) {
-            let mut delegated = answer.delegated.clone();
-            delegated.retain(|thing| granted.iter().any(|(promise, _)| promise == thing));
-            self.delegated.have(!delegated.is_empty());
-            self.promises.delegated(&delegated);
+        if self.delegations.accepts(last) {
+            let mut delegated = reply.delegated.clone();
+            delegated.retain(|lease| granted.iter().any(|(leased, _)| leased == lease));
+            self.delegations.note_granted(!delegated.is_empty());
+            self.table.add_delegations(&delegated);
         } else {
-            self.delegated.pass_over(last, &answer.delegated);
+            self.delegations.note_ignored(last, &reply.delegated);
         }
         (granted, continued)
     }
@@ -84,7 +85,7 @@ impl Grants {
     /// Renews the leases with the reply to a request that was first sent at `sent_ms`.
     pub fn renew<W>(&mut self, now_ms: u64, sent_ms: u64, at: Position, alarm: &mut Alarm, out: &mut Vec<Action<W>>) {
         let from_ms = if planted(Bug::LeaseFromAnswer) { now_ms } else { sent_ms };
-        let had_expired = self.promises.extend(now_ms, from_ms, at);
+        let had_expired = self.table.extend(now_ms, from_ms, at);
         if had_expired {
             self.invalidate_all(now_ms, alarm, out);
         }
@@ -93,43 +94,43 @@ impl Grants {
     /// Ends the leases that a notification names.
     pub fn invalidate<W>(&mut self, at: Position, leases: Vec<Promise>, is_late: bool, out: &mut Vec<Action<W>>) {
         if !planted(Bug::IgnorePush) {
-            self.promises.broken(at, &leases, is_late);
+            self.table.broken(at, &leases, is_late);
         }
         out.push(Action::Invalidate(Invalidation::Promises(leases)));
     }
 
     /// Ends all leases and delegations of a session that may have missed a change.
-    pub fn lose_all<W>(&mut self, now_ms: u64, alarm: &mut Alarm, out: &mut Vec<Action<W>>) {
+    pub fn drop_all<W>(&mut self, now_ms: u64, alarm: &mut Alarm, out: &mut Vec<Action<W>>) {
         self.drop_leases();
         self.invalidate_all(now_ms, alarm, out);
     }
 
     pub fn drop_leases(&mut self) {
-        self.promises.drop_all(self.seen);
+        self.table.drop_all(self.seen);
     }
 
     /// Whether the server has yet to be told that the session gives up its delegations.
-    pub fn must_give_up(&self) -> bool {
-        self.delegated.is_to_be_given_up()
+    pub fn must_return_all(&self) -> bool {
+        self.delegations.is_return_due()
     }
 
     /// The request with this order gives up the delegations.
-    pub fn giving_up(&mut self, order: u64) {
-        self.delegated.giving_up(order);
-        self.promises.gave_up();
+    pub fn begin_return(&mut self, order: u64) {
+        self.delegations.begin_return(order);
+        self.table.delegations_returned();
     }
 
-    /// The server has answered the request of [`Grants::giving_up`].
-    pub fn given_up(&mut self, order: u64) {
-        self.delegated.given_up(order);
+    /// The server has answered the request of [`Grants::begin_return`].
+    pub fn finish_return(&mut self, order: u64) {
+        self.delegations.finish_return(order);
     }
 
-    pub fn is_giving_up(&self) -> bool {
-        self.delegated.is_giving_up()
+    pub fn is_returning(&self) -> bool {
+        self.delegations.is_returning()
     }
 
     pub fn is_delegable(&self) -> bool {
-        self.delegated.delegable
+        self.delegations.delegable
     }
 
     pub fn seen(&self) -> Option<Position> {
@@ -137,14 +138,14 @@ impl Grants {
     }
 
     /// The lease table, which the caches read too.
-    pub fn table(&self) -> &Promises {
-        &self.promises
+    pub fn table(&self) -> &Leases {
+        &self.table
     }
 
     fn invalidate_all<W>(&mut self, now_ms: u64, alarm: &mut Alarm, out: &mut Vec<Action<W>>) {
         out.push(Action::Invalidate(Invalidation::All));
-        self.delegated.give_up();
-        if self.must_give_up() {
+        self.delegations.schedule_return();
+        if self.must_return_all() {
             alarm.wake_at(now_ms);
         }
     }
@@ -153,10 +154,10 @@ impl Grants {
 #[cfg(test)]
 impl Grants {
     pub fn allow_delegations(&mut self) {
-        self.delegated.delegable = true;
+        self.delegations.delegable = true;
     }
 
     pub fn assume_delegation(&mut self) {
-        self.delegated.have(true);
+        self.delegations.note_granted(true);
     }
 }

@@ -3,7 +3,7 @@
 //! The open record is sealed once and resent unchanged. A session that the client has left remains a predecessor until
 //! the server accepts an open, because only that reply tells which of its requests were executed.
 
-use super::content::quotes;
+use super::content::referenced_chunks;
 use super::window::backoff_ms;
 use super::{Action, Entry, Seal};
 use bytes::Bytes;
@@ -16,7 +16,7 @@ use proto::{Position, RequestNo, SessionId};
 use std::collections::{BTreeSet, VecDeque};
 
 /// More than the number of ended sessions whose chunks the server accepts.
-const MAX_LIVED: usize = 128;
+const MAX_PAST_SESSIONS: usize = 128;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -42,9 +42,9 @@ pub(super) struct Lifecycle {
     /// The sessions that the next open replaces, oldest first.
     predecessors: Vec<SessionId>,
     /// Recent sessions that were live, oldest first, each with its `alive_ms`.
-    lived: VecDeque<(SessionId, u64)>,
+    past_sessions: VecDeque<(SessionId, u64)>,
     /// How long the server accepts the chunks of an ended session.
-    quote_ms: u64,
+    reference_ttl_ms: u64,
 }
 
 struct OpenRecord {
@@ -63,8 +63,8 @@ impl Lifecycle {
             opened_at: Position::default(),
             alive_ms: 0,
             predecessors,
-            lived: VecDeque::new(),
-            quote_ms: 0,
+            past_sessions: VecDeque::new(),
+            reference_ttl_ms: 0,
         }
     }
 
@@ -88,8 +88,12 @@ impl Lifecycle {
     /// The sessions that the next open names: as many of `others` as fit, then the predecessors.
     pub fn sessions_to_name(&self, others: impl Iterator<Item = SessionId>) -> Vec<SessionId> {
         let mut named: BTreeSet<SessionId> = self.predecessors.iter().copied().collect();
-        let room = Open::MAX_PREDECESSORS.saturating_sub(self.predecessors.len());
-        others.filter(|session| named.insert(*session)).take(room).chain(self.predecessors.iter().copied()).collect()
+        let free_slots = Open::MAX_PREDECESSORS.saturating_sub(self.predecessors.len());
+        others
+            .filter(|session| named.insert(*session))
+            .take(free_slots)
+            .chain(self.predecessors.iter().copied())
+            .collect()
     }
 
     /// Starts a session, and returns the action that sends its open record.
@@ -99,15 +103,15 @@ impl Lifecycle {
         session: SessionId,
         mut seal: Box<dyn Seal>,
         body: &Open,
-        quote_ms: u64,
+        reference_ttl_ms: u64,
     ) -> Result<Action<W>, SealError> {
         let frame = seal.open(body)?;
         let hash = proto::frame::record_hash(&frame);
         self.phase = Phase::Opening { since_ms: now_ms };
         self.open = Some(OpenRecord { frame: frame.clone(), hash, sent_ms: now_ms, sends: 1 });
         self.current = Some((session, seal));
-        self.quote_ms = quote_ms;
-        Ok(Action::Send { number: RequestNo(0), frame, journaled: Vec::new(), again: false })
+        self.reference_ttl_ms = reference_ttl_ms;
+        Ok(Action::Send { number: RequestNo(0), frame, journaled: Vec::new(), is_resend: false })
     }
 
     pub fn open_hash(&self) -> Option<[u8; 32]> {
@@ -124,11 +128,11 @@ impl Lifecycle {
         }
         let open = self.open.as_mut()?;
         (open.sent_ms, open.sends) = (now_ms, open.sends + 1);
-        Some(Action::Send { number: RequestNo(0), frame: open.frame.clone(), journaled: Vec::new(), again: true })
+        Some(Action::Send { number: RequestNo(0), frame: open.frame.clone(), journaled: Vec::new(), is_resend: true })
     }
 
     /// The server has answered a record that was first sent at `sent_ms`.
-    pub fn answered(&mut self, sent_ms: u64) {
+    pub fn note_reply(&mut self, sent_ms: u64) {
         self.alive_ms = if self.open.is_some() { sent_ms } else { self.alive_ms.max(sent_ms) };
     }
 
@@ -142,10 +146,10 @@ impl Lifecycle {
     pub fn leave(&mut self) -> bool {
         let Some((session, _)) = self.current.take() else { return false };
         if self.phase == Phase::Live {
-            if self.lived.len() == MAX_LIVED {
-                self.lived.pop_front();
+            if self.past_sessions.len() == MAX_PAST_SESSIONS {
+                self.past_sessions.pop_front();
             }
-            self.lived.push_back((session, self.alive_ms));
+            self.past_sessions.push_back((session, self.alive_ms));
         }
         self.predecessors.push(session);
         // Keep the oldest ones, because requests were numbered in them.
@@ -164,20 +168,21 @@ impl Lifecycle {
     }
 
     /// The chunks that must be uploaded again before the live session can send `entry`.
-    pub fn stale_chunks<W>(&self, entry: &Entry<W>, heard_ms: u64) -> BTreeSet<ChunkName> {
+    pub fn stale_chunks<W>(&self, entry: &Entry<W>, last_received_ms: u64) -> BTreeSet<ChunkName> {
         let (Phase::Live, Some((session, seal))) = (self.phase, &self.current) else { return BTreeSet::new() };
-        let mut names = quotes(&entry.op);
-        let is_over = |name: &ChunkName| {
+        let mut names = referenced_chunks(&entry.op);
+        let is_stale = |name: &ChunkName| {
             let may_be_lost = name.epoch != seal.epoch() || entry.is_replay && name.session != *session;
-            may_be_lost || self.is_long_over(name.session, heard_ms)
+            may_be_lost || self.have_chunks_expired(name.session, last_received_ms)
         };
-        names.retain(|name| name.topic == Topic::Chunks && is_over(name) && !entry.uncopied.contains(name));
+        names.retain(|name| name.topic == Topic::Chunks && is_stale(name) && !entry.uncopied.contains(name));
         names
     }
 
     /// The server counts from the session's end, which follows `alive_ms`. Half of the time is left for the request to arrive.
-    fn is_long_over(&self, session: SessionId, heard_ms: u64) -> bool {
-        let is_long_ago = |alive_ms: u64| heard_ms.saturating_sub(alive_ms) >= self.quote_ms / 2;
-        !planted(Bug::QuotedForEver) && self.lived.iter().any(|(lived, at_ms)| *lived == session && is_long_ago(*at_ms))
+    fn have_chunks_expired(&self, session: SessionId, last_received_ms: u64) -> bool {
+        let is_long_ago = |alive_ms: u64| last_received_ms.saturating_sub(alive_ms) >= self.reference_ttl_ms / 2;
+        !planted(Bug::QuotedForEver)
+            && self.past_sessions.iter().any(|(past, at_ms)| *past == session && is_long_ago(*at_ms))
     }
 }

@@ -15,7 +15,7 @@ const OPEN_MS: u64 = 20_000;
 
 #[derive(Default)]
 pub(super) struct Liveness {
-    heard_ms: u64,
+    last_received_ms: u64,
     /// Since when the client has expected a reply and heard nothing.
     silent_since_ms: Option<u64>,
     offline_since_ms: Option<u64>,
@@ -23,8 +23,8 @@ pub(super) struct Liveness {
 
 impl Liveness {
     /// A reply or notification has arrived.
-    pub fn heard(&mut self, now_ms: u64, expects_reply: bool) {
-        self.heard_ms = now_ms;
+    pub fn note_received(&mut self, now_ms: u64, expects_reply: bool) {
+        self.last_received_ms = now_ms;
         self.offline_since_ms = None;
         self.silent_since_ms = expects_reply.then_some(now_ms);
     }
@@ -43,7 +43,7 @@ impl Liveness {
             return false;
         }
         let overdue_since_ms = self.silent_since_ms.filter(|since_ms| now_ms >= since_ms + OFFLINE_MS);
-        let has_slept = phase == Phase::Live && now_ms >= self.heard_ms + SLEPT_MS;
+        let has_slept = phase == Phase::Live && now_ms >= self.last_received_ms + SLEPT_MS;
         self.offline_since_ms = overdue_since_ms.or(has_slept.then_some(now_ms));
         self.offline_since_ms.is_some() && phase != Phase::Login
     }
@@ -72,8 +72,8 @@ impl Liveness {
         }
     }
 
-    pub fn heard_ms(&self) -> u64 {
-        self.heard_ms
+    pub fn last_received_ms(&self) -> u64 {
+        self.last_received_ms
     }
 
     pub fn silent_since_ms(&self) -> Option<u64> {

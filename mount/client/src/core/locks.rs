@@ -42,7 +42,7 @@ impl HeldLocks {
     /// Unlocks and locally granted locks count from their submission.
     pub fn note_request<W>(&mut self, entry: &Entry<W>) {
         match entry.op {
-            Op::Lock(LockOp::Lock { ino, lock, .. }) if entry.answered => self.take(ino, entry.only_in, lock),
+            Op::Lock(LockOp::Lock { ino, lock, .. }) if entry.is_completed => self.take(ino, entry.only_in, lock),
             Op::Lock(LockOp::Unlock { ino, owner, range }) => self.release(ino, owner, range),
             _ => {}
         }
@@ -57,9 +57,9 @@ impl HeldLocks {
     ) -> Option<SessionId> {
         let Op::Lock(LockOp::Lock { ino, lock, .. }) = entry.op else { return current };
         let session = self.session_of(ino, current);
-        if !entry.answered && is_granted {
+        if !entry.is_completed && is_granted {
             self.take(ino, session, lock);
-        } else if !entry.answered && lock.owner.kind == LockKind::Flock {
+        } else if !entry.is_completed && lock.owner.kind == LockKind::Flock {
             // A conversion releases the old lock first.
             self.release(ino, lock.owner, LockRange::WHOLE);
         }
@@ -69,7 +69,7 @@ impl HeldLocks {
     /// Whether the reclaim replaces this queued request.
     pub fn supersedes<W>(&self, entry: &Entry<W>) -> bool {
         match &entry.op {
-            Op::Lock(LockOp::Lock { ino, .. }) => entry.answered && self.carried.contains_key(ino),
+            Op::Lock(LockOp::Lock { ino, .. }) => entry.is_completed && self.carried.contains_key(ino),
             Op::Lock(LockOp::Unlock { ino, .. }) => self.carried.contains_key(ino),
             _ => false,
         }
@@ -79,14 +79,14 @@ impl HeldLocks {
     pub fn next_reclaim<W>(&self, now_ms: u64) -> Option<Entry<W>> {
         self.is_reclaiming().then(|| {
             let extension = Some(Box::new(Extension::Reclaim(self.next_batch())));
-            Entry { extension, ..Entry::own(Extension::CARRIER, now_ms) }
+            Entry { extension, ..Entry::internal(Extension::CARRIER, now_ms) }
         })
     }
 
     /// Takes in the reply to a reclaim. A version-1 server refuses it, which loses the locks.
-    pub fn reclaimed<W>(&mut self, entry: &Entry<W>, answer: &Answer, payload: &[u8], out: &mut Vec<Action<W>>) {
+    pub fn reclaimed<W>(&mut self, entry: &Entry<W>, reply: &Answer, payload: &[u8], out: &mut Vec<Action<W>>) {
         if let Some(Extension::Reclaim(files)) = entry.extension.as_deref()
-            && answer.result != Err(Refusal::Again)
+            && reply.result != Err(Refusal::Again)
         {
             let kept = match Response::decode(payload) {
                 Some(Response::Reclaimed(kept)) => BTreeSet::from_iter(kept),

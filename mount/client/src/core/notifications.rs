@@ -5,30 +5,30 @@
 //! * During a replay, invalidations are confirmed behind the replayed changes, so that others do not see only a part.
 //! * Other confirmations overtake the queue, because on a slow link other sessions would wait for all of it.
 
-mod again;
 mod kernel;
-mod pushes;
+mod replay;
+mod sequence;
 
-pub(super) use kernel::Held;
+pub(super) use kernel::Confirmation;
 
 use super::alarm::Alarm;
 use super::grants::Grants;
 use super::queue::Queue;
 use super::{Entry, Waiter};
-use again::Again;
-use kernel::KernelForgets;
+use kernel::KernelInvalidations;
 use proto::PushNo;
 use proto::message::{Each, Extension, Op, Push, Resource, SessionOp};
-use pushes::{Confirm, Pushes};
+use replay::Replay;
+use sequence::{Confirm, Sequence};
 use std::collections::BTreeMap;
 
 /// Without a pause, a reader that calls in a loop would break every batch into single files.
 const FLUSH_INTERVAL_MS: u64 = 15;
 
 pub(super) struct Notifications {
-    pushes: Pushes,
-    kernel: KernelForgets,
-    again: Again,
+    sequence: Sequence,
+    kernel: KernelInvalidations,
+    replay: Replay,
     /// Possible recalls whose confirmation is unanswered, each with the end of the lease when it arrived. The server may
     /// revoke the delegation from then on, whatever renewals follow.
     recalls: BTreeMap<PushNo, u64>,
@@ -48,20 +48,20 @@ impl Notifications {
     /// With `is_adopting`, the journals of earlier mounts have yet to be replayed.
     pub fn new(is_adopting: bool) -> Notifications {
         Notifications {
-            pushes: Pushes::default(),
-            kernel: KernelForgets::default(),
-            again: Again::new(is_adopting),
+            sequence: Sequence::default(),
+            kernel: KernelInvalidations::default(),
+            replay: Replay::new(is_adopting),
             recalls: BTreeMap::new(),
             flushes: 0,
             next_flush_ms: 0,
         }
     }
 
-    /// Forgets the old session's notifications. Requests up to the order `entered` are carried over.
-    pub fn begin_session(&mut self, now_ms: u64, entered: u64) {
-        self.again.begin(now_ms, entered);
-        self.kernel.anew();
-        self.pushes = Pushes::default();
+    /// Forgets the old session's notifications. Requests up to the order `last_order` are carried over.
+    pub fn begin_session(&mut self, now_ms: u64, last_order: u64) {
+        self.replay.begin(now_ms, last_order);
+        self.kernel.begin_session();
+        self.sequence = Sequence::default();
         self.recalls.clear();
     }
 
@@ -70,67 +70,68 @@ impl Notifications {
         &mut self,
         now_ms: u64,
         number: PushNo,
-        push: &Push,
+        notification: &Push,
         grants: &Grants,
         queue: &Queue<W>,
         alarm: &mut Alarm,
     ) -> Arrival {
-        let confirm = self.when_to_confirm(now_ms, push, grants, queue, alarm);
+        let confirm = self.when_to_confirm(now_ms, notification, grants, queue, alarm);
         // Any invalidation may be a recall, because the server also counts the delegations that this client has ignored.
-        if matches!(push, Push::Invalidate(leases) if !leases.is_empty()) && !self.pushes.is_confirmed(number) {
+        if matches!(notification, Push::Invalidate(leases) if !leases.is_empty()) && !self.sequence.is_confirmed(number)
+        {
             self.recalls.entry(number).or_insert(grants.table().lease_end_ms());
         }
-        let is_late = self.pushes.is_late(number);
-        Arrival { is_late, follows_gap: self.pushes.came(now_ms, number, confirm) }
+        let is_late = self.sequence.is_late(number);
+        Arrival { is_late, follows_gap: self.sequence.receive(now_ms, number, confirm) }
     }
 
-    /// A reply says that notifications up to `pushed` were sent. Returns whether that reveals a missing one.
-    pub fn announced(&mut self, now_ms: u64, pushed: PushNo) -> bool {
-        self.pushes.told(now_ms, pushed)
+    /// A reply says that notifications up to `last_sent` were sent. Returns whether that reveals a missing one.
+    pub fn announced(&mut self, now_ms: u64, last_sent: PushNo) -> bool {
+        self.sequence.announced(now_ms, last_sent)
     }
 
-    pub fn is_complete_up_to(&self, pushed: PushNo) -> bool {
-        self.pushes.complete_up_to(pushed)
+    pub fn is_complete_up_to(&self, last_sent: PushNo) -> bool {
+        self.sequence.complete_up_to(last_sent)
     }
 
     pub fn repeat_due_ms(&self) -> u64 {
-        self.pushes.deadline_ms().unwrap_or(u64::MAX)
+        self.sequence.deadline_ms().unwrap_or(u64::MAX)
     }
 
     /// The first notification that the server must repeat, once it is time to ask.
-    pub fn ask_to_repeat(&mut self, now_ms: u64) -> Option<PushNo> {
-        if now_ms < self.repeat_due_ms() { None } else { self.pushes.ask_to_repeat(now_ms) }
+    pub fn request_repeat(&mut self, now_ms: u64) -> Option<PushNo> {
+        if now_ms < self.repeat_due_ms() { None } else { self.sequence.request_repeat(now_ms) }
     }
 
     /// The server has answered the request to repeat.
-    pub fn repeated(&mut self, now_ms: u64, pushed: PushNo) {
-        self.pushes.repeated(now_ms, pushed);
+    pub fn repeated(&mut self, now_ms: u64, last_sent: PushNo) {
+        self.sequence.repeated(now_ms, last_sent);
     }
 
     /// One request's worth of confirmations that wait for nothing.
     pub fn take_immediate(&mut self) -> Option<Vec<PushNo>> {
-        self.pushes.take_confirmations()
+        self.sequence.take_confirmations()
     }
 
     /// The confirmations whose wait for journals, the flush interval and the kernel is over.
-    pub fn take_released(&mut self, now_ms: u64, has_queued: bool, alarm: &mut Alarm) -> Vec<Held> {
-        if self.again.adopting_until_ms().is_none_or(|until_ms| now_ms >= until_ms) {
-            self.pushes.adopted();
+    pub fn take_released(&mut self, now_ms: u64, has_queued: bool, alarm: &mut Alarm) -> Vec<Confirmation> {
+        if self.replay.adopting_until_ms().is_none_or(|until_ms| now_ms >= until_ms) {
+            self.sequence.adopted();
         }
         match self.flush_due_ms() {
             Some(due_ms) if now_ms < due_ms && has_queued => alarm.wake_at(due_ms),
             Some(_) => {
-                self.pushes.release_flush_requests();
+                self.sequence.release_flush_requests();
                 self.flushes += 1;
                 self.next_flush_ms = now_ms + FLUSH_INTERVAL_MS;
             }
             None => {}
         }
-        while let Some(pushes) = self.pushes.take_confirmations_forgotten() {
-            self.kernel.hold(Held::Ahead(pushes));
+        while let Some(numbers) = self.sequence.take_confirmations_after_kernel() {
+            self.kernel.hold(Confirmation::AheadOfQueue(numbers));
         }
-        while let Some(pushes) = self.pushes.take_confirmations_behind() {
-            self.kernel.hold(Held::Behind(pushes));
+        while let Some(numbers) = self.sequence.take_confirmations_behind() {
+            self.kernel.hold(Confirmation::BehindQueue(numbers));
         }
         let released = std::iter::from_fn(|| self.kernel.release(now_ms)).collect();
         if let Some(deadline_ms) = self.kernel.deadline_ms() {
@@ -141,8 +142,8 @@ impl Notifications {
 
     /// The server has answered a confirmation. Returns whether that may have missed a recall's deadline; the server then
     /// refuses locally completed changes until the session gives up its delegations.
-    pub fn confirmed(&mut self, now_ms: u64, pushes: &[PushNo]) -> bool {
-        let first_ms = pushes.iter().filter_map(|number| self.recalls.remove(number)).min();
+    pub fn confirmed(&mut self, now_ms: u64, numbers: &[PushNo]) -> bool {
+        let first_ms = numbers.iter().filter_map(|number| self.recalls.remove(number)).min();
         first_ms.is_some_and(|until_ms| now_ms >= until_ms)
     }
 
@@ -152,20 +153,20 @@ impl Notifications {
 
     /// Whether the notice of a new quota must wait for [`Notifications::adopted`].
     pub fn defers_quota(&mut self, of: Resource) -> bool {
-        self.again.puts_off_limit(of)
+        self.replay.defers_quota(of)
     }
 
-    /// The journals' changes are all queued, up to the order `entered`. Returns the deferred quota notices.
-    pub fn adopted(&mut self, entered: u64) -> Each<bool> {
-        self.again.adopted(entered)
+    /// The journals' changes are all queued, up to the order `last_order`. Returns the deferred quota notices.
+    pub fn adopted(&mut self, last_order: u64) -> Each<bool> {
+        self.replay.adopted(last_order)
     }
 
-    /// Holds recalls until `until_ms`, or until [`Notifications::kernel_forgot`] gets the returned number.
-    pub fn kernel_forgets(&mut self, until_ms: u64) -> u64 {
+    /// Holds recalls until `until_ms`, or until [`Notifications::end_kernel_invalidation`] gets the returned number.
+    pub fn begin_kernel_invalidation(&mut self, until_ms: u64) -> u64 {
         self.kernel.begin(until_ms)
     }
 
-    pub fn kernel_forgot(&mut self, number: u64) {
+    pub fn end_kernel_invalidation(&mut self, number: u64) {
         self.kernel.done(number);
     }
 
@@ -178,7 +179,7 @@ impl Notifications {
     }
 
     /// Whether this is a burst's background request. Its reply shows nothing, so it may overtake that of a change.
-    pub fn is_burst_upkeep<W>(&self, entry: &Entry<W>) -> bool {
+    pub fn is_burst_control<W>(&self, entry: &Entry<W>) -> bool {
         match entry.extension.as_deref() {
             Some(Extension::Burst(_)) => entry.op == Extension::CARRIER,
             _ => matches!(entry.op, Op::Session(SessionOp::Confirm { .. })) && self.flushes > 0,
@@ -186,43 +187,44 @@ impl Notifications {
     }
 
     pub fn deadline_ms(&self) -> u64 {
-        let journals_ms = self.again.adopting_until_ms().filter(|_| self.pushes.wait_for_journals());
-        let deadlines = [self.pushes.deadline_ms(), self.kernel.deadline_ms(), self.flush_due_ms(), journals_ms];
+        let journals_ms = self.replay.adopting_until_ms().filter(|_| self.sequence.wait_for_journals());
+        let deadlines = [self.sequence.deadline_ms(), self.kernel.deadline_ms(), self.flush_due_ms(), journals_ms];
         deadlines.into_iter().flatten().min().unwrap_or(u64::MAX)
     }
 
     fn flush_due_ms(&self) -> Option<u64> {
-        self.pushes.has_flush_requests().then_some(self.next_flush_ms)
+        self.sequence.has_flush_requests().then_some(self.next_flush_ms)
     }
 
     fn when_to_confirm<W: Waiter>(
         &self,
         now_ms: u64,
-        push: &Push,
+        notification: &Push,
         grants: &Grants,
         queue: &Queue<W>,
         alarm: &mut Alarm,
     ) -> Confirm {
-        let Push::Invalidate(things) = push else { return Confirm::AtOnce };
-        if let Some(until_ms) = self.again.adopting_until_ms().filter(|until_ms| now_ms < *until_ms) {
+        let Push::Invalidate(leases) = notification else { return Confirm::AtOnce };
+        if let Some(until_ms) = self.replay.adopting_until_ms().filter(|until_ms| now_ms < *until_ms) {
             alarm.wake_at(until_ms);
-            return Confirm::Last;
+            return Confirm::AfterJournals;
         }
-        if things.is_empty() {
+        if leases.is_empty() {
             return Confirm::Flush;
         }
-        let is_recall = grants.table().may_have_answered(things);
+        let is_recall = grants.table().may_be_delegated(leases);
         // A change whose delegations are unknown may depend on the recalled one.
-        let is_under = |entry: &Entry<W>| {
-            entry.answered && (entry.under.is_empty() || entry.under.iter().any(|thing| things.contains(thing)))
+        let depends_on_recalled = |entry: &Entry<W>| {
+            entry.is_completed
+                && (entry.delegations.is_empty() || entry.delegations.iter().any(|lease| leases.contains(lease)))
         };
-        let is_behind = grants.is_giving_up()
-            || queue
-                .entries()
-                .any(|entry| self.again.has(entry.order) || entry.replies_to(things) || is_recall && is_under(entry));
+        let is_behind = grants.is_returning()
+            || queue.entries().any(|entry| {
+                self.replay.contains(entry.order) || entry.replies_to(leases) || is_recall && depends_on_recalled(entry)
+            });
         match is_recall {
-            _ if is_behind => Confirm::Behind,
-            true => Confirm::Forgotten,
+            _ if is_behind => Confirm::BehindQueue,
+            true => Confirm::AfterKernel,
             false => Confirm::AtOnce,
         }
     }
@@ -231,6 +233,6 @@ impl Notifications {
 #[cfg(test)]
 impl Notifications {
     pub fn await_journals(&mut self) {
-        self.again = Again::new(true);
+        self.replay = Replay::new(true);
     }
 }

@@ -17,9 +17,9 @@ pub(crate) use batch::BATCH_IDLE_MS;
 
 use super::alarm::Alarm;
 use super::content::rename;
-use super::entry::{is_upkeep, is_view};
+use super::entry::{is_control, is_view};
 use super::incomplete::{IncompleteFiles, NO_SESSION};
-use super::{Action, Entry, Waiter, is_written};
+use super::{Action, Entry, Waiter, is_buffered_write};
 use crate::types::MAX_WAITING;
 use proto::chunk::ChunkName;
 use proto::message::{LockOp, Op, SessionOp};
@@ -28,7 +28,7 @@ use proto::{Ino, SessionId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The limit for buffered writes, whose programs were told of success. The write buffer bounds their size.
-const MAX_WRITTEN_WAITING: usize = 2 * MAX_WAITING;
+const MAX_WAITING_WRITES: usize = 2 * MAX_WAITING;
 /// Up to this size the queue delays a new request only negligibly.
 const SHORT_REQUESTS: usize = 64;
 const SHORT_BYTES: usize = 128 << 10;
@@ -36,11 +36,11 @@ const SHORT_BYTES: usize = 128 << 10;
 pub(super) struct Queue<W> {
     waiting: VecDeque<Entry<W>>,
     /// The order of the last request submitted.
-    entered: u64,
+    last_order: u64,
     /// The order of the last request that the server waits for.
-    owed: u64,
+    server_awaits: u64,
     /// Requests up to this order are not held back for a batch.
-    hurried: u64,
+    flushed_up_to: u64,
     /// The highest order sent.
     sent: u64,
     /// The highest order among replayed changes.
@@ -55,9 +55,9 @@ impl<W: Waiter> Queue<W> {
     pub fn new() -> Queue<W> {
         Queue {
             waiting: VecDeque::new(),
-            entered: 0,
-            owed: 0,
-            hurried: 0,
+            last_order: 0,
+            server_awaits: 0,
+            flushed_up_to: 0,
             sent: 0,
             last_replay: 0,
             backlog_due_ms: None,
@@ -66,28 +66,28 @@ impl<W: Waiter> Queue<W> {
     }
 
     pub fn next_order(&mut self) -> u64 {
-        self.entered += 1;
-        self.entered
+        self.last_order += 1;
+        self.last_order
     }
 
     /// Returns whether `op` fits. A full queue first drops the views whose callers have gone.
-    pub fn make_room(&mut self, op: &Op) -> bool {
-        let most = if is_written(op) { MAX_WRITTEN_WAITING } else { MAX_WAITING };
-        if self.waiting.len() >= most {
-            self.waiting.retain(|entry| !entry.is_moot());
+    pub fn make_space(&mut self, op: &Op) -> bool {
+        let limit = if is_buffered_write(op) { MAX_WAITING_WRITES } else { MAX_WAITING };
+        if self.waiting.len() >= limit {
+            self.waiting.retain(|entry| !entry.is_abandoned_view());
         }
-        self.waiting.len() < most
+        self.waiting.len() < limit
     }
 
     pub fn push(&mut self, mut entry: Entry<W>) {
-        match self.place_ahead(&entry.op) {
-            Some(place) => {
-                entry.order = self.order_ahead();
-                self.waiting.insert(place, entry);
+        match self.overtaking_index(&entry.op) {
+            Some(index) => {
+                entry.order = self.overtaking_order();
+                self.waiting.insert(index, entry);
             }
             None => {
                 if self.note_lock(&entry.op) || !batch::may_hold(&entry) {
-                    self.hurried = entry.order;
+                    self.flushed_up_to = entry.order;
                 }
                 self.waiting.push_back(entry);
             }
@@ -95,10 +95,10 @@ impl<W: Waiter> Queue<W> {
     }
 
     /// Appends a request that the server waits for, and returns its order.
-    pub fn push_owed(&mut self, now_ms: u64, op: SessionOp) -> u64 {
-        self.owed = self.next_order();
-        self.waiting.push_back(Entry { order: self.owed, ..Entry::own(Op::Session(op), now_ms) });
-        self.owed
+    pub fn push_awaited(&mut self, now_ms: u64, op: SessionOp) -> u64 {
+        self.server_awaits = self.next_order();
+        self.waiting.push_back(Entry { order: self.server_awaits, ..Entry::internal(Op::Session(op), now_ms) });
+        self.server_awaits
     }
 
     /// Returns a request to the front, with its order unchanged.
@@ -108,13 +108,13 @@ impl<W: Waiter> Queue<W> {
 
     /// Puts a request first that the server has declined to execute in `session`.
     pub fn retry(&mut self, entry: Entry<W>, session: Option<SessionId>, out: &mut Vec<Action<W>>) {
-        let order = self.order_ahead();
+        let order = self.overtaking_order();
         out.push(Action::NotSent(entry.all().filter_map(|entry| entry.journaled).collect()));
-        for mut entry in entry.apart().rev() {
+        for mut entry in entry.unbatch().rev() {
             if let Some(session) = session {
                 entry.attempts.withdraw(session);
             }
-            self.waiting.push_front(Entry { order, asked_again: true, ..entry });
+            self.waiting.push_front(Entry { order, is_retry: true, ..entry });
         }
     }
 
@@ -133,7 +133,7 @@ impl<W: Waiter> Queue<W> {
 
     /// Stops holding back the queued changes for a batch.
     pub fn hurry(&mut self) {
-        self.hurried = self.entered;
+        self.flushed_up_to = self.last_order;
     }
 
     /// Whether the first change waits for more to join it.
@@ -151,7 +151,7 @@ impl<W: Waiter> Queue<W> {
     /// server has not reached, oldest first.
     pub fn holds_for_backlog(&mut self, now_ms: u64, backlog: impl Iterator<Item = u64>, alarm: &mut Alarm) -> bool {
         // Completed changes have their own delay, and other sessions wait for owed requests.
-        let first = self.front().filter(|first| !first.answered && first.order > self.owed);
+        let first = self.front().filter(|first| !first.is_completed && first.order > self.server_awaits);
         let due_ms = first.and_then(|first| batch::backlog_due_ms(first, backlog));
         self.backlog_due_ms = due_ms.filter(|due_ms| now_ms < *due_ms);
         self.backlog_due_ms.inspect(|due_ms| alarm.wake_at(*due_ms)).is_some()
@@ -204,14 +204,14 @@ impl<W: Waiter> Queue<W> {
                 entry.only_in = Some(NO_SESSION);
             }
             // The delegations under which changes were completed have ended with their session.
-            (entry.local, entry.of_earlier) = (false, true);
+            (entry.local, entry.is_carried_over) = (false, true);
         }
-        self.waiting.retain(|entry| !is_upkeep(&entry.op));
-        (self.owed, self.last_locked) = (0, None);
+        self.waiting.retain(|entry| !is_control(&entry.op));
+        (self.server_awaits, self.last_locked) = (0, None);
     }
 
-    pub fn entered(&self) -> u64 {
-        self.entered
+    pub fn last_order(&self) -> u64 {
+        self.last_order
     }
 
     pub fn front(&self) -> Option<&Entry<W>> {
@@ -231,8 +231,8 @@ impl<W: Waiter> Queue<W> {
     }
 
     /// Whether the server waits for the first request or for one behind it.
-    pub fn is_owed(&self) -> bool {
-        self.front().is_some_and(|entry| entry.order <= self.owed)
+    pub fn is_server_waiting(&self) -> bool {
+        self.front().is_some_and(|entry| entry.order <= self.server_awaits)
     }
 
     pub fn is_replaying(&self) -> bool {
@@ -251,24 +251,24 @@ impl<W: Waiter> Queue<W> {
     }
 
     fn batch_due_ms(&self) -> Option<u64> {
-        let first = self.front().filter(|first| first.order > self.hurried.max(self.owed))?;
+        let first = self.front().filter(|first| first.order > self.flushed_up_to.max(self.server_awaits))?;
         batch::due_ms(first, self.waiting.back()?)
     }
 
     /// The order of a request that follows all sent ones and precedes all queued changes.
-    fn order_ahead(&self) -> u64 {
+    fn overtaking_order(&self) -> u64 {
         let first = self.waiting.iter().find(|entry| !is_view(entry)).map_or(u64::MAX, |entry| entry.order);
         self.sent.min(first.saturating_sub(1))
     }
 
     /// The index for a view that overtakes changes, behind other such views.
-    fn place_ahead(&self, op: &Op) -> Option<usize> {
+    fn overtaking_index(&self, op: &Op) -> Option<usize> {
         let Op::View(view) = op else { return None };
-        let place = self.waiting.iter().position(|entry| !is_view(entry))?;
+        let index = self.waiting.iter().position(|entry| !is_view(entry))?;
         // The caches cannot apply a replayed change over a reply that lacks it.
-        let inos = views::looked_at(view).filter(|_| !self.is_replaying())?;
+        let inos = views::inodes_read(view).filter(|_| !self.is_replaying())?;
         let is_concerned = |entry: &Entry<W>| inos.iter().any(|ino| views::concerns(&entry.op, *ino));
         let is_free = !self.waiting.iter().any(is_concerned) || planted(Bug::ViewOvertakesAll);
-        is_free.then_some(place)
+        is_free.then_some(index)
     }
 }

@@ -1,8 +1,8 @@
 //! The path of a reply or notification through the components, and the confirmations that follow.
 
 use super::lifecycle::Phase;
-use super::notifications::Held;
-use super::{Action, Core, Entry, Trips, Waiter};
+use super::notifications::Confirmation;
+use super::{Action, Core, Entry, RoundTrips, Waiter};
 use crate::leases::Invalidation;
 use crate::types::{CallError, Reply};
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use proto::{Position, PushNo, RequestNo, SessionId};
 
 impl<W: Waiter> Core<W> {
     /// The hash of the record that an answer with this number must bind, if one is awaited.
-    pub(crate) fn awaited(&self, session: SessionId, number: RequestNo) -> Option<[u8; 32]> {
+    pub(crate) fn awaited_hash(&self, session: SessionId, number: RequestNo) -> Option<[u8; 32]> {
         if self.session() != Some(session) {
             return None;
         }
@@ -22,62 +22,62 @@ impl<W: Waiter> Core<W> {
         }
     }
 
-    /// An authentic answer to a record that [`Core::awaited`] knows.
-    pub(crate) fn answer(
+    /// An authentic answer to a record that [`Core::awaited_hash`] knows.
+    pub(crate) fn on_reply(
         &mut self,
         now_ms: u64,
         number: RequestNo,
-        answer: Answer,
+        reply: Answer,
         payload: Bytes,
         out: &mut Vec<Action<W>>,
     ) {
-        self.liveness.heard(now_ms, !self.window.is_empty());
-        if let Err(Refusal::SessionEnded) = answer.result {
-            return self.ended(now_ms, out);
+        self.liveness.note_received(now_ms, !self.window.is_empty());
+        if let Err(Refusal::SessionEnded) = reply.result {
+            return self.end_session(now_ms, out);
         }
         if let Phase::Opening { since_ms } = self.lifecycle.phase() {
-            self.lifecycle.answered(since_ms);
-            return self.opened(now_ms, answer, out);
+            self.lifecycle.note_reply(since_ms);
+            return self.opened(now_ms, reply, out);
         }
-        if let Ok(Outcome::Gap { expected }) = answer.result {
+        if let Ok(Outcome::Gap { expected }) = reply.result {
             return self.window.fill_gap(now_ms, expected, out);
         }
-        if answer.result == Err(Refusal::NumberReused) && self.window.resend_original(now_ms, number, out) {
+        if reply.result == Err(Refusal::NumberReused) && self.window.resend_original(now_ms, number, out) {
             return;
         }
-        if answer.result == Err(Refusal::NotDelegated) {
+        if reply.result == Err(Refusal::NotDelegated) {
             // What was answered under a delegation came too late. All of it is entered again, as what nobody has been
             // told of, in a session that has been delegated nothing.
-            return self.ended(now_ms, out);
+            return self.end_session(now_ms, out);
         }
-        let Some((entry, sent_ms)) = self.window.answered(number, answer.at) else { return };
-        self.lifecycle.answered(sent_ms);
+        let Some((entry, sent_ms)) = self.window.note_reply(number, reply.at) else { return };
+        self.lifecycle.note_reply(sent_ms);
         if self.window.is_empty() {
             self.liveness.expect_nothing();
         }
-        self.grants.note_position(answer.at);
-        self.trips = Some(Trips::after(self.trips, now_ms.saturating_sub(sent_ms)));
-        if !self.notifications.is_burst_upkeep(&entry) && self.window.overtakes_change(number) {
-            self.grants.lose_all(now_ms, &mut self.alarm, out);
+        self.grants.note_position(reply.at);
+        self.round_trips = Some(RoundTrips::after(self.round_trips, now_ms.saturating_sub(sent_ms)));
+        if !self.notifications.is_burst_control(&entry) && self.window.overtakes_change(number) {
+            self.grants.drop_all(now_ms, &mut self.alarm, out);
         }
-        if self.notifications.announced(now_ms, answer.pushed) {
-            self.grants.lose_all(now_ms, &mut self.alarm, out);
+        if self.notifications.announced(now_ms, reply.pushed) {
+            self.grants.drop_all(now_ms, &mut self.alarm, out);
         }
-        self.upkeep_answered(now_ms, &entry, answer.pushed, &payload, out);
+        self.on_control_reply(now_ms, &entry, reply.pushed, &payload, out);
         // An answer that speaks of a push that has not come does not renew:
         // the server does not count it for what that push is about.
-        if self.notifications.is_complete_up_to(answer.pushed) {
-            self.grants.renew(now_ms, sent_ms, answer.at, &mut self.alarm, out);
+        if self.notifications.is_complete_up_to(reply.pushed) {
+            self.grants.renew(now_ms, sent_ms, reply.at, &mut self.alarm, out);
         }
         self.alarm.wake_at(self.notifications.repeat_due_ms());
-        match answer.result {
+        match reply.result {
             _ if entry.is_reclaim() => {
-                self.locks.reclaimed(&entry, &answer, &payload, out);
+                self.locks.reclaimed(&entry, &reply, &payload, out);
                 self.reclaim_next(now_ms, out);
             }
             Ok(Outcome::Waiting) => {
                 let is_withdrawn = entry.is_withdrawn;
-                self.parked.insert(self.session(), number, entry);
+                self.server_queue.insert(self.session(), number, entry);
                 if is_withdrawn {
                     self.cancel(now_ms, number, out);
                 }
@@ -88,42 +88,42 @@ impl<W: Waiter> Core<W> {
                 self.queue.retry(Entry { extension: None, ..entry }, self.session(), out);
             }
             _ => {
-                if let Some((entry, answer, payload)) = self.window.pass_or_hold(number, (entry, answer, payload)) {
-                    self.finish(now_ms, entry, answer, payload, out);
+                if let Some((entry, reply, payload)) = self.window.pass_or_hold(number, (entry, reply, payload)) {
+                    self.finish(now_ms, entry, reply, payload, out);
                 }
             }
         }
-        while let Some((entry, answer, payload)) = self.window.release() {
-            self.finish(now_ms, entry, answer, payload, out);
+        while let Some((entry, reply, payload)) = self.window.release() {
+            self.finish(now_ms, entry, reply, payload, out);
         }
-        self.pump(now_ms, out);
+        self.send_ready(now_ms, out);
     }
 
     /// An authentic push of this session. [`Core::flush`] follows when no more are at hand.
-    pub(crate) fn push(&mut self, now_ms: u64, number: PushNo, body: PushBody, out: &mut Vec<Action<W>>) {
+    pub(crate) fn on_notification(&mut self, now_ms: u64, number: PushNo, body: PushBody, out: &mut Vec<Action<W>>) {
         if !self.is_live() {
             return;
         }
-        self.liveness.heard(now_ms, !self.window.is_empty());
+        self.liveness.note_received(now_ms, !self.window.is_empty());
         self.grants.note_position(body.at);
         // First of all: an outcome may show what a push takes back that has not come.
         let arrival =
             self.notifications.receive(now_ms, number, &body.push, &self.grants, &self.queue, &mut self.alarm);
         if arrival.follows_gap {
-            self.grants.lose_all(now_ms, &mut self.alarm, out);
+            self.grants.drop_all(now_ms, &mut self.alarm, out);
         }
         match body.push {
             // A flush request.
-            Push::Invalidate(promises) if promises.is_empty() => {}
-            Push::Invalidate(promises) => self.grants.invalidate(body.at, promises, arrival.is_late, out),
+            Push::Invalidate(leases) if leases.is_empty() => {}
+            Push::Invalidate(leases) => self.grants.invalidate(body.at, leases, arrival.is_late, out),
             Push::Accessed(inodes) => {
                 out.push(Action::Invalidate(Invalidation::Accessed { at: body.at, inodes }));
             }
             Push::LastNameGone(ino) => out.push(Action::Invalidate(Invalidation::LastNameGone(ino))),
             Push::Limited(of) if self.notifications.defers_quota(of) => {}
-            Push::Limited(of) => out.push(Action::Limited(of)),
-            Push::GiveBack(of) => out.push(Action::GiveBack(of)),
-            Push::Outcome { number: of, result } => self.outcome(now_ms, (number, body.at), of, result, out),
+            Push::Limited(of) => out.push(Action::QuotaSet(of)),
+            Push::GiveBack(of) => out.push(Action::ReturnReservation(of)),
+            Push::Outcome { number: of, result } => self.on_queued_result(now_ms, (number, body.at), of, result, out),
         }
     }
 
@@ -132,98 +132,100 @@ impl<W: Waiter> Core<W> {
         if !self.is_live() {
             return;
         }
-        while let Some(pushes) = self.notifications.take_immediate() {
-            self.upkeep(now_ms, SessionOp::Confirm { pushes }, out);
+        while let Some(numbers) = self.notifications.take_immediate() {
+            self.send_control(now_ms, SessionOp::Confirm { pushes: numbers }, out);
         }
         for held in self.notifications.take_released(now_ms, !self.queue.is_empty(), &mut self.alarm) {
             match held {
-                Held::Ahead(pushes) => self.upkeep(now_ms, SessionOp::Confirm { pushes }, out),
-                Held::Behind(pushes) => {
-                    self.behind(now_ms, SessionOp::Confirm { pushes }, out);
+                Confirmation::AheadOfQueue(numbers) => {
+                    self.send_control(now_ms, SessionOp::Confirm { pushes: numbers }, out)
+                }
+                Confirmation::BehindQueue(numbers) => {
+                    self.send_behind_queue(now_ms, SessionOp::Confirm { pushes: numbers }, out);
                 }
             }
         }
-        if self.grants.must_give_up() && self.notifications.is_kernel_clear(now_ms) {
-            let order = self.behind(now_ms, SessionOp::Undelegated, out);
-            self.grants.giving_up(order);
+        if self.grants.must_return_all() && self.notifications.is_kernel_clear(now_ms) {
+            let order = self.send_behind_queue(now_ms, SessionOp::Undelegated, out);
+            self.grants.begin_return(order);
         }
-        if let Some(from) = self.notifications.ask_to_repeat(now_ms) {
-            self.grants.lose_all(now_ms, &mut self.alarm, out);
-            self.upkeep(now_ms, SessionOp::Repeat { from }, out);
+        if let Some(from) = self.notifications.request_repeat(now_ms) {
+            self.grants.drop_all(now_ms, &mut self.alarm, out);
+            self.send_control(now_ms, SessionOp::Repeat { from }, out);
         }
     }
 
     /// All that earlier mounts' journals hold has been entered.
     pub(crate) fn adopted(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
-        let limited = self.notifications.adopted(self.queue.entered());
-        out.extend(Resource::ALL.into_iter().filter(|of| limited[*of]).map(Action::Limited));
+        let limited = self.notifications.adopted(self.queue.last_order());
+        out.extend(Resource::ALL.into_iter().filter(|of| limited[*of]).map(Action::QuotaSet));
         self.flush(now_ms, out);
     }
 
     /// The kernel is to forget what it was told it may keep, which it does by itself at `until_ms`. Recalls that have been
-    /// taken in are not confirmed before that or [`Core::kernel_forgot`].
-    pub(crate) fn kernel_forgets(&mut self, until_ms: u64) -> u64 {
+    /// taken in are not confirmed before that or [`Core::end_kernel_invalidation`].
+    pub(crate) fn begin_kernel_invalidation(&mut self, until_ms: u64) -> u64 {
         self.alarm.wake_at(until_ms);
-        self.notifications.kernel_forgets(until_ms)
+        self.notifications.begin_kernel_invalidation(until_ms)
     }
 
-    pub(crate) fn kernel_forgot(&mut self, now_ms: u64, number: u64, out: &mut Vec<Action<W>>) {
-        self.notifications.kernel_forgot(number);
+    pub(crate) fn end_kernel_invalidation(&mut self, now_ms: u64, number: u64, out: &mut Vec<Action<W>>) {
+        self.notifications.end_kernel_invalidation(number);
         self.flush(now_ms, out);
     }
 
     /// Passes the reply to one of the core's own requests to the component that asked for it.
-    fn upkeep_answered(
+    fn on_control_reply(
         &mut self,
         now_ms: u64,
         entry: &Entry<W>,
-        pushed: PushNo,
+        last_sent: PushNo,
         payload: &[u8],
         out: &mut Vec<Action<W>>,
     ) {
         match &entry.op {
-            Op::Session(SessionOp::Renew) => self.renewed(now_ms, &entry.payload, payload, out),
-            Op::Session(SessionOp::Repeat { .. }) => self.notifications.repeated(now_ms, pushed),
-            Op::Session(SessionOp::Confirm { pushes }) => {
-                let was_late = self.notifications.confirmed(now_ms, pushes);
+            Op::Session(SessionOp::Renew) => self.on_renewal_reply(now_ms, &entry.payload, payload, out),
+            Op::Session(SessionOp::Repeat { .. }) => self.notifications.repeated(now_ms, last_sent),
+            Op::Session(SessionOp::Confirm { pushes: numbers }) => {
+                let was_late = self.notifications.confirmed(now_ms, numbers);
                 if was_late {
-                    self.grants.lose_all(now_ms, &mut self.alarm, out);
+                    self.grants.drop_all(now_ms, &mut self.alarm, out);
                 }
             }
-            Op::Session(SessionOp::Undelegated) => self.grants.given_up(entry.order),
+            Op::Session(SessionOp::Undelegated) => self.grants.finish_return(entry.order),
             _ => {}
         }
     }
 
     /// A request that waited has ended, as this push says.
-    fn outcome(
+    fn on_queued_result(
         &mut self,
         now_ms: u64,
-        (pushed, at): (PushNo, Position),
+        (last_sent, at): (PushNo, Position),
         number: RequestNo,
         result: Result<Outcome, Refusal>,
         out: &mut Vec<Action<W>>,
     ) {
         if result == Err(Refusal::NotDelegated) {
             // As when an answer says so: it is among what is entered again.
-            return self.ended(now_ms, out);
+            return self.end_session(now_ms, out);
         }
         if self.window.hash(number).is_some() {
             // Its answer is lost or late. The server forgets the outcome when it is confirmed, so it cannot wait for that.
-            self.answer(now_ms, number, Answer::bare(at, pushed, Ok(Outcome::Waiting)), Bytes::new(), out);
+            self.on_reply(now_ms, number, Answer::bare(at, last_sent, Ok(Outcome::Waiting)), Bytes::new(), out);
         }
-        let Some(entry) = self.parked.remove(number) else { return };
+        let Some(entry) = self.server_queue.remove(number) else { return };
         match result {
             // A busy writer regains its delegation before a distant reader can ask again. The recall has delivered all
             // that the writer had completed when the read began, so another one is not needed.
-            Err(Refusal::Again) if entry.asked_again && matches!(entry.op, Op::View(View::Extents { .. })) => {
+            Err(Refusal::Again) if entry.is_retry && matches!(entry.op, Op::View(View::Extents { .. })) => {
                 let extension = Some(Box::new(Extension::NoRecall));
                 self.queue.retry(Entry { extension, ..entry }, self.session(), out);
             }
             Err(Refusal::Again) => self.queue.retry(entry, self.session(), out),
             _ => self.finish(now_ms, entry, Answer::bare(at, PushNo(0), result), Bytes::new(), out),
         }
-        self.pump(now_ms, out);
+        self.send_ready(now_ms, out);
     }
 
     /// Takes an answer to its waiters, with what it promises.
@@ -231,18 +233,18 @@ impl<W: Waiter> Core<W> {
         &mut self,
         now_ms: u64,
         entry: Entry<W>,
-        answer: Answer,
+        reply: Answer,
         payload: Bytes,
         out: &mut Vec<Action<W>>,
     ) {
-        let (granted, continued) = self.grants.accept(now_ms, &entry, &answer);
-        let at = answer.at;
-        let results = match answer.result {
+        let (granted, continued) = self.grants.accept(now_ms, &entry, &reply);
+        let at = reply.at;
+        let results = match reply.result {
             Ok(Outcome::Each(results)) => results,
             // A refusal is of all.
-            result => vec![result; 1 + entry.then.len()],
+            result => vec![result; 1 + entry.batched.len()],
         };
-        for ((number, entry), result) in (0..).zip(entry.apart()).zip(results) {
+        for ((number, entry), result) in (0..).zip(entry.unbatch()).zip(results) {
             let order = entry.order;
             let session = self.locks.note_reply(&entry, result.is_ok(), self.session());
             // Of a request that had to wait, nobody has said where it stands.

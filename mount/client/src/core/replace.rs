@@ -1,7 +1,7 @@
 //! Sessions beginning and ending: what was under way in one that may have ended is
 //! decided by the answer to its successor's open, and by nothing else.
 
-use super::entry::is_upkeep;
+use super::entry::is_control;
 use super::lifecycle::Phase;
 use super::window::RESEND_FIRST_MS;
 use super::{Action, Core, Entry, Journaled, Seal, SessionLimits, Waiter};
@@ -29,10 +29,10 @@ impl<W: Waiter> Core<W> {
         }
         self.leave_session(now_ms, out);
         // Any session in which a change was sent may have executed it.
-        let sessions = self.retained.entries().chain(self.unanswered()).flat_map(|entry| entry.attempts.sessions());
+        let sessions = self.retained.entries().chain(self.pending()).flat_map(|entry| entry.attempts.sessions());
         let body =
             Open { predecessors: self.lifecycle.sessions_to_name(sessions), delegable: self.grants.is_delegable() };
-        out.push(self.lifecycle.open(now_ms, session, seal, &body, limits.quote_ms)?);
+        out.push(self.lifecycle.open(now_ms, session, seal, &body, limits.reference_ttl_ms)?);
         self.window.set_limits(limits);
         self.liveness.expect_reply(now_ms);
         self.alarm.wake_at(now_ms + RESEND_FIRST_MS);
@@ -45,15 +45,15 @@ impl<W: Waiter> Core<W> {
         self.lifecycle.close();
         self.retained.take();
         self.grants.drop_leases();
-        let flight = self.window.take_unanswered().into_values();
-        let parked = self.parked.take().into_values();
-        for entry in flight.chain(parked).flat_map(Entry::apart).chain(self.queue.take()) {
+        let flight = self.window.take_in_flight().into_values();
+        let server_queue = self.server_queue.take().into_values();
+        for entry in flight.chain(server_queue).flat_map(Entry::unbatch).chain(self.queue.take()) {
             out.push(Action::Done { entry, result: Err(CallError::Closed) });
         }
     }
 
     /// The session has ended, or is to be replaced.
-    pub(super) fn ended(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+    pub(super) fn end_session(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         if matches!(self.lifecycle.phase(), Phase::Closed | Phase::Login) {
             return;
         }
@@ -65,27 +65,27 @@ impl<W: Waiter> Core<W> {
 
     /// The open was answered. What was under way in the session before it is
     /// completed from its results or entered again, in order.
-    pub(super) fn opened(&mut self, now_ms: u64, answer: Answer, out: &mut Vec<Action<W>>) {
-        let Ok(Outcome::Opened { root: _, ended, now: _, limited }) = answer.result else {
+    pub(super) fn opened(&mut self, now_ms: u64, reply: Answer, out: &mut Vec<Action<W>>) {
+        let Ok(Outcome::Opened { root: _, ended, now: _, limited }) = reply.result else {
             // Refused (the ticket has run out, the user was removed meanwhile): the next login will tell.
-            return self.ended(now_ms, out);
+            return self.end_session(now_ms, out);
         };
-        self.grants.note_position(answer.at);
-        self.settle_unfinished(now_ms, answer.at, &ended, out);
-        self.recover(now_ms, answer.at, &ended, out);
+        self.grants.note_position(reply.at);
+        self.settle_unfinished(now_ms, reply.at, &ended, out);
+        self.recover(now_ms, reply.at, &ended, out);
         self.queue.begin_session(&self.retained.sessions(), &self.incomplete);
-        self.parked.begin_session();
+        self.server_queue.begin_session();
         self.grants.begin_session(&self.queue);
-        self.notifications.begin_session(now_ms, self.queue.entered());
+        self.notifications.begin_session(now_ms, self.queue.last_order());
         self.close_reports.begin_session(now_ms, &mut self.queue);
         self.window.begin_session();
-        self.trips = None;
+        self.round_trips = None;
         self.renewals.begin_session(now_ms, &mut self.alarm);
         self.liveness.expect_nothing();
-        self.lifecycle.opened(answer.at);
+        self.lifecycle.opened(reply.at);
         out.push(Action::Opened { ended, limited });
         self.begin_reclaim(now_ms, out);
-        self.pump(now_ms, out);
+        self.send_ready(now_ms, out);
     }
 
     /// Completes, fails or requeues each request that the previous session left in flight or parked.
@@ -98,34 +98,34 @@ impl<W: Waiter> Core<W> {
         }
         let last =
             fate.filter(|fate| fate.known && !planted(Bug::ResendWithoutAsking)).map_or(RequestNo(0), |fate| fate.last);
-        let mut again = Vec::new();
-        let mut unfinished = self.window.take_unanswered();
-        unfinished.extend(self.parked.take());
+        let mut to_replay = Vec::new();
+        let mut unfinished = self.window.take_in_flight();
+        unfinished.extend(self.server_queue.take());
         for (number, entry) in unfinished {
             match results.remove(&number) {
-                _ if is_upkeep(&entry.op) || entry.is_reclaim() => {}
+                _ if is_control(&entry.op) || entry.is_reclaim() => {}
                 // The reclaim decides which locks the new session holds.
                 _ if matches!(entry.op, Op::Lock(_)) => {
                     out.push(Action::Done { entry, result: Err(CallError::SessionLost) });
                 }
-                Some(answer) if answer.is_void() => match self.locks.is_lost(&entry, self.session()) {
-                    false => again.push(entry),
+                Some(reply) if reply.is_void() => match self.locks.is_lost(&entry, self.session()) {
+                    false => to_replay.push(entry),
                     true => out.push(Action::Done { entry, result: Err(CallError::SessionLost) }),
                 },
                 // Its grants are of a session that is over.
-                Some(answer) if number <= last => {
-                    let answer = Answer::bare(answer.at, answer.pushed, answer.result);
-                    self.finish(now_ms, Entry { local: false, ..entry }, answer, Bytes::new(), out);
+                Some(reply) if number <= last => {
+                    let reply = Answer::bare(reply.at, reply.pushed, reply.result);
+                    self.finish(now_ms, Entry { local: false, ..entry }, reply, Bytes::new(), out);
                 }
                 // It was applied, and how it went was left out; whoever asked has been answered long ago, or went with an earlier
                 // mount.
-                _ if number <= last && (entry.answered || entry.journaled.is_some_and(Journaled::is_adopted)) => {
+                _ if number <= last && (entry.is_completed || entry.journaled.is_some_and(Journaled::is_adopted)) => {
                     let done = Answer::bare(opened_at, PushNo(0), Ok(Outcome::Done));
                     self.finish(now_ms, Entry { local: false, ..entry }, done, Bytes::new(), out);
                 }
                 _ if number <= last && entry.op.outlives_session() => {
                     let lost = |entry| Action::Done { entry, result: Err(CallError::SessionLost) };
-                    out.extend(entry.apart().map(lost));
+                    out.extend(entry.unbatch().map(lost));
                 }
                 // The server has forgotten the session, and with it whether the change was executed.
                 _ if entry.is_withdrawn && !fate.is_some_and(|fate| fate.known) => {
@@ -134,10 +134,10 @@ impl<W: Waiter> Core<W> {
                 _ if self.locks.is_lost(&entry, self.session()) => {
                     out.push(Action::Done { entry, result: Err(CallError::SessionLost) });
                 }
-                _ => again.push(entry),
+                _ => to_replay.push(entry),
             }
         }
-        for entry in again.into_iter().flat_map(Entry::apart).rev() {
+        for entry in to_replay.into_iter().flat_map(Entry::unbatch).rev() {
             self.queue.put_back(entry);
         }
     }
@@ -151,7 +151,7 @@ impl<W: Waiter> Core<W> {
 
     pub(super) fn reclaim_next(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         if let Some(entry) = self.locks.next_reclaim(now_ms) {
-            self.number(now_ms, entry, out);
+            self.send_entry(now_ms, entry, out);
         }
     }
 
@@ -167,8 +167,8 @@ impl<W: Waiter> Core<W> {
 
     /// Goes on with all that was held: the answers that are missing are not waited for.
     fn release_all_held(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
-        for (entry, answer, payload) in self.window.take_held() {
-            self.finish(now_ms, entry, answer, payload, out);
+        for (entry, reply, payload) in self.window.take_held() {
+            self.finish(now_ms, entry, reply, payload, out);
         }
     }
 }

@@ -7,7 +7,7 @@
 //! and changes are released out of order. That server refuses new writes, so only the write buffer can add content.
 
 use super::attempts::Fate;
-use super::content::quotes;
+use super::content::referenced_chunks;
 use super::{Action, Entry};
 use crate::types::CallError;
 use proto::chunk::ChunkName;
@@ -130,7 +130,7 @@ impl<W> Retained<W> {
 
     /// Retains a change that was applied at or before `at`.
     pub(super) fn add(&mut self, now_ms: u64, entry: Entry<W>, at: Position) {
-        let chunks = quotes(&entry.op);
+        let chunks = referenced_chunks(&entry.op);
         self.suspect.extend(chunks.iter().filter(|name| name.epoch != at.epoch));
         self.chunks.extend(chunks);
         self.bytes += weight(&entry);
@@ -158,7 +158,7 @@ impl<W> Retained<W> {
             let was_named = |session| ended.iter().any(|ended| ended.session == session);
             let is_decided = entry.attempts.sessions().all(was_named);
             match Fate::of(entry.attempts.iter(), ended) {
-                Fate::NotExecuted if is_decided => lost.push(Entry { entered_ms: now_ms, ..entry }),
+                Fate::NotExecuted if is_decided => lost.push(Entry { submitted_ms: now_ms, ..entry }),
                 // A duplicate of the lost record was executed, with another result.
                 Fate::Executed(Some(&Answer { result: Err(refusal), .. })) => {
                     let error = CallError::Refused { refusal, at, order: entry.order, granted: Vec::new() };
@@ -211,7 +211,7 @@ impl<W> Retained<W> {
             }
         }
         let is_durable = |change: &Change<W>| {
-            change.offset < report.checkpointed && quotes(&change.entry.op).is_disjoint(&self.chunks)
+            change.offset < report.checkpointed && referenced_chunks(&change.entry.op).is_disjoint(&self.chunks)
         };
         let released: VecDeque<Change<W>> = if report.is_full {
             let (durable, rest) = self.changes.drain(..).partition(is_durable);

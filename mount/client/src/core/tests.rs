@@ -3,13 +3,13 @@
 //! what a promise lets a client believe is never older than what others were told.
 //! One seed, one run.
 
-mod line;
+mod ordering;
 mod sessions;
 
 use super::liveness::OFFLINE_MS;
 use super::window::RESEND_FIRST_MS;
 use super::*;
-use crate::leases::{Grant, Promises};
+use crate::leases::{Grant, Leases};
 use crate::types::MAX_WAITING;
 use kfs_machine::Machine;
 use kfs_machine::effect::Effect;
@@ -31,11 +31,11 @@ const NAMESPACE: NamespaceId = NamespaceId(3);
 const PARTITION: u32 = 3;
 const EPOCH: Epoch = Epoch(1);
 const TICK_MS: u64 = 500;
-const LIMITS: SessionLimits = SessionLimits { window: 16, window_bytes: None, quote_ms: 24 * 3_600_000 };
+const LIMITS: SessionLimits = SessionLimits { window: 16, window_bytes: None, reference_ttl_ms: 24 * 3_600_000 };
 
 /// What can go wrong, in percent of the records, and delays in milliseconds.
 #[derive(Clone, Copy)]
-struct Trouble {
+struct Faults {
     lost: u64,
     repeated: u64,
     delay_ms: u64,
@@ -69,15 +69,15 @@ enum Event {
         number: RequestNo,
         stored: bool,
     },
-    Answer {
+    Reply {
         client: usize,
         session: SessionId,
         number: RequestNo,
         request: [u8; 32],
-        answer: Box<Answer>,
+        reply: Box<Answer>,
         payload: Bytes,
     },
-    Push {
+    Notification {
         client: usize,
         session: SessionId,
         number: PushNo,
@@ -130,12 +130,12 @@ impl Waiter for Token {
         self.0 == GONE
     }
 
-    fn parked(&mut self, _: SessionId, _: RequestNo) {}
+    fn queued(&mut self, _: SessionId, _: RequestNo) {}
 }
 
 struct TestClient {
     core: Core<Token>,
-    promises: Arc<Promises>,
+    leases: Arc<Leases>,
     results: BTreeMap<u64, Result<Reply, CallError>>,
     next_token: u64,
     login_pending: bool,
@@ -144,7 +144,7 @@ struct TestClient {
 
 struct Sim {
     random: Random,
-    trouble: Trouble,
+    faults: Faults,
     now_ms: u64,
     events: BTreeMap<(u64, u64), Event>,
     next_event: u64,
@@ -152,7 +152,7 @@ struct Sim {
     kv: MemoryKv,
     offset: u64,
     secrets: Arc<ClusterKey>,
-    incarnation: IncarnationId,
+    run: IncarnationId,
     server_number: u64,
     ticked_ms: u64,
     clients: Vec<TestClient>,
@@ -160,13 +160,13 @@ struct Sim {
 }
 
 impl Sim {
-    fn new(seed: u64, clients: usize, trouble: Trouble) -> Sim {
+    fn new(seed: u64, clients: usize, faults: Faults) -> Sim {
         let secrets = Arc::new(ClusterKey::generate());
         let client = |_| {
-            let promises = Arc::new(Promises::default());
+            let leases = Arc::new(Leases::default());
             TestClient {
-                core: Core::new(Arc::clone(&promises), Vec::new(), false),
-                promises,
+                core: Core::new(Arc::clone(&leases), Vec::new(), false),
+                leases,
                 results: BTreeMap::new(),
                 next_token: 0,
                 login_pending: false,
@@ -175,7 +175,7 @@ impl Sim {
         };
         let mut sim = Sim {
             random: Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1),
-            trouble,
+            faults,
             now_ms: 1_000,
             events: BTreeMap::new(),
             next_event: 0,
@@ -183,7 +183,7 @@ impl Sim {
             kv: MemoryKv::default(),
             offset: 0,
             secrets,
-            incarnation: IncarnationId([7; 16]),
+            run: IncarnationId([7; 16]),
             server_number: 0,
             ticked_ms: 0,
             clients: (0..clients).map(client).collect(),
@@ -213,14 +213,13 @@ impl Sim {
     fn delay(&mut self) -> u64 {
         // Mostly short, sometimes long: that is what overtakes.
         let long = self.random.percent(5);
-        1 + self.random.below(if long { self.trouble.delay_ms } else { 1 + self.trouble.delay_ms / 20 })
+        1 + self.random.below(if long { self.faults.delay_ms } else { 1 + self.faults.delay_ms / 20 })
     }
 
     fn server_record(&mut self, record: ServerRecord) {
         let number = self.server_number;
         self.server_number += 1;
-        let head =
-            Head { kind: Kind::Server, namespace: NamespaceId(0), epoch: EPOCH, sender: self.incarnation.0, number };
+        let head = Head { kind: Kind::Server, namespace: NamespaceId(0), epoch: EPOCH, sender: self.run.0, number };
         let key = self.secrets.server_key(EPOCH);
         let record = seal(&key, &head, &context(Direction::ServerToLog), &ServerBody { record }, &[]).expect("seals");
         self.apply(record.record);
@@ -232,30 +231,30 @@ impl Sim {
         let applied = self.machine.apply(&mut self.kv, offset, self.now_ms as i64, &record).expect("understood");
         for effect in applied.effects {
             match effect {
-                Effect::Answer { to, number, request, answer, payload, .. } => {
-                    self.toward(to.session, |client, session| Event::Answer {
+                Effect::Answer { to, number, request, answer: reply, payload, .. } => {
+                    self.send_to(to.session, |client, session| Event::Reply {
                         client,
                         session,
                         number,
                         request,
-                        answer: Box::new(answer.clone()),
+                        reply: Box::new(reply.clone()),
                         payload: payload.clone(),
                     });
                 }
                 Effect::SessionEnded { session, number, request, at, .. } => {
                     let result = Err(Refusal::SessionEnded);
-                    let answer = Answer::bare(at, PushNo(0), result);
-                    self.toward(session, |client, session| Event::Answer {
+                    let reply = Answer::bare(at, PushNo(0), result);
+                    self.send_to(session, |client, session| Event::Reply {
                         client,
                         session,
                         number,
                         request,
-                        answer: Box::new(answer.clone()),
+                        reply: Box::new(reply.clone()),
                         payload: Bytes::new(),
                     });
                 }
                 Effect::Push { to, number, body } => {
-                    self.toward(to.session, |client, session| Event::Push {
+                    self.send_to(to.session, |client, session| Event::Notification {
                         client,
                         session,
                         number,
@@ -267,7 +266,7 @@ impl Sim {
         }
     }
 
-    fn toward(&mut self, session: SessionId, event: impl Fn(usize, SessionId) -> Event) {
+    fn send_to(&mut self, session: SessionId, event: impl Fn(usize, SessionId) -> Event) {
         let client = usize::from(session.0[0]);
         let copies = self.copies();
         for _ in 0..copies {
@@ -277,10 +276,10 @@ impl Sim {
     }
 
     fn copies(&mut self) -> usize {
-        if self.random.percent(self.trouble.lost) {
+        if self.random.percent(self.faults.lost) {
             0
         } else {
-            1 + usize::from(self.random.percent(self.trouble.repeated))
+            1 + usize::from(self.random.percent(self.faults.repeated))
         }
     }
 
@@ -297,7 +296,7 @@ impl Sim {
                     }
                     let session = self.clients[client].core.session().expect("records are sent in a session");
                     // The log may say that it failed although it has not, and the other way round.
-                    let stored = !self.random.percent(self.trouble.lost);
+                    let stored = !self.random.percent(self.faults.lost);
                     let ms = self.now_ms + self.delay();
                     self.at(ms, Event::Appended { client, session, number, stored });
                 }
@@ -309,15 +308,15 @@ impl Sim {
                 }
                 Action::WantSession => self.want_session(client),
                 // There is one epoch here.
-                Action::WantContent => panic!("content of another epoch is wanted"),
+                Action::UploadStaleChunks => panic!("content of another epoch is wanted"),
                 Action::NotSent(_)
                 | Action::Released(_)
                 | Action::Repair(_)
                 | Action::Replaying { .. }
                 | Action::Opened { .. }
                 | Action::Invalidate(_)
-                | Action::Limited(_)
-                | Action::GiveBack(_) => {}
+                | Action::QuotaSet(_)
+                | Action::ReturnReservation(_) => {}
             }
         }
     }
@@ -364,18 +363,22 @@ impl Sim {
         let token = self.clients[client].next_token;
         self.act(client, |core, now, out| {
             let time = Time::from_millis(now as i64);
-            let entry = Entry { waiter: Some(Token(token)), time, ..Entry::own(op, now) };
+            let entry = Entry { waiter: Some(Token(token)), time, ..Entry::internal(op, now) };
             core.submit(now, entry, out);
         });
         token
     }
 
     /// A change whose program has been answered.
-    fn answered(&mut self, token: u64, op: Op) {
+    fn submit_completed(&mut self, token: u64, op: Op) {
         let journaled = Some(Journaled { file: Journaled::OWN_FILE, entry: token });
         self.act(0, |core, now, out| {
-            let own = Entry::own(op, now);
-            core.submit(now, Entry { waiter: Some(Token(token)), journaled, answered: true, local: true, ..own }, out);
+            let own = Entry::internal(op, now);
+            core.submit(
+                now,
+                Entry { waiter: Some(Token(token)), journaled, is_completed: true, local: true, ..own },
+                out,
+            );
         });
     }
 
@@ -392,10 +395,10 @@ impl Sim {
                 break;
             }
             let event = entry.remove();
-            self.happen(event);
+            self.deliver(event);
         }
         for client in 0..self.clients.len() {
-            if self.now_ms.is_multiple_of(1000) && self.random.percent(self.trouble.pause) {
+            if self.now_ms.is_multiple_of(1000) && self.random.percent(self.faults.pause) {
                 self.clients[client].paused_until = self.now_ms + self.random.below(90_000);
             }
             if self.clients[client].paused_until > self.now_ms {
@@ -408,12 +411,12 @@ impl Sim {
         }
     }
 
-    fn happen(&mut self, event: Event) {
+    fn deliver(&mut self, event: Event) {
         let concerned = match &event {
             Event::ToLog { .. } => None,
             Event::Appended { client, .. }
-            | Event::Answer { client, .. }
-            | Event::Push { client, .. }
+            | Event::Reply { client, .. }
+            | Event::Notification { client, .. }
             | Event::Login { client } => Some(*client),
         };
         if let Some(client) = concerned
@@ -429,15 +432,15 @@ impl Sim {
                     core.appended(now, session, number, stored.then_some(now));
                 });
             }
-            Event::Answer { client, session, number, request, answer, payload } => {
-                if self.clients[client].core.awaited(session, number) == Some(request) {
-                    self.act(client, |core, now, out| core.answer(now, number, *answer, payload, out));
+            Event::Reply { client, session, number, request, reply, payload } => {
+                if self.clients[client].core.awaited_hash(session, number) == Some(request) {
+                    self.act(client, |core, now, out| core.on_reply(now, number, *reply, payload, out));
                 }
             }
-            Event::Push { client, session, number, body } => {
+            Event::Notification { client, session, number, body } => {
                 if self.clients[client].core.session() == Some(session) {
                     self.act(client, |core, now, out| {
-                        core.push(now, number, body, out);
+                        core.on_notification(now, number, body, out);
                         core.flush(now, out);
                     });
                 }
@@ -487,13 +490,13 @@ fn set_mode(ino: Ino, mode: u32) -> Op {
     Op::Upload(Upload::Setattr { ino, change: AttrChange { mode: Some(mode), ..AttrChange::default() } })
 }
 
-const QUIET: Trouble = Trouble { lost: 0, repeated: 0, delay_ms: 20, pause: 0 };
-const BAD: Trouble = Trouble { lost: 10, repeated: 10, delay_ms: 3_000, pause: 0 };
-const AWFUL: Trouble = Trouble { lost: 15, repeated: 15, delay_ms: 15_000, pause: 3 };
+const RELIABLE: Faults = Faults { lost: 0, repeated: 0, delay_ms: 20, pause: 0 };
+const LOSSY: Faults = Faults { lost: 10, repeated: 10, delay_ms: 3_000, pause: 0 };
+const LOSSY_WITH_PAUSES: Faults = Faults { lost: 15, repeated: 15, delay_ms: 15_000, pause: 3 };
 
 /// One client whose session is open, and nothing under way.
 fn opened() -> Sim {
-    let mut sim = Sim::new(3, 1, QUIET);
+    let mut sim = Sim::new(3, 1, RELIABLE);
     sim.call(0, create("other")).expect("created");
     sim
 }

@@ -12,19 +12,19 @@ pub(super) use acks::MAX_AHEAD;
 pub(super) use flight::{RESEND_FIRST_MS, backoff_ms};
 
 use super::alarm::Alarm;
-use super::content::quotes;
-use super::entry::{is_upkeep, is_view};
+use super::content::referenced_chunks;
+use super::entry::{is_control, is_view};
 use super::{Action, Entry, Seal, SessionLimits};
 use crate::types::CallError;
 use acks::Acks;
 use bytes::Bytes;
-use flight::{Append, Filler, Flight, Flights};
+use flight::{Append, Filler, InFlight, InFlightRequests};
 use proto::message::{Acked, Answer, Envelope, Op, Request, SessionOp, Then};
 use proto::{Position, RequestNo, SessionId, Time};
 use std::collections::BTreeMap;
 
 /// A gap is filled at most this often, because the replies to all requests behind a lost one report it.
-const GAP_AGAIN_MS: u64 = 250;
+const GAP_RESEND_MS: u64 = 250;
 
 /// What is known about requests in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,23 +38,23 @@ pub(crate) enum Stored {
 }
 
 /// A request with its reply and the reply's payload.
-pub(super) type Answered<W> = (Entry<W>, Answer, Bytes);
+pub(super) type Replied<W> = (Entry<W>, Answer, Bytes);
 
 pub(super) struct Window<W> {
     max_requests: usize,
     max_bytes: Option<usize>,
-    flight: Flights<W>,
+    flight: InFlightRequests<W>,
     /// The session in which the requests were numbered.
     session: Option<SessionId>,
     /// Requests in flight that count against `max_requests`.
-    ordinary: usize,
+    counted_requests: usize,
     next: RequestNo,
     acks: Acks,
     /// The highest log offset of an answered request.
-    answered_offset: u64,
+    replied_offset: u64,
     /// The last gap that was filled, and when.
     gap_filled: (RequestNo, u64),
-    held: BTreeMap<RequestNo, Answered<W>>,
+    held: BTreeMap<RequestNo, Replied<W>>,
 }
 
 impl<W> Window<W> {
@@ -62,12 +62,12 @@ impl<W> Window<W> {
         Window {
             max_requests: 1,
             max_bytes: None,
-            flight: Flights::default(),
+            flight: InFlightRequests::default(),
             session: None,
-            ordinary: 0,
+            counted_requests: 0,
             next: RequestNo(1),
             acks: Acks::default(),
-            answered_offset: 0,
+            replied_offset: 0,
             gap_filled: (RequestNo(0), 0),
             held: BTreeMap::new(),
         }
@@ -92,7 +92,7 @@ impl<W> Window<W> {
         out: &mut Vec<Action<W>>,
     ) -> Option<u64> {
         let number = self.next;
-        let (request, payload) = entry.request(self.acks.tell(number));
+        let (request, payload) = entry.request(self.acks.for_request(number));
         let sealed = match entry.extension.as_deref() {
             Some(extension) => seal.envelope(number, &Envelope::new(request.clone(), extension.clone()), &payload),
             None => seal.request(number, &request, &payload),
@@ -102,7 +102,7 @@ impl<W> Window<W> {
             Ok(record) => record,
             Err(error) => {
                 let error = CallError::Unsendable { reason: error.to_string() };
-                out.extend(entry.apart().map(|entry| Action::Done { entry, result: Err(error.clone()) }));
+                out.extend(entry.unbatch().map(|entry| Action::Done { entry, result: Err(error.clone()) }));
                 return None;
             }
         };
@@ -110,14 +110,14 @@ impl<W> Window<W> {
         self.session = Some(session);
         if entry.op.outlives_session() {
             entry.attempts.add((session, number));
-            entry.then.iter_mut().for_each(|later| later.attempts.add((session, number)));
+            entry.batched.iter_mut().for_each(|later| later.attempts.add((session, number)));
         }
-        self.ordinary += usize::from(!is_upkeep(&entry.op));
+        self.counted_requests += usize::from(!is_control(&entry.op));
         let journaled = entry.all().filter_map(|entry| entry.journaled).collect();
-        out.push(Action::Send { number, frame: record.clone(), journaled, again: false });
+        out.push(Action::Send { number, frame: record.clone(), journaled, is_resend: false });
         let hash = proto::frame::record_hash(&record);
         let order = entry.all().map(|entry| entry.order).max();
-        let flight = Flight {
+        let flight = InFlight {
             entry,
             record,
             hash,
@@ -146,7 +146,7 @@ impl<W> Window<W> {
     /// Returns whether this number has a filler.
     pub fn resend_original(&mut self, now_ms: u64, number: RequestNo, out: &mut Vec<Action<W>>) -> bool {
         let has_filler = self.flight.restore_original(number);
-        self.flight.send_again(now_ms, number..=number, |_, _| has_filler, out);
+        self.flight.resend(now_ms, number..=number, |_, _| has_filler, out);
         has_filler
     }
 
@@ -159,25 +159,25 @@ impl<W> Window<W> {
         has_queued: bool,
         alarm: &mut Alarm,
     ) -> Option<u64> {
-        let append = offset.map_or(Append::Failed, |offset| Append::Done { offset, told_ms: now_ms });
-        let had_room = self.flight.have_room();
-        let flight = self.flight.told(number, append)?;
-        let is_first = flight.sends == 1 && offset.is_some() && !is_upkeep(&flight.entry.op);
-        let order = flight.entry.then.last().map_or(flight.entry.order, |last| last.order);
+        let append = offset.map_or(Append::Failed, |offset| Append::Done { offset, acknowledged_ms: now_ms });
+        let had_capacity = self.flight.has_capacity();
+        let flight = self.flight.set_append_result(number, append)?;
+        let is_first = flight.sends == 1 && offset.is_some() && !is_control(&flight.entry.op);
+        let order = flight.entry.batched.last().map_or(flight.entry.order, |last| last.order);
         let due_ms = match offset {
             Some(_) => now_ms + backoff_ms(flight.sends),
             None => now_ms + RESEND_FIRST_MS,
         };
-        let unblocks_queue = !had_room && self.flight.have_room() && has_queued;
+        let unblocks_queue = !had_capacity && self.flight.has_capacity() && has_queued;
         alarm.wake_at(if unblocks_queue { now_ms } else { due_ms });
         is_first.then_some(order)
     }
 
     /// Removes an answered request, and returns it with the time at which it was first sent.
-    pub fn answered(&mut self, number: RequestNo, at: Position) -> Option<(Entry<W>, u64)> {
+    pub fn note_reply(&mut self, number: RequestNo, at: Position) -> Option<(Entry<W>, u64)> {
         let flight = self.remove(number)?;
-        self.answered_offset = self.answered_offset.max(at.offset);
-        self.acks.answered(number);
+        self.replied_offset = self.replied_offset.max(at.offset);
+        self.acks.note_reply(number);
         Some((flight.entry, flight.first_sent_ms))
     }
 
@@ -194,68 +194,68 @@ impl<W> Window<W> {
     }
 
     /// Returns the reply, or holds it for [`Window::release`].
-    pub fn pass_or_hold(&mut self, number: RequestNo, answered: Answered<W>) -> Option<Answered<W>> {
-        let (entry, ..) = &answered;
+    pub fn pass_or_hold(&mut self, number: RequestNo, replied: Replied<W>) -> Option<Replied<W>> {
+        let (entry, ..) = &replied;
         if entry.op.outlives_session() && self.is_behind_local(number) {
-            self.held.insert(number, answered);
+            self.held.insert(number, replied);
             return None;
         }
-        Some(answered)
+        Some(replied)
     }
 
     /// The next held reply whose turn has come.
-    pub fn release(&mut self) -> Option<Answered<W>> {
+    pub fn release(&mut self) -> Option<Replied<W>> {
         let number = *self.held.keys().next().filter(|number| !self.is_behind_local(**number))?;
         self.held.remove(&number)
     }
 
-    pub fn take_held(&mut self) -> Vec<Answered<W>> {
+    pub fn take_held(&mut self) -> Vec<Replied<W>> {
         std::mem::take(&mut self.held).into_values().collect()
     }
 
-    pub fn take_unanswered(&mut self) -> BTreeMap<RequestNo, Entry<W>> {
-        self.ordinary = 0;
+    pub fn take_in_flight(&mut self) -> BTreeMap<RequestNo, Entry<W>> {
+        self.counted_requests = 0;
         self.flight.take().into_iter().map(|(number, flight)| (number, flight.entry)).collect()
     }
 
     /// Resends the request that the server expects, and all later ones.
     pub fn fill_gap(&mut self, now_ms: u64, expected: RequestNo, out: &mut Vec<Action<W>>) {
         let (filled, when_ms) = self.gap_filled;
-        if filled == expected && now_ms < when_ms + GAP_AGAIN_MS {
+        if filled == expected && now_ms < when_ms + GAP_RESEND_MS {
             return;
         }
         self.gap_filled = (expected, now_ms);
         if self.flight.contains_key(&expected) {
-            self.flight.send_again(now_ms, expected.., |_, _| true, out);
+            self.flight.resend(now_ms, expected.., |_, _| true, out);
         }
     }
 
-    pub fn resend_due(&mut self, now_ms: u64, heard_ms: u64, out: &mut Vec<Action<W>>) {
+    pub fn resend_due(&mut self, now_ms: u64, last_received_ms: u64, out: &mut Vec<Action<W>>) {
         let top = self.acks.top();
-        self.flight.send_again(now_ms, .., |number, flight| now_ms >= flight.due_ms(number, top, heard_ms), out);
+        self.flight.resend(now_ms, .., |number, flight| now_ms >= flight.due_ms(number, top, last_received_ms), out);
     }
 
     /// Removes the requests that are due for resending. Only a planted bug does this.
-    pub fn take_due(&mut self, now_ms: u64, heard_ms: u64) -> Vec<Entry<W>> {
-        let due = self.resend_times(heard_ms).filter(|(_, due_ms)| now_ms >= *due_ms);
+    pub fn take_due(&mut self, now_ms: u64, last_received_ms: u64) -> Vec<Entry<W>> {
+        let due = self.resend_times(last_received_ms).filter(|(_, due_ms)| now_ms >= *due_ms);
         let due: Vec<RequestNo> = due.map(|(number, _)| number).collect();
         due.into_iter().filter_map(|number| self.remove(number)).map(|flight| flight.entry).collect()
     }
 
-    pub fn deadline_ms(&self, heard_ms: u64) -> u64 {
-        self.resend_times(heard_ms).map(|(_, due_ms)| due_ms).min().unwrap_or(u64::MAX)
+    pub fn deadline_ms(&self, last_received_ms: u64) -> u64 {
+        self.resend_times(last_received_ms).map(|(_, due_ms)| due_ms).min().unwrap_or(u64::MAX)
     }
 
     /// Whether the server's limits admit another request. A view is exempt from the byte limit.
     pub fn is_open(&self, next: Option<&Entry<W>>) -> bool {
         let bytes = || self.flight.values().map(|flight| flight.record.len()).sum::<usize>();
         let fits = |limit: usize| next.is_some_and(is_view) || bytes() < limit;
-        self.ordinary < self.max_requests && self.max_bytes.is_none_or(fits)
+        self.counted_requests < self.max_requests && self.max_bytes.is_none_or(fits)
     }
 
     /// Whether few enough bytes wait for the log's acknowledgement.
-    pub fn log_has_room(&self) -> bool {
-        self.flight.have_room()
+    pub fn log_has_capacity(&self) -> bool {
+        self.flight.has_capacity()
     }
 
     /// Whether the server can remember the reply to one more number.
@@ -291,35 +291,38 @@ impl<W> Window<W> {
 
     /// Whether the log has the selected requests, each behind all lower numbers. A retrying producer can reorder records,
     /// and the server ignores those behind a gap. Only a reply can vouch for a request that needs chunks or a lock.
-    pub fn stored(&self, is_meant: impl Fn(&Entry<W>) -> bool) -> Stored {
-        let Some((last, _)) = self.flight.iter().rfind(|(_, flight)| is_meant(&flight.entry)) else {
+    pub fn stored(&self, is_selected: impl Fn(&Entry<W>) -> bool) -> Stored {
+        let Some((last, _)) = self.flight.iter().rfind(|(_, flight)| is_selected(&flight.entry)) else {
             return Stored::Safe;
         };
         // Those before the first one have been answered, from wherever they stand.
-        let mut behind = self.answered_offset;
+        let mut min_offset = self.replied_offset;
         let mut stored = Stored::Safe;
         for flight in self.flight.range(..=*last).map(|(_, flight)| flight) {
             let entry = &flight.entry;
             let needs_lock = entry.only_in.is_some() && !entry.is_local_lock();
-            let counts = entry.local && !entry.asked_again && !needs_lock && quotes(&entry.op).is_empty();
+            let cannot_be_refused =
+                entry.local && !entry.is_retry && !needs_lock && referenced_chunks(&entry.op).is_empty();
             match flight.append {
-                _ if is_meant(entry) && !counts => return Stored::Unknown,
+                _ if is_selected(entry) && !cannot_be_refused => return Stored::Unknown,
                 Append::Queued => stored = Stored::Awaited,
-                Append::Done { offset, .. } if offset >= behind => behind = offset,
+                Append::Done { offset, .. } if offset >= min_offset => min_offset = offset,
                 Append::Done { .. } | Append::Failed => return Stored::Unknown,
             }
         }
         stored
     }
 
-    fn remove(&mut self, number: RequestNo) -> Option<Flight<W>> {
+    fn remove(&mut self, number: RequestNo) -> Option<InFlight<W>> {
         let flight = self.flight.remove(&number)?;
-        self.ordinary -= usize::from(!is_upkeep(&flight.entry.op));
+        self.counted_requests -= usize::from(!is_control(&flight.entry.op));
         Some(flight)
     }
 
-    fn resend_times(&self, heard_ms: u64) -> impl Iterator<Item = (RequestNo, u64)> {
-        self.flight.iter().map(move |(number, flight)| (*number, flight.due_ms(*number, self.acks.top(), heard_ms)))
+    fn resend_times(&self, last_received_ms: u64) -> impl Iterator<Item = (RequestNo, u64)> {
+        self.flight
+            .iter()
+            .map(move |(number, flight)| (*number, flight.due_ms(*number, self.acks.top(), last_received_ms)))
     }
 
     fn is_behind_local(&self, number: RequestNo) -> bool {

@@ -17,9 +17,9 @@ impl<W: Waiter> Core<W> {
                 entry: Entry { is_withdrawn: true, ..entry },
                 result: Err(CallError::Interrupted),
             });
-            self.pump(now_ms, out);
+            self.send_ready(now_ms, out);
             false
-        } else if let Some(number) = self.parked.withdraw(first_order) {
+        } else if let Some(number) = self.server_queue.withdraw(first_order) {
             if is_live {
                 self.cancel(now_ms, number, out);
             }

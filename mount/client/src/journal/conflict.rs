@@ -19,14 +19,14 @@ const DAMAGED: &str = "damaged";
 
 /// A change that was set aside.
 #[derive(Clone)]
-pub struct SetAside {
+pub struct Conflict {
     file: Arc<JournalFile>,
     change: Arc<Pending>,
 }
 
 /// The readable changes in one file.
 pub struct Saved {
-    pub changes: Vec<SetAside>,
+    pub changes: Vec<Conflict>,
     /// The message for the user, if the file is damaged.
     pub damage: Option<String>,
 }
@@ -101,19 +101,19 @@ impl Saved {
         if is_own.is_none() && file.has_header() && !file.has_records() {
             return Ok(None);
         }
-        let saved = |change: Pending| SetAside { file: Arc::clone(&file), change: Arc::new(change) };
+        let saved = |change: Pending| Conflict { file: Arc::clone(&file), change: Arc::new(change) };
         let changes = Vec::from_iter(file.requests(key)?.into_iter().map(saved));
         let is_damaged = file.is_damaged() || changes.len() != 1 || is_damaged_journal(path, key);
         Ok(Some(Saved { changes, damage: is_damaged.then(|| damage_notice(path)) }))
     }
 }
 
-impl SetAside {
+impl Conflict {
     /// Opens one of [`set_aside`]; `None` if it is another user's, or from before the user got new keys.
     ///
     /// # Errors
     /// A file that cannot be read, or is damaged.
-    pub fn open(path: &Path, keys: &ContentKeys) -> io::Result<Option<SetAside>> {
+    pub fn open(path: &Path, keys: &ContentKeys) -> io::Result<Option<Conflict>> {
         match Saved::read(path, keys.journal_key())? {
             Some(Saved { damage: Some(notice), .. }) => Err(io::Error::new(io::ErrorKind::InvalidData, notice)),
             saved => Ok(saved.and_then(|mut saved| saved.changes.pop())),
@@ -122,7 +122,7 @@ impl SetAside {
 
     /// Changes come in the order of this; two files with the same one hold the same change.
     pub fn order(&self) -> impl Ord + use<> {
-        (self.file.made_ms(), self.file.id(), self.change.request.entry)
+        (self.file.created_ms(), self.file.id(), self.change.request.entry)
     }
 
     pub fn op(&self) -> &Op {

@@ -1,4 +1,4 @@
-//! One journal file: `magic 8 | made 8 | id 16 | boot 16`, then records:
+//! One journal file: `magic 8 | created 8 | id 16 | boot 16`, then records:
 //! `sealed length 4 | raw length 4 | state 1 | sent 64 | sealed | raw`,
 //! numbers little-endian.
 //!
@@ -44,11 +44,11 @@ const SENT_AT: u64 = 9;
 
 const BOOT_AT: u64 = 8 + 8 + 16;
 /// Instead of a start of the machine: the journal was ended in order.
-const ENDED: [u8; 16] = [0; 16];
+const CLEANLY_CLOSED: [u8; 16] = [0; 16];
 
 /// States of a record.
 const PENDING: u8 = 0;
-const OVER: u8 = 1;
+const DONE: u8 = 1;
 /// Answered, and to be set aside.
 const REFUSED: u8 = 2;
 /// These two states are repeated over the start of `sent`, so that a flipped bit cannot discard a request.
@@ -67,17 +67,17 @@ pub(super) const REWRITTEN: &str = "rewritten";
 const COPY_BYTES: u64 = 64 << 10;
 
 /// How many answered requests are told in one record.
-const OVER_TOGETHER: usize = 256;
+const DONE_PER_RECORD: usize = 256;
 
 /// Pairs in one [`Entry::Sent`] of a rewritten file, which keeps the record below [`MAX_SEALED_BYTES`].
-const SENT_TOGETHER: usize = 16_384;
+const SENT_PER_RECORD: usize = 16_384;
 
 /// Set in an entry number of [`Entry::Sent`]: the request was acknowledged, and the pair holds the inode number that it
 /// was assigned, or 0. Version 1 skips unknown entry numbers, but would stop reading at a new kind of record.
 const ACKNOWLEDGED: u64 = 1 << 63;
 
 /// Content that nobody has quoted for this long is not waited for.
-const QUOTED_WITHIN: Duration = Duration::from_secs(120);
+const REFERENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// What a record is.
 #[derive(Serialize, Deserialize)]
@@ -88,7 +88,8 @@ enum Entry {
     /// These were sent in a session under these numbers.
     Sent(SessionId, Vec<(u64, RequestNo)>),
     /// These are answered.
-    Over(Vec<u64>),
+    #[serde(rename = "Over")]
+    Done(Vec<u64>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -131,15 +132,15 @@ pub(super) struct JournalFile {
     file: File,
     path: PathBuf,
     id: [u8; 16],
-    made_ms: u64,
-    /// The start of the machine in which it was written, or [`ENDED`].
+    created_ms: u64,
+    /// The start of the machine in which it was written, or [`CLEANLY_CLOSED`].
     boot: [u8; 16],
     /// Where the next record goes.
     end: u64,
-    requests: BTreeMap<u64, KeptRequest>,
-    contents: BTreeMap<ChunkName, KeptContent>,
-    /// Requests that are answered, and the file does not say so yet; at most [`OVER_TOGETHER`].
-    over: Vec<(u64, Place)>,
+    requests: BTreeMap<u64, StoredRequest>,
+    contents: BTreeMap<ChunkName, StoredContent>,
+    /// Requests that are answered, and the file does not say so yet; at most [`DONE_PER_RECORD`].
+    unflushed_done: Vec<(u64, Span)>,
     /// The last session noted.
     session: Option<SessionId>,
     /// The last one in which something was sent, of a file that has been read: the open of a later one may never have arrived.
@@ -149,14 +150,14 @@ pub(super) struct JournalFile {
 }
 
 #[derive(Clone, Copy)]
-struct Place {
+struct Span {
     at: u64,
     bytes: u64,
 }
 
-struct KeptRequest {
-    place: Place,
-    quotes: BTreeSet<ChunkName>,
+struct StoredRequest {
+    span: Span,
+    chunks: BTreeSet<ChunkName>,
     /// As a record of its own tells.
     sent: Option<(SessionId, RequestNo)>,
     earlier: Attempts,
@@ -167,7 +168,7 @@ struct KeptRequest {
     is_refused: bool,
 }
 
-impl KeptRequest {
+impl StoredRequest {
     fn sent_as(&mut self, session: SessionId, number: RequestNo) {
         let before = self.sent.replace((session, number));
         if let Some(before) = before.filter(|(of, number)| *of != session && *number != super::Journal::NOT_SENT) {
@@ -176,26 +177,26 @@ impl KeptRequest {
     }
 }
 
-struct KeptContent {
-    place: Place,
-    quoted_by: u32,
+struct StoredContent {
+    span: Span,
+    references: u32,
     since: Instant,
 }
 
 impl JournalFile {
     /// Makes and locks a new file. Nobody finds it before it is locked, and removes it as one that a crash has left.
-    pub(super) fn create(path: &Path, made_ms: u64) -> io::Result<JournalFile> {
-        let begun = path.with_extension(REWRITTEN);
-        let file = JournalFile::create_as(&begun, id_of(path), made_ms)?;
-        fs::rename(&begun, path)?;
+    pub(super) fn create(path: &Path, created_ms: u64) -> io::Result<JournalFile> {
+        let temporary = path.with_extension(REWRITTEN);
+        let file = JournalFile::create_as(&temporary, id_of(path), created_ms)?;
+        fs::rename(&temporary, path)?;
         Ok(JournalFile { path: path.to_owned(), ..file })
     }
 
-    fn create_as(path: &Path, id: [u8; 16], made_ms: u64) -> io::Result<JournalFile> {
+    fn create_as(path: &Path, id: [u8; 16], created_ms: u64) -> io::Result<JournalFile> {
         let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)?;
         flock(&file, FlockOperation::NonBlockingLockExclusive)?;
         let mut header = MAGIC.to_vec();
-        header.extend_from_slice(&made_ms.to_le_bytes());
+        header.extend_from_slice(&created_ms.to_le_bytes());
         header.extend_from_slice(&id);
         header.extend_from_slice(&this_boot());
         if let Err(error) = file.write_all_at(&header, 0) {
@@ -206,12 +207,12 @@ impl JournalFile {
             file,
             path: path.to_owned(),
             id,
-            made_ms,
+            created_ms,
             boot: this_boot(),
             end: HEADER_BYTES,
             requests: BTreeMap::new(),
             contents: BTreeMap::new(),
-            over: Vec::new(),
+            unflushed_done: Vec::new(),
             session: None,
             sent_in: None,
             has_header: true,
@@ -244,7 +245,7 @@ impl JournalFile {
             // Behind new records, its rest would look like damage.
             adopted.file.set_len(adopted.end)?;
         }
-        if adopted.boot == ENDED {
+        if adopted.boot == CLEANLY_CLOSED {
             // It is written to again.
             adopted.boot = this_boot();
             adopted.file.write_all_at(&adopted.boot, BOOT_AT)?;
@@ -265,12 +266,12 @@ impl JournalFile {
             file,
             path: path.to_owned(),
             id: header[16..32].try_into().expect("16 bytes"),
-            made_ms: u64::from_le_bytes(header[8..16].try_into().expect("8 bytes")),
+            created_ms: u64::from_le_bytes(header[8..16].try_into().expect("8 bytes")),
             boot: header[32..48].try_into().expect("16 bytes"),
             end: HEADER_BYTES,
             requests: BTreeMap::new(),
             contents: BTreeMap::new(),
-            over: Vec::new(),
+            unflushed_done: Vec::new(),
             session: None,
             sent_in: None,
             has_header: true,
@@ -299,23 +300,23 @@ impl JournalFile {
     }
 
     /// Whether all that was written is there: the machine has been running since, or it was ended in order.
-    pub(super) fn is_whole(&self) -> bool {
-        self.boot == this_boot() || self.boot == ENDED
+    pub(super) fn has_all_writes(&self) -> bool {
+        self.boot == this_boot() || self.boot == CLEANLY_CLOSED
     }
 
     /// Nothing more is written, and a power cut takes nothing away.
-    pub(super) fn end(&self) -> io::Result<()> {
+    pub(super) fn close(&self) -> io::Result<()> {
         self.file.sync_all()?;
         // Of another start's journal some may be missing all the same.
-        if self.boot == this_boot() { self.file.write_all_at(&ENDED, BOOT_AT) } else { Ok(()) }
+        if self.boot == this_boot() { self.file.write_all_at(&CLEANLY_CLOSED, BOOT_AT) } else { Ok(()) }
     }
 
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
-    pub(super) fn made_ms(&self) -> u64 {
-        self.made_ms
+    pub(super) fn created_ms(&self) -> u64 {
+        self.created_ms
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -329,13 +330,13 @@ impl JournalFile {
     /// Nothing is pending, and no content waits for a request that quotes it. What has waited for long is there none the less, as
     /// long as the file is.
     pub(super) fn is_idle(&self) -> bool {
-        let waits = |content: &KeptContent| content.quoted_by > 0 || content.since.elapsed() < QUOTED_WITHIN;
+        let waits = |content: &StoredContent| content.references > 0 || content.since.elapsed() < REFERENCE_TIMEOUT;
         self.requests.is_empty() && !self.contents.values().any(waits)
     }
 
     pub(super) fn live_bytes(&self) -> u64 {
-        let requests = self.requests.values().map(|request| request.place.bytes);
-        let contents = self.contents.values().map(|content| content.place.bytes);
+        let requests = self.requests.values().map(|request| request.span.bytes);
+        let contents = self.contents.values().map(|content| content.span.bytes);
         requests.chain(contents).sum::<u64>() + HEADER_BYTES
     }
 
@@ -359,28 +360,28 @@ impl JournalFile {
         key: &Key,
         request: Request,
         payload: &[u8],
-        quotes: BTreeSet<ChunkName>,
+        chunks: BTreeSet<ChunkName>,
     ) -> io::Result<()> {
         let entry = request.entry;
-        let place = self.append(key, &Entry::Request(request), payload)?;
-        self.kept(entry, place, quotes);
+        let span = self.append(key, &Entry::Request(request), payload)?;
+        self.index_request(entry, span, chunks);
         Ok(())
     }
 
     pub(super) fn add_content(&mut self, key: &Key, content: &Content, sealed: &[u8]) -> io::Result<()> {
-        let place = self.append(key, &Entry::Content(*content), sealed)?;
-        self.contents.insert(content.name, KeptContent { place, quoted_by: 0, since: Instant::now() });
+        let span = self.append(key, &Entry::Content(*content), sealed)?;
+        self.contents.insert(content.name, StoredContent { span, references: 0, since: Instant::now() });
         Ok(())
     }
 
     /// Notes under which numbers requests are about to be sent.
     pub(super) fn sent(&mut self, key: &Key, session: SessionId, numbers: &[(u64, RequestNo)]) -> io::Result<()> {
         let is_pending = |(entry, _): &(u64, RequestNo)| self.requests.get(entry).is_some_and(|of| !of.in_place);
-        let together: Vec<(u64, RequestNo)> = numbers.iter().copied().filter(is_pending).collect();
-        let is_told = !together.is_empty() && self.append(key, &Entry::Sent(session, together), &[]).is_ok();
+        let batch: Vec<(u64, RequestNo)> = numbers.iter().copied().filter(is_pending).collect();
+        let is_recorded = !batch.is_empty() && self.append(key, &Entry::Sent(session, batch), &[]).is_ok();
         for (entry, number) in numbers {
             match self.requests.get_mut(entry) {
-                Some(request) if is_told && !request.in_place => request.sent_as(session, *number),
+                Some(request) if is_recorded && !request.in_place => request.sent_as(session, *number),
                 _ => self.sent_in_place(key, *entry, session, *number)?,
             }
         }
@@ -396,10 +397,10 @@ impl JournalFile {
     ) -> io::Result<()> {
         let Some(request) = self.requests.get_mut(&entry).filter(|of| !of.is_refused) else { return Ok(()) };
         request.in_place = true;
-        let at = request.place.at + SENT_AT;
+        let at = request.span.at + SENT_AT;
         let mut plain = session.0.to_vec();
         plain.extend_from_slice(&number.0.to_le_bytes());
-        let sealed = seal_blob(key, SENT_PURPOSE, &self.sent_data(entry), &plain);
+        let sealed = seal_blob(key, SENT_PURPOSE, &self.sent_associated_data(entry), &plain);
         self.file.write_all_at(&sealed, at)
     }
 
@@ -411,9 +412,9 @@ impl JournalFile {
         self.append(key, &Entry::Sent(session, vec![(entry | ACKNOWLEDGED, note)]), &[]).map(drop)
     }
 
-    pub(super) fn drop_unquoted(&mut self, names: &BTreeSet<ChunkName>) {
+    pub(super) fn drop_unreferenced(&mut self, names: &BTreeSet<ChunkName>) {
         for name in names {
-            if self.contents.get(name).is_some_and(|content| content.quoted_by == 0) {
+            if self.contents.get(name).is_some_and(|content| content.references == 0) {
                 self.contents.remove(name);
             }
         }
@@ -423,53 +424,53 @@ impl JournalFile {
     pub(super) fn refused(&mut self, entry: u64) -> io::Result<()> {
         let Some(request) = self.requests.get_mut(&entry) else { return Ok(()) };
         request.is_refused = true;
-        self.file.write_all_at(&[REFUSED; MARK_BYTES], request.place.at + STATE_AT)
+        self.file.write_all_at(&[REFUSED; MARK_BYTES], request.span.at + STATE_AT)
     }
 
     /// The request is over; the file says so when this returns.
     pub(super) fn done(&mut self, entry: u64) -> io::Result<()> {
-        let place = self.forget(entry);
-        place.map_or(Ok(()), |place| self.file.write_all_at(&[OVER; MARK_BYTES], place.at + STATE_AT))
+        let span = self.forget(entry);
+        span.map_or(Ok(()), |span| self.file.write_all_at(&[DONE; MARK_BYTES], span.at + STATE_AT))
     }
 
-    /// The same for one that was applied. The file says so with others, or after [`JournalFile::tell_over`]; until then a successor
+    /// The same for one that was applied. The file says so with others, or after [`JournalFile::flush_done`]; until then a successor
     /// is told by the server.
     pub(super) fn applied(&mut self, key: &Key, entry: u64) -> io::Result<()> {
-        let place = self.forget(entry);
-        self.over.extend(place.map(|place| (entry, place)));
-        if self.over.len() >= OVER_TOGETHER { self.tell_over(key) } else { Ok(()) }
+        let span = self.forget(entry);
+        self.unflushed_done.extend(span.map(|span| (entry, span)));
+        if self.unflushed_done.len() >= DONE_PER_RECORD { self.flush_done(key) } else { Ok(()) }
     }
 
     /// Lets the file say of all that is over that it is.
-    pub(super) fn tell_over(&mut self, key: &Key) -> io::Result<()> {
-        let over = std::mem::take(&mut self.over);
-        if over.is_empty()
-            || self.append(key, &Entry::Over(over.iter().map(|(entry, _)| *entry).collect()), &[]).is_ok()
+    pub(super) fn flush_done(&mut self, key: &Key) -> io::Result<()> {
+        let unflushed_done = std::mem::take(&mut self.unflushed_done);
+        if unflushed_done.is_empty()
+            || self.append(key, &Entry::Done(unflushed_done.iter().map(|(entry, _)| *entry).collect()), &[]).is_ok()
         {
             return Ok(());
         }
-        over.iter().try_for_each(|(_, place)| self.file.write_all_at(&[OVER; MARK_BYTES], place.at + STATE_AT))
+        unflushed_done.iter().try_for_each(|(_, span)| self.file.write_all_at(&[DONE; MARK_BYTES], span.at + STATE_AT))
     }
 
     /// Keeps the request and what it quotes no longer; gives where it stands.
-    fn forget(&mut self, entry: u64) -> Option<Place> {
+    fn forget(&mut self, entry: u64) -> Option<Span> {
         let request = self.requests.remove(&entry)?;
-        for name in &request.quotes {
+        for name in &request.chunks {
             if let Some(content) = self.contents.get_mut(name) {
-                content.quoted_by = content.quoted_by.saturating_sub(1);
-                if content.quoted_by == 0 {
+                content.references = content.references.saturating_sub(1);
+                if content.references == 0 {
                     self.contents.remove(name);
                 }
             }
         }
-        Some(request.place)
+        Some(request.span)
     }
 
     /// Every pending request in order, with where it was sent last, and its payload.
     pub(super) fn requests(&self, key: &Key) -> io::Result<Vec<Pending>> {
         let mut out = Vec::new();
         for (entry, kept) in &self.requests {
-            let Some((Entry::Request(mut request), sent, payload)) = self.read(key, kept.place)? else {
+            let Some((Entry::Request(mut request), sent, payload)) = self.read(key, kept.span)? else {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
                     "a record changed while it was read; check the disk",
@@ -483,14 +484,14 @@ impl JournalFile {
                     new.ino = Some(Ino(assigned));
                 }
             }
-            let sent = self.open_sent(key, *entry, &sent).or(kept.sent);
+            let sent = self.decrypt_sent(key, *entry, &sent).or(kept.sent);
             out.push(Pending { request, sent, earlier: kept.earlier.clone(), payload, is_refused: kept.is_refused });
         }
         Ok(out)
     }
 
     pub(super) fn links(&self, key: &Key, entry: u64) -> Option<Links> {
-        match self.read(key, self.requests.get(&entry)?.place) {
+        match self.read(key, self.requests.get(&entry)?.span) {
             Ok(Some((Entry::Request(request), ..))) => Some(request.links),
             _ => None,
         }
@@ -502,8 +503,8 @@ impl JournalFile {
     }
 
     pub(super) fn content(&self, key: &Key, name: &ChunkName) -> Option<Bytes> {
-        let place = self.contents.get(name)?.place;
-        match self.read(key, place) {
+        let span = self.contents.get(name)?.span;
+        match self.read(key, span) {
             Ok(Some((Entry::Content(_), _, sealed))) => Some(sealed),
             _ => None,
         }
@@ -513,7 +514,7 @@ impl JournalFile {
     pub(super) fn empty(&mut self, key: &Key, session: Option<SessionId>) -> io::Result<()> {
         self.requests.clear();
         self.contents.clear();
-        self.over.clear();
+        self.unflushed_done.clear();
         self.file.set_len(HEADER_BYTES)?;
         self.end = HEADER_BYTES;
         session.map_or(Ok(()), |session| self.note_session(key, session))
@@ -533,18 +534,18 @@ impl JournalFile {
     }
 
     fn rewrite_as(&mut self, path: &Path, key: &Key, session: Option<SessionId>) -> io::Result<()> {
-        let mut copy = JournalFile::create_as(path, self.id, self.made_ms)?;
+        let mut copy = JournalFile::create_as(path, self.id, self.created_ms)?;
         if let Some(session) = session {
             copy.note_session(key, session)?;
         }
         for (name, content) in &self.contents {
-            let place = copy.copy(self, content.place)?;
-            copy.contents.insert(*name, KeptContent { place, quoted_by: content.quoted_by, since: content.since });
+            let span = copy.copy(self, content.span)?;
+            copy.contents.insert(*name, StoredContent { span, references: content.references, since: content.since });
         }
         // Keyed by age first, so that each request's attempts are read back in order.
         let mut sent: BTreeMap<(usize, SessionId), Vec<(u64, RequestNo)>> = BTreeMap::new();
         for (entry, request) in &self.requests {
-            let place = copy.copy(self, request.place)?;
+            let span = copy.copy(self, request.span)?;
             for (index, (session, number)) in request.earlier.iter().chain(request.sent).enumerate() {
                 sent.entry((index, session)).or_default().push((*entry, number));
             }
@@ -553,11 +554,11 @@ impl JournalFile {
             {
                 sent.entry((0, session)).or_default().push((entry | ACKNOWLEDGED, note));
             }
-            let (quotes, earlier) = (request.quotes.clone(), request.earlier.clone());
-            copy.requests.insert(*entry, KeptRequest { place, quotes, earlier, ..*request });
+            let (chunks, earlier) = (request.chunks.clone(), request.earlier.clone());
+            copy.requests.insert(*entry, StoredRequest { span, chunks, earlier, ..*request });
         }
         for ((_, session), numbers) in sent {
-            for numbers in numbers.chunks(SENT_TOGETHER) {
+            for numbers in numbers.chunks(SENT_PER_RECORD) {
                 copy.append(key, &Entry::Sent(session, numbers.to_vec()), &[])?;
             }
         }
@@ -570,16 +571,16 @@ impl JournalFile {
     /// Copies one request and what it quotes to a file of their own.
     pub(super) fn copy_entry(&mut self, key: &Key, entry: u64, path: &Path) -> io::Result<JournalFile> {
         let Some(request) = self.requests.get(&entry) else { return Err(io::ErrorKind::NotFound.into()) };
-        let mut copy = JournalFile::create_as(path, self.id, self.made_ms)?;
+        let mut copy = JournalFile::create_as(path, self.id, self.created_ms)?;
         if let Some(session) = self.session {
             copy.note_session(key, session)?;
         }
-        for name in &request.quotes {
+        for name in &request.chunks {
             if let Some(content) = self.contents.get(name) {
-                copy.copy(self, content.place)?;
+                copy.copy(self, content.span)?;
             }
         }
-        copy.copy(self, request.place)?;
+        copy.copy(self, request.span)?;
         if let Some((session, note)) = self.session.zip(request.acknowledged) {
             copy.append(key, &Entry::Sent(session, vec![(entry | ACKNOWLEDGED, note)]), &[])?;
         }
@@ -598,7 +599,7 @@ impl JournalFile {
         }
     }
 
-    fn append(&mut self, key: &Key, entry: &Entry, raw: &[u8]) -> io::Result<Place> {
+    fn append(&mut self, key: &Key, entry: &Entry, raw: &[u8]) -> io::Result<Span> {
         let sealed = seal_blob_of(key, RECORD_PURPOSE, &self.id, entry)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error.to_string()))?;
         let mut prefix = [0; PREFIX_BYTES];
@@ -608,41 +609,41 @@ impl JournalFile {
         self.append_record(&mut [&prefix, &sealed[..], raw].map(IoSlice::new))
     }
 
-    fn append_record(&mut self, parts: &mut [IoSlice<'_>]) -> io::Result<Place> {
-        let place = Place { at: self.end, bytes: parts.iter().map(|part| part.len() as u64).sum() };
-        if let Err(error) = write_all_vectored_at(&self.file, parts, place.at) {
+    fn append_record(&mut self, parts: &mut [IoSlice<'_>]) -> io::Result<Span> {
+        let span = Span { at: self.end, bytes: parts.iter().map(|part| part.len() as u64).sum() };
+        if let Err(error) = write_all_vectored_at(&self.file, parts, span.at) {
             // A part of it may be there: it would end the file for a successor.
-            let _ = self.file.set_len(place.at);
+            let _ = self.file.set_len(span.at);
             return Err(error);
         }
-        self.end += place.bytes;
-        Ok(place)
+        self.end += span.bytes;
+        Ok(span)
     }
 
     /// A failure can leave part of the record, so the caller must discard this file.
-    fn copy(&mut self, from: &JournalFile, place: Place) -> io::Result<Place> {
+    fn copy(&mut self, from: &JournalFile, span: Span) -> io::Result<Span> {
         // A zeroed buffer for a whole chunk would be new memory each time, with a page fault for every 4 KiB.
-        let mut buffer = vec![0; place.bytes.min(COPY_BYTES) as usize];
+        let mut buffer = vec![0; span.bytes.min(COPY_BYTES) as usize];
         let at = self.end;
-        for done in (0..place.bytes).step_by(COPY_BYTES as usize) {
-            let part = &mut buffer[..(place.bytes - done).min(COPY_BYTES) as usize];
-            from.file.read_exact_at(part, place.at + done)?;
+        for done in (0..span.bytes).step_by(COPY_BYTES as usize) {
+            let part = &mut buffer[..(span.bytes - done).min(COPY_BYTES) as usize];
+            from.file.read_exact_at(part, span.at + done)?;
             self.append_record(&mut [IoSlice::new(part)])?;
         }
-        Ok(Place { at, ..place })
+        Ok(Span { at, ..span })
     }
 
-    fn kept(&mut self, entry: u64, place: Place, quotes: BTreeSet<ChunkName>) {
-        for name in &quotes {
+    fn index_request(&mut self, entry: u64, span: Span, chunks: BTreeSet<ChunkName>) {
+        for name in &chunks {
             if let Some(content) = self.contents.get_mut(name) {
-                content.quoted_by += 1;
+                content.references += 1;
             }
         }
         self.requests.insert(
             entry,
-            KeptRequest {
-                place,
-                quotes,
+            StoredRequest {
+                span,
+                chunks,
                 sent: None,
                 earlier: Attempts::default(),
                 acknowledged: None,
@@ -653,9 +654,9 @@ impl JournalFile {
     }
 
     /// A record's meaning, its note of sending and its raw part; `None` if it is damaged.
-    fn read(&self, key: &Key, place: Place) -> io::Result<Option<(Entry, Vec<u8>, Bytes)>> {
-        let mut record = vec![0; place.bytes as usize];
-        read_past_bad_sectors(&self.file, &mut record, place.at)?;
+    fn read(&self, key: &Key, span: Span) -> io::Result<Option<(Entry, Vec<u8>, Bytes)>> {
+        let mut record = vec![0; span.bytes as usize];
+        read_past_bad_sectors(&self.file, &mut record, span.at)?;
         Ok(self.decode(key, record))
     }
 
@@ -669,26 +670,26 @@ impl JournalFile {
         let raw = record.slice(PREFIX_BYTES + sealed..);
         let text = &record[PREFIX_BYTES..PREFIX_BYTES + sealed];
         let entry = open_blob_of::<Entry>(key, RECORD_PURPOSE, &self.id, text).ok()?;
-        let is_whole = match &entry {
-            Entry::Session(_) | Entry::Sent(..) | Entry::Over(_) => raw.is_empty(),
+        let is_intact = match &entry {
+            Entry::Session(_) | Entry::Sent(..) | Entry::Done(_) => raw.is_empty(),
             Entry::Request(request) => hash_of(&raw) == request.payload_hash,
             Entry::Content(content) => hash_of(&raw) == content.name.hash,
         };
         let sent = record[SENT_AT as usize..PREFIX_BYTES].to_vec();
-        is_whole.then_some((entry, sent, raw))
+        is_intact.then_some((entry, sent, raw))
     }
 
-    fn open_sent(&self, key: &Key, entry: u64, sent: &[u8]) -> Option<(SessionId, RequestNo)> {
+    fn decrypt_sent(&self, key: &Key, entry: u64, sent: &[u8]) -> Option<(SessionId, RequestNo)> {
         if sent.iter().all(|byte| *byte == 0) {
             return None;
         }
-        let plain = open_blob(key, SENT_PURPOSE, &self.sent_data(entry), sent).ok()?;
+        let plain = open_blob(key, SENT_PURPOSE, &self.sent_associated_data(entry), sent).ok()?;
         let (session, number) = plain.split_at_checked(16)?;
         Some((SessionId(session.try_into().ok()?), RequestNo(u64::from_le_bytes(number.try_into().ok()?))))
     }
 
     /// Binds a note of sending to its entry in this file.
-    fn sent_data(&self, entry: u64) -> [u8; 24] {
+    fn sent_associated_data(&self, entry: u64) -> [u8; 24] {
         let mut data = [0; 24];
         data[..16].copy_from_slice(&self.id);
         data[16..].copy_from_slice(&entry.to_le_bytes());

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deep_path_is_cut_at_the_limit() {
+    fn a_deep_path_is_truncated_at_the_limit() {
         let links = nested(&[&b"d"[..]; MAX_LINKS + 1]).links_of([ino(MAX_LINKS as u64 + 2)]);
         assert_eq!(links.iter().count(), MAX_LINKS);
         assert_eq!(links.first_unnamed(ino(MAX_LINKS as u64 + 2)), Some(ino(2)));

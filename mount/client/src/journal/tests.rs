@@ -60,7 +60,7 @@ fn keep(journal: &Journal, op: &Op, payload: &'static [u8]) -> Journaled {
 }
 
 #[test]
-fn what_was_not_answered_comes_back_in_order_with_where_it_was_sent() {
+fn pending_changes_are_adopted_in_order_with_their_attempts() {
     let dir = Dir::new();
     let (journal, adopted) = dir.open();
     assert!(adopted.entries.is_empty() && adopted.sessions.is_empty());
@@ -90,7 +90,7 @@ fn what_was_not_answered_comes_back_in_order_with_where_it_was_sent() {
 }
 
 #[test]
-fn a_journal_of_an_earlier_start_of_the_machine_may_lack_notes() {
+fn a_journal_from_an_earlier_boot_may_lack_records() {
     let dir = Dir::new();
     for (is_of_another, is_ended) in [(false, false), (true, false), (true, true)] {
         let (journal, adopted) = dir.open();
@@ -109,7 +109,7 @@ fn a_journal_of_an_earlier_start_of_the_machine_may_lack_notes() {
         }
         let (journal, adopted) = dir.open();
         let lacks = (is_of_another && !is_ended).then_some(S1);
-        assert_eq!(adopted.entries.iter().map(|entry| entry.may_lack_notes_of).collect::<Vec<_>>(), [lacks]);
+        assert_eq!(adopted.entries.iter().map(|entry| entry.unsynced_session).collect::<Vec<_>>(), [lacks]);
         let doubt = lacks.map(|_| FeedRequest::AbandonedExcept { files: Vec::new(), only_empty: false });
         assert!(is_ended || journal.open_files.reports(Vec::new()) == doubt.as_slice());
         drop(journal);
@@ -117,7 +117,7 @@ fn a_journal_of_an_earlier_start_of_the_machine_may_lack_notes() {
 }
 
 #[test]
-fn a_journal_that_two_mounts_have_ended_in_order_is_whole_after_a_reboot() {
+fn a_journal_that_two_mounts_closed_cleanly_is_complete_after_a_reboot() {
     let dir = Dir::new();
     let (journal, _) = dir.open();
     journal.session(S1);
@@ -129,7 +129,7 @@ fn a_journal_that_two_mounts_have_ended_in_order_is_whole_after_a_reboot() {
 }
 
 #[test]
-fn after_a_power_cut_a_change_may_have_been_done_in_the_last_session_that_has_worked() {
+fn after_a_power_loss_the_last_session_with_requests_may_have_applied_a_change() {
     let ended = |session, last| Ended {
         session,
         known: true,
@@ -156,7 +156,7 @@ fn after_a_power_cut_a_change_may_have_been_done_in_the_last_session_that_has_wo
             is_refused: false,
             earlier: Attempts::default(),
             follows_unjournaled: false,
-            may_lack_notes_of: Some(S2),
+            unsynced_session: Some(S2),
             file_sent_in: Some(S1),
         };
         let ended: Vec<Ended> = [worked.clone()].into_iter().chain(second).collect();
@@ -166,7 +166,7 @@ fn after_a_power_cut_a_change_may_have_been_done_in_the_last_session_that_has_wo
 
 /// What it has applied would else be taken for somebody else's, and what follows be refused.
 #[test]
-fn the_last_session_that_has_sent_something_is_named_though_another_was_to_be_opened() {
+fn the_last_session_with_requests_is_a_predecessor_despite_a_later_one() {
     let dir = Dir::new();
     let (journal, _) = dir.open();
     journal.session(S1);
@@ -180,7 +180,7 @@ fn the_last_session_that_has_sent_something_is_named_though_another_was_to_be_op
 
 /// It had to wait in the server, and is to be asked again.
 #[test]
-fn what_nothing_has_come_of_comes_back_as_if_it_had_not_been_sent() {
+fn a_change_that_awaits_a_retry_is_adopted_as_unsent() {
     let dir = Dir::new();
     let (journal, _) = dir.open();
     journal.session(S1);
@@ -194,21 +194,21 @@ fn what_nothing_has_come_of_comes_back_as_if_it_had_not_been_sent() {
 }
 
 #[test]
-fn one_client_at_a_time_sends_what_was_left() {
+fn the_replay_lock_is_exclusive_per_user() {
     let dir = Dir::new();
     let take = |key: &Key| {
         let config = JournalConfig::new(dir.dir.path().join("kfs"), dir.max_bytes);
-        Turn::take(&config, key, "kfs")
+        ReplayLock::take(&config, key, "kfs")
     };
-    let turn = take(&dir.key).expect("nobody has it");
+    let lock = take(&dir.key).expect("nobody has it");
     assert!(take(&dir.key).is_none());
     assert!(take(&Key::random()).is_some(), "of another user");
-    drop(turn);
+    drop(lock);
     assert!(take(&dir.key).is_some());
 }
 
 #[test]
-fn what_a_client_has_left_is_told_and_not_what_one_holds() {
+fn only_unlocked_journals_with_requests_are_orphaned() {
     let dir = Dir::new();
     let unheld = || unheld(&dir.dir.path().join("kfs")).expect("readable").len();
     assert_eq!(unheld(), 0);
@@ -225,7 +225,7 @@ fn what_a_client_has_left_is_told_and_not_what_one_holds() {
 }
 
 #[test]
-fn what_was_applied_is_told_together_and_until_then_comes_back_with_where_it_was_sent() {
+fn applied_changes_are_marked_done_in_batches() {
     let dir = Dir::new();
     let (journal, _) = dir.open();
     let entries: Vec<Journaled> = (0..300).map(|n| keep(&journal, &unlink(&format!("f{n}")), b"")).collect();
@@ -240,14 +240,14 @@ fn what_was_applied_is_told_together_and_until_then_comes_back_with_where_it_was
     adopted.entries.iter().for_each(|entry| journal.applied(entry.journaled));
     let last = keep(&journal, &unlink("last"), b"");
     journal.applied(last);
-    journal.tell_applied();
+    journal.flush_applied();
     drop(journal);
     assert!(dir.open().1.entries.is_empty());
 }
 
 /// The server forgets what it has refused as soon as that was heard.
 #[test]
-fn what_was_refused_and_not_set_aside_comes_back_as_that() {
+fn a_refusal_survives_a_restart_until_its_conflict_is_saved() {
     let dir = Dir::new();
     let (journal, _) = dir.open();
     let kept = keep(&journal, &unlink("a"), b"");
@@ -269,7 +269,7 @@ fn what_was_refused_and_not_set_aside_comes_back_as_that() {
 
 /// Where there was no room for a record of its own.
 #[test]
-fn what_was_noted_in_place_is_noted_there_by_the_next_mount_too() {
+fn the_next_mount_also_updates_an_in_place_attempt_in_place() {
     let dir = Dir::new();
     let (journal, _) = dir.open();
     let kept = keep(&journal, &unlink("a"), b"");
@@ -288,7 +288,7 @@ fn what_was_noted_in_place_is_noted_there_by_the_next_mount_too() {
 }
 
 #[test]
-fn content_is_kept_until_what_quotes_it_is_answered() {
+fn a_chunk_is_kept_until_the_request_that_references_it_is_done() {
     let dir = Dir::new();
     let (journal, _) = dir.open();
     let (name, content) = (chunk(b"sealed"), Bytes::from_static(b"sealed"));
@@ -312,7 +312,7 @@ fn content_is_kept_until_what_quotes_it_is_answered() {
 }
 
 #[test]
-fn a_torn_end_costs_only_itself() {
+fn a_torn_last_record_loses_no_other_record() {
     let dir = Dir::new();
     let (journal, _) = dir.open();
     keep(&journal, &unlink("a"), b"whole");
@@ -330,7 +330,7 @@ fn a_torn_end_costs_only_itself() {
 }
 
 #[test]
-fn a_full_journal_says_so_and_makes_room_of_what_is_over() {
+fn a_full_journal_compacts_and_then_refuses_changes() {
     let mut dir = Dir::new();
     dir.max_bytes = 40_000;
     let (journal, _) = dir.open();
@@ -367,7 +367,7 @@ fn another_users_journals_are_left_alone() {
 }
 
 #[test]
-fn an_unwritable_place_costs_the_journal_only() {
+fn an_unwritable_directory_only_disables_the_journal() {
     let config = JournalConfig::new(PathBuf::from("/proc/no-such-place"), 1 << 20);
     let (journal, _) = Journal::open(&config, &Key::random(), "kfs", &Clock::default());
     assert!(journal.request(&unlink("a"), &Bytes::new(), Time::default(), None, None).is_none());
@@ -375,7 +375,7 @@ fn an_unwritable_place_costs_the_journal_only() {
 }
 
 #[test]
-fn a_journal_that_could_not_be_made_is_made_when_it_can() {
+fn creating_the_journal_is_retried() {
     let (dir, seconds) = (Dir::new(), std::sync::Arc::new(std::sync::atomic::AtomicI64::new(1)));
     let time = seconds.clone();
     let clock = Clock::new(move || i128::from(time.load(std::sync::atomic::Ordering::Relaxed)) * 1_000_000_000);

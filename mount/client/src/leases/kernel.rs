@@ -1,12 +1,12 @@
 //! The names and attributes that the kernel may cache under this session's delegations.
 //!
-//! * An entry outlasts neither [`KEEP_MS`] nor the leases. There are at most [`MAX_SHOWN`] entries.
+//! * An entry outlasts neither [`KEEP_MS`] nor the leases. There are at most [`MAX_ENTRIES`] entries.
 //! * An entry is recorded in the step that checks its delegation, and a recall collects entries after the delegation
 //!   has ended, so it misses none.
 //! * The result of an operation that began before a recall is not cached.
 //! * The core confirms a recall once the kernel has dropped the entries, or they have expired.
 
-use super::table::Promises;
+use super::table::Leases;
 use foldhash::{HashMap, HashSet};
 use proto::message::Promise;
 use proto::planted::{Bug, planted};
@@ -19,11 +19,11 @@ use std::time::Duration;
 pub const KEEP_MS: u64 = 1_000;
 
 /// Names and inodes that may be noted at once.
-const MAX_SHOWN: usize = 1 << 16;
+const MAX_ENTRIES: usize = 1 << 16;
 
 /// What the kernel is to forget.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Forget {
+pub struct StaleEntries {
     /// Their attributes.
     pub inodes: Vec<Ino>,
     pub names: Vec<(Ino, Name)>,
@@ -31,24 +31,24 @@ pub struct Forget {
     pub until_ms: u64,
 }
 
-impl Forget {
+impl StaleEntries {
     pub fn is_empty(&self) -> bool {
         self.inodes.is_empty() && self.names.is_empty()
     }
 }
 
-/// Before an operation looks at anything: see [`Shown::since`].
+/// Before an operation looks at anything: see [`KernelEntries::since`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Since(u64);
+pub struct RecallCount(u64);
 
 #[derive(Default)]
-pub struct Shown {
+pub struct KernelEntries {
     table: Mutex<Table>,
 }
 
 #[derive(Default)]
 struct Table {
-    places: HashMap<Promise, Place>,
+    by_lease: HashMap<Promise, Entries>,
     /// Names and inodes in all of them.
     count: usize,
     recalls: u64,
@@ -56,34 +56,34 @@ struct Table {
 }
 
 #[derive(Default)]
-struct Place {
+struct Entries {
     until_ms: u64,
     inodes: HashSet<Ino>,
     names: HashSet<Name>,
 }
 
-impl Shown {
+impl KernelEntries {
     /// To be taken before an operation looks at anything that it is to show.
-    pub fn since(&self) -> Since {
-        Since(self.table().recalls)
+    pub fn since(&self) -> RecallCount {
+        RecallCount(self.table().recalls)
     }
 
     /// How long the kernel may keep the attributes of an inode that this covers.
-    pub fn attributes(&self, promises: &Promises, since: Since, covering: Promise, ino: Ino) -> Duration {
-        self.show(promises, since, covering, |place| place.inodes.insert(ino))
+    pub fn attributes(&self, leases: &Leases, since: RecallCount, covering: Promise, ino: Ino) -> Duration {
+        self.record(leases, since, covering, |entries| entries.inodes.insert(ino))
     }
 
     /// How long the kernel may keep what a name in a directory is, or that it is absent.
-    pub fn name(&self, promises: &Promises, since: Since, dir: Ino, name: &Name) -> Duration {
-        self.show(promises, since, Promise::Dir(dir), |place| place.names.insert(name.clone()))
+    pub fn name(&self, leases: &Leases, since: RecallCount, dir: Ino, name: &Name) -> Duration {
+        self.record(leases, since, Promise::Dir(dir), |entries| entries.names.insert(name.clone()))
     }
 
-    fn show(
+    fn record(
         &self,
-        promises: &Promises,
-        since: Since,
-        promise: Promise,
-        note: impl FnOnce(&mut Place) -> bool,
+        leases: &Leases,
+        since: RecallCount,
+        lease: Promise,
+        note: impl FnOnce(&mut Entries) -> bool,
     ) -> Duration {
         let now_ms = proto::clock::monotonic_ms();
         let mut table = self.table();
@@ -91,37 +91,37 @@ impl Shown {
         if table.recalls != since.0 {
             return Duration::ZERO;
         }
-        let Some(until_ms) = promises.delegated_until_ms(now_ms, &promise) else { return Duration::ZERO };
-        if table.count >= MAX_SHOWN {
-            table.forget_lapsed(now_ms);
-            if table.count >= MAX_SHOWN {
+        let Some(until_ms) = leases.delegated_until_ms(now_ms, &lease) else { return Duration::ZERO };
+        if table.count >= MAX_ENTRIES {
+            table.remove_expired(now_ms);
+            if table.count >= MAX_ENTRIES {
                 return Duration::ZERO;
             }
         }
         let until_ms = until_ms.min(now_ms + KEEP_MS);
         table.until_ms = table.until_ms.max(until_ms);
-        let place = table.places.entry(promise).or_default();
-        if place.until_ms <= now_ms {
-            table.count -= std::mem::take(place).len();
+        let entries = table.by_lease.entry(lease).or_default();
+        if entries.until_ms <= now_ms {
+            table.count -= std::mem::take(entries).len();
         }
-        place.until_ms = place.until_ms.max(until_ms);
-        table.count += usize::from(note(place));
+        entries.until_ms = entries.until_ms.max(until_ms);
+        table.count += usize::from(note(entries));
         Duration::from_millis(until_ms.saturating_sub(now_ms))
     }
 
     /// What the kernel may keep of these, of which nothing is shown any more. The delegations have ended.
-    pub fn recall(&self, things: &[Promise]) -> Forget {
+    pub fn recall(&self, leases: &[Promise]) -> StaleEntries {
         let mut table = self.table();
-        let places: Vec<_> =
-            things.iter().filter_map(|thing| table.places.remove(thing).map(|place| (*thing, place))).collect();
-        table.taken(places)
+        let by_lease: Vec<_> =
+            leases.iter().filter_map(|lease| table.by_lease.remove(lease).map(|entries| (*lease, entries))).collect();
+        table.take_stale(by_lease)
     }
 
     /// The same of everything.
-    pub fn recall_all(&self) -> Forget {
+    pub fn recall_all(&self) -> StaleEntries {
         let mut table = self.table();
-        let places = std::mem::take(&mut table.places);
-        table.taken(places)
+        let by_lease = std::mem::take(&mut table.by_lease);
+        table.take_stale(by_lease)
     }
 
     /// The kernel keeps nothing from then on that has been shown before now.
@@ -137,32 +137,32 @@ impl Shown {
 
 impl Table {
     /// Nothing is shown of these any more.
-    fn taken(&mut self, places: impl IntoIterator<Item = (Promise, Place)>) -> Forget {
+    fn take_stale(&mut self, by_lease: impl IntoIterator<Item = (Promise, Entries)>) -> StaleEntries {
         self.recalls += 1;
-        let mut forget = Forget::default();
-        for (thing, place) in places {
-            self.count -= place.len();
-            place.into(&thing, &mut forget);
+        let mut stale = StaleEntries::default();
+        for (lease, entries) in by_lease {
+            self.count -= entries.len();
+            entries.add_to(&lease, &mut stale);
         }
-        if planted(Bug::KernelKeepsRecalled) { Forget::default() } else { forget }
+        if planted(Bug::KernelKeepsRecalled) { StaleEntries::default() } else { stale }
     }
 
-    fn forget_lapsed(&mut self, now_ms: u64) {
-        self.places.retain(|_, place| place.until_ms > now_ms);
-        self.count = self.places.values().map(Place::len).sum();
+    fn remove_expired(&mut self, now_ms: u64) {
+        self.by_lease.retain(|_, entries| entries.until_ms > now_ms);
+        self.count = self.by_lease.values().map(Entries::len).sum();
     }
 }
 
-impl Place {
+impl Entries {
     fn len(&self) -> usize {
         self.inodes.len() + self.names.len()
     }
 
-    fn into(self, thing: &Promise, forget: &mut Forget) {
-        forget.until_ms = forget.until_ms.max(self.until_ms);
-        forget.inodes.extend(self.inodes);
-        if let Promise::Dir(dir) = thing {
-            forget.names.extend(self.names.into_iter().map(|name| (*dir, name)));
+    fn add_to(self, lease: &Promise, stale: &mut StaleEntries) {
+        stale.until_ms = stale.until_ms.max(self.until_ms);
+        stale.inodes.extend(self.inodes);
+        if let Promise::Dir(dir) = lease {
+            stale.names.extend(self.names.into_iter().map(|name| (*dir, name)));
         }
     }
 }
@@ -175,13 +175,13 @@ mod tests {
 
     const D: Promise = Promise::Dir(Ino(1));
 
-    fn delegated() -> Promises {
-        let promises = Promises::default();
+    fn delegated() -> Leases {
+        let leases = Leases::default();
         let (now_ms, at) = (proto::clock::monotonic_ms(), Position { epoch: Epoch(1), ..Position::default() });
-        promises.extend(now_ms, now_ms, at);
-        promises.granted(at, &[D, Promise::Dir(Ino(2))]);
-        promises.delegated(&[D]);
-        promises
+        leases.extend(now_ms, now_ms, at);
+        leases.granted(at, &[D, Promise::Dir(Ino(2))]);
+        leases.add_delegations(&[D]);
+        leases
     }
 
     fn name() -> Name {
@@ -189,49 +189,49 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_delegated_is_kept_and_forgotten_when_it_is_recalled() {
-        let (shown, promises) = (Shown::default(), delegated());
-        let since = shown.since();
-        assert_eq!(shown.name(&promises, since, Ino(2), &name()), Duration::ZERO, "promised only");
-        let kept = shown.name(&promises, since, Ino(1), &name());
+    fn only_delegated_entries_are_cached_and_a_recall_invalidates_them() {
+        let (cache, leases) = (KernelEntries::default(), delegated());
+        let since = cache.since();
+        assert_eq!(cache.name(&leases, since, Ino(2), &name()), Duration::ZERO, "promised only");
+        let kept = cache.name(&leases, since, Ino(1), &name());
         assert!(kept > Duration::from_millis(KEEP_MS / 2) && kept <= Duration::from_millis(KEEP_MS), "{kept:?}");
-        assert!(!shown.attributes(&promises, since, D, Ino(7)).is_zero());
-        assert!(shown.recall(&[Promise::Dir(Ino(2))]).is_empty());
-        promises.broken(Position::default(), &[D], false);
-        let forget = shown.recall(&[D]);
-        assert_eq!((forget.inodes, forget.names), (vec![Ino(7)], vec![(Ino(1), name())]));
-        assert!(shown.recall(&[D]).is_empty(), "once");
+        assert!(!cache.attributes(&leases, since, D, Ino(7)).is_zero());
+        assert!(cache.recall(&[Promise::Dir(Ino(2))]).is_empty());
+        leases.broken(Position::default(), &[D], false);
+        let stale = cache.recall(&[D]);
+        assert_eq!((stale.inodes, stale.names), (vec![Ino(7)], vec![(Ino(1), name())]));
+        assert!(cache.recall(&[D]).is_empty(), "once");
     }
 
     /// It may have looked before, and be told that it may keep that after the place has been delegated once more.
     #[test]
-    fn an_operation_from_before_a_recall_keeps_nothing() {
-        let (shown, promises) = (Shown::default(), delegated());
-        let since = shown.since();
-        shown.recall(&[D]);
-        assert_eq!(shown.attributes(&promises, since, D, Ino(7)), Duration::ZERO);
-        assert!(!shown.attributes(&promises, shown.since(), D, Ino(7)).is_zero());
+    fn the_result_of_an_operation_from_before_a_recall_is_not_cached() {
+        let (cache, leases) = (KernelEntries::default(), delegated());
+        let since = cache.since();
+        cache.recall(&[D]);
+        assert_eq!(cache.attributes(&leases, since, D, Ino(7)), Duration::ZERO);
+        assert!(!cache.attributes(&leases, cache.since(), D, Ino(7)).is_zero());
     }
 
     #[test]
-    fn nothing_is_kept_longer_than_promises_count() {
-        let (shown, promises) = (Shown::default(), Promises::default());
+    fn no_entry_outlasts_the_leases() {
+        let (cache, leases) = (KernelEntries::default(), Leases::default());
         let (now_ms, at) = (proto::clock::monotonic_ms(), Position { epoch: Epoch(1), ..Position::default() });
-        promises.extend(now_ms, (now_ms + 100).saturating_sub(LEASE_MS), at);
-        promises.granted(at, &[D]);
-        promises.delegated(&[D]);
-        assert!(shown.attributes(&promises, shown.since(), D, Ino(7)) <= Duration::from_millis(100));
+        leases.extend(now_ms, (now_ms + 100).saturating_sub(LEASE_MS), at);
+        leases.granted(at, &[D]);
+        leases.add_delegations(&[D]);
+        assert!(cache.attributes(&leases, cache.since(), D, Ino(7)) <= Duration::from_millis(100));
     }
 
     #[test]
-    fn what_is_noted_is_bounded() {
-        let shown = Shown::default();
-        let promises = delegated();
-        let since = shown.since();
-        let show = |ino| shown.attributes(&promises, since, D, Ino(ino));
-        let kept = (0..2 * MAX_SHOWN as u64).filter(|ino| !show(*ino).is_zero()).count();
+    fn the_number_of_entries_is_bounded() {
+        let cache = KernelEntries::default();
+        let leases = delegated();
+        let since = cache.since();
+        let record = |ino| cache.attributes(&leases, since, D, Ino(ino));
+        let kept = (0..2 * MAX_ENTRIES as u64).filter(|ino| !record(*ino).is_zero()).count();
         // A slow machine may see the first ones lapse.
-        assert!(kept >= MAX_SHOWN && shown.recall_all().inodes.len() <= MAX_SHOWN, "{kept}");
-        assert_eq!(shown.table().count, 0);
+        assert!(kept >= MAX_ENTRIES && cache.recall_all().inodes.len() <= MAX_ENTRIES, "{kept}");
+        assert_eq!(cache.table().count, 0);
     }
 }

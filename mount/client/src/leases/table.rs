@@ -1,6 +1,6 @@
 //! The cache leases that the session holds.
 //!
-//! A cache entry stores its lease and [`Grant`], and is valid while [`Promises::grant`] returns that grant.
+//! A cache entry stores its lease and [`Grant`], and is valid while [`Leases::grant`] returns that grant.
 //!
 //! * An invalidated, expired or lost lease never returns: a later grant has a new generation.
 //! * A reply grants no lease on something that may have changed at or after the reply's position.
@@ -20,7 +20,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub const LEASE_MS: u64 = 8_000;
 
 /// Promises remembered at once; the server gives at most 65,536 a session.
-const MAX_PROMISES: usize = 1 << 17;
+const MAX_LEASES: usize = 1 << 17;
 
 /// Things whose last change is remembered one by one; what falls out of this
 /// memory raises the position below which nothing is granted at all.
@@ -35,7 +35,7 @@ pub struct Grant(u64);
 /// so whatever was cached under `before` and is not what the change itself
 /// touched may be stamped with `now`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Continued {
+pub struct RenewedGrant {
     pub promise: Promise,
     pub before: Grant,
     pub now: Grant,
@@ -43,13 +43,13 @@ pub struct Continued {
 
 /// A moment, as far as delegations go: whether any was taken back since.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AsOf(u64);
+pub struct LeaseGeneration(u64);
 
 /// The promises of one session on one partition. All times are milliseconds of
 /// one monotonic clock.
-pub struct Promises {
+pub struct Leases {
     /// How often promises have ended otherwise than by time.
-    ended: AtomicU64,
+    generation: AtomicU64,
     /// When a grant was last asked for: what keeps a mount from being idle.
     last_used_ms: AtomicU64,
     table: Mutex<Table>,
@@ -70,13 +70,13 @@ struct Table {
     /// Answers at or before this position grant nothing.
     floor: Option<Position>,
     /// Answers before this position grant nothing: the lease ran out there and began anew.
-    lease_from: Option<Position>,
+    restarted_at: Option<Position>,
 }
 
-impl Default for Promises {
-    fn default() -> Promises {
-        Promises {
-            ended: AtomicU64::new(0),
+impl Default for Leases {
+    fn default() -> Leases {
+        Leases {
+            generation: AtomicU64::new(0),
             last_used_ms: AtomicU64::new(0),
             table: Mutex::new(Table {
                 granted: HashMap::default(),
@@ -87,30 +87,30 @@ impl Default for Promises {
                 served_stale: false,
                 changes: LruCache::new(NonZeroUsize::new(MAX_CHANGES).expect("the bound is not zero")),
                 floor: None,
-                lease_from: None,
+                restarted_at: None,
             }),
         }
     }
 }
 
-impl Promises {
+impl Leases {
     /// The promise's current grant, if it counts right now.
-    pub fn grant(&self, promise: &Promise) -> Option<Grant> {
-        self.grant_at(proto::clock::monotonic_ms(), promise)
+    pub fn grant(&self, lease: &Promise) -> Option<Grant> {
+        self.grant_at(proto::clock::monotonic_ms(), lease)
     }
 
-    /// [`Promises::grant`] at a moment that the caller knows.
-    pub fn grant_at(&self, now_ms: u64, promise: &Promise) -> Option<Grant> {
+    /// [`Leases::grant`] at a moment that the caller knows.
+    pub fn grant_at(&self, now_ms: u64, lease: &Promise) -> Option<Grant> {
         self.last_used_ms.store(now_ms, Ordering::Relaxed);
         let table = self.table();
         if now_ms >= table.lease_end_ms && !planted(Bug::LeaseForever) {
             return None;
         }
-        table.granted.get(promise).copied()
+        table.granted.get(lease).copied()
     }
 
     /// Whether promises count at this moment, whichever there are.
-    pub(crate) fn count(&self, now_ms: u64) -> bool {
+    pub(crate) fn are_valid(&self, now_ms: u64) -> bool {
         now_ms < self.table().lease_end_ms
     }
 
@@ -127,60 +127,60 @@ impl Promises {
         self.table().lease_end_ms
     }
 
-    /// Now. Whoever answers for something takes this before looking whether it may ([`Promises::is_delegated`]), and
-    /// submits the change on these terms ([`crate::Terms::local`]).
-    pub fn as_of(&self) -> AsOf {
-        AsOf(self.ended.load(Ordering::Acquire))
+    /// Now. Whoever answers for something takes this before looking whether it may ([`Leases::is_delegated`]), and
+    /// submits the change on these terms ([`crate::RequestOptions::local`]).
+    pub fn as_of(&self) -> LeaseGeneration {
+        LeaseGeneration(self.generation.load(Ordering::Acquire))
     }
 
     /// Whether nobody else has to do with it, right now: this session may answer for it.
-    pub fn is_delegated(&self, promise: &Promise) -> bool {
-        self.grant(promise).is_some_and(|grant| self.table().delegated.get(promise) == Some(&grant))
+    pub fn is_delegated(&self, lease: &Promise) -> bool {
+        self.grant(lease).is_some_and(|grant| self.table().delegated.get(lease) == Some(&grant))
     }
 
     /// Until when it may be answered for at most, if it may be right now.
-    pub(crate) fn delegated_until_ms(&self, now_ms: u64, promise: &Promise) -> Option<u64> {
-        let grant = self.grant_at(now_ms, promise)?;
+    pub(crate) fn delegated_until_ms(&self, now_ms: u64, lease: &Promise) -> Option<u64> {
+        let grant = self.grant_at(now_ms, lease)?;
         let table = self.table();
-        (table.delegated.get(promise) == Some(&grant)).then_some(table.lease_end_ms)
+        (table.delegated.get(lease) == Some(&grant)).then_some(table.lease_end_ms)
     }
 
     /// What this session has just made is its own, by the delegation of where it was made. Gives the grants.
-    pub fn made(&self, things: &[Promise]) -> Vec<(Promise, Grant)> {
+    pub fn made(&self, leases: &[Promise]) -> Vec<(Promise, Grant)> {
         let mut table = self.table();
         let table = &mut *table;
-        let grant = |promise: &Promise| {
+        let grant = |lease: &Promise| {
             table.next += 1;
             let grant = Grant(table.next);
-            table.granted.insert(*promise, grant);
-            table.delegated.insert(*promise, grant);
-            (*promise, grant)
+            table.granted.insert(*lease, grant);
+            table.delegated.insert(*lease, grant);
+            (*lease, grant)
         };
-        things.iter().map(grant).collect()
+        leases.iter().map(grant).collect()
     }
 
     /// An answer delegates these, which it has granted.
-    pub(crate) fn delegated(&self, things: &[Promise]) {
+    pub(crate) fn add_delegations(&self, leases: &[Promise]) {
         let mut table = self.table();
-        for promise in things {
-            if let Some(grant) = table.granted.get(promise).copied() {
-                table.delegated.insert(*promise, grant);
+        for lease in leases {
+            if let Some(grant) = table.granted.get(lease).copied() {
+                table.delegated.insert(*lease, grant);
             }
         }
-        if table.delegated.len() > MAX_PROMISES {
+        if table.delegated.len() > MAX_LEASES {
             table.forget_delegated();
         }
     }
 
     /// Whether any of these may have been delegated since the server was last told that all is given up, so that something may have
     /// been answered under that.
-    pub(crate) fn may_have_answered(&self, things: &[Promise]) -> bool {
+    pub(crate) fn may_be_delegated(&self, leases: &[Promise]) -> bool {
         let table = self.table();
-        table.forgotten || things.iter().any(|thing| table.delegated.contains_key(thing))
+        table.forgotten || leases.iter().any(|lease| table.delegated.contains_key(lease))
     }
 
     /// The server is being told that all is given up.
-    pub(crate) fn gave_up(&self) {
+    pub(crate) fn delegations_returned(&self) {
         let mut table = self.table();
         table.delegated.clear();
         table.forgotten = false;
@@ -188,14 +188,19 @@ impl Promises {
 
     /// A change that was answered under delegations has taken effect at `at`: what it touched is as it was known here, so
     /// grants go on, also those that its answer does not repeat. Gives them, since what is known is to be brought up to it.
-    pub(crate) fn settled(&self, at: Position, touched: &[Promise], granted: &[Promise]) -> Vec<(Promise, Grant)> {
-        let standing: Vec<Promise> = {
+    pub(crate) fn local_change_applied(
+        &self,
+        at: Position,
+        touched: &[Promise],
+        granted: &[Promise],
+    ) -> Vec<(Promise, Grant)> {
+        let kept: Vec<Promise> = {
             let mut table = self.table();
-            touched.iter().chain(granted).for_each(|promise| table.changed(*promise, at));
-            let stands = |promise: &&Promise| !granted.contains(promise) && table.granted.contains_key(promise);
-            touched.iter().filter(stands).chain(granted).copied().collect()
+            touched.iter().chain(granted).for_each(|lease| table.changed(*lease, at));
+            let is_held = |lease: &&Promise| !granted.contains(lease) && table.granted.contains_key(lease);
+            touched.iter().filter(is_held).chain(granted).copied().collect()
         };
-        self.granted(at, &standing)
+        self.granted(at, &kept)
     }
 
     /// How many promises are held, lapsed or not.
@@ -214,89 +219,89 @@ impl Promises {
     /// kept, nor taken from older answers that come late. Returns whether any was lost.
     pub fn extend(&self, now_ms: u64, sent_ms: u64, at: Position) -> bool {
         let mut table = self.table();
-        let mut lapsed = false;
-        let is_over = now_ms >= table.lease_end_ms;
-        if is_over && !planted(Bug::LeaseForever) && !planted(Bug::LateAnswerRevives) {
-            lapsed = std::mem::take(&mut table.served_stale) || !table.granted.is_empty();
-            self.ended.fetch_add(1, Ordering::Release);
+        let mut has_lost = false;
+        let has_expired = now_ms >= table.lease_end_ms;
+        if has_expired && !planted(Bug::LeaseForever) && !planted(Bug::LateAnswerRevives) {
+            has_lost = std::mem::take(&mut table.served_stale) || !table.granted.is_empty();
+            self.generation.fetch_add(1, Ordering::Release);
             table.granted.clear();
             table.forget_delegated();
-            table.lease_from = table.lease_from.max(Some(at));
+            table.restarted_at = table.restarted_at.max(Some(at));
         }
         table.lease_end_ms = table.lease_end_ms.max(sent_ms.saturating_add(LEASE_MS));
-        lapsed
+        has_lost
     }
 
     /// What an answer at `at` promises; things that have changed since are left out.
-    pub fn granted(&self, at: Position, promises: &[Promise]) -> Vec<(Promise, Grant)> {
+    pub fn granted(&self, at: Position, leases: &[Promise]) -> Vec<(Promise, Grant)> {
         let mut table = self.table();
-        if table.floor.is_some_and(|floor| at <= floor) || table.lease_from.is_some_and(|from| at < from) {
+        if table.floor.is_some_and(|floor| at <= floor) || table.restarted_at.is_some_and(|from| at < from) {
             return Vec::new();
         }
         let table = &mut *table;
-        let mut out = Vec::with_capacity(promises.len());
-        for promise in promises {
-            if table.changes.peek(promise).is_some_and(|changed| at < *changed) && !planted(Bug::GrantFromOldAnswer) {
+        let mut out = Vec::with_capacity(leases.len());
+        for lease in leases {
+            if table.changes.peek(lease).is_some_and(|changed| at < *changed) && !planted(Bug::GrantFromOldAnswer) {
                 continue;
             }
-            if table.granted.len() >= MAX_PROMISES {
+            if table.granted.len() >= MAX_LEASES {
                 table.granted.clear();
                 table.forget_delegated();
             }
             let next = &mut table.next;
-            let grant = table.granted.entry(*promise).or_insert_with(|| {
+            let grant = table.granted.entry(*lease).or_insert_with(|| {
                 *next += 1;
                 Grant(*next)
             });
-            out.push((*promise, *grant));
+            out.push((*lease, *grant));
         }
         out
     }
 
     /// These things have changed at `at`, by someone else: the promises are over. So are their delegations in the server, which
     /// no later push recalls; but what a push names that `is_late` may have been delegated anew since.
-    pub fn broken(&self, at: Position, promises: &[Promise], is_late: bool) {
+    pub fn broken(&self, at: Position, leases: &[Promise], is_late: bool) {
         let mut table = self.table();
-        self.ended.fetch_add(1, Ordering::Release);
-        for promise in promises {
-            table.granted.remove(promise);
-            table.changed(*promise, at);
+        self.generation.fetch_add(1, Ordering::Release);
+        for lease in leases {
+            table.granted.remove(lease);
+            table.changed(*lease, at);
             if !is_late {
-                table.delegated.remove(promise);
+                table.delegated.remove(lease);
             }
         }
     }
 
     /// An own change at `at` has touched these things and its answer promises
     /// `granted` of them anew. Everything cached about them before is void,
-    /// except as [`Continued`] says.
+    /// except as [`RenewedGrant`] says.
     pub fn changed_here(
         &self,
         now_ms: u64,
         at: Position,
         touched: &[Promise],
         granted: &[Promise],
-    ) -> (Vec<(Promise, Grant)>, Vec<Continued>) {
+    ) -> (Vec<(Promise, Grant)>, Vec<RenewedGrant>) {
         let mut before = Vec::new();
         {
             let mut table = self.table();
-            let counts = now_ms < table.lease_end_ms;
-            for promise in touched.iter().chain(granted) {
-                if let Some(grant) = table.granted.remove(promise)
-                    && counts
+            let is_valid = now_ms < table.lease_end_ms;
+            for lease in touched.iter().chain(granted) {
+                if let Some(grant) = table.granted.remove(lease)
+                    && is_valid
                 {
-                    before.push((*promise, grant));
+                    before.push((*lease, grant));
                 }
-                table.changed(*promise, at);
+                table.changed(*lease, at);
             }
         }
         // An answer that was overtaken by a later one's says nothing about what came between, and is granted nothing.
         let now = self.granted(at, granted);
         let continued = before
             .into_iter()
-            .filter_map(|(promise, before)| {
-                let (_, now) = now.iter().find(|(granted, _)| *granted == promise)?;
-                Some(Continued { promise, before, now: *now })
+            .filter_map(|(lease, before)| {
+                let (_, now) = now.iter().find(|(granted, _)| *granted == lease)?;
+                Some(RenewedGrant { promise: lease, before, now: *now })
             })
             .collect();
         (now, continued)
@@ -306,14 +311,14 @@ impl Promises {
     /// answer up to there grants any.
     pub(crate) fn drop_all(&self, at: Option<Position>) {
         let mut table = self.table();
-        self.ended.fetch_add(1, Ordering::Release);
+        self.generation.fetch_add(1, Ordering::Release);
         table.granted.clear();
         table.forget_delegated();
         table.floor = table.floor.max(at);
     }
 }
 
-impl Promises {
+impl Leases {
     fn table(&self) -> MutexGuard<'_, Table> {
         // Every step leaves a table that promises less or the same, so it stays right after a panic.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
@@ -326,12 +331,12 @@ impl Table {
         self.delegated.clear();
     }
 
-    fn changed(&mut self, promise: Promise, at: Position) {
-        if let Some(changed) = self.changes.get_mut(&promise) {
+    fn changed(&mut self, lease: Promise, at: Position) {
+        if let Some(changed) = self.changes.get_mut(&lease) {
             *changed = (*changed).max(at);
             return;
         }
-        if let Some((_, forgotten)) = self.changes.push(promise, at) {
+        if let Some((_, forgotten)) = self.changes.push(lease, at) {
             self.floor = self.floor.max(Some(forgotten));
         }
     }
@@ -349,15 +354,15 @@ mod tests {
         Position { epoch: Epoch(1), partition: 0, offset, index: 0 }
     }
 
-    fn promises() -> Promises {
-        let promises = Promises::default();
-        promises.extend(0, 0, at(0));
-        promises
+    fn leases() -> Leases {
+        let leases = Leases::default();
+        leases.extend(0, 0, at(0));
+        leases
     }
 
     #[test]
-    fn a_broken_promise_comes_back_as_another() {
-        let p = promises();
+    fn an_invalidated_lease_returns_with_a_new_grant() {
+        let p = leases();
         let first = p.granted(at(1), &[D])[0].1;
         assert_eq!(p.grant_at(10, &D), Some(first));
         assert_eq!(p.granted(at(2), &[D]), [(D, first)], "a promise kept is one grant");
@@ -368,8 +373,8 @@ mod tests {
     }
 
     #[test]
-    fn promises_end_with_the_lease_and_are_not_revived() {
-        let p = promises();
+    fn expired_leases_are_not_revived() {
+        let p = leases();
         let first = p.granted(at(1), &[D])[0].1;
         assert_eq!(p.grant_at(LEASE_MS - 1, &D), Some(first));
         assert_eq!(p.grant_at(LEASE_MS, &D), None);
@@ -380,12 +385,12 @@ mod tests {
     }
 
     #[test]
-    fn an_own_change_voids_what_was_cached_and_says_what_goes_on() {
-        let p = promises();
+    fn a_change_by_this_session_replaces_the_grant() {
+        let p = leases();
         let first = p.granted(at(1), &[D])[0].1;
         let (granted, continued) = p.changed_here(5, at(2), &[D, C], &[D]);
         assert_ne!(granted[0].1, first);
-        assert_eq!(continued, [Continued { promise: D, before: first, now: granted[0].1 }]);
+        assert_eq!(continued, [RenewedGrant { promise: D, before: first, now: granted[0].1 }]);
         assert!(p.granted(at(1), &[C]).is_empty());
         // An answer that comes late, after a newer one's: its grant is over, and nothing goes on.
         let (granted, continued) = p.changed_here(6, at(1), &[D], &[D]);
@@ -394,18 +399,18 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_was_answered_here_goes_on_under_what_stands() {
-        let p = promises();
+    fn a_locally_completed_change_keeps_the_valid_grants() {
+        let p = leases();
         let [(_, dir), (_, content)] = p.granted(at(1), &[D, C])[..] else { panic!("both are granted") };
-        assert_eq!(p.settled(at(2), &[D, C], &[D]), [(C, content), (D, dir)]);
-        assert_eq!(p.settled(at(3), &[C], &[]), [(C, content)], "whatever the answer grants");
+        assert_eq!(p.local_change_applied(at(2), &[D, C], &[D]), [(C, content), (D, dir)]);
+        assert_eq!(p.local_change_applied(at(3), &[C], &[]), [(C, content)], "whatever the answer grants");
         p.broken(at(4), &[C], false);
-        assert_eq!(p.settled(at(5), &[D, C], &[]), [(D, dir)]);
+        assert_eq!(p.local_change_applied(at(5), &[D, C], &[]), [(D, dir)]);
     }
 
     #[test]
     fn after_a_loss_nothing_older_is_granted() {
-        let p = promises();
+        let p = leases();
         p.granted(at(1), &[D]);
         p.drop_all(Some(at(5)));
         assert_eq!(p.grant_at(1, &D), None);

@@ -30,7 +30,7 @@ impl Client {
     }
 
     pub fn has_left_journals(&self, keys: &ContentKeys, config: &JournalConfig) -> bool {
-        journal::left(&config.dir, keys.journal_key(), &self.inner.context.config.prefix)
+        journal::orphaned(&config.dir, keys.journal_key(), &self.inner.context.config.prefix)
             .is_ok_and(|left| !left.is_empty())
     }
 

@@ -1,6 +1,6 @@
 //! The bandwidth limit of a mount, and the read-ahead that its link can afford.
 
-use crate::{CallError, Client, Patience};
+use crate::{CallError, Client, WaitLimit};
 use proto::chunk::CHUNK_BYTES;
 
 /// Under a limit, read-ahead covers this many seconds.
@@ -18,11 +18,11 @@ impl Client {
     }
 
     /// Waits until the limit admits a write. The caller's timeout starts afterwards.
-    pub async fn pace_write(&self, bytes: usize, patience: &Patience) -> Result<(), CallError> {
+    pub async fn pace_write(&self, bytes: usize, wait_limit: &WaitLimit) -> Result<(), CallError> {
         if self.has_bwlimit() {
             let pace = Box::pin(self.inner.bandwidth.up.pace(bytes));
-            patience.clone().without_timeout().wait(pace).await?;
-            patience.renew();
+            wait_limit.clone().without_timeout().wait(pace).await?;
+            wait_limit.renew();
         }
         Ok(())
     }

@@ -2,15 +2,15 @@
 
 use crate::Client;
 use crate::session::{OpenInode, Submitted};
-use crate::types::{AccountError, CallError, ClientConfig, ConnectError, ExtensionError, Patience, Reply};
+use crate::types::{AccountError, CallError, ClientConfig, ConnectError, ExtensionError, Reply, WaitLimit};
 use bytes::Bytes;
 use proto::NamespaceId;
 use proto::message::{Extension, Mark, Op, Response};
 
 impl Client {
     /// Sends a call after all earlier requests and waits for its response.
-    pub async fn request(&self, call: Extension, patience: &Patience) -> Result<Response, ExtensionError> {
-        self.inner.session.request(call, patience).await
+    pub async fn request(&self, call: Extension, wait_limit: &WaitLimit) -> Result<Response, ExtensionError> {
+        self.inner.session.request(call, wait_limit).await
     }
 
     /// [`Client::call`] with a modifier. The request is not journaled.
@@ -18,9 +18,9 @@ impl Client {
         &self,
         op: Op,
         extension: Extension,
-        patience: &Patience,
+        wait_limit: &WaitLimit,
     ) -> Result<Reply, ExtensionError> {
-        Ok(self.inner.session.wait_for(self.inner.session.submit_extended(op, extension), patience).await?)
+        Ok(self.inner.session.wait_for(self.inner.session.submit_extended(op, extension), wait_limit).await?)
     }
 
     /// [`Client::call`] in a record that concurrent calls share. The request is not journaled, and later ones can
@@ -30,10 +30,10 @@ impl Client {
         op: Op,
         modifier: Option<Extension>,
         payload: Bytes,
-        patience: &Patience,
+        wait_limit: &WaitLimit,
     ) -> Result<Reply, CallError> {
         let submitted = self.inner.session.submit_batched(op, modifier, payload).await;
-        self.inner.session.wait_for(submitted, patience).await
+        self.inner.session.wait_for(submitted, wait_limit).await
     }
 
     /// Submits what [`Client::call_extended`] would, without waiting.

@@ -17,8 +17,8 @@ impl Client {
             FeedRequest::Changes { wait: true, .. } | FeedRequest::ChangesAndCloses { wait: true, .. }
         );
         loop {
-            let patience = if waits { self.patience().without_timeout() } else { self.patience() };
-            match self.request(Extension::Feed(request.clone()), &patience).await {
+            let wait_limit = if waits { self.patience().without_timeout() } else { self.patience() };
+            match self.request(Extension::Feed(request.clone()), &wait_limit).await {
                 Ok(Response::Feed(FeedResponse::Indexing)) => {}
                 Ok(Response::Feed(response)) => return Ok(response),
                 Ok(_) => return Err(CallError::WrongAnswer { op: "feed" }.into()),

@@ -24,7 +24,7 @@ impl Client {
 
     /// The time since the server's last reply or notification.
     pub fn since_heard(&self) -> Duration {
-        Duration::from_millis(monotonic_ms().saturating_sub(self.inner.session.inspect(Core::heard_ms)))
+        Duration::from_millis(monotonic_ms().saturating_sub(self.inner.session.inspect(Core::last_received_ms)))
     }
 
     /// Whether the server has refused the last login.
@@ -44,6 +44,6 @@ impl Client {
 
     /// Whether the server is sure to hold the locks that are not known to be lost.
     pub fn are_locks_confirmed(&self) -> bool {
-        self.inner.session.inspect(|core| !core.is_reclaiming() && self.promises().count(monotonic_ms()))
+        self.inner.session.inspect(|core| !core.is_reclaiming() && self.promises().are_valid(monotonic_ms()))
     }
 }

@@ -1,7 +1,7 @@
 //! Changes whose callers wait for the server: they are withdrawn after an error, and reported if that comes too late.
 
 use crate::connection::failed_calls::Effect;
-use crate::{CallError, Client, Patience, Reply, Room, Submitted, Terms, describe};
+use crate::{CallError, Client, Reply, RequestOptions, Reservation, Submitted, WaitLimit, describe};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use proto::NamespaceId;
@@ -23,7 +23,7 @@ impl Client {
     }
 
     /// Call this before a change: if only the server is down, Kafka would store it beyond recall.
-    pub async fn wait_until_online(&self, patience: &Patience) -> Result<(), CallError> {
+    pub async fn wait_until_online(&self, wait_limit: &WaitLimit) -> Result<(), CallError> {
         if !self.is_offline() {
             return Ok(());
         }
@@ -32,15 +32,15 @@ impl Client {
                 tokio::time::sleep(ONLINE_POLL).await;
             }
         };
-        self.wait(online, patience).await
+        self.wait(online, wait_limit).await
     }
 
     /// [`Client::submit_with`] for a caller that waits for the reply, or else calls [`Client::withdraw`].
-    pub fn submit_awaited(&self, terms: Terms, op: Op, room: Option<Room>) -> Submitted {
-        let submit = || self.inner.session.submit_awaited(op, Bytes::new(), terms);
-        let Some(room) = room else { return submit() };
-        let reserved = (room.of, room.amount);
-        room.keep();
+    pub fn submit_awaited(&self, options: RequestOptions, op: Op, reservation: Option<Reservation>) -> Submitted {
+        let submit = || self.inner.session.submit_awaited(op, Bytes::new(), options);
+        let Some(reservation) = reservation else { return submit() };
+        let reserved = (reservation.of, reservation.amount);
+        reservation.keep();
         self.inner.quota.spending(reserved, submit)
     }
 
@@ -48,7 +48,8 @@ impl Client {
     pub fn withdraw(&self, op: &Op, mut submitted: Submitted) -> impl Future<Output = Option<Reply>> + use<> {
         self.inner.session.withdraw(&submitted);
         let (calls, known) = (Arc::clone(&self.inner.failed_calls), (&mut submitted).now_or_never());
-        let call = calls.add(self.namespace(), self.in_words(op), known.as_ref().map_or(Effect::Pending, effect_of));
+        let call =
+            calls.add(self.namespace(), self.describe_change(op), known.as_ref().map_or(Effect::Pending, effect_of));
         async move {
             if let Some(result) = known {
                 return result.ok();
@@ -62,16 +63,16 @@ impl Client {
     /// Reports a change that ended with `result`, and whose caller gets an error.
     pub fn report_failed_call(&self, op: &Op, result: &Result<Reply, CallError>) {
         if let effect @ (Effect::Applied | Effect::Unknown) = effect_of(result) {
-            self.inner.failed_calls.add(self.namespace(), self.in_words(op), effect);
+            self.inner.failed_calls.add(self.namespace(), self.describe_change(op), effect);
         }
     }
 
     /// Whether the fate of a withdrawn change is still open.
     pub fn is_withdrawing(&self) -> bool {
-        self.inner.session.inspect(|core| core.unanswered().any(|entry| entry.is_withdrawn))
+        self.inner.session.inspect(|core| core.pending().any(|entry| entry.is_withdrawn))
     }
 
-    fn in_words(&self, op: &Op) -> String {
+    fn describe_change(&self, op: &Op) -> String {
         describe(op, |ino| self.names().path(ino))
     }
 }

@@ -11,20 +11,20 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
 /// Asked for at once.
-const AT_ONCE: u32 = 1024;
+const BATCH_INODES: u32 = 1024;
 /// More are asked for when fewer than this are left.
-const ENOUGH: u32 = 512;
+const REFILL_BELOW: u32 = 512;
 
 pub struct InodePool {
     session: Arc<Session>,
     inodes: Mutex<Inodes>,
 }
 
-/// Numbers that have been given to nobody. At most twice [`AT_ONCE`].
+/// Numbers that have been given to nobody. At most twice [`BATCH_INODES`].
 #[derive(Default)]
 struct Inodes {
     ranges: VecDeque<(Ino, u32, Epoch)>,
-    is_asking: bool,
+    is_refilling: bool,
 }
 
 impl InodePool {
@@ -45,18 +45,18 @@ impl InodePool {
             inodes.ranges.pop_front();
         }
         let left: u32 = inodes.ranges.iter().map(|(_, left, _)| *left).sum();
-        if left < ENOUGH && !inodes.is_asking {
-            inodes.is_asking = true;
-            task::spawn(Arc::clone(self).ask_for_inodes());
+        if left < REFILL_BELOW && !inodes.is_refilling {
+            inodes.is_refilling = true;
+            task::spawn(Arc::clone(self).refill());
         }
         taken
     }
 
-    async fn ask_for_inodes(self: Arc<Self>) {
-        let answer = self.session.submit_uncounted(SessionOp::Inodes { count: AT_ONCE }).await;
+    async fn refill(self: Arc<Self>) {
+        let reply = self.session.submit_uncounted(SessionOp::Inodes { count: BATCH_INODES }).await;
         let mut inodes = lock(&self.inodes);
-        inodes.is_asking = false;
-        if let Ok(Reply { outcome: Outcome::Inodes { first, count }, at, .. }) = answer {
+        inodes.is_refilling = false;
+        if let Ok(Reply { outcome: Outcome::Inodes { first, count }, at, .. }) = reply {
             inodes.ranges.push_back((first, count, at.epoch));
         }
     }

@@ -24,16 +24,16 @@ pub(crate) struct Ledger {
     taken: u64,
     /// What the next asking reserves beyond what is needed.
     extra: u64,
-    asking: bool,
+    is_requesting: bool,
     /// What is to be told once the asking has been answered.
-    tell: Option<Tell>,
+    report: Option<Keep>,
     /// Since the last look.
     used: bool,
 }
 
 /// What the server is to hear of this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Tell {
+enum Keep {
     /// What there is.
     All,
     /// What is spoken for: the rest is given back.
@@ -42,7 +42,7 @@ enum Tell {
 
 /// What to ask the server for; of what there is it keeps `keep`.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Ask {
+pub(crate) struct ReserveRequest {
     pub keep: u64,
     pub need: u64,
     pub extra: u64,
@@ -50,7 +50,7 @@ pub(crate) struct Ask {
 
 impl Ledger {
     pub(crate) fn new(of: Resource) -> Ledger {
-        Ledger { of, limited: false, free: 0, taken: 0, extra: 0, asking: false, tell: None, used: false }
+        Ledger { of, limited: false, free: 0, taken: 0, extra: 0, is_requesting: false, report: None, used: false }
     }
 
     pub(crate) fn is_limited(&self) -> bool {
@@ -60,11 +60,11 @@ impl Ledger {
     /// Takes room, if it is there.
     pub(crate) fn take(&mut self, amount: u64) -> bool {
         if self.limited {
-            let regardless = match self.of {
+            let bug = match self.of {
                 Resource::Bytes => Bug::WriteUnreserved,
                 Resource::Inodes => Bug::MakeUnreserved,
             };
-            let Some(free) = self.free.checked_sub(amount).or_else(|| planted(regardless).then_some(0)) else {
+            let Some(free) = self.free.checked_sub(amount).or_else(|| planted(bug).then_some(0)) else {
                 return false;
             };
             self.free = free;
@@ -75,7 +75,7 @@ impl Ledger {
     }
 
     /// What had room has gone without having been in a request, or takes no more room than before.
-    pub(crate) fn untake(&mut self, amount: u64) {
+    pub(crate) fn put_back(&mut self, amount: u64) {
         self.taken -= amount;
         if self.limited {
             self.free += amount;
@@ -88,56 +88,56 @@ impl Ledger {
     }
 
     /// What is to be asked for, so that there is room for that much; only one at a time.
-    pub(crate) fn ask(&mut self, amount: u64) -> Ask {
-        self.asking = true;
+    pub(crate) fn begin_request(&mut self, amount: u64) -> ReserveRequest {
+        self.is_requesting = true;
         let need = amount.saturating_sub(self.free);
         // Whoever asks again and again adds much.
         self.extra = (self.extra * 2).clamp(need, max_extra(self.of).max(need));
-        Ask { keep: self.free + self.taken, need, extra: self.extra }
+        ReserveRequest { keep: self.free + self.taken, need, extra: self.extra }
     }
 
-    /// The asking was answered with so much. Takes `amount`, or less if there is less and `is_all`. Gives
+    /// The asking was answered with so much. Takes `amount`, or less if there is less and `accepts_less`. Gives
     /// what was taken, and what the server is to keep if it must be told.
-    pub(crate) fn answered(&mut self, amount: u64, granted: u64, is_all: bool) -> (u64, Option<u64>) {
-        self.asking = false;
+    pub(crate) fn finish_request(&mut self, amount: u64, granted: u64, accepts_less: bool) -> (u64, Option<u64>) {
+        self.is_requesting = false;
         self.free += granted;
-        let can = amount.min(self.free);
-        let takes = if can == amount || is_all { can } else { 0 };
+        let available = amount.min(self.free);
+        let takes = if available == amount || accepts_less { available } else { 0 };
         self.free -= takes;
         self.taken += takes;
         self.used = true;
-        let tell = self.tell.take();
-        (takes, tell.and_then(|tell| self.told(tell)))
+        let report = self.report.take();
+        (takes, report.and_then(|report| self.amount_to_keep(report)))
     }
 
     /// A quota has been set: what the server is to keep.
     pub(crate) fn limit(&mut self) -> Option<u64> {
         self.limited = true;
-        self.told(Tell::All)
+        self.amount_to_keep(Keep::All)
     }
 
     /// Gives back what is not spoken for: what the server is to keep, if there is something to give.
-    pub(crate) fn give_back(&mut self) -> Option<u64> {
-        if self.free > 0 || self.asking { self.told(Tell::Taken) } else { None }
+    pub(crate) fn return_unused(&mut self) -> Option<u64> {
+        if self.free > 0 || self.is_requesting { self.amount_to_keep(Keep::Taken) } else { None }
     }
 
     /// The same, unless something was taken since the last look. Says whether to look again.
-    pub(crate) fn give_back_if_idle(&mut self) -> (Option<u64>, bool) {
-        if std::mem::take(&mut self.used) || self.asking {
+    pub(crate) fn return_if_idle(&mut self) -> (Option<u64>, bool) {
+        if std::mem::take(&mut self.used) || self.is_requesting {
             return (None, true);
         }
         self.extra = 0;
-        (self.give_back(), false)
+        (self.return_unused(), false)
     }
 
-    fn told(&mut self, tell: Tell) -> Option<u64> {
-        if self.asking {
+    fn amount_to_keep(&mut self, report: Keep) -> Option<u64> {
+        if self.is_requesting {
             // What is granted then is not known yet.
-            self.tell = self.tell.max(Some(tell));
+            self.report = self.report.max(Some(report));
             return None;
         }
-        let keep = if tell == Tell::Taken { self.taken } else { self.free + self.taken };
-        if tell == Tell::Taken && !planted(Bug::GiveBackKeeps) {
+        let keep = if report == Keep::Taken { self.taken } else { self.free + self.taken };
+        if report == Keep::Taken && !planted(Bug::GiveBackKeeps) {
             self.free = 0;
         }
         Some(if planted(Bug::QuotaForgetsWritten) { self.free } else { keep })
@@ -149,55 +149,55 @@ mod tests {
     use super::*;
 
     #[test]
-    fn room_is_free_without_a_quota_and_what_was_written_is_told_when_there_is_one() {
+    fn use_without_a_quota_is_counted_and_reported_when_one_is_set() {
         let mut l = Ledger::new(Resource::Bytes);
         assert!(l.take(100) && l.take(50));
         l.spend(100);
         assert_eq!(l.limit(), Some(50));
         assert!(!l.take(1));
-        l.untake(20);
+        l.put_back(20);
         assert!(l.take(20) && !l.take(1));
     }
 
     #[test]
-    fn an_asking_reserves_what_is_missing_and_more_each_time() {
+    fn a_request_reserves_the_shortfall_and_a_growing_extra() {
         let mut l = Ledger::new(Resource::Bytes);
         l.limit();
-        assert_eq!(l.ask(100), Ask { keep: 0, need: 100, extra: 100 });
-        assert_eq!(l.answered(100, 200, true), (100, None));
+        assert_eq!(l.begin_request(100), ReserveRequest { keep: 0, need: 100, extra: 100 });
+        assert_eq!(l.finish_request(100, 200, true), (100, None));
         assert!(l.take(60) && !l.take(60));
-        assert_eq!(l.ask(60), Ask { keep: 200, need: 20, extra: 200 });
+        assert_eq!(l.begin_request(60), ReserveRequest { keep: 200, need: 20, extra: 200 });
         // Too little, and more may come: nothing is taken, and what there is stays free.
-        assert_eq!(l.answered(60, 5, false), (0, None));
-        l.ask(60);
-        assert_eq!(l.answered(60, 0, true), (45, None));
+        assert_eq!(l.finish_request(60, 5, false), (0, None));
+        l.begin_request(60);
+        assert_eq!(l.finish_request(60, 0, true), (45, None));
         l.spend(205);
-        assert_eq!(l.ask(10).keep, 0);
+        assert_eq!(l.begin_request(10).keep, 0);
     }
 
     #[test]
-    fn what_is_not_used_for_a_while_goes_back_and_what_is_asked_back_too() {
+    fn an_idle_or_recalled_reservation_is_returned() {
         let mut l = Ledger::new(Resource::Bytes);
         l.limit();
-        l.ask(10);
-        l.answered(10, 50, true);
-        assert_eq!(l.give_back_if_idle(), (None, true));
-        assert_eq!(l.give_back_if_idle(), (Some(10), false));
-        assert_eq!(l.give_back(), None);
-        l.ask(10);
-        assert_eq!(l.give_back(), None, "not while it is not known what there will be");
-        assert_eq!(l.answered(10, 50, true), (10, Some(20)));
+        l.begin_request(10);
+        l.finish_request(10, 50, true);
+        assert_eq!(l.return_if_idle(), (None, true));
+        assert_eq!(l.return_if_idle(), (Some(10), false));
+        assert_eq!(l.return_unused(), None);
+        l.begin_request(10);
+        assert_eq!(l.return_unused(), None, "not while it is not known what there will be");
+        assert_eq!(l.finish_request(10, 50, true), (10, Some(20)));
         assert!(!l.take(1));
     }
 
     /// Granted before the quota was set, and not counted then.
     #[test]
-    fn a_quota_set_while_room_is_asked_for_is_told_of_all_of_it() {
+    fn a_quota_set_during_a_request_counts_the_whole_reservation() {
         let mut l = Ledger::new(Resource::Bytes);
         l.limit();
-        l.ask(10);
+        l.begin_request(10);
         assert_eq!(l.limit(), None);
-        assert_eq!(l.answered(10, 50, true), (10, Some(50)));
+        assert_eq!(l.finish_request(10, 50, true), (10, Some(50)));
         assert!(l.take(40));
     }
 }

@@ -2,10 +2,10 @@
 //!
 //! A ledger stays locked until the request that changes it is submitted, so the server sees the changes in its order.
 
-use super::ledger::{Ask, Ledger};
+use super::ledger::{Ledger, ReserveRequest};
 use crate::context::lock;
 use crate::session::{QuotaListener, Session, Submitted};
-use crate::types::{CallError, Reply, Terms};
+use crate::types::{CallError, Reply, RequestOptions};
 use bytes::Bytes;
 use proto::message::{Each, Op, Outcome, Resource, SessionOp};
 use proto::task;
@@ -19,19 +19,19 @@ const IDLE_AFTER: Duration = Duration::from_millis(500);
 
 pub struct Quota {
     session: Arc<Session>,
-    reserves: Each<Reserve>,
+    resources: Each<ResourceState>,
 }
 
 /// The ledger of a resource, and whose turn it is to ask.
-struct Reserve {
+struct ResourceState {
     ledger: Mutex<Ledger>,
-    turn: tokio::sync::Mutex<()>,
+    requesting: tokio::sync::Mutex<()>,
     /// A task looks whether what is reserved is used.
     watched: AtomicBool,
 }
 
 /// What came of asking for room.
-pub struct Asked {
+pub struct Reserved {
     /// Taken, at most as much as was asked for.
     pub taken: u64,
     /// More may come.
@@ -40,22 +40,26 @@ pub struct Asked {
 
 impl Quota {
     pub fn new(session: Arc<Session>) -> Arc<Quota> {
-        let reserve = |of| Reserve { ledger: Ledger::new(of).into(), turn: Default::default(), watched: false.into() };
-        let quota = Arc::new(Quota { session, reserves: Each::of(reserve) });
+        let state = |of| ResourceState {
+            ledger: Ledger::new(of).into(),
+            requesting: Default::default(),
+            watched: false.into(),
+        };
+        let quota = Arc::new(Quota { session, resources: Each::of(state) });
         quota.session.set_quota_listener(Arc::<Quota>::downgrade(&quota));
         quota
     }
 
     fn ledger(&self, of: Resource) -> MutexGuard<'_, Ledger> {
-        lock(&self.reserves[of].ledger)
+        lock(&self.resources[of].ledger)
     }
 
-    pub fn take_room(&self, of: Resource, amount: u64) -> bool {
+    pub fn try_take(&self, of: Resource, amount: u64) -> bool {
         self.ledger(of).take(amount)
     }
 
-    pub fn untake_room(&self, of: Resource, amount: u64) {
-        self.ledger(of).untake(amount);
+    pub fn put_back(&self, of: Resource, amount: u64) {
+        self.ledger(of).put_back(amount);
     }
 
     /// Submits a request for which room has been taken.
@@ -66,71 +70,76 @@ impl Quota {
     }
 
     /// The same if it may be answered on these terms; else the room stays taken.
-    pub fn submit_answered_reserved(&self, terms: Terms, op: Op, (of, amount): (Resource, u64)) -> Option<Submitted> {
+    pub fn submit_local_reserved(
+        &self,
+        options: RequestOptions,
+        op: Op,
+        (of, amount): (Resource, u64),
+    ) -> Option<Submitted> {
         let mut ledger = self.ledger(of);
-        self.session.submit_answered(op, terms).inspect(|_| ledger.spend(amount))
+        self.session.submit_local(op, options).inspect(|_| ledger.spend(amount))
     }
 
     /// Reserves `amount`, or with `part` what is left. If the caller gives up, the amount is freed.
-    pub async fn ask_for_room(self: &Arc<Self>, of: Resource, amount: u64, part: bool) -> Result<Asked, CallError> {
-        let (quota, (mut tell, told)) = (Arc::clone(self), oneshot::channel());
+    pub async fn reserve(self: &Arc<Self>, of: Resource, amount: u64, part: bool) -> Result<Reserved, CallError> {
+        let (quota, (mut sender, receiver)) = (Arc::clone(self), oneshot::channel());
         task::spawn(async move {
             // In an outage one waits for the answer, and whoever has given up meanwhile is to leave nothing behind.
-            let _turn = tokio::select! {
-                turn = quota.reserves[of].turn.lock() => turn,
-                () = tell.closed() => return,
+            let _requesting = tokio::select! {
+                guard = quota.resources[of].requesting.lock() => guard,
+                () = sender.closed() => return,
             };
-            let asked = quota.ask(of, amount, part).await;
-            if let Err(Ok(Asked { taken, .. })) = tell.send(asked) {
-                quota.untake_room(of, taken);
+            let result = quota.request(of, amount, part).await;
+            if let Err(Ok(Reserved { taken, .. })) = sender.send(result) {
+                quota.put_back(of, taken);
             }
         });
-        told.await.unwrap_or(Err(CallError::Closed))
+        receiver.await.unwrap_or(Err(CallError::Closed))
     }
 
     /// In the caller's turn.
-    async fn ask(self: &Arc<Self>, of: Resource, amount: u64, part: bool) -> Result<Asked, CallError> {
+    async fn request(self: &Arc<Self>, of: Resource, amount: u64, part: bool) -> Result<Reserved, CallError> {
         // What is gone is free for this.
         self.session.release_now();
-        let asked = {
+        let submitted = {
             let mut ledger = self.ledger(of);
             if ledger.take(amount) {
-                return Ok(Asked { taken: amount, more: false });
+                return Ok(Reserved { taken: amount, more: false });
             }
-            let Ask { keep, need, extra } = ledger.ask(amount);
+            let ReserveRequest { keep, need, extra } = ledger.begin_request(amount);
             self.session.submit_now(Op::Session(SessionOp::Reserve { of, keep, need, extra, part }), Bytes::new())
         };
-        self.session.somebody_waits();
-        let answer = asked.await;
-        let (granted, more) = match &answer {
+        self.session.caller_waits();
+        let reply = submitted.await;
+        let (granted, more) = match &reply {
             Ok(Reply { outcome: Outcome::Reserved { amount, more }, .. }) => (*amount, *more),
             _ => (0, false),
         };
         let taken = {
             let mut ledger = self.ledger(of);
-            let (taken, keep) = ledger.answered(amount, granted, part || !more);
-            self.tell(of, keep);
+            let (taken, keep) = ledger.finish_request(amount, granted, part || !more);
+            self.report_kept(of, keep);
             taken
         };
-        self.watch_reserve(of);
-        match answer {
-            Ok(Reply { outcome: Outcome::Reserved { .. }, .. }) => Ok(Asked { taken, more }),
+        self.return_when_idle(of);
+        match reply {
+            Ok(Reply { outcome: Outcome::Reserved { .. }, .. }) => Ok(Reserved { taken, more }),
             other => {
-                self.untake_room(of, taken);
+                self.put_back(of, taken);
                 Err(other.err().unwrap_or(CallError::WrongAnswer { op: "reserve" }))
             }
         }
     }
 
     /// Under the ledger's lock.
-    fn tell(&self, of: Resource, keep: Option<u64>) {
+    fn report_kept(&self, of: Resource, keep: Option<u64>) {
         if let Some(keep) = keep {
             self.session.notify(SessionOp::Reserve { of, keep, need: 0, extra: 0, part: false });
         }
     }
 
-    fn watch_reserve(self: &Arc<Self>, of: Resource) {
-        if self.reserves[of].watched.swap(true, Ordering::AcqRel) {
+    fn return_when_idle(self: &Arc<Self>, of: Resource) {
+        if self.resources[of].watched.swap(true, Ordering::AcqRel) {
             return;
         }
         let quota = Arc::downgrade(self);
@@ -139,10 +148,10 @@ impl Quota {
                 tokio::time::sleep(IDLE_AFTER).await;
                 let Some(quota) = quota.upgrade() else { return };
                 let mut ledger = quota.ledger(of);
-                let (keep, again) = ledger.give_back_if_idle();
-                quota.tell(of, keep);
-                if !again {
-                    quota.reserves[of].watched.store(false, Ordering::Release);
+                let (keep, keeps_watching) = ledger.return_if_idle();
+                quota.report_kept(of, keep);
+                if !keeps_watching {
+                    quota.resources[of].watched.store(false, Ordering::Release);
                     return;
                 }
             }
@@ -155,15 +164,15 @@ impl QuotaListener for Quota {
         self.ledger(of).is_limited()
     }
 
-    fn limited(&self, of: Resource) {
+    fn on_quota_set(&self, of: Resource) {
         let mut ledger = self.ledger(of);
         let keep = ledger.limit();
-        self.tell(of, keep);
+        self.report_kept(of, keep);
     }
 
-    fn give_back_room(&self, of: Resource) {
+    fn return_unused(&self, of: Resource) {
         let mut ledger = self.ledger(of);
-        let keep = ledger.give_back();
-        self.tell(of, keep);
+        let keep = ledger.return_unused();
+        self.report_kept(of, keep);
     }
 }

@@ -18,9 +18,9 @@ use std::task::{Context, Poll};
 use tokio::task::coop::unconstrained;
 
 /// The delay before a record's acknowledgement is polled.
-const APPENDS_AFTER_MS: u64 = 50;
+const POLL_AFTER_MS: u64 = 50;
 /// The delay while the window is full. It doubles after each empty poll.
-const APPENDS_SOON_MS: u64 = 2;
+const FAST_POLL_MS: u64 = 2;
 
 /// Unacknowledged records in send order, with their request numbers. The core's window bounds them.
 pub(super) struct Appends {
@@ -32,7 +32,7 @@ pub(super) struct Appends {
 
 impl Default for Appends {
     fn default() -> Self {
-        Appends { records: VecDeque::new(), due_ms: u64::MAX, wait_ms: APPENDS_AFTER_MS }
+        Appends { records: VecDeque::new(), due_ms: u64::MAX, wait_ms: POLL_AFTER_MS }
     }
 }
 
@@ -48,11 +48,11 @@ impl Appends {
     ) {
         let mut group = Group::default();
         actions.retain(|action| {
-            let Action::Send { number, frame, again, .. } = action else { return true };
-            if !group.has_room(frame) {
+            let Action::Send { number, frame, is_resend, .. } = action else { return true };
+            if !group.has_capacity(frame) {
                 self.append_group(client, core, link, now_ms, std::mem::take(&mut group));
             }
-            group.add(*number, frame.clone(), *again);
+            group.add(*number, frame.clone(), *is_resend);
             false
         });
         self.append_group(client, core, link, now_ms, group);
@@ -77,7 +77,7 @@ impl Appends {
     }
 
     pub fn postpone(&mut self, now_ms: u64) {
-        self.due_ms = now_ms + APPENDS_AFTER_MS;
+        self.due_ms = now_ms + POLL_AFTER_MS;
     }
 
     pub fn due_ms(&self) -> u64 {
@@ -98,14 +98,14 @@ impl Appends {
 
     /// Polls sooner while sending waits for an acknowledgement.
     fn hurry_if_full(&mut self, client: &ClientContext, core: &Core<Caller>, now_ms: u64) {
-        if !core.has_room() && !self.records.is_empty() {
+        if !core.has_capacity() && !self.records.is_empty() {
             client.config.log.hurry(Topic::Requests);
             self.hurry(now_ms);
         }
     }
 
     fn add(&mut self, now_ms: u64, session: SessionId, numbers: Vec<RequestNo>, appended: Appended) {
-        self.due_ms = self.due_ms.min(now_ms + APPENDS_AFTER_MS);
+        self.due_ms = self.due_ms.min(now_ms + POLL_AFTER_MS);
         self.records.push_back((session, numbers, appended));
     }
 
@@ -113,19 +113,19 @@ impl Appends {
     fn next(&mut self, context: &mut Context<'_>) -> Option<(SessionId, Vec<RequestNo>, Result<u64, LogError>)> {
         let (_, _, appended) = self.records.front_mut()?;
         // Tokio's budget would stop after 128 results, and leave the rest here.
-        let told = pin!(unconstrained(appended.as_mut())).poll(context);
-        let Poll::Ready(result) = told else { return None };
+        let polled = pin!(unconstrained(appended.as_mut())).poll(context);
+        let Poll::Ready(result) = polled else { return None };
         let (session, numbers, _) = self.records.pop_front()?;
         Some((session, numbers, result))
     }
 
     fn hurry(&mut self, now_ms: u64) {
-        self.wait_ms = APPENDS_SOON_MS;
-        self.due_ms = self.due_ms.min(now_ms + APPENDS_SOON_MS);
+        self.wait_ms = FAST_POLL_MS;
+        self.due_ms = self.due_ms.min(now_ms + FAST_POLL_MS);
     }
 
     fn back_off(&mut self, now_ms: u64) {
-        self.wait_ms = (self.wait_ms * 2).min(APPENDS_AFTER_MS);
+        self.wait_ms = (self.wait_ms * 2).min(POLL_AFTER_MS);
         self.due_ms = if self.records.is_empty() { u64::MAX } else { now_ms + self.wait_ms };
     }
 }
@@ -141,14 +141,14 @@ struct Group {
 }
 
 impl Group {
-    fn add(&mut self, number: RequestNo, frame: Bytes, again: bool) {
+    fn add(&mut self, number: RequestNo, frame: Bytes, is_resend: bool) {
         self.bytes += frame.len();
-        self.is_new |= !again;
+        self.is_new |= !is_resend;
         self.numbers.push(number);
         self.frames.push(frame);
     }
 
-    fn has_room(&self, frame: &Bytes) -> bool {
+    fn has_capacity(&self, frame: &Bytes) -> bool {
         self.frames.is_empty() || self.frames.len() < GROUP_FRAMES && self.bytes + frame.len() <= GROUP_BYTES
     }
 }
@@ -159,27 +159,27 @@ mod tests {
     use std::task::Waker;
 
     #[test]
-    fn a_log_that_tells_nothing_is_looked_at_less_and_less_often() {
+    fn polling_a_silent_log_backs_off() {
         let mut appends = Appends::default();
         appends.add(0, SessionId::default(), Vec::new(), Box::pin(std::future::pending()));
         assert_eq!(appends.due_ms(), 50);
         appends.hurry(10);
-        let looks: Vec<u64> = std::iter::repeat_with(|| {
+        let polls: Vec<u64> = std::iter::repeat_with(|| {
             let due = appends.due_ms();
             appends.back_off(due);
             due
         })
         .take(7)
         .collect();
-        assert_eq!(looks, [12, 16, 24, 40, 72, 122, 172]);
+        assert_eq!(polls, [12, 16, 24, 40, 72, 122, 172]);
     }
 
     #[tokio::test]
-    async fn all_that_the_log_has_told_of_is_taken_at_once() {
+    async fn one_poll_takes_all_acknowledgements() {
         let mut appends = Appends::default();
         for number in 0..1000 {
-            let (told, appended) = tokio::sync::oneshot::channel();
-            told.send(Ok(number)).unwrap();
+            let (sender, appended) = tokio::sync::oneshot::channel();
+            sender.send(Ok(number)).unwrap();
             let appended = Box::pin(async move { appended.await.unwrap() });
             appends.add(0, SessionId::default(), vec![RequestNo(number)], appended);
         }

@@ -43,19 +43,20 @@ impl Session {
     pub async fn submit_batched(&self, op: Op, extension: Option<Extension>, payload: Bytes) -> Submitted {
         self.context.counters.requests.fetch_add(1, Ordering::Relaxed);
         let (caller, mut submitted) = Submitted::new(&op);
-        let (tell_order, order) = oneshot::channel();
+        let (order_sender, order) = oneshot::channel();
         let (waiter, extension, time) = (Some(caller), extension.map(Box::new), self.context.now());
         let (number, is_full) = {
             let mut batch = lock(&self.batch);
-            batch
-                .entries
-                .push((Entry { waiter, extension, payload, time, ..Entry::own(op, monotonic_ms()) }, tell_order));
+            batch.entries.push((
+                Entry { waiter, extension, payload, time, ..Entry::internal(op, monotonic_ms()) },
+                order_sender,
+            ));
             (batch.number, batch.entries.len() >= MAX_REQUESTS)
         };
         if !is_full {
             tokio::task::yield_now().await;
             let is_unsent = lock(&self.batch).number == number;
-            if is_unsent && self.inspect(|core| core.unanswered().nth(BUSY_REQUESTS).is_some()) {
+            if is_unsent && self.inspect(|core| core.pending().nth(BUSY_REQUESTS).is_some()) {
                 tokio::time::sleep(LINGER).await;
             }
         }
@@ -68,10 +69,10 @@ impl Session {
     fn send_batch(&self, number: u64) {
         let Some(mut entries) = lock(&self.batch).take(number) else { return };
         entries.retain(|(entry, _)| !entry.waiter.as_ref().is_some_and(Waiter::is_gone));
-        self.act(|state, now_ms, actions| {
-            let seen = state.core.known().seen;
-            for (entry, tell_order) in entries {
-                let _ = tell_order.send(state.core.submit(now_ms, Entry { seen, ..entry }, actions));
+        self.run_step(|state, now_ms, actions| {
+            let seen = state.core.position().seen;
+            for (entry, order_sender) in entries {
+                let _ = order_sender.send(state.core.submit(now_ms, Entry { seen, ..entry }, actions));
             }
         });
     }

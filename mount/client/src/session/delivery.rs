@@ -27,14 +27,14 @@ impl Delivery {
     /// Gives a caller its result, once the keys to decrypt it are loaded.
     pub(super) fn deliver(&self, keys: &ContentKeys, caller: Caller, result: Result<Reply, CallError>) {
         crate::metrics::count_reply(result.as_ref().err());
-        let lacks_key = |reply: &Reply| newest_key_epoch(&reply.outcome) > Some(keys.newest_epoch());
+        let lacks_key = |reply: &Reply| newest_key_generation(&reply.outcome) > Some(keys.newest_generation());
         match result {
             Ok(reply) if self.is_share && lacks_key(&reply) && lock(&self.deferred).len() < MAX_DEFERRED => {
                 lock(&self.deferred).push((caller, reply));
                 self.needs_keys.notify_one();
             }
             // The caller may have given up.
-            result => drop(caller.answer.send(result)),
+            result => drop(caller.result.send(result)),
         }
     }
 
@@ -45,7 +45,7 @@ impl Delivery {
     /// Takes the replies deferred so far. The returned function delivers them.
     pub fn take_deferred(&self) -> impl FnOnce() {
         let deferred = std::mem::take(&mut *lock(&self.deferred));
-        move || deferred.into_iter().for_each(|(caller, reply)| drop(caller.answer.send(Ok(reply))))
+        move || deferred.into_iter().for_each(|(caller, reply)| drop(caller.result.send(Ok(reply))))
     }
 
     /// Fails the deferred calls as closed.
@@ -54,7 +54,7 @@ impl Delivery {
     }
 }
 
-fn newest_key_epoch(outcome: &Outcome) -> Option<u32> {
+fn newest_key_generation(outcome: &Outcome) -> Option<u32> {
     let of_listing = |listing: &Listing| {
         listing.entries.iter().filter_map(|entry| entry.target.as_ref()).map(|target| target.key_epoch).max()
     };

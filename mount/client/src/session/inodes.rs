@@ -12,13 +12,13 @@ const RELEASE_AFTER_MS: u64 = 500;
 const RELEASE_SOON_MS: u64 = 20;
 /// The longest that opening lookups postpone a release.
 const POSTPONE_MS: u64 = 2_000;
-const RELEASE_MAX: usize = 512;
+const MAX_RELEASE_BATCH: usize = 512;
 
 #[derive(Default)]
 pub(super) struct OpenInodes {
     handles: HashMap<Ino, u32>,
     /// Unlinked and still open.
-    nameless: HashSet<Ino>,
+    unlinked: HashSet<Ino>,
     release: Vec<Ino>,
     due_ms: Option<u64>,
     /// Opening lookups in flight. The notification of an unlink can overtake their replies.
@@ -41,7 +41,7 @@ impl OpenInodes {
         if *handles == 0 {
             self.handles.remove(&ino);
             core.set_open_inodes(now_ms, self.handles.len());
-            if self.nameless.remove(&ino) {
+            if self.unlinked.remove(&ino) {
                 self.unlinked(now_ms, has_quota, ino);
             }
         }
@@ -54,16 +54,16 @@ impl OpenInodes {
         }
         self.release.push(ino);
         let after_ms = if has_quota { RELEASE_SOON_MS } else { RELEASE_AFTER_MS };
-        let due_ms = if self.release.len() >= RELEASE_MAX { now_ms } else { now_ms + after_ms };
+        let due_ms = if self.release.len() >= MAX_RELEASE_BATCH { now_ms } else { now_ms + after_ms };
         self.due_ms = Some(self.due_ms().min(due_ms));
     }
 
     pub fn keep_until_closed(&mut self, ino: Ino) {
-        self.nameless.insert(ino);
+        self.unlinked.insert(ino);
     }
 
     pub fn linked(&mut self, ino: Ino) {
-        self.nameless.remove(&ino);
+        self.unlinked.remove(&ino);
         self.release.retain(|queued| *queued != ino);
     }
 
@@ -105,9 +105,9 @@ impl OpenInodes {
         // An inode can be opened after it was queued, if the reply to its lookup was in flight.
         let (open, closed): (Vec<Ino>, Vec<Ino>) =
             self.release.drain(..).partition(|ino| self.handles.contains_key(ino));
-        self.nameless.extend(open);
-        for inos in closed.chunks(RELEASE_MAX).map(<[Ino]>::to_vec) {
-            core.submit(now_ms, Entry::own(Op::Session(SessionOp::Release { inos }), now_ms), actions);
+        self.unlinked.extend(open);
+        for inos in closed.chunks(MAX_RELEASE_BATCH).map(<[Ino]>::to_vec) {
+            core.submit(now_ms, Entry::internal(Op::Session(SessionOp::Release { inos }), now_ms), actions);
         }
     }
 }

@@ -12,16 +12,16 @@ use std::sync::Arc;
 
 /// An authenticated message from the server.
 pub enum Incoming {
-    Answer { number: RequestNo, hash: [u8; 32], answer: Answer, payload: Bytes },
-    Push(PushNo, PushBody),
+    Reply { number: RequestNo, hash: [u8; 32], reply: Answer, payload: Bytes },
+    Notification(PushNo, PushBody),
 }
 
 impl Incoming {
     pub fn outcome(&self) -> Option<&Outcome> {
         match self {
-            Incoming::Answer { answer: Answer { result, .. }, .. }
-            | Incoming::Push(_, PushBody { push: Push::Outcome { result, .. }, .. }) => result.as_ref().ok(),
-            Incoming::Push(..) => None,
+            Incoming::Reply { reply: Answer { result, .. }, .. }
+            | Incoming::Notification(_, PushBody { push: Push::Outcome { result, .. }, .. }) => result.as_ref().ok(),
+            Incoming::Notification(..) => None,
         }
     }
 }

@@ -9,21 +9,21 @@ use std::task::Poll;
 use tokio::sync::oneshot;
 
 pub struct Caller {
-    pub(super) answer: oneshot::Sender<Result<Reply, CallError>>,
+    pub(super) result: oneshot::Sender<Result<Reply, CallError>>,
     /// Taken when the server says that the request waits.
-    parked: Option<oneshot::Sender<(SessionId, RequestNo)>>,
+    queued: Option<oneshot::Sender<(SessionId, RequestNo)>>,
     _timer: proto::metrics::Timer,
 }
 
 impl Waiter for Caller {
     fn is_gone(&self) -> bool {
-        self.answer.is_closed()
+        self.result.is_closed()
     }
 
-    fn parked(&mut self, session: SessionId, number: RequestNo) {
-        if let Some(parked) = self.parked.take() {
+    fn queued(&mut self, session: SessionId, number: RequestNo) {
+        if let Some(queued) = self.queued.take() {
             // The caller may have given up.
-            let _ = parked.send((session, number));
+            let _ = queued.send((session, number));
         }
     }
 }
@@ -31,17 +31,17 @@ impl Waiter for Caller {
 /// A request in the ordered stream; resolves to its answer. Dropping it does not
 /// undo the request.
 pub struct Submitted {
-    answer: oneshot::Receiver<Result<Reply, CallError>>,
-    parked: oneshot::Receiver<(SessionId, RequestNo)>,
-    pub(super) may_answer: bool,
+    result: oneshot::Receiver<Result<Reply, CallError>>,
+    queued: oneshot::Receiver<(SessionId, RequestNo)>,
+    pub(super) is_local: bool,
     pub(super) order: u64,
 }
 
 impl Submitted {
     pub(super) fn new(op: &Op) -> (Caller, Submitted) {
-        let ((answer, answered), (parked, waits)) = (oneshot::channel(), oneshot::channel());
-        let caller = Caller { answer, parked: Some(parked), _timer: crate::metrics::time_request(op) };
-        (caller, Submitted { answer: answered, parked: waits, may_answer: false, order: 0 })
+        let ((result, result_receiver), (queued, queued_receiver)) = (oneshot::channel(), oneshot::channel());
+        let caller = Caller { result, queued: Some(queued), _timer: crate::metrics::time_request(op) };
+        (caller, Submitted { result: result_receiver, queued: queued_receiver, is_local: false, order: 0 })
     }
 
     /// Its place among all that this client has submitted, which is their order in the log.
@@ -52,18 +52,18 @@ impl Submitted {
     /// Whoever asked may be told that it is done: what it touches is delegated as it enters the stream, so that others find
     /// it done, and the journal holds it, so that a crash of this process does not lose it (a lock may go with that).
     pub fn may_answer(&self) -> bool {
-        self.may_answer
+        self.is_local
     }
 
     /// What comes first: the answer, or the server's word that the request waits there. Afterwards the
     /// answer is waited for.
-    pub async fn first(&mut self) -> First {
+    pub async fn first(&mut self) -> FirstResponse {
         std::future::poll_fn(|context| {
-            if let Poll::Ready(answer) = Pin::new(&mut *self).poll(context) {
-                return Poll::Ready(First::Answer(Box::new(answer)));
+            if let Poll::Ready(result) = Pin::new(&mut *self).poll(context) {
+                return Poll::Ready(FirstResponse::Answer(Box::new(result)));
             }
-            match Pin::new(&mut self.parked).poll(context) {
-                Poll::Ready(Ok((session, number))) => Poll::Ready(First::Parked(session, number)),
+            match Pin::new(&mut self.queued).poll(context) {
+                Poll::Ready(Ok((session, number))) => Poll::Ready(FirstResponse::Parked(session, number)),
                 // Told with the answer.
                 Poll::Ready(Err(_)) | Poll::Pending => Poll::Pending,
             }
@@ -73,7 +73,7 @@ impl Submitted {
 }
 
 /// See [`Submitted::first`].
-pub enum First {
+pub enum FirstResponse {
     Answer(Box<Result<Reply, CallError>>),
     /// The request waits under this number.
     Parked(SessionId, RequestNo),
@@ -83,6 +83,6 @@ impl Future for Submitted {
     type Output = Result<Reply, CallError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut std::task::Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.answer).poll(context).map(|answer| answer.unwrap_or(Err(CallError::Closed)))
+        Pin::new(&mut self.result).poll(context).map(|result| result.unwrap_or(Err(CallError::Closed)))
     }
 }

@@ -29,15 +29,15 @@ impl Writers {
         lock(&self.0).keys().copied().collect()
     }
 
-    /// The requests to submit before `push` is confirmed.
-    pub(super) fn reports(&self, push: &Push, now_ms: u64) -> Vec<Entry<Caller>> {
-        let Push::Invalidate(leases) = push else { return Vec::new() };
+    /// The requests to submit before `notification` is confirmed.
+    pub(super) fn reports(&self, notification: &Push, now_ms: u64) -> Vec<Entry<Caller>> {
+        let Push::Invalidate(leases) = notification else { return Vec::new() };
         if !matches!(leases[..], [lease @ Promise::Inode(ino)] if lease == Preflight::question(ino.namespace())) {
             return Vec::new();
         }
         let report = |files: &[Ino]| {
             let call = Extension::Relocate(Relocate::Preflight(Preflight::Writing(files.to_vec())));
-            Entry { extension: Some(Box::new(call)), ..Entry::own(Extension::CARRIER, now_ms) }
+            Entry { extension: Some(Box::new(call)), ..Entry::internal(Extension::CARRIER, now_ms) }
         };
         self.files().chunks(Preflight::MAX_INODES).map(report).collect()
     }

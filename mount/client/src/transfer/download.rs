@@ -26,19 +26,19 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
 /// How often the asking task looks for silence while anything is asked for.
-const LOOK: Duration = Duration::from_millis(250);
+const LOSS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Times that a chunk may come damaged, or be said to be missing, before its
 /// readers are told so.
-const DAMAGED_MAX: u32 = 3;
-const MISSING_MAX: u32 = 3;
+const MAX_DAMAGED: u32 = 3;
+const MAX_MISSING: u32 = 3;
 
 /// Chunks that are asked for with one record at least, where so many wait.
-const TOGETHER: usize = 12;
+const MIN_BATCH_CHUNKS: usize = 12;
 
 /// How long small content that nobody waits for gathers before it is asked for, and until there is how much of it.
-const GATHER: Duration = Duration::from_millis(2);
-const GATHERED: usize = 24;
+const LINGER: Duration = Duration::from_millis(2);
+const LINGER_BELOW_CHUNKS: usize = 24;
 
 /// Reads remembered for their answers' sake, at most; older ones' answers are passed over.
 const MAX_READS: usize = 4096;
@@ -50,7 +50,7 @@ pub struct Downloader {
     context: Arc<ClientContext>,
     bandwidth: Arc<Bandwidth>,
     downloads: Mutex<Downloads>,
-    asked: Notify,
+    wake: Notify,
     /// Of the consumer that receives this client's downloads.
     demand: watch::Sender<Arc<Demand>>,
 }
@@ -58,7 +58,7 @@ pub struct Downloader {
 #[derive(Default)]
 struct Downloads {
     /// Ordered, so that they are asked for again in an order.
-    chunks: BTreeMap<ChunkName, Ask>,
+    chunks: BTreeMap<ChunkName, WantedChunk>,
     /// Names to be asked for.
     queue: Queue,
     /// By number, what was asked for with one record.
@@ -66,7 +66,7 @@ struct Downloads {
     next_read: u64,
     partial: partial::PartialDownloads,
     /// Chunks asked for and not yet served.
-    under_way: usize,
+    in_flight: usize,
     window: Window,
     loss: LossDetector,
     throttle_ticks: u64,
@@ -79,16 +79,16 @@ struct Read {
     at: Instant,
 }
 
-struct Ask {
+struct WantedChunk {
     readers: Vec<oneshot::Sender<Result<Bytes, CallError>>>,
     /// The first who has waited for it.
     reader: Option<Reader>,
     /// When it was last asked for; `None` while it is queued.
-    asked: Option<Instant>,
+    requested_at: Option<Instant>,
     /// Of the last request.
     subscription: Option<Subscription>,
     /// How often it has been asked for.
-    times: u32,
+    attempts: u32,
     damaged: u32,
     missing: u32,
 }
@@ -110,7 +110,7 @@ impl Downloader {
             context,
             bandwidth,
             downloads: Mutex::default(),
-            asked: Notify::new(),
+            wake: Notify::new(),
             demand: watch::Sender::default(),
         }
     }
@@ -136,17 +136,17 @@ impl Downloader {
     }
 
     pub fn bytes_in_flight(&self) -> u64 {
-        lock(&self.downloads).under_way as u64 * SEALED_MAX_BYTES as u64
+        lock(&self.downloads).in_flight as u64 * SEALED_MAX_BYTES as u64
     }
 
     pub fn window_chunks(&self) -> usize {
-        lock(&self.downloads).window.room()
+        lock(&self.downloads).window.capacity()
     }
 
     /// Rises while downloads wait only for the bandwidth limit. An unanswered request stops it, so outages time out.
     pub fn throttle_ticks(&self) -> u64 {
         let mut downloads = lock(&self.downloads);
-        if downloads.under_way == 0 {
+        if downloads.in_flight == 0 {
             downloads.throttle_ticks = self.bandwidth.down.ticks();
         }
         downloads.throttle_ticks
@@ -155,22 +155,22 @@ impl Downloader {
     /// Downloads sealed content, for who waits for it or to have it ahead. What is asked for together leaves together.
     pub fn download(&self, names: &[ChunkName], reader: Option<Reader>) -> Vec<Download> {
         let mut downloads = lock(&self.downloads);
-        let started = names.iter().map(|name| downloads.want(name, reader)).collect();
-        let is_asked = downloads.queue.is_empty();
+        let started = names.iter().map(|name| downloads.add(name, reader)).collect();
+        let is_all_requested = downloads.queue.is_empty();
         drop(downloads);
-        if !is_asked {
-            self.asked.notify_one();
+        if !is_all_requested {
+            self.wake.notify_one();
         }
         started
     }
 
     /// Somebody waits for these now, as far as they are being downloaded.
-    pub fn hurry(&self, names: &[ChunkName], reader: Reader) {
+    pub fn prioritize(&self, names: &[ChunkName], reader: Reader) {
         let mut downloads = lock(&self.downloads);
-        let hurried = names.iter().filter(|name| downloads.hurry(name, reader)).count();
+        let hurried = names.iter().filter(|name| downloads.prioritize(name, reader)).count();
         drop(downloads);
         if hurried > 0 {
-            self.asked.notify_one();
+            self.wake.notify_one();
         }
     }
 
@@ -189,33 +189,33 @@ impl Downloader {
                         live.mark_changed();
                         continue;
                     }
-                    busy = self.ask_in_turn(&link, is_other_session) => busy,
+                    busy = self.send_throttled(&link, is_other_session) => busy,
                 },
                 None => false,
             };
-            let look = async {
+            let loss_check = async {
                 match busy {
-                    true => tokio::time::sleep(LOOK).await,
+                    true => tokio::time::sleep(LOSS_CHECK_INTERVAL).await,
                     false => std::future::pending().await,
                 }
             };
             tokio::select! {
                 biased;
-                () = self.asked.notified() => {}
+                () = self.wake.notified() => {}
                 changed = live.changed() => {
                     if changed.is_err() {
                         return;
                     }
                     live.mark_changed();
                 }
-                () = look => {}
+                () = loss_check => {}
             }
-            gather(&self.downloads, &self.asked).await;
+            linger(&self.downloads, &self.wake).await;
         }
     }
 
     /// A frame of kind `Served` that names this session.
-    pub fn served(&self, link: &Link, partition: u32, frame: &Frame) {
+    pub fn receive(&self, link: &Link, partition: u32, frame: &Frame) {
         let number = frame.header().number;
         let Some(read) = lock(&self.downloads).reads.get(&number).copied() else { return };
         let context =
@@ -223,7 +223,7 @@ impl Downloader {
         // Opening hashes the whole content, so it is done without the lock.
         let opened = match open::<Served>(&link.key, frame, &context) {
             Ok(opened) => opened,
-            Err(error) => return self.context.quarantined(&error),
+            Err(error) => return self.context.skip_invalid_record(&error),
         };
         let mut downloads = lock(&self.downloads);
         if let Some(waiter) = downloads.partial.take_waiter(number) {
@@ -241,9 +241,9 @@ impl Downloader {
         let (Served::Chunk(name) | Served::Missing(name)) = &opened.body;
         let now = Instant::now();
         tracing::debug!(took = ?(now - read.at), is_wanted = downloads.chunks.contains_key(name), "received content");
-        downloads.loss.came(now, read.at);
+        downloads.loss.note_arrival(now, read.at);
         if let Served::Chunk(_) = &opened.body {
-            downloads.came(now, read.at, frame.payload().len(), link.most_chunks());
+            downloads.note_arrival(now, read.at, frame.payload().len(), link.max_chunks_in_flight());
         }
         match opened.body {
             Served::Chunk(name) if opened.payload_hash == name.hash => {
@@ -253,75 +253,82 @@ impl Downloader {
                 downloads.finish(&name, Ok(frame.payload()));
             }
             Served::Chunk(name) => {
-                downloads.retry(&name, |ask| {
-                    ask.damaged += 1;
-                    (ask.damaged >= DAMAGED_MAX).then_some(CallError::Corrupt { chunk: name })
+                downloads.retry(&name, |wanted| {
+                    wanted.damaged += 1;
+                    (wanted.damaged >= MAX_DAMAGED).then_some(CallError::Corrupt { chunk: name })
                 });
             }
             Served::Missing(name) => {
-                downloads.retry(&name, |ask| {
-                    ask.missing += 1;
-                    (ask.missing >= MISSING_MAX).then_some(CallError::ChunkMissing { chunk: name })
+                downloads.retry(&name, |wanted| {
+                    wanted.missing += 1;
+                    (wanted.missing >= MAX_MISSING).then_some(CallError::ChunkMissing { chunk: name })
                 });
             }
         }
-        let is_room_wanted = !downloads.queue.is_empty();
+        let has_queued = !downloads.queue.is_empty();
         drop(downloads);
-        if is_room_wanted {
-            self.asked.notify_one();
+        if has_queued {
+            self.wake.notify_one();
         }
     }
 
-    async fn ask_in_turn(&self, link: &Link, is_other_session: bool) -> bool {
+    async fn send_throttled(&self, link: &Link, is_other_session: bool) -> bool {
         let subscription = self.subscribe().await;
         let _turn = self.bandwidth.down.turn().await;
-        self.ask(link, &subscription, is_other_session)
+        self.send_requests(link, &subscription, is_other_session)
     }
 
     /// Returns whether anything is still to come.
-    fn ask(&self, link: &Link, subscription: &Subscription, is_other_session: bool) -> bool {
+    fn send_requests(&self, link: &Link, subscription: &Subscription, is_other_session: bool) -> bool {
         let mut downloads = lock(&self.downloads);
         downloads.loss.observe_link(Instant::now(), self.context.config.log.link_status().slow_download_bytes);
-        let is_skipped = |ask: &Ask| ask.asked.and(ask.subscription.as_ref()).is_some_and(Subscription::is_cancelled);
+        let is_skipped = |wanted: &WantedChunk| {
+            wanted.requested_at.and(wanted.subscription.as_ref()).is_some_and(Subscription::is_cancelled)
+        };
         let were_skipped = downloads.chunks.values().any(is_skipped);
-        downloads.ask_again(is_other_session || were_skipped);
-        let room = downloads.window.room().min(link.most_chunks());
+        downloads.requeue_lost(is_other_session || were_skipped);
+        let capacity = downloads.window.capacity().min(link.max_chunks_in_flight());
         let throttle = &self.bandwidth.down;
         loop {
             let (mut chunks, mut are_repeated) = (Vec::new(), true);
             // Where many are queued, what comes makes room for some before more are asked for, or each would have a record.
-            let enough = if downloads.queue.is_waited_for() { 1 } else { TOGETHER };
-            let together = downloads.queue.len().min(enough).min(room.div_ceil(2));
-            while (!chunks.is_empty() || downloads.under_way + together <= room)
-                && downloads.under_way < room
+            let enough = if downloads.queue.is_waited_for() { 1 } else { MIN_BATCH_CHUNKS };
+            let batch = downloads.queue.len().min(enough).min(capacity.div_ceil(2));
+            while (!chunks.is_empty() || downloads.in_flight + batch <= capacity)
+                && downloads.in_flight < capacity
                 && chunks.len() < message::Download::MAX_CHUNKS
                 && throttle.is_open()
                 && let Some(name) = downloads.next_wanted()
             {
-                if let Some(ask) = downloads.chunks.get_mut(&name)
-                    && ask.asked.is_none()
+                if let Some(wanted) = downloads.chunks.get_mut(&name)
+                    && wanted.requested_at.is_none()
                 {
-                    ask.asked = Some(Instant::now());
-                    ask.subscription = Some(subscription.clone());
-                    if ask.times == 0 {
+                    wanted.requested_at = Some(Instant::now());
+                    wanted.subscription = Some(subscription.clone());
+                    if wanted.attempts == 0 {
                         throttle.charge(estimated_bytes(&name));
                     }
-                    are_repeated &= ask.times > 0;
-                    ask.times = ask.times.saturating_add(1);
-                    downloads.under_way += 1;
+                    are_repeated &= wanted.attempts > 0;
+                    wanted.attempts = wanted.attempts.saturating_add(1);
+                    downloads.in_flight += 1;
                     chunks.push(name);
                 }
             }
             if chunks.is_empty() {
                 if !throttle.is_open() && !downloads.queue.is_empty() {
-                    self.asked.notify_one();
+                    self.wake.notify_one();
                 }
                 return !downloads.chunks.is_empty();
             }
             if !are_repeated {
                 self.context.counters.reads.fetch_add(1, Ordering::Relaxed);
             }
-            tracing::debug!(chunks = chunks.len(), under_way = downloads.under_way, room, "requested content");
+            tracing::debug!(
+                chunks = chunks.len(),
+                under_way = downloads.in_flight,
+                room = capacity,
+                "requested content"
+            );
             downloads.send(&self.context, link, subscription, PartialDownload::whole(chunks));
         }
     }
@@ -332,34 +339,44 @@ fn estimated_bytes(name: &ChunkName) -> usize {
     if name.topic == Topic::Chunks { SEALED_MAX_BYTES } else { SMALL_CHUNK_BYTES }
 }
 
-/// Waits for more, up to [`GATHER`], while only a few small files are to be read ahead: they become known one by one.
-async fn gather(downloads: &Mutex<Downloads>, asked: &Notify) {
-    let until = Instant::now() + GATHER;
-    let is_little = || {
+/// Waits for more, up to [`LINGER`], while only a few small files are to be read ahead: they become known one by one.
+async fn linger(downloads: &Mutex<Downloads>, wake: &Notify) {
+    let until = Instant::now() + LINGER;
+    let is_small_batch = || {
         let queue = &lock(downloads).queue;
-        (1..GATHERED).contains(&queue.len()) && queue.is_small_and_ahead()
+        (1..LINGER_BELOW_CHUNKS).contains(&queue.len()) && queue.is_small_read_ahead()
     };
-    while is_little() && tokio::time::timeout_at(until, asked.notified()).await.is_ok() {}
+    while is_small_batch() && tokio::time::timeout_at(until, wake.notified()).await.is_ok() {}
 }
 
 impl Downloads {
-    fn want(&mut self, name: &ChunkName, reader: Option<Reader>) -> Download {
+    fn add(&mut self, name: &ChunkName, reader: Option<Reader>) -> Download {
         let (done, content) = oneshot::channel();
         let queue = &mut self.queue;
-        let ask = self.chunks.entry(*name).or_insert_with(|| {
+        let wanted = self.chunks.entry(*name).or_insert_with(|| {
             queue.push(*name, reader);
-            Ask { readers: Vec::new(), reader, asked: None, subscription: None, times: 0, damaged: 0, missing: 0 }
+            WantedChunk {
+                readers: Vec::new(),
+                reader,
+                requested_at: None,
+                subscription: None,
+                attempts: 0,
+                damaged: 0,
+                missing: 0,
+            }
         });
-        ask.readers.push(done);
+        wanted.readers.push(done);
         if let Some(reader) = reader {
-            self.hurry(name, reader);
+            self.prioritize(name, reader);
         }
         Download(content)
     }
 
     /// Takes the next chunk from the queue, and drops those whose readers have all given up.
     fn next_wanted(&mut self) -> Option<ChunkName> {
-        let is_abandoned = |ask: &Ask| ask.asked.is_none() && ask.readers.iter().all(oneshot::Sender::is_closed);
+        let is_abandoned = |wanted: &WantedChunk| {
+            wanted.requested_at.is_none() && wanted.readers.iter().all(oneshot::Sender::is_closed)
+        };
         loop {
             let name = self.queue.pop()?;
             if !self.chunks.get(&name).is_some_and(is_abandoned) {
@@ -370,10 +387,10 @@ impl Downloads {
     }
 
     /// Whether it was only to be had ahead until now.
-    fn hurry(&mut self, name: &ChunkName, reader: Reader) -> bool {
-        let Some(ask) = self.chunks.get_mut(name).filter(|ask| ask.reader.is_none()) else { return false };
-        ask.reader = Some(reader);
-        self.queue.hurry(*name, reader);
+    fn prioritize(&mut self, name: &ChunkName, reader: Reader) -> bool {
+        let Some(wanted) = self.chunks.get_mut(name).filter(|wanted| wanted.reader.is_none()) else { return false };
+        wanted.reader = Some(reader);
+        self.queue.prioritize(*name, reader);
         true
     }
 
@@ -407,29 +424,29 @@ impl Downloads {
     }
 
     /// Queues again what was asked for and is lost, as far as that can be told; or `all` of it.
-    fn ask_again(&mut self, all: bool) {
-        let asked = || self.chunks.iter().filter_map(|(name, ask)| Some((ask.asked?, *name)));
-        let Some((first, _)) = asked().min_by_key(|(asked, _)| *asked) else { return };
-        let is_silent = self.loss.probe(Instant::now(), first, self.window.takes(self.under_way + 1));
+    fn requeue_lost(&mut self, all: bool) {
+        let requested = || self.chunks.iter().filter_map(|(name, wanted)| Some((wanted.requested_at?, *name)));
+        let Some((first, _)) = requested().min_by_key(|(requested_at, _)| *requested_at) else { return };
+        let is_silent = self.loss.probe(Instant::now(), first, self.window.expected_duration(self.in_flight + 1));
         if !(all || is_silent || self.loss.is_overtaken(first)) {
             return;
         }
-        let mut asked: Vec<(Instant, ChunkName)> = asked().collect();
-        asked.sort_by_key(|(asked, _)| *asked);
+        let mut requested: Vec<(Instant, ChunkName)> = requested().collect();
+        requested.sort_by_key(|(requested_at, _)| *requested_at);
         let mut probes = if is_silent { PROBES } else { 0 };
-        tracing::debug!(under_way = self.under_way, all, is_silent, "requesting content again");
-        for (asked, name) in asked {
-            if !(all || probes > 0 || self.loss.is_overtaken(asked)) {
+        tracing::debug!(under_way = self.in_flight, all, is_silent, "requesting content again");
+        for (requested_at, name) in requested {
+            if !(all || probes > 0 || self.loss.is_overtaken(requested_at)) {
                 continue;
             }
-            let Some(ask) = self.chunks.get_mut(&name) else { continue };
-            ask.asked = None;
-            self.under_way -= 1;
-            ask.readers.retain(|reader| !reader.is_closed());
-            if ask.readers.is_empty() {
+            let Some(wanted) = self.chunks.get_mut(&name) else { continue };
+            wanted.requested_at = None;
+            self.in_flight -= 1;
+            wanted.readers.retain(|reader| !reader.is_closed());
+            if wanted.readers.is_empty() {
                 self.chunks.remove(&name);
             } else {
-                self.queue.push(name, ask.reader);
+                self.queue.push(name, wanted.reader);
                 probes = probes.saturating_sub(1);
             }
         }
@@ -437,28 +454,28 @@ impl Downloads {
 
     /// Tells the window of a chunk that is still counted as under way. A fetch brings many at once: with the last of these hardly
     /// any is, however many more are wanted.
-    fn came(&mut self, now: Instant, asked: Instant, bytes: usize, most: usize) {
-        self.window.came(now, asked, bytes, self.under_way + self.queue.len(), most);
+    fn note_arrival(&mut self, now: Instant, requested_at: Instant, bytes: usize, max_chunks: usize) {
+        self.window.note_arrival(now, requested_at, bytes, self.in_flight + self.queue.len(), max_chunks);
     }
 
     fn finish(&mut self, name: &ChunkName, content: Result<Bytes, CallError>) {
-        let Some(ask) = self.chunks.remove(name) else { return };
-        self.under_way -= usize::from(ask.asked.is_some());
-        for reader in ask.readers {
+        let Some(wanted) = self.chunks.remove(name) else { return };
+        self.in_flight -= usize::from(wanted.requested_at.is_some());
+        for reader in wanted.readers {
             // A reader that has given up does not look.
             let _ = reader.send(content.clone());
         }
     }
 
     /// The chunk did not come as it should: asks again, unless that is an error by now.
-    fn retry(&mut self, name: &ChunkName, verdict: impl FnOnce(&mut Ask) -> Option<CallError>) {
-        let Some(ask) = self.chunks.get_mut(name) else { return };
-        match verdict(ask) {
+    fn retry(&mut self, name: &ChunkName, verdict: impl FnOnce(&mut WantedChunk) -> Option<CallError>) {
+        let Some(wanted) = self.chunks.get_mut(name) else { return };
+        match verdict(wanted) {
             Some(error) => self.finish(name, Err(error)),
             None => {
-                if ask.asked.take().is_some() {
-                    self.under_way -= 1;
-                    self.queue.push(*name, ask.reader);
+                if wanted.requested_at.take().is_some() {
+                    self.in_flight -= 1;
+                    self.queue.push(*name, wanted.reader);
                 }
             }
         }

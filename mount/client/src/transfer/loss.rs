@@ -9,9 +9,9 @@ use tokio::time::Instant;
 
 /// Silence after which something is asked for again; and how much later something else must have been asked for that has
 /// come.
-const ASK_AGAIN: Duration = Duration::from_secs(2);
+const RETRY_AFTER: Duration = Duration::from_secs(2);
 /// The longest silence between two of these.
-const ASK_AGAIN_MAX: Duration = Duration::from_secs(30);
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(30);
 /// Chunks that are asked for again after a silence.
 pub(super) const PROBES: usize = 1;
 
@@ -29,29 +29,29 @@ pub(super) struct LossDetector {
 
 impl LossDetector {
     /// Something has come that was asked for then.
-    pub fn came(&mut self, now: Instant, asked: Instant) {
+    pub fn note_arrival(&mut self, now: Instant, requested_at: Instant) {
         (self.last, self.probes) = (Some(now), 0);
-        self.newest = self.newest.max(Some(asked));
+        self.newest = self.newest.max(Some(requested_at));
     }
 
     /// While bytes arrive over a slow link, a probe would only add a duplicate to its queue.
     pub fn observe_link(&mut self, now: Instant, slow_download_bytes: u64) {
         if std::mem::replace(&mut self.slow_download_bytes, slow_download_bytes) != slow_download_bytes {
-            self.link_busy_until = Some(now + ASK_AGAIN);
+            self.link_busy_until = Some(now + RETRY_AFTER);
         }
     }
 
     /// Whether what was asked for then is lost.
-    pub fn is_overtaken(&self, asked: Instant) -> bool {
-        self.newest.is_some_and(|newest| newest >= asked + ASK_AGAIN)
+    pub fn is_overtaken(&self, requested_at: Instant) -> bool {
+        self.newest.is_some_and(|newest| newest >= requested_at + RETRY_AFTER)
     }
 
     /// Whether to ask for a little again: nothing has come for longer than it should take, `expected` being what all takes
     /// that was asked for, `first` at the earliest. If so, that counts as done.
     pub fn probe(&mut self, now: Instant, first: Instant, expected: Duration) -> bool {
         let since = [Some(first), self.last, self.probed].into_iter().flatten().max().unwrap_or(first);
-        let expected = if self.link_busy_until > Some(now) { ASK_AGAIN_MAX } else { expected };
-        let silence = expected.max(ASK_AGAIN).saturating_mul(1 << self.probes.min(4)).min(ASK_AGAIN_MAX);
+        let expected = if self.link_busy_until > Some(now) { MAX_RETRY_AFTER } else { expected };
+        let silence = expected.max(RETRY_AFTER).saturating_mul(1 << self.probes.min(4)).min(MAX_RETRY_AFTER);
         let is_silent = now >= since + silence;
         if is_silent {
             (self.probed, self.probes) = (Some(now), self.probes + 1);
@@ -74,29 +74,29 @@ mod tests {
             loss.observe_link(now, second * 60_000);
             loss.probe(now, begun, NONE)
         });
-        assert_eq!(first_probe, Some(ASK_AGAIN_MAX.as_secs()));
+        assert_eq!(first_probe, Some(MAX_RETRY_AFTER.as_secs()));
     }
 
     #[test]
-    fn after_a_silence_a_little_is_asked_for_again_and_less_and_less_often() {
+    fn probes_after_a_silence_back_off() {
         let begun = Instant::now();
         let at = |ms: u64| begun + Duration::from_millis(ms);
         let mut loss = LossDetector::default();
         assert!(!loss.probe(at(1999), at(0), NONE) && loss.probe(at(2000), at(0), NONE));
         assert!(!loss.probe(at(5999), at(0), NONE) && loss.probe(at(6000), at(0), NONE));
-        loss.came(at(6700), at(0));
+        loss.note_arrival(at(6700), at(0));
         assert!(!loss.probe(at(8699), at(0), NONE) && loss.probe(at(8700), at(0), NONE), "as at first");
         // What is asked for later has its own time.
-        loss.came(at(9000), at(0));
+        loss.note_arrival(at(9000), at(0));
         assert!(!loss.probe(at(61_999), at(60_000), NONE) && loss.probe(at(62_000), at(60_000), NONE));
     }
 
     #[test]
-    fn a_link_that_is_known_to_be_slow_has_its_time() {
+    fn a_slow_link_delays_the_probe() {
         let begun = Instant::now();
         let at = |secs: u64| begun + Duration::from_secs(secs);
         let mut loss = LossDetector::default();
-        loss.came(at(4), at(0));
+        loss.note_arrival(at(4), at(0));
         let expected = Duration::from_secs(13);
         assert!(!loss.probe(at(16), at(0), expected) && loss.probe(at(17), at(0), expected));
         assert!(!loss.probe(at(42), at(0), expected) && loss.probe(at(43), at(0), expected));
@@ -104,14 +104,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_asked_for_much_earlier_than_what_has_come_is_lost() {
+    fn a_chunk_is_lost_once_a_much_later_request_is_served() {
         let begun = Instant::now();
         let at = |ms: u64| begun + Duration::from_millis(ms);
         let mut loss = LossDetector::default();
         assert!(!loss.is_overtaken(at(0)));
-        loss.came(at(3400), at(1900));
+        loss.note_arrival(at(3400), at(1900));
         assert!(!loss.is_overtaken(at(0)));
-        loss.came(at(5000), at(2000));
+        loss.note_arrival(at(5000), at(2000));
         assert!(loss.is_overtaken(at(0)) && !loss.is_overtaken(at(1)));
     }
 }

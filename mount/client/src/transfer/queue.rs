@@ -15,41 +15,41 @@ pub type Reader = u64;
 #[derive(Default)]
 pub(super) struct Queue {
     waited: Turns<Reader, ChunkName>,
-    ahead: VecDeque<ChunkName>,
+    read_ahead: VecDeque<ChunkName>,
 }
 
 impl Queue {
     pub fn push(&mut self, name: ChunkName, reader: Option<Reader>) {
         match reader {
             Some(reader) => self.waited.push(reader, name),
-            None => self.ahead.push_back(name),
+            None => self.read_ahead.push_back(name),
         }
     }
 
     /// Somebody waits for what may stand here as something to be read ahead.
-    pub fn hurry(&mut self, name: ChunkName, reader: Reader) {
-        let before = self.ahead.len();
-        self.ahead.retain(|queued| *queued != name);
-        if self.ahead.len() < before {
+    pub fn prioritize(&mut self, name: ChunkName, reader: Reader) {
+        let before = self.read_ahead.len();
+        self.read_ahead.retain(|queued| *queued != name);
+        if self.read_ahead.len() < before {
             self.push(name, Some(reader));
         }
     }
 
     pub fn pop(&mut self) -> Option<ChunkName> {
-        self.waited.pop().or_else(|| self.ahead.pop_front())
+        self.waited.pop().or_else(|| self.read_ahead.pop_front())
     }
 
     pub fn len(&self) -> usize {
-        self.ahead.len() + self.waited.len()
+        self.read_ahead.len() + self.waited.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.ahead.is_empty() && self.waited.is_empty()
+        self.read_ahead.is_empty() && self.waited.is_empty()
     }
 
     /// Whether all of it is read ahead, and was small enough to travel in requests.
-    pub fn is_small_and_ahead(&self) -> bool {
-        !self.is_waited_for() && self.ahead.iter().all(|name| name.topic == Topic::Requests)
+    pub fn is_small_read_ahead(&self) -> bool {
+        !self.is_waited_for() && self.read_ahead.iter().all(|name| name.topic == Topic::Requests)
     }
 
     /// Whether somebody waits for what is next.
@@ -68,15 +68,15 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_goes_first_and_those_who_wait_take_turns() {
+    fn readers_precede_read_ahead_and_take_turns() {
         let mut queue = Queue::default();
         (0..4).for_each(|offset| queue.push(name(offset), None));
         (10..13).for_each(|offset| queue.push(name(offset), Some(1)));
         queue.push(name(20), Some(2));
-        queue.hurry(name(2), 2);
+        queue.prioritize(name(2), 2);
         // That is waited for already, or is on its way.
-        queue.hurry(name(11), 2);
-        queue.hurry(name(99), 2);
+        queue.prioritize(name(11), 2);
+        queue.prioritize(name(99), 2);
         assert_eq!((queue.len(), queue.is_waited_for()), (8, true));
         let order: Vec<u64> = std::iter::from_fn(|| queue.pop()).map(|name| name.offset).collect();
         assert_eq!(order, [10, 20, 11, 2, 12, 0, 1, 3]);

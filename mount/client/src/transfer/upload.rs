@@ -6,7 +6,7 @@
 use super::window::Window;
 use crate::auth::{Link, SealedContent};
 use crate::context::{ClientContext, lock};
-use crate::core::content::quotes;
+use crate::core::content::referenced_chunks;
 use crate::journal::Journal;
 use crate::types::CallError;
 use bytes::Bytes;
@@ -21,16 +21,16 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// Uploaded content that no answered request quotes within this time no longer counts as under way.
-const QUOTED_WITHIN: Duration = Duration::from_secs(120);
+const REFERENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long an upload waits for room while what is under way stays within twice
 /// the window, and at all: requests that would quote it may be waiting for this very
 /// chunk, since a file's are sent in order.
-const ROOM_WAIT: Duration = Duration::from_millis(250);
-const ROOM_WAIT_MAX: Duration = Duration::from_secs(5);
+const SPACE_WAIT: Duration = Duration::from_millis(250);
+const MAX_SPACE_WAIT: Duration = Duration::from_secs(5);
 
 /// Between uploads of a chunk whose append failed.
-const UPLOAD_AGAIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Chunks that are uploaded side by side, at most; with what is being sealed this is 16 MiB of memory.
 pub const UPLOADS_MOST: usize = 16;
@@ -42,8 +42,8 @@ pub struct Uploader {
     /// Keeps new uploads in order while they wait for a checkpoint or a replay.
     admission: tokio::sync::Mutex<()>,
     /// Held by the upload that is next to get room.
-    turn: tokio::sync::Mutex<()>,
-    room: Notify,
+    reserving: tokio::sync::Mutex<()>,
+    space_freed: Notify,
 }
 
 #[derive(Default)]
@@ -53,10 +53,10 @@ struct Uploads {
     appending: usize,
     window: Window,
     /// Uploaded and not on a server's disk. Bounded by the writers' buffers and by the limit on retained changes.
-    unquoted: HashMap<ChunkName, Unquoted>,
+    uploaded: HashMap<ChunkName, Uploaded>,
 }
 
-struct Unquoted {
+struct Uploaded {
     /// Counted as under way.
     bytes: u64,
     since: Instant,
@@ -66,8 +66,8 @@ struct Unquoted {
 
 impl Uploader {
     pub fn new(context: Arc<ClientContext>, journal: Option<Arc<Journal>>) -> Uploader {
-        let (uploads, admission, turn, room) = Default::default();
-        Uploader { context, journal, uploads, admission, turn, room }
+        let (uploads, admission, reserving, space_freed) = Default::default();
+        Uploader { context, journal, uploads, admission, reserving, space_freed }
     }
 
     /// Uploads a chunk once `copy_space` resolves. Uploads wait for it one at a time, in order.
@@ -84,9 +84,9 @@ impl Uploader {
         let name = self.append(reserved, content.sealed.clone(), content.hash).await?;
         if let Some(journal) = &self.journal
             && journal.keep(&name, &content.sealed)
-            && let Some(unquoted) = lock(&self.uploads).unquoted.get_mut(&name)
+            && let Some(uploaded) = lock(&self.uploads).uploaded.get_mut(&name)
         {
-            unquoted.sealed = None;
+            uploaded.sealed = None;
         }
         Ok(name)
     }
@@ -103,39 +103,39 @@ impl Uploader {
 
     /// So many chunks had better be uploaded side by side, from what the last ones took.
     pub fn uploads_at_once(&self) -> usize {
-        lock(&self.uploads).window.room().min(UPLOADS_MOST)
+        lock(&self.uploads).window.capacity().min(UPLOADS_MOST)
     }
 
     pub fn uploads_wait(&self) -> bool {
-        self.turn.try_lock().is_err()
+        self.reserving.try_lock().is_err()
     }
 
     /// A write was acknowledged: its chunks leave the window, and their copies stay.
     pub fn acknowledged(&self, op: &Op) {
-        for name in quotes(op) {
+        for name in referenced_chunks(op) {
             let mut uploads = lock(&self.uploads);
-            let bytes = uploads.unquoted.get_mut(&name).map_or(0, |upload| std::mem::take(&mut upload.bytes));
+            let bytes = uploads.uploaded.get_mut(&name).map_or(0, |upload| std::mem::take(&mut upload.bytes));
             uploads.bytes -= bytes;
-            self.room.notify_waiters();
+            self.space_freed.notify_waiters();
         }
     }
 
     /// Frees the window for a replay, which the writes that fill it have to wait for.
     pub fn reset_window(&self) {
         let mut uploads = lock(&self.uploads);
-        let bytes: u64 = uploads.unquoted.values_mut().map(|upload| std::mem::take(&mut upload.bytes)).sum();
+        let bytes: u64 = uploads.uploaded.values_mut().map(|upload| std::mem::take(&mut upload.bytes)).sum();
         uploads.bytes -= bytes;
-        self.room.notify_waiters();
+        self.space_freed.notify_waiters();
     }
 
     /// The content of an uploaded chunk, unless the journal has it.
     pub fn copy_of(&self, name: &ChunkName) -> Option<Bytes> {
-        lock(&self.uploads).unquoted.get(name)?.sealed.clone()
+        lock(&self.uploads).uploaded.get(name)?.sealed.clone()
     }
 
     /// A request will not be sent again: drops the chunks that it references.
-    pub fn quoted(&self, op: &Op) {
-        let names = quotes(op);
+    pub fn release_chunks(&self, op: &Op) {
+        let names = referenced_chunks(op);
         if names.is_empty() {
             return;
         }
@@ -145,41 +145,41 @@ impl Uploader {
             uploads.remove(name);
         }
         if uploads.bytes < before {
-            self.room.notify_waiters();
+            self.space_freed.notify_waiters();
         }
     }
 
     /// Content that nobody has quoted, which is to be uploaded again.
-    pub fn take_back(&self, name: &ChunkName) -> Option<Bytes> {
-        let unquoted = lock(&self.uploads).remove(name)?;
-        self.room.notify_waiters();
-        unquoted.sealed
+    pub fn take_copy(&self, name: &ChunkName) -> Option<Bytes> {
+        let uploaded = lock(&self.uploads).remove(name)?;
+        self.space_freed.notify_waiters();
+        uploaded.sealed
     }
 
     /// Waits until `bytes` more fit; a chunk alone always does.
     /// Whoever asks first gets it first: a caller that quotes its chunks in order
     /// would else wait for room that only its own later chunks hold.
     async fn reserve(&self, bytes: u64) -> Result<Reserved<'_>, CallError> {
-        let _turn = self.turn.lock().await;
+        let _reserving = self.reserving.lock().await;
         let since = Instant::now();
         loop {
             // Registered before looking, so that room made meanwhile is not missed.
-            let mut room = std::pin::pin!(self.room.notified());
-            room.as_mut().enable();
+            let mut space_freed = std::pin::pin!(self.space_freed.notified());
+            space_freed.as_mut().enable();
             let window = self.live().await?.window_bytes;
             {
                 let mut uploads = lock(&self.uploads);
                 let waited = since.elapsed();
                 if uploads.bytes + bytes > window {
-                    uploads.count_only_fresh();
+                    uploads.expire_unreferenced();
                 }
-                let limit = if waited < ROOM_WAIT { window } else { window.saturating_mul(2) };
-                if uploads.bytes == 0 || uploads.bytes + bytes <= limit || waited >= ROOM_WAIT_MAX {
+                let limit = if waited < SPACE_WAIT { window } else { window.saturating_mul(2) };
+                if uploads.bytes == 0 || uploads.bytes + bytes <= limit || waited >= MAX_SPACE_WAIT {
                     uploads.bytes += bytes;
                     return Ok(Reserved { uploader: self, bytes });
                 }
             }
-            let _ = tokio::time::timeout(ROOM_WAIT, room).await;
+            let _ = tokio::time::timeout(SPACE_WAIT, space_freed).await;
         }
     }
 
@@ -198,7 +198,7 @@ impl Uploader {
             let appending = Appending::begin(self);
             match self.context.config.log.append(Topic::Chunks, link.partition, record).await {
                 Ok(offset) => {
-                    appending.came(sealed.len());
+                    appending.note_arrival(sealed.len());
                     let name = ChunkName {
                         topic: Topic::Chunks,
                         epoch: link.epoch,
@@ -209,8 +209,8 @@ impl Uploader {
                         hash,
                     };
                     let bytes = std::mem::take(&mut reserved.bytes);
-                    let unquoted = Unquoted { bytes, since: Instant::now(), sealed: Some(sealed) };
-                    lock(&self.uploads).unquoted.insert(name, unquoted);
+                    let uploaded = Uploaded { bytes, since: Instant::now(), sealed: Some(sealed) };
+                    lock(&self.uploads).uploaded.insert(name, uploaded);
                     self.context.counters.uploaded.fetch_add(1, Ordering::Relaxed);
                     return Ok(name);
                 }
@@ -220,7 +220,7 @@ impl Uploader {
                     error @ (LogError::NotAppended { .. } | LogError::Unreachable { .. } | LogError::NoTopic { .. }),
                 ) => {
                     self.context.log_error(&error);
-                    tokio::time::sleep(UPLOAD_AGAIN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 Err(error) => return Err(CallError::Log(error)),
             }
@@ -234,16 +234,16 @@ impl Uploader {
 }
 
 impl Uploads {
-    fn remove(&mut self, name: &ChunkName) -> Option<Unquoted> {
-        let unquoted = self.unquoted.remove(name)?;
-        self.bytes -= unquoted.bytes;
-        Some(unquoted)
+    fn remove(&mut self, name: &ChunkName) -> Option<Uploaded> {
+        let uploaded = self.uploaded.remove(name)?;
+        self.bytes -= uploaded.bytes;
+        Some(uploaded)
     }
 
-    fn count_only_fresh(&mut self) {
-        for unquoted in self.unquoted.values_mut() {
-            if unquoted.since.elapsed() >= QUOTED_WITHIN {
-                self.bytes -= std::mem::take(&mut unquoted.bytes);
+    fn expire_unreferenced(&mut self) {
+        for uploaded in self.uploaded.values_mut() {
+            if uploaded.since.elapsed() >= REFERENCE_TIMEOUT {
+                self.bytes -= std::mem::take(&mut uploaded.bytes);
             }
         }
     }
@@ -259,7 +259,7 @@ impl Drop for Reserved<'_> {
     fn drop(&mut self) {
         if self.bytes > 0 {
             lock(&self.uploader.uploads).bytes -= self.bytes;
-            self.uploader.room.notify_waiters();
+            self.uploader.space_freed.notify_waiters();
         }
     }
 }
@@ -273,10 +273,10 @@ impl Appending<'_> {
         Appending(uploader, Instant::now())
     }
 
-    fn came(self, bytes: usize) {
+    fn note_arrival(self, bytes: usize) {
         let mut uploads = lock(&self.0.uploads);
-        let under_way = uploads.appending;
-        uploads.window.came(Instant::now(), self.1, bytes, under_way, UPLOADS_MOST);
+        let in_flight = uploads.appending;
+        uploads.window.note_arrival(Instant::now(), self.1, bytes, in_flight, UPLOADS_MOST);
     }
 }
 

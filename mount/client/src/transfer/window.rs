@@ -8,66 +8,74 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long what comes may have stood in queues.
-const QUEUED: Duration = Duration::from_millis(300);
+const TARGET_QUEUE_DELAY: Duration = Duration::from_millis(300);
 /// Chunks under way at least, so that the way is not empty while one is asked for; and to begin with, since a slow way would
 /// need minutes for more.
-const LEAST: f64 = 2.0;
+const MIN_CHUNKS: f64 = 2.0;
 /// Chunks that are under way at once where the first one has shown that there is room for them.
-const AT_ONCE: f64 = 32.0;
+const MAX_FAST_START_CHUNKS: f64 = 32.0;
 /// What shows that: content of less takes no time even on a slow way, in bytes.
-const SHOWS_BYTES: usize = proto::chunk::CHUNK_BYTES / 2;
+const MIN_SAMPLE_BYTES: usize = proto::chunk::CHUNK_BYTES / 2;
 /// It becomes smaller by no more than this at once.
-const SHRINK_MAX: f64 = 0.25;
+const MIN_SHRINK_FACTOR: f64 = 0.25;
 
 /// In chunks.
 #[derive(Debug)]
 pub(super) struct Window {
-    room: f64,
+    capacity: f64,
     /// The least time that a chunk has taken.
-    way: Duration,
+    latency: Duration,
     /// When it was made smaller: what had been asked for before has no say in that again.
-    shrunk: Option<Instant>,
+    shrunk_at: Option<Instant>,
 }
 
 impl Default for Window {
     fn default() -> Window {
-        Window { room: LEAST, way: Duration::MAX, shrunk: None }
+        Window { capacity: MIN_CHUNKS, latency: Duration::MAX, shrunk_at: None }
     }
 }
 
 impl Window {
     /// Chunks that may be under way.
-    pub fn room(&self) -> usize {
-        self.room as usize
+    pub fn capacity(&self) -> usize {
+        self.capacity as usize
     }
 
     /// What so many chunks take on this way, at most: each as long as the quickest. Nothing, as long as none has come.
-    pub fn takes(&self, chunks: usize) -> Duration {
-        match self.way {
+    pub fn expected_duration(&self, chunks: usize) -> Duration {
+        match self.latency {
             Duration::MAX => Duration::ZERO,
-            way => way.saturating_mul(chunks as u32),
+            latency => latency.saturating_mul(chunks as u32),
         }
     }
 
-    /// A chunk of so many bytes has come that was asked for then; `wanted` were, it included, and `most` may be under way at all.
-    pub fn came(&mut self, now: Instant, asked: Instant, bytes: usize, wanted: usize, most: usize) {
-        let took = now.duration_since(asked);
-        if bytes >= SHOWS_BYTES {
-            self.room = self.room.max((QUEUED.as_secs_f64() / took.as_secs_f64()).min(AT_ONCE));
+    /// A chunk of so many bytes has come that was asked for then; `wanted` were, it included, and `max_chunks` may be under way at all.
+    pub fn note_arrival(
+        &mut self,
+        now: Instant,
+        requested_at: Instant,
+        bytes: usize,
+        wanted: usize,
+        max_chunks: usize,
+    ) {
+        let took = now.duration_since(requested_at);
+        if bytes >= MIN_SAMPLE_BYTES {
+            self.capacity =
+                self.capacity.max((TARGET_QUEUE_DELAY.as_secs_f64() / took.as_secs_f64()).min(MAX_FAST_START_CHUNKS));
         }
-        self.way = self.way.min(took);
-        let queued = (took - self.way).as_secs_f64() / QUEUED.as_secs_f64();
+        self.latency = self.latency.min(took);
+        let queued = (took - self.latency).as_secs_f64() / TARGET_QUEUE_DELAY.as_secs_f64();
         if queued <= 1.0 {
             // What was not filled has shown nothing.
-            if wanted + 1 >= self.room() {
-                self.room += 1.0 - queued;
+            if wanted + 1 >= self.capacity() {
+                self.capacity += 1.0 - queued;
             }
-        } else if self.shrunk.is_none_or(|shrunk| asked >= shrunk) {
-            let fits = (self.way + QUEUED).as_secs_f64() / took.as_secs_f64();
-            self.room *= fits.max(SHRINK_MAX);
-            self.shrunk = Some(now);
+        } else if self.shrunk_at.is_none_or(|shrunk_at| requested_at >= shrunk_at) {
+            let fits = (self.latency + TARGET_QUEUE_DELAY).as_secs_f64() / took.as_secs_f64();
+            self.capacity *= fits.max(MIN_SHRINK_FACTOR);
+            self.shrunk_at = Some(now);
         }
-        self.room = self.room.clamp(LEAST, (most as f64).max(LEAST));
+        self.capacity = self.capacity.clamp(MIN_CHUNKS, (max_chunks as f64).max(MIN_CHUNKS));
     }
 }
 
@@ -76,49 +84,57 @@ mod tests {
     use super::*;
     use std::collections::VecDeque;
 
-    /// Downloads over a way that takes so long and lets one chunk pass each `each`. Gives the rooms after each tenth of
+    /// Downloads over a way that takes so long and lets one chunk pass each `per_chunk`. Gives the rooms after each tenth of
     /// `chunks`, the longest time that one of the last tenth took, and how much of the time nothing passed.
-    fn download(window: &mut Window, way: Duration, each: Duration, chunks: u32) -> (Vec<usize>, Duration, Duration) {
+    fn download(
+        window: &mut Window,
+        latency: Duration,
+        per_chunk: Duration,
+        chunks: u32,
+    ) -> (Vec<usize>, Duration, Duration) {
         let begin = Instant::now();
         let (mut now, mut free, mut idle) = (begin, begin, Duration::ZERO);
-        let mut under_way = VecDeque::new();
-        let (mut rooms, mut longest) = (Vec::new(), Duration::ZERO);
+        let mut in_flight = VecDeque::new();
+        let (mut capacities, mut longest) = (Vec::new(), Duration::ZERO);
         for number in 0..chunks {
-            while under_way.len() < window.room() {
-                let passes = (now + way).max(free);
+            while in_flight.len() < window.capacity() {
+                let passes = (now + latency).max(free);
                 idle += passes.duration_since(free);
-                free = passes + each;
-                under_way.push_back((now, free));
+                free = passes + per_chunk;
+                in_flight.push_back((now, free));
             }
-            let (asked, comes) = under_way.pop_front().expect("something is under way");
-            now = comes;
-            window.came(now, asked, SHOWS_BYTES, under_way.len() + 1, 64);
+            let (requested_at, arrives_at) = in_flight.pop_front().expect("something is under way");
+            now = arrives_at;
+            window.note_arrival(now, requested_at, MIN_SAMPLE_BYTES, in_flight.len() + 1, 64);
             if number % (chunks / 10) == 0 {
-                rooms.push(window.room());
+                capacities.push(window.capacity());
             }
             if number > chunks / 10 * 9 {
-                longest = longest.max(comes - asked);
+                longest = longest.max(arrives_at - requested_at);
             }
         }
-        (rooms, longest, idle)
+        (capacities, longest, idle)
     }
 
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn a_fast_way_is_filled_at_once() {
-        let (rooms, ..) = download(&mut Window::default(), 20 * MS, MS, 1000);
-        assert!(rooms[1] == 64, "{rooms:?}");
+    fn a_fast_link_is_filled_at_once() {
+        let (capacities, ..) = download(&mut Window::default(), 20 * MS, MS, 1000);
+        assert!(capacities[1] == 64, "{capacities:?}");
         // Nor does it take long where the way is long: 400 ms are 40 chunks, to which it comes from 2 within five of them.
-        let (rooms, _, idle) = download(&mut Window::default(), 400 * MS, 10 * MS, 1000);
-        assert!(rooms[1] >= 40 && idle < 2000 * MS, "{rooms:?} {idle:?}");
+        let (capacities, _, idle) = download(&mut Window::default(), 400 * MS, 10 * MS, 1000);
+        assert!(capacities[1] >= 40 && idle < 2000 * MS, "{capacities:?} {idle:?}");
     }
 
     #[test]
-    fn a_slow_way_has_a_short_queue_and_is_never_idle() {
+    fn a_slow_link_has_a_short_queue_and_is_never_idle() {
         // 10 Mbit/s: a chunk takes 420 ms.
-        let (rooms, longest, idle) = download(&mut Window::default(), 20 * MS, 420 * MS, 100);
-        assert!(rooms[2..].iter().all(|room| *room <= 3) && longest <= 1400 * MS, "{rooms:?} {longest:?}");
+        let (capacities, longest, idle) = download(&mut Window::default(), 20 * MS, 420 * MS, 100);
+        assert!(
+            capacities[2..].iter().all(|capacity| *capacity <= 3) && longest <= 1400 * MS,
+            "{capacities:?} {longest:?}"
+        );
         assert!(idle <= 100 * MS, "{idle:?}");
         // 100 Mbit/s.
         let (_, longest, idle) = download(&mut Window::default(), 20 * MS, 42 * MS, 1000);
@@ -126,21 +142,21 @@ mod tests {
     }
 
     #[test]
-    fn a_way_that_becomes_slow_and_fast_again_is_followed() {
+    fn the_window_follows_changes_of_link_speed() {
         let mut window = Window::default();
         download(&mut window, 20 * MS, MS, 1000);
         let (_, longest, _) = download(&mut window, 20 * MS, 100 * MS, 200);
         assert!(longest <= 800 * MS, "{longest:?}");
-        let (rooms, ..) = download(&mut window, 20 * MS, MS, 1000);
-        assert!(rooms[2] == 64, "{rooms:?}");
+        let (capacities, ..) = download(&mut window, 20 * MS, MS, 1000);
+        assert!(capacities[2] == 64, "{capacities:?}");
     }
 
     #[test]
-    fn what_is_not_filled_does_not_grow() {
+    fn an_underused_window_does_not_grow() {
         let (mut window, now) = (Window::default(), Instant::now());
         for _ in 0..100 {
-            window.came(now + MS, now, 4096, 0, 64);
+            window.note_arrival(now + MS, now, 4096, 0, 64);
         }
-        assert_eq!(window.room(), LEAST as usize);
+        assert_eq!(window.capacity(), MIN_CHUNKS as usize);
     }
 }

@@ -1,6 +1,6 @@
 //! The conditions of a request, and its reply.
 
-use crate::leases::{AsOf, Continued, Grant};
+use crate::leases::{Grant, LeaseGeneration, RenewedGrant};
 use bytes::Bytes;
 use proto::message::{Outcome, Promise};
 use proto::{Position, SessionId, Time};
@@ -10,31 +10,31 @@ pub const MAX_WAITING: usize = 65_536;
 
 /// By what a mount answers for something itself.
 #[derive(Clone, Debug)]
-pub struct Own {
+pub struct UsedDelegations {
     /// When it was looked what is delegated.
-    pub as_of: AsOf,
+    pub as_of: LeaseGeneration,
     /// All that is delegated and that the change has to do with.
     pub under: Vec<Promise>,
 }
 
 /// On what terms a request is sent.
 #[derive(Clone, Debug)]
-pub struct Terms {
+pub struct RequestOptions {
     /// When what it asks for was done.
     pub time: Time,
     /// It must not be applied in any other session than this one: it then ends with
     /// [`crate::CallError::SessionLost`], and what the journal holds of it is set aside.
     pub only_in: Option<SessionId>,
-    /// Whoever asked is answered at once, since all that it touches was delegated then ([`crate::Promises::is_delegated`]). Where
+    /// Whoever asked is answered at once, since all that it touches was delegated then ([`crate::Leases::is_delegated`]). Where
     /// something has been taken back since, or an earlier change may keep it waiting, it is a request like any other: see [`crate::Submitted::may_answer`].
-    pub local: Option<Own>,
+    pub local: Option<UsedDelegations>,
     /// For what was done a while ago: what the mount knew then.
-    pub known: Option<Known>,
+    pub known: Option<SessionPosition>,
 }
 
 /// What a mount knows at a moment. What is done then and sent in another session must not undo what others have done since.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Known {
+pub struct SessionPosition {
     /// The session that lives.
     pub session: Option<SessionId>,
     /// The highest position heard of.
@@ -58,5 +58,5 @@ pub struct Reply {
     /// What may be cached from this answer, and under which grants.
     pub granted: Vec<(Promise, Grant)>,
     /// For a change: promises that went on through it.
-    pub continued: Vec<Continued>,
+    pub continued: Vec<RenewedGrant>,
 }

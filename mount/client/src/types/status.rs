@@ -32,7 +32,7 @@ pub struct ClientStatus {
     pub open_inodes: usize,
     pub journal: Option<JournalStatus>,
     /// What last went wrong with the log or the session.
-    pub last_trouble: Option<Trouble>,
+    pub last_trouble: Option<LastFault>,
     pub counters: Counters,
 }
 
@@ -49,7 +49,7 @@ pub struct JournalStatus {
 
 /// The latest fault of the log or the session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Trouble {
+pub struct LastFault {
     pub what: String,
     /// How long ago it was last met.
     pub ago_ms: u64,
@@ -79,7 +79,7 @@ pub struct Counters {
 
 /// A change that the server has not answered for.
 #[derive(Clone, Debug)]
-pub struct Unanswered {
+pub struct PendingChange {
     pub op: Op,
     /// The journal has it, for the next mount to send.
     pub is_kept: bool,

@@ -16,7 +16,7 @@ pub type Interrupt = Arc<dyn Fn() -> Pin<Box<dyn Future<Output = ()> + Send>> + 
 /// One caller's patience, over all the waits of one operation. It is for silence: while what is waited for, or what goes
 /// before it, comes or goes, however slowly, the time begins anew.
 #[derive(Default)]
-pub struct Patience {
+pub struct WaitLimit {
     started: Option<Instant>,
     /// So long after that the time began anew, in milliseconds.
     renewed_ms: AtomicU64,
@@ -24,57 +24,57 @@ pub struct Patience {
     pub timeout: Option<Duration>,
     pub interrupted: Option<Interrupt>,
     /// Where it is true the server does not let this client in any more, and nothing is worth waiting for.
-    shut_out: Option<Arc<watch::Sender<bool>>>,
+    login_refused: Option<Arc<watch::Sender<bool>>>,
 }
 
 /// How often in each timeout a wait looks whether anything has moved.
-const LOOKS: u32 = 8;
+const PROGRESS_CHECKS: u32 = 8;
 
-impl Clone for Patience {
-    fn clone(&self) -> Patience {
-        Patience {
+impl Clone for WaitLimit {
+    fn clone(&self) -> WaitLimit {
+        WaitLimit {
             started: self.started,
             renewed_ms: AtomicU64::new(self.renewed_ms.load(Ordering::Relaxed)),
             timeout: self.timeout,
             interrupted: self.interrupted.clone(),
-            shut_out: self.shut_out.clone(),
+            login_refused: self.login_refused.clone(),
         }
     }
 }
 
-impl Patience {
+impl WaitLimit {
     /// Waits until `timeout` from now, in all waits together.
-    pub fn within(timeout: Duration) -> Patience {
-        Patience { started: Some(Instant::now()), timeout: Some(timeout), ..Patience::default() }
+    pub fn within(timeout: Duration) -> WaitLimit {
+        WaitLimit { started: Some(Instant::now()), timeout: Some(timeout), ..WaitLimit::default() }
     }
 
-    pub fn for_ever() -> Patience {
-        Patience::default()
+    pub fn for_ever() -> WaitLimit {
+        WaitLimit::default()
     }
 
     /// The same, ended early when `interrupt`'s future resolves.
-    pub fn or(self, interrupt: Interrupt) -> Patience {
-        Patience { interrupted: Some(interrupt), ..self }
+    pub fn or(self, interrupt: Interrupt) -> WaitLimit {
+        WaitLimit { interrupted: Some(interrupt), ..self }
     }
 
     /// The same, ended early while this is true: the server does not let the client in.
-    pub fn unless(self, shut_out: Arc<watch::Sender<bool>>) -> Patience {
-        Patience { shut_out: Some(shut_out), ..self }
+    pub fn unless(self, login_refused: Arc<watch::Sender<bool>>) -> WaitLimit {
+        WaitLimit { login_refused: Some(login_refused), ..self }
     }
 
     /// The same, but waiting until `timeout` from now.
-    pub fn at_most(self, timeout: Duration) -> Patience {
-        Patience { interrupted: self.interrupted, shut_out: self.shut_out, ..Patience::within(timeout) }
+    pub fn at_most(self, timeout: Duration) -> WaitLimit {
+        WaitLimit { interrupted: self.interrupted, login_refused: self.login_refused, ..WaitLimit::within(timeout) }
     }
 
     /// The same, but waiting `timeout` from now where it would wait for ever.
-    pub fn bounded(self, timeout: Duration) -> Patience {
+    pub fn bounded(self, timeout: Duration) -> WaitLimit {
         if self.timeout.is_some() { self } else { self.at_most(timeout) }
     }
 
     /// The same, ended by an interrupt only.
-    pub fn without_timeout(self) -> Patience {
-        Patience { interrupted: self.interrupted, shut_out: self.shut_out, ..Patience::for_ever() }
+    pub fn without_timeout(self) -> WaitLimit {
+        WaitLimit { interrupted: self.interrupted, login_refused: self.login_refused, ..WaitLimit::for_ever() }
     }
 
     /// Waits for `work`, but no longer than this caller would.
@@ -83,23 +83,27 @@ impl Patience {
         self.wait_while(work, || 0).await
     }
 
-    /// Waits for `work`, which is done by moving content: as long as `moved` rises at least once in each timeout, from now
+    /// Waits for `work`, which is done by moving content: as long as `progress` rises at least once in each timeout, from now
     /// on. When it is done the time for what else the operation waits for begins anew.
     pub async fn wait_for_content<T>(
         &self,
         work: impl Future<Output = T>,
-        moved: impl Fn() -> u64,
+        progress: impl Fn() -> u64,
     ) -> Result<T, CallError> {
         self.renew();
-        let done = self.wait_while(work, moved).await;
+        let done = self.wait_while(work, progress).await;
         if done.is_ok() {
             self.renew();
         }
         done
     }
 
-    /// Waits for `work`, and longer than this caller would as long as `moved` rises at least once in each timeout.
-    pub async fn wait_while<T>(&self, work: impl Future<Output = T>, moved: impl Fn() -> u64) -> Result<T, CallError> {
+    /// Waits for `work`, and longer than this caller would as long as `progress` rises at least once in each timeout.
+    pub async fn wait_while<T>(
+        &self,
+        work: impl Future<Output = T>,
+        progress: impl Fn() -> u64,
+    ) -> Result<T, CallError> {
         // One timer and one look at the interrupt for each wait, none before the work is pending.
         let interrupted = async {
             match &self.interrupted {
@@ -107,10 +111,10 @@ impl Patience {
                 None => std::future::pending().await,
             }
         };
-        let shut_out = async {
-            match &self.shut_out {
+        let login_refused = async {
+            match &self.login_refused {
                 // It ends with an error only if nobody could set it any more.
-                Some(shut_out) => drop(shut_out.subscribe().wait_for(|is_shut_out| *is_shut_out).await),
+                Some(login_refused) => drop(login_refused.subscribe().wait_for(|is_refused| *is_refused).await),
                 None => std::future::pending().await,
             }
         };
@@ -118,12 +122,12 @@ impl Patience {
             let (Some(timeout), Some(started)) = (self.timeout, self.started) else {
                 return std::future::pending().await;
             };
-            let mut before = moved();
+            let mut before = progress();
             loop {
                 let due = started + Duration::from_millis(self.renewed_ms.load(Ordering::Relaxed)) + timeout;
                 // Looked at in between, the time begins anew from about when something moved, and not from when it was noticed.
-                tokio::time::sleep_until(due.min(Instant::now() + timeout / LOOKS)).await;
-                let now = moved();
+                tokio::time::sleep_until(due.min(Instant::now() + timeout / PROGRESS_CHECKS)).await;
+                let now = progress();
                 if now != before {
                     before = now;
                     self.renew();
@@ -136,7 +140,7 @@ impl Patience {
             biased;
             done = work => Ok(done),
             () = interrupted => Err(CallError::Interrupted),
-            () = shut_out => Err(CallError::ShutOut),
+            () = login_refused => Err(CallError::ShutOut),
             waited = timed_out => Err(CallError::TimedOut { waited }),
         }
     }
@@ -149,7 +153,7 @@ impl Patience {
     }
 }
 
-impl fmt::Debug for Patience {
+impl fmt::Debug for WaitLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Patience").field("timeout", &self.timeout).finish_non_exhaustive()
     }
@@ -168,48 +172,48 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn all_waits_of_one_operation_share_the_time() {
-        let patience = Patience::within(10 * SECOND);
-        assert!(patience.wait(tokio::time::sleep(8 * SECOND)).await.is_ok());
-        let (ended, secs) = waited(patience.wait(tokio::time::sleep(8 * SECOND))).await;
+        let wait_limit = WaitLimit::within(10 * SECOND);
+        assert!(wait_limit.wait(tokio::time::sleep(8 * SECOND)).await.is_ok());
+        let (ended, secs) = waited(wait_limit.wait(tokio::time::sleep(8 * SECOND))).await;
         assert!(matches!(ended, Err(CallError::TimedOut { .. })) && secs == 2, "{secs}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_waits_for_a_server_that_does_not_let_us_in() {
-        let shut_out = Arc::new(watch::Sender::new(false));
-        let patience = Patience::for_ever().unless(shut_out.clone());
-        assert!(patience.wait(tokio::time::sleep(SECOND)).await.is_ok());
+    async fn a_refused_login_ends_every_wait() {
+        let login_refused = Arc::new(watch::Sender::new(false));
+        let wait_limit = WaitLimit::for_ever().unless(login_refused.clone());
+        assert!(wait_limit.wait(tokio::time::sleep(SECOND)).await.is_ok());
         let later = async {
             tokio::time::sleep(2 * SECOND).await;
-            shut_out.send_replace(true);
+            login_refused.send_replace(true);
         };
-        let (ended, ()) = tokio::join!(patience.wait(std::future::pending::<()>()), later);
+        let (ended, ()) = tokio::join!(wait_limit.wait(std::future::pending::<()>()), later);
         assert!(matches!(ended, Err(CallError::ShutOut)));
-        assert!(patience.wait(async {}).await.is_ok(), "what is at hand needs no server");
-        assert!(matches!(patience.wait(tokio::time::sleep(SECOND)).await, Err(CallError::ShutOut)));
+        assert!(wait_limit.wait(async {}).await.is_ok(), "what is at hand needs no server");
+        assert!(matches!(wait_limit.wait(tokio::time::sleep(SECOND)).await, Err(CallError::ShutOut)));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn content_that_comes_slowly_is_waited_for_and_silence_is_not() {
+    async fn slow_progress_extends_the_timeout_and_silence_does_not() {
         let begun = Instant::now();
         // Something each 7 s, for two minutes.
-        let moved = || begun.elapsed().as_secs().min(120) / 7;
-        let patience = Patience::within(10 * SECOND);
-        let (done, secs) = waited(patience.wait_for_content(tokio::time::sleep(100 * SECOND), moved)).await;
+        let progress = || begun.elapsed().as_secs().min(120) / 7;
+        let wait_limit = WaitLimit::within(10 * SECOND);
+        let (done, secs) = waited(wait_limit.wait_for_content(tokio::time::sleep(100 * SECOND), progress)).await;
         assert!(done.is_ok() && secs == 100, "{secs}");
         // What follows has all the time.
-        assert!(patience.wait(tokio::time::sleep(9 * SECOND)).await.is_ok());
-        let (ended, secs) = waited(patience.wait_for_content(std::future::pending::<()>(), moved)).await;
+        assert!(wait_limit.wait(tokio::time::sleep(9 * SECOND)).await.is_ok());
+        let (ended, secs) = waited(wait_limit.wait_for_content(std::future::pending::<()>(), progress)).await;
         assert!(matches!(ended, Err(CallError::TimedOut { .. })), "nothing moves any more");
         assert!((11..=30).contains(&secs), "{secs}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_moved_at_the_beginning_buys_no_second_timeout() {
+    async fn early_progress_does_not_double_the_timeout() {
         let begun = Instant::now();
-        let moved = || begun.elapsed().as_millis().min(5) as u64;
-        let patience = Patience::within(10 * SECOND);
-        let (ended, secs) = waited(patience.wait_while(std::future::pending::<()>(), moved)).await;
+        let progress = || begun.elapsed().as_millis().min(5) as u64;
+        let wait_limit = WaitLimit::within(10 * SECOND);
+        let (ended, secs) = waited(wait_limit.wait_while(std::future::pending::<()>(), progress)).await;
         assert!(matches!(ended, Err(CallError::TimedOut { .. })) && (10..=12).contains(&secs), "{secs}");
     }
 }

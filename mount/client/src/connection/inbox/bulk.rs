@@ -5,7 +5,7 @@
 
 use super::backlog::Backlog;
 use super::rebalance::{REQUEST_NUMBER, Rebalancer};
-use super::{Inbox, tail, tail_again};
+use super::{Inbox, open_consumer, reopen_consumer};
 use crate::auth::Link;
 use crate::transfer::{Demand, Subscription};
 use proto::clock::monotonic_ms;
@@ -38,7 +38,7 @@ pub(super) async fn receive(inbox: Arc<Inbox>, link: Arc<Link>, mut first: Tail)
             next = receiver.pause_until_wanted(idle).await;
         }
         receiver.demand.withdraw();
-        first = tail_again(&receiver.inbox, Topic::Bulk, partition).await;
+        first = reopen_consumer(&receiver.inbox, Topic::Bulk, partition).await;
     }
 }
 
@@ -131,17 +131,17 @@ impl Receiver {
     }
 
     async fn open(&self, partition: u32, skips: u32) -> Option<Consumer> {
-        let opened = tail(&self.inbox, Topic::Bulk, partition).await;
-        let tail = opened.inspect_err(|error| tracing::debug!("cannot receive downloads: {error}")).ok()?;
-        self.start(tail, partition, skips)
+        let opened = open_consumer(&self.inbox, Topic::Bulk, partition).await;
+        let records = opened.inspect_err(|error| tracing::debug!("cannot receive downloads: {error}")).ok()?;
+        self.start(records, partition, skips)
     }
 
-    fn start(&self, mut tail: Tail, partition: u32, skips: u32) -> Option<Consumer> {
+    fn start(&self, mut records: Tail, partition: u32, skips: u32) -> Option<Consumer> {
         let (sender, events) = mpsc::channel(MAX_EVENTS);
         let (inbox, link) = (Arc::clone(&self.inbox), Arc::clone(&self.link));
-        let pause = tail.pause_handle();
+        let pause = records.pause_handle();
         let dispatcher = Dispatcher { inbox, link, events: sender, foreign_bytes: 0, backlog: Backlog::after(skips) };
-        let reading = tail.hand_to("kfs-content", dispatcher);
+        let reading = records.hand_to("kfs-content", dispatcher);
         let _reading = reading.inspect_err(|error| self.inbox.context.log_error(error)).ok()?;
         Some(Consumer { subscription: Subscription::new(partition), events, pause, _reading })
     }
@@ -176,7 +176,7 @@ impl Dispatcher {
             Some(frame) if frame.header().number == REQUEST_NUMBER => {
                 let _ = self.events.try_send(Event::RebalanceReply(frame));
             }
-            Some(frame) => inbox.downloader.served(link, record.partition, &frame),
+            Some(frame) => inbox.downloader.receive(link, record.partition, &frame),
             None => self.foreign_bytes += bytes,
         }
         if self.foreign_bytes >= FOREIGN_BYTES {

@@ -3,7 +3,7 @@
 //! A share's ticket names the partitions that the home session reads. If a later home session reads others, the
 //! share's session starts its own consumers.
 
-use super::{Inbox, bulk, replies, tail_again};
+use super::{Inbox, bulk, reopen_consumer, replies};
 use crate::auth::Link;
 use crate::context::lock;
 use proto::SessionId;
@@ -65,9 +65,9 @@ impl Route {
         // Downloads wait for the share's own consumer.
         inbox.downloader.set_demand(Arc::default());
         drop(self);
-        let reply_tail = tail_again(&inbox, Topic::Replies, link.replies_partition).await;
-        let bulk = tail_again(&inbox, Topic::Bulk, link.bulk_partition).await;
-        tokio::join!(replies(Arc::clone(&inbox), Arc::clone(&link), reply_tail), bulk::receive(inbox, link, bulk));
+        let reply_records = reopen_consumer(&inbox, Topic::Replies, link.replies_partition).await;
+        let bulk = reopen_consumer(&inbox, Topic::Bulk, link.bulk_partition).await;
+        tokio::join!(replies(Arc::clone(&inbox), Arc::clone(&link), reply_records), bulk::receive(inbox, link, bulk));
     }
 }
 

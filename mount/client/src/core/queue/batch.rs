@@ -21,42 +21,42 @@ const BACKLOG_HOLD_MS: u64 = 20;
 
 /// When the batch from `first` to `last` leaves, if it is held back.
 pub(super) fn due_ms<W>(first: &Entry<W>, last: &Entry<W>) -> Option<u64> {
-    may_hold(first).then(|| (first.entered_ms + HOLD_MS).min(last.entered_ms + BATCH_IDLE_MS))
+    may_hold(first).then(|| (first.submitted_ms + HOLD_MS).min(last.submitted_ms + BATCH_IDLE_MS))
 }
 
 /// When `first` leaves, if the requests that were sent at these times are a backlog.
 pub(super) fn backlog_due_ms<W>(first: &Entry<W>, mut sent_ms: impl Iterator<Item = u64>) -> Option<u64> {
-    let age_ms = first.entered_ms.saturating_sub(sent_ms.next()?);
-    sent_ms.nth(BACKLOG_REQUESTS - 2).map(|_| first.entered_ms + (age_ms / BACKLOG_DIVISOR).min(BACKLOG_HOLD_MS))
+    let age_ms = first.submitted_ms.saturating_sub(sent_ms.next()?);
+    sent_ms.nth(BACKLOG_REQUESTS - 2).map(|_| first.submitted_ms + (age_ms / BACKLOG_DIVISOR).min(BACKLOG_HOLD_MS))
 }
 
 /// Lets what waits right behind an entry share its request, as far as it may.
 pub(super) fn join<W>(entry: &mut Entry<W>, waiting: &mut VecDeque<Entry<W>>) {
     // Content that was uploaded by itself may have to be uploaded again before it can be quoted; and what was done in an earlier
     // session is judged by what was known then.
-    let may = |entry: &Entry<W>| {
-        let is_plain = !entry.asked_again && !entry.of_earlier && entry.only_in.is_none();
+    let may_share = |entry: &Entry<W>| {
+        let is_plain = !entry.is_retry && !entry.is_carried_over && entry.only_in.is_none();
         entry.local && may_hold(entry) && is_plain && entry.op.may_share()
     };
     // A value of an extended attribute can be as large as a payload.
     let bytes_of = |entry: &Entry<W>| entry.op.bytes() + entry.payload.len();
-    if !may(entry) || !waiting.front().is_some_and(may) {
+    if !may_share(entry) || !waiting.front().is_some_and(may_share) {
         return;
     }
     let mut bytes = bytes_of(entry);
     let fits = |next: &Entry<W>, bytes: &mut usize| {
-        *bytes = bytes.saturating_add(if may(next) { bytes_of(next) } else { usize::MAX });
+        *bytes = bytes.saturating_add(if may_share(next) { bytes_of(next) } else { usize::MAX });
         *bytes <= GROUP_BYTES
     };
-    while entry.then.len() < Request::MAX_THEN
+    while entry.batched.len() < Request::MAX_THEN
         && waiting.front().is_some_and(|next| fits(next, &mut bytes))
         && let Some(next) = waiting.pop_front()
     {
-        entry.then.push(next);
+        entry.batched.push(next);
     }
 }
 
 /// Whether nobody waits for it.
 pub(super) fn may_hold<W>(entry: &Entry<W>) -> bool {
-    entry.answered && entry.journaled.is_some() || entry.is_local_lock()
+    entry.is_completed && entry.journaled.is_some() || entry.is_local_lock()
 }

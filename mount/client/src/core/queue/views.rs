@@ -6,7 +6,7 @@ use std::slice;
 
 /// What a view looks at; of what is in a directory it tells as well, and what waits of that is put over it. `None`
 /// goes before nothing: what is used depends on everything.
-pub(super) fn looked_at(view: &View) -> Option<&[Ino]> {
+pub(super) fn inodes_read(view: &View) -> Option<&[Ino]> {
     match view {
         View::Lookup { dir, .. }
         | View::Lookups { dir, .. }

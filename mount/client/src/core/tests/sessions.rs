@@ -3,78 +3,78 @@
 use super::*;
 
 #[test]
-fn what_was_answered_is_safe_once_the_log_has_all_up_to_it_in_order() {
-    let mut sim = Sim::new(7, 1, QUIET);
+fn a_local_change_is_safe_once_the_log_has_all_requests_up_to_it_in_order() {
+    let mut sim = Sim::new(7, 1, RELIABLE);
     let before = sim.call(0, create("before")).expect("is made").at.offset;
     let now = sim.now_ms;
     let core = &mut sim.clients[0].core;
     let (session, mut out) = (core.session().expect("is open"), Vec::new());
-    assert_eq!(core.stored(now, core.entered()), Stored::Safe, "nothing is under way");
-    let mut enter = |core: &mut Core<Token>, answered| {
-        let entry = Entry { answered, local: answered, ..Entry::own(create("local"), now) };
+    assert_eq!(core.stored(now, core.last_order()), Stored::Safe, "nothing is under way");
+    let mut submit = |core: &mut Core<Token>, is_completed| {
+        let entry = Entry { is_completed, local: is_completed, ..Entry::internal(create("local"), now) };
         (core.submit(now, entry, &mut out), RequestNo(core.window.next_number().0 - 1))
     };
-    let (_, first) = enter(core, true);
-    let (_, other) = enter(core, false);
-    let (last, second) = enter(core, true);
-    let (_, later) = enter(core, true);
-    let tell = |core: &mut Core<Token>, number, offset| {
+    let (_, first) = submit(core, true);
+    let (_, other) = submit(core, false);
+    let (last, second) = submit(core, true);
+    let (_, later) = submit(core, true);
+    let acknowledge = |core: &mut Core<Token>, number, offset| {
         core.appended(now, session, number, offset);
         core.stored(now, last)
     };
-    assert_eq!(tell(core, first, Some(before + 1)), Stored::Awaited);
-    assert_eq!(tell(core, second, Some(before + 3)), Stored::Awaited, "one between them is not there");
-    assert_eq!(tell(core, other, Some(before + 2)), Stored::Safe);
-    assert_eq!(tell(core, later, None), Stored::Safe, "later ones do not matter");
-    assert_eq!(core.stored(now, core.entered()), Stored::Unknown, "one is perhaps not there");
-    assert_eq!(tell(core, other, Some(before + 4)), Stored::Unknown, "it counts only when it is sent again");
-    assert_eq!(tell(core, other, Some(before + 3)), Stored::Safe, "they share a record");
-    assert_eq!(tell(core, first, Some(before - 1)), Stored::Unknown, "so does this one");
-    assert_eq!(tell(core, first, Some(before + 1)), Stored::Safe);
+    assert_eq!(acknowledge(core, first, Some(before + 1)), Stored::Awaited);
+    assert_eq!(acknowledge(core, second, Some(before + 3)), Stored::Awaited, "one between them is not there");
+    assert_eq!(acknowledge(core, other, Some(before + 2)), Stored::Safe);
+    assert_eq!(acknowledge(core, later, None), Stored::Safe, "later ones do not matter");
+    assert_eq!(core.stored(now, core.last_order()), Stored::Unknown, "one is perhaps not there");
+    assert_eq!(acknowledge(core, other, Some(before + 4)), Stored::Unknown, "it counts only when it is sent again");
+    assert_eq!(acknowledge(core, other, Some(before + 3)), Stored::Safe, "they share a record");
+    assert_eq!(acknowledge(core, first, Some(before - 1)), Stored::Unknown, "so does this one");
+    assert_eq!(acknowledge(core, first, Some(before + 1)), Stored::Safe);
     assert_eq!(core.stored(now + 60_000, last), Stored::Unknown, "what was delegated may be over");
 }
 
 /// The server forgets it when it is confirmed, and this process may be killed; the answer that it waits was lost.
 #[test]
-fn an_outcome_that_comes_before_its_answer_counts_before_it_is_confirmed() {
-    let mut sim = Sim::new(8, 1, QUIET);
+fn a_result_that_overtakes_the_waiting_reply_completes_the_request() {
+    let mut sim = Sim::new(8, 1, RELIABLE);
     let at = sim.call(0, create("before")).expect("is made").at;
     let now = sim.now_ms;
     let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
-    core.submit(now, Entry { waiter: Some(Token(77)), ..Entry::own(create("waits"), now) }, &mut out);
+    core.submit(now, Entry { waiter: Some(Token(77)), ..Entry::internal(create("waits"), now) }, &mut out);
     let push = Push::Outcome { number: RequestNo(core.window.next_number().0 - 1), result: Err(Refusal::Exists) };
-    core.push(now, PushNo(1), PushBody { at, push }, &mut out);
-    let told = |action: &Action<Token>| {
+    core.on_notification(now, PushNo(1), PushBody { at, push }, &mut out);
+    let is_refusal = |action: &Action<Token>| {
         matches!(action, Action::Done { result: Err(CallError::Refused { refusal: Refusal::Exists, .. }), .. })
     };
-    assert!(out.iter().any(told) && core.window.is_empty());
+    assert!(out.iter().any(is_refusal) && core.window.is_empty());
 }
 
 /// The server takes what it has asked for at a moment that later answers do not put off, whether or not it is known here to
 /// be delegated (seed 2951207 of `sim-many`).
 #[test]
-fn what_was_answered_is_not_safe_once_a_recall_may_be_over_that_is_not_confirmed() {
+fn local_changes_are_not_safe_while_a_recall_is_overdue() {
     for recalled in [Promise::Dir(root()), Promise::Content(root())] {
-        let mut sim = Sim::new(7, 1, QUIET);
+        let mut sim = Sim::new(7, 1, RELIABLE);
         let at = sim.call(0, create("before")).expect("is made").at;
         let now = sim.now_ms;
         let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
         core.grants.table().made(&[Promise::Dir(root())]);
         let until_ms = core.grants.table().lease_end_ms();
-        core.push(now, PushNo(1), PushBody { at, push: Push::Invalidate(vec![recalled]) }, &mut out);
+        core.on_notification(now, PushNo(1), PushBody { at, push: Push::Invalidate(vec![recalled]) }, &mut out);
         core.flush(now, &mut out);
         // Answers go on to come, but not the one to the confirmation.
         core.grants.table().extend(now, until_ms, at);
-        assert_eq!(core.stored(until_ms - 1, core.entered()), Stored::Safe);
-        assert_eq!(core.stored(until_ms, core.entered()), Stored::Unknown, "{recalled:?}");
+        assert_eq!(core.stored(until_ms - 1, core.last_order()), Stored::Safe);
+        assert_eq!(core.stored(until_ms, core.last_order()), Stored::Unknown, "{recalled:?}");
     }
 }
 
 /// The server then takes nothing more that was answered here, and says so only when it refuses some of it.
 #[test]
-fn all_is_given_up_where_a_recall_may_have_been_confirmed_too_late() {
+fn all_delegations_are_returned_after_a_late_confirmation() {
     for is_late in [false, true] {
-        let mut sim = Sim::new(7, 1, QUIET);
+        let mut sim = Sim::new(7, 1, RELIABLE);
         let at = sim.call(0, create("before")).expect("is made").at;
         let now = sim.now_ms;
         let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
@@ -82,101 +82,106 @@ fn all_is_given_up_where_a_recall_may_have_been_confirmed_too_late() {
         core.grants.table().made(&[recalled, other]);
         core.grants.assume_delegation();
         let until_ms = core.grants.table().lease_end_ms();
-        core.push(now, PushNo(1), PushBody { at, push: Push::Invalidate(vec![recalled]) }, &mut out);
+        core.on_notification(now, PushNo(1), PushBody { at, push: Push::Invalidate(vec![recalled]) }, &mut out);
         core.flush(now, &mut out);
         core.grants.table().extend(now, until_ms, at);
-        let mut answer = |core: &mut Core<Token>, now_ms, pushed| {
+        let mut reply = |core: &mut Core<Token>, now_ms, pushed| {
             let done = Answer::bare(at, PushNo(pushed), Ok(Outcome::Done));
-            core.answer(now_ms, RequestNo(core.window.next_number().0 - 1), done, Bytes::new(), &mut out);
+            core.on_reply(now_ms, RequestNo(core.window.next_number().0 - 1), done, Bytes::new(), &mut out);
             core.flush(now_ms, &mut out);
             let is_delegated = core.grants.table().delegated_until_ms(now_ms, &other).is_some();
-            (is_delegated, core.stored(now_ms, core.entered()) == Stored::Safe)
+            (is_delegated, core.stored(now_ms, core.last_order()) == Stored::Safe)
         };
-        assert_eq!(answer(core, until_ms - u64::from(!is_late), 1), (!is_late, !is_late));
+        assert_eq!(reply(core, until_ms - u64::from(!is_late), 1), (!is_late, !is_late));
         if !is_late {
             // That recall is nothing to the next push.
-            core.push(until_ms, PushNo(2), PushBody { at, push: Push::LastNameGone(root()) }, &mut Vec::new());
+            core.on_notification(
+                until_ms,
+                PushNo(2),
+                PushBody { at, push: Push::LastNameGone(root()) },
+                &mut Vec::new(),
+            );
             core.flush(until_ms, &mut Vec::new());
         }
-        assert_eq!(answer(core, until_ms + 1, 1 + u64::from(!is_late)), (!is_late, true));
+        assert_eq!(reply(core, until_ms + 1, 1 + u64::from(!is_late)), (!is_late, true));
     }
 }
 
 #[test]
-fn a_change_that_waits_in_the_server_is_still_to_be_done() {
-    let mut sim = Sim::new(7, 1, QUIET);
+fn a_change_that_is_queued_on_the_server_counts_as_pending() {
+    let mut sim = Sim::new(7, 1, RELIABLE);
     let at = sim.call(0, create("before")).expect("is made").at;
     let now = sim.now_ms;
     let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
-    core.submit(now, Entry::own(create("waits"), now), &mut out);
+    core.submit(now, Entry::internal(create("waits"), now), &mut out);
     let number = RequestNo(core.window.next_number().0 - 1);
-    core.answer(now, number, Answer::bare(at, PushNo(0), Ok(Outcome::Waiting)), Bytes::new(), &mut out);
-    assert_eq!(core.unanswered().count(), 1);
+    core.on_reply(now, number, Answer::bare(at, PushNo(0), Ok(Outcome::Waiting)), Bytes::new(), &mut out);
+    assert_eq!(core.pending().count(), 1);
 }
 
 /// The next record says that the answer has been taken, and need not be the one that asks again.
 #[test]
-fn the_journal_hears_that_a_change_is_to_be_asked_again_before_the_server_forgets_it() {
-    let mut sim = Sim::new(8, 1, QUIET);
+fn a_retry_is_journaled_before_its_reply_is_acknowledged() {
+    let mut sim = Sim::new(8, 1, RELIABLE);
     let at = sim.call(0, create("before")).expect("is made").at;
     let now = sim.now_ms;
     let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
     let journaled = Journaled { file: Journaled::OWN_FILE, entry: 5 };
-    core.submit(now, Entry { journaled: Some(journaled), ..Entry::own(create("waits"), now) }, &mut out);
+    core.submit(now, Entry { journaled: Some(journaled), ..Entry::internal(create("waits"), now) }, &mut out);
     let number = RequestNo(core.window.next_number().0 - 1);
     out.clear();
-    core.answer(now, number, Answer::bare(at, PushNo(0), Err(Refusal::Again)), Bytes::new(), &mut out);
-    assert!(matches!(&out[0], Action::NotSent(told) if *told == [journaled]));
+    core.on_reply(now, number, Answer::bare(at, PushNo(0), Err(Refusal::Again)), Bytes::new(), &mut out);
+    assert!(matches!(&out[0], Action::NotSent(unsent) if *unsent == [journaled]));
     assert!(matches!(&out[1], Action::Send { journaled: sent, .. } if *sent == [journaled]));
 }
 
 /// The server agrees to what a session has uploaded until a day after its end.
 #[test]
 fn content_that_was_uploaded_before_a_long_outage_is_uploaded_again() {
-    for (silent_hours, ends_before, is_over) in [(1, false, false), (30, false, true), (30, true, true)] {
-        let mut sim = Sim::new(8, 1, QUIET);
+    for (silent_hours, ends_before, is_stale) in [(1, false, false), (30, false, true), (30, true, true)] {
+        let mut sim = Sim::new(8, 1, RELIABLE);
         let Reply { at, outcome, .. } = sim.call(0, create("file")).expect("is made");
         let Outcome::Entry(attr) = outcome else { panic!("an entry") };
         let (before, now) = (sim.now_ms, sim.now_ms + silent_hours * 3_600_000);
         let core = &mut sim.clients[0].core;
         let (session, mut out) = (core.session().expect("is open"), Vec::new());
-        core.ended(if ends_before { before } else { now }, &mut out);
+        core.end_session(if ends_before { before } else { now }, &mut out);
         let (topic, hash) = (Topic::Chunks, [0; 32]);
         let name = ChunkName { topic, epoch: EPOCH, partition: PARTITION, offset: 1, index: 0, session, hash };
         let key = WrappedKey { key_epoch: 1, wrapped: [0; WrappedKey::BYTES] };
         let pieces = vec![Piece { offset: 0, len: 1, source: Source::Chunk(name), chunk_from: 0, key }];
         let write = Upload::Write { ino: attr.ino, at: WriteAt::Offsets, pieces, reserved: false };
-        core.submit(now, Entry::own(Op::Upload(write), now), &mut out);
+        core.submit(now, Entry::internal(Op::Upload(write), now), &mut out);
         let id = SessionId([9; 16]);
         let seal = TestSeal { key: Key::random(), session: id, ticket: Vec::new() };
         core.open(now, id, Box::new(seal), LIMITS, &mut out).expect("seals");
         let ended = vec![Ended { session, known: true, last: RequestNo(1), results: Vec::new(), at }];
         let opened = Outcome::Opened { root: attr, ended, now: LogTime(0), limited: Each::default() };
-        core.answer(now, RequestNo(0), Answer::bare(at, PushNo(0), Ok(opened)), Bytes::new(), &mut out);
-        assert_eq!(core.wants_content().contains(&name), is_over, "after {silent_hours} hours");
-        assert_eq!(core.window.is_empty(), is_over);
+        core.on_reply(now, RequestNo(0), Answer::bare(at, PushNo(0), Ok(opened)), Bytes::new(), &mut out);
+        assert_eq!(core.stale_chunks().contains(&name), is_stale, "after {silent_hours} hours");
+        assert_eq!(core.window.is_empty(), is_stale);
     }
 }
 
 /// The answer to that ends what an earlier mount had room for, before its writes have come.
 #[test]
-fn a_quota_is_acted_on_behind_what_journals_hold() {
-    let mut sim = Sim::new(7, 1, QUIET);
+fn a_new_quota_is_deferred_until_the_journals_are_replayed() {
+    let mut sim = Sim::new(7, 1, RELIABLE);
     let at = sim.call(0, create("before")).expect("is made").at;
     let now = sim.now_ms;
     let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
     core.notifications.await_journals();
     let is_limited =
-        |out: &[Action<Token>]| out.iter().any(|action| matches!(action, Action::Limited(Resource::Bytes)));
-    core.push(now, PushNo(1), PushBody { at, push: Push::Limited(Resource::Bytes) }, &mut out);
+        |out: &[Action<Token>]| out.iter().any(|action| matches!(action, Action::QuotaSet(Resource::Bytes)));
+    core.on_notification(now, PushNo(1), PushBody { at, push: Push::Limited(Resource::Bytes) }, &mut out);
     assert!(!is_limited(&out));
     core.adopted(now, &mut out);
     assert!(is_limited(&out));
 }
 
 /// Creates many names without waiting: all come about, each once, in order.
-fn every_change_once(seed: u64, trouble: Trouble) {
-    let mut sim = Sim::new(seed, 2, trouble);
+fn every_change_once(seed: u64, faults: Faults) {
+    let mut sim = Sim::new(seed, 2, faults);
     let mut tokens = Vec::new();
     for round in 0..120 {
         tokens.push(sim.submit(0, create(&format!("file-{round}"))));
@@ -208,23 +213,23 @@ fn every_change_once(seed: u64, trouble: Trouble) {
 
 #[test]
 fn every_change_is_applied_once_and_in_order() {
-    every_change_once(1, QUIET);
+    every_change_once(1, RELIABLE);
     for seed in 1..=8 {
-        every_change_once(seed, BAD);
+        every_change_once(seed, LOSSY);
     }
 }
 
 #[test]
 fn every_change_is_applied_once_although_sessions_end() {
     for seed in 1..=6 {
-        every_change_once(seed, AWFUL);
+        every_change_once(seed, LOSSY_WITH_PAUSES);
     }
 }
 
 /// One client changes a file again and again, others read it and rely on their
 /// promises: nobody reads anything older than what was known to be done.
-fn no_stale_reads(seed: u64, trouble: Trouble) -> u64 {
-    let mut sim = Sim::new(seed, 3, trouble);
+fn no_stale_reads(seed: u64, faults: Faults) -> u64 {
+    let mut sim = Sim::new(seed, 3, faults);
     let Ok(Reply { outcome: Outcome::Entry(attr), .. }) = sim.call(0, create("shared")) else {
         panic!("seed {seed}: cannot create")
     };
@@ -260,12 +265,12 @@ fn no_stale_reads(seed: u64, trouble: Trouble) -> u64 {
                         panic!("seed {seed}: {result:?}")
                     };
                     assert!(attr.mode >= least, "seed {seed}: an answer is stale");
-                    let grant = granted.iter().find(|(promise, _)| *promise == covering);
+                    let grant = granted.iter().find(|(lease, _)| *lease == covering);
                     cached[client] = grant.map(|(_, grant)| (*grant, attr.mode));
                     reading[client] = None;
                 }
             } else if sim.random.below(20) == 0 {
-                let now = sim.promises_of(client).grant_at(sim.now_ms, &covering);
+                let now = sim.leases_of(client).grant_at(sim.now_ms, &covering);
                 match cached[client] {
                     Some((grant, mode)) if now == Some(grant) => {
                         assert!(mode >= done, "seed {seed} at {}: read {mode} after {done} was done", sim.now_ms);
@@ -282,33 +287,33 @@ fn no_stale_reads(seed: u64, trouble: Trouble) -> u64 {
 }
 
 impl Sim {
-    fn promises_of(&self, client: usize) -> &Promises {
-        &self.clients[client].promises
+    fn leases_of(&self, client: usize) -> &Leases {
+        &self.clients[client].leases
     }
 }
 
 #[test]
-fn nobody_reads_what_is_older_than_a_finished_change() {
-    assert!(no_stale_reads(1, QUIET) > 1_000, "promises are of use");
+fn no_client_reads_data_older_than_a_finished_change() {
+    assert!(no_stale_reads(1, RELIABLE) > 1_000, "promises are of use");
     for seed in 1..=8 {
-        no_stale_reads(seed, BAD);
+        no_stale_reads(seed, LOSSY);
     }
     for seed in 1..=8 {
-        no_stale_reads(seed, AWFUL);
+        no_stale_reads(seed, LOSSY_WITH_PAUSES);
     }
 }
 
 #[test]
-fn a_mount_that_hears_nothing_says_so_and_recovers() {
-    let mut sim = Sim::new(5, 1, QUIET);
+fn a_mount_without_replies_goes_offline_and_recovers() {
+    let mut sim = Sim::new(5, 1, RELIABLE);
     sim.call(0, create("a")).expect("created");
-    sim.trouble.lost = 100;
+    sim.faults.lost = 100;
     let token = sim.submit(0, create("b"));
     for _ in 0..OFFLINE_MS + 100 {
         sim.step();
     }
     assert!(sim.clients[0].core.offline_since_ms().is_some());
-    sim.trouble.lost = 0;
+    sim.faults.lost = 0;
     sim.run_until(60_000, |sim| sim.clients[0].results.contains_key(&token));
     assert!(sim.clients[0].results[&token].is_ok());
     assert!(sim.clients[0].core.offline_since_ms().is_none());
@@ -316,19 +321,19 @@ fn a_mount_that_hears_nothing_says_so_and_recovers() {
 
 #[test]
 fn a_mount_whose_machine_has_slept_logs_in_at_once() {
-    let mut sim = Sim::new(5, 1, QUIET);
+    let mut sim = Sim::new(5, 1, RELIABLE);
     sim.call(0, create("a")).expect("created");
     let (core, later_ms) = (&mut sim.clients[0].core, sim.now_ms + 600_000);
     assert!(!core.wants_session());
     let mut out = Vec::new();
-    core.submit(later_ms, Entry::own(create("b"), later_ms), &mut out);
+    core.submit(later_ms, Entry::internal(create("b"), later_ms), &mut out);
     core.poll(later_ms, &mut out);
     assert!(core.wants_session() && out.iter().any(|action| matches!(action, Action::WantSession)));
 }
 
 #[test]
 fn an_idle_session_stays_alive_with_few_records() {
-    let mut sim = Sim::new(6, 1, QUIET);
+    let mut sim = Sim::new(6, 1, RELIABLE);
     sim.call(0, create("a")).expect("created");
     let (sessions, records, ticks) = (sim.sessions, sim.offset, sim.server_number);
     for _ in 0..400_000 {
@@ -343,12 +348,12 @@ fn an_idle_session_stays_alive_with_few_records() {
 /// What a program was told of stands in the log between the two copies of a view: the second copy's answer would show it, and
 /// it is put over that.
 #[test]
-fn a_view_that_the_log_has_again_shows_nothing_that_was_entered_after_it() {
+fn a_duplicated_view_shows_no_change_of_a_higher_order() {
     let mut sim = opened();
     let token = sim.submit(0, Op::View(View::Lookup { dir: root(), name: Name::new(b"a").expect("valid") }));
-    sim.answered(91, create("a"));
+    sim.submit_completed(91, create("a"));
     sim.act(0, |core, now, out| core.hurry(now, out));
-    let changed = sim.clients[0].core.entered();
+    let changed = sim.clients[0].core.last_order();
     let sent = std::mem::take(&mut sim.events).into_values();
     let records = sent.filter_map(|event| if let Event::ToLog { record } = event { Some(record) } else { None });
     let records: Vec<Bytes> = records.collect();
@@ -364,13 +369,13 @@ fn a_view_that_the_log_has_again_shows_nothing_that_was_entered_after_it() {
 
 /// So much may be under way that the answer to the next open cannot tell how all of it went.
 #[test]
-fn what_was_answered_and_applied_in_a_session_that_has_ended_is_done() {
+fn a_completed_change_that_an_ended_session_applied_succeeds_without_its_reply() {
     let mut sim = opened();
-    sim.answered(91, create("a"));
-    sim.answered(92, create("b"));
+    sim.submit_completed(91, create("a"));
+    sim.submit_completed(92, create("b"));
     sim.act(0, |core, now, out| {
         let adopted = Some(Journaled { file: Journaled::OWN_FILE + 1, entry: 1 });
-        let own = Entry::own(create("c"), now);
+        let own = Entry::internal(create("c"), now);
         core.submit(now, Entry { waiter: Some(Token(93)), journaled: adopted, ..own }, out);
         core.hurry(now, out);
         let session = core.session().expect("is open");
@@ -385,7 +390,7 @@ fn what_was_answered_and_applied_in_a_session_that_has_ended_is_done() {
             now: LogTime(0),
             limited: Each::default(),
         };
-        core.answer(now, RequestNo(0), Answer::bare(at, PushNo(0), Ok(opened)), Bytes::new(), out);
+        core.on_reply(now, RequestNo(0), Answer::bare(at, PushNo(0), Ok(opened)), Bytes::new(), out);
     });
     let results = &sim.clients[0].results;
     assert_eq!(results.len(), 3);
@@ -394,47 +399,52 @@ fn what_was_answered_and_applied_in_a_session_that_has_ended_is_done() {
 
 /// A server that takes over says again what was said before, and by then the place may be delegated anew.
 #[test]
-fn an_old_recall_that_comes_again_does_not_let_the_next_one_be_confirmed_early() {
+fn a_duplicate_recall_does_not_let_the_next_one_be_confirmed_early() {
     let mut sim = opened();
     let (now_ms, dir) = (sim.now_ms, Promise::Dir(root()));
-    let TestClient { core, promises, .. } = &mut sim.clients[0];
+    let TestClient { core, leases, .. } = &mut sim.clients[0];
     let confirms_at_once = |core: &mut Core<Token>, number, offset| {
         let mut out = Vec::new();
-        core.push(now_ms, PushNo(number), PushBody { at: at(offset), push: Push::Invalidate(vec![dir]) }, &mut out);
+        core.on_notification(
+            now_ms,
+            PushNo(number),
+            PushBody { at: at(offset), push: Push::Invalidate(vec![dir]) },
+            &mut out,
+        );
         core.flush(now_ms, &mut out);
         out.iter().any(|action| matches!(action, Action::Send { .. }))
     };
     assert!(confirms_at_once(core, 1, 100));
-    promises.granted(at(101), &[dir]);
-    promises.delegated(&[dir]);
+    leases.granted(at(101), &[dir]);
+    leases.add_delegations(&[dir]);
     assert!(!confirms_at_once(core, 1, 100), "it has been confirmed");
-    let forgets = core.kernel_forgets(now_ms + 1000);
+    let forgets = core.begin_kernel_invalidation(now_ms + 1000);
     assert!(!confirms_at_once(core, 2, 102), "the kernel still shows it");
     let mut out = Vec::new();
-    core.kernel_forgot(now_ms, forgets, &mut out);
+    core.end_kernel_invalidation(now_ms, forgets, &mut out);
     assert!(matches!(out[..], [Action::Send { .. }]));
 }
 
 /// What was answered here is put over the answers before it, and in another session it may be refused.
 #[test]
-fn nothing_is_promised_before_what_was_answered_in_an_earlier_session() {
+fn replies_before_a_carried_over_change_grant_no_lease() {
     for first in [Op::View(View::Getattr { ino: root() }), create("a")] {
-        for answered in [false, true] {
+        for is_completed in [false, true] {
             let mut sim = opened();
             let (now, core, out) = (sim.now_ms, &mut sim.clients[0].core, &mut Vec::new());
-            core.submit(now, Entry { waiter: Some(Token(1)), ..Entry::own(first.clone(), now) }, out);
-            core.submit(now, Entry { answered, local: answered, ..Entry::own(create("b"), now) }, out);
+            core.submit(now, Entry { waiter: Some(Token(1)), ..Entry::internal(first.clone(), now) }, out);
+            core.submit(now, Entry { is_completed, local: is_completed, ..Entry::internal(create("b"), now) }, out);
             let (session, id) = (core.session().expect("is open"), SessionId([9; 16]));
             let seal = Box::new(TestSeal { key: Key::random(), session: id, ticket: Vec::new() });
             core.open(now, id, seal, LIMITS, out).expect("seals");
             let attr = kfs_support::fixture::file(Time::default());
             let ended = vec![Ended { session, known: true, last: RequestNo(1), results: Vec::new(), at: at(50) }];
             let open = Outcome::Opened { root: attr.clone(), ended, now: LogTime(0), limited: Each::default() };
-            core.answer(now, RequestNo(0), Answer::bare(at(50), PushNo(0), Ok(open)), Bytes::new(), out);
+            core.on_reply(now, RequestNo(0), Answer::bare(at(50), PushNo(0), Ok(open)), Bytes::new(), out);
             let dir = Promise::Dir(root());
             let done = Answer { granted: vec![dir], ..Answer::bare(at(51), PushNo(0), Ok(Outcome::Entry(attr))) };
-            core.answer(now, RequestNo(1), done, Bytes::new(), out);
-            assert_eq!(core.grants.table().grant_at(now, &dir).is_some(), !answered, "{first:?}");
+            core.on_reply(now, RequestNo(1), done, Bytes::new(), out);
+            assert_eq!(core.grants.table().grant_at(now, &dir).is_some(), !is_completed, "{first:?}");
         }
     }
 }
@@ -445,10 +455,10 @@ fn a_new_session_announces_close_reports_before_its_writes() {
     let mut sim = opened();
     let extension = Some(Box::new(Extension::Feed(FeedRequest::start_reports())));
     sim.act(0, |core, now, out| {
-        core.submit(now, Entry { extension, ..Entry::own(Extension::CARRIER, now) }, out);
+        core.submit(now, Entry { extension, ..Entry::internal(Extension::CARRIER, now) }, out);
     });
     sim.call(0, create("online")).expect("is made");
-    sim.act(0, Core::ended);
+    sim.act(0, Core::end_session);
     sim.submit(0, create("offline"));
     let is_create = |entry: &Entry<Token>| matches!(entry.op, Op::Upload(_));
     sim.run_until(60_000, |sim| sim.clients[0].core.window.entries().any(is_create));

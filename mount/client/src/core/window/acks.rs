@@ -30,7 +30,7 @@ impl Acks {
         self.top
     }
 
-    pub(crate) fn answered(&mut self, number: RequestNo) {
+    pub(crate) fn note_reply(&mut self, number: RequestNo) {
         self.top = self.top.max(number);
         if number <= self.floor {
             return;
@@ -43,13 +43,13 @@ impl Acks {
 
     /// What request `number` tells the server. A number above the floor is told
     /// until a request that carried it is known to be admitted.
-    pub(crate) fn tell(&mut self, number: RequestNo) -> Acked {
+    pub(crate) fn for_request(&mut self, number: RequestNo) -> Acked {
         let top = self.top;
         let mut also = Vec::new();
-        for (answered, told_by) in &mut self.above {
-            if told_by.is_none_or(|told_by| told_by > top) {
-                told_by.get_or_insert(number);
-                also.push(*answered);
+        for (replied, first_sent_in) in &mut self.above {
+            if first_sent_in.is_none_or(|first_sent_in| first_sent_in > top) {
+                first_sent_in.get_or_insert(number);
+                also.push(*replied);
             }
         }
         Acked { floor: self.floor, also }
@@ -61,17 +61,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_answered_out_of_order_is_told_until_it_has_arrived() {
+    fn out_of_order_replies_are_acknowledged_until_the_server_has_the_acknowledgement() {
         let mut acks = Acks::default();
         for n in [1, 3, 4] {
-            acks.answered(RequestNo(n));
+            acks.note_reply(RequestNo(n));
         }
-        let told = Acked { floor: RequestNo(1), also: vec![RequestNo(3), RequestNo(4)] };
-        assert_eq!(acks.tell(RequestNo(5)), told);
-        assert_eq!(acks.tell(RequestNo(6)), told, "5 may be lost");
-        acks.answered(RequestNo(5));
-        assert_eq!(acks.tell(RequestNo(7)).also, [RequestNo(5)]);
-        acks.answered(RequestNo(2));
-        assert_eq!(acks.tell(RequestNo(8)), Acked { floor: RequestNo(5), also: vec![] });
+        let expected = Acked { floor: RequestNo(1), also: vec![RequestNo(3), RequestNo(4)] };
+        assert_eq!(acks.for_request(RequestNo(5)), expected);
+        assert_eq!(acks.for_request(RequestNo(6)), expected, "5 may be lost");
+        acks.note_reply(RequestNo(5));
+        assert_eq!(acks.for_request(RequestNo(7)).also, [RequestNo(5)]);
+        acks.note_reply(RequestNo(2));
+        assert_eq!(acks.for_request(RequestNo(8)), Acked { floor: RequestNo(5), also: vec![] });
     }
 }

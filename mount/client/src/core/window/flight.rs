@@ -11,7 +11,7 @@ use std::ops::{Deref, RangeBounds};
 pub const RESEND_FIRST_MS: u64 = 1_000;
 const RESEND_MAX_MS: u64 = 8_000;
 
-pub(super) struct Flight<W> {
+pub(super) struct InFlight<W> {
     pub(super) entry: Entry<W>,
     pub(super) record: Bytes,
     pub(super) hash: [u8; 32],
@@ -37,64 +37,64 @@ pub(super) enum Append {
     /// It has it at this offset, as it told then; earlier ones may have been stored as well.
     Done {
         offset: u64,
-        told_ms: u64,
+        acknowledged_ms: u64,
     },
     Failed,
 }
 
 /// Bytes of requests that the log has not told of, above which no more are sent; one may be larger. At 1 Mbit/s they are on
 /// their way for 4 s, and librdkafka waits for 10 before it sends them again.
-const QUEUED_BYTES_MAX: usize = 512 << 10;
+const MAX_QUEUED_BYTES: usize = 512 << 10;
 
 /// Those of one session, by number.
-pub(super) struct Flights<W> {
-    all: BTreeMap<RequestNo, Flight<W>>,
+pub(super) struct InFlightRequests<W> {
+    all: BTreeMap<RequestNo, InFlight<W>>,
     /// Of those that the log has not told of.
     queued_bytes: usize,
 }
 
-impl<W> Default for Flights<W> {
+impl<W> Default for InFlightRequests<W> {
     fn default() -> Self {
-        Flights { all: BTreeMap::new(), queued_bytes: 0 }
+        InFlightRequests { all: BTreeMap::new(), queued_bytes: 0 }
     }
 }
 
-impl<W> Deref for Flights<W> {
-    type Target = BTreeMap<RequestNo, Flight<W>>;
+impl<W> Deref for InFlightRequests<W> {
+    type Target = BTreeMap<RequestNo, InFlight<W>>;
 
     fn deref(&self) -> &Self::Target {
         &self.all
     }
 }
 
-impl<W> Flights<W> {
+impl<W> InFlightRequests<W> {
     /// Whether more had better be sent.
-    pub(super) fn have_room(&self) -> bool {
-        self.queued_bytes < QUEUED_BYTES_MAX
+    pub(super) fn has_capacity(&self) -> bool {
+        self.queued_bytes < MAX_QUEUED_BYTES
     }
 
-    pub(super) fn insert(&mut self, number: RequestNo, flight: Flight<W>) {
+    pub(super) fn insert(&mut self, number: RequestNo, flight: InFlight<W>) {
         self.queued_bytes += flight.queued_bytes();
         self.all.insert(number, flight);
     }
 
-    pub(super) fn remove(&mut self, number: &RequestNo) -> Option<Flight<W>> {
+    pub(super) fn remove(&mut self, number: &RequestNo) -> Option<InFlight<W>> {
         let flight = self.all.remove(number)?;
         self.queued_bytes -= flight.queued_bytes();
         Some(flight)
     }
 
-    pub(super) fn take(&mut self) -> BTreeMap<RequestNo, Flight<W>> {
+    pub(super) fn take(&mut self) -> BTreeMap<RequestNo, InFlight<W>> {
         std::mem::take(self).all
     }
 
     /// To change anything but what the log has told.
-    pub(super) fn range_mut(&mut self, range: impl RangeBounds<RequestNo>) -> RangeMut<'_, RequestNo, Flight<W>> {
+    pub(super) fn range_mut(&mut self, range: impl RangeBounds<RequestNo>) -> RangeMut<'_, RequestNo, InFlight<W>> {
         self.all.range_mut(range)
     }
 
     /// The log has told of one. Gives it, if it is not answered.
-    pub(super) fn told(&mut self, number: RequestNo, append: Append) -> Option<&mut Flight<W>> {
+    pub(super) fn set_append_result(&mut self, number: RequestNo, append: Append) -> Option<&mut InFlight<W>> {
         let flight = self.all.get_mut(&number)?;
         self.queued_bytes -= flight.queued_bytes();
         flight.append = append;
@@ -112,22 +112,22 @@ impl<W> Flights<W> {
     }
 
     /// Sends those of `range` again that `is_due`.
-    pub(super) fn send_again(
+    pub(super) fn resend(
         &mut self,
         now_ms: u64,
         range: impl RangeBounds<RequestNo>,
-        is_due: impl Fn(RequestNo, &Flight<W>) -> bool,
+        is_due: impl Fn(RequestNo, &InFlight<W>) -> bool,
         out: &mut Vec<Action<W>>,
     ) {
         for (number, flight) in self.all.range_mut(range).filter(|(number, flight)| is_due(**number, flight)) {
             self.queued_bytes -= flight.queued_bytes();
-            out.push(flight.send_again(now_ms, *number));
+            out.push(flight.resend(now_ms, *number));
             self.queued_bytes += flight.queued_bytes();
         }
     }
 }
 
-impl<W> Flight<W> {
+impl<W> InFlight<W> {
     fn queued_bytes(&self) -> usize {
         if self.append == Append::Queued { self.record.len() } else { 0 }
     }
@@ -137,7 +137,7 @@ impl<W> Flight<W> {
         std::mem::replace(&mut self.record, record)
     }
 
-    fn send_again(&mut self, now_ms: u64, number: RequestNo) -> Action<W> {
+    fn resend(&mut self, now_ms: u64, number: RequestNo) -> Action<W> {
         if let Some(Filler::Ready(filler)) = &self.filler
             && !matches!(self.append, Append::Done { .. })
         {
@@ -149,16 +149,16 @@ impl<W> Flight<W> {
         self.append = Append::Queued;
         let frame = self.record.clone();
         let journaled = self.entry.all().filter_map(|entry| entry.journaled).collect();
-        Action::Send { number, frame, journaled, again: true }
+        Action::Send { number, frame, journaled, is_resend: true }
     }
 
     /// When to send it again. While the log still tries to store it, never (on a slow link large ones stand behind each
     /// other for seconds); and while the server is busy answering earlier ones, it will come to this one.
-    pub(super) fn due_ms(&self, number: RequestNo, top: RequestNo, heard_ms: u64) -> u64 {
-        let quiet_since = if number < top { self.sent_ms } else { self.sent_ms.max(heard_ms) };
+    pub(super) fn due_ms(&self, number: RequestNo, top: RequestNo, last_received_ms: u64) -> u64 {
+        let quiet_since = if number < top { self.sent_ms } else { self.sent_ms.max(last_received_ms) };
         match self.append {
             Append::Queued => u64::MAX,
-            Append::Done { told_ms, .. } => quiet_since.max(told_ms) + backoff_ms(self.sends),
+            Append::Done { acknowledged_ms, .. } => quiet_since.max(acknowledged_ms) + backoff_ms(self.sends),
             Append::Failed => self.sent_ms + RESEND_FIRST_MS,
         }
     }

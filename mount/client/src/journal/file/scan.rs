@@ -3,10 +3,10 @@
 //! Records are authenticated one by one, so the scan can find the intact ones that follow damage.
 
 use super::{
-    ACKNOWLEDGED, ENDED, Entry, HEADER_BYTES, JournalFile, KeptContent, MAGIC, MARK_BYTES, MAX_RAW_BYTES,
-    MAX_SEALED_BYTES, OVER, PENDING, PREFIX_BYTES, Place, REFUSED, STATE_AT, id_of, split_lengths,
+    ACKNOWLEDGED, CLEANLY_CLOSED, DONE, Entry, HEADER_BYTES, JournalFile, MAGIC, MARK_BYTES, MAX_RAW_BYTES,
+    MAX_SEALED_BYTES, PENDING, PREFIX_BYTES, REFUSED, STATE_AT, Span, StoredContent, id_of, split_lengths,
 };
-use crate::core::content::quotes;
+use crate::core::content::referenced_chunks;
 use proto::seal::{BLOB_OVERHEAD_BYTES, Key};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -42,8 +42,8 @@ impl JournalFile {
 
     fn scan_records(&mut self, key: &Key, length: u64) -> io::Result<()> {
         loop {
-            while let Some(place) = place_at(&self.bytes_at(self.end, 8, length)?, self.end, length)
-                && self.load(key, place)?
+            while let Some(span) = span_at(&self.bytes_at(self.end, 8, length)?, self.end, length)
+                && self.load(key, span)?
             {}
             if !self.load_next_intact(key, length)? {
                 return Ok(());
@@ -55,8 +55,8 @@ impl JournalFile {
     fn load_next_intact(&mut self, key: &Key, length: u64) -> io::Result<bool> {
         for start in (self.end + 1..length).step_by(SEARCH_BYTES) {
             let bytes = self.bytes_at(start, SEARCH_BYTES + 7, length)?;
-            for place in bytes.windows(8).zip(start..).filter_map(|(lengths, at)| place_at(lengths, at, length)) {
-                if self.load(key, place)? {
+            for span in bytes.windows(8).zip(start..).filter_map(|(lengths, at)| span_at(lengths, at, length)) {
+                if self.load(key, span)? {
                     return Ok(true);
                 }
             }
@@ -64,26 +64,26 @@ impl JournalFile {
         Ok(false)
     }
 
-    /// Returns whether there is an intact record at `place`.
-    fn load(&mut self, key: &Key, place: Place) -> io::Result<bool> {
-        let Some((entry, sent, _)) = self.read(key, place)? else { return Ok(false) };
-        self.end = place.at + place.bytes;
+    /// Returns whether there is an intact record at `span`.
+    fn load(&mut self, key: &Key, span: Span) -> io::Result<bool> {
+        let Some((entry, sent, _)) = self.read(key, span)? else { return Ok(false) };
+        self.end = span.at + span.bytes;
         match entry {
             Entry::Session(session) => self.session = Some(session),
             Entry::Content(content) => {
-                self.contents.insert(content.name, KeptContent { place, quoted_by: 0, since: Instant::now() });
+                self.contents.insert(content.name, StoredContent { span, references: 0, since: Instant::now() });
             }
             Entry::Request(request) => {
-                let state = self.bytes_at(place.at + STATE_AT, 1, self.end)?[0];
+                let state = self.bytes_at(span.at + STATE_AT, 1, self.end)?[0];
                 let in_place = sent.iter().any(|byte| *byte != 0);
                 let is_valid = match state {
-                    PENDING => !in_place || self.open_sent(key, request.entry, &sent).is_some(),
-                    OVER | REFUSED => sent.starts_with(&[state; MARK_BYTES - 1]) || !self.has_id_of_name(),
+                    PENDING => !in_place || self.decrypt_sent(key, request.entry, &sent).is_some(),
+                    DONE | REFUSED => sent.starts_with(&[state; MARK_BYTES - 1]) || !self.has_id_of_name(),
                     _ => false,
                 };
                 self.is_damaged |= !is_valid;
-                if state != OVER || !is_valid {
-                    self.kept(request.entry, place, quotes(&request.op));
+                if state != DONE || !is_valid {
+                    self.index_request(request.entry, span, referenced_chunks(&request.op));
                 }
                 if let Some(kept) = self.requests.get_mut(&request.entry) {
                     (kept.in_place, kept.is_refused) = (in_place, state == REFUSED);
@@ -99,7 +99,7 @@ impl JournalFile {
                     }
                 }
             }
-            Entry::Over(entries) => {
+            Entry::Done(entries) => {
                 for entry in entries {
                     self.forget(entry);
                 }
@@ -110,13 +110,13 @@ impl JournalFile {
 
     /// Whether a crash explains the bytes after the last intact record.
     fn is_torn(&self, key: &Key, length: u64) -> io::Result<bool> {
-        if self.boot == ENDED && self.has_id_of_name() {
+        if self.boot == CLEANLY_CLOSED && self.has_id_of_name() {
             return Ok(false);
         }
         let last_sector = ((length - 1) / SECTOR_BYTES * SECTOR_BYTES).max(self.end);
         let is_unwritten = self.bytes_at(last_sector, SECTOR_BYTES as usize, length)?.iter().all(|byte| *byte == 0);
         let mut tail = self.bytes_at(self.end, PREFIX_BYTES + MAX_SEALED_BYTES + MAX_RAW_BYTES, length)?;
-        if tail.len() < PREFIX_BYTES || is_unwritten && !self.is_whole() {
+        if tail.len() < PREFIX_BYTES || is_unwritten && !self.has_all_writes() {
             return Ok(true);
         }
         let ((sealed, raw), body) = (split_lengths(tail.first_chunk().expect("a prefix")), tail.len() - PREFIX_BYTES);
@@ -161,11 +161,11 @@ pub(super) fn read_past_bad_sectors(file: &impl FileExt, buffer: &mut [u8], at: 
 }
 
 /// The place of a record that starts with `lengths`, if these are plausible.
-fn place_at(lengths: &[u8], at: u64, file_bytes: u64) -> Option<Place> {
+fn span_at(lengths: &[u8], at: u64, file_bytes: u64) -> Option<Span> {
     let (sealed, raw) = split_lengths(lengths.first_chunk()?);
     let bytes = PREFIX_BYTES as u64 + sealed as u64 + raw as u64;
     let is_plausible = (BLOB_OVERHEAD_BYTES..=MAX_SEALED_BYTES).contains(&sealed) && raw <= MAX_RAW_BYTES;
-    (is_plausible && at + bytes <= file_bytes).then_some(Place { at, bytes })
+    (is_plausible && at + bytes <= file_bytes).then_some(Span { at, bytes })
 }
 
 #[cfg(test)]

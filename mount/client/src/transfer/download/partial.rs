@@ -4,7 +4,7 @@
 
 use crate::context::lock;
 use crate::transfer::{Downloader, Subscription};
-use crate::types::{CallError, Patience};
+use crate::types::{CallError, WaitLimit};
 use bytes::Bytes;
 use proto::chunk::{BlockSet, ChunkName, Excerpt};
 use proto::message::PartialDownload;
@@ -52,15 +52,16 @@ pub async fn download_blocks(
     downloader: &Downloader,
     name: &ChunkName,
     blocks: BlockSet,
-    patience: &Patience,
+    wait_limit: &WaitLimit,
 ) -> Result<Option<Partial>, CallError> {
     let throttle = &downloader.bandwidth.down;
-    drop(patience.wait_for_content(throttle.turn(), || throttle.ticks()).await?);
-    let subscription = patience.wait_for_content(downloader.subscribe(), || 0).await?;
+    drop(wait_limit.wait_for_content(throttle.turn(), || throttle.ticks()).await?);
+    let subscription = wait_limit.wait_for_content(downloader.subscribe(), || 0).await?;
     let Some(mut request) = InFlight::send(downloader, &subscription, name, blocks) else { return Ok(None) };
     let downloaded = &downloader.context.counters.downloaded;
     let reply = tokio::time::timeout(REPLY_TIMEOUT, &mut request.reply);
-    let Ok(Ok((payload, hash))) = patience.wait_for_content(reply, || downloaded.load(Ordering::Relaxed)).await? else {
+    let Ok(Ok((payload, hash))) = wait_limit.wait_for_content(reply, || downloaded.load(Ordering::Relaxed)).await?
+    else {
         request.pause_others();
         return Ok(None);
     };
@@ -84,7 +85,7 @@ impl<'a> InFlight<'a> {
         let link = downloader.context.link()?;
         let mut downloads = lock(&downloader.downloads);
         let PartialDownloads { waiters, paused_until } = &downloads.partial;
-        if waiters.len() >= link.most_chunks() || paused_until.is_some_and(|until| Instant::now() < until) {
+        if waiters.len() >= link.max_chunks_in_flight() || paused_until.is_some_and(|until| Instant::now() < until) {
             return None;
         }
         let (waiter, reply) = oneshot::channel();

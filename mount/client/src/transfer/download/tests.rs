@@ -8,80 +8,80 @@ fn chunk(topic: Topic, offset: u64) -> ChunkName {
 }
 
 #[tokio::test(start_paused = true)]
-async fn small_content_gathers_until_somebody_waits_or_there_is_enough() {
+async fn small_read_ahead_lingers_until_a_reader_waits_or_the_batch_is_full() {
     // How long one small file is held back if these come behind it.
     let held = async |topic, count: usize, reader| {
-        let (downloads, asked, begun) = (Mutex::<Downloads>::default(), Notify::new(), Instant::now());
+        let (downloads, wake, begun) = (Mutex::<Downloads>::default(), Notify::new(), Instant::now());
         lock(&downloads).queue.push(chunk(Topic::Requests, 0), None);
         let more = async {
             (1..=count as u64).for_each(|offset| lock(&downloads).queue.push(chunk(topic, offset), reader));
-            asked.notify_one();
+            wake.notify_one();
         };
-        tokio::join!(biased; gather(&downloads, &asked), more);
+        tokio::join!(biased; linger(&downloads, &wake), more);
         begun.elapsed()
     };
-    assert_eq!(held(Topic::Requests, 1, None).await, GATHER);
+    assert_eq!(held(Topic::Requests, 1, None).await, LINGER);
     assert_eq!(held(Topic::Requests, 1, Some(7)).await, Duration::ZERO);
-    assert_eq!(held(Topic::Requests, GATHERED, None).await, Duration::ZERO);
+    assert_eq!(held(Topic::Requests, LINGER_BELOW_CHUNKS, None).await, Duration::ZERO);
     assert_eq!(held(Topic::Chunks, 1, None).await, Duration::ZERO);
 }
 
 #[test]
-fn the_window_doubles_though_all_of_a_round_trip_comes_at_once() {
-    let (mut downloads, asked) = (Downloads::default(), Instant::now());
+fn the_window_doubles_even_if_chunks_arrive_in_bursts() {
+    let (mut downloads, requested_at) = (Downloads::default(), Instant::now());
     (0..1000).for_each(|offset| downloads.queue.push(chunk(Topic::Requests, offset), None));
     let round_trip = |_| {
-        downloads.under_way = downloads.window.room();
-        while downloads.under_way > 0 {
-            downloads.came(asked + Duration::from_millis(20), asked, 8000, 64);
-            downloads.under_way -= 1;
+        downloads.in_flight = downloads.window.capacity();
+        while downloads.in_flight > 0 {
+            downloads.note_arrival(requested_at + Duration::from_millis(20), requested_at, 8000, 64);
+            downloads.in_flight -= 1;
         }
-        downloads.window.room()
+        downloads.window.capacity()
     };
     assert_eq!([(); 6].map(round_trip), [4, 8, 16, 32, 64, 64]);
 }
 
 #[test]
-fn what_is_waited_for_goes_before_what_is_read_ahead_and_is_asked_for_once() {
+fn awaited_chunks_precede_read_ahead_and_are_requested_once() {
     let name = |offset| chunk(Topic::Chunks, offset);
     let mut downloads = Downloads::default();
-    let mut begun: Vec<Download> = (0..3).map(|offset| downloads.want(&name(offset), None)).collect();
+    let mut begun: Vec<Download> = (0..3).map(|offset| downloads.add(&name(offset), None)).collect();
     let wanted = [(2, Some(7)), (9, Some(8)), (9, None), (2, Some(8)), (1, None)];
-    begun.extend(wanted.map(|(offset, reader)| downloads.want(&name(offset), reader)));
-    downloads.hurry(&name(1), 7);
+    begun.extend(wanted.map(|(offset, reader)| downloads.add(&name(offset), reader)));
+    downloads.prioritize(&name(1), 7);
     // Nobody downloads that.
-    downloads.hurry(&name(5), 7);
+    downloads.prioritize(&name(5), 7);
     assert_eq!(downloads.chunks[&name(2)].readers.len(), 3);
     let order: Vec<u64> = std::iter::from_fn(|| downloads.queue.pop()).map(|name| name.offset).collect();
     assert_eq!(order, [2, 9, 1, 0]);
     // What is on its way already is not asked for again.
-    downloads.chunks.get_mut(&name(0)).expect("is there").asked = Some(Instant::now());
-    downloads.under_way = 1;
-    begun.push(downloads.want(&name(0), Some(7)));
+    downloads.chunks.get_mut(&name(0)).expect("is there").requested_at = Some(Instant::now());
+    downloads.in_flight = 1;
+    begun.push(downloads.add(&name(0), Some(7)));
     assert!(downloads.queue.is_empty());
     // Unless it is lost; then it is waited for still.
-    downloads.ask_again(true);
+    downloads.requeue_lost(true);
     assert!(downloads.queue.is_waited_for());
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_silence_something_is_asked_for_again_that_is_still_wanted() {
+async fn a_probe_requests_a_chunk_that_is_still_wanted() {
     let mut downloads = Downloads::default();
-    let mut begun: Vec<Download> = (0..3).map(|offset| downloads.want(&chunk(Topic::Chunks, offset), None)).collect();
+    let mut begun: Vec<Download> = (0..3).map(|offset| downloads.add(&chunk(Topic::Chunks, offset), None)).collect();
     while let Some(name) = downloads.queue.pop() {
-        downloads.chunks.get_mut(&name).expect("is there").asked = Some(Instant::now());
-        downloads.under_way += 1;
+        downloads.chunks.get_mut(&name).expect("is there").requested_at = Some(Instant::now());
+        downloads.in_flight += 1;
     }
     begun.drain(..2);
     tokio::time::sleep(Duration::from_secs(30)).await;
-    downloads.ask_again(false);
+    downloads.requeue_lost(false);
     assert_eq!(downloads.queue.pop(), Some(chunk(Topic::Chunks, 2)));
 }
 
 #[test]
 fn a_queued_chunk_that_nobody_wants_any_more_is_not_requested() {
     let mut downloads = Downloads::default();
-    let [abandoned, _wanted] = [0, 1].map(|offset| downloads.want(&chunk(Topic::Chunks, offset), None));
+    let [abandoned, _wanted] = [0, 1].map(|offset| downloads.add(&chunk(Topic::Chunks, offset), None));
     drop(abandoned);
     assert_eq!((downloads.next_wanted(), downloads.chunks.len()), (Some(chunk(Topic::Chunks, 1)), 1));
 }

@@ -10,68 +10,80 @@
 
 use proto::message::Promise;
 
-pub(super) struct Delegated {
+pub(super) struct Delegations {
     /// Whether sessions are opened as ones that can be delegated something.
     pub delegable: bool,
     /// This session has been, since it last gave all up.
-    has: bool,
+    has_any: bool,
     /// The server is to be told that all is given up.
-    due: bool,
+    is_return_due: bool,
     /// The last word to the server that all is given up, if that is not answered.
-    giving_up: Option<u64>,
+    returning: Option<u64>,
     /// The order of the last such word: answers to what was entered before it delegate nothing.
-    from: u64,
+    ignored_up_to: u64,
     /// What was entered up to there was so before the session began.
-    began: u64,
+    carried_up_to: u64,
 }
 
-impl Delegated {
-    pub fn new(delegable: bool) -> Delegated {
-        Delegated { delegable, has: false, due: false, giving_up: None, from: 0, began: 0 }
+impl Delegations {
+    pub fn new(delegable: bool) -> Delegations {
+        Delegations {
+            delegable,
+            has_any: false,
+            is_return_due: false,
+            returning: None,
+            ignored_up_to: 0,
+            carried_up_to: 0,
+        }
     }
 
     /// A session has been opened, which has been delegated nothing.
-    pub fn anew(&mut self, order: u64) {
-        *self = Delegated { from: order, began: order, ..Delegated::new(self.delegable) };
+    pub fn begin_session(&mut self, order: u64) {
+        *self = Delegations { ignored_up_to: order, carried_up_to: order, ..Delegations::new(self.delegable) };
     }
 
     /// Whether what the answer to this request delegates counts.
-    pub fn takes(&self, order: u64) -> bool {
-        self.delegable && !self.due && order > self.from
+    pub fn accepts(&self, order: u64) -> bool {
+        self.delegable && !self.is_return_due && order > self.ignored_up_to
     }
 
     /// These were delegated by the answer to a request from before the session, and do not count here. They do in the server,
     /// until it is told that all is given up.
-    pub fn pass_over(&mut self, order: u64, things: &[Promise]) {
-        self.has |= self.delegable && order <= self.began && !things.is_empty();
+    pub fn note_ignored(&mut self, order: u64, leases: &[Promise]) {
+        self.has_any |= self.delegable && order <= self.carried_up_to && !leases.is_empty();
     }
 
-    pub fn have(&mut self, something: bool) {
-        self.has |= something;
+    pub fn note_granted(&mut self, is_granted: bool) {
+        self.has_any |= is_granted;
     }
 
     /// Whether all is being given up: what was delegated until then is not known one by one any more.
-    pub fn is_giving_up(&self) -> bool {
-        self.due || self.giving_up.is_some()
+    pub fn is_returning(&self) -> bool {
+        self.is_return_due || self.returning.is_some()
     }
 
     /// All is to be given up, if there is anything.
-    pub fn give_up(&mut self) {
-        self.due = self.has;
+    pub fn schedule_return(&mut self) {
+        self.is_return_due = self.has_any;
     }
 
-    pub fn is_to_be_given_up(&self) -> bool {
-        self.due
+    pub fn is_return_due(&self) -> bool {
+        self.is_return_due
     }
 
-    pub fn giving_up(&mut self, order: u64) {
-        *self = Delegated { giving_up: Some(order), from: order, began: self.began, ..Delegated::new(self.delegable) };
+    pub fn begin_return(&mut self, order: u64) {
+        *self = Delegations {
+            returning: Some(order),
+            ignored_up_to: order,
+            carried_up_to: self.carried_up_to,
+            ..Delegations::new(self.delegable)
+        };
     }
 
     /// The server knows that what was delegated up to there is given up.
-    pub fn given_up(&mut self, order: u64) {
-        if self.giving_up == Some(order) {
-            self.giving_up = None;
+    pub fn finish_return(&mut self, order: u64) {
+        if self.returning == Some(order) {
+            self.returning = None;
         }
     }
 }

@@ -4,21 +4,24 @@ use super::*;
 
 /// What has been answered and stands in the journal is sealed, numbered and answered once.
 #[test]
-fn changes_that_nobody_waits_for_leave_in_one_request_and_each_has_its_own_result() {
+fn locally_completed_changes_share_a_request_and_get_separate_results() {
     let mut sim = opened();
     let before = sim.clients[0].core.window.next_number();
     for (token, name) in [(91, "a"), (92, "a"), (93, "b")] {
-        sim.answered(token, create(name));
+        sim.submit_completed(token, create(name));
     }
     assert_eq!(sim.clients[0].core.window.next_number(), before, "more may come");
     sim.run_until(1_000, |sim| sim.clients[0].results.len() == 3);
     assert_eq!(sim.clients[0].core.window.next_number(), before.next());
     let results = std::mem::take(&mut sim.clients[0].results);
-    let places: Vec<Position> = results.values().flatten().map(|reply| reply.at).collect();
+    let positions: Vec<Position> = results.values().flatten().map(|reply| reply.at).collect();
     assert!(matches!(&results[&92], Err(CallError::Refused { refusal: Refusal::Exists, .. })));
-    assert!(places.len() == 2 && places[0] < places[1] && places[0].offset == places[1].offset, "{places:?}");
+    assert!(
+        positions.len() == 2 && positions[0] < positions[1] && positions[0].offset == positions[1].offset,
+        "{positions:?}"
+    );
 
-    sim.answered(94, create("c"));
+    sim.submit_completed(94, create("c"));
     assert_eq!(sim.clients[0].core.window.next_number(), before.next());
     sim.act(0, |core, now, out| core.hurry(now, out));
     assert_eq!(sim.clients[0].core.window.next_number(), before.next().next(), "somebody waits");
@@ -27,12 +30,12 @@ fn changes_that_nobody_waits_for_leave_in_one_request_and_each_has_its_own_resul
 /// A value comes in the request's body, and that has to fit into a record.
 #[test]
 fn large_extended_attributes_share_no_request() {
-    let mut sim = Sim::new(3, 1, QUIET);
+    let mut sim = Sim::new(3, 1, RELIABLE);
     let made = sim.call(0, create("file")).expect("created");
     let Outcome::Entry(made) = made.outcome else { panic!("{:?}", made.outcome) };
     for token in 91..111 {
         let value = SealedValue { key_epoch: 1, sealed: vec![7; 60_000] };
-        sim.answered(
+        sim.submit_completed(
             token,
             Op::Upload(Upload::SetXattr { ino: made.ino, name: b"user.a".into(), value, how: XattrHow::Set }),
         );
@@ -44,20 +47,20 @@ fn large_extended_attributes_share_no_request() {
 
 /// In an outage each `df` leaves a view behind.
 #[test]
-fn what_nobody_waits_for_is_in_nobody_s_way() {
+fn a_full_queue_drops_abandoned_views_and_admits_buffered_writes() {
     let mut core = Core::new(Arc::default(), Vec::new(), true);
-    let view = |waiter| Entry { waiter: Some(Token(waiter)), ..Entry::own(Op::View(View::Statfs), 0) };
-    let mut turned_away = |others: u64, entry| {
+    let view = |waiter| Entry { waiter: Some(Token(waiter)), ..Entry::internal(Op::View(View::Statfs), 0) };
+    let mut is_rejected = |others: u64, entry| {
         let mut out = Vec::new();
         core.queue.take();
         (0..MAX_WAITING).for_each(|_| core.queue.put_back(view(others)));
         core.submit(0, entry, &mut out);
         out.iter().any(|action| matches!(action, Action::Done { result: Err(CallError::Overloaded), .. }))
     };
-    assert!(!turned_away(GONE, view(1)));
-    assert!(turned_away(1, view(2)));
+    assert!(!is_rejected(GONE, view(1)));
+    assert!(is_rejected(1, view(2)));
     let write = Upload::Write { ino: Ino(7), at: WriteAt::Offsets, pieces: Vec::new(), reserved: true };
-    assert!(!turned_away(1, Entry::own(Op::Upload(write), 0)), "a program was told that it is written");
+    assert!(!is_rejected(1, Entry::internal(Op::Upload(write), 0)), "a program was told that it is written");
 }
 
 /// Else a program opens a file without a name which the server frees right afterwards (seed 1106701 of `sim-many`).
@@ -67,31 +70,31 @@ fn an_open_does_not_go_before_the_release_of_its_inode() {
     let release = Op::Session(SessionOp::Release { inos: vec![Ino(7)] });
     let [released, other] = [7, 8].map(|ino| Op::View(View::Extents { ino: Ino(ino), from: 0, limit: 1 }));
     for op in [&release, &released, &other] {
-        core.submit(0, Entry::own(op.clone(), 0), &mut Vec::new());
+        core.submit(0, Entry::internal(op.clone(), 0), &mut Vec::new());
     }
     assert_eq!(Vec::from_iter(core.queue.entries().map(|entry| &entry.op)), [&other, &release, &released]);
 }
 
 /// Two who work in one directory fill their windows with what waits for the other one's word.
 #[test]
-fn what_the_server_waits_for_does_not_wait_for_the_window() {
+fn a_recall_is_confirmed_although_the_window_is_full() {
     let mut sim = opened();
     let (now, core) = (sim.now_ms, &mut sim.clients[0].core);
     let mut out = Vec::new();
     core.grants.allow_delegations();
     let view = Op::View(View::Lookup { dir: root(), name: Name::new(b"none").expect("valid") });
-    core.submit(now, Entry { waiter: Some(Token(1)), ..Entry::own(view, now) }, &mut out);
+    core.submit(now, Entry { waiter: Some(Token(1)), ..Entry::internal(view, now) }, &mut out);
     let number = *core.window.numbers().last().expect("is sent");
-    let things = vec![Promise::Dir(root())];
+    let leases = vec![Promise::Dir(root())];
     let absent = Answer::bare(at(20), PushNo(0), Err(Refusal::NotFound));
-    let answer = Answer { granted: things.clone(), delegated: things.clone(), ..absent };
-    core.answer(now, number, answer, Bytes::new(), &mut out);
+    let reply = Answer { granted: leases.clone(), delegated: leases.clone(), ..absent };
+    core.on_reply(now, number, reply, Bytes::new(), &mut out);
     for number in 0..20 {
         let op = create(&format!("{number}"));
-        core.submit(now, Entry { answered: true, local: true, ..Entry::own(op, now) }, &mut out);
+        core.submit(now, Entry { is_completed: true, local: true, ..Entry::internal(op, now) }, &mut out);
     }
     assert_eq!((core.window.numbers().len(), core.queue.entries().len()), (16, 4), "the window is full");
-    core.push(now, PushNo(1), PushBody { at: at(21), push: Push::Invalidate(things) }, &mut out);
+    core.on_notification(now, PushNo(1), PushBody { at: at(21), push: Push::Invalidate(leases) }, &mut out);
     core.flush(now, &mut out);
     let last = core.window.entries().last().map(|entry| &entry.op);
     assert!(matches!(last, Some(Op::Session(SessionOp::Confirm { .. }))), "{last:?}");
@@ -100,34 +103,38 @@ fn what_the_server_waits_for_does_not_wait_for_the_window() {
 
 /// On a slow link others would wait for all that waits here.
 #[test]
-fn what_is_taken_back_is_confirmed_behind_what_was_answered_there_and_nothing_else() {
+fn a_confirmation_waits_only_for_changes_under_the_recalled_delegation() {
     let mut sim = opened();
     let (now, core) = (sim.now_ms, &mut sim.clients[0].core);
     let mut out = Vec::new();
     let (own, shared, used) = (Promise::Dir(Ino(70)), Promise::Dir(Ino(71)), Promise::Dir(root()));
     core.grants.allow_delegations();
     core.grants.table().granted(at(10), &[own, shared, used]);
-    core.grants.table().delegated(&[own, used]);
+    core.grants.table().add_delegations(&[own, used]);
     core.grants.assume_delegation();
     for number in 0..20 {
         let op = create(&format!("{number}"));
-        core.submit(now, Entry { answered: true, local: true, under: vec![used], ..Entry::own(op, now) }, &mut out);
+        core.submit(
+            now,
+            Entry { is_completed: true, local: true, delegations: vec![used], ..Entry::internal(op, now) },
+            &mut out,
+        );
     }
-    let mut told = |number, thing| {
-        let push = PushBody { at: at(20 + number), push: Push::Invalidate(vec![thing]) };
-        core.push(now, PushNo(number), push, &mut out);
+    let mut invalidate = |number, lease| {
+        let push = PushBody { at: at(20 + number), push: Push::Invalidate(vec![lease]) };
+        core.on_notification(now, PushNo(number), push, &mut out);
         core.flush(now, &mut out);
         let last = core.window.entries().last().map(|entry| &entry.op);
         (matches!(last, Some(Op::Session(SessionOp::Confirm { .. }))), core.queue.is_empty())
     };
-    assert_eq!(told(1, shared), (true, false));
-    assert_eq!(told(2, own), (true, false));
-    assert_eq!(told(3, used), (true, true));
+    assert_eq!(invalidate(1, shared), (true, false));
+    assert_eq!(invalidate(2, own), (true, false));
+    assert_eq!(invalidate(3, used), (true, true));
 }
 
 /// On a slow link changes wait for long that nobody waits for.
 #[test]
-fn a_view_goes_before_changes_that_wait_unless_they_concern_what_it_looks_at() {
+fn a_view_overtakes_queued_changes_to_other_inodes() {
     let mut sim = opened();
     let (now, core) = (sim.now_ms, &mut sim.clients[0].core);
     let mut out = Vec::new();
@@ -135,12 +142,13 @@ fn a_view_goes_before_changes_that_wait_unless_they_concern_what_it_looks_at() {
     for number in 0..10 {
         let op = create(&format!("{number}"));
         let payload = Bytes::from(vec![0; 100 << 10]);
-        let entry = Entry { waiter: Some(Token(1)), payload, answered: true, local: true, ..Entry::own(op, now) };
+        let entry =
+            Entry { waiter: Some(Token(1)), payload, is_completed: true, local: true, ..Entry::internal(op, now) };
         orders.push(core.submit(now, entry, &mut out));
     }
     let sent = core.window.numbers().len();
     assert!((1..10).contains(&sent), "the log has not told of them: {sent}");
-    let view = |view| Entry { waiter: Some(Token(2)), ..Entry::own(Op::View(view), now) };
+    let view = |view| Entry { waiter: Some(Token(2)), ..Entry::internal(Op::View(view), now) };
     core.submit(now, view(View::Lookup { dir: root(), name: Name::new(b"9").expect("valid") }), &mut out);
     assert_eq!(core.window.numbers().len(), sent, "what waits stands in that directory");
     core.submit(now, view(View::Getattr { ino: Ino(77) }), &mut out);
@@ -149,18 +157,18 @@ fn a_view_goes_before_changes_that_wait_unless_they_concern_what_it_looks_at() {
     let number = *core.window.numbers().last().expect("is sent");
     let at = at(20);
     out.clear();
-    core.answer(now, number, Answer::bare(at, PushNo(0), Err(Refusal::NotFound)), Bytes::new(), &mut out);
-    assert_eq!(told_order(&out), Some(orders[sent - 1]), "it shows what was sent before, and nothing that waits");
+    core.on_reply(now, number, Answer::bare(at, PushNo(0), Err(Refusal::NotFound)), Bytes::new(), &mut out);
+    assert_eq!(refused_order(&out), Some(orders[sent - 1]), "it shows what was sent before, and nothing that waits");
 }
 
 /// On a slow link it stands behind others for long; the server can only answer what it has.
 #[test]
-fn a_request_that_the_log_took_late_has_its_time_from_then_on() {
+fn the_resend_timer_starts_when_the_log_acknowledges() {
     let mut sim = opened();
     let mut out = Vec::new();
     let core = &mut sim.clients[0].core;
     let mut now = sim.now_ms;
-    core.submit(now, Entry { waiter: Some(Token(1)), ..Entry::own(create("large"), now) }, &mut out);
+    core.submit(now, Entry { waiter: Some(Token(1)), ..Entry::internal(create("large"), now) }, &mut out);
     let number = *core.window.numbers().last().expect("is sent");
     let session = core.session().expect("is open");
     now += 5 * RESEND_FIRST_MS;
@@ -174,14 +182,14 @@ fn a_request_that_the_log_took_late_has_its_time_from_then_on() {
 
 /// Or, on a slow link, the log would have none of them in time, and those that keep the session alive would stand behind.
 #[test]
-fn only_so_much_is_sent_that_the_log_has_not_told_of() {
+fn bytes_that_the_log_has_not_acknowledged_are_bounded() {
     let mut sim = opened();
     let mut out = Vec::new();
     let core = &mut sim.clients[0].core;
     let now = sim.now_ms;
     for name in ["a", "b", "c", "d", "e"] {
         let payload = Bytes::from(vec![0; 200 << 10]);
-        core.submit(now, Entry { payload, ..Entry::own(create(name), now) }, &mut out);
+        core.submit(now, Entry { payload, ..Entry::internal(create(name), now) }, &mut out);
     }
     let sent = |core: &Core<Token>| core.window.numbers();
     let first = sent(core);
@@ -196,15 +204,15 @@ fn only_so_much_is_sent_that_the_log_has_not_told_of() {
     core.poll(now, &mut out);
     assert_eq!((sent(core).len(), core.queue.entries().len()), (5, 0));
     // An answer says so too.
-    let place = Position { offset: 30, ..core.grants.seen().expect("something was answered") };
-    let refused = Answer::bare(place, PushNo(0), Err(Refusal::Exists));
-    core.answer(now, first[2], refused, Bytes::new(), &mut out);
-    core.submit(now, Entry::own(create("f"), now), &mut out);
+    let position = Position { offset: 30, ..core.grants.seen().expect("something was answered") };
+    let refused = Answer::bare(position, PushNo(0), Err(Refusal::Exists));
+    core.on_reply(now, first[2], refused, Bytes::new(), &mut out);
+    core.submit(now, Entry::internal(create("f"), now), &mut out);
     assert_eq!((sent(core).len(), core.queue.entries().len()), (5, 0));
 }
 
 /// The order as of which somebody has been told that there is nothing.
-fn told_order(out: &[Action<Token>]) -> Option<u64> {
+fn refused_order(out: &[Action<Token>]) -> Option<u64> {
     out.iter().find_map(|action| match action {
         Action::Done { result: Err(CallError::Refused { order, .. }), .. } => Some(*order),
         _ => None,
@@ -213,39 +221,39 @@ fn told_order(out: &[Action<Token>]) -> Option<u64> {
 
 /// They would wait there too, and end the session when there are too many.
 #[test]
-fn what_is_entered_again_is_not_sent_while_much_waits_in_the_server() {
-    let mut sim = Sim::new(7, 1, QUIET);
+fn a_replay_pauses_while_many_requests_are_queued_on_the_server() {
+    let mut sim = Sim::new(7, 1, RELIABLE);
     let at = sim.call(0, create("before")).expect("is made").at;
     let now = sim.now_ms;
     let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
     let first = core.window.next_number();
     for number in 0..200 {
-        core.submit(now, Entry::own(create(&format!("waits{number}")), now), &mut out);
+        core.submit(now, Entry::internal(create(&format!("waits{number}")), now), &mut out);
         let waits = Answer::bare(at, PushNo(0), Ok(Outcome::Waiting));
-        core.answer(now, RequestNo(first.0 + number), waits, Bytes::new(), &mut out);
+        core.on_reply(now, RequestNo(first.0 + number), waits, Bytes::new(), &mut out);
     }
     let before = core.window.next_number();
-    core.submit(now, Entry { of_earlier: true, ..Entry::own(create("again"), now) }, &mut out);
+    core.submit(now, Entry { is_carried_over: true, ..Entry::internal(create("again"), now) }, &mut out);
     assert_eq!(core.window.next_number(), before);
     for number in 0..100 {
         let push = Push::Outcome { number: RequestNo(first.0 + number), result: Err(Refusal::Exists) };
-        core.push(now, PushNo(number + 1), PushBody { at, push }, &mut out);
+        core.on_notification(now, PushNo(number + 1), PushBody { at, push }, &mut out);
     }
     assert_eq!(core.window.next_number(), before.next());
 }
 
 #[test]
-fn behind_a_queue_requests_wait_for_each_other_and_not_behind_what_has_been_passed() {
+fn requests_are_batched_only_while_the_server_has_a_backlog() {
     let mut sim = opened();
     let (begun, core, out) = (sim.now_ms, &mut sim.clients[0].core, &mut Vec::new());
     core.window.set_limits(SessionLimits { window: 256, ..LIMITS });
-    let asks = |core: &mut Core<Token>, after_ms| {
-        core.submit(begun + after_ms, Entry::own(create("any"), begun + after_ms), &mut Vec::new());
+    let submit = |core: &mut Core<Token>, after_ms| {
+        core.submit(begun + after_ms, Entry::internal(create("any"), begun + after_ms), &mut Vec::new());
         core.queue.entries().len()
     };
-    assert_eq!(asks(core, 0), 0);
-    assert!((1..queue::BACKLOG_REQUESTS).all(|_| asks(core, 320) == 0), "a few are no queue");
-    assert_eq!([asks(core, 320), asks(core, 325)], [1, 2]);
+    assert_eq!(submit(core, 0), 0);
+    assert!((1..queue::BACKLOG_REQUESTS).all(|_| submit(core, 320) == 0), "a few are no queue");
+    assert_eq!([submit(core, 320), submit(core, 325)], [1, 2]);
     core.poll(begun + 329, out);
     assert_eq!((core.queue.entries().len(), core.wake_ms()), (2, begun + 330));
     core.poll(begun + 330, out);
@@ -253,13 +261,13 @@ fn behind_a_queue_requests_wait_for_each_other_and_not_behind_what_has_been_pass
 
     // The others' answers may be held for seconds, for a session that is silent.
     let last = *core.window.numbers().last().expect("is sent");
-    core.answer(begun + 340, last, Answer::bare(at(20), PushNo(0), Err(Refusal::Exists)), Bytes::new(), out);
-    assert_eq!(asks(core, 350), 0);
+    core.on_reply(begun + 340, last, Answer::bare(at(20), PushNo(0), Err(Refusal::Exists)), Bytes::new(), out);
+    assert_eq!(submit(core, 350), 0);
 }
 
 #[test]
-fn unanswered_requests_stay_within_the_byte_window() {
-    let mut sim = Sim::new(3, 1, QUIET);
+fn requests_in_flight_stay_within_the_byte_window() {
+    let mut sim = Sim::new(3, 1, RELIABLE);
     let Outcome::Entry(made) = sim.call(0, create("file")).expect("created").outcome else { panic!("no entry") };
     sim.clients[0].core.window.set_limits(SessionLimits { window_bytes: Some(25_000), ..LIMITS });
     for _ in 0..10 {

@@ -15,15 +15,15 @@ const REPLAY_MAX_REQUESTS: usize = 128;
 const REPLAY_MAX_BYTES: usize = 1 << 20;
 const _: () = assert!(REPLAY_MAX_REQUESTS as u64 + MAX_AHEAD < 1024);
 
-pub(super) struct Parked<W> {
+pub(super) struct ServerQueue<W> {
     requests: BTreeMap<RequestNo, Entry<W>>,
     /// False if no unanswered request can be parked. That is usual, and saves a search for each change.
     may_have_candidates: bool,
 }
 
-impl<W: Waiter> Parked<W> {
-    pub fn new() -> Parked<W> {
-        Parked { requests: BTreeMap::new(), may_have_candidates: false }
+impl<W: Waiter> ServerQueue<W> {
+    pub fn new() -> ServerQueue<W> {
+        ServerQueue { requests: BTreeMap::new(), may_have_candidates: false }
     }
 
     /// A new session has no delegations, so any change that is carried over may be parked.
@@ -32,13 +32,13 @@ impl<W: Waiter> Parked<W> {
     }
 
     pub fn note_request(&mut self, entry: &Entry<W>) {
-        self.may_have_candidates |= entry.may_be_parked();
+        self.may_have_candidates |= entry.may_queue_on_server();
     }
 
     /// Parks a request, and tells its caller the number with which to cancel it.
     pub fn insert(&mut self, session: Option<SessionId>, number: RequestNo, mut entry: Entry<W>) {
         if let (Some(waiter), Some(session)) = (&mut entry.waiter, session) {
-            waiter.parked(session, number);
+            waiter.queued(session, number);
         }
         self.requests.insert(number, entry);
     }
@@ -73,7 +73,7 @@ impl<W: Waiter> Parked<W> {
     /// Whether `next` comes from an earlier session and must wait until fewer changes are parked.
     pub fn pauses_replay(&self, next: Option<&Entry<W>>) -> bool {
         // Lock requests do not count, because the unlock that they wait for may be in the queue.
-        next.is_some_and(|entry| entry.of_earlier)
+        next.is_some_and(|entry| entry.is_carried_over)
             && (self.changes().count() >= REPLAY_MAX_REQUESTS
                 || self.changes().map(|entry| entry.payload.len()).sum::<usize>() >= REPLAY_MAX_BYTES)
     }
@@ -88,7 +88,7 @@ impl<W: Waiter> Parked<W> {
         }
         let mut has_candidates = false;
         let mut blocks = |entry: &Entry<W>| {
-            let is_candidate = entry.is_wanted() && entry.may_be_parked();
+            let is_candidate = entry.is_wanted() && entry.may_queue_on_server();
             has_candidates |= is_candidate;
             is_candidate && entry.op.named().any(|one| op.named().any(|other| one == other))
         };
