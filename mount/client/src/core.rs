@@ -1,14 +1,12 @@
-//! What a session on one partition decides: numbering, the window, resending,
-//! acknowledging, pushes, renewals, and what to do when the session has ended.
+//! A session's decisions: request numbers, flow control, resends, notifications, renewals and recovery.
 //!
-//! Pure: time (milliseconds of one monotonic clock) and messages come in as
-//! arguments, [`Action`]s go out; no clock, thread, randomness or I/O inside, so
-//! it runs in a simulator. Invariants:
+//! The core has no clock, thread, randomness or I/O, so it runs in the simulator. Messages and the time (in monotonic
+//! milliseconds) are arguments, and [`Action`]s are the output. Invariants:
 //!
-//! * A number's frame is sealed once; every resending is of the same bytes, unless the change is withdrawn.
-//! * What was numbered under a session that may have ended is sent again only
-//!   after its successor's open was answered, and only if it was not applied.
-//! * Whoever enters a request hears of its end exactly once.
+//! * A request's frame is sealed once and resent unchanged, unless the change is withdrawn.
+//! * A request of a session that may have ended is replayed only if the reply to the next session's open shows that it
+//!   was not applied.
+//! * Each submitted request gets exactly one result.
 //!
 //! [`Core`] coordinates components that keep their state private and never call it. Its methods are grouped by path:
 //! [`send`] for requests, [`receive`] for replies and notifications, [`replace`] for a change of session, and
@@ -69,8 +67,7 @@ use server_queue::ServerQueue;
 use std::sync::Arc;
 use window::Window;
 
-/// Seals a session's records. The only part of the session that the core does
-/// not see through.
+/// Encrypts a session's records, so that the core needs no keys.
 pub(crate) trait Seal: Send {
     /// The log's epoch in which the session lives.
     fn epoch(&self) -> Epoch;
@@ -79,51 +76,49 @@ pub(crate) trait Seal: Send {
     fn envelope(&mut self, number: RequestNo, body: &Envelope, payload: &[u8]) -> Result<Bytes, SealError>;
 }
 
-/// What the server lets a session do, as the login has told.
+/// The limits that the server has set for a session at login.
 #[derive(Clone, Copy)]
 pub(crate) struct SessionLimits {
-    /// Requests that may be unanswered.
+    /// The limit on requests in flight.
     pub window: usize,
-    /// Bounds the bytes of unanswered requests on the embedded broker, which drops old records even if they are unread.
+    /// Bounds the bytes in flight on the embedded broker, which drops old records even if they are unread.
     pub window_bytes: Option<usize>,
     /// See [`proto::message::LoginDone::quote_ms`].
     pub reference_ttl_ms: u64,
 }
 
-/// What the world is to do, in this order.
+/// An effect that the core's caller must carry out. Actions are ordered.
 #[expect(clippy::large_enum_variant, reason = "it lives for a moment; a box would cost each request an allocation")]
 pub(crate) enum Action<W> {
-    /// Append the frame to the session's request partition, behind all sent before. The journal entries of the changes
-    /// in it must be told the session and number first.
+    /// Append the frame to the session's request partition, after all earlier frames. The journal must first record the
+    /// session and request number of each change in it.
     Send {
         number: RequestNo,
         frame: Bytes,
         journaled: Vec<Journaled>,
-        /// It was sent before.
         is_resend: bool,
     },
-    /// What these were sent as has come to nothing. Their journals must be told before the server hears that its word has been
-    /// taken: it forgets it then, and would be thought to have applied them.
+    /// The server did not execute these changes. The journal must record that before the reply is acknowledged. The
+    /// server then forgets the reply, and a later mount would take the changes for applied.
     NotSent(Vec<Journaled>),
-    /// The entry's end.
+    /// A request has its final result.
     Done {
         entry: Entry<W>,
         result: Result<Reply, CallError>,
     },
-    /// The session lives. `ended` are the sessions that it replaces; what was under way in them has been
-    /// seen to. `limited` says what there is a quota of.
+    /// The session is live, and the requests of the `ended` sessions are completed or queued again. `limited` marks the
+    /// resources that have a quota.
     Opened {
         ended: Vec<Ended>,
         limited: Each<bool>,
     },
-    /// A quota has been set.
     QuotaSet(Resource),
-    /// What is reserved and not used is to be given back.
+    /// The server recalls the unused part of the quota reservation.
     ReturnReservation(Resource),
     Invalidate(Invalidation),
     /// [`Core::wants_session`] has become true.
     WantSession,
-    /// [`Core::stale_chunks`] has something.
+    /// [`Core::stale_chunks`] is not empty.
     UploadStaleChunks,
     /// A server has these changes on disk, so their copies can go.
     Released(Vec<Entry<W>>),
@@ -150,7 +145,7 @@ pub(crate) struct Core<W> {
     close_reports: CloseReports,
     pub retained: Retained<W>,
     pub incomplete: IncompleteFiles,
-    /// Of this session, once something has been answered.
+    /// `None` until the session's first reply.
     pub round_trips: Option<RoundTrips>,
     /// See [`super::Client::pin`].
     pub pinned: Option<Mark>,
@@ -158,8 +153,8 @@ pub(crate) struct Core<W> {
 }
 
 impl<W: Waiter> Core<W> {
-    /// A core without a session. `predecessors` are those of journals to be adopted.
-    /// With `delegable` its sessions can be delegated what nobody else has to do with.
+    /// A core without a session. `predecessors` are the sessions of the adopted journals. With `delegable`, its
+    /// sessions accept delegations.
     pub(crate) fn new(leases: Arc<Leases>, predecessors: Vec<SessionId>, delegable: bool) -> Core<W> {
         let is_adopting = !predecessors.is_empty();
         Core {
@@ -182,7 +177,7 @@ impl<W: Waiter> Core<W> {
         }
     }
 
-    /// The session is open or being opened.
+    /// The session that is live or opening.
     pub(crate) fn session(&self) -> Option<SessionId> {
         self.lifecycle.session()
     }
@@ -191,12 +186,12 @@ impl<W: Waiter> Core<W> {
         SessionPosition { session: self.session().filter(|_| self.is_live()), seen: self.grants.seen() }
     }
 
-    /// Since when something waits to be sent that its program was told is done, the oldest of it.
+    /// When the first queued request was submitted, if its caller was told of success; otherwise `u64::MAX`.
     pub(crate) fn unsent_since_ms(&self) -> u64 {
         self.queue.front().filter(|entry| entry.is_completed).map_or(u64::MAX, |entry| entry.submitted_ms)
     }
 
-    /// Does what is due by now.
+    /// Handles the deadlines that have passed.
     pub(crate) fn poll(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         if self.liveness.poll(now_ms, self.lifecycle.phase()) {
             out.push(Action::WantSession);
@@ -222,7 +217,7 @@ impl<W: Waiter> Core<W> {
         self.alarm.due_ms()
     }
 
-    /// A login is needed: there is no session, or none that answers.
+    /// Whether a login is needed, because there is no session or it gets no replies.
     pub(crate) fn wants_session(&self) -> bool {
         self.liveness.wants_login(self.lifecycle.phase())
     }
@@ -235,20 +230,20 @@ impl<W: Waiter> Core<W> {
         self.renewals.open_inodes()
     }
 
-    /// How many inodes are open: while there are any, promises are kept up.
+    /// Sets the number of open inodes. While there are any, leases are renewed.
     pub(crate) fn set_open_inodes(&mut self, now_ms: u64, count: usize) {
         if self.renewals.set_open_inodes(count) {
-            // It may be due earlier from now on: not by now, or each file that is made and closed would wake somebody.
+            // The renewal may now be due earlier. Setting the alarm to `now_ms` would wake the timer for each new file.
             self.alarm.wake_at(self.renewal_ms().max(now_ms));
         }
     }
 
-    /// Since when nothing has been heard although asked, if that is too long.
+    /// The start of the server's silence, if the client is offline.
     pub(crate) fn offline_since_ms(&self) -> Option<u64> {
         self.liveness.offline_since_ms()
     }
 
-    /// Since when a request has been in flight without any word from the server.
+    /// Since when a request has been in flight without any message from the server.
     pub(crate) fn silent_since_ms(&self) -> Option<u64> {
         self.liveness.silent_since_ms()
     }
@@ -257,20 +252,21 @@ impl<W: Waiter> Core<W> {
         self.liveness.last_received_ms()
     }
 
-    /// Requests of callers that are not answered, in order; no looks that nobody waits for any more, and no merges.
+    /// The callers' requests that have no result yet, in order. Omits abandoned views and extent merges.
     pub(crate) fn pending(&self) -> impl Iterator<Item = &Entry<W>> {
         let flight = self.window.entries().flat_map(Entry::all);
-        // A lock that is waited for is nothing that is still to be done; a change that waits in the server ends with the session.
+        // A waiting lock request is no unsent work. A change that is queued on the server is, because it would end with
+        // the session.
         let server_queue = self.server_queue.changes();
         flight.chain(server_queue).chain(self.queue.entries()).filter(|entry| entry.is_wanted())
     }
 
-    /// The order of the last request entered.
+    /// The order of the last request submitted.
     pub(crate) fn last_order(&self) -> u64 {
         self.queue.last_order()
     }
 
-    /// The id that a file's valid locks go by. Locks under any other id are lost.
+    /// The session id that a file's valid locks carry. Locks with any other id are lost.
     pub(crate) fn lock_session(&self, ino: Ino) -> Option<SessionId> {
         self.locks.session_of(ino, self.session())
     }

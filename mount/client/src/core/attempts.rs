@@ -15,7 +15,7 @@ pub(crate) type Attempt = (SessionId, RequestNo);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Attempts(Vec<Attempt>);
 
-/// What became of a change, according to the reply to an open.
+/// Whether a change was executed, according to the reply to an open.
 pub(crate) enum Fate<'a> {
     /// With the reply, if the server still has it.
     Executed(Option<&'a Answer>),

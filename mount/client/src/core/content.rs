@@ -1,12 +1,13 @@
-//! Uploaded content that the server does not agree to any more before a request could quote it: its epoch is over, and the
-//! log that held it may be lost, or its session ended long ago. Whoever has the content uploads it again, and the requests
-//! that quote it wait for that, in their order.
+//! Finds and renames the chunks that a request references.
+//!
+//! The server refuses a chunk from an earlier epoch, which the log may have lost, or from a session that ended long
+//! ago. The client uploads such a chunk again under a new name, and the requests that reference it wait in order.
 
 use proto::chunk::ChunkName;
 use proto::message::{Op, Source, Upload};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The chunks of the log that a request quotes, each once.
+/// The separately uploaded chunks that a request references.
 pub(crate) fn referenced_chunks(op: &Op) -> BTreeSet<ChunkName> {
     let Op::Upload(Upload::Write { pieces, .. }) = op else { return BTreeSet::new() };
     let names = pieces.iter().filter_map(|piece| match piece.source {
@@ -57,7 +58,7 @@ mod tests {
         Op::Upload(Upload::Write { ino: Ino(2), at: WriteAt::Offsets, pieces, reserved: false })
     }
 
-    /// A chunk that is asked for twice would be found gone the second time.
+    /// A second upload of the same chunk would find that the first has taken its copy.
     #[test]
     fn a_chunk_in_several_pieces_is_listed_once_and_renamed_in_all() {
         let (a, b) = (chunk(1, 1), chunk(1, 2));

@@ -36,7 +36,7 @@ impl<W: Waiter> Core<W> {
     pub(crate) fn repair(&mut self, now_ms: u64, name: ChunkName, content: Option<Bytes>, out: &mut Vec<Action<W>>) {
         match content {
             Some(content) if self.may_query() => self.send_renewal(now_ms, Some(Query::repairing(name, content)), out),
-            // The next report asks for it again.
+            // The server's next report lists the chunk again.
             Some(_) => {}
             None => {
                 self.retained.forget_chunk(&name);
@@ -45,10 +45,10 @@ impl<W: Waiter> Core<W> {
         }
     }
 
-    /// What the log says about all that was entered up to this order and whose program has been answered.
+    /// Whether the log alone guarantees the locally completed changes up to the order `up_to`.
     ///
-    /// The server cannot refuse a change that was completed under a delegation and a reservation. Such a change is safe once
-    /// the log has it, unless the delegation may have been revoked by then.
+    /// The server cannot refuse a change that was completed under a delegation and a reservation. Such a change is safe
+    /// once the log has it, unless the delegation may have been revoked by then.
     pub(crate) fn stored(&self, now_ms: u64, up_to: u64) -> Stored {
         if planted(Bug::SyncedBeforeStored) {
             return Stored::Safe;
@@ -96,7 +96,7 @@ impl<W: Waiter> Core<W> {
         self.send_entry(now_ms, Entry { payload, ..Entry::internal(Op::Session(SessionOp::Renew), now_ms) }, out);
     }
 
-    /// Takes in the payloads of a renewal and of its reply.
+    /// Processes the durability report in the reply to a renewal that carried `query`.
     pub(super) fn on_renewal_reply(&mut self, now_ms: u64, query: &[u8], report: &[u8], out: &mut Vec<Action<W>>) {
         if let Some(query) = Query::decode(query) {
             // An older server never reports, so its acknowledgement has to do.

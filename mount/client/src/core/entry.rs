@@ -9,12 +9,12 @@ use proto::message::{
 use proto::{Position, RequestNo, SessionId, Time};
 use std::collections::BTreeSet;
 
-/// Whoever waits for an answer.
+/// The caller that waits for a request's result.
 pub(crate) trait Waiter {
-    /// Nobody will look at the answer any more.
+    /// Whether the caller has given up.
     fn is_gone(&self) -> bool;
 
-    /// The request has been admitted under this number and waits; its answer comes later.
+    /// The server has queued the request under this number, and sends its result later.
     fn queued(&mut self, session: SessionId, number: RequestNo);
 }
 
@@ -34,51 +34,51 @@ impl Journaled {
     }
 }
 
-/// One request on its way.
+/// A pending request.
 pub(crate) struct Entry<W> {
-    /// `None` for what the core itself sends.
+    /// `None` for the client's internal requests.
     pub waiter: Option<W>,
     pub op: Op,
     pub extension: Option<Box<Extension>>,
     pub payload: Bytes,
     pub time: Time,
     pub journaled: Option<Journaled>,
-    /// For what is written under a lock: valid only in this session, or in one that has reclaimed the lock from it.
+    /// Binds a write under a lock to this session, or to a later one that has reclaimed the lock.
     pub only_in: Option<SessionId>,
-    /// Whoever asked has been answered already, under a delegation.
+    /// The caller was already told of success, usually under a delegation.
     pub is_completed: bool,
-    /// That was in the present session.
+    /// The request was completed under a delegation of the current session.
     pub local: bool,
-    /// What was delegated then that it has to do with.
+    /// The delegations under which the request was completed.
     pub delegations: Vec<Promise>,
-    /// It has waited in the server and is entered once more, by another order.
+    /// The server has declined to execute the request, which is queued again with a new order.
     pub is_retry: bool,
-    /// The highest position that had been heard of when it was done.
+    /// The highest log position that the client had seen when the change was made.
     pub seen: Option<Position>,
-    /// That was in an earlier session.
+    /// The request was made in an earlier session.
     pub is_carried_over: bool,
-    /// It may have been applied there: see [`Request::done_in`].
+    /// An earlier session that may have applied the change; see [`Request::done_in`].
     pub done_in: Option<SessionId>,
     pub attempts: Attempts,
-    /// A server had acknowledged it before.
+    /// A server had acknowledged the change before.
     pub is_replay: bool,
-    /// Its caller waits for the reply. Until that comes, the next mount must not send it.
+    /// The caller waits for the reply. Until that arrives, the next mount must not replay the change.
     pub is_provisional: bool,
-    /// Its caller got an error, so it is never sent again.
+    /// The caller got an error, so the change is never sent again.
     pub is_withdrawn: bool,
-    /// The order at its submission, by which its caller knows it. A retry changes `order`.
+    /// The order at submission, by which the caller identifies the request. A retry changes `order`.
     pub first_order: u64,
     /// Chunks that this client cannot upload again, as in a restore. The server decides whether they still exist.
     pub uncopied: BTreeSet<ChunkName>,
-    /// Rises with each request entered; the log has them in this order.
+    /// The sequence number within this client. The log has the requests in this order.
     pub order: u64,
     pub submitted_ms: u64,
-    /// What was entered right behind it and leaves in the same request; they have none of their own.
+    /// Later changes that share this request and its number.
     pub batched: Vec<Entry<W>>,
 }
 
 impl<W> Entry<W> {
-    /// A request of the client's own, without a caller.
+    /// A request without a caller.
     pub fn internal(op: Op, now_ms: u64) -> Entry<W> {
         Entry {
             waiter: None,
@@ -112,13 +112,13 @@ impl<W> Entry<W> {
         std::iter::once(self).chain(&self.batched)
     }
 
-    /// The same, each for itself.
+    /// Splits a batch into its entries.
     pub fn unbatch(mut self) -> impl DoubleEndedIterator<Item = Entry<W>> {
         let then = std::mem::take(&mut self.batched);
         std::iter::once(self).chain(then)
     }
 
-    /// What is sent of it, and its payload. The operations are in there until [`Entry::restore`].
+    /// Builds the wire request and its payload. Moves the operations into it until [`Entry::restore`].
     pub(super) fn request(&mut self, acked: Acked) -> (Request, Bytes) {
         let take_op = |op: &mut Op| std::mem::replace(op, Op::Session(SessionOp::Renew));
         let payload = match self.batched.is_empty() {
@@ -136,8 +136,8 @@ impl<W> Entry<W> {
         (Request { acked, time: self.time, op, local: self.local, then, seen, done_in }, payload)
     }
 
-    /// Whether what others have done since may stand in its way: what is entered again. What only adds a name has its program's
-    /// attention as long as that waits, and no removal behind it depends on it then.
+    /// Whether the server must check a carried-over change against other clients' later changes. A create or link whose
+    /// caller still waits is exempt: the caller sees any error, and no later removal depends on it.
     fn needs_conflict_check(&self) -> bool {
         let was_completed = self.is_completed || self.journaled.is_some_and(Journaled::is_adopted);
         let adds_name = matches!(self.op, Op::Upload(Upload::Create { .. } | Upload::Link { .. }));
@@ -151,7 +151,7 @@ impl<W> Entry<W> {
         }
     }
 
-    /// Whether it is a change that may meet what others are delegated, and keep later ones behind it.
+    /// Whether this change may wait on the server for another session's delegation, and block later changes.
     pub(super) fn may_queue_on_server(&self) -> bool {
         !self.local && self.op.named().next().is_some()
     }
@@ -196,7 +196,7 @@ impl<W> Entry<W> {
             && self.journaled.is_some_and(|journaled: Journaled| self.is_completed || journaled.is_adopted())
     }
 
-    /// Whether it must reach the server before the invalidation of `leases` is confirmed.
+    /// Whether this request must reach the server before the invalidation of `leases` is confirmed.
     pub(super) fn replies_to(&self, leases: &[Promise]) -> bool {
         let Some(Extension::Relocate(Relocate::Preflight(Preflight::Writing(files)))) = self.extension.as_deref()
         else {
@@ -225,13 +225,13 @@ impl<W: Waiter> Entry<W> {
         !is_control(&self.op) && !self.is_close_report() && !self.is_abandoned_view() && !self.op.is_merge()
     }
 
-    /// It is a view that nobody waits for any more.
+    /// Whether this is a metadata read whose caller has given up.
     pub(super) fn is_abandoned_view(&self) -> bool {
         is_view(self) && self.waiter.as_ref().is_some_and(W::is_gone)
     }
 }
 
-/// Whether it is content that was in the buffer: its program was told that it is written.
+/// Whether this write comes from the write buffer, so that its program was already told of success.
 pub(crate) fn is_buffered_write(op: &Op) -> bool {
     matches!(op, Op::Upload(Upload::Write { reserved: true, .. }))
 }
@@ -240,7 +240,7 @@ pub(super) fn is_view<W>(entry: &Entry<W>) -> bool {
     matches!(entry.op, Op::View(_))
 }
 
-/// Records of the session's own, outside the window; a new session does not need them again.
+/// Control requests maintain one session. They bypass the window, and a new session does not replay them.
 pub(super) fn is_control(op: &Op) -> bool {
     matches!(
         op,

@@ -1,8 +1,9 @@
-//! Owns the session's delegations and the highest log position seen, and makes all of the core's changes to the lease table.
+//! Owns the session's delegations and the highest log position seen, and makes all of the core's changes to the lease
+//! table.
 //!
 //! * A lease runs from when its request was first sent, so it never outlasts the server's view of it.
 //! * When leases are dropped, a late reply from an earlier position cannot restore them.
-//! * When leases end without a recall, the session gives up all its delegations.
+//! * When leases end without a recall, the session returns all its delegations.
 
 mod delegations;
 mod touch;
@@ -44,7 +45,7 @@ impl Grants {
         self.seen = self.seen.max(Some(at));
     }
 
-    /// Enters a reply's leases and delegations. Returns the values for the `granted` and `continued` fields of a `Reply`.
+    /// Records a reply's leases and delegations. Returns the `granted` and `continued` fields of a `Reply`.
     pub fn accept<W>(
         &mut self,
         now_ms: u64,
@@ -109,18 +110,18 @@ impl Grants {
         self.table.drop_all(self.seen);
     }
 
-    /// Whether the server has yet to be told that the session gives up its delegations.
+    /// Whether the request that returns all delegations has yet to be queued.
     pub fn must_return_all(&self) -> bool {
         self.delegations.is_return_due()
     }
 
-    /// The request with this order gives up the delegations.
+    /// The request with this order returns all delegations.
     pub fn begin_return(&mut self, order: u64) {
         self.delegations.begin_return(order);
         self.table.delegations_returned();
     }
 
-    /// The server has answered the request of [`Grants::begin_return`].
+    /// The server has replied to the request of [`Grants::begin_return`].
     pub fn finish_return(&mut self, order: u64) {
         self.delegations.finish_return(order);
     }

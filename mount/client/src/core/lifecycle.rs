@@ -37,7 +37,7 @@ pub(super) struct Lifecycle {
     /// Present exactly in [`Phase::Opening`].
     open: Option<OpenRecord>,
     opened_at: Position,
-    /// When the newest answered request was sent. The session was alive then or later.
+    /// The latest send time of a request that got a reply. The session was alive then or later.
     alive_ms: u64,
     /// The sessions that the next open replaces, oldest first.
     predecessors: Vec<SessionId>,
@@ -131,7 +131,7 @@ impl Lifecycle {
         Some(Action::Send { number: RequestNo(0), frame: open.frame.clone(), journaled: Vec::new(), is_resend: true })
     }
 
-    /// The server has answered a record that was first sent at `sent_ms`.
+    /// The server has replied to a record that was first sent at `sent_ms`.
     pub fn note_reply(&mut self, sent_ms: u64) {
         self.alive_ms = if self.open.is_some() { sent_ms } else { self.alive_ms.max(sent_ms) };
     }

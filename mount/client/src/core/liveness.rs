@@ -10,13 +10,13 @@ pub(super) const OFFLINE_MS: u64 = 10_000;
 /// Three times the longest renewal interval. After such a silence the machine has slept, and the server may have ended
 /// the session without saying so.
 const SLEPT_MS: u64 = 60_000;
-/// How long an open may stay unanswered.
+/// How long the client waits for the reply to an open.
 const OPEN_MS: u64 = 20_000;
 
 #[derive(Default)]
 pub(super) struct Liveness {
     last_received_ms: u64,
-    /// Since when the client has expected a reply and heard nothing.
+    /// Since when the client has expected a reply and received nothing.
     silent_since_ms: Option<u64>,
     offline_since_ms: Option<u64>,
 }
@@ -48,7 +48,7 @@ impl Liveness {
         self.offline_since_ms.is_some() && phase != Phase::Login
     }
 
-    /// Whether to give up an unanswered open for a new login.
+    /// Whether to log in again because the open got no reply.
     pub fn abandons_open(&self, now_ms: u64, since_ms: u64) -> bool {
         now_ms >= since_ms + OPEN_MS
     }

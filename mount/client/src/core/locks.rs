@@ -17,14 +17,14 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct HeldLocks {
     /// No entry is empty.
     files: BTreeMap<Ino, FileLocks>,
-    /// The files that were locked when the last session ended, and the id that their locks go by.
+    /// The files that were locked when the last session ended, and the session id that their locks carry.
     carried: BTreeMap<Ino, SessionId>,
-    /// Those of them that the server has not confirmed yet.
+    /// The carried files whose reclaim the server has not confirmed yet.
     unconfirmed: BTreeSet<Ino>,
 }
 
 impl HeldLocks {
-    /// The id that a file's valid locks go by. Locks under any other id are lost.
+    /// The session id that a file's valid locks carry. Locks with any other id are lost.
     pub fn session_of(&self, ino: Ino, current: Option<SessionId>) -> Option<SessionId> {
         self.carried.get(&ino).copied().or(current)
     }
@@ -48,7 +48,7 @@ impl HeldLocks {
         }
     }
 
-    /// Other locks count from their reply. Returns the session that the reply is to name.
+    /// A lock that the server grants counts from its reply. Returns the session id to report to the caller.
     pub fn note_reply<W>(
         &mut self,
         entry: &Entry<W>,
@@ -83,7 +83,7 @@ impl HeldLocks {
         })
     }
 
-    /// Takes in the reply to a reclaim. A version-1 server refuses it, which loses the locks.
+    /// Processes the reply to a reclaim. A version-1 server refuses it, which loses the locks.
     pub fn reclaimed<W>(&mut self, entry: &Entry<W>, reply: &Answer, payload: &[u8], out: &mut Vec<Action<W>>) {
         if let Some(Extension::Reclaim(files)) = entry.extension.as_deref()
             && reply.result != Err(Refusal::Again)

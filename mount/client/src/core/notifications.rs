@@ -29,8 +29,8 @@ pub(super) struct Notifications {
     sequence: Sequence,
     kernel: KernelInvalidations,
     replay: Replay,
-    /// Possible recalls whose confirmation is unanswered, each with the end of the lease when it arrived. The server may
-    /// revoke the delegation from then on, whatever renewals follow.
+    /// Possible recalls whose confirmation has no reply yet, each with the end of the lease when it arrived. The server
+    /// may revoke the delegation from then on, whatever renewals follow.
     recalls: BTreeMap<PushNo, u64>,
     flushes: u64,
     next_flush_ms: u64,
@@ -103,7 +103,7 @@ impl Notifications {
         if now_ms < self.repeat_due_ms() { None } else { self.sequence.request_repeat(now_ms) }
     }
 
-    /// The server has answered the request to repeat.
+    /// The server has replied to the request to repeat notifications.
     pub fn repeated(&mut self, now_ms: u64, last_sent: PushNo) {
         self.sequence.repeated(now_ms, last_sent);
     }
@@ -140,8 +140,8 @@ impl Notifications {
         released
     }
 
-    /// The server has answered a confirmation. Returns whether that may have missed a recall's deadline; the server then
-    /// refuses locally completed changes until the session gives up its delegations.
+    /// The server has acknowledged a confirmation. Returns whether that may have missed a recall's deadline; the server
+    /// then refuses locally completed changes until the session returns its delegations.
     pub fn confirmed(&mut self, now_ms: u64, numbers: &[PushNo]) -> bool {
         let first_ms = numbers.iter().filter_map(|number| self.recalls.remove(number)).min();
         first_ms.is_some_and(|until_ms| now_ms >= until_ms)
@@ -161,7 +161,8 @@ impl Notifications {
         self.replay.adopted(last_order)
     }
 
-    /// Holds recalls until `until_ms`, or until [`Notifications::end_kernel_invalidation`] gets the returned number.
+    /// Delays the confirmation of recalls until `until_ms`, or until [`Notifications::end_kernel_invalidation`] gets
+    /// the returned number.
     pub fn begin_kernel_invalidation(&mut self, until_ms: u64) -> u64 {
         self.kernel.begin(until_ms)
     }
@@ -178,7 +179,8 @@ impl Notifications {
         self.flushes
     }
 
-    /// Whether this is a burst's background request. Its reply shows nothing, so it may overtake that of a change.
+    /// Whether this request only manages a write burst, in which readers get flushes instead of recalls. Its reply has
+    /// no metadata, so it may overtake the reply to a change.
     pub fn is_burst_control<W>(&self, entry: &Entry<W>) -> bool {
         match entry.extension.as_deref() {
             Some(Extension::Burst(_)) => entry.op == Extension::CARRIER,

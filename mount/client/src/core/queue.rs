@@ -150,7 +150,7 @@ impl<W: Waiter> Queue<W> {
     /// Whether the queue waits for more requests to share a record. `backlog` has the send times of the requests that the
     /// server has not reached, oldest first.
     pub fn holds_for_backlog(&mut self, now_ms: u64, backlog: impl Iterator<Item = u64>, alarm: &mut Alarm) -> bool {
-        // Completed changes have their own delay, and other sessions wait for owed requests.
+        // Completed changes have their own delay, and a request that the server waits for blocks other sessions.
         let first = self.front().filter(|first| !first.is_completed && first.order > self.server_awaits);
         let due_ms = first.and_then(|first| batch::backlog_due_ms(first, backlog));
         self.backlog_due_ms = due_ms.filter(|due_ms| now_ms < *due_ms);

@@ -10,7 +10,7 @@ use proto::message::{Answer, Extension, Op, Outcome, Push, PushBody, Refusal, Re
 use proto::{Position, PushNo, RequestNo, SessionId};
 
 impl<W: Waiter> Core<W> {
-    /// The hash of the record that an answer with this number must bind, if one is awaited.
+    /// The hash of the request that a reply with this number must authenticate, if such a reply is expected.
     pub(crate) fn awaited_hash(&self, session: SessionId, number: RequestNo) -> Option<[u8; 32]> {
         if self.session() != Some(session) {
             return None;
@@ -22,7 +22,7 @@ impl<W: Waiter> Core<W> {
         }
     }
 
-    /// An authentic answer to a record that [`Core::awaited_hash`] knows.
+    /// Handles an authenticated reply that matches [`Core::awaited_hash`].
     pub(crate) fn on_reply(
         &mut self,
         now_ms: u64,
@@ -46,8 +46,8 @@ impl<W: Waiter> Core<W> {
             return;
         }
         if reply.result == Err(Refusal::NotDelegated) {
-            // What was answered under a delegation came too late. All of it is entered again, as what nobody has been
-            // told of, in a session that has been delegated nothing.
+            // A locally completed change arrived after its delegation was revoked. A new session, which has no
+            // delegations, replays all such changes as ordinary requests.
             return self.end_session(now_ms, out);
         }
         let Some((entry, sent_ms)) = self.window.note_reply(number, reply.at) else { return };
@@ -64,8 +64,8 @@ impl<W: Waiter> Core<W> {
             self.grants.drop_all(now_ms, &mut self.alarm, out);
         }
         self.on_control_reply(now_ms, &entry, reply.pushed, &payload, out);
-        // An answer that speaks of a push that has not come does not renew:
-        // the server does not count it for what that push is about.
+        // While a notification is missing, a reply renews no lease: the server does not extend the leases that the
+        // notification invalidates.
         if self.notifications.is_complete_up_to(reply.pushed) {
             self.grants.renew(now_ms, sent_ms, reply.at, &mut self.alarm, out);
         }
@@ -99,14 +99,14 @@ impl<W: Waiter> Core<W> {
         self.send_ready(now_ms, out);
     }
 
-    /// An authentic push of this session. [`Core::flush`] follows when no more are at hand.
+    /// Handles an authenticated notification. Call [`Core::flush`] after the last one of a batch.
     pub(crate) fn on_notification(&mut self, now_ms: u64, number: PushNo, body: PushBody, out: &mut Vec<Action<W>>) {
         if !self.is_live() {
             return;
         }
         self.liveness.note_received(now_ms, !self.window.is_empty());
         self.grants.note_position(body.at);
-        // First of all: an outcome may show what a push takes back that has not come.
+        // Check for a gap first, because a result may show a change whose invalidation is missing.
         let arrival =
             self.notifications.receive(now_ms, number, &body.push, &self.grants, &self.queue, &mut self.alarm);
         if arrival.follows_gap {
@@ -127,7 +127,7 @@ impl<W: Waiter> Core<W> {
         }
     }
 
-    /// Sends what has gathered: confirmations, which go at once and beyond the window.
+    /// Sends the confirmations and other control requests that are due. They bypass the window.
     pub(crate) fn flush(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         if !self.is_live() {
             return;
@@ -155,15 +155,15 @@ impl<W: Waiter> Core<W> {
         }
     }
 
-    /// All that earlier mounts' journals hold has been entered.
+    /// All changes from adopted journals have been submitted.
     pub(crate) fn adopted(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         let limited = self.notifications.adopted(self.queue.last_order());
         out.extend(Resource::ALL.into_iter().filter(|of| limited[*of]).map(Action::QuotaSet));
         self.flush(now_ms, out);
     }
 
-    /// The kernel is to forget what it was told it may keep, which it does by itself at `until_ms`. Recalls that have been
-    /// taken in are not confirmed before that or [`Core::end_kernel_invalidation`].
+    /// The kernel is invalidating entries that expire at `until_ms`. The recalls received so far are not confirmed
+    /// before that time or [`Core::end_kernel_invalidation`].
     pub(crate) fn begin_kernel_invalidation(&mut self, until_ms: u64) -> u64 {
         self.alarm.wake_at(until_ms);
         self.notifications.begin_kernel_invalidation(until_ms)
@@ -197,7 +197,7 @@ impl<W: Waiter> Core<W> {
         }
     }
 
-    /// A request that waited has ended, as this push says.
+    /// Handles the notification that brings the result of a request that was queued on the server.
     fn on_queued_result(
         &mut self,
         now_ms: u64,
@@ -207,11 +207,12 @@ impl<W: Waiter> Core<W> {
         out: &mut Vec<Action<W>>,
     ) {
         if result == Err(Refusal::NotDelegated) {
-            // As when an answer says so: it is among what is entered again.
+            // As after a reply with this refusal, a new session replays the change.
             return self.end_session(now_ms, out);
         }
         if self.window.hash(number).is_some() {
-            // Its answer is lost or late. The server forgets the outcome when it is confirmed, so it cannot wait for that.
+            // The `Waiting` reply is lost or late. The result cannot wait for it, because the server forgets the result
+            // once it is confirmed.
             self.on_reply(now_ms, number, Answer::bare(at, last_sent, Ok(Outcome::Waiting)), Bytes::new(), out);
         }
         let Some(entry) = self.server_queue.remove(number) else { return };
@@ -228,7 +229,7 @@ impl<W: Waiter> Core<W> {
         self.send_ready(now_ms, out);
     }
 
-    /// Takes an answer to its waiters, with what it promises.
+    /// Records a reply's leases, and gives each change in the request its result.
     pub(super) fn finish(
         &mut self,
         now_ms: u64,
@@ -241,13 +242,13 @@ impl<W: Waiter> Core<W> {
         let at = reply.at;
         let results = match reply.result {
             Ok(Outcome::Each(results)) => results,
-            // A refusal is of all.
+            // A refusal applies to the whole batch.
             result => vec![result; 1 + entry.batched.len()],
         };
         for ((number, entry), result) in (0..).zip(entry.unbatch()).zip(results) {
             let order = entry.order;
             let session = self.locks.note_reply(&entry, result.is_ok(), self.session());
-            // Of a request that had to wait, nobody has said where it stands.
+            // The result of a request that was queued on the server does not carry the request's own log position.
             let stands = (at.effect() == 0).then(|| at.of_change(number));
             let at = Position { index: at.index + u32::from(number), ..at };
             if let Ok(outcome) = &result {

@@ -1,5 +1,6 @@
-//! Sessions beginning and ending: what was under way in one that may have ended is
-//! decided by the answer to its successor's open, and by nothing else.
+//! Opens and ends sessions.
+//!
+//! Only the reply to the next session's open decides the fate of the requests that were in flight.
 
 use super::entry::is_control;
 use super::lifecycle::Phase;
@@ -15,7 +16,7 @@ use proto::{Position, PushNo, RequestNo, SessionId};
 use std::collections::BTreeMap;
 
 impl<W: Waiter> Core<W> {
-    /// A login has succeeded: opens its session, naming those it replaces.
+    /// Opens the session of a new login, and names the sessions that it replaces.
     pub(crate) fn open(
         &mut self,
         now_ms: u64,
@@ -39,7 +40,7 @@ impl<W: Waiter> Core<W> {
         Ok(())
     }
 
-    /// Ends everything: what was entered and not answered is handed back as closed.
+    /// Stops the core, and fails every pending request with `Closed`.
     pub(crate) fn close(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         self.release_all_held(now_ms, out);
         self.lifecycle.close();
@@ -52,7 +53,7 @@ impl<W: Waiter> Core<W> {
         }
     }
 
-    /// The session has ended, or is to be replaced.
+    /// Leaves the current session and asks for a new login.
     pub(super) fn end_session(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         if matches!(self.lifecycle.phase(), Phase::Closed | Phase::Login) {
             return;
@@ -63,11 +64,11 @@ impl<W: Waiter> Core<W> {
         out.push(Action::WantSession);
     }
 
-    /// The open was answered. What was under way in the session before it is
-    /// completed from its results or entered again, in order.
+    /// Handles the reply to an open. The previous session's requests get their results from it, or are replayed in
+    /// order.
     pub(super) fn opened(&mut self, now_ms: u64, reply: Answer, out: &mut Vec<Action<W>>) {
         let Ok(Outcome::Opened { root: _, ended, now: _, limited }) = reply.result else {
-            // Refused (the ticket has run out, the user was removed meanwhile): the next login will tell.
+            // The ticket has expired or the user was removed. The next login finds out which.
             return self.end_session(now_ms, out);
         };
         self.grants.note_position(reply.at);
@@ -88,7 +89,7 @@ impl<W: Waiter> Core<W> {
         self.send_ready(now_ms, out);
     }
 
-    /// Completes, fails or requeues each request that the previous session left in flight or parked.
+    /// Completes, fails or requeues each request that the previous session left in flight or queued on the server.
     fn settle_unfinished(&mut self, now_ms: u64, opened_at: Position, ended: &[Ended], out: &mut Vec<Action<W>>) {
         let fate = self.window.session().and_then(|id| ended.iter().find(|ended| ended.session == id));
         let mut results: BTreeMap<RequestNo, Answer> =
@@ -112,13 +113,13 @@ impl<W: Waiter> Core<W> {
                     false => to_replay.push(entry),
                     true => out.push(Action::Done { entry, result: Err(CallError::SessionLost) }),
                 },
-                // Its grants are of a session that is over.
+                // The reply's leases ended with the old session.
                 Some(reply) if number <= last => {
                     let reply = Answer::bare(reply.at, reply.pushed, reply.result);
                     self.finish(now_ms, Entry { local: false, ..entry }, reply, Bytes::new(), out);
                 }
-                // It was applied, and how it went was left out; whoever asked has been answered long ago, or went with an earlier
-                // mount.
+                // The change was applied, but the server omitted its result. No caller needs that: the change was
+                // completed locally, or comes from an earlier mount.
                 _ if number <= last && (entry.is_completed || entry.journaled.is_some_and(Journaled::is_adopted)) => {
                     let done = Answer::bare(opened_at, PushNo(0), Ok(Outcome::Done));
                     self.finish(now_ms, Entry { local: false, ..entry }, done, Bytes::new(), out);
@@ -142,7 +143,7 @@ impl<W: Waiter> Core<W> {
         }
     }
 
-    /// The first step of a new session.
+    /// Starts to reclaim the locks, which a new session does first.
     fn begin_reclaim(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         let superseded = self.queue.extract(|entry| self.locks.supersedes(entry).then_some(CallError::SessionLost));
         out.extend(superseded.into_iter().map(|(entry, error)| Action::Done { entry, result: Err(error) }));
@@ -155,7 +156,7 @@ impl<W: Waiter> Core<W> {
         }
     }
 
-    /// From here on nothing is sent or taken under the session that there was.
+    /// Stops sending and receiving in the current session.
     fn leave_session(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         self.release_all_held(now_ms, out);
         if self.lifecycle.leave() {
@@ -165,7 +166,7 @@ impl<W: Waiter> Core<W> {
         }
     }
 
-    /// Goes on with all that was held: the answers that are missing are not waited for.
+    /// Delivers the held replies without waiting for the missing earlier ones.
     fn release_all_held(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         for (entry, reply, payload) in self.window.take_held() {
             self.finish(now_ms, entry, reply, payload, out);

@@ -27,7 +27,7 @@ const QUERY_EVERY_MS: u64 = 6_000;
 /// Bounds of the interval while the client waits for a checkpoint.
 const MIN_POLL_MS: u64 = 10;
 const MAX_POLL_MS: u64 = 1_000;
-/// The shortest interval while there is room and nobody waits. Each query costs as much CPU time as an fsync.
+/// The shortest interval while there is space and no caller waits. Each query costs as much CPU time as an fsync.
 const EARLY_POLL_MS: u64 = 60;
 /// The client asks for a checkpoint when a change is this old.
 const CHECKPOINT_AFTER_MS: u64 = 10_000;
@@ -40,9 +40,9 @@ pub(crate) struct Retained<W> {
     limit_bytes: u64,
     /// Chunks not yet reported durable.
     chunks: BTreeSet<ChunkName>,
-    /// Those from an earlier epoch that the server is not known to have.
+    /// Chunks from an earlier epoch that the server is not known to have.
     suspect: BTreeSet<ChunkName>,
-    /// Those to repair.
+    /// Chunks to repair.
     missing: BTreeSet<ChunkName>,
     /// Ended sessions that the server must remember, because changes here were sent in them.
     ended: BTreeSet<SessionId>,
@@ -51,7 +51,7 @@ pub(crate) struct Retained<W> {
     queried_ms: u64,
     poll_ms: u64,
     is_awaited: bool,
-    /// As of the last report.
+    /// Whether the server's last report said that its disk is full.
     is_server_full: bool,
     /// All that remains are uploads that a full server leaves in the log.
     waits_for_space: bool,
@@ -195,7 +195,7 @@ impl<W> Retained<W> {
         Some(Query::new(wants_checkpoint.then_some(oldest.offset), chunks))
     }
 
-    /// Takes in the report on `chunks`, and returns the changes that are durable now.
+    /// Applies the server's report on `chunks`, and returns the changes that are durable now.
     pub(super) fn release(&mut self, now_ms: u64, chunks: &[ChunkName], report: &Report) -> Vec<Entry<W>> {
         let stall = self.stall.filter(|(offset, _)| *offset == report.ingested).unwrap_or((report.ingested, now_ms));
         self.stall = report.chunks.contains(&ChunkState::Unread).then_some(stall);

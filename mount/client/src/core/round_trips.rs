@@ -1,16 +1,16 @@
-//! How far away the server is: what requests took until their answers.
+//! Measures the time from a request to its reply.
 
-/// Round trips of one session, in milliseconds. Both are 0 before the first answer.
+/// The round-trip times of one session. Both are 0 before the first reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RoundTrips {
-    /// The shortest one, which is the way's own.
+    /// The shortest round trip, which is the link's latency.
     pub least_ms: u64,
-    /// The latest one. What it took longer, it stood behind something.
+    /// The latest round trip. Its excess over the shortest is queueing delay.
     pub last_ms: u64,
 }
 
 impl RoundTrips {
-    /// What is known after one more of so many milliseconds.
+    /// Adds a sample.
     pub(super) fn after(before: Option<RoundTrips>, took_ms: u64) -> RoundTrips {
         RoundTrips { least_ms: before.map_or(took_ms, |before| before.least_ms.min(took_ms)), last_ms: took_ms }
     }

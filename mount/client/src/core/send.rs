@@ -12,8 +12,8 @@ use proto::{RequestNo, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl<W: Waiter> Core<W> {
-    /// Enters a request behind all entered before it, a view before what waits and does not concern it. Gives its order; a
-    /// view's comes with its answer.
+    /// Queues a request and returns its order. A view may overtake unrelated changes; its reply then has its final
+    /// order.
     pub(crate) fn submit(&mut self, now_ms: u64, mut entry: Entry<W>, out: &mut Vec<Action<W>>) -> u64 {
         entry.order = self.queue.next_order();
         entry.first_order = entry.order;
@@ -36,21 +36,21 @@ impl<W: Waiter> Core<W> {
         self.queue.last_order()
     }
 
-    /// Somebody waits: nothing that has been entered is held back.
+    /// Sends the requests that are held back for a batch, because a caller waits.
     pub(crate) fn hurry(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         self.queue.hurry();
         self.send_ready(now_ms, out);
     }
 
-    /// Asks the server to let a waiting request end.
+    /// Cancels a request that is queued on the server.
     pub(crate) fn cancel(&mut self, now_ms: u64, number: RequestNo, out: &mut Vec<Action<W>>) {
         if self.server_queue.contains(number) {
             self.send_control(now_ms, SessionOp::Cancel { number }, out);
         }
     }
 
-    /// The log's word on a record sent: stored at an offset, or not as far as it knows. Gives the order of somebody's request
-    /// that has got there for the first time.
+    /// Records the result of an append: the offset, or `None` after a failure. Returns the order of a caller's request
+    /// that its first append has stored.
     pub(crate) fn appended(
         &mut self,
         now_ms: u64,
@@ -64,18 +64,18 @@ impl<W: Waiter> Core<W> {
         self.window.appended(now_ms, number, offset, !self.queue.is_empty(), &mut self.alarm)
     }
 
-    /// Whether what is entered now is sent at once, or behind little that is only held back to gather.
+    /// Whether a new request would be sent at once, or behind a short batch.
     pub(crate) fn sends_at_once(&self) -> bool {
         self.window.log_has_capacity() && self.window.is_open(self.queue.front()) && self.queue.is_short()
     }
 
-    /// Whether what is entered is sent at once, as far as the log goes.
+    /// Whether few enough bytes await the log's acknowledgement to send more.
     pub(crate) fn has_capacity(&self) -> bool {
         self.window.log_has_capacity()
     }
 
-    /// Whether this change, entered now, may be parked behind an earlier one ([`Op::named`]). Then it must not be answered here:
-    /// its place would be given back while it waits, and others come first.
+    /// Whether the server may queue this change behind an earlier one on the same inode ([`Op::named`]). It must not
+    /// complete locally then: its delegation could be returned while it waits, and other clients would overtake it.
     pub(crate) fn may_queue_behind(&mut self, op: &Op) -> bool {
         self.server_queue.may_block(op, self.window.entries().flat_map(Entry::all).chain(self.queue.entries()))
     }
@@ -88,7 +88,7 @@ impl<W: Waiter> Core<W> {
             .unwrap_or_default()
     }
 
-    /// What became of [`Core::stale_chunks`]: each chunk's new name, or `None` if this client has no copy.
+    /// Gives each of the [`Core::stale_chunks`] its new name, or `None` if this client has no copy.
     pub(crate) fn rename_chunks(
         &mut self,
         now_ms: u64,
@@ -99,12 +99,13 @@ impl<W: Waiter> Core<W> {
         self.send_ready(now_ms, out);
     }
 
-    /// Numbers and sends what the window has room for.
+    /// Sends queued requests while the window admits them.
     pub(super) fn send_ready(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         if self.queue.holds_for_backlog(now_ms, self.window.backlog(), &mut self.alarm) {
             return;
         }
-        // An owed request ignores the window, because the server may hold the replies that would open it.
+        // A request that the server waits for ignores the window, because the server may hold the replies that would
+        // open it.
         while self.is_live()
             && !self.is_reclaiming()
             && !self.queue.holds_for_batch(now_ms, &mut self.alarm)
@@ -128,7 +129,7 @@ impl<W: Waiter> Core<W> {
         }
     }
 
-    /// Sends what the core itself has to say, beyond the window.
+    /// Sends a control request at once, bypassing the queue and the window.
     pub(super) fn send_control(&mut self, now_ms: u64, op: SessionOp, out: &mut Vec<Action<W>>) {
         self.send_entry(now_ms, Entry::internal(Op::Session(op), now_ms), out);
     }

@@ -1,7 +1,7 @@
-//! Owns the requests that wait in the server, for a lock or for the recall of another session's delegation.
+//! Owns the requests that are queued on the server, for a lock or for the recall of another session's delegation.
 //!
-//! A parked request is not resent and takes no room in the window. It stays here until a notification brings its result
-//! or its session is replaced. A replay pauses before it would exceed the server's limit on waiting requests.
+//! Such a request is not resent and does not count against the window. It stays here until a notification brings its
+//! result or its session is replaced. A replay pauses before it would exceed the server's limit on waiting requests.
 
 use super::window::MAX_AHEAD;
 use super::{Entry, Waiter};
@@ -17,7 +17,7 @@ const _: () = assert!(REPLAY_MAX_REQUESTS as u64 + MAX_AHEAD < 1024);
 
 pub(super) struct ServerQueue<W> {
     requests: BTreeMap<RequestNo, Entry<W>>,
-    /// False if no unanswered request can be parked. That is usual, and saves a search for each change.
+    /// False if the server can queue none of the pending requests. That is usual, and saves a search for each change.
     may_have_candidates: bool,
 }
 
@@ -26,7 +26,7 @@ impl<W: Waiter> ServerQueue<W> {
         ServerQueue { requests: BTreeMap::new(), may_have_candidates: false }
     }
 
-    /// A new session has no delegations, so any change that is carried over may be parked.
+    /// A new session has no delegations, so the server may queue any change that is carried over.
     pub fn begin_session(&mut self) {
         self.may_have_candidates = true;
     }
@@ -35,7 +35,7 @@ impl<W: Waiter> ServerQueue<W> {
         self.may_have_candidates |= entry.may_queue_on_server();
     }
 
-    /// Parks a request, and tells its caller the number with which to cancel it.
+    /// Adds a request, and tells its caller the number with which to cancel it.
     pub fn insert(&mut self, session: Option<SessionId>, number: RequestNo, mut entry: Entry<W>) {
         if let (Some(waiter), Some(session)) = (&mut entry.waiter, session) {
             waiter.queued(session, number);
@@ -70,7 +70,7 @@ impl<W: Waiter> ServerQueue<W> {
         self.entries().filter(|entry| entry.op.outlives_session())
     }
 
-    /// Whether `next` comes from an earlier session and must wait until fewer changes are parked.
+    /// Whether `next` comes from an earlier session and must wait until the server's queue is shorter.
     pub fn pauses_replay(&self, next: Option<&Entry<W>>) -> bool {
         // Lock requests do not count, because the unlock that they wait for may be in the queue.
         next.is_some_and(|entry| entry.is_carried_over)
@@ -78,7 +78,7 @@ impl<W: Waiter> ServerQueue<W> {
                 || self.changes().map(|entry| entry.payload.len()).sum::<usize>() >= REPLAY_MAX_BYTES)
     }
 
-    /// Whether the server may park `op` behind a parked change or one of the `others`, which are queued or in flight.
+    /// Whether `op` may have to wait on the server behind a queued change, or behind one of the pending `others`.
     pub fn may_block<'a>(&mut self, op: &Op, mut others: impl Iterator<Item = &'a Entry<W>>) -> bool
     where
         W: 'a,

@@ -1,7 +1,7 @@
-//! The core against the real machine over a log that loses, repeats, delays and
-//! reorders, in both directions: every change is applied once and in order, and
-//! what a promise lets a client believe is never older than what others were told.
-//! One seed, one run.
+//! Runs the core against the real state machine, over a log that loses, duplicates, delays and reorders records.
+//!
+//! Every change must be applied once and in order, and data under a lease must never be older than a change that
+//! another client has finished. The seed determines a run.
 
 mod ordering;
 mod sessions;
@@ -33,13 +33,13 @@ const EPOCH: Epoch = Epoch(1);
 const TICK_MS: u64 = 500;
 const LIMITS: SessionLimits = SessionLimits { window: 16, window_bytes: None, reference_ttl_ms: 24 * 3_600_000 };
 
-/// What can go wrong, in percent of the records, and delays in milliseconds.
+/// Fault rates in percent of the records, and the longest delay.
 #[derive(Clone, Copy)]
 struct Faults {
     lost: u64,
     repeated: u64,
     delay_ms: u64,
-    /// Per client and second, in percent: it stands still for up to 90 s.
+    /// The chance in percent, per client and second, that the client freezes for up to 90 s.
     pause: u64,
 }
 
@@ -58,7 +58,7 @@ impl Random {
     }
 }
 
-/// What is under way, by the time of its arrival.
+/// A message in flight, or a scheduled login.
 enum Event {
     ToLog {
         record: Bytes,
@@ -122,7 +122,7 @@ fn context(direction: Direction) -> Context {
 
 struct Token(u64);
 
-/// Whoever waited by this has given up.
+/// The token of a caller that has given up.
 const GONE: u64 = u64::MAX;
 
 impl Waiter for Token {
@@ -211,7 +211,7 @@ impl Sim {
     }
 
     fn delay(&mut self) -> u64 {
-        // Mostly short, sometimes long: that is what overtakes.
+        // The occasional long delay reorders records.
         let long = self.random.percent(5);
         1 + self.random.below(if long { self.faults.delay_ms } else { 1 + self.faults.delay_ms / 20 })
     }
@@ -369,7 +369,7 @@ impl Sim {
         token
     }
 
-    /// A change whose program has been answered.
+    /// Submits a locally completed change.
     fn submit_completed(&mut self, token: u64, op: Op) {
         let journaled = Some(Journaled { file: Journaled::OWN_FILE, entry: token });
         self.act(0, |core, now, out| {
@@ -494,7 +494,7 @@ const RELIABLE: Faults = Faults { lost: 0, repeated: 0, delay_ms: 20, pause: 0 }
 const LOSSY: Faults = Faults { lost: 10, repeated: 10, delay_ms: 3_000, pause: 0 };
 const LOSSY_WITH_PAUSES: Faults = Faults { lost: 15, repeated: 15, delay_ms: 15_000, pause: 3 };
 
-/// One client whose session is open, and nothing under way.
+/// One client with a live session and no request in flight.
 fn opened() -> Sim {
     let mut sim = Sim::new(3, 1, RELIABLE);
     sim.call(0, create("other")).expect("created");

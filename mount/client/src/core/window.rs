@@ -26,14 +26,14 @@ use std::collections::BTreeMap;
 /// A gap is filled at most this often, because the replies to all requests behind a lost one report it.
 const GAP_RESEND_MS: u64 = 250;
 
-/// What is known about requests in the log.
+/// Whether the log guarantees that a set of requests takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stored {
-    /// They take effect.
+    /// The log has the requests in order, so they will take effect.
     Safe,
-    /// The log has not told of all.
+    /// The log has not acknowledged all of the requests yet.
     Awaited,
-    /// Only the server's answers can say.
+    /// Only the server's replies can decide.
     Unknown,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct Window<W> {
     counted_requests: usize,
     next: RequestNo,
     acks: Acks,
-    /// The highest log offset of an answered request.
+    /// The highest log offset of a request that got its reply.
     replied_offset: u64,
     /// The last gap that was filled, and when.
     gap_filled: (RequestNo, u64),
@@ -173,7 +173,7 @@ impl<W> Window<W> {
         is_first.then_some(order)
     }
 
-    /// Removes an answered request, and returns it with the time at which it was first sent.
+    /// Removes a request that got its reply, and returns it with the time at which it was first sent.
     pub fn note_reply(&mut self, number: RequestNo, at: Position) -> Option<(Entry<W>, u64)> {
         let flight = self.remove(number)?;
         self.replied_offset = self.replied_offset.max(at.offset);
@@ -203,7 +203,7 @@ impl<W> Window<W> {
         Some(replied)
     }
 
-    /// The next held reply whose turn has come.
+    /// The next held reply that no longer waits for an earlier one.
     pub fn release(&mut self) -> Option<Replied<W>> {
         let number = *self.held.keys().next().filter(|number| !self.is_behind_local(**number))?;
         self.held.remove(&number)
@@ -263,7 +263,7 @@ impl<W> Window<W> {
         self.next.0 - self.acks.floor().0 <= MAX_AHEAD
     }
 
-    /// The send times of the requests behind the last answered one.
+    /// The send times of the requests after the last one that got a reply.
     pub fn backlog(&self) -> impl Iterator<Item = u64> {
         self.flight.range(self.acks.top().next()..).map(|(_, flight)| flight.first_sent_ms)
     }
@@ -295,7 +295,7 @@ impl<W> Window<W> {
         let Some((last, _)) = self.flight.iter().rfind(|(_, flight)| is_selected(&flight.entry)) else {
             return Stored::Safe;
         };
-        // Those before the first one have been answered, from wherever they stand.
+        // The requests in flight must follow all those that got a reply.
         let mut min_offset = self.replied_offset;
         let mut stored = Stored::Safe;
         for flight in self.flight.range(..=*last).map(|(_, flight)| flight) {

@@ -1,9 +1,11 @@
 //! Withdraws a change whose caller got an error.
 //!
-//! A queued change is dropped, and a parked one is cancelled. One in flight has a number that the server waits for, so a
-//! filler is resent in its place. The server admits whichever of the two arrives first, and the session survives.
+//! An unsent change is dropped, and one that is queued on the server is cancelled. A change in flight has a number that
+//! the server waits for, so a no-op *filler* is resent in its place. The server admits whichever of the two arrives
+//! first, and the session survives.
 //!
-//! The change's result tells its fate: a reply means that it took effect, and `SessionLost` or `Closed` that it may have.
+//! The change's result tells its fate: a reply means that it took effect, and `SessionLost` or `Closed` that it may
+//! have.
 
 use super::{Action, Core, Entry, Waiter};
 use crate::types::CallError;

@@ -1,27 +1,23 @@
-//! What the session has been delegated, as far as the order of its requests is concerned. Which things these are
-//! stands with the promises, since it ends with them.
+//! Decides which replies may grant delegations, and when the session returns them all. The lease table lists the
+//! delegations, because each ends with its lease.
 //!
-//! * A push that takes back what may be delegated is confirmed behind all that has been entered, if anything of that was
-//!   answered under the delegation and waits to be sent. Any other goes before what waits: on a slow link others would wait until
-//!   all is there that somebody has unpacked elsewhere.
-//! * So it is while something is under way that an earlier session had been answered for.
-//! * Where promises end otherwise (missed pushes, a lease that ran out) the server is told, behind the same, and
-//!   what answers to requests before that delegate does not count.
+//! When leases end without a recall, by expiry or a missed notification, the session returns all delegations with a
+//! request behind the queued changes. It ignores the delegations in the replies to all earlier requests.
 
 use proto::message::Promise;
 
 pub(super) struct Delegations {
-    /// Whether sessions are opened as ones that can be delegated something.
+    /// Whether this client's sessions accept delegations.
     pub delegable: bool,
-    /// This session has been, since it last gave all up.
+    /// The server has granted a delegation since the session last returned them all.
     has_any: bool,
-    /// The server is to be told that all is given up.
+    /// A request that returns all delegations must be queued.
     is_return_due: bool,
-    /// The last word to the server that all is given up, if that is not answered.
+    /// The order of the request that returns all delegations, until its reply arrives.
     returning: Option<u64>,
-    /// The order of the last such word: answers to what was entered before it delegate nothing.
+    /// The delegations in replies to requests up to this order are ignored.
     ignored_up_to: u64,
-    /// What was entered up to there was so before the session began.
+    /// Requests up to this order were submitted before the session began.
     carried_up_to: u64,
 }
 
@@ -37,18 +33,18 @@ impl Delegations {
         }
     }
 
-    /// A session has been opened, which has been delegated nothing.
+    /// A session starts without delegations.
     pub fn begin_session(&mut self, order: u64) {
         *self = Delegations { ignored_up_to: order, carried_up_to: order, ..Delegations::new(self.delegable) };
     }
 
-    /// Whether what the answer to this request delegates counts.
+    /// Whether the delegations in the reply to the request with this order are valid.
     pub fn accepts(&self, order: u64) -> bool {
         self.delegable && !self.is_return_due && order > self.ignored_up_to
     }
 
-    /// These were delegated by the answer to a request from before the session, and do not count here. They do in the server,
-    /// until it is told that all is given up.
+    /// The client ignores the delegations in the reply to a carried-over request, but the server counts them until they
+    /// are returned.
     pub fn note_ignored(&mut self, order: u64, leases: &[Promise]) {
         self.has_any |= self.delegable && order <= self.carried_up_to && !leases.is_empty();
     }
@@ -57,12 +53,12 @@ impl Delegations {
         self.has_any |= is_granted;
     }
 
-    /// Whether all is being given up: what was delegated until then is not known one by one any more.
+    /// Whether all delegations are being returned. The lease table no longer lists them then.
     pub fn is_returning(&self) -> bool {
         self.is_return_due || self.returning.is_some()
     }
 
-    /// All is to be given up, if there is anything.
+    /// Schedules the return of all delegations, if there are any.
     pub fn schedule_return(&mut self) {
         self.is_return_due = self.has_any;
     }
@@ -80,7 +76,7 @@ impl Delegations {
         };
     }
 
-    /// The server knows that what was delegated up to there is given up.
+    /// The server has acknowledged the return with this order.
     pub fn finish_return(&mut self, order: u64) {
         if self.returning == Some(order) {
             self.returning = None;

@@ -1,11 +1,9 @@
-//! Which things an own change has touched: whatever was cached about them under
-//! an earlier answer no longer counts.
+//! Finds the leases whose cached data a change by this session has outdated.
 
 use proto::Ino;
 use proto::message::{Attr, Delete, Op, Outcome, Promise, Upload};
 
-/// What a request that was applied with this outcome has changed; nothing for
-/// requests that only read. More than was changed is harmless.
+/// The leases that cover everything a request has changed; none for a read. Listing too many is harmless.
 pub(crate) fn touched(op: &Op, outcome: &Outcome) -> Vec<Promise> {
     let mut out = Vec::new();
     let inode = |out: &mut Vec<Promise>, ino: Ino| {
@@ -18,7 +16,7 @@ pub(crate) fn touched(op: &Op, outcome: &Outcome) -> Vec<Promise> {
     match op {
         Op::View(_) | Op::Lock(_) | Op::Session(_) => return out,
         Op::Upload(upload) => match upload {
-            // Attributes and content go on as promised.
+            // The cached attributes and content stay valid.
             Upload::Accessed { .. } | Upload::Merge { .. } => {}
             Upload::Create { dir, .. } => out.push(Promise::Dir(*dir)),
             Upload::Link { ino, dir, .. } => {

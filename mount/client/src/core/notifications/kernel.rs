@@ -1,8 +1,8 @@
-//! What the kernel still keeps of places that were recalled.
+//! Holds confirmations back while the kernel still caches entries of a recalled delegation.
 //!
-//! A recall is confirmed, and delegations are given up, when the kernel has forgotten what it was told it may keep there
-//! ([`crate::KernelEntries`]), or may not keep it any more. The session says what it is to forget in the step that
-//! takes a push in, so before the next one, which may confirm it.
+//! A recall is confirmed, and delegations are returned, once those [entries](crate::KernelEntries) are invalidated or
+//! have expired. The session starts the invalidation in the step that receives the notification, so before any step
+//! that could confirm it.
 
 use proto::PushNo;
 use std::collections::{BTreeMap, VecDeque};
@@ -10,18 +10,19 @@ use std::collections::{BTreeMap, VecDeque};
 #[derive(Default)]
 pub(super) struct KernelInvalidations {
     next: u64,
-    /// What is being forgotten, and until when at most. As many as recalls come within [`crate::KEEP_MS`].
+    /// Each running invalidation's number, and when its entries expire. Bounded by the recalls within
+    /// [`crate::KEEP_MS`].
     in_progress: BTreeMap<u64, u64>,
-    /// Each waits for all up to that one.
+    /// Each confirmation waits for all invalidations up to its number.
     held: VecDeque<(u64, Confirmation)>,
 }
 
-/// Pushes that are to be confirmed.
+/// Notifications to confirm in one request.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Confirmation {
-    /// Before what waits to be sent.
+    /// Overtakes the queued requests.
     AheadOfQueue(Vec<PushNo>),
-    /// Behind all that has been entered.
+    /// Follows all submitted requests.
     BehindQueue(Vec<PushNo>),
 }
 
@@ -36,12 +37,12 @@ impl KernelInvalidations {
         self.in_progress.remove(&number);
     }
 
-    /// These are to be confirmed when what is being forgotten now is.
+    /// Holds a confirmation until the invalidations that are running now have finished.
     pub fn hold(&mut self, numbers: Confirmation) {
         self.held.push_back((self.next, numbers));
     }
 
-    /// What may be confirmed by now.
+    /// The next confirmation that no invalidation holds back.
     pub fn release(&mut self, now_ms: u64) -> Option<Confirmation> {
         self.in_progress.retain(|_, until_ms| *until_ms > now_ms);
         let (up_to, _) = self.held.front()?;
@@ -49,18 +50,18 @@ impl KernelInvalidations {
         is_done.then(|| self.held.pop_front())?.map(|(_, numbers)| numbers)
     }
 
-    /// Nothing is being forgotten.
+    /// Whether no invalidation is running.
     pub fn is_clear(&mut self, now_ms: u64) -> bool {
         self.in_progress.retain(|_, until_ms| *until_ms > now_ms);
         self.in_progress.is_empty()
     }
 
-    /// When time alone lets something go on.
+    /// The earliest time at which an invalidation's entries expire.
     pub fn deadline_ms(&self) -> Option<u64> {
         self.in_progress.values().min().copied()
     }
 
-    /// Pushes of a session that is over need no confirmation.
+    /// The notifications of an ended session need no confirmation.
     pub fn begin_session(&mut self) {
         self.held.clear();
     }

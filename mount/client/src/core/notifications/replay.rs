@@ -1,20 +1,20 @@
-//! What earlier sessions had been answered for and is entered again in this one: by the core itself, or from journals that
-//! earlier mounts have left.
+//! Tracks the replay of changes from earlier sessions, which come from memory or from adopted journals.
 //!
-//! What those sessions were still delegated the server asks this one for ([`Confirm`](super::pushes::Confirm)), and lets others look
-//! when that is confirmed: behind all of it, or they would see a part of what programs had done.
+//! The server recalls the delegations of those sessions from the new one, and lets other clients read once it confirms.
+//! So a [confirmation](super::sequence::Confirm) follows the whole replay, or others would see only part of the
+//! changes.
 
 use proto::message::{Each, Resource};
 
-/// Confirmations wait for journals so long, in milliseconds: half a lease, after which nobody would wait for them.
+/// How long confirmations wait for journals: half a lease, because the server waits no longer than a lease.
 const MAX_ADOPTION_WAIT_MS: u64 = 5_000;
 
 pub(super) struct Replay {
-    /// Journals may hold something that has not been entered: confirmations wait until then, at most.
+    /// Set while adopted journals may hold changes that are not queued yet. Confirmations wait at most until this time.
     adopting_until_ms: Option<u64>,
-    /// The order up to which something may have to be sent again.
+    /// Requests up to this order may be part of the replay.
     up_to: u64,
-    /// What a quota has been set of while journals were being entered.
+    /// The resources that got a quota while journals were being adopted.
     deferred_quotas: Each<bool>,
 }
 
@@ -23,7 +23,7 @@ impl Replay {
         Replay { adopting_until_ms: is_adopting.then_some(0), up_to: 0, deferred_quotas: Each::default() }
     }
 
-    /// A session has been opened. What was under way in the one before is entered again, up to this order.
+    /// A new session replays the previous session's requests, up to this order.
     pub fn begin(&mut self, now_ms: u64, up_to: u64) {
         self.up_to = up_to;
         if let Some(until_ms) = &mut self.adopting_until_ms {
@@ -31,13 +31,14 @@ impl Replay {
         }
     }
 
-    /// All that journals hold has been entered, up to this order. Gives the quotas that have waited for that.
+    /// All changes from journals are queued, up to this order. Returns the deferred quota notices.
     pub fn adopted(&mut self, up_to: u64) -> Each<bool> {
         (self.adopting_until_ms, self.up_to) = (None, up_to);
         std::mem::take(&mut self.deferred_quotas)
     }
 
-    /// Whether word of a quota has to wait for journals: what they hold has room only until that is answered.
+    /// Whether a quota notice must wait for the journals. Responding to it ends the reservation that their changes
+    /// need.
     pub fn defers_quota(&mut self, of: Resource) -> bool {
         self.deferred_quotas[of] = self.adopting_until_ms.is_some();
         self.deferred_quotas[of]
@@ -48,7 +49,7 @@ impl Replay {
         self.adopting_until_ms
     }
 
-    /// Whether what was entered with this order may be sent again.
+    /// Whether the request with this order may be part of the replay.
     pub fn contains(&self, order: u64) -> bool {
         order <= self.up_to
     }

@@ -1,63 +1,63 @@
-//! Which pushes have come, which are missing, which are to be confirmed.
+//! Tracks notification numbers: which have arrived, which are missing, and which await confirmation.
 //!
-//! A push is acted on whenever it comes: dropping a promise too often is harmless. It is
-//! confirmed once, by a record that is sent until it is answered. Its number only shows
-//! whether one has been lost. One that is spoken of before it has come costs all promises of
-//! the partition at once, since the answer that speaks of it may show what it takes back. A
-//! little later the server is asked to repeat, and what it does not repeat (nobody waits for
-//! it any more) is passed over.
+//! A notification takes effect each time it arrives, because dropping a lease twice is harmless. It is confirmed once,
+//! by a request that is resent until its reply. Its number serves only to detect loss.
+//!
+//! If a reply announces a notification that has not arrived, all leases are dropped, because the reply may already show
+//! the change. The client soon asks the server to repeat. It skips the notifications that the server does not repeat,
+//! which no request waits for any more.
 
 use proto::PushNo;
 use std::collections::BTreeSet;
 
-/// How long a push that an answer spoke of may take to come, in milliseconds.
+/// How long a notification may lag behind the reply that announces it.
 const REORDER_WAIT_MS: u64 = 50;
 
-/// How long after the answer to `Repeat` the repeated pushes may take to come.
+/// How long repeated notifications may lag behind the reply to `Repeat`.
 const REPEAT_WAIT_MS: u64 = 200;
 
-/// Pushes remembered beyond a missing one, at most; more are passed over with it.
+/// With more notifications than this after a gap, the gap is skipped.
 const MAX_OUT_OF_ORDER: usize = 1024;
 
-/// Pushes confirmed in one record, at most.
+/// The limit on notifications that one request confirms.
 const MAX_PER_CONFIRMATION: usize = 1024;
 
-/// Confirmed pushes remembered, at most; older ones are confirmed again if they come again.
+/// How many confirmed numbers are remembered. A duplicate of an older notification is confirmed again.
 const MAX_CONFIRMED: usize = 4096;
 
 #[derive(Default)]
 pub(crate) struct Sequence {
-    /// Every push up to here has come or was passed over.
+    /// Every notification up to this number has arrived or was skipped.
     floor: PushNo,
     out_of_order: BTreeSet<PushNo>,
-    /// The highest number heard of.
+    /// The highest number that a reply or notification has carried.
     announced: PushNo,
     missing_since: Option<u64>,
     repeat: Repeat,
     confirm: Vec<PushNo>,
-    /// To be confirmed when the kernel keeps nothing of it.
+    /// See [`Confirm::AfterKernel`].
     confirm_after_kernel: Vec<PushNo>,
-    /// To be confirmed behind all that has been entered.
+    /// See [`Confirm::BehindQueue`].
     confirm_behind: Vec<PushNo>,
-    /// Likewise, when earlier mounts' journals have been entered.
+    /// See [`Confirm::AfterJournals`].
     confirm_after_journals: Vec<PushNo>,
-    /// Likewise, when the next flush is due.
+    /// See [`Confirm::Flush`].
     confirm_flush: Vec<PushNo>,
-    /// Confirmed, or to be confirmed. Servers that restart say again what they said before.
+    /// The numbers whose confirmation is sent or scheduled. A restarted server sends duplicates.
     confirmed: BTreeSet<PushNo>,
 }
 
-/// When a push is to be confirmed.
+/// When to confirm a notification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Confirm {
     AtOnce,
-    /// When the kernel keeps nothing of it.
+    /// Once the kernel has dropped the recalled entries.
     AfterKernel,
-    /// Behind all that has been entered.
+    /// After all submitted requests.
     BehindQueue,
-    /// Behind that and all that earlier mounts' journals hold.
+    /// After all submitted requests and all changes from adopted journals.
     AfterJournals,
-    /// Like `BehindQueue`, when the next flush is due.
+    /// After all submitted requests, once the next flush is due.
     Flush,
 }
 
@@ -66,18 +66,18 @@ enum Repeat {
     #[default]
     No,
     Requested,
-    /// Answered: until this moment the pushes up to that one may still come.
+    /// The server has replied. Notifications up to this number may still arrive until this time.
     Grace(u64, PushNo),
 }
 
 impl Sequence {
-    /// Nothing up to `last_sent` is missing.
+    /// Whether no notification up to `last_sent` is missing.
     pub(crate) fn complete_up_to(&self, last_sent: PushNo) -> bool {
         last_sent <= self.floor
     }
 
-    /// An answer speaks of pushes up to `last_sent`. Returns whether it is the first to speak of one
-    /// that has not come: the answer may show what that one takes back.
+    /// A reply announces the notifications up to `last_sent`. Returns whether that newly reveals a missing one, whose
+    /// change the reply may already show.
     pub(crate) fn announced(&mut self, now_ms: u64, last_sent: PushNo) -> bool {
         let missed = last_sent > self.announced && last_sent > self.floor;
         self.announced = self.announced.max(last_sent);
@@ -85,17 +85,17 @@ impl Sequence {
         missed
     }
 
-    /// Whether a push that comes now has been heard of before, or a later one has.
+    /// Whether this number or a higher one was already known.
     pub(crate) fn is_late(&self, number: PushNo) -> bool {
         number <= self.announced
     }
 
-    /// Whether a push that comes now is not confirmed once more.
+    /// Whether this notification's confirmation is sent or scheduled.
     pub(crate) fn is_confirmed(&self, number: PushNo) -> bool {
         self.confirmed.contains(&number)
     }
 
-    /// A push has come. Returns whether it shows that an earlier one was lost.
+    /// Records a notification. Returns whether an earlier one is missing.
     pub(crate) fn receive(&mut self, now_ms: u64, number: PushNo, confirm: Confirm) -> bool {
         let lost = number > self.floor.next() && !self.out_of_order.contains(&number);
         self.announced = self.announced.max(number);
@@ -106,7 +106,7 @@ impl Sequence {
             self.floor = self.out_of_order.pop_first().unwrap_or(self.floor);
         }
         self.advance_floor(now_ms);
-        // Nobody knows any more whether its confirmation still waits behind something.
+        // This may be a duplicate that is too old to be remembered, whose first confirmation is still queued.
         let may_be_known = self.confirmed.len() >= MAX_CONFIRMED && self.confirmed.first() > Some(&number);
         if self.confirmed.insert(number) {
             let to_confirm = match confirm {
@@ -122,24 +122,24 @@ impl Sequence {
         if self.confirmed.len() > MAX_CONFIRMED {
             self.confirmed.pop_first();
         }
-        // What was lost can be asked for at once: there is nothing to wait for.
+        // A gap proves a loss, so the repeat can be requested at once.
         if lost && let Some(since) = &mut self.missing_since {
             *since = (*since).min(now_ms.saturating_sub(REORDER_WAIT_MS));
         }
         lost
     }
 
-    /// The pushes to confirm in one record, if there are any.
+    /// One request's worth of the notifications that are confirmed at once.
     pub(crate) fn take_confirmations(&mut self) -> Option<Vec<PushNo>> {
         take(&mut self.confirm)
     }
 
-    /// Likewise, those that are to be confirmed when the kernel keeps nothing of them.
+    /// One request's worth of the notifications with [`Confirm::AfterKernel`].
     pub(crate) fn take_confirmations_after_kernel(&mut self) -> Option<Vec<PushNo>> {
         take(&mut self.confirm_after_kernel)
     }
 
-    /// Likewise, those that are to be confirmed behind all that has been entered.
+    /// One request's worth of the notifications with [`Confirm::BehindQueue`].
     pub(crate) fn take_confirmations_behind(&mut self) -> Option<Vec<PushNo>> {
         take(&mut self.confirm_behind)
     }
@@ -149,7 +149,7 @@ impl Sequence {
         !self.confirm_after_journals.is_empty()
     }
 
-    /// Earlier mounts' journals have been entered, or have taken too long.
+    /// The changes from adopted journals are queued, or have taken too long.
     pub(crate) fn adopted(&mut self) {
         self.confirm_behind.append(&mut self.confirm_after_journals);
     }
@@ -162,7 +162,7 @@ impl Sequence {
         self.confirm_behind.append(&mut self.confirm_flush);
     }
 
-    /// Where to ask for repetition from, once that is due; it is then taken as asked.
+    /// The first notification to repeat, once that is due. The caller must then send the request.
     pub(crate) fn request_repeat(&mut self, now_ms: u64) -> Option<PushNo> {
         if let Repeat::Grace(until, up_to) = self.repeat
             && now_ms >= until
@@ -180,7 +180,7 @@ impl Sequence {
         Some(self.floor.next())
     }
 
-    /// The answer to `Repeat` has come, with the highest push number as of then.
+    /// The reply to `Repeat` has arrived, with the server's highest notification number.
     pub(crate) fn repeated(&mut self, now_ms: u64, last_sent: PushNo) {
         self.announced(now_ms, last_sent);
         self.repeat = Repeat::Grace(now_ms + REPEAT_WAIT_MS, last_sent);
@@ -233,7 +233,7 @@ mod tests {
         assert_eq!((p.take_confirmations(), p.deadline_ms()), (None, None));
     }
 
-    /// One that was passed over has never been confirmed; whatever else comes again has.
+    /// A skipped notification is confirmed when it finally arrives. Duplicates are not.
     #[test]
     fn a_notification_is_confirmed_once() {
         let mut p = Sequence::default();

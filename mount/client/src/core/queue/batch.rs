@@ -30,10 +30,10 @@ pub(super) fn backlog_due_ms<W>(first: &Entry<W>, mut sent_ms: impl Iterator<Ite
     sent_ms.nth(BACKLOG_REQUESTS - 2).map(|_| first.submitted_ms + (age_ms / BACKLOG_DIVISOR).min(BACKLOG_HOLD_MS))
 }
 
-/// Lets what waits right behind an entry share its request, as far as it may.
+/// Moves the following queued changes into the request of `entry`, while they are eligible and fit.
 pub(super) fn join<W>(entry: &mut Entry<W>, waiting: &mut VecDeque<Entry<W>>) {
-    // Content that was uploaded by itself may have to be uploaded again before it can be quoted; and what was done in an earlier
-    // session is judged by what was known then.
+    // Two kinds of change need their own request: one whose chunks may have to be uploaded again, and a carried-over
+    // one, which the server checks against its own `seen` position.
     let may_share = |entry: &Entry<W>| {
         let is_plain = !entry.is_retry && !entry.is_carried_over && entry.only_in.is_none();
         entry.local && may_hold(entry) && is_plain && entry.op.may_share()
@@ -56,7 +56,7 @@ pub(super) fn join<W>(entry: &mut Entry<W>, waiting: &mut VecDeque<Entry<W>>) {
     }
 }
 
-/// Whether nobody waits for it.
+/// Whether the request may be held back, because no caller waits for it.
 pub(super) fn may_hold<W>(entry: &Entry<W>) -> bool {
     entry.is_completed && entry.journaled.is_some() || entry.is_local_lock()
 }

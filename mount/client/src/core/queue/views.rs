@@ -4,8 +4,8 @@ use proto::Ino;
 use proto::message::{Op, SessionOp, Upload, View};
 use std::slice;
 
-/// What a view looks at; of what is in a directory it tells as well, and what waits of that is put over it. `None`
-/// goes before nothing: what is used depends on everything.
+/// The inodes that a view reads. A directory's children are omitted, because the caches apply their queued changes over
+/// the reply. `None` for `Statfs`, which depends on every change and so overtakes none.
 pub(super) fn inodes_read(view: &View) -> Option<&[Ino]> {
     match view {
         View::Lookup { dir, .. }

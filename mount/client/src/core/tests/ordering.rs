@@ -1,8 +1,8 @@
-//! What leaves when, in which order, and with what.
+//! Tests of the timing, order and batching of requests.
 
 use super::*;
 
-/// What has been answered and stands in the journal is sealed, numbered and answered once.
+/// A batch has one frame, one request number and one reply.
 #[test]
 fn locally_completed_changes_share_a_request_and_get_separate_results() {
     let mut sim = opened();
@@ -24,10 +24,10 @@ fn locally_completed_changes_share_a_request_and_get_separate_results() {
     sim.submit_completed(94, create("c"));
     assert_eq!(sim.clients[0].core.window.next_number(), before.next());
     sim.act(0, |core, now, out| core.hurry(now, out));
-    assert_eq!(sim.clients[0].core.window.next_number(), before.next().next(), "somebody waits");
+    assert_eq!(sim.clients[0].core.window.next_number(), before.next().next(), "a caller waits");
 }
 
-/// A value comes in the request's body, and that has to fit into a record.
+/// An xattr's value is part of the request's body, which must fit in a record.
 #[test]
 fn large_extended_attributes_share_no_request() {
     let mut sim = Sim::new(3, 1, RELIABLE);
@@ -45,7 +45,7 @@ fn large_extended_attributes_share_no_request() {
     assert!(failed.is_none(), "{failed:?}");
 }
 
-/// In an outage each `df` leaves a view behind.
+/// In an outage, each `df` leaves an abandoned view in the queue.
 #[test]
 fn a_full_queue_drops_abandoned_views_and_admits_buffered_writes() {
     let mut core = Core::new(Arc::default(), Vec::new(), true);
@@ -63,7 +63,7 @@ fn a_full_queue_drops_abandoned_views_and_admits_buffered_writes() {
     assert!(!is_rejected(1, Entry::internal(Op::Upload(write), 0)), "a program was told that it is written");
 }
 
-/// Else a program opens a file without a name which the server frees right afterwards (seed 1106701 of `sim-many`).
+/// Otherwise a program opens an unlinked file that the server frees right afterwards (seed 1106701 of `sim-many`).
 #[test]
 fn an_open_does_not_go_before_the_release_of_its_inode() {
     let mut core: Core<Token> = Core::new(Arc::default(), Vec::new(), true);
@@ -75,7 +75,7 @@ fn an_open_does_not_go_before_the_release_of_its_inode() {
     assert_eq!(Vec::from_iter(core.queue.entries().map(|entry| &entry.op)), [&other, &release, &released]);
 }
 
-/// Two who work in one directory fill their windows with what waits for the other one's word.
+/// Two clients in one directory can each fill their window with requests that wait for the other's confirmation.
 #[test]
 fn a_recall_is_confirmed_although_the_window_is_full() {
     let mut sim = opened();
@@ -101,7 +101,7 @@ fn a_recall_is_confirmed_although_the_window_is_full() {
     assert!(core.queue.is_empty());
 }
 
-/// On a slow link others would wait for all that waits here.
+/// On a slow link, other clients would otherwise wait for this client's whole queue.
 #[test]
 fn a_confirmation_waits_only_for_changes_under_the_recalled_delegation() {
     let mut sim = opened();
@@ -132,7 +132,7 @@ fn a_confirmation_waits_only_for_changes_under_the_recalled_delegation() {
     assert_eq!(invalidate(3, used), (true, true));
 }
 
-/// On a slow link changes wait for long that nobody waits for.
+/// On a slow link, locally completed changes stay queued for a long time.
 #[test]
 fn a_view_overtakes_queued_changes_to_other_inodes() {
     let mut sim = opened();
@@ -147,10 +147,10 @@ fn a_view_overtakes_queued_changes_to_other_inodes() {
         orders.push(core.submit(now, entry, &mut out));
     }
     let sent = core.window.numbers().len();
-    assert!((1..10).contains(&sent), "the log has not told of them: {sent}");
+    assert!((1..10).contains(&sent), "the log has not acknowledged them: {sent}");
     let view = |view| Entry { waiter: Some(Token(2)), ..Entry::internal(Op::View(view), now) };
     core.submit(now, view(View::Lookup { dir: root(), name: Name::new(b"9").expect("valid") }), &mut out);
-    assert_eq!(core.window.numbers().len(), sent, "what waits stands in that directory");
+    assert_eq!(core.window.numbers().len(), sent, "queued changes concern that directory");
     core.submit(now, view(View::Getattr { ino: Ino(77) }), &mut out);
     assert_eq!(core.window.numbers().len(), sent + 1);
 
@@ -158,10 +158,10 @@ fn a_view_overtakes_queued_changes_to_other_inodes() {
     let at = at(20);
     out.clear();
     core.on_reply(now, number, Answer::bare(at, PushNo(0), Err(Refusal::NotFound)), Bytes::new(), &mut out);
-    assert_eq!(refused_order(&out), Some(orders[sent - 1]), "it shows what was sent before, and nothing that waits");
+    assert_eq!(refused_order(&out), Some(orders[sent - 1]), "the reply shows only the sent changes");
 }
 
-/// On a slow link it stands behind others for long; the server can only answer what it has.
+/// On a slow link, an append waits behind others, and the server cannot reply before it is stored.
 #[test]
 fn the_resend_timer_starts_when_the_log_acknowledges() {
     let mut sim = opened();
@@ -177,10 +177,10 @@ fn the_resend_timer_starts_when_the_log_acknowledges() {
     core.poll(now + RESEND_FIRST_MS - 1, &mut out);
     assert_eq!(core.window.sends(number), 1);
     core.poll(now + RESEND_FIRST_MS, &mut out);
-    assert_eq!(core.window.sends(number), 2, "no answer has come");
+    assert_eq!(core.window.sends(number), 2, "no reply has arrived");
 }
 
-/// Or, on a slow link, the log would have none of them in time, and those that keep the session alive would stand behind.
+/// On a slow link, the appends would otherwise all time out, and renewals would wait behind them.
 #[test]
 fn bytes_that_the_log_has_not_acknowledged_are_bounded() {
     let mut sim = opened();
@@ -199,19 +199,19 @@ fn bytes_that_the_log_has_not_acknowledged_are_bounded() {
     assert!(core.wake_ms() <= now);
     core.poll(now, &mut out);
     assert_eq!((sent(core).len(), core.queue.entries().len()), (4, 1));
-    // What the log does not have by its own account does not hold up the others.
+    // A failed append frees its bytes.
     core.appended(now, session, first[0], None);
     core.poll(now, &mut out);
     assert_eq!((sent(core).len(), core.queue.entries().len()), (5, 0));
-    // An answer says so too.
-    let position = Position { offset: 30, ..core.grants.seen().expect("something was answered") };
+    // A reply also frees the request's bytes.
+    let position = Position { offset: 30, ..core.grants.seen().expect("a reply has arrived") };
     let refused = Answer::bare(position, PushNo(0), Err(Refusal::Exists));
     core.on_reply(now, first[2], refused, Bytes::new(), &mut out);
     core.submit(now, Entry::internal(create("f"), now), &mut out);
     assert_eq!((sent(core).len(), core.queue.entries().len()), (5, 0));
 }
 
-/// The order as of which somebody has been told that there is nothing.
+/// The order of the first refused request.
 fn refused_order(out: &[Action<Token>]) -> Option<u64> {
     out.iter().find_map(|action| match action {
         Action::Done { result: Err(CallError::Refused { order, .. }), .. } => Some(*order),
@@ -219,7 +219,7 @@ fn refused_order(out: &[Action<Token>]) -> Option<u64> {
     })
 }
 
-/// They would wait there too, and end the session when there are too many.
+/// The replayed changes would be queued too, and the server ends a session that has too many.
 #[test]
 fn a_replay_pauses_while_many_requests_are_queued_on_the_server() {
     let mut sim = Sim::new(7, 1, RELIABLE);
@@ -252,14 +252,14 @@ fn requests_are_batched_only_while_the_server_has_a_backlog() {
         core.queue.entries().len()
     };
     assert_eq!(submit(core, 0), 0);
-    assert!((1..queue::BACKLOG_REQUESTS).all(|_| submit(core, 320) == 0), "a few are no queue");
+    assert!((1..queue::BACKLOG_REQUESTS).all(|_| submit(core, 320) == 0), "a few are no backlog");
     assert_eq!([submit(core, 320), submit(core, 325)], [1, 2]);
     core.poll(begun + 329, out);
     assert_eq!((core.queue.entries().len(), core.wake_ms()), (2, begun + 330));
     core.poll(begun + 330, out);
     assert!(core.queue.is_empty() && core.wake_ms() > begun + 330);
 
-    // The others' answers may be held for seconds, for a session that is silent.
+    // The server may hold the earlier replies for seconds while it waits for a silent session.
     let last = *core.window.numbers().last().expect("is sent");
     core.on_reply(begun + 340, last, Answer::bare(at(20), PushNo(0), Err(Refusal::Exists)), Bytes::new(), out);
     assert_eq!(submit(core, 350), 0);

@@ -1,4 +1,4 @@
-//! What holds although records are lost and sessions end.
+//! Tests of the guarantees that hold although records are lost and sessions end.
 
 use super::*;
 
@@ -9,7 +9,7 @@ fn a_local_change_is_safe_once_the_log_has_all_requests_up_to_it_in_order() {
     let now = sim.now_ms;
     let core = &mut sim.clients[0].core;
     let (session, mut out) = (core.session().expect("is open"), Vec::new());
-    assert_eq!(core.stored(now, core.last_order()), Stored::Safe, "nothing is under way");
+    assert_eq!(core.stored(now, core.last_order()), Stored::Safe, "nothing is in flight");
     let mut submit = |core: &mut Core<Token>, is_completed| {
         let entry = Entry { is_completed, local: is_completed, ..Entry::internal(create("local"), now) };
         (core.submit(now, entry, &mut out), RequestNo(core.window.next_number().0 - 1))
@@ -31,10 +31,10 @@ fn a_local_change_is_safe_once_the_log_has_all_requests_up_to_it_in_order() {
     assert_eq!(acknowledge(core, other, Some(before + 3)), Stored::Safe, "they share a record");
     assert_eq!(acknowledge(core, first, Some(before - 1)), Stored::Unknown, "so does this one");
     assert_eq!(acknowledge(core, first, Some(before + 1)), Stored::Safe);
-    assert_eq!(core.stored(now + 60_000, last), Stored::Unknown, "what was delegated may be over");
+    assert_eq!(core.stored(now + 60_000, last), Stored::Unknown, "the delegation may have expired");
 }
 
-/// The server forgets it when it is confirmed, and this process may be killed; the answer that it waits was lost.
+/// The `Waiting` reply was lost. The server forgets the result once it is confirmed, and the client may be killed then.
 #[test]
 fn a_result_that_overtakes_the_waiting_reply_completes_the_request() {
     let mut sim = Sim::new(8, 1, RELIABLE);
@@ -50,8 +50,8 @@ fn a_result_that_overtakes_the_waiting_reply_completes_the_request() {
     assert!(out.iter().any(is_refusal) && core.window.is_empty());
 }
 
-/// The server takes what it has asked for at a moment that later answers do not put off, whether or not it is known here to
-/// be delegated (seed 2951207 of `sim-many`).
+/// The server revokes a recalled delegation at a deadline that renewals do not extend, even if the client does not know
+/// of the delegation (seed 2951207 of `sim-many`).
 #[test]
 fn local_changes_are_not_safe_while_a_recall_is_overdue() {
     for recalled in [Promise::Dir(root()), Promise::Content(root())] {
@@ -63,14 +63,14 @@ fn local_changes_are_not_safe_while_a_recall_is_overdue() {
         let until_ms = core.grants.table().lease_end_ms();
         core.on_notification(now, PushNo(1), PushBody { at, push: Push::Invalidate(vec![recalled]) }, &mut out);
         core.flush(now, &mut out);
-        // Answers go on to come, but not the one to the confirmation.
+        // Other replies renew the leases, but the confirmation gets no reply.
         core.grants.table().extend(now, until_ms, at);
         assert_eq!(core.stored(until_ms - 1, core.last_order()), Stored::Safe);
         assert_eq!(core.stored(until_ms, core.last_order()), Stored::Unknown, "{recalled:?}");
     }
 }
 
-/// The server then takes nothing more that was answered here, and says so only when it refuses some of it.
+/// After a revocation the server refuses all locally completed changes, and gives no other sign of it.
 #[test]
 fn all_delegations_are_returned_after_a_late_confirmation() {
     for is_late in [false, true] {
@@ -94,7 +94,7 @@ fn all_delegations_are_returned_after_a_late_confirmation() {
         };
         assert_eq!(reply(core, until_ms - u64::from(!is_late), 1), (!is_late, !is_late));
         if !is_late {
-            // That recall is nothing to the next push.
+            // The confirmed recall's deadline does not apply to the next notification.
             core.on_notification(
                 until_ms,
                 PushNo(2),
@@ -119,7 +119,7 @@ fn a_change_that_is_queued_on_the_server_counts_as_pending() {
     assert_eq!(core.pending().count(), 1);
 }
 
-/// The next record says that the answer has been taken, and need not be the one that asks again.
+/// The next record acknowledges the reply, and that record need not be the retry.
 #[test]
 fn a_retry_is_journaled_before_its_reply_is_acknowledged() {
     let mut sim = Sim::new(8, 1, RELIABLE);
@@ -135,7 +135,7 @@ fn a_retry_is_journaled_before_its_reply_is_acknowledged() {
     assert!(matches!(&out[1], Action::Send { journaled: sent, .. } if *sent == [journaled]));
 }
 
-/// The server agrees to what a session has uploaded until a day after its end.
+/// The server accepts a session's chunks until a day after the session's end.
 #[test]
 fn content_that_was_uploaded_before_a_long_outage_is_uploaded_again() {
     for (silent_hours, ends_before, is_stale) in [(1, false, false), (30, false, true), (30, true, true)] {
@@ -163,7 +163,7 @@ fn content_that_was_uploaded_before_a_long_outage_is_uploaded_again() {
     }
 }
 
-/// The answer to that ends what an earlier mount had room for, before its writes have come.
+/// Responding to the quota notice would end the earlier mount's reservation before its writes arrive.
 #[test]
 fn a_new_quota_is_deferred_until_the_journals_are_replayed() {
     let mut sim = Sim::new(7, 1, RELIABLE);
@@ -179,7 +179,7 @@ fn a_new_quota_is_deferred_until_the_journals_are_replayed() {
     assert!(is_limited(&out));
 }
 
-/// Creates many names without waiting: all come about, each once, in order.
+/// Submits many creates without waiting, and checks that each is applied once and in order.
 fn every_change_once(seed: u64, faults: Faults) {
     let mut sim = Sim::new(seed, 2, faults);
     let mut tokens = Vec::new();
@@ -226,8 +226,7 @@ fn every_change_is_applied_once_although_sessions_end() {
     }
 }
 
-/// One client changes a file again and again, others read it and rely on their
-/// promises: nobody reads anything older than what was known to be done.
+/// One client keeps changing a file while all read it under leases. No read may be older than a finished change.
 fn no_stale_reads(seed: u64, faults: Faults) -> u64 {
     let mut sim = Sim::new(seed, 3, faults);
     let Ok(Reply { outcome: Outcome::Entry(attr), .. }) = sim.call(0, create("shared")) else {
@@ -264,7 +263,7 @@ fn no_stale_reads(seed: u64, faults: Faults) -> u64 {
                     let Ok(Reply { outcome: Outcome::Entry(attr), granted, .. }) = result else {
                         panic!("seed {seed}: {result:?}")
                     };
-                    assert!(attr.mode >= least, "seed {seed}: an answer is stale");
+                    assert!(attr.mode >= least, "seed {seed}: a reply is stale");
                     let grant = granted.iter().find(|(lease, _)| *lease == covering);
                     cached[client] = grant.map(|(_, grant)| (*grant, attr.mode));
                     reading[client] = None;
@@ -294,7 +293,7 @@ impl Sim {
 
 #[test]
 fn no_client_reads_data_older_than_a_finished_change() {
-    assert!(no_stale_reads(1, RELIABLE) > 1_000, "promises are of use");
+    assert!(no_stale_reads(1, RELIABLE) > 1_000, "leases give cache hits");
     for seed in 1..=8 {
         no_stale_reads(seed, LOSSY);
     }
@@ -345,8 +344,8 @@ fn an_idle_session_stays_alive_with_few_records() {
     assert!((15..45).contains(&sent), "{sent} records in 400 s");
 }
 
-/// What a program was told of stands in the log between the two copies of a view: the second copy's answer would show it, and
-/// it is put over that.
+/// A locally completed change lies between two copies of a view in the log. The reply to the second copy shows the
+/// change, so the caches must not apply it again.
 #[test]
 fn a_duplicated_view_shows_no_change_of_a_higher_order() {
     let mut sim = opened();
@@ -359,7 +358,7 @@ fn a_duplicated_view_shows_no_change_of_a_higher_order() {
     let records: Vec<Bytes> = records.collect();
     assert_eq!(records.len(), 2);
     records.iter().for_each(|record| sim.apply(record.clone()));
-    // Their answers are lost, and so is the log's word on them.
+    // The replies and the log's acknowledgements are lost.
     sim.events.clear();
     sim.apply(records[0].clone());
     sim.run_until(60_000, |sim| sim.clients[0].results.contains_key(&token));
@@ -367,7 +366,7 @@ fn a_duplicated_view_shows_no_change_of_a_higher_order() {
     assert!(reply.order >= changed, "{} is not above {changed}", reply.order);
 }
 
-/// So much may be under way that the answer to the next open cannot tell how all of it went.
+/// With many requests in flight, the reply to the next open cannot hold all their results.
 #[test]
 fn a_completed_change_that_an_ended_session_applied_succeeds_without_its_reply() {
     let mut sim = opened();
@@ -397,7 +396,7 @@ fn a_completed_change_that_an_ended_session_applied_succeeds_without_its_reply()
     assert!(results.values().all(|result| matches!(result, Ok(Reply { outcome: Outcome::Done, .. }))));
 }
 
-/// A server that takes over says again what was said before, and by then the place may be delegated anew.
+/// After a failover the server repeats notifications, and by then the directory may be delegated again.
 #[test]
 fn a_duplicate_recall_does_not_let_the_next_one_be_confirmed_early() {
     let mut sim = opened();
@@ -425,7 +424,7 @@ fn a_duplicate_recall_does_not_let_the_next_one_be_confirmed_early() {
     assert!(matches!(out[..], [Action::Send { .. }]));
 }
 
-/// What was answered here is put over the answers before it, and in another session it may be refused.
+/// The caches apply a completed change over earlier replies, but the server may refuse it in a new session.
 #[test]
 fn replies_before_a_carried_over_change_grant_no_lease() {
     for first in [Op::View(View::Getattr { ino: root() }), create("a")] {

@@ -1,23 +1,22 @@
-//! Which request numbers have been answered, and what the server still has to
-//! be told of that: a floor, and a list of those above it.
+//! Tracks which replies have arrived, and acknowledges them to the server as a floor and a list of higher numbers.
 
 use proto::RequestNo;
 use proto::message::Acked;
 use std::collections::BTreeMap;
 
-/// How far numbering runs ahead of the floor, at most: the server remembers
-/// 1024 unacknowledged numbers a session and the list must fit a record.
+/// How far request numbers may run ahead of the floor. The server remembers 1024 unacknowledged replies per session,
+/// and the list must fit in a record.
 pub(crate) const MAX_AHEAD: u64 = 768;
 
 const _: () = assert!(MAX_AHEAD < Acked::MAX_ALSO as u64);
 
 #[derive(Default)]
 pub(crate) struct Acks {
-    /// Every number up to here has been answered.
+    /// Every request up to this number has its reply.
     floor: RequestNo,
-    /// Answered ones above the floor, each with the first request that said so.
+    /// The numbers above the floor that have a reply, each with the first request that acknowledged it.
     above: BTreeMap<RequestNo, Option<RequestNo>>,
-    /// The highest answered number; all up to it have been admitted.
+    /// The highest number with a reply. The server has admitted all requests up to it.
     top: RequestNo,
 }
 
@@ -41,8 +40,8 @@ impl Acks {
         }
     }
 
-    /// What request `number` tells the server. A number above the floor is told
-    /// until a request that carried it is known to be admitted.
+    /// The acknowledgements for request `number` to carry. A number above the floor is repeated until the server has
+    /// admitted a request that carried it.
     pub(crate) fn for_request(&mut self, number: RequestNo) -> Acked {
         let top = self.top;
         let mut also = Vec::new();

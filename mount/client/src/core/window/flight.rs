@@ -1,4 +1,4 @@
-//! Numbered requests that are not answered, and when they are sent again.
+//! The requests in flight, and their resend timers.
 
 use crate::core::{Action, Entry};
 use bytes::Bytes;
@@ -19,7 +19,7 @@ pub(super) struct InFlight<W> {
     pub(super) sent_ms: u64,
     pub(super) sends: u32,
     pub(super) append: Append,
-    /// A later request has been answered, so this one has been applied.
+    /// A later request got its reply, so the server has applied this one.
     pub(super) overtaken: bool,
     pub(super) filler: Option<Filler>,
 }
@@ -32,9 +32,9 @@ pub(super) enum Filler {
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Append {
-    /// The log has not said yet whether it has the record.
+    /// The log has not acknowledged the record yet.
     Queued,
-    /// It has it at this offset, as it told then; earlier ones may have been stored as well.
+    /// The log has the record at this offset. It may also have earlier copies.
     Done {
         offset: u64,
         acknowledged_ms: u64,
@@ -42,14 +42,14 @@ pub(super) enum Append {
     Failed,
 }
 
-/// Bytes of requests that the log has not told of, above which no more are sent; one may be larger. At 1 Mbit/s they are on
-/// their way for 4 s, and librdkafka waits for 10 before it sends them again.
+/// Sending pauses while this many bytes await the log's acknowledgement; a single request may be larger. They take 4 s
+/// at 1 Mbit/s, and librdkafka resends after 10 s.
 const MAX_QUEUED_BYTES: usize = 512 << 10;
 
-/// Those of one session, by number.
+/// One session's requests in flight, by number.
 pub(super) struct InFlightRequests<W> {
     all: BTreeMap<RequestNo, InFlight<W>>,
-    /// Of those that the log has not told of.
+    /// The size of the records that the log has not acknowledged.
     queued_bytes: usize,
 }
 
@@ -68,7 +68,6 @@ impl<W> Deref for InFlightRequests<W> {
 }
 
 impl<W> InFlightRequests<W> {
-    /// Whether more had better be sent.
     pub(super) fn has_capacity(&self) -> bool {
         self.queued_bytes < MAX_QUEUED_BYTES
     }
@@ -88,12 +87,12 @@ impl<W> InFlightRequests<W> {
         std::mem::take(self).all
     }
 
-    /// To change anything but what the log has told.
+    /// Callers must not change `append`, on which `queued_bytes` depends.
     pub(super) fn range_mut(&mut self, range: impl RangeBounds<RequestNo>) -> RangeMut<'_, RequestNo, InFlight<W>> {
         self.all.range_mut(range)
     }
 
-    /// The log has told of one. Gives it, if it is not answered.
+    /// Returns the request, if it is still in flight.
     pub(super) fn set_append_result(&mut self, number: RequestNo, append: Append) -> Option<&mut InFlight<W>> {
         let flight = self.all.get_mut(&number)?;
         self.queued_bytes -= flight.queued_bytes();
@@ -111,7 +110,7 @@ impl<W> InFlightRequests<W> {
         true
     }
 
-    /// Sends those of `range` again that `is_due`.
+    /// Resends the requests in `range` that are due.
     pub(super) fn resend(
         &mut self,
         now_ms: u64,
@@ -152,8 +151,8 @@ impl<W> InFlight<W> {
         Action::Send { number, frame, journaled, is_resend: true }
     }
 
-    /// When to send it again. While the log still tries to store it, never (on a slow link large ones stand behind each
-    /// other for seconds); and while the server is busy answering earlier ones, it will come to this one.
+    /// When to resend the request. Never while its append is pending, which takes seconds on a slow link. Replies to
+    /// earlier requests restart the timer, because the server has yet to reach this one.
     pub(super) fn due_ms(&self, number: RequestNo, top: RequestNo, last_received_ms: u64) -> u64 {
         let quiet_since = if number < top { self.sent_ms } else { self.sent_ms.max(last_received_ms) };
         match self.append {
