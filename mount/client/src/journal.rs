@@ -1,13 +1,11 @@
-//! Changes that are not known to be on a server's disk, kept on this machine: a crash of this
-//! process loses nothing that it has taken. Not synced to disk: power loss is what fsync is for.
+//! Keeps changes on the local disk until a server has them on its disk, so that a crash of this process loses none. The
+//! journal is not synced; only fsync protects against a power loss.
 //!
-//! * One file per client in the journals' directory, held by a lock. A client
-//!   that starts adopts the unlocked ones of its user and cluster.
-//! * An entry says under which session and number it was sent last, before it is
-//!   sent: so a successor learns from the server whether it was applied.
-//! * Requests stand in the order in which they were entered; content that they
-//!   quote stands there from its upload until a server has them on disk.
-//! * What cannot be written is not journaled, and says so; nothing waits for it.
+//! * Each client has one locked file. A starting client adopts the unlocked files of its user and cluster.
+//! * A change's session and request number are recorded before it is sent, so that the next client can ask the server
+//!   whether it was applied.
+//! * Changes are stored in the order of submission. Their chunks are stored from the upload on.
+//! * A change that cannot be written is reported as unjournaled. Nothing waits for space.
 //! * A damaged journal becomes a conflict as a whole. Its lost records may have said that others were already applied.
 
 mod conflict;
@@ -45,22 +43,22 @@ use std::time::Duration;
 use std::{fs, io};
 use tokio::time::Instant;
 
-/// How often a client that is to begin looks whether another one has sent all that earlier ones have left.
+/// How often a starting client checks whether another client's replay has finished.
 const REPLAY_LOCK_POLL: Duration = Duration::from_millis(100);
 
-/// Files end in this; their names begin with a tag of the user and cluster.
+/// The extension of journal files. Their names start with a tag of the user and cluster.
 const SUFFIX: &str = "journal";
 
-/// Where what no longer applies is kept, in the journals' directory.
+/// The subdirectory for rejected changes.
 const CONFLICTS: &str = "conflicts";
 
-/// An own file larger than this is emptied as soon as nothing is pending.
+/// Above this size, the client's own file is emptied as soon as nothing is pending.
 const EMPTY_ABOVE_BYTES: u64 = 1 << 20;
 
-/// An own file larger than this is rewritten once an eighth of it or less is in use.
+/// Above this size, the client's own file is rewritten once an eighth of it or less is in use.
 const COMPACT_ABOVE_BYTES: u64 = 16 << 20;
 
-/// How long after a failure the own file is not tried again.
+/// The delay between attempts to create the client's own file.
 const CREATE_RETRY_MS: i64 = 10_000;
 
 /// The journals of one client: its own, and those that it has adopted.
@@ -77,7 +75,7 @@ pub(super) struct Journal {
 }
 
 struct State {
-    /// By [`Journaled::file`]; the own one is missing if it could not be made.
+    /// By [`Journaled::file`]. The client's own file is missing if it could not be created.
     files: BTreeMap<u32, JournalFile>,
     next_entry: u64,
     /// For each file, how many writes did not fit and are not on a server's disk yet.
@@ -86,40 +84,40 @@ struct State {
     session: Option<SessionId>,
     /// Why nothing new is journaled.
     broken: Option<String>,
-    /// The own file could not be made; from then on, by the clock in milliseconds, it is tried again.
+    /// When to retry, if the client's own file could not be created.
     create_at_ms: Option<i64>,
 }
 
-/// What earlier clients have left.
+/// The contents of the journals that earlier clients have left.
 #[derive(Default)]
 pub(super) struct Adopted {
-    /// Their sessions, oldest first; at most [`Open::MAX_PREDECESSORS`].
+    /// The earlier clients' sessions, oldest first; at most [`Open::MAX_PREDECESSORS`].
     pub sessions: Vec<SessionId>,
-    /// In the order in which they were entered.
+    /// In the order of submission.
     pub entries: Vec<AdoptedEntry>,
 }
 
 pub(super) struct AdoptedEntry {
     pub journaled: Journaled,
-    /// Under which session and number it was sent last, if ever.
+    /// The session and request number of the last attempt to send the change.
     pub sent: Option<(SessionId, RequestNo)>,
-    /// The attempts before that one.
+    /// The attempts before `sent`.
     pub earlier: Attempts,
     /// See [`Request::follows_unjournaled`].
     pub follows_unjournaled: bool,
     pub op: Op,
     pub payload: Bytes,
     pub time: Time,
-    /// It must not be applied in any other session.
+    /// The only session in which the change may be applied.
     pub only_in: Option<SessionId>,
-    /// The highest position that its mount had heard of.
+    /// The highest log position that the mount had seen when the change was made.
     pub seen: Option<Position>,
-    /// The server has refused it, and it is not set aside yet.
+    /// The server has refused the change, and its conflict is not saved yet.
     pub is_refused: bool,
-    /// The machine may have lost its power since, and with it what was noted last: above all that this was sent, in this session or
-    /// one before.
+    /// The file's last session, if a power loss may have taken the latest records. The change may then have been sent
+    /// in that session or an earlier one without a record of it.
     pub unsynced_session: Option<SessionId>,
-    /// The last session in which its file knows something to have been sent.
+    /// The last session in which the file records any request as sent.
     pub file_sent_in: Option<SessionId>,
 }
 
@@ -132,13 +130,13 @@ impl AdoptedEntry {
         attempts
     }
 
-    /// The last session that may have applied it without a note of that, given what the server tells of those that have `ended`: see
-    /// [`proto::message::Request::done_in`].
+    /// The last session that may have applied the change without a record in the journal, given the server's report on
+    /// the `ended` sessions. See [`proto::message::Request::done_in`].
     pub fn done_in(&self, ended: &[Ended]) -> Option<SessionId> {
         let last_number =
             |session| ended.iter().find(|ended| ended.session == session && ended.known).map(|ended| ended.last);
         let noted = self.unsynced_session?;
-        // One that was never opened, or has had no request, has sent nothing again.
+        // A session that never opened, or had no request, has replayed nothing.
         let had_requests = last_number(noted).is_some_and(|last| last > RequestNo(0));
         let last = self.file_sent_in.filter(|_| !had_requests).unwrap_or(noted);
         let is_recorded = self.sent.is_some_and(|(session, _)| session == last) && last_number(last).is_some();
@@ -146,23 +144,23 @@ impl AdoptedEntry {
     }
 }
 
-/// The journals in `dir` that no client holds: what they have not sent the next mount of the same user and cluster sends.
-/// Whether there is anything is known to their owner's key alone.
+/// Lists the journals in `dir` that no client has locked. The next mount of the same user and cluster replays them.
+/// Whether they have pending changes cannot be seen without their key.
 ///
 /// # Errors
-/// A directory or `/proc/locks` that cannot be read; without the directory there is none.
+/// `dir` or `/proc/locks` cannot be read. A missing directory has no journals.
 pub fn unheld(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
     };
-    // To try their locks would keep them from a mount that starts now.
+    // Trying the locks could keep a starting mount from adopting the journals.
     let locks = fs::read_to_string("/proc/locks")?;
     let is_held = |ino: u64| locks.lines().any(|line| line.contains("FLOCK") && line.contains(&format!(":{ino} ")));
     let mut found = Vec::new();
     for entry in entries {
         let (path, meta) = match entry.and_then(|entry| Ok((entry.path(), entry.metadata()?))) {
-            // Its mount has just ended.
+            // The journal's mount has just ended.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             found => found?,
         };
@@ -174,7 +172,7 @@ pub fn unheld(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Those of them that are this user's and cluster's.
+/// The unlocked journals of this user and cluster.
 ///
 /// # Errors
 /// See [`unheld`].
@@ -184,14 +182,14 @@ pub(super) fn orphaned(dir: &Path, key: &Key, prefix: &str) -> io::Result<Vec<Pa
     Ok(orphaned)
 }
 
-/// The right to send what earlier clients have left. While somebody has it no other client begins: what that did would come before
-/// older changes, and be undone by them.
+/// The exclusive right to replay orphaned journals. No other client starts while it is held, because the older,
+/// replayed changes would overwrite that client's changes.
 pub struct ReplayLock {
     _lock: Option<fs::File>,
 }
 
 impl ReplayLock {
-    /// Waits while another client has it, at most until `timeout` after `started`.
+    /// Waits for the lock, at most until `timeout` after `started`.
     pub(super) async fn wait(
         config: &JournalConfig,
         key: &Key,
@@ -211,7 +209,8 @@ impl ReplayLock {
         }
     }
 
-    /// `None` while another client has it. Where the disk cannot tell there is no journal either, which says so itself.
+    /// `None` while another client holds the lock. Other failures are ignored, because the journal then fails too and
+    /// reports that.
     fn take(config: &JournalConfig, key: &Key, prefix: &str) -> Option<ReplayLock> {
         let path = config.dir.join(format!("{}.turn", tag_of(key, prefix)));
         let open = || fs::OpenOptions::new().create(true).append(true).mode(0o600).open(&path);
@@ -223,15 +222,15 @@ impl ReplayLock {
     }
 }
 
-/// With what the names of a user's journals of one cluster begin.
+/// The name prefix of a user's journals for one cluster.
 fn tag_of(key: &Key, prefix: &str) -> String {
     let tag = key.derive("kfs 2026-11 journal name v1", &hash_of(prefix.as_bytes()));
     tag.as_bytes()[..8].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 impl Journal {
-    /// Makes this client's journal and adopts what earlier ones left. Trouble with
-    /// the directory or a file is told (`status`, a warning), and costs only what it concerns.
+    /// Creates this client's journal and adopts orphaned ones. An I/O error is reported in a warning or the status, and
+    /// affects only its file or directory.
     pub(super) fn open(config: &JournalConfig, key: &Key, prefix: &str, clock: &Clock) -> (Journal, Adopted) {
         let (key, tag) = (key.clone(), tag_of(key, prefix));
         let own_path = config.dir.join(format!("{tag}-{}.{SUFFIX}", SessionId::random()));
@@ -245,7 +244,8 @@ impl Journal {
         };
         let mut adopted = Adopted::default();
         let created = make_dir(&config.dir).and_then(|()| state.adopt(&config.dir, &tag, &key, &mut adopted));
-        // Later than all that it has adopted, whatever the clock says: the next one sends them in this order.
+        // Journals are replayed in order of creation, so this one must follow the adopted ones, whatever the clock
+        // says.
         let last_ms = state.files.values().map(|file| file.created_ms().saturating_add(1)).max().unwrap_or(0);
         let created = created.and_then(|()| JournalFile::create(&own_path, last_ms.max(clock.now_ms().max(0) as u64)));
         match created {
@@ -275,29 +275,30 @@ impl Journal {
         (journal, adopted)
     }
 
-    /// Stands for the number of a change that has been sent, and of which nothing has come: an open has it.
+    /// Replaces the request number of a change that the server did not execute. No change has 0, the number of an open.
     pub(super) const NOT_SENT: RequestNo = RequestNo(0);
 
     pub(super) fn names(&self) -> Arc<NameIndex> {
         Arc::clone(&self.names)
     }
 
-    /// A session is about to be opened: from now on records are sent under it.
+    /// Records the session that is about to open.
     pub(super) fn session(&self, session: SessionId) {
         let mut state = self.state();
         state.session = Some(session);
         for (number, file) in &mut state.files {
-            // What is adopted may be on the disk: after a power cut it must not seem that nothing has been sent since.
+            // An adopted file may already be on disk. After a power loss, it must not look as if no later session had
+            // sent it.
             let sync = |file: &JournalFile| if *number == Journaled::OWN_FILE { Ok(()) } else { file.sync() };
-            // Where this fails, the entries themselves still name it.
+            // If this fails, each sent change still names its session.
             if let Err(error) = file.note_session(&self.key, session).and_then(|()| sync(file)) {
                 tracing::warn!("cannot record the session in {}: {error}", file.path().display());
             }
         }
     }
 
-    /// Keeps a change that is about to enter the stream, with the highest position heard of. `None` if the journal is full or
-    /// cannot be written, or has no room for what the change quotes: then only its answer makes it safe.
+    /// Journals a change before it is submitted. Returns `None` if the journal is full, cannot be written, or lacks the
+    /// change's chunks. Only the server's reply makes the change safe then.
     pub(super) fn request(
         &self,
         op: &Op,
@@ -380,8 +381,8 @@ impl Journal {
         }
     }
 
-    /// Keeps uploaded content until the request that quotes it is over. If it does not
-    /// fit (`false`), nothing but the log has it after a crash, as without a journal.
+    /// Stores an uploaded chunk until the request that references it is done. Returns `false` if it does not fit; after
+    /// a crash, only the log has the chunk then.
     pub(super) fn keep(&self, name: &ChunkName, sealed: &Bytes) -> bool {
         let is_short = |disk: StatVfs| disk.f_bavail.saturating_mul(disk.f_frsize) < self.min_free_bytes;
         if self.min_free_bytes > 0 && statvfs(&self.dir).is_ok_and(is_short) {
@@ -409,8 +410,8 @@ impl Journal {
         }
     }
 
-    /// The server refuses a change, and nobody is left who could be told. The next record tells the server that its word has
-    /// been taken: from then on only the journal knows of it, until the change is set aside ([`Journal::conflict`]).
+    /// Records that the server refused a change whose caller has returned. The next request acknowledges the reply, so
+    /// only the journal knows of the refusal until [`Journal::conflict`] saves the change.
     pub(super) fn refused(&self, journaled: Journaled) {
         if let Some(file) = self.state().files.get_mut(&journaled.file)
             && let Err(error) = file.refused(journaled.entry)
@@ -419,13 +420,13 @@ impl Journal {
         }
     }
 
-    /// The change was answered.
+    /// Marks a change as done, so that it is never replayed.
     pub(super) fn done(&self, journaled: Journaled) {
         self.finish_entry(journaled, |file| file.done(journaled.entry));
     }
 
-    /// The same for one that was applied, which costs less: the next mount learns it from the server if this one is killed
-    /// before [`Journal::flush_applied`].
+    /// A cheaper [`Journal::done`] for an applied change, which defers the write. If this mount is killed before
+    /// [`Journal::flush_applied`], the next one learns from the server that the change was applied.
     pub(super) fn applied(&self, journaled: Journaled) {
         match journaled.is_adopted() {
             true => self.done(journaled),
@@ -433,7 +434,7 @@ impl Journal {
         }
     }
 
-    /// Notes all that was applied. To be done before the server may forget in which session that was.
+    /// Writes the deferred marks of applied changes. Call it before the server may forget their session.
     pub(super) fn flush_applied(&self) {
         if let Some(file) = self.state().files.get_mut(&Journaled::OWN_FILE)
             && let Err(error) = file.flush_done(&self.key)
@@ -477,7 +478,7 @@ impl Journal {
         describe(op, |ino| links.path(ino))
     }
 
-    /// A change that can no longer be applied: kept beside the journals, sealed, and told.
+    /// Saves a rejected change as an encrypted conflict file, and logs a warning.
     pub(super) fn conflict(&self, journaled: Journaled, op: &Op, reason: &str) {
         let what = self.describe(journaled, op);
         match self.keep_conflict(journaled) {
@@ -489,14 +490,14 @@ impl Journal {
                 );
                 self.done(journaled);
             }
-            // It stays in its journal, for the next start to try again.
+            // The change stays in its journal, and the next start tries again.
             Err(error) => {
                 tracing::warn!("could not {what} ({reason}), and cannot save the change as a conflict: {error}");
             }
         }
     }
 
-    /// Content that a journal holds.
+    /// Reads a chunk from any of the journal files.
     pub(super) fn content(&self, name: &ChunkName) -> Option<Bytes> {
         self.state().files.values().find_map(|file| file.content(&self.key, name))
     }
@@ -512,7 +513,7 @@ impl Journal {
         }
     }
 
-    /// Lets go of all files; those without pending entries are removed.
+    /// Unlocks all files, and removes those without pending changes.
     pub(super) fn close(&self) {
         self.flush_applied();
         let mut state = self.state();
@@ -527,7 +528,7 @@ impl Journal {
         self.open_files.close();
     }
 
-    /// Writes to the own file, within its bound; rewrites it without what is over if that makes room.
+    /// Writes to the client's own file within its size limit, compacting it first if that frees enough space.
     fn write(
         &self,
         state: &mut State,
@@ -541,7 +542,7 @@ impl Journal {
         let file = state.files.get_mut(&Journaled::OWN_FILE)?;
         let outcome = (|| {
             if file.bytes() + needed_bytes > self.max_bytes {
-                // Half of it must be over, else every write would copy the file.
+                // Compaction must free half of the file, or every write would copy it.
                 if file.live_bytes() + needed_bytes > self.max_bytes / 2 {
                     return Ok(None);
                 }
@@ -565,7 +566,7 @@ impl Journal {
         }
     }
 
-    /// Makes the own file, if the disk that had no room for it has some by now.
+    /// Tries again to create the client's own file, because the disk may have space by now.
     fn retry_create(&self, state: &mut State) {
         let now_ms = self.clock.now_ms();
         if state.create_at_ms.is_none_or(|at| now_ms < at) {
@@ -574,7 +575,7 @@ impl Journal {
         let created = make_dir(&self.dir).and_then(|()| JournalFile::create(&self.own_path, now_ms.max(0) as u64));
         state.create_at_ms = match created {
             Ok(mut file) => {
-                // Where this fails, the entries themselves name it.
+                // If this fails, each sent change still names its session.
                 let noted = state.session.map_or(Ok(()), |session| file.note_session(&self.key, session));
                 state.broken = noted.err().map(|error| format!("cannot write {}: {error}", file.path().display()));
                 state.files.insert(Journaled::OWN_FILE, file);
@@ -595,20 +596,21 @@ impl Journal {
             let file = state.files.get_mut(&journaled.file).ok_or(io::ErrorKind::NotFound)?;
             file.copy_entry(&self.key, journaled.entry, &path)
         };
-        // The journal forgets it next: this one is worth waiting for the disk, which nobody else is to wait for.
+        // The journal drops the change next, so the copy must be synced. The lock is not held, so other callers do not
+        // wait.
         let kept = copied.and_then(|copy| copy.sync().and_then(|()| conflict::keep(&path, &name, SUFFIX, &self.key)));
         kept.inspect_err(|_| drop(fs::remove_file(&path)))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // What a panic could have left half done is on disk, where torn records are expected.
+        // A panic can only leave a torn record on disk, which readers expect.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl State {
-    /// Takes over every unlocked journal of this tag, oldest first, while the
-    /// sessions to be named fit one open; the rest is for the next start.
+    /// Adopts the unlocked journals with this tag, oldest first, while their sessions fit in one open request. The rest
+    /// wait for the next start.
     fn adopt(&mut self, dir: &Path, tag: &str, key: &Key, adopted: &mut Adopted) -> io::Result<()> {
         let mut found = Vec::new();
         for entry in fs::read_dir(dir)? {
@@ -624,12 +626,12 @@ impl State {
             }
             match JournalFile::adopt(&path, key) {
                 Ok(Some(file)) => found.push(file),
-                // Another client's, running.
+                // A running client holds this journal.
                 Ok(None) => {}
                 Err(error) => tracing::warn!("cannot recover the journal {}: {error}", path.display()),
             }
         }
-        // Two made in one millisecond, or by a clock that was set back: by name, in whatever order the directory is.
+        // The name breaks ties, so that the result does not depend on the directory's order.
         found.sort_by_key(|file| (file.created_ms(), file.path().to_owned()));
         let mut seen = HashSet::new();
         let mut damaged_sessions: Vec<SessionId> = Vec::new();

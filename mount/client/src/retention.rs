@@ -23,7 +23,8 @@ pub const LOCK_LOST: &str = "the lock that protected the write was lost";
 /// Why a write is not sent: it would leave zeros in place of the earlier one.
 pub const EARLIER_WRITE_LOST: &str = "an earlier write to the file may be lost";
 
-/// The journal binds a provisional change to this session, so that no mount replays it. Its acknowledgement lifts that.
+/// A change whose caller awaits the reply is journaled as bound to this session, so that no mount replays it. Its
+/// acknowledgement lifts the binding.
 pub const PROVISIONAL: SessionId = SessionId([0xff; 16]);
 
 pub struct Retention {
@@ -149,7 +150,7 @@ impl Retention {
         loop {
             let Some(Refused { journaled, op, reason }) = lock(&self.conflicts).pop_front() else { return };
             let journal = Arc::clone(journal);
-            // A panic there leaves it to the next mount.
+            // After a panic, the next mount saves the conflict.
             let _ = proto::task::offload(move || journal.conflict(journaled, &op, &reason)).await;
         }
     }

@@ -1,7 +1,7 @@
 //! The files in `conflicts/`: rejected changes, each in its own file, and damaged journals.
 //!
-//! A name is `NAME.OWNER.EXTENSION`, where the owner is a tag of the key. Without it, as in releases up to 0.1.2, a file
-//! in which no record opens cannot be told from another user's.
+//! A name is `NAME.OWNER.EXTENSION`, where the owner is a tag of the key. Without it, as in releases up to 0.1.2, a
+//! file in which no record decrypts cannot be told from another user's.
 
 use super::file::{JournalFile, Pending};
 use super::{CONFLICTS, Links, make_dir, tag_of};
@@ -17,7 +17,7 @@ use std::{fs, io};
 
 const DAMAGED: &str = "damaged";
 
-/// A change that was set aside.
+/// A rejected change that is saved on this machine.
 #[derive(Clone)]
 pub struct Conflict {
     file: Arc<JournalFile>,
@@ -31,7 +31,7 @@ pub struct Saved {
     pub damage: Option<String>,
 }
 
-/// Why content of a change cannot be given back.
+/// Why a conflict's content cannot be recovered.
 #[derive(Debug, thiserror::Error)]
 pub enum ContentLost {
     #[error("the journal had no space for this content, or has lost it to damage")]
@@ -42,10 +42,10 @@ pub enum ContentLost {
     Key(#[from] KeyError),
 }
 
-/// The files in which mounts whose journals are in `dir` have set something aside.
+/// Lists the conflict files of the mounts whose journals are in `dir`.
 ///
 /// # Errors
-/// A directory that cannot be read; without it there are none.
+/// The directory cannot be read. A missing directory has no conflicts.
 pub fn set_aside(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(dir.join(CONFLICTS)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -64,7 +64,7 @@ pub(super) fn keep(file: &Path, name: &str, extension: &str, key: &Key) -> io::R
     Ok(kept)
 }
 
-/// If the journal cannot be moved, it stays a left journal, which also fails `kfs flush`.
+/// If the journal cannot be moved, it stays orphaned, which also fails `kfs flush`.
 pub(super) fn keep_damaged_journal(path: &Path, key: &Key) {
     let why = match keep(path, &path.file_stem().unwrap_or_default().to_string_lossy(), DAMAGED, key) {
         Ok(kept) => damage_notice(&kept),
@@ -109,10 +109,10 @@ impl Saved {
 }
 
 impl Conflict {
-    /// Opens one of [`set_aside`]; `None` if it is another user's, or from before the user got new keys.
+    /// Reads a file from [`set_aside`]. Returns `None` if it is another user's, or predates the user's current keys.
     ///
     /// # Errors
-    /// A file that cannot be read, or is damaged.
+    /// The file is unreadable or damaged.
     pub fn open(path: &Path, keys: &ContentKeys) -> io::Result<Option<Conflict>> {
         match Saved::read(path, keys.journal_key())? {
             Some(Saved { damage: Some(notice), .. }) => Err(io::Error::new(io::ErrorKind::InvalidData, notice)),
@@ -120,7 +120,7 @@ impl Conflict {
         }
     }
 
-    /// Changes come in the order of this; two files with the same one hold the same change.
+    /// A sort key that gives the order of submission. Two files with the same key hold the same change.
     pub fn order(&self) -> impl Ord + use<> {
         (self.file.created_ms(), self.file.id(), self.change.request.entry)
     }
@@ -133,12 +133,12 @@ impl Conflict {
         &self.change.request.links
     }
 
-    /// When it was done in the mount.
+    /// When the change was made.
     pub fn time(&self) -> Time {
         self.change.request.time
     }
 
-    /// What a piece of this write puts into the file.
+    /// Decrypts the data of one piece of this write.
     ///
     /// # Errors
     /// See [`ContentLost`].

@@ -1,11 +1,11 @@
-//! One journal file: `magic 8 | created 8 | id 16 | boot 16`, then records:
-//! `sealed length 4 | raw length 4 | state 1 | sent 64 | sealed | raw`,
-//! numbers little-endian.
+//! The format of a journal file. Sizes are in bytes, and numbers are little-endian.
 //!
-//! * `sealed` says what the record is and binds `raw` (a payload, a chunk) by hash.
-//! * Where requests were sent, and which of them are answered, is told by records of their own, one for many. Where there
-//!   is no room for such a record, `sent` and `state` are overwritten in place, which needs none; what stands there counts.
-//! * A torn last record is normal after a crash. Any other record that does not open is damage.
+//! * The header is `magic 8 | created 8 | id 16 | boot 16`.
+//! * Each record is `sealed length 4 | raw length 4 | state 1 | sent 64 | sealed | raw`. `sealed` is an encrypted
+//!   [`Entry`], which has the hash of `raw`, a payload or a chunk.
+//! * Separate records list the requests that were sent, and those that are done. If such a record cannot be appended,
+//!   `sent` and `state` are overwritten in place, which needs no space. The values in place take precedence.
+//! * A torn last record is normal after a crash. Any other record that does not decrypt is damage.
 
 mod scan;
 
@@ -33,7 +33,7 @@ use tokio::time::Instant;
 const MAGIC: [u8; 8] = *b"kfs-jrn\x02";
 pub(super) const HEADER_BYTES: u64 = 8 + 8 + 16 + 16;
 
-/// What a file with a session and no request in it has at most.
+/// The largest size of a file that has a session record and no request.
 pub(super) const EMPTY_BYTES: u64 = 256;
 
 const SENT_PLAIN_BYTES: usize = 16 + 8;
@@ -43,15 +43,15 @@ const STATE_AT: u64 = 8;
 const SENT_AT: u64 = 9;
 
 const BOOT_AT: u64 = 8 + 8 + 16;
-/// Instead of a start of the machine: the journal was ended in order.
+/// Replaces the boot id once the journal is synced and closed.
 const CLEANLY_CLOSED: [u8; 16] = [0; 16];
 
 /// States of a record.
 const PENDING: u8 = 0;
 const DONE: u8 = 1;
-/// Answered, and to be set aside.
+/// The server refused the change, which has yet to be saved as a conflict.
 const REFUSED: u8 = 2;
-/// These two states are repeated over the start of `sent`, so that a flipped bit cannot discard a request.
+/// `DONE` and `REFUSED` are repeated over the start of `sent`, so that a flipped bit cannot discard a request.
 const MARK_BYTES: usize = 9;
 
 /// Larger lengths are damage: nothing is allocated for them.
@@ -61,12 +61,12 @@ const MAX_RAW_BYTES: usize = if SEALED_MAX_BYTES > MAX_RECORD_BYTES { SEALED_MAX
 const RECORD_PURPOSE: &str = "kfs journal record v1";
 const SENT_PURPOSE: &str = "kfs journal sending v1";
 
-/// What a file is written anew as, before it takes the old one's place.
+/// The extension of a temporary file, before it is renamed into place.
 pub(super) const REWRITTEN: &str = "rewritten";
 
 const COPY_BYTES: u64 = 64 << 10;
 
-/// How many answered requests are told in one record.
+/// How many requests one [`Entry::Done`] lists.
 const DONE_PER_RECORD: usize = 256;
 
 /// Pairs in one [`Entry::Sent`] of a rewritten file, which keeps the record below [`MAX_SEALED_BYTES`].
@@ -76,18 +76,18 @@ const SENT_PER_RECORD: usize = 16_384;
 /// was assigned, or 0. Version 1 skips unknown entry numbers, but would stop reading at a new kind of record.
 const ACKNOWLEDGED: u64 = 1 << 63;
 
-/// Content that nobody has quoted for this long is not waited for.
+/// A chunk that no request references within this time no longer keeps the file from being emptied.
 const REFERENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What a record is.
+/// The encrypted part of a record.
 #[derive(Serialize, Deserialize)]
 enum Entry {
     Session(SessionId),
     Request(Request),
     Content(Content),
-    /// These were sent in a session under these numbers.
+    /// A session, and the entry number and request number of each change sent in it.
     Sent(SessionId, Vec<(u64, RequestNo)>),
-    /// These are answered.
+    /// The entry numbers of changes that need no replay.
     #[serde(rename = "Over")]
     Done(Vec<u64>),
 }
@@ -97,10 +97,10 @@ pub(super) struct Request {
     pub entry: u64,
     pub op: Op,
     pub time: Time,
-    /// The only session in which it may be applied.
+    /// The only session in which the change may be applied.
     pub only_in: Option<SessionId>,
     pub payload_hash: [u8; 32],
-    /// The highest position that the mount had heard of when it was entered.
+    /// The highest log position that the mount had seen when the change was made.
     #[serde(default)]
     pub seen: Option<Position>,
     /// An earlier write to the same file is not in the journal. If the log loses both, this one would leave a hole.
@@ -114,9 +114,9 @@ pub(super) struct Request {
 /// A request that is not known to be applied.
 pub(super) struct Pending {
     pub request: Request,
-    /// Under which session and number it was sent last, if ever.
+    /// The session and request number of the last attempt to send the change.
     pub sent: Option<(SessionId, RequestNo)>,
-    /// The attempts before that one.
+    /// The attempts before `sent`.
     pub earlier: Attempts,
     pub payload: Bytes,
     pub is_refused: bool,
@@ -133,17 +133,17 @@ pub(super) struct JournalFile {
     path: PathBuf,
     id: [u8; 16],
     created_ms: u64,
-    /// The start of the machine in which it was written, or [`CLEANLY_CLOSED`].
+    /// The id of the boot in which the file was written, or [`CLEANLY_CLOSED`].
     boot: [u8; 16],
     /// Where the next record goes.
     end: u64,
     requests: BTreeMap<u64, StoredRequest>,
     contents: BTreeMap<ChunkName, StoredContent>,
-    /// Requests that are answered, and the file does not say so yet; at most [`DONE_PER_RECORD`].
+    /// Applied requests that the file does not mark as done yet; at most [`DONE_PER_RECORD`].
     unflushed_done: Vec<(u64, Span)>,
-    /// The last session noted.
+    /// The last session recorded.
     session: Option<SessionId>,
-    /// The last one in which something was sent, of a file that has been read: the open of a later one may never have arrived.
+    /// In a scanned file, the last session in which a request was sent. A later session may never have opened.
     sent_in: Option<SessionId>,
     has_header: bool,
     is_damaged: bool,
@@ -158,12 +158,12 @@ struct Span {
 struct StoredRequest {
     span: Span,
     chunks: BTreeSet<ChunkName>,
-    /// As a record of its own tells.
+    /// The last attempt, according to the [`Entry::Sent`] records.
     sent: Option<(SessionId, RequestNo)>,
     earlier: Attempts,
     /// See [`ACKNOWLEDGED`].
     acknowledged: Option<RequestNo>,
-    /// That is told in place, now and from then on.
+    /// An attempt was written into the request's own record, so all later attempts must be too.
     in_place: bool,
     is_refused: bool,
 }
@@ -184,7 +184,8 @@ struct StoredContent {
 }
 
 impl JournalFile {
-    /// Makes and locks a new file. Nobody finds it before it is locked, and removes it as one that a crash has left.
+    /// Creates a file and locks it before it gets its name. Otherwise another client could remove it as an empty
+    /// orphan.
     pub(super) fn create(path: &Path, created_ms: u64) -> io::Result<JournalFile> {
         let temporary = path.with_extension(REWRITTEN);
         let file = JournalFile::create_as(&temporary, id_of(path), created_ms)?;
@@ -220,7 +221,7 @@ impl JournalFile {
         })
     }
 
-    /// Takes over a file that nobody holds; `None` if someone does, or has just removed it.
+    /// Locks and scans an orphaned file. Returns `None` if another client holds it, or has just removed it.
     pub(super) fn adopt(path: &Path, key: &Key) -> io::Result<Option<JournalFile>> {
         let file = match OpenOptions::new().read(true).write(true).open(path) {
             Ok(file) => file,
@@ -232,7 +233,7 @@ impl JournalFile {
             Err(rustix::io::Errno::WOULDBLOCK) => return Ok(None),
             Err(error) => return Err(error.into()),
         }
-        // Its holder may have put another file in its place before letting go.
+        // The previous holder may have replaced the file before unlocking it.
         if !fs::metadata(path).is_ok_and(|there| file.metadata().is_ok_and(|here| here.ino() == there.ino())) {
             return Ok(None);
         }
@@ -242,18 +243,18 @@ impl JournalFile {
         }
         if adopted.file.metadata()?.len() > adopted.end {
             tracing::warn!("ignoring a truncated record at the end of {}", path.display());
-            // Behind new records, its rest would look like damage.
+            // After new records, the rest of the torn one would look like damage.
             adopted.file.set_len(adopted.end)?;
         }
         if adopted.boot == CLEANLY_CLOSED {
-            // It is written to again.
+            // The file is about to get unsynced writes again.
             adopted.boot = this_boot();
             adopted.file.write_all_at(&adopted.boot, BOOT_AT)?;
         }
         Ok(Some(adopted))
     }
 
-    /// Reads a file as far as it is written, whoever holds it.
+    /// Scans a file without locking it.
     pub(super) fn read_only(path: &Path, key: &Key) -> io::Result<JournalFile> {
         JournalFile::scanned(File::open(path)?, path, key)
     }
@@ -294,20 +295,20 @@ impl JournalFile {
         self.end > HEADER_BYTES
     }
 
-    /// Made with the file, and the same in copies of its entries.
+    /// The file's id, which the conflicts copied from it share.
     pub(super) fn id(&self) -> [u8; 16] {
         self.id
     }
 
-    /// Whether all that was written is there: the machine has been running since, or it was ended in order.
+    /// Whether no power loss can have taken writes: the machine has not rebooted, or the file was closed cleanly.
     pub(super) fn has_all_writes(&self) -> bool {
         self.boot == this_boot() || self.boot == CLEANLY_CLOSED
     }
 
-    /// Nothing more is written, and a power cut takes nothing away.
+    /// Syncs the file and marks it as cleanly closed.
     pub(super) fn close(&self) -> io::Result<()> {
         self.file.sync_all()?;
-        // Of another start's journal some may be missing all the same.
+        // A journal from an earlier boot may already have lost writes.
         if self.boot == this_boot() { self.file.write_all_at(&CLEANLY_CLOSED, BOOT_AT) } else { Ok(()) }
     }
 
@@ -327,8 +328,8 @@ impl JournalFile {
         self.requests.len()
     }
 
-    /// Nothing is pending, and no content waits for a request that quotes it. What has waited for long is there none the less, as
-    /// long as the file is.
+    /// Whether no request is pending and no recent chunk awaits its request. Older chunks stay readable until the file
+    /// is emptied.
     pub(super) fn is_idle(&self) -> bool {
         let waits = |content: &StoredContent| content.references > 0 || content.since.elapsed() < REFERENCE_TIMEOUT;
         self.requests.is_empty() && !self.contents.values().any(waits)
@@ -340,7 +341,7 @@ impl JournalFile {
         requests.chain(contents).sum::<u64>() + HEADER_BYTES
     }
 
-    /// The session noted last.
+    /// The last session recorded.
     pub(super) fn session(&self) -> Option<SessionId> {
         self.session
     }
@@ -420,28 +421,28 @@ impl JournalFile {
         }
     }
 
-    /// The request is not to be sent again, and not over either.
+    /// Marks a request as refused. It is never sent again, but stays until its conflict is saved.
     pub(super) fn refused(&mut self, entry: u64) -> io::Result<()> {
         let Some(request) = self.requests.get_mut(&entry) else { return Ok(()) };
         request.is_refused = true;
         self.file.write_all_at(&[REFUSED; MARK_BYTES], request.span.at + STATE_AT)
     }
 
-    /// The request is over; the file says so when this returns.
+    /// Marks a request as done, and writes the mark at once.
     pub(super) fn done(&mut self, entry: u64) -> io::Result<()> {
         let span = self.forget(entry);
         span.map_or(Ok(()), |span| self.file.write_all_at(&[DONE; MARK_BYTES], span.at + STATE_AT))
     }
 
-    /// The same for one that was applied. The file says so with others, or after [`JournalFile::flush_done`]; until then a successor
-    /// is told by the server.
+    /// Marks an applied request as done. The mark is written with a full batch or by [`JournalFile::flush_done`]; until
+    /// then, the next client would learn the result from the server.
     pub(super) fn applied(&mut self, key: &Key, entry: u64) -> io::Result<()> {
         let span = self.forget(entry);
         self.unflushed_done.extend(span.map(|span| (entry, span)));
         if self.unflushed_done.len() >= DONE_PER_RECORD { self.flush_done(key) } else { Ok(()) }
     }
 
-    /// Lets the file say of all that is over that it is.
+    /// Writes the deferred marks of applied requests.
     pub(super) fn flush_done(&mut self, key: &Key) -> io::Result<()> {
         let unflushed_done = std::mem::take(&mut self.unflushed_done);
         if unflushed_done.is_empty()
@@ -452,7 +453,7 @@ impl JournalFile {
         unflushed_done.iter().try_for_each(|(_, span)| self.file.write_all_at(&[DONE; MARK_BYTES], span.at + STATE_AT))
     }
 
-    /// Keeps the request and what it quotes no longer; gives where it stands.
+    /// Drops a request and its chunk references from the index, and returns the span of its record.
     fn forget(&mut self, entry: u64) -> Option<Span> {
         let request = self.requests.remove(&entry)?;
         for name in &request.chunks {
@@ -466,7 +467,7 @@ impl JournalFile {
         Some(request.span)
     }
 
-    /// Every pending request in order, with where it was sent last, and its payload.
+    /// Every pending request in order, with its attempts and payload.
     pub(super) fn requests(&self, key: &Key) -> io::Result<Vec<Pending>> {
         let mut out = Vec::new();
         for (entry, kept) in &self.requests {
@@ -497,7 +498,7 @@ impl JournalFile {
         }
     }
 
-    /// Whether it holds all of this content.
+    /// Whether the file holds all of these chunks.
     pub(super) fn has(&self, names: &BTreeSet<ChunkName>) -> bool {
         names.iter().all(|name| self.contents.contains_key(name))
     }
@@ -510,7 +511,7 @@ impl JournalFile {
         }
     }
 
-    /// Begins the file anew: nothing in it is pending.
+    /// Truncates the file to its header. No request may be pending.
     pub(super) fn empty(&mut self, key: &Key, session: Option<SessionId>) -> io::Result<()> {
         self.requests.clear();
         self.contents.clear();
@@ -520,10 +521,10 @@ impl JournalFile {
         session.map_or(Ok(()), |session| self.note_session(key, session))
     }
 
-    /// Puts a copy without what is over in the file's place.
+    /// Replaces the file with a copy that has only the live records.
     pub(super) fn rewrite(&mut self, key: &Key, session: Option<SessionId>) -> io::Result<()> {
         let path = self.path.with_extension(REWRITTEN);
-        // Left by a crash in the middle of this; the file itself was still whole.
+        // A crash during an earlier rewrite may have left a copy. The original is still intact then.
         let _ = fs::remove_file(&path);
         let rewritten = self.rewrite_as(&path, key, session);
         if rewritten.is_err() {
@@ -568,7 +569,7 @@ impl JournalFile {
         Ok(())
     }
 
-    /// Copies one request and what it quotes to a file of their own.
+    /// Copies one request and its chunks to a new file.
     pub(super) fn copy_entry(&mut self, key: &Key, entry: u64, path: &Path) -> io::Result<JournalFile> {
         let Some(request) = self.requests.get(&entry) else { return Err(io::ErrorKind::NotFound.into()) };
         let mut copy = JournalFile::create_as(path, self.id, self.created_ms)?;
@@ -587,12 +588,11 @@ impl JournalFile {
         Ok(copy)
     }
 
-    /// Waits until all of it is on the disk.
     pub(super) fn sync(&self) -> io::Result<()> {
         self.file.sync_all()
     }
 
-    /// Removes the file and lets go of it.
+    /// Removes and unlocks the file.
     pub(super) fn remove(self) {
         if let Err(error) = fs::remove_file(&self.path) {
             tracing::warn!("cannot remove the journal {}: {error}", self.path.display());
@@ -612,7 +612,7 @@ impl JournalFile {
     fn append_record(&mut self, parts: &mut [IoSlice<'_>]) -> io::Result<Span> {
         let span = Span { at: self.end, bytes: parts.iter().map(|part| part.len() as u64).sum() };
         if let Err(error) = write_all_vectored_at(&self.file, parts, span.at) {
-            // A part of it may be there: it would end the file for a successor.
+            // The next client would take a partial record for a torn end or for damage.
             let _ = self.file.set_len(span.at);
             return Err(error);
         }
@@ -653,7 +653,7 @@ impl JournalFile {
         );
     }
 
-    /// A record's meaning, its note of sending and its raw part; `None` if it is damaged.
+    /// A record's entry, `sent` field and raw part; `None` if it is damaged.
     fn read(&self, key: &Key, span: Span) -> io::Result<Option<(Entry, Vec<u8>, Bytes)>> {
         let mut record = vec![0; span.bytes as usize];
         read_past_bad_sectors(&self.file, &mut record, span.at)?;
@@ -688,7 +688,7 @@ impl JournalFile {
         Some((SessionId(session.try_into().ok()?), RequestNo(u64::from_le_bytes(number.try_into().ok()?))))
     }
 
-    /// Binds a note of sending to its entry in this file.
+    /// Binds an encrypted `sent` field to its entry and file.
     fn sent_associated_data(&self, entry: u64) -> [u8; 24] {
         let mut data = [0; 24];
         data[..16].copy_from_slice(&self.id);
@@ -702,7 +702,7 @@ fn id_of(path: &Path) -> [u8; 16] {
     hash_of(path.file_prefix().unwrap_or_default().as_encoded_bytes()).first_chunk().copied().expect("a hash is longer")
 }
 
-/// What the kernel calls this start of the machine.
+/// A hash of the kernel's boot id.
 fn this_boot() -> [u8; 16] {
     static BOOT: LazyLock<[u8; 16]> = LazyLock::new(|| {
         let name = fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
@@ -711,7 +711,7 @@ fn this_boot() -> [u8; 16] {
     *BOOT
 }
 
-/// Removes what a crash left in the middle of a rewriting; the file itself is still whole.
+/// Removes the temporary file of a rewrite that crashed. The original is still intact.
 pub(super) fn remove_leftover(path: &Path) {
     let is_free = File::open(path).is_ok_and(|file| flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok());
     if is_free && let Err(error) = fs::remove_file(path) {

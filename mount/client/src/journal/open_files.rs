@@ -107,7 +107,8 @@ impl OpenFiles {
         !self.state().abandoned.is_empty()
     }
 
-    /// The requests that tell the server of those files. This client has opened the files in `writing` since.
+    /// The requests that report the files that earlier mounts left open. This client has opened those in `writing`
+    /// since.
     pub(crate) fn reports(&self, mut writing: Vec<Ino>) -> Vec<FeedRequest> {
         let mut files = self.state().abandoned.clone();
         let unknown = files.split_off(&NEW_FILE);

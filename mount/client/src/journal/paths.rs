@@ -11,10 +11,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// For directories, and again for other files: about 25,000 names each.
+/// The size of each of the two tables, which is about 25,000 names.
 const INDEX_BYTES: usize = 4 << 20;
 const ENTRY_BYTES: usize = 144;
-/// Names that one change records.
+/// The limit on the names that one change records.
 const MAX_LINKS: usize = 256;
 /// Enough for most paths.
 const USUAL_LINKS_BYTES: usize = 256;

@@ -56,7 +56,7 @@ fn write(name: ChunkName) -> Op {
 }
 
 fn keep(journal: &Journal, op: &Op, payload: &'static [u8]) -> Journaled {
-    journal.request(op, &Bytes::from_static(payload), Time { secs: 9, nanos: 1 }, None, None).expect("there is room")
+    journal.request(op, &Bytes::from_static(payload), Time { secs: 9, nanos: 1 }, None, None).expect("there is space")
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn pending_changes_are_adopted_in_order_with_their_attempts() {
     assert_eq!(adopted.sessions, [S1, S2], "either may have executed the second change");
     let found: Vec<_> = adopted.entries.iter().map(|e| (e.op.clone(), e.sent, e.time.secs)).collect();
     assert_eq!(found, [(unlink("b"), Some((S2, RequestNo(1))), 9), (unlink("c"), None, 9)]);
-    // It is held now: a third one finds nothing.
+    // The second client has locked the journal, so a third adopts nothing.
     let (third, nothing) = dir.open();
     assert!(nothing.entries.is_empty());
     third.close();
@@ -164,7 +164,7 @@ fn after_a_power_loss_the_last_session_with_requests_may_have_applied_a_change()
     }
 }
 
-/// What it has applied would else be taken for somebody else's, and what follows be refused.
+/// Otherwise the server would take that session's changes for another client's, and refuse the later ones.
 #[test]
 fn the_last_session_with_requests_is_a_predecessor_despite_a_later_one() {
     let dir = Dir::new();
@@ -178,7 +178,7 @@ fn the_last_session_with_requests_is_a_predecessor_despite_a_later_one() {
     assert_eq!(dir.open().1.sessions, [S1, S2]);
 }
 
-/// It had to wait in the server, and is to be asked again.
+/// The server queued the change, and then told the client to retry it.
 #[test]
 fn a_change_that_awaits_a_retry_is_adopted_as_unsent() {
     let dir = Dir::new();
@@ -236,7 +236,7 @@ fn applied_changes_are_marked_done_in_batches() {
     let (journal, adopted) = dir.open();
     let numbers: Vec<_> = adopted.entries.iter().map(|entry| entry.sent).collect();
     let expected: Vec<_> = (257..=300).map(|number| Some((S1, RequestNo(number)))).collect();
-    assert_eq!(numbers, expected, "256 are told in one record");
+    assert_eq!(numbers, expected, "one record marks 256 as done");
     adopted.entries.iter().for_each(|entry| journal.applied(entry.journaled));
     let last = keep(&journal, &unlink("last"), b"");
     journal.applied(last);
@@ -245,7 +245,7 @@ fn applied_changes_are_marked_done_in_batches() {
     assert!(dir.open().1.entries.is_empty());
 }
 
-/// The server forgets what it has refused as soon as that was heard.
+/// The server forgets a refusal as soon as the client acknowledges it.
 #[test]
 fn a_refusal_survives_a_restart_until_its_conflict_is_saved() {
     let dir = Dir::new();
@@ -253,7 +253,7 @@ fn a_refusal_survives_a_restart_until_its_conflict_is_saved() {
     let kept = keep(&journal, &unlink("a"), b"");
     journal.sent(S1, &[(kept, RequestNo(1))]);
     journal.refused(kept);
-    // Nothing can be made where conflicts go.
+    // A file blocks the creation of the conflicts directory.
     let conflicts = dir.dir.path().join("kfs").join(CONFLICTS);
     fs::write(&conflicts, "").expect("writable");
     journal.conflict(kept, &unlink("a"), "refused");
@@ -267,7 +267,7 @@ fn a_refusal_survives_a_restart_until_its_conflict_is_saved() {
     assert_eq!(fs::read_dir(&conflicts).expect("a directory").count(), 1);
 }
 
-/// Where there was no room for a record of its own.
+/// An attempt is written in place when there is no space for a separate record.
 #[test]
 fn the_next_mount_also_updates_an_in_place_attempt_in_place() {
     let dir = Dir::new();
@@ -304,7 +304,7 @@ fn a_chunk_is_kept_until_the_request_that_references_it_is_done() {
     let _ = entry;
     let kept: Vec<_> = fs::read_dir(dir.dir.path().join("kfs").join(CONFLICTS)).expect("made").collect();
     assert_eq!(kept.len(), 1);
-    // What was set aside is itself a whole journal.
+    // A conflict file is itself a valid journal.
     let path = kept[0].as_ref().expect("readable").path();
     let file = JournalFile::adopt(&path, &dir.key).expect("readable").expect("not held");
     assert_eq!(file.requests(&dir.key).expect("readable").len(), 1);
@@ -340,7 +340,7 @@ fn a_full_journal_compacts_and_then_refuses_changes() {
     journal.done(first);
     let third = keep(&journal, &unlink("c"), &PAYLOAD);
     journal.done(third);
-    // Full, but half of it is over: it is rewritten.
+    // The file is full, but half of it is done, so it is compacted.
     let fourth = keep(&journal, &unlink("d"), b"small");
     let mut held = vec![pending, fourth];
     while let Some(more) = journal.request(&unlink("e"), &Bytes::from_static(&PAYLOAD), Time::default(), None, None) {

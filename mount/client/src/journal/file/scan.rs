@@ -1,4 +1,4 @@
-//! Reads a left journal's records, and tells damage from the torn end that a crash leaves.
+//! Reads an orphaned journal's records, and tells damage from the torn end that a crash leaves.
 //!
 //! Records are authenticated one by one, so the scan can find the intact ones that follow damage.
 
@@ -22,7 +22,7 @@ impl JournalFile {
     pub(super) fn scan(&mut self, key: &Key, magic: &[u8], length: u64) -> io::Result<()> {
         self.scan_records(key, length)?;
         if !self.has_records() && !self.has_id_of_name() {
-            // No record opens without the id, and the header may have lost it.
+            // No record decrypts without the id, and the header may have lost it.
             let in_header = std::mem::replace(&mut self.id, id_of(&self.path));
             self.scan_records(key, length)?;
             if self.has_records() {
@@ -125,7 +125,7 @@ impl JournalFile {
             let is_ciphertext = sealed > MAX_SEALED_BYTES && raw > MAX_RAW_BYTES && tail[..8] != [UNREADABLE; 8];
             return Ok(is_ciphertext && self.has_records() && !self.has_id_of_name());
         }
-        // A complete record also looks cut off if one of its lengths has grown.
+        // A complete record also looks truncated if damage has increased one of its lengths.
         let is_complete = [sealed.min(body), body.saturating_sub(raw)].into_iter().any(|sealed| {
             tail[..4].copy_from_slice(&(sealed as u32).to_le_bytes());
             tail[4..8].copy_from_slice(&((body - sealed) as u32).to_le_bytes());
@@ -160,7 +160,7 @@ pub(super) fn read_past_bad_sectors(file: &impl FileExt, buffer: &mut [u8], at: 
     Ok(())
 }
 
-/// The place of a record that starts with `lengths`, if these are plausible.
+/// The span of a record that starts with `lengths`, if these are plausible.
 fn span_at(lengths: &[u8], at: u64, file_bytes: u64) -> Option<Span> {
     let (sealed, raw) = split_lengths(lengths.first_chunk()?);
     let bytes = PREFIX_BYTES as u64 + sealed as u64 + raw as u64;

@@ -14,11 +14,11 @@ enum Ending {
     Unmounted,
 }
 
-/// A left journal with every kind of record.
+/// An orphaned journal with every kind of record.
 struct Sample {
     dir: Dir,
     path: PathBuf,
-    /// The unanswered changes, and the bytes of their records.
+    /// The pending changes, and the byte ranges of their records.
     pending: Vec<(Op, Range<usize>)>,
 }
 
@@ -166,7 +166,8 @@ fn seeded_damage_to_the_length_of_a_list_of_open_files_casts_doubt_on_every_file
 fn a_journal_of_an_earlier_release_is_not_taken_for_damaged() {
     let sample = Sample::new(Ending::Unmounted);
     let mut bytes = fs::read(&sample.path).unwrap();
-    // Its states are not repeated, the rest of a torn record may follow, and its id is unrelated to its name.
+    // An old journal does not repeat its states, may end in the rest of a torn record, and has an id unrelated to its
+    // name.
     let withdrawn = (BOOT.end + 1..).find(|at| is_between_records(&bytes, *at)).unwrap();
     bytes[withdrawn + 9..][..8].fill(0);
     bytes.extend([0xa7; 300]);
