@@ -14,16 +14,15 @@ use tokio::sync::broadcast;
 /// Invalidations that a receiver may lag behind.
 const INVALIDATIONS: usize = 1024;
 
-/// What caches beyond the client's sight must drop. [`Leases`] says so already
-/// when this is sent.
+/// Tells caches outside the client which data to drop. [`Leases`] already reflects the event when it is sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Invalidation {
     Promises(Vec<Promise>),
     /// Anything may have changed.
     All,
-    /// The inode, open here, has no name any more.
+    /// An inode that is open on this client has lost its last link.
     LastNameGone(Ino),
-    /// Others have read these: as of that position their atime is this. All else still counts.
+    /// Other clients have read these inodes, which have these access times as of `at`. Other cached data stays valid.
     Accessed {
         at: Position,
         inodes: Vec<(Ino, Time)>,

@@ -14,20 +14,20 @@ use proto::{Ino, Name};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// The kernel keeps nothing longer, in milliseconds. It is what a recall waits for where the kernel cannot be told: it
-/// takes a name back only when no lookup in its directory is under way.
+/// How long the kernel may cache an entry. A recall waits this long if the invalidation blocks, as it does during a
+/// lookup in the entry's directory.
 pub const KEEP_MS: u64 = 1_000;
 
-/// Names and inodes that may be noted at once.
+/// The limit on recorded names and inodes.
 const MAX_ENTRIES: usize = 1 << 16;
 
-/// What the kernel is to forget.
+/// The entries that the kernel must drop.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StaleEntries {
-    /// Their attributes.
+    /// The inodes whose attributes are stale.
     pub inodes: Vec<Ino>,
     pub names: Vec<(Ino, Name)>,
-    /// It has forgotten by itself at this moment, in milliseconds of [`proto::clock::monotonic_ms`].
+    /// When the entries expire anyway, by [`proto::clock::monotonic_ms`].
     pub until_ms: u64,
 }
 
@@ -37,7 +37,7 @@ impl StaleEntries {
     }
 }
 
-/// Before an operation looks at anything: see [`KernelEntries::since`].
+/// The number of recalls at the start of an operation; see [`KernelEntries::since`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecallCount(u64);
 
@@ -49,7 +49,7 @@ pub struct KernelEntries {
 #[derive(Default)]
 struct Table {
     by_lease: HashMap<Promise, Entries>,
-    /// Names and inodes in all of them.
+    /// The number of names and inodes under all leases.
     count: usize,
     recalls: u64,
     until_ms: u64,
@@ -63,17 +63,17 @@ struct Entries {
 }
 
 impl KernelEntries {
-    /// To be taken before an operation looks at anything that it is to show.
+    /// Call this before an operation reads anything that the kernel may cache.
     pub fn since(&self) -> RecallCount {
         RecallCount(self.table().recalls)
     }
 
-    /// How long the kernel may keep the attributes of an inode that this covers.
+    /// How long the kernel may cache the attributes of an inode under the lease `covering`.
     pub fn attributes(&self, leases: &Leases, since: RecallCount, covering: Promise, ino: Ino) -> Duration {
         self.record(leases, since, covering, |entries| entries.inodes.insert(ino))
     }
 
-    /// How long the kernel may keep what a name in a directory is, or that it is absent.
+    /// How long the kernel may cache a directory entry, or its absence.
     pub fn name(&self, leases: &Leases, since: RecallCount, dir: Ino, name: &Name) -> Duration {
         self.record(leases, since, Promise::Dir(dir), |entries| entries.names.insert(name.clone()))
     }
@@ -109,7 +109,7 @@ impl KernelEntries {
         Duration::from_millis(until_ms.saturating_sub(now_ms))
     }
 
-    /// What the kernel may keep of these, of which nothing is shown any more. The delegations have ended.
+    /// Removes and returns the entries under these delegations, which must have ended.
     pub fn recall(&self, leases: &[Promise]) -> StaleEntries {
         let mut table = self.table();
         let by_lease: Vec<_> =
@@ -117,26 +117,26 @@ impl KernelEntries {
         table.take_stale(by_lease)
     }
 
-    /// The same of everything.
+    /// Removes and returns all entries.
     pub fn recall_all(&self) -> StaleEntries {
         let mut table = self.table();
         let by_lease = std::mem::take(&mut table.by_lease);
         table.take_stale(by_lease)
     }
 
-    /// The kernel keeps nothing from then on that has been shown before now.
+    /// When all entries that the kernel has now will have expired.
     pub(crate) fn until_ms(&self) -> u64 {
         self.table().until_ms
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        // Each step leaves it noting all that is shown, or more.
+        // After any step, the table lists at least the entries that the kernel has, so a panic leaves it safe.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Table {
-    /// Nothing is shown of these any more.
+    /// Counts a recall, and collects the entries that were removed for it.
     fn take_stale(&mut self, by_lease: impl IntoIterator<Item = (Promise, Entries)>) -> StaleEntries {
         self.recalls += 1;
         let mut stale = StaleEntries::default();
@@ -192,7 +192,7 @@ mod tests {
     fn only_delegated_entries_are_cached_and_a_recall_invalidates_them() {
         let (cache, leases) = (KernelEntries::default(), delegated());
         let since = cache.since();
-        assert_eq!(cache.name(&leases, since, Ino(2), &name()), Duration::ZERO, "promised only");
+        assert_eq!(cache.name(&leases, since, Ino(2), &name()), Duration::ZERO, "leased, but not delegated");
         let kept = cache.name(&leases, since, Ino(1), &name());
         assert!(kept > Duration::from_millis(KEEP_MS / 2) && kept <= Duration::from_millis(KEEP_MS), "{kept:?}");
         assert!(!cache.attributes(&leases, since, D, Ino(7)).is_zero());
@@ -203,7 +203,7 @@ mod tests {
         assert!(cache.recall(&[D]).is_empty(), "once");
     }
 
-    /// It may have looked before, and be told that it may keep that after the place has been delegated once more.
+    /// The operation may have read its data before the recall, and finish after the directory is delegated again.
     #[test]
     fn the_result_of_an_operation_from_before_a_recall_is_not_cached() {
         let (cache, leases) = (KernelEntries::default(), delegated());
@@ -230,7 +230,7 @@ mod tests {
         let since = cache.since();
         let record = |ino| cache.attributes(&leases, since, D, Ino(ino));
         let kept = (0..2 * MAX_ENTRIES as u64).filter(|ino| !record(*ino).is_zero()).count();
-        // A slow machine may see the first ones lapse.
+        // On a slow machine, the first entries may expire.
         assert!(kept >= MAX_ENTRIES && cache.recall_all().inodes.len() <= MAX_ENTRIES, "{kept}");
         assert_eq!(cache.table().count, 0);
     }

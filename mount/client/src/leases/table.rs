@@ -15,25 +15,22 @@ use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// How long promises are relied on, in milliseconds from the sending of the last
-/// answered record: 2 s less than the server counts from its admission.
+/// How long leases last from the sending of the last acknowledged request. The server counts 2 s more, from its
+/// admission.
 pub const LEASE_MS: u64 = 8_000;
 
-/// Promises remembered at once; the server gives at most 65,536 a session.
+/// The size limit of the table. The server grants a session at most 65,536 leases.
 const MAX_LEASES: usize = 1 << 17;
 
-/// Things whose last change is remembered one by one; what falls out of this
-/// memory raises the position below which nothing is granted at all.
+/// For how many leases the position of the last change is remembered. An eviction raises `floor` instead.
 const MAX_CHANGES: usize = 1 << 16;
 
-/// One life of a promise. Two grants are equal only if the promise held without
-/// a break from the one to the other.
+/// One generation of a lease. Two grants are equal only if the lease was held without interruption between them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Grant(u64);
 
-/// An own change's answer has renewed a promise: `before` counted right up to it,
-/// so whatever was cached under `before` and is not what the change itself
-/// touched may be stamped with `now`.
+/// The reply to this session's change has replaced a grant that was still valid. Data that was cached under `before`,
+/// and that the change did not touch, stays valid under `now`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RenewedGrant {
     pub promise: Promise,
@@ -41,35 +38,34 @@ pub struct RenewedGrant {
     pub now: Grant,
 }
 
-/// A moment, as far as delegations go: whether any was taken back since.
+/// Changes whenever leases are invalidated. Two equal values prove that no delegation was recalled in between.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseGeneration(u64);
 
-/// The promises of one session on one partition. All times are milliseconds of
-/// one monotonic clock.
+/// One session's cache leases and delegations. All times are monotonic milliseconds.
 pub struct Leases {
-    /// How often promises have ended otherwise than by time.
+    /// Counts the events that have removed leases; see [`LeaseGeneration`].
     generation: AtomicU64,
-    /// When a grant was last asked for: what keeps a mount from being idle.
+    /// When a cache last checked a lease. Such use keeps the session active.
     last_used_ms: AtomicU64,
     table: Mutex<Table>,
 }
 
 struct Table {
     granted: HashMap<Promise, Grant>,
-    /// What is delegated to this session beside, while that grant counts.
+    /// The session's delegations. Each is valid while its grant is.
     delegated: HashMap<Promise, Grant>,
-    /// Of what else was delegated nobody knows any more, since the server was last told that all is given up.
+    /// `delegated` was cleared since the session last returned all delegations, so the server may count others.
     forgotten: bool,
     next: u64,
-    /// Promises count before this moment.
+    /// When all leases expire.
     lease_end_ms: u64,
     /// Cached data has been served since the lease expired.
     served_stale: bool,
     changes: LruCache<Promise, Position>,
-    /// Answers at or before this position grant nothing.
+    /// Replies at or before this position grant nothing.
     floor: Option<Position>,
-    /// Answers before this position grant nothing: the lease ran out there and began anew.
+    /// Where the leases were last renewed after they had expired. Replies before this position grant nothing.
     restarted_at: Option<Position>,
 }
 
@@ -94,12 +90,12 @@ impl Default for Leases {
 }
 
 impl Leases {
-    /// The promise's current grant, if it counts right now.
+    /// The lease's current grant, if it is valid now.
     pub fn grant(&self, lease: &Promise) -> Option<Grant> {
         self.grant_at(proto::clock::monotonic_ms(), lease)
     }
 
-    /// [`Leases::grant`] at a moment that the caller knows.
+    /// [`Leases::grant`] with the current time from the caller.
     pub fn grant_at(&self, now_ms: u64, lease: &Promise) -> Option<Grant> {
         self.last_used_ms.store(now_ms, Ordering::Relaxed);
         let table = self.table();
@@ -109,7 +105,7 @@ impl Leases {
         table.granted.get(lease).copied()
     }
 
-    /// Whether promises count at this moment, whichever there are.
+    /// Whether the leases have not expired.
     pub(crate) fn are_valid(&self, now_ms: u64) -> bool {
         now_ms < self.table().lease_end_ms
     }
@@ -122,30 +118,30 @@ impl Leases {
         has_expired
     }
 
-    /// Until when they count if nothing more is heard.
+    /// When the leases expire unless a reply renews them.
     pub(crate) fn lease_end_ms(&self) -> u64 {
         self.table().lease_end_ms
     }
 
-    /// Now. Whoever answers for something takes this before looking whether it may ([`Leases::is_delegated`]), and
-    /// submits the change on these terms ([`crate::RequestOptions::local`]).
+    /// The current generation. To complete a change locally, take it before checking [`Leases::is_delegated`], and pass
+    /// it in [`crate::RequestOptions::local`].
     pub fn as_of(&self) -> LeaseGeneration {
         LeaseGeneration(self.generation.load(Ordering::Acquire))
     }
 
-    /// Whether nobody else has to do with it, right now: this session may answer for it.
+    /// Whether the session holds this delegation now, so that it may complete changes locally.
     pub fn is_delegated(&self, lease: &Promise) -> bool {
         self.grant(lease).is_some_and(|grant| self.table().delegated.get(lease) == Some(&grant))
     }
 
-    /// Until when it may be answered for at most, if it may be right now.
+    /// When this delegation expires, if the session holds it now.
     pub(crate) fn delegated_until_ms(&self, now_ms: u64, lease: &Promise) -> Option<u64> {
         let grant = self.grant_at(now_ms, lease)?;
         let table = self.table();
         (table.delegated.get(lease) == Some(&grant)).then_some(table.lease_end_ms)
     }
 
-    /// What this session has just made is its own, by the delegation of where it was made. Gives the grants.
+    /// Adds the delegations of an inode that this session has created in a delegated directory. Returns their grants.
     pub fn made(&self, leases: &[Promise]) -> Vec<(Promise, Grant)> {
         let mut table = self.table();
         let table = &mut *table;
@@ -159,7 +155,7 @@ impl Leases {
         leases.iter().map(grant).collect()
     }
 
-    /// An answer delegates these, which it has granted.
+    /// Records the delegations in a reply, after its leases were granted.
     pub(crate) fn add_delegations(&self, leases: &[Promise]) {
         let mut table = self.table();
         for lease in leases {
@@ -172,22 +168,22 @@ impl Leases {
         }
     }
 
-    /// Whether any of these may have been delegated since the server was last told that all is given up, so that something may have
-    /// been answered under that.
+    /// Whether any of these may have been delegated since the session last returned all delegations. Locally completed
+    /// changes may then depend on them.
     pub(crate) fn may_be_delegated(&self, leases: &[Promise]) -> bool {
         let table = self.table();
         table.forgotten || leases.iter().any(|lease| table.delegated.contains_key(lease))
     }
 
-    /// The server is being told that all is given up.
+    /// The session is returning all its delegations.
     pub(crate) fn delegations_returned(&self) {
         let mut table = self.table();
         table.delegated.clear();
         table.forgotten = false;
     }
 
-    /// A change that was answered under delegations has taken effect at `at`: what it touched is as it was known here, so
-    /// grants go on, also those that its answer does not repeat. Gives them, since what is known is to be brought up to it.
+    /// A locally completed change has taken effect at `at`. The caches already show it, so the grants stay valid, even
+    /// those that the reply omits. Returns them, so that the caches can advance to `at`.
     pub(crate) fn local_change_applied(
         &self,
         at: Position,
@@ -203,20 +199,20 @@ impl Leases {
         self.granted(at, &kept)
     }
 
-    /// How many promises are held, lapsed or not.
+    /// How many leases the table has, including expired ones.
     pub fn held(&self) -> usize {
         self.table().granted.len()
     }
 
-    /// When a grant was last asked for.
+    /// When a cache last checked a lease.
     pub(crate) fn last_used_ms(&self) -> u64 {
         self.last_used_ms.load(Ordering::Relaxed)
     }
 
-    /// A record sent at `sent_ms` has been answered, with nothing lost before it
-    /// and as of `at`: promises now count until [`LEASE_MS`] after its sending. If
-    /// they had run out before, the server may have let them go silently: none is
-    /// kept, nor taken from older answers that come late. Returns whether any was lost.
+    /// Extends the leases to [`LEASE_MS`] after `sent_ms`, for a reply at `at` with no notification missing before it.
+    ///
+    /// If they had expired, the server may have dropped them silently. Then all are removed, and older replies grant
+    /// none. Returns whether the caches must be invalidated for that reason.
     pub fn extend(&self, now_ms: u64, sent_ms: u64, at: Position) -> bool {
         let mut table = self.table();
         let mut has_lost = false;
@@ -232,7 +228,7 @@ impl Leases {
         has_lost
     }
 
-    /// What an answer at `at` promises; things that have changed since are left out.
+    /// Adds the leases in a reply at `at`, except those whose data has changed since.
     pub fn granted(&self, at: Position, leases: &[Promise]) -> Vec<(Promise, Grant)> {
         let mut table = self.table();
         if table.floor.is_some_and(|floor| at <= floor) || table.restarted_at.is_some_and(|from| at < from) {
@@ -258,8 +254,8 @@ impl Leases {
         out
     }
 
-    /// These things have changed at `at`, by someone else: the promises are over. So are their delegations in the server, which
-    /// no later push recalls; but what a push names that `is_late` may have been delegated anew since.
+    /// Ends the leases whose data another client changed at `at`. The server has also ended their delegations, and
+    /// sends no further recall. But if the notification `is_late`, they may have been delegated again since.
     pub fn broken(&self, at: Position, leases: &[Promise], is_late: bool) {
         let mut table = self.table();
         self.generation.fetch_add(1, Ordering::Release);
@@ -272,9 +268,8 @@ impl Leases {
         }
     }
 
-    /// An own change at `at` has touched these things and its answer promises
-    /// `granted` of them anew. Everything cached about them before is void,
-    /// except as [`RenewedGrant`] says.
+    /// This session's change at `at` has outdated the data under `touched`, and its reply grants `granted`. Data cached
+    /// under the old grants is invalid, except as [`RenewedGrant`] allows.
     pub fn changed_here(
         &self,
         now_ms: u64,
@@ -295,7 +290,7 @@ impl Leases {
                 table.changed(*lease, at);
             }
         }
-        // An answer that was overtaken by a later one's says nothing about what came between, and is granted nothing.
+        // A reply that a later one has overtaken lacks the changes in between, so it grants nothing.
         let now = self.granted(at, granted);
         let continued = before
             .into_iter()
@@ -307,8 +302,7 @@ impl Leases {
         (now, continued)
     }
 
-    /// Something may have been missed up to `at`: no promise is kept, and no
-    /// answer up to there grants any.
+    /// Drops all leases, because a change up to `at` may have been missed. Replies up to there grant none.
     pub(crate) fn drop_all(&self, at: Option<Position>) {
         let mut table = self.table();
         self.generation.fetch_add(1, Ordering::Release);
@@ -320,7 +314,7 @@ impl Leases {
 
 impl Leases {
     fn table(&self) -> MutexGuard<'_, Table> {
-        // Every step leaves a table that promises less or the same, so it stays right after a panic.
+        // An interrupted step leaves no lease that the server has not granted, so the table is safe after a panic.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -365,10 +359,10 @@ mod tests {
         let p = leases();
         let first = p.granted(at(1), &[D])[0].1;
         assert_eq!(p.grant_at(10, &D), Some(first));
-        assert_eq!(p.granted(at(2), &[D]), [(D, first)], "a promise kept is one grant");
+        assert_eq!(p.granted(at(2), &[D]), [(D, first)], "an unbroken lease keeps its grant");
         p.broken(at(3), &[D], false);
         assert_eq!(p.grant_at(10, &D), None);
-        assert!(p.granted(at(2), &[D]).is_empty(), "an answer older than the change grants nothing");
+        assert!(p.granted(at(2), &[D]).is_empty(), "a reply older than the change grants nothing");
         assert_ne!(p.granted(at(4), &[D])[0].1, first);
     }
 
@@ -378,9 +372,9 @@ mod tests {
         let first = p.granted(at(1), &[D])[0].1;
         assert_eq!(p.grant_at(LEASE_MS - 1, &D), Some(first));
         assert_eq!(p.grant_at(LEASE_MS, &D), None);
-        assert!(p.extend(LEASE_MS, LEASE_MS - 1, at(2)), "it had run out before the answer came");
+        assert!(p.extend(LEASE_MS, LEASE_MS - 1, at(2)), "the lease expired before the reply");
         assert_eq!(p.grant_at(LEASE_MS + 1, &D), None);
-        assert!(p.granted(at(1), &[D]).is_empty(), "an answer from before that comes late grants nothing");
+        assert!(p.granted(at(1), &[D]).is_empty(), "a late reply from before the expiry grants nothing");
         assert_ne!(p.granted(at(2), &[D])[0].1, first);
     }
 
@@ -392,7 +386,7 @@ mod tests {
         assert_ne!(granted[0].1, first);
         assert_eq!(continued, [RenewedGrant { promise: D, before: first, now: granted[0].1 }]);
         assert!(p.granted(at(1), &[C]).is_empty());
-        // An answer that comes late, after a newer one's: its grant is over, and nothing goes on.
+        // A reply that arrives after a newer one ends the grant and renews nothing.
         let (granted, continued) = p.changed_here(6, at(1), &[D], &[D]);
         assert!(granted.is_empty() && continued.is_empty());
         assert_eq!(p.grant_at(7, &D), None);
@@ -403,7 +397,7 @@ mod tests {
         let p = leases();
         let [(_, dir), (_, content)] = p.granted(at(1), &[D, C])[..] else { panic!("both are granted") };
         assert_eq!(p.local_change_applied(at(2), &[D, C], &[D]), [(C, content), (D, dir)]);
-        assert_eq!(p.local_change_applied(at(3), &[C], &[]), [(C, content)], "whatever the answer grants");
+        assert_eq!(p.local_change_applied(at(3), &[C], &[]), [(C, content)], "even if the reply grants nothing");
         p.broken(at(4), &[C], false);
         assert_eq!(p.local_change_applied(at(5), &[D, C], &[]), [(D, dir)]);
     }

@@ -10,9 +10,9 @@ use proto::{Epoch, Ino, task};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
-/// Asked for at once.
+/// How many inode numbers one request allocates.
 const BATCH_INODES: u32 = 1024;
-/// More are asked for when fewer than this are left.
+/// The pool is refilled when fewer numbers are left.
 const REFILL_BELOW: u32 = 512;
 
 pub struct InodePool {
@@ -20,7 +20,7 @@ pub struct InodePool {
     inodes: Mutex<Inodes>,
 }
 
-/// Numbers that have been given to nobody. At most twice [`BATCH_INODES`].
+/// Unused inode numbers; at most twice [`BATCH_INODES`].
 #[derive(Default)]
 struct Inodes {
     ranges: VecDeque<(Ino, u32, Epoch)>,
@@ -32,7 +32,7 @@ impl InodePool {
         InodePool { session, inodes: Mutex::default() }
     }
 
-    /// A number for a new inode, if one is at hand.
+    /// A number for a new inode, unless the pool is empty.
     pub fn take(self: &Arc<Self>, epoch: Epoch) -> Option<Ino> {
         let mut inodes = lock(&self.inodes);
         inodes.ranges.retain(|(.., of)| *of == epoch);

@@ -6,7 +6,7 @@
 use proto::message::Resource;
 use proto::planted::{Bug, planted};
 
-/// What one asking reserves beyond what is needed, at most.
+/// The most that one request reserves beyond its need.
 fn max_extra(of: Resource) -> u64 {
     match of {
         Resource::Bytes => 16 << 20,
@@ -16,31 +16,31 @@ fn max_extra(of: Resource) -> u64 {
 
 pub(crate) struct Ledger {
     of: Resource,
-    /// A quota is known of. Once it is, room is asked for to the end: it is granted where there is none.
+    /// A quota has been seen. This is never reset, because the server grants every request after a quota is removed.
     limited: bool,
-    /// Reserved and not spoken for.
+    /// Reserved on the server, and not taken by any change.
     free: u64,
-    /// For what is in no request yet.
+    /// Taken by changes that are not submitted yet.
     taken: u64,
-    /// What the next asking reserves beyond what is needed.
+    /// How much to reserve beyond the need.
     extra: u64,
     is_requesting: bool,
-    /// What is to be told once the asking has been answered.
+    /// A report to the server that waits for the reply to the current request.
     report: Option<Keep>,
-    /// Since the last look.
+    /// Whether anything was taken since the last idle check.
     used: bool,
 }
 
-/// What the server is to hear of this.
+/// How much of the reservation the server is to keep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Keep {
-    /// What there is.
+    /// The free and the taken part.
     All,
-    /// What is spoken for: the rest is given back.
+    /// Only the taken part; the free part is returned.
     Taken,
 }
 
-/// What to ask the server for; of what there is it keeps `keep`.
+/// Tells the server to keep `keep` of the current reservation, and to add `need` and up to `extra`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ReserveRequest {
     pub keep: u64,
@@ -57,7 +57,7 @@ impl Ledger {
         self.limited
     }
 
-    /// Takes room, if it is there.
+    /// Takes `amount` from the free part, if that suffices.
     pub(crate) fn take(&mut self, amount: u64) -> bool {
         if self.limited {
             let bug = match self.of {
@@ -74,7 +74,7 @@ impl Ledger {
         true
     }
 
-    /// What had room has gone without having been in a request, or takes no more room than before.
+    /// Frees an amount whose change was dropped before submission, or needs no additional space.
     pub(crate) fn put_back(&mut self, amount: u64) {
         self.taken -= amount;
         if self.limited {
@@ -82,22 +82,22 @@ impl Ledger {
         }
     }
 
-    /// What has room goes into a request.
+    /// Accounts for the submission of a change that has taken `amount`.
     pub(crate) fn spend(&mut self, amount: u64) {
         self.taken -= amount;
     }
 
-    /// What is to be asked for, so that there is room for that much; only one at a time.
+    /// The request that makes `amount` free. Only one may be in flight.
     pub(crate) fn begin_request(&mut self, amount: u64) -> ReserveRequest {
         self.is_requesting = true;
         let need = amount.saturating_sub(self.free);
-        // Whoever asks again and again adds much.
+        // Repeated requests indicate a bulk writer.
         self.extra = (self.extra * 2).clamp(need, max_extra(self.of).max(need));
         ReserveRequest { keep: self.free + self.taken, need, extra: self.extra }
     }
 
-    /// The asking was answered with so much. Takes `amount`, or less if there is less and `accepts_less`. Gives
-    /// what was taken, and what the server is to keep if it must be told.
+    /// Adds the `granted` amount and takes `amount`, or with `accepts_less` as much as is free. Returns the amount
+    /// taken, and the amount for the server to keep if a report is due.
     pub(crate) fn finish_request(&mut self, amount: u64, granted: u64, accepts_less: bool) -> (u64, Option<u64>) {
         self.is_requesting = false;
         self.free += granted;
@@ -110,18 +110,18 @@ impl Ledger {
         (takes, report.and_then(|report| self.amount_to_keep(report)))
     }
 
-    /// A quota has been set: what the server is to keep.
+    /// A quota has been set. Returns the amount for the server to keep.
     pub(crate) fn limit(&mut self) -> Option<u64> {
         self.limited = true;
         self.amount_to_keep(Keep::All)
     }
 
-    /// Gives back what is not spoken for: what the server is to keep, if there is something to give.
+    /// Gives up the free part, if any. Returns the amount for the server to keep.
     pub(crate) fn return_unused(&mut self) -> Option<u64> {
         if self.free > 0 || self.is_requesting { self.amount_to_keep(Keep::Taken) } else { None }
     }
 
-    /// The same, unless something was taken since the last look. Says whether to look again.
+    /// [`Ledger::return_unused`], unless anything was taken since the last check. Also returns whether to check again.
     pub(crate) fn return_if_idle(&mut self) -> (Option<u64>, bool) {
         if std::mem::take(&mut self.used) || self.is_requesting {
             return (None, true);
@@ -132,7 +132,7 @@ impl Ledger {
 
     fn amount_to_keep(&mut self, report: Keep) -> Option<u64> {
         if self.is_requesting {
-            // What is granted then is not known yet.
+            // The amount depends on the reply in flight.
             self.report = self.report.max(Some(report));
             return None;
         }
@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(l.finish_request(100, 200, true), (100, None));
         assert!(l.take(60) && !l.take(60));
         assert_eq!(l.begin_request(60), ReserveRequest { keep: 200, need: 20, extra: 200 });
-        // Too little, and more may come: nothing is taken, and what there is stays free.
+        // The grant is too small and more may follow, so it stays free.
         assert_eq!(l.finish_request(60, 5, false), (0, None));
         l.begin_request(60);
         assert_eq!(l.finish_request(60, 0, true), (45, None));
@@ -185,12 +185,12 @@ mod tests {
         assert_eq!(l.return_if_idle(), (Some(10), false));
         assert_eq!(l.return_unused(), None);
         l.begin_request(10);
-        assert_eq!(l.return_unused(), None, "not while it is not known what there will be");
+        assert_eq!(l.return_unused(), None, "a request is in flight");
         assert_eq!(l.finish_request(10, 50, true), (10, Some(20)));
         assert!(!l.take(1));
     }
 
-    /// Granted before the quota was set, and not counted then.
+    /// The server granted the request before the quota was set, and did not count it then.
     #[test]
     fn a_quota_set_during_a_request_counts_the_whole_reservation() {
         let mut l = Ledger::new(Resource::Bytes);

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// What lies reserved and unused for so long is given back.
+/// A reservation that is unused for this long is returned.
 const IDLE_AFTER: Duration = Duration::from_millis(500);
 
 pub struct Quota {
@@ -22,19 +22,19 @@ pub struct Quota {
     resources: Each<ResourceState>,
 }
 
-/// The ledger of a resource, and whose turn it is to ask.
+/// A resource's ledger, and the lock that allows one reservation request at a time.
 struct ResourceState {
     ledger: Mutex<Ledger>,
     requesting: tokio::sync::Mutex<()>,
-    /// A task looks whether what is reserved is used.
+    /// Whether the task that returns an idle reservation is running.
     watched: AtomicBool,
 }
 
-/// What came of asking for room.
+/// The result of [`Quota::reserve`].
 pub struct Reserved {
-    /// Taken, at most as much as was asked for.
+    /// At most the requested amount.
     pub taken: u64,
-    /// More may come.
+    /// Whether more of the quota may become available.
     pub more: bool,
 }
 
@@ -62,14 +62,14 @@ impl Quota {
         self.ledger(of).put_back(amount);
     }
 
-    /// Submits a request for which room has been taken.
+    /// Submits a request that has taken `amount` from the reservation.
     pub fn spending<T>(&self, (of, amount): (Resource, u64), submit: impl FnOnce() -> T) -> T {
         let mut ledger = self.ledger(of);
         ledger.spend(amount);
         submit()
     }
 
-    /// The same if it may be answered on these terms; else the room stays taken.
+    /// Submits such a request only if it can complete locally. Otherwise the amount stays taken.
     pub fn submit_local_reserved(
         &self,
         options: RequestOptions,
@@ -84,7 +84,7 @@ impl Quota {
     pub async fn reserve(self: &Arc<Self>, of: Resource, amount: u64, part: bool) -> Result<Reserved, CallError> {
         let (quota, (mut sender, receiver)) = (Arc::clone(self), oneshot::channel());
         task::spawn(async move {
-            // In an outage one waits for the answer, and whoever has given up meanwhile is to leave nothing behind.
+            // In an outage, one task waits for the reply. The tasks of callers that give up must not pile up behind it.
             let _requesting = tokio::select! {
                 guard = quota.resources[of].requesting.lock() => guard,
                 () = sender.closed() => return,
@@ -97,9 +97,9 @@ impl Quota {
         receiver.await.unwrap_or(Err(CallError::Closed))
     }
 
-    /// In the caller's turn.
+    /// The caller must hold the `requesting` lock.
     async fn request(self: &Arc<Self>, of: Resource, amount: u64, part: bool) -> Result<Reserved, CallError> {
-        // What is gone is free for this.
+        // Deleted files must free their quota first.
         self.session.release_now();
         let submitted = {
             let mut ledger = self.ledger(of);
@@ -131,7 +131,7 @@ impl Quota {
         }
     }
 
-    /// Under the ledger's lock.
+    /// Tells the server how much stays reserved. The caller must hold the ledger's lock.
     fn report_kept(&self, of: Resource, keep: Option<u64>) {
         if let Some(keep) = keep {
             self.session.notify(SessionOp::Reserve { of, keep, need: 0, extra: 0, part: false });
