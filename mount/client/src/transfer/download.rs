@@ -25,22 +25,21 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
-/// How often the asking task looks for silence while anything is asked for.
+/// How often to check for lost chunks while downloads are pending.
 const LOSS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Times that a chunk may come damaged, or be said to be missing, before its
-/// readers are told so.
+/// How often a chunk may arrive damaged, or be reported missing, before its readers get an error.
 const MAX_DAMAGED: u32 = 3;
 const MAX_MISSING: u32 = 3;
 
-/// Chunks that are asked for with one record at least, where so many wait.
+/// The least number of read-ahead chunks in one request, if that many are queued.
 const MIN_BATCH_CHUNKS: usize = 12;
 
-/// How long small content that nobody waits for gathers before it is asked for, and until there is how much of it.
+/// Read-ahead of small chunks waits this long for a batch, or until the batch has this many chunks.
 const LINGER: Duration = Duration::from_millis(2);
 const LINGER_BELOW_CHUNKS: usize = 24;
 
-/// Reads remembered for their answers' sake, at most; older ones' answers are passed over.
+/// How many requests are remembered to authenticate their replies. Replies to older ones are ignored.
 const MAX_READS: usize = 4096;
 
 /// The assumed size of a chunk that was uploaded inside a request.
@@ -51,21 +50,21 @@ pub struct Downloader {
     bandwidth: Arc<Bandwidth>,
     downloads: Mutex<Downloads>,
     wake: Notify,
-    /// Of the consumer that receives this client's downloads.
+    /// Controls the consumer that receives this client's downloads.
     demand: watch::Sender<Arc<Demand>>,
 }
 
 #[derive(Default)]
 struct Downloads {
-    /// Ordered, so that they are asked for again in an order.
+    /// Ordered, so that retries are deterministic.
     chunks: BTreeMap<ChunkName, WantedChunk>,
-    /// Names to be asked for.
+    /// Chunks that have yet to be requested.
     queue: Queue,
-    /// By number, what was asked for with one record.
+    /// The sent requests, by number.
     reads: HashMap<u64, Read>,
     next_read: u64,
     partial: partial::PartialDownloads,
-    /// Chunks asked for and not yet served.
+    /// Chunks that were requested and have not arrived.
     in_flight: usize,
     window: Window,
     loss: LossDetector,
@@ -74,20 +73,19 @@ struct Downloads {
 
 #[derive(Clone, Copy)]
 struct Read {
-    /// Of its frame, for its answers' seals.
+    /// The hash of the request's frame, which its replies authenticate.
     hash: [u8; 32],
     at: Instant,
 }
 
 struct WantedChunk {
     readers: Vec<oneshot::Sender<Result<Bytes, CallError>>>,
-    /// The first who has waited for it.
+    /// The first reader that waited for the chunk; `None` for read-ahead.
     reader: Option<Reader>,
-    /// When it was last asked for; `None` while it is queued.
+    /// When the chunk was last requested; `None` while it is queued.
     requested_at: Option<Instant>,
-    /// Of the last request.
+    /// Keeps the partition of the last request consumed.
     subscription: Option<Subscription>,
-    /// How often it has been asked for.
     attempts: u32,
     damaged: u32,
     missing: u32,
@@ -98,7 +96,7 @@ struct WantedChunk {
 pub struct Download(oneshot::Receiver<Result<Bytes, CallError>>);
 
 impl Download {
-    /// Waits until it has come.
+    /// Waits for the chunk.
     pub(crate) async fn done(self) -> Result<Bytes, CallError> {
         self.0.await.unwrap_or(Err(CallError::Closed))
     }
@@ -143,7 +141,7 @@ impl Downloader {
         lock(&self.downloads).window.capacity()
     }
 
-    /// Rises while downloads wait only for the bandwidth limit. An unanswered request stops it, so outages time out.
+    /// Rises while downloads wait only for the bandwidth limit. A request in flight stops it, so outages time out.
     pub fn throttle_ticks(&self) -> u64 {
         let mut downloads = lock(&self.downloads);
         if downloads.in_flight == 0 {
@@ -152,7 +150,7 @@ impl Downloader {
         downloads.throttle_ticks
     }
 
-    /// Downloads sealed content, for who waits for it or to have it ahead. What is asked for together leaves together.
+    /// Starts downloads for `reader`, or as read-ahead without one. The chunks share requests where possible.
     pub fn download(&self, names: &[ChunkName], reader: Option<Reader>) -> Vec<Download> {
         let mut downloads = lock(&self.downloads);
         let started = names.iter().map(|name| downloads.add(name, reader)).collect();
@@ -164,7 +162,7 @@ impl Downloader {
         started
     }
 
-    /// Somebody waits for these now, as far as they are being downloaded.
+    /// Moves the queued downloads of these chunks before read-ahead, because `reader` now waits for them.
     pub fn prioritize(&self, names: &[ChunkName], reader: Reader) {
         let mut downloads = lock(&self.downloads);
         let hurried = names.iter().filter(|name| downloads.prioritize(name, reader)).count();
@@ -174,11 +172,11 @@ impl Downloader {
         }
     }
 
-    /// Asks for what is queued, as far as the window allows, and again after silence.
+    /// Requests queued chunks as the window allows, and retries lost ones.
     pub async fn run(self: Arc<Self>) {
         let mut live = self.context.watch_link();
         loop {
-            // A session that has just begun is asked at once for what the one before it did not serve.
+            // A new session repeats the previous session's outstanding requests at once.
             let is_other_session = live.has_changed().unwrap_or(false);
             let link = live.borrow_and_update().clone();
             let has_work = !lock(&self.downloads).chunks.is_empty();
@@ -214,13 +212,13 @@ impl Downloader {
         }
     }
 
-    /// A frame of kind `Served` that names this session.
+    /// Handles a frame of kind `Served` for this session.
     pub fn receive(&self, link: &Link, partition: u32, frame: &Frame) {
         let number = frame.header().number;
         let Some(read) = lock(&self.downloads).reads.get(&number).copied() else { return };
         let context =
             Context { direction: Direction::ToClient, topic: Topic::Bulk, partition, answers: Some(read.hash) };
-        // Opening hashes the whole content, so it is done without the lock.
+        // Authentication hashes the whole chunk, so it runs without the lock.
         let opened = match open::<Served>(&link.key, frame, &context) {
             Ok(opened) => opened,
             Err(error) => return self.context.skip_invalid_record(&error),
@@ -278,7 +276,7 @@ impl Downloader {
         self.send_requests(link, &subscription, is_other_session)
     }
 
-    /// Returns whether anything is still to come.
+    /// Returns whether any download is still pending.
     fn send_requests(&self, link: &Link, subscription: &Subscription, is_other_session: bool) -> bool {
         let mut downloads = lock(&self.downloads);
         downloads.loss.observe_link(Instant::now(), self.context.config.log.link_status().slow_download_bytes);
@@ -291,7 +289,7 @@ impl Downloader {
         let throttle = &self.bandwidth.down;
         loop {
             let (mut chunks, mut are_repeated) = (Vec::new(), true);
-            // Where many are queued, what comes makes room for some before more are asked for, or each would have a record.
+            // Read-ahead waits until the window admits a batch. Otherwise each chunk would need its own record.
             let enough = if downloads.queue.is_waited_for() { 1 } else { MIN_BATCH_CHUNKS };
             let batch = downloads.queue.len().min(enough).min(capacity.div_ceil(2));
             while (!chunks.is_empty() || downloads.in_flight + batch <= capacity)
@@ -339,7 +337,8 @@ fn estimated_bytes(name: &ChunkName) -> usize {
     if name.topic == Topic::Chunks { SEALED_MAX_BYTES } else { SMALL_CHUNK_BYTES }
 }
 
-/// Waits for more, up to [`LINGER`], while only a few small files are to be read ahead: they become known one by one.
+/// Waits up to [`LINGER`] while only a few small files are queued for read-ahead, because they are discovered one by
+/// one.
 async fn linger(downloads: &Mutex<Downloads>, wake: &Notify) {
     let until = Instant::now() + LINGER;
     let is_small_batch = || {
@@ -386,7 +385,7 @@ impl Downloads {
         }
     }
 
-    /// Whether it was only to be had ahead until now.
+    /// Returns whether the chunk was only read-ahead until now.
     fn prioritize(&mut self, name: &ChunkName, reader: Reader) -> bool {
         let Some(wanted) = self.chunks.get_mut(name).filter(|wanted| wanted.reader.is_none()) else { return false };
         wanted.reader = Some(reader);
@@ -413,17 +412,18 @@ impl Downloads {
             Ok(sealed) => {
                 let read = Read { hash: proto::frame::record_hash(&sealed.record), at: Instant::now() };
                 self.reads.insert(number, read);
-                // Its loss shows as silence. Queued at once; nobody needs to hear of the acknowledgement.
+                // The append is queued at once. Its result is not needed, because the loss detector notices a missing
+                // reply.
                 drop(client.config.log.append(Topic::Reads, link.partition, sealed.record));
             }
-            // Names of a fixed length, at most 64: it always fits.
+            // This cannot happen: a request has at most 64 names of a fixed length.
             Err(error) => tracing::error!("cannot request chunks: {error}"),
         }
         self.reads.remove(&number.saturating_sub(MAX_READS as u64));
         number
     }
 
-    /// Queues again what was asked for and is lost, as far as that can be told; or `all` of it.
+    /// Queues the requested chunks again that seem lost, or `all` of them.
     fn requeue_lost(&mut self, all: bool) {
         let requested = || self.chunks.iter().filter_map(|(name, wanted)| Some((wanted.requested_at?, *name)));
         let Some((first, _)) = requested().min_by_key(|(requested_at, _)| *requested_at) else { return };
@@ -452,8 +452,8 @@ impl Downloads {
         }
     }
 
-    /// Tells the window of a chunk that is still counted as under way. A fetch brings many at once: with the last of these hardly
-    /// any is, however many more are wanted.
+    /// Reports an arrived chunk, still counted as in flight, to the window. Queued chunks count as demand, because a
+    /// fetch brings many chunks at once and leaves hardly any in flight.
     fn note_arrival(&mut self, now: Instant, requested_at: Instant, bytes: usize, max_chunks: usize) {
         self.window.note_arrival(now, requested_at, bytes, self.in_flight + self.queue.len(), max_chunks);
     }
@@ -462,12 +462,12 @@ impl Downloads {
         let Some(wanted) = self.chunks.remove(name) else { return };
         self.in_flight -= usize::from(wanted.requested_at.is_some());
         for reader in wanted.readers {
-            // A reader that has given up does not look.
+            // The reader may have given up.
             let _ = reader.send(content.clone());
         }
     }
 
-    /// The chunk did not come as it should: asks again, unless that is an error by now.
+    /// Queues a damaged or missing chunk again, unless `verdict` returns an error for its readers.
     fn retry(&mut self, name: &ChunkName, verdict: impl FnOnce(&mut WantedChunk) -> Option<CallError>) {
         let Some(wanted) = self.chunks.get_mut(name) else { return };
         match verdict(wanted) {

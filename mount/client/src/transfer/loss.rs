@@ -7,20 +7,19 @@
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Silence after which something is asked for again; and how much later something else must have been asked for that has
-/// come.
+/// The silence before the first probe. A chunk also counts as lost once a request this much later is served.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
-/// The longest silence between two of these.
+/// The longest interval between probes.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(30);
-/// Chunks that are asked for again after a silence.
+/// How many chunks a probe requests again.
 pub(super) const PROBES: usize = 1;
 
 #[derive(Default)]
 pub(super) struct LossDetector {
     last: Option<Instant>,
-    /// When the latest was asked for of what has come.
+    /// The latest request time among the chunks that have arrived.
     newest: Option<Instant>,
-    /// When something was last asked for again after a silence, and how often since something came.
+    /// The time of the last probe, and the number of probes since a chunk arrived.
     probed: Option<Instant>,
     probes: u32,
     slow_download_bytes: u64,
@@ -28,7 +27,6 @@ pub(super) struct LossDetector {
 }
 
 impl LossDetector {
-    /// Something has come that was asked for then.
     pub fn note_arrival(&mut self, now: Instant, requested_at: Instant) {
         (self.last, self.probes) = (Some(now), 0);
         self.newest = self.newest.max(Some(requested_at));
@@ -41,13 +39,13 @@ impl LossDetector {
         }
     }
 
-    /// Whether what was asked for then is lost.
+    /// Whether a chunk that was requested at this time is lost.
     pub fn is_overtaken(&self, requested_at: Instant) -> bool {
         self.newest.is_some_and(|newest| newest >= requested_at + RETRY_AFTER)
     }
 
-    /// Whether to ask for a little again: nothing has come for longer than it should take, `expected` being what all takes
-    /// that was asked for, `first` at the earliest. If so, that counts as done.
+    /// Whether to send a probe now, which then counts as sent. `first` is the time of the oldest outstanding request,
+    /// and `expected` is how long all outstanding chunks should take.
     pub fn probe(&mut self, now: Instant, first: Instant, expected: Duration) -> bool {
         let since = [Some(first), self.last, self.probed].into_iter().flatten().max().unwrap_or(first);
         let expected = if self.link_busy_until > Some(now) { MAX_RETRY_AFTER } else { expected };
@@ -86,7 +84,7 @@ mod tests {
         assert!(!loss.probe(at(5999), at(0), NONE) && loss.probe(at(6000), at(0), NONE));
         loss.note_arrival(at(6700), at(0));
         assert!(!loss.probe(at(8699), at(0), NONE) && loss.probe(at(8700), at(0), NONE), "as at first");
-        // What is asked for later has its own time.
+        // A later request starts its own timer.
         loss.note_arrival(at(9000), at(0));
         assert!(!loss.probe(at(61_999), at(60_000), NONE) && loss.probe(at(62_000), at(60_000), NONE));
     }

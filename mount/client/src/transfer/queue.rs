@@ -8,10 +8,10 @@ use proto::log::Topic;
 use proto::turns::Turns;
 use std::collections::VecDeque;
 
-/// Who waits for content: a handle's number, or 0 for who has none.
+/// Identifies the reader that waits for a chunk: a file handle's number, or 0 without a handle.
 pub type Reader = u64;
 
-/// Each name is in it once at most; how many there are is the caller's business.
+/// The caller queues each chunk at most once, and bounds their number.
 #[derive(Default)]
 pub(super) struct Queue {
     waited: Turns<Reader, ChunkName>,
@@ -26,7 +26,7 @@ impl Queue {
         }
     }
 
-    /// Somebody waits for what may stand here as something to be read ahead.
+    /// Moves a chunk from read-ahead to the queue of `reader`.
     pub fn prioritize(&mut self, name: ChunkName, reader: Reader) {
         let before = self.read_ahead.len();
         self.read_ahead.retain(|queued| *queued != name);
@@ -47,12 +47,12 @@ impl Queue {
         self.read_ahead.is_empty() && self.waited.is_empty()
     }
 
-    /// Whether all of it is read ahead, and was small enough to travel in requests.
+    /// Whether the queue has only read-ahead of chunks that were small enough to be uploaded inline.
     pub fn is_small_read_ahead(&self) -> bool {
         !self.is_waited_for() && self.read_ahead.iter().all(|name| name.topic == Topic::Requests)
     }
 
-    /// Whether somebody waits for what is next.
+    /// Whether a reader waits for the next chunk.
     pub fn is_waited_for(&self) -> bool {
         !self.waited.is_empty()
     }
@@ -74,7 +74,7 @@ mod tests {
         (10..13).for_each(|offset| queue.push(name(offset), Some(1)));
         queue.push(name(20), Some(2));
         queue.prioritize(name(2), 2);
-        // That is waited for already, or is on its way.
+        // A chunk that already has a reader, or is not queued, does not move.
         queue.prioritize(name(11), 2);
         queue.prioritize(name(99), 2);
         assert_eq!((queue.len(), queue.is_waited_for()), (8, true));

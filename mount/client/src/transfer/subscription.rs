@@ -56,7 +56,7 @@ impl Demand {
         loop {
             *lock(&self.last_use) = Some(Instant::now());
             {
-                // Under this borrow, no offer can come between the check and the wish.
+                // This borrow keeps an offer from arriving between the check and setting `is_wanted`.
                 let current = offered.borrow_and_update();
                 if let Some(subscription) = &*current {
                     return subscription.clone();

@@ -20,19 +20,18 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Uploaded content that no answered request quotes within this time no longer counts as under way.
+/// A chunk that no acknowledged request references within this time no longer counts against the window.
 const REFERENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long an upload waits for room while what is under way stays within twice
-/// the window, and at all: requests that would quote it may be waiting for this very
-/// chunk, since a file's are sent in order.
+/// After the first delay an upload may fill twice the window, and after the second it ignores the window. A file's
+/// requests are sent in order, so those that would free the window may be waiting for this very chunk.
 const SPACE_WAIT: Duration = Duration::from_millis(250);
 const MAX_SPACE_WAIT: Duration = Duration::from_secs(5);
 
-/// Between uploads of a chunk whose append failed.
+/// The delay after a failed append.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Chunks that are uploaded side by side, at most; with what is being sealed this is 16 MiB of memory.
+/// The limit on concurrent chunk uploads. With the chunks being encrypted, they use 16 MiB of memory.
 pub const UPLOADS_MOST: usize = 16;
 
 pub struct Uploader {
@@ -41,7 +40,7 @@ pub struct Uploader {
     uploads: Mutex<Uploads>,
     /// Keeps new uploads in order while they wait for a checkpoint or a replay.
     admission: tokio::sync::Mutex<()>,
-    /// Held by the upload that is next to get room.
+    /// Held by the upload that is next to get space in the window.
     reserving: tokio::sync::Mutex<()>,
     space_freed: Notify,
 }
@@ -49,7 +48,7 @@ pub struct Uploader {
 #[derive(Default)]
 struct Uploads {
     bytes: u64,
-    /// On their way to the log, and how many had better be.
+    /// The number of appends in flight, for which `window` gives the target.
     appending: usize,
     window: Window,
     /// Uploaded and not on a server's disk. Bounded by the writers' buffers and by the limit on retained changes.
@@ -57,10 +56,10 @@ struct Uploads {
 }
 
 struct Uploaded {
-    /// Counted as under way.
+    /// The bytes that count against the window.
     bytes: u64,
     since: Instant,
-    /// Unless the journal has it.
+    /// The chunk's content, unless the journal has it.
     sealed: Option<Bytes>,
 }
 
@@ -101,7 +100,7 @@ impl Uploader {
         lock(&self.uploads).bytes
     }
 
-    /// So many chunks had better be uploaded side by side, from what the last ones took.
+    /// How many concurrent uploads fill the link, judging by the latest ones.
     pub fn uploads_at_once(&self) -> usize {
         lock(&self.uploads).window.capacity().min(UPLOADS_MOST)
     }
@@ -149,21 +148,20 @@ impl Uploader {
         }
     }
 
-    /// Content that nobody has quoted, which is to be uploaded again.
+    /// Stops tracking a chunk, and returns its copy unless the journal has that.
     pub fn take_copy(&self, name: &ChunkName) -> Option<Bytes> {
         let uploaded = lock(&self.uploads).remove(name)?;
         self.space_freed.notify_waiters();
         uploaded.sealed
     }
 
-    /// Waits until `bytes` more fit; a chunk alone always does.
-    /// Whoever asks first gets it first: a caller that quotes its chunks in order
-    /// would else wait for room that only its own later chunks hold.
+    /// Waits until `bytes` more fit in the window; a single chunk always fits. Callers are served in order, or a writer
+    /// could wait for space that only its own later chunks hold.
     async fn reserve(&self, bytes: u64) -> Result<Reserved<'_>, CallError> {
         let _reserving = self.reserving.lock().await;
         let since = Instant::now();
         loop {
-            // Registered before looking, so that room made meanwhile is not missed.
+            // Register before the check, so that no wake-up is missed.
             let mut space_freed = std::pin::pin!(self.space_freed.notified());
             space_freed.as_mut().enable();
             let window = self.live().await?.window_bytes;
@@ -214,8 +212,8 @@ impl Uploader {
                     self.context.counters.uploaded.fetch_add(1, Ordering::Relaxed);
                     return Ok(name);
                 }
-                // Where it is, if anywhere, is not known: nothing will ever quote it. A broker that has just started may not know of
-                // its topics yet.
+                // The chunk's offset is unknown, so no request can reference this copy. A broker that has just started
+                // may not know its topics yet.
                 Err(
                     error @ (LogError::NotAppended { .. } | LogError::Unreachable { .. } | LogError::NoTopic { .. }),
                 ) => {
@@ -249,7 +247,7 @@ impl Uploads {
     }
 }
 
-/// Gives reserved room back unless the chunk has made it to the log.
+/// Frees its space in the window on drop, unless the log has stored the chunk.
 struct Reserved<'a> {
     uploader: &'a Uploader,
     bytes: u64,
@@ -264,7 +262,7 @@ impl Drop for Reserved<'_> {
     }
 }
 
-/// A chunk on its way to the log.
+/// Counts an append as in flight until it is dropped.
 struct Appending<'a>(&'a Uploader, Instant);
 
 impl Appending<'_> {

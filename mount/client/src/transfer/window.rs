@@ -7,25 +7,25 @@
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long what comes may have stood in queues.
+/// The window shrinks when chunks queue for longer than this.
 const TARGET_QUEUE_DELAY: Duration = Duration::from_millis(300);
-/// Chunks under way at least, so that the way is not empty while one is asked for; and to begin with, since a slow way would
-/// need minutes for more.
+/// The smallest window, which keeps the link busy during a request. It is also the initial one, because a large window
+/// takes minutes on a slow link.
 const MIN_CHUNKS: f64 = 2.0;
-/// Chunks that are under way at once where the first one has shown that there is room for them.
+/// The largest window that a single fast chunk can open.
 const MAX_FAST_START_CHUNKS: f64 = 32.0;
-/// What shows that: content of less takes no time even on a slow way, in bytes.
+/// A smaller chunk is fast even on a slow link, so it cannot open the window at once.
 const MIN_SAMPLE_BYTES: usize = proto::chunk::CHUNK_BYTES / 2;
-/// It becomes smaller by no more than this at once.
+/// One step shrinks the window at most to this fraction.
 const MIN_SHRINK_FACTOR: f64 = 0.25;
 
-/// In chunks.
+/// The capacity is in chunks.
 #[derive(Debug)]
 pub(super) struct Window {
     capacity: f64,
     /// The least time that a chunk has taken.
     latency: Duration,
-    /// When it was made smaller: what had been asked for before has no say in that again.
+    /// When the window last shrank. Chunks that were requested earlier cannot shrink it again.
     shrunk_at: Option<Instant>,
 }
 
@@ -36,12 +36,12 @@ impl Default for Window {
 }
 
 impl Window {
-    /// Chunks that may be under way.
+    /// How many chunks may be in flight.
     pub fn capacity(&self) -> usize {
         self.capacity as usize
     }
 
-    /// What so many chunks take on this way, at most: each as long as the quickest. Nothing, as long as none has come.
+    /// How long these chunks take one after another, each as fast as the fastest so far. Zero before the first arrival.
     pub fn expected_duration(&self, chunks: usize) -> Duration {
         match self.latency {
             Duration::MAX => Duration::ZERO,
@@ -49,7 +49,7 @@ impl Window {
         }
     }
 
-    /// A chunk of so many bytes has come that was asked for then; `wanted` were, it included, and `max_chunks` may be under way at all.
+    /// Adjusts the window after a chunk has arrived. `wanted` is the demand in chunks, including this one.
     pub fn note_arrival(
         &mut self,
         now: Instant,
@@ -66,7 +66,7 @@ impl Window {
         self.latency = self.latency.min(took);
         let queued = (took - self.latency).as_secs_f64() / TARGET_QUEUE_DELAY.as_secs_f64();
         if queued <= 1.0 {
-            // What was not filled has shown nothing.
+            // An underused window proves nothing about the link.
             if wanted + 1 >= self.capacity() {
                 self.capacity += 1.0 - queued;
             }
@@ -84,8 +84,8 @@ mod tests {
     use super::*;
     use std::collections::VecDeque;
 
-    /// Downloads over a way that takes so long and lets one chunk pass each `per_chunk`. Gives the rooms after each tenth of
-    /// `chunks`, the longest time that one of the last tenth took, and how much of the time nothing passed.
+    /// Simulates downloads over a link. Returns the capacity after each tenth of `chunks`, the longest download in the
+    /// last tenth, and the link's idle time.
     fn download(
         window: &mut Window,
         latency: Duration,
@@ -103,7 +103,7 @@ mod tests {
                 free = passes + per_chunk;
                 in_flight.push_back((now, free));
             }
-            let (requested_at, arrives_at) = in_flight.pop_front().expect("something is under way");
+            let (requested_at, arrives_at) = in_flight.pop_front().expect("a chunk is in flight");
             now = arrives_at;
             window.note_arrival(now, requested_at, MIN_SAMPLE_BYTES, in_flight.len() + 1, 64);
             if number % (chunks / 10) == 0 {
@@ -122,7 +122,7 @@ mod tests {
     fn a_fast_link_is_filled_at_once() {
         let (capacities, ..) = download(&mut Window::default(), 20 * MS, MS, 1000);
         assert!(capacities[1] == 64, "{capacities:?}");
-        // Nor does it take long where the way is long: 400 ms are 40 chunks, to which it comes from 2 within five of them.
+        // A latency of 400 ms needs 40 chunks in flight, which the window reaches from 2 within five round trips.
         let (capacities, _, idle) = download(&mut Window::default(), 400 * MS, 10 * MS, 1000);
         assert!(capacities[1] >= 40 && idle < 2000 * MS, "{capacities:?} {idle:?}");
     }

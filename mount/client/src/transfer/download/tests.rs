@@ -1,4 +1,4 @@
-//! What is downloaded first, and how much at once.
+//! Tests of the order and batching of downloads.
 
 use super::*;
 
@@ -9,7 +9,7 @@ fn chunk(topic: Topic, offset: u64) -> ChunkName {
 
 #[tokio::test(start_paused = true)]
 async fn small_read_ahead_lingers_until_a_reader_waits_or_the_batch_is_full() {
-    // How long one small file is held back if these come behind it.
+    // How long one small file lingers if `count` more chunks follow.
     let held = async |topic, count: usize, reader| {
         let (downloads, wake, begun) = (Mutex::<Downloads>::default(), Notify::new(), Instant::now());
         lock(&downloads).queue.push(chunk(Topic::Requests, 0), None);
@@ -49,17 +49,17 @@ fn awaited_chunks_precede_read_ahead_and_are_requested_once() {
     let wanted = [(2, Some(7)), (9, Some(8)), (9, None), (2, Some(8)), (1, None)];
     begun.extend(wanted.map(|(offset, reader)| downloads.add(&name(offset), reader)));
     downloads.prioritize(&name(1), 7);
-    // Nobody downloads that.
+    // This chunk is not being downloaded.
     downloads.prioritize(&name(5), 7);
     assert_eq!(downloads.chunks[&name(2)].readers.len(), 3);
     let order: Vec<u64> = std::iter::from_fn(|| downloads.queue.pop()).map(|name| name.offset).collect();
     assert_eq!(order, [2, 9, 1, 0]);
-    // What is on its way already is not asked for again.
+    // A chunk in flight is not requested again.
     downloads.chunks.get_mut(&name(0)).expect("is there").requested_at = Some(Instant::now());
     downloads.in_flight = 1;
     begun.push(downloads.add(&name(0), Some(7)));
     assert!(downloads.queue.is_empty());
-    // Unless it is lost; then it is waited for still.
+    // A lost chunk is requested again, and keeps its priority.
     downloads.requeue_lost(true);
     assert!(downloads.queue.is_waited_for());
 }
