@@ -18,7 +18,7 @@ use proto::{Epoch, NamespaceId, SessionId};
 use std::sync::Arc;
 use trust::Trust;
 
-/// What does not change while the client lives.
+/// The user's namespace, ids and keys, which all sessions of a client share.
 pub struct Identity {
     pub namespace: NamespaceId,
     pub uid: u32,
@@ -42,12 +42,11 @@ pub struct Link {
     pub bulk_partition: u32,
     pub(crate) limits: SessionLimits,
     pub window_bytes: u64,
-    /// What the server's time was ahead of this machine's steady one.
+    /// The server's time minus the local steady clock.
     pub server_ahead_ms: i64,
 }
 
 impl Link {
-    /// Chunks that may be asked for and not have come.
     pub fn max_chunks_in_flight(&self) -> usize {
         (self.window_bytes as usize / SEALED_MAX_BYTES).max(1)
     }

@@ -31,7 +31,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-/// How long closing waits for the server to hear of it.
+/// How long closing waits for the reply to the logout.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
 
 /// How long a closing client waits for a checkpoint if its journal keeps all changes for the next mount.
@@ -126,7 +126,7 @@ impl Connection {
         let (adopting, limited) = match startup.await {
             Ok(startup) => startup,
             Err(error) => {
-                // Keep the turn until the journals are unlocked, so that the next client finds them.
+                // Keep the replay lock until the journals are unlocked, so that the next client finds them.
                 match error {
                     ConnectError::Left { .. } => this.close_locally().await,
                     _ => this.close().await,
@@ -195,12 +195,12 @@ impl Connection {
     pub async fn close(&self) {
         self.wait_until_durable().await;
         if self.session.inspect(Core::is_live) {
-            // Logging out would report these files as finished. The requests live until it has been answered.
+            // Logging out would report these files as finished. The reports are kept until the logout's reply.
             let mut reports = OpenFiles::reports_of(&self.session.writers.files());
             reports.extend(self.open_files().iter().flat_map(|list| list.reports(Vec::new())));
             let _reports = Vec::from_iter(reports.into_iter().map(|report| self.session.report(report)));
             let closed = self.session.submit_now(Op::Session(SessionOp::Close), Bytes::new());
-            // If the server does not hear of it, the session expires by itself.
+            // If the logout is lost, the session expires by itself.
             let _ = tokio::time::timeout(CLOSE_WAIT, closed).await;
         }
         self.close_locally().await;
@@ -210,14 +210,14 @@ impl Connection {
     async fn close_locally(&self) {
         self.retention.save_conflicts().await;
         self.stop_tasks();
-        // Closing hands every waiting entry back; what is not known to be applied stays in the journal.
+        // This fails every pending request. Changes that are not known to be applied stay in the journal.
         self.session.close();
         if let Some(journal) = self.retention.journal() {
             journal.close();
         }
     }
 
-    /// Holds a new upload back during a replay, and while a checkpoint would make room for its copy.
+    /// Holds a new upload back during a replay, and while a checkpoint would free space for its copy.
     pub async fn wait_for_copy_space(&self) {
         loop {
             let is_journal_full = self.retention.journal().is_some_and(|journal| journal.is_nearly_full());

@@ -1,4 +1,4 @@
-//! What the components of one client share: settings, keys, counters, time and the current session's link.
+//! The state that a client's components share: settings, keys, counters, time and the current session's link.
 
 mod faults;
 mod request_times;
@@ -79,12 +79,12 @@ impl ClientContext {
         wait_limit.unless(Arc::clone(&self.login_refused))
     }
 
-    /// The server's time, as far as that is known: this machine's clock may be wrong, and be set meanwhile.
+    /// The estimated server time. The local wall clock may be wrong, or be set while the client runs.
     pub fn now(&self) -> Time {
         self.time.at(self.config.clock.steady_nanos())
     }
 
-    /// The terms of a request that is made now and valid in any session.
+    /// The options of a request that is made now and valid in any session.
     pub fn request_options(&self) -> RequestOptions {
         RequestOptions { time: self.now(), only_in: None, local: None, known: None }
     }
@@ -110,9 +110,9 @@ pub struct Counts {
     pub notifications: AtomicU64,
     pub quarantined: AtomicU64,
     pub sessions: AtomicU64,
-    /// The highest order of those that have got to the log.
+    /// The highest order among the requests that the log has stored.
     pub appended: AtomicU64,
-    /// The highest order of the locally acknowledged changes and the requests for pages that the server has answered.
+    /// The highest order among the locally completed changes and page requests that the server has replied to.
     pub applied: AtomicU64,
     pub uploaded: AtomicU64,
     pub downloaded: AtomicU64,

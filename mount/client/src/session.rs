@@ -75,8 +75,9 @@ pub struct Session {
     unsent_since_ms: AtomicU64,
     timer: Timer,
     batch: Mutex<batch::Batch>,
-    /// The core needs a new session; it needs chunks uploaded again.
+    /// Signals that the core needs a new session.
     login_wanted: Notify,
+    /// Signals that stale chunks must be uploaded again.
     upload_wanted: Notify,
 }
 
@@ -96,7 +97,7 @@ enum Origin {
     Provisional,
     /// Its caller was told of success, although no delegation covers it.
     Accepted,
-    /// A journal has it already.
+    /// A journal already has the change.
     Journal {
         journaled: Journaled,
         done_in: Option<SessionId>,
@@ -188,7 +189,7 @@ impl Session {
                 while let Some(Incoming::Reply { number, hash, reply, payload }) =
                     messages.next_if(|message| matches!(message, Incoming::Reply { .. }))
                 {
-                    // Another session may have begun while the record was being opened.
+                    // Another session may have begun while the record was being decrypted.
                     if state.core.awaited_hash(session, number) == Some(hash) {
                         state.core.on_reply(now_ms, number, reply, payload, actions);
                     }
@@ -307,7 +308,7 @@ impl Session {
         self.submit(op, payload, self.context.request_options())
     }
 
-    /// Submits a request of the client's own, which the counters omit.
+    /// Submits an internal request, which the counters omit.
     pub fn submit_uncounted(&self, op: SessionOp) -> Submitted {
         let op = Op::Session(op);
         let (caller, submitted) = Submitted::new(&op);
@@ -338,7 +339,7 @@ impl Session {
         self.submit_extended_uncounted(op, extension)
     }
 
-    /// The same for a request of the client's own, which the counters omit.
+    /// [`Session::submit_extended`] for an internal request, which the counters omit.
     fn submit_extended_uncounted(&self, op: Op, extension: Extension) -> Submitted {
         let (caller, mut submitted) = Submitted::new(&op);
         let (waiter, extension, time) = (Some(caller), Some(Box::new(extension)), self.context.now());
@@ -383,7 +384,7 @@ impl Session {
         self.state().core.skip_recalls_from(Some(0));
     }
 
-    /// Submits a view that recalls, if the others do not.
+    /// Submits a view that recalls delegations. Returns `None` if all views do so anyway.
     pub fn submit_recalling(&self, view: View) -> Option<Submitted> {
         self.run_step(|state, now_ms, actions| {
             let from_ms = state.core.skip_recalls_from(None)?;
@@ -560,9 +561,10 @@ impl Session {
         })
     }
 
-    /// The terms on which a request can be entered now.
+    /// Adjusts a request's options to the session's current state.
     fn checked_options(&self, state: &mut State, op: &Op, mut options: RequestOptions) -> RequestOptions {
-        // What was done in an earlier session is judged by what was known then, and may be refused.
+        // The server checks a change from an earlier session for conflicts and may refuse it, so it cannot complete
+        // locally.
         let is_earlier = options.known.is_some_and(|known| known.session != state.core.position().session);
         if state.core.incomplete.rejects(op) {
             (options.only_in, options.local) = (Some(NO_SESSION), None);
@@ -588,7 +590,7 @@ impl Session {
         actions: &mut Vec<Action<Caller>>,
     ) -> (bool, u64) {
         let (local, delegations) = (local.is_some(), local.map_or(Vec::new(), |used| used.under));
-        // Under the lock, so that the journal has changes in the order in which they are entered.
+        // This runs under the lock, so that the journal has the changes in the order of submission.
         let outlives_session = op.outlives_session();
         if let Some(times) = self.context.request_times.get().filter(|_| op.is_change()) {
             times.add(time);

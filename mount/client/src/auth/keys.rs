@@ -1,4 +1,4 @@
-//! A namespace's keys. Encryption uses the newest key epoch, and decryption the one that the data names.
+//! A namespace's keys. Encryption uses the newest key generation, and decryption the one that the data names.
 
 use bytes::Bytes;
 use proto::NamespaceId;
@@ -9,10 +9,10 @@ use proto::seal::{Key, hash_of};
 use std::collections::BTreeMap;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
-/// Seals and opens what a namespace holds.
+/// Encrypts and decrypts a namespace's data.
 pub struct ContentKeys {
     namespace: NamespaceId,
-    /// By key epoch; never empty.
+    /// By key generation; never empty.
     generations: RwLock<BTreeMap<u32, NamespaceKey>>,
     journal: Key,
     /// Lets a share's owner read what was written under a rotation that a server restore has undone.
@@ -24,12 +24,12 @@ pub struct ContentKeys {
 #[derive(Clone, Debug)]
 pub struct SealedContent {
     pub sealed: Bytes,
-    /// BLAKE3 of `sealed`: part of the chunk's name, and what `key` is bound to.
+    /// The BLAKE3 hash of `sealed`. It is part of the chunk's name, and `key` is bound to it.
     pub hash: [u8; 32],
     pub key: WrappedKey,
 }
 
-/// Why something of the namespace cannot be opened or sealed.
+/// Why a namespace's data cannot be encrypted or decrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     #[error(
@@ -69,7 +69,7 @@ impl ContentKeys {
         self.is_creator
     }
 
-    /// Adds the later key epochs of `other`, if the current key derives from them.
+    /// Adds the later key generations of `other`, if the current key derives from them.
     pub(crate) fn update(&self, other: &ContentKeys) {
         if other.newest_generation() > self.newest_generation()
             && other.newest().fingerprint() == self.newest().fingerprint()
@@ -82,7 +82,7 @@ impl ContentKeys {
         self.newest().epoch
     }
 
-    /// Seals a symlink's target or an xattr's value under the newest key epoch.
+    /// Encrypts a symlink's target or an xattr's value under the newest key generation.
     pub fn seal_value(&self, purpose: ValuePurpose, plain: &[u8]) -> SealedValue {
         SealedValue::seal(&self.newest(), self.namespace, purpose, plain)
     }
@@ -91,15 +91,15 @@ impl ContentKeys {
         Ok(value.open(&self.key_of_generation(value.key_epoch)?, self.namespace, purpose)?)
     }
 
-    /// Seals at most [`proto::chunk::CHUNK_BYTES`] of content under a key of its own, wrapped for extents.
-    /// Takes up to a millisecond a chunk.
+    /// Encrypts at most [`proto::chunk::CHUNK_BYTES`] under a new key, and wraps that key for the extents. Takes up to
+    /// a millisecond.
     pub fn seal_content(&self, plain: &[u8]) -> Result<SealedContent, KeyError> {
         let (sealed, key) = seal_content(plain)?;
         let hash = hash_of(&sealed);
         Ok(SealedContent { sealed: sealed.into(), hash, key: self.wrap(&hash, &key) })
     }
 
-    /// Opens sealed content of this hash with the key that came in its extent.
+    /// Decrypts the content with this hash, using the wrapped key from its extent.
     pub fn open_content(&self, key: &WrappedKey, hash: &[u8; 32], sealed: &[u8]) -> Result<Bytes, KeyError> {
         Ok(open_content(&self.unwrap(hash, key)?, sealed)?)
     }
@@ -112,7 +112,7 @@ impl ContentKeys {
         Ok(key.unwrap(&self.key_of_generation(key.key_epoch)?, self.namespace, hash)?)
     }
 
-    /// What seals this user's journals.
+    /// The key that encrypts this user's journals.
     pub(crate) fn journal_key(&self) -> &Key {
         &self.journal
     }
@@ -131,7 +131,7 @@ impl ContentKeys {
     }
 }
 
-/// The part of a chunk or a payload that an extent or a piece names; `None` if there is less.
+/// A byte range of a chunk or payload; `None` if the range is out of bounds.
 pub fn part(of: &Bytes, from: u32, len: u32) -> Option<Bytes> {
     let (from, len) = (from as usize, len as usize);
     let end = from.checked_add(len).filter(|end| *end <= of.len())?;

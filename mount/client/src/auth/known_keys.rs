@@ -18,7 +18,7 @@ pub struct KnownKeys {
 pub enum Subject<'a> {
     Home,
     User(&'a UserName),
-    /// By its path, because the server chooses its number.
+    /// A share is identified by its path, because the server chooses its number.
     Share(&'a ShareInfo),
     /// Present once this machine has listed the user's shares, and so has pinned those received before.
     FirstListing,

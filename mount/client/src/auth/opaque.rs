@@ -36,8 +36,8 @@ pub struct LoggedIn {
     pub server_ahead_ms: i64,
 }
 
-/// Logs in, within `timeout`. Where it is told to come later it does, if there is time for that: a user who logs in many
-/// times at once, as a cluster's machines do when they start, looks like somebody who guesses.
+/// Logs in within `timeout`. Retries after rate limiting if time remains, because many machines of one user that start
+/// together look like password guessing.
 pub async fn login(config: &ClientConfig, timeout: Duration) -> Result<LoggedIn, ConnectError> {
     try_login(config, timeout).await?.ok_or_else(|| ConnectError::WrongLogin { user: config.user.clone() })
 }
@@ -93,7 +93,7 @@ async fn try_until(
     }
 }
 
-/// An answer that takes longer has not come from a server that was asked at once, in milliseconds.
+/// Caps the round trip that is used to estimate the server's clock.
 const MAX_ROUND_TRIP_MS: i64 = 200;
 
 async fn try_once(
@@ -154,8 +154,8 @@ async fn try_once(
         .map_err(|error| keys_failed(error.to_string()))?;
     let (pair, home) = decrypt_home_key(pair, &done).map_err(keys_failed)?;
     let own = UserKey::new(config.user.clone(), done.namespace, pair.public());
-    // Its clock was read somewhere in between. What takes long has mostly waited to be asked again, and a clock that is ahead
-    // moves those of all other mounts.
+    // The server read its clock during the round trip. A long round trip is mostly a wait for a resend. Counting it
+    // would set this mount's clock ahead, and through its timestamps those of all other mounts.
     let one_way_ms = (replied_ms - sent_ms).min(MAX_ROUND_TRIP_MS) / 2;
     Ok(Some(LoggedIn {
         key: finished.session_secret.partition_key(done.partition),
@@ -183,7 +183,7 @@ fn decrypt_home_key(pair: KeyPair, done: &LoginDone) -> Result<(KeyPair, Namespa
     Ok((pair.bind_to(&home).or(Err(FORGED))?, home))
 }
 
-/// One attempt's place on the bus.
+/// One login attempt on the `auth` topic.
 struct Attempt<'a> {
     config: &'a ClientConfig,
     id: [u8; 16],
@@ -194,7 +194,7 @@ struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
-    /// Sends a step and waits for its answer; sends it again while nothing comes.
+    /// Sends one login message and waits for its reply, resending with backoff.
     async fn exchange(&mut self, number: u64, request: &LoginRequest) -> Result<LoginAnswer, ConnectError> {
         let record = self.sealed(number, request)?;
         let context = Context {
@@ -214,7 +214,7 @@ impl Attempt<'_> {
                     result = &mut appended, if !stored => {
                         match result {
                             Ok(_) => stored = true,
-                            // It may have been stored all the same; it is sent again in time.
+                            // Kafka may have stored the record anyway. If not, the resend covers it.
                             Err(LogError::NotAppended { .. }) => stored = true,
                             Err(error) => return Err(error.into()),
                         }
@@ -259,14 +259,14 @@ impl Attempt<'_> {
         Ok(sealed.record)
     }
 
-    /// The answer in a record, if it is the one awaited. What anyone else wrote is passed over.
+    /// Returns the awaited reply, or `None` for any other record.
     fn decode_reply(&self, number: u64, record: Bytes, context: &Context) -> Result<Option<LoginAnswer>, ConnectError> {
         let Ok(frame) = Frame::parse(record) else { return Ok(None) };
         let header = frame.header();
         if header.kind != Kind::LoginAnswer || header.sender != self.id || header.number != number {
             return Ok(None);
         }
-        // Anyone can seal under this key, so an answer not understood is no reason to give up.
+        // Anyone can encrypt with this key, so an invalid reply is no reason to give up.
         Ok(open::<LoginAnswer>(&self.key, &frame, context).ok().map(|opened| opened.body))
     }
 }

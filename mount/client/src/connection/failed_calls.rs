@@ -16,7 +16,7 @@ pub enum Effect {
     Pending,
     Applied,
     Withdrawn,
-    /// The server can no longer tell.
+    /// The server no longer knows whether it applied the change.
     Unknown,
 }
 

@@ -146,7 +146,7 @@ impl Inbox {
     }
 }
 
-/// Reads a partition from its end on.
+/// Opens a consumer at the end of a partition.
 async fn open_consumer(inbox: &Arc<Inbox>, topic: Topic, partition: u32) -> Result<Tail, ConnectError> {
     let log = Arc::clone(&inbox.context.config.log);
     task::offload(move || log.read_from(&[(topic, partition, Start::End)]))
@@ -155,7 +155,7 @@ async fn open_consumer(inbox: &Arc<Inbox>, topic: Topic, partition: u32) -> Resu
         .map_err(ConnectError::Log)
 }
 
-/// Retries [`open_consumer`]. Push numbers reveal missed notifications, and unacknowledged requests are resent.
+/// Retries [`open_consumer`]. Sequence numbers reveal missed notifications, and unacknowledged requests are resent.
 async fn reopen_consumer(inbox: &Arc<Inbox>, topic: Topic, partition: u32) -> Tail {
     let mut backoff = Backoff::new(RESTART_DELAY, MAX_RESTART_DELAY, inbox.context.jitter_seed());
     loop {
@@ -175,7 +175,7 @@ async fn replies(inbox: Arc<Inbox>, link: Arc<Link>, mut records: Tail) {
         let sink = Consumer { inbox: Arc::clone(&inbox), link: Arc::clone(&link), routed: Vec::new(), running };
         match records.hand_to("kfs-replies", sink) {
             Ok(_reading) => {
-                // Told by being dropped too: then the reader has ended by itself.
+                // Resolves when the consumer stops and drops the sender.
                 let _ = stopped.await;
             }
             Err(error) => inbox.context.log_error(&error),
@@ -189,10 +189,10 @@ async fn replies(inbox: Arc<Inbox>, link: Arc<Link>, mut records: Tail) {
 struct Consumer {
     inbox: Arc<Inbox>,
     link: Arc<Link>,
-    /// The clients of shares that got a record since the last rest.
+    /// The shares that got a record in the current batch.
     routed: Vec<Arc<Inbox>>,
     /// Dropped when the reading ends.
-    #[expect(dead_code, reason = "being dropped is what tells")]
+    #[expect(dead_code, reason = "dropping it is the signal")]
     running: oneshot::Sender<()>,
 }
 

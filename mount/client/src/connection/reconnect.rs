@@ -18,10 +18,10 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 const LINK_POLL: Duration = Duration::from_millis(250);
 
-/// Between logins that failed: first, and at most.
+/// The first and the longest delay between failed logins.
 const LOGIN_RETRY: Duration = Duration::from_millis(500);
 const MAX_LOGIN_RETRY: Duration = Duration::from_secs(10);
-/// The same after a refused password. Each attempt counts as a guess, and can delay the user's logins for a minute.
+/// The delays after a refused password. Each attempt counts as a guess, and can delay the user's logins for a minute.
 const REFUSED_RETRY: Duration = Duration::from_secs(60);
 const MAX_REFUSED_RETRY: Duration = Duration::from_secs(15 * 60);
 
@@ -55,7 +55,7 @@ impl Reconnector {
         opened.map_err(|error| ConnectError::Protocol { reason: error.to_string() })
     }
 
-    /// Logs in again whenever the session has ended or nobody answers it.
+    /// Logs in again whenever the session has ended or gets no replies.
     pub async fn run(self) {
         let mut backoff = Backoff::new(self.context.jitter_seed());
         let mut replies = None;
@@ -68,7 +68,7 @@ impl Reconnector {
             let changes = self.home.as_ref().map(|home| home.account.share_changes());
             let wait = match self.log_in_again(&mut replies).await {
                 Ok(Some((link, ticket))) => {
-                    // The server may have been heard meanwhile: then the session goes on.
+                    // If the server has replied meanwhile, the old session continues.
                     if !self.session.inspect(Core::wants_session) {
                         continue;
                     }

@@ -119,7 +119,7 @@ impl Replayer {
     /// The earlier mount ended before the reply to this change, so its caller got an error and it is not sent.
     fn settle_provisional(&self, journal: &Journal, entry: AdoptedEntry, fate: Fate<'_>, ended: &[Ended]) {
         let is_known = |session| ended.iter().any(|ended| ended.session == session && ended.known);
-        // After a power cut, the journal may lack the notes that the change was sent and acknowledged.
+        // After a power loss, the journal may lack the records that the change was sent and acknowledged.
         let is_complete = entry.unsynced_session.is_none();
         let effect = match fate {
             Fate::Executed(Some(reply)) if reply.refusal().is_some() => Effect::Withdrawn,

@@ -5,13 +5,13 @@
 use crate::types::LastFault;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The same trouble after so long a time without any is told again.
+/// A fault is logged again if it recurs after this long.
 const QUIET_MS: u64 = 60_000;
 
-/// It is over when the server has been heard so long after it was last met.
+/// A fault is resolved once a message from the server arrives this long after its last occurrence.
 const RESOLVED_AFTER_MS: u64 = 2_000;
 
-/// Kinds of trouble that are remembered.
+/// How many distinct faults are remembered.
 const MAX_RECENT: usize = 8;
 
 #[derive(Default)]
@@ -20,25 +20,25 @@ pub struct FaultLog(Mutex<Faults>);
 #[derive(Default)]
 struct Faults {
     last: Option<Fault>,
-    /// Each without its numbers, and when it was last met.
+    /// Each fault's message without its numbers, and the time of its last occurrence.
     recent: Vec<(String, u64)>,
 }
 
 struct Fault {
     what: String,
     at_ms: u64,
-    /// It was logged, and so its end is.
+    /// The recovery is logged only if the fault was.
     is_logged: bool,
     is_resolved: bool,
 }
 
-/// What a reason is compared by: the numbers in it only tell how long it has lasted, or how often it was met.
+/// Strips the digits from a message, so that repeats that differ only in durations or counts compare equal.
 pub fn without_numbers(reason: &str) -> String {
     reason.chars().filter(|c| !c.is_ascii_digit()).collect()
 }
 
 impl FaultLog {
-    /// Logs what has gone wrong now, unless it only goes on.
+    /// Logs a fault, unless it repeats a recent one.
     pub fn record(&self, now_ms: u64, what: String) {
         if self.note_fault(now_ms, &what) {
             tracing::warn!("{what}");
@@ -67,14 +67,14 @@ impl FaultLog {
         !is_repeat
     }
 
-    /// The server was last heard then.
+    /// Logs the recovery if the server's last message resolves the current fault.
     pub fn note_contact(&self, last_received_ms: u64) {
         if self.resolve(last_received_ms) {
             tracing::warn!("the server is reachable again");
         }
     }
 
-    /// Whether that ends trouble of which there was word.
+    /// Marks the current fault as resolved if that is due. Returns whether to log the recovery.
     fn resolve(&self, last_received_ms: u64) -> bool {
         let last = &mut self.faults().last;
         let Some(fault) =
@@ -90,7 +90,8 @@ impl FaultLog {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Another session has been opened: what is heard next ends it, and whatever comes now is new.
+    /// After a new session opens, the server's next message resolves the current fault, and any further fault is
+    /// logged.
     pub fn session_replaced(&self) {
         let mut faults = self.faults();
         faults.recent.clear();
@@ -122,7 +123,7 @@ mod tests {
         assert_eq!(last.current(161_002), Some(LastFault { what: "away 4 ms".to_owned(), ago_ms: 1_000 }));
         last.session_replaced();
         assert_eq!(last.current(161_002), None);
-        assert!(last.resolve(161_002), "its end is told");
+        assert!(last.resolve(161_002), "the recovery is logged");
         assert!(last.note_fault(161_002, "away 5 ms"));
     }
 
@@ -139,6 +140,6 @@ mod tests {
         assert!(!last.resolve(1) && last.note_fault(1_000, "away"));
         assert!(!last.resolve(1_500) && last.resolve(4_000) && !last.resolve(5_000));
         assert_eq!(last.current(5_000), None);
-        assert!(!last.note_fault(6_000, "away") && !last.resolve(9_000), "neither is told again so soon");
+        assert!(!last.note_fault(6_000, "away") && !last.resolve(9_000), "neither is logged again so soon");
     }
 }

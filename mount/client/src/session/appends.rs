@@ -183,7 +183,7 @@ mod tests {
             let appended = Box::pin(async move { appended.await.unwrap() });
             appends.add(0, SessionId::default(), vec![RequestNo(number)], appended);
         }
-        // In a task, which the runtime bounds.
+        // Tokio's budget applies only inside a task.
         let taken = tokio::spawn(async move {
             let mut context = Context::from_waker(Waker::noop());
             std::iter::from_fn(|| appends.next(&mut context)).count()

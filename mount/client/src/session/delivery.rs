@@ -1,6 +1,6 @@
 //! Delivers results to callers.
 //!
-//! In a share, a reply can use a key epoch that this client has not loaded. It is deferred until the next load.
+//! In a share, a reply can use a key generation that this client has not loaded. It is deferred until the next load.
 
 use super::waiter::Caller;
 use crate::auth::ContentKeys;

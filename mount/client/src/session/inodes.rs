@@ -8,9 +8,9 @@ use std::collections::{HashMap, HashSet};
 
 /// How long a release waits for others to batch with.
 const RELEASE_AFTER_MS: u64 = 500;
-/// The same under a quota, where a writer may be waiting for the space.
+/// The delay under a quota, where a writer may be waiting for the space.
 const RELEASE_SOON_MS: u64 = 20;
-/// The longest that opening lookups postpone a release.
+/// How long lookups that also open their file can postpone a release.
 const POSTPONE_MS: u64 = 2_000;
 const MAX_RELEASE_BATCH: usize = 512;
 
@@ -21,7 +21,7 @@ pub(super) struct OpenInodes {
     unlinked: HashSet<Ino>,
     release: Vec<Ino>,
     due_ms: Option<u64>,
-    /// Opening lookups in flight. The notification of an unlink can overtake their replies.
+    /// Lookups in flight that also open their file. The notification of an unlink can overtake their replies.
     lookups: usize,
     postponed_since_ms: Option<u64>,
 }

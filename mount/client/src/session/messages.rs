@@ -26,7 +26,7 @@ impl Incoming {
     }
 }
 
-/// Seals what a session sends to its request partition.
+/// Encrypts the records for a session's request partition.
 pub(super) struct SessionSeal {
     pub link: Arc<Link>,
     pub ticket: Vec<u8>,

@@ -1,4 +1,4 @@
-//! Keeps the result of an opening lookup from being released.
+//! Keeps an inode from being released while the lookup that opens it is in flight.
 
 use super::Session;
 use proto::Ino;

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 
 pub struct Caller {
     pub(super) result: oneshot::Sender<Result<Reply, CallError>>,
-    /// Taken when the server says that the request waits.
+    /// Taken when the server queues the request.
     queued: Option<oneshot::Sender<(SessionId, RequestNo)>>,
     _timer: proto::metrics::Timer,
 }
@@ -28,8 +28,7 @@ impl Waiter for Caller {
     }
 }
 
-/// A request in the ordered stream; resolves to its answer. Dropping it does not
-/// undo the request.
+/// A future for the reply to a submitted request. Dropping it does not undo the request.
 pub struct Submitted {
     result: oneshot::Receiver<Result<Reply, CallError>>,
     queued: oneshot::Receiver<(SessionId, RequestNo)>,
@@ -44,19 +43,19 @@ impl Submitted {
         (caller, Submitted { result: result_receiver, queued: queued_receiver, is_local: false, order: 0 })
     }
 
-    /// Its place among all that this client has submitted, which is their order in the log.
+    /// The request's sequence number within this client. The log has the requests in this order.
     pub fn order(&self) -> u64 {
         self.order
     }
 
-    /// Whoever asked may be told that it is done: what it touches is delegated as it enters the stream, so that others find
-    /// it done, and the journal holds it, so that a crash of this process does not lose it (a lock may go with that).
+    /// Whether the request completed locally, so that its caller may be told of success. A delegation covered it at
+    /// submission, so other clients will see it. The journal has it, so a crash does not lose it; locks are not
+    /// journaled.
     pub fn may_answer(&self) -> bool {
         self.is_local
     }
 
-    /// What comes first: the answer, or the server's word that the request waits there. Afterwards the
-    /// answer is waited for.
+    /// Waits for the reply, or for the notice that the server has queued the request. After the notice, await `self`.
     pub async fn first(&mut self) -> FirstResponse {
         std::future::poll_fn(|context| {
             if let Poll::Ready(result) = Pin::new(&mut *self).poll(context) {
@@ -64,7 +63,7 @@ impl Submitted {
             }
             match Pin::new(&mut self.queued).poll(context) {
                 Poll::Ready(Ok((session, number))) => Poll::Ready(FirstResponse::Parked(session, number)),
-                // Told with the answer.
+                // A dropped sender means that the result is about to arrive.
                 Poll::Ready(Err(_)) | Poll::Pending => Poll::Pending,
             }
         })
@@ -75,7 +74,7 @@ impl Submitted {
 /// See [`Submitted::first`].
 pub enum FirstResponse {
     Answer(Box<Result<Reply, CallError>>),
-    /// The request waits under this number.
+    /// The server has queued the request under this number.
     Parked(SessionId, RequestNo),
 }
 

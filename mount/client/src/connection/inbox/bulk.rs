@@ -51,7 +51,7 @@ struct Receiver {
 
 struct Consumer {
     subscription: Subscription,
-    /// Closes when the tail ends.
+    /// Closes when the Kafka consumer stops.
     events: mpsc::Receiver<Event>,
     pause: Option<PauseHandle>,
     _reading: Handing,
