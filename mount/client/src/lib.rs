@@ -1,7 +1,27 @@
-//! The protocol as a library, for the mount, the command line and the tests.
+//! The client side of the kfs protocol: login, ordered requests, cache leases, chunk transfers and the journal.
 //!
-//! [`Client`] is a facade over the components that `mount/README.md` lists. The caches of names, attributes and
-//! content are in `fs`.
+//! Mounts, commands and tests all use [`Client`], a facade over the components that `mount/README.md` lists. The caches
+//! of names, attributes and content are in `kfs-fs`.
+//!
+//! # Invariants
+//!
+//! * The server applies each change at most once, in the order of submission, across resends and new sessions.
+//! * A change *completes locally*, before the server replies, only under a delegation and once the journal has it.
+//! * The client retains an acknowledged change until a server has it on disk, and replays it if Kafka loses it.
+//! * A journaled change that the server rejects after its caller has returned is saved as a conflict.
+//! * A lease ends on the client before it ends on the server.
+//!
+//! # Terms
+//!
+//! A *view* is a request that reads metadata. A request's *order* is its sequence number within this client, and its
+//! *number* is its sequence number within one session. A journal is *orphaned* when its mount has ended; the next
+//! client *adopts* and replays it.
+//!
+//! # Read first
+//!
+//! 1. `src/core.rs`: the session's decisions, without clocks or I/O.
+//! 2. `src/session.rs`: runs the core and carries out its actions.
+//! 3. `src/journal.rs`: keeps changes across a crash.
 
 mod account;
 mod auth;
@@ -75,7 +95,7 @@ pub struct Client {
     home: Option<Arc<Client>>,
 }
 
-/// Room taken for what is about to be written or made; free again when it is dropped.
+/// Quota that is reserved for a write or a new inode. Dropping it frees the amount.
 pub struct Reservation {
     client: Client,
     of: Resource,
@@ -87,7 +107,7 @@ impl Reservation {
         self.amount as usize
     }
 
-    /// A request will use the room ([`Client::submit_reserved`]).
+    /// Leaves the amount reserved for a later [`Client::submit_reserved`].
     pub fn keep(mut self) {
         self.amount = 0;
     }
@@ -102,10 +122,8 @@ impl Drop for Reservation {
 }
 
 impl Client {
-    /// Logs in, opens the session, and adopts the journals that earlier clients
-    /// of this user and cluster left: what was never applied is sent again, in
-    /// order, before anything else. Takes at most `config.timeout`, and as long
-    /// again for the adopted requests' answers.
+    /// Logs in, opens the session, and adopts the orphaned journals of this user and cluster. Their unapplied changes
+    /// are replayed in order, before any new request. Takes at most `config.timeout`, and as long again for the replay.
     ///
     /// Keys are pinned in the journal's directory, if there is one.
     pub async fn connect(config: ClientConfig) -> Result<Client, ConnectError> {
@@ -147,67 +165,65 @@ impl Client {
         Ino::root(self.namespace())
     }
 
-    /// The uid and gid that a root mount shows for what the namespace owns.
+    /// The uid and gid that a root mount shows for files of the namespace's owner.
     pub fn owner_ids(&self) -> (u32, u32) {
         (self.inner.context.identity.uid, self.inner.context.identity.gid)
     }
 
-    /// The broker may forget what it has acknowledged (`kfs dev`).
+    /// Whether the broker may lose acknowledged records, as in `kfs dev`.
     pub fn volatile(&self) -> bool {
         self.inner.context.identity.volatile
     }
 
-    /// Seals and opens content, values and keys of the namespace.
+    /// The keys that encrypt and decrypt the namespace's content and values.
     pub fn keys(&self) -> &ContentKeys {
         &self.inner.context.identity.keys
     }
 
-    /// The configured patience: `timeout`, or none when `hard`; no interrupt.
+    /// The configured wait limit: `timeout`, or none with `hard`. It has no interrupt.
     pub fn patience(&self) -> WaitLimit {
         self.inner.context.wait_limit()
     }
 
-    /// How long a caller waits in silence that need not wait for ever.
+    /// How long a caller waits for a silent server, unless the mount is `hard`.
     pub fn timeout(&self) -> Duration {
         self.inner.context.config.timeout
     }
 
-    /// Sends one request and waits for its answer. `payload` travels raw beside
-    /// it. If the caller gives up, a change other than a write is withdrawn, unless Kafka already has it.
+    /// Sends one request, with `payload` as raw bytes after it, and waits for the reply. If the caller gives up, a
+    /// change other than a write is withdrawn, unless Kafka already has it.
     pub async fn call(&self, op: Op, payload: Bytes, wait_limit: &WaitLimit) -> Result<Reply, CallError> {
         let submitted = self.inner.session.submit_awaited(op, payload, self.inner.context.request_options());
         self.inner.session.wait_for(submitted, wait_limit).await
     }
 
-    /// Waits for what hangs on requests: on a slow link as long as others still get there that go before.
+    /// Waits for `work` that depends on requests. The timeout restarts while earlier requests make progress.
     pub async fn wait<T>(&self, work: impl Future<Output = T>, wait_limit: &WaitLimit) -> Result<T, CallError> {
         wait_limit.wait_while(work, self.gone_up()).await
     }
 
-    /// What is known now.
+    /// The live session and the highest log position seen.
     pub fn known(&self) -> SessionPosition {
         self.inner.session.inspect(Core::position)
     }
 
-    /// Somebody waits for answers to what has been submitted: none of it is held back any longer. Counted for
-    /// whoever wants to know how often.
+    /// Sends the requests that are held back for a batch, because a caller waits. Counts in [`Counters::waits`].
     pub fn somebody_waits(&self) {
         self.inner.session.caller_waits();
     }
 
-    /// Enters the request into the ordered stream now: requests submitted one
-    /// after the other are applied in that order. Dropping the result does not
-    /// undo the request. At most 65,536 wait; more are [`CallError::Overloaded`].
+    /// Queues a request. The server applies requests in the order of submission. Dropping the result does not undo the
+    /// request. Beyond 65,536 queued requests, the result is [`CallError::Overloaded`].
     pub fn submit(&self, op: Op, payload: Bytes) -> Submitted {
         self.inner.session.submit_now(op, payload)
     }
 
-    /// The same on terms of its own.
+    /// [`Client::submit`] with explicit options.
     pub fn submit_on(&self, options: RequestOptions, op: Op, payload: Bytes) -> Submitted {
         self.inner.session.submit(op, payload, options)
     }
 
-    /// The same if whoever asked may be answered at once on these terms, and else not at all. It uses this room.
+    /// Submits the request, and spends the reservation, only if the request can complete locally.
     pub fn submit_answered(
         &self,
         options: RequestOptions,
@@ -226,35 +242,35 @@ impl Client {
         self.inner.session.submit_accepted(op, options)
     }
 
-    /// Enters looks that nobody waits for yet, in as few records as they fit in.
+    /// Submits metadata prefetches in as few records as possible.
     pub fn look_ahead(&self, views: Vec<View>) -> Vec<Submitted> {
         self.inner.session.look_ahead(views)
     }
 
-    /// Whether what is delegated may be answered for here, right now.
+    /// Whether changes under a delegation may complete locally right now.
     pub fn may_answer(&self) -> bool {
         self.inner.session.may_complete_locally()
     }
 
-    /// A number for what is made under a delegation, if one is at hand; else one is on its way.
+    /// A preallocated inode number for a file created under a delegation. `None` while the pool is being refilled.
     pub fn take_ino(&self) -> Option<Ino> {
         self.inner.inodes.take(self.inner.context.link()?.epoch)
     }
 
-    /// Lets a request that waits in the server ([`FirstResponse::Parked`]) end soon: with what it waits for,
-    /// if that comes first, else with [`proto::message::Refusal::Cancelled`].
+    /// Cancels a request that is queued on the server ([`FirstResponse::Parked`]). It ends with
+    /// [`proto::message::Refusal::Cancelled`], unless the server executes it first.
     pub fn cancel(&self, session: SessionId, number: RequestNo) {
         self.inner.session.cancel(session, number);
     }
 
-    /// Takes so much room, if it is there without asking: always, where there is no quota.
+    /// Takes `amount` from the session's reservation without a round trip. Always succeeds without a quota.
     pub fn take_room(&self, of: Resource, amount: usize) -> Option<Reservation> {
         let amount = amount as u64;
         self.inner.quota.try_take(of, amount).then(|| Reservation { client: self.clone(), of, amount })
     }
 
-    /// Asks the server for so much room, or with `part` for what there is. `None` says that there is none,
-    /// and whether some may come.
+    /// Reserves `amount` on the server, or with `part` as much as is left. Returns `None` if the quota is used up, and
+    /// whether more may become available.
     pub async fn ask_for_room(
         &self,
         of: Resource,
@@ -268,14 +284,14 @@ impl Client {
         Ok((reservation, reserved.more))
     }
 
-    /// Content that had room is not written after all, or takes no more than before.
+    /// Frees the reservation of content that is not written after all, or that needs no additional space.
     pub fn return_room(&self, bytes: usize) {
         if bytes > 0 {
             self.inner.quota.put_back(Resource::Bytes, bytes as u64);
         }
     }
 
-    /// [`Client::submit_on`] for a request without content, which uses this room.
+    /// [`Client::submit_on`] for a request without content. It spends the reservation.
     pub fn submit_with(&self, options: RequestOptions, op: Op, reservation: Option<Reservation>) -> Submitted {
         let Some(reservation) = reservation else { return self.submit_on(options, op, Bytes::new()) };
         let reserved = (reservation.of, reservation.amount());
@@ -283,7 +299,7 @@ impl Client {
         self.submit_reserved(options, op, Bytes::new(), reserved)
     }
 
-    /// [`Client::submit_on`] for a request for which so much room was taken and kept.
+    /// [`Client::submit_on`] for a request that spends an amount from [`Reservation::keep`].
     pub fn submit_reserved(
         &self,
         options: RequestOptions,
@@ -307,12 +323,12 @@ impl Client {
         self.inner.quota.spending((Resource::Bytes, bytes as u64), submit)
     }
 
-    /// Whether there is a quota of this.
+    /// Whether the resource has a quota.
     pub fn is_limited(&self, of: Resource) -> bool {
         self.inner.quota.is_limited(of)
     }
 
-    /// Under a quota: what is deleted and what is reserved without need is free before whatever is asked next.
+    /// Under a quota, releases deleted files and unused reservations before any later request.
     pub fn free_unused(&self) {
         for of in Resource::ALL.into_iter().filter(|of| self.is_limited(*of)) {
             self.inner.session.release_now();
@@ -320,15 +336,13 @@ impl Client {
         }
     }
 
-    /// The civil time for changes: this machine's clock, corrected by how it
-    /// differed from the server's at login.
+    /// The timestamp for a change: the local clock, corrected by its offset from the server's at login.
     pub fn now(&self) -> Time {
         self.inner.context.now()
     }
 
-    /// Uploads sealed content as a chunk and gives its name. Waits while too many
-    /// uploaded bytes are not yet quoted by an answered request. Where the log
-    /// cannot tell the offset it is uploaded again.
+    /// Uploads sealed content as a chunk and returns its name. Waits while too many uploaded bytes are in no
+    /// acknowledged request. Uploads again if the log reports no offset.
     pub async fn upload_chunk(&self, content: &SealedContent, wait_limit: &WaitLimit) -> Result<ChunkName, CallError> {
         let upload = self.inner.uploader.upload(content, self.inner.wait_for_copy_space());
         wait_limit.wait_for_content(upload, self.gone_up()).await?
@@ -339,14 +353,14 @@ impl Client {
         self.inner.uploader.take_copy(name);
     }
 
-    /// What rises while chunks are uploaded, and while requests get to the log that were entered before the last one until
-    /// now: whoever waits for that one waits as long. What others ask for later moves nothing, or nobody would ever hear that a server
-    /// is away.
+    /// A progress counter for the caller of the last submitted request. It rises while chunks are uploaded and earlier
+    /// requests advance. Later requests do not count, because they could keep a call from timing out in a server
+    /// outage.
     pub fn gone_up(&self) -> impl Fn() -> u64 + use<'_> {
         self.inner.session.progress()
     }
 
-    /// Chunks that have been downloaded since, for whoever waits to read.
+    /// The number of chunks downloaded so far, which readers use as a progress counter.
     pub fn downloaded_chunks(&self) -> u64 {
         self.inner.context.counters.downloaded.load(Ordering::Relaxed)
     }
@@ -358,19 +372,18 @@ impl Client {
             + self.inner.downloader.throttle_ticks()
     }
 
-    /// Chunks that had better be uploaded side by side: more than that would only wait for each other. From 2 to
-    /// [`UPLOADS_MOST`].
+    /// How many concurrent chunk uploads fill the link, from 2 to [`UPLOADS_MOST`].
     pub fn uploads_at_once(&self) -> usize {
         self.inner.uploader.uploads_at_once()
     }
 
-    /// Whether uploads wait until earlier ones are quoted by an answered request.
+    /// Whether uploads are blocked until the server acknowledges the writes that reference earlier chunks.
     pub fn uploads_wait(&self) -> bool {
         self.inner.uploader.uploads_wait()
     }
 
-    /// Downloads sealed content, for who waits for it or to have it ahead; its hash is verified. Asks for the same chunk
-    /// at the same time are one; bytes under way are bounded.
+    /// Downloads a sealed chunk and verifies its hash. Without a `reader`, it has the priority of read-ahead.
+    /// Concurrent downloads of one chunk share a request, and the bytes in flight are bounded.
     pub async fn download(
         &self,
         chunk: &ChunkName,
@@ -396,65 +409,63 @@ impl Client {
         transfer::download_blocks(&self.inner.downloader, name, blocks, wait_limit).await
     }
 
-    /// Somebody waits for these now, as far as they are being downloaded.
+    /// Moves the queued downloads of these chunks before read-ahead, because `reader` now waits for them.
     pub fn hurry(&self, chunks: &[ChunkName], reader: Reader) {
         self.inner.downloader.prioritize(chunks, reader);
     }
 
-    /// What a download gives.
+    /// Waits for a download's sealed content.
     pub async fn downloaded(&self, download: Download, wait_limit: &WaitLimit) -> Result<Bytes, CallError> {
         wait_limit.wait_for_content(download.done(), || self.download_progress()).await?
     }
 
-    /// The session that is open now: part of the names of content that its requests carry.
+    /// The session that opened last. Its id is part of the chunk names of inline content.
     pub fn session(&self) -> Option<SessionId> {
         self.inner.context.link().map(|link| link.session)
     }
 
-    /// The session that the next request would be sent in. What only counted in another one is over.
+    /// The session in which the next request would be sent. State that was bound to another session is invalid.
     pub fn sends_in(&self) -> Option<SessionId> {
         self.inner.session.inspect(Core::session)
     }
 
-    /// Whether what is submitted now is sent at once, and not behind much else.
+    /// Whether a request submitted now would be sent without noticeable queueing.
     pub fn sends_at_once(&self) -> bool {
         self.inner.session.inspect(Core::sends_at_once)
     }
 
-    /// How long requests take until they are answered.
+    /// The session's round-trip times.
     pub fn trips(&self) -> RoundTrips {
         self.inner.session.inspect(|core| core.round_trips.unwrap_or_default())
     }
 
-    /// Bytes of content that may be uploaded and not yet quoted by an answered
-    /// request; 0 while no session is open.
+    /// The limit on uploaded bytes that no acknowledged request references; 0 while no session is open.
     pub fn window_bytes(&self) -> u64 {
         self.inner.context.link().map_or(0, |link| link.window_bytes)
     }
 
-    /// What may be cached, right now.
+    /// The session's cache leases.
     pub fn promises(&self) -> &Leases {
         &self.inner.leases.table
     }
 
-    /// What the kernel may keep.
+    /// The names and attributes that the kernel may cache.
     pub fn shown(&self) -> &KernelEntries {
         &self.inner.leases.kernel
     }
 
-    /// Who makes the kernel forget. It must only queue, and call what it is given when that is done.
-    /// Only the first one counts.
+    /// Sets the callback that invalidates kernel entries. It must only queue the work, and call its second argument
+    /// when the work is done. Only the first callback set is used.
     pub fn set_forgetter(&self, invalidator: KernelInvalidator) {
         self.inner.leases.set_kernel_invalidator(invalidator);
     }
 
-    /// Invalidations from now on. A receiver that lags behind (1024) must drop everything.
+    /// Subscribes to invalidations. A receiver that lags by more than 1024 must drop its whole cache.
     pub fn invalidations(&self) -> broadcast::Receiver<Invalidation> {
         self.inner.leases.invalidations()
     }
 
-    /// One more handle on the inode is open: promises are kept up, and the inode
-    /// outlives its last name.
+    /// Counts a new handle. While it is open, leases are renewed and the inode survives its last unlink.
     pub fn set_open(&self, ino: Ino) {
         self.inner.session.set_open(ino);
     }
@@ -464,19 +475,19 @@ impl Client {
         self.inner.session.writers.add(ino, slot)
     }
 
-    /// One handle less; with the last one a nameless inode is released.
+    /// Counts a closed handle. Closing the last handle of an unlinked inode releases the inode.
     pub fn set_closed(&self, ino: Ino) {
         self.inner.session.set_closed(ino);
     }
 
-    /// The journals in `dir` of clients of this user and cluster that have ended, with changes that nobody sends: the next
-    /// client that connects with a journal there does. Reads the directory.
+    /// Lists the orphaned journals of this user and cluster in `dir`. The next client with a journal there replays
+    /// them.
     pub fn left_journals(&self, dir: &Path) -> std::io::Result<Vec<PathBuf>> {
         journal::orphaned(dir, self.keys().journal_key(), &self.inner.context.config.prefix)
     }
 
-    /// Waits until no other client sends such journals, and keeps all from beginning with that. A client with a journal does so
-    /// as it connects.
+    /// Takes the lock that a client holds while it replays orphaned journals. A client with a journal takes it as it
+    /// connects.
     ///
     /// # Errors
     /// [`ConnectError::Left`] after this client's timeout.
@@ -489,16 +500,16 @@ impl Client {
         self.inner.status()
     }
 
-    /// Whether the server has been asked and not heard for a while.
+    /// Whether the server has been silent for too long while a reply was expected.
     pub fn is_offline(&self) -> bool {
         self.inner.session.inspect(Core::offline_since_ms).is_some()
     }
 
-    /// The first half of an fsync: waits until all that was answered under delegations is safe in the log. `false` says
-    /// that it cannot be told from there, so that the server's answers are to be waited for.
+    /// The first half of an fsync: waits until the log has all locally completed changes. After `false`, the log cannot
+    /// guarantee them, and the caller must wait for the server's replies.
     ///
     /// # Errors
-    /// As `wait_limit` ends; not as long as the log tells of more and more requests.
+    /// `wait_limit` has ended. Its timeout restarts while the log acknowledges requests.
     pub async fn stored(&self, wait_limit: &WaitLimit) -> Result<bool, CallError> {
         if self.volatile() {
             return Ok(false);
@@ -506,8 +517,8 @@ impl Client {
         wait_limit.wait_for_content(self.inner.session.stored(), self.gone_up()).await
     }
 
-    /// The second half of an fsync, after the answers to all that it covers: with a
-    /// volatile broker it waits for the server's checkpoint, else it is done at once.
+    /// The second half of an fsync, after the replies to its changes. Waits for the server's checkpoint if the broker
+    /// is volatile, and otherwise returns at once.
     pub async fn sync(&self, wait_limit: &WaitLimit) -> Result<(), CallError> {
         if self.volatile() {
             self.call(Op::Session(SessionOp::Sync), Bytes::new(), wait_limit).await?;
@@ -515,7 +526,7 @@ impl Client {
         Ok(())
     }
 
-    /// Waits until nothing is unanswered, at most `limit`.
+    /// Waits until every request has its reply, at most for `limit`.
     pub async fn drain(&self, limit: Duration) {
         self.inner.drain(limit).await;
     }
@@ -535,7 +546,7 @@ impl Client {
         self.inner.context.counters.lost_changes.load(Ordering::Relaxed)
     }
 
-    /// Changes that the server has not answered for, the oldest first.
+    /// The changes that the server has not acknowledged, oldest first.
     pub fn unanswered(&self) -> Vec<PendingChange> {
         self.inner.session.inspect(|core| {
             let changes = core.pending().filter(|entry| entry.op.outlives_session() && !entry.is_withdrawn);
@@ -543,8 +554,8 @@ impl Client {
         })
     }
 
-    /// Ends the session: waits for a checkpoint of its changes, then up to 2 s for the server to hear of it. The
-    /// journal goes if nothing is pending; else it stays for the next start.
+    /// Ends the session: waits for a checkpoint of its changes, then up to 2 s for the logout. The journal is removed,
+    /// unless it has pending changes for the next start.
     pub async fn close(self) {
         self.inner.close().await;
     }

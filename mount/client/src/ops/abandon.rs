@@ -14,7 +14,7 @@ const REASON: &str = "access was revoked";
 /// Written data that is in no request yet.
 pub struct BufferedWrite {
     pub ino: Ino,
-    /// `None` if it was appended.
+    /// `None` for an append.
     pub offset: Option<u64>,
     pub data: Bytes,
 }
@@ -39,7 +39,7 @@ impl Client {
         self.inner.wait_until_durable().await;
     }
 
-    /// Empties the left journals of the share with these keys.
+    /// Saves all changes in the orphaned journals of the share with these keys as conflicts.
     pub fn abandon_journals(&self, keys: &ContentKeys, config: &JournalConfig) {
         let (journal, left) = self.scratch_journal(keys, config);
         left.entries.iter().for_each(|entry| journal.conflict(entry.journaled, &entry.op, REASON));
@@ -77,7 +77,7 @@ impl Client {
         Some(())
     }
 
-    /// It holds one change at a time, so it needs no size limit.
+    /// A temporary journal. It holds one change at a time, so it needs no size limit.
     fn scratch_journal(&self, keys: &ContentKeys, config: &JournalConfig) -> (Journal, journal::Adopted) {
         let config = JournalConfig { max_bytes: u64::MAX, ..config.clone() };
         Journal::open(&config, keys.journal_key(), &self.inner.context.config.prefix, &self.inner.context.config.clock)

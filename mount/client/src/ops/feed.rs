@@ -22,14 +22,14 @@ impl Client {
                 Ok(Response::Feed(FeedResponse::Indexing)) => {}
                 Ok(Response::Feed(response)) => return Ok(response),
                 Ok(_) => return Err(CallError::WrongAnswer { op: "feed" }.into()),
-                // An abandoned request of this session was resent and took the place.
+                // An abandoned feed request of this session was resent, and has displaced this one.
                 Err(ExtensionError::Call(error)) if error.refusal() == Some(Refusal::Cancelled) => {}
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Asks about single files, in a record that concurrent questions share. `None` if the servers are too old.
+    /// Queries single files, in a record that concurrent requests share. `None` if the servers are too old.
     pub async fn ask_feed(&self, request: FeedRequest) -> Result<Option<FeedResponse>, CallError> {
         let call = Some(Extension::Feed(request));
         match self.call_batched(Extension::CARRIER, call, Bytes::new(), &self.patience()).await {

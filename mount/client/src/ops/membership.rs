@@ -74,7 +74,7 @@ impl Client {
         self.change_members(share, |secret, info| member_change(secret, info, user, None)).await
     }
 
-    /// Gives all members the key of `key_epoch`, unless the share has reached that epoch.
+    /// Gives all members the key of generation `key_epoch`, unless the share has reached that generation.
     pub async fn rekey_share(&self, share: NamespaceId, key_epoch: u32) -> Result<ShareInfo, AccountError> {
         self.change_members(share, |secret, info| {
             (info.key_epoch < key_epoch).then(|| member_list(secret, info, key_epoch, None, None)).transpose()

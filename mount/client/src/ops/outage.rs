@@ -1,4 +1,4 @@
-//! What the filesystem asks the client during and after an outage.
+//! The client's state that the filesystem needs during and after an outage.
 
 use crate::Client;
 use crate::core::Core;
@@ -37,7 +37,7 @@ impl Client {
         &self.inner.names
     }
 
-    /// The id that a file's valid locks go by. It outlasts its session while the locks are or may be reclaimed.
+    /// The session id that a file's valid locks carry. It outlasts its session while the locks are or may be reclaimed.
     pub fn lock_session(&self, ino: Ino) -> Option<SessionId> {
         self.inner.session.inspect(|core| core.lock_session(ino))
     }

@@ -17,12 +17,13 @@ impl Client {
         self.failed_calls_in(self.namespace())
     }
 
-    /// The same for any share that was opened through this client's home.
+    /// [`Client::failed_calls`] for any share that was opened through this client's home.
     pub fn failed_calls_in(&self, namespace: NamespaceId) -> Vec<String> {
         self.inner.failed_calls.of(namespace)
     }
 
-    /// Call this before a change: if only the server is down, Kafka would store it beyond recall.
+    /// Call this before a change. If only the server is down, Kafka would store the change, which could not be
+    /// withdrawn then.
     pub async fn wait_until_online(&self, wait_limit: &WaitLimit) -> Result<(), CallError> {
         if !self.is_offline() {
             return Ok(());

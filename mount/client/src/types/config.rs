@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use zeroize::Zeroizing;
 
-/// Who connects, whereto, and how patient they are.
+/// The cluster, the user and the timeouts of a client.
 #[derive(Clone)]
 pub struct ClientConfig {
     pub log: Arc<dyn Log>,
@@ -19,36 +19,36 @@ pub struct ClientConfig {
     pub prefix: String,
     pub user: UserName,
     pub secret: Secret,
-    /// How long connecting may take, and what [`crate::Client::patience`] gives.
+    /// The limit for connecting, and the timeout of [`crate::Client::patience`].
     pub timeout: Duration,
     /// Calls wait for ever instead of `timeout`.
     pub hard: bool,
-    /// With one, sessions can be delegated what nobody else has to do with, and the client's user answer for it.
+    /// With a journal, sessions accept delegations, and changes can complete locally.
     pub journal: Option<JournalConfig>,
-    /// What this machine takes for civil time.
+    /// The local clock.
     pub clock: Clock,
 }
 
-/// What proves who the user is.
+/// The user's credential.
 #[derive(Clone)]
 pub enum Secret {
     Password(Zeroizing<String>),
     Device(DeviceCredential),
 }
 
-/// Where what is not known to be applied is kept for the next start.
+/// The location and limits of the journal, which keeps pending changes for the next start.
 #[derive(Clone, Debug)]
 pub struct JournalConfig {
     /// Made with mode 0700 if it is missing.
     pub dir: PathBuf,
-    /// Of one journal file; what does not fit is not journaled.
+    /// The size limit of one journal file. A change that does not fit is not journaled.
     pub max_bytes: u64,
-    /// No content is kept on a disk that has less left: others need that.
+    /// No chunk is journaled while the disk has less free space than this, which other programs need.
     pub leaves_bytes: u64,
 }
 
 impl JournalConfig {
-    /// Leaves 128 MiB of the disk.
+    /// Leaves 128 MiB of the disk free.
     pub fn new(dir: PathBuf, max_bytes: u64) -> JournalConfig {
         JournalConfig { dir, max_bytes, leaves_bytes: 128 << 20 }
     }

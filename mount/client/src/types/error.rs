@@ -8,7 +8,7 @@ use proto::log::LogError;
 use proto::message::{AccountRefusal, Promise, Refusal, UserName};
 use std::time::Duration;
 
-/// Why there is no client.
+/// Why connecting failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error("cannot log in as {user}: wrong user name or password, or a revoked device or disabled user")]
@@ -27,32 +27,31 @@ pub enum ConnectError {
     Protocol { reason: String },
     #[error("cannot use the keys of {user}: {reason}")]
     Keys { user: UserName, reason: String },
-    /// It may pass.
+    /// An orphaned journal could not be replayed. A later attempt may succeed.
     #[error("cannot replay an earlier mount's journal: {error}; its changes are kept")]
     Left { error: CallError },
     #[error(transparent)]
     Log(#[from] LogError),
 }
 
-/// Why a request has no reply.
+/// Why a request failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CallError {
-    /// The server's considered no, and what it promised with it (a name that is
-    /// absent stays so until further notice).
+    /// The server refused the request. A refusal can grant leases, for example to cache that a name is absent.
     #[error("{refusal}")]
     Refused { refusal: Refusal, at: Position, order: u64, granted: Vec<(Promise, Grant)> },
     #[error("no reply within {} s; the operation may still take effect", (waited.as_secs_f64() * 10.0).round() / 10.0)]
     TimedOut { waited: Duration },
     #[error("interrupted; the operation may still take effect")]
     Interrupted,
-    /// The user was removed or has another password by now.
+    /// The server no longer accepts the client's credential.
     #[error(
         "authentication failed: the device was revoked, the password has changed or the user is disabled or removed; \
          run `kfs login` or give a valid password or credential, then repeat the command or mount again. If only \
          a share is affected, ask its owner for access"
     )]
     ShutOut,
-    /// It was applied, but the session ended and its result is not known.
+    /// The session ended before the result was known. The request may have been applied.
     #[error("the session ended before the result was known")]
     SessionLost,
     #[error("the client is closed")]

@@ -1,62 +1,64 @@
-//! The conditions of a request, and its reply.
+//! A request's options, and its reply.
 
 use crate::leases::{Grant, LeaseGeneration, RenewedGrant};
 use bytes::Bytes;
 use proto::message::{Outcome, Promise};
 use proto::{Position, SessionId, Time};
 
-/// Requests that wait for the window, at most; a further one is turned away.
+/// The limit on requests that wait for the window. Further ones fail with `Overloaded`.
 pub const MAX_WAITING: usize = 65_536;
 
-/// By what a mount answers for something itself.
+/// The delegations under which a change completes locally.
 #[derive(Clone, Debug)]
 pub struct UsedDelegations {
-    /// When it was looked what is delegated.
+    /// The lease generation from before the delegations were checked.
     pub as_of: LeaseGeneration,
-    /// All that is delegated and that the change has to do with.
+    /// All delegations that the change depends on.
     pub under: Vec<Promise>,
 }
 
-/// On what terms a request is sent.
+/// A request's timestamp, and its ties to a session and to delegations.
 #[derive(Clone, Debug)]
 pub struct RequestOptions {
-    /// When what it asks for was done.
+    /// When the program made the change.
     pub time: Time,
-    /// It must not be applied in any other session than this one: it then ends with
-    /// [`crate::CallError::SessionLost`], and what the journal holds of it is set aside.
+    /// The only session in which the request may be applied. In another it ends with [`crate::CallError::SessionLost`],
+    /// and its journal entry is saved as a conflict.
     pub only_in: Option<SessionId>,
-    /// Whoever asked is answered at once, since all that it touches was delegated then ([`crate::Leases::is_delegated`]). Where
-    /// something has been taken back since, or an earlier change may keep it waiting, it is a request like any other: see [`crate::Submitted::may_answer`].
+    /// Set to complete the change locally, because [`crate::Leases::is_delegated`] held for all that it touches. If a
+    /// lease has ended since, or an earlier change may block it, it is an ordinary request: see
+    /// [`crate::Submitted::may_answer`].
     pub local: Option<UsedDelegations>,
-    /// For what was done a while ago: what the mount knew then.
+    /// For a change that was buffered before its submission: the session and log position when it was made.
     pub known: Option<SessionPosition>,
 }
 
-/// What a mount knows at a moment. What is done then and sent in another session must not undo what others have done since.
+/// A client's session and log position at the time of a change. If another session sends the change, it must not undo
+/// other clients' later changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SessionPosition {
-    /// The session that lives.
+    /// The live session.
     pub session: Option<SessionId>,
-    /// The highest position heard of.
+    /// The highest log position seen.
     pub seen: Option<Position>,
 }
 
-/// The server's yes to a request.
+/// The reply to a successful request.
 #[derive(Clone, Debug)]
 pub struct Reply {
-    /// The answer is true as of this place in the log.
+    /// The log position whose state the reply shows.
     pub at: Position,
-    /// The request's ([`crate::Submitted::order`]): the answer shows what was submitted before it, and nothing after.
+    /// The request's [order](crate::Submitted::order). The reply reflects all earlier requests and no later ones.
     pub order: u64,
-    /// By which the content is named that came with the request, if that is known.
+    /// The request's own log position, if known, which is part of the chunk names of its inline content.
     pub stands: Option<Position>,
-    /// The session that it belongs to: what only counts in a session counts in this one.
+    /// The session that any resulting session state, such as a lock, belongs to.
     pub session: Option<SessionId>,
     pub outcome: Outcome,
-    /// Content that came along.
+    /// The raw bytes that follow the reply.
     pub payload: Bytes,
-    /// What may be cached from this answer, and under which grants.
+    /// The leases under which the reply may be cached.
     pub granted: Vec<(Promise, Grant)>,
-    /// For a change: promises that went on through it.
+    /// For a change: the leases that stayed valid across it, with their new grants.
     pub continued: Vec<RenewedGrant>,
 }

@@ -1,4 +1,4 @@
-//! What `kfs status` shows of a client.
+//! A client's state, for `kfs status`.
 
 use proto::message::{Delete, LockOp, Op, Upload};
 use proto::{Ino, Name};
@@ -16,22 +16,22 @@ pub struct ClientStatus {
     pub namespace: u32,
     pub session: Option<String>,
     pub online: bool,
-    /// How long nothing has been heard although asked, in milliseconds.
+    /// How long the server has been silent, if the client is offline.
     pub offline_ms: Option<u64>,
-    /// How long ago the last answer or push came, in milliseconds.
+    /// The time since the last reply or notification.
     pub last_heard_ms: u64,
-    /// Requests sent or waiting to be sent, and not answered.
+    /// Requests that are queued or in flight.
     pub unanswered: usize,
-    /// Age of the oldest of them, in milliseconds.
+    /// The age of the oldest request that is queued or in flight.
     pub oldest_unanswered_ms: Option<u64>,
-    /// Content uploaded and not yet quoted by an answered request.
+    /// Uploaded content that no acknowledged request references yet.
     pub upload_bytes: u64,
-    /// Content asked for and not yet served.
+    /// Content that was requested and has not arrived.
     pub download_bytes: u64,
     pub promises: usize,
     pub open_inodes: usize,
     pub journal: Option<JournalStatus>,
-    /// What last went wrong with the log or the session.
+    /// The latest fault of the log or the session.
     pub last_trouble: Option<LastFault>,
     pub counters: Counters,
 }
@@ -51,22 +51,22 @@ pub struct JournalStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LastFault {
     pub what: String,
-    /// How long ago it was last met.
+    /// The time since the fault last occurred.
     pub ago_ms: u64,
 }
 
 /// Counts since the client was made.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Counters {
-    /// What was asked for or changed, once each: no renewals, confirmations or repeats.
+    /// Callers' requests, without renewals, confirmations and resends.
     pub requests: u64,
-    /// Times that somebody waited for an answer before going on.
+    /// How often a caller had to wait for a reply.
     pub waits: u64,
-    /// Records that asked for content, of up to 64 chunks each; no repeats.
+    /// Download requests, of up to 64 chunks each, without resends.
     pub reads: u64,
     /// Records of requests, of up to 64 each, in which at least one was not sent before.
     pub records_sent: u64,
-    /// Those with nothing but repeats.
+    /// Records that held only resent requests.
     pub records_resent: u64,
     pub answers: u64,
     pub pushes: u64,
@@ -77,11 +77,11 @@ pub struct Counters {
     pub chunks_downloaded: u64,
 }
 
-/// A change that the server has not answered for.
+/// A change that the server has not acknowledged.
 #[derive(Clone, Debug)]
 pub struct PendingChange {
     pub op: Op,
-    /// The journal has it, for the next mount to send.
+    /// Whether the journal has the change, so that the next mount would replay it.
     pub is_kept: bool,
 }
 
@@ -90,7 +90,7 @@ pub fn describe_inode(ino: Ino, path_of: impl Fn(Ino) -> Option<PathBuf>) -> Str
     path_of(ino).map_or_else(|| format!("inode {}", ino.0), |path| format!("{path:?}"))
 }
 
-/// A request in words, for a person who is waiting for it. `path_of` tells paths as far as they are known.
+/// Describes a request for the user. `path_of` returns an inode's path, if that is known.
 pub fn describe(op: &Op, path_of: impl Fn(Ino) -> Option<PathBuf>) -> String {
     let inode = |ino: &Ino| describe_inode(*ino, &path_of);
     let named = |dir: &Ino, name: &Name| match path_of(*dir) {

@@ -13,21 +13,21 @@ use tokio::time::Instant;
 /// Makes a future that resolves when the caller is interrupted, one for each wait.
 pub type Interrupt = Arc<dyn Fn() -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>;
 
-/// One caller's patience, over all the waits of one operation. It is for silence: while what is waited for, or what goes
-/// before it, comes or goes, however slowly, the time begins anew.
+/// Limits all the waits of one operation together. The timeout measures silence: it restarts whenever the awaited work,
+/// or work ahead of it, makes progress.
 #[derive(Default)]
 pub struct WaitLimit {
     started: Option<Instant>,
-    /// So long after that the time began anew, in milliseconds.
+    /// When the timeout last restarted, counted from `started`.
     renewed_ms: AtomicU64,
     /// `None` waits for ever.
     pub timeout: Option<Duration>,
     pub interrupted: Option<Interrupt>,
-    /// Where it is true the server does not let this client in any more, and nothing is worth waiting for.
+    /// True while the server refuses this client's login, which makes waiting pointless.
     login_refused: Option<Arc<watch::Sender<bool>>>,
 }
 
-/// How often in each timeout a wait looks whether anything has moved.
+/// How often per timeout a wait checks for progress.
 const PROGRESS_CHECKS: u32 = 8;
 
 impl Clone for WaitLimit {
@@ -52,39 +52,38 @@ impl WaitLimit {
         WaitLimit::default()
     }
 
-    /// The same, ended early when `interrupt`'s future resolves.
+    /// Also ends a wait when the future of `interrupt` resolves.
     pub fn or(self, interrupt: Interrupt) -> WaitLimit {
         WaitLimit { interrupted: Some(interrupt), ..self }
     }
 
-    /// The same, ended early while this is true: the server does not let the client in.
+    /// Also ends a wait while `login_refused` is true.
     pub fn unless(self, login_refused: Arc<watch::Sender<bool>>) -> WaitLimit {
         WaitLimit { login_refused: Some(login_refused), ..self }
     }
 
-    /// The same, but waiting until `timeout` from now.
+    /// Replaces the timeout with `timeout` from now.
     pub fn at_most(self, timeout: Duration) -> WaitLimit {
         WaitLimit { interrupted: self.interrupted, login_refused: self.login_refused, ..WaitLimit::within(timeout) }
     }
 
-    /// The same, but waiting `timeout` from now where it would wait for ever.
+    /// Sets a timeout from now, if there is none.
     pub fn bounded(self, timeout: Duration) -> WaitLimit {
         if self.timeout.is_some() { self } else { self.at_most(timeout) }
     }
 
-    /// The same, ended by an interrupt only.
+    /// Removes the timeout. An interrupt or a refused login still ends a wait.
     pub fn without_timeout(self) -> WaitLimit {
         WaitLimit { interrupted: self.interrupted, login_refused: self.login_refused, ..WaitLimit::for_ever() }
     }
 
-    /// Waits for `work`, but no longer than this caller would.
+    /// Waits for `work` within this limit.
     pub async fn wait<T>(&self, work: impl Future<Output = T>) -> Result<T, CallError> {
-        // Nothing moves.
+        // A constant counter never restarts the timeout.
         self.wait_while(work, || 0).await
     }
 
-    /// Waits for `work`, which is done by moving content: as long as `progress` rises at least once in each timeout, from now
-    /// on. When it is done the time for what else the operation waits for begins anew.
+    /// [`WaitLimit::wait_while`] for a transfer. The timeout also restarts before the wait, and after it has succeeded.
     pub async fn wait_for_content<T>(
         &self,
         work: impl Future<Output = T>,
@@ -98,13 +97,13 @@ impl WaitLimit {
         done
     }
 
-    /// Waits for `work`, and longer than this caller would as long as `progress` rises at least once in each timeout.
+    /// Waits for `work`, and restarts the timeout whenever `progress` rises.
     pub async fn wait_while<T>(
         &self,
         work: impl Future<Output = T>,
         progress: impl Fn() -> u64,
     ) -> Result<T, CallError> {
-        // One timer and one look at the interrupt for each wait, none before the work is pending.
+        // These futures are lazy, so work that is ready needs neither a timer nor an interrupt watch.
         let interrupted = async {
             match &self.interrupted {
                 Some(interrupt) => interrupt().await,
@@ -113,7 +112,7 @@ impl WaitLimit {
         };
         let login_refused = async {
             match &self.login_refused {
-                // It ends with an error only if nobody could set it any more.
+                // This cannot fail, because `self` holds the sender.
                 Some(login_refused) => drop(login_refused.subscribe().wait_for(|is_refused| *is_refused).await),
                 None => std::future::pending().await,
             }
@@ -125,7 +124,7 @@ impl WaitLimit {
             let mut before = progress();
             loop {
                 let due = started + Duration::from_millis(self.renewed_ms.load(Ordering::Relaxed)) + timeout;
-                // Looked at in between, the time begins anew from about when something moved, and not from when it was noticed.
+                // Checking early restarts the timeout near the time of the progress, instead of a whole timeout later.
                 tokio::time::sleep_until(due.min(Instant::now() + timeout / PROGRESS_CHECKS)).await;
                 let now = progress();
                 if now != before {
@@ -145,7 +144,7 @@ impl WaitLimit {
         }
     }
 
-    /// The time begins anew: what has been waited for until now took as long as it liked.
+    /// Restarts the timeout.
     pub fn renew(&self) {
         if let Some(started) = self.started {
             self.renewed_ms.store(started.elapsed().as_millis() as u64, Ordering::Relaxed);
@@ -189,19 +188,19 @@ mod tests {
         };
         let (ended, ()) = tokio::join!(wait_limit.wait(std::future::pending::<()>()), later);
         assert!(matches!(ended, Err(CallError::ShutOut)));
-        assert!(wait_limit.wait(async {}).await.is_ok(), "what is at hand needs no server");
+        assert!(wait_limit.wait(async {}).await.is_ok(), "finished work needs no server");
         assert!(matches!(wait_limit.wait(tokio::time::sleep(SECOND)).await, Err(CallError::ShutOut)));
     }
 
     #[tokio::test(start_paused = true)]
     async fn slow_progress_extends_the_timeout_and_silence_does_not() {
         let begun = Instant::now();
-        // Something each 7 s, for two minutes.
+        // Progress every 7 s, for two minutes.
         let progress = || begun.elapsed().as_secs().min(120) / 7;
         let wait_limit = WaitLimit::within(10 * SECOND);
         let (done, secs) = waited(wait_limit.wait_for_content(tokio::time::sleep(100 * SECOND), progress)).await;
         assert!(done.is_ok() && secs == 100, "{secs}");
-        // What follows has all the time.
+        // The next wait has the full timeout.
         assert!(wait_limit.wait(tokio::time::sleep(9 * SECOND)).await.is_ok());
         let (ended, secs) = waited(wait_limit.wait_for_content(std::future::pending::<()>(), progress)).await;
         assert!(matches!(ended, Err(CallError::TimedOut { .. })), "nothing moves any more");
