@@ -1,12 +1,10 @@
-//! Makes the mount: from a source, a directory and options to a `/dev/fuse` descriptor for
-//! `fuser::Session::from_fd` and the [`MountIdentity`] that everything later goes by.
+//! Creates a mount, and returns its `/dev/fuse` descriptor and its [`MountIdentity`].
 //!
-//! * Root calls mount(2) itself, with type `fuse.kfs`: fuser would say `fuse`, whose remount runs
-//!   the source as a shell command. The source reaches mountinfo byte for byte, else `mount -a`
-//!   would mount again.
-//! * Anyone else goes through `fusermount3`, which hands the descriptor over by a socket.
-//! * Each way to fail has a message of its own that says what to do.
-//! * Read-ahead is set by [`set_read_ahead`] after the session's handshake, which resets it.
+//! * Root calls mount(2) directly, with type `fuse.kfs`. fuser would use `fuse`, whose remount runs the source as a
+//!   shell command. The source reaches mountinfo byte for byte, or `mount -a` would mount it again.
+//! * Other users go through `fusermount3`, which passes the descriptor over a socket.
+//! * Each failure has its own message that says what to do.
+//! * [`set_read_ahead`] must follow the FUSE handshake, which resets the read-ahead.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::io;
@@ -34,16 +32,15 @@ pub const READ_AHEAD_KIB: u32 = 8192;
 const FUSERMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 const DEV_FUSE: &str = "/dev/fuse";
 
-/// A mount that waits for its session.
+/// A mount whose FUSE session has not started yet.
 #[derive(Debug)]
 pub struct Attached {
     /// For `fuser::Session::from_fd`. The mount is dead once all copies of it are closed.
     pub fd: OwnedFd,
-    /// Which mount it is.
     pub identity: MountIdentity,
 }
 
-/// Why there is no mount.
+/// Why mounting failed.
 #[derive(Debug, thiserror::Error)]
 pub enum AttachError {
     #[error("mountpoint {} does not exist; create it: mkdir -p {}", .0.display(), .0.display())]
@@ -80,15 +77,14 @@ pub enum AttachError {
     Other { dir: PathBuf, why: io::Error },
 }
 
-/// Whether a mount there hides what stands at `path`, or will: it need not be there yet.
+/// Whether a mount on `mountpoint` would hide `path`, which need not exist yet.
 pub fn covers(mountpoint: &Path, path: &Path) -> bool {
     path.ancestors().find_map(|dir| dir.canonicalize().ok()).is_some_and(|there| there.starts_with(mountpoint))
 }
 
-/// Everything that can be known to fail before a password is asked or a broker tried: the state of
-/// the directory, `/dev/fuse`, `fusermount3`, options for root. A dead kfs mount there stays until
-/// [`attach`]: what programs save there must not go into the directory below.
-/// Returns the path without symbolic links.
+/// Runs the checks that need no password or broker: the directory, `/dev/fuse`, `fusermount3` and root-only options. A
+/// dead kfs mount stays until [`attach`], so that programs cannot write to the directory below it. Returns the path
+/// without symbolic links.
 pub fn preflight(dir: &Path, options: &MountOptions) -> Result<PathBuf, AttachError> {
     let (dir, _) = usable_mountpoint(dir, options)?;
     if !is_root() {
@@ -103,7 +99,7 @@ pub fn check_fuse() -> Result<(), AttachError> {
     if is_root() {
         open_dev_fuse()?;
     } else {
-        // Who may open it is fusermount3's business, which need not be the same user.
+        // Only fusermount3 opens the device, and it may run as another user.
         if !Path::new(DEV_FUSE).exists() {
             return Err(AttachError::NoDevFuse);
         }
@@ -123,7 +119,7 @@ pub fn attach_with(
     options: &MountOptions,
     labels: &Labels,
 ) -> Result<Attached, AttachError> {
-    // Without a place for that it works all the same, as long as nobody else mounts there now.
+    // Without the lock, mounting still works unless another process mounts on this directory at the same time.
     let _lock = lock_mounting().inspect_err(|e| tracing::debug!("cannot lock out concurrent mounts: {e}"));
     let (dir, dead) = usable_mountpoint(dir, options)?;
     let fd = match dead {
@@ -144,8 +140,8 @@ pub fn attach_with(
     }
 }
 
-/// Lets the kernel read ahead [`READ_AHEAD_KIB`] on this mount. Call it as root, after the
-/// session's handshake; a plain user may not, and stays at what the kernel gave.
+/// Sets the mount's read-ahead to [`READ_AHEAD_KIB`]. Call it after the FUSE handshake. It needs root; an unprivileged
+/// user keeps the kernel's default.
 pub fn set_read_ahead(identity: &MountIdentity) -> io::Result<()> {
     let (major, minor) = identity.device;
     let file = format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb");
@@ -161,7 +157,7 @@ fn mount(source: &OsStr, dir: &Path, options: &MountOptions, labels: &Labels) ->
     if is_root() { mount_as_root(source, dir, options, labels) } else { mount_by_helper(source, dir, options, labels) }
 }
 
-/// Mounts where a dead mount is, with the directory below out of sight as far as that can be had.
+/// Replaces a dead mount, if possible without exposing the directory below it.
 fn mount_in_place_of(
     dead: &MountEntry,
     source: &OsStr,
@@ -190,9 +186,9 @@ fn mount_in_place_of(
     Ok(fd)
 }
 
-/// A directory to mount on, from which a dead kfs mount has been detached.
+/// Detaches the dead kfs mounts on `dir`, and returns its resolved path.
 fn bare_mountpoint(dir: &Path, options: &MountOptions) -> Result<PathBuf, AttachError> {
-    // Detaching a dead mount may uncover another dead one, so look again; a few are plenty.
+    // Detaching a dead mount may uncover another one.
     for _ in 0..8 {
         let (dir, dead) = usable_mountpoint(dir, options)?;
         let Some(dead) = dead else { return Ok(dir) };
@@ -205,7 +201,7 @@ fn bare_mountpoint(dir: &Path, options: &MountOptions) -> Result<PathBuf, Attach
     Err(AttachError::DeadKfs { dir: dir.to_owned(), why: "dead mounts are stacked there".to_owned() })
 }
 
-/// A directory to mount on, as far as can be seen, and the dead kfs mount that is there.
+/// Checks that `dir` can be mounted on. Returns its resolved path, and the dead kfs mount on it, if any.
 fn usable_mountpoint(dir: &Path, options: &MountOptions) -> Result<(PathBuf, Option<MountEntry>), AttachError> {
     let (dir, state) = examine(dir).map_err(|why| not_permitted_or_other(dir, why))?;
     match state {
@@ -239,7 +235,7 @@ fn open_dev_fuse() -> Result<OwnedFd, AttachError> {
     })
 }
 
-/// What the kernel's FUSE is told of a mount by root, each with its value if it has one.
+/// The FUSE options of a root mount, each with its value if it has one.
 fn fuse_options(fd: &OwnedFd, options: &MountOptions) -> Vec<(&'static str, Option<String>)> {
     let mut pairs = vec![
         ("fd", Some(fd.as_raw_fd().to_string())),
@@ -252,8 +248,8 @@ fn fuse_options(fd: &OwnedFd, options: &MountOptions) -> Vec<(&'static str, Opti
     pairs
 }
 
-/// Mounts beneath a dead mount and detaches that, so that in between nobody saves anything in the directory below. Needs root
-/// and Linux 6.5.
+/// Mounts beneath a dead mount and then detaches that, so that no program can write to the directory below in between.
+/// Needs root and Linux 6.5.
 fn replace(dead: &MountEntry, source: &OsStr, options: &MountOptions, labels: &Labels) -> io::Result<OwnedFd> {
     use rustix::mount::{
         FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, fsconfig_create, fsconfig_set_flag,
@@ -316,7 +312,7 @@ fn mount_as_root(source: &OsStr, dir: &Path, options: &MountOptions, labels: &La
     Ok(fd)
 }
 
-/// Mount flags for root, whose mounts get what the options say.
+/// The mount(2) flags of a root mount.
 pub(super) fn flags(options: &MountOptions) -> MountFlags {
     let mut flags = MountFlags::empty();
     flags.set(MountFlags::RDONLY, options.is_read_only());
@@ -355,7 +351,7 @@ fn mount_by_helper(
         .arg("--")
         .arg(dir)
         .env("_FUSE_COMMFD", theirs_number.to_string())
-        // Its messages are matched below.
+        // `helper_error` matches the English messages.
         .env("LC_ALL", "C")
         .stdin(Stdio::null())
         .stdout(Stdio::null())
@@ -373,7 +369,7 @@ fn mount_by_helper(
     drop(ours);
     if received.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock) {
         let mut child = child;
-        // It runs as root, so this may not reach it; then it ends by itself once its socket has gone.
+        // fusermount3 runs as root, so the kill may fail. It then exits because its socket is closed.
         let _ = child.kill();
         let said = format!("timed out after {FUSERMOUNT_TIMEOUT:?}");
         return Err(AttachError::Fusermount { dir: dir.to_owned(), said });

@@ -1,12 +1,13 @@
-//! Talking to a running mount through a unix socket: its status, a flush, and a drain before an unmount.
+//! The Unix socket through which commands get a mount's status, flush it, or drain it before an unmount.
 //!
-//! * One socket for each mount, in a directory of the user's own; only that user and root may
-//!   connect, by mode bits and by the peer's credentials.
-//! * A mount that root makes for another account (`uid=`) has a second socket for that account. It never lends the login.
-//! * The daemon speaks first, one JSON line that says who it is ([`Hello`]). Then one line asks and
-//!   one or more lines answer. Lines are bounded, and so is every wait.
-//! * A mount that was detached and still drains is found as well: its socket lives as long as it.
-//! * The daemon's side is [`server::ControlServer`]; the client's side here needs no runtime.
+//! * Each mount has a socket in a directory of its user. Only that user and root may connect, which both the mode bits
+//!   and the peer's credentials enforce.
+//! * A mount that root makes for another account (`uid=`) has a second socket for that account. It never lends the
+//!   login.
+//! * The daemon first sends a [`Hello`] as one JSON line. Then each request is one line, and its reply one or more.
+//!   Lines and waits are bounded.
+//! * The socket lasts as long as the daemon, so a detached mount that still drains can be reached.
+//! * The daemon's side is [`server::ControlServer`]. The client's side, in this file, needs no runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -31,43 +32,42 @@ pub mod waiting;
 pub const LINE_BYTES_MAX: usize = 1 << 20;
 /// How long a client waits for the daemon's first line, or for a status.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// What has been said is heard, however late that is.
+/// Lets a client read a greeting that has already arrived, even after the deadline.
 const MIN_HELLO_WAIT: Duration = Duration::from_millis(10);
-/// How long one program may mount while others wait.
+/// How long a mount waits for this user's concurrent mounts.
 const MOUNT_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often whoever waits for a lock looks.
+/// The interval between attempts to take a file lock.
 const LOCK_POLL: Duration = Duration::from_millis(10);
-/// Sockets looked at in one directory, at most.
+/// The limit on entries read from one socket directory.
 const SOCKETS_MAX: usize = 1024;
 const ACCOUNT_DIRS: [&str; 2] = ["/run/kfs-accounts", "/tmp/kfs-accounts"];
-/// Raised when a client of before could not understand the lines any more.
+/// The protocol version. Raise it only for a change that older clients cannot parse.
 const VERSION: u32 = 1;
 
 /// The daemon's first line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// Of this exchange of lines; 1.
+    /// The version of the control protocol.
     pub version: u32,
-    /// Where it is mounted, for people; `mount` has the exact bytes.
+    /// The mountpoint for display; `mount` has the exact bytes.
     pub mountpoint: String,
-    /// What is mounted, for people.
+    /// The source for display.
     pub source: String,
     /// The daemon's process id, in its own pid namespace.
     pub pid: u32,
     /// How long an unmount may wait for this daemon, in milliseconds.
     pub umount_timeout_ms: u64,
-    /// Which mount it is.
     pub mount: MountIdentity,
-    /// [`MountOptions::of_daemon`](super::options::MountOptions::of_daemon) of what it was mounted with.
+    /// The mount's options, from [`MountOptions::of_daemon`](super::options::MountOptions::of_daemon).
     #[serde(default)]
     pub options: BTreeMap<String, String>,
-    /// The kernel still has the filesystem, at `mount` or a bind mount. Afterwards it gives its device number to the next one.
+    /// Whether the kernel still has the filesystem, at `mount` or a bind mount. Afterwards it reuses the device number.
     #[serde(default)]
     pub is_served: bool,
 }
 
 impl Hello {
-    /// The line for this process, mounted without options.
+    /// The greeting of this process, with no mount options.
     pub fn new(mount: &MountIdentity, source: &OsStr, umount_timeout: Duration) -> Self {
         Self {
             version: VERSION,
@@ -94,7 +94,7 @@ pub struct MountUser {
     pub name: String,
     /// The cluster's topic prefix.
     pub prefix: String,
-    /// Of the user's key, which tells clusters apart.
+    /// The fingerprint of the user's key, which tells clusters apart.
     pub fingerprint: String,
 }
 
@@ -104,12 +104,12 @@ impl MountUser {
     }
 }
 
-/// What waits to be sent, or was left.
+/// The amount of unsent work.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pending {
     /// Changes that the server has not applied yet.
     pub changes: u64,
-    /// Bytes of content among them.
+    /// Bytes of content in those changes.
     pub bytes: u64,
 }
 
@@ -148,7 +148,7 @@ enum Reply {
     Error(String),
 }
 
-/// Why a running mount could not be asked.
+/// Why a request to a running mount failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
     #[error("no kfs mount of yours runs on {}; list your mounts with `kfs status`", .0.display())]
@@ -186,8 +186,8 @@ pub struct RunDir {
 }
 
 impl RunDir {
-    /// This user's: `/run/kfs` for root, else `$XDG_RUNTIME_DIR/kfs`, else `/tmp/kfs-UID`. Created
-    /// if missing; refused if someone else could have put a socket there.
+    /// This user's directory: `/run/kfs` for root, else `$XDG_RUNTIME_DIR/kfs`, else `/tmp/kfs-UID`. It is created if
+    /// missing, and refused if another user could have put a socket there.
     pub fn mine() -> Result<Self, ControlError> {
         let uid = rustix::process::geteuid().as_raw();
         let mut refused = None;
@@ -210,7 +210,7 @@ impl RunDir {
         }
     }
 
-    /// Another directory, held to the same rules; its parent must exist.
+    /// Uses `path`, with the checks of [`RunDir::mine`]. Its parent must exist.
     pub fn at(path: &Path) -> Result<Self, ControlError> {
         let refused = |why: String| ControlError::Dir { dir: path.to_owned(), why };
         match DirBuilder::new().mode(0o700).create(path) {
@@ -225,15 +225,15 @@ impl RunDir {
     }
 }
 
-/// Waits until no other program of this user is mounting, at most [`MOUNT_LOCK_TIMEOUT`]: what stands at a directory is known by
-/// looking, and two that look at once would take each other's mount for their own. Lasts as long as what it gives.
+/// Excludes this user's concurrent mounts until the file is dropped; waits at most [`MOUNT_LOCK_TIMEOUT`]. A process
+/// finds its new mount by path, so two concurrent ones could each take the other's mount for their own.
 pub(super) fn lock_mounting() -> io::Result<File> {
     let dir = File::open(RunDir::mine().map_err(io::Error::other)?.path)?;
     lock_within(&dir, MOUNT_LOCK_TIMEOUT)?;
     Ok(dir)
 }
 
-/// Locks a file, or a directory, that others lock for moments.
+/// Locks a file or directory that other processes lock only briefly.
 pub(super) fn lock_within(file: &File, limit: Duration) -> io::Result<()> {
     let begun = Instant::now();
     loop {
@@ -265,7 +265,7 @@ fn candidate_dirs(uid: u32) -> Vec<PathBuf> {
     candidate_dirs
 }
 
-/// Those of a user's places that are there, and that nobody else can have written to.
+/// The user's socket directories that exist and that no other user can write to.
 fn run_dirs(uid: u32) -> impl Iterator<Item = PathBuf> {
     let is_safe = move |dir: &PathBuf| std::fs::symlink_metadata(dir).is_ok_and(|meta| is_owned_by(&meta, uid));
     candidate_dirs(uid).into_iter().filter(is_safe)
@@ -279,7 +279,7 @@ fn socket_prefix(mountpoint: &Path) -> String {
     blake3::hash(mountpoint.as_os_str().as_bytes()).to_hex()[..16].to_owned()
 }
 
-/// A conversation with one daemon.
+/// A control connection to one daemon.
 #[derive(Debug)]
 pub struct Connection {
     stream: BufReader<UnixStream>,
@@ -287,8 +287,8 @@ pub struct Connection {
     process: Option<OwnedFd>,
 }
 
-/// Connects to the daemon of the mount on `dir`, which may be a bind mount; to one that still drains after a detach if
-/// nothing of ours is mounted there. Never touches the mount itself.
+/// Connects to the daemon of the mount on `dir`, which may be a bind mount. Without a kfs mount there, connects to a
+/// detached one that still drains. Never accesses the mount itself.
 pub fn connect_for(dir: &Path) -> Result<Connection, ControlError> {
     let mounts = read().map_err(ControlError::Mounts)?;
     // A directory that is gone can still have a daemon that drains.
@@ -302,14 +302,14 @@ pub fn connect_for(dir: &Path) -> Result<Connection, ControlError> {
     let is_current =
         |connection: &Connection| entry.as_ref().is_some_and(|entry| connection.hello.mount.is_entry(entry));
     let by_path = found(Some(&path)).filter(|connection| connection.hello.mount.mountpoint() == path);
-    // What is mounted there now comes first, then the youngest.
+    // Prefer the current mount, then the newest.
     let best = by_path.max_by_key(|connection| (is_current(connection), connection.hello.mount.unique));
     if entry.is_none() {
         return best.ok_or_else(|| ControlError::NoDaemon(dir.to_owned()));
     }
     match best {
         Some(connection) if is_current(&connection) => Ok(connection),
-        // It may have been mounted elsewhere, and moved or bound here.
+        // The filesystem may have been mounted elsewhere, and moved or bound here.
         other => found(None)
             .find(|connection| entry.as_ref().is_some_and(|entry| connection.hello.serves(entry)))
             .or(other)
@@ -324,7 +324,8 @@ pub fn connect_to(mount: &MountEntry) -> Result<Connection, ControlError> {
     if is_current { Ok(connection) } else { Err(ControlError::Mute(mount.mountpoint.clone())) }
 }
 
-/// Connects to all daemons of this user, those that drain after a detach among them, and to those that root runs for it.
+/// Connects to all of this user's daemons, including detached ones that still drain and those that root runs for the
+/// user.
 pub fn connect_all() -> Vec<Connection> {
     connect_own(None)
 }
@@ -339,7 +340,7 @@ fn connect_own(at: Option<&Path>) -> Vec<Connection> {
     owners.into_iter().flat_map(|uid| connect_for_uid(uid, at)).collect()
 }
 
-/// This user's mounts that none of these speaks for: their daemons have been stopped, or killed for good.
+/// This user's mounts that none of `connections` serves, because their daemons are stopped or dead.
 pub fn mute(connections: &[Connection]) -> Result<Vec<PathBuf>, ControlError> {
     let uid = rustix::process::geteuid().as_raw();
     let mounts = read().map_err(ControlError::Mounts)?;
@@ -350,7 +351,7 @@ pub fn mute(connections: &[Connection]) -> Result<Vec<PathBuf>, ControlError> {
     Ok(mounts.iter().filter(is_unresponsive).map(|entry| entry.mountpoint.clone()).collect())
 }
 
-/// Where what `connection` speaks for is mounted now, if it is: its own mount, else a bind mount.
+/// The daemon's current mountpoint: that of its own mount, or else of a bind mount.
 pub fn mounted_at(connection: &Connection) -> Result<Option<PathBuf>, ControlError> {
     let mounts = read().map_err(ControlError::Mounts)?;
     let bound = || mounts.iter().find(|entry| connection.hello.serves(entry));
@@ -372,7 +373,8 @@ fn sockets(dir: &Path, prefix: &str) -> Vec<PathBuf> {
     entries.flatten().take(SOCKETS_MAX).filter(is_ours).map(|entry| entry.path()).collect()
 }
 
-/// Those that answer. All have the same [`ANSWER_TIMEOUT`]: however many do not, root's `umount` waits no longer.
+/// Connects to the daemons that send a greeting. They share one [`ANSWER_TIMEOUT`], so that many silent sockets cannot
+/// delay root's `umount`.
 fn connect_responsive(sockets: impl Iterator<Item = PathBuf>, uid: u32) -> Vec<Connection> {
     let deadline = Instant::now() + ANSWER_TIMEOUT;
     let connecting: Vec<Connecting> = sockets.filter_map(|path| Connecting::connect(&path, uid).ok()).collect();
@@ -380,15 +382,15 @@ fn connect_responsive(sockets: impl Iterator<Item = PathBuf>, uid: u32) -> Vec<C
     connecting.into_iter().filter_map(hello).collect()
 }
 
-/// A daemon that has not said who it is.
+/// A connection whose greeting has not been read yet.
 struct Connecting {
     stream: UnixStream,
     process: Option<OwnedFd>,
 }
 
 impl Connecting {
-    /// Connects to the socket at `path`, which must belong to a process of `uid` or root. Does not wait for one that
-    /// lets nobody in.
+    /// Connects to the socket at `path`, which must belong to a process of `uid` or root. Fails at once if its backlog
+    /// is full.
     fn connect(path: &Path, uid: u32) -> io::Result<Self> {
         use rustix::net::sockopt::{Timeout, set_socket_timeout, socket_peercred};
         use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
@@ -400,7 +402,7 @@ impl Connecting {
         if peer.uid.as_raw() != uid && !peer.uid.is_root() {
             return Err(io::Error::from(io::ErrorKind::PermissionDenied));
         }
-        // Taken while it certainly lives, so that its number cannot be another's.
+        // Open the pidfd while the daemon is known to run, before its pid can be reused.
         let process = rustix::process::pidfd_open(peer.pid, rustix::process::PidfdFlags::empty()).ok();
         let stream = UnixStream::from(socket);
         stream.set_nonblocking(false)?;
@@ -418,7 +420,7 @@ impl Connecting {
 }
 
 impl Connection {
-    /// Who answers.
+    /// The daemon's greeting.
     pub fn hello(&self) -> &Hello {
         &self.hello
     }
@@ -432,8 +434,8 @@ impl Connection {
         }
     }
 
-    /// Asks the daemon to send everything it holds, and tells `progress` how much is left. Returns
-    /// what could not be sent within `timeout`.
+    /// Has the daemon send all pending changes, and reports the remainder to `progress`. Returns the amount that is
+    /// still unsent after `timeout`.
     pub fn drain(&mut self, timeout: Duration, mut progress: impl FnMut(Pending)) -> Result<Pending, ControlError> {
         let deadline = Instant::now() + timeout;
         let mut reply = self.send(&Request::Drain).and_then(|()| self.read_reply(deadline));
@@ -445,7 +447,7 @@ impl Connection {
         }
         match (reply, last) {
             (Ok(Reply::Drained(left)), _) => Ok(left),
-            // The daemon has answered; whom it sends to has not.
+            // The daemon responds, but the server does not.
             (Err(e), Some(left)) if e.kind() == io::ErrorKind::TimedOut => Ok(left),
             (other, _) => Err(self.failed(other, timeout)),
         }
@@ -481,15 +483,15 @@ impl Connection {
         }
     }
 
-    /// Waits until the daemon's process has ended, at most `timeout`; says whether it has.
+    /// Waits at most `timeout` for the daemon to exit, and returns whether it has.
     pub fn wait_for_end(&self, timeout: Duration) -> bool {
-        // Without a process to watch, it had ended or is not to be seen from here.
+        // Without a pidfd, the daemon had already exited or is in another pid namespace.
         let Some(process) = &self.process else { return true };
         let deadline = Instant::now() + timeout;
         loop {
             let left = deadline.saturating_duration_since(Instant::now()).as_millis();
             let mut poll = libc::pollfd { fd: process.as_fd().as_raw_fd(), events: libc::POLLIN, revents: 0 };
-            // SAFETY: one entry, which is ours.
+            // SAFETY: the pointer refers to one valid `pollfd`.
             match unsafe { libc::poll(&mut poll, 1, i32::try_from(left).unwrap_or(i32::MAX)) } {
                 1.. => return true,
                 0 if Instant::now() >= deadline => return false,

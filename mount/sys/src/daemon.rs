@@ -1,17 +1,14 @@
-//! Going into the background, with the caller waiting until the mount is usable.
+//! Moves a mount into the background, while the calling process waits until it is usable.
 //!
-//! * [`daemonize`] forks before any thread exists (it refuses otherwise). The parent waits for one
-//!   line through a pipe: ready, or an exit code and a message. Ready means ready: nothing else
-//!   ends the parent with success, and a daemon that dies without a word is reported as such.
-//! * The daemon stays in the caller's process group until it reports ready: automount and systemd
-//!   know by that who may touch a directory while it is being mounted; everybody else waits there,
-//!   and so would the daemon. Then it leaves the terminal's session and lets go of the caller's
-//!   output, so that `$(kfs-mount ...)` returns.
-//! * It holds nothing else of the caller's: a lock of a script would stay held as long as the mount.
-//! * If the caller goes away before that, the daemon learns it ([`Readiness::ready`] fails) and
-//!   must undo what it did. Ctrl-C on the caller reaches the daemon as SIGTERM, a second one as
-//!   SIGKILL.
-//! * There is no bound of its own on the wait: the daemon's steps are bounded by `timeout=`.
+//! * [`daemonize`] forks, and fails if a second thread exists. The parent waits for one line from a pipe: ready, or an
+//!   exit code and a message. Only "ready" makes it succeed, and it reports a daemon that dies silently.
+//! * The daemon stays in the caller's process group until it is ready. automount and systemd let only that group access
+//!   the directory during mounting, and would otherwise block the daemon. It then leaves the terminal's session and
+//!   closes the caller's output, so that `$(kfs-mount ...)` returns.
+//! * The daemon closes all other inherited descriptors, or it would hold a script's lock for the life of the mount.
+//! * If the caller exits early, [`Readiness::ready`] fails and the daemon must unmount. Ctrl-C on the caller reaches
+//!   the daemon as SIGTERM, and a second one as SIGKILL.
+//! * The caller has no timeout, because `timeout=` bounds the daemon's steps.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -34,29 +31,29 @@ pub enum Side {
     Daemon(Readiness),
 }
 
-/// What the caller is to do.
+/// How the calling process must exit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
     /// The exit code: 0 if the mount is usable.
     pub code: u8,
-    /// What to print on stderr, if anything; one line.
+    /// One line to print on stderr.
     pub message: Option<String>,
 }
 
-/// The caller's end.
+/// The caller's end of the readiness pipe.
 #[derive(Debug)]
 pub struct Waiting {
     pipe: File,
     daemon: libc::pid_t,
 }
 
-/// The daemon's end. Dropped without a report, the caller hears that the daemon failed.
+/// The daemon's end of the readiness pipe. Dropping it without a report tells the caller that the daemon failed.
 #[derive(Debug)]
 pub struct Readiness {
     pipe: Option<File>,
 }
 
-/// Why there is no second process.
+/// Why the background process could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
     #[error("cannot fork after {0} threads have started; this is a bug in kfs")]
@@ -67,21 +64,21 @@ pub enum DaemonError {
     CallerGone,
 }
 
-// Not by `#[from]`, which would make it a source, too, and have it said twice.
+// `#[from]` would also make the error a source, which would print it twice.
 impl From<io::Error> for DaemonError {
     fn from(why: io::Error) -> DaemonError {
         DaemonError::Fork(why)
     }
 }
 
-/// Splits this process in two. Call it before any thread exists, and with no file open: the daemon
-/// has only its standard descriptors.
+/// Forks the daemon. Call it before any thread exists and with no file open, because the daemon keeps only its standard
+/// descriptors.
 pub fn daemonize() -> Result<Side, DaemonError> {
     single_threaded()?;
     let (read_end, write_end) = pipe()?;
     // The caller's stdio buffers must not be written twice.
     let _ = io::stdout().flush();
-    // Until the caller knows whom to pass a signal on to, one waits.
+    // Block signals until the caller knows the pid to forward them to.
     let blocked = BlockedSignals::new();
     // SAFETY: there is one thread only, so the child may do everything that the parent could.
     match unsafe { libc::fork() } {
@@ -107,7 +104,7 @@ impl Waiting {
         self.daemon.unsigned_abs()
     }
 
-    /// Waits for the daemon's report, or its end.
+    /// Waits until the daemon reports or exits.
     pub fn wait(self) -> Outcome {
         let mut text = String::new();
         let read = self.pipe.take(MESSAGE_BYTES_MAX).read_to_string(&mut text);
@@ -127,29 +124,28 @@ impl Waiting {
 }
 
 impl Readiness {
-    /// For staying in the foreground (`-f`): nobody waits, nothing is let go.
+    /// For a mount in the foreground (`-f`), which has no waiting caller and keeps its standard descriptors.
     pub fn foreground() -> Self {
         Self { pipe: None }
     }
 
-    /// For a guardian that has become the daemon, whose descriptors are closed already: nobody waits any more, and what it says
-    /// goes to `log`.
+    /// For a supervisor that has become the daemon. Its pipe is already closed, no caller waits, and stderr goes to
+    /// `log`.
     pub fn of_successor(self, log: Option<File>) -> Self {
         std::mem::forget(self);
-        // Without a log it goes nowhere, as before.
+        // Without a log, stderr stays on /dev/null.
         let _ = replace_stdio(&[2], log.as_ref().map(AsFd::as_fd));
         Self::foreground()
     }
 
-    /// Reports that the mount is usable, after letting go of the caller's input and output; what
-    /// is written to stderr goes to `log` from then on, if given.
+    /// Closes the caller's input and output, redirects stderr to `log` if given, and reports that the mount is usable.
     ///
     /// # Errors
-    /// [`DaemonError::CallerGone`]: nobody waits any more; the mount must be undone.
+    /// After [`DaemonError::CallerGone`], the daemon must unmount.
     pub fn ready(mut self, log: Option<BorrowedFd<'_>>) -> Result<(), DaemonError> {
         let Some(mut pipe) = self.pipe.take() else { return Ok(()) };
         let _ = io::stdout().flush();
-        // Away from the terminal: its signals and its hang-up are not for the daemon.
+        // Leave the terminal's session, so that its signals and hang-up do not reach the daemon.
         rustix::process::setsid().map_err(io::Error::from)?;
         replace_stdio(&[0, 1], None)?;
         replace_stdio(&[2], log)?;
@@ -194,21 +190,20 @@ pub(super) fn replace_stdio(which: &[i32], new: Option<BorrowedFd<'_>>) -> io::R
     Ok(())
 }
 
-/// Closes everything but the standard descriptors and `kept`: what the caller had open is not ours to hold.
+/// Closes all inherited descriptors except the standard ones and `kept`.
 pub(super) fn close_all_but(kept: BorrowedFd<'_>) -> io::Result<()> {
     let open =
         std::fs::read_dir("/proc/self/fd")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     // Collected first: the directory that is being read has a descriptor, too.
     let open: Vec<i32> = open.filter(|number| *number > 2 && *number != kept.as_raw_fd()).collect();
     for number in open {
-        // SAFETY: a process that has just been forked from one that has no file open of its own: nobody
-        // here uses what it has inherited.
+        // SAFETY: this process was just forked from one that had opened no file, so nothing uses these descriptors.
         unsafe { libc::close(number) };
     }
     Ok(())
 }
 
-/// Signals that end a program wait until this is dropped.
+/// Blocks the termination signals until it is dropped.
 struct BlockedSignals {
     before: libc::sigset_t,
 }
@@ -230,7 +225,7 @@ impl BlockedSignals {
 
 impl Drop for BlockedSignals {
     fn drop(&mut self) {
-        // SAFETY: as above.
+        // SAFETY: `before` is the valid signal set that `pthread_sigmask` returned.
         unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, &self.before, std::ptr::null_mut()) };
     }
 }
@@ -242,7 +237,7 @@ static FORWARDED: AtomicU32 = AtomicU32::new(0);
 
 extern "C" fn forward(_signal: libc::c_int) {
     let again = FORWARDED.fetch_add(1, Ordering::Relaxed) > 0;
-    // SAFETY: kill is async-signal-safe; the number is our own child's, not yet waited for.
+    // SAFETY: kill is async-signal-safe, and the pid is that of a child that has not been reaped.
     unsafe { libc::kill(FORWARD_TO.load(Ordering::Relaxed), if again { libc::SIGKILL } else { libc::SIGTERM }) };
 }
 
@@ -265,8 +260,7 @@ fn forward_signals_to(daemon: libc::pid_t) {
 fn describe_exit(child: libc::pid_t) -> String {
     let mut status = 0;
     loop {
-        // SAFETY: our own child, not yet waited for. Its end of the pipe has closed, so it has
-        // ended or is about to.
+        // SAFETY: the child has not been reaped. Its end of the pipe has closed, so it has exited or is about to.
         match unsafe { libc::waitpid(child, &mut status, 0) } {
             -1 if io::Error::last_os_error().kind() == io::ErrorKind::Interrupted => {}
             -1 => return "exited without an error message".to_owned(),

@@ -1,8 +1,7 @@
-//! Unmounts: root by umount2(2), anyone else by `fusermount3 -u`, always one certain mount.
+//! Unmounts one specific mount: with umount2(2) as root, and otherwise with `fusermount3 -u`.
 //!
-//! * The mount is named by its [`MountIdentity`]; whatever else is mounted at the same place since
-//!   is left alone. Root's lazy detach goes through a descriptor of that very mount, so not even a
-//!   race can hit another one; the other ways check just before.
+//! * A [`MountIdentity`] names the mount, so a newer mount on the same directory is left alone. Root's lazy detach uses
+//!   a descriptor of the mount, which excludes races. The other methods check just before they unmount.
 //! * Nothing here waits for the filesystem's daemon.
 
 use std::ffi::OsStr;
@@ -20,28 +19,28 @@ use super::mountinfo::{MountEntry, MountIdentity, at, open_mountpoint, read};
 /// How to unmount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DetachMode {
-    /// Only if nobody uses it; else [`DetachError::Busy`].
+    /// Fails with [`DetachError::Busy`] if the mount is in use.
     Idle,
-    /// At once: out of sight now, gone when the last user has left it.
+    /// Removes the mount from the tree now. It ends when its last user has left.
     Lazy,
-    /// Like `Lazy`, and abort what waits for the daemon; others than root can do that where the machine shows FUSE's
-    /// connections. Data on the way to the daemon is lost.
+    /// Like `Lazy`, and aborts the requests that wait for the daemon, which loses their data. Without root, the abort
+    /// needs `/sys/fs/fuse/connections`.
     Force,
 }
 
 #[doc(hidden)]
 pub use DetachMode as How;
 
-/// What came of it.
+/// The result of a successful [`detach`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detached {
-    /// It is unmounted now.
+    /// This call has unmounted the filesystem.
     Done,
-    /// It was unmounted before.
+    /// The filesystem was already unmounted.
     WasGone,
 }
 
-/// Why it is still mounted.
+/// Why unmounting failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DetachError {
     #[error("{} is in use; stop the processes that `kfs status` lists, or detach it: umount -l {}", .0.display(), .0.display())]
@@ -67,7 +66,7 @@ pub fn detach(identity: &MountIdentity, mode: DetachMode) -> Result<Detached, De
     }
     let handle = match open_mountpoint(&dir) {
         Ok(handle) => handle,
-        // A plain user may be kept from a root-owned daemon's mount; the path will have to do.
+        // An unprivileged user may have no access to a mount of root's.
         Err(why) => return Err(DetachError::NotPermitted { dir, why: why.to_string() }),
     };
     if !identity.is(&handle).map_err(other)? {
@@ -97,26 +96,25 @@ pub fn detach(identity: &MountIdentity, mode: DetachMode) -> Result<Detached, De
     match result {
         Ok(()) => {
             if is_root() {
-                // Left over, it would only be passed over.
+                // A stale entry is harmless, because umount(8) ignores it.
                 let _ = super::utab::remove(&entry.source, &dir);
             }
             Ok(Detached::Done)
         }
-        // Someone else may have been quicker.
+        // Another process may have unmounted it first.
         Err(_) if read().is_ok_and(|mounts| identity.find(&mounts).is_none()) => Ok(Detached::WasGone),
         Err(e) => Err(e),
     }
 }
 
-/// Aborts what waits for the mount's daemon, which is dead; the mount stays, and gives errors. Where that cannot be done, nothing
-/// happens.
+/// Aborts the requests that wait for a dead daemon, if possible. The mount stays, and returns errors.
 pub(super) fn abort(identity: &MountIdentity) {
     let Ok(mounts) = read() else { return };
     let Some(entry) = identity.find(&mounts) else { return };
     if !is_root() {
         return abort_through_sysfs(entry);
     }
-    // A forced umount aborts first, and then finds the mount in use: by this descriptor.
+    // A forced unmount aborts the requests first, and then fails because this descriptor keeps the mount busy.
     if let Ok(handle) = open_mountpoint(&entry.mountpoint)
         && identity.is(&handle).unwrap_or(false)
     {
@@ -124,7 +122,7 @@ pub(super) fn abort(identity: &MountIdentity) {
     }
 }
 
-/// The same for who may not unmount by force: the connection is theirs who have mounted.
+/// Aborts without root. The FUSE connection's files belong to the user who mounted.
 fn abort_through_sysfs(entry: &MountEntry) {
     let _ = std::fs::write(format!("/sys/fs/fuse/connections/{}/abort", entry.device.1), "1");
 }

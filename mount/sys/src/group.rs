@@ -1,25 +1,24 @@
-//! Which groups a caller is of and what it is capable of, as far as `/proc` tells: FUSE passes on one group only, and
-//! no capability.
+//! Reads a caller's groups and capabilities from `/proc`, because FUSE passes only one group and no capabilities.
 
 /// CAP_FSETID, as a bit of the effective capabilities.
 const FSETID: u64 = 1 << 4;
 
-/// CAP_CHOWN and CAP_FOWNER: whoever has one of them may do as an owner does, or become one.
+/// CAP_CHOWN and CAP_FOWNER, which let a process become a file's owner or act as it.
 const OWNER_CAPABILITIES: u64 = 1 | 1 << 3;
 
-/// Whether the thread `tid` may do what only an inode's owner may, whoever that is. Where that cannot be seen, or the capability may
-/// be of a user namespace of its own, the kernel has judged.
+/// Whether the thread `tid` may act as the owner of any inode. If `/proc` is unreadable, or the capability may belong
+/// to another user namespace, this relies on the kernel's own check.
 pub fn acts_as_owner(tid: u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{tid}/status"));
     status.map_or(true, |status| capabilities(&status) & OWNER_CAPABILITIES != 0)
 }
 
-/// Whether the thread `tid`, which acts as `uid` and `gid`, may keep the setgid bit of what is `group`'s.
+/// Whether the thread `tid`, running as `uid` and `gid`, may keep the setgid bit of a file in `group`.
 pub fn keeps_setgid(tid: u32, uid: u32, gid: u32, group: u32) -> bool {
     gid == group || check_status(tid, uid, |status| is_member(status, group) || has_fsetid(status, uid))
 }
 
-/// Whether the thread `tid`, which acts as `uid`, may keep setuid and setgid bits of what it changes.
+/// Whether the thread `tid`, running as `uid`, may keep the setuid and setgid bits of a file that it changes.
 pub fn keeps_setid(tid: u32, uid: u32) -> bool {
     check_status(tid, uid, |status| has_fsetid(status, uid))
 }
@@ -27,7 +26,7 @@ pub fn keeps_setid(tid: u32, uid: u32) -> bool {
 fn check_status(tid: u32, uid: u32, check: impl FnOnce(&str) -> bool) -> bool {
     match std::fs::read_to_string(format!("/proc/{tid}/status")) {
         Ok(status) => check(&status),
-        // Outside our pid namespace, or hidden: root has what root usually has.
+        // The thread is hidden or in another pid namespace, so assume that only root is privileged.
         Err(_) => uid == 0,
     }
 }
@@ -46,7 +45,7 @@ fn capabilities(status: &str) -> u64 {
 }
 
 fn has_fsetid(status: &str, uid: u32) -> bool {
-    // Capabilities in a user namespace of one's own look the same, so they count for root alone.
+    // Capabilities in a private user namespace look the same, so they count only for root.
     uid == 0 && capabilities(status) & FSETID != 0
 }
 

@@ -1,9 +1,8 @@
-//! The command lines by which mount(8) and umount(8) call us, and the remount.
+//! Parses the command lines with which mount(8) and umount(8) call their helpers, and remounts.
 //!
-//! * `mount.kfs SOURCE DIR [-sfnv] [-N NS] [-o OPTS] [-t TYPE]`, where `-f` means fake: check, but
-//!   mount nothing. Exit codes are mount(8)'s: [`DONE`], [`USAGE`], [`FAILED`].
-//! * The program looks at the name it was called by, or, installed behind a wrapper script, at
-//!   `--as-helper NAME`: [`called_as`].
+//! * In `mount.kfs SOURCE DIR [-sfnv] [-N NS] [-o OPTS] [-t TYPE]`, `-f` means fake: check, but mount nothing. The exit
+//!   codes are mount(8)'s: [`DONE`], [`USAGE`], [`FAILED`].
+//! * [`called_as`] selects the helper by the program's name, or by `--as-helper NAME` from a wrapper script.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -33,7 +32,7 @@ pub enum Helper {
     Umount,
 }
 
-/// Says whether `arguments` (the program's name first) call a helper, and returns what follows.
+/// The helper that `arguments` select, and its arguments. The first element is the program's name.
 pub fn called_as(arguments: &[OsString]) -> Option<(Helper, &[OsString])> {
     let (name, rest) = arguments.split_first()?;
     if let Some(helper) = by_name(name) {
@@ -53,7 +52,7 @@ fn by_name(program: &OsStr) -> Option<Helper> {
     }
 }
 
-/// What mount(8) asks for.
+/// The parsed arguments from mount(8).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MountCall {
     /// The first field of fstab, byte for byte.
@@ -62,13 +61,13 @@ pub struct MountCall {
     pub options: MountOptions,
     /// `-f`: do everything but mount.
     pub fake: bool,
-    /// `-v`: say what is done.
+    /// `-v`: print each step.
     pub verbose: bool,
     /// `-N`: the mount namespace to mount in, see [`enter_namespace`].
     pub namespace: Option<PathBuf>,
 }
 
-/// A command line that cannot be followed; exit with [`USAGE`].
+/// An invalid command line; exit with [`USAGE`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UsageError {
     #[error("unknown flag `{0}`; usage: {1}")]
@@ -85,7 +84,7 @@ pub enum UsageError {
 
 pub const MOUNT_USAGE: &str = "mount.kfs SOURCE DIR [-sfnv] [-N NAMESPACE] [-o OPTIONS] [-t TYPE]";
 
-/// Parses what follows the name `mount.kfs`.
+/// Parses the arguments of `mount.kfs`.
 pub fn parse_mount(arguments: &[OsString]) -> Result<MountCall, UsageError> {
     parse_mount_with(arguments, None)
 }
@@ -183,8 +182,8 @@ pub enum RemountError {
     Namespace { namespace: PathBuf, why: io::Error },
 }
 
-/// Changes `ro`/`rw` (and `exec`, `suid`, `dev` where given) of the mount on `dir`; what
-/// the options do not mention stays. Options of the daemon (`timeout=` and such) do not change, see [`unchanged`].
+/// Changes those of `ro`/`rw`, `exec`, `suid` and `dev` that are given, on the mount on `dir`. The daemon's options,
+/// such as `timeout=`, do not change; see [`unchanged`].
 pub fn remount(dir: &Path, options: &MountOptions) -> Result<(), RemountError> {
     let other = |why: io::Error| RemountError::Other { dir: dir.to_owned(), why };
     let mounts = read().map_err(other)?;
@@ -202,14 +201,14 @@ pub fn remount(dir: &Path, options: &MountOptions) -> Result<(), RemountError> {
     })
 }
 
-/// Those of the options that the mount on `dir` was not made with, and that it goes on without. After an edit of fstab
-/// mount(8) passes all of them on, also to make the mount read-only, so they are no reason to refuse.
+/// The given options that differ from the running mount's and that a remount cannot change. They are no error, because
+/// mount(8) passes all options from an edited fstab, even to make the mount read-only.
 pub fn unchanged(dir: &Path, options: &MountOptions) -> Vec<String> {
     unchanged_with(dir, options, &ExtraOptions::default())
 }
 
 pub fn unchanged_with(dir: &Path, options: &MountOptions, extra: &ExtraOptions) -> Vec<String> {
-    // Where nobody can be asked there is nothing to tell.
+    // Without a daemon to compare with, there is nothing to report.
     let Ok(connection) = connect_for(dir) else { return Vec::new() };
     let mut given = extra.of_daemon(options);
     given.retain(|name, value| connection.hello().options.get(name) != Some(value));
@@ -223,7 +222,7 @@ pub(super) fn flags_after(entry: &MountEntry, options: &MountOptions) -> MountFl
     flags.set(MountFlags::NOEXEC, options.exec.map_or_else(|| has("noexec"), |on| !on));
     flags.set(MountFlags::NOSUID, options.suid.map_or_else(|| has("nosuid"), |on| !on));
     flags.set(MountFlags::NODEV, options.dev.map_or_else(|| has("nodev"), |on| !on));
-    // The daemon says whether reading moves it.
+    // The daemon decides whether reads update the access time, so a remount keeps these flags.
     flags.set(MountFlags::NOATIME, has("noatime"));
     flags.set(MountFlags::RELATIME, has("relatime"));
     flags.set(MountFlags::SYNCHRONOUS, entry.super_options.split(',').any(|option| option == "sync"));
@@ -262,7 +261,7 @@ mod tests {
 
     #[test]
     fn mount_8_s_command_lines_parse() {
-        // What util-linux passes, flags before or after the words.
+        // util-linux passes flags before or after the positional arguments.
         let call = parse_mount(&words("ann@h:1/p /mnt -sv -n -o rw,noexec,nosuid -o ro -t fuse.kfs -N /proc/7/ns/mnt"))
             .expect("parses");
         assert_eq!((call.source.as_os_str(), call.dir.as_path()), (OsStr::new("ann@h:1/p"), Path::new("/mnt")));

@@ -1,16 +1,15 @@
-//! Where a process has a file open, for people: found without asking the mount itself,
-//! which may be the one that asks.
+//! Finds the path of a process's open file, for messages. It never accesses the mount, which may be the caller.
 
 use std::fs;
 use std::path::PathBuf;
 
-/// The path by which the process has opened the inode, if that can be told.
+/// The path by which the process has opened the inode, if `/proc` shows it.
 pub fn path_of(pid: u32, ino: u64) -> Option<PathBuf> {
     let open = fs::read_dir(format!("/proc/{pid}/fdinfo")).ok()?;
     let has_inode =
         |info: &str| info.lines().any(|line| line.strip_prefix("ino:").map(str::trim) == Some(&ino.to_string()));
     open.filter_map(Result::ok).find_map(|entry| {
-        // Neither of them touches the file.
+        // Neither read accesses the file itself.
         let info = fs::read_to_string(entry.path()).ok()?;
         let path = || fs::read_link(format!("/proc/{pid}/fd/{}", entry.file_name().to_str()?)).ok();
         has_inode(&info).then(path)?

@@ -1,15 +1,14 @@
-//! Ends the wait of a program that is being interrupted.
+//! Ends the wait of a program that gets a signal.
 //!
 //! * FUSE_INTERRUPT does not name the signal, comes only for the first one, and never comes for read-ahead or for an
-//!   exiting process. So an operation that has waited [`PATIENCE`] looks at its caller's
-//!   `/proc/<tid>/status`, again and again, until it is done or its wait must end with EINTR.
-//! * Which signal ends what is in [`Kind`]. EINTR reaches the program even if it asked for
-//!   SA_RESTART, which no local filesystem does to it; so timers and the like end no operation.
-//!   Locks are the exception: there the kernel honours SA_RESTART.
-//! * One thread looks for all waiting operations. At most [`WATCHED_MAX`] are watched and
-//!   [`LOOKS_PER_ROUND`] threads looked at per round; what does not fit is only bounded by its
-//!   timeout.
-//! * A caller outside our pid namespace has tid 0: it cannot be watched, its timeout bounds it.
+//!   exiting process. So once an operation has waited for [`PATIENCE`], its caller's `/proc/<tid>/status` is polled
+//!   until the operation finishes or must end with EINTR.
+//! * [`Kind`] defines which signals end which operations. Unlike on a local filesystem, EINTR reaches a program despite
+//!   SA_RESTART, so timer signals and the like end no operation. Locks are the exception: there the kernel honours
+//!   SA_RESTART.
+//! * One thread polls for all operations: at most [`WATCHED_MAX`] of them, and [`LOOKS_PER_ROUND`] callers per round.
+//!   Only the timeout bounds further operations.
+//! * A caller in another pid namespace has tid 0 and cannot be watched, so only the timeout bounds its wait.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -19,37 +18,34 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-/// How long an operation waits before its caller is looked at.
+/// How long an operation waits before its caller is checked for signals.
 pub const PATIENCE: Duration = Duration::from_millis(50);
 /// Operations watched at once, at most.
 pub const WATCHED_MAX: usize = 65_536;
-/// Threads looked at in one round, at most: about 3 ms of work.
+/// The limit on threads checked in one round, which is about 3 ms of work.
 pub const LOOKS_PER_ROUND: usize = 128;
 
 const ROUND: Duration = Duration::from_millis(25);
 
-/// What waits; decides which signals end it.
+/// The kind of waiting operation, which decides the signals that end it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Ended by what kills the caller, and by SIGINT, SIGTERM, SIGHUP and SIGQUIT unless the caller
-    /// blocks or ignores them.
+    /// Ended by a fatal signal, and by SIGINT, SIGTERM, SIGHUP and SIGQUIT unless the caller blocks or ignores them.
     Ordinary,
-    /// A read into the page cache, or a page fault: ended only by what kills the caller, or when
-    /// the caller has gone without its answer.
+    /// A read into the page cache, or a page fault. Ended only by a fatal signal, or once the caller has exited.
     BufferedRead,
-    /// Ended by every signal that the caller catches: the kernel turns EINTR into a restart of the
-    /// call if the caller asked for SA_RESTART, just as for a local lock, and `flock -w` and alarm()
-    /// lean on being interrupted.
+    /// Also ended by every signal that the caller catches. With SA_RESTART the kernel restarts the call, as for a local
+    /// lock. `flock -w` and alarm() rely on the interruption.
     BlockingLock,
-    /// close(): ended when the caller is killed or exits, since it then waits for no answer.
+    /// close(). Ended when the caller is killed or exits, because it then needs no reply.
     Flush,
-    /// What close() waits for even then: ended when the caller is killed, also when that is why it exits.
+    /// The part of close() that an exiting process must also wait for. Ended only when the caller is killed.
     Parting,
 }
 
 impl Kind {
-    /// How long a wait of this kind lasts before its caller is looked at. Who is killed closes all that it
-    /// has open, one after the other.
+    /// How long a wait lasts before its caller is checked. It is shorter for close(), because a killed process closes
+    /// all its files one after another.
     fn grace_period(self) -> Duration {
         match self {
             Self::Ordinary | Self::BufferedRead | Self::BlockingLock => PATIENCE,
@@ -58,19 +54,19 @@ impl Kind {
     }
 }
 
-/// Why the wait must end. Every one of them is EINTR to the caller.
+/// Why a wait must end. The caller gets EINTR in each case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
     /// The caller is being killed, is exiting, or has gone.
     Ending,
-    /// This signal waits for the caller.
+    /// This signal is pending for the caller.
     Signal(u8),
 }
 
 #[doc(hidden)]
 pub use Reason as Why;
 
-/// The watcher; clones share one thread, which ends with the last of them.
+/// Polls waiting callers for signals. Clones share one thread, which ends with the last of them.
 #[derive(Clone, Debug)]
 pub struct Watcher {
     handle: Arc<Handle>,
@@ -91,7 +87,7 @@ struct Shared {
 struct State {
     stopped: bool,
     next: u64,
-    /// By thread and number, so that one look serves all operations of a thread.
+    /// Keyed by thread id and a serial number, so that one check serves all operations of a thread.
     waits: BTreeMap<(u32, u64), Wait>,
 }
 
@@ -113,9 +109,8 @@ impl Watcher {
         Ok(Self { handle: Arc::new(Handle { shared }) })
     }
 
-    /// Resolves when the operation of kind `kind` by thread `tid` must end with EINTR; never
-    /// otherwise. Made for `tokio::select!` beside the operation itself; costs nothing but a timer
-    /// during the first [`Kind::grace_period`]. Dropping it ends the watch.
+    /// Resolves only when the operation of thread `tid` must end with EINTR. Use it in `tokio::select!` beside the
+    /// operation. During [`Kind::grace_period`] it costs only a timer. Dropping it ends the watch.
     pub async fn interrupted(&self, tid: u32, kind: Kind) -> Reason {
         self.watch(tid, kind, false).await
     }
@@ -168,7 +163,7 @@ impl Drop for Remove<'_> {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Nothing panics while holding it, and the map is whole at any point.
+        // The map is consistent after every step, so a poisoned lock is safe.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -202,7 +197,7 @@ impl Shared {
             drop(state);
             after = tids.last().copied().unwrap_or(0);
             for tid in tids {
-                // Not under the lock: this is a system call or five.
+                // This makes several system calls, so it runs without the lock.
                 let caller = Caller::inspect(tid);
                 self.lock().interrupt_waits(tid, &caller);
             }
@@ -212,7 +207,7 @@ impl Shared {
 }
 
 impl State {
-    /// The next threads to look at, going round.
+    /// The next threads to check, in round-robin order.
     fn tids_after(&self, after: u32) -> Vec<u32> {
         let ahead = self.waits.range((after.saturating_add(1), 0)..).map(|(key, _)| key.0);
         let around = self.waits.range(..=(after, u64::MAX)).map(|(key, _)| key.0);
@@ -238,8 +233,8 @@ impl State {
                     wait.get_mut().seen = None;
                     continue;
                 }
-                // A signal for the process is taken within microseconds if a thread is free for
-                // it; if it is still there in the next round, it waits for this one.
+                // Any free thread takes a signal for the process within microseconds. If the signal is still pending in
+                // the next round, only this thread can take it.
                 Verdict::EndIfStillPending(signal) if wait.get().seen != Some(signal) => {
                     wait.get_mut().seen = Some(signal);
                     continue;
@@ -253,12 +248,12 @@ impl State {
     }
 }
 
-/// What `/proc/<tid>` says of a caller.
+/// A caller's state according to `/proc/<tid>`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Caller {
     /// No such thread (any more).
     Gone,
-    /// Not to be read; only the timeout helps.
+    /// The state is unreadable, so only the timeout can end the wait.
     Unknown,
     Alive(Signals),
 }
@@ -272,7 +267,7 @@ struct Signals {
     ignored: u64,
     caught: u64,
     exiting: bool,
-    /// It exits because of a signal.
+    /// The thread is exiting because of a signal.
     killed: bool,
 }
 
@@ -349,8 +344,8 @@ impl Caller {
 
     fn verdict(&self, kind: Kind) -> Verdict {
         let signals = match self {
-            // A buffered read too: its page stays locked until it is answered, and the next open of
-            // the file waits for that, unkillably. Others who want the page ask again.
+            // This includes a buffered read. Its page stays locked until the reply, and the file's next open would wait
+            // for that unkillably. Other readers request the page again.
             Self::Gone => return Verdict::End(Reason::Ending),
             Self::Unknown => return Verdict::Wait,
             Self::Alive(signals) => signals,
@@ -384,19 +379,19 @@ impl Caller {
     }
 }
 
-/// Whether a process has been killed or has ended, but for threads that cannot go yet. Its number is its own until they have.
+/// Whether a process was killed or has exited, but still has blocked threads. Its pid is not reused until they exit.
 pub(super) fn is_ending(pid: u32) -> bool {
     matches!(Caller::inspect(pid), Caller::Alive(signals) if signals.exiting || signals.is_killed_now())
 }
 
 impl Signals {
-    /// SIGKILL has come, and it has not gone yet.
+    /// Whether SIGKILL is pending.
     fn is_killed_now(&self) -> bool {
         (self.pending_thread | self.pending_process) & KILL != 0
     }
 }
 
-/// Whether there is such a thread, whoever may look at it.
+/// Whether the thread exists, even if `/proc` hides it.
 fn thread_exists(tid: u32) -> bool {
     let tid = i32::try_from(tid).ok().and_then(rustix::process::Pid::from_raw);
     tid.is_some_and(|tid| rustix::process::test_kill_process(tid) != Err(rustix::io::Errno::SRCH))
@@ -412,13 +407,13 @@ fn is_exiting(stat: &[u8]) -> bool {
     stat_field(stat, 6).is_some_and(|flags| flags & PF_EXITING != 0)
 }
 
-/// Whether the exit code, the fiftieth field after the name, names a signal. It is 0 for whoever may not see it.
+/// Whether the exit code, the fiftieth field after the name, names a signal. It reads as 0 without permission.
 fn is_killed(stat: &[u8]) -> bool {
     const SIGNAL: u64 = 0x7f;
     stat_field(stat, 49).is_some_and(|code| code & SIGNAL != 0)
 }
 
-/// A number of `/proc/<tid>/stat`, counted from 0 behind the name, which may have anything in it.
+/// A numeric field of `/proc/<tid>/stat`, counted from 0 after the name, which may contain any character.
 fn stat_field(stat: &[u8], index: usize) -> Option<u64> {
     let name_end = stat.iter().rposition(|b| *b == b')')?;
     String::from_utf8_lossy(&stat[name_end + 1..]).split_ascii_whitespace().nth(index)?.parse().ok()
@@ -495,7 +490,7 @@ mod tests {
         assert_eq!(ALL.map(|kind| pending.verdict(kind) != Verdict::Wait), [true, true, true, true, false]);
     }
 
-    /// The kernel turns these into no SIGKILL, since a core is to be written first.
+    /// The kernel does not turn SIGQUIT into SIGKILL, because it must dump core first.
     #[test]
     fn an_uncaught_sigquit_ends_all_but_buffered_reads() {
         let quit = set(&[libc::SIGQUIT]);

@@ -1,19 +1,31 @@
-//! The operating-system side of a mount: the command line's options, the mount itself, the
-//! processes around it, and how it ends. No filesystem logic, no protocol, no `fuser` session.
+//! The operating-system side of a mount: options, mounting and unmounting, processes and signals. It has no filesystem
+//! logic, no protocol and no `fuser` session.
 //!
-//! | module | job |
+//! | Module | Job |
 //! |---|---|
-//! | [`options`] | `-o` and the source, as types |
-//! | [`helper`], [`umount`] | what mount(8) and umount(8) call |
-//! | [`mountinfo`] | what is mounted, and whether a directory can be mounted on |
-//! | [`attach`], [`detach`] | the mount made and undone |
-//! | [`daemon`], [`supervisor`] | the processes: caller, daemon, and who mounts again after a kill -9 |
-//! | [`control`] | the socket for `kfs status` and the drain |
-//! | [`signals`], [`interrupt`], [`users_of`] | Ctrl-C on the daemon, Ctrl-C on its callers, who keeps it busy |
+//! | [`options`] | Parses `-o` and the source |
+//! | [`helper`], [`umount`] | The helpers that mount(8) and umount(8) call |
+//! | [`mountinfo`] | Reads the mount table, and checks mountpoints |
+//! | [`attach`], [`detach`] | Mounts and unmounts |
+//! | [`daemon`], [`supervisor`] | Starts the background process, and restarts it after a crash |
+//! | [`control`] | The socket for `kfs status`, flushes and the drain before an unmount |
+//! | [`signals`], [`interrupt`] | Signals to the daemon, and to programs that wait for it |
+//! | [`users_of`] | Finds the processes that keep a mount busy |
 //!
-//! The order matters: forks come before threads (`daemonize` and `Supervisor::fork` refuse otherwise),
-//! so a tokio runtime, a Kafka client or a log writer's thread is started after them, and a password
-//! is asked for before them, while there is a terminal. Put together:
+//! # Invariants
+//!
+//! * Forks come before threads; `daemonize` and `Supervisor::fork` fail otherwise. So the tokio runtime, Kafka clients
+//!   and log threads start after them. The password prompt comes before them, while there is a terminal.
+//! * The calling process exits with success only after the daemon has reported that it is ready.
+//! * Unmounting goes by a [`mountinfo::MountIdentity`], so it leaves a newer mount on the same directory alone.
+//!
+//! # Read first
+//!
+//! 1. `src/attach.rs`: creates the mount.
+//! 2. `src/supervisor.rs`: handles the death of the daemon.
+//! 3. `src/umount.rs`: sends pending changes, then unmounts.
+//!
+//! # Example
 //!
 //! ```no_run
 //! # fn fuse_session(fd: std::os::fd::OwnedFd) -> std::io::Result<()> { Ok(()) }
@@ -49,15 +61,14 @@
 //!     }
 //! };
 //! let mut supervisor = Supervisor::fork()?;
-//! // From here on threads are welcome: runtime, Kafka, login. Whatever fails until `ready` is told
-//! // to the caller by `readiness.failed(code, message)`.
+//! // Threads may start now. Until `ready`, report any failure with `readiness.failed(code, message)`.
 //! let runtime = tokio::runtime::Runtime::new()?;
 //! let attached = attach::attach(&source.text, &dir, &options)?;
 //! supervisor.watch(&attached.identity)?;
 //! // `Session::from_fd(filesystem, attached.fd, SessionACL::All, config)`: the kernel already checks
-//! // who may enter, and read-ahead can be set once the handshake is done.
+//! // permissions, and read-ahead can be set once the handshake is done.
 //! fuse_session(attached.fd)?;
-//! if attach::set_read_ahead(&attached.identity).is_err() { /* plain users stay at 128 KiB */ }
+//! if attach::set_read_ahead(&attached.identity).is_err() { /* unprivileged users stay at 128 KiB */ }
 //! let hello = Hello::new(&attached.identity, &source.text, UMOUNT_TIMEOUT_DEFAULT);
 //! let control = ControlServer::bind(&RunDir::mine()?, hello)?;
 //! runtime.block_on(async {

@@ -1,12 +1,14 @@
-//! By which system call a thread asks for a lock. FUSE does not mark open file description locks, but while the caller
-//! waits, `/proc/<tid>/syscall` has the call and its arguments. Only root and those whom ptrace allows may read it.
+//! Finds the system call with which a thread requests a lock.
+//!
+//! FUSE does not mark open file description locks, but `/proc/<tid>/syscall` shows the waiting caller's call and
+//! arguments. Reading it needs root or ptrace permission.
 
 use proto::message::LockKind;
 
 const F_OFD_GETLK: u64 = 36;
 const F_OFD_SETLKW: u64 = 38;
 
-/// Which kind of lock the thread asks for, as far as that can be told.
+/// The kind of lock that the thread requests, if `/proc` shows it.
 pub async fn kind(tid: u32) -> Option<LockKind> {
     parse(&super::syscall::current(tid).await?)
 }

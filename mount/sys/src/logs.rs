@@ -11,15 +11,15 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
-/// Starts logging; a second call changes nothing. Each line names the directory that is mounted: others write to the same file.
+/// Starts logging; a second call changes nothing. Each line names the mountpoint, because mounts share a log file.
 pub fn start(mounted: Option<PathBuf>) {
     let filter = EnvFilter::try_from_env("KFS_LOG").unwrap_or_else(|_| EnvFilter::new("warn"));
     let format = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| Tee).with_ansi(false);
-    // Where stderr is a file on a full disk, a mount loses a line and not its life.
+    // If stderr is a file on a full disk, the line is dropped instead of crashing the mount.
     let _ = format.with_timer(LinePrefix { mounted }).log_internal_errors(false).try_init();
 }
 
-/// What a line begins with.
+/// The time and the mountpoint, which start each line.
 struct LinePrefix {
     mounted: Option<PathBuf>,
 }
@@ -31,7 +31,7 @@ impl FormatTime for LinePrefix {
     }
 }
 
-/// Says something on stderr while a mount is being served, if that can be written at all.
+/// Prints a line on stderr. Ignores write errors, which must not crash a running mount.
 pub fn say(line: std::fmt::Arguments) {
     let _ = Tee.write_all(format!("{line}\n").as_bytes());
 }

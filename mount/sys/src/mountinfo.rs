@@ -1,9 +1,8 @@
-//! What the kernel says is mounted, and in which state a directory is that shall become a mount.
+//! Reads the mount table, and checks the state of a mountpoint.
 //!
-//! * Nothing here touches a mounted filesystem in a way that could wait for its daemon, except
-//!   [`probe`], which does it in a process of its own and gives up in time.
-//! * Mount ids and device numbers are reused by the kernel. A [`MountIdentity`] therefore also
-//!   holds the unique mount id (Linux 6.8 and later), so that a newer mount is never taken for ours.
+//! * Only [`probe`] can wait for a filesystem's daemon. It runs in a child process, with a timeout.
+//! * The kernel reuses mount ids and device numbers. So a [`MountIdentity`] also holds the unique mount id (Linux 6.8
+//!   and later), which tells it from a newer mount.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::io;
@@ -18,7 +17,7 @@ use serde::{Deserialize, Serialize};
 /// The filesystem type of our mounts.
 pub const FSTYPE: &str = "fuse.kfs";
 
-/// How long [`examine`] waits for a mounted filesystem to answer.
+/// How long [`examine`] waits for a mounted filesystem to respond.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Symbolic links followed at the end of a mountpoint's path, as many as the kernel follows.
 const SYMLINKS_MAX: usize = 40;
@@ -26,7 +25,7 @@ const SYMLINKS_MAX: usize = 40;
 /// One line of `/proc/<pid>/mountinfo`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MountEntry {
-    /// Unique among what is mounted now; reused later.
+    /// Unique among the current mounts, but reused later.
     pub id: u64,
     /// The mount that this one is attached to.
     pub parent: u64,
@@ -34,7 +33,6 @@ pub struct MountEntry {
     pub device: (u32, u32),
     /// Which directory of the filesystem is the mount's root.
     pub root: PathBuf,
-    /// Where it is mounted.
     pub mountpoint: PathBuf,
     /// Options of the mount, like `rw,nosuid`.
     pub options: String,
@@ -47,12 +45,11 @@ pub struct MountEntry {
 }
 
 impl MountEntry {
-    /// Who mounted it, if it is a FUSE mount.
+    /// The uid that mounted the filesystem, for a FUSE mount.
     pub fn user_id(&self) -> Option<u32> {
         self.super_options.split(',').find_map(|option| option.strip_prefix("user_id=")?.parse().ok())
     }
 
-    /// Whether it is one of ours.
     pub fn is_kfs(&self) -> bool {
         self.fstype == FSTYPE
     }
@@ -63,20 +60,19 @@ pub fn read() -> io::Result<Vec<MountEntry>> {
     read_from(Path::new("/proc/self/mountinfo"))
 }
 
-/// The same for another file of that form, such as `/proc/<pid>/mountinfo`.
+/// Reads a mount table from a file such as `/proc/<pid>/mountinfo`.
 pub fn read_from(file: &Path) -> io::Result<Vec<MountEntry>> {
     let text = std::fs::read(file)
         .map_err(|e| io::Error::new(e.kind(), format!("cannot read {}: {e}; is /proc mounted?", file.display())))?;
     Ok(parse(&text))
 }
 
-/// Parses the text of a mountinfo file. Lines that are not of that form are passed over.
+/// Parses the text of a mountinfo file, and skips malformed lines.
 pub fn parse(text: &[u8]) -> Vec<MountEntry> {
     text.split(|b| *b == b'\n').filter_map(parse_line).collect()
 }
 
-/// The mount that is seen at `mountpoint` (an absolute path without symbolic links): of those stacked
-/// there the one that none is on, which need not be the last.
+/// The topmost mount on `mountpoint`, an absolute path without symbolic links. It need not be the last in the table.
 pub fn at<'a>(mounts: &'a [MountEntry], mountpoint: &Path) -> Option<&'a MountEntry> {
     let here = || mounts.iter().filter(|mount| mount.mountpoint == mountpoint);
     here().find(|mount| !here().any(|other| other.parent == mount.id && other.id != mount.id))
@@ -128,16 +124,16 @@ fn unescape(field: &[u8]) -> OsString {
     OsString::from_vec(out)
 }
 
-/// Which mount it is, precisely enough never to take another one for it. Travels as one JSON line.
+/// Identifies one mount, even after its ids are reused. Processes exchange it as one JSON line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountIdentity {
     /// The id in mountinfo.
     pub id: u64,
-    /// The id that is never reused, where the kernel tells it (Linux 6.8 and later).
+    /// The mount id that is never reused, on Linux 6.8 and later.
     pub unique: Option<u64>,
     /// Major and minor device number.
     pub device: (u32, u32),
-    /// Where it was mounted, as raw bytes: a path need not be text.
+    /// The original mountpoint as raw bytes, because a path need not be UTF-8.
     mountpoint: Vec<u8>,
 }
 
@@ -160,18 +156,17 @@ impl MountIdentity {
 
     /// Whether both are one mount, which may have been moved in between.
     pub fn is_same(&self, other: &Self) -> bool {
-        // Of a plain user's mount not even root is told the unique number.
+        // Not even root can read the unique id of an unprivileged user's mount.
         let is_newer = self.unique.zip(other.unique).is_some_and(|(one, other)| one != other);
         (self.id, self.device) == (other.id, other.device) && !is_newer
     }
 
-    /// Where it was mounted.
+    /// The mountpoint at the time when the identity was taken.
     pub fn mountpoint(&self) -> &Path {
         Path::new(OsStr::from_bytes(&self.mountpoint))
     }
 
-    /// Finds it among what is mounted now, wherever it has been moved to. Does not say whether it
-    /// is covered by another mount.
+    /// Finds this mount in the table, even if it was moved or another mount covers it.
     pub fn find<'a>(&self, mounts: &'a [MountEntry]) -> Option<&'a MountEntry> {
         mounts.iter().find(|mount| self.is_entry(mount))
     }
@@ -181,11 +176,11 @@ impl MountIdentity {
         mount.id == self.id && mount.device == self.device && mount.is_kfs()
     }
 
-    /// The same mount where it is now: it may have been moved, or a directory above it renamed. `None` if it has gone, or is
-    /// covered by another one.
+    /// This identity with the current mountpoint, which a move or the rename of a parent changes. `None` if the mount
+    /// is gone or covered.
     pub fn now(&self) -> Option<Self> {
         let found = Self::of(self.find(&read().ok()?)?).ok()?;
-        // Its other numbers may be a newer mount's.
+        // A newer mount may have reused the id and the device number.
         (self.unique.is_none() || found.unique == self.unique).then_some(found)
     }
 
@@ -196,8 +191,8 @@ impl MountIdentity {
     }
 }
 
-/// Opens the root of what is mounted at `mountpoint` as a mere place: no message goes to the
-/// filesystem, so this returns at once even if its daemon hangs or is dead.
+/// Opens a mount's root with `O_PATH`. That sends the filesystem no request, so it returns even if the daemon hangs or
+/// is dead.
 pub fn open_mountpoint(mountpoint: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     Ok(rustix::fs::open(mountpoint, flags, Mode::empty())?)
@@ -210,9 +205,9 @@ fn ids_of(handle: &OwnedFd) -> io::Result<(u64, Option<u64>)> {
         .lines()
         .find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok())
         .ok_or_else(|| io::Error::other("/proc/self/fdinfo has no mnt_id"))?;
-    // Not in every version of rustix; older kernels leave the bit out of the answer.
+    // STATX_MNT_ID_UNIQUE, which some versions of rustix lack. Older kernels clear the bit in the result.
     let unique_flag = StatxFlags::from_bits_retain(0x4000);
-    // With DONT_SYNC the answer comes from the kernel alone.
+    // With DONT_SYNC, the kernel sends the filesystem no request.
     let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
     let unique = match rustix::fs::statx(handle.as_fd(), c"", flags, unique_flag) {
         Ok(stat) if stat.stx_mask & 0x4000 != 0 => Some(stat.stx_mnt_id),
@@ -221,22 +216,22 @@ fn ids_of(handle: &OwnedFd) -> io::Result<(u64, Option<u64>)> {
     Ok((id, unique))
 }
 
-/// Whether a mounted filesystem answers.
+/// Whether a mounted filesystem responds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProbeResult {
-    /// It does.
+    /// The filesystem responded.
     Yes,
-    /// Its daemon is gone: ENOTCONN.
+    /// The daemon is gone: ENOTCONN.
     Dead,
-    /// It did not answer in time.
+    /// The filesystem did not respond in time.
     Hangs,
 }
 
 #[doc(hidden)]
 pub use ProbeResult as Answers;
 
-/// Asks the filesystem at `mountpoint` for its root's attributes, in a process of its own that may
-/// hang in the caller's place, and waits for it at most `timeout`. Has nothing mounted by an automount there.
+/// Reads the attributes of `mountpoint` in a child process, which may hang, and waits at most `timeout` for it.
+/// Triggers no automount.
 pub fn probe(mountpoint: &Path, timeout: Duration) -> io::Result<ProbeResult> {
     let path = CString::new(mountpoint.as_os_str().as_bytes())?;
     // SAFETY: the child calls only async-signal-safe functions (close_range, statx, _exit) and
@@ -265,7 +260,7 @@ pub fn probe(mountpoint: &Path, timeout: Duration) -> io::Result<ProbeResult> {
         match unsafe { libc::waitpid(child, &mut status, libc::WNOHANG) } {
             0 if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(1)),
             0 => {
-                // SAFETY: still our own child. It ends when the filesystem lets it go.
+                // SAFETY: the child has not been reaped. It exits once the filesystem unblocks it.
                 unsafe { libc::kill(child, libc::SIGKILL) };
                 return Ok(ProbeResult::Hangs);
             }
@@ -279,34 +274,33 @@ pub fn probe(mountpoint: &Path, timeout: Duration) -> io::Result<ProbeResult> {
     }
 }
 
-/// The state of a directory that shall become a mountpoint.
+/// The state of a path that is to be mounted on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MountpointState {
     /// A directory without entries.
     Empty,
     /// A directory with entries.
     NotEmpty,
-    /// Nothing there.
+    /// The path does not exist.
     Missing,
-    /// Something, but no directory.
+    /// The path exists, but is not a directory.
     NotADirectory,
-    /// A kfs mount whose daemon lives (or only hangs).
+    /// A kfs mount whose daemon runs or hangs.
     Mounted(MountEntry),
     /// A kfs mount whose daemon is gone; to be detached before mounting again.
     DeadKfs(MountEntry),
-    /// Another filesystem that is dead or does not answer; not ours to touch.
+    /// Another filesystem that is dead or hangs. kfs leaves it alone.
     DeadForeign(MountEntry),
 }
 
 #[doc(hidden)]
 pub use MountpointState as Place;
 
-/// Says in which state `dir` is. Returns the path that the kernel knows it by beside the state.
-/// Waits at most two seconds for a filesystem that is mounted there, and for what an automount there mounts as long as that
-/// takes.
+/// Returns the resolved path and the state of `dir`. Waits at most two seconds for a filesystem that is mounted there,
+/// but has no limit for an automount that it triggers.
 ///
 /// # Errors
-/// A directory above that cannot be searched, or an unreadable `dir`.
+/// `dir` is unreadable, or a parent cannot be searched.
 pub fn examine(dir: &Path) -> io::Result<(PathBuf, MountpointState)> {
     let mounts = read()?;
     let (path, mounted) = match resolve(dir, &mounts) {
@@ -335,7 +329,7 @@ pub fn examine(dir: &Path) -> io::Result<(PathBuf, MountpointState)> {
             Some(_) => MountpointState::NotEmpty,
         },
     };
-    // Unless this was started by the automounter, which sees its own bare directory, looking there has had it mounted.
+    // Reading the directory has triggered the automount, unless the automounter started this process.
     let mounts = if is_automount { read()? } else { Vec::new() };
     match at(&mounts, &path).filter(|entry| entry.is_kfs()) {
         Some(entry) => Ok((path, MountpointState::Mounted(entry.clone()))),
@@ -343,8 +337,7 @@ pub fn examine(dir: &Path) -> io::Result<(PathBuf, MountpointState)> {
     }
 }
 
-/// The absolute path without symbolic links by which mountinfo would know `dir`, and what is
-/// mounted there. Looks at the directories above it, never into what is mounted at it.
+/// The path of `dir` as mountinfo lists it, and the mount on it. Accesses the parent directories, but never that mount.
 pub fn resolve(dir: &Path, mounts: &[MountEntry]) -> io::Result<(PathBuf, Option<MountEntry>)> {
     let mut path = std::path::absolute(dir)?;
     for _ in 0..SYMLINKS_MAX {
@@ -360,7 +353,7 @@ pub fn resolve(dir: &Path, mounts: &[MountEntry]) -> io::Result<(PathBuf, Option
         }
         match std::fs::read_link(&path) {
             Ok(target) => path = parent.join(target),
-            // EINVAL: there, and no symbolic link.
+            // The path exists and is not a symbolic link.
             Err(e) if e.raw_os_error() == Some(libc::EINVAL) => return Ok((path, None)),
             Err(e) => return Err(e),
         }

@@ -1,12 +1,11 @@
-//! What `-o` and the source say: text in, a typed [`MountOptions`] or [`Source`] out.
+//! Parses `-o` into [`MountOptions`], and the source into a [`Source`].
 //!
-//! * Options follow mount(8): a later one overrides an earlier one, and what mount(8), systemd and
-//!   fstab add for themselves (`_netdev`, `x-*`, ...) is accepted and ignored.
-//! * What was not given stays `None`, so that the configuration file and the environment can fill
-//!   it in; the defaults are the constants here.
-//! * A bad or unknown option is an error that names it and says what is allowed. Only options that
-//!   do something are known.
-//! * Paths are made absolute while parsing, since a daemon leaves the caller's directory.
+//! * As in mount(8), a later option overrides an earlier one. Options for mount(8), systemd and fstab (`_netdev`,
+//!   `x-*`, ...) are accepted and ignored.
+//! * An option that was not given stays `None`, so that the configuration file and the environment can set it. The
+//!   constants here are the defaults.
+//! * The error for a bad or unknown option names it and says what is allowed. Only options with an effect are listed.
+//! * Paths are made absolute while parsing, because the daemon leaves the caller's directory.
 
 pub mod advice;
 mod extra;
@@ -47,7 +46,7 @@ pub const KNOWN: &str = "ro, rw, uid=, gid=, umask=, allow_other, default_permis
                          rootcontext=, idmap=, compat32, hide_shares, share_dirs, notify, \
                          offline_reads, metrics=, remount";
 
-/// The mount options of one call, each as given; `None` or `false` where nothing was said.
+/// The mount options as given. An absent option is `None` or `false`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MountOptions {
     /// `ro` (true) or `rw`.
@@ -64,31 +63,31 @@ pub struct MountOptions {
     pub nonempty: bool,
     /// `exec` (true) or `noexec`.
     pub exec: Option<bool>,
-    /// `suid` (true) or `nosuid`; unset means off for a plain user, on for root: but see [`MountOptions::by_hand`].
+    /// `suid` (true) or `nosuid`. The default is on only for root; but see [`MountOptions::by_hand`].
     pub suid: Option<bool>,
-    /// `dev` (true) or `nodev`; unset means the same.
+    /// `dev` (true) or `nodev`, with the same default as `suid`.
     pub dev: Option<bool>,
     /// `noatime`.
     pub noatime: bool,
-    /// `sync`: a write returns when it is safe, and so does all that `dirsync` is about.
+    /// `sync`: a write returns once it is durable. Implies `dirsync`.
     pub sync: bool,
-    /// `dirsync`: what makes, moves or removes names returns when the server has done it.
+    /// `dirsync`: a create, rename or removal returns once the server has applied it.
     pub dirsync: bool,
     /// `timeout=`: 1 ms to 24 h.
     pub timeout: Option<Duration>,
     /// `hard`: operations wait for ever.
     pub hard: bool,
-    /// `bg`: whoever mounts does not wait for a broker or server that is away.
+    /// `bg`: the mount command does not wait for an unreachable broker or server.
     pub background: bool,
     /// `umount_timeout=`: 1 ms to 24 h.
     pub umount_timeout: Option<Duration>,
     /// `cache=`: bytes of file content kept in memory, 1 MiB to 16 TiB.
     pub cache_bytes: Option<u64>,
-    /// `cache_dir=`, absolute: where file content is kept on disk, too.
+    /// `cache_dir=`, absolute: the directory of the disk cache.
     pub cache_dir: Option<PathBuf>,
-    /// `cache_dir_size=`: bytes of that, 16 MiB to 16 TiB.
+    /// `cache_dir_size=`: the size of the disk cache, 16 MiB to 16 TiB.
     pub cache_dir_bytes: Option<u64>,
-    /// `journal=`: bytes, at most 16 TiB; 0 means that close() waits for the answer instead.
+    /// `journal=`: bytes, at most 16 TiB. With 0, close() waits for the server's reply instead.
     pub journal_bytes: Option<u64>,
     /// `password_file=`, absolute.
     pub password_file: Option<PathBuf>,
@@ -96,28 +95,28 @@ pub struct MountOptions {
     pub credential: Option<PathBuf>,
     /// `config=`, absolute.
     pub config: Option<PathBuf>,
-    /// `remount`: change `ro`/`rw` of what is mounted already.
+    /// `remount`: change `ro`/`rw` of an existing mount.
     pub remount: bool,
-    /// Unknown options that were passed over because the caller asked to be sloppy (mount -s).
+    /// Unknown options that were skipped because of `mount -s`.
     pub skipped: Vec<String>,
 }
 
-/// What is wrong with an option.
+/// Why an option is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OptionError {
-    /// Not one of ours.
+    /// kfs has no such option.
     #[error("unknown mount option `{}`; {}", escape_controls(.0), advice::for_option(.0))]
     Unknown(String),
-    /// `timeout` without `=VALUE`.
+    /// For example `timeout` without `=VALUE`.
     #[error("mount option `{name}` needs a value: {name}={allowed}")]
     NeedsValue { name: &'static str, allowed: &'static str },
-    /// `ro=1`.
+    /// For example `ro=1`.
     #[error("mount option `{name}` takes no value, but got `{}`; write just `{name}`", escape_controls(.value))]
     TakesNoValue { name: &'static str, value: String },
-    /// A value that is no such thing, or outside the bounds.
+    /// The value is malformed or out of range.
     #[error("mount option `{name}={}` is invalid; expected {allowed}", escape_controls(.value))]
     BadValue { name: &'static str, value: String, allowed: &'static str },
-    /// `"` without its partner.
+    /// An unmatched `"`.
     #[error("mount options `{}` have an unmatched double quote", escape_controls(.0))]
     Quote(String),
 }
@@ -130,8 +129,8 @@ impl MountOptions {
         Ok(options)
     }
 
-    /// Parses a further `-o` text into these options; what it says wins. With `sloppy`, unknown
-    /// options are noted in `skipped` instead of refused.
+    /// Parses a further `-o` text, which overrides these options. With `sloppy`, unknown options go to `skipped`
+    /// instead of failing.
     pub fn add(&mut self, text: &OsStr, sloppy: bool) -> Result<(), OptionError> {
         split_unquoted(text)?.iter().try_for_each(|option| self.add_one(option, sloppy))
     }
@@ -144,18 +143,18 @@ impl MountOptions {
         Ok(())
     }
 
-    /// Takes over how a mount is mounted now: a remount may have changed that.
+    /// Copies a mount's current flags, which a remount may have changed.
     pub fn take_flags(&mut self, entry: &MountEntry) {
         (self.read_only, self.exec, self.suid, self.dev, self.noatime) = (None, None, None, None, false);
         // The filesystem itself may be read-only as well.
         let read_only = entry.super_options.split(',').filter(|option| *option == "ro");
         for option in entry.options.split(',').chain(read_only) {
-            // Other words of the kernel say nothing to us.
+            // The kernel's other options are irrelevant here.
             let _ = self.set(option.as_bytes());
         }
     }
 
-    /// What the daemon goes by for as long as it runs, by name: a remount does not change it.
+    /// The options that are fixed for the life of the daemon, by name. A remount does not change them.
     pub fn of_daemon(&self) -> BTreeMap<String, String> {
         fn value<T: std::fmt::Debug>(given: &Option<T>) -> Option<String> {
             given.as_ref().map(|given| format!("{given:?}"))
@@ -183,7 +182,7 @@ impl MountOptions {
         all.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
     }
 
-    /// `journal=`, but with `sync` and `dirsync` there is none: nothing is answered before the server has done it.
+    /// `journal=`, or 0 with `sync` or `dirsync`, under which no change completes before the server has applied it.
     pub fn journal_bytes(&self) -> Option<u64> {
         if self.sync || self.dirsync { Some(0) } else { self.journal_bytes }
     }
@@ -193,16 +192,17 @@ impl MountOptions {
         self.read_only.unwrap_or(false)
     }
 
-    /// These options as `kfs-mount` takes them from a person: programs that run as root and device nodes count only if
-    /// asked for, since whoever is root elsewhere may have put them there. mount(8) passes on neither `suid` nor `dev`,
-    /// which it takes for granted, so its helper has to do likewise.
+    /// Applies the defaults for a direct call of `kfs-mount`: `nosuid` and `nodev`, because root on another machine may
+    /// have created setuid programs or device nodes. The mount(8) helper cannot do this, because mount(8) assumes
+    /// `suid` and `dev` and does not pass them.
     pub fn by_hand(mut self) -> Self {
         self.suid.get_or_insert(false);
         self.dev.get_or_insert(false);
         self
     }
 
-    /// These options as mount(8) passes them on for a remount: all that are to hold, without those that it takes for granted.
+    /// Applies the defaults for a remount by mount(8), which passes every wanted option except `exec`, `suid` and
+    /// `dev`.
     pub fn by_mount8(mut self) -> Self {
         for granted in [&mut self.exec, &mut self.suid, &mut self.dev] {
             granted.get_or_insert(true);
@@ -222,7 +222,7 @@ impl MountOptions {
             b"gid" => self.gid = Some(id("gid", value, |name| Some(Group::from_name(name).ok()??.gid.as_raw()))?),
             b"umask" => self.umask = Some(umask(value)?),
             b"allow_other" => self.allow_other = flag("allow_other", value, true)?,
-            // Always on: the kernel checks mode bits, whatever is said here.
+            // The kernel checks mode bits with or without this option.
             b"default_permissions" => drop(flag("default_permissions", value, true)?),
             b"nonempty" => self.nonempty = flag("nonempty", value, true)?,
             b"exec" => self.exec = Some(flag("exec", value, true)?),
@@ -237,7 +237,7 @@ impl MountOptions {
             b"async" => self.sync = flag("async", value, false)?,
             b"dirsync" => self.dirsync = flag("dirsync", value, true)?,
             b"timeout" => self.timeout = Some(duration("timeout", value)?),
-            // Whatever `timeout=` says beside it, as in fstab lines of NFS.
+            // `hard` wins over `timeout=`, as in fstab lines for NFS.
             b"hard" => self.hard = flag("hard", value, true)?,
             b"bg" => self.background = flag("bg", value, true)?,
             b"fg" => self.background = flag("fg", value, false)?,
@@ -266,7 +266,7 @@ impl MountOptions {
     }
 }
 
-/// Options that mount(8), systemd or autofs act on, and that mean nothing to us.
+/// Whether the option is meant for mount(8), systemd or autofs, or has no effect on kfs.
 fn is_ignored_option(name: &[u8]) -> bool {
     const NAMES: [&[u8]; 29] = [
         b"",
@@ -282,7 +282,7 @@ fn is_ignored_option(name: &[u8]) -> bool {
         b"defaults",
         b"comment",
         b"relatime",
-        // Of these kfs has its own way, whatever is said, as network filesystems have.
+        // Like other network filesystems, kfs ignores these.
         b"norelatime",
         b"strictatime",
         b"nostrictatime",
@@ -300,7 +300,7 @@ fn is_ignored_option(name: &[u8]) -> bool {
         b"noowner",
         b"nogroup",
     ];
-    // What the kernel shows of a FUSE mount, and what `utab.rs` notes; at a remount mount(8) hands it back to us.
+    // On a remount, mount(8) passes back these options from the kernel's mount table and from utab.
     const FROM_MOUNT_TABLE: [&[u8]; 6] = [b"seclabel", b"user_id", b"group_id", b"max_read", b"blksize", b"uhelper"];
     NAMES.contains(&name) || FROM_MOUNT_TABLE.contains(&name) || name.starts_with(b"x-") || name.starts_with(b"X-")
 }
@@ -403,9 +403,9 @@ fn decimal(digits: &[u8]) -> Option<u64> {
 /// A parsed source, `[USER@]HOST:PORT[,HOST:PORT][/PATH]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Source {
-    /// The text as given: this, byte for byte, is what mountinfo must show.
+    /// The text as given, which mountinfo must show byte for byte.
     pub text: OsString,
-    /// Who logs in, if the source says so. May hold `@` itself: the last one separates.
+    /// The user, if given. The name may contain `@`, because the last one is the separator.
     pub user: Option<String>,
     /// Kafka's `bootstrap.servers`: at least one `HOST:PORT`, IPv6 addresses in brackets.
     pub brokers: Vec<String>,
@@ -413,7 +413,7 @@ pub struct Source {
     pub path: OsString,
 }
 
-/// What is wrong with a source.
+/// Why a source is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SourceError {
     #[error("the source is empty; write it as [USER@]HOST:PORT[,HOST:PORT][/PATH]")]
@@ -460,7 +460,7 @@ fn check_broker(broker: &str, source_text: &str) -> Result<String, SourceError> 
     let no_port = || SourceError::NoPort { source_text: source_text.clone(), broker: escape_controls(broker) };
     let port = if let Some(rest) = broker.strip_prefix('[') {
         let (address, rest) = rest.split_once(']').ok_or_else(bad_host)?;
-        // A zone (fe80::1%eth0) is for the resolver to judge.
+        // The resolver validates a zone, as in fe80::1%eth0.
         let address = address.split('%').next().unwrap_or(address);
         address.parse::<std::net::Ipv6Addr>().map_err(|_| bad_host())?;
         rest.strip_prefix(':').ok_or_else(no_port)?

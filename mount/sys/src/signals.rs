@@ -1,8 +1,7 @@
-//! SIGINT, SIGTERM and SIGHUP as two requests: first drain, then end at once.
+//! Turns SIGINT, SIGTERM and SIGHUP into two requests: first drain, then exit at once.
 //!
-//! * Terminals, shells and service managers like to send the same signal twice within a moment;
-//!   what comes within [`SAME_PRESS`] of the first counts as the first.
-//! * Who starts a program with nohup(1) wants it to outlive the terminal: SIGHUP stays ignored then.
+//! * Terminals, shells and service managers often send a signal twice, so those within [`SAME_PRESS`] count as one.
+//! * SIGHUP stays ignored under nohup(1), so that the mount outlives the terminal.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -12,20 +11,20 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 /// Signals this close to the first are one request.
 pub const SAME_PRESS: Duration = Duration::from_millis(200);
 
-/// What the user wants.
+/// How the user wants the mount to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// Send what is held, unmount, end.
+    /// Send the pending changes, unmount and exit.
     Drain,
-    /// End now; what is held stays in the journal.
+    /// Exit now. Pending changes stay in the journal.
     AtOnce,
 }
 
-/// Listens for the signals; from its making on they do not kill the process.
+/// Listens for the signals. Once it is created, they no longer kill the process.
 #[derive(Debug)]
 pub struct Signals {
     kinds: [Signal; 2],
-    /// `None` if it is ignored.
+    /// `None` if SIGHUP is ignored.
     hangup: Option<Signal>,
     first: Option<Instant>,
 }
@@ -64,9 +63,9 @@ impl Signals {
     }
 }
 
-/// Whether whoever started this process had it ignore the signal.
+/// Whether the signal is ignored, which a process inherits from its parent.
 pub(super) fn is_ignored(signal: libc::c_int) -> bool {
-    // SAFETY: only asks; all zeros are a valid action.
+    // SAFETY: this only reads the action, and a zeroed `sigaction` is valid.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
         libc::sigaction(signal, std::ptr::null(), &mut action) == 0 && action.sa_sigaction == libc::SIG_IGN

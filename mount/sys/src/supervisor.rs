@@ -1,18 +1,16 @@
-//! The guardian: a small process that takes care of the mount when its daemon has been killed.
+//! The supervisor: a small process that restarts or detaches a mount whose daemon was killed.
 //!
-//! * A FUSE daemon that is killed leaves a directory that answers ENOTCONN, on which `mount -a`,
-//!   automount and autofs all stumble. The guardian holds the read end of a pipe whose write end
-//!   only the daemon has; end of file means that the daemon has gone, however it went.
-//! * It becomes the daemon then, with all that had been read and asked for before the fork, and mounts again. Until it can,
-//!   the dead mount stays: what programs save there fails, instead of going into the directory below.
-//! * It detaches the mount instead where somebody else will mount again: an automount below, or whoever watches a daemon in
-//!   the foreground.
-//! * One that was killed may be unable to go: a thread of it waits in the kernel for a page that only the daemon could have
-//!   brought, and holds all descriptors. So the guardian looks for that now and then, and aborts what waits.
-//! * It is told the mount's [`MountIdentity`] after attach, and never touches any other mount.
-//! * It ignores the signals that a terminal or a service manager sends to a whole group, is in a
-//!   session of its own, and holds nothing of the caller's: no descriptor, no directory.
-//! * Fork it in the daemon (after [`super::daemon::daemonize`]) and before any thread exists.
+//! * A killed FUSE daemon leaves a directory that returns ENOTCONN, which breaks `mount -a`, automount and autofs. The
+//!   supervisor reads a pipe whose write end only the daemon has, so end of file means that the daemon has exited.
+//! * The supervisor then becomes the daemon, with the settings and secrets from before the fork, and mounts again.
+//!   Until then the dead mount stays, so that writes fail instead of going to the directory below.
+//! * It detaches the mount instead if something else will mount again: an automount, or the manager of a foreground
+//!   daemon.
+//! * A killed daemon may be unable to exit: one of its threads waits in the kernel for a page of its own mount, and
+//!   keeps all descriptors open. The supervisor polls for that, and aborts the waiting requests.
+//! * It gets the [`MountIdentity`] after mounting, and never touches another mount.
+//! * It has its own session, ignores signals to the process group, and holds no descriptor or directory of the caller.
+//! * Fork it in the daemon, after [`super::daemon::daemonize`] and before any thread exists.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -26,21 +24,20 @@ use super::detach::{DetachMode, abort, detach};
 use super::interrupt::is_ending;
 use super::mountinfo::{MountIdentity, PROBE_TIMEOUT, ProbeResult, probe, read};
 
-/// What a terminal or a service manager sends to a whole group.
+/// The signals that a terminal or a service manager sends to a whole process group.
 const IGNORED_SIGNALS: [libc::c_int; 6] =
     [libc::SIGINT, libc::SIGHUP, libc::SIGTERM, libc::SIGQUIT, libc::SIGUSR1, libc::SIGUSR2];
 
-/// A daemon that lived for less is succeeded only when that much has passed: one that cannot live must not take the machine.
+/// Keeps a daemon that crashes at once from overloading the machine with restarts.
 const MIN_RESTART_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a killed daemon may take to go before it is succeeded all the same, in milliseconds: a thread of it may be waiting for
-/// a disk.
+/// How long a restart waits for a killed daemon to exit. One of its threads may be waiting for a disk.
 const EXIT_TIMEOUT_MS: libc::c_int = 60_000;
 
-/// How often it looks whether the daemon is dead and cannot go, in milliseconds.
+/// How often the supervisor checks for a killed daemon that cannot exit.
 const POLL_MS: libc::c_int = 5_000;
 
-/// The daemon's handle. The guardian acts when it is dropped, which the daemon's end does as well.
+/// The daemon's handle. The supervisor acts when the handle is dropped or the daemon exits.
 #[derive(Debug)]
 pub struct Supervisor {
     pipe: File,
@@ -50,21 +47,21 @@ pub struct Supervisor {
 #[doc(hidden)]
 pub use Supervisor as Guardian;
 
-/// Which of the two processes this is, after a fork of one that can be succeeded.
+/// The process in which [`Supervisor::fork_successor`] has returned.
 #[derive(Debug)]
 pub enum Role {
     /// The daemon.
     Watched(Supervisor),
-    /// The guardian: the daemon has been killed, and this process is to serve in its place, where its dead mount is.
+    /// The supervisor, after the daemon was killed. It must now replace this dead mount.
     Successor(MountIdentity),
 }
 
 impl Supervisor {
-    /// Starts a guardian that detaches what the daemon leaves. Call it before any thread exists.
+    /// Starts a supervisor that detaches the mount when the daemon exits. Call it before any thread exists.
     pub fn fork() -> Result<Self, DaemonError> {
         let forked = fork(|mut watch| {
             if let Some(identity) = watch.wait_for_last_mount().flatten() {
-                // There is nobody to tell. Who mounts there next finds it dead and detaches it.
+                // An error cannot be reported here. The next mount on this directory detaches the dead one.
                 let _ = detach(&identity, DetachMode::Force);
             }
             None::<Infallible>
@@ -72,9 +69,9 @@ impl Supervisor {
         forked.map(|Ok(supervisor)| supervisor)
     }
 
-    /// Starts one that succeeds the daemon when it is killed; `dead_mount` is the dead mount that this daemon is to replace, if it is a
-    /// successor itself. Call it before any thread exists, and with no file open: the successor has only its standard
-    /// descriptors.
+    /// Starts a supervisor that replaces a killed daemon. If this daemon is itself a replacement, `dead_mount` is the
+    /// mount that it replaces. Call it before any thread exists and with no file open, because the supervisor keeps
+    /// only its standard descriptors.
     pub fn fork_successor(dead_mount: Option<MountIdentity>) -> Result<Role, DaemonError> {
         Ok(match fork(|watch| wait_to_restart(watch, dead_mount))? {
             Ok(supervisor) => Role::Watched(supervisor),
@@ -82,10 +79,10 @@ impl Supervisor {
         })
     }
 
-    /// Tells the guardian which mount is the daemon's. To be called right after attach.
+    /// Tells the supervisor which mount is the daemon's. Call it right after mounting.
     ///
     /// # Errors
-    /// The guardian has been killed.
+    /// The supervisor has been killed.
     pub fn watch(&mut self, identity: &MountIdentity) -> io::Result<()> {
         let mut line = serde_json::to_vec(identity)?;
         line.push(b'\n');
@@ -94,19 +91,20 @@ impl Supervisor {
             .map_err(|e| io::Error::new(e.kind(), format!("the supervisor process (pid {}) has exited: {e}", self.pid)))
     }
 
-    /// The mount has gone. The kernel may give its numbers to the next one, and before Linux 6.8 nothing tells them apart.
+    /// Tells the supervisor that the mount is gone. The kernel may reuse its ids, and before Linux 6.8 a new mount
+    /// would be indistinguishable from it.
     pub fn forget(&mut self) {
-        // One that has been killed does nothing any more.
+        // The write fails only if the supervisor is dead, and then it cannot touch any mount.
         let _ = self.pipe.write_all(b"null\n");
     }
 
-    /// The guardian's process id.
+    /// The supervisor's process id.
     pub fn pid(&self) -> u32 {
         self.pid
     }
 }
 
-/// Forks. The child does `in_child`; unless that gives something, it ends.
+/// Forks, and runs `in_child` in the child. The child returns that value as the inner `Err`, or exits after `None`.
 fn fork<T>(in_child: impl FnOnce(DaemonPipe) -> Option<T>) -> Result<Result<Supervisor, T>, DaemonError> {
     single_threaded()?;
     let (read_end, write_end) = pipe()?;
@@ -131,21 +129,21 @@ fn fork<T>(in_child: impl FnOnce(DaemonPipe) -> Option<T>) -> Result<Result<Supe
     }
 }
 
-/// The end of the pipe that tells of the daemon's life, and of its mount.
+/// The read end of the pipe that carries the mount's identity, and closes when the daemon exits.
 struct DaemonPipe {
     file: File,
     daemon: u32,
 }
 
 impl DaemonPipe {
-    /// Waits until the daemon has ended, however that came. Gives the mount that it told of, or that this has gone, if it told of
-    /// any.
+    /// Waits until the daemon has exited or was killed. Returns its last message, if any: its mount, or `None` after an
+    /// unmount.
     fn wait_for_last_mount(&mut self) -> Option<Option<MountIdentity>> {
         let lines = BufReader::new(self).lines().map_while(Result::ok);
         lines.filter_map(|line| serde_json::from_str(&line).ok()).last()
     }
 
-    /// Waits until no thread of it is left, and so nobody holds its journal; at most [`EXIT_TIMEOUT_MS`].
+    /// Waits at most [`EXIT_TIMEOUT_MS`] until the daemon's last thread has exited, which unlocks its journal.
     fn wait_for_exit(&self) {
         let mut pipe = libc::pollfd { fd: self.file.as_raw_fd(), events: 0, revents: 0 };
         // SAFETY: one descriptor, which is open.
@@ -158,8 +156,8 @@ impl Read for DaemonPipe {
         let mut pipe = libc::pollfd { fd: self.file.as_raw_fd(), events: libc::POLLIN, revents: 0 };
         // SAFETY: one descriptor, which is open.
         while unsafe { libc::poll(&mut pipe, 1, POLL_MS) } == 0 {
-            // What it has said until then counts.
-            // SAFETY: as above.
+            // Messages that the daemon wrote before it died must still be read.
+            // SAFETY: one descriptor, which is open.
             if is_ending(self.daemon) && unsafe { libc::poll(&mut pipe, 1, 0) } == 0 {
                 return Ok(0);
             }
@@ -168,12 +166,12 @@ impl Read for DaemonPipe {
     }
 }
 
-/// Waits for the daemon's end. Gives the mount that is to be mounted again, once it is time for that.
+/// Waits until the daemon has died and a restart is due. Returns the mount to replace.
 fn wait_to_restart(mut watch: DaemonPipe, dead_mount: Option<MountIdentity>) -> Option<MountIdentity> {
     let begun = Instant::now();
     let identity = watch.wait_for_last_mount().unwrap_or(dead_mount)?.now()?;
     if !is_on_automount(&identity) {
-        // A thread of the daemon that still waits in the kernel keeps the mount from being dead, and often waits for the mount.
+        // A daemon thread that is blocked in the kernel keeps the mount alive, and often waits for this very mount.
         abort(&identity);
         watch.wait_for_exit();
         if matches!(probe(identity.mountpoint(), PROBE_TIMEOUT), Ok(ProbeResult::Dead)) {
@@ -186,14 +184,14 @@ fn wait_to_restart(mut watch: DaemonPipe, dead_mount: Option<MountIdentity>) -> 
     None
 }
 
-/// Whether whoever looks at the directory next has it mounted again.
+/// Whether an automount will mount the directory again at the next access.
 fn is_on_automount(identity: &MountIdentity) -> bool {
     let Ok(mounts) = read() else { return false };
     let below = identity.find(&mounts).and_then(|entry| mounts.iter().find(|below| below.id == entry.parent));
     below.is_some_and(|below| below.fstype == "autofs" && below.mountpoint == identity.mountpoint())
 }
 
-/// Takes back what a guardian is and a daemon is not.
+/// Restores the daemon's signal handling and process name.
 fn become_daemon() {
     for signal in IGNORED_SIGNALS {
         // SAFETY: the default action runs no code of ours.
@@ -202,7 +200,7 @@ fn become_daemon() {
     let _ = rustix::thread::set_name(c"kfs-mount");
 }
 
-/// Lets go of everything that belongs to the caller, and returns the pipe under its new number.
+/// Leaves the caller's session, directory and descriptors, and returns the pipe under its new descriptor.
 fn become_supervisor(pipe: OwnedFd) -> io::Result<File> {
     const PIPE: i32 = 3;
     rustix::process::setsid()?;
@@ -210,7 +208,7 @@ fn become_supervisor(pipe: OwnedFd) -> io::Result<File> {
         // SAFETY: ignoring a signal runs no code.
         unsafe { libc::signal(signal, libc::SIG_IGN) };
     }
-    // SAFETY: an empty mask, and default handling for what a caller may have set for itself.
+    // SAFETY: this only resets the inherited signal mask and SIGCHLD handler to their defaults.
     unsafe {
         libc::signal(libc::SIGCHLD, libc::SIG_DFL);
         let mut none: libc::sigset_t = std::mem::zeroed();
@@ -220,8 +218,8 @@ fn become_supervisor(pipe: OwnedFd) -> io::Result<File> {
     std::env::set_current_dir("/")?;
     replace_stdio(&[0, 1, 2], None)?;
     rustix::thread::set_name(c"kfs-guardian")?;
-    // SAFETY: this process has no other user of these descriptors: the stack frames that own them are never returned to, but
-    // for a successor's, which has forgotten them. The new descriptor is owned by the `File` alone.
+    // SAFETY: nothing else in this process uses these descriptors. Only a restart returns to the stack frames that own
+    // them, and it forgets them. The `File` alone owns the new descriptor.
     unsafe {
         if pipe.as_raw_fd() != PIPE && libc::dup3(pipe.as_raw_fd(), PIPE, libc::O_CLOEXEC) < 0 {
             return Err(io::Error::last_os_error());

@@ -20,7 +20,7 @@ pub enum Launcher {
     Direct,
 }
 
-/// Moves this process to a new scope if it needs one. Call it before forking the guardian, which inherits the scope.
+/// Moves this process to a new scope if it needs one. Call it before forking the supervisor, which inherits the scope.
 pub fn enter_scope(dir: &Path, launcher: Launcher) -> anyhow::Result<()> {
     if !manages_our_mounts() {
         return Ok(());

@@ -1,10 +1,10 @@
-//! What `umount.fuse.kfs` does: drain, unmount, wait for the daemon's end.
+//! Implements `umount.fuse.kfs`: drain, unmount, and wait for the daemon to exit.
 //!
-//! * The kernel's umount does not wait for a FUSE daemon, so a plain one would return while changes
-//!   are still on their way. Here the daemon is asked to send them first, with the mount in place.
-//! * Everything together is bounded by the mount's `umount_timeout=`. When that runs out the mount
-//!   is unmounted all the same: what is left stays in the journal, and is named.
-//! * `-l` and `-f` do not wait: the daemon then goes on in the background, with what is told.
+//! * The kernel's unmount does not wait for a FUSE daemon, and would return with changes still in flight. So the daemon
+//!   sends them first, while it is still mounted.
+//! * `umount_timeout=` bounds all steps together. After that the filesystem is unmounted anyway. Unsent changes stay in
+//!   the journal and are reported.
+//! * `-l` and `-f` do not wait. They report the unsent changes, which the daemon sends in the background.
 
 use std::ffi::OsString;
 use std::io;
@@ -18,25 +18,25 @@ use super::mountinfo::{MountEntry, MountIdentity, read, resolve};
 use super::options::UMOUNT_TIMEOUT_DEFAULT;
 use super::users_of::{User, users_of};
 
-/// Users named in an error, at most.
+/// The limit on processes that an error lists.
 const USERS_NAMED_MAX: usize = 5;
-/// So long a daemon that nobody waits for may take to send the last of it before somebody is told.
+/// After `-l` or `-f`, changes that are still unsent after this long are reported.
 const LAZY_DRAIN_WAIT: Duration = Duration::from_millis(500);
-/// A daemon that has nothing to send or to serve ends within this time: it waits 2 s for the server to hear of that.
+/// A daemon with nothing to send or serve exits within this time. Its logout takes up to 2 s.
 const EXIT_WAIT: Duration = Duration::from_secs(3);
 
-/// What umount(8) asks for.
+/// The parsed arguments from umount(8).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UmountCall {
     /// The directory, or the source of the mount.
     pub what: PathBuf,
-    /// `-f`: at once, aborting what waits.
+    /// `-f`: detach at once, and abort waiting requests.
     pub force: bool,
-    /// `-l`: out of sight at once.
+    /// `-l`: detach at once.
     pub lazy: bool,
-    /// `-v`: say what is done.
+    /// `-v`: print each step.
     pub verbose: bool,
-    /// `-r`: if it is busy, make it read-only instead.
+    /// `-r`: make a busy mount read-only instead.
     pub read_only_instead: bool,
     /// `-N`: the mount namespace to work in.
     pub namespace: Option<PathBuf>,
@@ -44,7 +44,7 @@ pub struct UmountCall {
 
 pub const USAGE: &str = "umount.fuse.kfs DIR|SOURCE [-flnrv] [-N NAMESPACE] [-t TYPE]";
 
-/// Parses what follows the name `umount.fuse.kfs`.
+/// Parses the arguments of `umount.fuse.kfs`.
 pub fn parse(arguments: &[OsString]) -> Result<UmountCall, UsageError> {
     let line = CommandLine::parse(arguments, "flnrv", "Nt", USAGE)?;
     let [what] = line.words.as_slice() else {
@@ -64,22 +64,22 @@ pub fn parse(arguments: &[OsString]) -> Result<UmountCall, UsageError> {
     Ok(call)
 }
 
-/// What there is to tell while it goes on.
+/// A progress report of an unmount.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// The daemon still has this to send, and is waited for at most so long.
+    /// The daemon's unsent changes, and the longest wait for them.
     Draining(Pending, Duration),
-    /// It could not send everything, or could not be asked, for this reason; unmounting anyway.
+    /// Why the drain failed or is incomplete. The unmount continues anyway.
     NotDrained(String),
-    /// It is unmounted.
+    /// The unmount has finished.
     Unmounted,
-    /// It is unmounted, but the daemon has not ended within the time; it goes on in the background.
+    /// Unmounted, but the daemon did not exit in time and continues in the background.
     StillDraining { pid: u32 },
-    /// It is unmounted and all is sent, but the daemon goes on.
+    /// Unmounted with all changes sent, but the daemon still serves another mount.
     MountedElsewhere { pid: u32 },
-    /// It is unmounted, and nobody waits for this.
+    /// Unmounted without waiting for these unsent changes.
     LeftBehind { pid: u32, left: Pending },
-    /// It was busy and has been made read-only (`-r`).
+    /// The mount was busy and is now read-only (`-r`).
     MadeReadOnly,
 }
 
@@ -116,7 +116,7 @@ impl std::fmt::Display for Step {
     }
 }
 
-/// Why it is still mounted; exit with [`super::helper::FAILED`].
+/// Why unmounting failed; exit with [`super::helper::FAILED`].
 #[derive(Debug, thiserror::Error)]
 pub enum UmountError {
     #[error("{} is not mounted", .0.display())]
@@ -133,7 +133,7 @@ pub enum UmountError {
     Mounts { what: PathBuf, why: io::Error },
 }
 
-/// Unmounts. `report` hears of every [`Step`].
+/// Unmounts, and passes every [`Step`] to `report`.
 pub fn umount(call: &UmountCall, mut report: impl FnMut(&Step)) -> Result<(), UmountError> {
     if let Some(namespace) = &call.namespace {
         enter_namespace(namespace)?;
@@ -165,7 +165,7 @@ pub fn umount(call: &UmountCall, mut report: impl FnMut(&Step)) -> Result<(), Um
     Ok(())
 }
 
-/// Waits for the daemon of what has been unmounted, but not for one that has nothing to send and goes on serving.
+/// Waits for the daemon to exit after the unmount, unless it has sent everything and serves another mount.
 fn await_end(mut daemon: Connection, begin: Instant, timeout: Duration) -> Step {
     let pid = daemon.hello().pid;
     let left = || timeout.saturating_sub(begin.elapsed());
@@ -181,7 +181,7 @@ fn await_end(mut daemon: Connection, begin: Instant, timeout: Duration) -> Step 
     }
 }
 
-/// What the daemon of a mount that has been detached still has to send, if that is not over soon.
+/// Reports the changes that a detached mount's daemon has not sent after a short wait.
 fn unsent_after_detach(dir: &Path, identity: &MountIdentity) -> Option<Step> {
     let mut daemon = connect_for(dir).ok().filter(|daemon| daemon.hello().mount.is_same(identity))?;
     let left = daemon.drain(LAZY_DRAIN_WAIT, |_| ()).ok().filter(|left| *left != Pending::default())?;
@@ -191,7 +191,7 @@ fn unsent_after_detach(dir: &Path, identity: &MountIdentity) -> Option<Step> {
 fn find(what: &Path) -> Result<MountEntry, UmountError> {
     let failed = |why: io::Error| UmountError::Mounts { what: what.to_owned(), why };
     let mounts = read().map_err(failed)?;
-    // umount(8) takes a source as well; the last one mounted from it is meant.
+    // umount(8) also accepts a source, which means its latest mount.
     let by_source = || mounts.iter().rev().find(|m| m.is_kfs() && m.source == what.as_os_str()).cloned();
     let found = match resolve(what, &mounts) {
         Ok((dir, None)) => by_source().ok_or(UmountError::NotMounted(dir)),
@@ -207,8 +207,7 @@ fn find(what: &Path) -> Result<MountEntry, UmountError> {
     }
 }
 
-/// Drains as well as it can be done, and returns the daemon, whose end is to be awaited, and for how
-/// long all of it may take.
+/// Drains as far as possible. Returns the daemon to wait for, and the time limit of the whole unmount.
 fn drain(
     entry: &MountEntry,
     identity: &MountIdentity,
@@ -217,7 +216,7 @@ fn drain(
     let mut connection = match connect_for(&entry.mountpoint) {
         Ok(connection) if connection.hello().mount.is_same(identity) => connection,
         Ok(connection) if connection.hello().serves(entry) && is_last(entry) => connection,
-        // Its daemon is dead, goes on for other mounts, or is not one that we may ask.
+        // The daemon is dead, continues for other mounts, or does not admit this user.
         Ok(_) | Err(ControlError::NoDaemon(_) | ControlError::Mute(_)) => return (None, UMOUNT_TIMEOUT_DEFAULT),
         Err(e) => {
             report(&Step::NotDrained(e.to_string()));
@@ -242,13 +241,13 @@ fn drain(
     (Some(connection), timeout)
 }
 
-/// Whether `entry` is the last mount that is seen of its filesystem.
+/// Whether `entry` is the only mount of its filesystem in this mount namespace.
 fn is_last(entry: &MountEntry) -> bool {
     let is_same_filesystem = |other: &MountEntry| other.device == entry.device && other.id != entry.id;
     read().is_ok_and(|all| !all.iter().any(is_same_filesystem))
 }
 
-/// Users for an error message.
+/// Lists the processes that use a mount, for an error message.
 pub fn named(users: &[User]) -> String {
     if users.is_empty() {
         return "by a process that cannot be seen from here".to_owned();

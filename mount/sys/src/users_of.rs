@@ -1,12 +1,10 @@
-//! Who still uses a mount: the programs that keep it busy.
+//! Finds the processes that keep a mount busy.
 //!
-//! * Looks only at /proc, never into the mount, so it works on one that hangs.
-//! * Paths in /proc are those of the looked-at process's mount namespace; each namespace's own
-//!   mountinfo says where the device is mounted there. On a detached mount paths say nothing any
-//!   more, but open files still show its id and mappings its device.
-//! * Processes that this user may not look at are not seen. Bounded by [`USERS_MAX`] and
-//!   [`SCAN_TIMEOUT`].
-//! * Reading `maps` can wait for a page fault on the mount itself: not for a thread that serves it.
+//! * The scan reads only /proc, so it works on a mount that hangs.
+//! * Paths in /proc belong to each process's mount namespace, whose mountinfo says where the device is mounted. A
+//!   detached mount has no paths, but open files still show its id, and mappings its device.
+//! * Processes that this user may not inspect are missed. [`USERS_MAX`] and [`SCAN_TIMEOUT`] bound the scan.
+//! * Reading `maps` can wait for a page fault on the mount, so a thread that serves the mount must not scan.
 
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
@@ -15,9 +13,9 @@ use std::time::{Duration, Instant};
 
 use super::mountinfo::{MountIdentity, read_from};
 
-/// Users returned, at most.
+/// The limit on processes returned.
 pub const USERS_MAX: usize = 64;
-/// How long the search goes on, at most.
+/// The time limit of a scan.
 pub const SCAN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A process that uses the mount.
@@ -32,11 +30,11 @@ pub struct User {
 /// How a process uses the mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Use {
-    /// It is the process's current directory.
+    /// The working directory is in the mount.
     CurrentDirectory,
-    /// It is the process's root.
+    /// The root directory is in the mount.
     Root,
-    /// The program itself lies there.
+    /// The executable is in the mount.
     Program,
     /// A file or directory is open.
     OpenFile,
@@ -57,7 +55,7 @@ impl std::fmt::Display for User {
     }
 }
 
-/// The processes that use the mount, this one excepted, by pid.
+/// The other processes that use the mount, ordered by pid.
 pub fn users_of(mount: &MountIdentity) -> Vec<User> {
     let deadline = Instant::now() + SCAN_TIMEOUT;
     let mut mountpoints = Mountpoints { mount, by_namespace: HashMap::new() };
@@ -91,7 +89,8 @@ struct Mountpoints<'a> {
 
 impl Mountpoints<'_> {
     fn use_by(&mut self, proc: &Path) -> Option<Use> {
-        // The kernel's own threads use nothing, and may have a root of their own (Linux 7), from which no mount is seen.
+        // Skip kernel threads. They use no mount, and on Linux 7 may have a separate root from which no mount is
+        // visible.
         std::fs::read_link(proc.join("exe")).ok()?;
         let namespace = std::fs::read_link(proc.join("ns/mnt")).ok()?.into_os_string();
         let device = self.mount.device;

@@ -1,12 +1,10 @@
-//! An entry for root's mounts in `/run/mount/utab`, so that umount(8) finds `umount.fuse.kfs`.
+//! Lists root's mounts in `/run/mount/utab`, so that umount(8) finds `umount.fuse.kfs`.
 //!
-//! * umount(8) reads the true type `fuse.kfs` only if utab has an entry for the directory (or if
-//!   there is no utab at all). Otherwise it asks statfs(2), which says `fuse`, finds no helper of
-//!   ours, and unmounts without a drain: tried with util-linux 2.38.
-//! * Best effort: without the entry a plain umount still works, it only leaves the daemon draining
-//!   in the background. Entries without a mount are passed over by umount(8).
-//! * The file is replaced whole under libmount's own lock, which is waited for [`LOCK_TIMEOUT`] at
-//!   most. Lines of others are kept byte for byte.
+//! * umount(8) reads the full type `fuse.kfs` only if utab has an entry for the directory, or does not exist. Otherwise
+//!   statfs(2) gives it `fuse`, so it finds no helper and unmounts without a drain (seen with util-linux 2.38).
+//! * The entry is best effort. Without it, the daemon drains in the background. umount(8) ignores stale entries.
+//! * The file is replaced under libmount's lock, after a wait of at most [`LOCK_TIMEOUT`]. Other lines are kept byte
+//!   for byte.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -21,7 +19,7 @@ use super::control::lock_within;
 const DIR: &str = "/run/mount";
 /// How long libmount's lock is waited for.
 pub const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
-/// A larger file is left alone, in bytes.
+/// A larger file is left alone.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// Adds the entry for `source` mounted on `dir`.
@@ -36,7 +34,7 @@ pub(super) fn add(source: &OsStr, dir: &Path) -> io::Result<()> {
     })
 }
 
-/// Removes it again.
+/// Removes the entry for `source` mounted on `dir`.
 pub(super) fn remove(source: &OsStr, dir: &Path) -> io::Result<()> {
     if !Path::new(DIR).join("utab").exists() {
         return Ok(());

@@ -1,14 +1,14 @@
-//! Threads of their own for what may make its caller wait: others only say what is to be done.
+//! Worker threads for blocking tasks, so that callers only have to queue them.
 
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
-/// The threads, which end when this is dropped. `T` is what is still to be done, and bounds it.
+/// Dropping the worker ends its threads. `T` is the task queue, which must bound its own size.
 pub struct Worker<T: Default> {
     queue: Arc<Queue<T>>,
 }
 
-/// The end that others write to.
+/// A handle that queues tasks.
 pub struct Tasks<T> {
     queue: Arc<Queue<T>>,
 }
@@ -37,7 +37,7 @@ impl<T> Queue<T> {
 }
 
 impl<T> Tasks<T> {
-    /// Adds to what is to be done.
+    /// Changes the queue and wakes a thread.
     pub fn add(&self, add: impl FnOnce(&mut T)) {
         add(&mut self.queue.state().tasks);
         self.queue.changed.notify_one();
@@ -45,7 +45,7 @@ impl<T> Tasks<T> {
 }
 
 impl<T: Default + Send + 'static> Worker<T> {
-    /// Does what `next` gives, one after the other.
+    /// Starts one thread, which runs `work` on each task that `next` takes from the queue.
     pub fn start<Task: 'static>(
         name: &str,
         next: fn(&mut T) -> Option<Task>,
@@ -56,13 +56,13 @@ impl<T: Default + Send + 'static> Worker<T> {
         Ok((worker, tasks))
     }
 
-    /// One without a thread.
+    /// A worker that has no thread yet.
     pub fn idle() -> (Worker<T>, Tasks<T>) {
         let queue = Arc::new(Queue { state: Mutex::new(State::default()), changed: Condvar::new() });
         (Worker { queue: queue.clone() }, Tasks { queue })
     }
 
-    /// One more thread, beside those that there are.
+    /// Starts another thread on the same queue.
     pub fn add_thread<Task: 'static>(
         &self,
         name: &str,

@@ -1,11 +1,10 @@
 //! The daemon's side of the control socket.
 //!
-//! * Connections are served one task each, at most [`CONNECTIONS_MAX`] at once; one that asks
-//!   nothing for [`IDLE_TIMEOUT`] is closed.
+//! * Each connection has a task, up to [`CONNECTIONS_MAX`]. A connection without a request for [`IDLE_TIMEOUT`] is
+//!   closed.
 //! * Flushes and relayed commands last long, so they have their own limit and cannot lock out `kfs status`.
-//! * Who connects must be the daemon's user, root or the socket's account, whatever the socket's mode says.
-//! * The socket's file is removed when the server is dropped; what a killed daemon left is removed
-//!   by the next one of that user.
+//! * The peer must be the daemon's user, root or the socket's account, whatever the socket's mode says.
+//! * Dropping the server removes the socket. The user's next daemon removes the socket of a killed one.
 
 use std::future::Future;
 use std::io;
@@ -28,27 +27,27 @@ pub const CONNECTIONS_MAX: usize = 16;
 const COMMANDS_MAX: usize = 64;
 /// How long a connection may stay silent, or take to accept a line.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A question is one short line.
+/// A request is one short line.
 const MAX_REQUEST_BYTES: u64 = 4096;
 pub const RELAYED_MACHINE_VERSION: u32 = 5;
 
-/// A drain under way: resolves to what could not be sent, or why it failed.
+/// A running drain. Resolves to the amount that could not be sent, or to an error.
 pub type Draining = Pin<Box<dyn Future<Output = Result<Pending, String>> + Send>>;
 
-/// A flush under way: resolves once all changes are durable, or to the reason why they are not.
+/// A running flush. Resolves once all changes are durable, or to the reason why they are not.
 pub type Flushing = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
 
-/// What a mount tells and does when asked.
+/// The operations that a mount offers on its control socket.
 pub trait Controlled: Send + Sync + 'static {
     /// See [`Hello::is_served`].
     fn is_served(&self) -> bool;
 
-    /// The state for `kfs status`. May wait: it is called on a thread for that, not on one that serves the mount.
+    /// The state for `kfs status`. It runs on a blocking thread, so it may wait.
     fn status(&self) -> serde_json::Value;
 
-    /// Sends everything held, while the mount goes on serving. Tells `progress` how much is left
-    /// every now and then (with `try_send`: a slow listener misses some). Dropped if the one who
-    /// asked goes away; what it has started may go on.
+    /// Sends all pending changes while the mount keeps serving. Reports the remainder to `progress` with `try_send`, so
+    /// a slow listener misses updates. The future is dropped if the caller hangs up; work that it has started may
+    /// continue.
     fn drain(&self, progress: mpsc::Sender<Pending>) -> Draining;
 
     /// The part of the state that the account of a root mount may see.
@@ -83,12 +82,12 @@ pub struct ControlServer {
 }
 
 impl ControlServer {
-    /// Binds the socket for this mount in `dir`, and removes what dead daemons left there.
+    /// Binds the socket for this mount in `dir`, and removes the sockets of dead daemons.
     pub fn bind(dir: &RunDir, hello: Hello) -> io::Result<Self> {
         remove_dead(&dir.path);
         let name = format!("{}-{}-{}.sock", socket_prefix(hello.mount.mountpoint()), hello.mount.id, hello.pid);
         let path = dir.path.join(name);
-        // Of a dead process with our pid; a living one cannot have it.
+        // The name contains this process's pid, so an existing socket is a dead process's.
         match std::fs::remove_file(&path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
@@ -110,12 +109,12 @@ impl ControlServer {
         Ok(server)
     }
 
-    /// Where the socket is.
+    /// The socket's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Answers until dropped. Needs a tokio runtime with I/O and time.
+    /// Serves requests until dropped. Needs a tokio runtime with I/O and time.
     pub async fn serve(self, controlled: Arc<dyn Controlled>) -> io::Result<()> {
         let listener = UnixListener::from_std(self.listener.try_clone()?)?;
         let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
@@ -125,7 +124,7 @@ impl ControlServer {
             let stream = match listener.accept().await {
                 Ok((stream, _)) => stream,
                 Err(e) => {
-                    // Out of descriptors, most likely; others will be closed.
+                    // The process is probably out of descriptors until some are closed.
                     tracing::warn!("cannot accept on the control socket: {e}");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                     continue;

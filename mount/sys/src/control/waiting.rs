@@ -1,5 +1,6 @@
-//! Mounts that wait for a broker or server have nothing that could be asked yet. Each keeps a note for `kfs status` beside the
-//! sockets, locked for as long as it waits.
+//! Lists the mounts that wait for a broker or server, and so have no control socket yet.
+//!
+//! Each writes a note for `kfs status` in the socket directory, and locks it while it waits.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, BufRead, BufReader, Read};
@@ -12,21 +13,20 @@ use super::{ControlError, LINE_BYTES_MAX, RunDir, SOCKETS_MAX, run_dirs};
 
 const SUFFIX: &str = "waits";
 
-/// What a mount that waits says of itself.
+/// The content of a waiting mount's note.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaitingMount {
     pub source: String,
-    /// Where it is to be mounted.
     pub mountpoint: PathBuf,
     pub pid: u32,
-    /// What was in the way the last time.
+    /// Why the last attempt to connect failed.
     pub why: String,
 }
 
 #[doc(hidden)]
 pub use WaitingMount as Waits;
 
-/// A mount's note, which goes with this.
+/// A waiting mount's status file, which is removed on drop.
 #[derive(Debug)]
 pub struct Note {
     file: File,
@@ -34,10 +34,10 @@ pub struct Note {
 }
 
 impl Note {
-    /// Begins one for this process, which has nothing to say yet.
+    /// Creates an empty note for this process.
     ///
     /// # Errors
-    /// No directory for it, or one that cannot be written.
+    /// There is no writable socket directory.
     pub fn begin() -> Result<Self, ControlError> {
         let dir = RunDir::mine()?.path;
         let path = dir.join(format!("{}.{SUFFIX}", std::process::id()));
@@ -52,12 +52,12 @@ impl Note {
         }
     }
 
-    /// Says this from now on.
+    /// Replaces the note's content.
     ///
     /// # Errors
-    /// A full disk, above all.
+    /// The write fails, usually on a full disk.
     pub fn say(&self, waiting: &WaitingMount) -> io::Result<()> {
-        // Who reads takes the first line, whatever is left of a longer one.
+        // Readers take only the first line, so the rest of a longer, earlier note does no harm.
         let mut line = serde_json::to_vec(waiting)?;
         line.push(b'\n');
         self.file.write_all_at(&line, 0)
@@ -81,7 +81,7 @@ fn read_all(dir: &Path) -> Vec<WaitingMount> {
     paths.filter(|path| path.extension().is_some_and(|end| end == SUFFIX)).filter_map(|path| read(&path)).collect()
 }
 
-/// `None` of one that waits no more, whose note goes.
+/// Removes the note and returns `None` if its mount no longer waits.
 fn read(path: &Path) -> Option<WaitingMount> {
     let file = File::open(path).ok()?;
     if !matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) {
@@ -108,7 +108,7 @@ mod tests {
         let waiting =
             |why: &str| WaitingMount { source: "kfs:".into(), mountpoint: "/mnt".into(), pid: 1, why: why.into() };
         for why in ["no broker answers", "no server"] {
-            note.say(&waiting(why)).expect("there is room");
+            note.say(&waiting(why)).expect("there is space");
             assert_eq!(read_all(dir.path()), [waiting(why)]);
         }
         drop(note);

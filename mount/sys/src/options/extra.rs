@@ -13,7 +13,7 @@ pub struct ExtraOptions {
     /// `prefix=`: the cluster's topic prefix.
     pub prefix: Option<String>,
     pub labels: Labels,
-    /// `at=`: mount the past.
+    /// `at=`: mount the tree as of an earlier time or a snapshot.
     pub at: Option<String>,
     /// `offline_reads`: serve cached data during an outage.
     pub offline_reads: bool,

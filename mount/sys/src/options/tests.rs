@@ -1,4 +1,4 @@
-//! Options and sources: what is accepted, what is refused, and what the refusal says.
+//! Tests of valid and invalid options and sources, and of their error messages.
 
 use super::*;
 
@@ -31,7 +31,7 @@ fn every_listed_option_parses() {
 fn the_later_option_wins() {
     let options = parse("ro,rw,exec,noexec,nosuid,suid,hard,timeout=5").expect("known");
     assert_eq!((options.read_only, options.exec, options.suid), (Some(false), Some(false), Some(true)));
-    assert!(options.hard && options.timeout == Some(Duration::from_secs(5)), "a timeout takes nothing from it");
+    assert!(options.hard && options.timeout == Some(Duration::from_secs(5)), "`hard` survives `timeout=`");
 }
 
 #[test]
