@@ -9,18 +9,20 @@ mod delivery;
 mod inodes;
 mod messages;
 mod open_inode;
+mod origin;
 mod timer;
 mod waiter;
 mod writers;
 
 pub use messages::Incoming;
+pub use origin::note_withdrawn;
 pub use waiter::{FirstResponse, Submitted};
 
 use super::auth::Link;
 use super::context::{ClientContext, lock};
 use super::core::attempts::Attempts;
 use super::core::incomplete::{NO_SESSION, written_file};
-use super::core::{Action, BATCH_IDLE_MS, Core, Entry, Journaled, Stored};
+use super::core::{Action, BATCH_IDLE_MS, Core, Entry, Stored};
 use super::journal::{AdoptedEntry, Journal};
 use super::leases::{Invalidation, LeaseState};
 use super::retention::{PROVISIONAL, Retention};
@@ -33,14 +35,15 @@ use delivery::Delivery;
 use inodes::OpenInodes;
 use messages::SessionSeal;
 pub use open_inode::OpenInode;
+use origin::Origin;
 use proto::chunk::ChunkName;
 use proto::clock::monotonic_ms;
 use proto::log::Topic;
 use proto::message::{
-    Attr, Each, Ended, Extension, FeedRequest, FileKind, Mark, Op, Outcome, Resource, Response, SessionOp, Upload, View,
+    Attr, Each, Ended, Extension, FeedRequest, FileKind, Mark, Op, Outcome, Resource, Response, SessionOp, View,
 };
 use proto::seal::SealError;
-use proto::{Ino, RequestNo, SessionId, Time};
+use proto::{Ino, RequestNo, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -88,21 +91,6 @@ struct State {
     opened: Option<oneshot::Sender<FirstOpen>>,
     inodes: OpenInodes,
     appends: Appends,
-}
-
-/// Who depends on a request, which decides how it is journaled.
-enum Origin {
-    Plain,
-    /// See [`Entry::is_provisional`].
-    Provisional,
-    /// Its caller was told of success, although no delegation covers it.
-    Accepted,
-    /// A journal already has the change.
-    Journal {
-        journaled: Journaled,
-        done_in: Option<SessionId>,
-        attempts: Attempts,
-    },
 }
 
 /// Receives the server's messages about quotas. It is called without the session's lock, so it may submit requests.
@@ -268,34 +256,6 @@ impl Session {
         self.submit_from(Origin::Plain, op, payload, options)
     }
 
-    /// Submits a request whose caller waits for the reply, and calls [`Session::withdraw`] if it gives up.
-    pub fn submit_awaited(&self, op: Op, payload: Bytes, options: RequestOptions) -> Submitted {
-        self.submit_from(if is_withdrawable(&op) { Origin::Provisional } else { Origin::Plain }, op, payload, options)
-    }
-
-    /// Sends a change whose caller is told of success at once. Like a write, it is retried indefinitely.
-    pub fn submit_accepted(&self, op: Op, options: RequestOptions) -> Submitted {
-        let submitted = self.submit_from(Origin::Accepted, op, Bytes::new(), options);
-        self.send_held();
-        submitted
-    }
-
-    /// Keeps a change from taking effect, unless Kafka has it. `submitted` then resolves to its fate.
-    pub fn withdraw(&self, submitted: &Submitted) {
-        let is_in_producer = self.run_step(|state, now_ms, actions| {
-            let entry = state.core.pending().find(|entry| entry.first_order == submitted.order);
-            let Some(entry) = entry.filter(|entry| !entry.is_completed && is_withdrawable(&entry.op)) else {
-                return false;
-            };
-            note_withdrawn(entry.time, &entry.op);
-            state.core.withdraw(now_ms, submitted.order, actions)
-        });
-        if is_in_producer {
-            // The sessions resend their other requests.
-            self.context.config.log.abort_appends(Topic::Requests);
-        }
-    }
-
     fn submit_from(&self, origin: Origin, op: Op, payload: Bytes, options: RequestOptions) -> Submitted {
         self.context.counters.requests.fetch_add(1, Ordering::Relaxed);
         let (caller, mut submitted) = Submitted::new(&op);
@@ -363,12 +323,6 @@ impl Session {
     pub async fn request(&self, call: Extension, wait_limit: &WaitLimit) -> Result<Response, ExtensionError> {
         let reply = self.wait_for(self.submit_extended(Extension::CARRIER, call), wait_limit).await?;
         Ok(Response::decode(&reply.payload).ok_or(CallError::WrongAnswer { op: "extension" })?)
-    }
-
-    pub async fn wait_for(&self, mut submitted: Submitted, wait_limit: &WaitLimit) -> Result<Reply, CallError> {
-        self.caller_waits();
-        let waited = wait_limit.wait_while(&mut submitted, self.progress()).await;
-        waited.inspect_err(|_| self.withdraw(&submitted))?
     }
 
     /// See [`crate::Client::gone_up`].
@@ -807,22 +761,6 @@ impl Session {
     fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
     }
-}
-
-/// A timeout cancels neither a write nor a copy from another file, because the target may have been emptied for it.
-fn is_withdrawable(op: &Op) -> bool {
-    match op {
-        Op::Upload(Upload::Write { .. }) => false,
-        Op::Upload(Upload::Clone { from, to, .. }) => from.ino == *to,
-        _ => op.outlives_session(),
-    }
-}
-
-/// Tells the simulator's checks that a change need not reach the server.
-#[cfg_attr(not(feature = "simulation"), expect(unused_variables))]
-pub fn note_withdrawn(time: Time, op: &Op) {
-    #[cfg(feature = "simulation")]
-    proto::simulation::seen(&proto::simulation::Seen::Entered { time, op, is_bound: true, is_local: false });
 }
 
 impl State {
