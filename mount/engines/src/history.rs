@@ -11,7 +11,7 @@ mod identity;
 pub mod original;
 pub mod past;
 pub mod purge;
-mod renames;
+pub mod renames;
 pub mod restore;
 pub mod snapshots;
 pub mod undelete;

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 const LOGOUT_TIME: Duration = Duration::from_secs(2);
 
 #[derive(clap::Args, Default)]
+#[command(group(clap::ArgGroup::new("answer").args(["allow_deletes", "undo_deletes", "allow_uploads"]).multiple(true)))]
 pub(super) struct SyncArgs {
     #[command(flatten)]
     access: Access,
@@ -39,8 +40,8 @@ pub(super) struct SyncArgs {
     /// Bring back deleted files that the other side still has.
     #[arg(long, group = "decision", conflicts_with = "dry_run")]
     undo_deletes: bool,
-    /// Limit --allow-deletes or --undo-deletes to this hold, as `kfs status DIR` lists it; repeat it for more.
-    #[arg(long, value_name = "PATH", requires = "decision", conflicts_with = "dry_run")]
+    /// Limit --allow-deletes or --undo-deletes, or else --allow-uploads, to this path from `kfs status DIR`; repeat it for more.
+    #[arg(long, value_name = "PATH", requires = "answer", conflicts_with = "dry_run")]
     hold: Vec<PathBuf>,
     /// Upload the files that sync has skipped because they may be private, and let new directories join shares.
     #[arg(long)]
@@ -102,10 +103,11 @@ pub(super) fn flush(dir: PathBuf, deadline: Instant) -> Result<()> {
 }
 
 fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
+    let decision = given([(args.allow_deletes, Decision::Allow), (args.undo_deletes, Decision::Undo)]).next();
     let requests = given([
         (args.allow_deletes && args.hold.is_empty(), Request::AllowDeletes),
         (args.undo_deletes && args.hold.is_empty(), Request::UndoDeletes),
-        (args.allow_uploads, Request::AllowUploads),
+        (args.allow_uploads && (args.hold.is_empty() || decision.is_some()), Request::AllowUploads),
         (args.revert, Request::Revert),
     ]);
     let requests = Vec::from_iter(requests);
@@ -114,8 +116,7 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
     let stored = Pairing::load(&dir)?;
     let is_paired = stored.is_some();
     let is_only_request = args.init.is_none() && !args.dry_run && args.choices == ChoiceArgs::default();
-    let decision = if args.allow_deletes { Decision::Allow } else { Decision::Undo };
-    let answer = Answer::parse(&dir, &args.hold, decision).context("invalid --hold")?;
+    let answer = Answer::parse(&dir, &args.hold, decision.unwrap_or(Decision::Upload)).context("invalid --hold")?;
     let is_answered = is_only_request && !args.hold.is_empty() && answer.send(&dir)?;
     if is_only_request && status::send_requests(&dir, &requests)? || is_answered {
         proto::errln!("kfs: passed the decision to the running sync of {}", shown(&dir));
@@ -145,8 +146,12 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
     let result = runtime.block_on(async {
         let mut signals = Signals::listen()?;
         tokio::spawn(super::connection::end_if_stuck(Signals::listen()?));
+        let connecting = async {
+            let attempts = connect(login, &monitor, is_paired && options.keeps_running());
+            if is_paired && !args.dry_run { monitor.lookout.during(attempts).await } else { attempts.await }
+        };
         let remote = tokio::select! {
-            remote = connect(login, &monitor, is_paired && options.keeps_running()) => remote?,
+            remote = connecting => remote?,
             _ = signals.next() => return interrupted(options),
             error = expire(flush_deadline) => return Err(error),
         };

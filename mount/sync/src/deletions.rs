@@ -20,11 +20,13 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
-/// The user's answer to held deletions.
+/// The user's answer to a question.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Decision {
     Allow,
     Undo,
+    /// Publishes withheld files, and lets a directory join a share.
+    Upload,
 }
 
 pub struct Deletions {
@@ -64,7 +66,9 @@ impl Deletions {
 
     /// Takes the user's decision about one hold.
     pub fn answer(&mut self, hold: RelPath, decision: Decision, events: &Events) {
-        self.answers.add(&hold, decision, &self.guard);
+        if decision != Decision::Upload {
+            self.answers.add(&hold, decision, &self.guard, self.doubts.paths());
+        }
         events.rescan(hold);
     }
 
@@ -105,6 +109,9 @@ impl Deletions {
         let undecided = BTreeSet::from_iter(unreadable.chain(&*deferred).cloned());
         let total = (!self.allows_all && self.decision.is_none()).then_some(total);
         let unexplained = found.iter().filter(|(_, kind)| **kind == Deletion::File && total.is_some());
+        for (path, _) in unexplained.clone().filter(|(path, _)| self.checkouts.has_taken_from_share(path)) {
+            self.guard.hold_file(path.clone());
+        }
         self.doubts.planned(scope, unexplained.map(|(path, _)| path.clone()).collect());
         let kept = BTreeSet::from_iter(self.guard.held().keys().filter(|path| path.is_within_any(&undecided)).cloned());
         let admitted =
@@ -156,7 +163,9 @@ impl Deletions {
             let is_remote_file = item.now.local.is_none() && item.now.remote.is_some_and(|node| !node.is_dir());
             if !item.base.as_ref().map_or(is_remote_file, |base| is_counted(path, base)) {
                 Deletion::Uncounted
-            } else if self.checkouts.has_removed(path) && !path.is_within_any(&shares)
+            } else if self.checkouts.has_removed(path)
+                && !path.is_within_any(&shares)
+                && !self.checkouts.has_taken_from_share(path)
                 || policy::is_routine(path, stays)
             {
                 Deletion::Routine

@@ -4,6 +4,7 @@ use super::freshness::{DirRename, FeedEvents};
 use super::path::{RelPath, Scope};
 use super::policy::is_reserved;
 use super::status::flush::Waiters;
+use super::watcher::departures::Departures;
 use bytes::Bytes;
 use kfs_client::{CallError, Client, ExtensionError};
 use kfs_engines::remote::{PAGE_INTERVAL, hide_temporary};
@@ -24,6 +25,7 @@ const FEED_RETRY: Duration = Duration::from_secs(2);
 pub struct Events {
     queue: Mutex<Queue>,
     added: Notify,
+    departures: Mutex<Departures>,
 }
 
 #[derive(Default)]
@@ -60,6 +62,10 @@ impl Events {
 
     pub fn queue(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn departures(&self) -> MutexGuard<'_, Departures> {
+        self.departures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn is_empty(&self) -> bool {

@@ -123,6 +123,12 @@ impl Guard {
         confirmed
     }
 
+    /// Holds the deletion of a file, however few others there are.
+    pub fn hold_file(&mut self, path: RelPath) {
+        self.pending.remove(&path);
+        self.held.insert(path, Deletion::File);
+    }
+
     /// Notes the new files of one round.
     pub fn added(&mut self, files: &[&RelPath]) {
         if files.len() as u64 <= FEW_FILES {

@@ -39,6 +39,7 @@ mod rules;
 mod scan;
 #[cfg(test)]
 mod simulation;
+mod sketch;
 mod start;
 mod state;
 pub mod status;

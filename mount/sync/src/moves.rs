@@ -3,6 +3,7 @@
 //! Events are late or lost, and a scan is not atomic. So an unknown node is looked up in the base before it counts as
 //! new, and a missing one is searched for before it counts as deleted.
 
+mod edited;
 mod local;
 pub mod remote;
 mod saved;
@@ -18,6 +19,7 @@ use super::policy;
 use super::scan::Scan;
 use super::state::Snapshot;
 use super::watcher::LocalWatcher;
+use super::watcher::departures::Departure;
 use anyhow::Result;
 use proto::Ino;
 use std::collections::BTreeMap;
@@ -51,6 +53,8 @@ pub struct Finder<'a> {
     pub root: Option<Ino>,
     /// The side that the folder never changes.
     pub frozen: Option<Side>,
+    /// The base may not describe this folder, so a missing file says nothing.
+    pub is_merge: bool,
 }
 
 /// Nodes with their paths.
@@ -70,6 +74,9 @@ impl Finder<'_> {
                 } else if let Some(base) = items.get_mut(&found.from).and_then(|item| item.base.as_mut()) {
                     base.nodes.local.id = FileId::NONE;
                 }
+            }
+            if side == Side::Local && !self.is_merge {
+                moves.extend(self.edited_moves(items, &moves)?);
             }
         }
         moves.sort_by(|one, other| one.from.cmp(&other.from));
@@ -108,9 +115,7 @@ impl Finder<'_> {
 
     fn search_disk(&self, mut missing: Places) -> Vec<Move> {
         let targets = self.unfinished.targets();
-        missing.retain(|_, path| {
-            targets.contains_key(&*path) || !self.watcher.is_some_and(|watcher| watcher.has_seen_deletion(path))
-        });
+        missing.retain(|_, path| targets.contains_key(&*path) || self.departure(path) != Some(Departure::Deleted));
         let mut found = local::search(self.disk, &missing);
         // A save gives a file a new id, but it is still the file that was moved there.
         let saved = |old: NodeKey, from: &RelPath| {
@@ -168,6 +173,10 @@ impl Finder<'_> {
             }
         }
         Ok(needs_proof)
+    }
+
+    fn departure(&self, path: &RelPath) -> Option<Departure> {
+        self.watcher?.departure(path)
     }
 
     fn is_at(&self, path: &RelPath, key: NodeKey) -> bool {

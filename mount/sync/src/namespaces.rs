@@ -7,12 +7,14 @@ use super::folder::Pairing;
 use super::moves;
 use super::node::Node;
 use super::path::RelPath;
+use super::policy::is_reserved;
 use super::retry::Busy;
 use super::state::{Note, State};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kfs_client::Client;
-use kfs_engines::remote::place::{Place, is_visible, link_target, locate};
+use kfs_engines::history::renames::path_of;
+use kfs_engines::remote::place::{Place, is_visible, link_target, locate, share_path};
 use kfs_engines::remote::session::Session;
 use kfs_engines::remote::{Remote, Tree, join, names};
 use kfs_engines::transfer::upload::{Overwrite, Uploader};
@@ -21,7 +23,9 @@ use proto::chunk::CHUNK_BYTES;
 use proto::message::{Attr, FileKind, Op, ShareInfo, View};
 use proto::{Ino, Name, NamespaceId};
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::task::JoinSet;
 
@@ -168,6 +172,31 @@ impl Namespaces {
             uploader.create(place, FileKind::Symlink, 0o777, Some(&link_target(share))).await?;
         }
         Ok(())
+    }
+
+    /// A new path of the folder's remote directory, if only a directory above it or its share's link was renamed.
+    pub async fn moved_root(&self, root: Ino) -> Result<Option<OsString>> {
+        let (top, old) = (&self.top.tree, Path::new(&self.remote_root));
+        if root.namespace() == top.root.namespace() {
+            let new = moves::remote::path_in(self, top.root, root).await?.filter(|new| {
+                new.as_path().file_name() == old.file_name() && !new.ancestry().any(|it| is_reserved(it.name()))
+            });
+            let start = top.root_path(old.as_os_str())?;
+            return Ok(new.map(|new| join(&start, new.as_path().as_os_str())));
+        }
+        let shares = self.top.client.home().shares().await?;
+        let share = shares.iter().find(|share| share.namespace == root.namespace() && is_visible(share));
+        let Some(share) = share else { return Ok(None) };
+        let tree = top.in_share(share.namespace, 0).await?;
+        let Some(attr) = tree.linked_inode(old.as_os_str(), root).await? else { return Ok(None) };
+        let Some(inner) = path_of(&tree, "/".as_ref(), attr).await? else { return Ok(None) };
+        let inner = Path::new(&inner).strip_prefix("/")?;
+        let Some(parent) = old.ancestors().nth(inner.iter().count() + 1).filter(|_| old.ends_with(inner)) else {
+            return Ok(None);
+        };
+        // This path does not depend on any link.
+        let new = PathBuf::from_iter(Path::new(OsStr::from_bytes(&share_path(share))).iter().chain(inner));
+        Ok((new != old && top.find(parent.as_os_str()).await?.is_none()).then(|| new.into()))
     }
 
     /// Looks a path up without a scan.

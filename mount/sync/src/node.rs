@@ -1,6 +1,7 @@
 //! What sync knows about one path: its state on each side, and its base.
 
 use super::path::RelPath;
+use super::sketch::Sketch;
 use super::{host, modes};
 use kfs_engines::transfer::attributes::remote_mode;
 use kfs_engines::transfer::mtime_of;
@@ -78,6 +79,9 @@ pub struct Content {
     pub blocks: Vec<Hash>,
     /// Identifies the remote extents of a file with several blocks; sorted.
     pub extents: Vec<Hash>,
+    /// Stored after the encoded base, where earlier versions do not look. A scan adds a missing one.
+    #[serde(skip)]
+    pub sketch: Sketch,
 }
 
 /// Both sides when they last had the same content.
@@ -244,6 +248,12 @@ impl Node {
     /// Makes the next scan hash a local file.
     pub fn unverified(self) -> Node {
         if let Stamp::Ctime(time) = self.stamp { Node { stamp: Stamp::RecentCtime(time), ..self } } else { self }
+    }
+
+    /// When a local file was last written or renamed.
+    pub fn ctime_nanos(&self) -> Option<i64> {
+        let (Stamp::Ctime(time) | Stamp::RecentCtime(time)) = self.stamp else { return None };
+        Some(time.secs.saturating_mul(1_000_000_000).saturating_add(time.nanos.into()))
     }
 
     pub fn is_recent(&self) -> bool {

@@ -2,8 +2,10 @@
 
 pub mod git;
 
+use super::disk::Disk;
 use super::node::{Item, Side};
 use super::path::{RelPath, STATE_DIR};
+use super::rules::withheld;
 use super::scan::SPECIAL_FILE;
 use kfs_engines::remote::{MOVED_PREFIX, RESTORE_PREFIX, TEMPORARY_PREFIX};
 use kfs_engines::transfer::is_large;
@@ -21,6 +23,9 @@ const RESERVED_PREFIXES: [&str; 3] = [TEMPORARY_PREFIX, RESTORE_PREFIX, MOVED_PR
 const JOURNAL_SUFFIXES: [&str; 3] = ["-journal", "-wal", "-shm"];
 const LOCK_SUFFIX: &[u8] = b".lock";
 const GIT_PARTS: [&str; 4] = ["objects", "refs", "packed-refs", "HEAD"];
+const BUILD_DIRS: [&str; 7] = ["build", "dist", "target", "out", "node_modules", "__pycache__", ".venv"];
+const BUILD_OUTPUT: &str =
+    "it is build output that was ignored before a checkout, and stays local without --allow-uploads";
 
 /// Content without which other files are harmful.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,9 +48,17 @@ pub fn own_file_reason(own: &Exclusions, path: &RelPath, item: &Item) -> Option<
     (exists && !is_reserved(path.name()) && own.has_path(path.as_path())).then_some(own_files::REASON)
 }
 
+/// Why an entry is withheld. Old branches often lack the rule for build output, which needs no answer.
+pub fn withheld_reason(disk: &Disk, path: &RelPath, item: &Item) -> &'static str {
+    let is_output = BUILD_DIRS.iter().any(|name| name.as_bytes() == path.name())
+        && item.now.local.is_some_and(|node| node.is_dir())
+        && item.now.remote.is_none();
+    if is_output && git::has_checked_out_rules(&disk.join(path)) { BUILD_OUTPUT } else { withheld::REASON }
+}
+
 /// Whether a path that is skipped for this reason has content that the user expects on the server.
 pub fn omits_content(reason: &str) -> bool {
-    ![SPECIAL_FILE, own_files::REASON].contains(&reason)
+    ![SPECIAL_FILE, BUILD_OUTPUT, own_files::REASON].contains(&reason)
 }
 
 /// Moving a file there is a file manager's way to delete it.

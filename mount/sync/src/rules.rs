@@ -1,6 +1,8 @@
 //! Decides which paths `.kfsignore` files exclude.
 
+mod copies;
 pub mod filling;
+pub mod lookout;
 pub mod memory;
 mod pattern;
 pub mod sources;
@@ -66,6 +68,11 @@ impl Rules {
 
     pub fn excludes(&self, path: &RelPath, is_dir: bool) -> bool {
         self.verdict(path, is_dir).is_some_and(|(_, is_ignored)| is_ignored)
+    }
+
+    /// Whether it is an editor's backup of an excluded file, and no rule names it.
+    pub fn excludes_original_of(&self, path: &RelPath) -> bool {
+        copies::originals(path).any(|original| self.excludes(&original, false)) && self.verdict(path, false).is_none()
     }
 
     /// The index of the file that decides about a path, and whether it excludes the path.

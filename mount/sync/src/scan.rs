@@ -16,13 +16,14 @@ use super::namespaces::{Entrance, Namespaces};
 use super::node::{FileId, Item, Items, Node, Side, Skip, Stamp};
 use super::path::{IGNORE_FILE, RelPath, Scope};
 use super::plan::renames;
-use super::policy::{is_reserved, own_file_reason};
+use super::policy::{is_reserved, own_file_reason, withheld_reason};
 use super::retry::Busy;
 use super::rules::memory::{Layer, Visit};
 use super::rules::sources::{self, Links, Sources};
-use super::rules::withheld::{self, Withheld};
+use super::rules::withheld::Withheld;
 use super::rules::{RuleFile, Rules};
-use super::state::Snapshot;
+use super::sketch::Sketch;
+use super::state::{Snapshot, Update};
 use super::watcher::LocalWatcher;
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
@@ -70,6 +71,10 @@ pub struct Scan {
     pub links: Links,
     /// Directories that were moved or deleted while the scan listed them.
     pub raced: BTreeSet<RelPath>,
+    /// Changes of the base that need no action.
+    pub corrections: Vec<Update>,
+    /// Files with invalid rules, which must not replace the server's.
+    invalid_rules: BTreeSet<RelPath>,
 }
 
 struct Dir {
@@ -293,10 +298,11 @@ impl Scanner<'_> {
 
     /// Adds the local side and the base to a directory's remote entries, and reads its rules.
     fn complete(&mut self, dir: &mut Dir, mut entries: Entries) -> Result<Entries> {
+        self.withheld.add_sightings();
         let mut listed = self.list_local(dir, &mut entries).map_err(anyhow::Error::from);
         if let Some((_, id)) = dir.local {
             let errors = self.found.errors.len();
-            let own_file = if listed.is_ok() { self.read_rules(dir) } else { None };
+            let own_file = if listed.is_ok() { self.read_rules(dir, id) } else { None };
             // Otherwise, the entries and rules are missing or belong to another directory.
             if !stat(&self.disk.join(&dir.path)).is_ok_and(|now| now.id == id) {
                 self.found.errors.truncate(errors);
@@ -334,12 +340,14 @@ impl Scanner<'_> {
         Ok(entries)
     }
 
-    fn read_rules(&mut self, dir: &mut Dir) -> Option<RuleFile> {
+    fn read_rules(&mut self, dir: &mut Dir, id: FileId) -> Option<RuleFile> {
         let file = dir.path.join(IGNORE_FILE.as_bytes());
         if self.disk.join(&file).is_symlink() {
             self.found.links.insert(dir.path.clone(), sources::follow(self.disk, &file));
         }
-        dir.rules.enter(self.disk, &dir.path).unwrap_or_else(|error| {
+        let check = |own: RuleFile| self.withheld.memory.check_intact(&dir.path, id, &own).map(|()| own);
+        dir.rules.enter(self.disk, &dir.path).and_then(|own| own.map(check).transpose()).unwrap_or_else(|error| {
+            self.found.invalid_rules.extend(sources::follow(self.disk, &file).pop());
             self.found.errors.push((file, error.context("its directory is not synced until this is fixed")));
             dir.is_paused = true;
             None
@@ -414,6 +422,12 @@ impl Scanner<'_> {
         let has_two_modes = item.both().is_some_and(|now| now.local.mode != now.remote.mode);
         if is_dir || item.skip.is_some() || item.pause.is_some() || !matches_base || has_two_modes {
             self.found.items.insert(path, item);
+        } else if let Some(mut base) = item.base
+            && base.content.sketch.samples().is_empty()
+            && base.nodes.local.size > 0
+        {
+            base.content.sketch = Sketch::read(&self.disk.join(&path));
+            self.found.corrections.extend((!base.content.sketch.samples().is_empty()).then(|| Update::Set(path, base)));
         }
         dir
     }
@@ -445,7 +459,9 @@ impl Scanner<'_> {
         }
         let skip = nodes().find_map(|node| self.left_out(parent, path, &item, node.is_dir()));
         if skip.is_some() {
-            self.found.skipped.extend((skip == Some(Skip::Withheld)).then(|| (path.clone(), withheld::REASON)));
+            self.found.skipped.extend(
+                (skip == Some(Skip::Withheld)).then(|| (path.clone(), withheld_reason(self.disk, path, &item))),
+            );
             item.skip = skip;
         } else if unsupported.is_some() || is_reserved(path.name()) {
             self.found.skipped.extend(unsupported.map(|reason| (path.clone(), reason)));
@@ -459,6 +475,7 @@ impl Scanner<'_> {
                 item.now.local = changed.map(Node::unverified);
             }
             match error.map_or_else(|| self.is_edited(path, &item), Err) {
+                Ok(true) if self.found.invalid_rules.contains(path) => item.skip = Some(Skip::Unreadable),
                 Ok(is_edited) => item.is_edited = is_edited,
                 Err(error) => {
                     self.found.errors.push((path.clone(), error.into()));
@@ -475,15 +492,20 @@ impl Scanner<'_> {
             self.sources.governed_by(path).next().is_some()
                 || self.found.links.values().flatten().any(|target| target.is_within(path))
         };
+        let is_private_backup = || {
+            let is_new = !is_dir && item.base.is_none() && item.now.remote.is_none();
+            is_new && parent.rules.excludes_original_of(path)
+        };
         // The unknown rules of a paused directory may include a synced path again.
-        if parent.rules.excludes(path, is_dir) && !(parent.is_paused && item.base.is_some()) {
+        if parent.rules.excludes(path, is_dir) && !(parent.is_paused && item.base.is_some()) || is_private_backup() {
             Some(Skip::Ignored)
         } else if !self.pairing.choices.only.includes(path, is_dir) && !has_rules() {
             Some(Skip::Unselected)
         } else if parent.is_paused && !has_rules() {
             Some(Skip::Unreadable)
         } else {
-            let is_unknown = self.withheld.is_unknown(item, self.pairing.choices.direction == Direction::SendOnly);
+            let is_unknown =
+                self.withheld.is_unknown(path, item, self.pairing.choices.direction == Direction::SendOnly);
             let is_recorded = item.now.local.is_some() && self.withheld.contains(path, &self.found.items);
             ((is_unknown || is_recorded) && !is_reserved(path.name())).then_some(Skip::Withheld)
         }

@@ -6,7 +6,8 @@ mod index;
 use super::merge::{Identity, Merge};
 use super::node::{Base, Hash, Node, Pause, Side};
 use super::path::RelPath;
-use anyhow::{Context, Result};
+use super::sketch::Sketch;
+use anyhow::{Context, Result, anyhow};
 use ids::IDS;
 use index::INDEX;
 use kfs_sys::text::shown;
@@ -16,6 +17,7 @@ use redb::{Database, ReadOnlyTable, ReadableDatabase, ReadableTable, Table, Tabl
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::path::PathBuf;
 
 type Raw = &'static [u8];
@@ -24,6 +26,7 @@ const BASE: TableDefinition<Raw, Raw> = TableDefinition::new("base");
 const PAUSES: TableDefinition<Raw, Raw> = TableDefinition::new("pauses");
 const META: TableDefinition<(), Raw> = TableDefinition::new("meta");
 const NOTES: TableDefinition<u8, Raw> = TableDefinition::new("notes");
+const RULES: TableDefinition<Raw, Raw> = TableDefinition::new("rules");
 const DAMAGED: &str = ".kfs/state is damaged; delete it, and sync merges both sides without deleting";
 const CACHE_BYTES: usize = 16 << 20;
 
@@ -61,8 +64,7 @@ pub enum Note {
     ShareLinks = 8,
     UnfinishedMoves = 9,
     HasLostRecords = 10,
-    Rules = 11,
-    UploadedUntil = 12,
+    Checkpoints = 13,
 }
 
 /// See [`Meta::horizon`]. Each share below the root has its own feed.
@@ -122,6 +124,26 @@ impl State {
         self.write(|writer| writer.store(note, value))
     }
 
+    /// The rows of the remembered ignore rules.
+    pub fn load_rules<T: DeserializeOwned>(&mut self) -> Result<Vec<T>> {
+        let table = self.read()?.open_table(RULES)?;
+        table.iter()?.map(|row| proto::msgpack::decode(row?.1.value()).context(DAMAGED)).collect()
+    }
+
+    /// `None` removes a row.
+    pub fn store_rules(&mut self, rows: impl Iterator<Item = (impl Serialize, Option<impl Serialize>)>) -> Result<()> {
+        self.write(|writer| {
+            for (key, row) in rows {
+                let key = rmp_serde::to_vec(&key)?;
+                match row {
+                    Some(row) => writer.rules.insert(&key[..], &rmp_serde::to_vec(&row)?[..])?,
+                    None => writer.rules.remove(&key[..])?,
+                };
+            }
+            Ok(())
+        })
+    }
+
     /// Drops the base, so that the next round merges both sides without deleting.
     pub fn reset(&mut self, root: Option<Ino>) -> Result<()> {
         self.write(|writer| {
@@ -170,15 +192,16 @@ impl State {
 
     fn write(&mut self, change: impl FnOnce(&mut Writer) -> Result<()>) -> Result<()> {
         self.transact(change).map_err(|error| {
-            let advice = match format!("{error:#}").contains("os error") {
-                true => "free some disk space or check the disk",
-                false => "if it is damaged, delete it, and sync merges both sides without deleting",
-            };
-            let file = shown(self.file.clone().unwrap_or_default());
-            if format!("{error:#}").contains("corrupted") {
-                return anyhow::anyhow!("{file} is damaged; delete it, and sync merges both sides without deleting");
+            let (file, remedy) = (
+                shown(self.file.clone().unwrap_or_default()),
+                "delete it, and sync merges both sides without deleting",
+            );
+            let text = format!("cannot update {file}: {error:#}");
+            match redb_error(error) {
+                Some(error) if is_damage(&error) => anyhow!("{file} is damaged; {remedy}"),
+                Some(redb::Error::Io(_)) => anyhow!("{text}; free some disk space or check the disk"),
+                _ => anyhow!("{text}; if it is damaged, {remedy}"),
             }
-            anyhow::anyhow!("cannot update {file}: {error:#}; {advice}")
         })
     }
 
@@ -200,6 +223,7 @@ impl State {
                 ids: transaction.open_table(IDS)?,
                 pauses: transaction.open_table(PAUSES)?,
                 notes: transaction.open_table(NOTES)?,
+                rules: transaction.open_table(RULES)?,
                 meta,
             };
             change(&mut writer)?;
@@ -264,6 +288,7 @@ struct Writer<'a> {
     ids: Table<'a, Raw, ()>,
     pauses: Table<'a, Raw, Raw>,
     notes: Table<'a, u8, Raw>,
+    rules: Table<'a, Raw, Raw>,
     meta: Meta,
 }
 
@@ -337,7 +362,7 @@ impl Writer<'_> {
 
     fn replace(&mut self, path: &RelPath, new: Option<&Base>) -> Result<Option<Box<Base>>> {
         let old = match new {
-            Some(base) => self.table.insert(&key(path)[..], &rmp_serde::to_vec(base)?[..])?,
+            Some(base) => self.table.insert(&key(path)[..], &encode(base)?[..])?,
             None => self.table.remove(&key(path)[..])?,
         };
         let old = old.map(|row| decode(row.value())).transpose()?;
@@ -367,6 +392,28 @@ fn bounds(dir: &RelPath, separator: u8) -> [Vec<u8>; 2] {
     [separator, separator + 1].map(|byte| [dir.bytes(), &[byte]].concat())
 }
 
-fn decode(row: &[u8]) -> Result<Box<Base>> {
-    proto::msgpack::decode(row).context(DAMAGED)
+fn encode(base: &Base) -> Result<Vec<u8>> {
+    Ok([rmp_serde::to_vec(base)?, base.content.sketch.encode()].concat())
+}
+
+fn decode(mut row: &[u8]) -> Result<Box<Base>> {
+    let mut base: Box<Base> = proto::msgpack::take(&mut row).context(DAMAGED)?;
+    base.content.sketch = Sketch::decode(row);
+    Ok(base)
+}
+
+fn redb_error(error: anyhow::Error) -> Option<redb::Error> {
+    error
+        .downcast::<redb::DatabaseError>()
+        .map(redb::Error::from)
+        .or_else(|error| error.downcast::<redb::TransactionError>().map(redb::Error::from))
+        .or_else(|error| error.downcast::<redb::TableError>().map(redb::Error::from))
+        .or_else(|error| error.downcast::<redb::StorageError>().map(redb::Error::from))
+        .or_else(|error| error.downcast::<redb::CommitError>().map(redb::Error::from))
+        .ok()
+}
+
+fn is_damage(error: &redb::Error) -> bool {
+    matches!(error, redb::Error::Corrupted(_) | redb::Error::RepairAborted | redb::Error::UpgradeRequired(_))
+        || matches!(error, redb::Error::Io(io) if matches!(io.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof))
 }

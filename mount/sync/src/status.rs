@@ -12,6 +12,7 @@ use super::events::{Events, Request};
 use super::folder::{Pairing, is_in_mount};
 use super::guard::held_message;
 use super::path::{RelPath, STATE_DIR};
+use super::rules::lookout::Lookout;
 use anyhow::{Context, Result, ensure};
 use commands::Commands;
 use indicatif::{BinaryBytes, ProgressBar, WeakProgressBar};
@@ -102,6 +103,7 @@ struct Line {
 /// What a syncer shares with its socket.
 pub struct Monitor {
     pub events: Arc<Events>,
+    pub lookout: Arc<Lookout>,
     pub(super) commands: Commands,
     pub reporter: Arc<dyn Reporter>,
     live: Mutex<Live>,
@@ -233,6 +235,7 @@ impl Monitor {
         events.push(|queue| queue.scope.add_everything());
         Monitor {
             events,
+            lookout: Arc::new(Lookout::load(dir, pairing)),
             commands: Commands::default(),
             reporter,
             live: Mutex::new(Live { report, ..Live::default() }),

@@ -1,6 +1,7 @@
 //! Runs the scans of a folder, and keeps what they find between rounds.
 
 use super::choices::Selection;
+use super::deletions::Decision;
 use super::disk::{Disk, stat};
 use super::folder::Pairing;
 use super::freshness::{FeedEvents, Freshness};
@@ -14,11 +15,11 @@ use super::path::{RelPath, Scope};
 use super::plan::Plan;
 use super::retry::Retries;
 use super::rules::sources::Sources;
-use super::rules::withheld::Withheld;
+use super::rules::withheld::{self, Withheld};
 use super::scan::joins::{self, Joins};
 use super::scan::{Scan, Scanner};
 use super::state::{Snapshot, State, Update};
-use super::status::{List, Report};
+use super::status::{List, Monitor, Report};
 use super::watcher::LocalWatcher;
 use super::{pauses, policy};
 use anyhow::Result;
@@ -66,12 +67,12 @@ pub struct Survey {
 }
 
 impl Survey {
-    pub fn load(state: &mut State, reporter: Arc<dyn Reporter>, watcher: Option<LocalWatcher>) -> Result<Survey> {
+    pub fn load(state: &mut State, monitor: &Monitor, watcher: Option<LocalWatcher>) -> Result<Survey> {
         Ok(Survey {
-            reporter,
+            reporter: Arc::clone(&monitor.reporter),
             watcher,
             sources: Sources::default(),
-            withheld: Withheld::load(state)?,
+            withheld: Withheld::load(state, Arc::clone(&monitor.lookout))?,
             joins: Joins::default(),
             conflicts: BTreeSet::new(),
             skipped: BTreeMap::new(),
@@ -84,9 +85,21 @@ impl Survey {
     }
 
     pub fn allow_uploads(&mut self, scope: &mut Scope) {
-        self.withheld.release();
-        self.joins.allow();
+        self.withheld.release_all();
+        self.joins.answer(RelPath::default(), Decision::Upload);
         scope.add_everything();
+    }
+
+    /// Answers the questions at and below a path, which the next round has to scan.
+    pub fn answer(&mut self, tree: &RelPath, decision: Decision) {
+        if decision == Decision::Upload {
+            if !self.skipped.keys().any(|path| path.is_within(tree)) {
+                self.reporter
+                    .notice(format!("no upload is held at {tree}; give a path that the status lists as skipped"));
+            }
+            self.withheld.release(tree);
+        }
+        self.joins.answer(tree.clone(), decision);
     }
 
     pub fn begin_round(&mut self, scope: &mut Scope, feed: FeedEvents) {
@@ -108,18 +121,20 @@ impl Survey {
         let (started, is_full) = (Instant::now(), scope.is_everything());
         let (base, root, frozen) = (&state.snapshot()?, state.meta().root, pairing.choices.direction.frozen());
         // A merge has to see every deletion.
-        let (mut prunes, mut scans) = (state.meta().merge.is_none(), 0);
-        let (scan, moves, corrections) = loop {
+        let is_merge = state.meta().merge.is_some();
+        let (mut prunes, mut scans) = (!is_merge, 0);
+        let (scan, moves) = loop {
             let Survey { watcher, sources, withheld, freshness, .. } = &mut *self;
             let (watcher, found) = (watcher.as_mut(), Scan::default());
             let scanner = Scanner { disk, pairing, sources, withheld, base, freshness, prunes, watcher, scope, found };
             let mut scan = scanner.run(remote, root).await?;
             remote.links.scanned(&scan.items);
             self.sources.scanned(scope, std::mem::take(&mut scan.links));
-            let corrections = pauses::apply(&mut scan.items, &self.sources, disk, base);
+            scan.corrections.extend(pauses::apply(&mut scan.items, &self.sources, disk, base));
             let (unfinished, watcher) = (&self.unfinished, self.watcher.as_ref());
-            let mut moves =
-                Finder { disk, unfinished, watcher, remote, base, scope, root, frozen }.run(&mut scan.items).await?;
+            let mut moves = Finder { disk, unfinished, watcher, remote, base, scope, root, frozen, is_merge }
+                .run(&mut scan.items)
+                .await?;
             if has_fault(Fault::UnselectedMoveDeletes) {
                 moves.retain(|found| found.target(&scan) != Coverage::Skipped(Skip::Unselected));
             }
@@ -139,14 +154,18 @@ impl Survey {
                 unscanned.iter().for_each(|tree| scan.postpone(tree));
                 if frozen != Some(Side::Remote) {
                     let is_copy = state.meta().merge == Some(Merge::CopiedFolder);
-                    self.joins.ask(&mut scan, joins::Context { disk, base, remote, is_copy }).await?;
+                    let withheld = &mut self.withheld;
+                    self.joins.ask(&mut scan, joins::Context { disk, base, remote, withheld, state, is_copy }).await?;
+                    let copies =
+                        withheld.skip_copies(&mut scan.items, &moves.iter().map(|found| &found.to).collect(), disk);
+                    scan.skipped.extend(copies.into_iter().map(|path| (path, withheld::REASON)));
                 }
                 moves.retain(|found| found.source(&scan) == Coverage::Scanned);
-                break (scan, moves, corrections);
+                break (scan, moves);
             }
             unscanned.into_iter().for_each(|tree| scope.add_tree(tree));
         };
-        let Scan { items, errors, mut skipped, conflicts, .. } = scan;
+        let Scan { items, errors, mut skipped, conflicts, corrections, .. } = scan;
         disk.check_root()?;
         if is_full {
             self.full_scan = (Instant::now(), started.elapsed());

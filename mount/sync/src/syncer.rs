@@ -14,13 +14,11 @@ use super::folder::Pairing;
 use super::guard::held_message;
 use super::ledger::{Ledger, RolledBack};
 use super::merge::Merge;
-use super::moves::remote::path_in;
 use super::moves::unfinished::Unfinished;
 use super::namespaces::Namespaces;
 use super::node::Items;
 use super::path::{RelPath, Scope};
 use super::plan::{Action, Plan, plan};
-use super::policy::is_reserved;
 use super::retry::Retries;
 use super::rules::filling::Filling;
 use super::scan::relocated;
@@ -34,9 +32,8 @@ use super::watcher::LocalWatcher;
 use super::{Fatal, Options, RootShared};
 use anyhow::{Result, anyhow, bail, ensure};
 use kfs_client::{CallError, ExtensionError};
-use kfs_engines::remote::{Remote, join};
+use kfs_engines::remote::Remote;
 use kfs_sys::text::shown;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -88,11 +85,7 @@ impl<'a> Syncer<'a> {
             transfers: Transfers::new(pairing.bwlimit, args.once, &monitor.events),
             saved_selection: pairing.choices.only.clone(),
             pairing,
-            survey: Survey::load(
-                &mut state,
-                Arc::clone(&monitor.reporter),
-                events.map(|events| LocalWatcher::new(&disk.root, events)),
-            )?,
+            survey: Survey::load(&mut state, &monitor, events.map(|events| LocalWatcher::new(&disk.root, events)))?,
             disk,
             deletions: Deletions::load(&mut state, args.requests.contains(&Request::AllowDeletes))?,
             ledger: Ledger::new(state)?,
@@ -117,9 +110,9 @@ impl<'a> Syncer<'a> {
             ));
         }
         self.ledger.recover(&self.disk, &self.remote).await?;
-        let mut rounds = 0;
+        let (mut rounds, lookout) = (0, Arc::clone(&self.monitor.lookout));
         loop {
-            let result = self.round().await;
+            let result = lookout.during(self.round()).await;
             self.disk.trash.end_round();
             if result.is_err() {
                 self.monitor.events.rescan(RelPath::default());
@@ -130,7 +123,7 @@ impl<'a> Syncer<'a> {
                     self.monitor.set_problem(None);
                     self.serve_commands();
                 }
-                Err(error) => self.recover(error).await?,
+                Err(error) => lookout.during(self.recover(error)).await?,
             }
             if !self.flushes.is_empty() && self.is_flushed() {
                 let durable = self.make_durable().await.map_err(|error| format!("{error:#}"));
@@ -158,7 +151,7 @@ impl<'a> Syncer<'a> {
             ));
         }
         ensure!(held == 0, held_message(held));
-        let failed = self.retries.reported().count() + self.deletions.doubts.questions(&self.retries).len();
+        let failed = self.retries.reported().count() + self.deletions.doubts.paths().count();
         let paths = if failed == 1 { "path was" } else { "paths were" };
         ensure!(failed == 0, "{failed} {paths} not synced; see `kfs status` with the folder's path");
         Ok(())
@@ -252,10 +245,15 @@ impl<'a> Syncer<'a> {
         self.execute(&items, plan).await?;
         self.filling.waiting().for_each(|(dir, due)| self.retries.defer(dir, due));
         self.transfers.end_round(&scope, &self.retries, &self.disk, &self.remote).await;
-        if self.is_settled() && self.retries.paths().next().is_none() {
-            self.survey.settled(&mut self.ledger.state)?;
-            if self.deletions.guard.held().is_empty() {
-                self.deletions.doubts.settled(&mut self.ledger.state)?;
+        if self.is_settled() {
+            let has_failures = self.retries.paths().next().is_some();
+            if !has_failures {
+                self.survey.settled(&mut self.ledger.state)?;
+            }
+            // Any other failure can hide a missing file.
+            let is_scanned = self.retries.paths().eq(self.retries.lacking_room());
+            if is_scanned && self.deletions.guard.held().is_empty() {
+                self.deletions.doubts.settled(&mut self.ledger.state, has_failures)?;
             }
         }
         Ok(())
@@ -330,7 +328,11 @@ impl<'a> Syncer<'a> {
         for request in requests {
             match request {
                 Request::AllowDeletes => self.deletions.decision = Some(Decision::Allow),
-                Request::UndoDeletes => self.deletions.decision = Some(Decision::Undo),
+                Request::UndoDeletes => {
+                    self.deletions.decision = Some(Decision::Undo);
+                    self.survey.answer(&RelPath::default(), Decision::Undo);
+                    scope.add_everything();
+                }
                 Request::AllowUploads => self.survey.allow_uploads(&mut scope),
                 Request::Revert => self.differences.revert(&mut scope),
             }
@@ -387,15 +389,12 @@ impl<'a> Syncer<'a> {
 
     /// Stores the new path of the remote directory, if it has kept its name. The next syncer continues there.
     async fn follow_renamed_parent(&self) -> Result<bool> {
-        let (tree, old) = (&self.remote.top.tree, &self.pairing.remote);
+        let old = &self.pairing.remote;
         let Some(root) = self.ledger.state.meta().root.filter(|_| !self.args.dry_run) else { return Ok(false) };
-        let path = path_in(&self.remote, tree.root, root).await?.filter(|path| {
-            path.as_path().file_name() == Path::new(old).file_name()
-                && !path.ancestry().any(|it| is_reserved(it.name()))
-        });
+        let path = self.remote.moved_root(root).await?;
         let stored = Pairing::load(&self.disk.root)?.filter(|stored| stored.remote == *old);
         let Some((path, mut stored)) = path.zip(stored) else { return Ok(false) };
-        stored.remote = join(&tree.root_path(old)?, path.as_path().as_os_str());
+        stored.remote = path;
         stored.save(&self.disk.root)?;
         self.monitor.reporter.notice(format!("{} has moved to {}", shown(old), shown(&stored.remote)));
         self.monitor.update(|report| report.remote = shown(&stored.remote));

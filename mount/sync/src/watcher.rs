@@ -1,15 +1,18 @@
 //! Watches the local directories that scans list, and knows when inotify can miss changes.
 
+pub mod departures;
+
 use super::events::Events;
 use super::host;
 use super::path::RelPath;
-use notify::event::{AccessKind, AccessMode, ModifyKind};
+use departures::{Departure, Departures};
+use notify::event::{AccessKind, AccessMode, ModifyKind, RenameMode};
 use notify::{ErrorKind, Event, EventKind, RecommendedWatcher, RecursiveMode, Watcher};
-use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::time::Duration;
 
 /// Filesystems whose files can change without this kernel, by their `statfs` type.
 const SHARED_FILESYSTEMS: [(u32, &str); 13] = [
@@ -28,12 +31,10 @@ const SHARED_FILESYSTEMS: [(u32, &str); 13] = [
     (0x786f_4256, "vboxsf"),
 ];
 
-/// Forgetting a deletion costs a search of the folder.
-const MAX_DELETIONS: usize = 65_536;
+/// A running process reads each event within this time.
+const EVENT_DELAY: Duration = Duration::from_secs(2);
 
 pub struct LocalWatcher {
-    /// The paths that were deleted, and not created again.
-    deleted: Arc<Mutex<BTreeSet<PathBuf>>>,
     root: PathBuf,
     events: Arc<Events>,
     watcher: Option<RecommendedWatcher>,
@@ -45,14 +46,7 @@ pub struct LocalWatcher {
 
 impl LocalWatcher {
     pub fn new(root: &Path, events: Arc<Events>) -> LocalWatcher {
-        LocalWatcher {
-            root: root.to_owned(),
-            events,
-            watcher: None,
-            deleted: Arc::default(),
-            has_lost_events: Arc::default(),
-            warning: None,
-        }
+        LocalWatcher { root: root.to_owned(), events, watcher: None, has_lost_events: Arc::default(), warning: None }
     }
 
     /// Watching the root begins a full scan, which watches every directory again.
@@ -71,10 +65,18 @@ impl LocalWatcher {
         }
     }
 
-    /// Whether the path's node is known to be deleted, and not moved.
-    pub fn has_seen_deletion(&self, path: &RelPath) -> bool {
-        let is_reliable = self.warning.is_none() && !self.has_lost_events.load(Ordering::SeqCst);
-        is_reliable && self.deleted.lock().unwrap_or_else(PoisonError::into_inner).contains(path.as_path())
+    /// What has become of the path's node, if that is known.
+    pub fn departure(&self, path: &RelPath) -> Option<Departure> {
+        self.events.departures().of(path).filter(|_| self.is_reliable())
+    }
+
+    /// See [`Departures::sources_of`].
+    pub fn sources_of(&self, path: &RelPath) -> Vec<RelPath> {
+        if self.is_reliable() { self.events.departures().sources_of(path) } else { Vec::new() }
+    }
+
+    fn is_reliable(&self) -> bool {
+        self.warning.is_none() && !self.has_lost_events.load(Ordering::SeqCst)
     }
 
     fn begin_full_scan(&mut self) {
@@ -84,7 +86,8 @@ impl LocalWatcher {
             self.poll(&format!("inotify can miss changes on {name}"), "a folder on a local disk syncs sooner");
         }
         if self.has_lost_events.swap(false, Ordering::SeqCst) || self.watcher.is_none() {
-            (self.watcher, self.deleted) = (None, Arc::default());
+            self.watcher = None;
+            *self.events.departures() = Departures::default();
             match self.start() {
                 Ok(watcher) => self.watcher = Some(watcher),
                 Err(error) => self
@@ -96,7 +99,7 @@ impl LocalWatcher {
     fn start(&self) -> notify::Result<RecommendedWatcher> {
         let (root, events, has_lost_events) =
             (self.root.clone(), Arc::clone(&self.events), Arc::clone(&self.has_lost_events));
-        let deleted = Arc::clone(&self.deleted);
+        let clock = trailing_clock();
         notify::recommended_watcher(move |event: notify::Result<Event>| {
             let Some(event) = event.ok().filter(|event| !event.need_rescan()) else {
                 has_lost_events.store(true, Ordering::SeqCst);
@@ -108,10 +111,10 @@ impl LocalWatcher {
                 EventKind::Modify(kind) => matches!(kind, ModifyKind::Name(_)),
                 _ => true,
             };
-            for path in event.paths.iter().filter_map(|path| path.strip_prefix(&root).ok()) {
-                note_deletion(&mut deleted.lock().unwrap_or_else(PoisonError::into_inner), path, event.kind);
-                events.changed_locally(path.as_os_str().as_bytes(), is_tree);
-            }
+            let paths = event.paths.iter().filter_map(|path| path.strip_prefix(&root).ok());
+            let paths = Vec::from_iter(paths.map(|path| RelPath::new(path.as_os_str().as_bytes())));
+            note_event(&mut events.departures(), event.kind, &paths, clock.load(Ordering::SeqCst));
+            paths.iter().for_each(|path| events.changed_locally(path.bytes(), is_tree));
         })
     }
 
@@ -120,25 +123,37 @@ impl LocalWatcher {
     }
 }
 
-fn note_deletion(deleted: &mut BTreeSet<PathBuf>, path: &Path, kind: EventKind) {
-    match kind {
-        EventKind::Remove(_) if deleted.len() >= MAX_DELETIONS => deleted.clear(),
-        EventKind::Remove(_) => _ = deleted.insert(path.to_owned()),
-        // A new directory can have entries before it has a watch.
-        EventKind::Create(_) | EventKind::Modify(ModifyKind::Name(_)) => {
-            let inside = deleted.range(path.to_owned()..).take_while(|other| other.starts_with(path));
-            for other in Vec::from_iter(inside.cloned()) {
-                deleted.remove(&other);
-            }
+fn note_event(departures: &mut Departures, kind: EventKind, paths: &[RelPath], after_nanos: i64) {
+    match (kind, paths) {
+        (EventKind::Remove(_), [path]) => departures.ended(path.clone(), Departure::Deleted),
+        (EventKind::Modify(ModifyKind::Name(RenameMode::From)), [path]) => {
+            departures.ended(path.clone(), Departure::Left { after_nanos })
         }
+        (EventKind::Modify(ModifyKind::Name(RenameMode::Both)), [from, to]) => {
+            departures.ended(from.clone(), Departure::Renamed(to.clone()))
+        }
+        (EventKind::Create(_) | EventKind::Modify(ModifyKind::Name(_)), [path]) => departures.created(path),
         _ => {}
     }
+}
+
+/// A time before every unread event, even after the process was suspended. Without its thread, it stays at zero.
+fn trailing_clock() -> Arc<AtomicI64> {
+    let clock = Arc::new(AtomicI64::new(0));
+    let weak = Arc::downgrade(&clock);
+    let _ = std::thread::Builder::new().name("kfs-clock".to_owned()).spawn(move || {
+        while let Some(clock) = weak.upgrade() {
+            let nanos = host::now_nanos();
+            std::thread::sleep(EVENT_DELAY);
+            clock.store(nanos, Ordering::SeqCst);
+        }
+    });
+    clock
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     #[test]
     fn a_move_is_never_seen_as_a_deletion() {
@@ -148,17 +163,18 @@ mod tests {
                 std::process::Command::new("sh").args(["-ec", script]).current_dir(&dir).status().unwrap().success()
             );
         };
-        sh("mkdir d moved unwatched; touch d/again file last");
+        sh("mkdir d moved unwatched; touch d/again file k last");
         let mut watcher = LocalWatcher::new(dir.path(), Arc::default());
         for path in ["", "d", "moved"] {
             watcher.watch(&path.into());
         }
-        sh("rm -r d; mkdir d; touch d/again; mv d/again file moved unwatched; rm last");
-        let is_deleted = |path: &str| watcher.has_seen_deletion(&path.into());
+        sh("rm -r d; mkdir d; touch d/again; mv d/again file moved unwatched; sed -i 1d k; mv k k2; mv k2 k3; rm last");
+        let is_deleted = |path: &str| watcher.departure(&path.into()) == Some(Departure::Deleted);
         assert!((0..6000).any(|_| {
             std::thread::sleep(Duration::from_millis(10));
             is_deleted("last")
         }));
         assert_eq!(["d", "d/again", "file", "moved"].map(is_deleted), [false; 4]);
+        assert_eq!(watcher.sources_of(&"k3".into())[..2], ["k2".into(), "k".into()]);
     }
 }

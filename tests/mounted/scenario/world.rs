@@ -206,7 +206,8 @@ impl World {
         let mut busy = None;
         for id in self.folders() {
             let status = self.devices[id].status(&self.cluster)?;
-            if status["held_deletions"].as_u64() > Some(0) {
+            if status["held_deletions"].as_u64() > Some(0) || status["skipped"].to_string().contains("--allow-deletes")
+            {
                 self.kfs(id, self.devices[id].root, &["sync", ".", "--once", "--allow-deletes"]).finish()?;
             }
             if status["state"] != "synced" {

@@ -106,7 +106,9 @@ fn one_run_uploads_into_the_room_that_its_deletions_make() {
     shared().server_command(&["user", "quota", "sync-room", "--bytes", "1M"]).finish().unwrap();
     user.sh("mkdir a; head -c 700K /dev/urandom >a/old");
     user.pair(&["a"]);
-    user.sh("rm a/old; head -c 800K /dev/urandom >a/new");
+    user.sh("head -c 800K /dev/urandom >a/new; sleep 0.1");
+    user.fails("sync a --once", "quota exceeded");
+    user.sh("rm a/old");
     user.sync(&["a"]);
     assert_eq!(user.output("ls /s"), "new\n");
 }
@@ -145,4 +147,26 @@ fn a_folder_follows_the_rename_of_its_remote_parent() {
     user.sync(&["a"]);
     assert_eq!(user.output("ls /new/docs"), "file\n");
     assert_eq!(user.status("a")["remote"], "/new/docs");
+}
+
+#[test]
+fn a_folder_follows_the_rename_of_a_directory_above_its_share() {
+    let (owner, member, share) = with_share("sync-above");
+    owner.output("sync b --once --init /s/team");
+    owner.output("mv /s /new");
+    owner.sh("touch b/3");
+    owner.sync(&["b"]);
+    assert_eq!(member.output(&format!("ls {share}")), "1\n2\n3\n");
+}
+
+#[test]
+fn questions_are_answered_by_path() {
+    let user = User::add(shared(), "sync-answers");
+    user.sh("mkdir a; echo '*.key' >a/.kfsignore; touch a/{file,other,1.key}");
+    user.pair(&["a"]);
+    user.sh("rm a/{file,.kfsignore}; touch a/2.key");
+    user.fails("sync a --once --allow-uploads --hold 1.key", "1 path was not synced");
+    let _syncer = user.keep_syncing("a");
+    user.output("sync a --allow-deletes --hold file");
+    eventually("the deletion", || user.output("ls /s") == "1.key\nother\n");
 }

@@ -199,14 +199,14 @@ fn a_log_arrives_while_it_grows() {
 fn changes_wait_for_the_large_file_that_they_depend_on() {
     let user = User::add(shared(), "sync-order");
     user.sh("mkdir -p a/.git/{refs,objects/{ab,pack}}; cd a; seq 400000 >film
-        echo old | tee db db-wal other .git/{HEAD,refs/main,objects/ab/loose}");
+        echo old | tee db db-wal moved other .git/{HEAD,refs/main,objects/ab/loose}");
     user.pair(&["a"]);
     let quota = |size| shared().server_command(&["user", "quota", "sync-order", "--bytes", size]).finish().unwrap();
     quota("3500K");
     user.sh("cd a; seq 300000 | tee db >.git/objects/pack/new.pack; echo newer >.git/refs/main
         cp -p film moved; rm -r film db-wal other .git/objects/ab");
     user.fails("sync a --once", "quota exceeded");
-    assert_eq!(names(&user, "/s"), ".git\ndb\ndb-wal\nfilm\n");
+    assert_eq!(names(&user, "/s"), ".git\ndb\ndb-wal\nfilm\nmoved\n");
     assert_eq!(user.kfs("get /s/.git/refs/main /s/.git/objects/ab/loose -").finish().unwrap().text(), "old\nold\n");
     quota("99M");
     user.pair(&["a", "b"]);

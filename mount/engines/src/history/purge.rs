@@ -5,9 +5,10 @@
 
 use super::deleted::{Directory, each_former};
 use super::identity::{Relatives, last_path};
+use super::versions::NamedVersion;
 use super::{is_internal, renames, versions};
 use crate::remote::session::SessionError;
-use crate::remote::{RemoteError, Tree, Visited, pipeline, walk};
+use crate::remote::{RemoteError, Tree, Visited, child, pipeline, walk};
 use crate::report::{Reporter, Work};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
@@ -16,6 +17,7 @@ use proto::Ino;
 use proto::message::{FileKind, FormerEntry, HistoryRequest, Refusal, Relative, Role, ShareInfo, Version};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
+use std::path::Path;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -24,6 +26,9 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Other users wait while the server checks a batch.
 const CHECKS_IN_FLIGHT: usize = 8;
+/// Sync deletes a missing file right after the upload of a new one that it may have become.
+const REPLACEMENT_SECS: u64 = 10;
+const MAX_WARNINGS: usize = 10;
 
 /// What a purge removes from one namespace.
 pub struct Purge {
@@ -61,6 +66,7 @@ impl Purge {
             );
         }
         let mut purges = vec![collected?];
+        purges[0].report_possible_versions(path, &versions, reporter).await?;
 
         if let Some(original) = original? {
             let mut entries = Vec::new();
@@ -134,6 +140,41 @@ impl Purge {
         }
         purge.report_copies(path, &relatives, &seen).await?;
         Ok(purge)
+    }
+
+    /// A save that frees the name first looks like a deletion and a new file. Only the user can tell them apart.
+    async fn report_possible_versions(
+        &mut self,
+        path: &OsStr,
+        versions: &[NamedVersion],
+        reporter: &dyn Reporter,
+    ) -> Result<()> {
+        let Some(first) = versions.first().filter(|it| it.version.attr.kind == FileKind::File) else { return Ok(()) };
+        let Some(dir) = first.version.attr.parent else { return Ok(()) };
+        let (name, created) = (Path::new(&first.path), first.version.first);
+        let (mut namesakes, mut neighbours) = (BTreeSet::new(), BTreeSet::new());
+        let note = |FormerEntry { name: other, version: Version { attr, first, last, .. }, was_renamed, .. }| {
+            let is_earlier = attr.kind == FileKind::File && attr.size > 0 && first.at < created.at;
+            if is_earlier && !was_renamed && !is_internal(&other) && !self.inodes.contains(&attr.ino) {
+                let other = child(name.parent().unwrap_or(name).as_os_str(), &other);
+                if Path::new(&other) == name {
+                    namesakes.extend((name != Path::new(path)).then_some(other));
+                } else if last.until.secs.abs_diff(created.time.secs) <= REPLACEMENT_SECS {
+                    neighbours.insert(other);
+                }
+            }
+        };
+        each_former(&self.tree, dir, None, note).await?;
+        self.survivors.extend(namesakes.iter().map(|it| format!("{} (a deleted file of its former name)", shown(it))));
+        for other in neighbours.iter().take(MAX_WARNINGS) {
+            if !matches!(self.tree.find(other).await, Ok(Some(_))) {
+                let (other, name) = (shown(other), shown(name));
+                reporter.notice(format!(
+                    "warning: {other} was deleted when {name} appeared; if it is the same file, purge it too"
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// A restored copy has versions of its own, so only its user can decide to purge it.

@@ -176,5 +176,5 @@ fn unchanged_base(item: &Item, side: Side) -> Option<&Base> {
 }
 
 fn link_content(target: &[u8]) -> Content {
-    Content { blocks: vec![hash(target)], extents: Vec::new() }
+    Content { blocks: vec![hash(target)], ..Content::default() }
 }

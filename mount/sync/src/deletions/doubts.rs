@@ -1,6 +1,6 @@
 //! Keeps a missing file on the server while it may have become a file that is not uploaded.
 //!
-//! Only the time of the last complete upload is stored. It stands still during a doubt, so each start finds that again.
+//! Only the [`Checkpoints`] are stored. They stand still during a doubt, so each start finds that again.
 
 use super::successors::{self, NewFile, Place};
 use crate::disk::Disk;
@@ -13,8 +13,10 @@ use crate::retry::Retries;
 use crate::state::{Note, Snapshot, State};
 use crate::status::Monitor;
 use crate::watcher::LocalWatcher;
+use crate::watcher::departures::Departure;
 use anyhow::Result;
 use proto::message::FileKind;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The times of files come from a coarser clock.
@@ -26,9 +28,16 @@ pub struct Doubts {
     kept: BTreeMap<RelPath, Doubt>,
     /// The deletions of this round that neither the user nor a program's routine explains.
     unexplained: BTreeSet<RelPath>,
-    /// Every earlier save of a synced file is on the server.
-    uploaded_until_nanos: i64,
+    checkpoints: Checkpoints,
     full_scan_nanos: Option<i64>,
+}
+
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+struct Checkpoints {
+    /// No synced file was missing then.
+    complete_nanos: i64,
+    /// Every earlier save of a synced file is on the server.
+    uploaded_nanos: i64,
 }
 
 pub struct Context<'a> {
@@ -51,8 +60,8 @@ struct Doubt {
 
 impl Doubts {
     pub fn load(state: &mut State) -> Result<Doubts> {
-        let uploaded_until_nanos = state.load(Note::UploadedUntil)?;
-        Ok(Doubts { kept: BTreeMap::new(), unexplained: BTreeSet::new(), uploaded_until_nanos, full_scan_nanos: None })
+        let checkpoints = state.load(Note::Checkpoints)?;
+        Ok(Doubts { kept: BTreeMap::new(), unexplained: BTreeSet::new(), checkpoints, full_scan_nanos: None })
     }
 
     /// A deletion is judged again after each scan of its successor. The reverse would repeat a failing upload forever.
@@ -86,17 +95,24 @@ impl Doubts {
             doubt.expects_upload = is_planned(&doubt.successor);
         }
         if let Some(oldest) = missing.iter().map(|(_, node)| node.id.birth_nanos).min() {
-            let since = oldest.max(self.uploaded_until_nanos.min(now));
+            let since = oldest.max(self.checkpoints.uploaded_nanos.min(now));
             let mut files = successors::search(context.disk, context.pairing, context.base, since)?;
             files.retain(|file| !needs_no_wait(&file.path, items));
+            let by_name = BTreeMap::from_iter(files.iter().map(|file| (file.path.name(), file)));
             let mut notices = Vec::new();
             for (path, old) in missing {
                 let earlier = self.kept.remove(&path);
+                let has_birth = |it: &RelPath| items[it].before(Side::Local).is_some_and(|node| node.id.has_birth());
+                let departure = path.ancestry().take_while(has_birth).find_map(|it| context.watcher?.departure(&it));
+                let seen_nanos = match departure {
+                    Some(Departure::Left { after_nanos }) => self.checkpoints.complete_nanos.max(after_nanos),
+                    _ => self.checkpoints.complete_nanos,
+                };
                 let fits = |file: &&NewFile| {
-                    file.may_continue(&path, old)
+                    file.may_continue(old, seen_nanos.min(now))
                         && earlier.as_ref().is_none_or(|doubt| doubt.admits(file, &path, items))
                 };
-                let Some(file) = files.iter().filter(fits).min_by_key(|file| !file.has_name_of(&path)) else {
+                let Some(file) = by_name.get(path.name()).copied().into_iter().chain(&files).find(fits) else {
                     continue;
                 };
                 let to = &file.path;
@@ -123,13 +139,18 @@ impl Doubts {
         Ok(())
     }
 
-    /// No upload and no other deletion is left.
-    pub fn settled(&mut self, state: &mut State) -> Result<()> {
-        if let Some(nanos) = self.full_scan_nanos.take_if(|_| self.kept.is_empty()) {
-            state.store(Note::UploadedUntil, &nanos)?;
-            self.uploaded_until_nanos = nanos;
+    /// No other deletion is left. Without `has_failures`, no upload is either.
+    pub fn settled(&mut self, state: &mut State, has_failures: bool) -> Result<()> {
+        if let Some(complete_nanos) = self.full_scan_nanos.take_if(|_| self.kept.is_empty()) {
+            let uploaded_nanos = if has_failures { self.checkpoints.uploaded_nanos } else { complete_nanos };
+            self.checkpoints = Checkpoints { complete_nanos, uploaded_nanos };
+            state.store(Note::Checkpoints, &self.checkpoints)?;
         }
         Ok(())
+    }
+
+    pub fn paths(&self) -> impl Iterator<Item = &RelPath> {
+        self.kept.keys()
     }
 
     /// The deletions that wait for an upload.
@@ -150,7 +171,7 @@ impl Doubts {
         for Action { path, .. } in actions.iter().filter(|action| action.step == Step::Delete(Side::Remote)) {
             if let Some(old) = items[path].before(Side::Local).filter(|node| node.kind == FileKind::File)
                 && self.unexplained.contains(path)
-                && !context.watcher.is_some_and(|watcher| watcher.has_seen_deletion(path))
+                && context.watcher.and_then(|watcher| watcher.departure(path)) != Some(Departure::Deleted)
                 && context.base.paths_of(Side::Local, old)?.iter().all(|it| it == path || self.unexplained.contains(it))
             {
                 missing.push((path.clone(), old));
@@ -168,7 +189,7 @@ impl Doubt {
         let is_unsent = items.get(&file.path).is_none_or(|item| item.base.is_none());
         file.node.id.birth_nanos <= self.noticed_nanos
             || file.place != Place::Synced
-            || is_unsent && (file.has_name_of(&self.successor) || file.has_name_of(missing))
+            || is_unsent && [self.successor.name(), missing.name()].contains(&file.path.name())
     }
 }
 

@@ -25,10 +25,18 @@ pub fn summarize(held: &Paths) -> BTreeMap<RelPath, u64> {
 
 impl Answers {
     /// Answers the hold named `name`. If there is none, answers all waiting deletions at or below that path.
-    pub fn add(&mut self, name: &RelPath, decision: Decision, guard: &Guard) {
+    pub fn add<'a>(
+        &mut self,
+        name: &RelPath,
+        decision: Decision,
+        guard: &'a Guard,
+        doubts: impl Iterator<Item = &'a RelPath>,
+    ) {
         let is_hold = summarize(guard.held()).contains_key(name);
         let is_meant = |path: &&RelPath| path.is_within(name) && (!is_hold || hold_of(path, guard.held()) == *name);
-        self.0.extend(guard.pending().filter(is_meant).map(|path| (path.clone(), decision)));
+        self.0.extend(
+            guard.pending().chain(doubts.filter(|_| !is_hold)).filter(is_meant).map(|path| (path.clone(), decision)),
+        );
     }
 
     /// Rewrites the answered deletions of a plan, before the guard sees them.
@@ -71,7 +79,7 @@ mod tests {
         assert_eq!(format!("{:?}", summarize(guard.held())), "{.: 1, p/a: 2, p/b: 1}");
         for (name, count) in [("", 1), ("p/a", 4), ("p/a/sub", 2), ("p", 5), ("other", 0)] {
             let mut answers = Answers::default();
-            answers.add(&name.into(), Decision::Allow, &guard);
+            answers.add(&name.into(), Decision::Allow, &guard, std::iter::empty());
             assert_eq!(answers.0.len(), count, "{name}");
         }
     }

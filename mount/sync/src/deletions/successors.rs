@@ -1,5 +1,5 @@
-//! Finds the new local files that a missing file may have become. A save gives a file a new inode, so only names, sizes
-//! and times are left to judge by.
+//! Finds the new local files that a missing file may have become. A save can change the inode, the size and all
+//! content, so only times rule a file out.
 
 use crate::disk::{Disk, is_mountpoint};
 use crate::folder::Pairing;
@@ -14,8 +14,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 
 const SECOND_NANOS: i64 = 1_000_000_000;
-/// An edit is assumed to change a size by at most this plus a tenth.
-const EDIT_BYTES: u64 = 4096;
 
 /// A local file that the base lacks.
 pub struct NewFile {
@@ -49,7 +47,7 @@ pub fn search(disk: &Disk, pairing: &Pairing, base: &Snapshot, since_nanos: i64)
             let (node, rules) = (Node::local(&meta), rules.as_ref().filter(|it| !it.excludes(&path, meta.is_dir())));
             if node.is_dir() {
                 dirs.extend((!is_mountpoint(&entry.path())).then(|| (path, rules.cloned())));
-            } else if is_born_since(node, since_nanos) && base.paths_of(Side::Local, node)?.is_empty() {
+            } else if is_since(node.id.birth_nanos, since_nanos) && base.paths_of(Side::Local, node)?.is_empty() {
                 let place = match rules {
                     None => Place::Ignored,
                     Some(_) if pairing.choices.only.includes(&path, false) => Place::Synced,
@@ -64,28 +62,15 @@ pub fn search(disk: &Disk, pairing: &Pairing, base: &Snapshot, since_nanos: i64)
 }
 
 impl NewFile {
-    /// The more new files a place has in ordinary work, the more likeness it takes.
-    pub fn may_continue(&self, path: &RelPath, old: Node) -> bool {
-        let has_size = self.node.size.abs_diff(old.size) <= EDIT_BYTES + old.size / 10;
-        let is_within_double = self.node.size.abs_diff(old.size) <= self.node.size.min(old.size);
-        let may_be_filed = is_within_double && self.path.parent() != path.parent();
-        is_born_since(self.node, old.id.birth_nanos)
-            && match self.place {
-                Place::Unselected => true,
-                Place::Synced => has_size || may_be_filed || self.has_name_of(path),
-                Place::Ignored => has_size && self.has_name_of(path),
-            }
-    }
-
-    /// Beside the old path, the name may have a suffix such as `.bak`.
-    pub fn has_name_of(&self, path: &RelPath) -> bool {
-        self.path.name() == path.name()
-            || self.path.bytes().strip_prefix(path.bytes()).is_some_and(|suffix| !suffix.contains(&b'/'))
+    /// `old` was still in its place at `seen_nanos`. A later save or move has set the ctime.
+    pub fn may_continue(&self, old: Node, seen_nanos: i64) -> bool {
+        is_since(self.node.id.birth_nanos, old.id.birth_nanos)
+            && self.node.ctime_nanos().is_none_or(|ctime| is_since(ctime, seen_nanos))
     }
 }
 
-fn is_born_since(node: Node, nanos: i64) -> bool {
+fn is_since(file_nanos: i64, nanos: i64) -> bool {
     // Some filesystems round times down to one or two seconds.
-    let rounding = if node.id.birth_nanos % SECOND_NANOS == 0 { 2 * SECOND_NANOS } else { 0 };
-    node.id.birth_nanos.saturating_add(rounding) >= nanos
+    let rounding = if file_nanos % SECOND_NANOS == 0 { 2 * SECOND_NANOS } else { 0 };
+    file_nanos.saturating_add(rounding) >= nanos
 }

@@ -5,14 +5,13 @@
 use super::WINDOW;
 use crate::disk::{self, Disk};
 use crate::namespaces::Namespaces;
-use crate::node::{Items, Node, Side, Sides};
-use crate::path::RelPath;
+use crate::node::{Item, Items, Node, Side, Sides};
+use crate::path::{IGNORE_FILE, RelPath};
 use crate::plan::{Action, Step};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io::Read;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 use tokio::time::Instant;
 
 const MAX_INDEX_BYTES: u64 = 32 << 20;
@@ -24,9 +23,13 @@ const OBJECT_ID_BYTES: [usize; 2] = [20, 32];
 const EXTENDED_FLAG: u16 = 0x4000;
 const LENGTH_MASK: usize = 0xfff;
 
-/// The files that have recently left a repository's index, as in a checkout, a merge or `git rm`.
 #[derive(Default)]
-pub struct Checkouts(BTreeMap<RelPath, Instant>);
+pub struct Checkouts {
+    /// The files that have recently left a repository's index, as in a checkout, a merge or `git rm`.
+    removed: BTreeMap<RelPath, Instant>,
+    /// The plan's deletions in shares that a repository around the share may have made.
+    from_shares: BTreeSet<RelPath>,
+}
 
 impl Checkouts {
     /// Compares both versions of each index that is about to be replaced. An unreadable one exempts no deletion.
@@ -38,7 +41,7 @@ impl Checkouts {
         disk: &Disk,
         remote: &Namespaces,
     ) {
-        self.0.retain(|_, at| at.elapsed() < WINDOW);
+        self.removed.retain(|_, at| at.elapsed() < WINDOW);
         // Git deletes files before it writes the index, but other machines receive the index first.
         let is_deleting = has_pending || actions.iter().any(Action::is_delete);
         for Action { path, step } in actions {
@@ -49,15 +52,29 @@ impl Checkouts {
                 && let Some(listed) = read_both(path, nodes, disk, remote).await
             {
                 let (work_tree, now) = (path.parent().parent(), Instant::now());
-                listed[old.other()].iter().for_each(|file| _ = self.0.remove(&work_tree.join(file)));
-                let removed = listed[old].difference(&listed[old.other()]).take(MAX_REMOVED_FILES - self.0.len());
-                self.0.extend(removed.map(|file| (work_tree.join(file), now)));
+                listed[old.other()].iter().for_each(|file| _ = self.removed.remove(&work_tree.join(file)));
+                let removed = listed[old].difference(&listed[old.other()]).take(MAX_REMOVED_FILES - self.removed.len());
+                self.removed.extend(removed.map(|file| (work_tree.join(file), now)));
             }
         }
+        let is_taken = |path: &RelPath| {
+            let share = path.ancestry().find(|dir| items.get(dir).is_some_and(Item::is_share));
+            let share = share.or_else(|| remote.top.client.namespace().is_share().then(RelPath::default));
+            let file = disk.join(path);
+            let outer = share.and_then(|share| dot_git(&file).filter(|git| !git.starts_with(disk.join(&share))));
+            outer.is_some_and(|dot_git| self.has_removed(path) || may_have_removed(&repository(dot_git), &file))
+        };
+        let deleted = actions.iter().filter(|action| action.step == Step::Delete(Side::Remote));
+        self.from_shares = deleted.map(|action| action.path.clone()).filter(is_taken).collect();
+    }
+
+    /// The members of that share do not have the repository, so they would lose the file.
+    pub fn has_taken_from_share(&self, path: &RelPath) -> bool {
+        self.from_shares.contains(path)
     }
 
     pub fn has_removed(&self, path: &RelPath) -> bool {
-        self.0.contains_key(path)
+        self.removed.contains_key(path)
     }
 }
 
@@ -68,25 +85,35 @@ pub fn is_metadata(path: &RelPath, exists: impl Fn(&RelPath) -> bool) -> bool {
     path.ancestry().map(|path| path.parent()).any(is_repository)
 }
 
-/// Whether a checkout may have written this file: git is at work in its repository, or the index has its time.
-pub fn may_have_written(file: &Path) -> bool {
-    let Some(dot_git) = file.ancestors().map(|dir| dir.join(".git")).find(|path| path.exists()) else { return false };
+/// Whether a version control system may replace this file.
+pub fn is_in_work_tree(file: &Path) -> bool {
+    file.ancestors().any(|dir| [".git", ".hg", ".jj", ".svn"].iter().any(|name| dir.join(name).exists()))
+}
+
+fn dot_git(file: &Path) -> Option<PathBuf> {
+    file.ancestors().map(|dir| dir.join(".git")).find(|path| path.exists())
+}
+
+/// Whether git has switched branches since the ignore files above this path were written.
+pub fn has_checked_out_rules(path: &Path) -> bool {
+    let Some(switched) = dot_git(path).and_then(|it| mtime(&repository(it).join("HEAD"))) else { return false };
+    path.ancestors().filter_map(|dir| mtime(&dir.join(IGNORE_FILE))).all(|written| written <= switched)
+}
+
+/// Whether git is at work, or has written its index since the directory of the missing file changed.
+fn may_have_removed(repository: &Path, file: &Path) -> bool {
+    repository.join("index.lock").exists() || mtime(&repository.join("index")) >= file.ancestors().find_map(mtime)
+}
+
+fn mtime(path: &Path) -> Option<SystemTime> {
+    path.metadata().ok()?.modified().ok()
+}
+
+fn repository(dot_git: PathBuf) -> PathBuf {
     // In a submodule or a further work tree, `.git` is a file that names the repository.
     let link = disk::open(&dot_git).and_then(|link| proto::text::read(link, MAX_LINK_BYTES)).ok();
     let target = link.and_then(|text| Some(dot_git.with_file_name(text.strip_prefix("gitdir:")?.trim())));
-    let (repository, mut index) = (target.unwrap_or(dot_git), Vec::new());
-    if repository.join("index.lock").exists() {
-        return true;
-    }
-    let read =
-        disk::open(&repository.join("index")).and_then(|file| file.take(MAX_INDEX_BYTES).read_to_end(&mut index));
-    match read.and_then(|_| fs::metadata(file)) {
-        Ok(meta) => {
-            let time = [meta.mtime(), meta.mtime_nsec()].map(|part| (part as u32).to_be_bytes()).concat();
-            index.len() as u64 == MAX_INDEX_BYTES || index.windows(time.len()).any(|bytes| bytes == time)
-        }
-        Err(error) => error.kind() != std::io::ErrorKind::NotFound,
-    }
+    target.unwrap_or(dot_git)
 }
 
 async fn read_both(

@@ -3,6 +3,7 @@
 //! A user's edit of an ignore file changes the remembered text too, so it uncovers nothing here. Any other change makes
 //! a new version. Directories are known by their ids, so the old rules are applied at the old path after a rename.
 
+use super::lookout::Sighting;
 use super::{RuleFile, Rules, Syntax, parse, sources};
 use crate::disk::{Disk, is_open_for_writing, stat};
 use crate::host;
@@ -10,7 +11,7 @@ use crate::node::{FileId, Items, Node, Side, Stamp};
 use crate::path::{IGNORE_FILE, RelPath};
 use crate::policy::{git, is_reserved};
 use crate::retry::Busy;
-use crate::state::{Note, Snapshot, State};
+use crate::state::{Snapshot, State};
 use anyhow::{Result, ensure};
 use ignore::gitignore::Gitignore;
 use proto::Time;
@@ -26,15 +27,26 @@ const MAX_VIEWS: usize = 32;
 /// Up to this many missing directories are remembered, because they may return.
 const MAX_MISSING: usize = 1024;
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default)]
 pub struct Memory {
+    syntax: Syntax,
     versions: BTreeMap<VersionId, Version>,
     /// The root has [`FileId::NONE`]. Directories without rules have no entry.
     views: BTreeMap<FileId, Vec<View>>,
-    #[serde(skip)]
     parsed: BTreeMap<Layer, Rc<(RelPath, Gitignore)>>,
-    #[serde(skip)]
-    is_dirty: bool,
+    unsaved: BTreeSet<Key>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize)]
+enum Key {
+    Version(VersionId),
+    Views(FileId),
+}
+
+#[derive(Serialize, Deserialize)]
+enum Row {
+    Version(VersionId, Version),
+    Views(FileId, Vec<View>),
 }
 
 /// An ignore file at or above a directory.
@@ -57,8 +69,9 @@ pub struct Visit<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct VersionId(u64);
 
-#[derive(PartialEq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Version {
+    file: FileId,
     text: String,
     link: Option<OsString>,
     mtime: Time,
@@ -76,6 +89,39 @@ struct View {
 }
 
 impl Memory {
+    pub fn load(state: &mut State, syntax: Syntax) -> Result<Memory> {
+        let mut memory = Memory { syntax, ..Memory::default() };
+        for row in state.load_rules()? {
+            match row {
+                Row::Version(id, version) => _ = memory.versions.insert(id, version),
+                Row::Views(id, views) => _ = memory.views.insert(id, views),
+            }
+        }
+        Ok(memory)
+    }
+
+    /// Fails if a directory's ignore file has changed in place by one bit, or without a new modification time.
+    pub fn check_intact(&self, dir: &RelPath, id: FileId, file: &RuleFile) -> Result<()> {
+        let views = self.views.get(if dir.is_root() { &FileId::NONE } else { &id }).into_iter().flatten();
+        for old in views.filter_map(View::own_version).map(|id| &self.versions[&id]) {
+            if old.file == file.node.id && old.text.len() == file.text.len() && old.text != file.text {
+                let bits: u32 =
+                    old.text.bytes().zip(file.text.bytes()).map(|(old, new)| (old ^ new).count_ones()).sum();
+                ensure!(
+                    bits > 1 && old.mtime != file.node.mtime,
+                    "its last change looks like damage; correct it, or add an empty line to confirm it"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the remembered rules exclude the entry too.
+    pub fn covers(&mut self, Sighting { path, is_dir, parent }: &Sighting) -> bool {
+        let views = self.views.get(&parent.unwrap_or(FileId::NONE)).cloned().unwrap_or_default();
+        views.iter().any(|view| self.rules_of(view).is_ok_and(|it| it.excludes(&view.path.join(path.name()), *is_dir)))
+    }
+
     /// Returns the directory's uncovered entries, and adds its own ignore file to `layers`.
     pub fn visit(
         &mut self,
@@ -90,8 +136,7 @@ impl Memory {
         let inherited = replaced.and_then(|id| self.views.get(&id)).into_iter().flatten();
         former.extend(inherited.filter(|view| view.path == *visit.path).cloned());
         if let Some(file) = &visit.own_file {
-            let earlier = former.iter().find_map(|view| view.layers.last().filter(|layer| layer.dir == view.path));
-            let version = self.version_of(visit, file, earlier.map(|layer| layer.version))?;
+            let version = self.version_of(visit, file, former.iter().find_map(View::own_version))?;
             layers.push(Layer { dir: visit.path.clone(), version });
         }
         let (current, mut uncovered) = (View { path: visit.path.clone(), layers: layers.clone() }, Vec::new());
@@ -99,7 +144,7 @@ impl Memory {
         if !former.is_empty() {
             let entries = BTreeMap::from_iter(scanned.chain(visit.list()?));
             for view in &former {
-                uncovered.extend(self.excluded_by(view, &entries, visit.rules.syntax)?);
+                uncovered.extend(self.excluded_by(view, &entries)?);
             }
             uncovered.retain(|path| match visit.rules.verdict(path, entries[path].is_dir()) {
                 Some((index, is_ignored)) => !is_ignored && !self.versions[&layers[index].version].is_own,
@@ -107,12 +152,12 @@ impl Memory {
             });
         }
         let earlier = if layers.is_empty() { self.views.remove(&key) } else { self.views.insert(key, vec![current]) };
-        self.is_dirty |= earlier.as_ref() != self.views.get(&key);
+        self.unsaved.extend((earlier.as_ref() != self.views.get(&key)).then_some(Key::Views(key)));
         Ok(uncovered)
     }
 
     pub fn clear(&mut self) {
-        *self = Memory { is_dirty: true, ..Memory::default() };
+        self.unsaved.extend(std::mem::take(&mut self.views).into_keys().map(Key::Views));
     }
 
     /// `items` come from a scan of the whole folder.
@@ -124,19 +169,26 @@ impl Memory {
             present.contains(id) || views.iter().flat_map(|view| view.path.ancestry()).any(is_unlisted)
         };
         if !items.is_empty() && self.views.iter().filter(|(id, views)| !may_exist(id, views)).count() > MAX_MISSING {
-            self.views.retain(|id, views| may_exist(id, views));
-            self.is_dirty = true;
+            self.unsaved
+                .extend(self.views.extract_if(.., |id, views| !may_exist(id, views)).map(|(id, _)| Key::Views(id)));
         }
     }
 
     pub fn save(&mut self, state: &mut State) -> Result<()> {
         self.parsed.clear();
-        if self.is_dirty {
+        if matches!(self.unsaved.first(), Some(Key::Version(_))) {
             let layers = self.views.values().flatten().flat_map(|view| &view.layers);
             let used = BTreeSet::from_iter(layers.map(|layer| layer.version));
-            self.versions.retain(|id, _| used.contains(id));
-            state.store(Note::Rules, &*self)?;
-            self.is_dirty = false;
+            self.unsaved
+                .extend(self.versions.extract_if(.., |id, _| !used.contains(id)).map(|(id, _)| Key::Version(id)));
+        }
+        if !self.unsaved.is_empty() {
+            let row = |key: &Key| match *key {
+                Key::Version(id) => Some(Row::Version(id, self.versions.get(&id)?.clone())),
+                Key::Views(id) => Some(Row::Views(id, self.views.get(&id)?.clone())),
+            };
+            state.store_rules(self.unsaved.iter().map(|key| (key, row(key))))?;
+            self.unsaved.clear();
         }
         Ok(())
     }
@@ -152,10 +204,12 @@ impl Memory {
             let is_downloaded = synced.is_some_and(|it| it.local.mtime == mtime || it.remote.stamp == Stamp::Outdated);
             // A power cut can empty a file that was just saved.
             let may_be_cut = file.node.size == 0 && host::boot_time().is_none_or(|boot| mtime < boot);
+            // Git replaces files, as many editors do, and `git apply` leaves no other trace.
+            let is_in_place = earlier.is_some_and(|id| self.versions[&id].file == file.node.id);
             !is_downloaded
                 && !may_be_cut
                 && !is_open_for_writing(&real)
-                && !git::may_have_written(&real)
+                && (is_in_place || !git::is_in_work_tree(&real))
                 && stat(&real).is_ok_and(|now| file.node.matches(now))
         };
         // Damage keeps the time, and a restore sets an older one.
@@ -169,24 +223,29 @@ impl Memory {
                 (next, earlier.is_none() && synced.is_none() && is_written_by_user())
             }
         };
-        let version = Version { text: file.text.clone(), link, mtime, synced_mtime, is_own };
+        let version = Version { file: file.node.id, text: file.text.clone(), link, mtime, synced_mtime, is_own };
         if self.versions.get(&id) != Some(&version) {
             self.versions.insert(id, version);
             self.parsed.retain(|layer, _| layer.version != id);
-            self.is_dirty = true;
+            self.unsaved.insert(Key::Version(id));
         }
         Ok(id)
     }
 
-    /// Also passes the view to the subdirectories that lack it, because no scan has entered them in its time.
-    fn excluded_by(&mut self, view: &View, entries: &BTreeMap<RelPath, Node>, syntax: Syntax) -> Result<Vec<RelPath>> {
-        let (mut rules, mut excluded) = (Rules::new(syntax), Vec::new());
+    fn rules_of(&mut self, view: &View) -> Result<Rules> {
+        let mut rules = Rules::new(self.syntax);
         for layer in &view.layers {
             if let Entry::Vacant(slot) = self.parsed.entry(layer.clone()) {
-                slot.insert(Rc::new((layer.dir.clone(), parse(&self.versions[&layer.version].text, syntax)?)));
+                slot.insert(Rc::new((layer.dir.clone(), parse(&self.versions[&layer.version].text, self.syntax)?)));
             }
             rules.files.push(Rc::clone(&self.parsed[layer]));
         }
+        Ok(rules)
+    }
+
+    /// Also passes the view to the subdirectories that lack it, because no scan has entered them in its time.
+    fn excluded_by(&mut self, view: &View, entries: &BTreeMap<RelPath, Node>) -> Result<Vec<RelPath>> {
+        let (rules, mut excluded) = (self.rules_of(view)?, Vec::new());
         for (path, node) in entries.iter().filter(|(path, _)| !is_reserved(path.name())) {
             let old_path = view.path.join(path.name());
             if rules.excludes(&old_path, node.is_dir()) {
@@ -196,11 +255,17 @@ impl Memory {
                 if !views.iter().any(|own| own.path == old_path && own.layers.starts_with(&view.layers)) {
                     views.truncate(MAX_VIEWS - 1);
                     views.push(View { path: old_path, layers: view.layers.clone() });
-                    self.is_dirty = true;
+                    self.unsaved.insert(Key::Views(node.id));
                 }
             }
         }
         Ok(excluded)
+    }
+}
+
+impl View {
+    fn own_version(&self) -> Option<VersionId> {
+        self.layers.last().filter(|layer| layer.dir == self.path).map(|layer| layer.version)
     }
 }
 

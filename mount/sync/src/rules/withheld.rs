@@ -3,18 +3,23 @@
 //! A file is withheld when it stops being ignored or unselected without an act of that user, or when sync has lost the
 //! records that would tell. That ends with `--allow-uploads`, a rule that matches it, or a move of the file itself.
 
+use super::copies;
+use super::lookout::Lookout;
 use super::memory::Memory;
 use crate::choices::Selection;
+use crate::disk::Disk;
 use crate::moves::is_pruned;
 use crate::node::{FileId, Item, Items, Node, Side, Skip};
 use crate::path::{RelPath, Scope};
 use crate::plan::{Action, Plan, Step};
 use crate::state::{Note, State};
 use anyhow::Result;
+use proto::message::FileKind;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-pub const REASON: &str = "it may be private, because it was ignored or unselected, or sync has lost its records; add it to a .kfsignore, or run kfs sync with --allow-uploads";
+pub const REASON: &str = "it may be private, because it or its original was ignored or unselected, or sync has lost its records; add it to a .kfsignore, or run kfs sync with --allow-uploads";
 
 /// For each name, the directories that have it.
 type Names = BTreeMap<RelPath, BTreeSet<Dir>>;
@@ -23,6 +28,9 @@ pub struct Withheld {
     pub memory: Memory,
     names: Names,
     stored: Names,
+    lookout: Arc<Lookout>,
+    /// What the user has released by path, until it is uploaded.
+    released: BTreeSet<RelPath>,
     /// Any file that the server lacks may be private, until the whole folder has been merged.
     has_lost_records: bool,
 }
@@ -35,10 +43,12 @@ struct Dir {
 }
 
 impl Withheld {
-    pub fn load(state: &mut State) -> Result<Withheld> {
+    pub fn load(state: &mut State, lookout: Arc<Lookout>) -> Result<Withheld> {
         let names: Names = state.load(Note::Withheld)?;
         Ok(Withheld {
-            memory: state.load(Note::Rules)?,
+            memory: Memory::load(state, lookout.syntax())?,
+            lookout,
+            released: BTreeSet::new(),
             stored: names.clone(),
             names,
             has_lost_records: state.load(Note::HasLostRecords)?,
@@ -52,21 +62,23 @@ impl Withheld {
     /// Every file that the server lacks has its own record now, including the conflict copies of the merge.
     pub fn end_merge(&mut self, state: &mut State) -> Result<()> {
         self.has_lost_records = false;
+        self.released.clear();
         self.save(state)
     }
 
     /// Whether only the lost records could tell if this item may be uploaded.
-    pub fn is_unknown(&self, item: &Item, is_send_only: bool) -> bool {
+    pub fn is_unknown(&self, path: &RelPath, item: &Item, is_send_only: bool) -> bool {
         let Some(local) = item.now.local.filter(|_| self.has_lost_records && item.base.is_none()) else { return false };
         // A send-only folder makes no local conflict copy, but replaces the remote file.
         item.now.remote.is_none_or(|remote| is_send_only && !local.is_dir() && !local.looks_like(remote))
+            && !path.is_within_any(&self.released)
     }
 
     /// `items` has the path's directory.
     pub fn contains(&self, path: &RelPath, items: &Items) -> bool {
         self.names.get(&RelPath::new(path.name())).is_some_and(|dirs| {
             let here = Dir::at(path.parent(), items);
-            dirs.iter().any(|dir| dir.path == here.path || dir.id == here.id)
+            dirs.contains(&here) || dirs.iter().any(|dir| dir.path == here.path || dir.id == here.id)
         })
     }
 
@@ -75,7 +87,47 @@ impl Withheld {
         self.names.entry(RelPath::new(path.name())).or_default().insert(Dir::at(path.parent(), items));
     }
 
-    pub fn release(&mut self) {
+    /// Takes over what was ignored since the last scan, by rules that no scan has read.
+    pub fn add_sightings(&mut self) {
+        let (sightings, is_incomplete) = self.lookout.take();
+        self.has_lost_records |= is_incomplete;
+        for seen in sightings.into_iter().filter(|seen| !self.memory.covers(seen)) {
+            let dir = Dir { path: seen.path.parent(), id: seen.parent };
+            self.names.entry(RelPath::new(seen.path.name())).or_default().insert(dir);
+        }
+    }
+
+    /// Skips the new files that are copies of withheld ones, and returns them. Synced files have `moved`.
+    pub fn skip_copies(&self, items: &mut Items, moved: &BTreeSet<&RelPath>, disk: &Disk) -> Vec<RelPath> {
+        let uploads = items.iter().take_while(|_| !self.names.is_empty()).filter_map(|(path, item)| {
+            let local = item.now.local.filter(|node| node.kind == FileKind::File && item.skip.is_none())?;
+            let is_new = !item.is_unchanged(Side::Local)
+                && item.now.remote.is_none_or(|node| node.size == 0)
+                && !moved.contains(path);
+            (is_new && !path.is_ignore_file() && !path.is_within_any(&self.released)).then_some((path, local.size))
+        });
+        let uploads = Vec::from_iter(uploads);
+        if uploads.is_empty() {
+            return Vec::new();
+        }
+        let recorded = self.names.iter().flat_map(|(name, dirs)| dirs.iter().map(|dir| dir.path.join(name.bytes())));
+        let scanned = items.iter().filter(|(_, item)| item.skip == Some(Skip::Withheld)).map(|(path, _)| path.clone());
+        let private = recorded.filter(|path| items.get(path).is_none_or(|item| item.skip != Some(Skip::Ignored)));
+        let found = copies::find(disk, &private.chain(scanned).collect(), &uploads);
+        found.iter().for_each(|path| _ = items.entry(path.clone()).and_modify(|item| item.skip = Some(Skip::Withheld)));
+        found
+    }
+
+    /// Releases the withheld paths at and below `tree`.
+    pub fn release(&mut self, tree: &RelPath) {
+        for (name, dirs) in &mut self.names {
+            let path = |dir: &Dir| dir.path.join(name.bytes());
+            self.released.extend(dirs.extract_if(.., |dir| path(dir).is_within(tree)).map(|dir| path(&dir)));
+        }
+    }
+
+    pub fn release_all(&mut self) {
+        self.lookout.take();
         self.memory.clear();
         self.names.clear();
         self.has_lost_records = false;
@@ -107,14 +159,15 @@ impl Withheld {
         self.save(state)
     }
 
-    fn save(&mut self, state: &mut State) -> Result<()> {
+    pub fn save(&mut self, state: &mut State) -> Result<()> {
         if self.names != self.stored {
             state.store(Note::Withheld, &self.names)?;
             self.stored = self.names.clone();
         }
-        if !self.has_lost_records && state.load::<bool>(Note::HasLostRecords)? {
-            state.store(Note::HasLostRecords, &false)?;
+        if self.has_lost_records != state.load::<bool>(Note::HasLostRecords)? {
+            state.store(Note::HasLostRecords, &self.has_lost_records)?;
         }
+        self.lookout.discard_taken();
         // The old rules are forgotten only after their files are recorded.
         self.memory.save(state)
     }

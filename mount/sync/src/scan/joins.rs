@@ -1,25 +1,29 @@
 //! Asks before a local directory joins a share, or takes its place as a private one, just because it has its path.
 
 use super::Scan;
+use crate::deletions::Decision;
 use crate::disk::{Disk, stat};
 use crate::namespaces::Namespaces;
 use crate::node::{FileId, Item, Items, Node, Side};
 use crate::path::RelPath;
 use crate::plan::renames;
-use crate::state::Snapshot;
+use crate::rules::withheld::Withheld;
+use crate::state::{Snapshot, State, Update};
 use anyhow::Result;
 use proto::NamespaceId;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 const CURRENT_PATH: &str = "a share has this path, but this is another directory; rename it with `mv` to keep it private, \
                             or run kfs sync with --allow-uploads to make it the share's content";
+const REPLACED: &str = "another directory has replaced this share; run kfs sync with --allow-uploads to make it the share's \
+                        content, or with --undo-deletes to get the share's files back and keep the new ones private";
 const LAST_PATH: &str = "a share had this path, but this is another directory; create its remote path with `kfs mkdir` to \
                          keep it private, or run kfs sync with --allow-uploads to share it as before";
 
 #[derive(Default)]
 pub struct Joins {
-    /// The next scan finds the directories that the user has accepted.
-    has_answer: bool,
+    /// The next scan applies each to the directories at and below its path.
+    answers: BTreeMap<RelPath, Decision>,
     /// They stay until the base has them.
     accepted: BTreeSet<FileId>,
 }
@@ -28,13 +32,15 @@ pub struct Context<'a> {
     pub disk: &'a Disk,
     pub base: &'a Snapshot,
     pub remote: &'a mut Namespaces,
+    pub withheld: &'a mut Withheld,
+    pub state: &'a mut State,
     /// In a copied folder, every directory has a new id.
     pub is_copy: bool,
 }
 
 impl Joins {
-    pub fn allow(&mut self) {
-        self.has_answer = true;
+    pub fn answer(&mut self, tree: RelPath, decision: Decision) {
+        self.answers.insert(tree, decision);
     }
 
     /// Leaves the directories that need an answer out of the scan.
@@ -47,15 +53,28 @@ impl Joins {
                 None => _ = self.accepted.remove(&local.id),
             }
         }
-        let has_answer = std::mem::take(&mut self.has_answer);
+        let answers = std::mem::take(&mut self.answers);
         let renamed = if strangers.is_empty() { BTreeSet::new() } else { renames::find(&scan.items).1 };
         for (path, id, share, is_linked) in strangers.into_iter().filter(|(path, ..)| !path.is_within_any(&renamed)) {
-            if has_answer || self.accepted.contains(&id) {
+            let answer = answers.iter().rfind(|(tree, _)| path.is_within(tree)).map(|(_, decision)| *decision);
+            let was_share = scan.items.get(&path).and_then(|item| item.base.as_ref()?.share()) == Some(share);
+            if answer == Some(Decision::Undo) && is_linked && was_share {
+                context.withhold_own_entries(&path, &scan.items)?;
+                context.remote.links.adopt(share, id, &path);
+                scan.postpone(&path);
+                // Without a base, the share's files count as new.
+                scan.corrections.push(Update::Remove(path));
+            } else if answer == Some(Decision::Upload) || self.accepted.contains(&id) {
                 context.remote.links.adopt(share, id, &path);
                 self.accepted.insert(id);
             } else {
+                let reason = match (is_linked, was_share) {
+                    (true, true) => REPLACED,
+                    (true, false) => CURRENT_PATH,
+                    (false, _) => LAST_PATH,
+                };
                 scan.leave_out(&path);
-                scan.skipped.insert(path, if is_linked { CURRENT_PATH } else { LAST_PATH });
+                scan.skipped.insert(path, reason);
             }
         }
         Ok(())
@@ -63,6 +82,16 @@ impl Joins {
 }
 
 impl Context<'_> {
+    fn withhold_own_entries(&mut self, dir: &RelPath, items: &Items) -> Result<()> {
+        let is_shared = |item: &Item| item.now.remote.is_some_and(|node| node.is_dir());
+        for (path, item) in dir.below(items).filter(|(path, _)| is_shared(&items[&path.parent()])) {
+            if is_own_file(item) || item.now.local.is_some_and(|node| node.is_dir()) && !is_shared(item) {
+                self.withheld.add(path, items);
+            }
+        }
+        self.withheld.save(self.state)
+    }
+
     /// The share that has or last had the directory's path, unless the directory is known to be that share.
     async fn claimed_share(&mut self, path: &RelPath, local: Node, items: &Items) -> Result<Option<NamespaceId>> {
         let (item, known) = (&items[path], self.remote.links.share_of(local.id, path));

@@ -103,10 +103,14 @@ impl Checker {
         self.conflicts_have_a_cause(model, &now)?;
         self.close_changes(model, &now);
         consent.check(model, &now.server.all)?;
-        model.seen = now.places().map(|place| (place, now.files(place).clone())).collect();
         model.ignored.clear();
         self.last = now;
         Ok(())
+    }
+
+    /// A folder at the last check.
+    pub fn last_files(&self, device: usize) -> &Files {
+        self.last.files(Place::Device(device))
     }
 
     fn sharing_is_kept(&mut self, model: &Model, now: &Moment) -> Verdict {
@@ -221,14 +225,9 @@ impl Checker {
                 Place::Device(device) => now.folders[device].status.direction() != Direction::SendOnly,
                 Place::Server => true,
             });
-            // A save and a move that sync sees together are sent as a deletion and a new file. Both versions stay.
-            let mut local_moves = changes.iter().filter(|it| it.kind == Kind::Move && it.place != Place::Server);
-            let may_be_sent_as_new =
-                local_moves.any(|moved| changes.iter().any(|it| it.kind == Kind::Edit && it.place == moved.place));
             let paths = paths_in(&now.server.all);
             if let [from] = &paths_in(&self.last.server.all)[..]
                 && can_follow
-                && !may_be_sent_as_new
                 && !is_save
                 && paths.contains(from)
                 && let Some(to) = paths.iter().find(|to| *to != from && !is_conflict_copy(to))

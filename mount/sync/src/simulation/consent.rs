@@ -1,20 +1,17 @@
 //! Tracks what sync may publish or delete only with its user's consent, apart from ignored files.
 
 use super::checker::{Rule, Violation};
-use super::files::{self, Content, Files, contents, copies, is_ignored};
+use super::files::{self, Content, Files, contents, copies};
 use super::model::{Lineage, Model};
 use super::script::{Edit, Place};
 use crate::path::RelPath;
 use proto::Ino;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// SYNC.md calls two sizes similar within this difference.
-const SIMILAR_BYTES: usize = 4096;
-
 #[derive(Default)]
 pub struct Consent {
-    /// The files that the server had at the last check and that nobody has deleted, with their path and size then.
-    kept: BTreeMap<Lineage, (RelPath, usize)>,
+    /// The files that the server had at the last check and that nobody has deleted, with their path then.
+    kept: BTreeMap<Lineage, RelPath>,
     /// Directories with the name of a share that a user has made.
     lookalikes: BTreeSet<u64>,
     /// Those of them that no sync has seen yet.
@@ -33,7 +30,7 @@ impl Consent {
             self.kept.retain(|file, _| Some(*file) == written || Some(*file) != model.file_at(before, path));
         }
         // Another file at the old name is a save of that name.
-        self.kept.retain(|file, (old, _)| written.is_none_or(|new| new == *file) || old.name() != target.name());
+        self.kept.retain(|file, old| written.is_none_or(|new| new == *file) || old.name() != target.name());
         match edit {
             Edit::Mkdir(dir) if files::may_be_share(dir) => {
                 self.lookalikes.insert(after[dir].ino);
@@ -47,7 +44,6 @@ impl Consent {
             }
             _ => {}
         }
-        self.drop_unrecognisable(model, after);
     }
 
     /// A sync has run, or may have.
@@ -76,26 +72,13 @@ impl Consent {
                 return Rule::Unshared.broken(format!("the private {content:?} has joined a share"));
             }
         }
-        let current =
-            contents(server).filter_map(|(path, it)| Some((model.file_at(server, path)?, (path.clone(), it.size))));
+        let current = contents(server).filter_map(|(path, _)| Some((model.file_at(server, path)?, path.clone())));
         let mut current = BTreeMap::from_iter(current);
-        if let Some((_, (path, _))) = self.kept.iter().find(|(file, _)| !current.contains_key(file)) {
+        if let Some((_, path)) = self.kept.iter().find(|(file, _)| !current.contains_key(file)) {
             return Rule::Lost.broken(format!("the server has no version of {path}, which nobody has deleted"));
         }
         current.retain(|file, _| self.kept.contains_key(file) || model.changes_of(*file).next().is_none());
         self.kept = current;
         Ok(())
-    }
-
-    /// With a new inode, name and size, a file cannot be told from a deletion beside an unrelated new file.
-    fn drop_unrecognisable(&mut self, model: &Model, local: &Files) {
-        for (path, content) in contents(local) {
-            let Some(file) = model.file_at(local, path) else { continue };
-            let Some((old, size)) = self.kept.get(&file) else { continue };
-            let likeness = [old.name() == path.name(), size.abs_diff(content.size) <= SIMILAR_BYTES];
-            if !likeness.contains(&true) || likeness.contains(&false) && is_ignored(local, path) {
-                self.kept.remove(&file);
-            }
-        }
     }
 }

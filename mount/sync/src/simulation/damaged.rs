@@ -107,3 +107,15 @@ fn an_ignore_file_that_was_emptied_before_the_last_boot_uncovers_nothing() {
         assert_eq!(laptop.sync().await.paths("skipped"), ["team/my.key".into()]);
     });
 }
+
+#[test]
+fn an_ignore_file_with_a_flipped_bit_is_not_uploaded() {
+    Laptop::test(async |laptop| {
+        let before = laptop.server().await;
+        for text in ["*.kex", r"*.ke\371"] {
+            laptop.sh(&format!("echo secret >my.key; printf '{text}\n' >.kfsignore; touch -d @1600003600 .kfsignore"));
+            assert_eq!(laptop.sync().await.paths("errors"), [".kfsignore".into()]);
+            assert_eq!(laptop.server().await, before);
+        }
+    });
+}

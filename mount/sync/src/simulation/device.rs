@@ -6,8 +6,8 @@ use super::link::{Gate, Link};
 use super::script::{Answer, Choice, DeviceSetup, User};
 use super::trace::note;
 use crate::path::RelPath;
-use crate::status::{Monitor, Phase};
-use crate::{Direction, Folder, Options, Pairing, Request, Selection, prepare};
+use crate::status::{Monitor, Phase, commands, flush};
+use crate::{Decision, Direction, Folder, Options, Pairing, Request, Selection, prepare};
 use anyhow::{Context, Result, bail};
 use kfs_client::ClientConfig;
 use kfs_client::connect::Access;
@@ -115,6 +115,16 @@ impl Device {
         self.process.as_ref().expect("sync runs").monitor.events.push(|queue| _ = queue.requests.insert(request));
     }
 
+    /// `--hold PATH`.
+    pub fn answer_at(&self, path: &str, decision: Decision) {
+        let answer = commands::Answer::parse(&self.root, &[path.into()], decision).unwrap();
+        answer.enqueue(&self.process.as_ref().expect("sync runs").monitor);
+    }
+
+    pub fn passes_flush(&self) -> bool {
+        flush::verdict(&self.process.as_ref().expect("sync runs").monitor).is_ok()
+    }
+
     pub fn phase(&self) -> Phase {
         self.process.as_ref().map_or(Phase::Stopped, |process| process.monitor.report().state)
     }
@@ -208,7 +218,7 @@ async fn sync(
     signal: oneshot::Receiver<()>,
 ) -> Result<()> {
     let mut folder = options.init.is_none().then(|| Folder::open(&root, &monitor)).transpose()?;
-    let remote = Remote::connect(login).await?;
+    let remote = monitor.lookout.during(Remote::connect(login)).await?;
     let mut syncer = prepare(&options, &root, pairing, &remote, &mut folder, &monitor).await?;
     let result = tokio::select! {
         result = syncer.run() => result,

@@ -15,6 +15,8 @@ pub const CLUB: &str = "club";
 pub const LINKED_RULES: &str = ".kfsignore-linked";
 const PADDING: u8 = b'#';
 
+const FILLER_BYTES: usize = 14;
+
 pub type Files = BTreeMap<RelPath, Entry>;
 
 #[derive(Clone, PartialEq)]
@@ -30,7 +32,8 @@ pub struct Entry {
 pub struct Content {
     text: String,
     hash: Hash,
-    pub size: usize,
+    /// The line that fills the rest of the file. An edit keeps it.
+    filler: Vec<u8>,
 }
 
 impl Entry {
@@ -42,7 +45,8 @@ impl Entry {
 impl Content {
     pub fn of(bytes: &[u8]) -> Content {
         let text = bytes.split(|byte| *byte == PADDING).next().unwrap_or_default();
-        Content { text: String::from_utf8_lossy(text).into_owned(), hash: hash(bytes), size: bytes.len() }
+        let filler = bytes.iter().skip(text.len() + 2).take(FILLER_BYTES).copied().collect();
+        Content { text: String::from_utf8_lossy(text).into_owned(), hash: hash(bytes), filler }
     }
 }
 
@@ -52,8 +56,13 @@ impl fmt::Debug for Content {
     }
 }
 
-pub fn padded(text: &str, size: usize) -> Vec<u8> {
-    [text.as_bytes(), &vec![PADDING; size.saturating_sub(text.len())]].concat()
+/// The bytes of a new file, or of an edit of `old`.
+pub fn padded(text: &str, size: usize, old: Option<&Entry>) -> Vec<u8> {
+    let kept = old.and_then(|entry| entry.content.as_ref()).map(|content| content.filler.clone());
+    let line = [kept.unwrap_or_else(|| hash(text.as_bytes())[..FILLER_BYTES].to_vec()), vec![b'\n']].concat();
+    let mut bytes = [text.as_bytes(), &[PADDING, b'\n'], &line.repeat(size.div_ceil(line.len()))].concat();
+    bytes.truncate(size.max(text.len()));
+    bytes
 }
 
 pub fn read(root: &Path) -> Files {

@@ -3,6 +3,7 @@
 use super::laptop::Laptop;
 use super::script::{Answer, Choice, Command, Edit, User};
 use super::trace::sleep_ms;
+use crate::Decision;
 
 #[test]
 fn an_ordinary_day_asks_no_question() {
@@ -17,8 +18,8 @@ fn an_ordinary_day_asks_no_question() {
         "git checkout -q topic",
         "mv src lib",
         "sed -i s/2/two/ notes; mv notes docs/todo",
-        "sed -i /txt/d .gitignore",
-        "echo '!kept.o' >lib/.kfsignore; echo kept >lib/kept.o",
+        r#"rules=$(grep -v txt .gitignore); echo "$rules" >.gitignore; touch -d @1600003600 .gitignore"#,
+        "echo '!kept.key' >../club/.kfsignore; echo kept >../club/kept.key",
         "touch 'minutes (conflict of interest)'; cd ..; git init -q --template=; ! git clean -nd | grep -F .kfs/",
     ];
     for keeps_running in [false, true] {
@@ -29,7 +30,7 @@ fn an_ordinary_day_asks_no_question() {
                 assert!(status.named().is_empty() && status.paths("conflicts").is_empty(), "{script}: {status}");
             }
             let server = laptop.server().await;
-            assert!(["plan.txt=", "docs/todo=", "kept.o="].iter().all(|it| server.contains(it)), "{server}");
+            assert!(["plan.txt=", "docs/todo=", "kept.key="].iter().all(|it| server.contains(it)), "{server}");
             assert!(["secret", "old.c=", "notes="].iter().all(|it| !server.contains(it)), "{server}");
         });
     }
@@ -39,6 +40,9 @@ fn an_ordinary_day_asks_no_question() {
 fn a_rule_that_lapses_is_no_consent() {
     for lapse in [
         "git checkout -q old",
+        "git restore --source old .gitignore",
+        "git diff HEAD old | git apply",
+        "git checkout -q old; echo other >>.gitignore",
         "rm .kfsignore",
         "mv art pictures",
         "echo other >new; touch -d 2001-01-01 new; mv new .gitignore",
@@ -76,11 +80,11 @@ fn a_slow_extraction_waits_for_its_ignore_file() {
 
 #[test]
 fn a_saved_file_that_moves_to_an_unsynced_path_stays_on_the_server() {
-    for (target, answer) in [("club/other", Answer::AllowDeletes), ("work/b.key", Answer::UndoDeletes)] {
+    for (target, answer) in [("club/other", Answer::AllowDeletes), ("club/z.key", Answer::UndoDeletes)] {
         Laptop::test(async |laptop| {
             laptop.device.new_choice = Some(Choice::Only(vec!["work".into()]));
             laptop.sync().await;
-            laptop.sh(&format!("sed -i s/B/final/ work/b; mv work/b {target}"));
+            laptop.sh(&format!("seq 9999 >new; mv new work/b; mv work/b {target}"));
             for _ in 0..2 {
                 assert_eq!(laptop.sync().await.paths("skipped"), ["work/b".into()]);
                 assert!(laptop.server().await.contains("work/b=B"));
@@ -95,7 +99,7 @@ fn a_saved_file_that_moves_to_an_unsynced_path_stays_on_the_server() {
 fn a_saved_and_moved_file_stays_until_the_quota_admits_it() {
     Laptop::test(async |laptop| {
         laptop.cluster.set_quota(User::Alice, Some(0)).await.unwrap();
-        laptop.sh("rm work/b; seq 200000 >club/b");
+        laptop.sh("rm work/b; seq 200000 >club/other");
         assert_eq!(laptop.sync().await.paths("skipped"), ["work/b".into()]);
         assert!(laptop.server().await.contains("work/b=B"));
         laptop.cluster.set_quota(User::Alice, None).await.unwrap();
@@ -157,4 +161,104 @@ fn without_birth_times_a_share_is_neither_replaced_nor_emptied() {
             assert!(before.len() == 1 && laptop.remote.read().await.unwrap().bob == before, "{script}");
         });
     }
+}
+
+#[test]
+fn a_deletion_makes_room_for_a_file_that_was_refused_before() {
+    Laptop::test(async |laptop| {
+        laptop.cluster.set_quota(User::Alice, Some(0)).await.unwrap();
+        laptop.sh("echo small >new");
+        sleep_ms(3000).await;
+        assert_eq!(laptop.sync().await.paths("errors"), ["new".into()]);
+        laptop.sh("rm work/b");
+        assert_eq!(laptop.sync().await.named(), []);
+    });
+}
+
+#[test]
+fn an_offline_sync_learns_rules() {
+    for restarts in [false, true] {
+        Laptop::test(async |laptop| {
+            laptop.settle().await.unwrap();
+            laptop.device.link.stall(8000);
+            laptop.sh("mkdir team/app; cd team/app; echo .env >.kfsignore; echo secret >.env");
+            sleep_ms(3000).await;
+            if restarts {
+                laptop.device.kill().await.unwrap();
+            }
+            laptop.sh("cd team; rm app/.kfsignore; mv app site");
+            assert_eq!(laptop.sync().await.paths("skipped"), ["team/site/.env".into()]);
+        });
+    }
+}
+
+#[test]
+fn copies_of_a_private_file_wait_for_their_own_answers() {
+    Laptop::test(async |laptop| {
+        laptop.sh("echo secret >work/my.key; echo swap >work/.my.key.swp");
+        assert_eq!(laptop.sync().await.named(), []);
+        laptop.sh("rm .kfsignore; cp -a work team/; cp work/my.key copy; echo more >>copy; echo public >work/new");
+        assert_eq!(laptop.settle().await.unwrap().paths("skipped").len(), 5);
+        laptop.device.answer_at("copy", Decision::Upload);
+        assert_eq!(laptop.sync().await.paths("skipped").len(), 4);
+        let server = laptop.server().await;
+        assert!(
+            server.contains("public") && !server.contains("swap") && server.matches("secret").count() == 1,
+            "{server}"
+        );
+    });
+}
+
+#[test]
+fn doubtful_deletions_are_answered_one_by_one() {
+    Laptop::test(async |laptop| {
+        laptop.sh("rm a work/b club/e; touch new.key");
+        assert_eq!(laptop.settle().await.unwrap().paths("skipped").len(), 3);
+        laptop.device.answer_at("a", Decision::Allow);
+        laptop.device.answer_at("work", Decision::Undo);
+        assert_eq!(laptop.sync().await.named(), ["club/e".into()]);
+        laptop.sh("test -e work/b");
+        assert!(!laptop.server().await.contains("/a="));
+    });
+}
+
+#[test]
+fn a_checkout_around_a_share_deletes_nothing_in_it() {
+    for rule in ["none", ".git"] {
+        Laptop::test(async |laptop| {
+            laptop.sh(&format!(
+                "echo {rule} >>.kfsignore; git init -q --template=; git add a; git commit -qm one
+                git branch old; git add team/f; git commit -qm two"
+            ));
+            laptop.settle().await.unwrap();
+            laptop.sh("git checkout -q old");
+            assert!(laptop.sync().await.has_hold() && laptop.sync().await.has_hold());
+            assert!(laptop.server().await.contains("f=F"));
+            laptop.sh("git checkout -q -");
+            assert_eq!(laptop.sync().await.named(), []);
+        });
+    }
+}
+
+#[test]
+fn undoing_the_replacement_of_a_share_publishes_nothing() {
+    Laptop::test(async |laptop| {
+        let before = laptop.server().await;
+        laptop.sh("rm -r team; mkdir team; echo secret >team/diary");
+        assert_eq!(laptop.answer(Answer::UndoDeletes).await.named(), ["team/diary".into()]);
+        laptop.sh("test -e team/art/g");
+        assert_eq!(laptop.server().await, before);
+    });
+}
+
+#[test]
+fn build_output_needs_no_answer_after_a_checkout() {
+    Laptop::test(async |laptop| {
+        laptop.sh("cd work; git init -q --template=; git add b; git commit -qm one; git branch old
+            echo dist/ >.kfsignore; git add .; git commit -qm two; mkdir dist; echo secret >dist/app");
+        laptop.sync().await;
+        laptop.sh("git -C work checkout -q old");
+        assert_eq!(laptop.settle().await.unwrap().named(), ["work/dist".into()]);
+        assert!(laptop.device.passes_flush() && !laptop.server().await.contains("secret"));
+    });
 }

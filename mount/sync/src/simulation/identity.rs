@@ -1,5 +1,6 @@
 //! Sync and the history commands follow a file across saves, restores and renames.
 
+use super::laptop::Laptop;
 use super::remote::replace;
 use super::script::{Action, Choice, DeviceSetup, Edit, Incident, Place, Script, Setup, Step, Trigger, User};
 use super::trace::sleep_ms;
@@ -33,6 +34,31 @@ fn an_offline_edit_conflicts_with_a_file_that_was_moved_and_saved() {
         let outcome = world::run(Script { setup, steps }, 0);
         assert!(outcome.violation.is_none(), "{outcome}");
         assert!(outcome.trace.lines.iter().any(|line| line.contains(&format!("{to} (conflict"))), "{outcome}");
+    }
+}
+
+#[test]
+fn a_purge_reaches_the_versions_from_before_a_local_save_and_move() {
+    for (is_watched, script, to, is_same) in [
+        (false, "sed -i s/A/new/ a; mv a work/z", "work/z", true),
+        (false, "seq 99 >new; mv new a; mv a work/", "work/a", true),
+        (true, "seq 99 >new; mv new a; mv a z", "z", true),
+        (true, "mv a a~; seq 99 >a; rm a~; mv a y; mv y z", "z", true),
+        (true, "cp a z; rm a", "z", false),
+        (false, "rm a; seq 99 >z", "z", false),
+    ] {
+        Laptop::test(async |laptop| {
+            if is_watched {
+                laptop.settle().await.unwrap();
+            }
+            for script in [script, &format!("rm {to}")] {
+                laptop.sh(script);
+                assert_eq!(laptop.sync().await.named(), []);
+            }
+            let tree = laptop.cluster.connect(User::Alice).await.unwrap();
+            purge(&tree, &format!("/Documents/{to}")).await.unwrap();
+            assert_eq!(versions::list(&tree, path("/Documents/a")).await.unwrap().is_empty(), is_same, "{script}");
+        });
     }
 }
 
@@ -72,6 +98,23 @@ fn a_purge_names_a_restored_copy_and_keeps_its_versions() {
         tree.remove(path("/report"), false).await?;
         assert_eq!(purge(tree, "/report").await?, ["/letter"]);
         assert_eq!(versions::list(tree, path("/letter")).await?.len(), 2);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_purge_names_the_version_from_before_a_slow_save() {
+    with_cluster(async |tree, _, _| {
+        replace(tree, path("/keys"), b"secret").await?;
+        tree.remove(path("/keys"), false).await?;
+        tree.session.mark_now().await?;
+        sleep_ms(10_000).await;
+        replace(tree, path("/keys"), b"secret, edited").await?;
+        tree.session.mark_now().await?;
+        tree.rename(path("/keys"), path("/logins")).await?;
+        tree.remove(path("/logins"), false).await?;
+        assert_eq!(purge(tree, "/logins").await?, ["/keys (a deleted file of its former name)"]);
+        assert!(purge(tree, "/keys").await?.is_empty());
         Ok(())
     });
 }

@@ -4,6 +4,7 @@ use super::files::is_reserved;
 use super::trace::{note, now_ms, sleep_ms};
 use crate::events::Events;
 use crate::path::RelPath;
+use crate::watcher::departures::{Departure, Departures};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use std::collections::BTreeMap;
 use std::mem::MaybeUninit;
@@ -66,9 +67,24 @@ impl Inotify {
     pub fn drain(&mut self) -> Vec<PathBuf> {
         let (mut buffer, mut found) = ([MaybeUninit::uninit(); 512], Vec::new());
         let mut reader = inotify::Reader::new(&self.fd, &mut buffer);
+        let mut sources = BTreeMap::new();
         while let Ok(event) = reader.next() {
             let Some((dir, name)) = self.watches.get(&event.wd()).zip(event.file_name()) else { continue };
             let path = dir.join(name.to_bytes());
+            let (mut departures, flags) = (self.events.departures(), event.events());
+            if self.loses_every.is_some() {
+                *departures = Departures::default();
+            } else if flags.contains(ReadFlags::DELETE) {
+                departures.ended(path.clone(), Departure::Deleted);
+            } else if flags.contains(ReadFlags::MOVED_FROM) {
+                sources.insert(event.cookie(), path.clone());
+                departures.ended(path.clone(), Departure::Left { after_nanos: (now_ms() - MAX_DELAY_MS) * 1_000_000 });
+            } else if flags.intersects(ReadFlags::CREATE | ReadFlags::MOVED_TO) {
+                departures.created(&path);
+                if let Some(from) = sources.remove(&event.cookie()) {
+                    departures.ended(from, Departure::Renamed(path.clone()));
+                }
+            }
             // The notify crate ends these watches.
             if event.events().intersects(ReadFlags::MOVED_FROM | ReadFlags::DELETE) {
                 self.watches.retain(|_, dir| !dir.is_within(&path));

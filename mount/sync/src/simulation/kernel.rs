@@ -87,7 +87,7 @@ impl Kernel {
             Edit::Write { text, size, in_place, .. } => {
                 let written = if *in_place { target.clone() } else { target.with_file_name("saving~") };
                 let mut file = File::create(&written)?;
-                file.write_all(&padded(text, *size))?;
+                file.write_all(&padded(text, *size, before.get(edit.target())))?;
                 file.set_permissions(Permissions::from_mode(0o644))?;
                 file.set_modified(UNIX_EPOCH + Duration::from_millis(tick_ms() as u64))?;
                 fs::rename(written, &target)?;

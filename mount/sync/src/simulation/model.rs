@@ -14,8 +14,6 @@ pub struct Model {
     pub open: Vec<Change>,
     /// What a folder has ignored at some time since the last check.
     pub ignored: BTreeSet<(Place, Content)>,
-    /// Each folder at the last check.
-    pub seen: BTreeMap<Place, Files>,
 }
 
 /// Shared by a file's versions.
@@ -94,7 +92,7 @@ impl Model {
                 let is_synced = place == Place::Server || !self.ignored.contains(&(place, content.clone()));
                 destroyed.extend((is_synced && !files::has(after, content)).then(|| (path.clone(), content.clone())));
             }
-            if version.secret_of == Some(place) && releases(edit, path, before, &self.seen[&place]) {
+            if version.secret_of == Some(place) && releases(edit, path, before) {
                 version
                     .secret_of
                     .take_if(|_| files::copies(after, content).iter().any(|(at, _)| !is_ignored(after, at)));
@@ -203,20 +201,17 @@ impl Model {
     }
 }
 
-/// Whether the secret at `path` may be published if the edit uncovers it. Sync has scanned the files `seen`.
-fn releases(edit: &Edit, path: &RelPath, before: &Files, seen: &Files) -> bool {
+/// Whether the secret at `path` may be published if the edit uncovers it.
+fn releases(edit: &Edit, path: &RelPath, before: &Files) -> bool {
     let Some(top) = path.ancestry().filter(|part| is_ignored(before, part)).last() else {
         // It is withheld, by its own name or by that of an ignored directory.
         let is_inside = |from: &RelPath| from.ancestry().any(|dir| files::is_named(&dir, "cache"));
         return matches!(edit, Edit::Move(from, _) if from == path || path.is_within(from) && is_inside(from));
     };
-    let old_path = |dir: &RelPath| seen.iter().find(|(_, old)| old.ino == before[dir].ino).map(|(old, _)| old.clone());
-    let was_covered = |dir: Option<RelPath>| dir.is_some_and(|dir| is_ignored(seen, &dir.join(top.name())));
     match edit {
         Edit::Write { .. } => true,
-        Edit::Move(from, _) if from.is_within(&top) => true,
-        // Sync cannot remember a rule or a directory that it has never seen.
-        _ => !was_covered(if top.parent().is_root() { Some(top.parent()) } else { old_path(&top.parent()) }),
+        Edit::Move(from, _) => from.is_within(&top),
+        _ => false,
     }
 }
 

@@ -56,7 +56,7 @@ pub async fn populate(alice: &Remote, state_dir: &Path) -> Result<()> {
     }
     for path in FILES.map(RelPath::from) {
         let text = if path.is_ignore_file() { "*.key\n".to_owned() } else { files::stem(&path).to_uppercase() };
-        replace(alice, &absolute(&path), &padded(&text, if path.is_ignore_file() { 0 } else { 20 })).await?;
+        replace(alice, &absolute(&path), &padded(&text, if path.is_ignore_file() { 0 } else { 20 }, None)).await?;
     }
     let (team, grant) = (absolute(&TEAM.into()), grant_to_bob(state_dir));
     members::grant(alice, &team, &grant, &Silent).await?;
@@ -108,12 +108,12 @@ impl RemoteUsers {
         match edit {
             Edit::Write { path: file, text, size, in_place } => match files.get(file) {
                 Some(old) if *in_place && *size <= CHUNK_BYTES => {
-                    let (ino, plain) = (Ino(old.ino), padded(text, *size));
+                    let (ino, plain) = (Ino(old.ino), padded(text, *size, Some(old)));
                     let change = AttrChange { size: Some(plain.len() as u64), ..AttrChange::default() };
                     tree.session.sharing(ShareCall::Write { ino, offset: 0, plain: plain.into() }).await?;
                     uploader(&tree).set_attributes(ino, change).await?;
                 }
-                _ => replace(&tree, &path, &padded(text, *size)).await?,
+                _ => replace(&tree, &path, &padded(text, *size, files.get(file))).await?,
             },
             Edit::LinkRules(_) => anyhow::bail!("only devices make links"),
             Edit::Mkdir(_) => _ = tree.create_dir(&path, tree.parent(&path).await?, 0o755).await?,

@@ -13,7 +13,7 @@ use super::remote::{RemoteUsers, ServerFiles};
 use super::script::{Action, Answer, Choice, Command, Edit, Incident, Place, Script, Setup, Step, Trigger, User};
 use super::trace::{self, Trace, note, now_ms, sleep_ms};
 use crate::Direction;
-use crate::path::RelPath;
+use crate::path::{IGNORE_FILE, RelPath};
 use crate::status::Phase;
 use anyhow::{Result, anyhow};
 use proto::message::{Delete, Op, Role, Upload};
@@ -29,6 +29,8 @@ const POLL_MS: i64 = 50;
 const IDLE_MS: i64 = 350;
 const MAX_SETTLE_MS: i64 = 30_000;
 const OUTAGE: Duration = Duration::from_secs(20);
+/// Even an offline sync reads the rules within this time.
+const RULES_READ_MS: i64 = 1500;
 const QUIET_MS: i64 = 1500;
 /// How long an edit waits for the system call that it is to interrupt.
 const MAX_INTERRUPTION_WAIT: Duration = Duration::from_millis(300);
@@ -137,7 +139,10 @@ impl World {
             note(format_args!("{action:?}"));
         }
         match action {
-            Action::Edit(Place::Device(device), edit) => self.edit_folder(device, edit, trigger).await,
+            Action::Edit(Place::Device(device), edit) => {
+                self.show_new_rules(device, &edit).await?;
+                self.edit_folder(device, edit, trigger).await
+            }
             Action::Edit(Place::Server, edit) => self.edit_server(&edit).await?,
             Action::Device(device, incident) => self.incident(device, incident).await?,
             Action::Command(command) => self.command(&command).await?,
@@ -150,6 +155,29 @@ impl World {
         }
         for device in self.devices.iter().filter(|device| device.phase() != Phase::Stopped) {
             self.consent.borrow_mut().scanned(&files::read(&device.root));
+        }
+        Ok(())
+    }
+
+    /// A rule that covers a directory only while no sync runs leaves no trace. So sync runs before an edit ends one.
+    async fn show_new_rules(&mut self, number: usize, edit: &Edit) -> Result<()> {
+        let (now, last) = (self.files(Place::Device(number)), self.checker.last_files(number));
+        let tree = match edit {
+            Edit::Move(from, _) => from.clone(),
+            Edit::Remove(path) | Edit::LinkRules(path) if files::is_named(path, IGNORE_FILE) => path.parent(),
+            _ => return Ok(()),
+        };
+        let is_newly_ignored = |path: &RelPath| {
+            let ino = |files: &Files| files.get(&path.parent()).map(|dir| dir.ino);
+            files::is_ignored(&now, path) && !(files::is_ignored(last, path) && ino(last) == ino(&now))
+        };
+        if now.keys().any(|path| *path != tree && path.is_within(&tree) && is_newly_ignored(path)) {
+            let device = &mut self.devices[number];
+            self.kernel.inotify(&device.root).rescan();
+            for _ in 0..RULES_READ_MS / POLL_MS {
+                device.start(&self.cluster, false).await?;
+                sleep_ms(POLL_MS).await;
+            }
         }
         Ok(())
     }

@@ -75,7 +75,14 @@ impl Answer {
         let is_older = report.held_deletions > 0 && report.holds.count == 0;
         ensure!(!is_older, "--hold needs a newer release than the running sync; restart that sync");
         for hold in &self.holds {
-            let is_held = report.holds.may_have(hold);
+            let is_skipped = report.skipped.may_have_within(hold);
+            if self.decision == Decision::Upload {
+                ensure!(
+                    is_skipped,
+                    "no upload is held at {hold}; `kfs status` with the folder's path lists the skipped paths"
+                );
+            }
+            let is_held = is_skipped || report.holds.may_have(hold);
             ensure!(is_held, "no deletion is held at {hold}; `kfs status` with the folder's path lists the holds");
         }
         exchange(dir, &Command::Answer(self.clone()), TIMEOUT).context("cannot talk to the running sync")?;

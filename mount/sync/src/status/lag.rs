@@ -83,6 +83,10 @@ impl List {
         self.is_cut() || self.items.iter().any(|line| line.overlaps(path))
     }
 
+    pub(super) fn may_have_within(&self, tree: &RelPath) -> bool {
+        self.is_cut() || self.items.iter().any(|line| tree.is_root() || line.is_within(tree))
+    }
+
     fn is_cut(&self) -> bool {
         self.count > self.items.len()
     }
@@ -94,9 +98,13 @@ impl Line {
     }
 
     fn overlaps(&self, path: &RelPath) -> bool {
+        self.covers(path) || self.is_within(path)
+    }
+
+    fn is_within(&self, path: &RelPath) -> bool {
         // One odd byte makes a whole path appear escaped.
         let spellings = [path.to_string(), path.bytes().escape_ascii().to_string()];
-        self.covers(path) || spellings.iter().any(|dir| Path::new(&self.path).starts_with(dir))
+        spellings.iter().any(|dir| Path::new(&self.path).starts_with(dir))
     }
 }
 

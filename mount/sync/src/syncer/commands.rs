@@ -6,6 +6,7 @@ use crate::status::commands::Backlog;
 impl Syncer<'_> {
     pub(super) fn serve_commands(&mut self) {
         for (hold, decision) in self.monitor.commands.take_answers() {
+            self.survey.answer(&hold, decision);
             self.deletions.answer(hold, decision, &self.monitor.events);
         }
         let guard = &self.deletions.guard;

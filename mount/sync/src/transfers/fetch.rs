@@ -8,6 +8,7 @@ use crate::disk::{self, Disk, Staged, hash_blocks, stat};
 use crate::node::{Content, Hash, Node, Stamp, hash};
 use crate::path::RelPath;
 use crate::retry::Busy;
+use crate::sketch::Sketch;
 use anyhow::{Result, ensure};
 use kfs_client::Client;
 use kfs_engines::remote::Tree;
@@ -129,14 +130,15 @@ impl Fetching {
         // Any change but an append may be the middle of a save.
         ensure!(remote.stamp == self.remote.stamp || remote.size > self.remote.size, Busy::Changed);
         let content = if has_several_blocks(remote.size) {
-            Content { blocks: hash_blocks(path, stat(path)?)?, extents }
+            Content { blocks: hash_blocks(path, stat(path)?)?, extents, sketch: Sketch::read(path) }
         } else {
             let mut block = vec![0; remote.size as usize];
             match file.read_exact_at(&mut block, 0) {
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Err(Busy::Changed.into()),
                 read => read?,
             }
-            Content { blocks: Vec::from_iter((!block.is_empty()).then(|| hash(&block))), extents: Vec::new() }
+            let blocks = Vec::from_iter((!block.is_empty()).then(|| hash(&block)));
+            Content { blocks, extents: Vec::new(), sketch: Sketch::of(&block) }
         };
         Ok(Fetched { remote, content, copy: None })
     }

@@ -8,6 +8,7 @@ use crate::disk;
 use crate::node::{Base, Content, Hash, Node, hash};
 use crate::path::RelPath;
 use crate::retry::Busy;
+use crate::sketch::Sketch;
 use anyhow::{Result, ensure};
 use kfs_engines::remote::Tree;
 use kfs_engines::transfer::ResumeKey;
@@ -52,6 +53,7 @@ impl Transfer for Sending {
     async fn run(self, context: Context<'_>) -> Result<Sent> {
         let file = disk::open(&context.disk.locate(&self.path)?)?;
         let (mut reader, mut appended, mut sources) = (Reader::new(&file, self.local)?, None, BTreeMap::new());
+        let mut sketch = Sketch::default();
         let next = async || {
             ensure!(!(context.is_cancelled)(), Busy::Changed);
             if let Some(rest) = appended.take() {
@@ -61,6 +63,9 @@ impl Transfer for Sending {
                 return Ok(Some(Block::Hole { len }));
             }
             let Some(mut plain) = reader.read()? else { return Ok(None) };
+            if reader.hashes().len() == 1 {
+                sketch = Sketch::of(&plain);
+            }
             let in_file = |base: &Base| Some((base.nodes.remote, known_bytes(base, reader.hashes(), &plain)?));
             let Some((source, len)) = self.known.iter().filter_map(in_file).max_by_key(|(_, len)| *len) else {
                 return Ok(Some(Block::Data(plain)));
@@ -75,7 +80,7 @@ impl Transfer for Sending {
             ensure!(is_current(&self.uploader, source).await, Busy::Changed);
         }
         let (local, blocks) = reader.finish()?;
-        let mut content = Content { blocks, extents: Vec::new() };
+        let mut content = Content { blocks, extents: Vec::new(), sketch };
         if let Some(ino) = uploaded.ino().filter(|_| has_several_blocks(local.size)) {
             content.extents = extent_ids(&self.tree, &self.path, ino, local.size).await?;
         }

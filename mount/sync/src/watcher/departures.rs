@@ -1,0 +1,61 @@
+//! Remembers how each local name has ended, as inotify has reported it.
+
+use crate::path::RelPath;
+use std::collections::BTreeMap;
+
+/// Forgetting a departure costs a search of the folder.
+const MAX_PATHS: usize = 65_536;
+const MAX_RENAMES: usize = 16;
+
+#[derive(Default)]
+pub struct Departures {
+    ended: BTreeMap<RelPath, Departure>,
+    /// The names that were renamed to each path.
+    sources: BTreeMap<RelPath, Vec<RelPath>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Departure {
+    Deleted,
+    Renamed(RelPath),
+    /// It was moved to a directory that has no watch.
+    Left {
+        after_nanos: i64,
+    },
+}
+
+impl Departures {
+    pub fn ended(&mut self, path: RelPath, departure: Departure) {
+        if self.ended.len().max(self.sources.len()) >= MAX_PATHS {
+            *self = Departures::default();
+        }
+        if let Departure::Renamed(to) = &departure {
+            let earlier = [&path, to].map(|name| self.sources.get(name).cloned().unwrap_or_default()).concat();
+            self.sources.insert(to.clone(), std::iter::once(path.clone()).chain(earlier).take(MAX_RENAMES).collect());
+        }
+        self.ended.insert(path, departure);
+    }
+
+    pub fn created(&mut self, path: &RelPath) {
+        // A new directory can have entries before it has a watch.
+        for inside in Vec::from_iter(path.below(&self.ended).map(|(inside, _)| inside.clone())) {
+            self.ended.remove(&inside);
+        }
+        self.ended.remove(path);
+    }
+
+    /// What has become of the last file at this path, after all its renames.
+    pub fn of(&self, path: &RelPath) -> Option<Departure> {
+        let steps = std::iter::successors(self.ended.get(path), |step| match step {
+            Departure::Renamed(to) => self.ended.get(to),
+            _ => None,
+        });
+        steps.take(MAX_RENAMES).last().cloned()
+    }
+
+    /// The names whose last file was renamed to this path, latest first.
+    pub fn sources_of(&self, path: &RelPath) -> Vec<RelPath> {
+        let sources = self.sources.get(path).into_iter().flatten();
+        sources.filter(|from| matches!(self.of(from), Some(Departure::Renamed(to)) if to == *path)).cloned().collect()
+    }
+}
