@@ -1,7 +1,6 @@
-//! Tidiness as a test: what must be true of the tree itself.
+//! Checks the source tree: layout, links and dependencies between modules.
 //!
-//! Looks at what is committed (`git ls-files`), so that scratch files of the
-//! moment do not matter. Each test prints every offender, not only the first.
+//! Only tracked files (`git ls-files`) are checked. Each test prints every violation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -11,7 +10,7 @@ fn top() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("tests/tidy lies in the workspace").to_owned()
 }
 
-/// Every committed file that still exists, as a path relative to the top.
+/// Every tracked file that exists, relative to the workspace root.
 fn files() -> Vec<String> {
     let output = Command::new("git")
         .args(["-c", "safe.directory=*", "ls-files", "-z"])
@@ -27,9 +26,9 @@ fn rust_files() -> Vec<String> {
     files().into_iter().filter(|path| path.ends_with(".rs")).collect()
 }
 
-/// A committed text file; `None` for samples of bytes.
+/// Reads a tracked file. Returns `None` if it is not UTF-8.
 fn text(path: &str) -> Option<String> {
-    String::from_utf8(std::fs::read(top().join(path)).expect("it was there a moment ago")).ok()
+    String::from_utf8(std::fs::read(top().join(path)).expect("the file is readable")).ok()
 }
 
 /// `path:line: text` of every line for which `bad` holds.
@@ -49,7 +48,7 @@ fn assert_none(what: &str, found: Vec<String>) {
     assert!(found.is_empty(), "{what}:\n{}", found.join("\n"));
 }
 
-/// Code without its line comment; good enough for words that never stand in our strings.
+/// Strips a line comment. A `//` inside a string literal also ends the line.
 fn code(line: &str) -> &str {
     line.split("//").next().unwrap_or_default()
 }
@@ -71,7 +70,7 @@ fn the_top_level_holds_the_workspace_and_nothing_else() {
 
 #[test]
 fn no_committed_file_names_a_path_of_one_machine() {
-    // Put together here, so that this file does not accuse itself.
+    // The patterns are concatenated so that this file does not match them.
     let mut paths = vec![["/ho", "me/"].concat(), ["/ro", "ot/"].concat()];
     paths.push(format!("{}/", top().display()));
     let found = offenders(&files(), |line| paths.iter().any(|path| line.contains(path.as_str())));
@@ -79,7 +78,7 @@ fn no_committed_file_names_a_path_of_one_machine() {
 }
 
 #[test]
-fn every_rust_file_says_first_what_it_is_for() {
+fn every_rust_file_starts_with_a_doc_comment() {
     let found = rust_files()
         .into_iter()
         .filter(|path| {
@@ -213,9 +212,11 @@ fn filesystem_components_use_only_their_listed_dependencies() {
     let mut found = Vec::new();
     for source in Source::all_in("mount/fs/src/") {
         let allowed = match COMPONENTS.iter().find(|(name, _)| *name == source.module) {
-            Some((_, allowed)) => [*allowed, &["context", "error", "metrics", "tier"]].concat(),
-            None if source.module == "volume" => [&COMPONENTS.map(|(name, _)| name)[..], &["error", "tier"]].concat(),
-            None if ["error", "metrics", "tier"].contains(&source.module.as_str()) => Vec::new(),
+            Some((_, allowed)) => [*allowed, &["context", "error", "metrics", "disk_cache"]].concat(),
+            None if source.module == "volume" => {
+                [&COMPONENTS.map(|(name, _)| name)[..], &["error", "disk_cache"]].concat()
+            }
+            None if ["error", "metrics", "disk_cache"].contains(&source.module.as_str()) => Vec::new(),
             None if source.module == "ops" => continue,
             None => panic!("{} belongs to no component; add it to COMPONENTS", source.path),
         };
@@ -367,7 +368,7 @@ fn the_machine_compares_its_version_only_in_the_table_of_features() {
         let operands = ["<", "<=", "==", "!=", ">=", ">"].map(|sign| line.split(&format!("version {sign} ")).nth(1));
         operands.into_iter().flatten().any(|rest| rest.starts_with(char::is_numeric) || rest.contains("_VERSION"))
     };
-    assert!(compares("if turn.ctx.version >= 2 {") && !compares("if attr.version <= seen {"));
+    assert!(compares("if txn.ctx.version >= 2 {") && !compares("if attr.version <= seen {"));
     let sources = Source::all_in("server/machine/src/").into_iter().filter(|source| source.module != "features");
     assert_none("needs a `Feature`", offenders(&Vec::from_iter(sources.map(|source| source.path)), compares));
 }
@@ -375,7 +376,7 @@ fn the_machine_compares_its_version_only_in_the_table_of_features() {
 /// Central types, their modules, and the number of files that may give each one methods.
 const METHOD_FILE_LIMITS: &[(&str, &str, usize)] = &[
     ("Machine", "server/machine/src", 8),
-    ("Turn", "server/machine/src", 8),
+    ("Transaction", "server/machine/src", 8),
     ("Clients", "server/machine/src", 8),
     ("Core", "mount/client/src", 8),
 ];
