@@ -51,8 +51,11 @@ impl Purge {
         let tree = home.enter(path).await?;
         let now = tree.at(tree.session.mark_now().await?);
         ensure!(now.find(path).await?.is_none(), "it exists; delete it first");
-        let (entries, versions, original) =
-            tokio::join!(former_entries(&tree, path), versions::list(&tree, path), before_sharing(home, &tree, path));
+        let (entries, versions, original) = tokio::join!(
+            former_entries(&tree, path),
+            versions::under_all_names(&tree, path),
+            before_sharing(home, &tree, path)
+        );
         let (entries, versions) = (entries?, versions?);
         ensure!(entries.last().is_none_or(|last| !last.was_renamed), "it was renamed; delete and purge its new name");
         let listed = Vec::from_iter(versions.iter().map(|named| &named.version));

@@ -48,7 +48,8 @@ pub async fn first_path(tree: &Tree, path: &OsStr) -> Result<OsString, RemoteErr
     Ok(under_all_names(tree, path).await?.into_iter().next().map_or_else(|| path.to_owned(), |first| first.path))
 }
 
-async fn under_all_names(tree: &Tree, path: &OsStr) -> Result<Vec<NamedVersion>, RemoteError> {
+/// Like [`list`], but a version appears once for each of its names.
+pub(super) async fn under_all_names(tree: &Tree, path: &OsStr) -> Result<Vec<NamedVersion>, RemoteError> {
     let mut relatives = Relatives::default();
     let mut all = follow_renames(tree, path, None, &mut relatives).await?;
     // Marks do not connect two names of a file if it was also saved, or was deleted, between them.
