@@ -5,7 +5,7 @@
 use harness::broker::Broker;
 use harness::kafka::Kafka;
 use proto::log::kafka::{KafkaLog, KafkaSettings, create_topics, mending_commands, missing_topics};
-use proto::log::{Log, LogError, MAX_RECORD_BYTES, Record, Start, Tail, Topic};
+use proto::log::{Consumer, Log, LogError, MAX_RECORD_BYTES, Record, Start, Topic};
 use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions, AlterConfig, ResourceSpecifier};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
@@ -16,13 +16,13 @@ use std::time::Duration;
 
 const BOUND: Duration = Duration::from_secs(60);
 
-async fn next(tail: &mut Tail) -> Record {
-    next_in_time(tail).await.expect("a record in time")
+async fn next(consumer: &mut Consumer) -> Record {
+    next_in_time(consumer).await.expect("a record in time")
 }
 
-async fn next_in_time(tail: &mut Tail) -> Option<Record> {
+async fn next_in_time(consumer: &mut Consumer) -> Option<Record> {
     loop {
-        match tokio::time::timeout(BOUND, tail.next()).await.ok()?.expect("the log goes on") {
+        match tokio::time::timeout(BOUND, consumer.next()).await.ok()?.expect("the log goes on") {
             Ok(record) => return Some(record),
             // An outage is told once; reading goes on by itself.
             Err(LogError::Unreachable { .. }) => {}
@@ -32,20 +32,20 @@ async fn next_in_time(tail: &mut Tail) -> Option<Record> {
 }
 
 async fn assert_pause_skips_records(log: &KafkaLog) {
-    let mut tail = log.read_from(&[(Topic::Bulk, 41, Start::End)]).unwrap();
-    let handle = tail.pause_handle().unwrap();
+    let mut consumer = log.read_from(&[(Topic::Bulk, 41, Start::End)]).unwrap();
+    let handle = consumer.pause_handle().unwrap();
     let append = async || log.append(Topic::Bulk, 41, vec![1u8].into()).await.unwrap();
-    assert_eq!(append().await, next(&mut tail).await.offset);
+    assert_eq!(append().await, next(&mut consumer).await.offset);
     handle.pause();
     tokio::time::sleep(Duration::from_secs(3)).await;
     append().await;
     assert!(handle.resume().await);
-    assert_eq!(append().await, next(&mut tail).await.offset);
+    assert_eq!(append().await, next(&mut consumer).await.offset);
 }
 
 #[test]
 #[ignore = "needs Apache Kafka"]
-fn the_log_keeps_its_promises_on_real_kafka() {
+fn the_log_keeps_its_guarantees_on_real_kafka() {
     let mut kafka = Kafka::start(1).unwrap();
     let mut settings = KafkaSettings::new(kafka.bootstrap(), "shop");
     // A broker that recovers after a kill on a busy machine takes longer than users would wait.
@@ -87,7 +87,7 @@ fn the_log_keeps_its_promises_on_real_kafka() {
         assert_eq!(log.bounds(Topic::Requests, 3).unwrap(), (40, 100));
         let gone = match log.read_from(&[(Topic::Requests, 3, Start::At(10))]) {
             Err(error) => error,
-            Ok(mut tail) => match tokio::time::timeout(BOUND, tail.next()).await.expect("an answer in time") {
+            Ok(mut consumer) => match tokio::time::timeout(BOUND, consumer.next()).await.expect("an answer in time") {
                 Some(Err(error)) => error,
                 other => panic!("a trimmed record was read: {other:?}"),
             },
@@ -117,7 +117,7 @@ fn the_log_keeps_its_promises_on_real_kafka() {
 /// more than it takes.
 #[test]
 #[ignore = "needs Apache Kafka"]
-fn what_unpacks_to_too_much_does_not_stop_readers() {
+fn a_decompression_bomb_does_not_stop_readers() {
     let kafka = Broker::shared_kafka().unwrap();
     let settings =
         KafkaSettings { timeout: 2 * BOUND, ..KafkaSettings::new(kafka.bootstrap(), harness::run::unique_prefix()) };
@@ -137,14 +137,14 @@ fn what_unpacks_to_too_much_does_not_stop_readers() {
     let runtime = tokio::runtime::Runtime::new().expect("threads can be started");
     runtime.block_on(async {
         log.append(Topic::Requests, 0, "after".into()).await.expect("appended");
-        let mut tail = log.read_from(&[(Topic::Requests, 0, Start::At(0))]).expect("readable");
-        assert_eq!(next(&mut tail).await.value, "after");
+        let mut consumer = log.read_from(&[(Topic::Requests, 0, Start::At(0))]).expect("readable");
+        assert_eq!(next(&mut consumer).await.value, "after");
     });
 }
 
 #[test]
 #[ignore = "needs Apache Kafka"]
-fn a_topic_that_somebody_has_changed_is_noticed() {
+fn changed_topic_settings_are_detected() {
     let kafka = Broker::shared_kafka().unwrap();
     let settings =
         KafkaSettings { timeout: 2 * BOUND, ..KafkaSettings::new(kafka.bootstrap(), harness::run::unique_prefix()) };
@@ -164,30 +164,30 @@ fn a_topic_that_somebody_has_changed_is_noticed() {
     // What was not named went back to Kafka's own.
     assert_eq!(commands.len(), 1, "{commands:?}");
     assert!(commands[0].contains(&name), "{commands:?}");
-    for mended in ["compression.type=uncompressed", "retention.ms=15552000000", "max.message.bytes=1048588"] {
-        assert!(commands[0].contains(mended), "{mended}: {commands:?}");
+    for corrected in ["compression.type=uncompressed", "retention.ms=15552000000", "max.message.bytes=1048588"] {
+        assert!(commands[0].contains(corrected), "{corrected}: {commands:?}");
     }
 }
 
 /// The server logs what it is told, and there may be nobody for days who makes the topic anew.
 #[test]
 #[ignore = "needs Apache Kafka"]
-fn a_topic_that_is_gone_is_told_of_once() {
+fn a_deleted_topic_is_reported_once() {
     let kafka = Broker::shared_kafka().unwrap();
     let settings =
         KafkaSettings { timeout: 2 * BOUND, ..KafkaSettings::new(kafka.bootstrap(), harness::run::unique_prefix()) };
     create_topics(&settings).expect("topics can be created");
     let log = KafkaLog::connect(settings.clone()).expect("Kafka answers");
-    let mut tail = log.read_from(&[(Topic::Auth, 0, Start::End)]).expect("readable");
+    let mut consumer = log.read_from(&[(Topic::Auth, 0, Start::End)]).expect("readable");
     let admin: AdminClient<_> =
         ClientConfig::new().set("bootstrap.servers", kafka.bootstrap()).create().expect("the settings are right");
     let runtime = tokio::runtime::Runtime::new().expect("threads can be started");
     runtime.block_on(async {
         let name = settings.topic_name(Topic::Auth);
         admin.delete_topics(&[&name], &AdminOptions::new()).await.expect("Kafka answers");
-        let first = tokio::time::timeout(BOUND, tail.next()).await.expect("in time").expect("the log goes on");
+        let first = tokio::time::timeout(BOUND, consumer.next()).await.expect("in time").expect("the log goes on");
         assert!(matches!(first, Err(LogError::NoTopic { .. })), "{first:?}");
-        let again = tokio::time::timeout(Duration::from_secs(3), tail.next()).await;
+        let again = tokio::time::timeout(Duration::from_secs(3), consumer.next()).await;
         assert!(again.is_err(), "{again:?}");
     });
 }
@@ -207,20 +207,20 @@ fn three_brokers_keep_three_copies_and_lose_nothing_with_one_of_them() {
     let runtime = tokio::runtime::Runtime::new().expect("threads can be started");
     runtime.block_on(async {
         let mut live = log.read_from(&[(Topic::Requests, 0, Start::End), (Topic::Requests, 1, Start::End)]).unwrap();
-        let mut kept = BTreeMap::new();
+        let mut acknowledged = BTreeMap::new();
         for value in ["first", "second"] {
             if value == "second" {
                 tokio::task::block_in_place(|| kafka.kill(2));
             }
             for partition in 0..2 {
                 let offset = log.append(Topic::Requests, partition, value.into()).await.expect("two of three suffice");
-                kept.insert((partition, offset), value);
+                acknowledged.insert((partition, offset), value);
             }
         }
-        assert_eq!(kept.len(), 4, "two appends were told the same offset: {kept:?}");
-        while !kept.is_empty() {
+        assert_eq!(acknowledged.len(), 4, "two appends were told the same offset: {acknowledged:?}");
+        while !acknowledged.is_empty() {
             let record = next(&mut live).await;
-            if let Some(value) = kept.remove(&(record.partition, record.offset)) {
+            if let Some(value) = acknowledged.remove(&(record.partition, record.offset)) {
                 assert_eq!(record.value, value);
             }
         }
@@ -230,7 +230,7 @@ fn three_brokers_keep_three_copies_and_lose_nothing_with_one_of_them() {
 /// Many clients, since only some of them ask a broker that has just woken up, and tells them of no broker at all.
 #[test]
 #[ignore = "needs Apache Kafka"]
-fn whoever_meets_a_broker_that_has_slept_goes_on_by_itself() {
+fn clients_recover_after_a_broker_was_suspended() {
     const LOGS: usize = 40;
     const SLEEPS: u64 = 3;
     let mut kafka = Kafka::start(1).unwrap();
@@ -238,10 +238,10 @@ fn whoever_meets_a_broker_that_has_slept_goes_on_by_itself() {
     settings.timeout = Duration::from_secs(10);
     create_topics(&settings).expect("topics can be created");
     let runtime = tokio::runtime::Runtime::new().expect("threads can be started");
-    let works = |number: usize| {
+    let start_client = |number: usize| {
         let log = KafkaLog::connect(settings.clone()).expect("Kafka answers");
         let partition = number as u32 % Topic::Requests.partitions();
-        let mut tail = log.read_from(&[(Topic::Requests, partition, Start::End)]).expect("readable");
+        let mut consumer = log.read_from(&[(Topic::Requests, partition, Start::End)]).expect("readable");
         let done: Arc<[AtomicU64; 2]> = Arc::default();
         let (appended, read) = (Arc::clone(&done), Arc::clone(&done));
         runtime.spawn(async move {
@@ -252,21 +252,21 @@ fn whoever_meets_a_broker_that_has_slept_goes_on_by_itself() {
             }
         });
         runtime.spawn(async move {
-            while next_in_time(&mut tail).await.is_some() {
+            while next_in_time(&mut consumer).await.is_some() {
                 read[1].fetch_add(1, Ordering::Relaxed);
             }
         });
         done
     };
-    let all: Vec<_> = (0..LOGS).map(works).collect();
+    let all: Vec<_> = (0..LOGS).map(start_client).collect();
     let done = || all.iter().flat_map(|done| done.iter().map(|count| count.load(Ordering::Relaxed)));
     for sleep in 0..=SLEEPS {
         if sleep > 0 {
             kafka.sleep(0, Duration::from_secs(12));
         }
         let before: Vec<u64> = done().collect();
-        let goes_on = || done().zip(&before).all(|(now, before)| now > before + 5).then_some(());
-        harness::run::wait_for("everybody to append and to read", BOUND, goes_on).expect("all go on");
+        let all_progress = || done().zip(&before).all(|(now, before)| now > before + 5).then_some(());
+        harness::run::wait_for("everybody to append and to read", BOUND, all_progress).expect("all go on");
     }
 }
 
@@ -274,8 +274,8 @@ fn whoever_meets_a_broker_that_has_slept_goes_on_by_itself() {
 /// does not know yet who leads what.
 #[test]
 #[ignore = "needs Apache Kafka"]
-fn readers_of_many_partitions_all_go_on_after_a_broker_has_restarted() {
-    const TAILS: usize = 60;
+fn readers_of_many_partitions_resume_after_a_broker_restart() {
+    const CONSUMERS: usize = 60;
     const RESTARTS: u64 = 3;
     let mut kafka = Kafka::start(1).unwrap();
     let mut settings = KafkaSettings::new(kafka.bootstrap(), "shop");
@@ -284,7 +284,7 @@ fn readers_of_many_partitions_all_go_on_after_a_broker_has_restarted() {
     let log = KafkaLog::connect(settings).expect("Kafka answers");
     let partitions = 0..Topic::Chunks.partitions();
     let starts: Vec<_> = partitions.clone().map(|partition| (Topic::Chunks, partition, Start::End)).collect();
-    let mut tails: Vec<Tail> = (0..TAILS).map(|_| log.read_from(&starts).expect("readable")).collect();
+    let mut consumers: Vec<Consumer> = (0..CONSUMERS).map(|_| log.read_from(&starts).expect("readable")).collect();
     let runtime = tokio::runtime::Runtime::new().expect("threads can be started");
     for restart in 0..=RESTARTS {
         // First they all read something.
@@ -296,10 +296,10 @@ fn readers_of_many_partitions_all_go_on_after_a_broker_has_restarted() {
             for partition in partitions.clone() {
                 log.append(Topic::Chunks, partition, restart.to_string().into()).await.expect("appended");
             }
-            for (number, tail) in tails.iter_mut().enumerate() {
+            for (number, consumer) in consumers.iter_mut().enumerate() {
                 let mut missing: BTreeSet<u32> = partitions.clone().collect();
                 while !missing.is_empty() {
-                    let Some(record) = next_in_time(tail).await else {
+                    let Some(record) = next_in_time(consumer).await else {
                         panic!("after restart {restart} tail {number} reads nothing more of {missing:?}");
                     };
                     if record.value == restart.to_string() {

@@ -28,7 +28,7 @@ const SCRIPT: &str = r#"
 "#;
 
 #[test]
-fn a_read_moves_atime_as_relatime_has_it() {
+fn a_read_moves_atime_by_the_relatime_rules() {
     let mount = mounted("atime");
     sh(mount.path(), SCRIPT, &[]).unwrap();
     let script = r#"
@@ -51,7 +51,7 @@ fn a_read_moves_atime_as_relatime_has_it() {
 }
 
 #[test]
-fn noatime_moves_none() {
+fn noatime_never_updates_atime() {
     shared().user_add("noatime").unwrap();
     let mount = shared().mount_with("noatime", "noatime").unwrap();
     let script = r#"

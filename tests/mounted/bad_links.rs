@@ -76,9 +76,9 @@ fn a_backlog_larger_than_a_fetch_arrives_at_half_a_megabit() {
         for _ in 0..20 {
             near.append(Topic::Chunks, 0, vec![7; 512 << 10].into()).await.unwrap();
         }
-        let mut tail = far.read_from(&[(Topic::Chunks, 0, Start::At(0))]).unwrap();
+        let mut consumer = far.read_from(&[(Topic::Chunks, 0, Start::At(0))]).unwrap();
         for offset in 0..3 {
-            assert_eq!(tokio::time::timeout(BOUND, tail.next()).await.unwrap().unwrap().unwrap().offset, offset);
+            assert_eq!(tokio::time::timeout(BOUND, consumer.next()).await.unwrap().unwrap().unwrap().offset, offset);
         }
     });
     assert!(far.link_status().slow_download_bytes > 0);

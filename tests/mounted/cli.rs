@@ -95,7 +95,7 @@ fn files_are_put_listed_moved_fetched_and_removed() {
 }
 
 #[test]
-fn what_is_there_already_gives_way_as_it_does_to_cp() {
+fn existing_targets_are_replaced_as_by_cp() {
     let cluster = shared();
     cluster.user_add("again").unwrap();
     let scratch = Scratch::new("again");
@@ -186,7 +186,7 @@ fn what_is_there_already_gives_way_as_it_does_to_cp() {
 }
 
 #[test]
-fn an_upload_that_is_broken_off_leaves_nothing() {
+fn an_interrupted_upload_leaves_nothing() {
     let cluster = shared();
     let mount = mounted("broken-off");
     let scratch = Scratch::new("broken-off");
@@ -203,7 +203,7 @@ fn an_upload_that_is_broken_off_leaves_nothing() {
 }
 
 #[test]
-fn nobody_has_to_read_what_is_printed() {
+fn commands_tolerate_a_closed_or_unread_stdout() {
     let cluster = shared();
     let mount = mounted("unread");
     fs::write(mount.join("file"), "x").unwrap();
@@ -234,7 +234,7 @@ fn nobody_has_to_read_what_is_printed() {
 }
 
 #[test]
-fn the_shell_answers_each_mistake_with_its_own_words() {
+fn the_shell_has_a_distinct_message_for_each_mistake() {
     let cluster = shared();
     let mount = mounted("shell");
     let scratch = Scratch::new("shell");
@@ -255,20 +255,20 @@ fn the_shell_answers_each_mistake_with_its_own_words() {
     assert_eq!(fs::read(scratch.join("remote.txt")).unwrap(), b"from there\n");
     assert!(!mount.join("local.txt").exists());
 
-    let said =
+    let outputs =
         ["FROBNICATE\nEXIT\n", "UPLOAD absent.txt\nEXIT\n", "DOWNLOAD absent.txt\nEXIT\n", "VIEW\nEXIT\n"].map(session);
-    for (i, one) in said.iter().enumerate() {
-        for other in &said[i + 1..] {
+    for (i, one) in outputs.iter().enumerate() {
+        for other in &outputs[i + 1..] {
             assert_ne!(one, other, "each mistake has its own message");
         }
     }
-    assert!(said[1].contains("absent.txt") && said[2].contains("absent.txt"), "{said:?}");
+    assert!(outputs[1].contains("absent.txt") && outputs[2].contains("absent.txt"), "{outputs:?}");
     // The end of input ends it as EXIT does.
     session("VIEW\n");
 }
 
 #[test]
-fn status_says_how_a_mount_is() {
+fn status_reports_the_state_of_a_mount() {
     let mount = mounted("status");
     fs::write(mount.join("file"), "x").unwrap();
     let status = shared().kfs("status", &["status"]).arg(mount.path()).finish().unwrap().text();
@@ -291,21 +291,21 @@ fn status_says_how_a_mount_is() {
 }
 
 #[test]
-fn bench_tells_rates_and_requests_and_leaves_nothing() {
+fn bench_reports_rates_and_requests_and_cleans_up() {
     let mount = mounted("bench");
     let bench = |how: &str| shared().kfs("bench", &["bench", "--files=20", "--size=2M", how]);
     let text = bench("--").arg(mount.path()).finish().unwrap().text();
     assert!(text.contains("create, write 4 KiB, close") && text.contains("MB/s"), "{text}");
-    let told: serde_json::Value =
+    let report: serde_json::Value =
         serde_json::from_str(&bench("--json").arg(mount.path()).finish().unwrap().text()).unwrap();
     let records = |what: &str| {
-        let row = told["rows"].as_array().unwrap().iter().find(|row| row["what"] == what).unwrap();
+        let row = report["rows"].as_array().unwrap().iter().find(|row| row["what"] == what).unwrap();
         row["records"].as_u64().unwrap()
     };
     // Many of them may share one.
-    assert!((1..=200).contains(&records("create, write 4 KiB, close")), "{told}");
+    assert!((1..=200).contains(&records("create, write 4 KiB, close")), "{report}");
     // 2 MiB of noise are at least four chunks.
-    assert!(records("sequential write and fsync") >= 4, "{told}");
+    assert!(records("sequential write and fsync") >= 4, "{report}");
     assert_eq!(fs::read_dir(mount.path()).unwrap().count(), 0);
     // Elsewhere nothing is counted.
     let (scratch, log) = (Scratch::new("bench"), Scratch::new("bench-log"));

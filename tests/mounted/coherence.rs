@@ -8,7 +8,7 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 
 #[test]
-fn what_one_mount_has_closed_the_other_reads_whole_and_at_once() {
+fn a_closed_file_is_immediately_complete_on_another_mount() {
     let one = mounted("two-mounts");
     let other = shared().mount("two-mounts").unwrap();
     let mut random = Random::new(4);
@@ -71,7 +71,7 @@ fn every_change_of_one_mount_is_seen_by_the_other() {
 
 /// The kernel moves what it was told to keep along with the name.
 #[test]
-fn a_name_that_was_moved_here_is_forgotten_when_another_mount_moves_it_on() {
+fn a_renamed_entry_is_invalidated_when_another_mount_renames_it_again() {
     let one = mounted("moved-on");
     let other = shared().mount("moved-on").unwrap();
     for round in 0..5 {
@@ -119,14 +119,14 @@ fn an_open_file_shows_what_another_mount_writes_soon() {
 
 #[test]
 fn both_mounts_write_into_one_directory_at_the_same_time() {
-    const EACH: usize = 100;
+    const FILES_PER_THREAD: usize = 100;
     let one = mounted("crowd");
     let other = shared().mount("crowd").unwrap();
     std::thread::scope(|scope| {
         for (name, mount) in [("one", &one), ("other", &other)] {
             for thread in 0..2 {
                 scope.spawn(move || {
-                    for i in 0..EACH {
+                    for i in 0..FILES_PER_THREAD {
                         fs::write(mount.join(format!("{name}-{thread}-{i}")), name).unwrap();
                         // Only one of all the racers may win.
                         let _ = OpenOptions::new().write(true).create_new(true).open(mount.join(format!("shared-{i}")));
@@ -137,7 +137,7 @@ fn both_mounts_write_into_one_directory_at_the_same_time() {
     });
     for mount in [&one, &other] {
         let names: Vec<_> = fs::read_dir(mount.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-        assert_eq!(names.len(), 5 * EACH);
+        assert_eq!(names.len(), 5 * FILES_PER_THREAD);
         assert!(names.contains(&OsStr::new("other-1-99").to_owned()));
     }
 }

@@ -9,8 +9,8 @@ const DIRS: u64 = 10;
 
 /// Runs a script, with its round as `$2`, until these counters grow by no more than so much: where the mount gets no time for 8 s,
 /// its promises lapse.
-fn costs_at_most(mount: &Mount, (before, script): (&str, &str), archive: &Path, most: &[(&str, u64)]) {
-    let counters = || Vec::from_iter(most.iter().map(|(name, _)| shared().counter(mount, name).unwrap()));
+fn costs_at_most(mount: &Mount, (before, script): (&str, &str), archive: &Path, limits: &[(&str, u64)]) {
+    let counters = || Vec::from_iter(limits.iter().map(|(name, _)| shared().counter(mount, name).unwrap()));
     let mut costs = Vec::new();
     for round in 0..5 {
         let run = |script| sh(mount.path(), script, &[archive, round.to_string().as_ref()]).unwrap();
@@ -18,16 +18,16 @@ fn costs_at_most(mount: &Mount, (before, script): (&str, &str), archive: &Path, 
         let then = counters();
         run(script);
         let cost = Vec::from_iter(counters().iter().zip(then).map(|(now, then)| now - then));
-        if cost.iter().zip(most).all(|(cost, (_, most))| cost <= most) {
+        if cost.iter().zip(limits).all(|(cost, (_, limits))| cost <= limits) {
             return;
         }
         costs.push(cost);
     }
-    panic!("`{script}` costs {costs:?}, and not {most:?}");
+    panic!("`{script}` costs {costs:?}, and not {limits:?}");
 }
 
 #[test]
-fn tar_rm_ls_and_git_status_cost_what_they_may() {
+fn tar_rm_ls_and_git_status_stay_within_their_request_budgets() {
     let scratch = Scratch::new("counts");
     let make = format!(
         "mkdir tree && cd tree && for n in $(seq {FILES}); do d=d$((n % {DIRS})); mkdir -p $d; seq $n > $d/f$n; done
@@ -42,9 +42,15 @@ fn tar_rm_ls_and_git_status_cost_what_they_may() {
     costs_at_most(&mount, removes, &archive, &[("records_sent", FILES + DIRS), ("waits", 10)]);
 
     // Else git would write its index.
-    const LOOKS: &str = "ls -lR t0 && cat t0/d1/* && ! stat t0/absent && git -C t0 --no-optional-locks status";
+    const READ_ONLY_COMMANDS: &str =
+        "ls -lR t0 && cat t0/d1/* && ! stat t0/absent && git -C t0 --no-optional-locks status";
     let commit = "git init -q && git add . && git commit -qm 1";
     sh(&mount.join("t0"), commit, &[]).unwrap();
-    costs_at_most(&mount, (LOOKS, LOOKS), &archive, &[("requests", 0), ("reads", 0), ("waits", 0)]);
+    costs_at_most(
+        &mount,
+        (READ_ONLY_COMMANDS, READ_ONLY_COMMANDS),
+        &archive,
+        &[("requests", 0), ("reads", 0), ("waits", 0)],
+    );
     mount.unmount().unwrap();
 }

@@ -39,18 +39,18 @@ fn cluster_with(user: &str) -> Cluster {
 }
 
 /// Waits until the mount answers for what happens in a directory itself.
-fn is_its_own(cluster: &Cluster, mount: &Mount, dir: &str) {
+fn wait_for_delegation(cluster: &Cluster, mount: &Mount, dir: &str) {
     let waits = || cluster.counter(mount, "waits").unwrap();
     // Of a name that has been tried it is known that it is absent, whatever is known of others.
     let mut tries = 0;
-    let own = || {
+    let is_delegated = || {
         tries += 1;
         let (before, file) = (waits(), mount.join(dir).join(format!("tried{tries}")));
         fs::write(&file, "tried").unwrap();
         fs::remove_file(&file).unwrap();
         (waits() == before).then_some(())
     };
-    run::wait_for("the directory to be delegated", READY_BOUND, own).unwrap();
+    run::wait_for("the directory to be delegated", READY_BOUND, is_delegated).unwrap();
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn a_server_killed_in_mid_write_loses_nothing_acknowledged() {
 }
 
 #[test]
-fn a_server_ended_in_order_starts_again() {
+fn a_server_restarts_after_a_clean_stop() {
     let mut cluster = cluster_with("orderly");
     let mount = cluster.mount("orderly").unwrap();
     for i in 0..5 {
@@ -115,7 +115,7 @@ fn a_server_ended_in_order_starts_again() {
 }
 
 #[test]
-fn a_killed_mount_comes_back_and_nothing_saved_goes_into_the_directory_below() {
+fn a_killed_mount_restarts_without_exposing_the_underlying_directory() {
     let cluster = cluster_with("killed");
     let mut mount = cluster.mount("killed").unwrap();
     for i in 0..40 {
@@ -134,7 +134,7 @@ fn a_killed_mount_comes_back_and_nothing_saved_goes_into_the_directory_below() {
             is_back.then_some(())
         })
         .unwrap();
-        mount.find_again().unwrap();
+        mount.refresh_pid().unwrap();
     }
     for i in 0..40 {
         assert!(fs::read(mount.join(format!("file{i}"))).unwrap() == content(i), "file{i}");
@@ -154,7 +154,7 @@ fn a_killed_mount_comes_back_and_nothing_saved_goes_into_the_directory_below() {
 
 /// Others wait until it is back and has sent what it had answered for: they never see a part of it.
 #[test]
-fn what_a_killed_mount_had_answered_for_is_all_there_for_others() {
+fn others_see_all_changes_that_a_killed_mount_acknowledged() {
     let cluster = cluster_with("half");
     let mut mount = cluster.mount("half").unwrap();
     let other = cluster.mount("half").unwrap();
@@ -173,13 +173,13 @@ fn what_a_killed_mount_had_answered_for_is_all_there_for_others() {
         mount.wait_gone().unwrap();
         run::wait_for("the mount to come back", READY_BOUND, || fs::read(mount.join(&dir).join("file10")).ok())
             .unwrap();
-        mount.find_again().unwrap();
+        mount.refresh_pid().unwrap();
     }
 }
 
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to remount")]
-fn a_killed_mount_comes_back_where_it_is_and_as_it_is_by_then() {
+fn a_killed_mount_restarts_with_its_current_path_and_flags() {
     let cluster = cluster_with("moved");
     let above = cluster.mountpoint().unwrap();
     fs::create_dir(above.join("before")).unwrap();
@@ -202,7 +202,7 @@ fn a_killed_mount_comes_back_where_it_is_and_as_it_is_by_then() {
 }
 
 #[test]
-fn a_killed_mount_that_is_unmounted_before_it_can_come_back_stays_away() {
+fn a_killed_mount_does_not_restart_after_an_unmount() {
     let mut cluster = cluster_with("unwanted");
     let mount = cluster.mount_with("unwanted", "timeout=2").unwrap();
     cluster.kill_server();
@@ -258,7 +258,7 @@ fn a_broker_that_comes_back_is_used_again() {
 }
 
 #[test]
-fn with_sync_all_that_returned_survives_a_kill() {
+fn with_the_sync_option_completed_calls_survive_a_kill() {
     let cluster = cluster_with("strict");
     let mount = cluster.mount_with("strict", "sync").unwrap();
     let mut open = fs::File::create(mount.join("file")).unwrap();
@@ -273,7 +273,7 @@ fn with_sync_all_that_returned_survives_a_kill() {
 }
 
 #[test]
-fn a_mount_in_the_background_comes_when_broker_and_server_do() {
+fn a_background_mount_waits_for_broker_and_server() {
     crate::in_own_process(|| {
         let mut cluster = Cluster::start_with_own_broker(&executable()).unwrap();
         cluster.user_add("early").unwrap();
@@ -291,19 +291,19 @@ fn a_mount_in_the_background_comes_when_broker_and_server_do() {
         // Programs do not wait for it, and are told that it does.
         fs::write(dirs[1].join("too early"), "below").unwrap();
         let place = format!("on {} ", dirs[1].display());
-        let is_told = |cluster: &Cluster| {
+        let status_line = |cluster: &Cluster| {
             let status = String::from_utf8(cluster.command("kfs").arg("status").output().unwrap().stdout).unwrap();
             status.lines().skip_while(|line| !line.contains(&place)).nth(1).map(str::to_owned)
         };
-        let told = run::wait_for("kfs status to show it", READY_BOUND, || is_told(&cluster)).unwrap();
-        assert!(told.contains("not mounted yet") && told.contains("no Kafka broker is reachable"), "{told}");
+        let report = run::wait_for("kfs status to show it", READY_BOUND, || status_line(&cluster)).unwrap();
+        assert!(report.contains("not mounted yet") && report.contains("no Kafka broker is reachable"), "{report}");
         cluster.broker.up().unwrap();
         // Time for it to find a broker and no server.
         std::thread::sleep(Duration::from_secs(5));
         cluster.start_server().unwrap();
         let mount = run::wait_for("the mount to come", READY_BOUND, || Mount::at(&dirs[1])).unwrap();
         fs::write(mount.join("file"), "content").unwrap();
-        assert!(!is_told(&cluster).unwrap().contains("not mounted yet"));
+        assert!(!status_line(&cluster).unwrap().contains("not mounted yet"));
         assert!(!mount.join("too early").exists());
         mount.unmount().unwrap();
         assert_eq!(fs::read(dirs[1].join("too early")).unwrap(), b"below");
@@ -314,7 +314,7 @@ fn a_mount_in_the_background_comes_when_broker_and_server_do() {
 /// To the kernel a name that cannot be looked up is gone, and what is mounted below it with it.
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to mount inside of a mount")]
-fn what_is_mounted_inside_stays_while_the_server_is_away() {
+fn a_nested_mount_survives_a_server_outage() {
     let mut cluster = cluster_with("carrying");
     let mount = cluster.mount_with("carrying", "timeout=2").unwrap();
     let inner = mount.join("above/inner");
@@ -337,19 +337,19 @@ fn what_is_mounted_inside_stays_while_the_server_is_away() {
 
 /// To the kernel a directory is gone too, and who works there has none any more.
 #[test]
-fn a_working_directory_stays_while_the_server_is_away() {
+fn a_working_directory_survives_a_server_outage() {
     let mut cluster = cluster_with("working");
     let mount = cluster.mount_with("working", "timeout=2").unwrap();
     let dir = mount.join("above/dir");
     fs::create_dir_all(&dir).unwrap();
     let mut worker = Command::new("sleep").arg("300").current_dir(&dir).spawn().unwrap();
     cluster.kill_server();
-    let looked = || fs::metadata(&dir).err().filter(|error| error.raw_os_error() == Some(libc::ETIMEDOUT));
-    let looked = run::wait_for("a look that fails", READY_BOUND, looked);
+    let failed_stat = || fs::metadata(&dir).err().filter(|error| error.raw_os_error() == Some(libc::ETIMEDOUT));
+    let failed_stat = run::wait_for("a look that fails", READY_BOUND, failed_stat);
     let works_in = fs::read_link(format!("/proc/{}/cwd", worker.id()));
     worker.kill().unwrap();
     worker.wait().unwrap();
-    looked.unwrap();
+    failed_stat.unwrap();
     assert_eq!(works_in.unwrap(), fs::canonicalize(mount.path()).unwrap().join("above/dir"));
 }
 
@@ -369,9 +369,9 @@ fn while_the_server_is_away_waits_are_bounded_and_interruptible() {
     assert!(start.elapsed() < Duration::from_secs(30), "{:?}", start.elapsed());
 
     // A process that waits is ended by Ctrl-C (SIGINT, default action) and by kill -9 well before the timeout.
-    let patient = cluster.mountpoint().unwrap();
+    let hard_dir = cluster.mountpoint().unwrap();
     cluster.start_server().unwrap();
-    let hard = cluster.mount_at("waiting", "hard", &patient).unwrap();
+    let hard = cluster.mount_at("waiting", "hard", &hard_dir).unwrap();
     let _ = fs::read_dir(hard.path()).unwrap().count();
     cluster.kill_server();
     for signal in [libc::SIGINT, libc::SIGKILL] {
@@ -396,13 +396,13 @@ fn while_the_server_is_away_waits_are_bounded_and_interruptible() {
 
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to call umount")]
-fn a_hard_mount_can_be_looked_at_and_unmounted_while_there_is_no_server() {
+fn a_hard_mount_allows_stat_and_unmount_without_a_server() {
     let mut cluster = cluster_with("hard");
     let mount = cluster.mount_with("hard", "hard,umount_timeout=3").unwrap();
     cluster.user_add("unused").unwrap();
     let unused = cluster.mount_with("unused", "hard,umount_timeout=3").unwrap();
     fs::write(mount.join("file"), "content").unwrap();
-    is_its_own(&cluster, &mount, "");
+    wait_for_delegation(&cluster, &mount, "");
     cluster.kill_server();
     // It is answered by the mount, and cannot be sent.
     fs::write(mount.join("unsent"), "kept").unwrap();
@@ -414,15 +414,15 @@ fn a_hard_mount_can_be_looked_at_and_unmounted_while_there_is_no_server() {
     }
     // Another test may have stopped a mount that is asked too, and does not answer.
     let status = |cluster: &Cluster| command::run(cluster.command("kfs").arg("status"), bound).unwrap().text();
-    let said = status(&cluster);
-    assert!(!said.contains("unsent changes") && said.contains("create \"unsent\""), "{said}");
+    let message = status(&cluster);
+    assert!(!message.contains("unsent changes") && message.contains("create \"unsent\""), "{message}");
     // What umount(8) calls.
     let mut helper = cluster.command("kfs-mount");
     helper.args(["--as-helper", "umount.fuse.kfs"]).arg(mount.path());
     let unmounted = command::run(&mut helper, bound).unwrap();
     assert!(!is_mounted(mount.path()));
-    let said = unmounted.stderr;
-    assert!(said.contains("changes, ") && !said.contains("did not respond"), "{said}");
+    let message = unmounted.stderr;
+    assert!(message.contains("changes, ") && !message.contains("did not respond"), "{message}");
     mount.wait_gone().unwrap();
     assert!(status(&cluster).contains("unsent changes"), "{}", status(&cluster));
     cluster.start_server().unwrap();
@@ -464,7 +464,7 @@ fn a_second_server_on_one_data_directory_is_refused() {
 /// Its disk hangs, and with it a thread that is writing the journal: nobody could end that process, nor take its journal over.
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to freeze a file system")]
-fn a_killed_mount_that_cannot_go_yet_comes_back_when_it_has() {
+fn a_killed_mount_on_a_frozen_disk_restarts_after_the_thaw() {
     let cluster = cluster_with("frozen");
     sh(
         cluster.dir(),
@@ -491,7 +491,7 @@ fn a_killed_mount_that_cannot_go_yet_comes_back_when_it_has() {
     sh(&disk, "fsfreeze -u .", &[]).unwrap();
     let saved = writer.join().unwrap();
     run::wait_for("the mount to come back", READY_BOUND, || fs::read(mount.join("before")).ok()).unwrap();
-    mount.find_again().unwrap();
+    mount.refresh_pid().unwrap();
     for i in saved {
         assert_eq!(fs::read_to_string(mount.join(format!("saved{i}"))).unwrap_or_default(), i.to_string());
     }
@@ -501,10 +501,10 @@ fn a_killed_mount_that_cannot_go_yet_comes_back_when_it_has() {
 }
 
 #[test]
-fn what_a_mount_could_not_send_goes_before_one_without_a_journal_begins() {
+fn a_mount_without_a_journal_first_replays_orphaned_journals() {
     let mut cluster = cluster_with("strict");
     let first = cluster.mount("strict").unwrap();
-    is_its_own(&cluster, &first, "");
+    wait_for_delegation(&cluster, &first, "");
     cluster.kill_server();
     fs::write(first.join("unsent"), "unsent").unwrap();
     first.kill().unwrap();
@@ -518,16 +518,16 @@ fn what_a_mount_could_not_send_goes_before_one_without_a_journal_begins() {
 }
 
 #[test]
-fn no_mount_without_a_journal_begins_while_another_one_sends_what_was_left() {
+fn a_mount_without_a_journal_does_not_start_during_another_replay() {
     let cluster = cluster_with("second");
     cluster.mount("second").unwrap().unmount().unwrap();
     let mut files = fs::read_dir(cluster.dir().join("state/kfs")).unwrap().map(|entry| entry.unwrap().path());
     // As whoever sends it does.
-    let turn = fs::File::open(files.find(|path| path.extension() == Some(OsStr::new("turn"))).unwrap()).unwrap();
-    turn.lock().unwrap();
+    let replay_lock = fs::File::open(files.find(|path| path.extension() == Some(OsStr::new("turn"))).unwrap()).unwrap();
+    replay_lock.lock().unwrap();
     let Err(error) = cluster.mount_with("second", "timeout=10,sync") else { panic!("it has begun") };
     assert!(format!("{error:#}").contains("cannot replay an earlier mount's journal"), "{error:#}");
-    turn.unlock().unwrap();
+    replay_lock.unlock().unwrap();
     cluster.mount_with("second", "sync").unwrap();
 }
 
@@ -535,7 +535,7 @@ fn no_mount_without_a_journal_begins_while_another_one_sends_what_was_left() {
 fn a_damaged_journal_fails_flush_and_its_readable_files_are_recovered() {
     let mut cluster = cluster_with("damaged");
     let first = cluster.mount("damaged").unwrap();
-    is_its_own(&cluster, &first, "");
+    wait_for_delegation(&cluster, &first, "");
     cluster.kill_server();
     (0..8).for_each(|i| write_and_close(&first.join(format!("unsent{i}")), &i.to_string()).unwrap());
     first.kill().unwrap();
@@ -548,8 +548,8 @@ fn a_damaged_journal_fails_flush_and_its_readable_files_are_recovered() {
     let kept = mount::client::set_aside(&journals).unwrap().remove(0);
     let kfs = |command: &str, path: &Path| cluster.kfs("damaged", &[command]).arg(path).finish();
     let failures = [kfs("flush", second.path()), kfs("recover", &back)].map(|run| format!("{:#}", run.unwrap_err()));
-    for said in failures.into_iter().chain([kfs("status", second.path()).unwrap().text()]) {
-        assert!(said.contains(&format!("{} is damaged", kept.display())), "{said}");
+    for message in failures.into_iter().chain([kfs("status", second.path()).unwrap().text()]) {
+        assert!(message.contains(&format!("{} is damaged", kept.display())), "{message}");
     }
     (2..8).for_each(|i| assert_eq!(fs::read_to_string(back.join(format!("unsent{i}"))).unwrap(), i.to_string()));
     fs::remove_file(kept).unwrap();
@@ -557,11 +557,11 @@ fn a_damaged_journal_fails_flush_and_its_readable_files_are_recovered() {
 }
 
 /// Who mounts while another mount still tries to send has not seen its journal.
-fn is_sent_by_one_that_runs(options: &str) {
+fn assert_running_mount_replays_journal(options: &str) {
     let mut cluster = cluster_with("heir");
     let first = cluster.mount("heir").unwrap();
     fs::write(first.join("sent"), "sent").unwrap();
-    is_its_own(&cluster, &first, "");
+    wait_for_delegation(&cluster, &first, "");
     cluster.kill_server();
     fs::write(first.join("unsent"), "unsent").unwrap();
     first.signal(libc::SIGSTOP);
@@ -585,19 +585,20 @@ fn is_sent_by_one_that_runs(options: &str) {
     run::wait_for("what the first one had left", 2 * READY_BOUND, || fs::read_to_string(second.join("unsent")).ok())
         .unwrap();
     first.wait_gone().unwrap();
-    let is_said = |journal: &Path| is_logged(format!("replayed another mount's journal in {}", journal.display()));
-    run::wait_for("the log to tell of it", READY_BOUND, || is_said(&journal)).unwrap();
-    assert_eq!(is_said(&unreadable), None);
+    let is_replay_logged =
+        |journal: &Path| is_logged(format!("replayed another mount's journal in {}", journal.display()));
+    run::wait_for("the log to tell of it", READY_BOUND, || is_replay_logged(&journal)).unwrap();
+    assert_eq!(is_replay_logged(&unreadable), None);
 }
 
 #[test]
-fn what_a_mount_could_not_send_is_sent_by_one_that_began_before_it_gave_up() {
-    is_sent_by_one_that_runs("");
+fn a_running_mount_replays_a_newly_orphaned_journal() {
+    assert_running_mount_replays_journal("");
 }
 
 #[test]
-fn what_a_mount_could_not_send_is_sent_and_logged_by_one_without_a_journal_too() {
-    is_sent_by_one_that_runs("sync");
+fn a_running_mount_without_a_journal_replays_an_orphaned_journal() {
+    assert_running_mount_replays_journal("sync");
 }
 
 /// Suspends a mount that has unsent changes in `dir`. `None` if `content` reached the log first, as it can under load.
@@ -606,7 +607,7 @@ fn suspended_with_unsent(content: &[u8]) -> Option<(Cluster, Mount)> {
     let mount = cluster.mount("aside").unwrap();
     fs::create_dir(mount.join("dir")).unwrap();
     fs::write(mount.join("dir/first"), "first").unwrap();
-    is_its_own(&cluster, &mount, "dir");
+    wait_for_delegation(&cluster, &mount, "dir");
     cluster.kill_server();
     fs::write(mount.join("dir/unfinished"), content).unwrap();
     fs::rename(mount.join("dir/unfinished"), mount.join("dir/report")).unwrap();
@@ -627,7 +628,7 @@ fn suspended_with_unsent(content: &[u8]) -> Option<(Cluster, Mount)> {
 
 /// A directory is removed by others while a mount that has made a file there cannot be heard.
 #[test]
-fn what_can_no_longer_be_stored_is_given_back() {
+fn rejected_changes_are_recoverable_as_conflicts() {
     let content = content(30);
     let (cluster, mount) = (0..5).find_map(|_| suspended_with_unsent(&content)).expect("the content stays unsent");
     let kfs = |args: &[&str]| cluster.kfs("aside", args);
@@ -647,27 +648,27 @@ fn what_can_no_longer_be_stored_is_given_back() {
     // Each time under names that nothing has yet.
     for times in 1..=2 {
         let back = cluster.dir().join("back");
-        let told = kfs(&["recover"]).arg(&back).finish().unwrap().text();
-        assert_eq!(fs::read(back.join("dir/first")).unwrap(), b"newer", "{told}");
-        assert_eq!(fs::read(back.join("dir/report")).unwrap(), content, "{told}");
+        let report = kfs(&["recover"]).arg(&back).finish().unwrap().text();
+        assert_eq!(fs::read(back.join("dir/first")).unwrap(), b"newer", "{report}");
+        assert_eq!(fs::read(back.join("dir/report")).unwrap(), content, "{report}");
         let found = sh(&back, "find . -type f", &[]).unwrap();
         let files: Vec<Vec<u8>> = found.lines().map(|file| fs::read(back.join(file)).unwrap()).collect();
         for written in [&content[..], b"newer"] {
-            assert_eq!(files.iter().filter(|file| *file == written).count(), times, "{told}");
+            assert_eq!(files.iter().filter(|file| *file == written).count(), times, "{report}");
         }
     }
 }
 
 /// A laptop that was closed for a while, with changes that it had not sent.
 #[test]
-fn what_others_have_saved_since_is_not_undone_by_a_mount_that_comes_back() {
+fn a_resumed_mount_does_not_overwrite_newer_changes() {
     let cluster = cluster_with("asleep");
     let asleep = cluster.mount("asleep").unwrap();
     let names = ["edited", "replaced", "removed"];
     for name in names {
         fs::write(asleep.join(name), "first").unwrap();
     }
-    is_its_own(&cluster, &asleep, "");
+    wait_for_delegation(&cluster, &asleep, "");
     let write_over = |mount: &Mount, name: &str, text: &[u8]| {
         let file = fs::OpenOptions::new().write(true).open(mount.join(name)).unwrap();
         file.write_all_at(text, 0).unwrap();

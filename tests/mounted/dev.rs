@@ -178,7 +178,7 @@ fn a_closed_file_is_whole_after_a_kill() {
 
 /// The sessions that a crash has left are waited for.
 #[test]
-fn one_that_is_still_starting_can_be_ended() {
+fn dev_can_be_interrupted_during_startup() {
     let dev = Dev::new();
     let (mut process, _) = dev.start();
     fs::write(dev.dir().join("file"), "content").unwrap();
@@ -193,7 +193,7 @@ fn one_that_is_still_starting_can_be_ended() {
 }
 
 #[test]
-fn when_the_server_ends_so_does_everything() {
+fn a_server_failure_stops_dev() {
     let dev = Dev::new();
     let server = dev.scratch.join("share/kfs/dev/server");
     let (mut process, _) = dev.start();
@@ -238,7 +238,7 @@ fn a_second_dev_and_a_directory_with_content_are_refused() {
 }
 
 #[test]
-fn who_still_uses_the_directory_is_named() {
+fn shutdown_names_processes_that_use_the_mount() {
     let dev = Dev::new();
     let (mut process, _) = dev.start();
     fs::create_dir(dev.dir().join("dir")).unwrap();

@@ -14,20 +14,20 @@ use harness::cluster::is_root;
 use op::Op;
 use std::path::Path;
 use std::time::{Duration, Instant};
-use world::{Picture, World, become_user};
+use world::{TestTree, TreeState, become_user};
 
 /// Operations between two looks at everything there is.
-const LOOK: usize = 5;
+const OPS_PER_COMPARISON: usize = 5;
 /// Looks between two at which content is read too.
-const CONTENT: usize = 6;
+const COMPARISONS_PER_CONTENT_READ: usize = 6;
 /// Longer than a tick of the clock that a local filesystem takes its times from.
 const TICK: Duration = Duration::from_millis(5);
 /// What is shown too late is right by then: longer than the kernel keeps what it was told.
-const LATER: Duration = Duration::from_secs(2);
+const RECHECK_DELAY: Duration = Duration::from_secs(2);
 /// Shorter sequences that are tried to find a short one.
-const TRIALS: usize = 200;
+const MAX_SHRINK_TRIALS: usize = 200;
 /// A difference that depends on timing does not recur, so each trial would play the whole sequence.
-const SHORTEN_FOR: Duration = Duration::from_secs(90);
+const SHRINK_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[test]
 fn random_operations_do_what_they_do_on_a_local_disk() {
@@ -91,39 +91,40 @@ fn play(ops: &[Op], local: &Path, mounted: &Path, cold: &Path) -> Result<(), Dif
     for directory in [local, mounted] {
         std::fs::create_dir(directory).expect("the name is new");
     }
-    let mut worlds = [World::new(local), World::new(mounted)];
-    let mut acts = (0, 0o022);
-    let mut before: Option<[Picture; 2]> = None;
+    let mut worlds = [TestTree::new(local), TestTree::new(mounted)];
+    let mut user_and_umask = (0, 0o022);
+    let mut before: Option<[TreeState; 2]> = None;
     for (step, op) in ops.iter().enumerate() {
         let differ = |what: String| Difference { played: step + 1, text: format!("step {step}, {op:?}: {what}") };
         match op {
-            Op::Become { user } => acts.0 = *user,
-            Op::Umask { mask } => acts.1 = *mask,
+            Op::SwitchUser { user } => user_and_umask.0 = *user,
+            Op::Umask { mask } => user_and_umask.1 = *mask,
             _ => {}
         }
-        set_user_and_mask(acts.0, acts.1);
+        set_user_and_mask(user_and_umask.0, user_and_umask.1);
         let [expected, found] = worlds.each_mut().map(|world| world.play(op));
         if expected != found && !allowed::allowed(op, &expected, &found) {
             return Err(differ(format!("{expected:?} on the local disk, {found:?} on the mount")));
         }
         if matches!(op, Op::Unlink { .. } | Op::Rename { .. }) {
-            for slot in worlds[0].kept_by_disks_alone() {
+            for slot in worlds[0].unlinked_slots_unsupported_by_kfs() {
                 worlds.iter_mut().for_each(|world| world.close(slot));
             }
         }
-        if step % LOOK == LOOK - 1 || step == ops.len() - 1 {
+        if step % OPS_PER_COMPARISON == OPS_PER_COMPARISON - 1 || step == ops.len() - 1 {
             set_user_and_mask(0, 0);
-            let with_content = step % (LOOK * CONTENT) == LOOK * CONTENT - 1;
-            let now = worlds.each_ref().map(|world| world.picture(with_content));
+            let with_content = step % (OPS_PER_COMPARISON * COMPARISONS_PER_CONTENT_READ)
+                == OPS_PER_COMPARISON * COMPARISONS_PER_CONTENT_READ - 1;
+            let now = worlds.each_ref().map(|world| world.tree_state(with_content));
             same(&now[0], &now[1]).map_err(|what| {
-                std::thread::sleep(LATER);
-                let [expected, found] = worlds.each_ref().map(|world| world.picture(with_content));
+                std::thread::sleep(RECHECK_DELAY);
+                let [expected, found] = worlds.each_ref().map(|world| world.tree_state(with_content));
                 let later =
                     if same(&expected, &found).is_ok() { "nothing differs any more" } else { "that is still so" };
-                differ(format!("{what}\n{LATER:?} later {later}"))
+                differ(format!("{what}\n{RECHECK_DELAY:?} later {later}"))
             })?;
             if let Some(before) = &before {
-                same_moves(before, &now).map_err(differ)?;
+                same_time_changes(before, &now).map_err(differ)?;
             }
             before = Some(now);
             std::thread::sleep(TICK);
@@ -131,11 +132,11 @@ fn play(ops: &[Op], local: &Path, mounted: &Path, cold: &Path) -> Result<(), Dif
     }
     set_user_and_mask(0, 0);
     let differ = |what: String| Difference { played: ops.len(), text: format!("at the end: {what}") };
-    let [expected, found] = worlds.each_ref().map(|world| world.picture(true));
+    let [expected, found] = worlds.each_ref().map(|world| world.tree_state(true));
     same(&expected, &found).map_err(differ)?;
     // Without what was open, which closes it.
     drop(worlds);
-    let [expected, found] = [local, cold].map(|path| World::new(path).picture(true));
+    let [expected, found] = [local, cold].map(|path| TestTree::new(path).tree_state(true));
     same(&expected, &found).map_err(|what| differ(format!("on another mount: {what}")))
 }
 
@@ -147,7 +148,7 @@ fn set_user_and_mask(user: usize, mask: u32) {
     unsafe { libc::umask(mask) };
 }
 
-fn same(expected: &Picture, found: &Picture) -> Result<(), String> {
+fn same(expected: &TreeState, found: &TreeState) -> Result<(), String> {
     for (name, node) in &expected.nodes {
         match found.nodes.get(name) {
             None => return Err(format!("{name:?} is missing on the mount")),
@@ -164,8 +165,8 @@ fn same(expected: &Picture, found: &Picture) -> Result<(), String> {
 }
 
 /// Modification and change times must have moved on either side or on neither.
-fn same_moves(before: &[Picture; 2], now: &[Picture; 2]) -> Result<(), String> {
-    let [expected, found] = [0, 1].map(|i| now[i].moved_since(&before[i]));
+fn same_time_changes(before: &[TreeState; 2], now: &[TreeState; 2]) -> Result<(), String> {
+    let [expected, found] = [0, 1].map(|i| now[i].times_changed_since(&before[i]));
     for (name, moves) in &expected {
         // An inode that only seems to be the same: local filesystems give numbers out again.
         let Some(others) = found.get(name) else { continue };
@@ -181,10 +182,10 @@ fn same_moves(before: &[Picture; 2], now: &[Picture; 2]) -> Result<(), String> {
 /// Leaves out whatever can be left out, in ever smaller parts.
 fn shorten(mut ops: Vec<Op>, mut fails: impl FnMut(&[Op]) -> bool) -> Vec<Op> {
     let (mut part, mut trials) = (ops.len().div_ceil(2), 0);
-    let deadline = Instant::now() + SHORTEN_FOR;
+    let deadline = Instant::now() + SHRINK_TIMEOUT;
     while part > 0 {
         let mut at = 0;
-        while at < ops.len() && trials < TRIALS && Instant::now() < deadline {
+        while at < ops.len() && trials < MAX_SHRINK_TRIALS && Instant::now() < deadline {
             trials += 1;
             let mut fewer = ops.clone();
             fewer.drain(at..(at + part).min(ops.len()));

@@ -40,14 +40,14 @@ fn with_a_full_journal_closing_waits_for_the_server() {
     let mut cluster = Cluster::start(&executable()).expect("the cluster starts");
     cluster.user_add("cramped").unwrap();
     let disk = small_disk(&cluster, "small-state", "300k");
-    let cramped = journaling_on(&disk, &cluster, "cramped", "timeout=10");
+    let mount = journaling_on(&disk, &cluster, "cramped", "timeout=10");
     for i in 0..20 {
-        fs::write(cramped.join(format!("file{i}")), content(i)).unwrap_or_else(|error| panic!("file{i}: {error}"));
+        fs::write(mount.join(format!("file{i}")), content(i)).unwrap_or_else(|error| panic!("file{i}: {error}"));
     }
     // Nothing at all is left, not even for a small request.
     sh(&disk, "cat /dev/zero > ballast || true", &[]).unwrap();
     for i in 20..30 {
-        fs::write(cramped.join(format!("file{i}")), content(i)).unwrap_or_else(|error| panic!("file{i}: {error}"));
+        fs::write(mount.join(format!("file{i}")), content(i)).unwrap_or_else(|error| panic!("file{i}: {error}"));
     }
     let other = cluster.mount("cramped").unwrap();
     assert_whole(other.path(), 0..30);
@@ -55,15 +55,15 @@ fn with_a_full_journal_closing_waits_for_the_server() {
     // Without the journal only the server makes a close true, and it is away.
     cluster.kill_server();
     let start = Instant::now();
-    let closed = fs::write(cramped.join("file30"), content(30));
+    let closed = fs::write(mount.join("file30"), content(30));
     assert!(closed.is_err(), "closed after {:?} with neither journal nor server", start.elapsed());
     assert!(start.elapsed() < Duration::from_secs(40), "it took {:?} to say so", start.elapsed());
     cluster.start_server().unwrap();
-    run::wait_for("the mount to write again", READY_BOUND, || fs::write(cramped.join("file30"), content(30)).ok())
+    run::wait_for("the mount to write again", READY_BOUND, || fs::write(mount.join("file30"), content(30)).ok())
         .unwrap();
 
     // Killed and mounted again on the same full disk: all that was closed is there.
-    cramped.kill().unwrap();
+    mount.kill().unwrap();
     let again = journaling_on(&disk, &cluster, "cramped", "");
     assert_whole(again.path(), 0..31);
     fs::write(again.join("file31"), content(31)).unwrap();
@@ -71,7 +71,7 @@ fn with_a_full_journal_closing_waits_for_the_server() {
 }
 
 /// A server on a small disk of its own, on which something else takes up `taken` bytes.
-fn cramped_server(size: &str, taken: u64) -> (Cluster, PathBuf) {
+fn server_on_small_disk(size: &str, taken: u64) -> (Cluster, PathBuf) {
     let mut cluster = Cluster::bare(&executable(), Broker::own).expect("the broker starts");
     let disk = small_disk(&cluster, "data", size);
     assert_eq!(disk, cluster.data());
@@ -99,9 +99,9 @@ fn fill(dir: &Path, mut last: u64) -> u64 {
 
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to mount a small file system")]
-fn on_a_full_server_users_make_room_by_removing_files() {
+fn on_a_full_server_users_free_space_by_removing_files() {
     // An eighth of it is the server's own, and a little more is left.
-    let (mut cluster, _) = cramped_server("1g", 850 << 20);
+    let (mut cluster, _) = server_on_small_disk("1g", 850 << 20);
     let mount = cluster.mount_with("hoarder", "timeout=10").unwrap();
     fs::write(mount.join("kept"), content(7)).unwrap();
     fs::create_dir(mount.join("much")).unwrap();
@@ -121,8 +121,8 @@ fn on_a_full_server_users_make_room_by_removing_files() {
 
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to mount a small file system")]
-fn an_upload_larger_than_the_disk_fails_and_the_server_goes_on() {
-    let (mut cluster, _) = cramped_server("128m", 88 << 20);
+fn an_upload_larger_than_the_disk_fails_and_the_server_survives() {
+    let (mut cluster, _) = server_on_small_disk("128m", 88 << 20);
     let (small, large) = (cluster.dir().join("small"), cluster.dir().join("large"));
     fs::write(&small, "kept").unwrap();
     fs::write(&large, Random::new(1).bytes(48 << 20)).unwrap();
@@ -135,8 +135,8 @@ fn an_upload_larger_than_the_disk_fails_and_the_server_goes_on() {
 
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to mount a small file system")]
-fn a_server_without_any_room_starts_on_its_ballast_or_says_what_to_do() {
-    let (mut cluster, disk) = cramped_server("400m", 1 << 20);
+fn a_server_without_free_space_starts_on_its_ballast_or_says_what_to_do() {
+    let (mut cluster, disk) = server_on_small_disk("400m", 1 << 20);
     let mount = cluster.mount_with("hoarder", "timeout=10").unwrap();
     for i in 0..20 {
         fs::write(mount.join(format!("file{i}")), content(i)).unwrap();
@@ -171,7 +171,7 @@ fn a_server_without_any_room_starts_on_its_ballast_or_says_what_to_do() {
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to mount a small file system")]
 fn df_shows_the_smaller_of_quota_and_free_disk_space() {
-    let (cluster, disk) = cramped_server("256m", 128 << 20);
+    let (cluster, disk) = server_on_small_disk("256m", 128 << 20);
     let mount = cluster.mount("hoarder").unwrap();
     let expect_free = |mib: std::ops::RangeInclusive<u64>| {
         let free = || rustix::fs::statvfs(mount.path()).map(|fs| (fs.f_bavail * fs.f_frsize) >> 20).unwrap();
@@ -190,12 +190,12 @@ fn df_shows_the_smaller_of_quota_and_free_disk_space() {
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to mount a small file system")]
 fn a_folder_is_not_shared_if_its_copy_would_leave_the_disk_low() {
-    let (cluster, disk) = cramped_server("128m", 1);
+    let (cluster, disk) = server_on_small_disk("128m", 1);
     cluster.user_add("peer").unwrap();
     let mount = cluster.mount("hoarder").unwrap();
     sh(mount.path(), "mkdir team; head -c 2M /dev/urandom > team/film; sync team/film", &[]).unwrap();
     // The disk is low below 32 MiB, and full below 16.
     sh(&disk, "fallocate -l $(($(df -k --output=avail . | tail -1) - 30 * 1024))K filler", &[]).unwrap();
-    let said = cluster.kfs("hoarder", &["share", "/team", "peer"]).run().unwrap();
-    assert!(said.code() == 1 && said.stderr.contains("before history expires"), "{said:?}");
+    let refused = cluster.kfs("hoarder", &["share", "/team", "peer"]).run().unwrap();
+    assert!(refused.code() == 1 && refused.stderr.contains("before history expires"), "{refused:?}");
 }

@@ -30,7 +30,7 @@ const XATTR: &str = "user.state";
 /// These names always exist.
 const REPLACED: [&str; 4] = ["file", "symlink", "fifo", "dir"];
 /// These come and go, the second with its directory.
-const FLEETING: [&str; 2] = ["lock", "tree/leaf"];
+const TRANSIENT: [&str; 2] = ["lock", "tree/leaf"];
 
 type Case = (&'static str, calls::Call);
 
@@ -78,7 +78,7 @@ fn a_file_that_is_replaced_during_link_is_linked() {
 
 fn run_seed(writer: &Mount, reader: &Mount, seed: u64) -> Vec<String> {
     let mut random = Random::new(seed);
-    let cases = REPLACED.into_iter().chain(FLEETING).flat_map(calls::cases);
+    let cases = REPLACED.into_iter().chain(TRANSIENT).flat_map(calls::cases);
     let cases = Mutex::new(BTreeMap::from_iter(cases.map(|case| (random.number(), case))));
     let run = || {
         let remaining = std::iter::from_fn(|| cases.lock().unwrap().pop_first());
@@ -111,7 +111,7 @@ fn run_case(writer: &Mount, reader: &Mount, seed: u64, (name, (what, call)): Cas
     }
     match caller.join().unwrap().err()? {
         (Errno::INTR, waited) if seed.is_multiple_of(2) && waited >= INTERRUPTIBLE_AFTER => None,
-        (Errno::NOENT | Errno::EXIST | Errno::NODATA, _) if FLEETING.contains(&name) => None,
+        (Errno::NOENT | Errno::EXIST | Errno::NODATA, _) if TRANSIENT.contains(&name) => None,
         (errno, waited) => Some(format!("{what} of {name}: {errno} after {waited:?}")),
     }
 }

@@ -69,7 +69,7 @@ fn a_mount_lives_through_the_loss_of_the_whole_log() {
     mount.unmount().unwrap();
     other.unmount().unwrap();
 
-    a_snapshot_says_what_it_lacks(&mut cluster);
+    assert_state_copy_reports_missing_chunks(&mut cluster);
 }
 
 /// Kafka deletes a file's chunks while the server is stopped, as retention does.
@@ -109,7 +109,7 @@ fn check_names_a_file_with_deleted_chunks_until_its_mount_repairs_it() {
 }
 
 /// Packs are all that has the content from before the epoch, so nothing heals them.
-fn a_snapshot_says_what_it_lacks(cluster: &mut Cluster) {
+fn assert_state_copy_reports_missing_chunks(cluster: &mut Cluster) {
     cluster.stop_server().unwrap();
     let packs: Vec<_> = cluster.packs().unwrap().into_iter().map(|path| (fs::read(&path).unwrap(), path)).collect();
     assert!(!packs.is_empty());

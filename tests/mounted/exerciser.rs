@@ -13,9 +13,9 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// The file's largest size, in bytes.
-const LARGEST: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 /// The longest range of one operation, in bytes.
-const LONGEST: u64 = 128 << 10;
+const MAX_RANGE_BYTES: u64 = 128 << 10;
 /// What O_DIRECT is aligned to on a local disk, in bytes.
 const BLOCK: u64 = 4096;
 
@@ -24,7 +24,7 @@ const PUNCH: FallocateFlags = FallocateFlags::PUNCH_HOLE.union(KEEP);
 const ZERO: FallocateFlags = FallocateFlags::ZERO_RANGE;
 
 #[test]
-fn two_mounts_in_turn_do_to_a_file_what_memory_does() {
+fn two_mounts_in_turn_match_an_in_memory_model() {
     let operations = number("KFS_TEST_OPERATIONS").unwrap_or(1000);
     let (from, seeds) = match number("KFS_TEST_SEED") {
         Some(seed) => (seed, 1),
@@ -33,55 +33,55 @@ fn two_mounts_in_turn_do_to_a_file_what_memory_does() {
     let one = mounted("exerciser");
     let other = shared().mount("exerciser").unwrap();
     for seed in from..from + seeds {
-        let mut play = Play::new(seed, [&one, &other]);
+        let mut exerciser = Exerciser::new(seed, [&one, &other]);
         for step in 0..operations {
-            play.step = step;
-            play.operation();
+            exerciser.step = step;
+            exerciser.operation();
         }
-        play.hand_over();
-        play.read_all();
+        exerciser.switch_mounts();
+        exerciser.read_all();
     }
 }
 
-struct Play<'a> {
+struct Exerciser<'a> {
     random: Random,
     seed: u64,
     step: u64,
     name: String,
     mounts: [&'a Mount; 2],
     /// Whose turn it is.
-    turn: usize,
+    active_mount: usize,
     file: File,
     /// The same file for O_DIRECT, on the same mount.
     direct: File,
     /// Opened by the other mount at its last turn and kept, so that it has pages that grow old.
-    kept: Option<File>,
+    idle_handle: Option<File>,
     model: Vec<u8>,
 }
 
-impl<'a> Play<'a> {
-    fn new(seed: u64, mounts: [&'a Mount; 2]) -> Play<'a> {
+impl<'a> Exerciser<'a> {
+    fn new(seed: u64, mounts: [&'a Mount; 2]) -> Exerciser<'a> {
         let name = format!("file-{seed}");
         let path = mounts[0].join(&name);
         File::create_new(&path).unwrap();
         let (file, direct) = open(&path);
-        Play {
+        Exerciser {
             random: Random::new(seed),
             seed,
             step: 0,
             name,
             mounts,
-            turn: 0,
+            active_mount: 0,
             file,
             direct,
-            kept: None,
+            idle_handle: None,
             model: Vec::new(),
         }
     }
 
     fn operation(&mut self) {
-        let at = self.random.below(LARGEST);
-        let len = 1 + self.random.below(LONGEST.min(LARGEST - at));
+        let at = self.random.below(MAX_FILE_BYTES);
+        let len = 1 + self.random.below(MAX_RANGE_BYTES.min(MAX_FILE_BYTES - at));
         match self.random.below(100) {
             0..=19 => self.write(at, len, false),
             20..=27 => self.write(at, len, true),
@@ -101,7 +101,7 @@ impl<'a> Play<'a> {
             91 => self.file.sync_data().unwrap_or_else(|error| self.fail(&format!("fdatasync: {error}"))),
             92..=93 => self.reopen(),
             94 => self.read_all(),
-            _ => self.hand_over(),
+            _ => self.switch_mounts(),
         }
         let size = self.file.metadata().unwrap().len();
         if size != self.model.len() as u64 {
@@ -110,7 +110,7 @@ impl<'a> Play<'a> {
     }
 
     fn fail(&self, what: &str) -> ! {
-        panic!("seed {} (KFS_TEST_SEED), step {}, turn {}: {what}", self.seed, self.step, self.turn)
+        panic!("seed {} (KFS_TEST_SEED), step {}, turn {}: {what}", self.seed, self.step, self.active_mount)
     }
 
     fn grow(&mut self, end: u64) {
@@ -223,7 +223,7 @@ impl<'a> Play<'a> {
 
     /// To a place of the same file that does not overlap, which would be refused.
     fn copy(&mut self, at: u64, len: u64) {
-        let to = self.random.below(LARGEST - len + 1);
+        let to = self.random.below(MAX_FILE_BYTES - len + 1);
         let len = len.min((self.model.len() as u64).saturating_sub(at)).min(at.abs_diff(to));
         if len == 0 {
             return;
@@ -246,23 +246,23 @@ impl<'a> Play<'a> {
     }
 
     fn path(&self) -> PathBuf {
-        self.mounts[self.turn].join(&self.name)
+        self.mounts[self.active_mount].join(&self.name)
     }
 
     /// Closes the file and opens it on the other mount, which must then show all of it.
-    fn hand_over(&mut self) {
+    fn switch_mounts(&mut self) {
         let path = self.path();
-        self.turn = 1 - self.turn;
+        self.active_mount = 1 - self.active_mount;
         let opened = open(&self.path());
         // The one that is opened before the close shows nothing that was promised; the one after it does.
         drop(std::mem::replace(&mut self.direct, opened.1));
         drop(std::mem::replace(&mut self.file, opened.0));
-        self.kept = (self.random.below(2) == 0).then(|| File::open(path).unwrap());
+        self.idle_handle = (self.random.below(2) == 0).then(|| File::open(path).unwrap());
         self.reopen();
     }
 
     fn read_all(&mut self) {
-        self.read(0, LARGEST, false);
+        self.read(0, MAX_FILE_BYTES, false);
     }
 }
 

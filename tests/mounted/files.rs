@@ -109,7 +109,7 @@ fn hard_links_are_one_file() {
 }
 
 #[test]
-fn an_open_file_survives_its_names() {
+fn an_open_file_survives_unlink_and_rename() {
     let mount = mounted("nameless");
     let path = mount.join("file");
     let mut file = OpenOptions::new().read(true).write(true).create_new(true).open(&path).unwrap();
@@ -173,7 +173,7 @@ fn renames_replace_refuse_and_exchange() {
 }
 
 #[test]
-fn what_is_wrong_gets_the_errno_of_a_local_disk() {
+fn invalid_calls_get_the_errno_of_a_local_disk() {
     let mount = mounted("wrong");
     let at = |name: &str| mount.join(name);
     fs::create_dir_all(at("dir/sub")).unwrap();
@@ -309,7 +309,7 @@ fn a_file_that_is_appended_to_can_be_changed_elsewhere_too() {
 }
 
 #[test]
-fn any_name_is_a_name() {
+fn file_names_may_contain_any_legal_byte() {
     let mount = mounted("names");
     let mut names: Vec<OsString> = tree::odd_names();
     names.extend(

@@ -4,7 +4,7 @@ use crate::shared;
 use crate::shares::{User, mount};
 
 #[test]
-fn sharing_refuses_until_history_has_room_for_the_original() {
+fn sharing_refuses_until_history_has_space_for_the_original() {
     let owner = User::new("roomowner");
     shared().user_add("roompeer").unwrap();
     shared().server_command(&["user", "history", "roomowner", "--limit", "1M"]).finish().unwrap();

@@ -45,7 +45,7 @@ fn ranges_are_allocated_and_cleared_as_on_a_local_disk() {
 }
 
 #[test]
-fn what_is_not_supported_or_makes_no_sense_says_so() {
+fn unsupported_and_invalid_calls_fail_with_the_right_errno() {
     let scratch = Scratch::new("holes-bad");
     let mount = mounted("holes-bad");
     let open = |path| OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path).unwrap();

@@ -14,9 +14,9 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// Longer than it takes until a waiting caller is looked at, several times over.
-const WHILE_WAITING: Duration = Duration::from_millis(400);
+const BLOCKED_CHECK_DELAY: Duration = Duration::from_millis(400);
 /// How soon a killed process must be gone on a busy machine. The goal is 200 ms on an idle one.
-const SOON: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Only the C library's plain calls may be made between fork and exit.
 struct Child {
@@ -73,16 +73,16 @@ impl Child {
         }
     }
 
-    fn waits(&self, what: &str) {
-        std::thread::sleep(WHILE_WAITING);
+    fn assert_blocked(&self, what: &str) {
+        std::thread::sleep(BLOCKED_CHECK_DELAY);
         assert_eq!(self.ended(), None, "{what} was to wait");
     }
 
-    fn ends(&self, what: &str) -> i32 {
-        self.ends_within(SOON, what)
+    fn wait_for_exit(&self, what: &str) -> i32 {
+        self.wait_for_exit_within(EXIT_TIMEOUT, what)
     }
 
-    fn ends_within(&self, bound: Duration, what: &str) -> i32 {
+    fn wait_for_exit_within(&self, bound: Duration, what: &str) -> i32 {
         run::wait_for(&format!("the end of a process that waited in {what}"), bound, || self.ended()).unwrap()
     }
 }
@@ -127,7 +127,7 @@ fn cluster(user: &str) -> Cluster {
 }
 
 #[test]
-fn who_waits_dies_of_what_kills_and_gets_eintr_of_what_it_catches() {
+fn a_blocked_call_dies_of_fatal_signals_and_gets_eintr_from_handled_ones() {
     let mut cluster = cluster("signals");
     let mount = cluster.mount_with("signals", "timeout=120").unwrap();
     // Known to the mount, so that opening it needs no answer, and too long ago for its content to be in memory.
@@ -140,18 +140,18 @@ fn who_waits_dies_of_what_kills_and_gets_eintr_of_what_it_catches() {
         for signal in [libc::SIGKILL, libc::SIGINT, libc::SIGTERM] {
             let path = c(&mount.join(format!("killed-{i}-{signal}")));
             let child = Child::start(None, || call(&path));
-            child.waits(what);
+            child.assert_blocked(what);
             child.signal(signal);
-            let status = child.ends(what);
+            let status = child.wait_for_exit(what);
             assert!(libc::WIFSIGNALED(status) && libc::WTERMSIG(status) == signal, "{what}: {status:#x}");
         }
         // Caught, even if the handler asks for a restart: the call has its answer here.
         for flags in [0, libc::SA_RESTART] {
             let path = c(&mount.join(format!("caught-{i}-{flags}")));
             let child = Child::start(Some((libc::SIGINT, flags)), || call(&path));
-            child.waits(what);
+            child.assert_blocked(what);
             child.signal(libc::SIGINT);
-            let status = child.ends(what);
+            let status = child.wait_for_exit(what);
             assert_eq!((libc::WIFEXITED(status), libc::WEXITSTATUS(status)), (true, libc::EINTR), "{what}, {flags:#x}");
         }
     }
@@ -165,11 +165,11 @@ fn who_waits_dies_of_what_kills_and_gets_eintr_of_what_it_catches() {
     };
     for kills in [libc::SIGKILL, libc::SIGTERM] {
         let child = Child::start(Some((libc::SIGINT, 0)), &mut read);
-        child.waits("a read");
+        child.assert_blocked("a read");
         child.signal(libc::SIGINT);
-        child.waits("a read with a signal that is caught");
+        child.assert_blocked("a read with a signal that is caught");
         child.signal(kills);
-        assert!(libc::WIFSIGNALED(child.ends("a read")));
+        assert!(libc::WIFSIGNALED(child.wait_for_exit("a read")));
     }
 
     cluster.server().signal(libc::SIGCONT);
@@ -203,16 +203,16 @@ fn a_failed_open_does_not_truncate_and_status_names_a_late_change() {
     }
     let path = c(&mount.join("file"));
     cluster.server().signal(libc::SIGSTOP);
-    std::thread::sleep(3 * WHILE_WAITING);
+    std::thread::sleep(3 * BLOCKED_CHECK_DELAY);
     // SAFETY: a plain system call; the path lives until it has returned.
     let open: Call = ("open", |path| errno(unsafe { libc::open(path.as_ptr(), libc::O_RDWR | libc::O_TRUNC) }.into()));
     // SAFETY: as above.
     let chmod: Call = ("chmod", |path| errno(unsafe { libc::chmod(path.as_ptr(), 0o700) }.into()));
     for (what, call) in [open, chmod] {
         let child = Child::start(None, || call(&path));
-        child.waits(what);
+        child.assert_blocked(what);
         child.signal(libc::SIGKILL);
-        child.ends(what);
+        child.wait_for_exit(what);
     }
     cluster.server().signal(libc::SIGCONT);
     cluster.kfs("saver", &["flush"]).arg(mount.path()).finish().unwrap();
@@ -224,7 +224,7 @@ fn a_failed_open_does_not_truncate_and_status_names_a_late_change() {
 }
 
 #[test]
-fn timers_and_children_disturb_no_call() {
+fn timer_and_child_signals_interrupt_no_call() {
     let mut cluster = cluster("timers");
     let mount = cluster.mount_with("timers", "timeout=120").unwrap();
     std::fs::write(mount.join("file"), "content").unwrap();
@@ -234,10 +234,10 @@ fn timers_and_children_disturb_no_call() {
         for flags in [0, libc::SA_RESTART] {
             cluster.server().signal(libc::SIGSTOP);
             let paths = [0, 1, 2].map(|n| c(&mount.join(format!("{i}-{flags}-{n}"))));
-            let child = Child::start(Some((signal, flags)), || tick_and_work(signal, &paths));
-            child.waits("a call with a timer");
+            let child = Child::start(Some((signal, flags)), || work_under_signal_timer(signal, &paths));
+            child.assert_blocked("a call with a timer");
             cluster.server().signal(libc::SIGCONT);
-            let status = child.ends("a call with a timer, the server being there again");
+            let status = child.wait_for_exit("a call with a timer, the server being there again");
             assert_eq!((libc::WIFEXITED(status), libc::WEXITSTATUS(status)), (true, 0), "signal {signal}, {flags:#x}");
             assert_eq!(std::fs::read(mount.join(format!("{i}-{flags}-2"))).unwrap(), vec![1; 100_000]);
         }
@@ -245,7 +245,7 @@ fn timers_and_children_disturb_no_call() {
 }
 
 /// Has a signal come every millisecond from now on: 0, or an errno.
-fn tick(signal: i32) -> i32 {
+fn start_signal_timer(signal: i32) -> i32 {
     // SAFETY: plain system calls on structs of numbers that live until the calls have returned.
     unsafe {
         let mut event: libc::sigevent = std::mem::zeroed();
@@ -261,10 +261,10 @@ fn tick(signal: i32) -> i32 {
 }
 
 /// System calls of many kinds while a signal comes every millisecond: the first errno, or 0.
-fn tick_and_work(signal: i32, paths: &[CString; 3]) -> i32 {
+fn work_under_signal_timer(signal: i32, paths: &[CString; 3]) -> i32 {
     static CONTENT: [u8; 100_000] = [1; 100_000];
     let [directory, file, renamed] = paths;
-    let ticks = tick(signal);
+    let ticks = start_signal_timer(signal);
     if ticks != 0 {
         return ticks;
     }

@@ -9,16 +9,16 @@ use std::fs;
 use std::os::unix::fs::DirEntryExt;
 
 /// Entries that come and go by the mount itself, one wait each.
-const BY_MOUNT: usize = 3_000;
+const MOUNT_ENTRIES: usize = 3_000;
 
 /// Further ones, up to 1,000,000 in all by `KFS_TEST_ENTRIES=1000000`; the default suits a debug
 /// build on two cores. They come and go by the client library, many at a time.
-fn further() -> std::ops::Range<usize> {
+fn library_entries() -> std::ops::Range<usize> {
     let all = match std::env::var("KFS_TEST_ENTRIES") {
         Ok(number) => number.parse().expect("KFS_TEST_ENTRIES is a number"),
-        Err(_) => BY_MOUNT + 2_000,
+        Err(_) => MOUNT_ENTRIES + 2_000,
     };
-    BY_MOUNT..all
+    MOUNT_ENTRIES..all
 }
 
 fn entry(i: usize) -> String {
@@ -26,8 +26,8 @@ fn entry(i: usize) -> String {
 }
 
 /// Makes the further names of `file` in `dir`, or takes them away.
-fn change_further(adding: bool) {
-    const AT_ONCE: usize = 128;
+fn change_library_entries(adding: bool) {
+    const CONCURRENCY: usize = 128;
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let client = shared().client("large").await.unwrap();
@@ -41,10 +41,10 @@ fn change_further(adding: bool) {
         };
         let (dir, file) = (find("dir").await, find("file").await);
         let mut tasks = tokio::task::JoinSet::new();
-        for turn in 0..AT_ONCE {
+        for task in 0..CONCURRENCY {
             let client = client.clone();
             tasks.spawn(async move {
-                for i in further().skip(turn).step_by(AT_ONCE) {
+                for i in library_entries().skip(task).step_by(CONCURRENCY) {
                     let name = named(&entry(i));
                     let op = match adding {
                         true => Op::Upload(Upload::Link { ino: file, dir, name }),
@@ -65,18 +65,18 @@ fn change_further(adding: bool) {
 #[test]
 fn a_large_directory_is_listed_completely() {
     const THREADS: usize = 16;
-    let n = further().end;
+    let n = library_entries().end;
     let mount = mounted("large");
     let dir = mount.join("dir");
     fs::create_dir(&dir).unwrap();
     fs::write(mount.join("file"), "one file with many names").unwrap();
     let started = std::time::Instant::now();
-    let told = |what: &str| eprintln!("{what} after {:.1} s", started.elapsed().as_secs_f64());
+    let log_progress = |what: &str| eprintln!("{what} after {:.1} s", started.elapsed().as_secs_f64());
     std::thread::scope(|scope| {
         for thread in 0..THREADS {
             let (dir, file) = (dir.clone(), mount.join("file"));
             scope.spawn(move || {
-                for i in (thread..BY_MOUNT).step_by(THREADS) {
+                for i in (thread..MOUNT_ENTRIES).step_by(THREADS) {
                     // Directories, files and links, so that every kind of entry is there.
                     match i % 100 {
                         0 => fs::create_dir(dir.join(entry(i))).unwrap(),
@@ -88,9 +88,9 @@ fn a_large_directory_is_listed_completely() {
             });
         }
     });
-    told("made by the mount");
-    change_further(true);
-    told("made by the library");
+    log_progress("made by the mount");
+    change_library_entries(true);
+    log_progress("made by the library");
     let cold = shared().mount("large").unwrap();
     for mount in [&mount, &cold] {
         let mut seen = HashSet::new();
@@ -100,13 +100,13 @@ fn a_large_directory_is_listed_completely() {
             assert!(seen.insert(entry.file_name()), "{:?} is listed twice", entry.file_name());
         }
         assert_eq!(seen.len(), n);
-        told("listed");
+        log_progress("listed");
     }
     for i in (0..n).step_by(n / 50) {
         assert!(fs::symlink_metadata(cold.join("dir").join(entry(i))).is_ok(), "{}", entry(i));
     }
-    change_further(false);
-    told("taken away by the library");
+    change_library_entries(false);
+    log_progress("taken away by the library");
     // Removed while it is listed, as rm -rf does.
     harness::sh(cold.path(), "rm -rf dir && [ ! -e dir ]", &[]).unwrap();
     assert!(!mount.join("dir").exists());

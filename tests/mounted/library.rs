@@ -134,7 +134,7 @@ fn only_a_commit_publishes_a_stream() {
 }
 
 #[test]
-fn one_thread_can_hold_more_writers_than_there_are_lanes() {
+fn one_thread_can_hold_more_writers_than_the_transfer_concurrency() {
     let kfs = new_user("library-lanes");
     let mut writers = Vec::from_iter((0..17).map(|name| kfs.create(name.to_string()).unwrap()));
     // Holes cost no upload.

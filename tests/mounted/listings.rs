@@ -9,8 +9,8 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-const STAYING: usize = 1500;
-const GOING: usize = 1500;
+const STABLE_ENTRIES: usize = 1500;
+const REMOVED_ENTRIES: usize = 1500;
 
 fn opened(path: &Path) -> OwnedFd {
     open(path, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap()
@@ -31,7 +31,7 @@ fn read(dir: &OwnedFd, limit: usize) -> Vec<(String, u64)> {
     out
 }
 
-fn stays(name: &str) -> bool {
+fn is_stable(name: &str) -> bool {
     name.starts_with("stays")
 }
 
@@ -42,19 +42,19 @@ fn make(dir: &Path, what: &str, n: usize) {
 }
 
 #[test]
-fn a_place_in_a_listing_stays_good_while_the_directory_changes() {
+fn readdir_offsets_stay_valid_while_the_directory_changes() {
     let mount = mounted("listing-places");
     let other = shared().mount("listing-places").unwrap();
     let path = mount.join("dir");
     fs::create_dir(&path).unwrap();
-    make(&path, "stays", STAYING);
-    make(&path, "goes", GOING);
+    make(&path, "stays", STABLE_ENTRIES);
+    make(&path, "goes", REMOVED_ENTRIES);
     let dir = opened(&path);
     let all = read(&dir, usize::MAX);
-    assert_eq!(all.len(), STAYING + GOING + 2);
+    assert_eq!(all.len(), STABLE_ENTRIES + REMOVED_ENTRIES + 2);
     assert_eq!(all.iter().map(|(name, _)| name).collect::<BTreeSet<_>>().len(), all.len());
-    let next = |dir: &OwnedFd, place: u64| {
-        seek(dir, SeekFrom::Start(place)).unwrap();
+    let next = |dir: &OwnedFd, offset: u64| {
+        seek(dir, SeekFrom::Start(offset)).unwrap();
         read(dir, 1).pop().map(|(name, _)| name)
     };
     for i in (0..all.len()).step_by(37) {
@@ -63,7 +63,7 @@ fn a_place_in_a_listing_stays_good_while_the_directory_changes() {
     assert_eq!(next(&dir, all.last().unwrap().1), None);
     // Both mounts take some away and make others. A place then stands before the next one that is still there.
     for (i, mount) in [&mount, &other].into_iter().enumerate() {
-        for number in (i..GOING).step_by(2) {
+        for number in (i..REMOVED_ENTRIES).step_by(2) {
             fs::remove_file(mount.join(format!("dir/goes-{number}"))).unwrap();
         }
         make(&mount.join("dir"), &format!("new{i}"), 100);
@@ -73,30 +73,30 @@ fn a_place_in_a_listing_stays_good_while_the_directory_changes() {
         for i in (0..all.len()).step_by(101) {
             seek(dir, SeekFrom::Start(all[i].1)).unwrap();
             let behind: Vec<String> =
-                read(dir, usize::MAX).into_iter().map(|(name, _)| name).filter(|n| stays(n)).collect();
+                read(dir, usize::MAX).into_iter().map(|(name, _)| name).filter(|n| is_stable(n)).collect();
             let expected: Vec<String> =
-                all[i + 1..].iter().map(|(name, _)| name.clone()).filter(|n| stays(n)).collect();
+                all[i + 1..].iter().map(|(name, _)| name.clone()).filter(|n| is_stable(n)).collect();
             assert_eq!(behind, expected, "behind entry {i}");
         }
     }
 }
 
 #[test]
-fn what_stays_is_listed_once_while_everything_else_comes_and_goes() {
+fn stable_entries_are_listed_once_during_concurrent_changes() {
     let mount = mounted("stays");
     let other = shared().mount("stays").unwrap();
     let path = mount.join("dir");
     fs::create_dir(&path).unwrap();
-    make(&path, "stays", STAYING);
-    let over = AtomicBool::new(false);
+    make(&path, "stays", STABLE_ENTRIES);
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        for (turn, mount) in [&mount, &other].into_iter().enumerate() {
-            let over = &over;
+        for (writer, mount) in [&mount, &other].into_iter().enumerate() {
+            let stop = &stop;
             scope.spawn(move || {
-                while !over.load(Ordering::Relaxed) {
-                    make(&mount.join("dir"), &format!("goes-{turn}"), 50);
+                while !stop.load(Ordering::Relaxed) {
+                    make(&mount.join("dir"), &format!("goes-{writer}"), 50);
                     for i in 0..50 {
-                        fs::remove_file(mount.join(format!("dir/goes-{turn}-{i}"))).unwrap();
+                        fs::remove_file(mount.join(format!("dir/goes-{writer}-{i}"))).unwrap();
                     }
                 }
             });
@@ -106,12 +106,12 @@ fn what_stays_is_listed_once_while_everything_else_comes_and_goes() {
                 let dir = opened(&[&mount, &other][round % 2].join("dir"));
                 let names: Vec<String> = read(&dir, usize::MAX).into_iter().map(|(name, _)| name).collect();
                 let unique: BTreeSet<&String> = names.iter().collect();
-                assert_eq!(names.iter().filter(|name| stays(name)).count(), STAYING, "round {round}");
-                assert_eq!(unique.iter().filter(|name| stays(name)).count(), STAYING, "round {round}");
+                assert_eq!(names.iter().filter(|name| is_stable(name)).count(), STABLE_ENTRIES, "round {round}");
+                assert_eq!(unique.iter().filter(|name| is_stable(name)).count(), STABLE_ENTRIES, "round {round}");
             }
         };
         let listed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(listings));
-        over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         if let Err(panic) = listed {
             std::panic::resume_unwind(panic);
         }

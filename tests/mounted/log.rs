@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::fs;
 
 #[test]
-fn the_log_reads_as_what_was_done_and_tells_no_content() {
+fn the_log_dump_shows_operations_but_no_content() {
     // Of its own: the embedded broker forgets what others' load pushes out.
     let cluster = Cluster::start(&executable()).unwrap();
     cluster.user_add("logged").unwrap();

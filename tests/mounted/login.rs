@@ -68,7 +68,7 @@ fn a_changed_password_replaces_the_old_one() {
 }
 
 #[test]
-fn whoever_was_removed_is_told_so_and_not_left_waiting() {
+fn a_removed_users_mount_fails_instead_of_waiting() {
     let cluster = shared();
     cluster.user_add("going").unwrap();
     // Nobody would wait for so long.
@@ -86,7 +86,7 @@ fn whoever_was_removed_is_told_so_and_not_left_waiting() {
 }
 
 #[test]
-fn what_is_synced_while_the_password_changes_is_kept() {
+fn files_synced_during_a_password_change_are_kept() {
     let cluster = shared();
     let user = "syncing";
     cluster.user_add(user).unwrap();

@@ -57,7 +57,7 @@ impl Drop for Map {
 const LEN: usize = 3 << 20;
 
 #[test]
-fn what_finds_no_room_is_told_by_msync() {
+fn msync_reports_an_exceeded_quota() {
     let mount = mounted("maps-quota");
     let path = mount.join("file");
     File::create(&path).unwrap().set_len(LEN as u64).unwrap();
@@ -70,7 +70,7 @@ fn what_finds_no_room_is_told_by_msync() {
 }
 
 #[test]
-fn what_is_mapped_and_synced_is_on_the_server() {
+fn msync_stores_mapped_writes_on_the_server() {
     let mount = mounted("maps");
     let other = shared().mount("maps").unwrap();
     let path = mount.join("file");
@@ -97,7 +97,7 @@ fn what_is_mapped_and_synced_is_on_the_server() {
 
 /// Only when it runs alone is this sure to show a loss: a test beside it that forks has the mapping written by its child's end.
 #[test]
-fn what_is_stored_through_a_mapping_is_sent_by_a_mount_that_is_stopped() {
+fn a_terminated_mount_sends_mapped_writes() {
     let mount = mounted("maps-stopped");
     fs::write(mount.join("file"), vec![b'.'; LEN]).unwrap();
     let mut map = Map::of(&mount.join("file"), LEN, MapFlags::SHARED);
@@ -109,7 +109,7 @@ fn what_is_stored_through_a_mapping_is_sent_by_a_mount_that_is_stopped() {
 }
 
 #[test]
-fn maps_reads_and_writes_of_one_mount_are_one() {
+fn mappings_reads_and_writes_are_coherent_on_one_mount() {
     let mount = mounted("one-map");
     let path = mount.join("file");
     fs::write(&path, vec![b'.'; LEN]).unwrap();
@@ -136,7 +136,7 @@ fn maps_reads_and_writes_of_one_mount_are_one() {
 
 /// Of many files that are made one after the other what is written goes past the kernel's pages.
 #[test]
-fn what_is_written_past_the_pages_is_read_and_mapped_meanwhile_and_afterwards() {
+fn writes_that_bypass_the_page_cache_are_visible_to_reads_and_mappings() {
     let mount = mounted("past-pages");
     let make = |number: usize| {
         let path = mount.join(format!("file {number}"));
@@ -188,7 +188,7 @@ fn what_is_written_past_the_pages_is_read_and_mapped_meanwhile_and_afterwards() 
 }
 
 #[test]
-fn a_map_made_after_a_close_shows_it_and_one_made_before_soon() {
+fn new_mappings_show_remote_writes_immediately_and_old_ones_eventually() {
     let mount = mounted("two-maps");
     let other = self::shared().mount("two-maps").unwrap();
     fs::write(mount.join("file"), vec![b'0'; LEN]).unwrap();

@@ -8,8 +8,8 @@ use std::process::Command;
 use std::time::Duration;
 
 /// The most that the mount may take, in bytes, whatever the tree.
-const MOST: u64 = 512 << 20;
-const FILES_A_DIRECTORY: usize = 1000;
+const MAX_RESIDENT_BYTES: u64 = 512 << 20;
+const FILES_PER_DIRECTORY: usize = 1000;
 /// For a million files on a busy machine.
 const WALK_BOUND: Duration = Duration::from_secs(1800);
 
@@ -30,7 +30,7 @@ fn resident(mount: &Mount) -> u64 {
 
 /// Makes directories of empty files by the client library, many at a time.
 fn make_tree(user: &str, directories: usize) {
-    const AT_ONCE: usize = 128;
+    const CONCURRENCY: usize = 128;
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let client = shared().client(user).await.unwrap();
@@ -49,14 +49,14 @@ fn make_tree(user: &str, directories: usize) {
             }
         }
         let mut tasks = tokio::task::JoinSet::new();
-        for turn in 0..AT_ONCE {
+        for task in 0..CONCURRENCY {
             let (client, dirs) = (client.clone(), dirs.clone());
             tasks.spawn(async move {
                 for (dir, file) in dirs
                     .iter()
-                    .flat_map(|dir| (0..FILES_A_DIRECTORY).map(move |file| (*dir, file)))
-                    .skip(turn)
-                    .step_by(AT_ONCE)
+                    .flat_map(|dir| (0..FILES_PER_DIRECTORY).map(move |file| (*dir, file)))
+                    .skip(task)
+                    .step_by(CONCURRENCY)
                 {
                     let op = create(dir, format!("a-file-with-a-longer-name-{file:04}"), FileKind::File);
                     client.call(op, Default::default(), &client.patience()).await.unwrap();
@@ -73,8 +73,8 @@ fn make_tree(user: &str, directories: usize) {
 /// `KFS_TEST_FILES=1000000` for what is promised; the default suits a debug build on two cores.
 #[test]
 fn walking_a_large_tree_takes_bounded_memory() {
-    let directories = number_of("KFS_TEST_FILES", 3000).div_ceil(FILES_A_DIRECTORY);
-    let files = directories * FILES_A_DIRECTORY;
+    let directories = number_of("KFS_TEST_FILES", 3000).div_ceil(FILES_PER_DIRECTORY);
+    let files = directories * FILES_PER_DIRECTORY;
     shared().user_add("large-tree").unwrap();
     make_tree("large-tree", directories);
     let mount = shared().mount("large-tree").unwrap();
@@ -87,13 +87,13 @@ fn walking_a_large_tree_takes_bounded_memory() {
         assert_eq!(found.len(), files);
         let resident = resident(&mount);
         eprintln!("walk {walk} of {files} files: {} MiB", resident >> 20);
-        assert!(resident < MOST, "{resident} bytes after walk {walk}");
+        assert!(resident < MAX_RESIDENT_BYTES, "{resident} bytes after walk {walk}");
     }
 }
 
 /// `KFS_TEST_LOOKUPS=10000000` for what is promised.
 #[test]
-fn lookups_leave_nothing_behind() {
+fn lookups_do_not_leak_memory() {
     const THREADS: usize = 8;
     const ROUND: usize = 4_000;
     let lookups = number_of("KFS_TEST_LOOKUPS", 2 * ROUND);
@@ -120,6 +120,9 @@ fn lookups_leave_nothing_behind() {
             eprintln!("{} lookups: {} MiB", (round + 1) * ROUND, now >> 20);
         }
         // All names that are kept, of however many, take less.
-        assert!(now < first + (128 << 20) && now < MOST, "{now} bytes after round {round}, {first} after the first");
+        assert!(
+            now < first + (128 << 20) && now < MAX_RESIDENT_BYTES,
+            "{now} bytes after round {round}, {first} after the first"
+        );
     }
 }

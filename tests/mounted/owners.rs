@@ -13,20 +13,20 @@ fn owner(path: &Path) -> (u32, u32) {
     (meta.uid(), meta.gid())
 }
 
-fn me() -> (u32, u32) {
+fn own_ids() -> (u32, u32) {
     (geteuid().as_raw(), getegid().as_raw())
 }
 
 #[test]
-fn what_is_made_is_the_makers_and_shown_so_elsewhere() {
+fn new_files_belong_to_their_creator_on_all_mounts() {
     let (one, other) = (mounted("owners"), shared().mount("owners").unwrap());
     fs::write(one.join("file"), "").unwrap();
     fs::create_dir(one.join("dir")).unwrap();
     std::os::unix::fs::symlink("file", one.join("link")).unwrap();
     for name in ["file", "dir", "link"] {
-        assert_eq!(owner(&other.join(name)), me(), "{name}");
+        assert_eq!(owner(&other.join(name)), own_ids(), "{name}");
     }
-    chown(one.join("file"), Some(me().0), Some(me().1)).unwrap();
+    chown(one.join("file"), Some(own_ids().0), Some(own_ids().1)).unwrap();
     if is_root() {
         chown(one.join("file"), Some(1234), Some(5678)).unwrap();
         chown(one.join("dir"), None, Some(5678)).unwrap();
@@ -40,11 +40,11 @@ fn what_is_made_is_the_makers_and_shown_so_elsewhere() {
         let error = chown(one.join("file"), uid, gid).unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::PermissionDenied, "{uid:?} {gid:?}");
     }
-    assert_eq!(owner(&other.join("file")), me());
+    assert_eq!(owner(&other.join("file")), own_ids());
 }
 
 #[test]
-fn options_say_who_is_shown() {
+fn mount_options_set_the_displayed_owner_and_mode() {
     let mount = mounted("owners-shown");
     fs::write(mount.join("file"), "").unwrap();
     fs::set_permissions(mount.join("file"), fs::Permissions::from_mode(0o666)).unwrap();
@@ -61,7 +61,7 @@ fn options_say_who_is_shown() {
 
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to see other owners than itself")]
-fn a_root_mount_shows_the_owner_as_the_numbers_of_its_adding() {
+fn a_root_mount_shows_the_uid_and_gid_from_user_add() {
     let cluster = Cluster::start(&executable()).unwrap();
     let file = cluster.password_file("numbered");
     fs::write(&file, Cluster::password("numbered")).unwrap();

@@ -2,7 +2,7 @@
 //! tests as uid 65534, in a mount namespace where /dev/fuse is open to all.
 
 use crate::executable;
-use harness::broker::{Broker, GIVEN, Kind};
+use harness::broker::{Broker, Kind, PARENT_BROKER_VAR};
 use harness::{Scratch, command};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
@@ -13,25 +13,25 @@ const SAMPLE: [&str; 13] = [
     "jobs::git_works",
     "events::read_only",
     "files::",
-    "coherence::what_one_mount",
+    "coherence::a_closed_file",
     "coherence::every_change",
     "crash::a_killed_mount",
     "crash::sigterm",
     "dev::everything",
     "history_dir::a_mount_shows",
     "owners::",
-    "quota::the_quota_is_told",
+    "quota::writes_report_the_quota",
     "refusals::a_mountpoint",
     "sync::folders_merge",
 ];
 
 /// Tests of the sample that need root. Root built this binary, so it does not ignore them.
 const ROOT_ONLY: [&str; 3] =
-    ["owners::a_root_mount", "crash::a_killed_mount_comes_back_where", "crash::a_killed_mount_that_cannot_go"];
+    ["owners::a_root_mount", "crash::a_killed_mount_restarts_with_its", "crash::a_killed_mount_on_a_frozen"];
 
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to act as another user")]
-fn a_plain_user_can_do_the_same() {
+fn sample_tests_pass_as_an_unprivileged_user() {
     let scratch = Scratch::new("u");
     // Where everybody reaches them: the target directory may lie in root's home.
     let (tests, programs) = (scratch.join("tests"), scratch.join("kfs-programs"));
@@ -62,7 +62,7 @@ fn a_plain_user_can_do_the_same() {
     // Java and what Maven has fetched may be root's alone; any user can reach a broker.
     let broker = (Kind::asked_for() == Kind::Kafka).then(|| Broker::shared("unused").unwrap());
     if let Some(broker) = &broker {
-        shell.env(GIVEN, broker.bootstrap());
+        shell.env(PARENT_BROKER_VAR, broker.bootstrap());
     }
     let finished = command::run(&mut shell, Duration::from_secs(900)).unwrap();
     assert!(finished.status.success(), "{}\n{}\n{}", finished.status, finished.text(), finished.stderr);

@@ -92,7 +92,7 @@ fn sqlite_keeps_its_databases_whole() {
     needs("sqlite3", "sqlite3");
     let mount = mounted("sqlite");
     for mode in ["delete", "truncate", "persist", "wal"] {
-        let play = r#"
+        let body = r#"
             cd "$(mktemp -d -p .)"
             sqlite3 -bail db "PRAGMA journal_mode = $MODE; CREATE TABLE counter(n); INSERT INTO counter VALUES (0);
                 CREATE TABLE log(who, n UNIQUE, content)" | grep -qix "$MODE"
@@ -110,11 +110,11 @@ fn sqlite_keeps_its_databases_whole() {
             sqlite3 -bail db "DELETE FROM log WHERE n % 2; VACUUM; PRAGMA integrity_check" | grep -qx ok
             [ "$(sqlite3 db 'SELECT count(*) FROM log')" = 25 ]
         "#;
-        script(&mount, &format!("MODE={mode}\n{SQLITE_WRITER}\n{play}"), &[]);
+        script(&mount, &format!("MODE={mode}\n{SQLITE_WRITER}\n{body}"), &[]);
     }
     let other = shared().mount("sqlite").unwrap();
     // By locks that hold between mounts. Not with a WAL, whose index is memory that both would have to share.
-    let apart = r#"
+    let across_mounts = r#"
         mkdir apart
         sqlite3 -bail apart/db "CREATE TABLE counter(n); INSERT INTO counter VALUES (0); CREATE TABLE log(who, n UNIQUE, content)"
         writer 1 apart/db & one=$!
@@ -123,7 +123,7 @@ fn sqlite_keeps_its_databases_whole() {
         wait "$two"
         check apart/db 50
     "#;
-    script(&mount, &format!("{SQLITE_WRITER}\n{apart}"), &[other.path()]);
+    script(&mount, &format!("{SQLITE_WRITER}\n{across_mounts}"), &[other.path()]);
     let check = "for db in */db; do [ \"$(sqlite3 $db 'PRAGMA integrity_check')\" = ok ]; done; ls -d */db | wc -l";
     assert_eq!(sh(other.path(), check, &[]).unwrap().trim(), "5");
 }
@@ -132,7 +132,7 @@ fn sqlite_keeps_its_databases_whole() {
 fn a_wal_database_opens_on_one_mount_at_a_time() {
     needs("sqlite3", "sqlite3");
     let (first, second) = (mounted("sqlite-wal"), shared().mount("sqlite-wal").unwrap());
-    let play = r#"
+    let body = r#"
         ln -s "$1" other
         echo 'sqlite3 "$1/app.db" "INSERT INTO t VALUES ($2)" || touch "refused-$2"' > insert
         sqlite3 -bail app.db 'PRAGMA journal_mode = wal; CREATE TABLE t(n); INSERT INTO t VALUES (1)' \
@@ -141,7 +141,7 @@ fn a_wal_database_opens_on_one_mount_at_a_time() {
         [ "$(echo refused-*)" = refused-2 ]
         [ "$(sqlite3 app.db 'SELECT group_concat(n) FROM t')" = 1,3,4,5 ]
     "#;
-    script(&first, play, &[second.path()]);
+    script(&first, body, &[second.path()]);
     let log = fs::read_to_string(shared().dir().join("state/kfs/mount.log")).unwrap();
     assert!(log.contains(r#""app.db": another mount has it open in WAL mode"#), "{log}");
 }
@@ -323,7 +323,7 @@ fn as_emacs(dir: &Path, content: &[u8]) {
 }
 
 #[test]
-fn what_an_editor_saves_is_there_for_everyone() {
+fn editor_saves_are_visible_on_all_mounts() {
     const SAVES: [(&str, Save); 4] =
         [("renaming over", by_renaming_over), ("vim", as_vim), ("in place", in_place), ("emacs", as_emacs)];
     let mount = mounted("editor");

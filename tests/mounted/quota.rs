@@ -39,7 +39,7 @@ fn df(dir: &Path) -> (u64, u64, u64) {
 }
 
 #[test]
-fn the_quota_is_told_at_the_write_and_what_is_removed_is_free_at_once() {
+fn writes_report_the_quota_and_removal_frees_it() {
     let one = mounted("quota");
     let other = shared().mount("quota").unwrap();
     assert!(quota("quota", &[]).contains("0 bytes (no limit), 1 inodes (no limit)"));
@@ -80,7 +80,7 @@ fn the_quota_is_told_at_the_write_and_what_is_removed_is_free_at_once() {
 }
 
 #[test]
-fn two_mounts_that_write_at_once_keep_what_they_were_told_is_written() {
+fn concurrent_writers_at_the_quota_keep_all_accepted_bytes() {
     let one = mounted("quota-two");
     let other = shared().mount("quota-two").unwrap();
     quota("quota-two", &["--bytes", "10M"]);
@@ -98,7 +98,7 @@ fn two_mounts_that_write_at_once_keep_what_they_were_told_is_written() {
 }
 
 #[test]
-fn inodes_are_limited_and_kfs_put_is_told_too() {
+fn the_inode_quota_applies_to_mounts_and_kfs_put() {
     let mount = mounted("quota-inodes");
     let cluster = shared();
     quota("quota-inodes", &["--inodes", "3", "--bytes", "100K"]);
@@ -123,7 +123,7 @@ fn inodes_are_limited_and_kfs_put_is_told_too() {
 }
 
 #[test]
-fn what_makes_no_quota_is_refused() {
+fn invalid_quota_arguments_are_refused() {
     let cluster = shared();
     cluster.user_add("quota-bad").unwrap();
     for (arg, word) in [

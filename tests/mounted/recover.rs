@@ -12,20 +12,20 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 /// A client all of whose changes are set aside.
-struct Aside {
+struct ConflictingClient {
     client: Client,
     runtime: tokio::runtime::Runtime,
     cluster: Cluster,
 }
 
-impl Aside {
-    fn new() -> Aside {
+impl ConflictingClient {
+    fn new() -> ConflictingClient {
         let cluster = Cluster::start(&executable()).expect("the cluster starts");
         cluster.user_add("aside").expect("the user can be added");
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let journal = JournalConfig::new(cluster.dir().join("state/kfs"), 64 << 20);
         let client = runtime.block_on(cluster.client_with("aside", Some(journal))).unwrap();
-        Aside { client, runtime, cluster }
+        ConflictingClient { client, runtime, cluster }
     }
 
     fn ino(&self, counter: u64) -> Ino {
@@ -34,8 +34,9 @@ impl Aside {
 
     /// As under a lock whose session is over.
     fn change(&self, change: Upload, payload: Bytes) {
-        let terms = Terms { time: self.client.now(), only_in: Some(SessionId::random()), local: None, known: None };
-        let refused = self.runtime.block_on(async { self.client.submit_on(terms, Op::Upload(change), payload).await });
+        let options = Terms { time: self.client.now(), only_in: Some(SessionId::random()), local: None, known: None };
+        let refused =
+            self.runtime.block_on(async { self.client.submit_on(options, Op::Upload(change), payload).await });
         refused.expect_err("it is not sent");
     }
 
@@ -66,7 +67,7 @@ impl Aside {
         self.change(Upload::Write { ino: self.ino(ino), at, pieces, reserved: false }, sealed.sealed);
     }
 
-    fn cut(&self, ino: u64, size: u64) {
+    fn truncate(&self, ino: u64, size: u64) {
         let change = AttrChange { size: Some(size), ..AttrChange::default() };
         self.change(Upload::Setattr { ino: self.ino(ino), change }, Bytes::new());
     }
@@ -79,100 +80,101 @@ impl Aside {
     /// Where it has been recovered to, and what was said.
     fn recover(&self) -> (PathBuf, String) {
         self.runtime.block_on(self.client.clone().close());
-        let back = self.cluster.dir().join("back");
-        let told = self.cluster.kfs("aside", &["recover"]).arg(&back).finish().unwrap().text();
-        (back, told)
+        let recovered = self.cluster.dir().join("back");
+        let output = self.cluster.kfs("aside", &["recover"]).arg(&recovered).finish().unwrap().text();
+        (recovered, output)
     }
 }
 
 #[test]
-fn versions_are_kept_apart_and_what_is_only_a_part_is_said_to_be() {
-    let aside = Aside::new();
+fn versions_are_recovered_separately_and_partial_files_are_labelled() {
+    let conflicts = ConflictingClient::new();
     for saved in ["the first, which is long", "the second"] {
-        aside.cut(100, 0);
-        aside.write(100, WriteAt::Offsets, 0, saved);
+        conflicts.truncate(100, 0);
+        conflicts.write(100, WriteAt::Offsets, 0, saved);
     }
-    aside.write(100, WriteAt::End, 0, " and more");
-    aside.write(101, WriteAt::Offsets, 2, "edited");
-    aside.cut(101, 6);
-    aside.write(102, WriteAt::End, 0, "appended");
-    aside.file(1, "holes", 103, "filled");
+    conflicts.write(100, WriteAt::End, 0, " and more");
+    conflicts.write(101, WriteAt::Offsets, 2, "edited");
+    conflicts.truncate(101, 6);
+    conflicts.write(102, WriteAt::End, 0, "appended");
+    conflicts.file(1, "holes", 103, "filled");
     let how = FallocateHow::ClearAndExtend;
-    aside.change(Upload::Fallocate { ino: aside.ino(103), offset: 4, len: 4, how }, Bytes::new());
-    let (back, told) = aside.recover();
-    let inode = |counter| format!("inode-{}", aside.ino(counter).0);
-    for (name, content, said) in [
+    conflicts.change(Upload::Fallocate { ino: conflicts.ino(103), offset: 4, len: 4, how }, Bytes::new());
+    let (recovered, output) = conflicts.recover();
+    let inode = |counter| format!("inode-{}", conflicts.ino(counter).0);
+    for (name, content, note) in [
         (inode(100), "the second and more", ""),
         (inode(100) + ".2", "the first, which is long", ": an earlier version"),
         (inode(101), "\0\0edit", ": only the ranges that were changed, with zeros for the rest"),
         (inode(102), "appended", ": only the appended data"),
         ("holes".to_owned(), "fill\0\0\0\0", ""),
     ] {
-        let path = back.join(name);
-        assert_eq!(fs::read_to_string(&path).unwrap(), content, "{told}");
-        assert!(told.contains(&format!("recovered {}{said}\n", path.display())), "{told}");
+        let path = recovered.join(name);
+        assert_eq!(fs::read_to_string(&path).unwrap(), content, "{output}");
+        assert!(output.contains(&format!("recovered {}{note}\n", path.display())), "{output}");
     }
-    assert_eq!(fs::read_dir(&back).unwrap().count(), 5, "{told}");
+    assert_eq!(fs::read_dir(&recovered).unwrap().count(), 5, "{output}");
 }
 
 #[test]
-fn all_comes_back_though_nobody_reads_what_is_said() {
-    let aside = Aside::new();
-    aside.create(1, "fifo", FileKind::Fifo, 100);
-    aside.file(1, "one", 101, "one");
-    aside.file(1, "two", 102, "two");
-    aside.runtime.block_on(aside.client.clone().close());
-    let (back, (reader, writer)) = (aside.cluster.dir().join("back"), std::io::pipe().unwrap());
+fn recovery_finishes_with_a_closed_stdout() {
+    let conflicts = ConflictingClient::new();
+    conflicts.create(1, "fifo", FileKind::Fifo, 100);
+    conflicts.file(1, "one", 101, "one");
+    conflicts.file(1, "two", 102, "two");
+    conflicts.runtime.block_on(conflicts.client.clone().close());
+    let (recovered, (reader, writer)) = (conflicts.cluster.dir().join("back"), std::io::pipe().unwrap());
     drop(reader);
-    let status = aside.cluster.kfs("aside", &["recover"]).command.arg(&back).stdout(writer).status().unwrap();
+    let status = conflicts.cluster.kfs("aside", &["recover"]).command.arg(&recovered).stdout(writer).status().unwrap();
     assert!(status.success(), "{status}");
     for name in ["one", "two"] {
-        assert_eq!(fs::read_to_string(back.join(name)).unwrap(), name);
+        assert_eq!(fs::read_to_string(recovered.join(name)).unwrap(), name);
     }
 }
 
 #[test]
-fn a_tree_comes_back_as_one() {
-    let aside = Aside::new();
-    aside.create(1, "src", FileKind::Dir, 100);
-    aside.create(100, "inner", FileKind::Dir, 101);
-    aside.create(100, "unused", FileKind::Dir, 102);
-    aside.file(100, "mod.rs", 103, "outer");
-    aside.file(101, "mod.rs", 104, "inner");
-    aside.file(50, "mod.rs", 105, "in one that was there");
-    aside.create(100, "empty", FileKind::File, 106);
-    aside.create(100, "link", FileKind::Symlink, 107);
-    aside.create(100, "fifo", FileKind::Fifo, 108);
+fn a_tree_is_recovered_with_its_structure() {
+    let conflicts = ConflictingClient::new();
+    conflicts.create(1, "src", FileKind::Dir, 100);
+    conflicts.create(100, "inner", FileKind::Dir, 101);
+    conflicts.create(100, "unused", FileKind::Dir, 102);
+    conflicts.file(100, "mod.rs", 103, "outer");
+    conflicts.file(101, "mod.rs", 104, "inner");
+    conflicts.file(50, "mod.rs", 105, "in one that was there");
+    conflicts.create(100, "empty", FileKind::File, 106);
+    conflicts.create(100, "link", FileKind::Symlink, 107);
+    conflicts.create(100, "fifo", FileKind::Fifo, 108);
     let long = "n".repeat(Name::MAX_BYTES);
-    aside.file(1, &long, 109, "long");
-    aside.file(1, "last", 110, "last");
+    conflicts.file(1, &long, 109, "long");
+    conflicts.file(1, "last", 110, "last");
     // Of the renames that have parted them none was set aside.
-    aside.create(112, "one", FileKind::Dir, 111);
-    aside.create(111, "other", FileKind::Dir, 112);
-    let (back, told) = aside.recover();
-    let read =
-        |name: &str| fs::read_to_string(back.join(name)).unwrap_or_else(|error| panic!("{name}: {error}: {told}"));
-    let inode = |counter| format!("inode-{}", aside.ino(counter).0);
+    conflicts.create(112, "one", FileKind::Dir, 111);
+    conflicts.create(111, "other", FileKind::Dir, 112);
+    let (recovered, output) = conflicts.recover();
+    let read = |name: &str| {
+        fs::read_to_string(recovered.join(name)).unwrap_or_else(|error| panic!("{name}: {error}: {output}"))
+    };
+    let inode = |counter| format!("inode-{}", conflicts.ino(counter).0);
     assert_eq!([read("src/mod.rs"), read("src/inner/mod.rs"), read("src/empty")], ["outer", "inner", ""]);
     assert_eq!([read(&format!("{}/mod.rs", inode(50))), read(&long)], ["in one that was there", "long"]);
-    assert_eq!(fs::read_link(back.join("src/link")).unwrap().as_os_str(), "..");
-    assert!(back.join("src/unused").is_dir() && told.contains("\"fifo\""), "{told}");
+    assert_eq!(fs::read_link(recovered.join("src/link")).unwrap().as_os_str(), "..");
+    assert!(recovered.join("src/unused").is_dir() && output.contains("\"fifo\""), "{output}");
 
     // No suffix fits that name; and nothing goes through what is there, which may lead anywhere.
-    fs::remove_dir_all(back.join("src")).unwrap();
-    std::os::unix::fs::symlink("..", back.join("src")).unwrap();
-    aside.recover();
+    fs::remove_dir_all(recovered.join("src")).unwrap();
+    std::os::unix::fs::symlink("..", recovered.join("src")).unwrap();
+    conflicts.recover();
     assert_eq!([read(&inode(109)), read("last.2"), read("src.2/mod.rs")], ["long", "last", "outer"]);
 }
 
 #[test]
 fn a_conflict_without_a_recorded_path_gets_it_from_the_server() {
-    let aside = Aside::new();
-    let mount = aside.cluster.mount_with("aside", "sync").unwrap();
+    let conflicts = ConflictingClient::new();
+    let mount = conflicts.cluster.mount_with("aside", "sync").unwrap();
     fs::create_dir_all(mount.join("a/b")).unwrap();
     fs::write(mount.join("a/b/report"), "old").unwrap();
     let ino = fs::metadata(mount.join("a/b/report")).unwrap().ino();
-    aside.write(ino - aside.ino(0).0, WriteAt::Offsets, 0, "new");
-    let (back, told) = aside.recover();
-    assert_eq!(fs::read_to_string(back.join("a/b/report")).unwrap(), "new", "{told}");
+    conflicts.write(ino - conflicts.ino(0).0, WriteAt::Offsets, 0, "new");
+    let (recovered, output) = conflicts.recover();
+    assert_eq!(fs::read_to_string(recovered.join("a/b/report")).unwrap(), "new", "{output}");
 }

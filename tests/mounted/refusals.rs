@@ -19,7 +19,7 @@ fn mount_refused(cluster: &Cluster, user: &str, options: &str, dir: &Path, words
 }
 
 #[test]
-fn a_mountpoint_that_cannot_be_one_is_refused() {
+fn a_mountpoint_that_is_unusable_is_refused() {
     let cluster = shared();
     cluster.user_add("places").unwrap();
     let scratch = Scratch::new("places");
@@ -50,8 +50,8 @@ fn options_that_do_not_exist_are_wrong_usage() {
     assert!(line.contains("frobnicate"), "{line}");
     assert_eq!(cluster.command("kfs-mount").output().unwrap().status.code(), Some(2));
     let without_dir = cluster.command("kfs-mount").arg("ann@127.0.0.1:9092").output().unwrap();
-    let said = String::from_utf8_lossy(&without_dir.stderr).into_owned();
-    assert!(without_dir.status.code() == Some(2) && said.contains("directory"), "{said}");
+    let stderr = String::from_utf8_lossy(&without_dir.stderr).into_owned();
+    assert!(without_dir.status.code() == Some(2) && stderr.contains("directory"), "{stderr}");
     assert!(!is_mounted(&dir));
     // A wrong value in the configuration is named with its file and line.
     let config = cluster.dir().join("wrong.toml");
@@ -171,8 +171,8 @@ fn in_namespace(user: &str, before: &str, as_nobody: bool, options: &str) -> (i3
     (finished.code(), finished.stderr.trim_end().to_owned())
 }
 
-fn assert_told(told: (i32, String), words: &[&str]) {
-    let (code, line) = told;
+fn assert_refused_with(result: (i32, String), words: &[&str]) {
+    let (code, line) = result;
     assert_eq!((code, line.lines().count()), (1, 1), "{line}");
     assert!(words.iter().all(|word| line.contains(word)), "{line:?} has not all of {words:?}");
 }
@@ -182,16 +182,16 @@ const CLOSED_NODE: &str = "mkdir $SCRATCH/node; mount -t tmpfs tmpfs $SCRATCH/no
 
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to make a machine lack something")]
-fn what_is_missing_on_the_machine_is_named() {
+fn missing_system_prerequisites_are_named() {
     let no_device = "mkdir $SCRATCH/dev; mount -t tmpfs tmpfs $SCRATCH/dev; cp -a /dev/null /dev/zero /dev/urandom /dev/random $SCRATCH/dev/; mount --bind $SCRATCH/dev /dev;";
-    assert_told(in_namespace("no-device", no_device, false, ""), &["/dev/fuse"]);
-    assert_told(in_namespace("closed-device", CLOSED_NODE, true, ""), &["/dev/fuse"]);
+    assert_refused_with(in_namespace("no-device", no_device, false, ""), &["/dev/fuse"]);
+    assert_refused_with(in_namespace("closed-device", CLOSED_NODE, true, ""), &["/dev/fuse"]);
     let no_fusermount = format!(
         "{OPEN_NODE} touch $SCRATCH/empty; mount --bind $SCRATCH/empty $(readlink -f $(command -v fusermount3));"
     );
-    assert_told(in_namespace("no-fusermount", &no_fusermount, true, ""), &["fusermount3"]);
+    assert_refused_with(in_namespace("no-fusermount", &no_fusermount, true, ""), &["fusermount3"]);
     let strict = format!("{OPEN_NODE} touch $SCRATCH/fuse.conf; mount --bind $SCRATCH/fuse.conf /etc/fuse.conf;");
     if Path::new("/etc/fuse.conf").exists() {
-        assert_told(in_namespace("allow-other", &strict, true, ",allow_other"), &["user_allow_other"]);
+        assert_refused_with(in_namespace("allow-other", &strict, true, ",allow_other"), &["user_allow_other"]);
     }
 }

@@ -42,7 +42,7 @@ fn same_as_on_a_disk(user: &str, script: &str) -> String {
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to act as other users")]
 fn access_control_lists_are_as_on_a_local_disk() {
-    let told = same_as_on_a_disk(
+    let output = same_as_on_a_disk(
         "acls",
         r#"
         echo one > f; chmod 600 f
@@ -94,13 +94,13 @@ fn access_control_lists_are_as_on_a_local_disk() {
         setfacl -m u:3:r g; getfattr -m - g; getfattr -d -e hex -m - g
     "#,
     );
-    assert!(told.contains("Permission denied") && told.contains("restored"), "{told}");
+    assert!(output.contains("Permission denied") && output.contains("restored"), "{output}");
 }
 
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to act as other users")]
 fn special_bits_and_groups_are_as_on_a_local_disk() {
-    let told = same_as_on_a_disk(
+    let output = same_as_on_a_disk(
         "special-bits",
         r#"
         chmod 777 .
@@ -160,13 +160,13 @@ fn special_bits_and_groups_are_as_on_a_local_disk() {
         getfattr -m - many; shows many
     "#,
     );
-    assert!(told.contains("-rwsrwsrwx") && told.contains("Operation not permitted"), "{told}");
+    assert!(output.contains("-rwsrwsrwx") && output.contains("Operation not permitted"), "{output}");
 }
 
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to set attributes that only root sees")]
 fn attributes_of_all_namespaces_are_as_on_a_local_disk() {
-    let told = same_as_on_a_disk(
+    let output = same_as_on_a_disk(
         "namespaces",
         r#"
         echo > f; mkdir d; ln -s f l; mkfifo p; chmod 666 f
@@ -185,14 +185,14 @@ fn attributes_of_all_namespaces_are_as_on_a_local_disk() {
         done
     "#,
     );
-    assert!(told.contains("Operation not supported") && told.contains("trusted.a=\"1\""), "{told}");
+    assert!(output.contains("Operation not supported") && output.contains("trusted.a=\"1\""), "{output}");
 }
 
 /// What comes of calls with flags and bounds, in the directory.
-fn told_of_values(dir: &Path) -> Vec<String> {
+fn xattr_call_results(dir: &Path) -> Vec<String> {
     let (file, none) = (dir.join("values"), dir.join("none"));
     std::fs::write(&file, "").unwrap();
-    let mut told = Vec::new();
+    let mut output = Vec::new();
     let sets = [
         ("user.n", 1, XattrFlags::REPLACE),
         ("user.n", 2, XattrFlags::CREATE),
@@ -202,35 +202,38 @@ fn told_of_values(dir: &Path) -> Vec<String> {
         ("user.none", 0, XattrFlags::empty()),
     ];
     for (name, len, flags) in sets {
-        told.push(format!("set {name} {len}: {:?}", setxattr(&file, name, &vec![b'x'; len], flags)));
-        told.push(format!("set nothing's {name}: {:?}", setxattr(&none, name, b"", flags)));
+        output.push(format!("set {name} {len}: {:?}", setxattr(&file, name, &vec![b'x'; len], flags)));
+        output.push(format!("set nothing's {name}: {:?}", setxattr(&none, name, b"", flags)));
     }
-    for (name, room) in
+    for (name, capacity) in
         [("user.n", 0), ("user.n", 3), ("user.n", 4), ("user.n", 70_000), ("user.none", 0), ("user.o", 9)]
     {
-        told.push(format!("get {name} {room}: {:?}", getxattr(&file, name, &mut vec![0; room][..])));
+        output.push(format!("get {name} {capacity}: {:?}", getxattr(&file, name, &mut vec![0; capacity][..])));
     }
-    for room in [0, 1, 16, 17, 70_000] {
-        told.push(format!("list {room}: {:?}", listxattr(&file, &mut vec![0; room][..])));
+    for capacity in [0, 1, 16, 17, 70_000] {
+        output.push(format!("list {capacity}: {:?}", listxattr(&file, &mut vec![0; capacity][..])));
     }
     for name in ["user.n", "user.n", "user.none", &format!("user.{}", "x".repeat(251))] {
-        told.push(format!("remove {name}: {:?}", removexattr(&file, name)));
+        output.push(format!("remove {name}: {:?}", removexattr(&file, name)));
     }
-    told
+    output
 }
 
 #[test]
-fn values_are_set_and_got_as_on_a_local_disk() {
+fn xattr_calls_behave_as_on_a_local_disk() {
     let scratch = Scratch::new("values");
     let mount = mounted("values");
-    let (disk, kfs) = (told_of_values(scratch.path()), told_of_values(mount.path()));
+    let (disk, kfs) = (xattr_call_results(scratch.path()), xattr_call_results(mount.path()));
     assert_eq!(kfs, disk);
-    assert!(kfs.iter().any(|told| told.contains("Err")) && kfs.iter().any(|told| told.contains("Ok(4)")), "{kfs:?}");
+    assert!(
+        kfs.iter().any(|output| output.contains("Err")) && kfs.iter().any(|output| output.contains("Ok(4)")),
+        "{kfs:?}"
+    );
 }
 
 /// What ext4 has no room for.
 #[test]
-fn values_may_have_64_kib_and_there_may_be_many() {
+fn xattrs_may_be_64_kib_and_numerous() {
     let mount = mounted("large-values");
     let other = shared().mount("large-values").unwrap();
     let (here, there) = (mount.join("file"), other.join("file"));

@@ -27,7 +27,7 @@ fn id_of(cluster: &Cluster, server: usize) -> String {
 }
 
 #[test]
-fn a_server_joins_comes_back_from_a_snapshot_takes_over_and_leaves() {
+fn a_server_joins_bootstraps_takes_over_and_deregisters() {
     let mut cluster = Cluster::start(&executable()).expect("the cluster starts");
     cluster.user_add("several").unwrap();
     let mount = cluster.mount_with("several", "timeout=60").unwrap();
@@ -48,14 +48,14 @@ fn a_server_joins_comes_back_from_a_snapshot_takes_over_and_leaves() {
         shown.contains("answering") && shown.contains("quiet") && shown.contains(&id_of(&cluster, second)),
         "{shown}"
     );
-    let has_come_far = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+    let shows_progress = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
         [server, applied, hashed, hash] if server == id_of(&cluster, 0) => {
             let [applied, hashed] = [applied, hashed].map(|records| records.parse::<u64>().unwrap());
             applied > 0 && applied >= hashed && hash.len() == if hashed == 0 { 1 } else { 16 }
         }
         _ => false,
     };
-    assert!(shown.lines().any(has_come_far) && shown.lines().all(|line| line.len() <= 120), "{shown}");
+    assert!(shown.lines().any(shows_progress) && shown.lines().all(|line| line.len() <= 120), "{shown}");
 
     // While it runs, its directory is its own.
     let refused = cluster.bootstrap(second).unwrap();
@@ -88,17 +88,17 @@ fn a_server_joins_comes_back_from_a_snapshot_takes_over_and_leaves() {
 }
 
 #[test]
-fn the_status_tells_of_sessions_locks_and_who_waits_for_one() {
+fn status_counts_sessions_locks_and_waiters() {
     let cluster = Cluster::start(&executable()).expect("the cluster starts");
     cluster.user_add("busy").unwrap();
     let [one, other] = [(); 2].map(|()| cluster.mount("busy").unwrap());
     let busy = || -> Vec<[u64; 3]> {
         let servers = servers(&cluster);
         let partitions = servers[0]["partitions"].as_array().expect("it tells of partitions");
-        let told = |of: &Value| ["sessions", "locks", "waiting"].map(|what| of[what].as_u64().expect("a number"));
-        partitions.iter().map(told).filter(|told| *told != [0; 3]).collect()
+        let counts = |of: &Value| ["sessions", "locks", "waiting"].map(|what| of[what].as_u64().expect("a number"));
+        partitions.iter().map(counts).filter(|counts| *counts != [0; 3]).collect()
     };
-    let tells = |expected: [u64; 3]| {
+    let wait_for_counts = |expected: [u64; 3]| {
         run::wait_for(&format!("the status to tell of {expected:?}"), BOUND, || (busy() == [expected]).then_some(()))
             .unwrap();
     };
@@ -108,11 +108,11 @@ fn the_status_tells_of_sessions_locks_and_who_waits_for_one() {
         // Given up where this fails as well, so that nobody waits for ever.
         let held = held;
         scope.spawn(|| File::open(other.join("file")).unwrap().lock().unwrap());
-        tells([2, 1, 1]);
+        wait_for_counts([2, 1, 1]);
         let shown = cluster.server_command(&["status"]).finish().unwrap().text();
-        let is_told = |line: &str| line.split_whitespace().skip(1).take(3).eq(["2", "1", "1"]);
-        assert!(shown.lines().any(is_told), "{shown}");
+        let shows_counts = |line: &str| line.split_whitespace().skip(1).take(3).eq(["2", "1", "1"]);
+        assert!(shown.lines().any(shows_counts), "{shown}");
         held.unlock().unwrap();
     });
-    tells([2, 0, 0]);
+    wait_for_counts([2, 0, 0]);
 }

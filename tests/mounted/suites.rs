@@ -59,15 +59,16 @@ fn pjdfstest_passes() {
         suite true erofs
         umount /mnt/kfs
     "#;
-    let told = in_namespace("pjdfstest", &format!("{PROLOGUE}{PJDFSTEST}{script}"));
-    let mut skipped: Vec<&str> = told.lines().filter_map(|line| line.strip_suffix("skipped")).map(str::trim).collect();
+    let output = in_namespace("pjdfstest", &format!("{PROLOGUE}{PJDFSTEST}{script}"));
+    let mut skipped: Vec<&str> =
+        output.lines().filter_map(|line| line.strip_suffix("skipped")).map(str::trim).collect();
     skipped.retain(|name| !name.contains("erofs"));
     // The C library knows the limits of some filesystems only. The machine's own tests have a file with 65,000 names.
-    assert_eq!(skipped, ["link::link_count_max"], "{told}");
-    let summaries: Vec<&str> = told.lines().filter(|line| line.starts_with("Summary")).collect();
-    let [all, read_only] = summaries[..] else { panic!("{told}") };
-    assert!(all.starts_with("Summary: 0 failed, 14 skipped, 384 passed"), "{told}");
-    assert!(read_only.starts_with("Summary: 0 failed, 0 skipped, 13 passed"), "{told}");
+    assert_eq!(skipped, ["link::link_count_max"], "{output}");
+    let summaries: Vec<&str> = output.lines().filter(|line| line.starts_with("Summary")).collect();
+    let [all, read_only] = summaries[..] else { panic!("{output}") };
+    assert!(all.starts_with("Summary: 0 failed, 14 skipped, 384 passed"), "{output}");
+    assert!(read_only.starts_with("Summary: 0 failed, 0 skipped, 13 passed"), "{output}");
 }
 
 /// A share hides setuid bits and device numbers, so some cases fail in any share.
@@ -136,6 +137,6 @@ fn fsx_finds_nothing() {
     // Ten times what one takes on the embedded broker, most of it in waiting for checkpoints.
     let bound = command::SCRIPT_BOUND + Duration::from_millis(60) * (seeds * operations) as u32;
     let script = format!("SEEDS={seeds} OPERATIONS={operations}\n{PROLOGUE}{script}");
-    let told = in_namespace_within(bound, "fsx", &script);
-    assert_eq!(told.matches("All operations completed A-OK!").count(), seeds as usize, "{told}");
+    let output = in_namespace_within(bound, "fsx", &script);
+    assert_eq!(output.matches("All operations completed A-OK!").count(), seeds as usize, "{output}");
 }

@@ -16,10 +16,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 /// What the longest operation of any client may take, a takeover included.
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+const MAX_PAUSE: Duration = Duration::from_secs(5);
 /// Load before each kill.
-const LOAD: Duration = Duration::from_secs(8);
-const TAKEOVER_BOUND: Duration = Duration::from_secs(60);
+const LOAD_DURATION: Duration = Duration::from_secs(8);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn minutes() -> u64 {
     match std::env::var("KFS_TEST_MINUTES") {
@@ -36,7 +36,7 @@ struct Client<'a> {
 }
 
 impl Client<'_> {
-    fn goes_on(&self) -> bool {
+    fn is_running(&self) -> bool {
         !self.stop.load(Ordering::Relaxed)
     }
 
@@ -67,11 +67,11 @@ impl Client<'_> {
         });
     }
 
-    fn misses(&self, path: &Path) {
+    fn assert_absent(&self, path: &Path) {
         assert!(!self.timed(("look for", path), || path.try_exists()), "{path:?} is there");
     }
 
-    fn reads(&self, path: &Path, content: &[u8]) {
+    fn assert_content(&self, path: &Path, content: &[u8]) {
         let read = self.timed(("read", path), || fs::read(path));
         assert!(read == content, "{path:?} has {} bytes that are not the {} written", read.len(), content.len());
     }
@@ -86,14 +86,14 @@ fn content(i: usize) -> Vec<u8> {
 /// name's absence and the directory in its caches. Gives the number of files.
 fn files(client: &Client, writing: &Mount, reading: &Mount) -> usize {
     let mut i = 0;
-    while client.goes_on() {
+    while client.is_running() {
         let name = format!("files/{i}");
-        client.misses(&reading.join(&name));
+        client.assert_absent(&reading.join(&name));
         match i % 3 {
             0 => client.write_and_sync(&writing.join(&name), &content(i)),
             _ => client.write(&writing.join(&name), &content(i)),
         }
-        client.reads(&reading.join(&name), &content(i));
+        client.assert_content(&reading.join(&name), &content(i));
         i += 1;
     }
     i
@@ -102,13 +102,13 @@ fn files(client: &Client, writing: &Mount, reading: &Mount) -> usize {
 /// Replaces one file by renames, by both mounts in turn; it is there, and whole, at every moment.
 fn renames(client: &Client, mounts: [&Mount; 2]) -> usize {
     let mut turn = 0;
-    while client.goes_on() {
+    while client.is_running() {
         let (one, other) = (mounts[turn % 2], mounts[(turn + 1) % 2]);
         let text = format!("turn {turn}").repeat(turn % 500 + 1);
         client.write(&one.join("new"), text.as_bytes());
         client.timed(("rename", turn), || fs::rename(one.join("new"), one.join("current")));
-        client.reads(&other.join("current"), text.as_bytes());
-        client.misses(&other.join("new"));
+        client.assert_content(&other.join("current"), text.as_bytes());
+        client.assert_absent(&other.join("new"));
         turn += 1;
     }
     turn
@@ -117,7 +117,7 @@ fn renames(client: &Client, mounts: [&Mount; 2]) -> usize {
 /// Another user's directories: made, filled, listed, emptied.
 fn directories(client: &Client, mount: &Mount) -> usize {
     let mut round = 0;
-    while client.goes_on() {
+    while client.is_running() {
         let dir = mount.join(format!("dir{round}"));
         client.timed(("mkdir", &dir), || fs::create_dir(&dir));
         for i in 0..5 {
@@ -137,30 +137,30 @@ fn directories(client: &Client, mount: &Mount) -> usize {
 
 /// Kills whoever answers, or stops it for a while (then there are two that answer for a
 /// moment), and waits until another one does; then both are there again.
-fn strike_the_answering(cluster: &mut Cluster, kill: bool) {
+fn force_failover(cluster: &mut Cluster, kill: bool) {
     let answering = |cluster: &Cluster| cluster.answering().expect("a server tells who answers");
-    let victim = run::wait_for("a server to answer", TAKEOVER_BOUND, || answering(cluster)).unwrap();
+    let victim = run::wait_for("a server to answer", FAILOVER_TIMEOUT, || answering(cluster)).unwrap();
     if kill {
         cluster.kill_server_at(victim);
     } else {
         cluster.server_at(victim).signal(libc::SIGSTOP);
     }
-    let heir = run::wait_for("another server to answer", TAKEOVER_BOUND, || {
+    let successor = run::wait_for("another server to answer", FAILOVER_TIMEOUT, || {
         answering(cluster).filter(|server| *server != victim)
     });
     if !kill {
         // Before anything can fail, so that it can be ended.
         cluster.server_at(victim).signal(libc::SIGCONT);
-        heir.unwrap();
+        successor.unwrap();
         return;
     }
-    heir.unwrap();
+    successor.unwrap();
     cluster.start_server_at(victim).unwrap_or_else(|error| panic!("server {victim} starts again: {error:#}"));
 }
 
 #[test]
 #[ignore = "needs Apache Kafka"]
-fn killing_the_answering_server_under_load_is_a_short_pause_and_loses_nothing() {
+fn killing_the_active_server_under_load_is_a_short_pause_and_loses_nothing() {
     let mut cluster = Cluster::start_with(&executable(), Broker::replicated_kafka).expect("the cluster starts");
     cluster.add_server().expect("a second server joins");
     for user in ["one", "another"] {
@@ -173,21 +173,21 @@ fn killing_the_answering_server_under_load_is_a_short_pause_and_loses_nothing() 
     let (stop, operations) = (AtomicBool::new(false), AtomicUsize::new(0));
     let longest = Mutex::new((Duration::ZERO, String::new()));
     let client = Client { stop: &stop, longest: &longest, operations: &operations };
-    let mut strikes = 0;
+    let mut failovers = 0;
     let (written, turns, rounds) = std::thread::scope(|scope| {
         let files = scope.spawn(|| files(&client, &mounts[0], &mounts[1]));
         let renames = scope.spawn(|| renames(&client, [&mounts[0], &mounts[1]]));
         let directories = scope.spawn(|| directories(&client, &mounts[2]));
-        let all_go_on = || ![files.is_finished(), renames.is_finished(), directories.is_finished()].contains(&true);
+        let all_running = || ![files.is_finished(), renames.is_finished(), directories.is_finished()].contains(&true);
         let end = Instant::now() + Duration::from_secs(60 * minutes());
         // However this ends, the clients must, too.
         let killing = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            while (Instant::now() < end || strikes < 3) && all_go_on() {
+            while (Instant::now() < end || failovers < 3) && all_running() {
                 let before = operations.load(Ordering::Relaxed);
-                std::thread::sleep(LOAD);
-                assert!(operations.load(Ordering::Relaxed) > before || !all_go_on(), "nobody does anything");
-                strike_the_answering(&mut cluster, strikes % 3 != 2);
-                strikes += 1;
+                std::thread::sleep(LOAD_DURATION);
+                assert!(operations.load(Ordering::Relaxed) > before || !all_running(), "nobody does anything");
+                force_failover(&mut cluster, failovers % 3 != 2);
+                failovers += 1;
             }
         }));
         stop.store(true, Ordering::Relaxed);
@@ -198,8 +198,8 @@ fn killing_the_answering_server_under_load_is_a_short_pause_and_loses_nothing() 
 
     let (pause, what) = longest.into_inner().unwrap();
     let operations = operations.into_inner();
-    eprintln!("{strikes} strikes, {operations} operations; the longest took {pause:?}: {what}");
-    assert!(strikes >= 3 && written >= 10 && turns >= 10 && rounds >= 2, "{strikes}, {written}, {turns}, {rounds}");
+    eprintln!("{failovers} strikes, {operations} operations; the longest took {pause:?}: {what}");
+    assert!(failovers >= 3 && written >= 10 && turns >= 10 && rounds >= 2, "{failovers}, {written}, {turns}, {rounds}");
 
     // Who comes now sees all that was acknowledged.
     let cold = cluster.mount("one").unwrap();
@@ -216,7 +216,7 @@ fn killing_the_answering_server_under_load_is_a_short_pause_and_loses_nothing() 
     assert_eq!(fs::read_to_string(mounts[2].join("rounds")).unwrap(), (rounds - 1).to_string());
 
     // The servers are equal, and neither has ended by itself.
-    run::wait_for("both servers' states to be compared", TAKEOVER_BOUND, || {
+    run::wait_for("both servers' states to be compared", FAILOVER_TIMEOUT, || {
         let status = cluster.status().expect("a server answers");
         let states: Vec<&str> = status["servers"].as_array()?.iter().filter_map(|of| of["state"].as_str()).collect();
         (states.contains(&"reference") && states.contains(&"same")).then_some(())
@@ -225,5 +225,5 @@ fn killing_the_answering_server_under_load_is_a_short_pause_and_loses_nothing() 
     for server in 0..2 {
         assert!(cluster.server_at(server).ended().is_none(), "server {server} has ended");
     }
-    assert!(pause < LONGEST_PAUSE, "{what} took {pause:?}");
+    assert!(pause < MAX_PAUSE, "{what} took {pause:?}");
 }

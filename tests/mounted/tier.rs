@@ -21,7 +21,7 @@ fn make(mount: &Mount) {
     }
 }
 
-fn reads_all(mount: &Mount) {
+fn assert_all_readable(mount: &Mount) {
     assert!(fs::read(mount.join("large")).unwrap() == Random::new(1).bytes(6 << 20));
     for number in 0..20 {
         assert!(fs::read(mount.join(format!("small{number}"))).unwrap() == Random::new(number + 2).bytes(SMALL));
@@ -39,7 +39,7 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn what_was_read_once_is_not_downloaded_again() {
+fn cached_content_is_not_downloaded_again() {
     let scratch = Scratch::new("tier");
     // Where less than a tenth of the disk is free nothing is kept, and others may have filled this machine's.
     let disk = if is_root() { small_disk(shared(), "tier-disk", "64m") } else { scratch.path().to_path_buf() };
@@ -49,10 +49,10 @@ fn what_was_read_once_is_not_downloaded_again() {
     make(&writer);
     let mounts = || shared().mount_with(user, &format!("cache_dir={}", dir.display())).unwrap();
     let first = mounts();
-    reads_all(&first);
+    assert_all_readable(&first);
     assert!(downloaded(&first) >= 12, "the large file is more than that");
-    let tier = shared().mount_status(&first).unwrap()["tier"].take();
-    assert_eq!((tier["broken"].clone(), tier["hits"].as_u64()), (Value::Null, Some(0)), "{tier}");
+    let cache = shared().mount_status(&first).unwrap()["tier"].take();
+    assert_eq!((cache["broken"].clone(), cache["hits"].as_u64()), (Value::Null, Some(0)), "{cache}");
     // What is being written is there soon.
     run::wait_for("all that was downloaded to be kept", WAIT, || {
         let kept: u64 = files(&dir).iter().filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum();
@@ -61,7 +61,7 @@ fn what_was_read_once_is_not_downloaded_again() {
     .unwrap();
     first.unmount().unwrap();
     let second = mounts();
-    reads_all(&second);
+    assert_all_readable(&second);
     assert_eq!(downloaded(&second), 0);
     let text = shared().kfs(user, &["status"]).arg(second.path()).finish().unwrap().text();
     assert!(text.contains("disk cache: 6") && text.contains(&format!("in {}", dir.display())), "{text}");
@@ -78,7 +78,7 @@ fn what_was_read_once_is_not_downloaded_again() {
     }
     fs::write(writer.join("small3"), Random::new(5).bytes(SMALL)).unwrap();
     let third = mounts();
-    reads_all(&third);
+    assert_all_readable(&third);
     assert!(downloaded(&third) >= 12);
 }
 

@@ -17,34 +17,34 @@ fn recordings() -> Vec<PathBuf> {
 
 /// From its first record and from its checkpoints on, it comes to the state that was recorded;
 /// a server goes on from there.
-async fn holds(recording: &Recording) {
+async fn assert_replays(recording: &Recording) {
     let scratch = Scratch::new("recorded");
     let data = scratch.join("data");
     recording.unpack(&data).expect("unpacks");
     let identity = Identity::read(&data, None).expect("reads");
     assert!(recording.replayed(&identity.cluster_key).expect("replays") == recording.states);
     assert!(recording.replayed_from(&data).expect("replays") == recording.states);
-    recording.goes_on(&data).await.expect("goes on");
+    recording.verify_resume(&data).await.expect("goes on");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_recorded_is_replayed() {
+async fn stored_recordings_replay_to_the_same_state() {
     let recordings = recordings();
     assert!(!recordings.is_empty());
     for path in recordings {
         eprintln!("{}", path.display());
-        holds(&Recording::load(&path).expect("reads")).await;
+        assert_replays(&Recording::load(&path).expect("reads")).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_recorded_now_can_be_replayed() {
+async fn a_new_recording_replays_to_the_same_state() {
     let scratch = Scratch::new("recording");
     let file = scratch.join("now.kfs");
     let made = Recording::make(&scratch).await.expect("records");
     assert!(made.tree.len() > 50, "{:?}", made.tree.keys());
     made.save(&file).expect("writes");
-    holds(&Recording::load(&file).expect("reads")).await;
+    assert_replays(&Recording::load(&file).expect("reads")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

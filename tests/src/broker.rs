@@ -22,7 +22,7 @@ impl Kind {
     pub fn asked_for() -> Kind {
         match std::env::var("KFS_TEST_BROKER").as_deref() {
             Err(_) | Ok("" | "embedded") => {
-                assert!(Distance::asked_for().is_none(), "KFS_TEST_ROUND_TRIP_MS needs KFS_TEST_BROKER=kafka");
+                assert!(Distance::from_env().is_none(), "KFS_TEST_ROUND_TRIP_MS needs KFS_TEST_BROKER=kafka");
                 Kind::Embedded
             }
             Ok("kafka") => Kind::Kafka,
@@ -32,7 +32,7 @@ impl Kind {
 }
 
 /// Names a broker that a parent process runs.
-pub const GIVEN: &str = "KFS_TEST_BOOTSTRAP";
+pub const PARENT_BROKER_VAR: &str = "KFS_TEST_BOOTSTRAP";
 
 pub struct Broker(Inner);
 
@@ -99,7 +99,7 @@ impl Broker {
     /// Real Kafka that other tests use too, regardless of `KFS_TEST_BROKER`.
     pub fn shared_kafka() -> Result<Broker> {
         static KAFKA: Mutex<Option<Kafka>> = Mutex::new(None);
-        if let Ok(bootstrap) = std::env::var(GIVEN) {
+        if let Ok(bootstrap) = std::env::var(PARENT_BROKER_VAR) {
             return Ok(Broker(Inner::Shared(bootstrap)));
         }
         let mut kafka = KAFKA.lock().expect("no test panics while it starts Kafka");
@@ -114,7 +114,7 @@ impl Broker {
     pub fn bootstrap(&self) -> String {
         match &self.0 {
             Inner::Embedded(broker) => broker.bootstrap_servers().to_owned(),
-            Inner::Own(kafka) if Distance::asked_for().is_some() => kafka.far_bootstrap(),
+            Inner::Own(kafka) if Distance::from_env().is_some() => kafka.far_bootstrap(),
             Inner::Own(kafka) => kafka.bootstrap(),
             Inner::Shared(bootstrap) => bootstrap.clone(),
         }
@@ -169,5 +169,5 @@ impl Broker {
 }
 
 fn start_kafka() -> Result<Kafka> {
-    Distance::asked_for().map_or_else(|| Kafka::start(1), Kafka::start_far)
+    Distance::from_env().map_or_else(|| Kafka::start(1), Kafka::start_far)
 }

@@ -240,8 +240,8 @@ impl Cluster {
     pub fn mount_status(&self, mount: &Mount) -> Result<serde_json::Value> {
         let mut status = self.command("kfs");
         status.args(["status", "--json"]).arg(mount.path());
-        let told = crate::command::run(&mut status, COMMAND_BOUND)?.done()?.text();
-        Ok(serde_json::from_str::<serde_json::Value>(&told)?["status"].take())
+        let json = crate::command::run(&mut status, COMMAND_BOUND)?.done()?.text();
+        Ok(serde_json::from_str::<serde_json::Value>(&json)?["status"].take())
     }
 
     /// One of a mount's counters.
@@ -284,7 +284,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            crate::process::show_end("the mounts", &self.dir.join("mounts.log"));
+            crate::process::print_log_tail("the mounts", &self.dir.join("mounts.log"));
             return;
         }
         // However a test ends its servers, what they keep must be sound.
@@ -327,17 +327,22 @@ impl Invocation {
 
     /// Runs it; any exit code but 0 is an error.
     pub fn finish(self) -> Result<Finished> {
-        let shown = format!("{:?}", self.command);
-        self.run()?.done().with_context(|| shown)
+        let command_line = format!("{:?}", self.command);
+        self.run()?.done().with_context(|| command_line)
     }
 
     /// Runs it; it must fail with this exit code and one line on stderr, which is returned.
     pub fn refused(self, code: i32) -> Result<String> {
-        let shown = format!("{:?}", self.command);
+        let command_line = format!("{:?}", self.command);
         let finished = self.run()?;
-        ensure!(finished.code() == code, "{shown} ended with {}, not {code}: {}", finished.status, finished.stderr);
-        let line = reason(&finished.stderr).with_context(|| shown.clone())?;
-        ensure!(finished.stdout.is_empty(), "{shown} printed {:?} on stdout", finished.text());
+        ensure!(
+            finished.code() == code,
+            "{command_line} ended with {}, not {code}: {}",
+            finished.status,
+            finished.stderr
+        );
+        let line = reason(&finished.stderr).with_context(|| command_line.clone())?;
+        ensure!(finished.stdout.is_empty(), "{command_line} printed {:?} on stdout", finished.text());
         Ok(line)
     }
 }
@@ -359,7 +364,7 @@ pub struct Mount {
 }
 
 /// How long a mount may take to end once it has been unmounted.
-const END_BOUND: Duration = Duration::from_secs(60);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Mount {
     /// Runs `kfs-mount`, which returns when the directory is usable.
@@ -389,7 +394,7 @@ impl Mount {
     }
 
     /// Finds the process that has taken over from the one that was killed.
-    pub fn find_again(&mut self) -> Result<()> {
+    pub fn refresh_pid(&mut self) -> Result<()> {
         self.pid = daemon_of(&self.dir).with_context(|| format!("no process serves {:?}", self.dir))?;
         Ok(())
     }
@@ -403,9 +408,9 @@ impl Mount {
     /// The same, but the dead mount stays.
     pub fn leave_dead(&self) -> Result<()> {
         let children = format!("/proc/{0}/task/{0}/children", self.pid);
-        for guardian in std::fs::read_to_string(children).unwrap_or_default().split_whitespace() {
+        for supervisor in std::fs::read_to_string(children).unwrap_or_default().split_whitespace() {
             // SAFETY: plain system call on a child of a process of this run, which waits for its end.
-            unsafe { libc::kill(guardian.parse()?, libc::SIGKILL) };
+            unsafe { libc::kill(supervisor.parse()?, libc::SIGKILL) };
         }
         self.signal(libc::SIGKILL);
         self.wait_gone()
@@ -428,7 +433,7 @@ impl Mount {
 
     /// Waits until the daemon has ended.
     pub fn wait_gone(&self) -> Result<()> {
-        run::wait_for(&format!("the end of the daemon of {:?}", self.dir), END_BOUND, || {
+        run::wait_for(&format!("the end of the daemon of {:?}", self.dir), EXIT_TIMEOUT, || {
             (!is_running(self.pid)).then_some(())
         })
     }
@@ -439,9 +444,9 @@ impl Mount {
         if !is_root() {
             command.arg("-u");
         }
-        command::run(command.arg(&self.dir), END_BOUND)?.done()?;
+        command::run(command.arg(&self.dir), EXIT_TIMEOUT)?.done()?;
         // The main thread can exit first. The journal stays locked, and its disk busy, until the last one has.
-        run::wait_for(&format!("the last thread of the daemon of {:?}", self.dir), END_BOUND, || {
+        run::wait_for(&format!("the last thread of the daemon of {:?}", self.dir), EXIT_TIMEOUT, || {
             (!has_running_thread(self.pid)).then_some(())
         })
     }

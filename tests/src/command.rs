@@ -56,12 +56,12 @@ pub fn run_with(command: &mut Command, input: &str, bound: Duration) -> Result<F
     let read = |path| String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
     let status = match waited {
         Ok(status) => status,
-        Err(late) => {
+        Err(timeout) => {
             // SAFETY: a plain system call; the leader has not been waited for, so its group is still its own.
             unsafe { libc::kill(-group, libc::SIGKILL) };
             // A process that hangs in the kernel is left to the janitor.
             let _ = wait(&mut child, Duration::from_secs(5));
-            bail!("{late:#}\nstdout: {}\nstderr: {}", read(&out), read(&err));
+            bail!("{timeout:#}\nstdout: {}\nstderr: {}", read(&out), read(&err));
         }
     };
     Ok(Finished { status, stdout: std::fs::read(&out)?, stderr: read(&err) })

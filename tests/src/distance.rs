@@ -20,7 +20,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// What a link of a limited rate takes in ahead.
-const QUEUE: Duration = Duration::from_millis(50);
+const MAX_QUEUE_DELAY: Duration = Duration::from_millis(50);
 /// Read at once, in bytes; and so many pieces may be under way, on a link that has no limit.
 const PIECE_BYTES: usize = 64 << 10;
 const MAX_PIECES: usize = 1024;
@@ -44,7 +44,7 @@ impl Distance {
     }
 
     /// The distance in `KFS_TEST_ROUND_TRIP_MS`.
-    pub fn asked_for() -> Option<Distance> {
+    pub fn from_env() -> Option<Distance> {
         let value = std::env::var("KFS_TEST_ROUND_TRIP_MS").ok()?;
         Some(Distance::of_ms(value.parse().expect("KFS_TEST_ROUND_TRIP_MS must be a number of milliseconds")))
     }
@@ -63,7 +63,7 @@ pub struct Usage {
 }
 
 /// One direction of a link.
-struct Lane {
+struct LinkDirection {
     distance: Distance,
     control: Arc<Control>,
     free_at: Mutex<Instant>,
@@ -76,10 +76,10 @@ struct Lane {
 /// A port of this machine behind which a service is far away; gone on drop, but for connections that are open.
 pub struct Far {
     port: u16,
-    over: Arc<AtomicBool>,
+    stopped: Arc<AtomicBool>,
     control: Arc<Control>,
     /// To the service, and from it.
-    lanes: [Arc<Lane>; 2],
+    directions: [Arc<LinkDirection>; 2],
     reported_hops: AtomicU64,
 }
 
@@ -89,25 +89,25 @@ impl Far {
         let listener = TcpListener::bind(("127.0.0.1", 0)).context("listen for who comes from afar")?;
         rustix::net::listen(&listener, LISTEN_QUEUE)?;
         let port = listener.local_addr()?.port();
-        let over = Arc::new(AtomicBool::new(false));
-        let is_over = over.clone();
+        let stopped = Arc::new(AtomicBool::new(false));
+        let is_stopped = stopped.clone();
         let control = Arc::new(Control::default());
-        let lanes = [(); 2].map(|()| Arc::new(Lane::new(distance, control.clone())));
-        let (shared, gate) = (lanes.clone(), control.clone());
+        let directions = [(); 2].map(|()| Arc::new(LinkDirection::new(distance, control.clone())));
+        let (shared, gate) = (directions.clone(), control.clone());
         thread::Builder::new().name("far".into()).spawn(move || {
-            while let Ok((near, _)) = listener.accept()
-                && !is_over.load(Ordering::Relaxed)
+            while let Ok((client, _)) = listener.accept()
+                && !is_stopped.load(Ordering::Relaxed)
             {
                 let connection = gate.admit();
                 // Who comes too early sees it closed, as without a proxy.
-                let Ok(there) = TcpStream::connect(("127.0.0.1", target)) else { continue };
-                if let Err(error) = join(near, there, connection, shared.clone()) {
+                let Ok(upstream) = TcpStream::connect(("127.0.0.1", target)) else { continue };
+                if let Err(error) = join(client, upstream, connection, shared.clone()) {
                     eprintln!("a connection from afar is lost: {error}");
                 }
                 thread::sleep(gate.faults().accept_interval);
             }
         })?;
-        Ok(Far { port, over, control, lanes, reported_hops: AtomicU64::new(0) })
+        Ok(Far { port, stopped, control, directions, reported_hops: AtomicU64::new(0) })
     }
 
     pub fn port(&self) -> u16 {
@@ -135,7 +135,7 @@ impl Far {
 
     /// Returns the counters and resets them.
     pub fn take_usage(&self) -> Usage {
-        let ([up, down], take) = (&self.lanes, |counter: &AtomicU64| counter.swap(0, Ordering::Relaxed));
+        let ([up, down], take) = (&self.directions, |counter: &AtomicU64| counter.swap(0, Ordering::Relaxed));
         let hops = down.hops.load(Ordering::Relaxed);
         let round_trips = hops.saturating_sub(self.reported_hops.swap(hops, Ordering::Relaxed)) / 2;
         Usage {
@@ -149,16 +149,16 @@ impl Far {
 
 impl Drop for Far {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.stopped.store(true, Ordering::Relaxed);
         self.set_faults(Faults::default());
         // So that it looks.
         let _ = TcpStream::connect(("127.0.0.1", self.port));
     }
 }
 
-impl Lane {
-    fn new(distance: Distance, control: Arc<Control>) -> Lane {
-        Lane {
+impl LinkDirection {
+    fn new(distance: Distance, control: Arc<Control>) -> LinkDirection {
+        LinkDirection {
             distance,
             control,
             free_at: Mutex::new(Instant::now()),
@@ -175,7 +175,8 @@ impl Lane {
             self.bytes.fetch_add(len as u64, Ordering::Relaxed);
             self.frames.fetch_add(frames.count(&buffer[..len]), Ordering::Relaxed);
             // A slow link carries small pieces, so that its connections take turns.
-            let piece_bytes = self.rate().map_or(PIECE_BYTES, |rate| (rate * QUEUE.as_secs_f64()).ceil() as usize);
+            let piece_bytes =
+                self.rate().map_or(PIECE_BYTES, |rate| (rate * MAX_QUEUE_DELAY.as_secs_f64()).ceil() as usize);
             if !buffer[..len].chunks(piece_bytes).all(|piece| !self.control.carries(connection) || forward(piece)) {
                 break;
             }
@@ -195,33 +196,43 @@ impl Lane {
     }
 }
 
-fn join(here: TcpStream, there: TcpStream, connection: u64, [up, down]: [Arc<Lane>; 2]) -> std::io::Result<()> {
-    for stream in [&here, &there] {
+fn join(
+    client: TcpStream,
+    upstream: TcpStream,
+    connection: u64,
+    [up, down]: [Arc<LinkDirection>; 2],
+) -> std::io::Result<()> {
+    for stream in [&client, &upstream] {
         stream.set_nodelay(true)?;
     }
-    carry(here.try_clone()?, there.try_clone()?, connection, [up.clone(), down.clone()])?;
-    carry(there, here, connection, [down, up])
+    relay(client.try_clone()?, upstream.try_clone()?, connection, [up.clone(), down.clone()])?;
+    relay(upstream, client, connection, [down, up])
 }
 
 /// Carries what comes from one to the other until it ends.
-fn carry(from: TcpStream, mut to: TcpStream, connection: u64, [lane, back]: [Arc<Lane>; 2]) -> std::io::Result<()> {
-    if lane.distance == Distance::NONE {
+fn relay(
+    from: TcpStream,
+    mut to: TcpStream,
+    connection: u64,
+    [direction, back]: [Arc<LinkDirection>; 2],
+) -> std::io::Result<()> {
+    if direction.distance == Distance::NONE {
         // Saves a thread and a copy on each of a fleet's hundreds of connections.
         let copy = move || {
-            lane.read(from, connection, |piece| to.write_all(piece).is_ok());
+            direction.read(from, connection, |piece| to.write_all(piece).is_ok());
             let _ = to.shutdown(Shutdown::Both);
         };
         return thread::Builder::new().name("far-copy".into()).spawn(copy).map(drop);
     }
     let (pieces, due) = mpsc::sync_channel::<(Instant, u64, Vec<u8>)>(MAX_PIECES);
-    let arrivals = lane.clone();
+    let arrivals = direction.clone();
     thread::Builder::new().name("far-read".into()).spawn(move || {
-        lane.read(from, connection, |piece| {
-            let sent_at = lane.reserve(piece.len());
-            let round_trip = lane.distance.round_trip + lane.control.faults().delay;
+        direction.read(from, connection, |piece| {
+            let sent_at = direction.reserve(piece.len());
+            let round_trip = direction.distance.round_trip + direction.control.faults().delay;
             let hops = back.hops.load(Ordering::Relaxed) + 1;
             let is_open = pieces.send((sent_at + round_trip / 2, hops, piece.to_vec())).is_ok();
-            thread::sleep(sent_at.saturating_duration_since(Instant::now()).saturating_sub(QUEUE));
+            thread::sleep(sent_at.saturating_duration_since(Instant::now()).saturating_sub(MAX_QUEUE_DELAY));
             is_open
         });
     })?;
@@ -244,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_passes_comes_later_and_whole() {
+    fn forwarded_bytes_arrive_delayed_and_intact() {
         let service = TcpListener::bind(("127.0.0.1", 0)).expect("listens");
         let round_trip = Duration::from_millis(40);
         let distance = Distance { round_trip, rate: Some(10e6) };

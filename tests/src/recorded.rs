@@ -18,7 +18,7 @@ use mount::tier::Tier;
 use proto::clock::Clock;
 use proto::keys::ClusterKey;
 use proto::log::memory::MemoryLog;
-use proto::log::{Appended, Log, LogError, REQUEST_PARTITIONS, Start, Tail, Topic};
+use proto::log::{Appended, Consumer, Log, LogError, REQUEST_PARTITIONS, Start, Topic};
 use proto::login::DeviceCredential;
 use proto::message::{FileKind, RenameHow, UserName, XattrHow};
 use serde::{Deserialize, Serialize};
@@ -43,7 +43,7 @@ const USER: &str = "anna";
 const PASSWORD: &str = "correct horse";
 
 /// For anything that a server or client is asked here.
-const WAIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What was recorded.
 #[derive(Serialize, Deserialize)]
@@ -51,7 +51,7 @@ pub struct Recording {
     /// Of the data directory, by relative path. The server was killed some time after its last checkpoint.
     files: Vec<(PathBuf, ByteBuf)>,
     /// By topic and partition, from offset 0 on.
-    log: Vec<(Topic, u32, Vec<Stored>)>,
+    log: Vec<(Topic, u32, Vec<StoredRecord>)>,
     /// What a mount shows, by path.
     pub tree: BTreeMap<String, Node>,
     /// By partition, the state after the last record.
@@ -59,7 +59,7 @@ pub struct Recording {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct StoredRecord {
     append_time_ms: i64,
     #[serde(with = "serde_bytes")]
     value: Vec<u8>,
@@ -88,7 +88,7 @@ impl Log for Recorder {
         self.0.append(topic, partition, value)
     }
 
-    fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Tail, LogError> {
+    fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Consumer, LogError> {
         self.0.read_from(starts)
     }
 
@@ -131,7 +131,7 @@ impl Recording {
         let mut recording = Recording { files: files(data)?, log: Vec::new(), tree, states: Vec::new() };
         for topic in Topic::ALL.into_iter().filter(|topic| topic.is_durable()) {
             for partition in 0..topic.partitions() {
-                let stored = |record: proto::log::Record| Stored {
+                let stored = |record: proto::log::Record| StoredRecord {
                     append_time_ms: record.append_time_ms,
                     value: record.value.to_vec(),
                 };
@@ -164,7 +164,7 @@ impl Recording {
             let dir = path.parent().context("a file lies in a directory")?;
             std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
             std::fs::write(&path, content)?;
-            private(&path)?;
+            make_private(&path)?;
         }
         Ok(())
     }
@@ -208,7 +208,7 @@ impl Recording {
     }
 
     /// A server of today goes on with it: shows the same tree, works, and leaves what is sound.
-    pub async fn goes_on(&self, data: &Path) -> Result<()> {
+    pub async fn verify_resume(&self, data: &Path) -> Result<()> {
         let recorder = self.restore_log().await?;
         let server = start(data, &recorder)?;
         let (client, fs) = connect(recorder).await?;
@@ -237,7 +237,7 @@ pub fn checkpoint(data: &Path, partition: u32) -> Result<(Machine, PartitionStor
 }
 
 async fn admin(data: &Path, log: &Arc<Recorder>) -> Result<Admin> {
-    Ok(Admin::connect(&Identity::read(data, None)?, epoch(data)?, log.clone(), WAIT).await?)
+    Ok(Admin::connect(&Identity::read(data, None)?, epoch(data)?, log.clone(), TIMEOUT).await?)
 }
 
 fn user_spec(name: &str, device: Option<DeviceCredential>) -> Result<UserSpec> {
@@ -261,7 +261,7 @@ fn client_config(log: Arc<dyn Log>) -> Result<ClientConfig> {
         prefix: "kfs".to_owned(),
         user: UserName::new(USER).context("a user's name")?,
         secret: Secret::Password(Zeroizing::new(PASSWORD.to_owned())),
-        timeout: WAIT,
+        timeout: TIMEOUT,
         hard: false,
         journal: None,
         clock: Clock::default(),
@@ -275,25 +275,25 @@ async fn open(config: ClientConfig, tier: Option<Arc<Tier>>) -> Result<(Client, 
 
 async fn filesystem(client: Client, tier: Option<Arc<Tier>>) -> Result<Fs> {
     let owners = Owners { keep_numbers: true, uid: 1000, gid: 1000, every_uid: false, every_gid: false, umask: 0 };
-    Ok(Fs::open_root(client, FsConfig { tier, ..FsConfig::new(owners) }, Path::new("/"), &patience()).await?)
+    Ok(Fs::open_root(client, FsConfig { tier, ..FsConfig::new(owners) }, Path::new("/"), &wait_limit()).await?)
 }
 
-fn patience() -> Patience {
-    Patience::within(WAIT)
+fn wait_limit() -> Patience {
+    Patience::within(TIMEOUT)
 }
 
 const NEW: CreateHow = CreateHow { append: false, may_bypass: false };
 
-const WHO: Caller = Caller { uid: 1000, gid: 1000, umask: 0 };
+const CALLER: Caller = Caller { uid: 1000, gid: 1000, umask: 0 };
 
 /// Every kind of thing that a tree can hold, made in every way.
 async fn work(fs: &Fs) -> Result<()> {
-    let p = &patience();
-    let dir = fs.mkdir(WHO, ROOT, b"dir", 0o750, p).await?.ino;
-    let deep = fs.mkdir(WHO, dir, b"deep", 0o755, p).await?.ino;
+    let p = &wait_limit();
+    let dir = fs.mkdir(CALLER, ROOT, b"dir", 0o750, p).await?.ino;
+    let deep = fs.mkdir(CALLER, dir, b"deep", 0o755, p).await?.ino;
     let small = write(fs, dir, "small", b"a few bytes").await?;
     fs.link(small, deep, b"another name", p).await?;
-    fs.symlink(WHO, deep, b"symlink", b"../small", p).await?;
+    fs.symlink(CALLER, deep, b"symlink", b"../small", p).await?;
     fs.setxattr(small, b"user.comment", b"kept", XattrHow::Set, p).await?;
     fs.setattr(small, SetAttr { mode: Some(0o600), ..SetAttr::default() }, p).await?;
     let large = crate::tree::Random::new(1).bytes(530_000);
@@ -315,7 +315,7 @@ async fn work(fs: &Fs) -> Result<()> {
 }
 
 async fn more_work(fs: &Fs) -> Result<()> {
-    let p = &patience();
+    let p = &wait_limit();
     let dir = fs.lookup(ROOT, b"dir", p).await?.ino;
     let large = fs.lookup(dir, b"large", p).await?.ino;
     fs.setattr(large, SetAttr { size: Some(510_000), ..SetAttr::default() }, p).await?;
@@ -324,9 +324,9 @@ async fn more_work(fs: &Fs) -> Result<()> {
     fs.open(later, false, p).await?;
     fs.link(later, dir, b"kept", p).await?;
     fs.unlink(dir, b"later", p).await?;
-    let (nameless, _) = fs.create(WHO, dir, b"nameless", 0o644, NEW, p).await?;
+    let (unlinked, _) = fs.create(CALLER, dir, b"nameless", 0o644, NEW, p).await?;
     fs.unlink(dir, b"nameless", p).await?;
-    fs.getattr(nameless.ino, p).await?;
+    fs.getattr(unlinked.ino, p).await?;
     let handle = fs.opendir(dir);
     fs.fsyncdir(handle, p).await?;
     fs.releasedir(handle)?;
@@ -334,8 +334,8 @@ async fn more_work(fs: &Fs) -> Result<()> {
 }
 
 async fn write(fs: &Fs, dir: u64, name: &str, content: &[u8]) -> Result<u64> {
-    let p = &patience();
-    let (stat, opened) = fs.create(WHO, dir, name.as_bytes(), 0o644, NEW, p).await?;
+    let p = &wait_limit();
+    let (stat, opened) = fs.create(CALLER, dir, name.as_bytes(), 0o644, NEW, p).await?;
     fs.write(opened.handle, 0, content, p).await?;
     fs.fsync(opened.handle, p).await?;
     fs.release(opened.handle)?;
@@ -344,7 +344,7 @@ async fn write(fs: &Fs, dir: u64, name: &str, content: &[u8]) -> Result<u64> {
 
 /// Everything below the root.
 async fn tree(fs: &Fs) -> Result<BTreeMap<String, Node>> {
-    let p = &patience();
+    let p = &wait_limit();
     let (mut found, mut todo) = (BTreeMap::new(), vec![(String::new(), ROOT)]);
     while let Some((path, dir)) = todo.pop() {
         let handle = fs.opendir(dir);
@@ -367,7 +367,7 @@ async fn tree(fs: &Fs) -> Result<BTreeMap<String, Node>> {
 }
 
 async fn node(fs: &Fs, ino: u64) -> Result<Node> {
-    let p = &patience();
+    let p = &wait_limit();
     let stat = fs.getattr(ino, p).await?;
     let content = match stat.kind {
         FileKind::File => {
@@ -405,7 +405,7 @@ fn files(dir: &Path) -> Result<Vec<(PathBuf, ByteBuf)>> {
     Ok(found)
 }
 
-fn private(file: &Path) -> Result<()> {
+fn make_private(file: &Path) -> Result<()> {
     use std::os::unix::fs::PermissionsExt;
     Ok(std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o600))?)
 }

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 pub const MARK: &str = "KFS_TEST_RUN";
 
 /// `$1` is the run's directory. Bounded: 50 rounds of at most 0.1 s for the kills.
-const JANITOR: &str = r#"
+const CLEANUP_SCRIPT: &str = r#"
 trap '' INT TERM HUP QUIT
 cat >/dev/null
 round=0
@@ -44,13 +44,13 @@ done
 struct Run {
     root: PathBuf,
     /// Never waited for: it must outlive this process.
-    janitor: Mutex<Child>,
+    cleanup: Mutex<Child>,
 }
 
 fn run() -> &'static Run {
     static RUN: OnceLock<Run> = OnceLock::new();
     RUN.get_or_init(|| {
-        take_signals();
+        reset_signal_handlers();
         let root = tempfile::Builder::new()
             .prefix("kfs-tests-")
             // Other users' processes (the tests as uid 65534) reach what is below.
@@ -58,24 +58,24 @@ fn run() -> &'static Run {
             .tempdir()
             .expect("the temporary directory is writable")
             .keep();
-        let mut janitor = Command::new("/bin/sh");
-        janitor.args(["-c", JANITOR, "janitor"]).arg(&root);
-        janitor.env_remove(MARK).current_dir("/").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        let mut cleanup = Command::new("/bin/sh");
+        cleanup.args(["-c", CLEANUP_SCRIPT, "janitor"]).arg(&root);
+        cleanup.env_remove(MARK).current_dir("/").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         // SAFETY: setsid is async-signal-safe and touches nothing of the parent's.
         unsafe {
-            std::os::unix::process::CommandExt::pre_exec(&mut janitor, || {
+            std::os::unix::process::CommandExt::pre_exec(&mut cleanup, || {
                 libc::setsid();
                 Ok(())
             });
         }
-        let janitor = janitor.spawn().expect("/bin/sh starts");
-        Run { root, janitor: Mutex::new(janitor) }
+        let cleanup = cleanup.spawn().expect("/bin/sh starts");
+        Run { root, cleanup: Mutex::new(cleanup) }
     })
 }
 
 /// Lets what asks a program to end do so here, and in every process that is started from here: a shell that begins the
 /// tests in its background lets them ignore some of these.
-fn take_signals() {
+fn reset_signal_handlers() {
     for signal in [libc::SIGINT, libc::SIGQUIT, libc::SIGTERM] {
         // SAFETY: a plain system call; what it sets is what a process begins with.
         unsafe { libc::signal(signal, libc::SIG_DFL) };
@@ -90,7 +90,7 @@ pub fn root() -> &'static Path {
 
 /// Fails the test binary. Starts the janitor first, because a thread that waits on a mount keeps the process alive.
 pub(crate) fn abort() -> ! {
-    drop(run().janitor.lock().unwrap_or_else(PoisonError::into_inner).stdin.take());
+    drop(run().cleanup.lock().unwrap_or_else(PoisonError::into_inner).stdin.take());
     std::process::exit(101)
 }
 

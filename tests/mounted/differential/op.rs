@@ -28,7 +28,7 @@ impl fmt::Debug for Text {
 
 /// What a path starts from and the path, as the calls that end in `at` take them.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct AtPath {
     /// The tree's root, if it is none of the open files.
     pub base: Option<Slot>,
     pub path: Text,
@@ -36,7 +36,7 @@ pub struct Place {
 
 /// Whose extended attributes are meant.
 #[derive(Clone, Debug)]
-pub enum Subject {
+pub enum XattrTarget {
     Path(Text),
     Link(Text),
     Open(Slot),
@@ -47,14 +47,14 @@ pub type Time = (i64, i64);
 
 #[derive(Clone, Debug)]
 pub enum Op {
-    Become {
+    SwitchUser {
         user: usize,
     },
     Umask {
         mask: u32,
     },
     Open {
-        at: Place,
+        at: AtPath,
         flags: i32,
         mode: u32,
         slot: Slot,
@@ -114,46 +114,46 @@ pub enum Op {
         slot: Slot,
     },
     Mkdir {
-        at: Place,
+        at: AtPath,
         mode: u32,
     },
     Mknod {
-        at: Place,
+        at: AtPath,
         mode: u32,
         device: u64,
     },
     Symlink {
         target: Text,
-        at: Place,
+        at: AtPath,
     },
     Readlink {
-        at: Place,
+        at: AtPath,
     },
     Link {
-        from: Place,
-        to: Place,
+        from: AtPath,
+        to: AtPath,
         flags: i32,
     },
     Rename {
-        from: Place,
-        to: Place,
+        from: AtPath,
+        to: AtPath,
         flags: u32,
     },
     Unlink {
-        at: Place,
+        at: AtPath,
         flags: i32,
     },
     Stat {
-        at: Place,
+        at: AtPath,
         flags: i32,
     },
     Access {
-        at: Place,
+        at: AtPath,
         mode: i32,
         flags: i32,
     },
     Chmod {
-        at: Place,
+        at: AtPath,
         mode: u32,
         flags: i32,
     },
@@ -162,7 +162,7 @@ pub enum Op {
         mode: u32,
     },
     Chown {
-        at: Place,
+        at: AtPath,
         uid: u32,
         gid: u32,
         flags: i32,
@@ -173,7 +173,7 @@ pub enum Op {
         gid: u32,
     },
     Utimens {
-        at: Place,
+        at: AtPath,
         times: [Time; 2],
         flags: i32,
     },
@@ -182,22 +182,22 @@ pub enum Op {
         times: [Time; 2],
     },
     Setxattr {
-        of: Subject,
+        of: XattrTarget,
         name: Text,
         value: Text,
         flags: i32,
     },
     Getxattr {
-        of: Subject,
+        of: XattrTarget,
         name: Text,
-        room: usize,
+        capacity: usize,
     },
     Listxattr {
-        of: Subject,
-        room: usize,
+        of: XattrTarget,
+        capacity: usize,
     },
     Removexattr {
-        of: Subject,
+        of: XattrTarget,
         name: Text,
     },
 }
@@ -214,7 +214,7 @@ pub struct Generator {
 /// The operations of this seed.
 pub fn sequence(seed: u64, len: usize, as_root: bool) -> Vec<Op> {
     let mut generator = Generator { random: Random::new(seed), as_root, user: 0 };
-    let root = |path: &str| Place { base: None, path: Text(path.into()) };
+    let root = |path: &str| AtPath { base: None, path: Text(path.into()) };
     let directory = |path| Op::Mkdir { at: root(path), mode: 0o777 };
     let mut ops = vec![directory("d"), directory("d/e"), directory("f")];
     ops.extend((0..len).map(|_| generator.op()));
@@ -235,7 +235,7 @@ impl Generator {
         match self.random.below(100) {
             0..=1 if self.as_root => {
                 self.user = self.random.below(USERS.len() as u64) as usize;
-                Op::Become { user: self.user }
+                Op::SwitchUser { user: self.user }
             }
             0..=2 => Op::Umask { mask: one_of!(self.random, 0, 0o022, 0o022, 0o027, 0o007) },
             3..=18 => Op::Open { at: self.place(), flags: self.open_flags(), mode: self.mode(), slot },
@@ -312,10 +312,10 @@ impl Generator {
                 Op::Setxattr { of: self.subject(), name: self.attribute(), value: Text(self.random.bytes(len)), flags }
             }
             96..=97 => {
-                let room = one_of!(self.random, 0, 5, 4096);
-                Op::Getxattr { of: self.subject(), name: self.attribute(), room }
+                let capacity = one_of!(self.random, 0, 5, 4096);
+                Op::Getxattr { of: self.subject(), name: self.attribute(), capacity }
             }
-            98 => Op::Listxattr { of: self.subject(), room: one_of!(self.random, 0, 5, 4096) },
+            98 => Op::Listxattr { of: self.subject(), capacity: one_of!(self.random, 0, 5, 4096) },
             _ => Op::Removexattr { of: self.subject(), name: self.attribute() },
         }
     }
@@ -324,12 +324,12 @@ impl Generator {
         self.random.below(SLOTS as u64) as usize
     }
 
-    fn place(&mut self) -> Place {
+    fn place(&mut self) -> AtPath {
         match self.random.below(12) {
             // By an open file alone.
-            0 => Place { base: Some(self.slot()), path: Text(Vec::new()) },
-            1 => Place { base: Some(self.slot()), path: self.path() },
-            _ => Place { base: None, path: self.path() },
+            0 => AtPath { base: Some(self.slot()), path: Text(Vec::new()) },
+            1 => AtPath { base: Some(self.slot()), path: self.path() },
+            _ => AtPath { base: None, path: self.path() },
         }
     }
 
@@ -388,11 +388,11 @@ impl Generator {
         })
     }
 
-    fn subject(&mut self) -> Subject {
+    fn subject(&mut self) -> XattrTarget {
         match self.random.below(6) {
-            0 => Subject::Open(self.slot()),
-            1 => Subject::Link(self.path()),
-            _ => Subject::Path(self.path()),
+            0 => XattrTarget::Open(self.slot()),
+            1 => XattrTarget::Link(self.path()),
+            _ => XattrTarget::Path(self.path()),
         }
     }
 
@@ -485,8 +485,8 @@ impl Generator {
     }
 
     fn len(&mut self) -> usize {
-        let most = one_of!(self.random, 1, 20, 20, 5_000, 5_000, 5_000, 70_000, 300_000);
-        self.random.below(most) as usize
+        let max = one_of!(self.random, 1, 20, 20, 5_000, 5_000, 5_000, 70_000, 300_000);
+        self.random.below(max) as usize
     }
 
     fn offset(&mut self) -> i64 {

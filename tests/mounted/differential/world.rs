@@ -3,7 +3,7 @@
 //! Plain system calls, so that nothing stands between what is asked and what is compared: nobody else refuses, repeats
 //! or rounds.
 
-use super::op::{Op, Place, SLOTS, Slot, Subject, Text, Time, USERS};
+use super::op::{AtPath, Op, SLOTS, Slot, Text, Time, USERS, XattrTarget};
 use harness::tree::Random;
 use std::collections::BTreeMap;
 use std::ffi::CString;
@@ -47,7 +47,7 @@ pub struct Stat {
     size: Option<u64>,
     device: (u32, u32),
     /// Each if it is one that no clock of today shows.
-    set: [Option<(i64, u32)>; 2],
+    explicit_times: [Option<(i64, u32)>; 2],
 }
 
 /// Something that has a name or is open.
@@ -66,22 +66,22 @@ pub struct Node {
 
 /// What distinguishes a node in one world only, and when it changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Marks {
+pub struct ChangeStamps {
     ino: u64,
     changed: [(i64, u32); 2],
 }
 
 /// Everything with a name, then what is open.
 #[derive(Default)]
-pub struct Picture {
+pub struct TreeState {
     pub nodes: BTreeMap<Text, Node>,
-    pub marks: BTreeMap<Text, Marks>,
+    pub stamps: BTreeMap<Text, ChangeStamps>,
 }
 
-impl Picture {
+impl TreeState {
     /// Of each node that was there before: whether its mtime and its ctime moved.
-    pub fn moved_since(&self, before: &Picture) -> BTreeMap<&Text, [bool; 2]> {
-        let both = self.marks.iter().filter_map(|(name, now)| Some((name, now, before.marks.get(name)?)));
+    pub fn times_changed_since(&self, before: &TreeState) -> BTreeMap<&Text, [bool; 2]> {
+        let both = self.stamps.iter().filter_map(|(name, now)| Some((name, now, before.stamps.get(name)?)));
         both.filter(|(_, now, then)| now.ino == then.ino)
             // FUSE keeps what passes through a fifo to itself, and so when that was.
             .filter(|(name, ..)| !self.nodes[*name].stat.is(libc::S_IFIFO))
@@ -90,7 +90,7 @@ impl Picture {
     }
 }
 
-pub struct World {
+pub struct TestTree {
     path: PathBuf,
     root: OwnedFd,
     slots: [Option<OwnedFd>; SLOTS],
@@ -131,10 +131,10 @@ fn c(text: &Text) -> CString {
     CString::new(text.0.clone()).expect("no text has a zero in it")
 }
 
-impl World {
-    pub fn new(path: &Path) -> World {
+impl TestTree {
+    pub fn new(path: &Path) -> TestTree {
         let root = std::fs::File::open(path).expect("the directory has just been made").into();
-        World { path: path.to_owned(), root, slots: Default::default() }
+        TestTree { path: path.to_owned(), root, slots: Default::default() }
     }
 
     /// -1 if nothing is open there, which is an illegal descriptor.
@@ -142,16 +142,16 @@ impl World {
         self.slots[slot].as_ref().map_or(-1, OwnedFd::as_raw_fd)
     }
 
-    fn base(&self, place: &Place) -> RawFd {
+    fn base(&self, place: &AtPath) -> RawFd {
         place.base.map_or(self.root.as_raw_fd(), |slot| self.fd(slot))
     }
 
     /// For calls that know no base.
-    fn whole(&self, path: &Text) -> CString {
-        let mut whole = self.path.as_os_str().as_bytes().to_vec();
-        whole.push(b'/');
-        whole.extend(&path.0);
-        c(&Text(if path.0.starts_with(b"/") { path.0.clone() } else { whole }))
+    fn full_path(&self, path: &Text) -> CString {
+        let mut full_path = self.path.as_os_str().as_bytes().to_vec();
+        full_path.push(b'/');
+        full_path.extend(&path.0);
+        c(&Text(if path.0.starts_with(b"/") { path.0.clone() } else { full_path }))
     }
 
     pub fn play(&mut self, op: &Op) -> Outcome {
@@ -159,7 +159,7 @@ impl World {
         // returned, with the length given beside it.
         let n = match op {
             // Of the thread, not of a world.
-            Op::Become { .. } | Op::Umask { .. } => 0,
+            Op::SwitchUser { .. } | Op::Umask { .. } => 0,
             Op::Open { at, flags, mode, slot } => {
                 let path = c(&at.path);
                 // SAFETY: as above.
@@ -201,7 +201,7 @@ impl World {
             }
             Op::Lseek { slot, offset, whence } => self.lseek(self.fd(*slot), *offset, *whence)?,
             Op::Truncate { path, size } => {
-                let path = self.whole(path);
+                let path = self.full_path(path);
                 // SAFETY: as above.
                 call(unsafe { libc::truncate(path.as_ptr(), *size) })?
             }
@@ -290,39 +290,39 @@ impl World {
             Op::Setxattr { of, name, value, flags } => {
                 let (name, value, len) = (c(name), value.0.as_ptr().cast(), value.0.len());
                 match of {
-                    Subject::Path(path) => {
-                        let path = self.whole(path);
+                    XattrTarget::Path(path) => {
+                        let path = self.full_path(path);
                         // SAFETY: as above.
                         call(unsafe { libc::setxattr(path.as_ptr(), name.as_ptr(), value, len, *flags) })?
                     }
-                    Subject::Link(path) => {
-                        let path = self.whole(path);
+                    XattrTarget::Link(path) => {
+                        let path = self.full_path(path);
                         // SAFETY: as above.
                         call(unsafe { libc::lsetxattr(path.as_ptr(), name.as_ptr(), value, len, *flags) })?
                     }
-                    Subject::Open(slot) => {
+                    XattrTarget::Open(slot) => {
                         // SAFETY: as above.
                         call(unsafe { libc::fsetxattr(self.fd(*slot), name.as_ptr(), value, len, *flags) })?
                     }
                 }
             }
-            Op::Getxattr { of, name, room } => return self.getxattr(of, name, *room),
-            Op::Listxattr { of, room } => return self.listxattr(of, *room),
+            Op::Getxattr { of, name, capacity } => return self.getxattr(of, name, *capacity),
+            Op::Listxattr { of, capacity } => return self.listxattr(of, *capacity),
             Op::Removexattr { of, name } => {
                 let name = c(name);
                 match of {
-                    Subject::Path(path) => {
-                        let path = self.whole(path);
+                    XattrTarget::Path(path) => {
+                        let path = self.full_path(path);
                         // SAFETY: as above.
                         call(unsafe { libc::removexattr(path.as_ptr(), name.as_ptr()) })?
                     }
-                    Subject::Link(path) => {
-                        let path = self.whole(path);
+                    XattrTarget::Link(path) => {
+                        let path = self.full_path(path);
                         // SAFETY: as above.
                         call(unsafe { libc::lremovexattr(path.as_ptr(), name.as_ptr()) })?
                     }
                     // SAFETY: as above.
-                    Subject::Open(slot) => call(unsafe { libc::fremovexattr(self.fd(*slot), name.as_ptr()) })?,
+                    XattrTarget::Open(slot) => call(unsafe { libc::fremovexattr(self.fd(*slot), name.as_ptr()) })?,
                 }
             }
         };
@@ -373,37 +373,37 @@ impl World {
         Ok(0)
     }
 
-    fn getxattr(&self, of: &Subject, name: &Text, room: usize) -> Outcome {
+    fn getxattr(&self, of: &XattrTarget, name: &Text, capacity: usize) -> Outcome {
         let name = c(name);
-        let mut value = vec![0_u8; room];
+        let mut value = vec![0_u8; capacity];
         let to = value.as_mut_ptr().cast();
         // SAFETY: the strings live until the end of the block, and `value` has `room` bytes.
         let n = call(unsafe {
             match of {
-                Subject::Path(path) => libc::getxattr(self.whole(path).as_ptr(), name.as_ptr(), to, room),
-                Subject::Link(path) => libc::lgetxattr(self.whole(path).as_ptr(), name.as_ptr(), to, room),
-                Subject::Open(slot) => libc::fgetxattr(self.fd(*slot), name.as_ptr(), to, room),
+                XattrTarget::Path(path) => libc::getxattr(self.full_path(path).as_ptr(), name.as_ptr(), to, capacity),
+                XattrTarget::Link(path) => libc::lgetxattr(self.full_path(path).as_ptr(), name.as_ptr(), to, capacity),
+                XattrTarget::Open(slot) => libc::fgetxattr(self.fd(*slot), name.as_ptr(), to, capacity),
             }
         } as i64)?;
-        if room == 0 {
+        if capacity == 0 {
             return Ok(Value::Number(n));
         }
         value.truncate(n as usize);
         Ok(Value::Bytes(Text(value)))
     }
 
-    fn listxattr(&self, of: &Subject, room: usize) -> Outcome {
-        let mut names = vec![0_u8; room];
+    fn listxattr(&self, of: &XattrTarget, capacity: usize) -> Outcome {
+        let mut names = vec![0_u8; capacity];
         let to = names.as_mut_ptr().cast();
         // SAFETY: the strings live until the end of the statement, and `names` has `room` bytes.
         let n = call(unsafe {
             match of {
-                Subject::Path(path) => libc::listxattr(self.whole(path).as_ptr(), to, room),
-                Subject::Link(path) => libc::llistxattr(self.whole(path).as_ptr(), to, room),
-                Subject::Open(slot) => libc::flistxattr(self.fd(*slot), to, room),
+                XattrTarget::Path(path) => libc::listxattr(self.full_path(path).as_ptr(), to, capacity),
+                XattrTarget::Link(path) => libc::llistxattr(self.full_path(path).as_ptr(), to, capacity),
+                XattrTarget::Open(slot) => libc::flistxattr(self.fd(*slot), to, capacity),
             }
         } as i64)?;
-        if room == 0 {
+        if capacity == 0 {
             return Ok(Value::Number(n));
         }
         names.truncate(n as usize);
@@ -414,7 +414,7 @@ impl World {
     }
 
     /// What is open, has no name any more and is kept by a local disk only: directories, and what is open with `O_PATH`.
-    pub fn kept_by_disks_alone(&self) -> Vec<Slot> {
+    pub fn unlinked_slots_unsupported_by_kfs(&self) -> Vec<Slot> {
         let is_kept = |fd: &OwnedFd| {
             let stat = rustix::fs::fstat(fd).expect("an open file has attributes");
             let flags = rustix::fs::fcntl_getfl(fd).expect("an open file has flags");
@@ -429,10 +429,10 @@ impl World {
     }
 
     /// What is there now, as root sees it where this is root's thread.
-    pub fn picture(&self, with_content: bool) -> Picture {
-        let mut picture = Picture::default();
+    pub fn tree_state(&self, with_content: bool) -> TreeState {
+        let mut tree_state = TreeState::default();
         let mut first_names = BTreeMap::new();
-        self.walk(&self.root, &Text(Vec::new()), with_content, &mut picture, &mut first_names);
+        self.walk(&self.root, &Text(Vec::new()), with_content, &mut tree_state, &mut first_names);
         for slot in 0..SLOTS {
             if let Some(fd) = &self.slots[slot] {
                 let name = Text(format!("open file {slot}").into_bytes());
@@ -443,11 +443,11 @@ impl World {
                 let first_name = first_names.get(&ino).cloned();
                 let node =
                     Node { stat, first_name, target: None, attributes: Vec::new(), content, is_listed_right: true };
-                picture.nodes.insert(name.clone(), node);
-                picture.marks.insert(name, Marks { ino, changed: times });
+                tree_state.nodes.insert(name.clone(), node);
+                tree_state.stamps.insert(name, ChangeStamps { ino, changed: times });
             }
         }
-        picture
+        tree_state
     }
 
     fn walk(
@@ -455,25 +455,25 @@ impl World {
         directory: &OwnedFd,
         path: &Text,
         with_content: bool,
-        picture: &mut Picture,
+        tree_state: &mut TreeState,
         first_names: &mut BTreeMap<u64, Text>,
     ) {
         let mut entries = list(directory.as_raw_fd()).expect("a directory can be listed by root");
         entries.retain(|(name, ..)| name.0 != b"." && name.0 != b"..");
         for (name, kind, listed_ino) in entries {
-            let whole = Text([&path.0[..], if path.0.is_empty() { b"" } else { b"/" }, &name.0].concat());
+            let full_path = Text([&path.0[..], if path.0.is_empty() { b"" } else { b"/" }, &name.0].concat());
             let fd = directory.as_raw_fd();
             let (stat, ino, times) = stat(fd, &name, libc::AT_SYMLINK_NOFOLLOW)
-                .unwrap_or_else(|error| panic!("{whole:?} is listed: {error:?}"));
-            let first_name = first_names.entry(ino).or_insert_with(|| whole.clone()).clone();
+                .unwrap_or_else(|error| panic!("{full_path:?} is listed: {error:?}"));
+            let first_name = first_names.entry(ino).or_insert_with(|| full_path.clone()).clone();
             let target = stat.is(libc::S_IFLNK).then(|| readlink(fd, &name).expect("a link has a target"));
-            let subject = Subject::Link(whole.clone());
+            let subject = XattrTarget::Link(full_path.clone());
             let Ok(Value::Attributes(names)) = self.listxattr(&subject, 65_536) else {
-                panic!("attributes of {whole:?} cannot be listed")
+                panic!("attributes of {full_path:?} cannot be listed")
             };
             let attributes = names.into_iter().map(|name| match self.getxattr(&subject, &name, 65_536) {
                 Ok(Value::Bytes(value)) => (name, value),
-                other => panic!("{name:?} of {whole:?} is listed: {other:?}"),
+                other => panic!("{name:?} of {full_path:?} is listed: {other:?}"),
             });
             let attributes = attributes.collect();
             let content = (with_content && stat.is(libc::S_IFREG)).then(|| read_all(fd, &c(&name)));
@@ -485,13 +485,13 @@ impl World {
                 let below = unsafe {
                     OwnedFd::from_raw_fd(call(libc::openat(fd, name.as_ptr(), flags)).expect("opens") as RawFd)
                 };
-                self.walk(&below, &whole, with_content, picture, first_names);
+                self.walk(&below, &full_path, with_content, tree_state, first_names);
             }
             let first_name = Some(first_name);
-            picture
+            tree_state
                 .nodes
-                .insert(whole.clone(), Node { stat, first_name, target, attributes, content, is_listed_right });
-            picture.marks.insert(whole, Marks { ino, changed: times });
+                .insert(full_path.clone(), Node { stat, first_name, target, attributes, content, is_listed_right });
+            tree_state.stamps.insert(full_path, ChangeStamps { ino, changed: times });
         }
     }
 }
@@ -520,7 +520,7 @@ fn stat(base: RawFd, path: &Text, flags: i32) -> Result<(Stat, u64, [(i64, u32);
     call(unsafe { libc::statx(base, path.as_ptr(), flags, libc::STATX_BASIC_STATS, &mut found) })?;
     let time = |time: &libc::statx_timestamp| (time.tv_sec, time.tv_nsec);
     // Between 2020 and 2096 it is a clock's.
-    let set = |time: (i64, u32)| (!(1_577_836_800..4_000_000_000).contains(&time.0)).then_some(time);
+    let explicit_times = |time: (i64, u32)| (!(1_577_836_800..4_000_000_000).contains(&time.0)).then_some(time);
     let (mtime, ctime) = (time(&found.stx_mtime), time(&found.stx_ctime));
     let mode = u32::from(found.stx_mode);
     let stat = Stat {
@@ -529,7 +529,7 @@ fn stat(base: RawFd, path: &Text, flags: i32) -> Result<(Stat, u64, [(i64, u32);
         owner: (found.stx_uid, found.stx_gid),
         size: (mode & libc::S_IFMT != libc::S_IFDIR).then_some(found.stx_size),
         device: (found.stx_rdev_major, found.stx_rdev_minor),
-        set: [set(mtime), set(ctime)],
+        explicit_times: [explicit_times(mtime), explicit_times(ctime)],
     };
     Ok((stat, found.stx_ino, [mtime, ctime]))
 }

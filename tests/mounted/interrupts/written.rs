@@ -2,7 +2,7 @@
 //!
 //! Each has a file of its own and nothing else open on the mount: what ends also closes.
 
-use super::{Child, SOON, cluster, errno, tick};
+use super::{Child, EXIT_TIMEOUT, cluster, errno, start_signal_timer};
 use crate::executable;
 use harness::{Cluster, Mount, run};
 use std::fs::File;
@@ -11,14 +11,14 @@ use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 /// More than travels in a request itself, so it is uploaded first.
-const LARGE: usize = 300_000;
+const CHUNKED_BYTES: usize = 300_000;
 /// Little enough for that.
-const LITTLE: usize = 1000;
+const INLINE_BYTES: usize = 1000;
 
-static CONTENT: [u8; LARGE] = [7; LARGE];
+static CONTENT: [u8; CHUNKED_BYTES] = [7; CHUNKED_BYTES];
 
 /// How long what was written may take until others see it, once everybody is there again.
-const ARRIVES: Duration = Duration::from_secs(60);
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How a program waits for what it has written: its name, and itself with a descriptor.
 type Wait = (&'static str, fn(i32) -> i32);
@@ -62,7 +62,7 @@ impl Writer {
         (what, wait): Wait,
         (name, len): (String, usize),
         catches: Option<(i32, i32)>,
-        begins: impl Fn() -> i32,
+        prepare: impl Fn() -> i32,
     ) -> Writer {
         let path = mount.join(&name);
         let gate = gate.0.as_raw_fd();
@@ -81,7 +81,7 @@ impl Writer {
                     {
                         return 255;
                     }
-                    let begun = begins();
+                    let begun = prepare();
                     if begun != 0 {
                         return begun;
                     }
@@ -97,39 +97,44 @@ impl Writer {
 
     fn dies_of(&self, signal: i32) {
         self.child.signal(signal);
-        let status = self.child.ends(self.what);
+        let status = self.child.wait_for_exit(self.what);
         assert!(libc::WIFSIGNALED(status) && libc::WTERMSIG(status) == signal, "{}: {status:#x}", self.name);
     }
 
     fn ends_with(&self, code: i32, bound: Duration) {
-        let status = self.child.ends_within(bound, self.what);
+        let status = self.child.wait_for_exit_within(bound, self.what);
         assert_eq!((libc::WIFEXITED(status), libc::WEXITSTATUS(status)), (true, code), "{}", self.name);
     }
 
     /// Somebody else has to do with its file: were it delegated, its content would be safe without the server's answer.
-    fn is_shared_with(&self, mount: &Mount) {
+    fn recall_delegation_via(&self, mount: &Mount) {
         std::fs::metadata(mount.join(&self.name)).unwrap();
     }
 
     /// All that it has written is where another mount finds it.
-    fn is_seen_by(&self, mount: &Mount) {
+    fn wait_until_visible_on(&self, mount: &Mount) {
         let path = mount.join(&self.name);
         let expected = &CONTENT[..self.len];
         let arrived = || std::fs::read(&path).ok().filter(|content| content == expected);
-        run::wait_for(&format!("all that was written to {}", self.name), ARRIVES, arrived).unwrap();
+        run::wait_for(&format!("all that was written to {}", self.name), VISIBILITY_TIMEOUT, arrived).unwrap();
     }
 }
 
 /// Makes somebody go away (`true`) or come back, and looks at what becomes of programs that wait meanwhile. What
 /// a program that goes on after a signal has written is `caught_len` long.
-fn signals(cluster: &mut Cluster, user: &str, away: impl Fn(&mut Cluster, bool), caught_len: usize) {
+fn check_signals_during_outage(
+    cluster: &mut Cluster,
+    user: &str,
+    set_outage: impl Fn(&mut Cluster, bool),
+    caught_len: usize,
+) {
     let mount = cluster.mount_with(user, "timeout=120").unwrap();
     let other = cluster.mount_with(user, "timeout=120").unwrap();
     let mut gate = Gate::new();
     let mut killed = Vec::new();
     for wait in [FSYNC, CLOSE] {
         for signal in [libc::SIGKILL, libc::SIGINT, libc::SIGTERM] {
-            let file = (format!("{}-{signal}", wait.0), LARGE);
+            let file = (format!("{}-{signal}", wait.0), CHUNKED_BYTES);
             killed.push((signal, Writer::start(&mount, &gate, wait, file, None, || 0)));
         }
     }
@@ -137,69 +142,70 @@ fn signals(cluster: &mut Cluster, user: &str, away: impl Fn(&mut Cluster, bool),
         let file = (format!("{}-caught-{flags}", wait.0), caught_len);
         Writer::start(&mount, &gate, wait, file, Some((libc::SIGINT, flags)), || 0)
     };
-    let patient = [start(FSYNC, 0), start(FSYNC, libc::SA_RESTART), start(CLOSE, 0), start(CLOSE, libc::SA_RESTART)];
-    for writer in killed.iter().map(|(_, writer)| writer).chain(&patient) {
-        writer.is_shared_with(&other);
+    let with_handler =
+        [start(FSYNC, 0), start(FSYNC, libc::SA_RESTART), start(CLOSE, 0), start(CLOSE, libc::SA_RESTART)];
+    for writer in killed.iter().map(|(_, writer)| writer).chain(&with_handler) {
+        writer.recall_delegation_via(&other);
     }
 
-    away(cluster, true);
-    gate.open(killed.len() + patient.len());
-    for writer in killed.iter().map(|(_, writer)| writer).chain(&patient) {
-        writer.child.waits(writer.what);
+    set_outage(cluster, true);
+    gate.open(killed.len() + with_handler.len());
+    for writer in killed.iter().map(|(_, writer)| writer).chain(&with_handler) {
+        writer.child.assert_blocked(writer.what);
     }
     for (signal, writer) in &killed {
         writer.dies_of(*signal);
     }
     // A call that gives up would leave the program without knowing what became of its content.
-    patient.iter().for_each(|writer| writer.child.signal(libc::SIGINT));
+    with_handler.iter().for_each(|writer| writer.child.signal(libc::SIGINT));
     // Another call ends once the outage is long enough for handled signals.
     let path = super::c(&mount.join("directory"));
     let (what, mkdir) = super::CALLS[0];
-    let impatient = Child::start(Some((libc::SIGINT, 0)), || mkdir(&path));
-    impatient.waits(what);
-    impatient.signal(libc::SIGINT);
-    assert_eq!(libc::WEXITSTATUS(impatient.ends_within(SOON, what)), libc::EINTR);
-    patient.iter().for_each(|writer| writer.child.waits(writer.what));
+    let interruptible = Child::start(Some((libc::SIGINT, 0)), || mkdir(&path));
+    interruptible.assert_blocked(what);
+    interruptible.signal(libc::SIGINT);
+    assert_eq!(libc::WEXITSTATUS(interruptible.wait_for_exit_within(EXIT_TIMEOUT, what)), libc::EINTR);
+    with_handler.iter().for_each(|writer| writer.child.assert_blocked(writer.what));
 
-    away(cluster, false);
-    for writer in &patient {
-        writer.ends_with(0, ARRIVES);
+    set_outage(cluster, false);
+    for writer in &with_handler {
+        writer.ends_with(0, VISIBILITY_TIMEOUT);
     }
-    for writer in killed.iter().map(|(_, writer)| writer).chain(&patient) {
-        writer.is_seen_by(&other);
+    for writer in killed.iter().map(|(_, writer)| writer).chain(&with_handler) {
+        writer.wait_until_visible_on(&other);
     }
 }
 
 #[test]
-fn while_the_server_is_away_who_waits_for_content_can_be_killed_and_the_content_stays() {
+fn killing_a_writer_during_a_server_outage_keeps_its_data() {
     let mut cluster = cluster("written");
-    let away = |cluster: &mut Cluster, is_away| {
-        cluster.server().signal(if is_away { libc::SIGSTOP } else { libc::SIGCONT });
+    let set_outage = |cluster: &mut Cluster, is_down| {
+        cluster.server().signal(if is_down { libc::SIGSTOP } else { libc::SIGCONT });
     };
-    signals(&mut cluster, "written", away, LARGE);
+    check_signals_during_outage(&mut cluster, "written", set_outage, CHUNKED_BYTES);
 }
 
 /// Nothing can be uploaded, so no journal has large content: who is killed does not wait for that. On real Kafka only:
 /// children of other tests inherit the embedded broker's socket, and it aborts if its place is taken when it comes back.
 #[test]
 #[ignore = "needs Apache Kafka"]
-fn while_the_broker_is_away_who_waits_for_content_can_be_killed_and_the_content_stays() {
+fn killing_a_writer_during_a_broker_outage_keeps_its_data() {
     let mut cluster = Cluster::start_with_own_broker(&executable()).unwrap();
     cluster.user_add("written").unwrap();
-    let away = |cluster: &mut Cluster, is_away| match is_away {
+    let set_outage = |cluster: &mut Cluster, is_down| match is_down {
         true => cluster.broker.down().unwrap(),
         false => cluster.broker.up().unwrap(),
     };
     // Who has caught a signal and exits does wait for it.
-    signals(&mut cluster, "written", away, LITTLE);
+    check_signals_during_outage(&mut cluster, "written", set_outage, INLINE_BYTES);
 }
 
 #[test]
-fn what_was_written_before_writer_and_mount_were_killed_is_in_the_journal() {
+fn the_journal_keeps_data_when_writer_and_mount_are_killed() {
     let mut cluster = cluster("inherited");
     let mount = cluster.mount_with("inherited", "timeout=120").unwrap();
     let mut gate = Gate::new();
-    let writer = Writer::start(&mount, &gate, FSYNC, ("file".to_owned(), LARGE), None, || 0);
+    let writer = Writer::start(&mount, &gate, FSYNC, ("file".to_owned(), CHUNKED_BYTES), None, || 0);
     cluster.server().signal(libc::SIGSTOP);
     gate.open(1);
     let status = || cluster.kfs("inherited", &["status", "--json"]).arg(mount.path()).finish().unwrap().text();
@@ -207,17 +213,17 @@ fn what_was_written_before_writer_and_mount_were_killed_is_in_the_journal() {
         let status: serde_json::Value = serde_json::from_str(&status()).unwrap();
         (status["status"]["client"]["journal"]["entries"].as_u64().unwrap() > 0).then_some(())
     };
-    run::wait_for("the write in the journal", ARRIVES, is_journaled).unwrap();
-    writer.child.waits(writer.what);
+    run::wait_for("the write in the journal", VISIBILITY_TIMEOUT, is_journaled).unwrap();
+    writer.child.assert_blocked(writer.what);
     writer.dies_of(libc::SIGKILL);
     mount.kill().unwrap();
 
     cluster.server().signal(libc::SIGCONT);
-    writer.is_seen_by(&cluster.mount("inherited").unwrap());
+    writer.wait_until_visible_on(&cluster.mount("inherited").unwrap());
 }
 
 #[test]
-fn timers_and_children_disturb_no_wait_for_content() {
+fn timer_and_child_signals_interrupt_no_fsync_or_close() {
     let mut cluster = cluster("ticking");
     let mount = cluster.mount_with("ticking", "timeout=120").unwrap();
     let other = cluster.mount("ticking").unwrap();
@@ -226,22 +232,24 @@ fn timers_and_children_disturb_no_wait_for_content() {
     for wait in [FSYNC, CLOSE] {
         for signal in [libc::SIGALRM, libc::SIGCHLD, libc::SIGUSR1, libc::SIGPROF] {
             for flags in [0, libc::SA_RESTART] {
-                let file = (format!("{}-{signal}-{flags}", wait.0), LARGE);
-                writers.push(Writer::start(&mount, &gate, wait, file, Some((signal, flags)), || tick(signal)));
+                let file = (format!("{}-{signal}-{flags}", wait.0), CHUNKED_BYTES);
+                writers.push(Writer::start(&mount, &gate, wait, file, Some((signal, flags)), || {
+                    start_signal_timer(signal)
+                }));
             }
         }
     }
     for writer in &writers {
-        writer.is_shared_with(&other);
+        writer.recall_delegation_via(&other);
     }
     cluster.server().signal(libc::SIGSTOP);
     gate.open(writers.len());
     for writer in &writers {
-        writer.child.waits(writer.what);
+        writer.child.assert_blocked(writer.what);
     }
     cluster.server().signal(libc::SIGCONT);
     for writer in &writers {
-        writer.ends_with(0, ARRIVES);
-        writer.is_seen_by(&other);
+        writer.ends_with(0, VISIBILITY_TIMEOUT);
+        writer.wait_until_visible_on(&other);
     }
 }

@@ -83,7 +83,7 @@ fn restore_with_delete_does_what_its_dry_run_prints() {
 }
 
 #[test]
-fn what_undelete_leaves_out_stays_listed_and_can_be_refilled() {
+fn files_that_undelete_skips_stay_listed_and_restorable() {
     let body = r#"
         mkdir -p d/sub d/.git; for name in a b sub/c db db-journal .git/index.lock; do echo $name > d/$name; done
         kfs snapshot create s; rm d/a d/sub/c d/db-journal d/.git/index.lock; echo x > d/autosave; sync d/autosave; rm -r d

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 /// Describes the broker that a parent process runs.
-pub(crate) const GIVEN: &str = "KFS_TEST_MANAGED_KAFKA";
+pub(crate) const PARENT_BROKER_VAR: &str = "KFS_TEST_MANAGED_KAFKA";
 
 /// [`USER`] and `metered` may do everything; `server` and `client` have no rights until a test grants them.
 /// All have [`PASSWORD`]. The broker accepts unsigned tokens.
@@ -32,7 +32,7 @@ impl ManagedKafka {
     /// The one broker of this kind for all tests.
     pub fn shared() -> &'static ManagedKafka {
         static SHARED: OnceLock<Result<ManagedKafka>> = OnceLock::new();
-        let find = || match std::env::var(GIVEN) {
+        let find = || match std::env::var(PARENT_BROKER_VAR) {
             Ok(json) => Ok(serde_json::from_str(&json)?),
             Err(_) => ManagedKafka::start(),
         };

@@ -3,7 +3,8 @@
 //! Both the checkpoint and the log after it hold a delegation, a lock, a parked request, a quota and history.
 
 use super::{
-    NEW, Recorder, Recording, USER, WHO, admin, client_config, connect, open, patience, start, tree, user_spec, write,
+    CALLER, NEW, Recorder, Recording, USER, admin, client_config, connect, open, start, tree, user_spec, wait_limit,
+    write,
 };
 use crate::run::Scratch;
 use crate::tree::Random;
@@ -72,13 +73,13 @@ impl Recording {
         let recorded_tree = tree(&holder).await?;
         let mut unsent = Vec::new();
         for (name, bytes) in JOURNALED {
-            let (_, file) = killed.create(WHO, ROOT, name.as_bytes(), 0o644, NEW, &patience()).await?;
+            let (_, file) = killed.create(CALLER, ROOT, name.as_bytes(), 0o644, NEW, &wait_limit()).await?;
             unsent.push((file.handle, content(bytes)));
         }
         disconnect.send(true)?;
         for (handle, content) in unsent {
-            killed.write(handle, 0, &content, &patience()).await?;
-            let synced = tokio::time::timeout(SETTLE, killed.fsync(handle, &patience())).await;
+            killed.write(handle, 0, &content, &wait_limit()).await?;
+            let synced = tokio::time::timeout(SETTLE, killed.fsync(handle, &wait_limit())).await;
             ensure!(synced.is_err(), "fsync returned although the mount is disconnected");
         }
         server.crash();
@@ -93,7 +94,7 @@ impl Recording {
         ensure!(usage.quota == QUOTA, "the quota changed to {:?}", usage.quota);
 
         let (client, fs) = device_mount(log, &data.join(MOUNT_DIR)).await?;
-        client.sync(&patience()).await?;
+        client.sync(&wait_limit()).await?;
         let found = tree(&fs).await?;
         for (name, bytes) in JOURNALED.into_iter().chain([CACHED]) {
             let node = found.get(&format!("/{name}")).with_context(|| format!("the file {name} is missing"))?;
@@ -108,7 +109,7 @@ impl Recording {
 
 /// Leaves a file with history that `holder` has locked and `waiter` waits for, and a directory delegated to `holder`.
 async fn contend(holder: &Fs, waiter: &Fs, name: &str) -> Result<()> {
-    let p = &patience();
+    let p = &wait_limit();
     let ino = write(holder, ROOT, name, b"first version").await?;
     let waiting = waiter.open(ino, false, p).await?.handle;
     waiter.write(waiting, 0, b"second version", p).await?;
@@ -118,10 +119,10 @@ async fn contend(holder: &Fs, waiter: &Fs, name: &str) -> Result<()> {
     let held = holder.open(ino, false, p).await?.handle;
     holder.lock(held, lock, LockMode::Exclusive, true, p).await?;
     let waiter = waiter.clone();
-    tokio::spawn(async move { waiter.lock(waiting, lock, LockMode::Exclusive, true, &patience()).await });
+    tokio::spawn(async move { waiter.lock(waiting, lock, LockMode::Exclusive, true, &wait_limit()).await });
     tokio::time::sleep(SETTLE).await;
 
-    let dir = holder.mkdir(WHO, ROOT, format!("{name}.d").as_bytes(), 0o755, p).await?.ino;
+    let dir = holder.mkdir(CALLER, ROOT, format!("{name}.d").as_bytes(), 0o755, p).await?.ino;
     write(holder, dir, "delegated", &content(5_000)).await?;
     Ok(holder.client().sync(p).await?)
 }

@@ -1,6 +1,6 @@
 //! Reads everything that a namespace's history shows, and compares it with what a release showed.
 
-use super::{Node, client_config, filesystem, patience, tree};
+use super::{Node, client_config, filesystem, tree, wait_limit};
 use anyhow::{Context, Result, bail, ensure};
 use mount::client::{Client, ClientConfig, ExtensionError};
 use proto::log::Log;
@@ -59,14 +59,15 @@ impl History {
     }
 
     async fn read_with(client: &Client) -> Result<History> {
-        let (Some(HistoryResponse::Snapshots(snapshots)), Some(HistoryResponse::Usage(usage))) =
-            (ask(client, HistoryRequest::Snapshots).await?, ask(client, HistoryRequest::Usage).await?)
-        else {
+        let (Some(HistoryResponse::Snapshots(snapshots)), Some(HistoryResponse::Usage(usage))) = (
+            send_request(client, HistoryRequest::Snapshots).await?,
+            send_request(client, HistoryRequest::Usage).await?,
+        ) else {
             bail!("the server sent no snapshots or no usage");
         };
         let (newest, mut marks) = (snapshots.last().context("the namespace has no snapshot")?.mark, Vec::new());
         for id in (1..=newest.id.0).map(MarkId) {
-            marks.push(match ask(client, HistoryRequest::Resolve(When::Mark(id))).await? {
+            marks.push(match send_request(client, HistoryRequest::Resolve(When::Mark(id))).await? {
                 Some(HistoryResponse::Mark(mark)) => {
                     // The caches belong to the filesystem, so one session can serve all marks.
                     client.pin(mark);
@@ -83,7 +84,7 @@ impl History {
                 path[1..].split('/').map(|name| Name::new(name.as_bytes())).collect::<Result<_, _>>()?;
             let mut position = Some(Position::default());
             while let Some(from) = position {
-                let page = ask(client, HistoryRequest::Versions { path: names.clone(), from }).await?;
+                let page = send_request(client, HistoryRequest::Versions { path: names.clone(), from }).await?;
                 let Some(HistoryResponse::Versions { versions: page, next }) = page else {
                     bail!("{path} has no versions")
                 };
@@ -97,8 +98,8 @@ impl History {
 }
 
 /// `None` stands for `NotFound`.
-async fn ask(client: &Client, request: HistoryRequest) -> Result<Option<HistoryResponse>> {
-    match client.request(Extension::History(request), &patience()).await {
+async fn send_request(client: &Client, request: HistoryRequest) -> Result<Option<HistoryResponse>> {
+    match client.request(Extension::History(request), &wait_limit()).await {
         Ok(Response::History(response)) => Ok(Some(response)),
         Err(ExtensionError::Call(error)) if error.refusal() == Some(Refusal::NotFound) => Ok(None),
         other => bail!("unexpected reply to a history request: {other:?}"),

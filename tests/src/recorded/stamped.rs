@@ -4,7 +4,7 @@ use super::Recording;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use proto::clock::Clock;
-use proto::log::{Appended, Log, LogError, Start, Tail, Topic};
+use proto::log::{Appended, Consumer, Log, LogError, Start, Topic};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
@@ -39,11 +39,11 @@ impl Log for Stamped {
         self.log.append(topic, partition, value)
     }
 
-    fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Tail, LogError> {
-        let (mut tail, times) = (self.log.read_from(starts)?, self.times.clone());
-        let (sender, stamped) = tokio::sync::mpsc::channel(Tail::QUEUE_BULK_RECORDS);
+    fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Consumer, LogError> {
+        let (mut consumer, times) = (self.log.read_from(starts)?, self.times.clone());
+        let (sender, stamped) = tokio::sync::mpsc::channel(Consumer::QUEUE_BULK_RECORDS);
         self.runtime.spawn(async move {
-            while let Some(mut item) = tokio::select! { item = tail.next() => item, () = sender.closed() => None } {
+            while let Some(mut item) = tokio::select! { item = consumer.next() => item, () = sender.closed() => None } {
                 if let Ok(record) = &mut item {
                     let mut times = times.lock().expect("nothing panics with this lock");
                     let time = times.entry((record.topic, record.partition, record.offset));
@@ -52,7 +52,7 @@ impl Log for Stamped {
                 let _ = sender.send(item).await;
             }
         });
-        Ok(Tail::queue(stamped))
+        Ok(Consumer::queue(stamped))
     }
 
     fn bounds(&self, topic: Topic, partition: u32) -> Result<(u64, u64), LogError> {

@@ -1,7 +1,7 @@
 //! Records the programs while they run `recorded/record.sh`, and continues such a recording with today's programs.
 
 use super::stamped::Stamped;
-use super::{History, PASSWORD, Recording, WAIT, connect, start, tree};
+use super::{History, PASSWORD, Recording, TIMEOUT, connect, start, tree};
 use crate::broker::Broker;
 use crate::command::{self, SCRIPT_BOUND};
 use crate::minio::Minio;
@@ -10,7 +10,7 @@ use crate::{Cluster, Mount, Scratch, run};
 use anyhow::{Context, Result, ensure};
 use proto::log::kafka::{KafkaLog, KafkaSettings, create_topics};
 use proto::log::memory::MemoryLog;
-use proto::log::{Log, Start, Tail, Topic};
+use proto::log::{Consumer, Log, Start, Topic};
 use server::Server;
 use server::machine::MACHINE_VERSION;
 use std::collections::BTreeMap;
@@ -55,7 +55,7 @@ impl Team {
     /// Waits for today's machine version, then compares every namespace's history with the recorded one.
     pub async fn verify_histories(&self) -> Result<()> {
         let is_raised = || (self.cluster.status().ok()?["version"] == MACHINE_VERSION).then_some(());
-        run::wait_for("the cluster to raise its version", WAIT, is_raised)?;
+        run::wait_for("the cluster to raise its version", TIMEOUT, is_raised)?;
         let log = log_of(&self.cluster)?;
         for (namespace, recorded) in &self.histories {
             let found = History::read(log.clone(), namespace).await;
@@ -102,7 +102,7 @@ async fn record(programs: Programs) -> Result<Recording> {
     cluster.kill_server();
     for (topic, partition, _) in starts {
         let (_, end) = log.bounds(topic, partition)?;
-        run::wait_for("the copy of the log", WAIT, || (copy.bounds(topic, partition).ok()?.1 >= end).then_some(()))?;
+        run::wait_for("the copy of the log", TIMEOUT, || (copy.bounds(topic, partition).ok()?.1 >= end).then_some(()))?;
     }
     copying.abort();
     cluster.broker.down()?;
@@ -112,8 +112,8 @@ async fn record(programs: Programs) -> Result<Recording> {
     Recording::capture(&cluster.data(), &copy, BTreeMap::new())
 }
 
-async fn copy_records(mut tail: Tail, copy: MemoryLog) -> Result<()> {
-    while let Some(record) = tail.next().await.transpose()? {
+async fn copy_records(mut consumer: Consumer, copy: MemoryLog) -> Result<()> {
+    while let Some(record) = consumer.next().await.transpose()? {
         copy.set_time(record.append_time_ms);
         ensure!(copy.append(record.topic, record.partition, record.value).await? == record.offset, "the log has a gap");
     }
