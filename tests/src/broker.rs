@@ -1,5 +1,4 @@
-//! The broker that end-to-end tests run on: embedded, or real Apache Kafka where
-//! `KFS_TEST_BROKER=kafka` says so. Nothing else in a test depends on which.
+//! The broker for end-to-end tests: embedded, or Apache Kafka with `KFS_TEST_BROKER=kafka`.
 //!
 //! `KFS_TEST_ROUND_TRIP_MS` puts all clients of that Kafka behind the delay proxy.
 
@@ -9,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use proto::log::embedded::EmbeddedBroker;
 use std::sync::Mutex;
 
-/// What `KFS_TEST_BROKER` asks for.
+/// The broker implementation that `KFS_TEST_BROKER` selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Embedded,
@@ -18,7 +17,7 @@ pub enum Kind {
 
 impl Kind {
     /// # Panics
-    /// On a value that is neither `embedded` nor `kafka`: a typing error must not test less in silence.
+    /// If the value is neither `embedded` nor `kafka`, so that a typo cannot silently reduce coverage.
     pub fn asked_for() -> Kind {
         match std::env::var("KFS_TEST_BROKER").as_deref() {
             Err(_) | Ok("" | "embedded") => {
@@ -31,7 +30,7 @@ impl Kind {
     }
 }
 
-/// Names a broker that a parent process runs.
+/// The environment variable with the address of a broker that a parent process runs.
 pub const PARENT_BROKER_VAR: &str = "KFS_TEST_BOOTSTRAP";
 
 pub struct Broker(Inner);
@@ -39,7 +38,7 @@ pub struct Broker(Inner);
 enum Inner {
     Embedded(EmbeddedBroker),
     Own(Kafka),
-    /// One for the whole test binary, ended with the run.
+    /// The address of a broker that other tests use too.
     Shared(String),
 }
 
@@ -62,23 +61,22 @@ impl Broker {
         Ok(Broker(Inner::Embedded(EmbeddedBroker::start_long_polling(prefix)?)))
     }
 
-    /// Real Kafka of its own, whatever the environment asks for.
+    /// A dedicated Apache Kafka, regardless of the environment.
     pub fn own_kafka(_prefix: &str) -> Result<Broker> {
         Ok(Broker(Inner::Own(start_kafka()?)))
     }
 
-    /// Real Kafka that wants TLS and a password, as [`Broker::client_properties`] tell.
+    /// Apache Kafka that requires TLS and a password. [`Broker::client_properties`] has the client settings.
     pub fn secured_kafka(_prefix: &str) -> Result<Broker> {
         Ok(Broker(Inner::Own(Kafka::start_secured()?)))
     }
 
-    /// Real Kafka that is far away from mounts, and near to servers and administrators.
+    /// Apache Kafka that mounts reach through the delay proxy, and servers and administrators directly.
     pub fn far_kafka(distance: Distance) -> Result<Broker> {
         Ok(Broker(Inner::Own(Kafka::start_far(distance)?)))
     }
 
-    /// Three real brokers, as a cluster that survives the loss of one: replication 3,
-    /// and acknowledged means on two of them.
+    /// Three Kafka brokers that survive the loss of one: three replicas, of which two must acknowledge.
     pub fn replicated_kafka(_prefix: &str) -> Result<Broker> {
         Ok(Broker(Inner::Own(Kafka::start(3)?)))
     }
@@ -88,7 +86,7 @@ impl Broker {
         Broker(Inner::Shared(bootstrap))
     }
 
-    /// A broker that other tests use too, where starting one takes seconds.
+    /// Shares Apache Kafka with other tests, because it takes seconds to start. An embedded broker is not shared.
     pub fn shared(prefix: &str) -> Result<Broker> {
         match Kind::asked_for() {
             Kind::Embedded => Broker::embedded(prefix),
@@ -120,7 +118,7 @@ impl Broker {
         }
     }
 
-    /// The same for mounts.
+    /// The bootstrap address for mounts, which is the delay proxy's if there is one.
     pub fn bootstrap_of_mounts(&self) -> String {
         match &self.0 {
             Inner::Own(kafka) => kafka.far_bootstrap(),
@@ -128,7 +126,7 @@ impl Broker {
         }
     }
 
-    /// What belongs into the `[kafka]` section of a client's configuration.
+    /// The `[kafka]` section of a client's configuration.
     pub fn client_properties(&self) -> &[(&'static str, String)] {
         match &self.0 {
             Inner::Own(kafka) => kafka.client_properties(),
@@ -136,7 +134,7 @@ impl Broker {
         }
     }
 
-    /// Nobody reaches it until [`Broker::up`]. Real Kafka is killed.
+    /// Makes the broker unreachable until [`Broker::up`]. Apache Kafka is killed.
     ///
     /// Run the test in its own process. The embedded broker binds its port again, and aborts the process if another
     /// thread's child still holds the old socket between fork and exec.
@@ -151,7 +149,7 @@ impl Broker {
         }
     }
 
-    /// Everything in it is lost, and it goes on empty; only real Kafka of the test's own can.
+    /// Restarts the broker with empty disks. Needs a dedicated Apache Kafka.
     pub fn wipe(&mut self) -> Result<()> {
         match &mut self.0 {
             Inner::Own(kafka) => kafka.wipe(),

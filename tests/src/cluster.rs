@@ -1,8 +1,8 @@
-//! A cluster as users run it: a broker, a `kfs-server` process or several (`servers.rs`),
-//! users, and any number of `kfs-mount` processes, in directories and on ports of its own.
+//! A test cluster: a broker, `kfs-server` processes (`servers.rs`), users and `kfs-mount` processes, with private
+//! directories and ports.
 //!
-//! Programs find it by `KFS_CONFIG`; what they keep outside of it (journals,
-//! state) goes into its directory by the XDG variables and `HOME`.
+//! Programs find the cluster through `KFS_CONFIG`. `HOME` and the XDG variables redirect their journals and state into
+//! the cluster's directory.
 
 use crate::broker::Broker;
 use crate::command::{self, Finished};
@@ -22,9 +22,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-/// How long a program may take to be ready, on a machine that does ten other things.
+/// The startup timeout of a program, sized for an overloaded machine.
 pub const READY_BOUND: Duration = Duration::from_secs(60);
-/// How long a command may take, an argon2 of a debug build included.
+/// The timeout of a command, which allows for Argon2 in a debug build.
 pub const COMMAND_BOUND: Duration = Duration::from_secs(90);
 
 pub struct Cluster {
@@ -35,7 +35,7 @@ pub struct Cluster {
     pub run_args: Vec<&'static str>,
     programs: Programs,
     prefix: String,
-    // Before the directory, so that they have ended when that goes. The first has made the cluster.
+    // Declared before `dir`, so that the servers stop before it is removed. Server 0 created the cluster.
     pub(crate) servers: Vec<Option<Process>>,
     dir: Scratch,
 }
@@ -46,7 +46,7 @@ impl Cluster {
         Cluster::start_small(executable, Broker::shared)
     }
 
-    /// The same on a broker that the test may stop.
+    /// Like [`Cluster::start`], on a broker that the test may stop.
     pub fn start_with_own_broker(executable: &str) -> Result<Cluster> {
         Cluster::start_small(executable, Broker::own)
     }
@@ -66,7 +66,7 @@ impl Cluster {
         Cluster::start_on(executable, broker, Endpoint::from_env()?)
     }
 
-    /// The same with this storage, whatever `KFS_TEST_OBJECTS` asks for.
+    /// Like [`Cluster::start_with`], with this object store regardless of `KFS_TEST_OBJECTS`.
     pub fn start_on(
         executable: &str,
         broker: impl FnOnce(&str) -> Result<Broker>,
@@ -109,7 +109,8 @@ impl Cluster {
         for name in ["home", "state", "share", "run", "cache", "mnt"] {
             std::fs::create_dir(dir.join(name))?;
         }
-        // systemd's rule for XDG_RUNTIME_DIR; short, since sockets' paths have at most 107 bytes.
+        // systemd requires this mode for XDG_RUNTIME_DIR. The name is short because socket paths are limited to 107
+        // bytes.
         std::fs::set_permissions(dir.join("run"), std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
         let mut config = format!("brokers = {:?}\nprefix = {prefix:?}\n[kafka]\n", broker.bootstrap());
         for (name, value) in broker.client_properties() {
@@ -136,14 +137,14 @@ impl Cluster {
         self.dir.join("data")
     }
 
-    /// A program of ours, told where this cluster is.
+    /// A kfs program, configured for this cluster.
     pub fn command(&self, program: &str) -> Command {
         let mut command = self.programs.command(program);
         self.surround(&mut command);
         command
     }
 
-    /// Sets what makes any program (a shell, mount(8)) work with this cluster.
+    /// Sets the environment in which any program, such as a shell or mount(8), uses this cluster.
     pub fn surround(&self, command: &mut Command) {
         let path = std::env::var("PATH").unwrap_or_default();
         command
@@ -184,7 +185,7 @@ impl Cluster {
         Invocation { command, input: String::new() }
     }
 
-    /// The password of every user of a test is made from the name.
+    /// Derives a test user's password from the user name.
     pub fn password(user: &str) -> String {
         // Test builds skip Argon2 for this prefix. Other builds do not, so the two could not share a user.
         let has_other_builds =
@@ -196,7 +197,7 @@ impl Cluster {
         self.dir.join(format!("{user}.password"))
     }
 
-    /// Adds a user whose password stands in [`Cluster::password_file`].
+    /// Adds a user and writes the password to [`Cluster::password_file`].
     pub fn user_add(&self, user: &str) -> Result<()> {
         let file = self.password_file(user);
         std::fs::write(&file, format!("{}\n", Cluster::password(user)))?;
@@ -213,12 +214,12 @@ impl Cluster {
         Ok(dir)
     }
 
-    /// The user's namespace by the client library, without a mount and without a journal.
+    /// Connects to the user's namespace with the client library, without a mount or a journal.
     pub async fn client(&self, user: &str) -> Result<Client> {
         self.client_with(user, None).await
     }
 
-    /// The same, with this journal.
+    /// Like [`Cluster::client`], with this journal.
     pub async fn client_with(&self, user: &str, journal: Option<JournalConfig>) -> Result<Client> {
         let settings = KafkaSettings::new(self.broker.bootstrap(), self.prefix());
         let log = tokio::task::spawn_blocking(|| KafkaLog::connect(settings)).await??;
@@ -236,7 +237,7 @@ impl Cluster {
         Ok(Client::connect(config).await?)
     }
 
-    /// What `kfs status --json` tells of a mount.
+    /// The mount's status from `kfs status --json`.
     pub fn mount_status(&self, mount: &Mount) -> Result<serde_json::Value> {
         let mut status = self.command("kfs");
         status.args(["status", "--json"]).arg(mount.path());
@@ -269,13 +270,13 @@ impl Cluster {
         self.mount_with(user, "")
     }
 
-    /// The same with more options for `-o`.
+    /// Like [`Cluster::mount`], with extra options for `-o`.
     pub fn mount_with(&self, user: &str, options: &str) -> Result<Mount> {
         let dir = self.mountpoint()?;
         Mount::start(self.mount_command(user, options, &dir), dir)
     }
 
-    /// Mounts once more where an earlier mount was.
+    /// Mounts on an existing directory, such as an earlier mountpoint.
     pub fn mount_at(&self, user: &str, options: &str, dir: &Path) -> Result<Mount> {
         Mount::start(self.mount_command(user, options, dir), dir.to_owned())
     }
@@ -287,12 +288,12 @@ impl Drop for Cluster {
             crate::process::print_log_tail("the mounts", &self.dir.join("mounts.log"));
             return;
         }
-        // However a test ends its servers, what they keep must be sound.
+        // The servers' data must be consistent, however the test stopped them.
         self.check().unwrap_or_else(|error| panic!("{error:#}"));
     }
 }
 
-/// A command of ours before it runs.
+/// A command and its stdin, ready to run.
 pub struct Invocation {
     pub command: Command,
     input: String,
@@ -320,18 +321,18 @@ impl Invocation {
         self
     }
 
-    /// Runs it to its end, whatever that is.
+    /// Runs the command to completion and accepts any exit status.
     pub fn run(mut self) -> Result<Finished> {
         command::run_with(&mut self.command, &self.input, COMMAND_BOUND)
     }
 
-    /// Runs it; any exit code but 0 is an error.
+    /// Runs the command. A nonzero exit code is an error.
     pub fn finish(self) -> Result<Finished> {
         let command_line = format!("{:?}", self.command);
         self.run()?.done().with_context(|| command_line)
     }
 
-    /// Runs it; it must fail with this exit code and one line on stderr, which is returned.
+    /// Runs the command, which must fail with this exit code and one line on stderr. Returns that line.
     pub fn refused(self, code: i32) -> Result<String> {
         let command_line = format!("{:?}", self.command);
         let finished = self.run()?;
@@ -347,7 +348,7 @@ impl Invocation {
     }
 }
 
-/// The one line that says why a program refused; only log lines may stand before it.
+/// Extracts a program's one-line error. All other lines must be log lines.
 pub fn reason(stderr: &str) -> Result<String> {
     let is_log = |line: &&str| [" INFO ", " WARN ", " ERROR "].iter().any(|level| line.contains(level));
     let lines: Vec<&str> = stderr.lines().filter(|line| !is_log(line)).collect();
@@ -363,7 +364,7 @@ pub struct Mount {
     pid: u32,
 }
 
-/// How long a mount may take to end once it has been unmounted.
+/// How long the daemon may take to exit after an unmount.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Mount {
@@ -388,28 +389,28 @@ impl Mount {
         self.pid
     }
 
-    /// The one that is there, if any.
+    /// The running mount at `dir`, if any.
     pub fn at(dir: &Path) -> Option<Mount> {
         Some(Mount { dir: dir.to_owned(), pid: daemon_of(dir).filter(|_| is_mounted(dir))? })
     }
 
-    /// Finds the process that has taken over from the one that was killed.
+    /// Finds the daemon that the supervisor started after a kill.
     pub fn refresh_pid(&mut self) -> Result<()> {
         self.pid = daemon_of(&self.dir).with_context(|| format!("no process serves {:?}", self.dir))?;
         Ok(())
     }
 
-    /// kill -9 of the daemon and of whoever would take over, as when the machine dies. Afterwards nothing is mounted there.
+    /// Simulates a machine crash: kills the daemon and its supervisor, then detaches the mount.
     pub fn kill(&self) -> Result<()> {
         self.leave_dead()?;
         self.detach()
     }
 
-    /// The same, but the dead mount stays.
+    /// Kills the daemon and its supervisor, and leaves the dead mount attached.
     pub fn leave_dead(&self) -> Result<()> {
         let children = format!("/proc/{0}/task/{0}/children", self.pid);
         for supervisor in std::fs::read_to_string(children).unwrap_or_default().split_whitespace() {
-            // SAFETY: plain system call on a child of a process of this run, which waits for its end.
+            // SAFETY: `kill` takes no pointers. The pid is a child of this run's daemon.
             unsafe { libc::kill(supervisor.parse()?, libc::SIGKILL) };
         }
         self.signal(libc::SIGKILL);
@@ -418,7 +419,7 @@ impl Mount {
 
     fn detach(&self) -> Result<()> {
         if is_root() {
-            // No other process: it would begin by closing what this one has open on mounts that a test may have stopped.
+            // A child process would close its inherited descriptors on exec, and hang if one is on a stopped mount.
             return Ok(rustix::mount::unmount(&self.dir, rustix::mount::UnmountFlags::DETACH)?);
         }
         command::run(Command::new("fusermount3").args(["-u", "-z"]).arg(&self.dir), Duration::from_secs(10))?
@@ -427,7 +428,7 @@ impl Mount {
     }
 
     pub fn signal(&self, signal: i32) {
-        // SAFETY: plain system call on a process that serves this mount, hence is one of this run.
+        // SAFETY: `kill` takes no pointers. The pid serves this mount, so it belongs to this run.
         unsafe { libc::kill(self.pid as libc::pid_t, signal) };
     }
 
@@ -476,7 +477,7 @@ pub fn is_mounted(dir: &Path) -> bool {
 }
 
 fn is_running(pid: u32) -> bool {
-    // A zombie has ended, whoever is to wait for it.
+    // A zombie counts as exited.
     std::fs::read_to_string(format!("/proc/{pid}/stat"))
         .is_ok_and(|stat| !matches!(stat.rsplit(") ").next().and_then(|rest| rest.chars().next()), Some('Z' | 'X')))
 }
@@ -486,9 +487,8 @@ fn has_running_thread(pid: u32) -> bool {
     threads.filter_map(|thread| thread.file_name().to_str()?.parse().ok()).any(is_running)
 }
 
-/// The run's processes whose command line ends in this mountpoint: the daemon
-/// first; its guardian, if it shows the same command line, is its child or parent
-/// without a descriptor of /dev/fuse.
+/// Finds the process that has `dir` as an argument and /dev/fuse open. The supervisor can have the same command line,
+/// but has no such descriptor.
 fn daemon_of(dir: &Path) -> Option<u32> {
     for entry in std::fs::read_dir("/proc").ok()?.flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<u32>().ok()) else { continue };

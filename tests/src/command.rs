@@ -1,6 +1,5 @@
-//! Commands that a test runs to their end: always bounded, output captured in
-//! files (so that no full pipe stalls them), killed with their process group
-//! when the bound is hit.
+//! Runs commands to completion. Output goes to files, so that a full pipe cannot block a command. A timeout kills the
+//! command's process group.
 
 use crate::run::{self, Scratch};
 use anyhow::{Context, Result, bail, ensure};
@@ -13,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
 
-/// How a command ended and what it said.
+/// A command's exit status and output.
 #[derive(Debug)]
 pub struct Finished {
     pub status: ExitStatus,
@@ -31,7 +30,7 @@ impl Finished {
         String::from_utf8_lossy(&self.stdout).into_owned()
     }
 
-    /// Itself if the exit code is 0, else an error that shows everything.
+    /// Turns a nonzero exit code into an error that includes the output.
     pub fn done(self) -> Result<Finished> {
         ensure!(self.status.success(), "{}\nstdout: {}\nstderr: {}", self.status, self.text(), self.stderr);
         Ok(self)
@@ -59,7 +58,7 @@ pub fn run_with(command: &mut Command, input: &str, bound: Duration) -> Result<F
         Err(timeout) => {
             // SAFETY: a plain system call; the leader has not been waited for, so its group is still its own.
             unsafe { libc::kill(-group, libc::SIGKILL) };
-            // A process that hangs in the kernel is left to the janitor.
+            // A process that hangs in the kernel is left to the run's cleanup process.
             let _ = wait(&mut child, Duration::from_secs(5));
             bail!("{timeout:#}\nstdout: {}\nstderr: {}", read(&out), read(&err));
         }
@@ -82,7 +81,7 @@ pub fn run(command: &mut Command, bound: Duration) -> Result<Finished> {
     run_with(command, "", bound)
 }
 
-/// The longest that a script of a test takes on a busy machine.
+/// The timeout of a test script, sized for a busy machine.
 pub const SCRIPT_BOUND: Duration = Duration::from_secs(300);
 
 /// Runs a bash script in `dir`; anything but exit code 0 is an error that shows
@@ -90,13 +89,13 @@ pub const SCRIPT_BOUND: Duration = Duration::from_secs(300);
 pub fn sh(dir: &Path, script: &str, args: &[&Path]) -> Result<String> {
     let mut command = Command::new("bash");
     command.args(["-e", "-u", "-o", "pipefail", "-c", script, "script"]).args(args).current_dir(dir);
-    // Programs are to speak one language, and to ask nobody.
+    // Fix the locale and disable prompts.
     command.env("LC_ALL", "C.UTF-8").env("GIT_TERMINAL_PROMPT", "0").env("GIT_CONFIG_GLOBAL", git_config()?);
     let finished = run(&mut command, SCRIPT_BOUND)?.done().with_context(|| format!("in {dir:?}:\n{script}"))?;
     Ok(finished.text())
 }
 
-/// Makes git independent of the person, and of who owns the checkout that it clones.
+/// Makes git independent of the developer's settings and of the checkout's owner.
 fn git_config() -> Result<PathBuf> {
     let path = run::root().join("gitconfig");
     if !path.exists() {

@@ -1,8 +1,7 @@
-//! A way that takes time: a TCP proxy that hands on what passes only later, in both directions, and no faster than a
-//! link of some rate would.
+//! A TCP proxy that simulates a slow link by adding delay and a rate limit in both directions.
 //!
-//! What has not been handed on is bounded by what such a link has under way and a router's queue of [`QUEUE`]; whoever
-//! sends more is not read from. All connections of one proxy share its rate, its counters and its [`Faults`].
+//! The proxy buffers the bytes in flight plus a router queue of [`MAX_QUEUE_DELAY`], and then stops reading from the
+//! sender. All connections of one proxy share its rate, its counters and its [`Faults`].
 
 mod faults;
 mod frames;
@@ -19,15 +18,15 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// What a link of a limited rate takes in ahead.
+/// The send queue of a rate-limited link, measured in transmission time.
 const MAX_QUEUE_DELAY: Duration = Duration::from_millis(50);
-/// Read at once, in bytes; and so many pieces may be under way, on a link that has no limit.
+/// The size of one read. At most `MAX_PIECES` such reads are in flight.
 const PIECE_BYTES: usize = 64 << 10;
 const MAX_PIECES: usize = 1024;
-/// As at a Kafka broker.
+/// The listen backlog of a Kafka broker.
 const LISTEN_QUEUE: i32 = 50;
 
-/// How far away something is.
+/// The latency and bandwidth of a simulated link.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Distance {
     pub round_trip: Duration,
@@ -73,20 +72,20 @@ struct LinkDirection {
     hops: AtomicU64,
 }
 
-/// A port of this machine behind which a service is far away; gone on drop, but for connections that are open.
+/// A delay proxy on a loopback port. Dropping it closes the listener but not the open connections.
 pub struct Far {
     port: u16,
     stopped: Arc<AtomicBool>,
     control: Arc<Control>,
-    /// To the service, and from it.
+    /// Client to service, then service to client.
     directions: [Arc<LinkDirection>; 2],
     reported_hops: AtomicU64,
 }
 
 impl Far {
-    /// Leads to a port of this machine where something will listen by the time that somebody comes.
+    /// Starts a proxy for the loopback port `target`, which need not be listening yet.
     pub fn from(target: u16, distance: Distance) -> Result<Far> {
-        let listener = TcpListener::bind(("127.0.0.1", 0)).context("listen for who comes from afar")?;
+        let listener = TcpListener::bind(("127.0.0.1", 0)).context("bind the delay proxy")?;
         rustix::net::listen(&listener, LISTEN_QUEUE)?;
         let port = listener.local_addr()?.port();
         let stopped = Arc::new(AtomicBool::new(false));
@@ -99,10 +98,10 @@ impl Far {
                 && !is_stopped.load(Ordering::Relaxed)
             {
                 let connection = gate.admit();
-                // Who comes too early sees it closed, as without a proxy.
+                // If the service is not listening yet, the client's connection is closed.
                 let Ok(upstream) = TcpStream::connect(("127.0.0.1", target)) else { continue };
                 if let Err(error) = join(client, upstream, connection, shared.clone()) {
-                    eprintln!("a connection from afar is lost: {error}");
+                    eprintln!("the delay proxy lost a connection: {error}");
                 }
                 thread::sleep(gate.faults().accept_interval);
             }
@@ -123,12 +122,12 @@ impl Far {
         self.control.set(faults);
     }
 
-    /// The open connections carry no more bytes, and neither end is told.
+    /// Silently discards all further bytes of the open connections.
     pub fn drop_connections(&self) {
         self.control.drop_connections();
     }
 
-    /// How many connections it has accepted.
+    /// The number of accepted connections.
     pub fn connections(&self) -> u64 {
         self.control.accepted()
     }
@@ -151,7 +150,7 @@ impl Drop for Far {
     fn drop(&mut self) {
         self.stopped.store(true, Ordering::Relaxed);
         self.set_faults(Faults::default());
-        // So that it looks.
+        // Wake the accept loop, so that it sees the flag.
         let _ = TcpStream::connect(("127.0.0.1", self.port));
     }
 }
@@ -209,7 +208,7 @@ fn join(
     relay(upstream, client, connection, [down, up])
 }
 
-/// Carries what comes from one to the other until it ends.
+/// Forwards one direction of a connection until it closes.
 fn relay(
     from: TcpStream,
     mut to: TcpStream,
@@ -244,7 +243,7 @@ fn relay(
                 break;
             }
         }
-        // Both see the end, and the reader too.
+        // Ends the stream for the peer and for the thread that reads this socket.
         let _ = to.shutdown(Shutdown::Both);
     })?;
     Ok(())
@@ -272,7 +271,7 @@ mod tests {
         stream.write_all(&sent).expect("sends");
         stream.shutdown(Shutdown::Write).expect("ends");
         assert!(echo.join().expect("ends") == sent);
-        // 200 ms at that rate, and the way.
+        // Transmission takes 200 ms at this rate, plus the one-way delay.
         assert!(begun.elapsed() >= Duration::from_millis(200) + round_trip / 2, "{:?}", begun.elapsed());
         assert_eq!([far.take_usage().sent_bytes, far.take_usage().sent_bytes], [2_000_000, 0]);
     }

@@ -28,7 +28,7 @@ pub struct Endpoint {
 }
 
 impl Minio {
-    /// It has the buckets `kfs` and, for the filesystems that benchmarks compare with, `peer`.
+    /// Starts MinIO with the buckets `kfs` and, for the filesystems that benchmarks compare with, `peer`.
     pub fn start() -> Result<Minio> {
         let dir = Scratch::new("minio");
         ["data/kfs", "data/peer"].iter().try_for_each(|bucket| std::fs::create_dir_all(dir.join(bucket)))?;

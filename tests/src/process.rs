@@ -1,5 +1,4 @@
-//! A process of the run: started with the run's mark, its output kept in a file
-//! that is shown when the test fails, ended at the latest when it is dropped.
+//! A background process that is killed on drop. Its output goes to a file, which is printed if the test fails.
 
 use crate::run;
 use anyhow::{Context, Result};
@@ -35,12 +34,12 @@ impl Process {
         self.child.id()
     }
 
-    /// What the process has printed so far.
+    /// The output so far.
     pub fn output(&self) -> String {
         String::from_utf8_lossy(&std::fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
-    /// How it ended, or `None` while it runs.
+    /// The exit status, or `None` while the process runs.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         if self.ended.is_none() {
             self.ended = self.child.try_wait().expect("the child is ours");
@@ -55,19 +54,19 @@ impl Process {
         }
     }
 
-    /// Waits for the end, at most `bound` long.
+    /// Waits up to `bound` for the process to exit.
     pub fn wait(&mut self, bound: Duration) -> Result<ExitStatus> {
         let what = format!("the end of {}", self.name);
         run::wait_for(&what, bound, || self.ended())
     }
 
-    /// SIGKILL, and waits until it is gone.
+    /// Sends SIGKILL and waits for the exit.
     pub fn kill(&mut self) {
         self.signal(libc::SIGKILL);
         let _ = self.wait(Duration::from_secs(10));
     }
 
-    /// SIGTERM, then waits for the end, at most `bound` long.
+    /// Sends SIGTERM and waits up to `bound` for the exit.
     pub fn stop(&mut self, bound: Duration) -> Result<ExitStatus> {
         self.signal(libc::SIGTERM);
         self.wait(bound)
@@ -83,7 +82,7 @@ impl Drop for Process {
     }
 }
 
-/// A failed test's own words must not drown in a broker's: it writes lines of many kilobytes.
+/// Limits on printed logs. A broker writes lines of many kilobytes, which would bury the test's own message.
 const MAX_PRINTED_LINES: usize = 40;
 const MAX_LINE_CHARS: usize = 300;
 

@@ -1,9 +1,8 @@
 //! The programs under test: `kfs-server`, `kfs` and `kfs-mount`.
 //!
-//! Cargo builds a package's own binaries for its tests, but not those of other
-//! packages. So this package has one binary, `kfs-programs`, that is each of the
-//! three, by the name it is called by, through the very `main` functions that
-//! the real ones call. It is never stale, has the tests' profile, and costs one link.
+//! Cargo does not build other packages' binaries for a test. So this package has the multi-call binary `kfs-programs`,
+//! which selects one of the real `main` functions by `argv[0]`. It is never stale, uses the test profile, and is linked
+//! only once.
 
 use crate::run;
 use anyhow::{Context, Result};
@@ -15,7 +14,7 @@ use std::sync::OnceLock;
 /// The programs' names.
 pub const NAMES: [&str; 3] = ["kfs-server", "kfs", "kfs-mount"];
 
-/// Runs the program that this process was called by the name of; `None` if it is none of ours.
+/// Runs the kfs program that `argv[0]` names. Returns `None` for any other name.
 pub fn dispatch() -> Option<ExitCode> {
     let args: Vec<OsString> = std::env::args_os().collect();
     let name = Path::new(args.first()?).file_name()?.to_str()?.to_owned();
@@ -26,7 +25,7 @@ pub fn dispatch() -> Option<ExitCode> {
     }
 }
 
-/// Where the programs stand under their own names.
+/// A directory that contains the three programs.
 #[derive(Clone, Debug)]
 pub struct Programs {
     dir: PathBuf,
@@ -42,7 +41,7 @@ impl Programs {
         static INSTALLED: OnceLock<PathBuf> = OnceLock::new();
         let dir = INSTALLED.get_or_init(|| run::root().join("bin"));
         if !dir.exists() {
-            // In one step, since tests run side by side.
+            // Install with one atomic rename, because tests run concurrently.
             let new = tempfile::Builder::new()
                 .permissions(std::os::unix::fs::PermissionsExt::from_mode(0o755))
                 .tempdir_in(run::root())?
@@ -50,7 +49,7 @@ impl Programs {
             for name in NAMES {
                 let path = new.join(name);
                 let linked = match name {
-                    // Links of one copy, so that each knows by its own path what it is.
+                    // Hard links, so that each program's executable path has its own name.
                     "kfs-server" => {
                         std::fs::hard_link(executable, &path).or_else(|_| std::fs::copy(executable, &path).map(drop))
                     }
@@ -71,7 +70,7 @@ impl Programs {
         Programs { dir: dir.into() }
     }
 
-    /// The directory that has them, for `PATH`.
+    /// The directory to add to `PATH`.
     pub fn dir(&self) -> &Path {
         &self.dir
     }

@@ -1,6 +1,6 @@
-//! What benchmarks say of many measurements.
+//! Summary statistics for benchmarks.
 
-/// The least value that more than this share (0 to 1) of them stays within, or else the greatest.
+/// The quantile at `share` (0 to 1), without interpolation. `None` if there are no values.
 pub fn quantile(values: impl IntoIterator<Item = f64>, share: f64) -> Option<f64> {
     let mut values = Vec::from_iter(values);
     values.sort_by(f64::total_cmp);

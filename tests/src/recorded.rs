@@ -1,5 +1,5 @@
-//! A log and a data directory as one version of kfs has written them, in one file:
-//! what every later version must be able to go on from, and to apply to the same state.
+//! A recording is one file with the log and the data directory that a version of kfs wrote. Every later version must
+//! replay it to the same state and be able to continue from it.
 
 mod busy;
 mod history;
@@ -42,19 +42,19 @@ use zeroize::Zeroizing;
 const USER: &str = "anna";
 const PASSWORD: &str = "correct horse";
 
-/// For anything that a server or client is asked here.
+/// The timeout of all requests in a recording.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What was recorded.
+/// A cluster's stored data and the expected results of replaying it.
 #[derive(Serialize, Deserialize)]
 pub struct Recording {
-    /// Of the data directory, by relative path. The server was killed some time after its last checkpoint.
+    /// The data directory's files, by relative path. The server was killed some time after its last checkpoint.
     files: Vec<(PathBuf, ByteBuf)>,
-    /// By topic and partition, from offset 0 on.
+    /// The records of each topic and partition, from offset 0.
     log: Vec<(Topic, u32, Vec<StoredRecord>)>,
-    /// What a mount shows, by path.
+    /// The expected file tree, by path.
     pub tree: BTreeMap<String, Node>,
-    /// By partition, the state after the last record.
+    /// Each partition's state hash after the last record.
     pub states: Vec<[u8; 32]>,
 }
 
@@ -73,12 +73,12 @@ pub struct Node {
     pub mode: u32,
     pub nlink: u32,
     pub size: u64,
-    /// Of a file's content or a symlink's target.
+    /// The hash of a file's content or a symlink's target.
     pub content: Option<[u8; 32]>,
     pub xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-/// A log that keeps everything and tells the time.
+/// An in-memory log that never trims and stamps records with the real time.
 #[derive(Clone)]
 struct Recorder(MemoryLog);
 
@@ -115,7 +115,7 @@ impl Recording {
         drop(fs);
         client.close().await;
         server.stop()?;
-        // Of what comes now, only the log knows when the server is killed.
+        // The following changes are only in the log, not in a checkpoint, when the server is killed.
         let server = start(&data, &recorder)?;
         let (client, fs) = connect(recorder.clone()).await?;
         more_work(&fs).await?;
@@ -149,7 +149,7 @@ impl Recording {
     }
 
     pub fn save(&self, file: &Path) -> Result<()> {
-        // What is in a pack is in the log as well, some way off.
+        // Pack content is repeated in the log, so long-distance matching compresses it away.
         let mut encoder = zstd::Encoder::new(Vec::new(), 19)?;
         encoder.long_distance_matching(true)?;
         encoder.window_log(27)?;
@@ -157,7 +157,7 @@ impl Recording {
         std::fs::write(file, encoder.finish()?).with_context(|| format!("cannot write {}", file.display()))
     }
 
-    /// Puts the data directory there.
+    /// Writes the recorded data directory to `data`.
     pub fn unpack(&self, data: &Path) -> Result<()> {
         for (path, content) in &self.files {
             let path = data.join(path);
@@ -169,7 +169,7 @@ impl Recording {
         Ok(())
     }
 
-    /// The states of all partitions after all records, from the first one on.
+    /// Replays the whole log and returns each partition's state hash.
     pub fn replayed(&self, cluster: &ClusterKey) -> Result<Vec<[u8; 32]>> {
         let replayed = |partition: u32| {
             let machine = Machine::new(partition, Arc::new(cluster.clone()));
@@ -178,7 +178,7 @@ impl Recording {
         (0..REQUEST_PARTITIONS).map(replayed).collect()
     }
 
-    /// Likewise from the checkpoints of an unpacked data directory on.
+    /// Replays the log from the checkpoints in `data` and returns each partition's state hash.
     pub fn replayed_from(&self, data: &Path) -> Result<Vec<[u8; 32]>> {
         let replayed = |partition: u32| {
             let (machine, mut store, next_offset) = checkpoint(data, partition)?;
@@ -207,7 +207,7 @@ impl Recording {
         Ok(Arc::new(Recorder(log)))
     }
 
-    /// A server of today goes on with it: shows the same tree, works, and leaves what is sound.
+    /// Checks that the current server shows the recorded tree, accepts a write and leaves consistent data.
     pub async fn verify_resume(&self, data: &Path) -> Result<()> {
         let recorder = self.restore_log().await?;
         let server = start(data, &recorder)?;
@@ -286,7 +286,7 @@ const NEW: CreateHow = CreateHow { append: false, may_bypass: false };
 
 const CALLER: Caller = Caller { uid: 1000, gid: 1000, umask: 0 };
 
-/// Every kind of thing that a tree can hold, made in every way.
+/// Creates directories, files, links and xattrs through a variety of operations.
 async fn work(fs: &Fs) -> Result<()> {
     let p = &wait_limit();
     let dir = fs.mkdir(CALLER, ROOT, b"dir", 0o750, p).await?.ino;
@@ -320,7 +320,7 @@ async fn more_work(fs: &Fs) -> Result<()> {
     let large = fs.lookup(dir, b"large", p).await?.ino;
     fs.setattr(large, SetAttr { size: Some(510_000), ..SetAttr::default() }, p).await?;
     let later = write(fs, dir, "later", &crate::tree::Random::new(2).bytes(90_000)).await?;
-    // Open without a name, and so for ever.
+    // These handles are never released, so the recording includes an unlinked open file.
     fs.open(later, false, p).await?;
     fs.link(later, dir, b"kept", p).await?;
     fs.unlink(dir, b"later", p).await?;

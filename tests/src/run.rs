@@ -1,12 +1,11 @@
-//! What belongs to one run of a test binary, and its removal.
+//! The resources of one run of a test binary, and their cleanup.
 //!
-//! A run has a directory below the system's temporary one and a mark,
-//! `KFS_TEST_RUN`, in the environment of every process it starts (daemons that
-//! leave their process group inherit it too). A shell outside the run's process
-//! group, the janitor, waits for the binary's end by a pipe, so it also works
-//! after a panic, an abort, Ctrl-C and kill -9: it kills what carries the mark,
-//! detaches what is mounted below the directory and removes the directory.
-//! It never looks for a process or a mount by anything but that mark and path.
+//! A run has a temporary directory, and sets the marker `KFS_TEST_RUN` in the environment of every process that it
+//! starts. Daemons that leave their process group inherit the marker too.
+//!
+//! A cleanup shell outside the run's process group detects the binary's exit through a pipe, so it also works after a
+//! panic, an abort, Ctrl-C or kill -9. It kills the marked processes, detaches the mounts below the directory and
+//! removes the directory. It selects processes and mounts only by that marker and path.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -25,7 +24,7 @@ trap '' INT TERM HUP QUIT
 cat >/dev/null
 round=0
 while [ "$round" -lt 50 ]; do
-    # Its exit code also tells of processes that ended meanwhile; only what it found counts.
+    # grep also fails if a process exits meanwhile, so use only its output.
     left=$(grep -lz -e "^KFS_TEST_RUN=$1" /proc/[0-9]*/environ 2>/dev/null)
     [ -n "$left" ] || break
     for file in $left; do
@@ -53,7 +52,7 @@ fn run() -> &'static Run {
         reset_signal_handlers();
         let root = tempfile::Builder::new()
             .prefix("kfs-tests-")
-            // Other users' processes (the tests as uid 65534) reach what is below.
+            // Tests that run as uid 65534 need access to the directory.
             .permissions(std::os::unix::fs::PermissionsExt::from_mode(0o755))
             .tempdir()
             .expect("the temporary directory is writable")
@@ -73,11 +72,11 @@ fn run() -> &'static Run {
     })
 }
 
-/// Lets what asks a program to end do so here, and in every process that is started from here: a shell that begins the
-/// tests in its background lets them ignore some of these.
+/// Restores the default action of termination signals for this process and its children. A shell starts background jobs
+/// with some of them ignored.
 fn reset_signal_handlers() {
     for signal in [libc::SIGINT, libc::SIGQUIT, libc::SIGTERM] {
-        // SAFETY: a plain system call; what it sets is what a process begins with.
+        // SAFETY: this sets the default action and installs no handler.
         unsafe { libc::signal(signal, libc::SIG_DFL) };
     }
 }
@@ -88,13 +87,13 @@ pub fn root() -> &'static Path {
     &run().root
 }
 
-/// Fails the test binary. Starts the janitor first, because a thread that waits on a mount keeps the process alive.
+/// Fails the test binary. Starts the cleanup first, because a thread that waits on a mount keeps the process alive.
 pub(crate) fn abort() -> ! {
     drop(run().cleanup.lock().unwrap_or_else(PoisonError::into_inner).stdin.take());
     std::process::exit(101)
 }
 
-/// A directory of the run with a name that tells what it is for; removed on drop.
+/// A temporary directory of the run, named after its purpose and removed on drop.
 #[derive(Debug)]
 pub struct Scratch {
     path: PathBuf,
@@ -119,7 +118,7 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // After a failure the files are evidence, and the janitor removes them in the end.
+        // Keep a failed test's files for diagnosis until the run's final cleanup.
         if !std::thread::panicking() {
             let _ = std::fs::remove_dir_all(&self.path);
         }
@@ -154,15 +153,14 @@ pub fn free_port() -> u16 {
     panic!("no port on 127.0.0.1 is free between {FIRST} and {}", FIRST + PORTS);
 }
 
-/// Asks `ready` every 20 ms until it gives a value, at most `bound` long; the
-/// error then names what was waited for.
+/// Polls `ready` every 20 ms until it returns a value. After `bound`, fails with an error that names `what`.
 pub fn wait_for<T>(what: &str, bound: Duration, mut ready: impl FnMut() -> Option<T>) -> anyhow::Result<T> {
     let start = Instant::now();
     loop {
         if let Some(value) = ready() {
             return Ok(value);
         }
-        anyhow::ensure!(start.elapsed() < bound, "waited {bound:?} in vain for {what}");
+        anyhow::ensure!(start.elapsed() < bound, "timed out after {bound:?} waiting for {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

@@ -1,4 +1,4 @@
-//! The servers of a [`Cluster`]: the one that made it, and others that have joined.
+//! Starts, stops, joins and checks the servers of a [`Cluster`].
 
 use crate::cluster::{COMMAND_BOUND, Cluster, READY_BOUND};
 use crate::command::Finished;
@@ -26,7 +26,7 @@ impl Cluster {
         Ok(files)
     }
 
-    /// Starts the first server and waits until it says that it serves.
+    /// Starts the first server and waits until it is ready.
     pub fn start_server(&mut self) -> Result<()> {
         self.start_server_at(0)
     }
@@ -36,12 +36,12 @@ impl Cluster {
         self.server_at(0)
     }
 
-    /// kill -9.
+    /// Sends SIGKILL to the first server.
     pub fn kill_server(&mut self) {
         self.kill_server_at(0);
     }
 
-    /// SIGTERM; the exit code must be 0.
+    /// Sends SIGTERM to the first server, which must exit with code 0.
     pub fn stop_server(&mut self) -> Result<()> {
         let status = self.server().stop(READY_BOUND)?;
         ensure!(status.success(), "kfs-server answered SIGTERM by {status}: {}", self.server().output());
@@ -52,12 +52,12 @@ impl Cluster {
     pub fn add_server(&mut self) -> Result<usize> {
         let server = self.servers.len();
         self.join(server)?;
-        // A server whose state differs is told to take a snapshot too, and that is a failure.
-        // The third is a trim between the new server's check of the log and its first read.
+        // A server whose state has diverged also asks for a bootstrap, and that must fail the test. The third message
+        // reports a trim between the new server's check of the log and its first read.
         const TRIMMED: [&str; 3] =
             ["this server is new, and", "that it needs were deleted", "at offset 0: records were deleted"];
         match self.start_server_at(server) {
-            // The log has been trimmed already, which even a cluster that has just begun may have done.
+            // Even a new cluster may have trimmed its log already.
             Err(error) if TRIMMED.iter().any(|words| error.to_string().contains(words)) => {
                 self.bootstrap(server)?.done()?;
                 self.start_server_at(server)?;
@@ -102,7 +102,7 @@ impl Cluster {
         serde_json::from_str(&text).with_context(|| text.clone())
     }
 
-    /// The index of the server that answers, as the one that answers says.
+    /// The index of the active server, according to `kfs-server status`.
     pub fn answering(&self) -> Result<Option<usize>> {
         let status = self.status()?;
         let servers = status["servers"].as_array().context("the status lists the servers")?;
@@ -152,7 +152,7 @@ impl Cluster {
                 let mut check = self.command("kfs-server");
                 check.arg("check").arg("--data").arg(&data);
                 let finished = crate::command::run(&mut check, COMMAND_BOUND)?;
-                finished.done().with_context(|| format!("what server {server} keeps is damaged"))?;
+                finished.done().with_context(|| format!("the data of server {server} is damaged"))?;
             }
         }
         Ok(())

@@ -1,5 +1,4 @@
-//! Trees of files that look like real source trees, the same for the same seed,
-//! and the exact comparison of two trees.
+//! Generates realistic source trees from a seed, and compares trees exactly.
 
 use anyhow::{Context, Result, ensure};
 use std::ffi::{OsStr, OsString};
@@ -11,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 pub use kfs_support::random::Random;
 
-/// Names that break programs which take names for text.
+/// File names that break programs which assume plain text.
 pub fn odd_names() -> Vec<OsString> {
     let mut names: Vec<OsString> = [
         " leading and trailing ",
@@ -34,8 +33,8 @@ pub fn odd_names() -> Vec<OsString> {
     names
 }
 
-/// Makes `root` with about `files` files in it: sizes, modes and times as they
-/// occur, symbolic and hard links, odd names.
+/// Creates `root` with about `files` files. They have realistic sizes, modes and times, and include symlinks, hard
+/// links and unusual names.
 pub fn make(root: &Path, files: usize, seed: u64) -> Result<()> {
     let mut random = Random::new(seed);
     let mut directories = vec![root.to_owned()];
@@ -48,7 +47,7 @@ pub fn make(root: &Path, files: usize, seed: u64) -> Result<()> {
     for i in 0..files {
         if i % 13 == 0 {
             let parent = &directories[random.below(directories.len() as u64) as usize];
-            // Deep enough for real paths, not for PATH_MAX.
+            // Keep paths realistically deep, and well below PATH_MAX.
             if parent.components().count() < root.components().count() + 8 {
                 let path = parent.join(format!("dir{i}"));
                 fs::create_dir(&path)?;
@@ -70,7 +69,7 @@ pub fn make(root: &Path, files: usize, seed: u64) -> Result<()> {
                 let seconds =
                     Duration::new(1_000_000_000 + random.below(700_000_000), random.below(1_000_000_000) as u32);
                 let times = FileTimes::new().set_modified(UNIX_EPOCH + seconds).set_accessed(UNIX_EPOCH + seconds);
-                // Times are the owner's to set, also on a file that cannot be written; read access suffices.
+                // The owner can set times through a read-only descriptor, so this works for read-only files.
                 File::open(&path)?.set_times(times)?;
                 regular.push(path);
             }
@@ -79,7 +78,7 @@ pub fn make(root: &Path, files: usize, seed: u64) -> Result<()> {
     Ok(())
 }
 
-/// What two trees are compared by.
+/// The properties that a tree comparison covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Depth {
     /// Names, kinds, modes, sizes, link counts of files, modification times of files, link targets, content.
@@ -152,7 +151,7 @@ fn compare_into(left: &Path, right: &Path, below: &Path, depth: Depth, found: &m
     Ok(())
 }
 
-/// Whether a directory lists exactly these names, in any order.
+/// Checks that a directory lists exactly these names, in any order.
 pub fn lists(dir: &Path, names: &[&OsStr]) -> Result<()> {
     let mut expected: Vec<OsString> = names.iter().map(|name| OsString::from_vec(name.as_bytes().to_vec())).collect();
     expected.sort();

@@ -26,7 +26,7 @@ struct Control {
     fsyncs: AtomicU64,
 }
 
-/// What a writer was promised.
+/// The steps that fsync acknowledged to a writer.
 #[derive(Default)]
 pub struct Ledger {
     steps: Vec<Step>,

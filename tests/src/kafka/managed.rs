@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-/// Describes the broker that a parent process runs.
+/// The environment variable that describes, in JSON, a broker that a parent process runs.
 pub(crate) const PARENT_BROKER_VAR: &str = "KFS_TEST_MANAGED_KAFKA";
 
 /// [`USER`] and `metered` may do everything; `server` and `client` have no rights until a test grants them.
@@ -23,7 +23,7 @@ pub struct ManagedKafka {
     kdc_dir: PathBuf,
     #[serde(skip)]
     tools: Mutex<Option<(Tools, Scratch)>>,
-    /// `None` if a parent process runs them.
+    /// `None` if a parent process runs the broker and the KDC.
     #[serde(skip)]
     _processes: Option<(Kafka, Kdc)>,
 }

@@ -1,6 +1,6 @@
 //! Records a cluster with work in progress, and the files of a killed mount.
 //!
-//! Both the checkpoint and the log after it hold a delegation, a lock, a parked request, a quota and history.
+//! Both the checkpoint and the log after it hold a delegation, a lock, a queued request, a quota and history.
 
 use super::{
     CALLER, NEW, Recorder, Recording, USER, admin, client_config, connect, open, start, tree, user_spec, wait_limit,

@@ -16,7 +16,7 @@ type Tree = BTreeMap<String, Node>;
 
 #[derive(Serialize, Deserialize)]
 pub struct History {
-    /// From the first id to the newest snapshot's; `None` if expired.
+    /// The marks from id 1 to the newest snapshot's, each with its tree. `None` if expired.
     pub marks: Vec<Option<(Mark, Tree)>>,
     pub snapshots: Vec<Snapshot>,
     /// The inodes and content versions that those marks show under each file's path.

@@ -26,7 +26,7 @@ const HISTORIES_FILE: &str = "histories";
 /// An unpacked recording and an empty broker.
 pub struct Team {
     pub cluster: Cluster,
-    /// What the release showed, by namespace.
+    /// The history that the release showed, by namespace.
     pub histories: BTreeMap<String, History>,
     recording: Recording,
 }
