@@ -1,6 +1,5 @@
-//! What the log's own tests show on the embedded broker and in memory, on real
-//! Kafka: topics are created with `LogAppendTime`, records come back in order,
-//! trimming is noticed, and an outage ends by itself.
+//! Tests the log on Apache Kafka: topics use `LogAppendTime`, records keep their order, trimming is detected, and
+//! clients recover from an outage.
 
 use harness::broker::Broker;
 use harness::kafka::Kafka;
@@ -24,7 +23,7 @@ async fn next_in_time(consumer: &mut Consumer) -> Option<Record> {
     loop {
         match tokio::time::timeout(BOUND, consumer.next()).await.ok()?.expect("the log goes on") {
             Ok(record) => return Some(record),
-            // An outage is told once; reading goes on by itself.
+            // The consumer reports an outage once and then resumes automatically.
             Err(LogError::Unreachable { .. }) => {}
             Err(error) => panic!("{error}"),
         }
@@ -76,7 +75,7 @@ fn the_log_keeps_its_guarantees_on_real_kafka() {
             assert!(record.append_time_ms > 1_700_000_000_000, "LogAppendTime, not {}", record.append_time_ms);
         }
 
-        // The largest record passes a broker with default limits; a larger one never leaves.
+        // A broker with default limits accepts the largest record. The client rejects a larger one.
         let big = vec![7u8; MAX_RECORD_BYTES];
         assert_eq!(log.append(Topic::Chunks, 3, big.clone().into()).await.unwrap(), 0);
         assert_eq!(next(&mut live).await.value.len(), big.len());
@@ -97,7 +96,7 @@ fn the_log_keeps_its_guarantees_on_real_kafka() {
         assert_eq!(next(&mut rest).await.value, "40");
     });
 
-    // A killed broker comes back: the same log and the same tail go on.
+    // The existing producer and consumer resume after the broker is killed and restarted.
     runtime.block_on(async {
         let mut live = log.read_from(&[(Topic::Requests, 5, Start::End)]).unwrap();
         log.append(Topic::Requests, 5, "before".into()).await.unwrap();
@@ -108,13 +107,13 @@ fn the_log_keeps_its_guarantees_on_real_kafka() {
         during.await.expect("what was queued in the outage is stored after it");
         log.append(Topic::Requests, 5, "after".into()).await.unwrap();
         assert_eq!(next(&mut live).await.value, "during");
-        // Where the broker came back too slowly, the first one may have been sent twice.
+        // After a slow restart, the record "during" may have been sent twice.
         while next(&mut live).await.value != "after" {}
     });
 }
 
-/// Whoever may write to a topic could else stop all who read it with one small batch: librdkafka asks again for what unpacks to
-/// more than it takes.
+/// librdkafka keeps refetching a batch that decompresses beyond its limit, so one small batch from any writer could
+/// stall all readers.
 #[test]
 #[ignore = "needs Apache Kafka"]
 fn a_decompression_bomb_does_not_stop_readers() {
@@ -161,7 +160,7 @@ fn changed_topic_settings_are_detected() {
     let outcome = runtime.block_on(admin.alter_configs(&[changed], &AdminOptions::new())).expect("Kafka answers");
     assert!(outcome.iter().all(Result::is_ok), "{outcome:?}");
     let commands = mending_commands(&settings);
-    // What was not named went back to Kafka's own.
+    // `alter_configs` reset the unlisted settings to Kafka's defaults.
     assert_eq!(commands.len(), 1, "{commands:?}");
     assert!(commands[0].contains(&name), "{commands:?}");
     for corrected in ["compression.type=uncompressed", "retention.ms=15552000000", "max.message.bytes=1048588"] {
@@ -169,7 +168,7 @@ fn changed_topic_settings_are_detected() {
     }
 }
 
-/// The server logs what it is told, and there may be nobody for days who makes the topic anew.
+/// The server logs each reported error, and the topic may stay missing for days.
 #[test]
 #[ignore = "needs Apache Kafka"]
 fn a_deleted_topic_is_reported_once() {
@@ -197,8 +196,8 @@ fn a_deleted_topic_is_reported_once() {
 fn three_brokers_keep_three_copies_and_lose_nothing_with_one_of_them() {
     let mut kafka = Kafka::start(3).unwrap();
     let mut settings = KafkaSettings::new(kafka.bootstrap(), "kfs");
-    // The brokers wait some 9 s for the copy of a killed one before they do without it. An append
-    // that gives its request up sooner sends it again, so that here records do come repeated.
+    // The brokers wait about 9 s before they drop a killed replica. A shorter request timeout makes appends retry, so
+    // this test sees duplicate records.
     settings.properties.insert("request.timeout.ms".to_owned(), "2000".to_owned());
     settings.timeout = 2 * BOUND;
     let created = create_topics(&settings).expect("topics can be created");
@@ -227,7 +226,7 @@ fn three_brokers_keep_three_copies_and_lose_nothing_with_one_of_them() {
     });
 }
 
-/// Many clients, since only some of them ask a broker that has just woken up, and tells them of no broker at all.
+/// Uses many clients, because only some query the broker just after it resumes and get an empty broker list.
 #[test]
 #[ignore = "needs Apache Kafka"]
 fn clients_recover_after_a_broker_was_suspended() {
@@ -270,8 +269,7 @@ fn clients_recover_after_a_broker_was_suspended() {
     }
 }
 
-/// Many readers, since it is rare that one of them meets a broker that has just started and
-/// does not know yet who leads what.
+/// Uses many readers, because few reach the restarted broker before it knows the partition leaders.
 #[test]
 #[ignore = "needs Apache Kafka"]
 fn readers_of_many_partitions_resume_after_a_broker_restart() {
@@ -287,7 +285,7 @@ fn readers_of_many_partitions_resume_after_a_broker_restart() {
     let mut consumers: Vec<Consumer> = (0..CONSUMERS).map(|_| log.read_from(&starts).expect("readable")).collect();
     let runtime = tokio::runtime::Runtime::new().expect("threads can be started");
     for restart in 0..=RESTARTS {
-        // First they all read something.
+        // Round 0 has no restart, so that every reader is already connected.
         if restart > 0 {
             kafka.kill(0);
             kafka.restart(0).expect("Kafka starts again");

@@ -1,9 +1,9 @@
-//! atime as relatime has it, and what programs conclude from it.
+//! Access times follow the relatime rules that programs rely on.
 
 use crate::{mounted, shared};
 use harness::sh;
 
-/// Whether a file has been written since it was last read is what mail programs ask: bash's `-N`.
+/// Like a mail program, bash's `-N` tests whether a file was written since it was last read.
 const SCRIPT: &str = r#"
     new() { [[ -N $1 ]] || { echo "$1 is not new"; stat "$1"; exit 1; }; }
     old() { [[ ! -N $1 ]] || { echo "$1 is new"; stat "$1"; exit 1; }; }
@@ -33,7 +33,7 @@ fn a_read_moves_atime_by_the_relatime_rules() {
     sh(mount.path(), SCRIPT, &[]).unwrap();
     let script = r#"
         echo > other; sleep 0.02; stat "$1"/other > /dev/null; cat other; atime=$(stat -c %x other)
-        # The other mount comes to know, though it has the file's attributes in its cache.
+        # The other mount sees the new atime although it has cached the attributes.
         for i in $(seq 1000); do
             [[ $(stat -c %x "$1"/other) != "$atime" ]] || exit 0
             sleep 0.05
@@ -42,7 +42,7 @@ fn a_read_moves_atime_by_the_relatime_rules() {
     "#;
     let other = shared().mount("atime").unwrap();
     sh(mount.path(), script, &[other.path()]).unwrap();
-    // What is still to be told is told before the end.
+    // An unmount sends the pending atime updates.
     let script = "echo > last; sleep 0.02; cat last; stat -c %x last";
     let atime = sh(mount.path(), script, &[]).unwrap();
     mount.unmount().unwrap();

@@ -17,7 +17,7 @@ fn the_home_and_a_share_have_one_limit_in_each_direction() {
         user.run(script, &[limited.path()]);
         start.elapsed().as_secs_f64()
     };
-    // The first chunk is paid for afterwards.
+    // The limiter charges for a chunk after its transfer, so the first one is not delayed.
     assert!(seconds(r#"cmp own "$1/own" & cmp team/shared "$1/team/shared"; wait $!"#) > 2.5);
     assert!(seconds(r#"cp own "$1/copy" & split -b 64K own "$1/team/part"; wait $!; kfs flush "$1""#) > 3.5);
     user.run("cmp own copy; cat team/part* | cmp own", &[]);

@@ -1,4 +1,4 @@
-//! `kfs-server check`: what a server leaves behind, and that damage is told of.
+//! `kfs-server check` accepts a stopped server's data and reports damage.
 
 use crate::executable;
 use harness::Cluster;
@@ -29,7 +29,7 @@ fn a_data_directory_is_checked_while_no_server_runs_on_it() {
     assert_eq!(names, 4, "{json}");
     assert!(report["packs"]["packs"].as_u64().unwrap() >= 1, "{json}");
 
-    // A flipped bit is found and told of, with its pack and chunk.
+    // The check reports a flipped bit, with its pack and chunk.
     let pack = cluster.packs().unwrap().into_iter().min().unwrap();
     let mut bytes = fs::read(&pack).unwrap();
     bytes[1000] ^= 1;
@@ -43,7 +43,7 @@ fn a_data_directory_is_checked_while_no_server_runs_on_it() {
     let json = cluster.server_command(&["check", "--json"]).run().unwrap().text();
     let report: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!(report["unreadable_files"][0]["path"], "/dir/large", "{json}");
-    // The cluster is checked again at its end.
+    // Undo the damage, because dropping the cluster checks it again.
     bytes[1000] ^= 1;
     fs::write(&pack, &bytes).unwrap();
 }

@@ -33,7 +33,7 @@ fn files_are_put_listed_moved_fetched_and_removed() {
     assert!(text(&["ls", "/a"]).contains("one file"));
     assert!(text(&["stat", "/a/one file"]).contains('8'));
     kfs(&["mv", "/a/one file", "/a/renamed"]).finish().unwrap();
-    // With a slash at its end a name is a directory's.
+    // A target with a trailing slash must be a directory.
     for to in ["/a/renamed/", "/a/absent/"] {
         let refused = kfs(&["put"]).arg(scratch.join("one file")).arg(to).refused(1).unwrap();
         assert!(refused.contains("no such directory"), "{refused}");
@@ -49,7 +49,7 @@ fn files_are_put_listed_moved_fetched_and_removed() {
     tree::compare(&source, &scratch.join("tree"), Depth::ContentAndModes).unwrap();
     assert!(!text(&["du", "/a"]).is_empty());
 
-    // Holes take no room, nor does a second name.
+    // Holes and extra hard links use no space.
     let (sparse, mount) = (scratch.join("sparse"), cluster.mount("commands").unwrap());
     let file = fs::File::create(&sparse).unwrap();
     file.write_all_at(b"between", 9 << 20).unwrap();
@@ -77,7 +77,7 @@ fn files_are_put_listed_moved_fetched_and_removed() {
         kfs(&["rm", "-r", path]).finish().unwrap();
     }
 
-    // A mount shows the same.
+    // A mount shows the same tree.
     tree::compare(&source, &mount.join("a/b/tree"), Depth::ContentAndModes).unwrap();
     kfs(&["rm", "-r", "/a"]).finish().unwrap();
     tree::lists(mount.path(), &[]).unwrap();
@@ -105,13 +105,13 @@ fn existing_targets_are_replaced_as_by_cp() {
     fs::create_dir(scratch.join("back")).unwrap();
     fs::write(tree.join("file"), "content").unwrap();
     std::os::unix::fs::symlink("file", &link).unwrap();
-    // A transfer that was interrupted is finished by its repetition.
+    // Transfers must be repeatable, so that a user can finish an interrupted one.
     for _ in 0..2 {
         kfs(&["put", "-r"]).arg(&tree).arg("/").finish().unwrap();
         kfs(&["get", "-r", "/tree"]).arg(scratch.join("back")).finish().unwrap();
     }
     tree::compare(&tree, &scratch.join("back/tree"), Depth::ContentAndModes).unwrap();
-    // A file that has come to a symlink's place in a tree takes that place, whatever the link leads to.
+    // Inside a tree, a file replaces a symlink instead of following it.
     fs::write(scratch.join("other"), "other").unwrap();
     kfs(&["rm", "/tree/link"]).finish().unwrap();
     kfs(&["put"]).arg(scratch.join("other")).arg("/tree/link").finish().unwrap();
@@ -119,7 +119,7 @@ fn existing_targets_are_replaced_as_by_cp() {
     assert_eq!(fs::read(scratch.join("back/tree/file")).unwrap(), b"content");
     assert_eq!(fs::read(scratch.join("back/tree/link")).unwrap(), b"other");
 
-    // So does a directory; and no file goes where a directory is.
+    // A directory also replaces a symlink, but a file never replaces a directory.
     fs::create_dir(scratch.join("live")).unwrap();
     fs::remove_file(scratch.join("back/tree/link")).unwrap();
     std::os::unix::fs::symlink("../../live", scratch.join("back/tree/link")).unwrap();
@@ -139,17 +139,17 @@ fn existing_targets_are_replaced_as_by_cp() {
         "{line}"
     );
 
-    // The same where the tree itself goes.
+    // A symlink at the root of the target is not followed either.
     fs::remove_dir_all(scratch.join("back/tree")).unwrap();
     std::os::unix::fs::symlink("../live", scratch.join("back/tree")).unwrap();
     kfs(&["get", "-r", "/tree"]).arg(scratch.join("back")).finish().unwrap();
     assert_eq!(fs::read_dir(scratch.join("live")).unwrap().count(), 0);
 
-    // Several files do not take one's place in turn.
+    // Several sources need a directory as their target.
     let line = kfs(&["put"]).arg(scratch.join("other")).arg(&link).arg("/tree/link").refused(1).unwrap();
     assert!(line.contains("no such directory"), "{line}");
 
-    // Who may read it stays as it is, on either side.
+    // An overwritten file keeps its mode, locally and remotely.
     let (secret, mode) = (scratch.join("secret"), |meta: fs::Metadata| meta.permissions().mode() & 0o777);
     fs::write(&secret, "mine").unwrap();
     fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).unwrap();
@@ -162,7 +162,7 @@ fn existing_targets_are_replaced_as_by_cp() {
         assert_eq!((mode(fs::metadata(&file).unwrap()), fs::read_to_string(&file).unwrap().as_str()), (0o600, content));
     }
 
-    // Nobody who names a file wants a link in its place.
+    // A symlink never replaces a file that the user named as the target.
     let mount = cluster.mount("again").unwrap();
     std::os::unix::fs::symlink("tree/file", mount.join("latest")).unwrap();
     let line = kfs(&["get", "/latest"]).arg(&secret).refused(1).unwrap();
@@ -190,7 +190,7 @@ fn an_interrupted_upload_leaves_nothing() {
     let cluster = shared();
     let mount = mounted("broken-off");
     let scratch = Scratch::new("broken-off");
-    // Takes long enough to be met, and no room.
+    // A sparse file uses no space, and takes long enough to be interrupted.
     fs::File::create(scratch.join("large")).unwrap().set_len(64 << 30).unwrap();
     let mut put = cluster.kfs("broken-off", &["put"]).arg(scratch.join("large")).arg("/large").command;
     let mut put = Process::start("kfs put", &mut put, &scratch.join("log")).unwrap();
@@ -215,7 +215,7 @@ fn commands_tolerate_a_closed_or_unread_stdout() {
         assert!(output.status.success() && output.stderr.is_empty(), "{args:?}: {output:?}");
     }
 
-    // A script is done to its end.
+    // A shell script runs to its end although stdout is closed.
     let scratch = Scratch::new("unread");
     fs::write(scratch.join("script"), "UPLOAD script one\nUPLOAD script two\n").unwrap();
     let (reader, writer) = std::io::pipe().unwrap();
@@ -224,7 +224,7 @@ fn commands_tolerate_a_closed_or_unread_stdout() {
     shell.current_dir(scratch.path()).stdin(fs::File::open(scratch.join("script")).unwrap()).stdout(writer);
     assert!(shell.status().unwrap().success() && mount.join("two").exists());
 
-    // Who waits for a reader can be ended.
+    // SIGTERM ends a command that is blocked on a full pipe.
     fs::write(mount.join("large"), vec![7; 1 << 20]).unwrap();
     let (mut reader, writer) = std::io::pipe().unwrap();
     let mut get = cluster.kfs("unread", &["get", "/large", "-"]).command.stdout(writer).spawn().unwrap();
@@ -243,7 +243,7 @@ fn the_shell_has_a_distinct_message_for_each_mistake() {
         let mut shell = cluster.kfs("shell", &["shell"]).input(input);
         shell.command.current_dir(scratch.path());
         let finished = shell.run().unwrap();
-        // As scripts want it: 1 if any command of the session failed.
+        // The exit code is 1 if any command of the session failed.
         assert!([0, 1].contains(&finished.code()), "{finished:?}");
         format!("{}{}", finished.text(), finished.stderr)
     };
@@ -263,7 +263,7 @@ fn the_shell_has_a_distinct_message_for_each_mistake() {
         }
     }
     assert!(outputs[1].contains("absent.txt") && outputs[2].contains("absent.txt"), "{outputs:?}");
-    // The end of input ends it as EXIT does.
+    // End of input acts like EXIT.
     session("VIEW\n");
 }
 
@@ -277,7 +277,7 @@ fn status_reports_the_state_of_a_mount() {
     let line = shared().kfs("status", &["status"]).arg(nothing.path()).refused(1).unwrap();
     assert!(line.contains(nothing.path().to_str().unwrap()), "{line}");
 
-    // One that hangs is what somebody looks for who names none.
+    // Without a path, the status must also list unresponsive mounts.
     let status: serde_json::Value = {
         let status = shared().kfs("status", &["status", "--json"]).arg(mount.path()).finish().unwrap().text();
         serde_json::from_str(&status).unwrap()
@@ -302,12 +302,12 @@ fn bench_reports_rates_and_requests_and_cleans_up() {
         let row = report["rows"].as_array().unwrap().iter().find(|row| row["what"] == what).unwrap();
         row["records"].as_u64().unwrap()
     };
-    // Many of them may share one.
+    // Many operations may share one record.
     assert!((1..=200).contains(&records("create, write 4 KiB, close")), "{report}");
     // 2 MiB of noise are at least four chunks.
     assert!(records("sequential write and fsync") >= 4, "{report}");
     assert_eq!(fs::read_dir(mount.path()).unwrap().count(), 0);
-    // Elsewhere nothing is counted.
+    // Outside a kfs mount, the benchmark has no record counts.
     let (scratch, log) = (Scratch::new("bench"), Scratch::new("bench-log"));
     let mut long = shared().kfs("bench", &["bench", "--files=1000000"]).arg(scratch.path()).command;
     let mut long = Process::start("kfs bench", &mut long, &log.join("log")).unwrap();

@@ -1,4 +1,4 @@
-//! Several mounts of one user show one tree, at once; those of another user show nothing of it.
+//! Mounts of one user see each other's changes immediately. Other users see none of them.
 
 use crate::{mounted, shared};
 use harness::tree::{self, Random};
@@ -30,7 +30,7 @@ fn every_change_of_one_mount_is_seen_by_the_other() {
     let other = shared().mount("changes").unwrap();
     let not_there = |path| fs::metadata(path).unwrap_err().kind() == ErrorKind::NotFound;
     for round in 0..10 {
-        // Both have everything in their caches before each change.
+        // Fills both mounts' caches before each change.
         let warm = || {
             for mount in [&one, &other] {
                 let _ = fs::read_dir(mount.path()).unwrap().count();
@@ -69,7 +69,7 @@ fn every_change_of_one_mount_is_seen_by_the_other() {
     }
 }
 
-/// The kernel moves what it was told to keep along with the name.
+/// On a rename, the kernel carries the cached entry and its TTL over to the new name.
 #[test]
 fn a_renamed_entry_is_invalidated_when_another_mount_renames_it_again() {
     let one = mounted("moved-on");
@@ -111,7 +111,7 @@ fn an_open_file_shows_what_another_mount_writes_soon() {
     })
     .unwrap();
 
-    // Its last name goes in one mount; the other's handle stays good.
+    // The handle stays valid after another mount unlinks the file.
     fs::remove_file(one.join("file")).unwrap();
     reading.read_exact_at(&mut bytes, 0).unwrap();
     assert_eq!(&bytes, b"bbbb");
@@ -177,7 +177,7 @@ fn lines_that_two_mounts_append_as_fast_as_they_can_stay_whole() {
     let mounts = [mounted("appenders"), shared().mount("appenders").unwrap()];
     fs::write(mounts[0].join("log"), "").unwrap();
     let lines = ["a", "b"].map(|letter| letter.repeat(700) + "\n");
-    // Not from this process, whose children would each close the file in the middle of some write.
+    // Write from other processes. Children of this one would inherit the file and flush it in mid-write by closing it.
     let script = format!(
         r#"append() {{ perl -e 'syswrite(STDOUT, $ARGV[0] x 700 . "\n") or die for 1..{LINES}' "$1" >> "$2/log"; }}
            append a . &

@@ -1,4 +1,5 @@
-//! What real programs cost through the kernel, in records and waits. `mount/tests/fs` counts the same more closely without it.
+//! Counts the records and server waits that real programs cause through the kernel. The in-process filesystem tests
+//! count more precisely.
 
 use crate::{mounted, shared};
 use harness::{Mount, Scratch, sh};
@@ -7,8 +8,8 @@ use std::path::Path;
 const FILES: u64 = 200;
 const DIRS: u64 = 10;
 
-/// Runs a script, with its round as `$2`, until these counters grow by no more than so much: where the mount gets no time for 8 s,
-/// its promises lapse.
+/// Checks that `script` raises the counters by at most `limits`. `$2` is the attempt number. Retries because a mount's
+/// leases expire if it gets no CPU for 8 s.
 fn costs_at_most(mount: &Mount, (before, script): (&str, &str), archive: &Path, limits: &[(&str, u64)]) {
     let counters = || Vec::from_iter(limits.iter().map(|(name, _)| shared().counter(mount, name).unwrap()));
     let mut costs = Vec::new();
@@ -41,7 +42,7 @@ fn tar_rm_ls_and_git_status_stay_within_their_request_budgets() {
     let removes = ("mkdir r$2 && tar -xf \"$1\" -C r$2 && sync r$2", "rm -rf r$2 && sync .");
     costs_at_most(&mount, removes, &archive, &[("records_sent", FILES + DIRS), ("waits", 10)]);
 
-    // Else git would write its index.
+    // Without `--no-optional-locks`, git would write its index.
     const READ_ONLY_COMMANDS: &str =
         "ls -lR t0 && cat t0/d1/* && ! stat t0/absent && git -C t0 --no-optional-locks status";
     let commit = "git init -q && git add . && git commit -qm 1";

@@ -1,4 +1,4 @@
-//! What is killed or goes away comes back, and nothing that was acknowledged is lost.
+//! Servers, mounts and brokers recover from kills and outages without losing acknowledged changes.
 
 use crate::executable;
 use harness::cluster::{Mount, READY_BOUND, is_mounted, is_root};
@@ -38,10 +38,10 @@ fn cluster_with(user: &str) -> Cluster {
     cluster
 }
 
-/// Waits until the mount answers for what happens in a directory itself.
+/// Waits until the mount holds a delegation of `dir` and completes changes in it locally.
 fn wait_for_delegation(cluster: &Cluster, mount: &Mount, dir: &str) {
     let waits = || cluster.counter(mount, "waits").unwrap();
-    // Of a name that has been tried it is known that it is absent, whatever is known of others.
+    // Use a new name each time, because an earlier name's absence is cached even without the full listing.
     let mut tries = 0;
     let is_delegated = || {
         tries += 1;
@@ -55,7 +55,7 @@ fn wait_for_delegation(cluster: &Cluster, mount: &Mount, dir: &str) {
 
 #[test]
 fn a_server_killed_in_mid_write_loses_nothing_acknowledged() {
-    // All of it together is less than the embedded broker keeps of a partition: the server may not come to a checkpoint.
+    // The total must fit the embedded broker's retention, because the server may never reach a checkpoint.
     const FILES: usize = 75;
     let content = |i: usize| Random::new(i as u64).bytes(i * 7919 % 120_000);
     let mut cluster = cluster_with("writer");
@@ -87,7 +87,7 @@ fn a_server_killed_in_mid_write_loses_nothing_acknowledged() {
     let closed = closed.load(Ordering::Relaxed);
     assert!(closed >= 60, "only {closed} files");
 
-    // Once more, so that what is read below has been replayed.
+    // Restart once more, so that the reads below see replayed state.
     cluster.kill_server();
     cluster.start_server().unwrap();
     let cold = cluster.mount("writer").unwrap();
@@ -122,7 +122,7 @@ fn a_killed_mount_restarts_without_exposing_the_underlying_directory() {
         fs::write(mount.join(format!("file{i}")), content(i)).unwrap();
     }
     let mut saved = Vec::new();
-    // The one that took over is killed as well.
+    // The second round kills the restarted daemon.
     for killed in 0..2 {
         mount.signal(libc::SIGKILL);
         mount.wait_gone().unwrap();
@@ -142,7 +142,7 @@ fn a_killed_mount_restarts_without_exposing_the_underlying_directory() {
     mount.unmount().unwrap();
     assert!(!is_mounted(mount.path()));
     if !is_root() {
-        // fusermount3 cannot mount beneath a dead mount, so there is a moment in which the directory below is seen.
+        // fusermount3 cannot mount beneath a dead mount, so the underlying directory is briefly exposed.
         return;
     }
     tree::lists(mount.path(), &[]).expect("the directory below has stayed empty");
@@ -152,7 +152,7 @@ fn a_killed_mount_restarts_without_exposing_the_underlying_directory() {
     }
 }
 
-/// Others wait until it is back and has sent what it had answered for: they never see a part of it.
+/// Other mounts wait until the killed one has restarted and replayed its journal, so they never see a partial state.
 #[test]
 fn others_see_all_changes_that_a_killed_mount_acknowledged() {
     let cluster = cluster_with("half");
@@ -208,7 +208,7 @@ fn a_killed_mount_does_not_restart_after_an_unmount() {
     cluster.kill_server();
     mount.signal(libc::SIGKILL);
     mount.wait_gone().unwrap();
-    // By now it tries to log in.
+    // Wait until the restarted daemon is trying to log in.
     std::thread::sleep(Duration::from_secs(13));
     let processes = || {
         let found = Command::new("pgrep").args(["-f", "--"]).arg(mount.path()).output().unwrap();
@@ -227,7 +227,7 @@ fn a_dead_mount_is_replaced_by_the_next_one() {
     let mount = cluster.mount("dead").unwrap();
     fs::write(mount.join("file"), "kept").unwrap();
     mount.leave_dead().unwrap();
-    // The first one hears ECONNABORTED.
+    // The first call can get ECONNABORTED.
     let errors = [(); 2].map(|()| fs::read(mount.join("file")).unwrap_err().raw_os_error());
     assert_eq!(errors[1], Some(libc::ENOTCONN));
     let again = cluster.mount_at("dead", "", mount.path()).unwrap();
@@ -288,7 +288,7 @@ fn a_background_mount_waits_for_broker_and_server() {
             assert!(!is_mounted(&dir));
             dirs.push(dir);
         }
-        // Programs do not wait for it, and are told that it does.
+        // Programs are not blocked by the pending mount, and `kfs status` reports it.
         fs::write(dirs[1].join("too early"), "below").unwrap();
         let place = format!("on {} ", dirs[1].display());
         let status_line = |cluster: &Cluster| {
@@ -298,7 +298,7 @@ fn a_background_mount_waits_for_broker_and_server() {
         let report = run::wait_for("kfs status to show it", READY_BOUND, || status_line(&cluster)).unwrap();
         assert!(report.contains("not mounted yet") && report.contains("no Kafka broker is reachable"), "{report}");
         cluster.broker.up().unwrap();
-        // Time for it to find a broker and no server.
+        // Give the mount time to reach the broker while there is no server.
         std::thread::sleep(Duration::from_secs(5));
         cluster.start_server().unwrap();
         let mount = run::wait_for("the mount to come", READY_BOUND, || Mount::at(&dirs[1])).unwrap();
@@ -311,7 +311,7 @@ fn a_background_mount_waits_for_broker_and_server() {
     });
 }
 
-/// To the kernel a name that cannot be looked up is gone, and what is mounted below it with it.
+/// When a lookup fails, the kernel drops the entry and detaches the mounts below it.
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to mount inside of a mount")]
 fn a_nested_mount_survives_a_server_outage() {
@@ -323,7 +323,7 @@ fn a_nested_mount_survives_a_server_outage() {
     fs::write(inner.join("file"), "inside").unwrap();
     cluster.kill_server();
     let begun = Instant::now();
-    // Until nothing is known to be right any more.
+    // Keep reading until all leases have expired.
     while begun.elapsed() < Duration::from_secs(20) {
         let _ = fs::read(inner.join("file"));
         std::thread::sleep(Duration::from_millis(500));
@@ -335,7 +335,7 @@ fn a_nested_mount_survives_a_server_outage() {
     rustix::mount::unmount(&inner, rustix::mount::UnmountFlags::empty()).unwrap();
 }
 
-/// To the kernel a directory is gone too, and who works there has none any more.
+/// When a lookup fails, the kernel treats the directory as deleted, even for processes that work in it.
 #[test]
 fn a_working_directory_survives_a_server_outage() {
     let mut cluster = cluster_with("working");
@@ -358,12 +358,12 @@ fn while_the_server_is_away_waits_are_bounded_and_interruptible() {
     let mut cluster = cluster_with("waiting");
     let mount = cluster.mount_with("waiting", "timeout=10").unwrap();
     fs::write(mount.join("file"), "content").unwrap();
-    // On a machine that does not get to it for 8 s the mount would have to ask for this.
+    // Open before the outage. After a stall of 8 s, the lease would be gone and the open would need the server.
     let file = fs::OpenOptions::new().write(true).open(mount.join("file")).unwrap();
     cluster.kill_server();
 
     let start = Instant::now();
-    // What it answers itself goes on for some seconds more; a size is none of that.
+    // Local completion continues for a few seconds, but setting the size needs the server.
     let error = file.set_len("content".len() as u64).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(libc::ETIMEDOUT), "{error}");
     assert!(start.elapsed() < Duration::from_secs(30), "{:?}", start.elapsed());
@@ -383,7 +383,7 @@ fn while_the_server_is_away_waits_are_bounded_and_interruptible() {
         run::wait_for("the end of a waiting truncate", Duration::from_secs(5), || child.try_wait().unwrap()).unwrap();
     }
 
-    // When the server is back, both mounts go on by themselves.
+    // Both mounts recover automatically when the server returns.
     cluster.start_server().unwrap();
     for mount in [&mount, &hard] {
         run::wait_for("the mount to go on", Duration::from_secs(60), || {
@@ -404,19 +404,19 @@ fn a_hard_mount_allows_stat_and_unmount_without_a_server() {
     fs::write(mount.join("file"), "content").unwrap();
     wait_for_delegation(&cluster, &mount, "");
     cluster.kill_server();
-    // It is answered by the mount, and cannot be sent.
+    // This write completes locally and stays unsent.
     fs::write(mount.join("unsent"), "kept").unwrap();
-    // What was promised has run out.
+    // Let the leases expire.
     std::thread::sleep(Duration::from_secs(12));
     let bound = Duration::from_secs(30);
     for (program, dir) in [("df", unused.path()), ("df", mount.path()), ("stat", mount.path())] {
         command::run(Command::new(program).arg(dir), bound).unwrap().done().unwrap();
     }
-    // Another test may have stopped a mount that is asked too, and does not answer.
+    // Ignore the exit code: the command may also query a mount that another test has stopped.
     let status = |cluster: &Cluster| command::run(cluster.command("kfs").arg("status"), bound).unwrap().text();
     let message = status(&cluster);
     assert!(!message.contains("unsent changes") && message.contains("create \"unsent\""), "{message}");
-    // What umount(8) calls.
+    // Run the helper that umount(8) would call.
     let mut helper = cluster.command("kfs-mount");
     helper.args(["--as-helper", "umount.fuse.kfs"]).arg(mount.path());
     let unmounted = command::run(&mut helper, bound).unwrap();
@@ -453,7 +453,7 @@ fn a_second_server_on_one_data_directory_is_refused() {
     let pid = cluster.server().pid().to_string();
     let line = cluster.server_command(&["run"]).refused(1).unwrap();
     assert!(line.contains(&pid), "{line:?} names the process that has it, {pid}");
-    // The first one has not noticed.
+    // The first server is unaffected.
     let mount = cluster.mount("single").unwrap();
     fs::write(mount.join("file"), "x").unwrap();
     tree::lists(mount.path(), &[OsStr::new("file")]).unwrap();
@@ -461,7 +461,7 @@ fn a_second_server_on_one_data_directory_is_refused() {
     assert_eq!(ls.text(), "file\n");
 }
 
-/// Its disk hangs, and with it a thread that is writing the journal: nobody could end that process, nor take its journal over.
+/// A thread that writes the journal hangs on the frozen disk, so the process can neither exit nor release the journal.
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to freeze a file system")]
 fn a_killed_mount_on_a_frozen_disk_restarts_after_the_thaw() {
@@ -486,7 +486,7 @@ fn a_killed_mount_on_a_frozen_disk_restarts_after_the_thaw() {
     let writer = std::thread::spawn(move || (0..400).filter(save).collect::<Vec<i32>>());
     std::thread::sleep(Duration::from_millis(500));
     mount.signal(libc::SIGKILL);
-    // Longer than it takes until it is seen that the process is dead, and cannot go.
+    // Give the supervisor time to find that the daemon is dead but cannot exit.
     std::thread::sleep(Duration::from_secs(8));
     sh(&disk, "fsfreeze -u .", &[]).unwrap();
     let saved = writer.join().unwrap();
@@ -508,7 +508,7 @@ fn a_mount_without_a_journal_first_replays_orphaned_journals() {
     cluster.kill_server();
     fs::write(first.join("unsent"), "unsent").unwrap();
     first.kill().unwrap();
-    // The last of its threads lets go of the journal.
+    // The journal stays locked until the daemon's last thread exits.
     let journals = cluster.dir().join("state/kfs");
     run::wait_for("its journal to be free", READY_BOUND, || unheld_journals(&journals).unwrap().pop()).unwrap();
     cluster.start_server().unwrap();
@@ -522,7 +522,7 @@ fn a_mount_without_a_journal_does_not_start_during_another_replay() {
     let cluster = cluster_with("second");
     cluster.mount("second").unwrap().unmount().unwrap();
     let mut files = fs::read_dir(cluster.dir().join("state/kfs")).unwrap().map(|entry| entry.unwrap().path());
-    // As whoever sends it does.
+    // Hold the replay lock, as a replaying mount does.
     let replay_lock = fs::File::open(files.find(|path| path.extension() == Some(OsStr::new("turn"))).unwrap()).unwrap();
     replay_lock.lock().unwrap();
     let Err(error) = cluster.mount_with("second", "timeout=10,sync") else { panic!("it has begun") };
@@ -556,7 +556,7 @@ fn a_damaged_journal_fails_flush_and_its_readable_files_are_recovered() {
     kfs("flush", second.path()).unwrap();
 }
 
-/// Who mounts while another mount still tries to send has not seen its journal.
+/// The second mount starts while the first still holds its journal, so it must find that journal later.
 fn assert_running_mount_replays_journal(options: &str) {
     let mut cluster = cluster_with("heir");
     let first = cluster.mount("heir").unwrap();
@@ -572,7 +572,7 @@ fn assert_running_mount_replays_journal(options: &str) {
     let second = cluster.mount_with("heir", options).unwrap();
     assert_eq!(fs::read_to_string(second.join("sent")).unwrap(), "sent");
 
-    // What cannot be read is tried, and not said to be sent.
+    // An unreadable journal must not be logged as replayed.
     let unreadable = journal.with_extension("other.journal");
     fs::write(&unreadable, [b'?'; 1000]).unwrap();
     let is_logged =
@@ -611,7 +611,7 @@ fn suspended_with_unsent(content: &[u8]) -> Option<(Cluster, Mount)> {
     cluster.kill_server();
     fs::write(mount.join("dir/unfinished"), content).unwrap();
     fs::rename(mount.join("dir/unfinished"), mount.join("dir/report")).unwrap();
-    // Not cut before: that has to wait until it is known what is cut.
+    // Overwrite without truncating, which would wait for the server.
     let first = fs::OpenOptions::new().write(true).open(mount.join("dir/first")).unwrap();
     first.write_all_at(b"newer", 0).unwrap();
     drop(first);
@@ -626,7 +626,7 @@ fn suspended_with_unsent(content: &[u8]) -> Option<(Cluster, Mount)> {
     Some((cluster, mount))
 }
 
-/// A directory is removed by others while a mount that has made a file there cannot be heard.
+/// Another client removes a directory in which a suspended mount has unsent changes.
 #[test]
 fn rejected_changes_are_recoverable_as_conflicts() {
     let content = content(30);
@@ -645,7 +645,7 @@ fn rejected_changes_are_recoverable_as_conflicts() {
         status.contains("conflicts: ") && status.contains(r#"rename "dir/unfinished" to "dir/report""#),
         "{status}"
     );
-    // Each time under names that nothing has yet.
+    // Each recovery uses new file names and overwrites nothing.
     for times in 1..=2 {
         let back = cluster.dir().join("back");
         let report = kfs(&["recover"]).arg(&back).finish().unwrap().text();
@@ -677,7 +677,7 @@ fn a_resumed_mount_does_not_overwrite_newer_changes() {
     fs::write(asleep.join("draft"), "older").unwrap();
     fs::rename(asleep.join("draft"), asleep.join("replaced")).unwrap();
     fs::remove_file(asleep.join("removed")).unwrap();
-    // Before it has sent any of that; what it has sent all the same, others see, and write over.
+    // Suspend the mount before it sends these changes. If some were sent, the other mount sees and overwrites them.
     asleep.signal(libc::SIGSTOP);
     let awake = cluster.mount("asleep").unwrap();
     for name in names {
@@ -688,7 +688,7 @@ fn a_resumed_mount_does_not_overwrite_newer_changes() {
     }
     awake.unmount().unwrap();
     asleep.signal(libc::SIGCONT);
-    // Behind all that it had to send.
+    // This fsync is ordered after all the unsent changes.
     let after = || {
         let file = fs::File::create(asleep.join("after")).ok()?;
         file.sync_all().ok()

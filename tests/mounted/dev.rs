@@ -1,4 +1,4 @@
-//! `kfs dev`: everything in one process, files that stay, and an end that cleans up.
+//! `kfs dev` runs everything in one process, keeps files between runs and cleans up on exit.
 
 use crate::executable;
 use harness::cluster::is_mounted;
@@ -41,7 +41,7 @@ impl Dev {
         command
     }
 
-    /// Starts it and waits until it has printed what to paste.
+    /// Starts `kfs dev` and waits until it has printed its example commands.
     fn start(&self) -> (Process, String) {
         let log = self.scratch.join("log");
         let _ = fs::remove_file(&log);
@@ -68,7 +68,7 @@ impl Dev {
 }
 
 impl Drop for Dev {
-    /// However a test ends it, what its server keeps must be sound.
+    /// The server's data must be consistent, however the test stopped it.
     fn drop(&mut self) {
         if std::thread::panicking() {
             return;
@@ -112,13 +112,13 @@ fn everything_works_in_one_command_and_stays_for_the_next_time() {
     assert!(dev.dir().is_dir(), "it is created");
     sh(&dev.dir(), "cp -a \"$1\" copy && diff -r --no-dereference \"$1\" copy && mv copy moved", &[&source]).unwrap();
 
-    // What it prints can be pasted: a second mount and a listing.
+    // The printed commands for a second mount and a listing must work when pasted.
     let second = dev.scratch.join("second");
     let pasted: Vec<&str> =
         printed.lines().map(str::trim).filter(|line| line.contains("kfs-mount ") || line.contains(" ls")).collect();
     assert!(pasted.len() >= 2, "{printed}");
     for line in pasted {
-        // The example's directory becomes ours.
+        // Replace the example's mountpoint with the test's.
         let line = match line.contains("kfs-mount ") {
             true => format!("{} {}", line.rsplit_once(' ').unwrap().0, second.display()),
             false => line.to_owned(),
@@ -154,7 +154,7 @@ fn a_killed_dev_is_cleaned_up_by_the_next_one() {
     for i in 0..50 {
         fs::write(dev.dir().join(format!("file{i}")), format!("content {i}")).unwrap();
     }
-    // The embedded broker's log ends with it, so what an fsync covers is what must stay.
+    // The embedded broker's log dies with the process, so only fsynced changes must survive.
     fs::File::open(dev.dir().join("file49")).unwrap().sync_all().unwrap();
     process.kill();
     let (process, _) = dev.start();
@@ -176,13 +176,13 @@ fn a_closed_file_is_whole_after_a_kill() {
     dev.end(process, libc::SIGTERM);
 }
 
-/// The sessions that a crash has left are waited for.
+/// Startup is slow here because it waits for the crashed run's sessions to expire.
 #[test]
 fn dev_can_be_interrupted_during_startup() {
     let dev = Dev::new();
     let (mut process, _) = dev.start();
     fs::write(dev.dir().join("file"), "content").unwrap();
-    // Brings the session to disk as well.
+    // The fsync also persists the session.
     fs::File::open(dev.dir().join("file")).unwrap().sync_all().unwrap();
     process.kill();
     let mut process = Process::start("kfs dev", &mut dev.command(&dev.dir()), &dev.scratch.join("log")).unwrap();

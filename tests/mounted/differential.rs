@@ -1,8 +1,8 @@
-//! Random operations, legal and illegal, played on a mount and in a local directory: results, errnos, contents and
-//! attributes must be the same, but for the differences in [`allowed`].
+//! Runs random valid and invalid operations on a mount and in a local directory. Results, errnos, contents and
+//! attributes must match, except for the differences in [`allowed`].
 //!
-//! `KFS_TEST_SEED=N` plays one seed alone, `KFS_TEST_SEEDS` and `KFS_TEST_OPERATIONS` say how many of how many operations.
-//! What differs is shown with the shortest sequence that was found to show it.
+//! `KFS_TEST_SEED=N` runs one seed. `KFS_TEST_SEEDS` and `KFS_TEST_OPERATIONS` set the number of seeds and of
+//! operations per seed. A failure prints the shortest sequence found that reproduces it.
 
 mod allowed;
 mod op;
@@ -16,15 +16,15 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use world::{TestTree, TreeState, become_user};
 
-/// Operations between two looks at everything there is.
+/// The number of operations between comparisons of the whole trees.
 const OPS_PER_COMPARISON: usize = 5;
-/// Looks between two at which content is read too.
+/// Only one in this many comparisons reads file content.
 const COMPARISONS_PER_CONTENT_READ: usize = 6;
 /// Longer than a tick of the clock that a local filesystem takes its times from.
 const TICK: Duration = Duration::from_millis(5);
-/// What is shown too late is right by then: longer than the kernel keeps what it was told.
+/// Exceeds the kernel's cache TTL, so that a second comparison shows whether a difference was only stale.
 const RECHECK_DELAY: Duration = Duration::from_secs(2);
-/// Shorter sequences that are tried to find a short one.
+/// The number of shorter sequences to try when shrinking a failure.
 const MAX_SHRINK_TRIALS: usize = 200;
 /// A difference that depends on timing does not recur, so each trial would play the whole sequence.
 const SHRINK_TIMEOUT: Duration = Duration::from_secs(90);
@@ -39,7 +39,7 @@ fn random_operations_do_what_they_do_on_a_local_disk() {
     let scratch = Scratch::new("differential");
     let user = "differential";
     shared().user_add(user).unwrap();
-    // Others act too, and devices are devices where they are on the local disk.
+    // Admit other users, and allow device files if the local disk does.
     let nodev = rustix::fs::statvfs(scratch.path()).unwrap().f_flag.contains(rustix::fs::StatVfsMountFlags::NODEV);
     let options = match (is_root(), nodev) {
         (false, _) => "",
@@ -47,9 +47,9 @@ fn random_operations_do_what_they_do_on_a_local_disk() {
         (true, false) => "allow_other,suid,dev",
     };
     let (mount, cold) = (shared().mount_with(user, options).unwrap(), shared().mount_with(user, options).unwrap());
-    // User, umask and what they are kept in are a thread's own from here on.
+    // The operations run on a thread with its own credentials and umask.
     let player = || {
-        // SAFETY: a plain system call; this thread shares nothing of it with another afterwards.
+        // SAFETY: `unshare` takes no pointers and affects only this thread.
         assert_eq!(unsafe { libc::unshare(libc::CLONE_FS) }, 0);
         for seed in from..from + seeds {
             let ops = op::sequence(seed, len, is_root());
@@ -78,14 +78,14 @@ fn random_operations_do_what_they_do_on_a_local_disk() {
     });
 }
 
-/// Where two worlds came apart.
+/// The first mismatch between the local tree and the mount.
 struct Difference {
-    /// Operations played until then.
+    /// The number of operations run up to the mismatch.
     played: usize,
     text: String,
 }
 
-/// Plays a sequence in two new directories, and looks at one of them from another mount at the end.
+/// Runs a sequence in two new directories. Finally compares the result through `cold`, a second mount.
 fn play(ops: &[Op], local: &Path, mounted: &Path, cold: &Path) -> Result<(), Difference> {
     set_user_and_mask(0, 0o022);
     for directory in [local, mounted] {
@@ -134,7 +134,7 @@ fn play(ops: &[Op], local: &Path, mounted: &Path, cold: &Path) -> Result<(), Dif
     let differ = |what: String| Difference { played: ops.len(), text: format!("at the end: {what}") };
     let [expected, found] = worlds.each_ref().map(|world| world.tree_state(true));
     same(&expected, &found).map_err(differ)?;
-    // Without what was open, which closes it.
+    // Close all open files.
     drop(worlds);
     let [expected, found] = [local, cold].map(|path| TestTree::new(path).tree_state(true));
     same(&expected, &found).map_err(|what| differ(format!("on another mount: {what}")))
@@ -164,11 +164,11 @@ fn same(expected: &TreeState, found: &TreeState) -> Result<(), String> {
     }
 }
 
-/// Modification and change times must have moved on either side or on neither.
+/// Checks that each mtime and ctime changed in both trees or in neither.
 fn same_time_changes(before: &[TreeState; 2], now: &[TreeState; 2]) -> Result<(), String> {
     let [expected, found] = [0, 1].map(|i| now[i].times_changed_since(&before[i]));
     for (name, moves) in &expected {
-        // An inode that only seems to be the same: local filesystems give numbers out again.
+        // Local filesystems reuse inode numbers, so a new file can look like the old one.
         let Some(others) = found.get(name) else { continue };
         if others != moves {
             return Err(format!(
@@ -179,7 +179,7 @@ fn same_time_changes(before: &[TreeState; 2], now: &[TreeState; 2]) -> Result<()
     Ok(())
 }
 
-/// Leaves out whatever can be left out, in ever smaller parts.
+/// Shrinks a failing sequence by removing ever smaller parts.
 fn shorten(mut ops: Vec<Op>, mut fails: impl FnMut(&[Op]) -> bool) -> Vec<Op> {
     let (mut part, mut trials) = (ops.len().div_ceil(2), 0);
     let deadline = Instant::now() + SHRINK_TIMEOUT;

@@ -1,4 +1,4 @@
-//! Disks that fill up: below a mount's journal, and below the server.
+//! Full disks under a mount's journal and under the server.
 
 use crate::executable;
 use harness::broker::Broker;
@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// A file system of its own, of this size; detached with the run's directory.
+/// Mounts a tmpfs of this size. The run's cleanup detaches it.
 pub(crate) fn small_disk(cluster: &Cluster, name: &str, size: &str) -> PathBuf {
     let dir = cluster.dir().join(name);
     fs::create_dir(&dir).unwrap();
@@ -44,7 +44,7 @@ fn with_a_full_journal_closing_waits_for_the_server() {
     for i in 0..20 {
         fs::write(mount.join(format!("file{i}")), content(i)).unwrap_or_else(|error| panic!("file{i}: {error}"));
     }
-    // Nothing at all is left, not even for a small request.
+    // Leave no space even for a small journal entry.
     sh(&disk, "cat /dev/zero > ballast || true", &[]).unwrap();
     for i in 20..30 {
         fs::write(mount.join(format!("file{i}")), content(i)).unwrap_or_else(|error| panic!("file{i}: {error}"));
@@ -52,7 +52,7 @@ fn with_a_full_journal_closing_waits_for_the_server() {
     let other = cluster.mount("cramped").unwrap();
     assert_whole(other.path(), 0..30);
 
-    // Without the journal only the server makes a close true, and it is away.
+    // With a full journal, a close needs the server, so it must fail during an outage.
     cluster.kill_server();
     let start = Instant::now();
     let closed = fs::write(mount.join("file30"), content(30));
@@ -62,7 +62,7 @@ fn with_a_full_journal_closing_waits_for_the_server() {
     run::wait_for("the mount to write again", READY_BOUND, || fs::write(mount.join("file30"), content(30)).ok())
         .unwrap();
 
-    // Killed and mounted again on the same full disk: all that was closed is there.
+    // All closed files survive a kill and a new mount on the same full disk.
     mount.kill().unwrap();
     let again = journaling_on(&disk, &cluster, "cramped", "");
     assert_whole(again.path(), 0..31);
@@ -100,7 +100,7 @@ fn fill(dir: &Path, mut last: u64) -> u64 {
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to mount a small file system")]
 fn on_a_full_server_users_free_space_by_removing_files() {
-    // An eighth of it is the server's own, and a little more is left.
+    // The server reserves an eighth of the disk. Slightly more than that is free.
     let (mut cluster, _) = server_on_small_disk("1g", 850 << 20);
     let mount = cluster.mount_with("hoarder", "timeout=10").unwrap();
     fs::write(mount.join("kept"), content(7)).unwrap();
@@ -149,7 +149,7 @@ fn a_server_without_free_space_starts_on_its_ballast_or_says_what_to_do() {
     assert_whole(mount.path(), 1..20);
     cluster.stop_server().unwrap();
 
-    // Databases give pages back as they shrink, but no inode.
+    // A shrinking database frees blocks, so exhaust the inodes too.
     let fill = r#"rm lock
         cat /dev/zero >> ballast || true
         mount -o remount,nr_inodes=64 "$1"

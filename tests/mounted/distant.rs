@@ -29,7 +29,7 @@ const CONTENT: &str = "a whole version";
 const XATTR: &str = "user.state";
 /// These names always exist.
 const REPLACED: [&str; 4] = ["file", "symlink", "fifo", "dir"];
-/// These come and go, the second with its directory.
+/// These names are repeatedly created and deleted, the second with its directory.
 const TRANSIENT: [&str; 2] = ["lock", "tree/leaf"];
 
 type Case = (&'static str, calls::Call);
@@ -116,7 +116,7 @@ fn run_case(writer: &Mount, reader: &Mount, seed: u64, (name, (what, call)): Cas
     }
 }
 
-/// Replaces one of [`REPLACED`], or creates or deletes one of [`FLEETING`].
+/// Replaces one of [`REPLACED`], or creates or deletes one of [`TRANSIENT`].
 fn publish(dir: &Path, name: &str) -> io::Result<()> {
     let (new, path) = (dir.join("new"), dir.join(name));
     match name {

@@ -1,5 +1,4 @@
-//! Kafka loses everything: the servers' data is what is left, and a new epoch begins
-//! from it while mounts live on.
+//! After Kafka loses its data, a new epoch starts from a server's state while mounts keep running.
 
 use crate::executable;
 use harness::broker::Broker;
@@ -25,12 +24,12 @@ fn a_mount_lives_through_the_loss_of_the_whole_log() {
     for i in 0..10 {
         write(i).unwrap();
     }
-    // Enough for a pack: less stays in the index.
+    // Write enough for a pack file. Smaller amounts stay in the pack index.
     write(200).unwrap();
     fs::write(mount.join("tiny"), "stored in a row").unwrap();
     let mut open = fs::File::open(mount.join("file9")).unwrap();
 
-    // Everything acknowledged is on the server's disk when it ends in order.
+    // A clean stop puts all acknowledged changes on the server's disk.
     cluster.stop_server().unwrap();
     cluster.broker.wipe().expect("Kafka starts with empty disks");
     let refused = cluster.start_server().expect_err("nothing is applied on top of another log").to_string();
@@ -39,12 +38,12 @@ fn a_mount_lives_through_the_loss_of_the_whole_log() {
     begin.args(["epoch", "--from"]).arg(cluster.data());
     let begun = harness::command::run(&mut begin, READY_BOUND).unwrap().done().unwrap().text();
     assert!(begun.contains("epoch 2"), "{begun}");
-    // Kafka without its disks hands out producer ids from 0 again, while the mount still
-    // writes under the one that it had: a server that is given the same ends, once.
+    // A wiped Kafka assigns producer ids from 0 again, while the mount still uses its old id. A server that gets the
+    // same id exits once, so retry.
     let start = || cluster.start_server().inspect_err(|error| eprintln!("{error:#}")).ok();
     run::wait_for("the server to start in the new epoch", READY_BOUND, start).unwrap();
 
-    // The same mount goes on by itself: logs in anew, and trusts nothing from before.
+    // The running mount logs in again automatically and discards its caches.
     run::wait_for("the mount to write again", READY_BOUND, || write(10).ok()).unwrap();
     let whole = |i: usize, dir: &std::path::Path| {
         let read = fs::read(dir.join(format!("file{i}"))).unwrap_or_else(|error| panic!("file{i}: {error}"));
@@ -108,7 +107,7 @@ fn check_names_a_file_with_deleted_chunks_until_its_mount_repairs_it() {
     other.unmount().unwrap();
 }
 
-/// Packs are all that has the content from before the epoch, so nothing heals them.
+/// Content from an earlier epoch exists only in packs, so the log cannot repair them.
 fn assert_state_copy_reports_missing_chunks(cluster: &mut Cluster) {
     cluster.stop_server().unwrap();
     let packs: Vec<_> = cluster.packs().unwrap().into_iter().map(|path| (fs::read(&path).unwrap(), path)).collect();
@@ -120,7 +119,7 @@ fn assert_state_copy_reports_missing_chunks(cluster: &mut Cluster) {
     let taken = cluster.bootstrap(1).unwrap();
     assert!(taken.code() == 1 && taken.stderr.contains("chunks are missing because"), "{taken:?}");
 
-    // A cluster ends with a check of its servers' data.
+    // Undo the damage, because dropping the cluster checks its data.
     cluster.stop_server().unwrap();
     packs.iter().for_each(|(whole, path)| fs::write(path, whole).unwrap());
 }

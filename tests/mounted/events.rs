@@ -193,7 +193,7 @@ fn events_arrive_below_other_owners_directories_with_acls() {
     let setup = "mkdir -p named/plain/in; chmod 750 named; chmod 755 named/plain; chown 4321:4321 named named/plain
         setfacl -m u:0:rx named; setfacl -dm u:5:r named/plain; sync .";
     user.run(setup, &[]);
-    // Without these capabilities, the kernel checks the helper like a plain user's.
+    // Without these capabilities, the kernel treats the helper like an unprivileged process.
     let script = r#"caps=-dac_override,-dac_read_search
         exec setpriv --bounding-set=$caps --inh-caps=$caps kfs-mount -o notify "$SOURCE" "$1""#;
     let dir = shared().mountpoint().unwrap();

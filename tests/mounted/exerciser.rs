@@ -1,7 +1,8 @@
-//! One file under random operations, compared with bytes in memory: what the `fsx` program does, and what it has not:
-//! ranges set to zero, O_DIRECT, and turns between two mounts of the file.
+//! Applies random operations to one file and compares it with an in-memory model, like `fsx`. Adds zeroed ranges,
+//! O_DIRECT and switches between two mounts.
 //!
-//! `KFS_TEST_SEED=N` plays one seed alone, `KFS_TEST_SEEDS` and `KFS_TEST_OPERATIONS` say how many of how many operations.
+//! `KFS_TEST_SEED=N` runs one seed. `KFS_TEST_SEEDS` and `KFS_TEST_OPERATIONS` set the number of seeds and of
+//! operations per seed.
 
 use crate::{mounted, number, shared};
 use harness::Mount;
@@ -12,11 +13,10 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// The file's largest size, in bytes.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// The longest range of one operation, in bytes.
 const MAX_RANGE_BYTES: u64 = 128 << 10;
-/// What O_DIRECT is aligned to on a local disk, in bytes.
+/// The alignment that O_DIRECT needs on a local disk, in bytes.
 const BLOCK: u64 = 4096;
 
 const KEEP: FallocateFlags = FallocateFlags::KEEP_SIZE;
@@ -49,12 +49,12 @@ struct Exerciser<'a> {
     step: u64,
     name: String,
     mounts: [&'a Mount; 2],
-    /// Whose turn it is.
+    /// An index into `mounts`.
     active_mount: usize,
     file: File,
     /// The same file for O_DIRECT, on the same mount.
     direct: File,
-    /// Opened by the other mount at its last turn and kept, so that it has pages that grow old.
+    /// Keeps the file open on the inactive mount, so that its cached pages become stale.
     idle_handle: Option<File>,
     model: Vec<u8>,
 }
@@ -119,7 +119,7 @@ impl<'a> Exerciser<'a> {
         }
     }
 
-    /// With O_DIRECT whole blocks, as a local disk would have it.
+    /// O_DIRECT writes are rounded to whole blocks, as a local disk requires.
     fn write(&mut self, mut at: u64, mut len: u64, direct: bool) {
         if direct {
             at -= at % BLOCK;
@@ -144,7 +144,7 @@ impl<'a> Exerciser<'a> {
         self.compare(&buffer.bytes()[..n], at, len, if direct { "a direct read" } else { "a read" });
     }
 
-    /// `found` must be what the model has of this range.
+    /// Checks `found` against this range of the model.
     fn compare(&self, found: &[u8], at: u64, len: u64, what: &str) {
         let end = self.model.len().min((at + len) as usize);
         let expected = &self.model[end.min(at as usize)..end];
@@ -158,7 +158,7 @@ impl<'a> Exerciser<'a> {
     }
 
     fn write_mapped(&mut self, at: u64, len: u64) {
-        // Behind the end of a mapped file there is nothing to write to.
+        // A mapped write cannot extend the file.
         self.grow(at + len);
         self.file.set_len(self.model.len() as u64).unwrap_or_else(|error| self.fail(&format!("ftruncate: {error}")));
         let bytes = self.random.bytes(len as usize);
@@ -183,14 +183,14 @@ impl<'a> Exerciser<'a> {
         self.compare(&found, at, len, "a mapped read");
     }
 
-    /// Shows this range of the file as memory; then syncs it if `with` says so.
+    /// Maps this range and passes it to `with`. Calls msync if `with` returns true.
     fn mapped(&self, at: u64, len: u64, with: impl FnOnce(&mut [u8]) -> bool) {
         let before = at % BLOCK;
         let (from, whole) = (at - before, (before + len) as usize);
         let fd = self.file.as_raw_fd();
         let (rights, failure) = (libc::PROT_READ | libc::PROT_WRITE, std::io::Error::last_os_error);
-        // SAFETY: a new mapping where the kernel wants it; nobody else has it, the file is not shortened meanwhile, and
-        // it is unmapped after its last use.
+        // SAFETY: the mapping is new and not aliased, the file is not truncated meanwhile, and the mapping is removed
+        // after its last use.
         unsafe {
             let map = libc::mmap(std::ptr::null_mut(), whole, rights, libc::MAP_SHARED, fd, from as i64);
             if map == libc::MAP_FAILED {
@@ -221,7 +221,7 @@ impl<'a> Exerciser<'a> {
         }
     }
 
-    /// To a place of the same file that does not overlap, which would be refused.
+    /// Copies within the file. The ranges must not overlap, or the kernel would refuse.
     fn copy(&mut self, at: u64, len: u64) {
         let to = self.random.below(MAX_FILE_BYTES - len + 1);
         let len = len.min((self.model.len() as u64).saturating_sub(at)).min(at.abs_diff(to));
@@ -254,7 +254,7 @@ impl<'a> Exerciser<'a> {
         let path = self.path();
         self.active_mount = 1 - self.active_mount;
         let opened = open(&self.path());
-        // The one that is opened before the close shows nothing that was promised; the one after it does.
+        // Close-to-open consistency covers only handles opened after the close, hence the final reopen.
         drop(std::mem::replace(&mut self.direct, opened.1));
         drop(std::mem::replace(&mut self.file, opened.0));
         self.idle_handle = (self.random.below(2) == 0).then(|| File::open(path).unwrap());
@@ -266,7 +266,7 @@ impl<'a> Exerciser<'a> {
     }
 }
 
-/// With and without O_DIRECT.
+/// Opens the file twice: buffered, and with O_DIRECT.
 fn open(path: &Path) -> (File, File) {
     let open = |flags| OpenOptions::new().read(true).write(true).custom_flags(flags).open(path).unwrap();
     (open(0), open(libc::O_DIRECT))
@@ -283,7 +283,7 @@ fn read_up_to(file: &File, buffer: &mut [u8], at: u64) -> std::io::Result<usize>
     Ok(read)
 }
 
-/// Bytes in memory that begin at the start of a block.
+/// A block-aligned buffer.
 struct Aligned {
     memory: Vec<u8>,
     from: usize,

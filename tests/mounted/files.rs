@@ -122,12 +122,12 @@ fn an_open_file_survives_unlink_and_rename() {
     let mut bytes = vec![0; 16];
     file.read_exact_at(&mut bytes, 0).unwrap();
     assert_eq!(bytes, b"before and after");
-    // The name is free at once, and means another file.
+    // The name can be reused immediately for a different file.
     fs::write(&path, "new").unwrap();
     file.read_exact_at(&mut bytes, 0).unwrap();
     assert_eq!(bytes, b"before and after");
 
-    // A file that is replaced by a rename is still read through what was opened before.
+    // An open handle still reads a file that a rename has replaced.
     let old = File::open(&path).unwrap();
     fs::write(mount.join("next"), "replacement").unwrap();
     fs::rename(mount.join("next"), &path).unwrap();
@@ -249,7 +249,7 @@ fn times_modes_and_special_files_are_kept() {
     let listening = std::os::unix::net::UnixListener::bind(mount.join("socket"));
     assert!(listening.is_ok(), "{listening:?}");
 
-    // What opening with these flags must do.
+    // O_APPEND and O_TRUNC take effect.
     fs::write(&path, "content").unwrap();
     let mut appending = OpenOptions::new().append(true).open(&path).unwrap();
     appending.write_all(b"+1").unwrap();
@@ -263,7 +263,7 @@ fn times_modes_and_special_files_are_kept() {
     assert_eq!(space.f_namemax, 255);
 }
 
-/// Changes the first `len` bytes of a file through a shared mapping, until they are written back.
+/// Changes the first `len` bytes of a file through a shared mapping, and waits for the writeback.
 fn change_mapped(file: &File, len: usize, change: impl FnOnce(&mut [u8])) {
     let fd = std::os::fd::AsRawFd::as_raw_fd(file);
     // SAFETY: a new mapping at an address of the kernel's choice; checked below, and unmapped before `file` goes.
@@ -315,7 +315,7 @@ fn file_names_may_contain_any_legal_byte() {
     names.extend(
         (1..=255u8).filter(|byte| *byte != b'/' && *byte != b'.').map(|byte| OsStr::from_bytes(&[byte]).to_owned()),
     );
-    // Two of the odd names are no longer than others made here.
+    // The unusual names overlap with the one-byte names.
     names.sort();
     names.dedup();
     for name in &names {

@@ -1,6 +1,6 @@
-//! Programs that wait for a server which does not answer, and get a signal.
+//! Signals to programs that are blocked on an unresponsive server.
 //!
-//! What waits is a child of this process that does nothing but system calls; its exit code is the errno that it got.
+//! Each such program is a forked child that makes only system calls and exits with the errno that it got.
 
 mod written;
 
@@ -13,12 +13,12 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// Longer than it takes until a waiting caller is looked at, several times over.
+/// Several times the interval at which the mount checks a blocked caller for signals.
 const BLOCKED_CHECK_DELAY: Duration = Duration::from_millis(400);
 /// How soon a killed process must be gone on a busy machine. The goal is 200 ms on an idle one.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Only the C library's plain calls may be made between fork and exit.
+/// A forked child, which may make only async-signal-safe calls.
 struct Child {
     pid: libc::pid_t,
 }
@@ -26,15 +26,15 @@ struct Child {
 extern "C" fn caught(_signal: libc::c_int) {}
 
 impl Child {
-    /// A child that ends with what `work` gives. `catches` lets it catch this signal, with these flags.
+    /// Forks a child that exits with the result of `work`. `catches` is a signal to handle and its sigaction flags.
     fn start(catches: Option<(i32, i32)>, work: impl FnOnce() -> i32) -> Child {
         Child::start_with(catches, || (), |()| work())
     }
 
-    /// The same with something that it alone has when it works: no other child is made while it is open here.
+    /// Like `start`, with a resource from `open`. A lock keeps other children from inheriting that resource.
     fn start_with<T>(catches: Option<(i32, i32)>, open: impl FnOnce() -> T, work: impl FnOnce(&T) -> i32) -> Child {
         static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-        // A test that has failed left nothing half done.
+        // The lock protects no data, so poisoning is harmless.
         let _alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
         let opened = open();
         // SAFETY: the child makes only system calls, on values that were made before; it neither returns nor unwinds.
@@ -60,7 +60,7 @@ impl Child {
         assert_eq!(unsafe { libc::kill(self.pid, signal) }, 0);
     }
 
-    /// The wait status, once it has ended.
+    /// The wait status, if the child has exited.
     fn ended(&self) -> Option<i32> {
         let mut status = 0;
         // SAFETY: our own child; the status lives until the call has returned.
@@ -87,7 +87,7 @@ impl Child {
     }
 }
 
-/// What a call came to: 0, or its errno.
+/// Returns 0 for a successful call, or else its errno.
 fn errno(result: i64) -> i32 {
     // SAFETY: the location of this thread's own errno.
     if result < 0 { unsafe { *libc::__errno_location() } } else { 0 }
@@ -97,10 +97,10 @@ fn c(path: &Path) -> CString {
     CString::new(path.as_os_str().as_bytes()).unwrap()
 }
 
-/// A call that cannot be answered while the server is away: its name, and itself with a path.
+/// A system call's name, and a function that makes it on a path.
 type Call = (&'static str, fn(&CString) -> i32);
 
-/// Each of these needs an answer.
+/// Calls that need a reply from the server.
 const CALLS: [Call; 4] = [
     ("mkdir", |path| {
         // SAFETY: a plain system call; the path lives until it has returned.
@@ -130,7 +130,7 @@ fn cluster(user: &str) -> Cluster {
 fn a_blocked_call_dies_of_fatal_signals_and_gets_eintr_from_handled_ones() {
     let mut cluster = cluster("signals");
     let mount = cluster.mount_with("signals", "timeout=120").unwrap();
-    // Known to the mount, so that opening it needs no answer, and too long ago for its content to be in memory.
+    // The second mount opens this file before the outage, but has none of its content cached.
     std::fs::write(mount.join("file"), vec![7; 300_000]).unwrap();
     let cold = cluster.mount_with("signals", "timeout=120").unwrap();
     let file = std::fs::File::open(cold.join("file")).unwrap();
@@ -145,7 +145,7 @@ fn a_blocked_call_dies_of_fatal_signals_and_gets_eintr_from_handled_ones() {
             let status = child.wait_for_exit(what);
             assert!(libc::WIFSIGNALED(status) && libc::WTERMSIG(status) == signal, "{what}: {status:#x}");
         }
-        // Caught, even if the handler asks for a restart: the call has its answer here.
+        // A handled signal gives EINTR even with SA_RESTART, because the error is the mount's reply.
         for flags in [0, libc::SA_RESTART] {
             let path = c(&mount.join(format!("caught-{i}-{flags}")));
             let child = Child::start(Some((libc::SIGINT, flags)), || call(&path));
@@ -156,7 +156,7 @@ fn a_blocked_call_dies_of_fatal_signals_and_gets_eintr_from_handled_ones() {
         }
     }
 
-    // A buffered read goes on, as on a local disk; only what kills ends it.
+    // As on a local disk, only a fatal signal ends a buffered read.
     let fd = std::os::fd::AsRawFd::as_raw_fd(&file);
     let mut byte = 0_u8;
     let mut read = || {
@@ -173,7 +173,7 @@ fn a_blocked_call_dies_of_fatal_signals_and_gets_eintr_from_handled_ones() {
     }
 
     cluster.server().signal(libc::SIGCONT);
-    // What was given up took effect once or not at all: it is one thing of its kind, or it is not there.
+    // An interrupted call took effect once or not at all.
     for (i, (what, call)) in CALLS.into_iter().enumerate() {
         let path = mount.join(format!("caught-{i}-0"));
         let there = std::fs::symlink_metadata(&path).is_ok();
@@ -244,7 +244,7 @@ fn timer_and_child_signals_interrupt_no_call() {
     }
 }
 
-/// Has a signal come every millisecond from now on: 0, or an errno.
+/// Starts a timer that raises `signal` every millisecond. Returns 0 or an errno.
 fn start_signal_timer(signal: i32) -> i32 {
     // SAFETY: plain system calls on structs of numbers that live until the calls have returned.
     unsafe {
@@ -260,7 +260,7 @@ fn start_signal_timer(signal: i32) -> i32 {
     }
 }
 
-/// System calls of many kinds while a signal comes every millisecond: the first errno, or 0.
+/// Makes various system calls while a signal arrives every millisecond. Returns the first errno, or 0.
 fn work_under_signal_timer(signal: i32, paths: &[CString; 3]) -> i32 {
     static CONTENT: [u8; 100_000] = [1; 100_000];
     let [directory, file, renamed] = paths;
@@ -270,7 +270,7 @@ fn work_under_signal_timer(signal: i32, paths: &[CString; 3]) -> i32 {
     }
     // SAFETY: plain system calls; what they are given lives as long as this process.
     unsafe {
-        // The first of them finds no server.
+        // This first call blocks, because the server is stopped.
         if libc::mkdir(directory.as_ptr(), 0o755) != 0 {
             return errno(-1);
         }

@@ -1,11 +1,11 @@
-//! The main job on real input: what people do to source trees, with the programs they do it with.
+//! Everyday work on source trees with cp, tar and git.
 
 use crate::{mounted, shared};
 use harness::tree::{self, Depth};
 use harness::{Scratch, sh};
 use std::path::Path;
 
-/// Thousands of files, as the trees have that people copy; few enough for a debug build.
+/// A realistic tree size that a debug build still handles quickly.
 const FILES: usize = 2000;
 
 #[test]
@@ -22,7 +22,7 @@ fn a_source_tree_is_copied_compared_listed_moved_and_removed() {
     sh(mount.path(), "rm -rf copy && cp -a \"$1\" copy", &[&source]).unwrap();
     tree::compare(&source, &copy, Depth::Everything).unwrap();
 
-    // Nothing of it was only in this mount's caches.
+    // A second mount proves that the tree reached the server.
     let other = shared().mount("jobs").unwrap();
     tree::compare(&source, &other.join("copy"), Depth::Everything).unwrap();
     other.unmount().unwrap();
@@ -66,7 +66,7 @@ fn an_archive_is_unpacked_exactly() {
     sh(scratch.path(), "tar --format=posix -cf source.tar source", &[]).unwrap();
     sh(mount.path(), "tar xpf \"$1\"", &[&scratch.join("source.tar")]).unwrap();
     tree::compare(&source, &mount.join("source"), Depth::Everything).unwrap();
-    // And back: what is read through the mount makes the same archive.
+    // An archive made from the mount must match the source too.
     sh(mount.path(), "tar --format=posix -cf \"$1\" source", &[&scratch.join("again.tar")]).unwrap();
     sh(scratch.path(), "tar df again.tar", &[]).unwrap();
 }

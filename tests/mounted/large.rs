@@ -8,11 +8,11 @@ use std::collections::HashSet;
 use std::fs;
 use std::os::unix::fs::DirEntryExt;
 
-/// Entries that come and go by the mount itself, one wait each.
+/// The entries that are created and removed through the mount, at one server wait each.
 const MOUNT_ENTRIES: usize = 3_000;
 
-/// Further ones, up to 1,000,000 in all by `KFS_TEST_ENTRIES=1000000`; the default suits a debug
-/// build on two cores. They come and go by the client library, many at a time.
+/// The remaining entries, which the client library creates and removes concurrently. `KFS_TEST_ENTRIES` sets the total,
+/// up to 1,000,000. The default suits a debug build on two cores.
 fn library_entries() -> std::ops::Range<usize> {
     let all = match std::env::var("KFS_TEST_ENTRIES") {
         Ok(number) => number.parse().expect("KFS_TEST_ENTRIES is a number"),
@@ -25,7 +25,7 @@ fn entry(i: usize) -> String {
     format!("entry-{i:07}")
 }
 
-/// Makes the further names of `file` in `dir`, or takes them away.
+/// Creates or removes the library's entries, which are hard links to `file` in `dir`.
 fn change_library_entries(adding: bool) {
     const CONCURRENCY: usize = 128;
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -107,7 +107,7 @@ fn a_large_directory_is_listed_completely() {
     }
     change_library_entries(false);
     log_progress("taken away by the library");
-    // Removed while it is listed, as rm -rf does.
+    // rm -rf removes entries while it lists the directory.
     harness::sh(cold.path(), "rm -rf dir && [ ! -e dir ]", &[]).unwrap();
     assert!(!mount.join("dir").exists());
     assert_eq!(std::os::unix::fs::MetadataExt::nlink(&fs::metadata(mount.join("file")).unwrap()), 1);

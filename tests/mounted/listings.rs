@@ -1,4 +1,4 @@
-//! Listings of a directory that changes, and places in them that stay.
+//! Listings and readdir offsets of a directory that changes.
 
 use crate::{mounted, shared};
 use rustix::fs::{Mode, OFlags, RawDir, SeekFrom, open, seek};
@@ -16,9 +16,9 @@ fn opened(path: &Path) -> OwnedFd {
     open(path, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap()
 }
 
-/// Up to `limit` entries from where the directory stands, each with the place behind it, as telldir gives it.
+/// Reads up to `limit` entries from the current offset, each with the next entry's offset, as from telldir.
 fn read(dir: &OwnedFd, limit: usize) -> Vec<(String, u64)> {
-    // Small, so that the kernel asks many times.
+    // A small buffer forces many readdir calls.
     let mut buffer = [MaybeUninit::uninit(); 2048];
     let mut entries = RawDir::new(dir, &mut buffer);
     let mut out = Vec::new();
@@ -61,7 +61,7 @@ fn readdir_offsets_stay_valid_while_the_directory_changes() {
         assert_eq!(next(&dir, all[i].1), all.get(i + 1).map(|(name, _)| name.clone()), "behind entry {i}");
     }
     assert_eq!(next(&dir, all.last().unwrap().1), None);
-    // Both mounts take some away and make others. A place then stands before the next one that is still there.
+    // Both mounts remove and add entries. An old offset must then lead to the next surviving entry.
     for (i, mount) in [&mount, &other].into_iter().enumerate() {
         for number in (i..REMOVED_ENTRIES).step_by(2) {
             fs::remove_file(mount.join(format!("dir/goes-{number}"))).unwrap();
@@ -116,7 +116,7 @@ fn stable_entries_are_listed_once_during_concurrent_changes() {
             std::panic::resume_unwind(panic);
         }
     });
-    // Removed while it is being listed.
+    // rm -rf removes entries while it lists the directory.
     harness::sh(other.path(), "rm -rf dir && [ ! -e dir ]", &[]).unwrap();
     assert!(!path.exists());
 }

@@ -1,5 +1,4 @@
-//! Locks of programs, on one mount and across mounts: byte ranges of processes and of open files,
-//! flock, waiting, deadlocks, kills, and what becomes of a lock whose session ends.
+//! POSIX, OFD and flock locks on one mount and across mounts: waiting, deadlocks, kills and session expiry.
 
 use crate::{executable, in_own_process, mounted, shared};
 use harness::{Cluster, command, run};
@@ -11,13 +10,13 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// A session that is not heard of ends after a minute.
+/// A silent session expires after a minute.
 const SESSION_EXPIRY_TIMEOUT: Duration = Duration::from_secs(240);
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Until a program that is started here has done its work, on a busy machine.
+/// The time that a started program may take on a busy machine.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Of whom a range's lock is.
+/// The owner of a byte-range lock: a process (POSIX) or an open file description (OFD).
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Owner {
     Process,
@@ -43,7 +42,7 @@ fn fcntl(file: &File, command: i32, request: &mut libc::flock) -> Result<(), i32
     }
 }
 
-/// Asks for a range of `len` bytes, 0 for all up to the end, without waiting.
+/// Locks `len` bytes without waiting. A length of 0 extends to the end of the file.
 fn try_lock_range(file: &File, owner: Owner, mode: Mode, start: i64, len: i64) -> Result<(), i32> {
     let command = if owner == Owner::Process { libc::F_SETLK } else { libc::F_OFD_SETLK };
     fcntl(file, command, &mut request(mode, start, len))
@@ -70,7 +69,7 @@ fn wait_until(what: &str, within: Duration, mut done: impl FnMut() -> bool) {
     run::wait_for(what, within, || done().then_some(())).unwrap();
 }
 
-/// A process of its own, which makes system calls only and ends with 0 if all went well.
+/// A forked child that makes only system calls and exits with 0 on success.
 struct ForkedChild(libc::pid_t);
 
 impl ForkedChild {
@@ -80,14 +79,14 @@ impl ForkedChild {
             -1 => panic!("{}", io::Error::last_os_error()),
             0 => {
                 let code = if work() { 0 } else { 1 };
-                // SAFETY: ends the child at once, without what this process would do at its end.
+                // SAFETY: `_exit` ends the child without running the parent's exit handlers.
                 unsafe { libc::_exit(code) }
             }
             pid => ForkedChild(pid),
         }
     }
 
-    /// Waits for all of the file.
+    /// Forks a child that waits for a lock on the whole file.
     fn waiting(file: &File, mode: Mode) -> ForkedChild {
         let fd = file.as_raw_fd();
         ForkedChild::start(|| {
@@ -102,7 +101,7 @@ impl ForkedChild {
         assert_eq!(unsafe { libc::kill(self.0, signal) }, 0);
     }
 
-    /// The status as waitpid tells it, if it has ended.
+    /// The wait status, if the child has exited.
     fn ended(&self) -> Option<i32> {
         let mut status = 0;
         // SAFETY: our own child.
@@ -110,7 +109,7 @@ impl ForkedChild {
         (ended == self.0).then_some(status)
     }
 
-    /// It sleeps in the lock's system call.
+    /// Whether the child is sleeping, which it does only in the lock call.
     fn waits(&self) -> bool {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.0)).unwrap_or_default();
         stat.rsplit(')').next().is_some_and(|rest| rest.trim_start().starts_with(['S', 'D']))
@@ -131,7 +130,7 @@ fn locks_of_the_same_kind_conflict_across_mounts() {
         assert_eq!(try_lock_range(&a, owner, Mode::Exclusive, 0, 5), Ok(()));
         assert_eq!(try_lock_range(&b, owner, Mode::Shared, 4, 1), Err(libc::EAGAIN));
         assert_eq!(try_lock_range(&b, owner, Mode::Exclusive, 5, 0), Ok(()));
-        // Downgraded, both may read; only who is alone may write.
+        // After a downgrade both can hold shared locks. An upgrade needs the only lock on the range.
         assert_eq!(try_lock_range(&a, owner, Mode::Shared, 0, 5), Ok(()));
         assert_eq!(try_lock_range(&b, owner, Mode::Shared, 0, 0), Ok(()));
         assert_eq!(try_lock_range(&a, owner, Mode::Exclusive, 0, 1), Err(libc::EAGAIN));
@@ -141,13 +140,13 @@ fn locks_of_the_same_kind_conflict_across_mounts() {
             assert_eq!(try_lock_range(file, owner, Mode::None, 0, 0), Ok(()));
         }
     }
-    // Of two open files of one process on one mount only what belongs to open files conflicts.
+    // Within one process and mount, an OFD lock conflicts with locks through another open file.
     let a2 = open(one.join("file"));
     assert_eq!(try_lock_range(&a, Owner::OpenFile, Mode::Exclusive, 0, 0), Ok(()));
     assert_eq!(try_lock_range(&a2, Owner::OpenFile, Mode::Exclusive, 0, 0), Err(libc::EAGAIN));
     assert_eq!(try_lock_range(&a2, Owner::Process, Mode::Exclusive, 0, 0), Err(libc::EAGAIN));
 
-    // flock is another space, and one that open files share with nobody.
+    // flock locks are independent of byte-range locks, and belong to one open file.
     assert_eq!(flock(&a2, libc::LOCK_EX | libc::LOCK_NB), Ok(()));
     assert_eq!(flock(&b, libc::LOCK_SH | libc::LOCK_NB), Err(libc::EAGAIN));
     assert_eq!(flock(&a, libc::LOCK_SH | libc::LOCK_NB), Err(libc::EAGAIN));
@@ -155,7 +154,7 @@ fn locks_of_the_same_kind_conflict_across_mounts() {
     assert_eq!(flock(&b, libc::LOCK_SH | libc::LOCK_NB), Ok(()));
     assert_eq!(flock(&a, libc::LOCK_SH | libc::LOCK_NB), Ok(()));
 
-    // What stands in the way, and whose it is as far as that can be told.
+    // GETLK returns the conflicting lock, with its pid if the holder uses the same mount.
     let mut query = request(Mode::Exclusive, 0, 0);
     fcntl(&b, libc::F_OFD_GETLK, &mut query).unwrap();
     assert_eq!((query.l_type, query.l_start, query.l_len), (libc::F_WRLCK as i16, 0, 0));
@@ -184,7 +183,7 @@ fn close_releases_locks_as_on_linux() {
     let other = shared().mount("closing").unwrap();
     fs::write(one.join("file"), "content").unwrap();
     let b = open(other.join("file"));
-    // A process's locks go with the first of its open files, whichever they were taken through.
+    // Closing any descriptor of a file releases the process's POSIX locks on it.
     let (a, a2) = (open(one.join("file")), open(one.join("file")));
     assert_eq!(try_lock_range(&a, Owner::Process, Mode::Exclusive, 0, 0), Ok(()));
     assert_eq!(try_lock_range(&b, Owner::Process, Mode::Exclusive, 0, 0), Err(libc::EAGAIN));
@@ -192,7 +191,7 @@ fn close_releases_locks_as_on_linux() {
     assert_eq!(try_lock_range(&b, Owner::Process, Mode::Exclusive, 0, 0), Ok(()));
     assert_eq!(try_lock_range(&b, Owner::Process, Mode::None, 0, 0), Ok(()));
 
-    // An open file's with the last descriptor of that; the kernel tells of it a little later.
+    // OFD and flock locks end with the last duplicate descriptor. The kernel reports that close asynchronously.
     let again = a.try_clone().unwrap();
     assert_eq!(try_lock_range(&a, Owner::OpenFile, Mode::Exclusive, 0, 0), Ok(()));
     assert_eq!(flock(&a, libc::LOCK_EX), Ok(()));
@@ -244,10 +243,10 @@ fn a_deadlock_between_processes_is_reported() {
     let other = shared().mount("circle").unwrap();
     fs::write(one.join("file"), "content").unwrap();
     let (a, b) = (open(one.join("file")), open(other.join("file")));
-    // This process is another one to each mount.
+    // This process counts as a different lock owner on each mount.
     lock_range(&a, Owner::Process, Mode::Exclusive, 0, 1).unwrap();
     lock_range(&b, Owner::Process, Mode::Exclusive, 1, 1).unwrap();
-    // Whoever is told gives way, and then the other one does.
+    // The thread that gets EDEADLK unlocks, which lets the other one finish.
     let take = |file: &File, from| {
         let result = lock_range(file, Owner::Process, Mode::Exclusive, from, 1);
         lock_range(file, Owner::Process, Mode::None, 0, 0).unwrap();
@@ -278,7 +277,7 @@ fn a_killed_waiter_does_not_acquire_the_lock() {
     assert!(waiting.ended().is_none() && flocked.try_wait().unwrap().is_none());
     waiting.signal(libc::SIGKILL);
     wait_until("the killed process's end", TIMEOUT, || waiting.ended().is_some());
-    // SIGTERM, which it does not catch.
+    // The flock program does not handle SIGTERM.
     // SAFETY: our own child, not waited for yet.
     assert_eq!(unsafe { libc::kill(flocked.id() as i32, libc::SIGTERM) }, 0);
     wait_until("the ended program's end", TIMEOUT, || flocked.try_wait().unwrap().is_some());
@@ -311,8 +310,8 @@ fn the_program_flock_works_across_mounts() {
     assert!(waiting.wait().unwrap().success());
 }
 
-/// One mount is killed, one is not heard of for so long that its session ends: others get what they had
-/// locked, and whoever relied on a lock that is lost is told.
+/// One mount is killed, and another is suspended until its session expires. Others then get their locks, and I/O under
+/// a lost lock fails.
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to stop and go on a daemon that it did not start itself")]
 fn locks_end_with_their_session_and_their_holder_gets_eio() {
@@ -349,13 +348,13 @@ fn expire_sessions_with_locks() {
 
     stopped.signal(libc::SIGCONT);
     let errno = |result: io::Result<()>| result.err().and_then(|error| error.raw_os_error());
-    // The first call may still be answered from what was promised before.
+    // The first call may still complete under an old lease.
     wait_until("the write is refused", TIMEOUT, || errno(of_stopped.write_all_at(b"too late", 0)) == Some(libc::EIO));
     assert_eq!(errno(of_stopped.sync_all()), Some(libc::EIO));
     assert_eq!(try_lock_range(&of_stopped, Owner::OpenFile, Mode::Exclusive, 0, 0), Err(libc::EIO));
     let mut bytes = [0; 7];
     assert_eq!(errno(of_stopped.read_exact_at(&mut bytes, 0)), Some(libc::EIO));
-    // Opened again, and whatever had no lock, is as ever; nothing came too late.
+    // New handles and handles without locks work normally, and the late write was not applied.
     unlocked.read_exact_at(&mut bytes, 0).unwrap();
     assert_eq!(fs::read(stopped.join("stopped")).unwrap(), b"another");
     let again = open(stopped.join("stopped"));

@@ -1,4 +1,4 @@
-//! The log on paper, and what an administrator needs to read it or to speak into it.
+//! `kfs-server log dump`, and the keys that administrative commands need.
 
 use crate::{executable, shared};
 use harness::{Cluster, Scratch};
@@ -9,7 +9,7 @@ use std::fs;
 
 #[test]
 fn the_log_dump_shows_operations_but_no_content() {
-    // Of its own: the embedded broker forgets what others' load pushes out.
+    // Use a dedicated cluster, because other tests' load would push records out of the embedded broker.
     let cluster = Cluster::start(&executable()).unwrap();
     cluster.user_add("logged").unwrap();
     let mount = cluster.mount("logged").unwrap();
@@ -42,7 +42,7 @@ fn the_log_dump_shows_operations_but_no_content() {
     assert!(!text.contains("nobody else") && !text.contains("a target to hide"), "{text}");
     assert!(!text.contains(" tick "), "a namespace's story needs no ticks:\n{text}");
 
-    // The same for programs, and in parts.
+    // JSON output and offset ranges.
     let objects: Vec<Value> = dump(&["--namespace", "logged", "--json"])
         .lines()
         .map(|line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}")))
@@ -58,7 +58,7 @@ fn the_log_dump_shows_operations_but_no_content() {
     assert!(line.contains("never-there"), "{line}");
 }
 
-/// As on every cluster that has run for a minute.
+/// Any cluster that has run for a minute has trimmed such records.
 #[test]
 #[ignore = "needs Apache Kafka"]
 fn a_session_whose_open_was_trimmed_is_read_while_the_server_runs() {
@@ -71,7 +71,7 @@ fn a_session_whose_open_was_trimmed_is_read_while_the_server_runs() {
     let create =
         lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()).find(|line| line["what"] == "create");
     let [partition, offset] = ["partition", "offset"].map(|of| create.as_ref().unwrap()[of].as_u64().unwrap());
-    // A clean end is a checkpoint.
+    // A clean stop writes a checkpoint.
     cluster.stop_server().unwrap();
     cluster.start_server().unwrap();
     let log = KafkaLog::connect(KafkaSettings::new(cluster.broker.bootstrap(), cluster.prefix())).unwrap();

@@ -1,4 +1,4 @@
-//! Users and their passwords, as an administrator and as a user meets them.
+//! User management and password logins.
 
 use crate::{executable, shared};
 use harness::cluster::is_mounted;
@@ -71,11 +71,11 @@ fn a_changed_password_replaces_the_old_one() {
 fn a_removed_users_mount_fails_instead_of_waiting() {
     let cluster = shared();
     cluster.user_add("going").unwrap();
-    // Nobody would wait for so long.
+    // The timeouts exceed the test's, so the errors below cannot come from them.
     let mount = cluster.mount_with("going", "timeout=600,umount_timeout=600").unwrap();
     fs::write(mount.join("file"), "there").unwrap();
     cluster.server_command(&["user", "remove", "going"]).finish().unwrap();
-    // Until the session has ended what is here is shown.
+    // The mount serves cached data until it learns that its session has ended.
     let refused = run::wait_for("the mount to hear of it", Duration::from_secs(60), || {
         fs::read_dir(mount.path()).and_then(|mut entries| entries.next().transpose()).err()
     });

@@ -1,7 +1,7 @@
-//! Real mounts, real processes, on the embedded broker or on Apache Kafka
-//! (`KFS_TEST_BROKER=kafka`): what users do, and what goes wrong for them.
+//! End-to-end tests with real mounts and processes, on the embedded broker or on Apache Kafka
+//! (`KFS_TEST_BROKER=kafka`).
 //!
-//! Tests that stop nothing share one cluster per process and have users of their own on it.
+//! Tests that stop no server or broker share one cluster per process, each with its own users.
 
 mod accounts;
 mod atime;
@@ -72,12 +72,12 @@ mod warm;
 use harness::{Cluster, Mount};
 use std::sync::OnceLock;
 
-/// What has the programs under test in it; a parent test may have put it elsewhere.
+/// The path of the multi-call binary under test. A parent test may override it.
 fn executable() -> String {
     std::env::var("KFS_TEST_EXECUTABLE").unwrap_or_else(|_| env!("CARGO_BIN_EXE_kfs-programs").to_owned())
 }
 
-/// The cluster of this process's tests that stop nothing. Under nextest, each test is a process.
+/// The cluster for tests that stop no server or broker. It is per process, and under nextest each test is a process.
 fn shared() -> &'static Cluster {
     static CLUSTER: OnceLock<&Cluster> = OnceLock::new();
     CLUSTER.get_or_init(|| Cluster::start(&executable()).expect("the shared cluster starts").keep_until_exit())
@@ -89,7 +89,7 @@ fn mounted(user: &str) -> Mount {
     shared().mount(user).expect("the user can mount")
 }
 
-/// What an environment variable says how many or which; `None` if it is not set.
+/// Parses a numeric environment variable. Returns `None` if it is not set.
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name}={value} is no number")))
 }

@@ -24,7 +24,7 @@ impl Map {
 
     fn get(&self, from: usize, len: usize) -> Vec<u8> {
         assert!(from + len <= self.len);
-        // Volatile: others change what is mapped.
+        // The reads are volatile because other writers change the mapped file.
         // SAFETY: within the mapping, which is readable.
         (from..from + len).map(|i| unsafe { self.at.add(i).read_volatile() }).collect()
     }
@@ -42,14 +42,14 @@ impl Map {
     }
 
     fn try_sync(&self) -> rustix::io::Result<()> {
-        // SAFETY: exactly the mapping.
+        // SAFETY: the range is exactly the mapping.
         unsafe { msync(self.at.cast(), self.len, MsyncFlags::SYNC) }
     }
 }
 
 impl Drop for Map {
     fn drop(&mut self) {
-        // SAFETY: nobody uses it any more.
+        // SAFETY: the mapping is not used again.
         unsafe { munmap(self.at.cast(), self.len) }.unwrap();
     }
 }
@@ -80,12 +80,12 @@ fn msync_stores_mapped_writes_on_the_server() {
         let text = format!("map-{round}");
         map.set(at, text.as_bytes());
         map.sync();
-        // No close, no wait: synced means that others see it who open it now.
+        // After msync, a new open on another mount sees the data without a close or a wait.
         let mut seen = [0; 5];
         File::open(other.join("file")).unwrap().read_exact_at(&mut seen, at as u64).unwrap();
         assert_eq!(&seen, text.as_bytes());
     }
-    // As durable as fsync: the mount is killed, and another one of nothing but the server's shows it.
+    // msync is as durable as fsync: the data survives a kill of the mount.
     map.set(100, b"durable");
     map.sync();
     drop(map);
@@ -95,7 +95,7 @@ fn msync_stores_mapped_writes_on_the_server() {
     assert_eq!(&fs::read(other.join("file")).unwrap()[100..107], b"durable");
 }
 
-/// Only when it runs alone is this sure to show a loss: a test beside it that forks has the mapping written by its child's end.
+/// Detects a loss reliably only when run alone. If a concurrent test forks, its child's exit flushes the mapping.
 #[test]
 fn a_terminated_mount_sends_mapped_writes() {
     let mount = mounted("maps-stopped");
@@ -126,7 +126,7 @@ fn mappings_reads_and_writes_are_coherent_on_one_mount() {
     shared.set(5000, b"sharing");
     assert_eq!((private.get(5000, 7), shared.get(5000, 7)), (b"private".to_vec(), b"sharing".to_vec()));
     drop(private);
-    // What is mapped counts when the file has been closed and its name has gone.
+    // A mapping stays usable after the file is closed and unlinked.
     drop(file);
     fs::remove_file(&path).unwrap();
     shared.set(0, b"nameless");
@@ -134,7 +134,7 @@ fn mappings_reads_and_writes_are_coherent_on_one_mount() {
     assert_eq!(shared.get(0, 8), b"nameless");
 }
 
-/// Of many files that are made one after the other what is written goes past the kernel's pages.
+/// When many files are created in a row, their writes bypass the page cache.
 #[test]
 fn writes_that_bypass_the_page_cache_are_visible_to_reads_and_mappings() {
     let mount = mounted("past-pages");
@@ -146,7 +146,7 @@ fn writes_that_bypass_the_page_cache_are_visible_to_reads_and_mappings() {
     for (round, (file, path)) in made.iter_mut().enumerate().skip(20) {
         let byte = b'a' + round as u8 % 26;
         let mut expected = Vec::new();
-        // No whole pages.
+        // The writes are not page-aligned.
         for part in 0..5 {
             file.write_all_at(&[byte; 3000], part * 3000).unwrap();
             expected.extend_from_slice(&[byte; 3000]);
@@ -180,7 +180,7 @@ fn writes_that_bypass_the_page_cache_are_visible_to_reads_and_mappings() {
     for (number, written) in written.iter().enumerate() {
         let path = mount.join(format!("file {number}"));
         assert_eq!(fs::read(&path).unwrap(), *written, "file {number}");
-        // From here on the kernel's pages are written to.
+        // A new handle writes through the page cache.
         let writer = OpenOptions::new().write(true).open(&path).unwrap();
         writer.write_all_at(b"again", 0).unwrap();
         assert_eq!(&fs::read(&path).unwrap()[..5], b"again");

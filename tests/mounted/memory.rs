@@ -1,4 +1,4 @@
-//! What a mount's memory comes to when more passes through it than it may keep.
+//! A mount's memory stays bounded when the workload exceeds its caches.
 
 use crate::{mounted, shared};
 use harness::{Mount, command};
@@ -7,10 +7,10 @@ use proto::{Ino, Name};
 use std::process::Command;
 use std::time::Duration;
 
-/// The most that the mount may take, in bytes, whatever the tree.
+/// The limit on a mount's memory, for a tree of any size.
 const MAX_RESIDENT_BYTES: u64 = 512 << 20;
 const FILES_PER_DIRECTORY: usize = 1000;
-/// For a million files on a busy machine.
+/// Enough for a million files on a busy machine.
 const WALK_BOUND: Duration = Duration::from_secs(1800);
 
 fn number_of(variable: &str, default: usize) -> usize {
@@ -20,7 +20,7 @@ fn number_of(variable: &str, default: usize) -> usize {
     }
 }
 
-/// What is resident of a mount's process, in bytes.
+/// The daemon's resident memory, in bytes.
 fn resident(mount: &Mount) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", mount.pid())).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
@@ -28,7 +28,7 @@ fn resident(mount: &Mount) -> u64 {
     kib << 10
 }
 
-/// Makes directories of empty files by the client library, many at a time.
+/// Creates directories of empty files with concurrent client library calls.
 fn make_tree(user: &str, directories: usize) {
     const CONCURRENCY: usize = 128;
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -70,7 +70,7 @@ fn make_tree(user: &str, directories: usize) {
     });
 }
 
-/// `KFS_TEST_FILES=1000000` for what is promised; the default suits a debug build on two cores.
+/// `KFS_TEST_FILES=1000000` tests the full scale. The default suits a debug build on two cores.
 #[test]
 fn walking_a_large_tree_takes_bounded_memory() {
     let directories = number_of("KFS_TEST_FILES", 3000).div_ceil(FILES_PER_DIRECTORY);
@@ -79,7 +79,7 @@ fn walking_a_large_tree_takes_bounded_memory() {
     make_tree("large-tree", directories);
     let mount = shared().mount("large-tree").unwrap();
     for walk in 1..=2 {
-        // A letter for each file, whose attributes had to be looked at.
+        // The predicates force a stat of each file. Each match prints one letter.
         let mut find = Command::new("find");
         find.args([".", "-type", "f", "-size", "0", "-newermt", "2001-01-01", "-printf", "f"])
             .current_dir(mount.path());
@@ -91,7 +91,7 @@ fn walking_a_large_tree_takes_bounded_memory() {
     }
 }
 
-/// `KFS_TEST_LOOKUPS=10000000` for what is promised.
+/// `KFS_TEST_LOOKUPS=10000000` tests the full scale.
 #[test]
 fn lookups_do_not_leak_memory() {
     const THREADS: usize = 8;
@@ -106,7 +106,7 @@ fn lookups_do_not_leak_memory() {
                 let mount = &mount;
                 scope.spawn(move || {
                     for i in 0..ROUND / THREADS / 2 {
-                        // Names that were never asked for before, and one that is there.
+                        // Look up a new missing name and an existing one.
                         let absent = mount.join(format!("absent-{round}-{thread}-{i}"));
                         assert!(std::fs::symlink_metadata(absent).is_err());
                         assert!(std::fs::symlink_metadata(mount.join("there")).is_ok());
@@ -119,7 +119,7 @@ fn lookups_do_not_leak_memory() {
         if round.is_power_of_two() {
             eprintln!("{} lookups: {} MiB", (round + 1) * ROUND, now >> 20);
         }
-        // All names that are kept, of however many, take less.
+        // The name cache stays below 128 MiB, however many names were looked up.
         assert!(
             now < first + (128 << 20) && now < MAX_RESIDENT_BYTES,
             "{now} bytes after round {round}, {first} after the first"

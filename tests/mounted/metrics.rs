@@ -42,7 +42,7 @@ impl Port {
 
 /// A server, a mount and a synced folder, in which one file has gone from the folder to the mount.
 struct Site {
-    /// Of the server, the mount and sync.
+    /// The metrics ports of the server, the mount and sync.
     ports: [Port; 3],
     _sync: Process,
     mount: Mount,

@@ -9,7 +9,7 @@ use harness::{Cluster, Mount, run};
 use std::fs::{self, File};
 use std::io::Write;
 
-/// Enough for a pack.
+/// Content that is large enough to produce a pack file.
 fn content(seed: u64) -> Vec<u8> {
     Random::new(seed).bytes(5 << 20)
 }

@@ -17,7 +17,7 @@ pub fn in_namespace(user: &str, script: &str) -> String {
     in_namespace_within(command::SCRIPT_BOUND, user, script)
 }
 
-/// The same for a script that may take longer than others.
+/// Like `in_namespace`, with a custom timeout.
 pub fn in_namespace_within(bound: Duration, user: &str, script: &str) -> String {
     let cluster = shared();
     cluster.user_add(user).unwrap();
@@ -29,7 +29,7 @@ pub fn in_namespace_within(bound: Duration, user: &str, script: &str) -> String 
         install -m 755 "$HELPER" "$SCRATCH/sbin/mount.fuse.kfs"
         install -m 755 "$UNHELPER" "$SCRATCH/sbin/umount.fuse.kfs"
         mount --bind "$SCRATCH/sbin" "$sbin"
-        # Helpers are run with a path of their own choice, so the programs stand where they look.
+        # The helpers use a fixed PATH, so put the programs into it.
         mount --bind "$PROGRAMS" /usr/local/bin
         mounts() { findmnt -rno TARGET,FSTYPE,SOURCE | grep -F "$DIR" || true; }
         set -x
@@ -99,7 +99,7 @@ fn mount_and_umount_work() {
         umount "$DIR"
         [ -z "$(mounts)" ]
 
-        # A failure is told, with mount(8)'s code for it, and leaves nothing.
+        # A failure prints an error, exits with mount(8)'s code 32 and mounts nothing.
         code=0
         mount -t kfs "$SOURCE" "$DIR" -o "$OPTIONS,password_file=/dev/null" 2> "$SCRATCH/error" || code=$?
         [ "$code" = 32 ]

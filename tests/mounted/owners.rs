@@ -1,4 +1,4 @@
-//! Who owns what on a real mount, as root and as a plain user.
+//! File ownership on real mounts, as root and as an unprivileged user.
 
 use crate::{executable, mounted, shared};
 use harness::Cluster;
@@ -48,9 +48,9 @@ fn mount_options_set_the_displayed_owner_and_mode() {
     let mount = mounted("owners-shown");
     fs::write(mount.join("file"), "").unwrap();
     fs::set_permissions(mount.join("file"), fs::Permissions::from_mode(0o666)).unwrap();
-    // The mask leaves others, of whom a plain user is one here, the way in.
+    // An unprivileged test user counts as "other" here, and this umask still lets others in.
     let shown = shared().mount_with("owners-shown", "uid=4321,gid=8765,umask=022").unwrap();
-    // Of a root mount only what belongs to the namespace: its root, here.
+    // On a mount by root, the options apply only to inodes that the namespace owns: here, the root directory.
     assert_eq!(owner(shown.path()), (4321, 8765));
     assert_eq!(owner(&shown.join("file")), if is_root() { (0, 0) } else { (4321, 8765) });
     let mode = fs::metadata(shown.join("file")).unwrap().permissions().mode();

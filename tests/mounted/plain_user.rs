@@ -1,5 +1,5 @@
-//! A sample of everything once more as an unprivileged user: server, mounts and
-//! tests as uid 65534, in a mount namespace where /dev/fuse is open to all.
+//! Reruns a sample of the tests, with their servers and mounts, as uid 65534. A mount namespace makes /dev/fuse
+//! accessible.
 
 use crate::executable;
 use harness::broker::{Broker, Kind, PARENT_BROKER_VAR};
@@ -33,7 +33,7 @@ const ROOT_ONLY: [&str; 3] =
 #[cfg_attr(unprivileged, ignore = "needs root to act as another user")]
 fn sample_tests_pass_as_an_unprivileged_user() {
     let scratch = Scratch::new("u");
-    // Where everybody reaches them: the target directory may lie in root's home.
+    // Copy the binaries, because the target directory may be in root's home.
     let (tests, programs) = (scratch.join("tests"), scratch.join("kfs-programs"));
     std::fs::copy(std::env::current_exe().unwrap(), &tests).unwrap();
     std::fs::copy(executable(), &programs).unwrap();
@@ -59,7 +59,7 @@ fn sample_tests_pass_as_an_unprivileged_user() {
     shell.env_remove("XDG_CACHE_HOME").env_remove("XDG_RUNTIME_DIR");
     // MinIO may be installed where only root can run it.
     shell.env_remove("KFS_TEST_OBJECTS");
-    // Java and what Maven has fetched may be root's alone; any user can reach a broker.
+    // Start Kafka here, because Java and Maven's downloads may be readable only by root.
     let broker = (Kind::asked_for() == Kind::Kafka).then(|| Broker::shared("unused").unwrap());
     if let Some(broker) = &broker {
         shell.env(PARENT_BROKER_VAR, broker.bootstrap());

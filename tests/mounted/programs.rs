@@ -1,4 +1,4 @@
-//! Programs that are particular about their filesystem, each checked by its own checker.
+//! Programs with strict filesystem requirements, each verified by its own integrity check.
 
 use crate::{mounted, shared};
 use harness::tree::{self, Depth};
@@ -8,14 +8,14 @@ use std::io::Write;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::Path;
 
-/// Says which Debian package is missing, rather than how a script fails without it.
+/// Fails with the name of the Debian package if `program` is missing.
 fn needs(program: &str, package: &str) {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path).any(|dir| dir.join(program).is_file());
     assert!(found, "this test needs {program}: apt-get install -y {package}");
 }
 
-/// Runs a script in the mount, as [`sh`] does; what it had come to is shown if it fails.
+/// Runs a script in the mount like [`sh`], and prints its trace if it fails.
 fn script(mount: &Mount, script: &str, args: &[&Path]) {
     sh(mount.path(), &format!("set -x\n{script}"), args).unwrap_or_else(|error| panic!("{error:#}"));
 }
@@ -40,7 +40,7 @@ fn git_branches_packs_and_has_worktrees() {
         grep -qx side dir2/file9 && grep -qx main dir2/file9 && [ -e moved/file1 ] && [ ! -e dir1 ]
         clean
 
-        # Times that change say nothing; the index notices, and writes itself anew.
+        # A changed mtime alone only makes git refresh its index.
         touch dir*/* && clean
         touch -d '2001-02-03' dir0/file7 && clean
         # A change of the same size is noticed, whatever the time says.
@@ -73,7 +73,7 @@ fn git_branches_packs_and_has_worktrees() {
     script(&other, "cd linked && git fsck --full --strict && [ -z \"$(git status --porcelain)\" ]", &[]);
 }
 
-/// What each of two processes does to one database at the same time, `$1` of them named.
+/// Shell functions: `writer ID DB` commits 25 increments, and `check DB COUNT` verifies the result.
 const SQLITE_WRITER: &str = r#"
     writer() {
         for i in $(seq 25); do
@@ -102,7 +102,7 @@ fn sqlite_keeps_its_databases_whole() {
             wait "$two"
             check db 50
 
-            # One that dies in the middle of a transaction leaves a journal behind, which the next one undoes.
+            # A process killed in a transaction leaves a journal, which the next process rolls back.
             printf 'PRAGMA cache_size = 5;\nBEGIN;\nUPDATE counter SET n = 0;\nUPDATE log SET content = randomblob(900);\n.shell kill -9 $PPID\n' |
                 sqlite3 db || [ $? = 137 ]
             [ "$MODE" = wal ] && [ -s db-wal ] || [ -s db-journal ]
@@ -113,7 +113,7 @@ fn sqlite_keeps_its_databases_whole() {
         script(&mount, &format!("MODE={mode}\n{SQLITE_WRITER}\n{body}"), &[]);
     }
     let other = shared().mount("sqlite").unwrap();
-    // By locks that hold between mounts. Not with a WAL, whose index is memory that both would have to share.
+    // Writers on two mounts rely on locks. WAL mode is excluded because its index needs shared memory.
     let across_mounts = r#"
         mkdir apart
         sqlite3 -bail apart/db "CREATE TABLE counter(n); INSERT INTO counter VALUES (0); CREATE TABLE log(who, n UNIQUE, content)"
@@ -176,7 +176,7 @@ fn rsync_copies_there_and_back() {
         same() { [ -z "$(rsync -aHAX --checksum --delete --numeric-ids --dry-run --itemize-changes "$1/" "$2/")" ]; }
         rsync -aHAXS --numeric-ids "$1/" there/
         same "$1" there
-        # What has changed meanwhile, and what has gone.
+        # A second run repairs changed, deleted and added files.
         echo more >> there/sparse
         rm -f 'there/...' && touch there/additional && chmod 700 there/fifo
         setfattr -n user.kind -v other there
@@ -249,7 +249,7 @@ fn cargo_builds_into_the_mount() {
         printf '#[test]\nfn works() { assert!(tiny::answer() > 40) }\n' > tests/works.rs
         "$cargo" build -q --offline
         [ "$(../target/debug/tiny)" = 42 ]
-        # Built already, by the times and hashes of what stands there.
+        # Cargo must find the build fresh from the stored mtimes and hashes.
         [[ "$("$cargo" build --offline -v 2>&1)" == *'Fresh tiny'* ]]
         echo 'pub fn answer() -> u32 { 43 }' > src/lib.rs
         [[ "$("$cargo" build --offline -v 2>&1)" == *'Dirty tiny'* ]]
@@ -270,15 +270,15 @@ fn write_new(path: &Path, mode: u32, content: &[u8]) {
     file.sync_all().unwrap();
 }
 
-/// Written beside, synced, renamed over, the directory synced: who reads sees the old or the new.
+/// An atomic save: writes and syncs a temporary file, renames it over the old one, and syncs the directory.
 fn by_renaming_over(dir: &Path, content: &[u8]) {
     write_new(&dir.join(".file.tmp"), 0o640, content);
     fs::rename(dir.join(".file.tmp"), dir.join("file")).unwrap();
     File::open(dir).unwrap().sync_all().unwrap();
 }
 
-/// As vim does with `backupcopy=no`: tries whether the directory can be written to, moves the old one away and writes
-/// a new one with its mode, then takes the backup away.
+/// Saves like vim with `backupcopy=no`: probes the directory, renames the file to a backup, writes a new file with the
+/// same mode, and removes the backup.
 fn as_vim(dir: &Path, content: &[u8]) {
     let (file, backup) = (dir.join("file"), dir.join("file~"));
     let mode = fs::metadata(&file).unwrap().mode() & 0o7777;
@@ -292,7 +292,7 @@ fn as_vim(dir: &Path, content: &[u8]) {
     fs::remove_file(dir.join(".file.swp")).unwrap();
 }
 
-/// As vim does with `backupcopy=yes`, and nano: copies the old one, then writes into it.
+/// Saves like nano, or vim with `backupcopy=yes`: copies the file to a backup, then overwrites it.
 fn in_place(dir: &Path, content: &[u8]) {
     let (file, backup) = (dir.join("file"), dir.join("file~"));
     fs::copy(&file, &backup).unwrap();
@@ -305,8 +305,8 @@ fn in_place(dir: &Path, content: &[u8]) {
     fs::remove_file(backup).unwrap();
 }
 
-/// As emacs does: a lock that is a symbolic link to nowhere, changes saved now and then in `#file#`, the old one kept
-/// under a second name before it is replaced.
+/// Saves like emacs: locks with a dangling symlink, autosaves to `#file#`, and hard-links a backup before it replaces
+/// the file.
 fn as_emacs(dir: &Path, content: &[u8]) {
     let (file, backup, lock, auto) = (dir.join("file"), dir.join("file~"), dir.join(".#file"), dir.join("#file#"));
     symlink("someone@here.1234:5678", &lock).unwrap();
@@ -333,7 +333,7 @@ fn editor_saves_are_visible_on_all_mounts() {
     let mut random = tree::Random::new(12);
     for round in 0..6 {
         for (how, save) in SAVES {
-            // Alternately on either mount, so that each finds what the other has left.
+            // Alternate between the mounts, so that each replaces the other's file.
             let (writer, reader) = if round % 2 == 0 { (&mount, &other) } else { (&other, &mount) };
             let before = File::open(reader.join("file")).unwrap();
             let (old, links) = (fs::read(reader.join("file")).unwrap(), before.metadata().unwrap().nlink());
@@ -355,12 +355,14 @@ fn editor_saves_are_visible_on_all_mounts() {
     }
 }
 
-/// Stressors of stress-ng, and the rounds that each does, which are of very different length.
+/// The stress-ng stressors and their operation counts, which differ because their costs do.
 ///
-/// Left out: what touches no file below the directory it is given (`dup, eventfd, fstat, getdent, io, ioprio, procfs`),
-/// what FUSE has not (`chattr, dnotify, fanotify, fiemap, file-ioctl, inode-flags, inotify` of other mounts, `lease,
-/// verity`), what makes mounts of its own (`bind-mount, binderfs`), and what takes minutes here for what others do too
-/// (`chdir, link` and `symlink`, which make 8192 names at a time, `fsize, iomix, sync-file`).
+/// Omitted stressors:
+/// - use no file in the given directory: `dup, eventfd, fstat, getdent, io, ioprio, procfs`
+/// - need features that FUSE lacks: `chattr, dnotify, fanotify, fiemap, file-ioctl, inode-flags, lease, verity`
+/// - need events from other mounts: `inotify`
+/// - create mounts: `bind-mount, binderfs`
+/// - take minutes and add no coverage: `chdir, link, symlink` (8192 names at a time), `fsize, iomix, sync-file`
 const STRESSORS: [(&str, u32); 27] = [
     ("access", 2),
     ("chmod", 1),
@@ -397,7 +399,7 @@ fn stressors_find_nothing() {
     let mount = mounted("stress");
     let chosen = |(name, rounds)| format!(" --{name} 1 --{name}-ops {rounds}");
     let all: String = STRESSORS.into_iter().map(chosen).collect();
-    // All at once: they mostly wait, and so meet each other. The timeout bounds what a busy machine makes of it.
+    // The stressors mostly wait, so they run concurrently and interleave. The timeout bounds the run on a busy machine.
     script(&mount, &format!("stress-ng --temp-path . --verify --timeout 30 --hdd-bytes 8m --seek-size 4m {all}"), &[]);
     tree::lists(mount.path(), &[]).expect("each has removed what it made");
 }

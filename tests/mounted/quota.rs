@@ -12,7 +12,7 @@ fn quota(user: &str, args: &[&str]) -> String {
     shared().server_command(&[&["user", "quota", user], args].concat()).finish().unwrap().text()
 }
 
-/// Writes until an error comes: how much went in, and the error.
+/// Writes until a write fails. Returns the bytes written and the error.
 fn fill(path: &Path) -> (u64, std::io::Error) {
     let mut file = File::create(path).unwrap();
     let block = vec![7; 300_000];
@@ -29,7 +29,7 @@ fn is_quota(error: &std::io::Error) -> bool {
     error.raw_os_error() == Some(rustix::io::Errno::DQUOT.raw_os_error())
 }
 
-/// What `df` says, in bytes: all, used, left.
+/// The total, used and available bytes according to `df`.
 fn df(dir: &Path) -> (u64, u64, u64) {
     let mut df = Command::new("df");
     df.args(["-B1", "--output=size,used,avail"]).arg(dir);
@@ -51,13 +51,13 @@ fn writes_report_the_quota_and_removal_frees_it() {
     assert_eq!(df(other.path()), (4 << 20, 4 << 20, 0));
     let (done, error) = fill(&other.join("b"));
     assert!(done == 0 && is_quota(&error), "{done} bytes, then {error}");
-    // dd says the same, with the kernel's own pages between.
+    // dd gets the same error through the page cache.
     let mut dd = Command::new("dd");
     dd.args(["if=/dev/zero", "bs=64K", "count=1"]).arg(format!("of={}", other.join("c").display()));
     let dd = command::run(&mut dd, command::SCRIPT_BOUND).unwrap();
     assert!(dd.code() == 1 && dd.stderr.contains("quota exceeded"), "{dd:?}");
 
-    // What is there can be written over.
+    // Overwriting existing data needs no more quota.
     let file = File::options().read(true).write(true).open(one.join("a")).unwrap();
     file.write_all_at(&[9; 100_000], 1 << 20).unwrap();
     file.sync_all().unwrap();
@@ -65,7 +65,7 @@ fn writes_report_the_quota_and_removal_frees_it() {
     assert_eq!(fs::read(other.join("a")).unwrap()[1 << 20..][..100_000], [9; 100_000]);
 
     fs::remove_file(one.join("a")).unwrap();
-    // The other mount has read it, and says first that it has it open no more.
+    // The other mount has read the file, so the space is freed only after that mount reports it closed.
     harness::run::wait_for("room in df", command::SCRIPT_BOUND, || (df(one.path()).2 == 4 << 20).then_some(()))
         .unwrap();
     fs::remove_file(one.join("b")).unwrap();

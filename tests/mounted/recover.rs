@@ -1,4 +1,4 @@
-//! What `kfs recover DIR` makes of changes that were set aside. How they come to be is in `crash.rs`.
+//! The files that `kfs recover DIR` builds from conflicts. `crash.rs` tests how conflicts arise.
 
 use crate::executable;
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
-/// A client all of whose changes are set aside.
+/// A client whose changes all become conflicts.
 struct ConflictingClient {
     client: Client,
     runtime: tokio::runtime::Runtime,
@@ -32,7 +32,7 @@ impl ConflictingClient {
         Ino::new(self.client.namespace(), counter)
     }
 
-    /// As under a lock whose session is over.
+    /// Submits a change that is bound to a dead session, like a write under a lost lock.
     fn change(&self, change: Upload, payload: Bytes) {
         let options = Terms { time: self.client.now(), only_in: Some(SessionId::random()), local: None, known: None };
         let refused =
@@ -40,7 +40,7 @@ impl ConflictingClient {
         refused.expect_err("it is not sent");
     }
 
-    /// A symbolic link leads to `..`.
+    /// Symlinks get the target `..`.
     fn create(&self, dir: u64, name: &str, kind: FileKind, ino: u64) {
         let new = NewInode {
             kind,
@@ -77,7 +77,7 @@ impl ConflictingClient {
         self.write(ino, WriteAt::Offsets, 0, content);
     }
 
-    /// Where it has been recovered to, and what was said.
+    /// Runs `kfs recover`. Returns the target directory and the command's output.
     fn recover(&self) -> (PathBuf, String) {
         self.runtime.block_on(self.client.clone().close());
         let recovered = self.cluster.dir().join("back");
@@ -147,7 +147,7 @@ fn a_tree_is_recovered_with_its_structure() {
     let long = "n".repeat(Name::MAX_BYTES);
     conflicts.file(1, &long, 109, "long");
     conflicts.file(1, "last", 110, "last");
-    // Of the renames that have parted them none was set aside.
+    // These directories appear to contain each other, because the renames in between were not conflicts.
     conflicts.create(112, "one", FileKind::Dir, 111);
     conflicts.create(111, "other", FileKind::Dir, 112);
     let (recovered, output) = conflicts.recover();
@@ -160,7 +160,7 @@ fn a_tree_is_recovered_with_its_structure() {
     assert_eq!(fs::read_link(recovered.join("src/link")).unwrap().as_os_str(), "..");
     assert!(recovered.join("src/unused").is_dir() && output.contains("\"fifo\""), "{output}");
 
-    // No suffix fits that name; and nothing goes through what is there, which may lead anywhere.
+    // Recover again. The long name has no space for a suffix, and an existing symlink must not be followed.
     fs::remove_dir_all(recovered.join("src")).unwrap();
     std::os::unix::fs::symlink("..", recovered.join("src")).unwrap();
     conflicts.recover();

@@ -1,5 +1,5 @@
-//! What bad input and a wrong environment get: one line that says what is wrong
-//! and what to do, exit code 1, and nothing left running or mounted.
+//! Bad input or a bad environment gives one line with the cause and the fix, and exit code 1. Nothing stays running or
+//! mounted.
 
 use crate::{executable, shared};
 use harness::broker::Broker;
@@ -34,7 +34,7 @@ fn a_mountpoint_that_is_unusable_is_refused() {
     let mount = cluster.mount("places").unwrap();
     mount_refused(cluster, "places", "", mount.path(), &["already"]);
     assert!(is_mounted(mount.path()), "the first mount has not suffered");
-    // An empty directory of root's, where the machine has one.
+    // An unprivileged user cannot mount on an empty directory that root owns.
     let is_empty = |dir: &&&str| fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none());
     if let (false, Some(dir)) = (is_root(), ["/srv", "/media", "/opt", "/mnt"].iter().find(is_empty)) {
         mount_refused(cluster, "places", "", Path::new(dir), &["permi"]);
@@ -121,7 +121,7 @@ fn the_data_of_another_cluster_is_refused() {
     assert_eq!(finished.code(), 1, "{finished:?}");
     let line = reason(&finished.stderr).unwrap();
     assert!(line.contains("another kfs cluster"), "{line}");
-    // The right one still works.
+    // The original server still works.
     cluster.start_server().unwrap();
     cluster.mount("someone").unwrap().unmount().unwrap();
 }
@@ -133,12 +133,12 @@ fn topics_that_are_missing_and_cannot_be_created_are_named() {
     cluster.server_command(&["init"]).arg("--recovery").arg(cluster.dir().join("recovery.key")).finish().unwrap();
     let finished = cluster.server_command(&["run", "--prefix", "absent", "--timeout", "5s"]).run().unwrap();
     assert_eq!(finished.code(), 1, "{finished:?}");
-    // Here more than one line helps: the commands that an administrator is to run.
+    // This error has several lines, because it lists the commands for the Kafka administrator.
     assert!(finished.stderr.contains("kafka-topics.sh") && finished.stderr.contains("absent.requests"), "{finished:?}");
 }
 
-/// Runs `script` in a mount namespace of its own, as root or as uid 65534.
-/// `$MOUNT` is a complete `kfs-mount` command; the script says what is in its way.
+/// Runs the script `before` in a new mount namespace, then `kfs-mount` as root or as uid 65534. Returns the exit code
+/// and stderr.
 fn in_namespace(user: &str, before: &str, as_nobody: bool, options: &str) -> (i32, String) {
     let cluster = shared();
     cluster.user_add(user).unwrap();

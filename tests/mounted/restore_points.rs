@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Both end up in one pack, which is mostly unused once the large file is overwritten.
+/// Both files end up in one pack, which is mostly unused once the large file is overwritten.
 fn files(round: u64) -> [(String, Vec<u8>); 2] {
     [
         (format!("confidential-{round}"), Random::new(round).bytes(300_000)),

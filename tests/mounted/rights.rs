@@ -1,5 +1,5 @@
-//! Who may do what: access control lists, setuid, setgid and sticky bits, groups. One script is run on a local disk
-//! and on a mount, and must tell the same.
+//! Permissions: ACLs, groups, and the setuid, setgid and sticky bits. Each script must print the same output on a local
+//! disk and on a mount.
 
 use crate::{mounted, shared};
 use harness::Scratch;
@@ -8,23 +8,23 @@ use rustix::fs::{XattrFlags, getxattr, listxattr, removexattr, setxattr};
 use rustix::io::Errno;
 use std::path::Path;
 
-/// What the scripts share.
+/// Shell helpers for all scripts.
 const PROLOGUE: &str = r#"
     umask 022
     export LC_ALL=C
-    # Does something as nobody, with these further groups. No path leads here but the current directory.
+    # Runs a command as nobody, with these groups. That user can only use relative paths here.
     as() { local groups=$1; shift; setpriv --reuid 65534 --regid 65534 $groups "$@"; }
     nobody() { as --clear-groups "$@"; }
-    # Says how it went.
+    # Prints the command, its output and any failing exit code.
     try() { echo "\$ $*"; "$@" 2>&1 || echo "= $?"; }
     shows() { stat -c '%n %A %u:%g' "$@"; }
     lists() { getfacl -n -p "$@"; }
-    # Of a whole tree, in an order of its own; links have no list.
+    # Prints the ACLs of a tree in sorted order. Symlinks have none.
     lists_below() { find "$@" ! -type l | LC_ALL=C sort | getfacl -n -p -; }
     lists_of() { shows "$@"; lists "$@"; }
 "#;
 
-/// Runs the script on both, in directories of their own.
+/// Runs the script on a local disk and on a mount, and returns the output, which must be equal.
 fn same_as_on_a_disk(user: &str, script: &str) -> String {
     let scratch = Scratch::new(user);
     shared().user_add(user).unwrap();
@@ -76,7 +76,7 @@ fn access_control_lists_are_as_on_a_local_disk() {
         lists -R d > was; lists_below d > before; setfacl -R -b d; lists_below d > bare
         setfacl --restore=was; lists_below d | cmp - before; cmp -s before bare || echo restored
 
-        # Whoever does not own it sets nothing; what is no list is refused.
+        # Only the owner may set an ACL, and malformed ACLs are refused.
         echo > g
         try nobody setfacl -m u:3:r g; try nobody setfacl -m u:3:r d
         raw() { try setfattr -n "system.posix_acl_$1" -v "$2" "$3"; }
@@ -105,7 +105,7 @@ fn special_bits_and_groups_are_as_on_a_local_disk() {
         r#"
         chmod 777 .
         fresh() { rm -f f; echo 0123456789 > f; chown "${2:-0:0}" f; chmod "$1" f; }
-        # What clears setuid and setgid, by whom, of what.
+        # Find which operations clear setuid and setgid, for each mode and user.
         for mode in 6777 2777 4777 4666 2666; do
             for who in nobody command; do
                 for what in 'echo >> f' 'echo 1<> f >&1' ': > f' 'truncate -s 3 f' 'truncate -s 100 f' 'cp /etc/hostname f' \
@@ -141,7 +141,7 @@ fn special_bits_and_groups_are_as_on_a_local_disk() {
         try nobody rm -f t/root; try nobody mv t/root t/other; try nobody mv t/nobody t/root; try nobody rm t/nobody
         mkdir t/d; try nobody rmdir t/d; try nobody chmod 777 t/root; try nobody touch t/root; try nobody touch -d 2001-01-01 t/root
         shows t t/*
-        # Setuid and setgid bits where the handle was there before them, of files that are made one after the other.
+        # Set the bits after the open, on a file from a burst of creates.
         for who in nobody command; do
             for mode in 6777 2777 4777 2767; do
                 $who sh -c "for i in 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18; do : > many-\$i; done
@@ -150,7 +150,7 @@ fn special_bits_and_groups_are_as_on_a_local_disk() {
                 rm many*
             done
         done
-        # A capability goes with a write, whoever writes.
+        # A write by any user clears file capabilities.
         for who in nobody command; do
             fresh 777; setfattr -n security.capability -v 0x0100000200200000000000000000000000000000 f
             $who cat f; getfattr -m - f; $who sh -c 'echo > f'; getfattr -m - f
@@ -188,7 +188,7 @@ fn attributes_of_all_namespaces_are_as_on_a_local_disk() {
     assert!(output.contains("Operation not supported") && output.contains("trusted.a=\"1\""), "{output}");
 }
 
-/// What comes of calls with flags and bounds, in the directory.
+/// The results of xattr calls with various flags and sizes in `dir`.
 fn xattr_call_results(dir: &Path) -> Vec<String> {
     let (file, none) = (dir.join("values"), dir.join("none"));
     std::fs::write(&file, "").unwrap();
@@ -231,7 +231,7 @@ fn xattr_calls_behave_as_on_a_local_disk() {
     );
 }
 
-/// What ext4 has no room for.
+/// These sizes exceed ext4's limits, so there is no local comparison.
 #[test]
 fn xattrs_may_be_64_kib_and_numerous() {
     let mount = mounted("large-values");
@@ -248,7 +248,7 @@ fn xattrs_may_be_64_kib_and_numerous() {
     };
     set("user.big", 65_536).unwrap();
     assert!(got("user.big") == value);
-    // As many as fit; then there is no room, and nothing of what there was has gone.
+    // Add attributes until ENOSPC. The existing ones must survive.
     let name = |n: usize| format!("user.{n:0200}");
     let fitted = (0..100).find(|n| set(&name(*n), 10_000) == Err(Errno::NOSPC)).unwrap();
     assert!((15..30).contains(&fitted), "{fitted}");
@@ -260,7 +260,7 @@ fn xattrs_may_be_64_kib_and_numerous() {
     for n in 0..=fitted {
         removexattr(&here, name(n)).unwrap();
     }
-    // Names alone can be more than a list may have.
+    // The names alone can exceed listxattr's limit of 64 KiB.
     for n in 0..320 {
         set(&name(n), 0).unwrap();
     }

@@ -1,4 +1,4 @@
-//! Kafka's own security, from the configuration: a broker that wants TLS and a password.
+//! Connecting to a broker that requires TLS and a password.
 
 use crate::executable;
 use harness::Cluster;
@@ -19,7 +19,7 @@ fn a_broker_that_wants_tls_and_a_password_gets_both_from_the_configuration() {
     let listed = cluster.kfs("secure", &["ls"]).finish().unwrap().text();
     assert!(listed.contains("file"), "{listed}");
 
-    // One wrong word of it, and there is a reason in one line that tells no secret.
+    // Each wrong setting gives a one-line error that reveals no password.
     let config = fs::read_to_string(cluster.dir().join("config.toml")).unwrap();
     let wrongs = [
         (config.replace(PASSWORD, "another password"), "authentication"),
@@ -34,7 +34,7 @@ fn a_broker_that_wants_tls_and_a_password_gets_both_from_the_configuration() {
         let line = mounting.refused(1).unwrap();
         assert!(line.to_lowercase().contains(word), "{line}");
         assert!(!line.contains(PASSWORD) && !line.contains("another password"), "{line}");
-        // A server that is not let in knows nothing of the topics.
+        // A server that cannot authenticate must not report missing topics.
         let finished = cluster.server_command(&["run", "--timeout", "15s"]).env("KFS_CONFIG", &file).run().unwrap();
         assert_eq!(finished.code(), 1, "{finished:?}");
         assert!(finished.stderr.to_lowercase().contains(word), "{finished:?}");

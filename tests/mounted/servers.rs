@@ -1,5 +1,4 @@
-//! Several servers by the commands that an administrator types: one joins, one comes
-//! back from a snapshot, one leaves for good.
+//! The commands that manage several servers: join, bootstrap from a state copy, deregister and status.
 
 use crate::executable;
 use harness::cluster::COMMAND_BOUND;
@@ -11,7 +10,7 @@ use std::time::Duration;
 
 const BOUND: Duration = Duration::from_secs(30);
 
-/// Some of it is uploaded by itself; the rest is less than the embedded broker keeps of a partition.
+/// Every twentieth file needs a chunk upload. The others together fit the embedded broker's retention.
 fn content(i: usize) -> Vec<u8> {
     Random::new(i as u64).bytes(if i.is_multiple_of(20) { 300_000 } else { i * 7919 % 60_000 })
 }
@@ -57,7 +56,7 @@ fn a_server_joins_bootstraps_takes_over_and_deregisters() {
     };
     assert!(shown.lines().any(shows_progress) && shown.lines().all(|line| line.len() <= 120), "{shown}");
 
-    // While it runs, its directory is its own.
+    // A running server's data directory is locked.
     let refused = cluster.bootstrap(second).unwrap();
     assert_eq!(refused.code(), 1);
     cluster.kill_server_at(second);
@@ -65,7 +64,7 @@ fn a_server_joins_bootstraps_takes_over_and_deregisters() {
     assert!(taken.contains("took a snapshot of the server") && taken.contains(&id_of(&cluster, 0)), "{taken}");
     cluster.start_server_at(second).unwrap();
 
-    // From here on everything comes from what the snapshot and the log have given.
+    // From here on, the second server serves everything from its state copy and the log.
     cluster.kill_server_at(0);
     fs::write(mount.join("after"), "the takeover").unwrap();
     let cold = cluster.mount("several").unwrap();
@@ -74,7 +73,7 @@ fn a_server_joins_bootstraps_takes_over_and_deregisters() {
     }
     assert_eq!(fs::read_to_string(cold.join("after")).unwrap(), "the takeover");
 
-    // The other one answers, so nobody needs an epoch; and it can be given up.
+    // A new epoch is refused while a server is active. The dead server can be deregistered.
     let mut epoch = cluster.command("kfs-server");
     epoch.arg("epoch").arg("--from").arg(cluster.data_of(0));
     let refused = command::run(&mut epoch, COMMAND_BOUND).unwrap();
@@ -105,7 +104,7 @@ fn status_counts_sessions_locks_and_waiters() {
     let held = File::create(one.join("file")).unwrap();
     held.lock().unwrap();
     std::thread::scope(|scope| {
-        // Given up where this fails as well, so that nobody waits for ever.
+        // Move the file into the scope, so that a panic releases the lock and the waiting thread ends.
         let held = held;
         scope.spawn(|| File::open(other.join("file")).unwrap().lock().unwrap());
         wait_for_counts([2, 1, 1]);

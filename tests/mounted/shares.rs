@@ -116,7 +116,7 @@ fn unshare_ends_access_and_unsent_data_is_recoverable() {
         let member = User { mount: mount(member.name, &member.state, ""), ..member };
         let saved = member.run("login kfs recover out >&2; find $T/out -type f", &[]);
         let (mut all, saved) = (fs::read(owner.mount.join("team/draft")).unwrap(), fs::read(saved.trim()).unwrap());
-        // Each of the two has holes where the other has the data.
+        // The server's file and the recovered file each have holes where the other has data.
         all.resize(all.len().max(saved.len()), 0);
         all.iter_mut().zip(saved).for_each(|(byte, saved)| *byte |= saved);
         assert!(all.starts_with(&written), "{} of {} bytes", all.len(), written.len());

@@ -1,14 +1,14 @@
-//! Test suites for filesystems that others wrote, run on a mount as mount(8) makes it.
+//! Third-party filesystem test suites, run on a mount from mount(8).
 //!
-//! They are programs of their own crates: `cargo install --locked pjdfstest@0.2.2 fsx@0.3.2`.
-//! `KFS_TEST_SEEDS` and `KFS_TEST_OPERATIONS` say how many seeds of how many operations `fsx` plays.
+//! Install them with `cargo install --locked pjdfstest@0.2.2 fsx@0.3.2`. `KFS_TEST_SEEDS` and `KFS_TEST_OPERATIONS` set
+//! the number of `fsx` seeds and of operations per seed.
 
 use crate::mount8::{in_namespace, in_namespace_within};
 use crate::{number, shared};
 use harness::command;
 use std::time::Duration;
 
-/// Where `cargo install` puts programs is looked at too.
+/// Adds Cargo's bin directory to `PATH` and mounts kfs.
 const PROLOGUE: &str = r#"
     PATH="$PATH:${CARGO_HOME:-$HOME/.cargo}/bin"
     installed() {
@@ -16,7 +16,7 @@ const PROLOGUE: &str = r#"
         echo "$1 is needed: cargo install --locked $1@$2" >&2
         exit 1
     }
-    # Where other users can go.
+    # Mount at a path that other users can reach.
     mount -t tmpfs -o mode=755 none /mnt
     mkdir /mnt/kfs /mnt/other
     mount -t kfs "$SOURCE" /mnt/kfs -o "$OPTIONS,dev,suid,allow_other"
@@ -46,7 +46,7 @@ const PJDFSTEST: &str = r#"
 fn pjdfstest_passes() {
     let script = r#"
         mkdir /mnt/kfs/suite
-        # Whether a mount may become read-only, and which cases.
+        # Arguments: whether read-only remounts are allowed, then the cases to run.
         suite() {
             configure $1
             shift
@@ -55,7 +55,7 @@ fn pjdfstest_passes() {
             grep '^Summary\|skipped$' "$SCRATCH/told"
         }
         suite false
-        # On their own: other cases leave files open for writing, so that nothing could become read-only.
+        # Run separately, because other cases leave files open for writing, which blocks a remount.
         suite true erofs
         umount /mnt/kfs
     "#;
@@ -63,7 +63,7 @@ fn pjdfstest_passes() {
     let mut skipped: Vec<&str> =
         output.lines().filter_map(|line| line.strip_suffix("skipped")).map(str::trim).collect();
     skipped.retain(|name| !name.contains("erofs"));
-    // The C library knows the limits of some filesystems only. The machine's own tests have a file with 65,000 names.
+    // The C library does not know LINK_MAX for kfs. The state machine's tests cover a file with 65,000 links.
     assert_eq!(skipped, ["link::link_count_max"], "{output}");
     let summaries: Vec<&str> = output.lines().filter(|line| line.starts_with("Summary")).collect();
     let [all, read_only] = summaries[..] else { panic!("{output}") };
@@ -125,7 +125,7 @@ fn fsx_finds_nothing() {
             if fsx -f "$SCRATCH/fsx.toml" -N "$OPERATIONS" -S "$seed" -P "$SCRATCH" "/mnt/kfs/file-$seed" > "$SCRATCH/told" 2>&1; then
                 done=$((done + 1))
                 cat "$SCRATCH/told"
-            # Some seeds want to set no byte aside, which posix_fallocate(3) refuses: they end there on every filesystem.
+            # Some seeds call posix_fallocate(3) with length 0, which fails on every filesystem.
             elif ! tail -1 "$SCRATCH/told" | grep -q 'POSIX_FALLOCATE .* 0x0 bytes'; then
                 cat "$SCRATCH/told" >&2
                 exit 1
@@ -134,7 +134,7 @@ fn fsx_finds_nothing() {
         umount /mnt/kfs
     "#;
     let (seeds, operations) = (number("KFS_TEST_SEEDS").unwrap_or(3), number("KFS_TEST_OPERATIONS").unwrap_or(1000));
-    // Ten times what one takes on the embedded broker, most of it in waiting for checkpoints.
+    // 60 ms is ten times an operation's duration on the embedded broker, which is mostly waiting for checkpoints.
     let bound = command::SCRIPT_BOUND + Duration::from_millis(60) * (seeds * operations) as u32;
     let script = format!("SEEDS={seeds} OPERATIONS={operations}\n{PROLOGUE}{script}");
     let output = in_namespace_within(bound, "fsx", &script);

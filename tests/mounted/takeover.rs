@@ -1,7 +1,7 @@
-//! Two servers on three brokers: the one that answers is killed or stopped under load,
-//! again and again, and what mounts see of it is a short pause.
+//! Failover with two servers on three Kafka brokers. The active server is repeatedly killed or suspended under load,
+//! and mounts must see only a short pause.
 //!
-//! A minute of it, or as many as `KFS_TEST_MINUTES` says; on real Kafka only.
+//! The test runs for `KFS_TEST_MINUTES` minutes, by default one.
 
 use crate::executable;
 use harness::broker::Broker;
@@ -15,9 +15,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// What the longest operation of any client may take, a takeover included.
+/// The limit for any client operation, even during a failover.
 const MAX_PAUSE: Duration = Duration::from_secs(5);
-/// Load before each kill.
+/// How long the load runs before each failover.
 const LOAD_DURATION: Duration = Duration::from_secs(8);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -28,7 +28,7 @@ fn minutes() -> u64 {
     }
 }
 
-/// One client's view: every operation must succeed, and is timed.
+/// Times a client's operations, all of which must succeed.
 struct Client<'a> {
     stop: &'a AtomicBool,
     longest: &'a Mutex<(Duration, String)>,
@@ -82,8 +82,8 @@ fn content(i: usize) -> Vec<u8> {
     Random::new(i as u64).bytes(i * 7919 % 200_000)
 }
 
-/// Writes by one mount what the other must read, whole and at once, though it had the
-/// name's absence and the directory in its caches. Gives the number of files.
+/// Writes files on one mount. The other must read each immediately, although it has cached the name as absent. Returns
+/// the number of files.
 fn files(client: &Client, writing: &Mount, reading: &Mount) -> usize {
     let mut i = 0;
     while client.is_running() {
@@ -99,7 +99,7 @@ fn files(client: &Client, writing: &Mount, reading: &Mount) -> usize {
     i
 }
 
-/// Replaces one file by renames, by both mounts in turn; it is there, and whole, at every moment.
+/// Both mounts take turns replacing one file by rename. The file must always exist and be complete.
 fn renames(client: &Client, mounts: [&Mount; 2]) -> usize {
     let mut turn = 0;
     while client.is_running() {
@@ -114,7 +114,7 @@ fn renames(client: &Client, mounts: [&Mount; 2]) -> usize {
     turn
 }
 
-/// Another user's directories: made, filled, listed, emptied.
+/// Repeatedly creates, fills, lists and removes a directory.
 fn directories(client: &Client, mount: &Mount) -> usize {
     let mut round = 0;
     while client.is_running() {
@@ -135,8 +135,8 @@ fn directories(client: &Client, mount: &Mount) -> usize {
     round
 }
 
-/// Kills whoever answers, or stops it for a while (then there are two that answer for a
-/// moment), and waits until another one does; then both are there again.
+/// Kills or suspends the active server, waits for the failover, and brings the server back. After a suspension, two
+/// servers are briefly active.
 fn force_failover(cluster: &mut Cluster, kill: bool) {
     let answering = |cluster: &Cluster| cluster.answering().expect("a server tells who answers");
     let victim = run::wait_for("a server to answer", FAILOVER_TIMEOUT, || answering(cluster)).unwrap();
@@ -149,7 +149,7 @@ fn force_failover(cluster: &mut Cluster, kill: bool) {
         answering(cluster).filter(|server| *server != victim)
     });
     if !kill {
-        // Before anything can fail, so that it can be ended.
+        // Resume the server before a possible panic, so that it can be terminated.
         cluster.server_at(victim).signal(libc::SIGCONT);
         successor.unwrap();
         return;
@@ -180,7 +180,7 @@ fn killing_the_active_server_under_load_is_a_short_pause_and_loses_nothing() {
         let directories = scope.spawn(|| directories(&client, &mounts[2]));
         let all_running = || ![files.is_finished(), renames.is_finished(), directories.is_finished()].contains(&true);
         let end = Instant::now() + Duration::from_secs(60 * minutes());
-        // However this ends, the clients must, too.
+        // Catch a panic, so that the client threads are always stopped.
         let killing = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             while (Instant::now() < end || failovers < 3) && all_running() {
                 let before = operations.load(Ordering::Relaxed);
@@ -201,7 +201,7 @@ fn killing_the_active_server_under_load_is_a_short_pause_and_loses_nothing() {
     eprintln!("{failovers} strikes, {operations} operations; the longest took {pause:?}: {what}");
     assert!(failovers >= 3 && written >= 10 && turns >= 10 && rounds >= 2, "{failovers}, {written}, {turns}, {rounds}");
 
-    // Who comes now sees all that was acknowledged.
+    // A new mount sees all acknowledged changes.
     let cold = cluster.mount("one").unwrap();
     let paths: Vec<PathBuf> = [&cold, &mounts[0], &mounts[1]].map(|mount| mount.join("files")).into();
     for dir in &paths {
@@ -215,7 +215,7 @@ fn killing_the_active_server_under_load_is_a_short_pause_and_loses_nothing() {
     assert!(fs::read_to_string(cold.join("current")).unwrap() == last);
     assert_eq!(fs::read_to_string(mounts[2].join("rounds")).unwrap(), (rounds - 1).to_string());
 
-    // The servers are equal, and neither has ended by itself.
+    // The servers have the same state, and neither has crashed.
     run::wait_for("both servers' states to be compared", FAILOVER_TIMEOUT, || {
         let status = cluster.status().expect("a server answers");
         let states: Vec<&str> = status["servers"].as_array()?.iter().filter_map(|of| of["state"].as_str()).collect();

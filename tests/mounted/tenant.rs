@@ -48,7 +48,7 @@ fn administer(script: &str) {
     ManagedKafka::shared().administer(script).unwrap();
 }
 
-/// `entity` is such as `--topic NAME`.
+/// `entity` selects the resource, for example `--topic NAME`.
 fn alter(entity: &str, assignment: &str) {
     let brokers = ManagedKafka::shared().bootstrap();
     administer(&format!("kafka-configs.sh --bootstrap-server {brokers} --alter {entity} --add-config {assignment}"));

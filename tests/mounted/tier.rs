@@ -1,4 +1,4 @@
-//! The disk cache: what was read once needs no download, whatever mount reads it, and nothing in it is believed.
+//! The disk cache saves downloads across mounts, and its content is verified before use.
 
 use crate::disk_full::small_disk;
 use crate::{mounted, shared};
@@ -41,7 +41,7 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 #[test]
 fn cached_content_is_not_downloaded_again() {
     let scratch = Scratch::new("tier");
-    // Where less than a tenth of the disk is free nothing is kept, and others may have filled this machine's.
+    // The cache stores nothing if less than a tenth of the disk is free, as may be the case on this machine.
     let disk = if is_root() { small_disk(shared(), "tier-disk", "64m") } else { scratch.path().to_path_buf() };
     let dir = disk.join("cache");
     let user = "tier";
@@ -53,7 +53,7 @@ fn cached_content_is_not_downloaded_again() {
     assert!(downloaded(&first) >= 12, "the large file is more than that");
     let cache = shared().mount_status(&first).unwrap()["tier"].take();
     assert_eq!((cache["broken"].clone(), cache["hits"].as_u64()), (Value::Null, Some(0)), "{cache}");
-    // What is being written is there soon.
+    // The cache writes in the background.
     run::wait_for("all that was downloaded to be kept", WAIT, || {
         let kept: u64 = files(&dir).iter().filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum();
         (kept > (6 << 20) + 20 * SMALL as u64).then_some(())
@@ -68,11 +68,11 @@ fn cached_content_is_not_downloaded_again() {
     for file in files(&dir) {
         assert_eq!(file.metadata().unwrap().permissions().mode() & 0o077, 0, "{file:?}");
     }
-    // What another mount writes is read, though what was there before is still kept.
+    // Another mount's write is visible although the old content is still cached.
     fs::write(writer.join("small3"), b"other").unwrap();
     assert_eq!(fs::read(second.join("small3")).unwrap(), b"other");
     second.unmount().unwrap();
-    // Whatever stands there is not believed.
+    // Corrupt cache files are ignored and downloaded again.
     for file in files(&dir).iter().filter(|file| !file.ends_with("lock")) {
         fs::write(file, b"nonsense").unwrap();
     }
@@ -92,7 +92,7 @@ fn a_directory_that_cannot_be_used_is_named_before_anything_is_mounted() {
     let refused = |options: &str| shared().mount_command("tier-refused", options, &dir).refused(1).unwrap();
     let why = refused(&options);
     assert!(why.contains("cannot use the disk cache") && why.contains("cache_dir="), "{why}");
-    // Each look at it would be one at the mount.
+    // A cache inside the mountpoint would make the mount call itself.
     let why = refused(&format!("nonempty,cache_dir={}", dir.join("inside").display()));
     assert!(why.contains("inside the mountpoint") && !dir.join("inside").exists(), "{why}");
     let journals = dir.join("state");

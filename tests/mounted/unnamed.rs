@@ -1,4 +1,4 @@
-//! Inodes and names that part: `O_TMPFILE`, whiteouts and removed directories.
+//! Inodes without names (`O_TMPFILE`, removed directories), and whiteouts.
 
 use crate::{mounted, shared};
 use harness::tree::Random;

@@ -7,7 +7,7 @@ use harness::cluster::is_root;
 use harness::{Cluster, Mount, sh};
 use std::path::PathBuf;
 
-/// Chunks, in the home and its shares.
+/// The number of downloaded chunks, in the home and its shares.
 fn downloaded(mount: &Mount) -> u64 {
     let status = shared().mount_status(mount).unwrap();
     let volumes = status["shares"].as_array().unwrap().iter().chain([&status]);

@@ -1,4 +1,4 @@
-//! What versions of kfs have recorded is replayed by every later one.
+//! Checks that the current version replays the recordings of all earlier versions.
 
 mod minio;
 mod team;
@@ -15,8 +15,7 @@ fn recordings() -> Vec<PathBuf> {
     paths.filter(|path| path.extension().is_some_and(|extension| extension == "kfs")).collect()
 }
 
-/// From its first record and from its checkpoints on, it comes to the state that was recorded;
-/// a server goes on from there.
+/// Checks that replay from offset 0 and from the checkpoints gives the recorded state, and that a server can resume.
 async fn assert_replays(recording: &Recording) {
     let scratch = Scratch::new("recorded");
     let data = scratch.join("data");

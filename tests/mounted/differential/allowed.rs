@@ -1,16 +1,16 @@
-//! The differences in what an operation comes to that are allowed, each with its reason. They and those that the
-//! generator keeps away from stand in `mount/SEMANTICS.md`.
+//! The allowed differences between results on a mount and on a local disk. `mount/SEMANTICS.md` lists them, and those
+//! that the generator avoids.
 
 use super::op::Op;
 use super::world::{Errno, Outcome};
 
-/// Whether an operation may come to this on the mount where it comes to that on a local disk.
+/// Whether this pair of differing results is acceptable for `op`.
 type Rule = fn(op: &Op, local: &Outcome, mount: &Outcome) -> bool;
 
 const ALLOWED: [Rule; 2] = [
-    // setxattr(2) leaves open what both flags at once mean. ext4 looks at the one, then at the other.
+    // setxattr(2) does not define XATTR_CREATE together with XATTR_REPLACE. ext4 checks them one after the other.
     |op, local, mount| matches!(op, Op::Setxattr { flags: 3, .. }) && local.is_err() && mount.is_err(),
-    // ext4 has read a directory up to a hash so large that no byte can follow.
+    // After a full listing, an ext4 directory's offset is so large that any read overflows it.
     |op, local, mount| {
         let read = matches!(op, Op::Read { at: None, .. });
         read && *local == Err(Errno(libc::EINVAL)) && *mount == Err(Errno(libc::EISDIR))

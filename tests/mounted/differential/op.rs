@@ -1,16 +1,15 @@
-//! What is played: operations, and sequences of them from a seed.
+//! Filesystem operations, and random sequences of them.
 //!
-//! An operation says everything that it does by itself. So any part of a sequence is a sequence too, which is what
-//! makes a failing one shorter.
+//! Each operation is self-contained, so any subsequence is valid and a failing sequence can be shrunk.
 
 use harness::tree::Random;
 use std::fmt;
 
-/// Open files that a sequence has at a time.
+/// The maximum number of open files in a sequence.
 pub const SLOTS: usize = 6;
 pub type Slot = usize;
 
-/// Those who act: uid, gid, and one more group.
+/// The acting users: uid, gid and a supplementary group.
 pub const USERS: [(u32, u32, Option<u32>); 3] = [(0, 0, None), (65_534, 65_534, None), (1, 1, Some(65_534))];
 
 /// Bytes of a path, a name or a link's target.
@@ -26,15 +25,15 @@ impl fmt::Debug for Text {
     }
 }
 
-/// What a path starts from and the path, as the calls that end in `at` take them.
+/// A base descriptor and a path, as `openat` and similar calls take them.
 #[derive(Clone, Debug)]
 pub struct AtPath {
-    /// The tree's root, if it is none of the open files.
+    /// `None` means the tree's root.
     pub base: Option<Slot>,
     pub path: Text,
 }
 
-/// Whose extended attributes are meant.
+/// The file that an xattr call addresses.
 #[derive(Clone, Debug)]
 pub enum XattrTarget {
     Path(Text),
@@ -59,7 +58,7 @@ pub enum Op {
         mode: u32,
         slot: Slot,
     },
-    /// Through `/proc/self/fd`, which works for what has no name (any more).
+    /// Opens through `/proc/self/fd`, which also works for unlinked files.
     Reopen {
         from: Slot,
         flags: i32,
@@ -202,12 +201,12 @@ pub enum Op {
     },
 }
 
-/// Draws operations.
+/// Generates random operations.
 pub struct Generator {
     random: Random,
-    /// Whether there is more than one user, and devices.
+    /// Whether operations may switch users and create devices.
     as_root: bool,
-    /// Who acts.
+    /// The current user, as an index into `USERS`.
     user: usize,
 }
 
@@ -221,7 +220,7 @@ pub fn sequence(seed: u64, len: usize, as_root: bool) -> Vec<Op> {
     ops
 }
 
-/// One of these, each as likely as it stands there.
+/// Picks one argument at random. Repeat an argument to make it more likely.
 macro_rules! one_of {
     ($random:expr, $($value:expr),+ $(,)?) => {{
         let values = [$($value),+];
@@ -307,7 +306,7 @@ impl Generator {
             92 => Op::Futimens { slot, times: [self.time(), self.time()] },
             93..=95 => {
                 let flags = one_of!(self.random, 0, 0, 0, libc::XATTR_CREATE, libc::XATTR_REPLACE, 3, 4);
-                // Never the value that is there already: ext4 then changes nothing, not even ctime.
+                // Avoid setting the existing value, for which ext4 does not update ctime.
                 let len = if flags == libc::XATTR_CREATE { 0 } else { one_of!(self.random, 3, 10, 300) };
                 Op::Setxattr { of: self.subject(), name: self.attribute(), value: Text(self.random.bytes(len)), flags }
             }
@@ -326,18 +325,18 @@ impl Generator {
 
     fn place(&mut self) -> AtPath {
         match self.random.below(12) {
-            // By an open file alone.
+            // An empty path addresses the open file itself.
             0 => AtPath { base: Some(self.slot()), path: Text(Vec::new()) },
             1 => AtPath { base: Some(self.slot()), path: self.path() },
             _ => AtPath { base: None, path: self.path() },
         }
     }
 
-    /// A few names in a few directories, so that they meet.
+    /// Draws from few names and directories, so that operations collide.
     ///
-    /// No path leads out of the tree: `..` follows only a name that is not `.` or `..`, once, and is in no link's
-    /// target. What such a name leads to lies at least one level down. An absolute path leads through a directory that
-    /// is not there, also where it ends with that: else it could be made, and the disk's root may be on another device.
+    /// No path leaves the tree: `..` occurs at most once, only after an ordinary name, and never in a symlink target.
+    /// Such a name resolves at least one level below the root. An absolute path always passes through a missing
+    /// directory, so nothing can be created under the system's root, which may be on another device.
     fn path(&mut self) -> Text {
         const DIRECTORIES: [&str; 12] = ["", "", "", "", "", "d/", "d/", "d/", "d/e/", "d/e/", "f/", "f/"];
         const ODD_DIRECTORIES: [&str; 6] = ["a/", "./", "d//", "d/../", "b/a/", "/nonexistent/in-any-root/"];
@@ -434,7 +433,7 @@ impl Generator {
                 flags |= flag;
             }
         }
-        // Nothing waits for the other end of a fifo.
+        // O_NONBLOCK keeps the open of a FIFO from blocking.
         flags | libc::O_NONBLOCK | libc::O_CLOEXEC
     }
 
@@ -466,8 +465,8 @@ impl Generator {
 
     fn owners(&mut self) -> (u32, u32) {
         match (self.owner(), self.owner()) {
-            // Who keeps both may be somebody else than the owner, who gets a setuid bit away: the kernel asks for the
-            // same before others write to the file, which they may.
+            // Avoid chown(-1, -1) by a non-owner. It reaches the mount as a request to clear setuid, which the mount
+            // must allow because the kernel sends the same request before a non-owner's write.
             (u32::MAX, u32::MAX) if self.user != 0 => (u32::MAX, 0),
             owners => owners,
         }
@@ -502,7 +501,7 @@ impl Generator {
         (self.random.below(2) == 0).then(|| self.offset())
     }
 
-    /// Before 1970, long ago, far from now, now, the old one, and nonsense.
+    /// Picks a time before 1970, in the past or far in the future, `UTIME_NOW`, `UTIME_OMIT` or an invalid value.
     fn time(&mut self) -> Time {
         one_of!(
             self.random,

@@ -1,7 +1,6 @@
-//! One of the directories that a sequence is played in, and what is seen there.
+//! Runs operations in one directory tree and captures its state.
 //!
-//! Plain system calls, so that nothing stands between what is asked and what is compared: nobody else refuses, repeats
-//! or rounds.
+//! Uses raw system calls, so that no library validates, retries or rounds anything.
 
 use super::op::{AtPath, Op, SLOTS, Slot, Text, Time, USERS, XattrTarget};
 use harness::tree::Random;
@@ -13,7 +12,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::ptr::null;
 
-/// What an operation came to.
+/// The result of an operation.
 pub type Outcome = Result<Value, Errno>;
 
 #[derive(Clone, PartialEq, Eq)]
@@ -30,48 +29,48 @@ pub enum Value {
     Number(i64),
     Bytes(Text),
     Stat(Stat),
-    /// Sorted; with the kind that the listing says.
+    /// Sorted directory entries, each with its `d_type`.
     Names(Vec<(Text, u8)>),
     /// The names of extended attributes, sorted.
     Attributes(Vec<Text>),
 }
 
-/// Attributes that must be the same everywhere. Not: inode and device numbers, and what says how content is stored
-/// (blocks, their size, the size of a directory).
+/// Attributes that must match on all filesystems. Excludes inode and filesystem numbers, block counts, block sizes and
+/// directory sizes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stat {
     pub mode: u32,
     links: u32,
     owner: (u32, u32),
-    /// Of files and links.
+    /// `None` for a directory.
     size: Option<u64>,
     device: (u32, u32),
-    /// Each if it is one that no clock of today shows.
+    /// The mtime and ctime, each only if it was set explicitly rather than from the clock.
     explicit_times: [Option<(i64, u32)>; 2],
 }
 
-/// Something that has a name or is open.
+/// The state of a directory entry or an open file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
     pub stat: Stat,
-    /// The first of its names in the tree, which tells hard links.
+    /// The inode's first path in the tree, which identifies hard links.
     first_name: Option<Text>,
     target: Option<Text>,
     attributes: Vec<(Text, Text)>,
-    /// If it was read.
+    /// `None` if the content was not read.
     content: Option<Text>,
-    /// The listing's kind and inode number were those of the attributes.
+    /// Whether readdir and stat agree on the type and the inode number.
     is_listed_right: bool,
 }
 
-/// What distinguishes a node in one world only, and when it changed.
+/// A node's inode number, mtime and ctime, which are comparable only within one tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChangeStamps {
     ino: u64,
     changed: [(i64, u32); 2],
 }
 
-/// Everything with a name, then what is open.
+/// The state of all paths and open files.
 #[derive(Default)]
 pub struct TreeState {
     pub nodes: BTreeMap<Text, Node>,
@@ -79,11 +78,11 @@ pub struct TreeState {
 }
 
 impl TreeState {
-    /// Of each node that was there before: whether its mtime and its ctime moved.
+    /// Whether the mtime and the ctime changed, for each node that is also in `before`.
     pub fn times_changed_since(&self, before: &TreeState) -> BTreeMap<&Text, [bool; 2]> {
         let both = self.stamps.iter().filter_map(|(name, now)| Some((name, now, before.stamps.get(name)?)));
         both.filter(|(_, now, then)| now.ino == then.ino)
-            // FUSE keeps what passes through a fifo to itself, and so when that was.
+            // I/O on a FIFO stays in the kernel, so a FUSE filesystem cannot update its times.
             .filter(|(name, ..)| !self.nodes[*name].stat.is(libc::S_IFIFO))
             .map(|(name, now, then)| (name, [0, 1].map(|i| now.changed[i] != then.changed[i])))
             .collect()
@@ -96,8 +95,8 @@ pub struct TestTree {
     slots: [Option<OwnedFd>; SLOTS],
 }
 
-/// Becomes one of [`USERS`] in this thread alone, as a server that acts for others does; with another one's
-/// number goes what setfsuid leaves and a local disk shows `trusted.` attributes by.
+/// Switches this thread to one of [`USERS`]. For users other than root, also drops CAP_SYS_ADMIN, which survives
+/// setfsuid and would reveal `trusted.` attributes on a local disk.
 pub fn become_user(user: usize) {
     const VERSION: u32 = 0x2008_0522;
     const CAP_SYS_ADMIN: u32 = 1 << 21;
@@ -109,9 +108,9 @@ pub fn become_user(user: usize) {
         assert_eq!(libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()), 0);
         libc::setfsgid(gid);
         libc::setfsuid(uid);
-        // They say nothing of success, only what was before.
+        // These calls return only the previous id, so read the ids back to check for success.
         assert_eq!((libc::setfsgid(u32::MAX), libc::setfsuid(u32::MAX)), (gid as i32, uid as i32));
-        // This thread's; effective, permitted and inheritable, of the lower and the higher 32 capabilities.
+        // This thread's effective, permitted and inheritable sets, for the lower and the upper 32 capabilities.
         let (mut header, mut sets) = ([VERSION, 0], [[0_u32; 3]; 2]);
         assert_eq!(libc::syscall(libc::SYS_capget, header.as_mut_ptr(), sets.as_mut_ptr()), 0);
         let [effective, permitted, _] = &mut sets[0];
@@ -137,7 +136,7 @@ impl TestTree {
         TestTree { path: path.to_owned(), root, slots: Default::default() }
     }
 
-    /// -1 if nothing is open there, which is an illegal descriptor.
+    /// Returns the invalid descriptor -1 for an empty slot.
     fn fd(&self, slot: Slot) -> RawFd {
         self.slots[slot].as_ref().map_or(-1, OwnedFd::as_raw_fd)
     }
@@ -146,7 +145,7 @@ impl TestTree {
         place.base.map_or(self.root.as_raw_fd(), |slot| self.fd(slot))
     }
 
-    /// For calls that know no base.
+    /// The absolute path, for calls that take no base descriptor.
     fn full_path(&self, path: &Text) -> CString {
         let mut full_path = self.path.as_os_str().as_bytes().to_vec();
         full_path.push(b'/');
@@ -158,7 +157,7 @@ impl TestTree {
         // SAFETY (of every block below): plain system calls; each pointer is to a value that lives until the call has
         // returned, with the length given beside it.
         let n = match op {
-            // Of the thread, not of a world.
+            // The caller applies these to the thread.
             Op::SwitchUser { .. } | Op::Umask { .. } => 0,
             Op::Open { at, flags, mode, slot } => {
                 let path = c(&at.path);
@@ -174,7 +173,7 @@ impl TestTree {
             }
             Op::Close { slot } => {
                 let Some(fd) = self.slots[*slot].take() else { return Err(Errno(libc::EBADF)) };
-                // SAFETY: the descriptor is nobody else's any more.
+                // SAFETY: the descriptor was taken from its slot, so it is closed once.
                 call(unsafe { libc::close(std::os::fd::IntoRawFd::into_raw_fd(fd)) })?
             }
             Op::Read { slot, len, at } => {
@@ -260,7 +259,7 @@ impl TestTree {
             Op::Stat { at, flags } => return Ok(Value::Stat(stat(self.base(at), &at.path, *flags)?.0)),
             Op::Access { at, mode, flags } => {
                 let path = c(&at.path);
-                // SAFETY: as above. Not the C library's, which answers some flags by itself.
+                // SAFETY: as above. The raw call avoids the C library, which emulates some flags.
                 call(unsafe { libc::syscall(libc::SYS_faccessat2, self.base(at), path.as_ptr(), *mode, *flags) })?
             }
             Op::Chmod { at, mode, flags } => {
@@ -337,12 +336,12 @@ impl TestTree {
         Ok(Value::Stat(stat))
     }
 
-    /// Where holes begin and end is each filesystem's own affair (whole blocks, what is known to be zero); that what
-    /// is skipped as a hole is zero is not. So this is looked at here, and only success compared.
+    /// Hole boundaries differ between filesystems. So for SEEK_DATA and SEEK_HOLE, this checks that skipped bytes are
+    /// zero and reports only success or failure.
     fn lseek(&self, fd: RawFd, offset: i64, whence: i32) -> Result<i64, Errno> {
         // SAFETY: plain system calls on whatever the descriptor is.
         let seek = |offset, whence| call(unsafe { libc::lseek(fd, offset, whence) });
-        // A directory's positions mean nothing to anyone but itself.
+        // Directory offsets are specific to the filesystem.
         if is_directory(fd) {
             return seek(0, libc::SEEK_SET);
         }
@@ -357,13 +356,13 @@ impl TestTree {
         }
         let to = match (whence, found) {
             (libc::SEEK_DATA, Ok(to)) if (offset..end).contains(&to) => to,
-            // Nothing but a hole.
+            // The rest of the file is a hole.
             (libc::SEEK_DATA, Err(Errno(libc::ENXIO))) => end,
             (libc::SEEK_HOLE, Ok(to)) if (offset..=end).contains(&to) => return Ok(0),
             (_, found) => panic!("lseek({offset}, {whence}) came to {found:?} in a file of {end} bytes"),
         };
         let mut bytes = vec![0; (to - offset) as usize];
-        // SAFETY: `bytes` has this length. Of a file that is not open for reading nothing can be said.
+        // SAFETY: `bytes` has this length. The check is skipped if the file is not open for reading.
         if let Ok(n) = call(unsafe { libc::pread(fd, bytes.as_mut_ptr().cast(), bytes.len(), offset) } as i64) {
             assert!(
                 n == to - offset && bytes.iter().all(|byte| *byte == 0),
@@ -413,7 +412,7 @@ impl TestTree {
         Ok(Value::Attributes(names))
     }
 
-    /// What is open, has no name any more and is kept by a local disk only: directories, and what is open with `O_PATH`.
+    /// The slots with removed inodes that only a local disk keeps alive: directories and `O_PATH` descriptors.
     pub fn unlinked_slots_unsupported_by_kfs(&self) -> Vec<Slot> {
         let is_kept = |fd: &OwnedFd| {
             let stat = rustix::fs::fstat(fd).expect("an open file has attributes");
@@ -428,7 +427,7 @@ impl TestTree {
         self.slots[slot] = None;
     }
 
-    /// What is there now, as root sees it where this is root's thread.
+    /// Captures the tree and the open files, with the calling thread's credentials.
     pub fn tree_state(&self, with_content: bool) -> TreeState {
         let mut tree_state = TreeState::default();
         let mut first_names = BTreeMap::new();
@@ -511,15 +510,15 @@ fn is_directory(fd: RawFd) -> bool {
 }
 
 /// Attributes, inode number, mtime and ctime.
-#[allow(clippy::type_complexity)] // Three things of one system call, which the line above names.
+#[allow(clippy::type_complexity)] // The doc comment names the tuple's parts.
 fn stat(base: RawFd, path: &Text, flags: i32) -> Result<(Stat, u64, [(i64, u32); 2]), Errno> {
     let path = c(path);
-    // SAFETY: for a struct of numbers all bits zero is a value.
+    // SAFETY: all zeros is valid for a struct of integers.
     let mut found: libc::statx = unsafe { std::mem::zeroed() };
     // SAFETY: a plain system call; path and struct live until it has returned.
     call(unsafe { libc::statx(base, path.as_ptr(), flags, libc::STATX_BASIC_STATS, &mut found) })?;
     let time = |time: &libc::statx_timestamp| (time.tv_sec, time.tv_nsec);
-    // Between 2020 and 2096 it is a clock's.
+    // Times between 2020 and 2096 are assumed to come from the clock.
     let explicit_times = |time: (i64, u32)| (!(1_577_836_800..4_000_000_000).contains(&time.0)).then_some(time);
     let (mtime, ctime) = (time(&found.stx_mtime), time(&found.stx_ctime));
     let mode = u32::from(found.stx_mode);
@@ -556,7 +555,7 @@ fn read_all(base: RawFd, path: &CString) -> Text {
 
 /// All entries from the first one on, sorted: name, kind, inode number.
 fn list(fd: RawFd) -> Result<Vec<(Text, u8, u64)>, Errno> {
-    // SAFETY: a plain system call. What cannot be rewound says below why it cannot be listed.
+    // SAFETY: `lseek` takes no pointers. If it fails, `getdents64` reports the error.
     unsafe { libc::lseek(fd, 0, libc::SEEK_SET) };
     let mut entries = Vec::new();
     let mut buffer = vec![0_u8; 32_768];
@@ -567,7 +566,7 @@ fn list(fd: RawFd) -> Result<Vec<(Text, u8, u64)>, Errno> {
             entries.sort();
             return Ok(entries);
         }
-        // struct linux_dirent64: inode number, position, length of all, kind, name with a zero at its end.
+        // struct linux_dirent64: inode number, offset, record length, type, NUL-terminated name.
         let mut rest = &buffer[..n];
         while !rest.is_empty() {
             let ino = u64::from_ne_bytes(rest[..8].try_into().expect("eight bytes"));

@@ -1,6 +1,6 @@
-//! Programs that wait in fsync or close for what they have written, and get a signal.
+//! Signals to programs that are blocked in fsync or close.
 //!
-//! Each has a file of its own and nothing else open on the mount: what ends also closes.
+//! Each program has only its own file open on the mount, because an exit closes and flushes every descriptor.
 
 use super::{Child, EXIT_TIMEOUT, cluster, errno, start_signal_timer};
 use crate::executable;
@@ -10,17 +10,17 @@ use std::io::{PipeReader, PipeWriter, Write};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-/// More than travels in a request itself, so it is uploaded first.
+/// Too large to travel inside a request, so the content is uploaded first.
 const CHUNKED_BYTES: usize = 300_000;
-/// Little enough for that.
+/// Small enough to travel inside a request.
 const INLINE_BYTES: usize = 1000;
 
 static CONTENT: [u8; CHUNKED_BYTES] = [7; CHUNKED_BYTES];
 
-/// How long what was written may take until others see it, once everybody is there again.
+/// How long written data may take to reach other mounts after an outage.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How a program waits for what it has written: its name, and itself with a descriptor.
+/// The name of a call that waits for written data, and a function that makes it on a descriptor.
 type Wait = (&'static str, fn(i32) -> i32);
 
 const FSYNC: Wait = ("fsync", |fd| {
@@ -32,7 +32,7 @@ const CLOSE: Wait = ("close", |fd| {
     errno(unsafe { libc::close(fd) }.into())
 });
 
-/// Holds programs back until all of them are there.
+/// A pipe that blocks children until the test releases them.
 struct Gate(PipeReader, PipeWriter);
 
 impl Gate {
@@ -46,7 +46,7 @@ impl Gate {
     }
 }
 
-/// A program that has written and waits, and where.
+/// A child that writes a file and then blocks in fsync or close.
 struct Writer {
     what: &'static str,
     name: String,
@@ -55,7 +55,7 @@ struct Writer {
 }
 
 impl Writer {
-    /// Its file is made now; it writes once the gate lets it, and `begins` with something else before.
+    /// Creates the file now. When the gate opens, the child calls `prepare`, writes and waits.
     fn start(
         mount: &Mount,
         gate: &Gate,
@@ -73,7 +73,7 @@ impl Writer {
                 // SAFETY: plain system calls on descriptors that this process has, with buffers of the lengths given.
                 unsafe {
                     let mut byte = 0_u8;
-                    // Nothing else stays open, so that what ends closes nothing but its own file.
+                    // Close all other descriptors, so that the exit flushes only this file.
                     if libc::dup2(gate, 0) != 0
                         || libc::dup2(file.as_raw_fd(), 1) != 1
                         || libc::close_range(3, u32::MAX, 0) != 0
@@ -106,12 +106,12 @@ impl Writer {
         assert_eq!((libc::WIFEXITED(status), libc::WEXITSTATUS(status)), (true, code), "{}", self.name);
     }
 
-    /// Somebody else has to do with its file: were it delegated, its content would be safe without the server's answer.
+    /// Accesses the file from another mount. Under a delegation, the writer would not wait for the server's reply.
     fn recall_delegation_via(&self, mount: &Mount) {
         std::fs::metadata(mount.join(&self.name)).unwrap();
     }
 
-    /// All that it has written is where another mount finds it.
+    /// Waits until `mount` reads all the written data.
     fn wait_until_visible_on(&self, mount: &Mount) {
         let path = mount.join(&self.name);
         let expected = &CONTENT[..self.len];
@@ -120,8 +120,8 @@ impl Writer {
     }
 }
 
-/// Makes somebody go away (`true`) or come back, and looks at what becomes of programs that wait meanwhile. What
-/// a program that goes on after a signal has written is `caught_len` long.
+/// Signals blocked writers during an outage, which `set_outage` starts and ends. Writers with a signal handler write
+/// `caught_len` bytes.
 fn check_signals_during_outage(
     cluster: &mut Cluster,
     user: &str,
@@ -156,7 +156,7 @@ fn check_signals_during_outage(
     for (signal, writer) in &killed {
         writer.dies_of(*signal);
     }
-    // A call that gives up would leave the program without knowing what became of its content.
+    // fsync and close must keep waiting, or the program could not know whether its data was stored.
     with_handler.iter().for_each(|writer| writer.child.signal(libc::SIGINT));
     // Another call ends once the outage is long enough for handled signals.
     let path = super::c(&mount.join("directory"));
@@ -185,8 +185,10 @@ fn killing_a_writer_during_a_server_outage_keeps_its_data() {
     check_signals_during_outage(&mut cluster, "written", set_outage, CHUNKED_BYTES);
 }
 
-/// Nothing can be uploaded, so no journal has large content: who is killed does not wait for that. On real Kafka only:
-/// children of other tests inherit the embedded broker's socket, and it aborts if its place is taken when it comes back.
+/// Large content cannot be uploaded and so is not journaled, but a killed writer must still exit.
+///
+/// Needs Apache Kafka: other tests' children inherit the embedded broker's socket, and that broker aborts if its port
+/// is taken when it restarts.
 #[test]
 #[ignore = "needs Apache Kafka"]
 fn killing_a_writer_during_a_broker_outage_keeps_its_data() {
@@ -196,7 +198,7 @@ fn killing_a_writer_during_a_broker_outage_keeps_its_data() {
         true => cluster.broker.down().unwrap(),
         false => cluster.broker.up().unwrap(),
     };
-    // Who has caught a signal and exits does wait for it.
+    // A writer that handles a signal and exits would wait for the upload, so those writers use inline content.
     check_signals_during_outage(&mut cluster, "written", set_outage, INLINE_BYTES);
 }
 

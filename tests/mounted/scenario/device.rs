@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 pub struct Device {
     pub name: &'static str,
     pub user: &'static str,
-    /// The directory that it shows, by its owner's path.
+    /// The remote directory that the device shows, as a path in its owner's home.
     pub root: &'static Path,
     pub dir: PathBuf,
     mount: Option<Mount>,

@@ -1,4 +1,4 @@
-//! Commands and accidents. Each starts and ends at a quiet moment.
+//! The scenario's commands and faults. Each starts and ends with all devices idle and in agreement.
 
 use super::edits;
 use super::files::{self, below};

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// By remote path.
+/// File contents by remote path.
 pub type Files = BTreeMap<PathBuf, Content>;
 
 /// The first line of a file.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct Label {
-    /// Counts all writes.
+    /// The write's sequence number across all devices.
     pub serial: u64,
     pub written_to: PathBuf,
     /// The folder that ignores this file.

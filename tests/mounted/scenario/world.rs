@@ -23,7 +23,7 @@ pub const PRIVATE: [&str; 3] = ["/taxes", "/plans", DIARY];
 pub const PHOTOS: &str = "/Documents/photos";
 pub const QUOTA_BYTES: usize = 8 << 20;
 const PHOTO_COUNT: usize = 50;
-/// The server promises a version for a state that has lasted one second.
+/// The server guarantees a version for a state that has lasted one second.
 const VERSION_PAUSE: Duration = Duration::from_millis(1100);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
