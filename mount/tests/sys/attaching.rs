@@ -6,8 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use mount::sys::attach::{AttachError, Attached, READ_AHEAD_KIB, attach, preflight, set_read_ahead};
-use mount::sys::detach::{DetachError, Detached, How, detach};
-use mount::sys::mountinfo::{Answers, MountEntry, MountIdentity, at, probe, read};
+use mount::sys::detach::{DetachError, DetachMode, Detached, detach};
+use mount::sys::mountinfo::{MountEntry, MountIdentity, ProbeResult, at, probe, read};
 use mount::sys::options::MountOptions;
 
 use crate::filesystem::{HELLO, serve};
@@ -17,11 +17,7 @@ use crate::runner::{Test, mount, subdir};
 pub const TESTS: &[Test] = &[
     ("attach::source_and_flags_reach_mountinfo", Mounting, source_and_flags_reach_mountinfo),
     ("attach::unusable_mountpoints_are_refused", Mounting, unusable_mountpoints_are_refused),
-    (
-        "mountinfo::a_newer_mount_with_the_same_numbers_is_another_one",
-        Mounting,
-        a_newer_mount_with_the_same_numbers_is_another_one,
-    ),
+    ("mountinfo::a_mount_with_reused_ids_has_a_new_identity", Mounting, a_mount_with_reused_ids_has_a_new_identity),
     ("attach::a_dead_kfs_mount_is_replaced", Mounting, a_dead_kfs_mount_is_replaced),
     ("attach::a_dead_foreign_mount_is_left_alone", Mounting, a_dead_foreign_mount_is_left_alone),
     ("attach::umount_8_finds_the_helper_through_utab", Mounting, utab),
@@ -57,14 +53,14 @@ fn source_and_flags_reach_mountinfo(dir: &Path) {
     assert!(entry.super_options.contains("default_permissions") && entry.super_options.contains("allow_other"));
     let session = serve(mounted.fd);
     assert_eq!(std::fs::read(dir.join("hello")).expect("readable"), HELLO);
-    assert_eq!(detach(&mounted.identity, How::Idle).expect("idle"), Detached::Done);
-    assert_eq!(detach(&mounted.identity, How::Idle).expect("gone"), Detached::WasGone);
+    assert_eq!(detach(&mounted.identity, DetachMode::Idle).expect("idle"), Detached::Done);
+    assert_eq!(detach(&mounted.identity, DetachMode::Idle).expect("gone"), Detached::WasGone);
     session.join().expect("no panic").expect("served to the end");
     assert_eq!(entry_at(&dir), None);
 }
 
 /// Or whoever mounts again after a kill would do so for a mount that has been unmounted, or detach a newer one.
-fn a_newer_mount_with_the_same_numbers_is_another_one(dir: &Path) {
+fn a_mount_with_reused_ids_has_a_new_identity(dir: &Path) {
     let mounted = attached(dir);
     let session = serve(mounted.fd);
     let identity = &mounted.identity;
@@ -72,7 +68,7 @@ fn a_newer_mount_with_the_same_numbers_is_another_one(dir: &Path) {
     let mut older = identity.clone();
     older.unique = identity.unique.map(|unique| unique - 1);
     assert_eq!(older.now().is_none(), identity.unique.is_some(), "Linux tells since 6.8");
-    detach(identity, How::Idle).expect("idle");
+    detach(identity, DetachMode::Idle).expect("idle");
     assert_eq!(identity.now(), None);
     session.join().expect("no panic").expect("served");
 }
@@ -92,7 +88,7 @@ fn unusable_mountpoints_are_refused(dir: &Path) {
     assert!(error.contains("h:1 is already mounted"), "{error}");
     std::os::unix::fs::symlink("used", dir.join("link")).expect("linked");
     assert!(matches!(refused(&dir.join("link"), ""), AttachError::AlreadyMounted { .. }));
-    detach(&mounted.identity, How::Idle).expect("idle");
+    detach(&mounted.identity, DetachMode::Idle).expect("idle");
     session.join().expect("no panic").expect("served");
 }
 
@@ -110,9 +106,9 @@ fn a_dead_kfs_mount_is_replaced(dir: &Path) {
         assert_eq!((entry.fstype.as_str(), entry.source.as_os_str()), ("fuse.kfs", OsStr::new("h:1,i:2")));
         assert!(entry.options.contains("noexec") && entry.super_options.contains("default_permissions"), "{entry:?}");
         let session = serve(second.fd);
-        assert_eq!(detach(&identity, How::Lazy).expect("gone"), Detached::WasGone);
+        assert_eq!(detach(&identity, DetachMode::Lazy).expect("gone"), Detached::WasGone);
         assert_eq!(std::fs::read(dir.join("hello")).expect("the second lives"), HELLO);
-        detach(&second.identity, How::Idle).expect("idle");
+        detach(&second.identity, DetachMode::Idle).expect("idle");
         session.join().expect("no panic").expect("served");
         assert_eq!(entry_at(dir), None);
     }
@@ -169,11 +165,11 @@ fn utab(dir: &Path) {
     assert_eq!(call.trim(), format!("/sbin/umount.fuse.kfs {}", dir.display()));
     // umount(8) takes the entry away when its helper has succeeded.
     assert_eq!(text(), others);
-    detach(&mounted.identity, How::Idle).expect("idle");
+    detach(&mounted.identity, DetachMode::Idle).expect("idle");
     session.join().expect("no panic").expect("served");
     let again = attach(OsStr::new("h:1/c d"), &dir, &MountOptions::default()).expect("mounts");
     assert_eq!(text(), format!("{others}{ours}"));
-    detach(&again.identity, How::Lazy).expect("detached");
+    detach(&again.identity, DetachMode::Lazy).expect("detached");
     assert_eq!(text(), others, "our own unmount takes it away too");
 }
 
@@ -184,7 +180,7 @@ fn read_ahead_is_set(dir: &Path) {
     let (major, minor) = mounted.identity.device;
     let kib = std::fs::read_to_string(format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb")).expect("readable");
     assert_eq!(kib.trim(), READ_AHEAD_KIB.to_string());
-    detach(&mounted.identity, How::Idle).expect("idle");
+    detach(&mounted.identity, DetachMode::Idle).expect("idle");
     session.join().expect("no panic").expect("served");
 }
 
@@ -192,9 +188,9 @@ fn a_busy_mount_stays_unless_lazy(dir: &Path) {
     let mounted = attached(dir);
     let session = serve(mounted.fd);
     let open = std::fs::File::open(dir.join("hello")).expect("opens");
-    assert!(matches!(detach(&mounted.identity, How::Idle), Err(DetachError::Busy(_))));
+    assert!(matches!(detach(&mounted.identity, DetachMode::Idle), Err(DetachError::Busy(_))));
     assert!(entry_at(dir).is_some());
-    assert_eq!(detach(&mounted.identity, How::Lazy).expect("lazily"), Detached::Done);
+    assert_eq!(detach(&mounted.identity, DetachMode::Lazy).expect("lazily"), Detached::Done);
     assert_eq!(entry_at(dir), None);
     assert_eq!(std::io::read_to_string(&open).expect("still served").as_bytes(), HELLO);
     drop(open);
@@ -203,17 +199,17 @@ fn a_busy_mount_stays_unless_lazy(dir: &Path) {
 
 fn never_hits_another_mount(dir: &Path) {
     let first = attached(dir);
-    detach(&first.identity, How::Lazy).expect("detached");
+    detach(&first.identity, DetachMode::Lazy).expect("detached");
     drop(first.fd);
     let second = attached(dir);
-    for how in [How::Idle, How::Lazy, How::Force] {
+    for how in [DetachMode::Idle, DetachMode::Lazy, DetachMode::Force] {
         assert_eq!(detach(&first.identity, how).expect("gone"), Detached::WasGone, "ids may be reused");
     }
     mount(Some(c"t"), dir, Some(c"tmpfs"), 0, None);
-    assert!(matches!(detach(&second.identity, How::Lazy), Err(DetachError::Covered(_))));
+    assert!(matches!(detach(&second.identity, DetachMode::Lazy), Err(DetachError::Covered(_))));
     assert_eq!(entry_at(dir).expect("covering").fstype, "tmpfs");
     rustix::mount::unmount(dir, rustix::mount::UnmountFlags::empty()).expect("unmounts");
-    assert_eq!(detach(&second.identity, How::Lazy).expect("uncovered"), Detached::Done);
+    assert_eq!(detach(&second.identity, DetachMode::Lazy).expect("uncovered"), Detached::Done);
 }
 
 fn a_hung_mount_is_noticed_in_time(dir: &Path) {
@@ -221,9 +217,9 @@ fn a_hung_mount_is_noticed_in_time(dir: &Path) {
     let mounted = attached(dir);
     let begin = std::time::Instant::now();
     let bound = std::time::Duration::from_millis(300);
-    assert_eq!(probe(dir, bound).expect("probed"), Answers::Hangs);
+    assert_eq!(probe(dir, bound).expect("probed"), ProbeResult::Hangs);
     assert!(MountIdentity::at(dir).expect("without touching it").is_some());
     assert!(begin.elapsed() < bound * 10);
     assert!(matches!(preflight(dir, &MountOptions::default()), Err(AttachError::AlreadyMounted { .. })));
-    detach(&mounted.identity, How::Force).expect("detached");
+    detach(&mounted.identity, DetachMode::Force).expect("detached");
 }

@@ -7,7 +7,7 @@ use std::process::{Child, ChildStdout, Stdio};
 use std::time::{Duration, Instant};
 
 use mount::sys::attach::attach;
-use mount::sys::detach::{How, detach};
+use mount::sys::detach::{DetachMode, detach};
 use mount::sys::options::MountOptions;
 
 use crate::filesystem::serve;
@@ -77,7 +77,7 @@ fn on_a_mount(dir: &Path, body: impl FnOnce()) {
     let mounted = attach(OsStr::new("h:1"), dir, &MountOptions::default()).expect("mounts");
     let session = serve(mounted.fd);
     body();
-    detach(&mounted.identity, How::Idle).expect("idle");
+    detach(&mounted.identity, DetachMode::Idle).expect("idle");
     session.join().expect("no panic").expect("served");
 }
 

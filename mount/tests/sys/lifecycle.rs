@@ -15,28 +15,28 @@ use crate::runner::{Test, eventually, subdir};
 pub const TESTS: &[Test] = &[
     ("daemon::returns_when_usable_and_lets_go_of_the_caller", Mounting, returns_when_usable),
     ("daemon::mounts_in_the_callers_process_group", Mounting, mounts_in_the_callers_group),
-    ("daemon::holds_nothing_that_the_caller_had_open", Mounting, holds_nothing_of_the_caller),
+    ("daemon::holds_nothing_that_the_caller_had_open", Mounting, closes_inherited_descriptors),
     ("daemon::failures_reach_the_caller", Mounting, failures_reach_the_caller),
     ("daemon::undoes_the_mount_when_the_caller_is_killed", Mounting, undoes_the_mount),
     ("daemon::ctrl_c_on_the_caller_ends_the_daemon", Mounting, ctrl_c_on_the_caller),
-    ("guardian::detaches_after_kill_9", Mounting, detaches_after_kill_9),
-    ("guardian::detaches_what_cannot_end_after_kill_9", Mounting, detaches_what_cannot_end),
-    ("guardian::holds_nothing_and_outlives_signals", Mounting, holds_nothing),
-    ("guardian::works_in_the_foreground", Mounting, works_in_the_foreground),
+    ("supervisor::detaches_after_kill_9", Mounting, detaches_after_kill_9),
+    ("supervisor::detaches_a_stuck_daemon_after_kill_9", Mounting, detaches_a_stuck_daemon),
+    ("supervisor::holds_nothing_and_outlives_signals", Mounting, supervisor_holds_no_descriptors),
+    ("supervisor::works_in_the_foreground", Mounting, works_in_the_foreground),
 ];
 
-fn daemon(source: &str, mountpoint: &Path, how: &str, facts: &Path) -> Command {
+fn daemon(source: &str, mountpoint: &Path, how: &str, pids: &Path) -> Command {
     let mut command = role("daemon", &[OsStr::new(source), mountpoint.as_os_str(), OsStr::new(""), OsStr::new(how)]);
-    command.env("KFS_SYS_FACTS", facts);
+    command.env("KFS_SYS_FACTS", pids);
     command
 }
 
 /// The daemon's process and its guardian's, once it has written them.
-pub fn facts(file: &Path) -> (i32, i32) {
+pub fn pids(file: &Path) -> (i32, i32) {
     assert!(eventually(5, || std::fs::read_to_string(file).is_ok_and(|text| text.ends_with('\n'))));
     let text = std::fs::read_to_string(file).expect("written");
-    let (daemon, guardian) = text.trim().split_once(' ').expect("two numbers");
-    (daemon.parse().expect("pid"), guardian.parse().expect("pid"))
+    let (daemon, supervisor) = text.trim().split_once(' ').expect("two numbers");
+    (daemon.parse().expect("pid"), supervisor.parse().expect("pid"))
 }
 
 fn signal(pid: i32, signal: libc::c_int) {
@@ -44,7 +44,7 @@ fn signal(pid: i32, signal: libc::c_int) {
     assert_eq!(unsafe { libc::kill(pid, signal) }, 0, "kill {pid}");
 }
 
-fn lives(pid: i32) -> bool {
+fn is_alive(pid: i32) -> bool {
     // A zombie is no life.
     std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
 }
@@ -59,12 +59,12 @@ fn returns_when_usable(dir: &Path) {
     let output = daemon("h:1", &at, "background", &dir.join("f")).output().expect("runs");
     assert!(output.status.success(), "{}", stderr(&output));
     assert_eq!(std::fs::read(at.join("hello")).expect("usable at once"), HELLO);
-    let (daemon, guardian) = facts(&dir.join("f"));
+    let (daemon, supervisor) = pids(&dir.join("f"));
     let session = |pid: i32| rustix::process::getsid(rustix::process::Pid::from_raw(pid)).expect("lives");
     assert_eq!(session(daemon).as_raw_nonzero().get(), daemon);
-    assert_eq!(session(guardian).as_raw_nonzero().get(), guardian);
+    assert_eq!(session(supervisor).as_raw_nonzero().get(), supervisor);
     rustix::mount::unmount(&at, rustix::mount::UnmountFlags::empty()).expect("unmounts");
-    assert!(eventually(5, || !lives(daemon) && !lives(guardian)), "both end with the mount");
+    assert!(eventually(5, || !is_alive(daemon) && !is_alive(supervisor)), "both end with the mount");
 }
 
 /// By that autofs tells who mounts from who waits for the mount.
@@ -80,7 +80,7 @@ fn mounts_in_the_callers_group(dir: &Path) {
 }
 
 /// A script's lock, say.
-fn holds_nothing_of_the_caller(dir: &Path) {
+fn closes_inherited_descriptors(dir: &Path) {
     let at = subdir(dir, "m");
     // Not closed on exec.
     let (read_end, write_end) = rustix::pipe::pipe().expect("a pipe");
@@ -112,7 +112,7 @@ fn undoes_the_mount(dir: &Path) {
     assert!(eventually(5, || entry_at(&at).is_some()));
     caller.kill().expect("kills");
     caller.wait().expect("ended");
-    assert!(eventually(5, || entry_at(&at).is_none()), "the daemon noticed, its guardian cleaned up");
+    assert!(eventually(5, || entry_at(&at).is_none()), "the daemon noticed, its supervisor cleaned up");
     assert!(!dir.join("f").exists(), "it never became ready");
 }
 
@@ -138,47 +138,47 @@ fn detaches_after_kill_9(dir: &Path) {
         let output = daemon("h:1", &at, "background", &file).output().expect("runs");
         assert!(output.status.success(), "{}", stderr(&output));
         let open = std::fs::File::open(at.join("hello")).expect("opens");
-        let (daemon, guardian) = facts(&file);
+        let (daemon, supervisor) = pids(&file);
         signal(daemon, libc::SIGKILL);
         assert!(eventually(5, || entry_at(&at).is_none()), "detached although in use");
         assert_eq!(std::fs::read_dir(&at).expect("a clean directory").count(), 0);
-        assert!(eventually(5, || !lives(guardian)));
+        assert!(eventually(5, || !is_alive(supervisor)));
         drop(open);
     }
 }
 
 /// The daemon waits in the kernel for a page that only it could have brought.
-fn detaches_what_cannot_end(dir: &Path) {
+fn detaches_a_stuck_daemon(dir: &Path) {
     let at = subdir(dir, "m");
     let output = daemon("h:1", &at, "stuck", &dir.join("f")).output().expect("runs");
     assert!(output.status.success(), "{}", stderr(&output));
     let mut read = role("read", &[at.join("slow").as_os_str(), OsStr::new("0")]);
     let mut reader = read.stdout(std::process::Stdio::null()).spawn().expect("runs");
     std::thread::sleep(std::time::Duration::from_millis(300));
-    let (daemon, guardian) = facts(&dir.join("f"));
+    let (daemon, supervisor) = pids(&dir.join("f"));
     signal(daemon, libc::SIGKILL);
-    let is_over = eventually(15, || reader.try_wait().expect("a child").is_some());
+    let reader_exited = eventually(15, || reader.try_wait().expect("a child").is_some());
     // Or nothing here would ever end.
     let _ = rustix::mount::unmount(&at, rustix::mount::UnmountFlags::FORCE);
-    assert!(is_over, "whoever reads goes on");
-    assert!(eventually(5, || entry_at(&at).is_none() && !lives(guardian)));
+    assert!(reader_exited, "whoever reads goes on");
+    assert!(eventually(5, || entry_at(&at).is_none() && !is_alive(supervisor)));
 }
 
-fn holds_nothing(dir: &Path) {
+fn supervisor_holds_no_descriptors(dir: &Path) {
     let at = subdir(dir, "m");
     let output = daemon("h:1", &at, "background", &dir.join("f")).output().expect("runs");
     assert!(output.status.success(), "{}", stderr(&output));
-    let (daemon, guardian) = facts(&dir.join("f"));
-    let links = |what: &str| std::fs::read_link(format!("/proc/{guardian}/{what}")).expect("its parent may look");
+    let (daemon, supervisor) = pids(&dir.join("f"));
+    let links = |what: &str| std::fs::read_link(format!("/proc/{supervisor}/{what}")).expect("its parent may look");
     assert_eq!(links("cwd"), Path::new("/"));
-    let open: Vec<_> = std::fs::read_dir(format!("/proc/{guardian}/fd")).expect("readable").collect();
+    let open: Vec<_> = std::fs::read_dir(format!("/proc/{supervisor}/fd")).expect("readable").collect();
     assert_eq!(open.len(), 4, "stdio and the pipe");
     for number in 0..3 {
         assert_eq!(links(&format!("fd/{number}")), Path::new("/dev/null"));
     }
     assert!(links("fd/3").to_string_lossy().starts_with("pipe:"));
     for number in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP, libc::SIGQUIT] {
-        signal(guardian, number);
+        signal(supervisor, number);
     }
     signal(daemon, libc::SIGKILL);
     assert!(eventually(5, || entry_at(&at).is_none()));
@@ -187,7 +187,7 @@ fn holds_nothing(dir: &Path) {
 fn works_in_the_foreground(dir: &Path) {
     let at = subdir(dir, "m");
     let mut child = daemon("h:1", &at, "foreground", &dir.join("f")).spawn().expect("runs");
-    let (daemon, _) = facts(&dir.join("f"));
+    let (daemon, _) = pids(&dir.join("f"));
     assert_eq!(daemon, child.id() as i32);
     assert_eq!(std::fs::read(at.join("hello")).expect("usable"), HELLO);
     child.kill().expect("kills");

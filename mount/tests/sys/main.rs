@@ -11,14 +11,14 @@ mod attaching;
 mod callers;
 mod filesystem;
 mod lifecycle;
-mod plain_user;
 mod roles;
 mod runner;
 mod unmounting;
+mod unprivileged;
 
 fn main() {
     if let Some(role) = std::env::var_os(roles::ROLE) {
-        roles::play(&role.to_string_lossy());
+        roles::run_role(&role.to_string_lossy());
         return;
     }
     let mut tests = Vec::new();
@@ -26,6 +26,6 @@ fn main() {
     tests.extend_from_slice(lifecycle::TESTS);
     tests.extend_from_slice(callers::TESTS);
     tests.extend_from_slice(unmounting::TESTS);
-    tests.extend_from_slice(plain_user::TESTS);
+    tests.extend_from_slice(unprivileged::TESTS);
     runner::run(&tests);
 }

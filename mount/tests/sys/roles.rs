@@ -10,7 +10,7 @@ use std::process::Command;
 
 use mount::sys::attach::{attach, preflight};
 use mount::sys::daemon::{Readiness, Side, daemonize};
-use mount::sys::guardian::Guardian;
+use mount::sys::guardian::Supervisor;
 use mount::sys::options::MountOptions;
 
 /// Holds the role's name; `KFS_SYS_ARG0` and so on hold its arguments.
@@ -30,7 +30,7 @@ fn argument(at: usize) -> OsString {
     std::env::var_os(format!("KFS_SYS_ARG{at}")).unwrap_or_default()
 }
 
-pub fn play(role: &str) {
+pub fn run_role(role: &str) {
     match role {
         "daemon" => daemon(),
         "read" => read(),
@@ -49,7 +49,7 @@ pub fn play(role: &str) {
         "detach" => {
             let (identity, _) =
                 mount::sys::mountinfo::MountIdentity::at(Path::new(&argument(0))).expect("readable").expect("mounted");
-            mount::sys::detach::detach(&identity, mount::sys::detach::How::Idle).expect("detaches");
+            mount::sys::detach::detach(&identity, mount::sys::detach::DetachMode::Idle).expect("detaches");
         }
         "rundir" => match mount::sys::control::RunDir::mine() {
             Ok(_) => println!("fine"),
@@ -58,9 +58,9 @@ pub fn play(role: &str) {
         "ask" => {
             let mut stream = std::os::unix::net::UnixStream::connect(argument(0)).expect("connects");
             stream.set_read_timeout(Some(std::time::Duration::from_millis(300))).expect("set");
-            let mut heard = Vec::new();
-            let _ = std::io::Read::read_to_end(&mut stream, &mut heard);
-            println!("connected, heard {} bytes", heard.len());
+            let mut received = Vec::new();
+            let _ = std::io::Read::read_to_end(&mut stream, &mut received);
+            println!("connected, heard {} bytes", received.len());
         }
         "signals" => signals(),
         "watch" => watch(),
@@ -72,11 +72,11 @@ pub fn play(role: &str) {
 fn drop_pages(device: std::fs::File) {
     const INVAL_INODE: u32 = 2;
     let words = [40, INVAL_INODE, 0, 0].map(u32::to_ne_bytes).concat();
-    let told = [words, [3_u64, 0, 0].map(u64::to_ne_bytes).concat()].concat();
+    let notification = [words, [3_u64, 0, 0].map(u64::to_ne_bytes).concat()].concat();
     std::thread::spawn(move || {
         loop {
             // The kernel may not have it.
-            let _ = (&device).write_all(&told);
+            let _ = (&device).write_all(&notification);
             std::thread::sleep(std::time::Duration::from_millis(10));
         }
     });
@@ -106,7 +106,7 @@ fn daemon() {
             Side::Daemon(readiness) => readiness,
         },
     };
-    let mut guardian = Guardian::fork().expect("one thread");
+    let mut supervisor = Supervisor::fork().expect("one thread");
     match how.as_bytes() {
         b"fail" => return readiness.failed(3, "two\nlines"),
         // SAFETY: a signal to oneself.
@@ -117,7 +117,7 @@ fn daemon() {
         Ok(attached) => attached,
         Err(e) => return readiness.failed(32, &e.to_string()),
     };
-    guardian.watch(&attached.identity).expect("the guardian lives");
+    supervisor.watch(&attached.identity).expect("the supervisor lives");
     if how == "stuck" {
         drop_pages(attached.fd.try_clone().expect("is open").into());
     }
@@ -127,18 +127,18 @@ fn daemon() {
         println!("about to report, in group {}", unsafe { libc::getpgrp() });
         std::thread::sleep(std::time::Duration::from_millis(600));
     }
-    let facts = format!("{} {}\n", std::process::id(), guardian.pid());
+    let pids = format!("{} {}\n", std::process::id(), supervisor.pid());
     if readiness.ready(None).is_err() {
         // The guardian detaches what we leave.
         std::process::exit(9);
     }
     if let Some(file) = std::env::var_os("KFS_SYS_FACTS") {
-        std::fs::write(file, facts).expect("writable");
+        std::fs::write(file, pids).expect("writable");
     }
     session.join().expect("no panic").expect("served");
 }
 
-extern "C" fn note(_: libc::c_int) {
+extern "C" fn print_caught(_: libc::c_int) {
     let line = b"caught\n";
     // SAFETY: write is async-signal-safe.
     unsafe { libc::write(1, line.as_ptr().cast(), line.len()) };
@@ -152,10 +152,10 @@ fn read() {
     unsafe {
         let fd = libc::open(file.as_ptr(), libc::O_RDONLY);
         assert!(fd >= 0);
-        say("ready");
+        print_line("ready");
         let mut byte = [0u8; 1];
         let got = libc::read(fd, byte.as_mut_ptr().cast(), 1);
-        say(&format!("{got} {}", std::io::Error::last_os_error().raw_os_error().unwrap_or(0)));
+        print_line(&format!("{got} {}", std::io::Error::last_os_error().raw_os_error().unwrap_or(0)));
     }
 }
 
@@ -163,10 +163,10 @@ fn read() {
 fn flock() {
     let file = std::fs::File::open(argument(0)).expect("opens");
     catch(argument(1));
-    say("ready");
+    print_line("ready");
     // SAFETY: our own descriptor.
     let got = unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX) };
-    say(&format!("{got} {}", std::io::Error::last_os_error().raw_os_error().unwrap_or(0)));
+    print_line(&format!("{got} {}", std::io::Error::last_os_error().raw_os_error().unwrap_or(0)));
 }
 
 /// Prints each request until the last.
@@ -175,10 +175,10 @@ fn signals() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
     runtime.block_on(async {
         let mut signals = Signals::listen().expect("listens");
-        say("ready");
+        print_line("ready");
         loop {
             let stop = signals.next().await;
-            say(&format!("{stop:?}"));
+            print_line(&format!("{stop:?}"));
             if stop == Stop::AtOnce {
                 return;
             }
@@ -196,10 +196,10 @@ fn watch() {
         let interrupted = watcher.interrupted(pid, Kind::Ordinary);
         tokio::time::timeout(std::time::Duration::from_millis(500), interrupted).await
     });
-    say(&format!("{ended:?}"));
+    print_line(&format!("{ended:?}"));
 }
 
-fn say(line: &str) {
+fn print_line(line: &str) {
     println!("{line}");
     std::io::stdout().flush().expect("the test listens");
 }
@@ -215,7 +215,7 @@ fn catch(signal: OsString) {
         // SAFETY: the handler only calls write.
         unsafe {
             let mut action: libc::sigaction = std::mem::zeroed();
-            action.sa_sigaction = note as extern "C" fn(libc::c_int) as usize;
+            action.sa_sigaction = print_caught as extern "C" fn(libc::c_int) as usize;
             action.sa_flags = if argument(2) == "restart" { libc::SA_RESTART } else { 0 };
             libc::sigaction(signal, &action, std::ptr::null_mut());
         }

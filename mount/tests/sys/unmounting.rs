@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use mount::sys::attach::{Attached, attach};
 use mount::sys::control::server::{ControlServer, Controlled, Draining};
 use mount::sys::control::{Hello, Pending, RunDir, connect_all, connect_for, mounted_at};
-use mount::sys::detach::{How, detach};
+use mount::sys::detach::{DetachMode, detach};
 use mount::sys::helper::{RemountError, remount, unchanged};
 use mount::sys::options::MountOptions;
 use mount::sys::umount::{Step, UmountError, parse, umount};
@@ -25,30 +25,34 @@ use crate::runner::Needs::{Mounting, RealRoot};
 use crate::runner::{Test, eventually, mount, subdir};
 
 pub const TESTS: &[Test] = &[
-    ("control::status_and_drain_are_answered", Mounting, status_and_drain),
+    ("control::status_and_drain_get_replies", Mounting, status_and_drain),
     ("control::a_status_that_takes_long_holds_nobody_up", Mounting, slow_status),
-    ("control::strangers_are_turned_away", RealRoot, strangers),
+    ("control::other_users_are_refused", RealRoot, other_users_are_refused),
     ("control::dead_sockets_are_swept", Mounting, dead_sockets),
     ("users_of::names_programs_without_touching_the_mount", Mounting, users),
     ("umount::drains_then_unmounts_and_waits", Mounting, drains_then_unmounts),
     ("umount::drains_a_mount_that_was_moved", Mounting, drains_moved),
     ("umount::drains_with_the_last_bind_mount", Mounting, drains_last_bound),
-    ("umount::does_not_take_a_dead_mount_for_an_older_one", Mounting, |dir| dead_is_not_older(dir, false)),
-    ("umount::nor_for_a_bind_mount_of_an_older_one", Mounting, |dir| dead_is_not_older(dir, true)),
+    ("umount::does_not_take_a_dead_mount_for_an_older_one", Mounting, |dir| {
+        dead_mount_is_not_matched_to_an_older_daemon(dir, false)
+    }),
+    ("umount::does_not_take_a_dead_mount_for_an_older_bind_mount", Mounting, |dir| {
+        dead_mount_is_not_matched_to_an_older_daemon(dir, true)
+    }),
     ("umount::is_bounded_and_says_what_is_left", Mounting, is_bounded),
-    ("umount::tells_of_what_nobody_waits_for", Mounting, tells_what_is_left),
-    ("umount::a_busy_mount_names_its_users", Mounting, busy),
-    ("umount::refuses_what_is_not_ours", Mounting, not_ours),
+    ("umount::a_lazy_unmount_reports_unsent_changes", Mounting, lazy_unmount_reports_unsent_changes),
+    ("umount::a_busy_mount_names_its_users", Mounting, busy_mount_names_its_users),
+    ("umount::refuses_foreign_mounts", Mounting, foreign_mounts_are_refused),
     ("remount::changes_ro_and_rw_and_keeps_the_rest", Mounting, remounts),
-    ("remount::names_what_it_does_not_change", Mounting, remount_names),
+    ("remount::names_what_it_does_not_change", Mounting, remount_lists_ignored_options),
     ("signals::drain_first_then_at_once", Mounting, signals),
     ("signals::nohup_is_obeyed", Mounting, nohup),
 ];
 
 /// A daemon with `left` changes that it sends one each 20 ms, or never if `stuck`.
 #[derive(Default)]
-struct Fake {
-    is_asked: AtomicBool,
+struct FakeDaemon {
+    status_requested: AtomicBool,
     /// A status waits for this lock.
     status_gate: Mutex<()>,
     left: AtomicU64,
@@ -56,15 +60,15 @@ struct Fake {
     is_served: bool,
 }
 
-struct Sending(Arc<Fake>);
+struct FakeControl(Arc<FakeDaemon>);
 
-impl Controlled for Sending {
+impl Controlled for FakeControl {
     fn is_served(&self) -> bool {
         self.0.is_served
     }
 
     fn status(&self) -> serde_json::Value {
-        self.0.is_asked.store(true, Ordering::Relaxed);
+        self.0.status_requested.store(true, Ordering::Relaxed);
         drop(self.0.status_gate.lock());
         serde_json::json!({ "pending": self.0.left.load(Ordering::Relaxed) })
     }
@@ -89,7 +93,7 @@ impl Controlled for Sending {
 
 struct Served {
     mounted: mount::sys::mountinfo::MountIdentity,
-    daemon: Arc<Fake>,
+    daemon: Arc<FakeDaemon>,
     _runtime: tokio::runtime::Runtime,
 }
 
@@ -97,7 +101,7 @@ fn served(dir: &Path, left: u64, stuck: bool, umount_timeout: Duration) -> Serve
     // A tmpfs per test stands in for /run, so that no daemon of the machine is ever met.
     mount(Some(c"run"), Path::new("/run"), Some(c"tmpfs"), 0, Some(c"mode=755"));
     let Attached { fd, identity } = attach(OsStr::new("h:1"), dir, &MountOptions::default()).expect("mounts");
-    let daemon = Arc::new(Fake { left: left.into(), stuck, is_served: true, ..Fake::default() });
+    let daemon = Arc::new(FakeDaemon { left: left.into(), stuck, is_served: true, ..FakeDaemon::default() });
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("runtime");
     serve(fd);
     let hello = Hello::new(&identity, OsStr::new("h:1"), umount_timeout);
@@ -105,14 +109,14 @@ fn served(dir: &Path, left: u64, stuck: bool, umount_timeout: Duration) -> Serve
     let server = ControlServer::bind(&RunDir::mine().expect("ours"), hello).expect("binds");
     runtime.spawn({
         let daemon = daemon.clone();
-        async move { server.serve(Arc::new(Sending(daemon))).await }
+        async move { server.serve(Arc::new(FakeControl(daemon))).await }
     });
     Served { mounted: identity, daemon, _runtime: runtime }
 }
 
 impl Drop for Served {
     fn drop(&mut self) {
-        let _ = detach(&self.mounted, How::Lazy);
+        let _ = detach(&self.mounted, DetachMode::Lazy);
         let _ = rustix::mount::unmount("/run", rustix::mount::UnmountFlags::DETACH);
     }
 }
@@ -128,7 +132,7 @@ fn status_and_drain(dir: &Path) {
     assert_eq!((left, seen.first(), seen.last()), (Pending::default(), Some(&3), Some(&1)));
     assert!(!connection.wait_for_end(Duration::from_millis(10)), "it is this very process");
     // Detached, it is still found by its directory.
-    detach(&served.mounted, How::Lazy).expect("detached");
+    detach(&served.mounted, DetachMode::Lazy).expect("detached");
     let connection = connect_for(dir).expect("still drains");
     assert_eq!(mounted_at(&connection).expect("readable"), None);
     assert_eq!(connect_all().len(), 1);
@@ -141,14 +145,14 @@ fn slow_status(dir: &Path) {
     let served = served(dir, 1, true, Duration::from_secs(5));
     let gate = served.daemon.status_gate.lock();
     let mut connection = connect_for(dir).expect("found");
-    let asking = std::thread::spawn(move || connection.status().expect("answered"));
-    assert!(crate::runner::eventually(60, || served.daemon.is_asked.load(Ordering::Relaxed)));
+    let request = std::thread::spawn(move || connection.status().expect("answered"));
+    assert!(crate::runner::eventually(60, || served.daemon.status_requested.load(Ordering::Relaxed)));
     connect_for(dir).expect("answers while the status waits");
     drop(gate);
-    asking.join().expect("no panic");
+    request.join().expect("no panic");
 }
 
-fn strangers(dir: &Path) {
+fn other_users_are_refused(dir: &Path) {
     use std::os::unix::fs::PermissionsExt;
     let _served = served(dir, 0, false, Duration::from_secs(5));
     let socket = std::fs::read_dir("/run/kfs").expect("there").next().expect("one").expect("readable").path();
@@ -157,7 +161,7 @@ fn strangers(dir: &Path) {
     for (path, mode) in [(Path::new("/run/kfs"), 0o755), (&socket, 0o666)] {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).expect("ours");
     }
-    let output = crate::plain_user::as_nobody(role("ask", &[socket.as_os_str()])).output().expect("runs");
+    let output = crate::unprivileged::as_nobody(role("ask", &[socket.as_os_str()])).output().expect("runs");
     assert_eq!(String::from_utf8_lossy(&output.stdout), "connected, heard 0 bytes\n");
     let output = role("ask", &[socket.as_os_str()]).output().expect("runs");
     assert!(!String::from_utf8_lossy(&output.stdout).contains("heard 0"), "root is heard");
@@ -176,7 +180,7 @@ fn dead_sockets(dir: &Path) {
     let path = server.path().to_owned();
     drop(server);
     assert!(!path.exists());
-    detach(&second.identity, How::Lazy).expect("detached");
+    detach(&second.identity, DetachMode::Lazy).expect("detached");
 }
 
 struct Holder(Child);
@@ -212,7 +216,7 @@ fn users(dir: &Path) {
     let seen: Vec<_> = users.iter().map(|user| (user.pid, user.how)).collect();
     assert_eq!(seen, [(inside.0.id(), Use::CurrentDirectory), (open.0.id(), Use::OpenFile)]);
     assert!(!users[0].program.is_empty());
-    detach(&served.mounted, How::Lazy).expect("detached");
+    detach(&served.mounted, DetachMode::Lazy).expect("detached");
     let seen: Vec<_> = users_of(&served.mounted).iter().map(|user| (user.pid, user.how)).collect();
     assert_eq!(seen, [(open.0.id(), Use::OpenFile)], "on a detached mount by its id");
 }
@@ -248,7 +252,7 @@ fn drains_last_bound(dir: &Path) {
     for bound in [&first, &last] {
         rustix::mount::mount_bind(dir, bound).expect("binds");
     }
-    detach(&served.mounted, How::Idle).expect("unmounts");
+    detach(&served.mounted, DetachMode::Idle).expect("unmounts");
     assert_eq!(mounted_at(&connect_for(&last).expect("found")).expect("readable").as_ref(), Some(&first));
     let mut steps = Vec::new();
     umount(&call(&[first.as_os_str()]), |step| steps.push(step.clone())).expect("unmounts");
@@ -260,7 +264,7 @@ fn drains_last_bound(dir: &Path) {
 }
 
 /// The kernel gives a new mount the numbers of one that has gone, whose daemon may still be sending.
-fn dead_is_not_older(dir: &Path, is_id_other: bool) {
+fn dead_mount_is_not_matched_to_an_older_daemon(dir: &Path, is_id_other: bool) {
     mount(Some(c"run"), Path::new("/run"), Some(c"tmpfs"), 0, Some(c"mode=755"));
     let Attached { fd, mut identity } = attach(OsStr::new("h:1"), dir, &MountOptions::default()).expect("mounts");
     drop(fd);
@@ -271,11 +275,11 @@ fn dead_is_not_older(dir: &Path, is_id_other: bool) {
     let hello = Hello::new(&identity, OsStr::new("h:1"), Duration::from_millis(700));
     let server = ControlServer::bind(&RunDir::mine().expect("ours"), hello).expect("binds");
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("runtime");
-    runtime.spawn(server.serve(Arc::new(Sending(Arc::new(Fake {
+    runtime.spawn(server.serve(Arc::new(FakeControl(Arc::new(FakeDaemon {
         left: 4.into(),
         stuck: false,
         is_served: false,
-        ..Fake::default()
+        ..FakeDaemon::default()
     })))));
     let mut steps = Vec::new();
     umount(&call(&[dir.as_os_str()]), |step| steps.push(step.clone())).expect("unmounts");
@@ -291,7 +295,7 @@ fn is_bounded(dir: &Path) {
     assert_eq!(entry_at(dir), None);
 }
 
-fn tells_what_is_left(dir: &Path) {
+fn lazy_unmount_reports_unsent_changes(dir: &Path) {
     let _served = served(dir, 4, true, Duration::from_secs(60));
     let (mut steps, begin) = (Vec::new(), Instant::now());
     umount(&call(&[dir.as_os_str(), OsStr::new("-l")]), |step| steps.push(step.clone())).expect("unmounts");
@@ -300,7 +304,7 @@ fn tells_what_is_left(dir: &Path) {
     assert_eq!(entry_at(dir), None);
 }
 
-fn busy(dir: &Path) {
+fn busy_mount_names_its_users(dir: &Path) {
     let _served = served(dir, 0, false, Duration::from_secs(1));
     let open = open_holder(&dir.join("hello"));
     let error = umount(&call(&[dir.as_os_str()]), |_| ()).expect_err("in use").to_string();
@@ -313,7 +317,7 @@ fn busy(dir: &Path) {
     assert_eq!(entry_at(dir), None);
 }
 
-fn not_ours(dir: &Path) {
+fn foreign_mounts_are_refused(dir: &Path) {
     assert!(matches!(umount(&call(&[dir.as_os_str()]), |_| ()), Err(UmountError::NotMounted(_))));
     assert!(matches!(umount(&call(&[OsStr::new("h:77")]), |_| ()), Err(UmountError::NotMounted(_))));
     mount(Some(c"t"), dir, Some(c"tmpfs"), 0, None);
@@ -348,11 +352,11 @@ fn remounts(dir: &Path) {
     drop(open);
     // The file is released behind close(2).
     assert!(eventually(2, || remount(dir, &options("ro")).is_ok()));
-    detach(&mounted.identity, How::Lazy).expect("detached");
+    detach(&mounted.identity, DetachMode::Lazy).expect("detached");
 }
 
 /// What is asked for and does not change is named, what fstab says as before is not.
-fn remount_names(dir: &Path) {
+fn remount_lists_ignored_options(dir: &Path) {
     let _served = served(dir, 0, false, Duration::from_secs(5));
     let unchanged = |text| unchanged(dir, &options(text));
     assert_eq!(unchanged("remount,ro,noexec"), [""; 0]);

@@ -13,11 +13,11 @@ use crate::runner::Needs::RealRoot;
 use crate::runner::{Test, eventually, mount, subdir};
 
 pub const TESTS: &[Test] = &[
-    ("plain_user::mounts_and_unmounts_through_fusermount3", RealRoot, mounts_and_unmounts),
-    ("plain_user::kill_9_leaves_a_clean_directory", RealRoot, kill_9),
-    ("plain_user::refusals_say_what_to_do", RealRoot, refusals),
-    ("plain_user::has_a_private_place_for_control_sockets", RealRoot, run_dir),
-    ("plain_user::does_not_take_hidden_callers_for_dead_ones", RealRoot, hidden_callers),
+    ("unprivileged::mounts_and_unmounts_through_fusermount3", RealRoot, mounts_and_unmounts),
+    ("unprivileged::kill_9_leaves_a_clean_directory", RealRoot, kill_9),
+    ("unprivileged::refusals_say_what_to_do", RealRoot, refusals),
+    ("unprivileged::has_a_private_directory_for_control_sockets", RealRoot, run_dir),
+    ("unprivileged::does_not_take_hidden_callers_for_dead_ones", RealRoot, hidden_callers),
 ];
 
 const NOBODY: u32 = 65534;
@@ -59,10 +59,10 @@ fn with_dev_fuse(dir: &Path, mode: libc::mode_t, body: impl FnOnce()) {
     body();
 }
 
-fn daemon(source: &str, at: &Path, options: &str, facts: &Path) -> Command {
+fn daemon(source: &str, at: &Path, options: &str, pids: &Path) -> Command {
     let mut command =
         role("daemon", &[OsStr::new(source), at.as_os_str(), OsStr::new(options), OsStr::new("background")]);
-    command.env("KFS_SYS_FACTS", facts);
+    command.env("KFS_SYS_FACTS", pids);
     as_nobody(command)
 }
 
@@ -98,7 +98,7 @@ fn kill_9(dir: &Path) {
     let home = own_dir(dir, "home");
     with_dev_fuse(dir, 0o666, || {
         assert_eq!(stderr(daemon("h:1", &at, "", &home.join("f"))), "");
-        let (pid, _) = crate::lifecycle::facts(&home.join("f"));
+        let (pid, _) = crate::lifecycle::pids(&home.join("f"));
         // SAFETY: a process of this test's own pid namespace.
         assert_eq!(unsafe { libc::kill(pid, libc::SIGKILL) }, 0);
         assert!(eventually(5, || entry_at(&at).is_none()));
@@ -109,30 +109,30 @@ fn refusals(dir: &Path) {
     let at = own_dir(dir, "m");
     let roots = subdir(dir, "roots");
     let home = own_dir(dir, "home");
-    let facts = home.join("f");
+    let pids = home.join("f");
     with_dev_fuse(dir, 0o600, || {
-        let said = stderr(daemon("h:1", &at, "", &facts));
-        assert!(said.contains("uid 65534 may not open /dev/fuse") && said.contains("chmod 666"), "{said}");
+        let message = stderr(daemon("h:1", &at, "", &pids));
+        assert!(message.contains("uid 65534 may not open /dev/fuse") && message.contains("chmod 666"), "{message}");
     });
     std::fs::remove_file(dir.join("fuse")).expect("there");
     with_dev_fuse(dir, 0o666, || {
-        let said = stderr(daemon("h:1", &at, "allow_other", &facts));
-        assert!(said.contains("user_allow_other to /etc/fuse.conf"), "{said}");
-        let said = stderr(daemon("h:1", &roots, "", &facts));
-        assert!(said.contains("not permitted to mount on") && said.contains("that you own"), "{said}");
-        let said = stderr(daemon("h:1", &at, "dev", &facts));
-        assert!(said.contains("`dev` requires root"), "{said}");
+        let message = stderr(daemon("h:1", &at, "allow_other", &pids));
+        assert!(message.contains("user_allow_other to /etc/fuse.conf"), "{message}");
+        let message = stderr(daemon("h:1", &roots, "", &pids));
+        assert!(message.contains("not permitted to mount on") && message.contains("that you own"), "{message}");
+        let message = stderr(daemon("h:1", &at, "dev", &pids));
+        assert!(message.contains("`dev` requires root"), "{message}");
         let nothing = dir.join("nothing");
         std::fs::write(&nothing, "").expect("written");
         let nothing = std::ffi::CString::new(nothing.to_str().expect("text")).expect("no NUL");
-        for place in ["/usr/bin/fusermount3", "/bin/fusermount3"] {
-            mount(Some(&nothing), Path::new(place), None, libc::MS_BIND, None);
+        for path in ["/usr/bin/fusermount3", "/bin/fusermount3"] {
+            mount(Some(&nothing), Path::new(path), None, libc::MS_BIND, None);
         }
-        let said = stderr(daemon("h:1", &at, "", &facts));
-        for place in ["/bin/fusermount3", "/usr/bin/fusermount3"] {
-            rustix::mount::unmount(place, rustix::mount::UnmountFlags::DETACH).expect("unmounts");
+        let message = stderr(daemon("h:1", &at, "", &pids));
+        for path in ["/bin/fusermount3", "/usr/bin/fusermount3"] {
+            rustix::mount::unmount(path, rustix::mount::UnmountFlags::DETACH).expect("unmounts");
         }
-        assert!(said.contains("apt install fuse3"), "{said}");
+        assert!(message.contains("apt install fuse3"), "{message}");
         assert_eq!((entry_at(&at), entry_at(&roots)), (None, None), "nothing is left mounted");
     });
 }
@@ -140,13 +140,14 @@ fn refusals(dir: &Path) {
 fn run_dir(_: &Path) {
     // A /tmp of this test's own: the machine's may have such a directory in use.
     mount(Some(c"tmp"), Path::new("/tmp"), Some(c"tmpfs"), 0, Some(c"mode=1777"));
-    let place = Path::new("/tmp/kfs-65534");
-    let ask = || String::from_utf8(as_nobody(role("rundir", &[])).output().expect("runs").stdout).expect("text");
-    let first = ask();
-    let meta = std::fs::metadata(place);
-    let _ = std::fs::remove_dir(place);
-    std::fs::create_dir(place).expect("new");
-    let second = ask();
+    let path = Path::new("/tmp/kfs-65534");
+    let check_run_dir =
+        || String::from_utf8(as_nobody(role("rundir", &[])).output().expect("runs").stdout).expect("text");
+    let first = check_run_dir();
+    let meta = std::fs::metadata(path);
+    let _ = std::fs::remove_dir(path);
+    std::fs::create_dir(path).expect("new");
+    let second = check_run_dir();
     rustix::mount::unmount("/tmp", rustix::mount::UnmountFlags::DETACH).expect("unmounts");
     assert_eq!((first.as_str(), meta.expect("made").permissions().mode() & 0o777), ("fine\n", 0o700));
     assert!(second.contains("directory of yours"), "someone else made it: {second}");
