@@ -59,7 +59,7 @@ fn source_and_flags_reach_mountinfo(dir: &Path) {
     assert_eq!(entry_at(&dir), None);
 }
 
-/// Or whoever mounts again after a kill would do so for a mount that has been unmounted, or detach a newer one.
+/// Otherwise a supervisor could restart a mount that was unmounted, or detach a newer one.
 fn a_mount_with_reused_ids_has_a_new_identity(dir: &Path) {
     let mounted = attached(dir);
     let session = serve(mounted.fd);
@@ -93,7 +93,7 @@ fn unusable_mountpoints_are_refused(dir: &Path) {
 }
 
 fn a_dead_kfs_mount_is_replaced(dir: &Path) {
-    // With `nonempty` it is there until the new one is.
+    // With `nonempty`, the dead mount stays until the new one is attached.
     for text in ["noexec", "noexec,nonempty"] {
         let first = attached(dir);
         let identity = first.identity.clone();
@@ -152,7 +152,7 @@ fn utab(dir: &Path) {
     );
     assert_eq!(text(), format!("{others}{ours}"));
     let session = serve(mounted.fd);
-    // A /sbin with nothing but a helper that notes how it was called.
+    // Replace /sbin with a helper that records its arguments.
     mount(Some(c"sbin"), Path::new("/sbin"), Some(c"tmpfs"), 0, None);
     let called = dir.with_file_name("called");
     let script = format!("#!/bin/sh\necho \"$0 $*\" > {}\n", called.display());
@@ -163,7 +163,7 @@ fn utab(dir: &Path) {
     assert!(umount.expect("runs").success());
     let call = std::fs::read_to_string(called).expect("the helper was called");
     assert_eq!(call.trim(), format!("/sbin/umount.fuse.kfs {}", dir.display()));
-    // umount(8) takes the entry away when its helper has succeeded.
+    // umount(8) removes the utab entry when its helper succeeds.
     assert_eq!(text(), others);
     detach(&mounted.identity, DetachMode::Idle).expect("idle");
     session.join().expect("no panic").expect("served");
@@ -213,7 +213,7 @@ fn never_hits_another_mount(dir: &Path) {
 }
 
 fn a_hung_mount_is_noticed_in_time(dir: &Path) {
-    // A mount whose descriptor is open but never served hangs everybody who enters it.
+    // Any access hangs on a mount whose descriptor is open but never served.
     let mounted = attached(dir);
     let begin = std::time::Instant::now();
     let bound = std::time::Duration::from_millis(300);

@@ -1,5 +1,5 @@
-//! A trivial filesystem: `hello` can be read; `slow` never answers a read, and `slow-direct`
-//! neither, past the page cache; locks on any of them never come. Only an interrupt ends those.
+//! A trivial FUSE filesystem. `hello` is readable. Reads of `slow` (buffered) and `slow-direct` (direct I/O), and all
+//! blocking locks, wait until they are interrupted.
 
 use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
@@ -22,7 +22,7 @@ pub struct Trivial {
     watcher: Arc<Watcher>,
 }
 
-/// Shakes hands with the kernel and serves until the mount is gone, on a thread.
+/// Completes the FUSE handshake, then serves on a thread until the unmount.
 pub fn serve(fd: OwnedFd) -> std::thread::JoinHandle<std::io::Result<()>> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("runtime");
     let filesystem = Trivial { runtime, watcher: Arc::new(Watcher::start().expect("watcher")) };

@@ -1,4 +1,4 @@
-//! Daemons and their guardians, from the caller's point of view.
+//! Daemons and their supervisors, from the caller's point of view.
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader};
@@ -31,7 +31,7 @@ fn daemon(source: &str, mountpoint: &Path, how: &str, pids: &Path) -> Command {
     command
 }
 
-/// The daemon's process and its guardian's, once it has written them.
+/// Waits for the daemon's pid file. Returns the pids of the daemon and its supervisor.
 pub fn pids(file: &Path) -> (i32, i32) {
     assert!(eventually(5, || std::fs::read_to_string(file).is_ok_and(|text| text.ends_with('\n'))));
     let text = std::fs::read_to_string(file).expect("written");
@@ -45,7 +45,7 @@ fn signal(pid: i32, signal: libc::c_int) {
 }
 
 fn is_alive(pid: i32) -> bool {
-    // A zombie is no life.
+    // A zombie counts as dead.
     std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
 }
 
@@ -55,7 +55,7 @@ fn stderr(output: &Output) -> String {
 
 fn returns_when_usable(dir: &Path) {
     let at = subdir(dir, "m");
-    // `output` reads until nobody holds the pipes any more.
+    // `output` returns only when every process has closed the pipes.
     let output = daemon("h:1", &at, "background", &dir.join("f")).output().expect("runs");
     assert!(output.status.success(), "{}", stderr(&output));
     assert_eq!(std::fs::read(at.join("hello")).expect("usable at once"), HELLO);
@@ -67,7 +67,7 @@ fn returns_when_usable(dir: &Path) {
     assert!(eventually(5, || !is_alive(daemon) && !is_alive(supervisor)), "both end with the mount");
 }
 
-/// By that autofs tells who mounts from who waits for the mount.
+/// autofs uses the process group to distinguish the mounting process from those that wait for the mount.
 fn mounts_in_the_callers_group(dir: &Path) {
     let at = subdir(dir, "m");
     let mut command = daemon("h:1", &at, "late", &dir.join("f"));
@@ -79,16 +79,16 @@ fn mounts_in_the_callers_group(dir: &Path) {
     rustix::mount::unmount(&at, rustix::mount::UnmountFlags::empty()).expect("unmounts");
 }
 
-/// A script's lock, say.
+/// An inherited descriptor could, for example, keep a script's lock held.
 fn closes_inherited_descriptors(dir: &Path) {
     let at = subdir(dir, "m");
-    // Not closed on exec.
+    // This pipe is inherited across exec.
     let (read_end, write_end) = rustix::pipe::pipe().expect("a pipe");
     let output = daemon("h:1", &at, "background", &dir.join("f")).output().expect("runs");
     assert!(output.status.success(), "{}", stderr(&output));
     drop(write_end);
     rustix::io::ioctl_fionbio(&read_end, true).expect("set");
-    // Nothing was written, so this is the end, or would block as long as somebody else could write.
+    // The read returns end of file only if no other process holds the write end.
     assert!(eventually(2, || rustix::io::read(&read_end, &mut [0; 1]) == Ok(0)), "the daemon has it open");
     rustix::mount::unmount(&at, rustix::mount::UnmountFlags::empty()).expect("unmounts");
 }
@@ -121,7 +121,7 @@ fn ctrl_c_on_the_caller(dir: &Path) {
     let mut command = daemon("h:1", &at, "late", &dir.join("f"));
     let mut caller =
         command.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped()).spawn().expect("runs");
-    // The guardian knows of the mount by then: this daemon, unlike the real one, ends at once when it is told to.
+    // Wait until the supervisor watches the mount. Unlike the real daemon, this one exits immediately on a signal.
     let mut line = String::new();
     BufReader::new(caller.stdout.take().expect("piped")).read_line(&mut line).expect("says something");
     signal(caller.id() as i32, libc::SIGINT);
@@ -147,7 +147,7 @@ fn detaches_after_kill_9(dir: &Path) {
     }
 }
 
-/// The daemon waits in the kernel for a page that only it could have brought.
+/// The killed daemon cannot exit, because it waits in the kernel for a page that only it could supply.
 fn detaches_a_stuck_daemon(dir: &Path) {
     let at = subdir(dir, "m");
     let output = daemon("h:1", &at, "stuck", &dir.join("f")).output().expect("runs");
@@ -158,7 +158,7 @@ fn detaches_a_stuck_daemon(dir: &Path) {
     let (daemon, supervisor) = pids(&dir.join("f"));
     signal(daemon, libc::SIGKILL);
     let reader_exited = eventually(15, || reader.try_wait().expect("a child").is_some());
-    // Or nothing here would ever end.
+    // Force the unmount before asserting, so that a failure cannot hang the test.
     let _ = rustix::mount::unmount(&at, rustix::mount::UnmountFlags::FORCE);
     assert!(reader_exited, "whoever reads goes on");
     assert!(eventually(5, || entry_at(&at).is_none() && !is_alive(supervisor)));

@@ -1,11 +1,10 @@
-//! Tests of `mount::sys` with real mounts, daemons, guardians and signals.
+//! Tests of `mount::sys` with real mounts, daemons, supervisors and signals.
 //!
-//! * The runner puts itself into a pid and a mount namespace of its own first: whatever a test
-//!   mounts or starts ends with the runner, however that ends. As a plain user it also takes a user
-//!   namespace; then the tests about *another* plain user cannot run, and it says so.
-//! * Tests run one after the other, each with a scratch directory of its own. Other processes that
-//!   they need are this binary again, in a [`roles`] role, chosen by the environment.
-//! * Arguments are libtest's, as far as they make sense: names filter, `--list` lists.
+//! The runner enters new pid and mount namespaces, so all mounts and processes end with it. Without root it also enters
+//! a user namespace, and reports the tests that need root as not run.
+//!
+//! Tests run sequentially, each in its own directory. Their helper processes are this binary, in one of the [`roles`].
+//! The runner accepts libtest's name filters and `--list`.
 
 mod attaching;
 mod callers;

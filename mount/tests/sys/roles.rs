@@ -1,5 +1,4 @@
-//! What this binary does when a test starts it again: a daemon that mounts, or a program that waits
-//! on a mount and is interrupted.
+//! The helper processes that this binary can act as, such as a mount daemon or a program that blocks on a mount.
 
 use std::ffi::{CString, OsString};
 use std::io::Write;
@@ -68,14 +67,14 @@ pub fn run_role(role: &str) {
     }
 }
 
-/// Has the kernel drop the pages of `slow`, again and again, as [`mount::fuse`] does. It waits for one that is being read.
+/// Keeps invalidating the pages of `slow`, as [`mount::fuse`] would. The kernel blocks that while a page is being read.
 fn drop_pages(device: std::fs::File) {
     const INVAL_INODE: u32 = 2;
     let words = [40, INVAL_INODE, 0, 0].map(u32::to_ne_bytes).concat();
     let notification = [words, [3_u64, 0, 0].map(u64::to_ne_bytes).concat()].concat();
     std::thread::spawn(move || {
         loop {
-            // The kernel may not have it.
+            // This fails if the kernel has not cached the inode.
             let _ = (&device).write_all(&notification);
             std::thread::sleep(std::time::Duration::from_millis(10));
         }
@@ -129,7 +128,7 @@ fn daemon() {
     }
     let pids = format!("{} {}\n", std::process::id(), supervisor.pid());
     if readiness.ready(None).is_err() {
-        // The guardian detaches what we leave.
+        // The supervisor detaches the abandoned mount.
         std::process::exit(9);
     }
     if let Some(file) = std::env::var_os("KFS_SYS_FACTS") {
@@ -159,7 +158,7 @@ fn read() {
     }
 }
 
-/// `FILE SIGNAL [restart]`: the same with a lock.
+/// `FILE SIGNAL [restart]`: like `read`, but waits for a lock.
 fn flock() {
     let file = std::fs::File::open(argument(0)).expect("opens");
     catch(argument(1));
@@ -169,7 +168,7 @@ fn flock() {
     print_line(&format!("{got} {}", std::io::Error::last_os_error().raw_os_error().unwrap_or(0)));
 }
 
-/// Prints each request until the last.
+/// Prints each stop request, until one demands an immediate stop.
 fn signals() {
     use mount::sys::signals::{Signals, Stop};
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
@@ -186,7 +185,7 @@ fn signals() {
     });
 }
 
-/// `PID`: says whether an operation of that process would be ended.
+/// `PID`: prints whether a call by that process would be interrupted.
 fn watch() {
     use mount::sys::interrupt::{Kind, Watcher};
     let pid = argument(0).to_string_lossy().parse().expect("a number");
@@ -207,7 +206,7 @@ fn print_line(line: &str) {
 fn catch(signal: OsString) {
     let signal: libc::c_int = signal.to_string_lossy().parse().expect("a number");
     for ends in [libc::SIGINT, libc::SIGQUIT, libc::SIGHUP] {
-        // A shell that starts the tests in the background, and nohup, leave them ignored.
+        // Background jobs and nohup start with these signals ignored.
         // SAFETY: this program has no handlers yet.
         unsafe { libc::signal(ends, libc::SIG_DFL) };
     }

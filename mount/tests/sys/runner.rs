@@ -13,9 +13,9 @@ pub type Test = (&'static str, Needs, fn(&Path));
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Needs {
-    /// The right to mount in a namespace of one's own.
+    /// Permission to mount, which a user namespace provides.
     Mounting,
-    /// The machine's root: device nodes, other users.
+    /// Root outside a user namespace, for device nodes and other users.
     RealRoot,
 }
 
@@ -39,7 +39,7 @@ pub fn run(tests: &[Test]) -> ! {
     }
     let scratch = tempfile::tempdir().expect("temporary directory");
     let code = in_namespaces(real_root, || {
-        // What lies in /run is the machine's, and may be in use there.
+        // Hide the machine's /run, whose files may be in use.
         mount(Some(c"run"), Path::new("/run"), Some(c"tmpfs"), 0, Some(c"mode=755"));
         mount(Some(c"tests"), scratch.path(), Some(c"tmpfs"), 0, Some(c"mode=755"));
         run_all(&chosen, scratch.path(), real_root)
@@ -87,8 +87,8 @@ fn run_all(tests: &[Test], scratch: &Path, real_root: bool) -> i32 {
     i32::from(!failed.is_empty())
 }
 
-/// Runs `body` as the second process of a new pid namespace, and returns its exit code. The first
-/// process only reaps; with it all others end.
+/// Runs `body` in a new pid namespace and returns its exit code. The namespace's init only reaps children, and its exit
+/// kills all other processes.
 fn in_namespaces(real_root: bool, body: impl FnOnce() -> i32) -> i32 {
     let (uid, gid) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
     let user = if real_root { 0 } else { libc::CLONE_NEWUSER };

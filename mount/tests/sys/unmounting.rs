@@ -1,5 +1,4 @@
-//! The control socket, who uses a mount, the umount helper and the remount, with a daemon in this
-//! process.
+//! The control socket, the listing of a mount's users, the umount helper and remounts, with an in-process daemon.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{BufRead, BufReader};
@@ -49,7 +48,7 @@ pub const TESTS: &[Test] = &[
     ("signals::nohup_is_obeyed", Mounting, nohup),
 ];
 
-/// A daemon with `left` changes that it sends one each 20 ms, or never if `stuck`.
+/// A daemon with `left` unsent changes. It sends one every 20 ms, or none if `stuck`.
 #[derive(Default)]
 struct FakeDaemon {
     status_requested: AtomicBool,
@@ -98,7 +97,7 @@ struct Served {
 }
 
 fn served(dir: &Path, left: u64, stuck: bool, umount_timeout: Duration) -> Served {
-    // A tmpfs per test stands in for /run, so that no daemon of the machine is ever met.
+    // A private /run keeps the test away from the machine's real daemons.
     mount(Some(c"run"), Path::new("/run"), Some(c"tmpfs"), 0, Some(c"mode=755"));
     let Attached { fd, identity } = attach(OsStr::new("h:1"), dir, &MountOptions::default()).expect("mounts");
     let daemon = Arc::new(FakeDaemon { left: left.into(), stuck, is_served: true, ..FakeDaemon::default() });
@@ -131,7 +130,7 @@ fn status_and_drain(dir: &Path) {
     let left = connection.drain(Duration::from_secs(5), |pending| seen.push(pending.changes)).expect("drained");
     assert_eq!((left, seen.first(), seen.last()), (Pending::default(), Some(&3), Some(&1)));
     assert!(!connection.wait_for_end(Duration::from_millis(10)), "it is this very process");
-    // Detached, it is still found by its directory.
+    // A detached mount's daemon is still found by its directory.
     detach(&served.mounted, DetachMode::Lazy).expect("detached");
     let connection = connect_for(dir).expect("still drains");
     assert_eq!(mounted_at(&connection).expect("readable"), None);
@@ -140,7 +139,7 @@ fn status_and_drain(dir: &Path) {
     assert!(error.contains("no kfs mount of yours"), "{error}");
 }
 
-/// It looks at every process of the machine, and the daemon here has one thread for all else.
+/// A real status scans all processes. It must not block the runtime, which has only one thread here.
 fn slow_status(dir: &Path) {
     let served = served(dir, 1, true, Duration::from_secs(5));
     let gate = served.daemon.status_gate.lock();
@@ -157,7 +156,7 @@ fn other_users_are_refused(dir: &Path) {
     let _served = served(dir, 0, false, Duration::from_secs(5));
     let socket = std::fs::read_dir("/run/kfs").expect("there").next().expect("one").expect("readable").path();
     assert_eq!(std::fs::metadata(&socket).expect("there").permissions().mode() & 0o777, 0o600);
-    // Even if the modes were opened by mistake, the credentials decide.
+    // Even with permissive file modes, the peer's credentials decide.
     for (path, mode) in [(Path::new("/run/kfs"), 0o755), (&socket, 0o666)] {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).expect("ours");
     }
@@ -263,12 +262,12 @@ fn drains_last_bound(dir: &Path) {
     assert_eq!(steps.last(), Some(&Step::StillDraining { pid: std::process::id() }));
 }
 
-/// The kernel gives a new mount the numbers of one that has gone, whose daemon may still be sending.
+/// The kernel reuses the ids of an unmounted mount, whose daemon may still be sending changes.
 fn dead_mount_is_not_matched_to_an_older_daemon(dir: &Path, is_id_other: bool) {
     mount(Some(c"run"), Path::new("/run"), Some(c"tmpfs"), 0, Some(c"mode=755"));
     let Attached { fd, mut identity } = attach(OsStr::new("h:1"), dir, &MountOptions::default()).expect("mounts");
     drop(fd);
-    // Before Linux 6.8 nothing tells them apart where the id is the same too.
+    // Before Linux 6.8, two mounts with the same id are indistinguishable.
     let has_older = identity.unique.is_some() || is_id_other;
     identity.id += if is_id_other { 1000 } else { 0 };
     identity.unique = identity.unique.map(|unique| unique - 1);
@@ -342,7 +341,7 @@ fn remounts(dir: &Path) {
     assert_eq!(flags(), ("ro,nosuid,noexec".to_owned(), "ro".to_owned()));
     remount(dir, &options("remount,rw,exec")).expect("remounts");
     assert_eq!(flags(), ("rw,nosuid".to_owned(), "rw".to_owned()));
-    // mount(8) names all that is to hold; what it takes for granted it leaves out.
+    // mount(8) passes the complete set of flags but omits defaults, so an absent flag is cleared.
     for hold in ["rw,nodev,noexec", "rw,nodev", "rw,nosuid"] {
         remount(dir, &options(&format!("remount,{hold}")).by_mount8()).expect("remounts");
         assert_eq!(flags().0, hold);
@@ -350,12 +349,12 @@ fn remounts(dir: &Path) {
     let open = std::fs::File::options().write(true).open(dir.join("hello")).expect("opens");
     assert!(matches!(remount(dir, &options("ro")), Err(RemountError::Busy(_))));
     drop(open);
-    // The file is released behind close(2).
+    // The kernel releases the file asynchronously after close(2).
     assert!(eventually(2, || remount(dir, &options("ro")).is_ok()));
     detach(&mounted.identity, DetachMode::Lazy).expect("detached");
 }
 
-/// What is asked for and does not change is named, what fstab says as before is not.
+/// A remount lists the requested options that it cannot change, but not those that already have the requested value.
 fn remount_lists_ignored_options(dir: &Path) {
     let _served = served(dir, 0, false, Duration::from_secs(5));
     let unchanged = |text| unchanged(dir, &options(text));

@@ -1,4 +1,4 @@
-//! The same as an unprivileged user, through fusermount3: everything in a process of uid 65534.
+//! Mounting as an unprivileged user (uid 65534), through fusermount3.
 
 use std::ffi::OsStr;
 use std::os::unix::fs::PermissionsExt;
@@ -27,11 +27,11 @@ pub fn as_nobody(mut command: Command) -> Command {
     command
 }
 
-/// A directory of the plain user's, that it can reach.
+/// Creates a directory that the unprivileged user owns and can reach.
 fn own_dir(dir: &Path, name: &str) -> std::path::PathBuf {
     let path = subdir(dir, name);
     std::os::unix::fs::chown(&path, Some(NOBODY), Some(NOBODY)).expect("root may");
-    // The scratch directory lies in one that tempfile made for root alone.
+    // tempfile made the scratch directory's parent accessible only to root.
     for above in path.ancestors().skip(1).take(2) {
         std::fs::set_permissions(above, std::fs::Permissions::from_mode(0o755)).expect("ours");
     }
@@ -138,7 +138,7 @@ fn refusals(dir: &Path) {
 }
 
 fn run_dir(_: &Path) {
-    // A /tmp of this test's own: the machine's may have such a directory in use.
+    // Use a private /tmp, because the machine's /tmp/kfs-65534 may be in use.
     mount(Some(c"tmp"), Path::new("/tmp"), Some(c"tmpfs"), 0, Some(c"mode=1777"));
     let path = Path::new("/tmp/kfs-65534");
     let check_run_dir =
@@ -153,7 +153,7 @@ fn run_dir(_: &Path) {
     assert!(second.contains("directory of yours"), "someone else made it: {second}");
 }
 
-/// With hidepid= a plain user's mount sees no process of others, who may use it all the same.
+/// With hidepid=, an unprivileged mount cannot see other users' processes, although they may use it.
 fn hidden_callers(_: &Path) {
     let mut other = Command::new("sleep").arg("60").spawn().expect("runs");
     mount(Some(c"proc"), Path::new("/proc"), Some(c"proc"), 0, Some(c"hidepid=2"));
