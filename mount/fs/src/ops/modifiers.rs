@@ -40,6 +40,7 @@ impl Fs {
         let volume = self.volume(file.ino());
         // The name must never show a partial file.
         volume.writer().wait_acknowledged(file, timeout).await?;
+        volume.writer().check_complete(file.ino())?;
         let (attr, _changing) = volume.meta().link_remotely(file.ino(), dir, name, true, timeout).await?;
         file.set_tmpfile(false);
         Ok(self.stat(&attr))
@@ -56,9 +57,7 @@ impl Fs {
     ) -> Result<(), FsError> {
         let (from_dir, to_dir, from, to) = (self.ino(from.0), self.ino(to.0), Name::new(from.1)?, Name::new(to.1)?);
         let volume = self.volume(from_dir);
-        for (dir, name) in [(from_dir, &from), (to_dir, &to)] {
-            volume.writer().before_publishing_name(dir, name, timeout).await?;
-        }
+        self.before_rename((from_dir, &from), (to_dir, &to), timeout).await?;
         let upload = Upload::Rename { from_dir, from, to_dir, to, how };
         let rename = || volume.meta().rename_with_whiteout(upload.clone(), self.new_owner(who), timeout);
         match self.add_unreserved_inode(from_dir, rename, timeout).await {

@@ -234,6 +234,7 @@ impl Fs {
             return self.link_tmpfile(&file, dir, &name, timeout).await;
         }
         volume.writer().before_publishing(ino, timeout).await?;
+        volume.writer().check_complete(ino)?;
         volume.meta().wait_for_slot(timeout).await?;
         if let Some(done) = volume.meta().link_locally(ino, dir, &name, volume.writer().pending_mtime(ino)) {
             let attr = done?;
@@ -241,6 +242,23 @@ impl Fs {
         }
         let (attr, _changing) = volume.meta().link_remotely(ino, dir, &name, false, timeout).await?;
         Ok(self.stat(&attr))
+    }
+
+    /// Sends writes first: the new name must show the whole file, and the replaced file may be open.
+    pub(super) async fn before_rename(
+        &self,
+        from: (Ino, &Name),
+        to: (Ino, &Name),
+        timeout: &Patience,
+    ) -> Result<(), FsError> {
+        let volume = self.volume(from.0);
+        for (dir, name) in [from, to] {
+            volume.writer().before_publishing_name(dir, name, timeout).await?;
+        }
+        if volume.writer().has_incomplete_file() {
+            volume.writer().check_complete(volume.lookahead().lookup_attr(from.0, from.1, timeout).await?.ino)?;
+        }
+        Ok(())
     }
 
     pub async fn rename(
@@ -253,9 +271,7 @@ impl Fs {
         let (from_dir, from) = (self.ino(from.0), Name::new(from.1)?);
         let (to_dir, to) = (self.ino(to.0), Name::new(to.1)?);
         let volume = self.volume(from_dir);
-        // Send writes first: the new name must show the whole file, and the replaced file may be open.
-        volume.writer().before_publishing_name(from_dir, &from, timeout).await?;
-        volume.writer().before_publishing_name(to_dir, &to, timeout).await?;
+        self.before_rename((from_dir, &from), (to_dir, &to), timeout).await?;
         volume.meta().wait_for_slot(timeout).await?;
         let written = [
             volume.writer().pending_mtime_by_name(from_dir, &from),

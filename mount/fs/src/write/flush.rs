@@ -3,6 +3,7 @@
 use super::Writer;
 use super::file::{File, Progress};
 use super::handle::FileHandle;
+use crate::context::FailureCursor;
 use crate::error::FsError;
 use crate::meta::Found;
 use kfs_client::Patience;
@@ -102,6 +103,19 @@ impl Writer {
             self.wait_for(&file, timeout, Progress::is_visible).await?;
         }
         Ok(())
+    }
+
+    /// Fails once after a failed write that no call has reported, so that an incomplete file gets no name unnoticed.
+    pub fn check_complete(&self, ino: Ino) -> Result<(), FsError> {
+        let Some(file) = self.files.get(ino) else { return Ok(()) };
+        let failures = &mut file.state().failures;
+        FailureCursor::new(failures).check(failures)
+    }
+
+    /// Whether [`Self::check_complete`] would fail for any file.
+    pub fn has_incomplete_file(&self) -> bool {
+        self.context.losses().count() > 0
+            && self.files.all().iter().any(|file| file.state().failures.unreported().is_some())
     }
 
     /// Waits until the file's writes are acknowledged, so that no old data reappears when it grows again. Data beyond
