@@ -88,6 +88,8 @@ pub enum Feature {
     XattrQuota,
     /// Saves and restores record which file their inode continues.
     FileIdentity,
+    /// History records jumps of the brokers' clock.
+    ClockJumps,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -122,7 +124,7 @@ impl Feature {
             | Self::Routing => 3,
             Self::OpeningLookups | Self::ServerConditions | Self::AbandonedUploads | Self::DeviceActions => 4,
             Self::FeedDetails => 4,
-            Self::XattrQuota => 5,
+            Self::XattrQuota | Self::ClockJumps => 5,
             Self::TransferProofs => 5,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::RestoredFiles => Extension::RESTORE_VERSION,

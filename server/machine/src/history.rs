@@ -12,6 +12,7 @@
 //! namespaces round-robin.
 
 mod authors;
+mod broker_clock;
 mod content;
 mod cost;
 mod feed;
@@ -31,6 +32,7 @@ mod versions;
 pub(super) mod writers;
 
 pub(super) use authors::{first_writer, intern_author, next_writer};
+pub(super) use broker_clock::note_clock_jump;
 pub(super) use content::{Charge, Retained, Transition, charge_content, retained_prefix};
 pub(super) use cost::deletion_cost;
 pub(super) use feed::{erase_feed, feed_key, read_feed};
@@ -46,7 +48,8 @@ pub(super) use partial::{begin_partial, end_partial, is_partial, is_upload_name}
 pub(super) use past::{after_versions, is_complete, paged_past, past};
 pub(super) use policy::{
     check_history_transfer, expiring_bytes, for_each_owned, has_protected_history, history_limit, keep_history_limit,
-    owner_policy, policy_settings, protected_from, retention_ms, store_policy, user_history_bytes,
+    owner_policy, policy_settings, protected_from, protected_from_thinning, retention_ms, store_policy,
+    user_history_bytes,
 };
 pub(super) use pressure::{Sweep, Thinning, history_pressure, measure_pressure, thinning};
 pub(super) use snapshots::{

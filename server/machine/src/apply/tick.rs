@@ -19,6 +19,7 @@ impl Machine {
         append_time_ms: i64,
         disk: DiskRoom,
     ) {
+        history::note_clock_jump(txn);
         let Some(before) = self.cluster.advance_clock(by, elapsed_ms, append_time_ms) else { return };
         txn.ctx.now = self.cluster.now();
         self.expire(txn, before);

@@ -3,6 +3,7 @@
 //! A mark at position P sees the rows with begin < P <= end. History keeps an ended row only if a mark sees it, so
 //! the rules for setting marks decide what history costs.
 
+use super::broker_clock::{BrokerClock, Cutoff, note_clock_jump};
 use super::{authors, pressure, snapshots};
 use crate::features::Feature;
 use crate::rows::{InodeRow, Key, RequestContext, Timeline, Transaction, decode, table};
@@ -14,7 +15,7 @@ pub const HOUR_MS: i64 = 60 * MINUTE_MS;
 /// A change after this much quiet gets a mark.
 const PAUSE_MS: i64 = 1000;
 /// How far a change's date may be from its record's append time.
-const MAX_SKEW_MS: i64 = 10_000;
+pub(super) const MAX_SKEW_MS: i64 = 10_000;
 /// The most extra marks per minute for each kind of [`Loss`], so that the versions of builds and databases coalesce.
 const BUDGET: u8 = 30;
 /// The part of the budget open to files changed within [`PAUSE_MS`]. The rest serves people who work beside a build.
@@ -66,7 +67,11 @@ pub fn with_mark<T, E>(
     }
     let is_due = is_new_minute || now_ms.saturating_sub(timeline.last_change_ms) >= PAUSE_MS;
     let is_new_hour = now_ms / HOUR_MS != timeline.last_change_ms / HOUR_MS;
+    // A burst of changes reads the clock's row only once a second.
+    let is_new_second = now_ms / 1000 != timeline.last_change_ms / 1000;
+    let clock = is_new_second.then(|| BrokerClock::advanced(txn)).flatten().map(|(clock, _)| clock);
     let needs_mark = !timeline.has_marks()
+        || clock.as_ref().is_some_and(|clock| clock.went_back_after(timeline.newest_at))
         || timeline.has_changes
             && (is_due || spend(txn, &mut timeline, op))
             && (is_new_hour || pressure::history_pressure(txn) == HistoryPressure::Normal);
@@ -80,6 +85,9 @@ pub fn with_mark<T, E>(
     txn.ledger.cached_timeline = Some((txn.ctx.namespace, before));
     if result.is_ok() {
         store_timeline(txn, timeline, mark);
+        if let Some(clock) = clock {
+            clock.store(txn);
+        }
     }
     result
 }
@@ -122,7 +130,9 @@ pub(super) fn last_change(txn: &mut Transaction) -> Time {
 
 /// The date of the current request. It goes back only if the broker's clock does.
 fn change_ms(ctx: &RequestContext, timeline: &Timeline) -> i64 {
-    let ms = millis(ctx.time).max(timeline.last_change_ms);
+    let is_set_back = |append_ms: &i64| timeline.last_change_ms > append_ms.saturating_add(MAX_SKEW_MS);
+    let set_back_ms = ctx.append_ms.filter(is_set_back).filter(|_| ctx.has(Feature::ClockJumps));
+    let ms = millis(ctx.time).max(set_back_ms.unwrap_or(timeline.last_change_ms));
     ctx.append_ms.map_or(ms, |append| ms.clamp(append.saturating_sub(MAX_SKEW_MS), append.saturating_add(MAX_SKEW_MS)))
 }
 
@@ -183,10 +193,12 @@ fn is_busy(ctx: &RequestContext, row: &InodeRow) -> bool {
 /// The readable mark that `when` selects.
 pub fn resolve(txn: &mut Transaction, when: &When) -> Option<Mark> {
     let mut timeline = dated_timeline(txn);
+    let last_change = Time::from_millis(timeline.last_change_ms);
     match when {
-        When::Time(time) if *time < Time::from_millis(timeline.last_change_ms) => mark_at_time(txn, *time),
+        When::Time(time) if !Cutoff::at(txn, *time).includes(txn.ctx.at, last_change) => mark_at_time(txn, *time),
         When::Now | When::Time(_) if timeline.has_marks() && !timeline.has_changes => mark_by_id(txn, timeline.newest),
         When::Now | When::Time(_) => {
+            note_clock_jump(txn);
             let mark = timeline.add_mark(txn.ctx.at, change_ms(&txn.ctx, &timeline));
             store_timeline(txn, timeline, Some(mark));
             Some(mark)
@@ -203,11 +215,12 @@ pub fn resolve(txn: &mut Transaction, when: &When) -> Option<Mark> {
 /// The mark that shows the tree at `time`. It can be an expired mark that a snapshot or hold keeps, so that a restore
 /// can be repeated.
 fn mark_at_time(txn: &mut Transaction, time: Time) -> Option<Mark> {
-    let retained = split_marks(txn, |mark| mark.time <= time).0;
+    let cutoff = Cutoff::at(txn, time);
+    let retained = split_marks(txn, |mark| cutoff.includes(mark.at, mark.time)).0;
     if !txn.ctx.has(Feature::HistoryPolicy) {
         return retained;
     }
-    let pinned = snapshots::snapshot_marks(txn).into_iter().rfind(|mark| mark.time <= time);
+    let pinned = snapshots::snapshot_marks(txn).into_iter().rfind(|mark| cutoff.includes(mark.at, mark.time));
     pinned.filter(|pinned| retained.map_or(time <= pinned.until, |retained| retained.at < pinned.at)).or(retained)
 }
 

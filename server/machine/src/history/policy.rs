@@ -2,6 +2,7 @@
 //!
 //! One policy covers the user's home and the shares that the user owns.
 
+use super::broker_clock::{Cutoff, before_recent_leap_ms};
 use super::{State, VERSION_2_QUOTA_DIVISOR, marks};
 use crate::features::Feature;
 use crate::limits::limits;
@@ -82,16 +83,27 @@ pub fn retention_ms(txn: &mut Transaction) -> u64 {
 
 /// No mark from this position on may expire.
 pub fn protected_from(txn: &mut Transaction) -> Option<Position> {
+    let now_ms = marks::clock_ms(txn);
+    protected_at(txn, now_ms)
+}
+
+/// Like [`protected_from`], but a clock that has just leapt ahead ends no protection.
+pub fn protected_from_thinning(txn: &mut Transaction) -> Option<Position> {
+    let now_ms = marks::clock_ms(txn).min(before_recent_leap_ms(txn).unwrap_or(i64::MAX));
+    protected_at(txn, now_ms)
+}
+
+fn protected_at(txn: &mut Transaction, now_ms: i64) -> Option<Position> {
     let protect_ms = i64::try_from(owner_policy(txn).protect_ms).unwrap_or(i64::MAX);
     if protect_ms == 0 {
         return None;
     }
-    let start = Time::from_millis(marks::clock_ms(txn).saturating_sub(protect_ms).max(0));
-    if marks::last_change(txn) <= start {
+    let start = Cutoff::at(txn, Time::from_millis(now_ms.saturating_sub(protect_ms).max(0)));
+    if start.includes(txn.ctx.at, marks::last_change(txn)) {
         return None;
     }
     let horizon = txn.timeline().horizon;
-    Some(marks::split_marks(txn, |mark| mark.time <= start).0.map_or(horizon, |mark| mark.at))
+    Some(marks::split_marks(txn, |mark| start.includes(mark.at, mark.time)).0.map_or(horizon, |mark| mark.at))
 }
 
 /// Whether deleting the namespace would delete protected history.

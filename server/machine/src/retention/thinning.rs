@@ -166,7 +166,7 @@ fn choose_victim(
 
 /// The oldest unprotected mark of at most this rank after the kept mark `kept`, or from the start.
 fn oldest_of_rank(txn: &mut Transaction, rank: Rank, kept: MarkId) -> Option<Victim> {
-    let (losses, protected_from) = (history::losses(txn), history::protected_from(txn));
+    let (losses, protected_from) = (history::losses(txn), history::protected_from_thinning(txn));
     let is_unprotected = |mark: &Mark| protected_from.is_none_or(|from| mark.at < from);
     let mut previous = history::mark_by_id(txn, kept);
     let Some(mut mark) = history::split_marks(txn, |mark| mark.id <= kept).1 else {

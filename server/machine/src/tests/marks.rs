@@ -1,6 +1,7 @@
 //! Marks show the tree exactly as it was, until they expire.
 
 mod abandoned;
+mod clocks;
 mod deleted;
 mod identity;
 mod thinning;

@@ -189,7 +189,11 @@ fn no_request_and_no_flood_erases_protected_history() {
     user.record(&AccountRecord::ShrinkHistory { home: NAMESPACE, target_bytes: 0 });
     assert_eq!((user.tree(Some(mark)), user.status().early_expiry), (tree, None));
 
-    user.wait(8 * DAY_MS);
+    // This leap may come from a wrong clock, so it counts only after an hour.
+    user.wait(365 * DAY_MS);
+    assert!(user.shows(mark) && user.status().early_expiry.is_none());
+    (0..1800).for_each(|_| drop(user.world.tick(2000)));
+    user.client = user.world.open(99);
     assert_eq!(user.status().pressure, HistoryPressure::Normal);
     assert_eq!(user.manage(HistoryRequest::Purge { before: None }).bytes, 0);
 }
