@@ -341,7 +341,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Err(error) if matches!(error.downcast_ref(), Some(PrintError::Closed)) => ExitCode::SUCCESS,
         Err(error) => {
             proto::errln!("kfs-server: {error:#}");
-            ExitCode::FAILURE
+            backup::failure_status(&error)
         }
     }
 }

@@ -19,8 +19,9 @@ use proto::log::Topic;
 use proto::log::kafka::KafkaLog;
 use proto::print::escape_controls;
 use proto::{errln, outln};
-use std::num::NonZeroUsize;
+use std::num::{NonZeroU8, NonZeroUsize};
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::sync::Arc;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -34,8 +35,23 @@ pub(super) struct BackupArgs {
     /// Write to a dated directory in DEST, starting from the newest backup there. Then delete all but the last N.
     #[arg(long, value_name = "N", value_parser = parse_keep)]
     keep: Option<NonZeroUsize>,
+    /// The exit status if the backup was saved, but the cluster's data is damaged.
+    #[arg(long, value_name = "N", default_value = "1")]
+    damaged_status: NonZeroU8,
     #[command(flatten)]
     cluster: Cluster,
+}
+
+/// Repeating the backup cannot cure this failure.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the cluster's data is damaged ({damage}). {dest:?} has everything else, and `restore --anyway` accepts it. \
+     `kfs-server check` names the affected files"
+)]
+struct DamagedCluster {
+    damage: String,
+    dest: PathBuf,
+    status: NonZeroU8,
 }
 
 #[derive(clap::Args)]
@@ -81,7 +97,7 @@ impl Storage {
     }
 }
 
-pub(super) fn backup(BackupArgs { dest, from, keep, cluster }: &BackupArgs) -> Result<()> {
+pub(super) fn backup(BackupArgs { dest, from, keep, damaged_status, cluster }: &BackupArgs) -> Result<()> {
     ensure!(!dest.starts_with("s3:"), "a backup needs a local directory; for S3, see `run --restore-point-interval`");
     let setting = cluster.setting()?;
     let identity = data::Identity::read(&setting.data, setting.key_file.as_deref())?;
@@ -98,7 +114,7 @@ pub(super) fn backup(BackupArgs { dest, from, keep, cluster }: &BackupArgs) -> R
     if let Some(from) = from {
         ensure_outside(dest, from, "backup")?;
     }
-    let Some(keep) = *keep else { return report(dest, &write_backup(dest, base, &setting)?) };
+    let Some(keep) = *keep else { return report(dest, &write_backup(dest, base, &setting)?, *damaged_status) };
 
     let series = Series::open(dest, identity.clone(), keep)?;
     let prune = |latest: Option<&Path>| -> Result<()> {
@@ -115,19 +131,20 @@ pub(super) fn backup(BackupArgs { dest, from, keep, cluster }: &BackupArgs) -> R
     let manifest = write_backup(&series.incomplete(), base.or(newest), &setting)?;
     let dest = series.publish(&manifest)?;
     prune(Some(&dest))?;
-    report(&dest, &manifest)
+    report(&dest, &manifest, *damaged_status)
+}
+
+pub(super) fn failure_status(error: &anyhow::Error) -> ExitCode {
+    error.downcast_ref().map_or(ExitCode::FAILURE, |damaged: &DamagedCluster| damaged.status.get().into())
 }
 
 fn parse_keep(text: &str) -> Result<NonZeroUsize, &'static str> {
     text.parse().map_err(|_| "give the number of backups to keep, at least 1; the new backup counts too")
 }
 
-fn report(dest: &Path, manifest: &Manifest) -> Result<()> {
+fn report(dest: &Path, manifest: &Manifest, status: NonZeroU8) -> Result<()> {
     if let Some(damage) = &manifest.damage {
-        bail!(
-            "the cluster's data is damaged ({damage}). {dest:?} has everything else, and `restore --anyway` accepts \
-             it. `kfs-server check` names the affected files"
-        );
+        bail!(DamagedCluster { damage: damage.clone(), dest: dest.to_owned(), status });
     }
     outln!("backed up and verified {} as of {} in {dest:?}", HumanBytes(manifest.bytes()), manifest.time)?;
     Ok(outln!("the backup contains the cluster key: keep it private")?)
@@ -268,4 +285,17 @@ async fn until_signal<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 
 fn shell_word(path: &Path) -> String {
     format!("'{}'", escape_controls(&path.to_string_lossy()).replace('\'', r"'\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_damaged_cluster_gives_the_chosen_status() {
+        let manifest = r#"{"format": 1, "time": "", "damage": "a chunk is missing", "files": [], "checksum": ""}"#;
+        let result = report(Path::new("backup"), &serde_json::from_str(manifest).unwrap(), NonZeroU8::new(65).unwrap());
+        assert_eq!(failure_status(&result.unwrap_err()), ExitCode::from(65));
+        assert_eq!(failure_status(&anyhow::anyhow!("no server replies")), ExitCode::FAILURE);
+    }
 }
