@@ -244,10 +244,7 @@ impl Journal {
         };
         let mut adopted = Adopted::default();
         let created = make_dir(&config.dir).and_then(|()| state.adopt(&config.dir, &tag, &key, &mut adopted));
-        // Journals are replayed in order of creation, so this one must follow the adopted ones, whatever the clock
-        // says.
-        let last_ms = state.files.values().map(|file| file.created_ms().saturating_add(1)).max().unwrap_or(0);
-        let created = created.and_then(|()| JournalFile::create(&own_path, last_ms.max(clock.now_ms().max(0) as u64)));
+        let created = created.and_then(|()| JournalFile::create(&own_path, state.creation_ms(clock.now_ms())));
         match created {
             Ok(file) => {
                 state.files.insert(Journaled::OWN_FILE, file);
@@ -572,7 +569,7 @@ impl Journal {
         if state.create_at_ms.is_none_or(|at| now_ms < at) {
             return;
         }
-        let created = make_dir(&self.dir).and_then(|()| JournalFile::create(&self.own_path, now_ms.max(0) as u64));
+        let created = make_dir(&self.dir).and_then(|()| JournalFile::create(&self.own_path, state.creation_ms(now_ms)));
         state.create_at_ms = match created {
             Ok(mut file) => {
                 // If this fails, each sent change still names its session.
@@ -609,6 +606,11 @@ impl Journal {
 }
 
 impl State {
+    /// Journals are replayed in order of creation, so a new one must follow the adopted ones, whatever the clock says.
+    fn creation_ms(&self, now_ms: i64) -> u64 {
+        self.files.values().map(|file| file.created_ms().saturating_add(1)).fold(now_ms.max(0) as u64, u64::max)
+    }
+
     /// Adopts the unlocked journals with this tag, oldest first, while their sessions fit in one open request. The rest
     /// wait for the next start.
     fn adopt(&mut self, dir: &Path, tag: &str, key: &Key, adopted: &mut Adopted) -> io::Result<()> {
@@ -653,7 +655,8 @@ impl State {
                     "too many journals to replay at once; {} is left for the next start",
                     file.path().display()
                 );
-                continue;
+                // A newer journal must not overtake this one, unless this one can never fit.
+                if seen.is_empty() { continue } else { break }
             }
             seen.extend(once);
             adopted.sessions.extend(new);
@@ -693,8 +696,8 @@ impl State {
             self.files.insert(number, file);
         }
         let earlier = adopted.entries.iter().flat_map(|entry| entry.earlier.sessions());
-        let needed_bytes = Open::MAX_PREDECESSORS - seen.len();
-        adopted.sessions.splice(..0, earlier.filter(|session| seen.insert(*session)).take(needed_bytes));
+        let free_slots = Open::MAX_PREDECESSORS - seen.len();
+        adopted.sessions.splice(..0, earlier.filter(|session| seen.insert(*session)).take(free_slots));
         Ok(())
     }
 }

@@ -396,6 +396,22 @@ fn creating_the_journal_is_retried() {
 }
 
 #[test]
+fn no_journal_overtakes_one_that_waits_for_the_next_start() {
+    let (dir, most) = (Dir::new(), Open::MAX_PREDECESSORS as u8);
+    let config = JournalConfig::new(dir.dir.path().join("kfs"), dir.max_bytes);
+    drop([1..most, most..most + 2, most + 2..most + 3].map(|sessions| {
+        let created = i128::from(sessions.start) * 1_000_000_000;
+        let (journal, _) = Journal::open(&config, &dir.key, "kfs", &Clock::new(move || created));
+        for session in sessions {
+            let entry = journal.request(&unlink("a"), &Bytes::new(), Time::default(), None, None).expect("fits");
+            journal.sent(SessionId([session; 16]), &[(entry, RequestNo(1))]);
+        }
+        journal
+    }));
+    assert_eq!(dir.open().1.entries.len(), Open::MAX_PREDECESSORS - 1);
+}
+
+#[test]
 fn a_rewrite_keeps_attempts_and_acknowledgements() {
     let dir = Dir::new();
     let (journal, _) = dir.open();
