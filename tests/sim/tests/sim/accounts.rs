@@ -45,11 +45,12 @@ async fn is_shut_out(client: &Client) -> bool {
 fn random_grants_and_revocations_hold() {
     let seeds = std::env::var("KFS_TEST_SHARING_SEEDS").map_or(12, |count| count.parse().expect("a number of seeds"));
     side_by_side(seeds, |seed| {
-        let report = run_sharing(seed, false);
+        let report = run_sharing(seed, seed == 0);
         assert_eq!(report.violation, None, "see `cargo sim --sharing --seed {seed}`");
         if seed == 0 {
             assert!(report.counts.operations > 40, "{:?}", report.counts);
-            assert_eq!(run_sharing(seed, false).fingerprint, report.fingerprint);
+            assert!(report.fingerprint.1 > 0, "only a traced run has a fingerprint");
+            assert_eq!(run_sharing(seed, true).fingerprint, report.fingerprint);
         }
     });
 }
