@@ -51,7 +51,7 @@ impl std::fmt::Display for User {
             Use::OpenFile => "has a file open in it",
             Use::Mapping => "has a file mapped from it",
         };
-        write!(f, "{} (pid {}) {how}", self.program, self.pid)
+        write!(f, "{} (pid {}) {how}", crate::text::shown(&self.program), self.pid)
     }
 }
 
@@ -123,4 +123,15 @@ fn is_open_on(mount_id: u64, proc: &Path, fd: &OsStr) -> bool {
     let info = std::fs::read(proc.join("fdinfo").join(fd)).unwrap_or_default();
     let wanted = format!("mnt_id:\t{mount_id}");
     info.split(|b| *b == b'\n').any(|line| line == wanted.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_programs_name_is_escaped() {
+        let user = User { pid: 7, program: "a\x1b[2J".to_owned(), how: Use::Program };
+        assert_eq!(user.to_string(), r"a\x1b[2J (pid 7) runs from it");
+    }
 }
