@@ -18,9 +18,9 @@ use kfs_client::{Client, ClientConfig, JournalConfig, Secret};
 use kfs_fs::{Fs, FsConfig};
 use kfs_routing::Volumes;
 use kfs_sys::attach::{self, AttachError};
-use kfs_sys::guardian::Guardian;
 use kfs_sys::options::{MountOptions, UMOUNT_TIMEOUT_DEFAULT};
 use kfs_sys::signals::Signals;
+use kfs_sys::supervisor::Supervisor;
 use proto::log::Log;
 use proto::log::embedded::EmbeddedBroker;
 use proto::log::kafka::{KafkaLog, KafkaSettings};
@@ -71,7 +71,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
     if !data.server().join("server.toml").exists() {
         server::data::init(&data.server(), &data.recovery_key())?;
     }
-    let mut supervisor = Guardian::fork()?;
+    let mut supervisor = Supervisor::fork()?;
     kfs_sys::logs::start(None);
 
     let broker = EmbeddedBroker::start_long_polling(PREFIX)?;

@@ -45,7 +45,7 @@ use convert::log_errno;
 use fuser::{Errno, INodeNo, Request};
 use inodes::InodeNumbers;
 use interrupts::Interrupts;
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use kfs_fs::error::FsError;
 use kfs_routing::Router;
 use kfs_sys::interrupt::{Kind, Watcher};
@@ -90,7 +90,7 @@ struct KfsFuse {
 
 impl KfsFuse {
     /// For calls that go through the router, which opens a share on demand.
-    fn router_and_wait_limit(&self, req: &Request, ino: INodeNo) -> (Arc<Router>, Patience) {
+    fn router_and_wait_limit(&self, req: &Request, ino: INodeNo) -> (Arc<Router>, WaitLimit) {
         (self.router.clone(), self.wait_limit(&self.router.nearest(ino.0), req, Kind::Ordinary))
     }
 

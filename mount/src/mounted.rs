@@ -19,17 +19,17 @@ use anyhow::Context;
 use budget::UnmountBudget;
 use futures_util::future::join_all;
 use kfs_client::conflicts::Conflicts;
-use kfs_fs::tier::Tier;
+use kfs_fs::disk_cache::DiskCache;
 use kfs_fs::{Fs, Unsent};
 use kfs_routing::Volumes;
 use kfs_sys::attach;
 use kfs_sys::control::server::{ControlServer, Controlled, Draining, Flushing};
 use kfs_sys::control::{Hello, MountUser, Pending, RunDir};
-use kfs_sys::detach::{DetachError, How, detach};
-use kfs_sys::guardian::Guardian;
-use kfs_sys::mountinfo::{Answers, MountIdentity, PROBE_TIMEOUT, probe};
+use kfs_sys::detach::{DetachError, DetachMode, detach};
+use kfs_sys::mountinfo::{MountIdentity, PROBE_TIMEOUT, ProbeResult, probe};
 use kfs_sys::options::{ExtraOptions, MountOptions};
 use kfs_sys::signals::{Signals, Stop};
+use kfs_sys::supervisor::Supervisor;
 use kfs_sys::users_of::{SCAN_TIMEOUT, users_of};
 use serde_json::json;
 use std::ffi::OsStr;
@@ -82,7 +82,7 @@ impl Mounted {
         dir: &Path,
         options: &MountOptions,
         umount_timeout: Duration,
-        supervisor: &mut Guardian,
+        supervisor: &mut Supervisor,
     ) -> anyhow::Result<Mounted> {
         let services = MountServices { volumes, notify: None };
         Mounted::start_with(services, source, dir, options, &ExtraOptions::default(), umount_timeout, supervisor)
@@ -95,7 +95,7 @@ impl Mounted {
         options: &MountOptions,
         extra: &ExtraOptions,
         umount_timeout: Duration,
-        supervisor: &mut Guardian,
+        supervisor: &mut Supervisor,
     ) -> anyhow::Result<Mounted> {
         if extra.offline_reads {
             volumes.root().enable_offline_reads();
@@ -106,7 +106,7 @@ impl Mounted {
         let identity = attached.identity.clone();
         let undo = |error: anyhow::Error| {
             // The caller reports the original error. If the detach fails too, the supervisor cleans up.
-            let _ = detach(&identity, How::Lazy);
+            let _ = detach(&identity, DetachMode::Lazy);
             error
         };
         supervisor.watch(&identity).context("cannot supervise the mount").map_err(undo)?;
@@ -170,13 +170,13 @@ impl Mounted {
     pub async fn run_until_stopped(
         mut self,
         signals: &mut Signals,
-        supervisor: &mut Guardian,
+        supervisor: &mut Supervisor,
         server_lost: impl Future<Output = ()>,
         report: impl Fn(&str),
     ) -> MountExit {
         let limit = tokio::select! {
             () = server_lost => {
-                if let Err(error) = detach(&self.identity, How::Lazy) {
+                if let Err(error) = detach(&self.identity, DetachMode::Lazy) {
                     report(&error.to_string());
                 }
                 return MountExit::Unsent(self.unsent_now().await);
@@ -199,7 +199,9 @@ impl Mounted {
         };
         let identity = self.identity.clone();
         let is_dead = move || {
-            identity.now().is_some_and(|there| matches!(probe(there.mountpoint(), PROBE_TIMEOUT), Ok(Answers::Dead)))
+            identity
+                .now()
+                .is_some_and(|there| matches!(probe(there.mountpoint(), PROBE_TIMEOUT), Ok(ProbeResult::Dead)))
         };
         // A mount whose FUSE connection was aborted is still attached, and the supervisor must restart it.
         if !tokio::task::spawn_blocking(is_dead).await.unwrap_or(false) {
@@ -258,7 +260,7 @@ impl Mounted {
 
     /// Detaches a new mount whose caller has exited.
     pub async fn abort(self) {
-        if let Err(error) = detach(&self.identity, How::Lazy) {
+        if let Err(error) = detach(&self.identity, DetachMode::Lazy) {
             tracing::error!("{error}");
         }
         self.volumes.close().await;
@@ -280,7 +282,7 @@ impl Mounted {
             () = immediate_stop_signal(signals) => return self.detach_now(),
         }
         self.stop_events().await;
-        match detach(&self.identity, How::Idle) {
+        match detach(&self.identity, DetachMode::Idle) {
             Ok(_) => {}
             Err(DetachError::Busy(_)) => {
                 let identity = self.identity.clone();
@@ -300,7 +302,7 @@ impl Mounted {
                     () = immediate_stop_signal(signals) => return self.detach_now(),
                 }
                 report(&format!("detaching {dir} anyway; programs that use it will get errors"));
-                if let Err(error) = detach(&self.identity, How::Lazy) {
+                if let Err(error) = detach(&self.identity, DetachMode::Lazy) {
                     report(&error.to_string());
                 }
             }
@@ -316,7 +318,7 @@ impl Mounted {
     /// Detaches without draining. Returns `false`, the result of [`Self::stop`] for this case.
     fn detach_now(&self) -> bool {
         // A lazy detach succeeds even if the mount is busy.
-        let _ = detach(&self.identity, How::Lazy);
+        let _ = detach(&self.identity, DetachMode::Lazy);
         false
     }
 
@@ -392,7 +394,7 @@ struct Control {
 impl Control {
     fn status_with(&self, users: &[String], conflicts: Option<Conflicts>) -> serde_json::Value {
         let client = self.volumes.root().client().status();
-        let disk_cache = self.volumes.root().tier().map(Tier::status);
+        let disk_cache = self.volumes.root().tier().map(DiskCache::status);
         let (dirty_bytes, unsent) =
             (self.volumes.all().iter().map(Fs::dirty_bytes).sum::<usize>(), self.volumes.unsent());
         json!({ "client": client, "dirty_bytes": dirty_bytes, "unsent": unsent, "tier": disk_cache, "used_by": users,

@@ -15,20 +15,20 @@ pub(crate) use kfs_client::state_dir as journal_dir;
 use kfs_client::{CallError, Client, ConnectError, JournalConfig};
 use kfs_engines::history::when::{Moment, describe};
 use kfs_engines::remote::session::Session;
+use kfs_fs::disk_cache::{DiskCache, DiskCacheConfig};
 use kfs_fs::error::FsError;
-use kfs_fs::tier::{Tier, TierConfig};
 use kfs_fs::{Fs, FsConfig, Owners};
 use kfs_routing::Volumes;
 use kfs_sys::attach;
 use kfs_sys::automount;
-use kfs_sys::control::waiting::{Note, Waits};
+use kfs_sys::control::waiting::{Note, WaitingMount};
 use kfs_sys::daemon::{Readiness, Side, daemonize};
-use kfs_sys::detach::{How, detach};
-use kfs_sys::guardian::{Guardian, Role};
+use kfs_sys::detach::{DetachMode, detach};
 use kfs_sys::helper::{self, Helper, MountCall};
-use kfs_sys::mountinfo::{Answers, MountIdentity, PROBE_TIMEOUT, probe};
+use kfs_sys::mountinfo::{MountIdentity, PROBE_TIMEOUT, ProbeResult, probe};
 use kfs_sys::options::{ExtraOptions, MountOptions, Source, advice};
 use kfs_sys::signals::Signals;
+use kfs_sys::supervisor::{Role, Supervisor};
 use kfs_sys::systemd::{self, Launcher};
 use kfs_sys::umount;
 use proto::config::{Config, Options};
@@ -330,9 +330,9 @@ fn prepare(call: &MountRequest) -> anyhow::Result<PreparedMount> {
     Ok(PreparedMount { source, dir, login, config, journals, dead: None, at: call.extra.at.clone().map(Moment::from) })
 }
 
-fn disk_cache_config(config: &Config) -> Option<TierConfig> {
+fn disk_cache_config(config: &Config) -> Option<DiskCacheConfig> {
     let dir = config.mount.cache_dir.clone()?;
-    Some(TierConfig { dir, max_bytes: config.mount.cache_dir_size })
+    Some(DiskCacheConfig { dir, max_bytes: config.mount.cache_dir_size })
 }
 
 fn run(mut call: MountRequest, launcher: Launcher) -> ExitCode {
@@ -382,9 +382,9 @@ fn run(mut call: MountRequest, launcher: Launcher) -> ExitCode {
     let supervisor = loop {
         // The supervisor does not restart a foreground mount; that is up to its caller.
         let watched = if call.foreground {
-            Guardian::fork().map(Role::Watched)
+            Supervisor::fork().map(Role::Watched)
         } else {
-            Guardian::fork_successor(prepared.dead.clone())
+            Supervisor::fork_successor(prepared.dead.clone())
         };
         match watched {
             Ok(Role::Watched(supervisor)) => break supervisor,
@@ -427,7 +427,7 @@ fn serve(
     call: &MountRequest,
     prepared: PreparedMount,
     mut readiness: Readiness,
-    mut supervisor: Guardian,
+    mut supervisor: Supervisor,
 ) -> Result<MountExit, ()> {
     proto::memory::give_back_when_idle();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
@@ -485,9 +485,9 @@ fn serve(
                 // Detach a dead mount that cannot be restarted, or mount(8) would consider it mounted.
                 if let Some(dead) = &prepared.dead
                     // A newer mount on this directory may have reused the dead mount's ids.
-                    && matches!(probe(dead.mountpoint(), PROBE_TIMEOUT), Ok(Answers::Dead))
+                    && matches!(probe(dead.mountpoint(), PROBE_TIMEOUT), Ok(ProbeResult::Dead))
                 {
-                    let _ = detach(dead, How::Lazy);
+                    let _ = detach(dead, DetachMode::Lazy);
                 }
                 supervisor.forget();
                 return Err(());
@@ -546,7 +546,7 @@ async fn open_with_retries(
         }
         if let Some(note) = &note {
             let (source, mountpoint) = (call.source.to_string_lossy().into_owned(), prepared.dir.clone());
-            let _ = note.say(&Waits { source, mountpoint, pid: std::process::id(), why });
+            let _ = note.say(&WaitingMount { source, mountpoint, pid: std::process::id(), why });
         }
         if std::mem::replace(&mut last, reason.clone()) != reason {
             warn();
@@ -613,7 +613,7 @@ async fn open(prepared: &PreparedMount, options: &MountOptions, extra: &ExtraOpt
         close_timeout: config.mount.timeout,
         relatime: !options.noatime && !options.is_read_only(),
         merge_from: (!options.is_read_only() && !client.has_bwlimit()).then(Default::default),
-        tier: disk_cache_config(config).map(|cache| Tier::start(&cache)).transpose()?.map(Arc::new),
+        tier: disk_cache_config(config).map(|cache| DiskCache::start(&cache)).transpose()?.map(Arc::new),
         ..FsConfig::new(owners)
     };
     let fs_config =

@@ -19,10 +19,10 @@ use crate::live::next_frame;
 use crate::run::own::{OwnRecords, QueuedRecord};
 use proto::frame::{Frame, Kind, record_hash};
 use proto::keys::{ClusterKey, PublicKey};
-use proto::log::{Log, LogError, Start, Tail, Topic};
-use proto::message::{self, AdminAnswer, AdminOutcome, AdminRequest, Refusal, ServerRecord};
+use proto::log::{Consumer, Log, LogError, Start, Topic};
+use proto::message::{self, AdminOutcome, AdminReply, AdminRequest, Refusal, ServerRecord};
 use proto::seal::{Context, Direction, SealError, open, random};
-use proto::{Epoch, IncarnationId, ServerId};
+use proto::{Epoch, RunId, ServerId};
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,7 +53,7 @@ pub struct Admin {
     cluster: Arc<ClusterKey>,
     recovery: PublicKey,
     own: OwnRecords,
-    replies: Tail,
+    replies: Consumer,
     replies_partition: u32,
     timeout: Duration,
 }
@@ -124,7 +124,7 @@ impl Admin {
         let replies_partition = u32::from_le_bytes(random()) % identity.cluster_key.layout().reply_partitions();
         let replies = log.read_from(&[(Topic::Replies, replies_partition, Start::End)])?;
         let cluster = Arc::new(identity.cluster_key.clone());
-        let own = OwnRecords::new(log, cluster.clone(), IncarnationId::random());
+        let own = OwnRecords::new(log, cluster.clone(), RunId::random());
         own.open(0, epoch, ServerRecord::Incarnation { server: ServerId::random(), supports: 0 }).appended.await?;
         Ok(Admin { cluster, recovery: identity.recovery, own, replies, replies_partition, timeout })
     }
@@ -170,7 +170,7 @@ impl Admin {
         admin: message::Admin,
         attempts: &mut Vec<(u64, [u8; 32])>,
         until: Instant,
-    ) -> Result<Option<AdminAnswer>, AdminError> {
+    ) -> Result<Option<AdminReply>, AdminError> {
         let request = AdminRequest { replies_partition: self.replies_partition, admin };
         let sent = self.own.append(partition, ServerRecord::Admin(request));
         self.reply_to(sent, attempts, until).await

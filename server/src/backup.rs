@@ -28,7 +28,7 @@ use progress::Progress;
 use proto::log::Log;
 use proto::message::ServerRecord;
 use proto::task::offload;
-use proto::{IncarnationId, ServerId};
+use proto::{RunId, ServerId};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -131,7 +131,7 @@ impl Backup {
     pub async fn deregister(&self) -> Result<()> {
         let cluster = Arc::new(self.identity.cluster_key.clone());
         let Some(epoch) = admin::epoch_of(&cluster, self.log.as_ref()).await? else { return Ok(()) };
-        let own = OwnRecords::new(self.log.clone(), cluster, IncarnationId::random());
+        let own = OwnRecords::new(self.log.clone(), cluster, RunId::random());
         // A new server run also voids heartbeats of the backup that are still in flight.
         own.open(0, epoch, ServerRecord::Incarnation { server: self.server(), supports: 0 }).appended.await?;
         own.append(0, ServerRecord::Deregister { server: self.server() }).appended.await?;

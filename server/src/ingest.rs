@@ -10,7 +10,7 @@ use crate::run::last_record;
 use proto::chunk::{ChunkName, verify_chunk_blocks};
 use proto::frame::Frame;
 use proto::keys::ClusterKey;
-use proto::log::{Layout, Log, LogError, Record, Start, Tail, Topic};
+use proto::log::{Consumer, Layout, Log, LogError, Record, Start, Topic};
 use proto::{Epoch, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -24,7 +24,7 @@ const SPACE_POLL: Duration = Duration::from_millis(100);
 
 /// The consumer of `chunks`, positioned where ingest resumes.
 pub(crate) struct Uploads {
-    consumer: Tail,
+    consumer: Consumer,
     /// For each partition that was last ingested in an earlier epoch: that epoch, and the partition's end offset at
     /// startup. Records before that offset may belong to any epoch since.
     earlier: BTreeMap<u32, (Epoch, u64)>,

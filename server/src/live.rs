@@ -3,7 +3,7 @@
 
 use crate::health::Health;
 use proto::frame::Frame;
-use proto::log::{Layout, Log, LogError, Record, Start, Tail, Topic};
+use proto::log::{Consumer, Layout, Log, LogError, Record, Start, Topic};
 use proto::task::offload;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ const REOPEN_DELAY: Duration = Duration::from_secs(1);
 pub(crate) struct LiveConsumer {
     log: Arc<dyn Log>,
     starts: Vec<(Topic, u32, Start)>,
-    consumer: Tail,
+    consumer: Consumer,
     topic: Topic,
     health: Arc<Health>,
 }
@@ -64,7 +64,7 @@ impl LiveConsumer {
 }
 
 /// The next valid frame, or `None` if none arrives by `until`.
-pub(crate) async fn next_frame(consumer: &mut Tail, until: Instant) -> Option<Frame> {
+pub(crate) async fn next_frame(consumer: &mut Consumer, until: Instant) -> Option<Frame> {
     loop {
         match timeout_at(until, consumer.next()).await {
             Err(_) | Ok(None) => return None,

@@ -24,7 +24,7 @@ use proto::frame::{Frame, Kind};
 use proto::keys::ClusterKey;
 use proto::log::{Log, Topic};
 use proto::login::{CredentialId, Known, LoginError, ServerDone, public_key, server_finish, server_start};
-use proto::message::{LoginAnswer, LoginDone, LoginRequest, ServerRecord, Ticket, UserName};
+use proto::message::{LoginDone, LoginReply, LoginRequest, ServerRecord, Ticket, UserName};
 use proto::seal::{Context, Direction, Head, open, seal};
 use proto::{Epoch, NamespaceId, SessionId};
 use std::collections::BTreeMap;
@@ -180,7 +180,7 @@ impl Service {
         user: UserName,
         credential: CredentialId,
         ke1: &[u8],
-    ) -> Option<LoginAnswer> {
+    ) -> Option<LoginReply> {
         let attempt = attempt_id(attempt, &user, &credential, ke1);
         // Register before the append, so that the verdict cannot arrive first.
         let decision = self.attempts.wait_for(attempt)?;
@@ -192,7 +192,7 @@ impl Service {
         let verdict = timeout(DECISION_TIMEOUT, decision).await.ok()?.ok()?;
         if let Verdict::SlowDown { retry_ms } = verdict {
             audit::failed(&user, &credential, "too many failed attempts");
-            return Some(LoginAnswer::SlowDown { retry_ms });
+            return Some(LoginReply::SlowDown { retry_ms });
         }
 
         let state = self.login_state(&user).await?;
@@ -205,16 +205,16 @@ impl Service {
                     (_, None) => audit::failed(&user, &credential, "unknown or revoked device"),
                     _ => self.audit.started(ke1, attempt, &user, &credential),
                 }
-                Some(LoginAnswer::Challenge { ke2: started.ke2, half_state: started.half_state })
+                Some(LoginReply::Challenge { ke2: started.ke2, half_state: started.half_state })
             }
             Err(error) => {
                 audit::failed(&user, &credential, error);
-                Some(LoginAnswer::Refused)
+                Some(LoginReply::Refused)
             }
         }
     }
 
-    async fn finish(&self, attempt: [u8; 16], half_state: &[u8], ke1: &[u8], ke3: &[u8]) -> Option<LoginAnswer> {
+    async fn finish(&self, attempt: [u8; 16], half_state: &[u8], ke1: &[u8], ke3: &[u8]) -> Option<LoginReply> {
         // The log time is needed before the user is known, so query with a placeholder name.
         let nobody = UserName::new("nobody").ok()?;
         let now = self.login_state(&nobody).await?.now;
@@ -225,22 +225,22 @@ impl Service {
             // A client that detects a wrong password sends an empty proof.
             Err(_) if ke3.is_empty() => {
                 self.audit.refused(ke1, "wrong password or secret");
-                return Some(LoginAnswer::Refused);
+                return Some(LoginReply::Refused);
             }
             Err(error) => {
                 tracing::info!("a login failed: {error}");
                 self.audit.refused(ke1, error);
-                return Some(LoginAnswer::Refused);
+                return Some(LoginReply::Refused);
             }
         };
         let user = UserName::new(&done.user).ok()?;
         let LoginState { home: Some(home), is_disabled, .. } = self.login_state(&user).await? else {
-            return Some(LoginAnswer::Refused);
+            return Some(LoginReply::Refused);
         };
-        let Some(found) = home.user.credential(&done.credential) else { return Some(LoginAnswer::Refused) };
+        let Some(found) = home.user.credential(&done.credential) else { return Some(LoginReply::Refused) };
         if version(&found.record) != done.credential_version {
             tracing::info!("a login of {user} failed: the {} changed during the login", done.credential);
-            return Some(LoginAnswer::Refused);
+            return Some(LoginReply::Refused);
         }
         let wrapped = found.wrapped_private_key.clone();
         let credential = done.credential.clone();
@@ -261,7 +261,7 @@ impl Service {
             }
         }
         if is_disabled {
-            return Some(LoginAnswer::Refused);
+            return Some(LoginReply::Refused);
         }
         let partitions = self.router.assign(done.session).await;
         self.grant(&done, home, wrapped, partitions)
@@ -276,7 +276,7 @@ impl Service {
         home: UserHome,
         wrapped: Vec<u8>,
         (replies_partition, bulk_partition): (u32, u32),
-    ) -> Result<LoginAnswer, proto::seal::SealError> {
+    ) -> Result<LoginReply, proto::seal::SealError> {
         let UserHome { user, log_time, volatile } = home;
         let StoredUser { name, uid, gid, namespace, partition, public_key, namespace_keys, seen, .. } = user;
         let ticket = Ticket {
@@ -301,7 +301,7 @@ impl Service {
             server_time_ms: self.clock.now_ms(),
             ..tickets::issue(&self.cluster, &ticket, &scope, volatile)?
         };
-        Ok(LoginAnswer::Done { sealed: reply.seal(&done.session_secret.login_key())? })
+        Ok(LoginReply::Done { sealed: reply.seal(&done.session_secret.login_key())? })
     }
 
     async fn login_state(&self, user: &UserName) -> Option<LoginState> {

@@ -52,7 +52,7 @@ use object_store::path::Path as ObjectPath;
 use objects::Objects;
 use proto::chunk::{BlockHashes, ChunkName};
 use proto::durability::ChunkState;
-use proto::message::DiskRoom;
+use proto::message::DiskSpace;
 use proto::planted::{Bug, planted};
 use proto::{Epoch, NamespaceId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -138,7 +138,7 @@ struct Shared {
     dir: PathBuf,
     disk: Disk,
     /// How full the disk was at the last measurement.
-    space_level: Mutex<DiskRoom>,
+    space_level: Mutex<DiskSpace>,
     /// Sparse packs that a damaged chunk kept from being rewritten, with their used bytes at that time.
     stuck: Mutex<BTreeMap<u64, u64>>,
     hot: HotCache,

@@ -30,7 +30,7 @@ mod tests;
 use kfs_machine::Registered;
 use proto::log::REQUEST_PARTITIONS;
 use proto::planted::{Bug, planted};
-use proto::{IncarnationId, ServerId};
+use proto::{RunId, ServerId};
 use resignation::Resignation;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -132,7 +132,7 @@ pub struct PollResult {
 /// Another server's state according to its heartbeats. Times are on the scale of `Replica::observed`.
 #[derive(Clone, Copy, Debug)]
 struct PeerState {
-    run_id: IncarnationId,
+    run_id: RunId,
     last_heartbeat_at: u64,
     claims_active: bool,
     /// The peer's applied offset in partition 0, which it first reported at `progressed_at`.
@@ -146,7 +146,7 @@ struct PeerState {
 #[derive(Clone, Copy, Debug)]
 pub struct AppliedHeartbeat {
     pub server: ServerId,
-    pub incarnation: IncarnationId,
+    pub incarnation: RunId,
     pub number: u64,
     pub answers: bool,
     /// The sender's applied offsets when it sent the heartbeat.
@@ -159,7 +159,7 @@ pub struct AppliedHeartbeat {
 /// One server's state in the election. It is created once the server's run is open in all partitions.
 pub struct Replica {
     me: ServerId,
-    run_id: IncarnationId,
+    run_id: RunId,
     rules: ReplicaTiming,
     role: Role,
     others: BTreeMap<ServerId, PeerState>,
@@ -183,7 +183,7 @@ impl Replica {
     /// Starts as a standby. `known` holds the state machine's registered servers.
     pub fn new(
         me: ServerId,
-        run_id: IncarnationId,
+        run_id: RunId,
         rules: ReplicaTiming,
         known: &BTreeMap<ServerId, Registered>,
         now_ms: u64,

@@ -14,7 +14,7 @@ use kfs_machine::open_ticket;
 use proto::frame::{self, Frame, Header, Kind};
 use proto::keys::ClusterKey;
 use proto::log::{Record, Topic};
-use proto::message::{Answer, Open, PushBody, Request, ServerBody, Ticket, UserName};
+use proto::message::{NotificationBody, Open, Reply, Request, ServerBody, Ticket, UserName};
 use proto::seal::{Context, Direction, Key, SealError, open};
 use proto::{NamespaceId, SessionId};
 use serde::Serialize;
@@ -241,14 +241,14 @@ impl Trace {
         };
         let context = |answers| Context { direction: Direction::ToClient, topic: Topic::Replies, partition, answers };
         match header.kind {
-            Kind::Push => open::<PushBody>(&key, frame, &context(None))
+            Kind::Push => open::<NotificationBody>(&key, frame, &context(None))
                 .map(|opened| Description::push(&opened.body.push))
                 .map_err(|error| unread(&error)),
             Kind::Answer => {
                 let of_number = (session, header.number, [0; 32])..=(session, header.number, [0xff; 32]);
                 let requests = self.requests.known.range(of_number).map(|((_, _, hash), ())| *hash);
                 requests
-                    .filter_map(|hash| open::<Answer>(&key, frame, &context(Some(hash))).ok())
+                    .filter_map(|hash| open::<Reply>(&key, frame, &context(Some(hash))).ok())
                     .map(|opened| Description::answer(&opened.body))
                     .next()
                     .ok_or_else(|| "reply to an unknown request".to_owned())

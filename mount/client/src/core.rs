@@ -57,7 +57,7 @@ use locks::HeldLocks;
 use no_recall::NoRecall;
 use notifications::Notifications;
 use proto::chunk::ChunkName;
-use proto::message::{Each, Ended, Envelope, Mark, Op, Open, Request, Resource};
+use proto::message::{Ended, Envelope, Mark, Op, Open, PerResource, Request, Resource};
 use proto::seal::SealError;
 use proto::{Epoch, Ino, RequestNo, SessionId};
 use queue::Queue;
@@ -110,7 +110,7 @@ pub(crate) enum Action<W> {
     /// resources that have a quota.
     Opened {
         ended: Vec<Ended>,
-        limited: Each<bool>,
+        limited: PerResource<bool>,
     },
     QuotaSet(Resource),
     /// The server recalls the unused part of the quota reservation.

@@ -6,7 +6,7 @@ mod table;
 pub use kernel::{KEEP_MS, KernelEntries, RecallCount, StaleEntries};
 pub use table::{Grant, LEASE_MS, LeaseGeneration, Leases, RenewedGrant};
 
-use proto::message::Promise;
+use proto::message::Lease;
 use proto::{Ino, Position, Time};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::broadcast;
@@ -17,7 +17,7 @@ const INVALIDATIONS: usize = 1024;
 /// Tells caches outside the client which data to drop. [`Leases`] already reflects the event when it is sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Invalidation {
-    Promises(Vec<Promise>),
+    Promises(Vec<Lease>),
     /// Anything may have changed.
     All,
     /// An inode that is open on this client has lost its last link.

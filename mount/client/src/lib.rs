@@ -65,10 +65,7 @@ pub use types::{
 // The names under which these types were released.
 #[doc(hidden)]
 pub use self::{
-    Conflict as SetAside, FirstResponse as First, KernelEntries as Shown, KernelInvalidator as Forgetter,
-    LastFault as Trouble, LeaseGeneration as AsOf, Leases as Promises, PendingChange as Unanswered,
-    RecallCount as Since, RenewedGrant as Continued, ReplayLock as Turn, RequestOptions as Terms, Reservation as Room,
-    RoundTrips as Trips, SessionPosition as Known, StaleEntries as Forget, UsedDelegations as Own,
+    LeaseGeneration as AsOf, RequestOptions as Terms, SessionPosition as Known, UsedDelegations as Own,
     WaitLimit as Patience,
 };
 
@@ -311,7 +308,7 @@ impl Client {
     }
 
     /// [`Client::submit_reserved`] for a write, followed by a view in the same record.
-    pub fn write_and_look(
+    pub fn write_with_view(
         &self,
         options: RequestOptions,
         op: Op,

@@ -40,7 +40,7 @@ use proto::chunk::ChunkName;
 use proto::clock::monotonic_ms;
 use proto::log::Topic;
 use proto::message::{
-    Attr, Each, Ended, Extension, FeedRequest, FileKind, Mark, Op, Outcome, Resource, Response, SessionOp, View,
+    Attr, Ended, Extension, FeedRequest, FileKind, Mark, Op, Outcome, PerResource, Resource, Response, SessionOp, View,
 };
 use proto::seal::SealError;
 use proto::{Ino, RequestNo, SessionId};
@@ -61,7 +61,7 @@ use writers::Writers;
 const MAX_UNSENT_MS: u64 = 6_000;
 
 /// The sessions that the first one replaced, and the resources that have a quota.
-pub type FirstOpen = (Vec<Ended>, Each<bool>);
+pub type FirstOpen = (Vec<Ended>, PerResource<bool>);
 
 pub struct Session {
     context: Arc<ClientContext>,
@@ -564,7 +564,12 @@ impl Session {
         #[cfg(feature = "simulation")]
         {
             let is_bound = only_in.is_some();
-            proto::simulation::seen(&proto::simulation::Seen::Entered { time, op: &op, is_bound, is_local: local });
+            proto::simulation::seen(&proto::simulation::Observation::Entered {
+                time,
+                op: &op,
+                is_bound,
+                is_local: local,
+            });
         }
         let entry = Entry {
             waiter,
@@ -730,7 +735,7 @@ impl Session {
         self.quota().is_some_and(|quota| Resource::ALL.into_iter().any(|of| quota.is_limited(of)))
     }
 
-    fn opened(&self, ended: Vec<Ended>, limited: Each<bool>) {
+    fn opened(&self, ended: Vec<Ended>, limited: PerResource<bool>) {
         self.context.counters.sessions.fetch_add(1, Ordering::Relaxed);
         let (link, first) = {
             let mut state = self.state();

@@ -8,7 +8,7 @@ mod primary;
 mod privacy;
 mod relocate;
 mod resets;
-mod room;
+mod space;
 mod writers;
 
 pub use primary::{is_own, make_primary};

@@ -14,7 +14,7 @@ pub use failures::{FailureCursor, Failures, Losses, lost};
 
 use crate::error::FsError;
 use bytes::Bytes;
-use kfs_client::{CallError, Client, ContentKeys, Patience, Promises, Reply, Submitted};
+use kfs_client::{CallError, Client, ContentKeys, Leases, Reply, Submitted, WaitLimit};
 use proto::inline;
 use proto::message::{Op, View};
 use std::sync::Arc;
@@ -65,7 +65,7 @@ impl Context {
         self.client.keys()
     }
 
-    pub fn leases(&self) -> &Promises {
+    pub fn leases(&self) -> &Leases {
         self.client.promises()
     }
 
@@ -74,7 +74,7 @@ impl Context {
         self.config.inline_bytes.min(max_bytes)
     }
 
-    pub async fn view(&self, view: View, timeout: &Patience) -> Result<Reply, FsError> {
+    pub async fn view(&self, view: View, timeout: &WaitLimit) -> Result<Reply, FsError> {
         Ok(call(&self.client, view, timeout).await?)
     }
 
@@ -89,7 +89,7 @@ impl Context {
         submitted: Submitted,
         on_reply: impl FnOnce(Arc<T>, Option<Reply>) + Send + 'static,
     ) {
-        let (owner, timeout) = (Arc::downgrade(owner), Patience::within(self.config.close_timeout));
+        let (owner, timeout) = (Arc::downgrade(owner), WaitLimit::within(self.config.close_timeout));
         inline::start(&self.runtime, async move {
             let reply = timeout.wait(submitted).await.ok().and_then(Result::ok);
             if let Some(owner) = owner.upgrade() {
@@ -99,6 +99,6 @@ impl Context {
     }
 }
 
-pub async fn call(client: &Client, view: View, timeout: &Patience) -> Result<Reply, CallError> {
+pub async fn call(client: &Client, view: View, timeout: &WaitLimit) -> Result<Reply, CallError> {
     client.call(Op::View(view), Bytes::new(), timeout).await
 }

@@ -12,11 +12,6 @@
 
 mod warm;
 
-#[doc(hidden)]
-pub use {
-    DiskCache as Tier, DiskCacheConfig as TierConfig, DiskCacheError as TierError, DiskCacheStatus as TierStatus,
-};
-
 use bytes::Bytes;
 use kfs_sys::attach::covers;
 use kfs_sys::worker::{Tasks, Worker};

@@ -9,7 +9,7 @@ pub use pages::{Pages, PagesDropped};
 
 use bypass::CreateRate;
 use foldhash::HashMap;
-use kfs_client::Forget;
+use kfs_client::StaleEntries;
 use pages::{KernelPages, PAGES_BYTES};
 use proto::bytes_lru::BytesLru;
 use proto::{Ino, Name};
@@ -103,7 +103,7 @@ impl KernelCache {
     }
 
     /// Queues the invalidation of attributes and names in the kernel.
-    pub fn invalidate(&self, forget: Forget, done: Box<dyn FnOnce() + Send>) {
+    pub fn invalidate(&self, forget: StaleEntries, done: Box<dyn FnOnce() + Send>) {
         let Some(kernel) = self.notifier.get() else { return };
         let inodes = forget.inodes.into_iter().map(|ino| self.kernel_ino(ino)).collect();
         let names = forget.names.into_iter().map(|(dir, name)| (self.kernel_ino(dir), name)).collect();

@@ -45,18 +45,11 @@ pub use ops::{
 pub use ops::{PAST_TTL, Past, PastFile, unless_removed};
 pub use read::Seek;
 
-#[doc(hidden)]
-pub use disk_cache as tier;
-#[doc(hidden)]
-pub use kernel::KernelInvalidation as KernelForget;
-#[doc(hidden)]
-pub use ops::KernelTtl as Showing;
-
 use crate::disk_cache::DiskCache;
 use crate::error::FsError;
 use context::{Context, call};
 use kernel::KernelCache;
-use kfs_client::{Client, Patience, Reply};
+use kfs_client::{Client, Reply, WaitLimit};
 use ops::{AccessTimes, Handles, LastStatfs};
 use proto::message::{Attr, FileKind, Outcome, View};
 use proto::{Ino, Name};
@@ -98,7 +91,7 @@ impl Fs {
 
     /// Opens the filesystem rooted at `path` in the client's namespace. Success means that the server has accepted the
     /// login and found the directory. Must be called inside a tokio runtime, which then runs the background tasks.
-    pub async fn open_root(client: Client, config: FsConfig, path: &Path, timeout: &Patience) -> Result<Fs, FsError> {
+    pub async fn open_root(client: Client, config: FsConfig, path: &Path, timeout: &WaitLimit) -> Result<Fs, FsError> {
         use std::os::unix::ffi::OsStrExt;
         let mut attr = entry(call(&client, View::Getattr { ino: client.root() }, timeout).await?, "getattr")?;
         for part in path.as_os_str().as_bytes().split(|b| *b == b'/').filter(|part| !part.is_empty()) {

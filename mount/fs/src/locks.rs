@@ -18,10 +18,10 @@ use crate::locktable::{Availability, RequestGuard};
 use crate::meta::Meta;
 use crate::write::{File, FileHandle, Writer};
 use bytes::Bytes;
-use kfs_client::{CallError, First, Patience, Reply, Submitted};
+use kfs_client::{CallError, FirstResponse, Reply, Submitted, WaitLimit};
 use proto::locks::Held;
 use proto::message::{
-    Lock, LockHolder, LockKind, LockMode, LockOp, LockOwner, LockRange, Locked, Op, Outcome, Promise, Refusal,
+    Lease, Lock, LockHolder, LockKind, LockMode, LockOp, LockOwner, LockRange, Locked, Op, Outcome, Refusal,
 };
 use proto::planted::{Bug, planted};
 use proto::{Ino, Position};
@@ -70,7 +70,7 @@ impl Locks {
         call: LockCall,
         mode: LockMode,
         wait: bool,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let (file, lock) = (handle.file(), call.lock(mode));
         if mode == LockMode::Shared {
@@ -106,7 +106,7 @@ impl Locks {
                 );
                 if before == abandoned_grants {
                     // Otherwise the new holder could read stale pages.
-                    let unbounded = Patience::for_ever();
+                    let unbounded = WaitLimit::for_ever();
                     let fresh = self.kernel.drop_stale_pages(file.ino(), version, &unbounded);
                     // Pages stay locked while their read or write waits for the bandwidth limit.
                     return timeout.wait_while(fresh, || self.context.client().throttle_ticks()).await?;
@@ -128,7 +128,7 @@ impl Locks {
         self: &Arc<Self>,
         handle: &FileHandle,
         call: LockCall,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         self.check_locks(handle)?;
         let kinds = match call.kind {
@@ -145,14 +145,14 @@ impl Locks {
         handle: &FileHandle,
         call: LockCall,
         mode: LockMode,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Option<LockHolder>, FsError> {
         self.check_locks(handle)?;
         // A close releases its locks in the background.
         handle.file().locks().wait_idle(timeout).await?;
         let (ino, lock) = (handle.ino(), call.lock(mode));
         if let Some(session) = self.context.client().lock_session(ino)
-            && self.context.leases().is_delegated(&Promise::Content(ino))
+            && self.context.leases().is_delegated(&Lease::Content(ino))
             && let Some(holder) = handle.file().locks().with_owners(|owners| owners.holder(&Held { session, lock }))
         {
             return Ok(holder);
@@ -165,7 +165,7 @@ impl Locks {
     }
 
     /// Releases a process's locks on a file that it closes.
-    pub async fn unlock_process(self: &Arc<Self>, file: &Arc<File>, owner: u64, timeout: &Patience) {
+    pub async fn unlock_process(self: &Arc<Self>, file: &Arc<File>, owner: u64, timeout: &WaitLimit) {
         let owners = file.locks().with_owners(|owners| owners.of(owner, &[LockKind::Process, LockKind::Unknown]));
         if !owners.is_empty() {
             let bounded = timeout.clone().bounded(self.context.config().close_timeout);
@@ -225,7 +225,7 @@ impl Locks {
         file: &Arc<File>,
         owners: Vec<LockOwner>,
         range: LockRange,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         if owners.is_empty() {
             return Ok(());
@@ -254,7 +254,7 @@ impl Locks {
         file.locks().begin_background();
         let work = async move {
             // Without a timeout this fails only when the client closes, which also releases the locks.
-            let _ = locks.flush_before_unlock(&file, range, &Patience::for_ever()).await;
+            let _ = locks.flush_before_unlock(&file, range, &WaitLimit::for_ever()).await;
             for submitted in locks.submit_unlocks(&file, owners, range) {
                 let _ = submitted.await;
             }
@@ -263,7 +263,12 @@ impl Locks {
         proto::task::spawn_on(self.context.runtime(), work);
     }
 
-    async fn flush_before_unlock(&self, file: &Arc<File>, range: LockRange, timeout: &Patience) -> Result<(), FsError> {
+    async fn flush_before_unlock(
+        &self,
+        file: &Arc<File>,
+        range: LockRange,
+        timeout: &WaitLimit,
+    ) -> Result<(), FsError> {
         if let Some(wal) = self.wal_to_flush(file, range) {
             self.writer.wait_acknowledged(&wal, timeout).await?;
         }
@@ -316,10 +321,15 @@ impl LockRequest {
     }
 
     /// Waits for the reply. With `wait`, no timeout applies once the server has queued the request.
-    async fn wait_for_reply(&self, mut submitted: Submitted, wait: bool, timeout: &Patience) -> Result<Reply, FsError> {
+    async fn wait_for_reply(
+        &self,
+        mut submitted: Submitted,
+        wait: bool,
+        timeout: &WaitLimit,
+    ) -> Result<Reply, FsError> {
         let (session, number) = match self.locks.context.client().wait(submitted.first(), timeout).await {
-            Ok(First::Answer(reply)) => return Ok((*reply)?),
-            Ok(First::Parked(session, number)) => (session, number),
+            Ok(FirstResponse::Answer(reply)) => return Ok((*reply)?),
+            Ok(FirstResponse::Parked(session, number)) => (session, number),
             Err(error) => {
                 self.finish_abandoned(submitted, false);
                 return Err(error.into());
@@ -375,8 +385,8 @@ impl LockRequest {
                     break submitted.await;
                 }
                 match submitted.first().await {
-                    First::Answer(reply) => break *reply,
-                    First::Parked(session, number) => {
+                    FirstResponse::Answer(reply) => break *reply,
+                    FirstResponse::Parked(session, number) => {
                         locks.context.client().cancel(session, number);
                         cancelled = true;
                     }

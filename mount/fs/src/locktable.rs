@@ -7,7 +7,7 @@ mod owners;
 pub use owners::{Availability, LostFlag, RequestGuard};
 
 use crate::error::FsError;
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use owners::Owners;
 use proto::SessionId;
 use std::sync::atomic::AtomicUsize;
@@ -60,7 +60,7 @@ impl InodeLocks {
     }
 
     /// Waits for all background requests.
-    pub async fn wait_idle(&self, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn wait_idle(&self, timeout: &WaitLimit) -> Result<(), FsError> {
         let mut background_requests = self.background_requests.subscribe();
         if *background_requests.borrow_and_update() > 0 {
             // The channel cannot close: `self` holds the sender.

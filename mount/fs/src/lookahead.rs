@@ -14,7 +14,7 @@ use crate::chunks::Chunks;
 use crate::context::Context;
 use crate::error::FsError;
 use crate::meta::{Found, LookupOutcome, Meta};
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use listings::ListingPrefetcher;
 use neighbours::Neighbours;
 use proto::message::{Attr, Refusal};
@@ -48,7 +48,7 @@ impl Lookahead {
     }
 
     /// Looks up a name, using a prefetch in flight if there is one, and prefetches the names likely to follow.
-    pub async fn lookup_attr(self: &Arc<Self>, dir: Ino, name: &Name, timeout: &Patience) -> Result<Attr, FsError> {
+    pub async fn lookup_attr(self: &Arc<Self>, dir: Ino, name: &Name, timeout: &WaitLimit) -> Result<Attr, FsError> {
         let mut found = self.meta.cached_name(dir, name);
         // The name may be in a listing that is in flight or has just arrived.
         if found.is_none() {
@@ -80,7 +80,7 @@ impl Lookahead {
         self: &Arc<Self>,
         ino: Ino,
         wants_data: bool,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Position, FsError> {
         match self.meta.known_version(ino) {
             Some(version) => {
@@ -96,7 +96,7 @@ impl Lookahead {
         self: &Arc<Self>,
         ino: Ino,
         wants_data: bool,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Position, FsError> {
         // The order matters: a prefetch caches its reply before it stops counting as in flight.
         let is_requested = self.is_prefetching(ino) || self.meta.known_version(ino).is_some();

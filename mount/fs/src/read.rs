@@ -7,7 +7,7 @@ use crate::lookahead::{Lookahead, ReadPattern};
 use crate::meta::{Mapped, Meta};
 use crate::write::{File, FileHandle, Writer};
 use bytes::Bytes;
-use kfs_client::{Patience, Reader, part};
+use kfs_client::{Reader, WaitLimit, part};
 use proto::planted::{Bug, planted};
 use std::pin::pin;
 use std::sync::Arc;
@@ -86,7 +86,7 @@ impl FileReader {
         (number, pattern): (Reader, &ReadPattern),
         offset: u64,
         len: u32,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Bytes, FsError> {
         let ino = file.ino();
         let located = pin!(self.locate(file, offset, len, timeout));
@@ -134,7 +134,7 @@ impl FileReader {
         handle: &FileHandle,
         std::ops::Range { start: offset, end }: std::ops::Range<u64>,
         what: Seek,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Option<u64>, FsError> {
         self.writer.wait_acknowledged(handle.file(), timeout).await?;
         self.meta.wait_for_extent_changes(handle.ino(), timeout).await?;
@@ -158,7 +158,7 @@ impl FileReader {
         extent: &Extent,
         reader: Reader,
         is_scattered: bool,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Bytes, FsError> {
         if is_scattered {
             // Boxed to keep the future of every other read small.
@@ -170,7 +170,7 @@ impl FileReader {
         slice(&self.chunks.block(extent, Some(reader), timeout).await?, extent.chunk_from, extent.len)
     }
 
-    async fn locate(&self, file: &Arc<File>, offset: u64, len: u32, timeout: &Patience) -> Result<Located, FsError> {
+    async fn locate(&self, file: &Arc<File>, offset: u64, len: u32, timeout: &WaitLimit) -> Result<Located, FsError> {
         // Collect pending writes first: a write that leaves the buffer meanwhile is in the extent map by then.
         let written = self.pending_writes(file, offset, len, timeout).await?;
         if let Some(data) = fully_buffered(&written.overlay, offset, len, || self.known_size(file)) {
@@ -193,7 +193,7 @@ impl FileReader {
         file: &Arc<File>,
         offset: u64,
         len: u32,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(PendingWrites, u64, Vec<Part>), FsError> {
         let mut retries = 0;
         loop {
@@ -231,7 +231,7 @@ impl FileReader {
         file: &Arc<File>,
         offset: u64,
         len: u32,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<PendingWrites, FsError> {
         let overlay = || {
             let (batch_progress, span) = (file.batch_progress(), || self.meta.content_span(file.ino()));

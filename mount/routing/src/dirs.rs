@@ -17,7 +17,7 @@ use super::volumes::{Volumes, lock};
 use bytes::Bytes;
 use choice::Link;
 use futures_util::future::try_join_all;
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use kfs_fs::error::FsError;
 use kfs_fs::{DirEntry, Stat, unless_removed};
 use proto::message::{Attr, FileKind, Refusal, RenameHow};
@@ -65,7 +65,7 @@ impl ShareDirs {
         &self,
         (dir, name): Place<'_>,
         ino: u64,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Option<Stat>, FsError> {
         if !is_in_home(dir) {
             return Ok(None);
@@ -86,7 +86,7 @@ impl ShareDirs {
         }
     }
 
-    pub async fn adjust_listing(&self, dir: u64, entries: &mut [DirEntry], timeout: &Patience) -> Result<(), FsError> {
+    pub async fn adjust_listing(&self, dir: u64, entries: &mut [DirEntry], timeout: &WaitLimit) -> Result<(), FsError> {
         let own_link = share_with_root(dir).and_then(|share| self.links.choices().get(share));
         let mut symlinks = Vec::new();
         for entry in entries {
@@ -103,7 +103,7 @@ impl ShareDirs {
     }
 
     /// The symlink that stands for `ino` in `/Shared/OWNER`, if that is a share with a directory elsewhere.
-    pub async fn redirect(&self, ino: u64, reach: SearchRange, timeout: &Patience) -> Result<Option<u64>, FsError> {
+    pub async fn redirect(&self, ino: u64, reach: SearchRange, timeout: &WaitLimit) -> Result<Option<u64>, FsError> {
         let Some(share) = share_with_root(ino) else { return Ok(None) };
         let Some(link) = self.links.locate(share, reach, timeout).await? else { return Ok(None) };
         let target = redirects::target_for(self.volumes.root(), &link, timeout).await?;
@@ -119,7 +119,7 @@ impl ShareDirs {
         share_with_root(ino).map_or(0, |share| self.links.choices().removals(share))
     }
 
-    pub async fn rmdir(&self, place: Place<'_>, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn rmdir(&self, place: Place<'_>, timeout: &WaitLimit) -> Result<(), FsError> {
         let _guard = self.links.lock_changes(timeout).await?;
         self.remove_dir(place, timeout).await
     }
@@ -130,7 +130,7 @@ impl ShareDirs {
         [from, to]: [Place<'_>; 2],
         how: RenameHow,
         rename: impl Future<Output = Result<(), FsError>>,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let _guard = self.links.lock_changes(timeout).await?;
         let (source, target) = (self.link_at(from, timeout).await?, self.link_at(to, timeout).await?);
@@ -153,7 +153,7 @@ impl ShareDirs {
     }
 
     /// A file that a member adds meanwhile stays in the share.
-    async fn remove_dir(&self, place @ (dir, name): Place<'_>, timeout: &Patience) -> Result<(), FsError> {
+    async fn remove_dir(&self, place @ (dir, name): Place<'_>, timeout: &WaitLimit) -> Result<(), FsError> {
         let home = self.volumes.root();
         let Some(link) = self.link_at(place, timeout).await? else { return home.rmdir(dir, name, timeout).await };
         let share = self.volumes.open(link.share, timeout).await?;
@@ -167,13 +167,13 @@ impl ShareDirs {
         Ok(())
     }
 
-    async fn link_at(&self, (dir, name): Place<'_>, timeout: &Patience) -> Result<Option<Link>, FsError> {
+    async fn link_at(&self, (dir, name): Place<'_>, timeout: &WaitLimit) -> Result<Option<Link>, FsError> {
         let Some(link) = self.links.last_at(dir, name) else { return Ok(None) };
         let is_current = self.volumes.root().has_entry(dir, &link.name, link.stat.ino, timeout).await?;
         Ok(is_current.then_some(link))
     }
 
-    async fn adjust_symlink(&self, dir: u64, entry: &mut DirEntry, timeout: &Patience) -> Result<(), FsError> {
+    async fn adjust_symlink(&self, dir: u64, entry: &mut DirEntry, timeout: &WaitLimit) -> Result<(), FsError> {
         if let Some(stat) = self.directory_for((dir, &entry.name), entry.ino, timeout).await? {
             (entry.ino, entry.kind, entry.stat) = (stat.ino, stat.kind, Some(stat));
         }

@@ -15,7 +15,7 @@ use super::volumes::{Volumes, lock};
 use bytes::Bytes;
 use foldhash::HashMap;
 use futures_util::future::try_join_all;
-use kfs_client::{CallError, Patience};
+use kfs_client::{CallError, WaitLimit};
 use kfs_fs::error::FsError;
 use kfs_fs::{DirEntry, Fs, PAST_TTL, Past, PastFile, Seek, Stat};
 use names::{Names, Sources};
@@ -71,7 +71,7 @@ struct Node<'a> {
     live: Fs,
     /// `None` for `.kfs-history` itself.
     past: Option<Past<'a>>,
-    timeout: &'a Patience,
+    timeout: &'a WaitLimit,
 }
 
 impl HistoryDirs {
@@ -92,13 +92,13 @@ impl HistoryDirs {
         &self,
         namespace: NamespaceId,
         live_dir: u64,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Entry, FsError> {
         let number = self.number(&View { namespace, live_dir, state: None, share: None }, Ino::default())?;
         Ok(Entry { stat: Some(self.getattr(number, timeout).await?.0), ..Entry::default() })
     }
 
-    pub async fn lookup(&self, dir: u64, name: &[u8], tid: u32, timeout: &Patience) -> Result<Entry, FsError> {
+    pub async fn lookup(&self, dir: u64, name: &[u8], tid: u32, timeout: &WaitLimit) -> Result<Entry, FsError> {
         let dir = self.node(dir, timeout).await?;
         let Some(past) = &dir.past else {
             return Ok(Entry {
@@ -114,7 +114,7 @@ impl HistoryDirs {
 
     /// The `st_ino` of a file. It is the same in every view and mount until the file changes, so backup programs skip
     /// unchanged files, while `diff` and `tar` never take two versions for one.
-    pub async fn version_number(&self, number: u64, timeout: &Patience) -> Result<u64, FsError> {
+    pub async fn version_number(&self, number: u64, timeout: &WaitLimit) -> Result<u64, FsError> {
         let attr = self.attr(&self.node(number, timeout).await?, number).await?;
         let version = rmp_serde::to_vec(&(attr.ino, attr.version, attr.ctime)).expect("numbers have an encoding");
         let hash = u64::from_le_bytes(*blake3::hash(&version).as_bytes().first_chunk().expect("a hash has 32 bytes"));
@@ -123,7 +123,7 @@ impl HistoryDirs {
 
     /// Old modes may be wider than today's, and those of former parents are not on the path. So the kernel is told
     /// modes that admit only root and one user, who must own the directory both now and then.
-    pub async fn getattr(&self, number: u64, timeout: &Patience) -> Result<(Stat, Duration), FsError> {
+    pub async fn getattr(&self, number: u64, timeout: &WaitLimit) -> Result<(Stat, Duration), FsError> {
         let node = self.node(number, timeout).await?;
         let owners = node.live.config().owners;
         let Some(state) = &node.view.state else {
@@ -142,29 +142,29 @@ impl HistoryDirs {
         Ok((stat, Duration::ZERO))
     }
 
-    pub async fn readlink(&self, number: u64, timeout: &Patience) -> Result<Bytes, FsError> {
+    pub async fn readlink(&self, number: u64, timeout: &WaitLimit) -> Result<Bytes, FsError> {
         let node = self.node(number, timeout).await?;
         node.past()?.readlink(node.ino).await
     }
 
-    pub async fn getxattr(&self, number: u64, name: &[u8], timeout: &Patience) -> Result<Bytes, FsError> {
+    pub async fn getxattr(&self, number: u64, name: &[u8], timeout: &WaitLimit) -> Result<Bytes, FsError> {
         let node = self.node(number, timeout).await?;
         node.past.as_ref().ok_or(FsError::NoAttribute)?.getxattr(&self.attr(&node, number).await?, name).await
     }
 
-    pub async fn listxattr(&self, number: u64, trusted: bool, timeout: &Patience) -> Result<Bytes, FsError> {
+    pub async fn listxattr(&self, number: u64, trusted: bool, timeout: &WaitLimit) -> Result<Bytes, FsError> {
         let node = self.node(number, timeout).await?;
         let Some(past) = &node.past else { return Ok(Bytes::new()) };
         past.listxattr(&self.attr(&node, number).await?, trusted).await
     }
 
-    pub async fn open(&self, number: u64, timeout: &Patience) -> Result<u64, FsError> {
+    pub async fn open(&self, number: u64, timeout: &WaitLimit) -> Result<u64, FsError> {
         let node = self.node(number, timeout).await?;
         let file = node.past()?.open(node.ino, 0).await?;
         Ok(self.add_handle(node.view, Handle::File(Arc::new(file.into()))))
     }
 
-    pub async fn opendir(&self, number: u64, timeout: &Patience) -> Result<u64, FsError> {
+    pub async fn opendir(&self, number: u64, timeout: &WaitLimit) -> Result<u64, FsError> {
         Ok(self.add_handle(self.node(number, timeout).await?.view, Handle::Dir(None)))
     }
 
@@ -177,7 +177,7 @@ impl HistoryDirs {
         (number, handle): (u64, u64),
         offset: u64,
         len: u32,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Bytes, FsError> {
         let mut file = self.file(handle, timeout).await?;
         self.node(number, timeout).await?.past()?.read(&mut file, handle, offset, len).await
@@ -188,7 +188,7 @@ impl HistoryDirs {
         (number, handle): (u64, u64),
         offset: u64,
         what: Seek,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Option<u64>, FsError> {
         let mut file = self.file(handle, timeout).await?;
         self.node(number, timeout).await?.past()?.seek(&mut file, offset, what).await
@@ -198,7 +198,7 @@ impl HistoryDirs {
         &self,
         (number, handle): (u64, u64),
         offset: u64,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Vec<DirEntry>, FsError> {
         let dir = self.node(number, timeout).await?;
         let after = if offset < Cursor::FIRST { 0 } else { offset };
@@ -316,7 +316,7 @@ impl HistoryDirs {
         Ok(stat)
     }
 
-    async fn node<'a>(&self, number: u64, timeout: &'a Patience) -> Result<Node<'a>, FsError> {
+    async fn node<'a>(&self, number: u64, timeout: &'a WaitLimit) -> Result<Node<'a>, FsError> {
         let (view, ino) = lock(&self.views).find(number).ok_or(FsError::refused(Refusal::Stale))?;
         self.names.hold(&view);
         let live = self.volumes.open(view.namespace, timeout).await?;
@@ -365,7 +365,7 @@ impl HistoryDirs {
         lock(&self.handles).get(&handle).map(|(_, open)| open.clone()).ok_or(FsError::BadHandle(handle))
     }
 
-    async fn file(&self, handle: u64, timeout: &Patience) -> Result<tokio::sync::OwnedMutexGuard<PastFile>, FsError> {
+    async fn file(&self, handle: u64, timeout: &WaitLimit) -> Result<tokio::sync::OwnedMutexGuard<PastFile>, FsError> {
         let Handle::File(file) = self.handle(handle)? else { return Err(FsError::BadHandle(handle)) };
         // The holder's own timeout bounds this wait, and a slow download is no failure.
         let file = timeout.clone().without_timeout().wait(file.lock_owned()).await?;

@@ -67,7 +67,7 @@ pub async fn settle(home: &Client, share: &ShareInfo, journals: &JournalConfig) 
     let (keys, client, config, is_former) =
         (home.share_keys(share)?, home.clone(), journals.clone(), share.role.is_none());
     let needs_replay = spawn_blocking(move || {
-        let is_left = client.has_left_journals(&keys, &config);
+        let is_left = client.has_orphaned_journals(&keys, &config);
         if is_left && is_former {
             client.abandon_journals(&keys, &config);
         }

@@ -8,7 +8,7 @@ use super::history::{HISTORY_DIR, HistoryDirs, is_past};
 use super::past_links::{PastLinks, is_past_link};
 use super::volumes::Volumes;
 use bytes::Bytes;
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use kfs_engines::remote::is_moved;
 use kfs_engines::remote::place::{ALIAS, SHARED, is_link_target, is_visible, link_target};
 use kfs_fs::error::FsError;
@@ -134,7 +134,7 @@ impl Router {
         name: &[u8],
         tid: u32,
         real: impl FnOnce(Fs) -> F,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Entry, FsError> {
         // The rare paths are boxed to keep every lookup's future small.
         if is_past(dir) {
@@ -167,7 +167,7 @@ impl Router {
     }
 
     /// The attributes of an inode outside `.kfs-history`, and how long the kernel may cache them.
-    pub async fn getattr(&self, ino: u64, timeout: &Patience) -> Result<(Stat, Duration), FsError> {
+    pub async fn getattr(&self, ino: u64, timeout: &WaitLimit) -> Result<(Stat, Duration), FsError> {
         if is_virtual(ino) {
             return Ok((self.virtual_stat(ino)?, VIRTUAL_TTL));
         }
@@ -201,7 +201,7 @@ impl Router {
         self.dirs.is_some() && is_link_target(target)
     }
 
-    pub async fn rmdir(&self, fs: &Fs, place: Place<'_>, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn rmdir(&self, fs: &Fs, place: Place<'_>, timeout: &WaitLimit) -> Result<(), FsError> {
         match self.dirs_at(&[place]) {
             Some(dirs) => Box::pin(dirs.rmdir(place, timeout)).await,
             None => fs.rmdir(place.0, place.1, timeout).await,
@@ -215,7 +215,7 @@ impl Router {
         [from, to]: [Place<'_>; 2],
         how: RenameHow,
         whiteout: Option<Caller>,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let stored = || async move {
             match whiteout {
@@ -243,7 +243,7 @@ impl Router {
         !inos.iter().flat_map(|ino| fs.last_ancestors(*ino)).any(|ino| origins.contains(&ino))
     }
 
-    pub async fn readlink(&self, ino: u64, timeout: &Patience) -> Result<Bytes, FsError> {
+    pub async fn readlink(&self, ino: u64, timeout: &WaitLimit) -> Result<Bytes, FsError> {
         if is_past(ino) {
             return Box::pin(self.history.readlink(ino, timeout)).await;
         }
@@ -272,7 +272,7 @@ impl Router {
         open: (u64, u64),
         mut offset: u64,
         stats: bool,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Vec<DirEntry>, FsError> {
         loop {
             let mut entries = match self.all_entries(open, offset, stats, timeout).await {
@@ -290,7 +290,7 @@ impl Router {
     }
 
     /// On the mount's root this covers the whole mount, because it is the call that `sync MOUNTPOINT` makes.
-    pub async fn fsyncdir(&self, (dir, handle): (u64, u64), timeout: &Patience) -> Result<(), FsError> {
+    pub async fn fsyncdir(&self, (dir, handle): (u64, u64), timeout: &WaitLimit) -> Result<(), FsError> {
         let fs = self.nearest(dir);
         if dir != ROOT {
             return fs.fsyncdir(handle, timeout).await;
@@ -304,7 +304,7 @@ impl Router {
         (dir, handle): (u64, u64),
         offset: u64,
         stats: bool,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Vec<DirEntry>, FsError> {
         if is_past(dir) {
             return Box::pin(self.history.readdir((dir, handle), offset, timeout)).await;
@@ -329,7 +329,7 @@ impl Router {
     }
 
     /// A failed lookup would make the kernel drop the entry, so during an outage only the calls after it fail.
-    async fn open_share_dir(&self, last: Stat, timeout: &Patience) -> Result<(Stat, Duration), FsError> {
+    async fn open_share_dir(&self, last: Stat, timeout: &WaitLimit) -> Result<(Stat, Duration), FsError> {
         let current = tokio::select! {
             biased;
             current = self.getattr(last.ino, timeout) => Some(current),
@@ -340,7 +340,7 @@ impl Router {
             .unwrap_or(Ok((last, Duration::ZERO)))
     }
 
-    async fn list_virtual(&self, dir: u64, offset: u64, timeout: &Patience) -> Result<Vec<DirEntry>, FsError> {
+    async fn list_virtual(&self, dir: u64, offset: u64, timeout: &WaitLimit) -> Result<Vec<DirEntry>, FsError> {
         if is_past_link(dir) {
             return self.past_links.list(dir, offset, &self.directories, &self.shown());
         }
@@ -354,7 +354,7 @@ impl Router {
         Ok(entries)
     }
 
-    async fn redirect(&self, ino: u64, reach: SearchRange, timeout: &Patience) -> Result<Option<Stat>, FsError> {
+    async fn redirect(&self, ino: u64, reach: SearchRange, timeout: &WaitLimit) -> Result<Option<Stat>, FsError> {
         let Some(dirs) = &self.dirs else { return Ok(None) };
         dirs.redirect(ino, reach, timeout).await?.map(|ino| self.virtual_stat(ino)).transpose()
     }
@@ -385,7 +385,7 @@ impl Router {
         }
     }
 
-    async fn is_real(&self, dir: u64, name: &[u8], timeout: &Patience) -> Result<bool, FsError> {
+    async fn is_real(&self, dir: u64, name: &[u8], timeout: &WaitLimit) -> Result<bool, FsError> {
         let root = self.volumes.root();
         if root.client().is_offline() {
             return Ok(self.shown().is_empty() || root.last_known(dir, name).is_some());
@@ -393,12 +393,12 @@ impl Router {
         Ok(found(root.lookup_on_the_way(dir, name, timeout).await)?.is_some())
     }
 
-    async fn shared_dir_name(&self, timeout: &Patience) -> Result<&'static str, FsError> {
+    async fn shared_dir_name(&self, timeout: &WaitLimit) -> Result<&'static str, FsError> {
         let is_free = self.scope == Scope::All && !self.is_real(ROOT, SHARED.as_bytes(), timeout).await?;
         Ok(if is_free { SHARED } else { ALIAS })
     }
 
-    async fn lookup_shared_dir(&self, dir: u64, name: &[u8], timeout: &Patience) -> Result<Entry, FsError> {
+    async fn lookup_shared_dir(&self, dir: u64, name: &[u8], timeout: &WaitLimit) -> Result<Entry, FsError> {
         if self.find(|shares| shares.first().map(|_| SHARED_DIR)).await.is_none() {
             return Ok(Entry::default());
         }
@@ -413,14 +413,14 @@ impl Router {
     }
 
     /// The kernel creates only names that a lookup has not found. A mount of the past must not show later states.
-    async fn lookup_history(&self, dir: u64, tid: u32, timeout: &Patience) -> Result<Entry, FsError> {
+    async fn lookup_history(&self, dir: u64, tid: u32, timeout: &WaitLimit) -> Result<Entry, FsError> {
         if self.volumes.root().client().pinned().is_some() || syscall::creates(tid, HISTORY_DIR).await {
             return Ok(Entry::default());
         }
         self.history.history_dir(self.namespace(dir), dir, timeout).await
     }
 
-    async fn lookup_virtual(&self, dir: u64, name: &Name, timeout: &Patience) -> Result<Entry, FsError> {
+    async fn lookup_virtual(&self, dir: u64, name: &Name, timeout: &WaitLimit) -> Result<Entry, FsError> {
         if is_past_link(dir) {
             return self.uncached(self.past_links.lookup(dir, name, &self.directories, &self.shown())?);
         }

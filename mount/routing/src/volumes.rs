@@ -5,7 +5,7 @@
 
 use super::journals;
 use futures_util::future::join_all;
-use kfs_client::{AccountError, BufferedWrite, CallError, Client, ExtensionError, JournalConfig, Patience};
+use kfs_client::{AccountError, BufferedWrite, CallError, Client, ExtensionError, JournalConfig, WaitLimit};
 use kfs_engines::remote::place::{is_visible, share_path};
 use kfs_fs::error::FsError;
 use kfs_fs::{Fs, FsConfig, Kernel, Owners, Unsent};
@@ -124,7 +124,7 @@ impl Volumes {
     }
 
     /// For reading the home's past. A mount of a share opens it on first use.
-    pub async fn home_fs(&self, timeout: &Patience) -> Result<Fs, FsError> {
+    pub async fn home_fs(&self, timeout: &WaitLimit) -> Result<Fs, FsError> {
         if !self.root.client().namespace().is_share() {
             return Ok(self.root.clone());
         }
@@ -171,7 +171,7 @@ impl Volumes {
         Some(fs.clone())
     }
 
-    pub async fn open(self: &Arc<Self>, namespace: NamespaceId, timeout: &Patience) -> Result<Fs, FsError> {
+    pub async fn open(self: &Arc<Self>, namespace: NamespaceId, timeout: &WaitLimit) -> Result<Fs, FsError> {
         match self.get(namespace) {
             Some(fs) => Ok(fs),
             None => Box::pin(timeout.wait(self.clone().open_once(namespace))).await?,
@@ -184,7 +184,7 @@ impl Volumes {
     }
 
     /// Makes all changes so far durable, in the root and in every share. A failure in one does not stop the others.
-    pub async fn fsync_all(&self, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn fsync_all(&self, timeout: &WaitLimit) -> Result<(), FsError> {
         let mut all = self.all();
         // A share that the user cannot change must not fail the call, unless it has earlier changes.
         all.retain(|fs| {
@@ -201,7 +201,7 @@ impl Volumes {
     }
 
     /// Whether an ended mount of this user has left changes that no client has replayed yet.
-    pub async fn has_left_journals(&self) -> anyhow::Result<bool> {
+    pub async fn has_orphaned_journals(&self) -> anyhow::Result<bool> {
         let Some(journals) = &self.journals else { return Ok(false) };
         // A journal that another client is replaying does not show as left.
         let _turn = self.home().turn(journals).await?;

@@ -12,7 +12,7 @@ use crate::program::journal_dir;
 use anyhow::Context;
 use kfs_client::connect::Access;
 use kfs_client::keyring::Keyring;
-use kfs_client::{ContentKeys, JournalConfig, Links, SetAside, describe, set_aside};
+use kfs_client::{Conflict, ContentKeys, JournalConfig, Links, describe, set_aside};
 use kfs_engines::remote::Remote;
 use kfs_routing::journals::settle;
 use kfs_sys::text::printable;
@@ -44,16 +44,16 @@ struct Change {
     time: Time,
     links: Links,
     /// Set if the file is damaged. A journal has too many changes to scan it again for each.
-    salvaged: Option<SetAside>,
+    salvaged: Option<Conflict>,
 }
 
 impl Change {
-    fn open(&self, keys: &ContentKeys) -> anyhow::Result<SetAside> {
+    fn open(&self, keys: &ContentKeys) -> anyhow::Result<Conflict> {
         if let Some(salvaged) = &self.salvaged {
             return Ok(salvaged.clone());
         }
         let path = self.path.display();
-        let open = SetAside::open(&self.path, keys).with_context(|| format!("cannot read {path}"))?;
+        let open = Conflict::open(&self.path, keys).with_context(|| format!("cannot read {path}"))?;
         open.with_context(|| format!("{path} has changed"))
     }
 }

@@ -4,9 +4,9 @@ use super::list::format_utc;
 use crate::location::Origin;
 use crate::program::{MOUNT_RETRY_INTERVAL, journal_dir};
 use anyhow::Context;
-use kfs_client::conflicts::{Conflict, Conflicts};
+use kfs_client::conflicts::{Conflicts, ListedConflict};
 use kfs_client::{set_aside, unheld_journals};
-use kfs_sys::control::waiting::{self, Waits};
+use kfs_sys::control::waiting::{self, WaitingMount};
 use kfs_sys::control::{self, Connection};
 use proto::Time;
 use proto::outln;
@@ -64,7 +64,7 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
         }
     }
     for waits in &waiting {
-        let Waits { source, mountpoint, pid, why } = waits;
+        let WaitingMount { source, mountpoint, pid, why } = waits;
         let mountpoint = mountpoint.display();
         match args.json {
             true => outln!(
@@ -219,7 +219,7 @@ fn conflict_lines(conflicts: &Value) -> Vec<String> {
     lines.extend(
         listed
             .into_iter()
-            .map(|Conflict { time, what }| format!("    {}  {what}", format_utc(Time { secs: time, nanos: 0 }))),
+            .map(|ListedConflict { time, what }| format!("    {}  {what}", format_utc(Time { secs: time, nanos: 0 }))),
     );
     lines
 }

@@ -9,7 +9,7 @@ use fuser::{
 };
 use kfs_client::CallError;
 use kfs_fs::error::FsError;
-use kfs_fs::{DirEntry, Opened, Pages, SetTime, Showing, Stat};
+use kfs_fs::{DirEntry, KernelTtl, Opened, Pages, SetTime, Stat};
 use kfs_routing::{Entry, RouteError, Router};
 use proto::Time;
 use proto::message::{FallocateHow, FileKind, LockHolder, LockMode};
@@ -36,7 +36,7 @@ pub(super) fn log_errno(op: &'static str, error: FsError) -> Errno {
 /// Replies with the directory entry `name` in `dir`.
 pub(super) fn entry_reply(
     reply: ReplyEntry,
-    showing: &Showing,
+    showing: &KernelTtl,
     inodes: &InodeNumbers,
     (dir, name): (u64, &[u8]),
     result: Result<Stat, Errno>,
@@ -96,7 +96,7 @@ pub(super) fn lock_reply(reply: ReplyLock, result: Result<Option<LockHolder>, Er
     }
 }
 
-pub(super) fn attr_reply(reply: ReplyAttr, showing: &Showing, inodes: &InodeNumbers, result: Result<Stat, Errno>) {
+pub(super) fn attr_reply(reply: ReplyAttr, showing: &KernelTtl, inodes: &InodeNumbers, result: Result<Stat, Errno>) {
     match result {
         Ok(stat) => reply.attr(&showing.attributes(&stat), &file_attr(&stat, inodes)),
         Err(errno) => reply.error(errno),

@@ -4,9 +4,9 @@ use super::convert::{empty_reply, entry_reply, log_errno, lookup_reply, node_kin
 use super::credentials::caller;
 use super::{KfsFuse, routed};
 use fuser::{Errno, INodeNo, Owner, RenameFlags, ReplyEmpty, ReplyEntry, Request};
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use kfs_fs::error::FsError;
-use kfs_fs::{Fs, NewNode, Showing, Stat};
+use kfs_fs::{Fs, KernelTtl, NewNode, Stat};
 use kfs_sys::interrupt::Kind;
 use kfs_sys::mountinfo::carries_mounts;
 use proto::message::{FileKind, RenameHow};
@@ -189,7 +189,7 @@ impl KfsFuse {
     /// Returns the function that replies with a newly created entry. Call this before creating the entry.
     fn new_entry_replier(
         &self,
-        showing: Showing,
+        showing: KernelTtl,
         dir: INodeNo,
         name: &OsStr,
     ) -> impl FnOnce(ReplyEntry, Result<Stat, Errno>) + Send + 'static {
@@ -204,7 +204,7 @@ impl KfsFuse {
 }
 
 /// Looks a name up in one filesystem of the mount on `device`.
-async fn lookup_in(fs: Fs, dir: u64, name: &[u8], device: (u32, u32), wait_limit: &Patience) -> Result<Stat, FsError> {
+async fn lookup_in(fs: Fs, dir: u64, name: &[u8], device: (u32, u32), wait_limit: &WaitLimit) -> Result<Stat, FsError> {
     match fs.lookup_on_the_way(dir, name, wait_limit).await {
         // On any error but `ENOMEM`, the kernel drops the entry. That detaches the mounts below it and breaks working
         // directories there. So during an outage, return the last known directory; calls inside it still go to the

@@ -6,7 +6,7 @@
 //! Entries are expired instead of dropped, because dropping an entry detaches the mounts below it.
 
 use fuser::{INodeNo, Notifier};
-use kfs_fs::KernelForget;
+use kfs_fs::KernelInvalidation;
 use kfs_sys::worker::{Tasks, Worker};
 use std::collections::VecDeque;
 use std::ffi::OsStr;
@@ -16,7 +16,7 @@ use std::os::unix::ffi::OsStrExt;
 type Done = Box<dyn FnOnce() + Send>;
 
 /// The pending invalidations. Each recall is queued once, and the filesystem bounds its size.
-type Recalls = VecDeque<(KernelForget, Done)>;
+type Recalls = VecDeque<(KernelInvalidation, Done)>;
 
 pub(super) type EntryInvalidator = Worker<Recalls>;
 
@@ -24,7 +24,7 @@ pub(super) type EntryInvalidator = Worker<Recalls>;
 pub(super) struct EntryQueue(Tasks<Recalls>);
 
 impl EntryQueue {
-    pub fn forget(&self, forget: KernelForget, done: Done) {
+    pub fn forget(&self, forget: KernelInvalidation, done: Done) {
         self.0.add(|recalls| recalls.push_back((forget, done)));
     }
 }

@@ -7,7 +7,7 @@
 use super::convert::{empty_reply, lock_mode, lock_reply};
 use super::{KfsFuse, routed};
 use fuser::{Errno, FileHandle, INodeNo, ReplyEmpty, ReplyLock, Request};
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use kfs_fs::error::FsError;
 use kfs_fs::{Fs, LockCall};
 use kfs_routing::is_past;
@@ -109,7 +109,7 @@ struct LockRequest {
     file: OpenFile,
     call: LockCall,
     tid: u32,
-    wait_limit: Patience,
+    wait_limit: WaitLimit,
 }
 
 impl LockRequest {

@@ -8,7 +8,7 @@
 //!
 //! FUSE does not report the end of a system call. A retry that lasts too long only costs requests.
 
-use kfs_client::{OpenInode, Patience};
+use kfs_client::{OpenInode, WaitLimit};
 use kfs_fs::error::FsError;
 use kfs_fs::{Caller, CreateHow, Fs, Opened, Stat};
 use kfs_routing::Router;
@@ -67,7 +67,7 @@ impl Attempt {
         fs: Fs,
         (dir, name): (u64, &[u8]),
         ordinary: impl FnOnce(Fs) -> F,
-        wait_limit: &Patience,
+        wait_limit: &WaitLimit,
     ) -> Result<Stat, FsError> {
         let is_known = self.threads().contains(&self.tid);
         let opened = if is_known { Box::pin(fs.lookup_and_open(dir, name, wait_limit)).await } else { Ok(None) };
@@ -136,7 +136,14 @@ impl Attempt {
         self.finish(self.step(dirs, result, not_found).await)
     }
 
-    pub async fn link(&self, fs: &Fs, ino: u64, dir: u64, name: &[u8], wait_limit: &Patience) -> Result<Stat, FsError> {
+    pub async fn link(
+        &self,
+        fs: &Fs,
+        ino: u64,
+        dir: u64,
+        name: &[u8],
+        wait_limit: &WaitLimit,
+    ) -> Result<Stat, FsError> {
         let is_open = self.threads().peek(&self.tid).and_then(|retry| retry.open.as_ref()?.ino()) == Some(Ino(ino));
         let result = match fs.link(ino, dir, name, wait_limit).await {
             Err(error) if error.is(Refusal::NotFound) && is_open => {
@@ -154,7 +161,7 @@ impl Attempt {
         who: Caller,
         (dir, name): (u64, &[u8]),
         (mode, flags, how): (u32, i32, CreateHow),
-        wait_limit: &Patience,
+        wait_limit: &WaitLimit,
     ) -> Result<(Stat, Opened), FsError> {
         for _ in 0..CREATE_ATTEMPTS {
             match fs.create(who, dir, name, mode, how, wait_limit).await {

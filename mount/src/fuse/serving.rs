@@ -7,7 +7,7 @@ use super::inodes::InodeNumbers;
 use super::page_invalidator::{self, PageInvalidator, PageQueue};
 use super::retries::Retries;
 use fuser::{Config, Notifier, Session, SessionACL};
-use kfs_fs::{Fs, Kernel, KernelForget};
+use kfs_fs::{Fs, Kernel, KernelInvalidation};
 use kfs_routing::{Router, Volumes};
 use kfs_sys::attach::Attached;
 use kfs_sys::interrupt::Watcher;
@@ -113,7 +113,7 @@ impl Kernel for KernelCaches {
         self.pages.drop_pages(self.inodes.to_kernel(ino).0, done);
     }
 
-    fn forget(&self, mut forget: KernelForget, done: Box<dyn FnOnce() + Send>) {
+    fn forget(&self, mut forget: KernelInvalidation, done: Box<dyn FnOnce() + Send>) {
         if !self.forgets_names() {
             // This kernel was given no names to cache. It would drop an entry instead of expiring it, and detach the
             // mounts below it.

@@ -5,7 +5,7 @@
 
 use super::KfsFuse;
 use fuser::Request;
-use kfs_client::{Client, Patience};
+use kfs_client::{Client, WaitLimit};
 use kfs_fs::Fs;
 use kfs_sys::interrupt::{Kind, Watcher};
 use std::sync::Arc;
@@ -16,17 +16,17 @@ const OUTAGE_THRESHOLD: Duration = Duration::from_secs(5);
 
 impl KfsFuse {
     /// How long this caller waits, and which of its signals end the wait.
-    pub(super) fn wait_limit(&self, fs: &Fs, req: &Request, kind: Kind) -> Patience {
+    pub(super) fn wait_limit(&self, fs: &Fs, req: &Request, kind: Kind) -> WaitLimit {
         bound_if_unwatched(self.io_wait_limit(fs, req, kind), fs, req)
     }
 
     /// The wait limit for reads and writes, where the option `hard` applies to every caller.
-    pub(super) fn io_wait_limit(&self, fs: &Fs, req: &Request, kind: Kind) -> Patience {
+    pub(super) fn io_wait_limit(&self, fs: &Fs, req: &Request, kind: Kind) -> WaitLimit {
         let (watcher, client, tid) = (self.watcher.clone(), fs.client().clone(), req.pid());
         fs.client().patience().or(Arc::new(move || Box::pin(interrupted(watcher.clone(), client.clone(), tid, kind))))
     }
 
-    pub(super) fn fsync_wait_limit(&self, fs: &Fs, req: &Request) -> Patience {
+    pub(super) fn fsync_wait_limit(&self, fs: &Fs, req: &Request) -> WaitLimit {
         let (watcher, tid) = (self.watcher.clone(), req.pid());
         let wait_limit = fs.client().patience().or(Arc::new(move || Box::pin(killed(watcher.clone(), tid))));
         bound_if_unwatched(wait_limit, fs, req)
@@ -34,7 +34,7 @@ impl KfsFuse {
 }
 
 /// The mount cannot see the signals of a caller outside its pid namespace, not even SIGKILL.
-fn bound_if_unwatched(wait_limit: Patience, fs: &Fs, req: &Request) -> Patience {
+fn bound_if_unwatched(wait_limit: WaitLimit, fs: &Fs, req: &Request) -> WaitLimit {
     if req.pid() == 0 { wait_limit.bounded(fs.client().timeout()) } else { wait_limit }
 }
 

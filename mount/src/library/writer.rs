@@ -132,7 +132,7 @@ async fn upload(
         }
     };
     let first = receive().await?;
-    let lane = match &first {
+    let allowance = match &first {
         Some(Block::Data(content)) if content.len() == CHUNK_BYTES => {
             uploader.temporaries.sweep(target.dir, 0, &[]).await;
             flow.admit_stream()
@@ -151,7 +151,7 @@ async fn upload(
         anyhow::Ok(block)
     };
     // Without a resume key, a failure removes the temporary file.
-    let uploaded = uploader.send(target, None, None, next, &lane, &ProgressBar::hidden()).await?;
+    let uploaded = uploader.send(target, None, None, next, &allowance, &ProgressBar::hidden()).await?;
     // A file with a gap must not replace the old one.
     if let Err(error) = namespace.ensure_no_loss(lost_before) {
         drop(uploaded);

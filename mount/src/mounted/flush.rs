@@ -22,7 +22,7 @@ pub async fn run(volumes: Arc<Volumes>, identity: MountIdentity, timeout: Durati
 
 async fn flush(volumes: &Arc<Volumes>, identity: MountIdentity) -> Result<()> {
     ensure!(
-        !volumes.has_left_journals().await?,
+        !volumes.has_orphaned_journals().await?,
         "an earlier mount has left changes in its journal; this mount replays them within 20 s, so try again then. \
          If that fails, the mount's log names the journal and the cause"
     );

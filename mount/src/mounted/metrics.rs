@@ -3,7 +3,7 @@
 use super::Control;
 use crate::metrics::declare_errors;
 use kfs_client::metrics::collect_client;
-use kfs_fs::tier::Tier;
+use kfs_fs::disk_cache::DiskCache;
 use kfs_routing::Volumes;
 use proto::metrics::{Endpoint, Scrape, Source};
 use std::net::SocketAddr;
@@ -37,7 +37,7 @@ impl Source for MountMetrics {
             scrape.gauge("kfs_mount_journal_bytes", "Size of the journal.", journal.bytes as f64);
             scrape.disk(journal.path.parent().unwrap_or(&journal.path));
         }
-        if let Some(cache) = volumes.root().tier().map(Tier::status) {
+        if let Some(cache) = volumes.root().tier().map(DiskCache::status) {
             scrape.counter("kfs_mount_disk_cache_hits_total", "Chunks found in the disk cache.", cache.hits);
             scrape.counter("kfs_mount_disk_cache_misses_total", "Chunks not found in the disk cache.", cache.misses);
         }

@@ -49,7 +49,7 @@ pub struct Retries {
 
 struct Failure {
     attempts: u32,
-    lacks_room: bool,
+    lacks_space: bool,
     due: Instant,
     /// Set once it is reported.
     message: Option<String>,
@@ -86,7 +86,7 @@ impl Retries {
 
     /// Keeps a tree pending, and scans it again at `due`.
     pub fn defer(&mut self, tree: &RelPath, due: Instant) {
-        self.failures.entry(tree.clone()).or_insert(Failure { attempts: 0, lacks_room: false, due, message: None });
+        self.failures.entry(tree.clone()).or_insert(Failure { attempts: 0, lacks_space: false, due, message: None });
     }
 
     /// The attempt outlasts the round, so the earlier ones still count when it fails.
@@ -103,7 +103,7 @@ impl Retries {
         let (least, pause) = if is_race(error) { (0, Duration::ZERO) } else { (SILENT_ATTEMPTS, cost * 4) };
         let most = if matches!(error.downcast_ref(), Some(Busy::Overwriting)) { POLL_ATTEMPTS } else { u32::MAX };
         let attempts = earlier.as_ref().map_or(0, |earlier| earlier.attempts + 1).max(least).min(most);
-        let lacks_room = matches!(refusal(error), Some(Refusal::QuotaExceeded | Refusal::NoSpace));
+        let lacks_space = matches!(refusal(error), Some(Refusal::QuotaExceeded | Refusal::NoSpace));
         let message = (attempts >= SILENT_ATTEMPTS).then(|| explain(error));
         if let Some(text) = &message
             && earlier.is_none_or(|earlier| earlier.message != message)
@@ -114,7 +114,7 @@ impl Retries {
         }
         self.failures.insert(
             path.clone(),
-            Failure { attempts, lacks_room, due: Instant::now() + delay(attempts).max(pause), message },
+            Failure { attempts, lacks_space, due: Instant::now() + delay(attempts).max(pause), message },
         );
     }
 
@@ -132,8 +132,8 @@ impl Retries {
     }
 
     /// The paths that a remote deletion may make room for.
-    pub fn lacking_room(&self) -> impl Iterator<Item = &RelPath> {
-        self.failures.iter().filter(|(_, failure)| failure.lacks_room).map(|(path, _)| path)
+    pub fn lacking_space(&self) -> impl Iterator<Item = &RelPath> {
+        self.failures.iter().filter(|(_, failure)| failure.lacks_space).map(|(path, _)| path)
     }
 
     pub fn reported(&self) -> impl Iterator<Item = (&RelPath, &str)> {

@@ -251,7 +251,7 @@ impl<'a> Syncer<'a> {
                 self.survey.settled(&mut self.ledger.state)?;
             }
             // Any other failure can hide a missing file.
-            let is_scanned = self.retries.paths().eq(self.retries.lacking_room());
+            let is_scanned = self.retries.paths().eq(self.retries.lacking_space());
             if is_scanned && self.deletions.guard.held().is_empty() {
                 self.deletions.doubts.settled(&mut self.ledger.state, has_failures)?;
             }

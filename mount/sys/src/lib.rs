@@ -111,8 +111,5 @@ mod utab;
 pub mod warm;
 pub mod worker;
 
-#[doc(hidden)]
-pub use supervisor as guardian;
-
 /// The mount options, for `--help`.
 pub const OPTIONS_HELP: &str = include_str!("options/help.txt");

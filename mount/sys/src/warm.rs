@@ -1,6 +1,6 @@
 //! The ioctl with which `kfs warm` has a mount cache an open file.
 //!
-//! Plain reads would not do: the kernel may answer them from its own pages, and they do not tell what the mount kept.
+//! Plain reads would not do: the kernel may serve them from its own pages, and they do not tell what the mount kept.
 //! An ioctl needs an open file, so the kernel checks the caller's permissions.
 
 use serde::de::DeserializeOwned;

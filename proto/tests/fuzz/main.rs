@@ -8,7 +8,7 @@ use proto::frame::{self, Kind};
 use proto::log::Topic;
 use proto::login::{DeviceCredential, DeviceSecret};
 use proto::message::{
-    Answer, Download, Envelope, LoginAnswer, LoginRequest, PartialDownload, Push, Request, Response, ServerBody,
+    Download, Envelope, LoginReply, LoginRequest, Notification, PartialDownload, Reply, Request, Response, ServerBody,
 };
 use proto::seal::{self, Context, Direction, Head, Key};
 use serde::Serialize;
@@ -43,14 +43,14 @@ fn messages() {
     let kinds: [fn(&mut Choices) -> bool; 10] = [
         message::<Request>,
         message::<Envelope>,
-        message::<Answer>,
+        message::<Reply>,
         message::<Response>,
-        message::<Push>,
+        message::<Notification>,
         message::<Download>,
         message::<PartialDownload>,
         message::<ServerBody>,
         message::<LoginRequest>,
-        message::<LoginAnswer>,
+        message::<LoginReply>,
     ];
     run("messages", |choices| choices.pick(&kinds)(choices));
 }

@@ -17,7 +17,7 @@ use super::rows::Transaction;
 use super::sessions::{EXPIRY_MS, MAX_RESULTS_BYTES, Session, Sessions, bound_results};
 use super::transfers;
 use super::tree;
-use proto::message::{Answer, Push, Refusal};
+use proto::message::{Notification, Refusal, Reply};
 use proto::{Ino, LogTime, RequestNo, SessionId};
 use std::collections::BTreeMap;
 
@@ -71,20 +71,20 @@ impl Clients {
 
     /// The results that a session may have missed: unacknowledged replies and unconfirmed results of queued requests. A
     /// change that is still queued will never run, and is reported as `Again`.
-    fn results(&self, id: SessionId, session: &Session) -> Vec<(RequestNo, Answer)> {
+    fn results(&self, id: SessionId, session: &Session) -> Vec<(RequestNo, Reply)> {
         let mut results = BTreeMap::new();
         for (number, cached) in &session.reply_cache {
             if let Some(reply) = cached.reply.as_ref().filter(|reply| !reply.is_waiting()) {
-                results.insert(*number, Answer::bare(reply.at, reply.pushed, reply.result.clone()));
+                results.insert(*number, Reply::bare(reply.at, reply.pushed, reply.result.clone()));
             }
         }
         for body in self.sessions.outcomes(id, session) {
-            if let Push::Outcome { number, result } = &body.push {
-                results.insert(*number, Answer::bare(body.at, session.last_notification, result.clone()));
+            if let Notification::Outcome { number, result } = &body.push {
+                results.insert(*number, Reply::bare(body.at, session.last_notification, result.clone()));
             }
         }
         for number in self.queue.unexecuted(id) {
-            results.insert(number, Answer::bare(session.open_reply.at, session.last_notification, Err(Refusal::Again)));
+            results.insert(number, Reply::bare(session.open_reply.at, session.last_notification, Err(Refusal::Again)));
         }
         results.into_iter().collect()
     }

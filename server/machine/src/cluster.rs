@@ -16,7 +16,7 @@ use super::effect::Stop;
 use super::features::{Feature, MACHINE_VERSION, TESTED_VERSION};
 use super::kv::Kv;
 use super::rows::{Transaction, next_position};
-use proto::{Epoch, IncarnationId, LogTime, Position, ServerId};
+use proto::{Epoch, LogTime, Position, RunId, ServerId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The log position, log time and servers of one partition.
@@ -26,7 +26,7 @@ pub struct Cluster {
     supported_version: u32,
     /// Set while the log is not known to continue this state. A further record from any of these server runs proves
     /// that it does.
-    unproven: Option<BTreeSet<IncarnationId>>,
+    unproven: Option<BTreeSet<RunId>>,
 }
 
 /// The part of [`Cluster`] that checkpoints store.
@@ -41,7 +41,7 @@ pub struct ClusterState {
     pub hash: [u8; 32],
     pub now: LogTime,
     pub last_tick_append_ms: Option<i64>,
-    pub runs: BTreeMap<IncarnationId, ServerRun>,
+    pub runs: BTreeMap<RunId, ServerRun>,
     /// Partition 0: the registered servers. Log trimming waits for their checkpoints.
     pub servers: BTreeMap<ServerId, Registered>,
 }
@@ -87,7 +87,7 @@ impl Cluster {
         &self.state.servers
     }
 
-    pub fn unproven(&self) -> &Option<BTreeSet<IncarnationId>> {
+    pub fn unproven(&self) -> &Option<BTreeSet<RunId>> {
         &self.unproven
     }
 
@@ -108,7 +108,7 @@ impl Cluster {
     /// Lets a simulation compare machines.
     fn report_hash(&self, at: Position) {
         #[cfg(feature = "simulation")]
-        proto::simulation::seen(&proto::simulation::Seen::Hash { at, hash: self.state.hash });
+        proto::simulation::seen(&proto::simulation::Observation::Hash { at, hash: self.state.hash });
         let _ = at;
     }
 

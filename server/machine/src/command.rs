@@ -6,8 +6,8 @@
 use super::features::is_understood;
 use bytes::Bytes;
 use proto::message::{
-    AccountRequest, Acked, Burst, CopyPass, Expected, Extension, FeedRequest, HistoryRequest, InitialContent, Lock,
-    Mark, Op, Outcome, Owner, Preflight, Refusal, Relocate, Request, Response, Then, Upload, View,
+    AccountRequest, Acked, BatchedChange, Burst, CopyPass, Expected, Extension, FeedRequest, HistoryRequest,
+    InitialContent, Lock, Mark, Op, Outcome, Owner, Preflight, Refusal, Relocate, Request, Response, Upload, View,
 };
 use proto::planted::{Bug, planted};
 use proto::{Ino, Position, SessionId, Time};
@@ -61,7 +61,7 @@ pub struct DecodedRequest {
     pub acked: Acked,
     pub time: Time,
     pub local: bool,
-    pub then: Vec<Then>,
+    pub then: Vec<BatchedChange>,
     pub seen: Option<Position>,
     pub done_in: Option<SessionId>,
 }
@@ -79,7 +79,7 @@ pub struct ClientRequest {
     /// Whether the client has already completed the request locally, under a delegation.
     pub local: bool,
     /// The further changes of the same batch.
-    pub then: Vec<BatchedChange>,
+    pub then: Vec<DecodedChange>,
     /// See [`Request::seen`].
     pub seen: Option<Position>,
     /// See [`Request::done_in`].
@@ -91,7 +91,7 @@ pub struct ClientRequest {
 
 /// A change that follows the first operation of a request.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct BatchedChange {
+pub struct DecodedChange {
     pub op: Op,
     pub sent: Time,
     pub time: Time,
@@ -112,7 +112,7 @@ struct StoredRequest {
     request_at: Position,
     local: bool,
     #[serde(default)]
-    then: Vec<BatchedChange>,
+    then: Vec<DecodedChange>,
     #[serde(default)]
     seen: Option<Position>,
     #[serde(default)]
@@ -184,7 +184,7 @@ impl ClientRequest {
     #[cfg(feature = "simulation")]
     pub fn report_queued(&self) {
         for (op, sent, ..) in self.each() {
-            proto::simulation::seen(&proto::simulation::Seen::Waits { sent, op });
+            proto::simulation::seen(&proto::simulation::Observation::Waits { sent, op });
         }
     }
 

@@ -20,8 +20,8 @@ use super::sessions::{
 };
 use proto::keys::ClusterKey;
 use proto::locks::FileLocks;
-use proto::message::{Each, Promise, UserName};
-use proto::{Epoch, IncarnationId, Ino, LogTime, NamespaceId, Position, RequestNo, ServerId, SessionId};
+use proto::message::{Lease, PerResource, UserName};
+use proto::{Epoch, Ino, LogTime, NamespaceId, Position, RequestNo, RunId, ServerId, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,7 +44,7 @@ pub(super) struct MemoryState {
     pub hash: [u8; 32],
     pub now: LogTime,
     pub last_tick_append_ms: Option<i64>,
-    pub runs: BTreeMap<IncarnationId, ServerRun>,
+    pub runs: BTreeMap<RunId, ServerRun>,
     pub sessions: BTreeMap<SessionId, Shared<Session>>,
     pub ended: BTreeMap<SessionId, RecentlyEnded>,
     pub ended_order: BTreeSet<(Position, SessionId)>,
@@ -56,7 +56,7 @@ pub(super) struct MemoryState {
     pub servers: BTreeMap<ServerId, Registered>,
     #[serde(default)]
     pub upload_deadlines: BTreeMap<SessionId, LogTime>,
-    pub reservations: BTreeMap<NamespaceId, BTreeMap<SessionId, Each<u64>>>,
+    pub reservations: BTreeMap<NamespaceId, BTreeMap<SessionId, PerResource<u64>>>,
     #[serde(default)]
     pub history_cursor: NamespaceId,
     #[serde(default)]
@@ -70,7 +70,7 @@ pub(super) struct MemoryState {
     #[serde(default)]
     pub next_waiting: u64,
     #[serde(default)]
-    pub contended: BTreeMap<Promise, LogTime>,
+    pub contended: BTreeMap<Lease, LogTime>,
     #[serde(default)]
     pub has_orphans: bool,
     #[serde(default)]

@@ -6,9 +6,9 @@
 use super::kv::ROW_CAPACITY_BYTES;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
-use proto::message::{AdminAnswer, Answer, Attr, Outcome, PushBody, Refusal, ServerRecord};
+use proto::message::{AdminReply, Attr, NotificationBody, Outcome, Refusal, Reply, ServerRecord};
 use proto::seal::Key;
-use proto::{Epoch, IncarnationId, NamespaceId, Position, PushNo, RequestNo, ServerId, SessionId};
+use proto::{Epoch, NamespaceId, NotificationNo, Position, RequestNo, RunId, ServerId, SessionId};
 
 /// The reason why a record takes no effect.
 pub(super) enum Stop {
@@ -44,13 +44,13 @@ pub enum Effect {
         request: [u8; 32],
         /// Send the reply only once a checkpoint covers this position (a `Sync` on a volatile log).
         after_checkpoint: Option<Position>,
-        answer: Answer,
+        answer: Reply,
         payload: Bytes,
     },
     Push {
         to: Peer,
-        number: PushNo,
-        body: PushBody,
+        number: NotificationNo,
+        body: NotificationBody,
     },
     /// Tell a client that its session has ended, encrypted with the session's chunk key.
     SessionEnded {
@@ -61,11 +61,11 @@ pub enum Effect {
         at: Position,
     },
     Admin {
-        to: IncarnationId,
+        to: RunId,
         replies_partition: u32,
         number: u64,
         request: [u8; 32],
-        answer: AdminAnswer,
+        answer: AdminReply,
     },
     /// Whether a login attempt may proceed or is throttled.
     Decision {
@@ -98,7 +98,7 @@ pub enum Effect {
     /// A server has reported its progress, which `Machine::servers` now shows.
     Heartbeat {
         server: ServerId,
-        incarnation: IncarnationId,
+        incarnation: RunId,
         number: u64,
         answers: bool,
         ends: bool,
@@ -179,7 +179,7 @@ impl Effect {
     /// The approximate size of the effect in memory, in bytes.
     pub fn weight(&self) -> usize {
         const ITEM_BYTES: usize = 256;
-        let answer = |answer: &Answer| match &answer.result {
+        let answer = |answer: &Reply| match &answer.result {
             Ok(Outcome::Listing(listing)) => listing.entries.len() * ITEM_BYTES,
             Ok(Outcome::Listings { listings, .. }) => {
                 listings.iter().map(|listing| (1 + listing.entries.len()) * ITEM_BYTES).sum()
@@ -191,9 +191,9 @@ impl Effect {
         match self {
             Effect::Answer { answer: given, payload, .. } => ITEM_BYTES + answer(given) + payload.len(),
             Effect::Push { body, .. } => match &body.push {
-                proto::message::Push::Invalidate(leases) => ITEM_BYTES + leases.len() * 16,
-                proto::message::Push::Accessed(inodes) => ITEM_BYTES + inodes.len() * 24,
-                proto::message::Push::Outcome { result, .. } => ITEM_BYTES + result_bytes(result) as usize,
+                proto::message::Notification::Invalidate(leases) => ITEM_BYTES + leases.len() * 16,
+                proto::message::Notification::Accessed(inodes) => ITEM_BYTES + inodes.len() * 24,
+                proto::message::Notification::Outcome { result, .. } => ITEM_BYTES + result_bytes(result) as usize,
                 _ => ITEM_BYTES,
             },
             Effect::Keep { content, .. } => ITEM_BYTES + content.len(),

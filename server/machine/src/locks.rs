@@ -17,7 +17,7 @@ use super::queue::{Queue, WaitReason};
 use super::rows::{InodeRow, Shared, Transaction, inode_key};
 use super::sessions::{ReplyTo, Sessions};
 use proto::locks::{FileLocks, Held, MAX_HELD_BY_SESSION, MAX_HELD_ON_FILE, Waiter};
-use proto::message::{Lock, LockKind, LockOp, LockOwner, LockRange, Locked, Outcome, Promise, Refusal};
+use proto::message::{Lease, Lock, LockKind, LockOp, LockOwner, LockRange, Locked, Outcome, Refusal};
 use proto::planted::{Bug, planted};
 use proto::{Ino, RequestNo, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -127,7 +127,7 @@ impl Locks {
         let holds = self.state.files.get(&ino).is_some_and(|file| file.held_by(id) > 0);
         if holds
             || queue.waits_for_locks(id).any(|awaited| awaited == ino)
-            || sessions.is_delegated_to_other(&Promise::Content(ino), id)
+            || sessions.is_delegated_to_other(&Lease::Content(ino), id)
         {
             return false;
         }
@@ -425,14 +425,14 @@ impl LockCounts {
 }
 
 /// The other sessions' delegations that must be recalled before this lock request can run.
-pub fn blocking_delegations(sessions: &Sessions, id: SessionId, op: &LockOp) -> BTreeSet<Promise> {
+pub fn blocking_delegations(sessions: &Sessions, id: SessionId, op: &LockOp) -> BTreeSet<Lease> {
     let needed = match op {
-        LockOp::Lock { ino, .. } | LockOp::Test { ino, .. } => Some(Promise::Content(*ino)),
+        LockOp::Lock { ino, .. } | LockOp::Test { ino, .. } => Some(Lease::Content(*ino)),
         // While this session holds a lock on the file, no other session has its delegation.
         LockOp::Unlock { .. } => None,
     };
     let is_elsewhere =
-        |lease: &Promise| sessions.is_delegated_to_other(lease, id) && !planted(Bug::LockIgnoresDelegation);
+        |lease: &Lease| sessions.is_delegated_to_other(lease, id) && !planted(Bug::LockIgnoresDelegation);
     needed.into_iter().filter(is_elsewhere).collect()
 }
 
@@ -449,8 +449,8 @@ fn validate_lock(session: SessionId, lock: Lock) -> Result<Held, Refusal> {
 }
 
 /// The leases whose invalidations a lock grant waits for, because its new holder sees all earlier writes.
-fn leases_of_inode(ino: Ino) -> [Promise; 3] {
-    [Promise::Inode(ino), Promise::Dir(ino), Promise::Content(ino)]
+fn leases_of_inode(ino: Ino) -> [Lease; 3] {
+    [Lease::Inode(ino), Lease::Dir(ino), Lease::Content(ino)]
 }
 
 fn locked(txn: &mut Transaction, ino: Ino) -> Locked {

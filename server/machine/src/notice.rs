@@ -5,7 +5,7 @@ use proto::login::CredentialId;
 use proto::message::{
     AccountRefusal, AccountRequest, ExpiryReason, HistoryPressure, HistoryUsage, ShareTransfer, UserName,
 };
-use proto::{IncarnationId, NamespaceId, Position, SessionId};
+use proto::{NamespaceId, Position, RunId, SessionId};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -29,7 +29,7 @@ pub enum Notice {
         request: AccountRequest,
     },
     AdminCall {
-        to: IncarnationId,
+        to: RunId,
         replies_partition: u32,
         number: u64,
         frame: [u8; 32],
@@ -38,7 +38,7 @@ pub enum Notice {
     },
     /// The reply to `AccountRecord::HistoryPolicy`, which is final once a checkpoint covers `changed`.
     PolicyCall {
-        to: IncarnationId,
+        to: RunId,
         replies_partition: u32,
         number: u64,
         frame: [u8; 32],
@@ -46,21 +46,21 @@ pub enum Notice {
         changed: Position,
     },
     StatusCall {
-        to: IncarnationId,
+        to: RunId,
         replies_partition: u32,
         number: u64,
         frame: [u8; 32],
         request: StatusRequest,
     },
     SharesCall {
-        to: IncarnationId,
+        to: RunId,
         replies_partition: u32,
         number: u64,
         frame: [u8; 32],
         request: ShareRequest,
     },
     ConditionsCall {
-        to: IncarnationId,
+        to: RunId,
         replies_partition: u32,
         number: u64,
         frame: [u8; 32],

@@ -14,7 +14,7 @@ pub(super) use waiting::{QueuedRequest, is_stored_while_queued};
 
 use super::rows::{Shared, Transaction};
 use super::sessions::{ReplyTo, Sessions};
-use proto::message::{Outcome, Promise, Refusal};
+use proto::message::{Lease, Outcome, Refusal};
 use proto::{Ino, NamespaceId, RequestNo, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -107,7 +107,7 @@ impl Queue {
         id: SessionId,
         number: RequestNo,
         result: Result<Outcome, Refusal>,
-        reads: &[Promise],
+        reads: &[Lease],
     ) {
         self.state.queued.remove(&(id, number));
         let waits = sessions.blocking_notifications(reads, id);
@@ -158,8 +158,8 @@ impl Queue {
         txn: &mut Transaction,
         sessions: &mut Sessions,
         initiator: SessionId,
-    ) -> BTreeSet<Promise> {
-        let changes: BTreeSet<Promise> = std::mem::take(&mut txn.results.changes).into_iter().collect();
+    ) -> BTreeSet<Lease> {
+        let changes: BTreeSet<Lease> = std::mem::take(&mut txn.results.changes).into_iter().collect();
         if !changes.is_empty() {
             sessions.invalidate_leases(txn, initiator, &changes);
             self.wake_watchers(txn, sessions);

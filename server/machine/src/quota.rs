@@ -13,7 +13,7 @@ use super::queue::Queue;
 use super::rows::{Allowance, NamespaceRow, RequestContext, Rows, Transaction, namespace_key, reserved_amount};
 use super::sessions::{self, ReplyTo, Sessions};
 use super::{history, tree};
-use proto::message::{Each, Op, Outcome, Quota, Refusal, Resource};
+use proto::message::{Op, Outcome, PerResource, Quota, Refusal, Resource};
 use proto::planted::{Bug, planted};
 use proto::{NamespaceId, Position, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ const EXTRA_RESERVATION_DIVISOR: u64 = 16;
 
 /// The most that a session may claim to have acknowledged before it learned of the quota. It exceeds a mount's write
 /// buffer and the number of its unsent creates.
-const MAX_UNRESERVED: Each<u64> = Each { bytes: 256 << 20, inodes: 4096 };
+const MAX_UNRESERVED: PerResource<u64> = PerResource { bytes: 256 << 20, inodes: 4096 };
 
 /// The sessions' reservations.
 pub struct Quotas {
@@ -35,7 +35,7 @@ pub struct Quotas {
 pub struct QuotasState {
     /// The reservations under each home's quota, including those that ended sessions leave to successors. No entry is
     /// all zero.
-    pub reservations: BTreeMap<NamespaceId, BTreeMap<SessionId, Each<u64>>>,
+    pub reservations: BTreeMap<NamespaceId, BTreeMap<SessionId, PerResource<u64>>>,
     /// The position since which the active server's disk has been full.
     pub disk_full_since: Option<Position>,
 }
@@ -58,7 +58,7 @@ impl Quotas {
         &self.state
     }
 
-    pub fn reservations(&self) -> &BTreeMap<NamespaceId, BTreeMap<SessionId, Each<u64>>> {
+    pub fn reservations(&self) -> &BTreeMap<NamespaceId, BTreeMap<SessionId, PerResource<u64>>> {
         &self.state.reservations
     }
 
@@ -67,9 +67,9 @@ impl Quotas {
     }
 
     /// For each resource: whether a quota or a full disk limits the namespace.
-    pub fn limited(&self, rows: &mut Rows, namespace: NamespaceId) -> Each<bool> {
+    pub fn limited(&self, rows: &mut Rows, namespace: NamespaceId) -> PerResource<bool> {
         let quota = rows.quota(namespace);
-        Each::of(|of| self.is_disk_full() || quota[of].is_some())
+        PerResource::of(|of| self.is_disk_full() || quota[of].is_some())
     }
 
     pub fn is_disk_full(&self) -> bool {
@@ -111,9 +111,11 @@ impl Quotas {
     }
 
     /// The sum of all reservations in a namespace.
-    fn reserved(&self, namespace: NamespaceId) -> Each<u64> {
+    fn reserved(&self, namespace: NamespaceId) -> PerResource<u64> {
         let reservations = self.state.reservations.get(&namespace).into_iter().flat_map(BTreeMap::values);
-        reservations.fold(Each::default(), |all: Each<u64>, more| Each::of(|of| all[of].saturating_add(more[of])))
+        reservations.fold(PerResource::default(), |all: PerResource<u64>, more| {
+            PerResource::of(|of| all[of].saturating_add(more[of]))
+        })
     }
 
     /// Deducts these changes from their session's reservation. The client has deducted them when it sent them.
@@ -145,14 +147,14 @@ impl Quotas {
         let reservations = self.state.reservations.entry(namespace).or_default();
         let held = reservations.entry(id).or_default();
         held[of] = amount;
-        if *held == Each::default() {
+        if *held == PerResource::default() {
             self.forget_empty_reservations(namespace);
         }
     }
 
     fn forget_empty_reservations(&mut self, namespace: NamespaceId) {
         if let Some(reservations) = self.state.reservations.get_mut(&namespace) {
-            reservations.retain(|_, held| *held != Each::default());
+            reservations.retain(|_, held| *held != PerResource::default());
             if reservations.is_empty() {
                 self.state.reservations.remove(&namespace);
             }
@@ -178,7 +180,7 @@ impl Quotas {
         };
         if let Some(more) = of.remove(&from) {
             let own = of.entry(to).or_default();
-            *own = Each::of(|of| own[of].saturating_add(more[of]));
+            *own = PerResource::of(|of| own[of].saturating_add(more[of]));
         }
     }
 
@@ -307,13 +309,13 @@ impl Quotas {
         if let Some(row) = txn.rows.get::<NamespaceRow>(&namespace_key(txn.ctx.namespace)) {
             let full = Quota { bytes: Some(0), inodes: Some(0) };
             let members = || sessions.live().values().filter(|session| session.namespace == txn.ctx.namespace);
-            proto::simulation::seen(&proto::simulation::Seen::Room {
+            proto::simulation::seen(&proto::simulation::Observation::Room {
                 at: txn.ctx.at,
                 namespace: txn.ctx.namespace,
                 quota: if self.is_disk_full() { full } else { row.quota },
-                used: Each::of(|of| row.used(of)),
+                used: PerResource::of(|of| row.used(of)),
                 reserved: self.reserved(txn.ctx.namespace),
-                is_free: Each::of(|of| members().any(|session| session.unlimited[of])),
+                is_free: PerResource::of(|of| members().any(|session| session.unlimited[of])),
             });
         }
     }
@@ -332,8 +334,8 @@ impl Quotas {
             let is_open = sessions.live().get(&id).is_some_and(|session| session.namespace == share);
             if is_open || sessions::user_of_ended(rows, id, share).is_some() {
                 self.drop_reservation(id);
-                let kept = Each::of(|of| if is_limited[of] { reserved[of] } else { 0 });
-                if kept != Each::default() {
+                let kept = PerResource::of(|of| if is_limited[of] { reserved[of] } else { 0 });
+                if kept != PerResource::default() {
                     self.state.reservations.entry(to).or_default().insert(id, kept);
                 }
             }

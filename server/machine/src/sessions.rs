@@ -36,10 +36,10 @@ use super::rows::{Shared, Transaction};
 use crate::limits::limits;
 use delegations::DelegationIndex;
 use leases::{NotificationIndex, PendingNotification};
-use proto::message::{Acked, Answer, Each, Outcome, Promise, Refusal, Resource, UserName};
+use proto::message::{Acked, Lease, Outcome, PerResource, Refusal, Reply, Resource, UserName};
 use proto::planted::{Bug, planted};
 use proto::seal::Key;
-use proto::{Ino, LogTime, NamespaceId, Position, PushNo, RequestNo, SessionId};
+use proto::{Ino, LogTime, NamespaceId, NotificationNo, Position, RequestNo, SessionId};
 use retained::{RetainedBytes, weight};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,7 +57,7 @@ const MAX_CACHED_REPLIES: usize = 1024;
 pub struct Sessions {
     state: SessionsState,
     /// The holders of each lease; derived from the sessions.
-    holders: BTreeSet<(Promise, SessionId)>,
+    holders: BTreeSet<(Lease, SessionId)>,
     notification_index: NotificationIndex,
     delegated: DelegationIndex,
     retained: RetainedBytes,
@@ -79,7 +79,7 @@ pub struct SessionsState {
     /// are held until then.
     pub grace_until: Option<LogTime>,
     /// The leases that requests have recently waited for, each with the time from which its pause in delegation counts.
-    pub contended: BTreeMap<Promise, LogTime>,
+    pub contended: BTreeMap<Lease, LogTime>,
     /// The rights of the sessions that opened after the upgrade to version 2.
     pub access: BTreeMap<SessionId, Access>,
     pub authors: SessionAuthors,
@@ -96,7 +96,7 @@ pub struct Session {
     pub bulk_partition: u32,
     /// The hash of the frame that opened the session. A resend of that frame gets `open_reply`.
     pub open_hash: [u8; 32],
-    pub open_reply: Answer,
+    pub open_reply: Reply,
     pub is_open_reply_held: bool,
     /// The number of the last admitted request.
     pub admitted: RequestNo,
@@ -106,18 +106,18 @@ pub struct Session {
     /// The files that the session may have open.
     pub opened: BTreeSet<Ino>,
     /// The number of the last notification sent.
-    pub last_notification: PushNo,
-    pub pending: BTreeMap<PushNo, PendingNotification>,
+    pub last_notification: NotificationNo,
+    pub pending: BTreeMap<NotificationNo, PendingNotification>,
     /// The session's leases, each with its key in `lease_order`.
-    pub leases: BTreeMap<Promise, u64>,
-    pub lease_order: BTreeMap<u64, Promise>,
+    pub leases: BTreeMap<Lease, u64>,
+    pub lease_order: BTreeMap<u64, Lease>,
     pub next_lease_order: u64,
     /// The times at which the session recently failed to confirm an invalidation; at most [`MAX_MISSED_DEADLINES`].
     pub missed_deadlines: Vec<LogTime>,
     /// The session gets no leases before this time.
     pub barred_until: LogTime,
     /// The resources that the session may add without a reservation: there is no quota, or it may not know of it yet.
-    pub unlimited: Each<bool>,
+    pub unlimited: PerResource<bool>,
     #[serde(default)]
     pub delegations: Delegations,
     /// The position of the last refused replay of this session or a predecessor.
@@ -137,7 +137,7 @@ pub struct Session {
 pub struct CachedReply {
     pub hash: [u8; 32],
     /// Cached for changes and queued requests. Other requests run again when they are resent.
-    pub reply: Option<Answer>,
+    pub reply: Option<Reply>,
     /// Whether the reply still waits for other sessions' confirmations.
     pub held: bool,
 }
@@ -175,7 +175,7 @@ impl Sessions {
         self.state.grace_until
     }
 
-    pub fn holders(&self) -> &BTreeSet<(Promise, SessionId)> {
+    pub fn holders(&self) -> &BTreeSet<(Lease, SessionId)> {
         &self.holders
     }
 
@@ -313,13 +313,13 @@ impl Session {
 
     /// Whether the session inherited this delegation from a predecessor. Such delegations are recalled when the session
     /// opens.
-    pub fn has_inherited(&self, lease: &Promise) -> bool {
+    pub fn has_inherited(&self, lease: &Lease) -> bool {
         let recall = self.delegations.held.get(lease).copied().flatten();
         recall.is_some_and(|number| self.recalls_inherited(number))
     }
 
     /// Whether this notification is unconfirmed and was sent when the session opened.
-    pub fn recalls_inherited(&self, number: PushNo) -> bool {
+    pub fn recalls_inherited(&self, number: NotificationNo) -> bool {
         self.pending.get(&number).is_some_and(|notification| notification.body.at == self.open_reply.at)
     }
 

@@ -41,13 +41,13 @@ use proto::frame::Kind;
 use proto::keys::ClusterKey;
 use proto::log::Topic;
 use proto::message::{
-    Acked, Answer, Attr, AttrChange, Delete, DiskRoom, FileKind, Listed, Listing, Lock, LockHolder, LockKind, LockMode,
-    LockOp, LockOwner, LockRange, NewInode, Op, Open, Outcome, Owner, Piece, Promise, Push, Refusal, RenameHow,
-    Request, ServerBody, ServerRecord, SessionOp, Source, Then, Ticket, Upload, UserName, View, WriteAt,
+    Acked, Attr, AttrChange, BatchedChange, Delete, DiskSpace, FileKind, Lease, Listed, Listing, Lock, LockHolder,
+    LockKind, LockMode, LockOp, LockOwner, LockRange, NewInode, Notification, Op, Open, Outcome, Owner, Piece, Refusal,
+    RenameHow, Reply, Request, ServerBody, ServerRecord, SessionOp, Source, Ticket, Upload, UserName, View, WriteAt,
 };
 use proto::seal::{Context, Direction, Head, Key, seal};
 use proto::{
-    Epoch, IncarnationId, Ino, LogTime, Name, NamespaceId, Position, PushNo, RequestNo, ServerId, SessionId, Time,
+    Epoch, Ino, LogTime, Name, NamespaceId, NotificationNo, Position, RequestNo, RunId, ServerId, SessionId, Time,
 };
 use std::sync::Arc;
 
@@ -70,7 +70,7 @@ fn chmod(ino: Ino, mode: u32) -> Op {
 /// A request with the largest allowed batch of changes to one inode.
 fn full_batch(ino: Ino) -> Request {
     let (time, op) = (Time::default(), chmod(ino, 0o600));
-    let then = vec![Then { time, op: op.clone(), payload_bytes: 0 }; Request::MAX_THEN];
+    let then = vec![BatchedChange { time, op: op.clone(), payload_bytes: 0 }; Request::MAX_THEN];
     Request { acked: Acked::default(), time, op, local: true, then, seen: None, done_in: None }
 }
 
@@ -82,7 +82,7 @@ struct World {
     append_ms: i64,
     epoch: Epoch,
     server: ServerId,
-    run: IncarnationId,
+    run: RunId,
     server_number: u64,
 }
 
@@ -109,7 +109,7 @@ impl World {
             append_ms: 1_700_000_000_000,
             epoch: Epoch(1),
             server: ServerId([9; 16]),
-            run: IncarnationId([9; 16]),
+            run: RunId([9; 16]),
             server_number: 0,
         };
         world.begin_epoch(1);
@@ -124,7 +124,7 @@ impl World {
 
     /// Switches to a new server run, and returns its record that starts the epoch.
     fn epoch_record(&mut self, epoch: u32, from: Option<[u8; 32]>, volatile: bool) -> ServerRecord {
-        (self.epoch, self.run, self.server_number) = (Epoch(epoch), IncarnationId([epoch as u8; 16]), 0);
+        (self.epoch, self.run, self.server_number) = (Epoch(epoch), RunId([epoch as u8; 16]), 0);
         ServerRecord::Epoch { server: self.server, supports: 1, append_time: true, volatile, from, uploads_lost: false }
     }
 
@@ -173,7 +173,7 @@ impl World {
 
     fn tick(&mut self, elapsed_ms: u64) -> Vec<Effect> {
         self.append_ms += elapsed_ms as i64;
-        self.server_record(ServerRecord::Tick { elapsed_ms, disk: DiskRoom::Enough })
+        self.server_record(ServerRecord::Tick { elapsed_ms, disk: DiskSpace::Enough })
     }
 
     /// Lets log time pass.
@@ -325,7 +325,7 @@ fn to_server() -> Context {
     Context { direction: Direction::ToServer, topic: Topic::Requests, partition: PARTITION, answers: None }
 }
 
-fn replies(effects: &[Effect], session: SessionId) -> Vec<(RequestNo, Answer)> {
+fn replies(effects: &[Effect], session: SessionId) -> Vec<(RequestNo, Reply)> {
     let of_session = |effect: &Effect| match effect {
         Effect::Answer { to, number, answer: reply, .. } if to.session == session => Some((*number, reply.clone())),
         _ => None,
@@ -334,11 +334,11 @@ fn replies(effects: &[Effect], session: SessionId) -> Vec<(RequestNo, Answer)> {
 }
 
 /// The reply to the client's last request, if it was sent.
-fn reply_of(effects: &[Effect], client: &Client) -> Option<Answer> {
+fn reply_of(effects: &[Effect], client: &Client) -> Option<Reply> {
     replies(effects, client.id).into_iter().find(|(number, _)| number.0 == client.number).map(|(_, reply)| reply)
 }
 
-fn notifications(effects: &[Effect], client: &Client) -> Vec<(PushNo, Push)> {
+fn notifications(effects: &[Effect], client: &Client) -> Vec<(NotificationNo, Notification)> {
     let of_client = |effect: &Effect| match effect {
         Effect::Push { to, number, body } if to.session == client.id => Some((*number, body.push.clone())),
         _ => None,

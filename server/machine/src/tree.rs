@@ -38,7 +38,7 @@ use super::rows::{
     xattr_key,
 };
 use proto::Ino;
-use proto::message::{Each, FileKind};
+use proto::message::{FileKind, PerResource};
 
 /// Replaces an inode's row. History keeps `old` if content or permissions have changed, and from version 2 whenever a
 /// mark sees it.
@@ -102,7 +102,7 @@ pub fn settle_usage(txn: &mut Transaction) {
             row.history_bytes = row.history_bytes.saturating_add_signed(txn.ledger.history_bytes);
             txn.rows.put(&key, &row);
         }
-        txn.charge_owner(Each { bytes: txn.ledger.bytes_used, inodes: txn.ledger.inodes_used });
+        txn.charge_owner(PerResource { bytes: txn.ledger.bytes_used, inodes: txn.ledger.inodes_used });
         (txn.ledger.bytes_used, txn.ledger.inodes_used, txn.ledger.history_bytes) = (0, 0, 0);
     }
     for (name, by) in references {

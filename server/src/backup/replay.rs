@@ -16,7 +16,7 @@ use kfs_machine::Machine;
 use kfs_machine::effect::Effect;
 use proto::Epoch;
 use proto::keys::ClusterKey;
-use proto::log::{Log, LogError, Record, Start, Tail, Topic};
+use proto::log::{Consumer, Log, LogError, Record, Start, Topic};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -95,7 +95,7 @@ async fn apply_to_end(partitions: &mut [Partition], packs: &Packs, log: &dyn Log
     Ok(is_consistent)
 }
 
-async fn next_record(consumer: &mut Tail) -> Result<Record> {
+async fn next_record(consumer: &mut Consumer) -> Result<Record> {
     loop {
         match consumer.next().await.context(KAFKA_STALLED)? {
             Ok(record) => return Ok(record),

@@ -8,7 +8,7 @@ use crate::data::{self, Identity};
 use crate::disk::{Databases, Files};
 use crate::s3::{self, probe};
 use proto::log::kafka::{KafkaLog, acl, doctor};
-use proto::message::DiskRoom;
+use proto::message::DiskSpace;
 use proto::print::report::Report;
 use std::path::Path;
 use std::sync::Arc;
@@ -67,9 +67,9 @@ fn disk(dir: &Path, report: &mut Report) {
     let Some(stat) = report.require("disk", stat, FIX_DATA) else { return };
     let free = format!("{} has {} MiB free", dir.display(), stat.f_bavail.saturating_mul(stat.f_frsize) >> 20);
     match Files.room(dir) {
-        DiskRoom::Enough => report.ok("disk", free),
-        DiskRoom::Short => report.warning("disk", format!("{free} and is nearly full"), FIX),
-        DiskRoom::Full => report.problem("disk", format!("{free}, so the server refuses writes"), FIX),
+        DiskSpace::Enough => report.ok("disk", free),
+        DiskSpace::Short => report.warning("disk", format!("{free} and is nearly full"), FIX),
+        DiskSpace::Full => report.problem("disk", format!("{free}, so the server refuses writes"), FIX),
     }
 }
 

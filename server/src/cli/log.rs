@@ -16,7 +16,7 @@ use kfs_machine::{Machine, user};
 use proto::NamespaceId;
 use proto::frame::Kind;
 use proto::log::kafka::KafkaLog;
-use proto::log::{Log, LogError, REQUEST_PARTITIONS, Record, Start, Tail, Topic};
+use proto::log::{Consumer, Log, LogError, REQUEST_PARTITIONS, Record, Start, Topic};
 use proto::message::UserName;
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write};
@@ -173,7 +173,7 @@ impl LogReader {
     }
 
     /// Opens a consumer at the offsets in `nexts`, skipping records that were trimmed.
-    fn consumer(&self, nexts: &mut BTreeMap<u32, u64>) -> anyhow::Result<Tail> {
+    fn consumer(&self, nexts: &mut BTreeMap<u32, u64>) -> anyhow::Result<Consumer> {
         /// Give up if trimming keeps overtaking the consumer.
         const TRIES: usize = 10;
         for _ in 0..TRIES {

@@ -1,7 +1,7 @@
 //! Databases in files whose disk can be full or slow, for tests.
 
 use super::{Databases, Disk, Files};
-use proto::message::DiskRoom;
+use proto::message::DiskSpace;
 use redb::backends::FileBackend;
 use redb::{Database, DatabaseError, StorageBackend};
 use std::fs::OpenOptions;
@@ -69,8 +69,8 @@ impl Databases for LowDisk {
         Files.open(path, cache_bytes)
     }
 
-    fn room(&self, _: &Path) -> DiskRoom {
-        DiskRoom::Short
+    fn room(&self, _: &Path) -> DiskSpace {
+        DiskSpace::Short
     }
 }
 

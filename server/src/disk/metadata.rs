@@ -3,7 +3,7 @@
 //! A preallocated file protects some of that space from other programs. The server deletes it when nothing else is left.
 
 use super::{Databases, Disk, Space, reserve_bytes};
-use proto::message::DiskRoom;
+use proto::message::DiskSpace;
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::OpenOptions;
 use std::io;
@@ -63,7 +63,7 @@ impl MetadataDisk {
         self.measured = Some(now);
         let Some(space) = self.databases.space(&self.state_dir) else { return };
         let space = space.without(unsaved.row_bytes);
-        let was_full = std::mem::replace(&mut self.is_full, space.level() == DiskRoom::Full);
+        let was_full = std::mem::replace(&mut self.is_full, space.level() == DiskSpace::Full);
         if self.is_full && !was_full {
             let dir = self.state_dir.display();
             tracing::error!("the disk of {dir} is full, so writes fail; delete files or enlarge the disk");

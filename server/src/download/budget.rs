@@ -3,7 +3,7 @@
 //! A permit is granted while any of the budget is left, so usage exceeds the limit by less than one permit.
 
 use proto::SessionId;
-use proto::turns::Turns;
+use proto::fair_queue::FairQueue;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 
@@ -18,7 +18,7 @@ pub(super) struct Budget {
 struct State {
     used_bytes: usize,
     /// Empty below the limit. Has at most one entry per requested chunk.
-    waiting: Turns<SessionId, (usize, oneshot::Sender<Permit>)>,
+    waiting: FairQueue<SessionId, (usize, oneshot::Sender<Permit>)>,
 }
 
 /// Returns its bytes when dropped.

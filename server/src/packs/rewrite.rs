@@ -8,7 +8,7 @@ use super::index::Fill;
 use super::{PackError, Packs};
 use bytes::Bytes;
 use proto::chunk::ChunkName;
-use proto::message::DiskRoom;
+use proto::message::DiskSpace;
 use tokio::time::Instant;
 
 /// The most empty packs that one round deletes.
@@ -50,7 +50,7 @@ impl Packs {
         let limit = MAX_SPARSE_PER_ROUND + stuck.len();
         let mut sparse = self.shared.index.sparse(Fill::BelowHalf, limit)?;
         // On a low disk, copying more is better than expiring history or refusing writes.
-        if self.disk_room() != DiskRoom::Enough {
+        if self.disk_room() != DiskSpace::Enough {
             sparse.extend(self.shared.index.sparse(Fill::BelowNineTenths, limit)?);
         }
         stuck.retain(|pack, then| sparse.iter().any(|(of, _, used)| of == pack && used == then));

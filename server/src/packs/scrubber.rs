@@ -5,7 +5,7 @@
 
 use super::index::ScrubPass;
 use super::{PackError, Packs};
-use proto::message::DiskRoom;
+use proto::message::DiskSpace;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -121,7 +121,7 @@ impl Scrubber {
         let pass = self.plan.as_ref().map(|plan| plan.pass);
         let is_due = self.saved_ms.is_none_or(|saved_ms| between(saved_ms, now_ms) >= SAVE_INTERVAL);
         // A failed write to the index would stop the server.
-        if pass == self.saved || !is_due || self.packs.disk_room() == DiskRoom::Full {
+        if pass == self.saved || !is_due || self.packs.disk_room() == DiskSpace::Full {
             return Ok(());
         }
         (self.saved, self.saved_ms) = (pass, Some(now_ms));

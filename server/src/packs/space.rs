@@ -7,7 +7,7 @@ use super::Packs;
 use crate::disk::Space;
 use bytes::Bytes;
 use kfs_machine::limits::limits;
-use proto::message::{Answer, DiskRoom, Outcome, PreflightResponse, Response};
+use proto::message::{DiskSpace, Outcome, PreflightResponse, Reply, Response};
 
 /// A larger response is no `RelocationCost`, and is not worth decoding.
 const MAX_COST_BYTES: usize = 128;
@@ -23,8 +23,8 @@ impl Packs {
     /// Marks the disk as full if it is. Runs for every chunk, so that uploads cannot outrun the check. Only
     /// [`Packs::look_at_disk`] clears the state.
     pub(crate) fn notice_full_disk(&self) {
-        if self.space().is_some_and(|space| space.level() == DiskRoom::Full) {
-            self.set_space_level(DiskRoom::Full);
+        if self.space().is_some_and(|space| space.level() == DiskSpace::Full) {
+            self.set_space_level(DiskSpace::Full);
         }
     }
 
@@ -45,22 +45,22 @@ impl Packs {
         self.space().map_or(u64::MAX, |space| space.free_bytes / 2).min(limits().pack_bytes as u64)
     }
 
-    fn set_space_level(&self, room: DiskRoom) {
+    fn set_space_level(&self, room: DiskSpace) {
         let dir = self.shared.dir.display();
         let before =
             std::mem::replace(&mut *self.shared.space_level.lock().expect("nobody panics while holding it"), room);
         match (before, room) {
-            (DiskRoom::Enough, DiskRoom::Short) => {
+            (DiskSpace::Enough, DiskSpace::Short) => {
                 tracing::warn!(
                     "the disk of {dir} is nearly full: expiring history early unless another server has space; enlarge \
                      the disk"
                 );
             }
-            (DiskRoom::Enough | DiskRoom::Short, DiskRoom::Full) => tracing::error!(
+            (DiskSpace::Enough | DiskSpace::Short, DiskSpace::Full) => tracing::error!(
                 "the disk of {dir} is full: writes fail with \"No space left on device\" until users delete files or \
                  the disk is enlarged"
             ),
-            (DiskRoom::Full, DiskRoom::Enough | DiskRoom::Short) => {
+            (DiskSpace::Full, DiskSpace::Enough | DiskSpace::Short) => {
                 tracing::info!("the disk of {dir} has free space again; accepting writes");
             }
             _ => {}
@@ -68,7 +68,7 @@ impl Packs {
     }
 
     /// How full the disk was at the last measurement.
-    pub fn disk_room(&self) -> DiskRoom {
+    pub fn disk_room(&self) -> DiskSpace {
         *self.shared.space_level.lock().expect("nobody panics while holding it")
     }
 
@@ -78,7 +78,7 @@ impl Packs {
     }
 
     /// Completes a reply's payload if it is a `RelocationCost`.
-    pub(crate) fn add_spare_bytes(&self, answer: &Answer, payload: Bytes) -> Bytes {
+    pub(crate) fn add_spare_bytes(&self, answer: &Reply, payload: Bytes) -> Bytes {
         if matches!(answer.result, Ok(Outcome::Done))
             && (1..=MAX_COST_BYTES).contains(&payload.len())
             && let Some(Response::Preflight(PreflightResponse::Cost(mut cost))) = Response::decode(&payload)

@@ -11,7 +11,7 @@ const STEP_MS: u64 = 20;
 
 #[derive(Clone, Debug)]
 enum Record {
-    Heartbeat { server: ServerId, incarnation: IncarnationId, number: u64, answers: bool, answered: u64, applied: u64 },
+    Heartbeat { server: ServerId, incarnation: RunId, number: u64, answers: bool, answered: u64, applied: u64 },
     Request(u64),
 }
 
@@ -123,7 +123,7 @@ impl World {
     fn start(&mut self, n: usize) {
         let node = &mut self.nodes[n];
         node.incarnation += 1;
-        let incarnation = IncarnationId([node.incarnation; 16]);
+        let incarnation = RunId([node.incarnation; 16]);
         let (mut known, mut reply_buffer) = (BTreeMap::new(), ReplyBuffer::default());
         for (offset, (_, record)) in self.log.iter().enumerate() {
             apply(&mut known, &mut reply_buffer, offset as u64, record, None);
@@ -246,7 +246,7 @@ impl World {
             }
             let (server, number, answered, applied) = (node.id, up.number, up.replied_to, up.applied as u64);
             up.number += 1;
-            let incarnation = IncarnationId([node.incarnation; 16]);
+            let incarnation = RunId([node.incarnation; 16]);
             self.append(Record::Heartbeat { server, incarnation, number, answers, answered, applied });
         }
     }
@@ -346,7 +346,7 @@ fn busy_servers_poll_no_more_often_than_needed() {
 #[test]
 fn a_clean_stop_causes_an_immediate_failover() {
     let (a, b) = (ServerId([1; 16]), ServerId([2; 16]));
-    let inc = IncarnationId([1; 16]);
+    let inc = RunId([1; 16]);
     let mut standby = Replica::new(b, inc, ReplicaTiming::default(), &BTreeMap::new(), 0);
     standby.heard(
         10,
@@ -426,7 +426,7 @@ fn the_claim_of_a_lagging_server_is_ignored() {
 #[test]
 fn a_server_that_lags_in_one_partition_yields_to_a_higher_id() {
     let [me, other] = [1, 2].map(|id| ServerId([id; 16]));
-    let incarnation = IncarnationId([1; 16]);
+    let incarnation = RunId([1; 16]);
     for reads in [true, false] {
         let mut replica = Replica::new(me, incarnation, ReplicaTiming::default(), &BTreeMap::new(), 0);
         replica.role = Role::Answering;
@@ -499,7 +499,7 @@ proptest! {
 #[test]
 fn a_server_that_is_only_registered_replaces_nobody() {
     let [me, other] = [1, 2].map(|id| ServerId([id; 16]));
-    let incarnation = IncarnationId([1; 16]);
+    let incarnation = RunId([1; 16]);
     let dead = Registered {
         incarnation,
         supports: 1,
@@ -529,8 +529,7 @@ fn a_server_that_is_only_registered_replaces_nobody() {
 
 #[test]
 fn a_resigned_server_claims_again_if_no_standby_does() {
-    let mut replica =
-        Replica::new(ServerId([1; 16]), IncarnationId([1; 16]), ReplicaTiming::default(), &BTreeMap::new(), 0);
+    let mut replica = Replica::new(ServerId([1; 16]), RunId([1; 16]), ReplicaTiming::default(), &BTreeMap::new(), 0);
     replica.role = Role::Answering;
     replica.resign();
     for now_ms in (0..5_000).step_by(500) {

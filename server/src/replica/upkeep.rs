@@ -139,7 +139,7 @@ fn first_needed_offsets(servers: &BTreeMap<ServerId, Registered>, partition: u32
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::IncarnationId;
+    use proto::RunId;
 
     fn server(supports: u32, progressed_ms: i64, at: &[(u32, u64, u64)]) -> Registered {
         let progress = |(partition, checkpointed, ingested): &(u32, u64, u64)| {
@@ -148,7 +148,7 @@ mod tests {
         };
         Registered {
             ended: false,
-            incarnation: IncarnationId([0; 16]),
+            incarnation: RunId([0; 16]),
             supports,
             answers: false,
             heard_ms: progressed_ms,

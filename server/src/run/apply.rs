@@ -34,8 +34,8 @@ use crate::packs::Packs;
 use kfs_machine::Feature;
 use kfs_machine::effect::{Effect, NotApplied, Urgency};
 use proto::frame::{HEADER_BYTES, Header, Kind};
-use proto::log::{Appended, LogError, Record, Sink, Tail, Topic};
-use proto::message::{DiskRoom, Outcome, ServerRecord};
+use proto::log::{Appended, Consumer, LogError, Record, Sink, Topic};
+use proto::message::{DiskSpace, Outcome, ServerRecord};
 use proto::planted::{Bug, planted};
 use proto::{Epoch, Position, ServerId, task};
 use std::collections::{BTreeMap, BTreeSet};
@@ -162,7 +162,7 @@ struct Shared {
 /// `control`, for the loop's own tasks.
 pub async fn run(
     mut apply: Apply,
-    consumer: Tail,
+    consumer: Consumer,
     mut control: mpsc::Receiver<Control>,
     reports: mpsc::Sender<Control>,
     mut halted: watch::Receiver<Halt>,
@@ -609,10 +609,10 @@ impl Apply {
             // Older state machine versions would drop all history, which may cure neither cause.
             let refuses_writes = (lacks_bucket || self.metadata_disk.is_full())
                 && Feature::HistoryPolicy.is_in(partition.machine.version());
-            let disk = if refuses_writes { DiskRoom::Full } else { disk };
+            let disk = if refuses_writes { DiskSpace::Full } else { disk };
             next = partition.checkpoint_due().map_or(next, |due| next.min(due));
             // More ticks would change the schedule of the simulator's recorded seeds.
-            let is_urgent = disk == DiskRoom::Full && !partition.machine.is_disk_full() && !self.inline;
+            let is_urgent = disk == DiskSpace::Full && !partition.machine.is_disk_full() && !self.inline;
             let interval = if is_urgent { URGENT_TICK_EVERY } else { TICK_EVERY };
             if !is_active || !(is_urgent || partition.needs_ticks(disk)) {
                 // The next tick must not count the time in which no ticks were needed.

@@ -7,7 +7,7 @@ use proto::keys::ClusterKey;
 use proto::log::{Appended, Log, LogError, REQUEST_PARTITIONS, Topic};
 use proto::message::{ServerBody, ServerRecord};
 use proto::seal::{Context, Direction, Head, seal};
-use proto::{Epoch, IncarnationId, NamespaceId};
+use proto::{Epoch, NamespaceId, RunId};
 use serde::Serialize;
 use std::sync::{Arc, Mutex};
 
@@ -24,19 +24,19 @@ pub struct QueuedRecord {
 pub struct OwnRecords {
     log: Arc<dyn Log>,
     cluster: Arc<ClusterKey>,
-    run_id: IncarnationId,
+    run_id: RunId,
     /// By partition: the epoch and the next number. The lock is held until the record is queued, so that numbers reach
     /// the log in rising order.
     next: Vec<Mutex<(Epoch, u64)>>,
 }
 
 impl OwnRecords {
-    pub fn new(log: Arc<dyn Log>, cluster: Arc<ClusterKey>, run_id: IncarnationId) -> OwnRecords {
+    pub fn new(log: Arc<dyn Log>, cluster: Arc<ClusterKey>, run_id: RunId) -> OwnRecords {
         let next = (0..REQUEST_PARTITIONS).map(|_| Mutex::default()).collect();
         OwnRecords { log, cluster, run_id, next }
     }
 
-    pub fn run_id(&self) -> IncarnationId {
+    pub fn run_id(&self) -> RunId {
         self.run_id
     }
 

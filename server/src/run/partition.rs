@@ -11,7 +11,7 @@ use kfs_machine::limits::limits;
 use kfs_machine::{Image, Machine};
 use proto::Epoch;
 use proto::log::{Record, Topic};
-use proto::message::DiskRoom;
+use proto::message::DiskSpace;
 use proto::planted::{Bug, planted};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -187,7 +187,7 @@ impl Partition {
     }
 
     /// Whether log time must advance in this partition: something can expire, or a low disk needs history to be freed.
-    pub fn needs_ticks(&mut self, disk: DiskRoom) -> bool {
+    pub fn needs_ticks(&mut self, disk: DiskSpace) -> bool {
         self.machine.needs_ticks()
             || !disk.is_enough() && *self.has_history.get_or_insert_with(|| Machine::has_history(&mut self.store))
     }

@@ -12,9 +12,9 @@ use kfs_machine::effect::{Peer, Urgency};
 use proto::frame::{GROUP_BYTES, GROUP_FRAMES, Kind, join};
 use proto::keys::ClusterKey;
 use proto::log::{Appended, Log, Topic};
-use proto::message::{Answer, PushBody, Refusal, Response};
+use proto::message::{NotificationBody, Refusal, Reply, Response};
 use proto::seal::{Context, Direction, Head, Key, seal};
-use proto::{Epoch, IncarnationId, NamespaceId, Position, PushNo, RequestNo, SessionId};
+use proto::{Epoch, NamespaceId, NotificationNo, Position, RequestNo, RunId, SessionId};
 use serde::Serialize;
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,7 +73,7 @@ impl ReplySender {
         to: &Peer,
         number: RequestNo,
         request: [u8; 32],
-        reply: &Answer,
+        reply: &Reply,
         payload: &Bytes,
     ) {
         let head = Head { kind: Kind::Answer, namespace: to.namespace, epoch, sender: to.session.0, number: number.0 };
@@ -81,7 +81,7 @@ impl ReplySender {
         self.send(&to.key, &head, to.replies_partition, Some(request), reply, &payload);
     }
 
-    pub fn notify(&mut self, epoch: Epoch, to: &Peer, number: PushNo, body: &PushBody) {
+    pub fn notify(&mut self, epoch: Epoch, to: &Peer, number: NotificationNo, body: &NotificationBody) {
         let head = Head { kind: Kind::Push, namespace: to.namespace, epoch, sender: to.session.0, number: number.0 };
         self.send(&to.key, &head, to.replies_partition, None, body, &[]);
     }
@@ -95,7 +95,7 @@ impl ReplySender {
         request: [u8; 32],
         at: Position,
     ) {
-        let reply = Answer::bare(at, PushNo(0), Err(Refusal::SessionEnded));
+        let reply = Reply::bare(at, NotificationNo(0), Err(Refusal::SessionEnded));
         let head = Head {
             kind: Kind::Answer,
             namespace: NamespaceId(0),
@@ -109,7 +109,7 @@ impl ReplySender {
     pub fn admin(
         &mut self,
         epoch: Epoch,
-        to: IncarnationId,
+        to: RunId,
         replies_partition: u32,
         number: u64,
         request: [u8; 32],

@@ -14,7 +14,7 @@ use crate::store::{Checkpoint, PartitionStore};
 use kfs_machine::Machine;
 use proto::Epoch;
 use proto::keys::ClusterKey;
-use proto::log::{Log, LogError, Start, Tail, Topic};
+use proto::log::{Consumer, Log, LogError, Start, Topic};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use std::sync::Arc;
 pub struct StartupPlan {
     pub partitions: Vec<Partition>,
     /// A consumer of all request partitions, each from its next offset.
-    pub consumer: Tail,
+    pub consumer: Consumer,
     /// Whether to begin a new epoch, which the configuration has allowed or demanded.
     pub new_epoch: bool,
     /// A new epoch must exceed this one, which may have begun without the state knowing it.

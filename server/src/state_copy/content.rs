@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use proto::Epoch;
 use proto::chunk::ChunkName;
 use proto::log::Topic;
-use proto::message::{PullPiece, Pulled, Stored};
+use proto::message::{StateCopyPart, StateCopyReply, Stored};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Bounds on the local chunks that are verified between two requests, because the source waits meanwhile.
@@ -38,7 +38,8 @@ pub(super) async fn copy(
     loop {
         local.advance(packs, verified, after).await?;
         let fingerprints: Vec<u8> = local.intact.iter().flat_map(NeededChunks::fingerprint).collect();
-        let Pulled::Content { chunks, end } = pulls.pull_ahead(PullPiece::Content { after }, &fingerprints).await?
+        let StateCopyReply::Content { chunks, end } =
+            pulls.pull_ahead(StateCopyPart::Content { after }, &fingerprints).await?
         else {
             return Err(pulls.unusable("it did not send content"));
         };

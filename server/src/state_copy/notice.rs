@@ -9,14 +9,14 @@ use anyhow::Result;
 use proto::frame::Kind;
 use proto::keys::ClusterKey;
 use proto::log::{Log, Topic};
-use proto::message::{Pull, PullPiece};
+use proto::message::{StateCopyPart, StateCopyRequest};
 use proto::seal::seal;
 use proto::{Epoch, ServerId};
 
 const NO_SERVER: ServerId = ServerId([0; 16]);
 
 pub(crate) async fn send(log: &dyn Log, cluster: &ClusterKey, epoch: Epoch, unix_s: u64) -> Result<()> {
-    let pull = Pull { of: NO_SERVER, bulk_partition: 0, hold: 0, what: PullPiece::End };
+    let pull = StateCopyRequest { of: NO_SERVER, bulk_partition: 0, hold: 0, what: StateCopyPart::End };
     let head = head(Kind::Read, epoch, NO_SERVER.0, 1);
     let sealed = seal(&cluster.admin_key(), &head, &pull_context(), &pull, &unix_s.to_le_bytes())?;
     log.append(Topic::Reads, PARTITION, sealed.record).await?;
@@ -25,5 +25,5 @@ pub(crate) async fn send(log: &dyn Log, cluster: &ClusterKey, epoch: Epoch, unix
 
 /// The backup's Unix time, if the request is a notice.
 pub(super) fn parse(pull: &BatchPull, payload: &[u8]) -> Option<u64> {
-    payload.try_into().ok().map(u64::from_le_bytes).filter(|_| pull.of == NO_SERVER && pull.what == PullPiece::End)
+    payload.try_into().ok().map(u64::from_le_bytes).filter(|_| pull.of == NO_SERVER && pull.what == StateCopyPart::End)
 }

@@ -6,7 +6,7 @@
 
 use crate::packs::NeededChunks;
 use proto::ServerId;
-use proto::message::{PullPiece, Pulled};
+use proto::message::{StateCopyPart, StateCopyReply};
 use proto::seal::{Key, hash_of};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -16,28 +16,28 @@ pub(super) const MAX_PAGES: u32 = 32;
 /// Batches stay about this short, well below the timeout of a request.
 pub(super) const BATCH_TIME: Duration = Duration::from_secs(1);
 
-/// A [`Pull`](proto::message::Pull) with a field that older servers ignore.
+/// A [`StateCopyRequest`](proto::message::StateCopyRequest) with a field that older servers ignore.
 #[derive(Serialize, Deserialize)]
 pub(super) struct BatchPull {
     pub of: ServerId,
     pub bulk_partition: u32,
     pub hold: u64,
-    pub what: PullPiece,
+    pub what: StateCopyPart,
     #[serde(default)]
     pub pages: u32,
 }
 
 /// The piece after this page, unless the receiver must decide. `present` holds the request's chunk fingerprints.
-pub(super) fn successor(piece: &PullPiece, page: &Pulled, present: &[u8]) -> Option<PullPiece> {
+pub(super) fn successor(piece: &StateCopyPart, page: &StateCopyReply, present: &[u8]) -> Option<StateCopyPart> {
     match (piece, page) {
-        (PullPiece::Rows { partition, .. }, Pulled::Rows { rows, end: false }) => {
+        (StateCopyPart::Rows { partition, .. }, StateCopyReply::Rows { rows, end: false }) => {
             let last = rows.last().filter(|row| row.whole)?;
-            Some(PullPiece::Rows { partition: *partition, after: last.key.clone(), value_from: 0 })
+            Some(StateCopyPart::Rows { partition: *partition, after: last.key.clone(), value_from: 0 })
         }
-        (PullPiece::Content { .. }, Pulled::Content { chunks, end: false }) => {
+        (StateCopyPart::Content { .. }, StateCopyReply::Content { chunks, end: false }) => {
             // After its last fingerprint, the receiver may have more chunks to list.
             let last = chunks.last().filter(|last| !present.ends_with(&NeededChunks::fingerprint(&last.name)))?;
-            Some(PullPiece::Content { after: Some(last.name) })
+            Some(StateCopyPart::Content { after: Some(last.name) })
         }
         _ => None,
     }
@@ -46,13 +46,13 @@ pub(super) fn successor(piece: &PullPiece, page: &Pulled, present: &[u8]) -> Opt
 /// Identifies a piece. It is keyed because payloads are not encrypted, and row keys hold file names.
 pub(super) type Tag = [u8; 32];
 
-pub(super) fn tag(key: &Key, request: [u8; 32], piece: &PullPiece) -> Tag {
+pub(super) fn tag(key: &Key, request: [u8; 32], piece: &StateCopyPart) -> Tag {
     let encoded = rmp_serde::to_vec(&(request, piece)).expect("a piece has an encoding");
     *key.derive("kfs 2026-12 snapshot page tag v1", &hash_of(&encoded)).as_bytes()
 }
 
 /// A reply's payload: the tag of its piece, then that of the next page if one follows.
-pub(super) fn payload(key: &Key, request: [u8; 32], piece: &PullPiece, next: Option<&PullPiece>) -> Vec<u8> {
+pub(super) fn payload(key: &Key, request: [u8; 32], piece: &StateCopyPart, next: Option<&StateCopyPart>) -> Vec<u8> {
     std::iter::once(piece).chain(next).flat_map(|piece| tag(key, request, piece)).collect()
 }
 
@@ -106,14 +106,14 @@ impl Batch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::message::Pull;
+    use proto::message::StateCopyRequest;
 
     #[test]
     fn older_servers_understand_requests_and_are_understood() {
-        let (of, what) = (ServerId([1; 16]), PullPiece::Content { after: None });
+        let (of, what) = (ServerId([1; 16]), StateCopyPart::Content { after: None });
         let new = BatchPull { of, bulk_partition: 2, hold: 3, what: what.clone(), pages: 8 };
-        let old: Pull = proto::msgpack::decode(&rmp_serde::to_vec_named(&new).unwrap()).unwrap();
-        assert_eq!(old, Pull { of, bulk_partition: 2, hold: 3, what });
+        let old: StateCopyRequest = proto::msgpack::decode(&rmp_serde::to_vec_named(&new).unwrap()).unwrap();
+        assert_eq!(old, StateCopyRequest { of, bulk_partition: 2, hold: 3, what });
         assert_eq!(proto::msgpack::decode::<BatchPull>(&rmp_serde::to_vec_named(&old).unwrap()).unwrap().pages, 0);
         let mut batch = Batch::new([0; 32], 8, Instant::now());
         assert!(batch.accept([1; 32], &[]) && !batch.announces([2; 32]) && !batch.accept([2; 32], &[]));

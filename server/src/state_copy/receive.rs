@@ -19,10 +19,10 @@ use crate::store::{Checkpoint, StoreError};
 use kfs_machine::{Machine, counted_chunk};
 use proto::frame::{Kind, record_hash};
 use proto::keys::ClusterKey;
-use proto::log::{Log, LogError, Start, Tail, Topic};
-use proto::message::{Heartbeat, Held, Progress, PullPiece, Pulled, ServerRecord};
+use proto::log::{Consumer, Log, LogError, Start, Topic};
+use proto::message::{Heartbeat, PinnedCheckpoint, Progress, ServerRecord, StateCopyPart, StateCopyReply};
 use proto::seal::{SealError, open, random, seal};
-use proto::{Epoch, IncarnationId, ServerId};
+use proto::{Epoch, RunId, ServerId};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -138,7 +138,7 @@ pub(crate) async fn receive_avoiding(
     let bucket = data.bucket()?;
     let mut pulls = PullClient::open(log.clone(), cluster.clone(), epoch, of)?;
     let (partitions, ingested) = begin(&mut pulls).await?;
-    let own = OwnRecords::new(log.clone(), cluster.clone(), IncarnationId::random());
+    let own = OwnRecords::new(log.clone(), cluster.clone(), RunId::random());
     let mut retention = LogRetention::new(config, me, own, epoch, &partitions, &ingested);
     register(&mut admin, &log, epoch, config.supports, &mut retention).await?;
     pulls.retention = Some(retention);
@@ -162,7 +162,7 @@ pub(crate) async fn receive_avoiding(
             Ok(next) => {
                 after = next;
                 // A keepalive request, so that the source does not drop the transfer.
-                pulls.pull(PullPiece::Content { after: None }).await?;
+                pulls.pull(StateCopyPart::Content { after: None }).await?;
             }
             Err(error @ PackError::IndexDamaged { .. }) => {
                 tracing::warn!("{error}; existing local content will not be reused");
@@ -186,7 +186,7 @@ pub(crate) async fn receive_avoiding(
     // Flush after a failure too, so that the next attempt can reuse the received chunks.
     copied.and(packs.flush().map_err(StateCopyError::from))?;
     drop(packs);
-    pulls.pull(PullPiece::End).await?;
+    pulls.pull(StateCopyPart::End).await?;
     ensure_log_retained(log.as_ref(), &partitions, &ingested)?;
     data.note_epoch(epoch)?;
     if data.unfinished_epoch()?.is_some() {
@@ -216,15 +216,15 @@ pub(crate) async fn machines(
         machines.push(pulls.machine(partition, held).await?.1);
     }
     // If this request is lost, the source releases its checkpoints after a minute.
-    let _ = pulls.pull(PullPiece::End).await;
+    let _ = pulls.pull(StateCopyPart::End).await;
     Ok(machines)
 }
 
-pub(super) async fn begin(pulls: &mut PullClient) -> Result<(Vec<Held>, Ingested), StateCopyError> {
+pub(super) async fn begin(pulls: &mut PullClient) -> Result<(Vec<PinnedCheckpoint>, Ingested), StateCopyError> {
     let deadline = Instant::now() + SOURCE_TIMEOUT;
     while Instant::now() < deadline {
-        match pulls.pull(PullPiece::Begin).await? {
-            Pulled::Begun { hold, partitions, ingested } => {
+        match pulls.pull(StateCopyPart::Begin).await? {
+            StateCopyReply::Begun { hold, partitions, ingested } => {
                 pulls.hold = hold;
                 let (epoch, count) = (pulls.epoch, pulls.cluster.layout().request_partitions());
                 if partitions.len() != count as usize || partitions.iter().any(|held| held.epoch != epoch) {
@@ -232,7 +232,7 @@ pub(super) async fn begin(pulls: &mut PullClient) -> Result<(Vec<Held>, Ingested
                 }
                 return Ok((partitions, ingested));
             }
-            Pulled::NotYet => tokio::time::sleep(Duration::from_millis(500)).await,
+            StateCopyReply::NotYet => tokio::time::sleep(Duration::from_millis(500)).await,
             _ => return Err(pulls.unusable("it did not start the snapshot")),
         }
     }
@@ -299,10 +299,10 @@ impl LogRetention {
         server: ServerId,
         own: OwnRecords,
         epoch: Epoch,
-        partitions: &[Held],
+        partitions: &[PinnedCheckpoint],
         ingested: &[(u32, Epoch, u64)],
     ) -> LogRetention {
-        let progress = |(partition, held): (u32, &Held)| {
+        let progress = |(partition, held): (u32, &PinnedCheckpoint)| {
             let next = held.next_offset;
             let of_chunks = ingested.iter().find(|(of, in_epoch, _)| *of == partition && *in_epoch == epoch);
             Progress {
@@ -373,7 +373,7 @@ async fn register(
     Err(StateCopyError::NotRegistered)
 }
 
-fn log_starts(partitions: &[Held], ingested: &[(u32, Epoch, u64)]) -> content::LogStarts {
+fn log_starts(partitions: &[PinnedCheckpoint], ingested: &[(u32, Epoch, u64)]) -> content::LogStarts {
     let requests = (0..).zip(partitions).map(|(at, held)| ((Topic::Requests, at), (held.epoch, held.next_offset)));
     requests.chain(ingested.iter().map(|&(at, epoch, next)| ((Topic::Chunks, at), (epoch, next)))).collect()
 }
@@ -382,7 +382,7 @@ fn log_starts(partitions: &[Held], ingested: &[(u32, Epoch, u64)]) -> content::L
 /// emptied a partition.
 fn ensure_log_retained(
     log: &dyn Log,
-    partitions: &[Held],
+    partitions: &[PinnedCheckpoint],
     ingested: &[(u32, Epoch, u64)],
 ) -> Result<(), StateCopyError> {
     for ((topic, partition), (_, needed)) in log_starts(partitions, ingested) {
@@ -400,7 +400,7 @@ async fn receive_partition(
     cluster: &Arc<ClusterKey>,
     pulls: &mut PullClient,
     partition: u32,
-    held: &Held,
+    held: &PinnedCheckpoint,
     (stats, needed): (&mut CopyStats, &mut NeededChunks),
 ) -> Result<(), StateCopyError> {
     let (dump, _) = pulls.machine(partition, held).await?;
@@ -409,8 +409,8 @@ async fn receive_partition(
     let mut writer = StoreWriter::create(&data.state(), partition, cluster.id().0, CACHE_BYTES, &config.disk)?;
     let (mut after, mut value) = (Vec::new(), Vec::new());
     loop {
-        let piece = PullPiece::Rows { partition, after: after.clone(), value_from: value.len() as u64 };
-        let Pulled::Rows { rows, end } = pulls.pull_ahead(piece, &[]).await? else {
+        let piece = StateCopyPart::Rows { partition, after: after.clone(), value_from: value.len() as u64 };
+        let StateCopyReply::Rows { rows, end } = pulls.pull_ahead(piece, &[]).await? else {
             return Err(pulls.unusable("it did not send rows"));
         };
         if rows.is_empty() && !end {
@@ -433,7 +433,7 @@ async fn receive_partition(
             break;
         }
     }
-    let Held { epoch, next_offset, last_hash, .. } = *held;
+    let PinnedCheckpoint { epoch, next_offset, last_hash, .. } = *held;
     Ok(writer.finish(Checkpoint { epoch, next_offset, last_hash, machine: dump })?)
 }
 
@@ -447,7 +447,7 @@ pub(super) struct PullClient {
     number: u64,
     hold: u64,
     bulk_partition: u32,
-    bulk: Tail,
+    bulk: Consumer,
     retry_delay: Duration,
     batch: Batch,
     /// Set once this server is registered.
@@ -487,11 +487,11 @@ impl PullClient {
     }
 
     /// Fetches a partition's state machine, and returns both its dump and the restored machine.
-    async fn machine(&mut self, partition: u32, held: &Held) -> Result<(Vec<u8>, Machine), StateCopyError> {
+    async fn machine(&mut self, partition: u32, held: &PinnedCheckpoint) -> Result<(Vec<u8>, Machine), StateCopyError> {
         let mut dump = Vec::new();
         while (dump.len() as u64) < held.dump_bytes {
-            match self.pull(PullPiece::Dump { partition, from: dump.len() as u64 }).await? {
-                Pulled::Dump(part) if !part.is_empty() => dump.extend_from_slice(&part),
+            match self.pull(StateCopyPart::Dump { partition, from: dump.len() as u64 }).await? {
+                StateCopyReply::Dump(part) if !part.is_empty() => dump.extend_from_slice(&part),
                 _ => return Err(self.unusable("it did not send the checkpoint")),
             }
         }
@@ -499,12 +499,12 @@ impl PullClient {
         Ok((dump, machine.map_err(|e| self.unusable(&e.to_string()))?))
     }
 
-    pub async fn pull(&mut self, what: PullPiece) -> Result<Pulled, StateCopyError> {
+    pub async fn pull(&mut self, what: StateCopyPart) -> Result<StateCopyReply, StateCopyError> {
         self.request(what, &[], 1).await
     }
 
     /// As [`PullClient::pull`], for a caller that will want the following pages too.
-    pub async fn pull_ahead(&mut self, what: PullPiece, payload: &[u8]) -> Result<Pulled, StateCopyError> {
+    pub async fn pull_ahead(&mut self, what: StateCopyPart, payload: &[u8]) -> Result<StateCopyReply, StateCopyError> {
         if self.batch.announces(self.tag(&what)) {
             // Buffered pages must not delay a cancellation.
             tokio::task::yield_now().await;
@@ -515,11 +515,16 @@ impl PullClient {
         self.request(what, payload, self.batch.next_pages(Instant::now())).await
     }
 
-    fn tag(&self, piece: &PullPiece) -> pipeline::Tag {
+    fn tag(&self, piece: &StateCopyPart) -> pipeline::Tag {
         pipeline::tag(&self.cluster.admin_key(), self.batch.request, piece)
     }
 
-    async fn request(&mut self, what: PullPiece, payload: &[u8], pages: u32) -> Result<Pulled, StateCopyError> {
+    async fn request(
+        &mut self,
+        what: StateCopyPart,
+        payload: &[u8],
+        pages: u32,
+    ) -> Result<StateCopyReply, StateCopyError> {
         if let Some(retention) = &mut self.retention {
             retention.report_if_due().await;
         }
@@ -548,18 +553,26 @@ impl PullClient {
         Err(StateCopyError::Silent { of: self.of })
     }
 
-    async fn next_page(&mut self, piece: &PullPiece, until: Instant) -> Result<Option<Pulled>, StateCopyError> {
+    async fn next_page(
+        &mut self,
+        piece: &StateCopyPart,
+        until: Instant,
+    ) -> Result<Option<StateCopyReply>, StateCopyError> {
         let (request, wanted) = (self.batch.request, self.tag(piece));
         while let Some(frame) = next_frame(&mut self.bulk, until).await {
             let header = frame.header();
             if header.kind != Kind::Served || header.sender != self.sender || header.number != self.number {
                 continue;
             }
-            match open::<Pulled>(&self.cluster.admin_key(), &frame, &pulled_context(self.bulk_partition, request)) {
+            match open::<StateCopyReply>(
+                &self.cluster.admin_key(),
+                &frame,
+                &pulled_context(self.bulk_partition, request),
+            ) {
                 Ok(opened) if self.batch.accept(wanted, &frame.payload()) => {
                     return match opened.body {
-                        Pulled::Unknown => Err(StateCopyError::LetGo { of: self.of }),
-                        Pulled::Failed { reason } => Err(StateCopyError::Refused { of: self.of, reason }),
+                        StateCopyReply::Unknown => Err(StateCopyError::LetGo { of: self.of }),
+                        StateCopyReply::Failed { reason } => Err(StateCopyError::Refused { of: self.of, reason }),
                         page => Ok(Some(page)),
                     };
                 }

@@ -8,7 +8,7 @@ use kfs_machine::Registered;
 use proto::chunk::ChunkName;
 use proto::keys::ClusterKey;
 use proto::log::Log;
-use proto::message::{PullPiece, Pulled, Stored};
+use proto::message::{StateCopyPart, StateCopyReply, Stored};
 use proto::task::offload;
 use proto::{Epoch, ServerId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,7 +78,8 @@ impl Peers {
                 continue;
             }
             let just_before = ChunkName { hash: [0; 32], ..next };
-            let Pulled::Content { chunks, .. } = pulls.pull(PullPiece::Content { after: Some(just_before) }).await?
+            let StateCopyReply::Content { chunks, .. } =
+                pulls.pull(StateCopyPart::Content { after: Some(just_before) }).await?
             else {
                 return Err(pulls.unusable("it did not send content").into());
             };
@@ -93,7 +94,7 @@ impl Peers {
                 }
             }
         }
-        pulls.pull(PullPiece::End).await?;
+        pulls.pull(StateCopyPart::End).await?;
         Ok(())
     }
 }

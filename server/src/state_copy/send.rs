@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use proto::chunk::{CHUNK_BYTES, ChunkName};
 use proto::frame::{Frame, Kind};
 use proto::log::{Appended, REPLY_PARTITIONS, Topic};
-use proto::message::{Held, Pull, PullPiece, Pulled, Row, Stored};
+use proto::message::{self, Row, StateCopyPart, StateCopyReply, StateCopyRequest, Stored};
 use proto::planted::{Bug, planted};
 use proto::seal::{open, seal};
 use proto::task::offload;
@@ -54,7 +54,7 @@ struct Transfer {
     sender: [u8; 16],
     hold: u64,
     /// The reply to `Begin`, kept for retries.
-    begin_reply: Pulled,
+    begin_reply: StateCopyReply,
     /// The pinned checkpoints of the partitions that the receiver may still request.
     stores: BTreeMap<u32, Arc<PinnedCheckpoint>>,
     /// Stored chunks that were freed before the pinned checkpoints, and are therefore not sent.
@@ -123,7 +123,7 @@ impl CopySource {
             let page =
                 self.read_page(transfers, sender, pull.hold, piece.clone(), &present).await.unwrap_or_else(|error| {
                     tracing::error!("cannot serve a snapshot: {error}");
-                    Pulled::Failed { reason: error.to_string() }
+                    StateCopyReply::Failed { reason: error.to_string() }
                 });
             pages_left -= 1;
             next = pipeline::successor(&piece, &page, &present).filter(|_| pages_left > 0 && Instant::now() < deadline);
@@ -145,39 +145,39 @@ impl CopySource {
         transfers: &mut Vec<Transfer>,
         sender: [u8; 16],
         hold: u64,
-        piece: PullPiece,
+        piece: StateCopyPart,
         payload: &[u8],
-    ) -> Result<Pulled, ServerError> {
+    ) -> Result<StateCopyReply, ServerError> {
         let until = Instant::now() + PIN_TIMEOUT;
         let known = transfers.iter().position(|transfer| transfer.sender == sender);
         match piece {
             // A retry gets the same reply, because the first one may still arrive and must match the pinned
             // checkpoints.
-            PullPiece::Begin if let Some(known) = known => {
+            StateCopyPart::Begin if let Some(known) = known => {
                 transfers[known].until = until;
                 return Ok(transfers[known].begin_reply.clone());
             }
-            PullPiece::Begin if transfers.len() >= MAX_RECEIVERS => return Ok(Pulled::NotYet),
-            PullPiece::Begin => {
+            StateCopyPart::Begin if transfers.len() >= MAX_RECEIVERS => return Ok(StateCopyReply::NotYet),
+            StateCopyPart::Begin => {
                 salvage::ensure_unmarked(&self.data)?;
                 // Read the ingest positions before pinning the rows. The receiver gets later chunks from the log.
                 let ingested = self.maintenance.packs.ingested()?;
-                let Some(stores) = self.pin_checkpoints().await? else { return Ok(Pulled::NotYet) };
+                let Some(stores) = self.pin_checkpoints().await? else { return Ok(StateCopyReply::NotYet) };
                 tracing::info!("sending a snapshot to another server");
-                let held = |held: &PinnedCheckpoint| Held {
+                let held = |held: &PinnedCheckpoint| message::PinnedCheckpoint {
                     epoch: held.checkpoint.epoch,
                     next_offset: held.checkpoint.next_offset + u64::from(planted(Bug::SnapshotOffByOne)),
                     last_hash: held.checkpoint.last_hash,
                     dump_bytes: held.checkpoint.machine.len() as u64,
                 };
-                let partitions: Vec<Held> = stores.iter().map(held).collect();
+                let partitions: Vec<message::PinnedCheckpoint> = stores.iter().map(held).collect();
                 let reached: Vec<_> = partitions.iter().map(|held| (held.epoch, held.next_offset)).collect();
                 let freed = self.maintenance.packs.freed_before(&reached)?;
                 let ingested =
                     ingested.into_iter().map(|(partition, reached)| (partition, reached.epoch, reached.next_offset));
                 let ingested: Vec<_> = ingested.collect();
                 let hold = checkpoint_set_id(&partitions, &ingested);
-                let begin_reply = Pulled::Begun { hold, partitions, ingested };
+                let begin_reply = StateCopyReply::Begun { hold, partitions, ingested };
                 let stores = (0..).zip(stores.into_iter().map(Arc::new)).collect();
                 transfers.push(Transfer {
                     sender,
@@ -191,40 +191,40 @@ impl CopySource {
                 });
                 return Ok(begin_reply);
             }
-            PullPiece::End => {
+            StateCopyPart::End => {
                 transfers.retain(|transfer| transfer.sender != sender);
-                return Ok(Pulled::Ended);
+                return Ok(StateCopyReply::Ended);
             }
             _ => {}
         }
         let Some(transfer) = known.map(|known| &mut transfers[known]).filter(|transfer| transfer.hold == hold) else {
-            return Ok(Pulled::Unknown);
+            return Ok(StateCopyReply::Unknown);
         };
         transfer.until = until;
         match piece {
-            PullPiece::Dump { partition, from } => {
+            StateCopyPart::Dump { partition, from } => {
                 // Partitions are copied in order, so release the earlier ones.
                 transfer.stores = transfer.stores.split_off(&partition);
-                let Some(held) = transfer.stores.get(&partition) else { return Ok(Pulled::Unknown) };
+                let Some(held) = transfer.stores.get(&partition) else { return Ok(StateCopyReply::Unknown) };
                 let rest = held.checkpoint.machine.get(usize::try_from(from).unwrap_or(usize::MAX)..).unwrap_or(&[]);
-                Ok(Pulled::Dump(rest[..rest.len().min(Pull::MAX_BYTES)].to_vec()))
+                Ok(StateCopyReply::Dump(rest[..rest.len().min(StateCopyRequest::MAX_BYTES)].to_vec()))
             }
-            PullPiece::Rows { partition, after, value_from } => {
-                let Some(held) = transfer.stores.get(&partition).cloned() else { return Ok(Pulled::Unknown) };
-                let read = offload(move || held.rows(&after, value_from, Pull::MAX_BYTES));
+            StateCopyPart::Rows { partition, after, value_from } => {
+                let Some(held) = transfer.stores.get(&partition).cloned() else { return Ok(StateCopyReply::Unknown) };
+                let read = offload(move || held.rows(&after, value_from, StateCopyRequest::MAX_BYTES));
                 let (mut rows, end) = read.await.map_err(|e| panicked(&e))??;
                 if planted(Bug::SnapshotLosesRow) && rows.len() > 1 {
                     rows.remove(rows.len() / 2);
                 }
                 let row = |(key, value, whole)| Row { key, value, whole };
-                Ok(Pulled::Rows { rows: rows.into_iter().map(row).collect(), end })
+                Ok(StateCopyReply::Rows { rows: rows.into_iter().map(row).collect(), end })
             }
-            PullPiece::Content { after } => {
+            StateCopyPart::Content { after } => {
                 // Content follows all rows and needs none of them, so release the checkpoints.
                 transfer.stores.clear();
                 self.content(transfer, after, payload.as_chunks().0).await
             }
-            PullPiece::Begin | PullPiece::End => Ok(Pulled::Ended),
+            StateCopyPart::Begin | StateCopyPart::End => Ok(StateCopyReply::Ended),
         }
     }
 
@@ -234,10 +234,10 @@ impl CopySource {
         transfer: &mut Transfer,
         mut after: Option<ChunkName>,
         present: &[[u8; 8]],
-    ) -> Result<Pulled, ServerError> {
+    ) -> Result<StateCopyReply, ServerError> {
         let (mut chunks, mut bytes) = (Vec::<Stored>::new(), 0);
         loop {
-            let (names, end) = self.maintenance.packs.list(after, Pull::MAX_BYTES)?;
+            let (names, end) = self.maintenance.packs.list(after, StateCopyRequest::MAX_BYTES)?;
             let mut is_present = false;
             for (name, fresh) in names {
                 let previous = after.replace(name);
@@ -256,17 +256,17 @@ impl CopySource {
                     },
                 };
                 bytes += content.as_ref().map_or(0, Bytes::len) + PER_CHUNK_BYTES;
-                if bytes > Pull::MAX_BYTES && !chunks.is_empty() {
-                    return Ok(Pulled::Content { chunks, end: false });
+                if bytes > StateCopyRequest::MAX_BYTES && !chunks.is_empty() {
+                    return Ok(StateCopyReply::Content { chunks, end: false });
                 }
                 chunks.push(Stored { name, fresh, content });
                 // The receiver may have the following chunks too.
                 if present.last() == Some(&fingerprint) {
-                    return Ok(Pulled::Content { chunks, end: false });
+                    return Ok(StateCopyReply::Content { chunks, end: false });
                 }
             }
             if end || !(chunks.is_empty() || is_present) {
-                return Ok(Pulled::Content { chunks, end });
+                return Ok(StateCopyReply::Content { chunks, end });
             }
         }
     }
@@ -339,7 +339,7 @@ impl CopySource {
         hold.await.map_err(|e| panicked(&e))?
     }
 
-    fn send_page(&self, frame: &Frame, bulk_partition: u32, pulled: &Pulled, tags: &[u8]) -> Option<Appended> {
+    fn send_page(&self, frame: &Frame, bulk_partition: u32, pulled: &StateCopyReply, tags: &[u8]) -> Option<Appended> {
         let header = frame.header();
         let head = head(Kind::Served, self.epoch, header.sender, header.number);
         let context = pulled_context(bulk_partition, frame.hash());
@@ -351,7 +351,7 @@ impl CopySource {
 }
 
 /// Identifies a set of checkpoints by their positions, because the receiver may get the reply to an earlier `Begin`.
-fn checkpoint_set_id(partitions: &[Held], ingested: &[(u32, Epoch, u64)]) -> u64 {
+fn checkpoint_set_id(partitions: &[message::PinnedCheckpoint], ingested: &[(u32, Epoch, u64)]) -> u64 {
     let bytes = rmp_serde::to_vec(&(partitions, ingested)).expect("positions have an encoding");
     let [a, b, c, d, e, f, g, h, ..] = *blake3::hash(&bytes).as_bytes();
     u64::from_le_bytes([a, b, c, d, e, f, g, h])

@@ -5,9 +5,9 @@ mod accounts;
 
 use proto::chunk::ChunkName;
 use proto::message::{
-    Acked, Admin, Answer, Attr, AttrChange, Delete, Envelope, Extension, FeedRequest, Heartbeat, Listing, Lock, LockOp,
-    LockOwner, LockRange, Locked, NewUser, Op, Open, Outcome, Owner, Piece, Progress, Promise, Push, Quota, Refusal,
-    Request, Resource, ServerRecord, SessionOp, Source, Ticket, Upload, View, WriteAt,
+    Acked, Admin, Attr, AttrChange, Delete, Envelope, Extension, FeedRequest, Heartbeat, Lease, Listing, Lock, LockOp,
+    LockOwner, LockRange, Locked, NewUser, Notification, Op, Open, Outcome, Owner, Piece, Progress, Quota, Refusal,
+    Reply, Request, Resource, ServerRecord, SessionOp, Source, Ticket, Upload, View, WriteAt,
 };
 use proto::{Ino, Name, Time};
 use serde::Serialize;
@@ -333,7 +333,7 @@ impl Description {
     }
 
     /// Describes a reply.
-    pub fn answer(answer: &Answer) -> Description {
+    pub fn answer(answer: &Reply) -> Description {
         let description = match &answer.result {
             Ok(outcome) => Description::outcome(outcome),
             Err(refusal) => Description::refusal(*refusal),
@@ -430,14 +430,16 @@ impl Description {
         }
     }
 
-    pub fn push(push: &Push) -> Description {
+    pub fn push(push: &Notification) -> Description {
         match push {
-            Push::Invalidate(things) => Description::new("invalidate").with("things", list(things, lease)),
-            Push::Accessed(inodes) => Description::new("accessed").with("inos", list(inodes, |(ino, _)| (*ino).into())),
-            Push::LastNameGone(ino) => Description::new("last_name_gone").with("ino", *ino),
-            Push::Limited(of) => Description::new("limited").with("of", resource(*of)),
-            Push::GiveBack(of) => Description::new("give_back").with("of", resource(*of)),
-            Push::Outcome { number, result } => {
+            Notification::Invalidate(things) => Description::new("invalidate").with("things", list(things, lease)),
+            Notification::Accessed(inodes) => {
+                Description::new("accessed").with("inos", list(inodes, |(ino, _)| (*ino).into()))
+            }
+            Notification::LastNameGone(ino) => Description::new("last_name_gone").with("ino", *ino),
+            Notification::Limited(of) => Description::new("limited").with("of", resource(*of)),
+            Notification::GiveBack(of) => Description::new("give_back").with("of", resource(*of)),
+            Notification::Outcome { number, result } => {
                 let description = match result {
                     Ok(outcome) => Description::outcome(outcome),
                     Err(refusal) => Description::refusal(*refusal),
@@ -503,11 +505,11 @@ fn chunk(name: &ChunkName) -> String {
     format!("{}/{}", name.topic.suffix(), name.position())
 }
 
-fn lease(lease: &Promise) -> FieldValue {
+fn lease(lease: &Lease) -> FieldValue {
     let (kind, ino) = match lease {
-        Promise::Dir(ino) => ("dir", ino),
-        Promise::Inode(ino) => ("inode", ino),
-        Promise::Content(ino) => ("content", ino),
+        Lease::Dir(ino) => ("dir", ino),
+        Lease::Inode(ino) => ("inode", ino),
+        Lease::Content(ino) => ("content", ino),
     };
     FieldValue::Text(format!("{kind}({})", FieldValue::Ino(*ino)))
 }

@@ -5,11 +5,11 @@ use bytes::Bytes;
 use kfs_machine::seal_ticket;
 use proto::chunk::{SealedValue, WrappedKey};
 use proto::message::{
-    Acked, Delete, FileKind, NewInode, Op, Owner, Piece, Promise, Refusal, ServerRecord, Source, Upload, UserName,
-    View, WriteAt,
+    Acked, Delete, FileKind, Lease, NewInode, Op, Owner, Piece, Refusal, ServerRecord, Source, Upload, UserName, View,
+    WriteAt,
 };
 use proto::seal::{Head, seal};
-use proto::{Epoch, IncarnationId, Ino, LogTime, Name, Position, PushNo, ServerId, Time};
+use proto::{Epoch, Ino, LogTime, Name, NotificationNo, Position, RunId, ServerId, Time};
 
 const NAMESPACE: NamespaceId = NamespaceId(3);
 const PARTITION: u32 = 3;
@@ -118,14 +118,7 @@ fn a_log_reads_as_it_happened() {
     let write =
         Upload::Write { ino: Ino::new(NAMESPACE, 7), at: WriteAt::Offsets, pieces: vec![piece], reserved: false };
     let records = [
-        log.record(
-            &server_key,
-            Kind::Server,
-            IncarnationId([2; 16]).0,
-            0,
-            &proto::message::ServerBody { record: server },
-            &[],
-        ),
+        log.record(&server_key, Kind::Server, RunId([2; 16]).0, 0, &proto::message::ServerBody { record: server }, &[]),
         log.open(),
         log.request(1, Op::Upload(Upload::Create { dir: root, name: name(b"a b"), new }), &[]),
         log.request(2, Op::Upload(write), b"secret"),
@@ -179,11 +172,11 @@ fn without_its_open_a_session_is_unread_until_its_key_is_known() {
 
     // A reply can be decrypted once its request has been read.
     let request = Frame::parse(record.value.clone()).unwrap();
-    let reply = Answer {
+    let reply = Reply {
         at: Position { epoch: Epoch(1), partition: PARTITION, offset: 1, index: 0 },
-        pushed: PushNo(2),
+        pushed: NotificationNo(2),
         result: Err(Refusal::NotFound),
-        granted: vec![Promise::Dir(Ino::root(NAMESPACE))],
+        granted: vec![Lease::Dir(Ino::root(NAMESPACE))],
         delegated: Vec::new(),
     };
     let head = Head { kind: Kind::Answer, namespace: NAMESPACE, epoch: Epoch(1), sender: SESSION.0, number: 1 };

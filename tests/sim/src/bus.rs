@@ -9,7 +9,7 @@ use super::trace::Trace;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::frame::{self, Frame, HEADER_BYTES, Header};
-use proto::log::{Appended, Log, LogError, MAX_RECORD_BYTES, Record, Start, Tail, Topic};
+use proto::log::{Appended, Consumer, Log, LogError, MAX_RECORD_BYTES, Record, Start, Topic};
 use proto::seal::hash_of;
 use proto::simulation::Node;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -730,7 +730,7 @@ impl Log for SimLog {
         self.fail_queued(topic);
     }
 
-    fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Tail, LogError> {
+    fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Consumer, LogError> {
         let mut state = self.reachable_state()?;
         let number = state.next_reader;
         let mut wanted = Vec::new();
@@ -766,7 +766,7 @@ impl Log for SimLog {
         for &(topic, partition, _) in starts {
             state.subscribed.entry((topic, partition)).or_default().insert(number);
         }
-        Ok(Tail::cuttable(records, end))
+        Ok(Consumer::cuttable(records, end))
     }
 
     fn bounds(&self, topic: Topic, partition: u32) -> Result<(u64, u64), LogError> {

@@ -12,7 +12,7 @@ use super::servers::{self, FollowUp, Servers};
 use super::template::{Template, scratch, template};
 use super::trace::Trace;
 use super::work::{Pace, StepQueue, Work};
-use kfs_client::{Client, ClientConfig, JournalConfig, Patience, Secret};
+use kfs_client::{Client, ClientConfig, JournalConfig, Secret, WaitLimit};
 use kfs_fs::{DirBounds, Fs, FsConfig, MergeFrom, Owners};
 use kfs_machine::limits::{Limits, limits, set_limits};
 use proto::clock::Clock;
@@ -229,8 +229,8 @@ pub fn server_config(data: &Path, disk: &SimDisk, clock: Clock, append_time: boo
     ServerConfig { clock, append_time, disk: disk.disk(), cache_bytes: 16 << 20, ..ServerConfig::new(data) }
 }
 
-pub fn wait_limit() -> Patience {
-    Patience::within(Duration::from_secs(60))
+pub fn wait_limit() -> WaitLimit {
+    WaitLimit::within(Duration::from_secs(60))
 }
 
 /// The state of one run.

@@ -4,7 +4,7 @@
 use super::history::{Found, Inner, Operation, as_operation};
 use super::rng::Rng;
 use super::work::{CALLER, OP_TIMEOUT, Work};
-use kfs_client::{CallError, Patience};
+use kfs_client::{CallError, WaitLimit};
 use kfs_fs::error::FsError;
 use kfs_fs::{CreateHow, LockCall, ROOT};
 use proto::message::{LockKind, LockMode, LockRange, Refusal};
@@ -70,7 +70,7 @@ impl Work {
     }
 
     async fn counting(&self, count: Count) -> Result<Counted, FsError> {
-        let (fs, p) = (&self.fs, &Patience::within(OP_TIMEOUT));
+        let (fs, p) = (&self.fs, &WaitLimit::within(OP_TIMEOUT));
         let made = self.kernel.changing(fs.create(CALLER, ROOT, NAME, 0o600, CreateHow::default(), p)).await;
         let opened = match made {
             // Like the kernel, repeat the lookup and open the existing file.
@@ -87,10 +87,10 @@ impl Work {
         counted
     }
 
-    async fn count_locked(&self, handle: u64, call: LockCall, count: Count, p: &Patience) -> Result<Counted, FsError> {
+    async fn count_locked(&self, handle: u64, call: LockCall, count: Count, p: &WaitLimit) -> Result<Counted, FsError> {
         let mode = if count.looks { LockMode::Shared } else { LockMode::Exclusive };
         let waits = count.give_up_ms.map_or(LOCK_WAIT, |ms| Duration::from_millis(ms.into()));
-        let until = Patience::within(LOCK_WAIT).or(Arc::new(move || Box::pin(tokio::time::sleep(waits))));
+        let until = WaitLimit::within(LOCK_WAIT).or(Arc::new(move || Box::pin(tokio::time::sleep(waits))));
         let locked = self.fs.lock(handle, call, mode, true, &until).await;
         if count.give_up_ms.is_none()
             && let Err(error) = &locked
@@ -114,7 +114,7 @@ impl Work {
         Ok(Counted { value, looked: count.looks, from, to })
     }
 
-    async fn counter(&self, handle: u64, p: &Patience) -> Result<u64, FsError> {
+    async fn counter(&self, handle: u64, p: &WaitLimit) -> Result<u64, FsError> {
         let read = self.fs.read(handle, 0, 8, p).await?;
         let mut bytes = [0; 8];
         bytes[..read.len()].copy_from_slice(&read);

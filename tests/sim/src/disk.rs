@@ -6,7 +6,7 @@
 
 use super::objects::{self, SimObjects};
 use super::rng::Rng;
-use proto::message::DiskRoom;
+use proto::message::DiskSpace;
 use proto::simulation::Node;
 use redb::{Database, DatabaseError, StorageBackend};
 use server::disk::{Databases, Disk};
@@ -50,7 +50,7 @@ struct FaultState {
     /// The per-mille failure rate of writes and syncs, and the generator that picks them.
     failing: Option<(u32, Rng)>,
     /// The free space that the disk reports.
-    room: DiskRoom,
+    room: DiskSpace,
     /// Whether a fault was active since the last `take_had_fault`.
     had_fault: bool,
 }
@@ -114,7 +114,7 @@ impl SimDisk {
     }
 
     /// Sets the free space that the disk reports.
-    pub fn set_free_space(&self, room: DiskRoom) {
+    pub fn set_free_space(&self, room: DiskSpace) {
         lock(&self.faults.0).room = room;
     }
 
@@ -239,9 +239,9 @@ impl Databases for SimDisk {
         Ok(())
     }
 
-    fn room(&self, _dir: &Path) -> DiskRoom {
+    fn room(&self, _dir: &Path) -> DiskSpace {
         let state = lock(&self.faults.0);
-        if state.full { DiskRoom::Full } else { state.room }
+        if state.full { DiskSpace::Full } else { state.room }
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {

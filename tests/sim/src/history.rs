@@ -9,8 +9,8 @@ use super::plan::Range;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::log::Topic;
-use proto::message::{Each, FileKind, Op, Outcome, Piece, Quota, Refusal, Resource, Source, Upload};
-use proto::simulation::Seen;
+use proto::message::{FileKind, Op, Outcome, PerResource, Piece, Quota, Refusal, Resource, Source, Upload};
+use proto::simulation::Observation;
 use proto::{Position, SessionId, Time};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,10 +67,10 @@ pub struct Inner {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuotaUsage {
     pub quota: Quota,
-    pub used: Each<u64>,
-    pub reserved: Each<u64>,
+    pub used: PerResource<u64>,
+    pub reserved: PerResource<u64>,
     /// Whether some session may not know of the quota yet.
-    pub is_free: Each<bool>,
+    pub is_free: PerResource<bool>,
 }
 
 impl QuotaUsage {
@@ -296,12 +296,12 @@ impl History {
     }
 
     /// Records an event from the product code. This is the callback for [`proto::simulation::observe`].
-    pub fn observe(&self, seen: &Seen<'_>) {
+    pub fn observe(&self, seen: &Observation<'_>) {
         let mut inner = self.lock();
         inner.moment += 1;
         let moment = inner.moment;
         match seen {
-            Seen::Applied { at, session, number, sent, time, op, payload, local, seen, result, .. } => {
+            Observation::Applied { at, session, number, sent, time, op, payload, local, seen, result, .. } => {
                 if let Some(known) = inner.applied.get(at) {
                     if known.result != **result || known.op != **op {
                         let text = format!("at {at} one machine gave {:?}, another {result:?}", known.result);
@@ -324,21 +324,21 @@ impl History {
                 };
                 inner.applied.insert(*at, applied);
             }
-            Seen::Waits { sent, op } => {
+            Observation::Waits { sent, op } => {
                 inner.waited.entry(ChangeId::of(*sent, op)).or_insert(moment);
             }
-            Seen::Room { at, quota, used, reserved, is_free, .. } => {
+            Observation::Room { at, quota, used, reserved, is_free, .. } => {
                 let room = QuotaUsage { quota: *quota, used: *used, reserved: *reserved, is_free: *is_free };
                 inner.quota_usage.insert(*at, room);
             }
-            Seen::Hash { at, hash } => {
+            Observation::Hash { at, hash } => {
                 if let Some(known) = inner.hashes.insert(*at, *hash)
                     && known != *hash
                 {
                     inner.violated(format!("two machines differ after {at}"));
                 }
             }
-            Seen::Entered { time, op, is_bound, is_local } => {
+            Observation::Entered { time, op, is_bound, is_local } => {
                 if op.outlives_session() {
                     let writes = match op {
                         Op::Upload(Upload::Write { ino, .. }) => Some(ino.0),

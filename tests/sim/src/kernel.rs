@@ -2,9 +2,9 @@
 //! and inode locks.
 
 use super::rng::Rng;
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use kfs_fs::error::FsError;
-use kfs_fs::{DirEntry, Fs, KernelForget, Stat};
+use kfs_fs::{DirEntry, Fs, KernelInvalidation, Stat};
 use proto::message::Refusal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -89,7 +89,7 @@ impl Kernel {
         self.state().referenced.insert(ino);
     }
 
-    pub async fn lookup(&self, fs: &Fs, dir: u64, name: &[u8], p: &Patience) -> Result<Option<Stat>, FsError> {
+    pub async fn lookup(&self, fs: &Fs, dir: u64, name: &[u8], p: &WaitLimit) -> Result<Option<Stat>, FsError> {
         if let Some(known) = self.state().known(dir, name) {
             return Ok(known);
         }
@@ -111,7 +111,7 @@ impl Kernel {
         Ok(found)
     }
 
-    pub async fn getattr(&self, fs: &Fs, ino: u64, p: &Patience) -> Result<Stat, FsError> {
+    pub async fn getattr(&self, fs: &Fs, ino: u64, p: &WaitLimit) -> Result<Stat, FsError> {
         let now = Instant::now();
         if let Some((stat, _)) = self.state().inodes.get(&ino).filter(|(_, until)| *until > now) {
             return Ok(stat.clone());
@@ -131,7 +131,7 @@ impl Kernel {
         fs: &Fs,
         dir: u64,
         (handle, offset): (u64, u64),
-        p: &Patience,
+        p: &WaitLimit,
     ) -> Result<Vec<DirEntry>, FsError> {
         let (showing, changes) = (fs.showing(), self.state().changes);
         let entries = fs.readdir(handle, offset, true, p).await?;
@@ -192,7 +192,7 @@ impl kfs_fs::Kernel for Kernel {
     /// Pages are not simulated.
     fn inval_inode(&self, _ino: u64, _done: Option<oneshot::Sender<()>>) {}
 
-    fn forget(&self, forget: KernelForget, done: Box<dyn FnOnce() + Send>) {
+    fn forget(&self, forget: KernelInvalidation, done: Box<dyn FnOnce() + Send>) {
         let takes = match self.state().rng.below(20) {
             0 => BLOCKED,
             more => Duration::from_micros(more * more * 50),

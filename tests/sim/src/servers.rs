@@ -15,12 +15,12 @@ use proto::ServerId;
 use proto::chunk::ChunkName;
 use proto::clock::Clock;
 use proto::log::{Log, LogError};
-use proto::message::{DiskRoom, Quota, UserName};
+use proto::message::{DiskSpace, Quota, UserName};
 use proto::simulation::Node;
 use server::admin::{Admin, epoch_of};
 use server::data::{DataError, Identity};
-use server::replica::Rules;
-use server::snapshot::take::take;
+use server::replica::ReplicaTiming;
+use server::state_copy::receive::take;
 use server::{ServerConfig, ServerError, Tasks};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -64,7 +64,7 @@ pub struct Servers {
     bus: Bus,
     rng: Rng,
     append_time: bool,
-    rules: Rules,
+    rules: ReplicaTiming,
     forwarding: Forwarding,
     link: Link,
     /// The machine version at the start.
@@ -170,7 +170,7 @@ impl Servers {
         let machines = template.servers.iter().map(|home| {
             let (data, disk) = (scratch(), home.disk.copy());
             home.write(data.path());
-            disk.set_free_space(if short.chance(200) { DiskRoom::Short } else { DiskRoom::Enough });
+            disk.set_free_space(if short.chance(200) { DiskSpace::Short } else { DiskSpace::Enough });
             Machine {
                 data,
                 disk,
@@ -453,7 +453,7 @@ impl Servers {
             }
             FaultKind::DiskFull { for_ms } => self.fill_disk(number, for_ms),
             FaultKind::DiskRunsFull { for_ms } => {
-                self.machines[number].disk.set_free_space(DiskRoom::Full);
+                self.machines[number].disk.set_free_space(DiskSpace::Full);
                 Some((for_ms, FollowUp::DiskRoom))
             }
             FaultKind::DiskFails { for_ms, often } => self.fail_disk(number, for_ms, often),
@@ -607,7 +607,7 @@ impl Servers {
                 self.machines[number].disk.set_full(false);
                 self.machines[number].disk.set_failing(0, self.rng.clone());
             }
-            FollowUp::DiskRoom => self.machines[number].disk.set_free_space(DiskRoom::Enough),
+            FollowUp::DiskRoom => self.machines[number].disk.set_free_space(DiskSpace::Enough),
             FollowUp::Resume => {
                 if let Some(process) = process {
                     process.node.resume();

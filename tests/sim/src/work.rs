@@ -7,7 +7,7 @@ use super::kernel::Kernel;
 use super::model::Times;
 use super::plan::{DIRS, Deep, Place, RenameMode, Step};
 use super::rng::Rng;
-use kfs_client::{CallError, Patience};
+use kfs_client::{CallError, WaitLimit};
 use kfs_fs::error::FsError;
 use kfs_fs::{Caller, Fs, NewNode, ROOT, SetAttr, Stat};
 use proto::message::{FileKind, Refusal, RenameHow, XattrHow};
@@ -71,7 +71,7 @@ impl Work {
     pub async fn begin(fs: Fs, history: History, client: usize, pace: Pace) -> Result<Work, FsError> {
         let mut found = vec![ROOT];
         for number in 1..DIRS {
-            found.push(fs.lookup(ROOT, &dir_name(number), &Patience::within(OP_TIMEOUT)).await?.ino);
+            found.push(fs.lookup(ROOT, &dir_name(number), &WaitLimit::within(OP_TIMEOUT)).await?.ino);
         }
         let kernel = Kernel::attach(&fs, client, pace.pace_ms);
         Ok(Work { fs, kernel, history, client, pace, dirs: found, writers: Arc::default() })
@@ -96,7 +96,7 @@ impl Work {
 
     pub async fn step(&self, step: &Step) {
         let fs = &self.fs;
-        let p = &Patience::within(OP_TIMEOUT);
+        let p = &WaitLimit::within(OP_TIMEOUT);
         let text = || format!("{step:?}");
         match step {
             Step::Create(at) => {
@@ -230,7 +230,7 @@ impl Work {
     }
 
     async fn chmod(&self, text: String, ino: u64, mode: u32) {
-        let (set, p) = (SetAttr { mode: Some(mode), ..SetAttr::default() }, &Patience::within(OP_TIMEOUT));
+        let (set, p) = (SetAttr { mode: Some(mode), ..SetAttr::default() }, &WaitLimit::within(OP_TIMEOUT));
         self.change(text, self.kernel.changing(self.kernel.with_inode_lock(ino, self.fs.setattr(ino, set, p)))).await;
     }
 
@@ -244,7 +244,7 @@ impl Work {
                 _ => return,
             }
         }
-        let (name, wait_limit) = (name(&(0, *last)), Patience::within(OP_TIMEOUT));
+        let (name, wait_limit) = (name(&(0, *last)), WaitLimit::within(OP_TIMEOUT));
         match what {
             Deep::Mkdir => {
                 self.make(text, (dir, name.clone()), self.fs.mkdir(CALLER, dir, &name, 0o755, &wait_limit)).await
@@ -332,7 +332,7 @@ impl Work {
     async fn truncate(&self, text: String, ino: u64, size: u64) {
         let (writers, set) = (self.all_writers(), SetAttr { size: Some(size), ..SetAttr::default() });
         let cut = async {
-            let stat = self.with_inode_lock(ino, self.fs.setattr(ino, set, &Patience::within(OP_TIMEOUT))).await?;
+            let stat = self.with_inode_lock(ino, self.fs.setattr(ino, set, &WaitLimit::within(OP_TIMEOUT))).await?;
             Ok((!self.history.has_submitted()).then_some(Stat { size, ..stat }))
         };
         let done = |seen: &Option<Stat>| match seen {
@@ -392,7 +392,7 @@ impl Work {
     pub async fn lookup_name(&self, dir: u64, name: &[u8]) -> Option<Stat> {
         let server_dir = self.server_ino(dir);
         let text = format!("lookup {}/{}", server_dir, String::from_utf8_lossy(name));
-        let wait_limit = Patience::within(OP_TIMEOUT);
+        let wait_limit = WaitLimit::within(OP_TIMEOUT);
         let looking = self.kernel.lookup(&self.fs, dir, name, &wait_limit);
         let writers = self.all_writers();
         self.operation(text, looking, |result| match result {
@@ -421,7 +421,7 @@ impl Work {
     pub async fn stat(&self, ino: u64) {
         let server_ino = self.server_ino(ino);
         let text = format!("stat {server_ino}");
-        let wait_limit = Patience::within(OP_TIMEOUT);
+        let wait_limit = WaitLimit::within(OP_TIMEOUT);
         let writers = self.all_writers();
         self.operation(text, self.kernel.getattr(&self.fs, ino, &wait_limit), |result| match result {
             Ok(stat) => Found::Inode { ino: server_ino, entry: Some(self.entry(stat, &writers)) },
@@ -433,7 +433,7 @@ impl Work {
     async fn read_xattr(&self, ino: u64) {
         let server_ino = self.server_ino(ino);
         let looking = async {
-            match self.fs.getxattr(ino, TEST_XATTR, &Patience::within(OP_TIMEOUT)).await {
+            match self.fs.getxattr(ino, TEST_XATTR, &WaitLimit::within(OP_TIMEOUT)).await {
                 Ok(mark) => Ok(Some(mark)),
                 Err(FsError::NoAttribute) => Ok(None),
                 Err(error) => Err(error),
@@ -453,7 +453,7 @@ impl Work {
             let handle = self.fs.opendir(dir);
             let (mut names, mut offset) = (BTreeMap::new(), 0);
             loop {
-                let wait_limit = Patience::within(OP_TIMEOUT);
+                let wait_limit = WaitLimit::within(OP_TIMEOUT);
                 let entries = self.kernel.list(&self.fs, dir, (handle, offset), &wait_limit).await?;
                 let Some(last) = entries.last() else { break };
                 offset = last.offset;

@@ -7,9 +7,9 @@ use crate::types::{ClientConfig, ConnectError, Secret};
 use bytes::Bytes;
 use proto::frame::{Frame, Kind, record_hash};
 use proto::keys::{KeyPair, NamespaceKey};
-use proto::log::{LogError, Start, Tail, Topic};
+use proto::log::{Consumer, LogError, Start, Topic};
 use proto::login::{ClientLogin, CredentialId, LoginError, public_key};
-use proto::message::{LoginAnswer, LoginDone, LoginRequest, Role, UserKey};
+use proto::message::{LoginDone, LoginReply, LoginRequest, Role, UserKey};
 use proto::seal::{Context, Direction, Head, Key, open, random, seal};
 use proto::{Epoch, NamespaceId, task};
 use std::sync::Arc;
@@ -57,14 +57,14 @@ pub async fn try_login(config: &ClientConfig, timeout: Duration) -> Result<Optio
 /// [`try_login`] with a consumer from [`login_replies`], which several attempts can share.
 pub async fn try_login_with(
     config: &ClientConfig,
-    replies: &mut Tail,
+    replies: &mut Consumer,
     timeout: Duration,
 ) -> Result<Option<LoggedIn>, ConnectError> {
     try_until(config, replies, Instant::now() + timeout, timeout).await
 }
 
 /// Opens a consumer of `auth`, within the log's timeout.
-pub async fn login_replies(config: &ClientConfig) -> Result<Tail, ConnectError> {
+pub async fn login_replies(config: &ClientConfig) -> Result<Consumer, ConnectError> {
     let log = Arc::clone(&config.log);
     let opened = task::offload(move || log.read_from(&[(Topic::Auth, 0, Start::End)])).await;
     Ok(opened.map_err(|error| protocol(error.to_string()))??)
@@ -72,7 +72,7 @@ pub async fn login_replies(config: &ClientConfig) -> Result<Tail, ConnectError> 
 
 async fn try_until(
     config: &ClientConfig,
-    replies: &mut Tail,
+    replies: &mut Consumer,
     deadline: Instant,
     timeout: Duration,
 ) -> Result<Option<LoggedIn>, ConnectError> {
@@ -98,7 +98,7 @@ const MAX_ROUND_TRIP_MS: i64 = 200;
 
 async fn try_once(
     config: &ClientConfig,
-    consumer: &mut Tail,
+    consumer: &mut Consumer,
     secret: Zeroizing<Vec<u8>>,
     deadline: Instant,
     timeout: Duration,
@@ -111,12 +111,12 @@ async fn try_once(
     let (state, ke1) = ClientLogin::start(&secret).map_err(|error| login_error(config, error))?;
     let start = LoginRequest::Start { user: config.user.clone(), credential: credential.clone(), ke1: ke1.clone() };
     let (ke2, half_state) = match attempt.exchange(1, &start).await? {
-        LoginAnswer::Challenge { ke2, half_state } => (ke2, half_state),
-        LoginAnswer::SlowDown { retry_ms } => {
+        LoginReply::Challenge { ke2, half_state } => (ke2, half_state),
+        LoginReply::SlowDown { retry_ms } => {
             return Err(ConnectError::SlowDown { user: config.user.clone(), retry: Duration::from_millis(retry_ms) });
         }
-        LoginAnswer::Refused => return Err(ConnectError::WrongLogin { user: config.user.clone() }),
-        LoginAnswer::Done { .. } => return Err(protocol("the login result arrived before the challenge")),
+        LoginReply::Refused => return Err(ConnectError::WrongLogin { user: config.user.clone() }),
+        LoginReply::Done { .. } => return Err(protocol("the login result arrived before the challenge")),
     };
     let user = config.user.clone();
     let for_thread = credential.clone();
@@ -139,12 +139,12 @@ async fn try_once(
     let sent_ms = proto::clock::monotonic_ms() as i64;
     let reply = attempt.exchange(2, &LoginRequest::Finish { half_state, ke1, ke3: finished.ke3.clone() }).await?;
     let sealed = match reply {
-        LoginAnswer::Done { sealed } => sealed,
-        LoginAnswer::Refused => return Ok(None),
-        LoginAnswer::SlowDown { retry_ms } => {
+        LoginReply::Done { sealed } => sealed,
+        LoginReply::Refused => return Ok(None),
+        LoginReply::SlowDown { retry_ms } => {
             return Err(ConnectError::SlowDown { user: config.user.clone(), retry: Duration::from_millis(retry_ms) });
         }
-        LoginAnswer::Challenge { .. } => return Err(protocol("the login challenge arrived twice")),
+        LoginReply::Challenge { .. } => return Err(protocol("the login challenge arrived twice")),
     };
     let replied_ms = proto::clock::monotonic_ms() as i64;
     let done = LoginDone::open(&finished.session_secret.login_key(), finished.session, &sealed)
@@ -187,7 +187,7 @@ fn decrypt_home_key(pair: KeyPair, done: &LoginDone) -> Result<(KeyPair, Namespa
 struct Attempt<'a> {
     config: &'a ClientConfig,
     id: [u8; 16],
-    consumer: &'a mut Tail,
+    consumer: &'a mut Consumer,
     key: Key,
     deadline: Instant,
     timeout: Duration,
@@ -195,7 +195,7 @@ struct Attempt<'a> {
 
 impl Attempt<'_> {
     /// Sends one login message and waits for its reply, resending with backoff.
-    async fn exchange(&mut self, number: u64, request: &LoginRequest) -> Result<LoginAnswer, ConnectError> {
+    async fn exchange(&mut self, number: u64, request: &LoginRequest) -> Result<LoginReply, ConnectError> {
         let record = self.sealed(number, request)?;
         let context = Context {
             direction: Direction::ToClient,
@@ -260,14 +260,14 @@ impl Attempt<'_> {
     }
 
     /// Returns the awaited reply, or `None` for any other record.
-    fn decode_reply(&self, number: u64, record: Bytes, context: &Context) -> Result<Option<LoginAnswer>, ConnectError> {
+    fn decode_reply(&self, number: u64, record: Bytes, context: &Context) -> Result<Option<LoginReply>, ConnectError> {
         let Ok(frame) = Frame::parse(record) else { return Ok(None) };
         let header = frame.header();
         if header.kind != Kind::LoginAnswer || header.sender != self.id || header.number != number {
             return Ok(None);
         }
         // Anyone can encrypt with this key, so an invalid reply is no reason to give up.
-        Ok(open::<LoginAnswer>(&self.key, &frame, context).ok().map(|opened| opened.body))
+        Ok(open::<LoginReply>(&self.key, &frame, context).ok().map(|opened| opened.body))
     }
 }
 

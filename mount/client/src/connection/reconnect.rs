@@ -8,7 +8,7 @@ use crate::core::Core;
 use crate::session::Session;
 use crate::types::ConnectError;
 use proto::clock::monotonic_ms;
-use proto::log::{LogError, Tail, connection};
+use proto::log::{Consumer, LogError, connection};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -112,7 +112,7 @@ impl Reconnector {
 
     /// Refuses a new user of the same name, who could not decrypt what this client writes.
     /// Returns `None` if the server declines. While no server replies, `replies` keeps the consumer for the next attempt.
-    async fn log_in_again(&self, replies: &mut Option<Tail>) -> Result<Option<(Link, Vec<u8>)>, ConnectError> {
+    async fn log_in_again(&self, replies: &mut Option<Consumer>) -> Result<Option<(Link, Vec<u8>)>, ConnectError> {
         let namespace = self.context.identity.namespace;
         let login = match &self.home {
             Some(home) => home.account.share_login(namespace).await.map_err(|error| home.account.login_error(error))?,

@@ -9,7 +9,7 @@ use crate::retention::{EARLIER_WRITE_LOST, LOCK_LOST, PROVISIONAL, Retention};
 use crate::session::{Session, note_withdrawn};
 use crate::transfer::Uploader;
 use crate::types::{CallError, ConnectError};
-use proto::message::{Answer, Ended, FeedRequest, Op};
+use proto::message::{Ended, FeedRequest, Op, Reply};
 use proto::planted::{Bug, planted};
 use proto::task;
 use std::collections::BTreeMap;
@@ -100,7 +100,7 @@ impl Replayer {
             entry.seen.map(|seen| seen.epoch) != self.session.inspect(Core::position).seen.map(|seen| seen.epoch);
         let reason = match fate {
             _ if entry.is_refused => "the server rejected the change".to_owned(),
-            Fate::Executed(reply) => match reply.and_then(Answer::refusal) {
+            Fate::Executed(reply) => match reply.and_then(Reply::refusal) {
                 Some(refusal) => refusal.to_string(),
                 None => {
                     self.session.retain_adopted(journal, entry);

@@ -3,7 +3,7 @@
 //! The log can lose the record that ended a session, and that session can then execute a request after all. So a
 //! change counts as unapplied only if every one of its attempts is.
 
-use proto::message::{Answer, Ended};
+use proto::message::{Ended, Reply};
 use proto::{RequestNo, SessionId};
 
 /// A lost tail would have to span more session replacements than this to revive an older attempt.
@@ -18,7 +18,7 @@ pub(crate) struct Attempts(Vec<Attempt>);
 /// Whether a change was executed, according to the reply to an open.
 pub(crate) enum Fate<'a> {
     /// With the reply, if the server still has it.
-    Executed(Option<&'a Answer>),
+    Executed(Option<&'a Reply>),
     NotExecuted,
 }
 
@@ -53,7 +53,7 @@ impl Fate<'_> {
         let executed = attempts.into_iter().find_map(|(session, number)| {
             let ended = ended.iter().find(|ended| ended.session == session && ended.known)?;
             let reply = ended.results.iter().find(|(of, _)| *of == number).map(|(_, reply)| reply);
-            (number <= ended.last && !reply.is_some_and(Answer::is_void)).then_some(reply)
+            (number <= ended.last && !reply.is_some_and(Reply::is_void)).then_some(reply)
         });
         executed.map_or(Fate::NotExecuted, Fate::Executed)
     }

@@ -11,9 +11,9 @@ use super::{Action, Core, Entry, Stored, Waiter};
 use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::durability::{ChunkState, Query, Report};
-use proto::message::{Answer, Ended, Op, Outcome, SessionOp};
+use proto::message::{Ended, Op, Outcome, Reply, SessionOp};
 use proto::planted::{Bug, planted};
-use proto::{Position, PushNo};
+use proto::{NotificationNo, Position};
 
 impl<W: Waiter> Core<W> {
     /// Retains a change from an adopted journal that an earlier session has applied.
@@ -131,9 +131,9 @@ impl<W: Waiter> Core<W> {
         for (entry, reply) in executed {
             let result = match reply {
                 Some(reply) if !matches!(reply.result, Ok(Outcome::Each(_))) => reply.result.clone(),
-                _ => reply.and_then(Answer::refusal).map_or(Ok(Outcome::Done), Err),
+                _ => reply.and_then(Reply::refusal).map_or(Ok(Outcome::Done), Err),
             };
-            let reply = Answer::bare(reply.map_or(opened_at, |reply| reply.at), PushNo(0), result);
+            let reply = Reply::bare(reply.map_or(opened_at, |reply| reply.at), NotificationNo(0), result);
             self.finish(now_ms, Entry { local: false, ..entry }, reply, Bytes::new(), out);
         }
     }

@@ -4,7 +4,8 @@ use super::attempts::Attempts;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::message::{
-    Acked, Attr, Extension, FeedRequest, Op, Outcome, Preflight, Promise, Relocate, Request, SessionOp, Then, Upload,
+    Acked, Attr, BatchedChange, Extension, FeedRequest, Lease, Op, Outcome, Preflight, Relocate, Request, SessionOp,
+    Upload,
 };
 use proto::{Position, RequestNo, SessionId, Time};
 use std::collections::BTreeSet;
@@ -50,7 +51,7 @@ pub(crate) struct Entry<W> {
     /// The request was completed under a delegation of the current session.
     pub local: bool,
     /// The delegations under which the request was completed.
-    pub delegations: Vec<Promise>,
+    pub delegations: Vec<Lease>,
     /// The server has declined to execute the request, which is queued again with a new order.
     pub is_retry: bool,
     /// The highest log position that the client had seen when the change was made.
@@ -125,7 +126,7 @@ impl<W> Entry<W> {
             true => self.payload.clone(),
             false => self.all().map(|entry| &entry.payload[..]).collect::<Vec<_>>().concat().into(),
         };
-        let then = self.batched.iter_mut().map(|entry| Then {
+        let then = self.batched.iter_mut().map(|entry| BatchedChange {
             time: entry.time,
             op: take_op(&mut entry.op),
             payload_bytes: entry.payload.len() as u32,
@@ -197,7 +198,7 @@ impl<W> Entry<W> {
     }
 
     /// Whether this request must reach the server before the invalidation of `leases` is confirmed.
-    pub(super) fn replies_to(&self, leases: &[Promise]) -> bool {
+    pub(super) fn replies_to(&self, leases: &[Lease]) -> bool {
         let Some(Extension::Relocate(Relocate::Preflight(Preflight::Writing(files)))) = self.extension.as_deref()
         else {
             return false;

@@ -14,7 +14,7 @@ use super::{Action, Entry, Waiter};
 use crate::leases::{Grant, Invalidation, Leases, RenewedGrant};
 use delegations::Delegations;
 use proto::Position;
-use proto::message::{Answer, Outcome, Promise};
+use proto::message::{Lease, Outcome, Reply};
 use proto::planted::{Bug, planted};
 use std::sync::Arc;
 
@@ -50,8 +50,8 @@ impl Grants {
         &mut self,
         now_ms: u64,
         entry: &Entry<W>,
-        reply: &Answer,
-    ) -> (Vec<(Promise, Grant)>, Vec<RenewedGrant>) {
+        reply: &Reply,
+    ) -> (Vec<(Lease, Grant)>, Vec<RenewedGrant>) {
         let (at, last) = (reply.at, entry.batched.last().map_or(entry.order, |last| last.order));
         let result = |index: usize| match &reply.result {
             Ok(Outcome::Each(results)) => results.get(index),
@@ -59,18 +59,18 @@ impl Grants {
         };
         let done =
             entry.all().enumerate().filter_map(|(index, entry)| Some((&entry.op, result(index)?.as_ref().ok()?)));
-        let mut touched: Vec<Promise> = done.flat_map(|(op, outcome)| touch::touched(op, outcome)).collect();
+        let mut touched: Vec<Lease> = done.flat_map(|(op, outcome)| touch::touched(op, outcome)).collect();
         if !entry.batched.is_empty() {
             touched.sort_unstable();
             touched.dedup();
         }
-        let offered: &[Promise] = if last < self.last_carried { &[] } else { &reply.granted };
+        let offered: &[Lease] = if last < self.last_carried { &[] } else { &reply.granted };
         let (granted, continued) = if touched.is_empty() {
             (self.table.granted(at, offered), Vec::new())
         } else if entry.local {
             (self.table.local_change_applied(at, &touched, offered), Vec::new())
         } else {
-            self.table.changed_here(now_ms, at, &touched, offered)
+            self.table.own_change_applied(now_ms, at, &touched, offered)
         };
         if self.delegations.accepts(last) {
             let mut delegated = reply.delegated.clone();
@@ -93,9 +93,9 @@ impl Grants {
     }
 
     /// Ends the leases that a notification names.
-    pub fn invalidate<W>(&mut self, at: Position, leases: Vec<Promise>, is_late: bool, out: &mut Vec<Action<W>>) {
+    pub fn invalidate<W>(&mut self, at: Position, leases: Vec<Lease>, is_late: bool, out: &mut Vec<Action<W>>) {
         if !planted(Bug::IgnorePush) {
-            self.table.broken(at, &leases, is_late);
+            self.table.invalidate(at, &leases, is_late);
         }
         out.push(Action::Invalidate(Invalidation::Promises(leases)));
     }

@@ -8,7 +8,7 @@
 use super::{Action, Entry};
 use crate::leases::Invalidation;
 use proto::locks::{FileLocks, Held, MAX_HELD_ON_FILE};
-use proto::message::{Answer, Extension, Lock, LockKind, LockOp, LockOwner, LockRange, Op, Refusal, Response};
+use proto::message::{Extension, Lock, LockKind, LockOp, LockOwner, LockRange, Op, Refusal, Reply, Response};
 use proto::{Ino, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -84,7 +84,7 @@ impl HeldLocks {
     }
 
     /// Processes the reply to a reclaim. A version-1 server refuses it, which loses the locks.
-    pub fn reclaimed<W>(&mut self, entry: &Entry<W>, reply: &Answer, payload: &[u8], out: &mut Vec<Action<W>>) {
+    pub fn reclaimed<W>(&mut self, entry: &Entry<W>, reply: &Reply, payload: &[u8], out: &mut Vec<Action<W>>) {
         if let Some(Extension::Reclaim(files)) = entry.extension.as_deref()
             && reply.result != Err(Refusal::Again)
         {

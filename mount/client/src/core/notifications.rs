@@ -16,8 +16,8 @@ use super::grants::Grants;
 use super::queue::Queue;
 use super::{Entry, Waiter};
 use kernel::KernelInvalidations;
-use proto::PushNo;
-use proto::message::{Each, Extension, Op, Push, Resource, SessionOp};
+use proto::NotificationNo;
+use proto::message::{Extension, Notification, Op, PerResource, Resource, SessionOp};
 use replay::Replay;
 use sequence::{Confirm, Sequence};
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ pub(super) struct Notifications {
     replay: Replay,
     /// Possible recalls whose confirmation has no reply yet, each with the end of the lease when it arrived. The server
     /// may revoke the delegation from then on, whatever renewals follow.
-    recalls: BTreeMap<PushNo, u64>,
+    recalls: BTreeMap<NotificationNo, u64>,
     flushes: u64,
     next_flush_ms: u64,
 }
@@ -69,15 +69,16 @@ impl Notifications {
     pub fn receive<W: Waiter>(
         &mut self,
         now_ms: u64,
-        number: PushNo,
-        notification: &Push,
+        number: NotificationNo,
+        notification: &Notification,
         grants: &Grants,
         queue: &Queue<W>,
         alarm: &mut Alarm,
     ) -> Arrival {
         let confirm = self.when_to_confirm(now_ms, notification, grants, queue, alarm);
         // Any invalidation may be a recall, because the server also counts the delegations that this client has ignored.
-        if matches!(notification, Push::Invalidate(leases) if !leases.is_empty()) && !self.sequence.is_confirmed(number)
+        if matches!(notification, Notification::Invalidate(leases) if !leases.is_empty())
+            && !self.sequence.is_confirmed(number)
         {
             self.recalls.entry(number).or_insert(grants.table().lease_end_ms());
         }
@@ -86,11 +87,11 @@ impl Notifications {
     }
 
     /// A reply says that notifications up to `last_sent` were sent. Returns whether that reveals a missing one.
-    pub fn announced(&mut self, now_ms: u64, last_sent: PushNo) -> bool {
+    pub fn announced(&mut self, now_ms: u64, last_sent: NotificationNo) -> bool {
         self.sequence.announced(now_ms, last_sent)
     }
 
-    pub fn is_complete_up_to(&self, last_sent: PushNo) -> bool {
+    pub fn is_complete_up_to(&self, last_sent: NotificationNo) -> bool {
         self.sequence.complete_up_to(last_sent)
     }
 
@@ -99,17 +100,17 @@ impl Notifications {
     }
 
     /// The first notification that the server must repeat, once it is time to ask.
-    pub fn request_repeat(&mut self, now_ms: u64) -> Option<PushNo> {
+    pub fn request_repeat(&mut self, now_ms: u64) -> Option<NotificationNo> {
         if now_ms < self.repeat_due_ms() { None } else { self.sequence.request_repeat(now_ms) }
     }
 
     /// The server has replied to the request to repeat notifications.
-    pub fn repeated(&mut self, now_ms: u64, last_sent: PushNo) {
+    pub fn repeated(&mut self, now_ms: u64, last_sent: NotificationNo) {
         self.sequence.repeated(now_ms, last_sent);
     }
 
     /// One request's worth of confirmations that wait for nothing.
-    pub fn take_immediate(&mut self) -> Option<Vec<PushNo>> {
+    pub fn take_immediate(&mut self) -> Option<Vec<NotificationNo>> {
         self.sequence.take_confirmations()
     }
 
@@ -142,7 +143,7 @@ impl Notifications {
 
     /// The server has acknowledged a confirmation. Returns whether that may have missed a recall's deadline; the server
     /// then refuses locally completed changes until the session returns its delegations.
-    pub fn confirmed(&mut self, now_ms: u64, numbers: &[PushNo]) -> bool {
+    pub fn confirmed(&mut self, now_ms: u64, numbers: &[NotificationNo]) -> bool {
         let first_ms = numbers.iter().filter_map(|number| self.recalls.remove(number)).min();
         first_ms.is_some_and(|until_ms| now_ms >= until_ms)
     }
@@ -157,7 +158,7 @@ impl Notifications {
     }
 
     /// The journals' changes are all queued, up to the order `last_order`. Returns the deferred quota notices.
-    pub fn adopted(&mut self, last_order: u64) -> Each<bool> {
+    pub fn adopted(&mut self, last_order: u64) -> PerResource<bool> {
         self.replay.adopted(last_order)
     }
 
@@ -201,12 +202,12 @@ impl Notifications {
     fn when_to_confirm<W: Waiter>(
         &self,
         now_ms: u64,
-        notification: &Push,
+        notification: &Notification,
         grants: &Grants,
         queue: &Queue<W>,
         alarm: &mut Alarm,
     ) -> Confirm {
-        let Push::Invalidate(leases) = notification else { return Confirm::AtOnce };
+        let Notification::Invalidate(leases) = notification else { return Confirm::AtOnce };
         if let Some(until_ms) = self.replay.adopting_until_ms().filter(|until_ms| now_ms < *until_ms) {
             alarm.wake_at(until_ms);
             return Confirm::AfterJournals;

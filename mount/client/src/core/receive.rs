@@ -6,8 +6,10 @@ use super::{Action, Core, Entry, RoundTrips, Waiter};
 use crate::leases::Invalidation;
 use crate::types::{CallError, Reply};
 use bytes::Bytes;
-use proto::message::{Answer, Extension, Op, Outcome, Push, PushBody, Refusal, Resource, SessionOp, View};
-use proto::{Position, PushNo, RequestNo, SessionId};
+use proto::message::{
+    self, Extension, Notification, NotificationBody, Op, Outcome, Refusal, Resource, SessionOp, View,
+};
+use proto::{NotificationNo, Position, RequestNo, SessionId};
 
 impl<W: Waiter> Core<W> {
     /// The hash of the request that a reply with this number must authenticate, if such a reply is expected.
@@ -27,7 +29,7 @@ impl<W: Waiter> Core<W> {
         &mut self,
         now_ms: u64,
         number: RequestNo,
-        reply: Answer,
+        reply: message::Reply,
         payload: Bytes,
         out: &mut Vec<Action<W>>,
     ) {
@@ -100,7 +102,13 @@ impl<W: Waiter> Core<W> {
     }
 
     /// Handles an authenticated notification. Call [`Core::flush`] after the last one of a batch.
-    pub(crate) fn on_notification(&mut self, now_ms: u64, number: PushNo, body: PushBody, out: &mut Vec<Action<W>>) {
+    pub(crate) fn on_notification(
+        &mut self,
+        now_ms: u64,
+        number: NotificationNo,
+        body: NotificationBody,
+        out: &mut Vec<Action<W>>,
+    ) {
         if !self.is_live() {
             return;
         }
@@ -114,16 +122,18 @@ impl<W: Waiter> Core<W> {
         }
         match body.push {
             // A flush request.
-            Push::Invalidate(leases) if leases.is_empty() => {}
-            Push::Invalidate(leases) => self.grants.invalidate(body.at, leases, arrival.is_late, out),
-            Push::Accessed(inodes) => {
+            Notification::Invalidate(leases) if leases.is_empty() => {}
+            Notification::Invalidate(leases) => self.grants.invalidate(body.at, leases, arrival.is_late, out),
+            Notification::Accessed(inodes) => {
                 out.push(Action::Invalidate(Invalidation::Accessed { at: body.at, inodes }));
             }
-            Push::LastNameGone(ino) => out.push(Action::Invalidate(Invalidation::LastNameGone(ino))),
-            Push::Limited(of) if self.notifications.defers_quota(of) => {}
-            Push::Limited(of) => out.push(Action::QuotaSet(of)),
-            Push::GiveBack(of) => out.push(Action::ReturnReservation(of)),
-            Push::Outcome { number: of, result } => self.on_queued_result(now_ms, (number, body.at), of, result, out),
+            Notification::LastNameGone(ino) => out.push(Action::Invalidate(Invalidation::LastNameGone(ino))),
+            Notification::Limited(of) if self.notifications.defers_quota(of) => {}
+            Notification::Limited(of) => out.push(Action::QuotaSet(of)),
+            Notification::GiveBack(of) => out.push(Action::ReturnReservation(of)),
+            Notification::Outcome { number: of, result } => {
+                self.on_queued_result(now_ms, (number, body.at), of, result, out)
+            }
         }
     }
 
@@ -179,7 +189,7 @@ impl<W: Waiter> Core<W> {
         &mut self,
         now_ms: u64,
         entry: &Entry<W>,
-        last_sent: PushNo,
+        last_sent: NotificationNo,
         payload: &[u8],
         out: &mut Vec<Action<W>>,
     ) {
@@ -201,7 +211,7 @@ impl<W: Waiter> Core<W> {
     fn on_queued_result(
         &mut self,
         now_ms: u64,
-        (last_sent, at): (PushNo, Position),
+        (last_sent, at): (NotificationNo, Position),
         number: RequestNo,
         result: Result<Outcome, Refusal>,
         out: &mut Vec<Action<W>>,
@@ -213,7 +223,7 @@ impl<W: Waiter> Core<W> {
         if self.window.hash(number).is_some() {
             // The `Waiting` reply is lost or late. The result cannot wait for it, because the server forgets the result
             // once it is confirmed.
-            self.on_reply(now_ms, number, Answer::bare(at, last_sent, Ok(Outcome::Waiting)), Bytes::new(), out);
+            self.on_reply(now_ms, number, message::Reply::bare(at, last_sent, Ok(Outcome::Waiting)), Bytes::new(), out);
         }
         let Some(entry) = self.server_queue.remove(number) else { return };
         match result {
@@ -224,7 +234,7 @@ impl<W: Waiter> Core<W> {
                 self.queue.retry(Entry { extension, ..entry }, self.session(), out);
             }
             Err(Refusal::Again) => self.queue.retry(entry, self.session(), out),
-            _ => self.finish(now_ms, entry, Answer::bare(at, PushNo(0), result), Bytes::new(), out),
+            _ => self.finish(now_ms, entry, message::Reply::bare(at, NotificationNo(0), result), Bytes::new(), out),
         }
         self.send_ready(now_ms, out);
     }
@@ -234,7 +244,7 @@ impl<W: Waiter> Core<W> {
         &mut self,
         now_ms: u64,
         entry: Entry<W>,
-        reply: Answer,
+        reply: message::Reply,
         payload: Bytes,
         out: &mut Vec<Action<W>>,
     ) {

@@ -9,10 +9,10 @@ use super::{Action, Core, Entry, Journaled, Seal, SessionLimits, Waiter};
 use crate::leases::Invalidation;
 use crate::types::CallError;
 use bytes::Bytes;
-use proto::message::{Answer, Ended, Op, Open, Outcome};
+use proto::message::{Ended, Op, Open, Outcome, Reply};
 use proto::planted::{Bug, planted};
 use proto::seal::SealError;
-use proto::{Position, PushNo, RequestNo, SessionId};
+use proto::{NotificationNo, Position, RequestNo, SessionId};
 use std::collections::BTreeMap;
 
 impl<W: Waiter> Core<W> {
@@ -66,7 +66,7 @@ impl<W: Waiter> Core<W> {
 
     /// Handles the reply to an open. The previous session's requests get their results from it, or are replayed in
     /// order.
-    pub(super) fn opened(&mut self, now_ms: u64, reply: Answer, out: &mut Vec<Action<W>>) {
+    pub(super) fn opened(&mut self, now_ms: u64, reply: Reply, out: &mut Vec<Action<W>>) {
         let Ok(Outcome::Opened { root: _, ended, now: _, limited }) = reply.result else {
             // The ticket has expired or the user was removed. The next login finds out which.
             return self.end_session(now_ms, out);
@@ -92,7 +92,7 @@ impl<W: Waiter> Core<W> {
     /// Completes, fails or requeues each request that the previous session left in flight or queued on the server.
     fn settle_unfinished(&mut self, now_ms: u64, opened_at: Position, ended: &[Ended], out: &mut Vec<Action<W>>) {
         let fate = self.window.session().and_then(|id| ended.iter().find(|ended| ended.session == id));
-        let mut results: BTreeMap<RequestNo, Answer> =
+        let mut results: BTreeMap<RequestNo, Reply> =
             fate.map(|fate| fate.results.iter().cloned().collect()).unwrap_or_default();
         if planted(Bug::ResendWithoutAsking) {
             results.clear();
@@ -115,13 +115,13 @@ impl<W: Waiter> Core<W> {
                 },
                 // The reply's leases ended with the old session.
                 Some(reply) if number <= last => {
-                    let reply = Answer::bare(reply.at, reply.pushed, reply.result);
+                    let reply = Reply::bare(reply.at, reply.pushed, reply.result);
                     self.finish(now_ms, Entry { local: false, ..entry }, reply, Bytes::new(), out);
                 }
                 // The change was applied, but the server omitted its result. No caller needs that: the change was
                 // completed locally, or comes from an earlier mount.
                 _ if number <= last && (entry.is_completed || entry.journaled.is_some_and(Journaled::is_adopted)) => {
-                    let done = Answer::bare(opened_at, PushNo(0), Ok(Outcome::Done));
+                    let done = Reply::bare(opened_at, NotificationNo(0), Ok(Outcome::Done));
                     self.finish(now_ms, Entry { local: false, ..entry }, done, Bytes::new(), out);
                 }
                 _ if number <= last && entry.op.outlives_session() => {

@@ -12,7 +12,7 @@ use super::{Action, Entry};
 use crate::types::CallError;
 use proto::chunk::ChunkName;
 use proto::durability::{ChunkState, Query, Report};
-use proto::message::{Answer, Ended, Op, Upload};
+use proto::message::{Ended, Op, Reply, Upload};
 use proto::{Position, SessionId};
 use std::collections::{BTreeSet, VecDeque};
 
@@ -160,7 +160,7 @@ impl<W> Retained<W> {
             match Fate::of(entry.attempts.iter(), ended) {
                 Fate::NotExecuted if is_decided => lost.push(Entry { submitted_ms: now_ms, ..entry }),
                 // A duplicate of the lost record was executed, with another result.
-                Fate::Executed(Some(&Answer { result: Err(refusal), .. })) => {
+                Fate::Executed(Some(&Reply { result: Err(refusal), .. })) => {
                     let error = CallError::Refused { refusal, at, order: entry.order, granted: Vec::new() };
                     out.push(Action::Done { entry, result: Err(error) });
                 }

@@ -18,13 +18,13 @@ use proto::chunk::{ChunkName, SealedValue, WrappedKey};
 use proto::frame::Kind;
 use proto::keys::ClusterKey;
 use proto::log::Topic;
-use proto::message::{Answer, Outcome, Refusal, SessionOp};
-use proto::message::{AttrChange, FileKind, NewInode, Owner, Promise, ServerBody, ServerRecord, Ticket, UserName};
+use proto::message::{self, Outcome, Refusal, SessionOp};
+use proto::message::{AttrChange, FileKind, Lease, NewInode, Owner, ServerBody, ServerRecord, Ticket, UserName};
+use proto::message::{Notification, NotificationBody};
 use proto::message::{Piece, Source, Upload, View, WriteAt, XattrHow};
-use proto::message::{Push, PushBody};
 use proto::seal::{Context, Direction, Head, Key, seal};
-use proto::{Epoch, IncarnationId, Ino, LogTime, Name, NamespaceId, ServerId};
-use proto::{Position, PushNo, Time};
+use proto::{Epoch, Ino, LogTime, Name, NamespaceId, RunId, ServerId};
+use proto::{NotificationNo, Position, Time};
 use std::collections::BTreeMap;
 
 const NAMESPACE: NamespaceId = NamespaceId(3);
@@ -74,14 +74,14 @@ enum Event {
         session: SessionId,
         number: RequestNo,
         request: [u8; 32],
-        reply: Box<Answer>,
+        reply: Box<message::Reply>,
         payload: Bytes,
     },
     Notification {
         client: usize,
         session: SessionId,
-        number: PushNo,
-        body: PushBody,
+        number: NotificationNo,
+        body: NotificationBody,
     },
     Login {
         client: usize,
@@ -152,7 +152,7 @@ struct Sim {
     kv: MemoryKv,
     offset: u64,
     secrets: Arc<ClusterKey>,
-    run: IncarnationId,
+    run: RunId,
     server_number: u64,
     ticked_ms: u64,
     clients: Vec<TestClient>,
@@ -183,7 +183,7 @@ impl Sim {
             kv: MemoryKv::default(),
             offset: 0,
             secrets,
-            run: IncarnationId([7; 16]),
+            run: RunId([7; 16]),
             server_number: 0,
             ticked_ms: 0,
             clients: (0..clients).map(client).collect(),
@@ -243,7 +243,7 @@ impl Sim {
                 }
                 Effect::SessionEnded { session, number, request, at, .. } => {
                     let result = Err(Refusal::SessionEnded);
-                    let reply = Answer::bare(at, PushNo(0), result);
+                    let reply = message::Reply::bare(at, NotificationNo(0), result);
                     self.send_to(session, |client, session| Event::Reply {
                         client,
                         session,
@@ -388,7 +388,7 @@ impl Sim {
         if self.now_ms >= self.ticked_ms + TICK_MS {
             let elapsed_ms = self.now_ms - self.ticked_ms;
             self.ticked_ms = self.now_ms;
-            self.server_record(ServerRecord::Tick { elapsed_ms, disk: proto::message::DiskRoom::Enough });
+            self.server_record(ServerRecord::Tick { elapsed_ms, disk: proto::message::DiskSpace::Enough });
         }
         while let Some(entry) = self.events.first_entry() {
             if entry.key().0 > self.now_ms {

@@ -19,7 +19,7 @@ use crate::types::CallError;
 use acks::Acks;
 use bytes::Bytes;
 use flight::{Append, Filler, InFlight, InFlightRequests};
-use proto::message::{Acked, Answer, Envelope, Op, Request, SessionOp, Then};
+use proto::message::{Acked, BatchedChange, Envelope, Op, Reply, Request, SessionOp};
 use proto::{Position, RequestNo, SessionId, Time};
 use std::collections::BTreeMap;
 
@@ -38,7 +38,7 @@ pub(crate) enum Stored {
 }
 
 /// A request with its reply and the reply's payload.
-pub(super) type Replied<W> = (Entry<W>, Answer, Bytes);
+pub(super) type Replied<W> = (Entry<W>, Reply, Bytes);
 
 pub(super) struct Window<W> {
     max_requests: usize,
@@ -334,7 +334,7 @@ impl<W> Window<W> {
 /// a refusal, so a later session or mount also learns that the change was not executed.
 fn filler(acked: Acked) -> Request {
     let (time, op) = (Time::default(), Op::Session(SessionOp::Renew));
-    Request { then: vec![Then { time, op: op.clone(), payload_bytes: 0 }], ..Request::bare(acked, time, op) }
+    Request { then: vec![BatchedChange { time, op: op.clone(), payload_bytes: 0 }], ..Request::bare(acked, time, op) }
 }
 
 #[cfg(test)]

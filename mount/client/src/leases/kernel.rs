@@ -8,7 +8,7 @@
 
 use super::table::Leases;
 use foldhash::{HashMap, HashSet};
-use proto::message::Promise;
+use proto::message::Lease;
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -48,7 +48,7 @@ pub struct KernelEntries {
 
 #[derive(Default)]
 struct Table {
-    by_lease: HashMap<Promise, Entries>,
+    by_lease: HashMap<Lease, Entries>,
     /// The number of names and inodes under all leases.
     count: usize,
     recalls: u64,
@@ -69,20 +69,20 @@ impl KernelEntries {
     }
 
     /// How long the kernel may cache the attributes of an inode under the lease `covering`.
-    pub fn attributes(&self, leases: &Leases, since: RecallCount, covering: Promise, ino: Ino) -> Duration {
+    pub fn attributes(&self, leases: &Leases, since: RecallCount, covering: Lease, ino: Ino) -> Duration {
         self.record(leases, since, covering, |entries| entries.inodes.insert(ino))
     }
 
     /// How long the kernel may cache a directory entry, or its absence.
     pub fn name(&self, leases: &Leases, since: RecallCount, dir: Ino, name: &Name) -> Duration {
-        self.record(leases, since, Promise::Dir(dir), |entries| entries.names.insert(name.clone()))
+        self.record(leases, since, Lease::Dir(dir), |entries| entries.names.insert(name.clone()))
     }
 
     fn record(
         &self,
         leases: &Leases,
         since: RecallCount,
-        lease: Promise,
+        lease: Lease,
         note: impl FnOnce(&mut Entries) -> bool,
     ) -> Duration {
         let now_ms = proto::clock::monotonic_ms();
@@ -110,7 +110,7 @@ impl KernelEntries {
     }
 
     /// Removes and returns the entries under these delegations, which must have ended.
-    pub fn recall(&self, leases: &[Promise]) -> StaleEntries {
+    pub fn recall(&self, leases: &[Lease]) -> StaleEntries {
         let mut table = self.table();
         let by_lease: Vec<_> =
             leases.iter().filter_map(|lease| table.by_lease.remove(lease).map(|entries| (*lease, entries))).collect();
@@ -137,7 +137,7 @@ impl KernelEntries {
 
 impl Table {
     /// Counts a recall, and collects the entries that were removed for it.
-    fn take_stale(&mut self, by_lease: impl IntoIterator<Item = (Promise, Entries)>) -> StaleEntries {
+    fn take_stale(&mut self, by_lease: impl IntoIterator<Item = (Lease, Entries)>) -> StaleEntries {
         self.recalls += 1;
         let mut stale = StaleEntries::default();
         for (lease, entries) in by_lease {
@@ -158,10 +158,10 @@ impl Entries {
         self.inodes.len() + self.names.len()
     }
 
-    fn add_to(self, lease: &Promise, stale: &mut StaleEntries) {
+    fn add_to(self, lease: &Lease, stale: &mut StaleEntries) {
         stale.until_ms = stale.until_ms.max(self.until_ms);
         stale.inodes.extend(self.inodes);
-        if let Promise::Dir(dir) = lease {
+        if let Lease::Dir(dir) = lease {
             stale.names.extend(self.names.into_iter().map(|name| (*dir, name)));
         }
     }
@@ -173,13 +173,13 @@ mod tests {
     use crate::LEASE_MS;
     use proto::{Epoch, Position};
 
-    const D: Promise = Promise::Dir(Ino(1));
+    const D: Lease = Lease::Dir(Ino(1));
 
     fn delegated() -> Leases {
         let leases = Leases::default();
         let (now_ms, at) = (proto::clock::monotonic_ms(), Position { epoch: Epoch(1), ..Position::default() });
         leases.extend(now_ms, now_ms, at);
-        leases.granted(at, &[D, Promise::Dir(Ino(2))]);
+        leases.granted(at, &[D, Lease::Dir(Ino(2))]);
         leases.add_delegations(&[D]);
         leases
     }
@@ -196,8 +196,8 @@ mod tests {
         let kept = cache.name(&leases, since, Ino(1), &name());
         assert!(kept > Duration::from_millis(KEEP_MS / 2) && kept <= Duration::from_millis(KEEP_MS), "{kept:?}");
         assert!(!cache.attributes(&leases, since, D, Ino(7)).is_zero());
-        assert!(cache.recall(&[Promise::Dir(Ino(2))]).is_empty());
-        leases.broken(Position::default(), &[D], false);
+        assert!(cache.recall(&[Lease::Dir(Ino(2))]).is_empty());
+        leases.invalidate(Position::default(), &[D], false);
         let stale = cache.recall(&[D]);
         assert_eq!((stale.inodes, stale.names), (vec![Ino(7)], vec![(Ino(1), name())]));
         assert!(cache.recall(&[D]).is_empty(), "once");

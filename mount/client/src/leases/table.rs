@@ -9,7 +9,7 @@
 use foldhash::HashMap;
 use lru::LruCache;
 use proto::Position;
-use proto::message::Promise;
+use proto::message::Lease;
 use proto::planted::{Bug, planted};
 use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,7 +33,7 @@ pub struct Grant(u64);
 /// and that the change did not touch, stays valid under `now`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RenewedGrant {
-    pub promise: Promise,
+    pub promise: Lease,
     pub before: Grant,
     pub now: Grant,
 }
@@ -52,9 +52,9 @@ pub struct Leases {
 }
 
 struct Table {
-    granted: HashMap<Promise, Grant>,
+    granted: HashMap<Lease, Grant>,
     /// The session's delegations. Each is valid while its grant is.
-    delegated: HashMap<Promise, Grant>,
+    delegated: HashMap<Lease, Grant>,
     /// `delegated` was cleared since the session last returned all delegations, so the server may count others.
     forgotten: bool,
     next: u64,
@@ -62,7 +62,7 @@ struct Table {
     lease_end_ms: u64,
     /// Cached data has been served since the lease expired.
     served_stale: bool,
-    changes: LruCache<Promise, Position>,
+    changes: LruCache<Lease, Position>,
     /// Replies at or before this position grant nothing.
     floor: Option<Position>,
     /// Where the leases were last renewed after they had expired. Replies before this position grant nothing.
@@ -91,12 +91,12 @@ impl Default for Leases {
 
 impl Leases {
     /// The lease's current grant, if it is valid now.
-    pub fn grant(&self, lease: &Promise) -> Option<Grant> {
+    pub fn grant(&self, lease: &Lease) -> Option<Grant> {
         self.grant_at(proto::clock::monotonic_ms(), lease)
     }
 
     /// [`Leases::grant`] with the current time from the caller.
-    pub fn grant_at(&self, now_ms: u64, lease: &Promise) -> Option<Grant> {
+    pub fn grant_at(&self, now_ms: u64, lease: &Lease) -> Option<Grant> {
         self.last_used_ms.store(now_ms, Ordering::Relaxed);
         let table = self.table();
         if now_ms >= table.lease_end_ms && !planted(Bug::LeaseForever) {
@@ -130,22 +130,22 @@ impl Leases {
     }
 
     /// Whether the session holds this delegation now, so that it may complete changes locally.
-    pub fn is_delegated(&self, lease: &Promise) -> bool {
+    pub fn is_delegated(&self, lease: &Lease) -> bool {
         self.grant(lease).is_some_and(|grant| self.table().delegated.get(lease) == Some(&grant))
     }
 
     /// When this delegation expires, if the session holds it now.
-    pub(crate) fn delegated_until_ms(&self, now_ms: u64, lease: &Promise) -> Option<u64> {
+    pub(crate) fn delegated_until_ms(&self, now_ms: u64, lease: &Lease) -> Option<u64> {
         let grant = self.grant_at(now_ms, lease)?;
         let table = self.table();
         (table.delegated.get(lease) == Some(&grant)).then_some(table.lease_end_ms)
     }
 
     /// Adds the delegations of an inode that this session has created in a delegated directory. Returns their grants.
-    pub fn made(&self, leases: &[Promise]) -> Vec<(Promise, Grant)> {
+    pub fn made(&self, leases: &[Lease]) -> Vec<(Lease, Grant)> {
         let mut table = self.table();
         let table = &mut *table;
-        let grant = |lease: &Promise| {
+        let grant = |lease: &Lease| {
             table.next += 1;
             let grant = Grant(table.next);
             table.granted.insert(*lease, grant);
@@ -156,7 +156,7 @@ impl Leases {
     }
 
     /// Records the delegations in a reply, after its leases were granted.
-    pub(crate) fn add_delegations(&self, leases: &[Promise]) {
+    pub(crate) fn add_delegations(&self, leases: &[Lease]) {
         let mut table = self.table();
         for lease in leases {
             if let Some(grant) = table.granted.get(lease).copied() {
@@ -170,7 +170,7 @@ impl Leases {
 
     /// Whether any of these may have been delegated since the session last returned all delegations. Locally completed
     /// changes may then depend on them.
-    pub(crate) fn may_be_delegated(&self, leases: &[Promise]) -> bool {
+    pub(crate) fn may_be_delegated(&self, leases: &[Lease]) -> bool {
         let table = self.table();
         table.forgotten || leases.iter().any(|lease| table.delegated.contains_key(lease))
     }
@@ -187,13 +187,13 @@ impl Leases {
     pub(crate) fn local_change_applied(
         &self,
         at: Position,
-        touched: &[Promise],
-        granted: &[Promise],
-    ) -> Vec<(Promise, Grant)> {
-        let kept: Vec<Promise> = {
+        touched: &[Lease],
+        granted: &[Lease],
+    ) -> Vec<(Lease, Grant)> {
+        let kept: Vec<Lease> = {
             let mut table = self.table();
             touched.iter().chain(granted).for_each(|lease| table.changed(*lease, at));
-            let is_held = |lease: &&Promise| !granted.contains(lease) && table.granted.contains_key(lease);
+            let is_held = |lease: &&Lease| !granted.contains(lease) && table.granted.contains_key(lease);
             touched.iter().filter(is_held).chain(granted).copied().collect()
         };
         self.granted(at, &kept)
@@ -229,7 +229,7 @@ impl Leases {
     }
 
     /// Adds the leases in a reply at `at`, except those whose data has changed since.
-    pub fn granted(&self, at: Position, leases: &[Promise]) -> Vec<(Promise, Grant)> {
+    pub fn granted(&self, at: Position, leases: &[Lease]) -> Vec<(Lease, Grant)> {
         let mut table = self.table();
         if table.floor.is_some_and(|floor| at <= floor) || table.restarted_at.is_some_and(|from| at < from) {
             return Vec::new();
@@ -256,7 +256,7 @@ impl Leases {
 
     /// Ends the leases whose data another client changed at `at`. The server has also ended their delegations, and
     /// sends no further recall. But if the notification `is_late`, they may have been delegated again since.
-    pub fn broken(&self, at: Position, leases: &[Promise], is_late: bool) {
+    pub fn invalidate(&self, at: Position, leases: &[Lease], is_late: bool) {
         let mut table = self.table();
         self.generation.fetch_add(1, Ordering::Release);
         for lease in leases {
@@ -270,13 +270,13 @@ impl Leases {
 
     /// This session's change at `at` has outdated the data under `touched`, and its reply grants `granted`. Data cached
     /// under the old grants is invalid, except as [`RenewedGrant`] allows.
-    pub fn changed_here(
+    pub fn own_change_applied(
         &self,
         now_ms: u64,
         at: Position,
-        touched: &[Promise],
-        granted: &[Promise],
-    ) -> (Vec<(Promise, Grant)>, Vec<RenewedGrant>) {
+        touched: &[Lease],
+        granted: &[Lease],
+    ) -> (Vec<(Lease, Grant)>, Vec<RenewedGrant>) {
         let mut before = Vec::new();
         {
             let mut table = self.table();
@@ -325,7 +325,7 @@ impl Table {
         self.delegated.clear();
     }
 
-    fn changed(&mut self, lease: Promise, at: Position) {
+    fn changed(&mut self, lease: Lease, at: Position) {
         if let Some(changed) = self.changes.get_mut(&lease) {
             *changed = (*changed).max(at);
             return;
@@ -341,8 +341,8 @@ mod tests {
     use super::*;
     use proto::{Epoch, Ino};
 
-    const D: Promise = Promise::Dir(Ino(1));
-    const C: Promise = Promise::Content(Ino(2));
+    const D: Lease = Lease::Dir(Ino(1));
+    const C: Lease = Lease::Content(Ino(2));
 
     fn at(offset: u64) -> Position {
         Position { epoch: Epoch(1), partition: 0, offset, index: 0 }
@@ -360,7 +360,7 @@ mod tests {
         let first = p.granted(at(1), &[D])[0].1;
         assert_eq!(p.grant_at(10, &D), Some(first));
         assert_eq!(p.granted(at(2), &[D]), [(D, first)], "an unbroken lease keeps its grant");
-        p.broken(at(3), &[D], false);
+        p.invalidate(at(3), &[D], false);
         assert_eq!(p.grant_at(10, &D), None);
         assert!(p.granted(at(2), &[D]).is_empty(), "a reply older than the change grants nothing");
         assert_ne!(p.granted(at(4), &[D])[0].1, first);
@@ -382,12 +382,12 @@ mod tests {
     fn a_change_by_this_session_replaces_the_grant() {
         let p = leases();
         let first = p.granted(at(1), &[D])[0].1;
-        let (granted, continued) = p.changed_here(5, at(2), &[D, C], &[D]);
+        let (granted, continued) = p.own_change_applied(5, at(2), &[D, C], &[D]);
         assert_ne!(granted[0].1, first);
         assert_eq!(continued, [RenewedGrant { promise: D, before: first, now: granted[0].1 }]);
         assert!(p.granted(at(1), &[C]).is_empty());
         // A reply that arrives after a newer one ends the grant and renews nothing.
-        let (granted, continued) = p.changed_here(6, at(1), &[D], &[D]);
+        let (granted, continued) = p.own_change_applied(6, at(1), &[D], &[D]);
         assert!(granted.is_empty() && continued.is_empty());
         assert_eq!(p.grant_at(7, &D), None);
     }
@@ -398,7 +398,7 @@ mod tests {
         let [(_, dir), (_, content)] = p.granted(at(1), &[D, C])[..] else { panic!("both are granted") };
         assert_eq!(p.local_change_applied(at(2), &[D, C], &[D]), [(C, content), (D, dir)]);
         assert_eq!(p.local_change_applied(at(3), &[C], &[]), [(C, content)], "even if the reply grants nothing");
-        p.broken(at(4), &[C], false);
+        p.invalidate(at(4), &[C], false);
         assert_eq!(p.local_change_applied(at(5), &[D, C], &[]), [(D, dir)]);
     }
 

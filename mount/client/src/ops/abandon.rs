@@ -29,7 +29,7 @@ impl Client {
         self.inner.context.config.journal.as_ref()
     }
 
-    pub fn has_left_journals(&self, keys: &ContentKeys, config: &JournalConfig) -> bool {
+    pub fn has_orphaned_journals(&self, keys: &ContentKeys, config: &JournalConfig) -> bool {
         journal::orphaned(&config.dir, keys.journal_key(), &self.inner.context.config.prefix)
             .is_ok_and(|left| !left.is_empty())
     }

@@ -20,13 +20,13 @@ const MAX_TIME: Duration = Duration::from_secs(1);
 #[derive(Default, Serialize, Deserialize)]
 pub struct Conflicts {
     /// Damaged and unreadable files, then the changes from the oldest.
-    pub listed: Vec<Conflict>,
+    pub listed: Vec<ListedConflict>,
     /// Saved files that are beyond the limits.
     pub unlisted: usize,
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct Conflict {
+pub struct ListedConflict {
     /// When the change was made, in seconds since 1970.
     pub time: i64,
     /// The change with its paths, escaped for a terminal.
@@ -66,8 +66,8 @@ pub fn status(home: &Client, shares: &[ShareInfo], dir: &Path) -> Conflicts {
                 Ok(Some((file, origin))) => {
                     for saved in file.changes {
                         let what = describe(saved.op(), |ino| Some(origin.dir().join(saved.links().path(ino)?)));
-                        bytes += what.len() + size_of::<Conflict>();
-                        changes.insert(saved.order(), Conflict { time: saved.time().secs, what });
+                        bytes += what.len() + size_of::<ListedConflict>();
+                        changes.insert(saved.order(), ListedConflict { time: saved.time().secs, what });
                     }
                     continue;
                 }
@@ -75,12 +75,12 @@ pub fn status(home: &Client, shares: &[ShareInfo], dir: &Path) -> Conflicts {
                 Ok(None) | Err(_) => continue,
             }
         };
-        bytes += what.len() + size_of::<Conflict>();
+        bytes += what.len() + size_of::<ListedConflict>();
         problems.push(problem(&path, what));
     }
     Conflicts { listed: problems.into_iter().chain(changes.into_values()).collect(), unlisted: paths.len() }
 }
 
-fn problem(path: &Path, what: String) -> Conflict {
-    Conflict { time: path.metadata().map_or(0, |meta| meta.mtime()), what }
+fn problem(path: &Path, what: String) -> ListedConflict {
+    ListedConflict { time: path.metadata().map_or(0, |meta| meta.mtime()), what }
 }

@@ -30,7 +30,7 @@ impl Client {
     }
 
     /// Queries single files, in a record that concurrent requests share. `None` if the servers are too old.
-    pub async fn ask_feed(&self, request: FeedRequest) -> Result<Option<FeedResponse>, CallError> {
+    pub async fn query_feed(&self, request: FeedRequest) -> Result<Option<FeedResponse>, CallError> {
         let call = Some(Extension::Feed(request));
         match self.call_batched(Extension::CARRIER, call, Bytes::new(), &self.patience()).await {
             Err(error) if error.refusal() == Some(Refusal::NotUnderstood) => Ok(None),

@@ -23,7 +23,7 @@ impl Client {
     }
 
     /// The time since the server's last reply or notification.
-    pub fn since_heard(&self) -> Duration {
+    pub fn since_last_message(&self) -> Duration {
         Duration::from_millis(monotonic_ms().saturating_sub(self.inner.session.inspect(Core::last_received_ms)))
     }
 

@@ -7,7 +7,7 @@ use crate::context::lock;
 use crate::session::{QuotaListener, Session, Submitted};
 use crate::types::{CallError, Reply, RequestOptions};
 use bytes::Bytes;
-use proto::message::{Each, Op, Outcome, Resource, SessionOp};
+use proto::message::{Op, Outcome, PerResource, Resource, SessionOp};
 use proto::task;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -19,7 +19,7 @@ const IDLE_AFTER: Duration = Duration::from_millis(500);
 
 pub struct Quota {
     session: Arc<Session>,
-    resources: Each<ResourceState>,
+    resources: PerResource<ResourceState>,
 }
 
 /// A resource's ledger, and the lock that allows one reservation request at a time.
@@ -45,7 +45,7 @@ impl Quota {
             requesting: Default::default(),
             watched: false.into(),
         };
-        let quota = Arc::new(Quota { session, resources: Each::of(state) });
+        let quota = Arc::new(Quota { session, resources: PerResource::of(state) });
         quota.session.set_quota_listener(Arc::<Quota>::downgrade(&quota));
         quota
     }

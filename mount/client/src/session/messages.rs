@@ -5,22 +5,24 @@ use crate::core::Seal;
 use bytes::Bytes;
 use proto::frame::Kind;
 use proto::log::Topic;
-use proto::message::{Answer, Envelope, Open, Outcome, Push, PushBody, Request};
+use proto::message::{Envelope, Notification, NotificationBody, Open, Outcome, Reply, Request};
 use proto::seal::{Context, Direction, Head, SealError, seal};
-use proto::{Epoch, PushNo, RequestNo};
+use proto::{Epoch, NotificationNo, RequestNo};
 use std::sync::Arc;
 
 /// An authenticated message from the server.
 pub enum Incoming {
-    Reply { number: RequestNo, hash: [u8; 32], reply: Answer, payload: Bytes },
-    Notification(PushNo, PushBody),
+    Reply { number: RequestNo, hash: [u8; 32], reply: Reply, payload: Bytes },
+    Notification(NotificationNo, NotificationBody),
 }
 
 impl Incoming {
     pub fn outcome(&self) -> Option<&Outcome> {
         match self {
-            Incoming::Reply { reply: Answer { result, .. }, .. }
-            | Incoming::Notification(_, PushBody { push: Push::Outcome { result, .. }, .. }) => result.as_ref().ok(),
+            Incoming::Reply { reply: Reply { result, .. }, .. }
+            | Incoming::Notification(_, NotificationBody { push: Notification::Outcome { result, .. }, .. }) => {
+                result.as_ref().ok()
+            }
             Incoming::Notification(..) => None,
         }
     }

@@ -66,7 +66,7 @@ impl Session {
 #[cfg_attr(not(feature = "simulation"), expect(unused_variables))]
 pub fn note_withdrawn(time: Time, op: &Op) {
     #[cfg(feature = "simulation")]
-    proto::simulation::seen(&proto::simulation::Seen::Entered { time, op, is_bound: true, is_local: false });
+    proto::simulation::seen(&proto::simulation::Observation::Entered { time, op, is_bound: true, is_local: false });
 }
 
 /// A timeout cancels neither a write nor a copy from another file, because the target may have been emptied for it.

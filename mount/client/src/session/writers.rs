@@ -5,7 +5,7 @@ use crate::context::lock;
 use crate::core::Entry;
 use crate::journal::OpenSlot;
 use proto::Ino;
-use proto::message::{Extension, Preflight, Promise, Push, Relocate};
+use proto::message::{Extension, Lease, Notification, Preflight, Relocate};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
@@ -30,9 +30,9 @@ impl Writers {
     }
 
     /// The requests to submit before `notification` is confirmed.
-    pub(super) fn reports(&self, notification: &Push, now_ms: u64) -> Vec<Entry<Caller>> {
-        let Push::Invalidate(leases) = notification else { return Vec::new() };
-        if !matches!(leases[..], [lease @ Promise::Inode(ino)] if lease == Preflight::question(ino.namespace())) {
+    pub(super) fn reports(&self, notification: &Notification, now_ms: u64) -> Vec<Entry<Caller>> {
+        let Notification::Invalidate(leases) = notification else { return Vec::new() };
+        if !matches!(leases[..], [lease @ Lease::Inode(ino)] if lease == Preflight::question(ino.namespace())) {
             return Vec::new();
         }
         let report = |files: &[Ino]| {

@@ -4,8 +4,8 @@
 //! * Readers take turns, each in its own order, so none waits for all of the kernel's read-ahead for another.
 
 use proto::chunk::ChunkName;
+use proto::fair_queue::FairQueue;
 use proto::log::Topic;
-use proto::turns::Turns;
 use std::collections::VecDeque;
 
 /// Identifies the reader that waits for a chunk: a file handle's number, or 0 without a handle.
@@ -14,7 +14,7 @@ pub type Reader = u64;
 /// The caller queues each chunk at most once, and bounds their number.
 #[derive(Default)]
 pub(super) struct Queue {
-    waited: Turns<Reader, ChunkName>,
+    waited: FairQueue<Reader, ChunkName>,
     read_ahead: VecDeque<ChunkName>,
 }
 

@@ -5,7 +5,7 @@ use crate::leases::Grant;
 use proto::Position;
 use proto::chunk::ChunkName;
 use proto::log::LogError;
-use proto::message::{AccountRefusal, Promise, Refusal, UserName};
+use proto::message::{AccountRefusal, Lease, Refusal, UserName};
 use std::time::Duration;
 
 /// Why connecting failed.
@@ -39,7 +39,7 @@ pub enum ConnectError {
 pub enum CallError {
     /// The server refused the request. A refusal can grant leases, for example to cache that a name is absent.
     #[error("{refusal}")]
-    Refused { refusal: Refusal, at: Position, order: u64, granted: Vec<(Promise, Grant)> },
+    Refused { refusal: Refusal, at: Position, order: u64, granted: Vec<(Lease, Grant)> },
     #[error("no reply within {} s; the operation may still take effect", (waited.as_secs_f64() * 10.0).round() / 10.0)]
     TimedOut { waited: Duration },
     #[error("interrupted; the operation may still take effect")]

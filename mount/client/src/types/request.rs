@@ -2,7 +2,7 @@
 
 use crate::leases::{Grant, LeaseGeneration, RenewedGrant};
 use bytes::Bytes;
-use proto::message::{Outcome, Promise};
+use proto::message::{Lease, Outcome};
 use proto::{Position, SessionId, Time};
 
 /// The limit on requests that wait for the window. Further ones fail with `Overloaded`.
@@ -14,7 +14,7 @@ pub struct UsedDelegations {
     /// The lease generation from before the delegations were checked.
     pub as_of: LeaseGeneration,
     /// All delegations that the change depends on.
-    pub under: Vec<Promise>,
+    pub under: Vec<Lease>,
 }
 
 /// A request's timestamp, and its ties to a session and to delegations.
@@ -58,7 +58,7 @@ pub struct Reply {
     /// The raw bytes that follow the reply.
     pub payload: Bytes,
     /// The leases under which the reply may be cached.
-    pub granted: Vec<(Promise, Grant)>,
+    pub granted: Vec<(Lease, Grant)>,
     /// For a change: the leases that stayed valid across it, with their new grants.
     pub continued: Vec<RenewedGrant>,
 }

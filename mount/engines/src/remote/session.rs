@@ -237,12 +237,13 @@ pub async fn execute(client: &Client, call: Call) -> Result<Output, SessionError
                         Extension::History(request) => request.machine_version() > 2,
                         other => matches!(other, Extension::Restore { .. } | Extension::Continue { .. }),
                     };
-                    let patience = client.patience().bounded(client.timeout());
+                    let wait_limit = client.patience().bounded(client.timeout());
                     let reply = match is_per_entry(&op, Some(&extension)) {
-                        true => {
-                            client.call_batched(op, Some(extension), Bytes::new(), &patience).await.map_err(Into::into)
-                        }
-                        false => client.call_extended(op, extension, &patience).await,
+                        true => client
+                            .call_batched(op, Some(extension), Bytes::new(), &wait_limit)
+                            .await
+                            .map_err(Into::into),
+                        false => client.call_extended(op, extension, &wait_limit).await,
                     };
                     match reply {
                         Err(ExtensionError::Unsupported) if has_fallback => {

@@ -5,7 +5,7 @@ use crate::remote::{RemoteError, Tree, Visited, walk};
 use crate::report::{Reporter, Work};
 use anyhow::Result;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use proto::message::{Attr, Delete, Each, FileKind, Listed, Op, Relocate, View};
+use proto::message::{Attr, Delete, FileKind, Listed, Op, PerResource, Relocate, View};
 use proto::{Ino, Name};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -55,9 +55,9 @@ impl Inventory {
     }
 
     /// What the tree takes of a quota.
-    pub fn usage(&self) -> Each<u64> {
+    pub fn usage(&self) -> PerResource<u64> {
         let sizes: BTreeMap<Ino, u64> = self.nodes().map(|node| (node.attr.ino, node.attr.allocated)).collect();
-        Each { bytes: sizes.values().sum(), inodes: sizes.len() as u64 }
+        PerResource { bytes: sizes.values().sum(), inodes: sizes.len() as u64 }
     }
 
     /// Removes the selected entries, deepest first.

@@ -4,7 +4,7 @@
 //! any machine, keeps exactly the inodes whose stamp still matches.
 
 use super::inventory::{Inventory, Node};
-use super::room;
+use super::space;
 use crate::remote::place::source_tag;
 use crate::remote::session::{BATCH_FILES, BATCHES_IN_FLIGHT, SessionError, ShareCall, SmallFile};
 use crate::remote::{Tree, pipeline};
@@ -68,7 +68,7 @@ impl<'a> Mirror<'a> {
         let is_missing = |node: &&Node| !kept.contains(&node.path);
         let missing = || source.nodes().filter(is_missing);
         let bytes = missing().map(|node| node.attr.allocated / u64::from(node.attr.nlink.max(1))).sum();
-        room::check_disk(&self.from.session, bytes).await?;
+        space::check_disk(&self.from.session, bytes).await?;
         let bar = reporter.progress(Work::Transfer { files: missing().count(), bytes });
         for level in &source.levels {
             let mut first_names = BTreeSet::new();

@@ -5,7 +5,7 @@
 
 use super::inventory::{Inventory, Node};
 use super::mirror::Mirror;
-use super::room::{self, HistoryCost};
+use super::space::{self, HistoryCost};
 use super::{privacy, writers};
 use crate::remote::place::{PRIMARY_LINK_MODE, is_link_target, link_target, lookup, path_of};
 use crate::remote::session::{SessionError, ShareCall};
@@ -245,7 +245,7 @@ impl<'a> Folder<'a> {
             );
         }
         if !is_resumed {
-            room::check_disk(session, self.inventory.usage().bytes).await?;
+            space::check_disk(session, self.inventory.usage().bytes).await?;
         }
         self.cost.check(self.home).await?;
         writers::wait(session, self.path, &self.inventory, reporter).await

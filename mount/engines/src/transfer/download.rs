@@ -1,7 +1,7 @@
 //! Downloads the extents of a remote file that are not available locally.
 
 use super::extents::{ExtentId, end_of, extent_id, find_data, holds, read_extent};
-use super::flow::{CHUNKS_IN_FLIGHT, Lane};
+use super::flow::{Allowance, CHUNKS_IN_FLIGHT};
 use super::partial::Partial;
 use crate::remote::Tree;
 use anyhow::{Result, ensure};
@@ -29,7 +29,7 @@ pub struct Download<'a> {
     /// For error messages.
     pub path: &'a OsStr,
     pub ino: Ino,
-    pub lane: &'a Lane<'a>,
+    pub allowance: &'a Allowance<'a>,
     pub progress: &'a ProgressBar,
 }
 
@@ -104,7 +104,7 @@ impl Download<'_> {
         mut data: impl FnMut(&StoredExtent, &[u8]) -> Result<()>,
         mut hole: impl FnMut(Range<u64>) -> Result<()>,
     ) -> Result<Attr> {
-        let Download { tree, path, ino, lane, progress } = *self;
+        let Download { tree, path, ino, allowance, progress } = *self;
         let mut gap = |range: Range<u64>| {
             progress.inc(range.end.saturating_sub(range.start));
             if range.is_empty() { Ok(()) } else { hole(range) }
@@ -120,7 +120,7 @@ impl Download<'_> {
             page.extents.iter().for_each(|extent| _ = earlier.update(&extent_id(extent)[..]));
             let (mut extents, mut running) = (page.extents.iter(), VecDeque::new());
             loop {
-                if running.len() < lane.window(window)
+                if running.len() < allowance.window(window)
                     && let Some(extent) = extents.next()
                 {
                     gap(std::mem::replace(&mut end, end_of(extent))..extent.offset)?;
@@ -130,7 +130,7 @@ impl Download<'_> {
                         tokio::task::yield_now().await;
                         continue;
                     }
-                    let turn = lane.pace(extent.len as usize);
+                    let turn = allowance.pace(extent.len as usize);
                     let read = tree.session.clone().read(extent.clone(), page.payload.clone());
                     if extent.inline.is_some() && page.extents.len() == 1 {
                         turn.await;

@@ -28,7 +28,7 @@ struct Booked {
 }
 
 /// One file's share of a [`Flow`].
-pub struct Lane<'a> {
+pub struct Allowance<'a> {
     flow: &'a Flow,
     is_large: bool,
     permit: Option<SemaphorePermit<'a>>,
@@ -44,20 +44,20 @@ impl Flow {
         }
     }
 
-    pub async fn admit(&self, size: u64) -> Lane<'_> {
+    pub async fn admit(&self, size: u64) -> Allowance<'_> {
         let is_large = is_large(size);
         let (budget, cost) = if is_large { (&self.large_files, 1) } else { (&self.small_bytes, size as u32) };
         let permit = budget.acquire_many(cost).await.expect("nothing closes the semaphores");
-        Lane { flow: self, is_large, permit: Some(permit) }
+        Allowance { flow: self, is_large, permit: Some(permit) }
     }
 
-    /// Never waits, because the stream's writer may hold all other lanes. An extra lane has one chunk in flight.
-    pub fn admit_stream(&self) -> Lane<'_> {
-        Lane { flow: self, is_large: true, permit: self.large_files.try_acquire().ok() }
+    /// Never waits, because the stream's writer may hold all other allowances. An extra one has one chunk in flight.
+    pub fn admit_stream(&self) -> Allowance<'_> {
+        Allowance { flow: self, is_large: true, permit: self.large_files.try_acquire().ok() }
     }
 }
 
-impl Lane<'_> {
+impl Allowance<'_> {
     /// The chunks that this file may have in flight, if the connection has room for `total`.
     pub(super) fn window(&self, total: usize) -> usize {
         if self.permit.is_none() {

@@ -217,9 +217,9 @@ impl<'a> Get<'a> {
             std::os::unix::fs::symlink(OsStr::from_bytes(&link), &scratch.0)?;
             return self.install(&scratch.0, target, attr);
         }
-        let lane = &self.flow.admit(attr.size).await;
+        let allowance = &self.flow.admit(attr.size).await;
         let key = is_large(attr.size).then(|| ResumeKey::of(&[target.file_name().unwrap_or_default().as_bytes()]));
-        let download = Download { tree, path, ino: attr.ino, lane, progress: bar };
+        let download = Download { tree, path, ino: attr.ino, allowance, progress: bar };
         let (filled, partial) = match key.and_then(|key| Partial::resume(dir_of(target), key).ok()) {
             Some(partial) => {
                 let filled = download.fill(&partial, |_| Ok(None)).await;
@@ -283,7 +283,7 @@ pub async fn write_entry(file: &Entry, bwlimit: Rate, mut output: impl Write) ->
         Ok::<(), PrintError>(())
     };
     let (flow, progress) = (Flow::new(bwlimit), &ProgressBar::hidden());
-    let download = Download { tree, path, ino: attr.ino, lane: &flow.admit(attr.size).await, progress };
+    let download = Download { tree, path, ino: attr.ino, allowance: &flow.admit(attr.size).await, progress };
     let attr = download.read(|_| Ok(false), |extent, content| Ok(fill(extent.offset, content)?), |_| Ok(())).await?;
     fill(attr.size, &[])?;
     output.flush().map_err(PrintError::from)?;

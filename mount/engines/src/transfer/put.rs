@@ -313,8 +313,8 @@ impl<'a> Put<'a> {
         bar: &ProgressBar,
     ) -> Result<Attr> {
         let key = is_large(size).then(|| resume_key(target.dir, &target.name));
-        let lane = self.flow.admit(size).await;
-        let uploaded = self.uploader.send(target, key, source, next, &lane, bar).await?;
+        let allowance = self.flow.admit(size).await;
+        let uploaded = self.uploader.send(target, key, source, next, &allowance, bar).await?;
         self.uploader.publish(uploaded, target).await
     }
 

@@ -4,8 +4,8 @@
 //! A temporary file is private, unless it already has the directory and the permissions of the final file.
 
 mod leftover;
+mod quota;
 mod requests;
-mod room;
 mod small;
 mod temporaries;
 mod writer;
@@ -13,15 +13,15 @@ mod writer;
 use super::ResumeKey;
 use super::attributes::outlives_content;
 use super::extents::is_zero;
-use super::flow::{Flow, Lane, Rate};
+use super::flow::{Allowance, Flow, Rate};
 use crate::remote::session::SessionError;
 use anyhow::Result;
 use indicatif::ProgressBar;
 use kfs_client::Client;
 use proto::message::{AclKind, Attr, AttrChange, Expected, FileKind, Outcome, Refusal, Upload, View, XattrHow};
 use proto::{Ino, Name, Time};
+use quota::QuotaCheck;
 use requests::{Requests, new_inode};
-use room::Room;
 use small::SmallFiles;
 use std::fs::File;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ const PRIVATE_MODE: u32 = 0o600;
 #[derive(Clone)]
 pub struct Uploader {
     requests: Requests,
-    room: Arc<Room>,
+    quota: Arc<QuotaCheck>,
     small: Arc<SmallFiles>,
     pub temporaries: Arc<Temporaries>,
 }
@@ -123,7 +123,7 @@ impl Uploader {
         Uploader {
             temporaries: Temporaries::new(requests.clone(), tag),
             requests,
-            room: Arc::default(),
+            quota: Arc::default(),
             small: Arc::default(),
         }
     }
@@ -136,7 +136,7 @@ impl Uploader {
         key: Option<ResumeKey>,
         source: Option<&File>,
         mut next: impl AsyncFnMut() -> Result<Option<Block>>,
-        lane: &Lane<'_>,
+        allowance: &Allowance<'_>,
         progress: &ProgressBar,
     ) -> Result<Uploaded> {
         let mut peeked = Vec::new();
@@ -146,8 +146,8 @@ impl Uploader {
                 Some(Block::Data(plain)) if plain.len() <= small::MAX_BYTES => {
                     let Some(second) = next().await? else {
                         let bytes = if is_zero(&plain) { 0 } else { plain.len() };
-                        self.room.check_small(self, bytes as u64).await?;
-                        lane.pace(bytes).await;
+                        self.quota.check_small(self, bytes as u64).await?;
+                        allowance.pace(bytes).await;
                         progress.inc(plain.len() as u64);
                         return Ok(Uploaded::Buffered(plain));
                     };
@@ -158,7 +158,7 @@ impl Uploader {
         }
         let all = async || if peeked.is_empty() { next().await } else { Ok(peeked.pop()) };
         // The boxes here and below keep the futures of small files small.
-        Ok(Uploaded::Stored(Box::new(Box::pin(self.store(target, key, source, all, lane, progress)).await?)))
+        Ok(Uploaded::Stored(Box::new(Box::pin(self.store(target, key, source, all, allowance, progress)).await?)))
     }
 
     pub async fn publish(&self, uploaded: Uploaded, target: &Target) -> Result<Attr> {
@@ -170,8 +170,8 @@ impl Uploader {
                 }
                 // `send` has paced and counted these bytes.
                 let (flow, progress) = (Flow::new(Rate::default()), ProgressBar::hidden());
-                let (lane, mut block) = (flow.admit(0).await, Some(Block::Data(plain)));
-                Box::pin(self.store(target, None, None, async || Ok(block.take()), &lane, &progress)).await?
+                let (allowance, mut block) = (flow.admit(0).await, Some(Block::Data(plain)));
+                Box::pin(self.store(target, None, None, async || Ok(block.take()), &allowance, &progress)).await?
             }
         };
         Box::pin(self.install(file, target)).await
@@ -183,7 +183,7 @@ impl Uploader {
         key: Option<ResumeKey>,
         source: Option<&File>,
         next: impl AsyncFnMut() -> Result<Option<Block>>,
-        lane: &Lane<'_>,
+        allowance: &Allowance<'_>,
         progress: &ProgressBar,
     ) -> Result<TemporaryFile> {
         let (dir, earlier) = match key {
@@ -191,11 +191,11 @@ impl Uploader {
             None => (target.dir, None),
         };
         let stored_bytes = earlier.as_ref().map_or(0, |(_, old)| old.allocated);
-        let claim = match self.room.claim(self, source, stored_bytes).await {
+        let claim = match self.quota.claim(self, source, stored_bytes).await {
             Ok(claim) => claim,
             Err(error) => {
                 // Running uploads may need less than they have claimed.
-                if let Some((name, _)) = earlier.filter(|_| is_out_of_space(&error) && self.room.claimed() == 0) {
+                if let Some((name, _)) = earlier.filter(|_| is_out_of_space(&error) && self.quota.claimed() == 0) {
                     name.discard().await;
                 }
                 return Err(error);
@@ -207,9 +207,9 @@ impl Uploader {
         let fill = async {
             // A resumed upload gets a new inode too, in case the old one's writer is alive.
             let attr = self.create(temporary.place(), FileKind::File, mode, None).await?;
-            let mut writer = Writer::new(self, attr.ino, claim, lane, progress);
+            let mut writer = Writer::new(self, attr.ino, claim, allowance, progress);
             if let Some((name, old)) = earlier {
-                let free_bytes = self.temporaries.room().await.map_or(u64::MAX, |(free, _)| free);
+                let free_bytes = self.temporaries.space().await.map_or(u64::MAX, |(free, _)| free);
                 writer.take_over(old.ino, old.size, free_bytes).await?;
                 name.discard().await;
             }

@@ -37,7 +37,7 @@ pub fn arrivals(change: &Change) -> Vec<(Arrival, Bytes)> {
 
 /// Whether a mount is writing the file, so that its `Close` is still to come.
 pub async fn is_unclosed(client: &Client, ino: Ino) -> Result<bool, WatchError> {
-    match client.ask_feed(FeedRequest::Unclosed { ino }).await.map_err(|error| feed_error(error.into()))? {
+    match client.query_feed(FeedRequest::Unclosed { ino }).await.map_err(|error| feed_error(error.into()))? {
         Some(FeedResponse::Unclosed(writers)) => Ok(!writers.is_empty()),
         _ => Err(WatchError::Unsupported),
     }

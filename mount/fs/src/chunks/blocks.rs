@@ -9,7 +9,7 @@ use super::load::READ_AHEAD_BYTES;
 use crate::context::Extent;
 use crate::error::FsError;
 use bytes::Bytes;
-use kfs_client::{CallError, Patience, Reader};
+use kfs_client::{CallError, Reader, WaitLimit};
 use proto::bytes_lru::BytesLru;
 use proto::chunk::{ChunkName, WrappedKey};
 use std::collections::HashMap;
@@ -127,7 +127,7 @@ impl Drop for LoadGuard<'_> {
 
 impl Chunks {
     /// Returns an extent's decrypted chunk from memory, the disk cache or the server.
-    pub async fn block(&self, extent: &Extent, reader: Option<Reader>, timeout: &Patience) -> Result<Bytes, FsError> {
+    pub async fn block(&self, extent: &Extent, reader: Option<Reader>, timeout: &WaitLimit) -> Result<Bytes, FsError> {
         self.block_from(extent, self.fetch_encrypted(&extent.chunk, reader, timeout), timeout).await
     }
 
@@ -135,7 +135,7 @@ impl Chunks {
         &self,
         name: &ChunkName,
         reader: Option<Reader>,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Bytes, CallError> {
         if let Some(disk_cache) = &self.context.config().tier
             && let Some(sealed) = disk_cache.get(name).await
@@ -163,7 +163,7 @@ impl Chunks {
         &self,
         extent: &Extent,
         download: impl Future<Output = Result<Bytes, CallError>>,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Bytes, FsError> {
         let blocks = &self.blocks;
         if let Some(plain) = blocks.get(&extent.chunk) {

@@ -4,7 +4,7 @@ use super::Chunks;
 use super::blocks::BlockState;
 use crate::context::{Extent, Part};
 use futures_util::FutureExt;
-use kfs_client::{Download, Patience, Reader};
+use kfs_client::{Download, Reader, WaitLimit};
 use proto::chunk::ChunkName;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
@@ -76,7 +76,7 @@ impl Chunks {
     ) {
         let (chunks, has_begun) = (self.clone(), download.is_some());
         let mut load = Box::pin(async move {
-            let timeout = Patience::within(chunks.context.config().close_timeout);
+            let timeout = WaitLimit::within(chunks.context.config().close_timeout);
             // A failed prefetch is ignored: the read retries it and reports the error.
             let _ = match download {
                 Some(download) => {

@@ -6,7 +6,7 @@ use super::Chunks;
 use crate::context::{Extent, Part};
 use crate::error::FsError;
 use bytes::Bytes;
-use kfs_client::{Partial, Patience, Reader};
+use kfs_client::{Partial, Reader, WaitLimit};
 use lru::LruCache;
 use proto::chunk::{BlockSet, ChunkName, Encoding};
 use std::num::NonZeroUsize;
@@ -78,7 +78,7 @@ impl Chunks {
         &self,
         extent: &Extent,
         reader: Reader,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Option<Bytes>, FsError> {
         let name = &extent.chunk;
         if self.is_local(name).await || self.scattered.count_read(*name, extent.len) {

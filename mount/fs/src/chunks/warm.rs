@@ -6,14 +6,14 @@ use super::Chunks;
 use crate::context::Extent;
 use crate::error::FsError;
 use futures_util::future::try_join_all;
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use kfs_sys::warm::{Capacity, Reply};
 
 /// The limit per `kfs warm` request. Only a fragmented file has this many chunks in one request's range.
 const CONCURRENT_CHUNKS: usize = 8;
 
 impl Chunks {
-    pub async fn warm_capacity(&self, timeout: &Patience) -> Result<Reply, FsError> {
+    pub async fn warm_capacity(&self, timeout: &WaitLimit) -> Result<Reply, FsError> {
         let Some(disk_cache) = &self.context.config().tier else {
             // The rest is for read-ahead and other programs.
             let bytes = self.capacity_bytes() as u64 / 8 * 7;
@@ -22,7 +22,7 @@ impl Chunks {
         Ok(timeout.wait(disk_cache.warm_capacity()).await?.map_or_else(Reply::Failed, Reply::Capacity))
     }
 
-    pub async fn warm(&self, extents: &[Extent], timeout: &Patience) -> Result<Reply, FsError> {
+    pub async fn warm(&self, extents: &[Extent], timeout: &WaitLimit) -> Result<Reply, FsError> {
         for batch in extents.chunks(CONCURRENT_CHUNKS) {
             let stored = try_join_all(batch.iter().map(|extent| self.warm_chunk(extent, timeout))).await?;
             if let Some(why) = stored.into_iter().find_map(Result::err) {
@@ -32,7 +32,7 @@ impl Chunks {
         Ok(Reply::Cached)
     }
 
-    pub async fn check(&self, extents: &[Extent], timeout: &Patience) -> Result<Reply, FsError> {
+    pub async fn check(&self, extents: &[Extent], timeout: &WaitLimit) -> Result<Reply, FsError> {
         let names = Vec::from_iter(extents.iter().map(|extent| extent.chunk));
         let is_cached = match &self.context.config().tier {
             Some(disk_cache) => timeout.wait(disk_cache.has_all(names)).await?,
@@ -42,7 +42,7 @@ impl Chunks {
     }
 
     /// The inner error says why the disk cache did not take the chunk.
-    async fn warm_chunk(&self, extent: &Extent, timeout: &Patience) -> Result<Result<(), String>, FsError> {
+    async fn warm_chunk(&self, extent: &Extent, timeout: &WaitLimit) -> Result<Result<(), String>, FsError> {
         let Some(disk_cache) = &self.context.config().tier else {
             return self.block(extent, None, timeout).await.map(|_| Ok(()));
         };

@@ -3,9 +3,9 @@
 use super::KernelCache;
 use crate::error::FsError;
 use foldhash::HashMap;
-use kfs_client::{Patience, Reply};
+use kfs_client::{Reply, WaitLimit};
 use proto::bytes_lru::BytesLru;
-use proto::message::Promise;
+use proto::message::Lease;
 use proto::{Ino, Position};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -111,7 +111,7 @@ impl KernelCache {
     ///
     /// One invalidation covers all replies during the delay. The next read gets a lease or schedules another.
     pub fn expire_pages_unless_leased(self: &Arc<Self>, ino: Ino, reply: &Reply) {
-        if reply.granted.iter().any(|(lease, _)| *lease == Promise::Content(ino)) {
+        if reply.granted.iter().any(|(lease, _)| *lease == Lease::Content(ino)) {
             return;
         }
         let Some(is_expiry_scheduled) = self.open_inodes().get(&ino).cloned() else { return };
@@ -138,7 +138,7 @@ impl KernelCache {
     }
 
     /// Drops the kernel's pages unless they are of this version, and waits for that.
-    pub async fn drop_stale_pages(&self, ino: Ino, version: Position, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn drop_stale_pages(&self, ino: Ino, version: Position, timeout: &WaitLimit) -> Result<(), FsError> {
         let Some(kernel) = self.notifier.get() else { return Ok(()) };
         if self.has_pages_of(ino, version) {
             return Ok(());

@@ -7,7 +7,7 @@
 use super::{LockCall, Locks};
 use crate::error::FsError;
 use crate::write::{File, FileHandle};
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use proto::message::{LockHolder, LockMode, LockRange, Refusal};
 use proto::{Ino, Name};
 use std::sync::Arc;
@@ -37,7 +37,7 @@ impl Locks {
         handle: &FileHandle,
         call: LockCall,
         mode: LockMode,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Option<LockHolder>, FsError> {
         let mut logged = timeout.wait(self.wal.0.lock()).await?;
         handle.file().locks().wait_idle(timeout).await?;
@@ -55,7 +55,7 @@ impl Locks {
         handle: &Arc<FileHandle>,
         call: LockCall,
         mode: LockMode,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let mut logged = timeout.wait(self.wal.0.lock()).await?;
         let (file, owner) = (handle.file(), call.lock(mode).owner);

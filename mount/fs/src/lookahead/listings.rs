@@ -12,9 +12,9 @@ use super::{HIGH_LATENCY_MS, Lookahead};
 use crate::error::FsError;
 use crate::meta::{Coverage, page_view};
 use bytes::Bytes;
-use kfs_client::{Patience, Submitted};
+use kfs_client::{Submitted, WaitLimit};
 use lru::LruCache;
-use proto::message::{Op, Promise, View};
+use proto::message::{Lease, Op, View};
 use proto::{Ino, Name};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -88,7 +88,7 @@ impl InFlight {
     }
 
     /// Waits for the inode's request in flight. Returns whether there was one.
-    pub async fn wait(&self, ino: Ino, timeout: &Patience) -> Result<bool, FsError> {
+    pub async fn wait(&self, ino: Ino, timeout: &WaitLimit) -> Result<bool, FsError> {
         let requested = self.table().get(&ino).cloned();
         let Some(mut requested) = requested else { return Ok(false) };
         // No value is ever sent; the wait ends when the guard drops the sender.
@@ -197,7 +197,7 @@ impl Lookahead {
         let requested = sent.pop()?;
         self.context.on_background_reply(self, requested, move |lookahead, reply| {
             let is_unleased =
-                reply.as_ref().is_some_and(|reply| reply.granted.iter().all(|(lease, _)| *lease != Promise::Dir(dir)));
+                reply.as_ref().is_some_and(|reply| reply.granted.iter().all(|(lease, _)| *lease != Lease::Dir(dir)));
             if let Some(reply) = reply {
                 if is_chain {
                     lookahead.meta.cache_listings(&reply);
@@ -231,7 +231,7 @@ impl Lookahead {
     }
 
     /// Waits for a listing of the directory in flight. Returns whether there was one.
-    pub async fn wait_for_listing(&self, dir: Ino, timeout: &Patience) -> Result<bool, FsError> {
+    pub async fn wait_for_listing(&self, dir: Ino, timeout: &WaitLimit) -> Result<bool, FsError> {
         self.listings.in_flight.wait(dir, timeout).await
     }
 

@@ -21,7 +21,7 @@ use super::Lookahead;
 use super::listings::{InFlight, RequestGuard};
 use crate::error::FsError;
 use crate::meta::{CachedEntry, content_view};
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use lru::LruCache;
 use proto::chunk::CHUNK_BYTES;
 use proto::message::{Attr, FileKind};
@@ -310,7 +310,7 @@ impl Lookahead {
     }
 
     /// Waits for the file's prefetch, if one is in flight.
-    pub(super) async fn wait_for_prefetch(&self, ino: Ino, timeout: &Patience) -> Result<(), FsError> {
+    pub(super) async fn wait_for_prefetch(&self, ino: Ino, timeout: &WaitLimit) -> Result<(), FsError> {
         self.neighbours.requested.wait(ino, timeout).await.map(|_| ())
     }
 

@@ -7,7 +7,7 @@
 use super::Lookahead;
 use crate::chunks::READ_AHEAD_BYTES;
 use crate::context::Part;
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use proto::Ino;
 use proto::chunk::CHUNK_BYTES;
 use std::collections::VecDeque;
@@ -185,7 +185,7 @@ impl Lookahead {
         pattern.sequence().is_fetching_map = true;
         let (lookahead, pattern) = (self.clone(), pattern.clone());
         proto::task::spawn_on(self.context.runtime(), async move {
-            let timeout = Patience::within(lookahead.context.config().close_timeout);
+            let timeout = WaitLimit::within(lookahead.context.config().close_timeout);
             while let Some(range) = unknown.pop_front() {
                 // A failed prefetch is ignored: the read retries it and reports the error.
                 let Ok(mapped) = lookahead.meta.content(ino, range.start, range.end, &timeout).await else {

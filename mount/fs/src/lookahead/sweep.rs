@@ -7,7 +7,7 @@ mod order;
 mod plan;
 
 use super::Lookahead;
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use lru::LruCache;
 use order::ListedFile;
 use plan::{Prefetch, Sweep};
@@ -51,7 +51,7 @@ impl Lookahead {
         }
         let lookahead = self.clone();
         proto::task::spawn_on(self.context.runtime(), async move {
-            let timeout = Patience::within(lookahead.context.config().close_timeout);
+            let timeout = WaitLimit::within(lookahead.context.config().close_timeout);
             let mut parts = Vec::new();
             for (ino, range) in ranges {
                 if lookahead.is_prefetching(ino) {

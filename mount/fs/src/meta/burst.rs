@@ -8,11 +8,11 @@ mod turn;
 
 use super::{Coverage, Meta};
 use crate::error::FsError;
-use kfs_client::{CallError, Patience};
+use kfs_client::{CallError, WaitLimit};
 use policy::{Policy, ReaderLoad};
 use proto::Ino;
 use proto::clock::monotonic_ms;
-use proto::message::{Burst, Extension, Op, Outcome, Promise, Refusal, View};
+use proto::message::{Burst, Extension, Lease, Op, Outcome, Refusal, View};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -55,12 +55,12 @@ impl Meta {
     }
 
     /// Counts a create, and during a burst tries to get the delegation for it. Fails only if the wait is cut short.
-    pub async fn before_create(self: &Arc<Self>, dir: Ino, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn before_create(self: &Arc<Self>, dir: Ino, timeout: &WaitLimit) -> Result<(), FsError> {
         if !self.has_bursts() || !self.context.client().may_answer() {
             return Ok(());
         }
         let trip_ms = self.context.client().trips().least_ms;
-        let is_delegated = self.context.leases().is_delegated(&Promise::Dir(dir));
+        let is_delegated = self.context.leases().is_delegated(&Lease::Dir(dir));
         if self.bursts.policy().create(monotonic_ms(), trip_ms, dir, is_delegated) {
             proto::task::spawn_on(self.context.runtime(), run_burst(Arc::downgrade(self)));
         }
@@ -85,13 +85,13 @@ impl Meta {
 
     /// Holds the writer back during a pause for readers. A create must not wait instead: it holds the kernel's lock on
     /// the directory, which the recall needs.
-    pub async fn after_close(&self, file: Ino, timeout: &Patience) {
+    pub async fn after_close(&self, file: Ino, timeout: &WaitLimit) {
         let now_ms = monotonic_ms();
         if !self.bursts.policy().readers.is_open(now_ms) {
             return;
         }
         let Some(dir) = self.parent(file) else { return };
-        let is_delegated = self.context.leases().is_delegated(&Promise::Dir(dir));
+        let is_delegated = self.context.leases().is_delegated(&Lease::Dir(dir));
         let trip_ms = self.context.client().trips().least_ms;
         let pause_ms = self.bursts.policy().readers.pause_ms(now_ms, trip_ms, dir, is_delegated);
         if pause_ms > 0 {
@@ -101,9 +101,9 @@ impl Meta {
     }
 
     /// Fetches what local creates need. Unlike a listing, fingerprints are small and recall no other mount's files.
-    async fn load_for_creates(&self, dir: Ino, timeout: &Patience) -> Result<(), FsError> {
+    async fn load_for_creates(&self, dir: Ino, timeout: &WaitLimit) -> Result<(), FsError> {
         let (client, leases) = (self.context.client(), self.context.leases());
-        if leases.is_delegated(&Promise::Dir(dir))
+        if leases.is_delegated(&Lease::Dir(dir))
             && self.cached_coverage(dir) == Coverage::All
             && self.cached_attr(dir).is_some()
         {

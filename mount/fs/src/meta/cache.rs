@@ -20,10 +20,10 @@ use super::lease_spans::{LeaseSpan, LeaseSpans};
 use super::pending::{Pending, Target, Touched};
 use crate::context::{DirBounds, ExtentMap, NAMES_BYTES, Part};
 use bytes::Bytes;
-use kfs_client::{Continued, Grant, Promises, Reply};
+use kfs_client::{Grant, Leases, RenewedGrant, Reply};
 use last_names::LastNames;
 use proto::bytes_lru::BytesLru;
-use proto::message::{Attr, Cursor, FileKind, Outcome, Promise};
+use proto::message::{Attr, Cursor, FileKind, Lease, Outcome};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name, Position, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,11 +50,11 @@ pub const NAME_BYTES: usize = 96;
 const SMALL_DIR_BYTES: usize = 704;
 
 /// The lease that covers an inode's attributes.
-pub fn covering_lease(attr: &Attr) -> Promise {
+pub fn covering_lease(attr: &Attr) -> Lease {
     match (attr.kind, attr.parent) {
-        (FileKind::Dir, _) => Promise::Dir(attr.ino),
-        (_, Some(dir)) => Promise::Dir(dir),
-        (_, None) => Promise::Inode(attr.ino),
+        (FileKind::Dir, _) => Lease::Dir(attr.ino),
+        (_, Some(dir)) => Lease::Dir(dir),
+        (_, None) => Lease::Inode(attr.ino),
     }
 }
 
@@ -114,7 +114,7 @@ pub struct Inner {
     /// Unlinked inodes that the kernel has forgotten. They are evicted once their pending changes are acknowledged.
     unlinked: BTreeSet<Ino>,
     /// The number of this mount's changes in flight that affect each lease.
-    changing: BTreeMap<Promise, u32>,
+    changing: BTreeMap<Lease, u32>,
     /// The number of this mount's changes in flight that affect an unknown inode.
     changing_any: u32,
     attrs: BytesLru<Ino, CachedAttr>,
@@ -122,7 +122,7 @@ pub struct Inner {
     /// Set with `offline_reads`.
     last_names: Option<LastNames>,
     maps: BytesLru<Ino, CachedMap>,
-    xattrs: BytesLru<Ino, (Promise, LeaseSpan, Xattrs)>,
+    xattrs: BytesLru<Ino, (Lease, LeaseSpan, Xattrs)>,
     /// Needs no lease: symlinks never change, and inode numbers are never reused.
     targets: BytesLru<Ino, Bytes>,
 }
@@ -132,7 +132,7 @@ struct CachedAttr {
     /// The log position of the reply that supplied the attributes.
     at: Position,
     /// `None` without a lease. Only callers that accept stale attributes then get them.
-    span: Option<(Promise, LeaseSpan)>,
+    span: Option<(Lease, LeaseSpan)>,
 }
 
 struct CachedDir {
@@ -190,7 +190,7 @@ impl Cache {
     }
 
     /// The attributes, if a valid lease covers them.
-    pub fn attr(&self, leases: &Promises, ino: Ino) -> Option<Attr> {
+    pub fn attr(&self, leases: &Leases, ino: Ino) -> Option<Attr> {
         if planted(Bug::AttributesForEver) {
             return self.last_attr(ino);
         }
@@ -206,7 +206,7 @@ impl Cache {
     ///
     /// If the inode's names have changed since, only a file's size, version and times are refreshed. The other fields
     /// would contradict the name that was looked up, and a directory's times must match its link count.
-    pub fn newest(&self, leases: &Promises, found: &Attr) -> (Attr, bool) {
+    pub fn newest(&self, leases: &Leases, found: &Attr) -> (Attr, bool) {
         let mut inner = self.inner();
         let known = match inner.attr(leases, found.ino) {
             Some(known) if has_same_names(&known, found) => return (known, true),
@@ -234,8 +234,8 @@ impl Cache {
     ///
     /// Ignores changes in flight in other directories, even to unknown inodes. Otherwise each such change would make
     /// the next change's inode unknown, and the cache would be bypassed for as long as they overlap.
-    pub fn leased_inode(&self, leases: &Promises, dir: Ino, name: &Name) -> Option<Ino> {
-        let (cursor, lease) = (Cursor::of(name), Promise::Dir(dir));
+    pub fn leased_inode(&self, leases: &Leases, dir: Ino, name: &Name) -> Option<Ino> {
+        let (cursor, lease) = (Cursor::of(name), Lease::Dir(dir));
         let mut inner = self.inner();
         let span = inner.lease_spans.span(leases, &lease).filter(|_| !inner.changing.contains_key(&lease))?;
         let known = inner.dirs.get(&dir).filter(|known| known.span == span)?;
@@ -266,16 +266,16 @@ impl Cache {
     }
 
     /// Whether this mount has a change in flight that may affect data under the lease.
-    pub fn is_changing(&self, lease: &Promise) -> bool {
+    pub fn is_changing(&self, lease: &Lease) -> bool {
         self.inner().is_changing(lease)
     }
 
-    pub fn lookup(&self, leases: &Promises, dir: Ino, name: &Name) -> Option<Found> {
+    pub fn lookup(&self, leases: &Leases, dir: Ino, name: &Name) -> Option<Found> {
         self.inner().lookup(leases, dir, name)
     }
 
     /// Up to `limit` entries after the hash `after`, if the whole directory is cached. Fewer only at its end.
-    pub fn listing(&self, leases: &Promises, dir: Ino, after: u64, limit: usize) -> Option<Vec<CachedEntry>> {
+    pub fn listing(&self, leases: &Leases, dir: Ino, after: u64, limit: usize) -> Option<Vec<CachedEntry>> {
         let mut inner = self.inner();
         let mut entries = inner.dir(leases, dir)?.entries(after, limit)?;
         for entry in &mut entries {
@@ -284,7 +284,7 @@ impl Cache {
         Some(entries)
     }
 
-    pub fn coverage(&self, leases: &Promises, dir: Ino) -> Coverage {
+    pub fn coverage(&self, leases: &Leases, dir: Ino) -> Coverage {
         let mut inner = self.inner();
         match inner.dir(leases, dir).map(|known| &known.listed) {
             None | Some(ListedRange::Nothing) => Coverage::Nothing,
@@ -295,7 +295,7 @@ impl Cache {
 
     /// If the directory is large and partly cached, calls `act` with its state and the hash that its listing has
     /// reached.
-    pub(super) fn large<T>(&self, leases: &Promises, dir: Ino, act: impl FnOnce(&mut LargeDir, u64) -> T) -> Option<T> {
+    pub(super) fn large<T>(&self, leases: &Leases, dir: Ino, act: impl FnOnce(&mut LargeDir, u64) -> T) -> Option<T> {
         let mut inner = self.inner();
         // Fast path: every lookup gets here, and few directories are large.
         inner.dirs.peek(&dir)?.large.as_ref()?;
@@ -309,7 +309,7 @@ impl Cache {
     }
 
     /// Up to `limit` cached subdirectories in listing order, each mapped by `take`.
-    pub fn subdirs<T>(&self, leases: &Promises, dir: Ino, limit: usize, take: impl Fn(&Name, Ino) -> T) -> Vec<T> {
+    pub fn subdirs<T>(&self, leases: &Leases, dir: Ino, limit: usize, take: impl Fn(&Name, Ino) -> T) -> Vec<T> {
         let mut inner = self.inner();
         let Some(known) = inner.dir(leases, dir) else { return Vec::new() };
         let dirs = known.names.iter().filter_map(|((_, name), target)| match target {
@@ -320,7 +320,7 @@ impl Cache {
     }
 
     /// The hashes and names of two inodes in a directory with at most `limit` cached names.
-    pub fn names_of(&self, leases: &Promises, dir: Ino, inos: [Ino; 2], limit: usize) -> Option<[(u64, Name); 2]> {
+    pub fn names_of(&self, leases: &Leases, dir: Ino, inos: [Ino; 2], limit: usize) -> Option<[(u64, Name); 2]> {
         let mut inner = self.inner();
         let names = &inner.dir(leases, dir).filter(|known| known.names.len() <= limit)?.names;
         let name = |of: Ino| names.iter().find(|(_, target)| target.is_some_and(|(ino, _)| ino == of));
@@ -329,7 +329,7 @@ impl Cache {
     }
 
     /// The cached extents of `from..to`, clamped to the file's size.
-    pub fn content(&self, leases: &Promises, ino: Ino, from: u64, to: u64) -> Option<Content> {
+    pub fn content(&self, leases: &Leases, ino: Ino, from: u64, to: u64) -> Option<Content> {
         self.inner().content(leases, ino, from, to)
     }
 
@@ -341,17 +341,17 @@ impl Cache {
     }
 
     /// The current span of the lease on a file's content.
-    pub fn content_span(&self, leases: &Promises, ino: Ino) -> Option<LeaseSpan> {
-        self.inner().lease_spans.span(leases, &Promise::Content(ino))
+    pub fn content_span(&self, leases: &Leases, ino: Ino) -> Option<LeaseSpan> {
+        self.inner().lease_spans.span(leases, &Lease::Content(ino))
     }
 
     /// The current span of the lease on a directory.
-    pub fn dir_lease(&self, leases: &Promises, dir: Ino) -> Option<LeaseSpan> {
-        self.inner().lease_spans.span(leases, &Promise::Dir(dir))
+    pub fn dir_lease(&self, leases: &Leases, dir: Ino) -> Option<LeaseSpan> {
+        self.inner().lease_spans.span(leases, &Lease::Dir(dir))
     }
 
     /// An inode's extended attributes, if a valid lease covers them. `attr` must be current.
-    pub fn xattrs(&self, leases: &Promises, attr: &Attr) -> Option<Xattrs> {
+    pub fn xattrs(&self, leases: &Leases, attr: &Attr) -> Option<Xattrs> {
         self.inner().xattrs(leases, attr)
     }
 
@@ -377,17 +377,17 @@ impl Cache {
     }
 
     /// Records a reply's leases, and lets `apply` cache its data under them.
-    pub fn update(&self, leases: &Promises, reply: &Reply, apply: impl FnOnce(&mut CacheUpdate<'_>)) {
+    pub fn update(&self, leases: &Leases, reply: &Reply, apply: impl FnOnce(&mut CacheUpdate<'_>)) {
         self.update_from(leases, reply.at, reply.order, &reply.granted, &reply.continued, apply);
     }
 
     pub fn update_from(
         &self,
-        leases: &Promises,
+        leases: &Leases,
         at: Position,
         order: u64,
-        granted: &[(Promise, Grant)],
-        continued: &[Continued],
+        granted: &[(Lease, Grant)],
+        continued: &[RenewedGrant],
         apply: impl FnOnce(&mut CacheUpdate<'_>),
     ) {
         let mut inner = self.inner();
@@ -404,7 +404,7 @@ impl Cache {
     /// Handles the acknowledgement of a locally completed change. `apply` caches the rest of the reply.
     pub fn complete_change(
         &self,
-        leases: &Promises,
+        leases: &Leases,
         order: u64,
         reply: &Reply,
         touched: &Touched,
@@ -458,13 +458,13 @@ impl Cache {
     }
 
     /// Runs `act` under the cache's lock, so that validating and applying a local change is atomic.
-    pub fn locally<T>(&self, leases: &Promises, act: impl FnOnce(&mut LocalChange<'_>) -> T) -> T {
+    pub fn locally<T>(&self, leases: &Leases, act: impl FnOnce(&mut LocalChange<'_>) -> T) -> T {
         act(&mut LocalChange { leases, inner: &mut self.inner(), delegations: Vec::new() })
     }
 }
 
 impl Inner {
-    fn lookup(&mut self, leases: &Promises, dir: Ino, name: &Name) -> Option<Found> {
+    fn lookup(&mut self, leases: &Leases, dir: Ino, name: &Name) -> Option<Found> {
         let cursor = Cursor::of(name);
         if planted(Bug::AbsentForEver)
             && let Some(None) = self.dirs.get(&dir).and_then(|d| d.names.get(&(cursor.hash, cursor.name.clone())))
@@ -475,14 +475,14 @@ impl Inner {
         Some(self.attr(leases, ino).map_or(Found::Inode(ino), Found::Entry))
     }
 
-    fn attr(&mut self, leases: &Promises, ino: Ino) -> Option<Attr> {
+    fn attr(&mut self, leases: &Leases, ino: Ino) -> Option<Attr> {
         let known = self.attrs.get(&ino)?;
         let (lease, span) = known.span?;
         let attr = known.attr.clone();
         (self.inode_span(leases, ino, &lease) == Some(span)).then_some(attr)
     }
 
-    fn xattrs(&mut self, leases: &Promises, attr: &Attr) -> Option<Xattrs> {
+    fn xattrs(&mut self, leases: &Leases, attr: &Attr) -> Option<Xattrs> {
         if !attr.has_xattrs {
             return Some(Xattrs::default());
         }
@@ -491,11 +491,11 @@ impl Inner {
         (self.inode_span(leases, attr.ino, &lease) == Some(span) || planted(Bug::XattrsForEver)).then_some(xattrs)
     }
 
-    fn content(&mut self, leases: &Promises, ino: Ino, from: u64, to: u64) -> Option<Content> {
-        let span = self.lease_spans.span(leases, &Promise::Content(ino));
+    fn content(&mut self, leases: &Leases, ino: Ino, from: u64, to: u64) -> Option<Content> {
+        let span = self.lease_spans.span(leases, &Lease::Content(ino));
         let known = self.maps.get(&ino).filter(|m| Some(m.span) == span || planted(Bug::ContentForEver))?;
         // Other mounts may already have read the result of this mount's change in flight.
-        if self.changing.contains_key(&Promise::Content(ino)) {
+        if self.changing.contains_key(&Lease::Content(ino)) {
             return None;
         }
         let to = to.min(known.size);
@@ -504,23 +504,23 @@ impl Inner {
     }
 
     /// A directory's cached names, if they are valid.
-    fn dir(&mut self, leases: &Promises, dir: Ino) -> Option<&mut CachedDir> {
-        let span = self.span(leases, &Promise::Dir(dir))?;
+    fn dir(&mut self, leases: &Leases, dir: Ino) -> Option<&mut CachedDir> {
+        let span = self.span(leases, &Lease::Dir(dir))?;
         self.dirs.get(&dir).filter(|known| known.span == span)
     }
 
     /// The lease's current span, or `None` while a change in flight affects it.
-    fn span(&self, leases: &Promises, lease: &Promise) -> Option<LeaseSpan> {
+    fn span(&self, leases: &Leases, lease: &Lease) -> Option<LeaseSpan> {
         if self.is_changing(lease) { None } else { self.lease_spans.span(leases, lease) }
     }
 
     /// Like [`Self::span`], for the lease that covers an inode. Also checks for changes to the inode itself, which may
     /// have moved under another lease since the change was sent.
-    fn inode_span(&self, leases: &Promises, ino: Ino, covering: &Promise) -> Option<LeaseSpan> {
-        self.span(leases, covering).filter(|_| !self.is_changing(&Promise::Inode(ino)))
+    fn inode_span(&self, leases: &Leases, ino: Ino, covering: &Lease) -> Option<LeaseSpan> {
+        self.span(leases, covering).filter(|_| !self.is_changing(&Lease::Inode(ino)))
     }
 
-    fn is_changing(&self, lease: &Promise) -> bool {
+    fn is_changing(&self, lease: &Lease) -> bool {
         self.changing_any > 0 || self.changing.contains_key(lease)
     }
 }
@@ -545,7 +545,7 @@ impl Inner {
         self.attrs.insert(known.attr.ino, known, bytes);
     }
 
-    fn put_xattrs(&mut self, ino: Ino, (lease, span): (Promise, LeaseSpan), xattrs: Xattrs) {
+    fn put_xattrs(&mut self, ino: Ino, (lease, span): (Lease, LeaseSpan), xattrs: Xattrs) {
         let bytes: usize = xattrs.iter().map(|(name, value)| name.len() + value.len() + NAME_BYTES).sum();
         self.xattrs.insert(ino, (lease, span, xattrs), bytes.max(NAME_BYTES));
     }

@@ -7,7 +7,7 @@ use super::Meta;
 use super::cache::{CachedEntry, Content, Coverage, Found};
 use super::large::LargeDir;
 use bytes::Bytes;
-use proto::message::{Attr, Promise};
+use proto::message::{Attr, Lease};
 use proto::{Ino, Name, Position, Time};
 use std::path::PathBuf;
 
@@ -60,7 +60,7 @@ impl Meta {
         self.cache.large(self.context.leases(), dir, act)
     }
 
-    pub fn is_changing(&self, lease: &Promise) -> bool {
+    pub fn is_changing(&self, lease: &Lease) -> bool {
         self.cache.is_changing(lease)
     }
 

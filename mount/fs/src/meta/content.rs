@@ -6,7 +6,7 @@ use crate::context::{ExtentMap, Part};
 use crate::error::FsError;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use kfs_client::{CallError, ExtensionError, Patience, Reply, Submitted};
+use kfs_client::{CallError, ExtensionError, Reply, Submitted, WaitLimit};
 use proto::message::{Attr, Extension, HistoryRequest, HistoryResponse, Op, Outcome, Response, View, When};
 use proto::{Ino, Position};
 use std::ops::Range;
@@ -35,7 +35,7 @@ pub struct Mapped {
 
 impl Meta {
     /// The extents of `from..to`, clamped to the file's size. Each was current at some time during the call.
-    pub async fn content(&self, ino: Ino, from: u64, to: u64, timeout: &Patience) -> Result<Mapped, FsError> {
+    pub async fn content(&self, ino: Ino, from: u64, to: u64, timeout: &WaitLimit) -> Result<Mapped, FsError> {
         self.map_range(ino, from..to, &mut Vec::new(), timeout).await
     }
 
@@ -45,7 +45,7 @@ impl Meta {
         ino: Ino,
         from: u64,
         to: u64,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Mapped, FsError> {
         let (started, mut page_starts) = (Instant::now(), Vec::new());
         let mut previous: Option<Mapped> = None;
@@ -79,7 +79,7 @@ impl Meta {
     /// Maps a range at a new mark, where no writer can change it.
     ///
     /// A mark recalls no delegation, so the caller must have read the live file first.
-    async fn map_at_mark(&self, ino: Ino, range: Range<u64>, timeout: &Patience) -> Result<Mapped, ExtensionError> {
+    async fn map_at_mark(&self, ino: Ino, range: Range<u64>, timeout: &WaitLimit) -> Result<Mapped, ExtensionError> {
         let (client, unexpected) = (self.context.client(), CallError::WrongAnswer { op: "read" });
         let now = Extension::History(HistoryRequest::Resolve(When::Now));
         let Response::History(HistoryResponse::Mark(mark)) = client.request(now, timeout).await? else {
@@ -110,7 +110,7 @@ impl Meta {
         ino: Ino,
         Range { start: from, end: to }: Range<u64>,
         page_starts: &mut Vec<u64>,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Mapped, FsError> {
         if let Some(content) = self.cache.content(self.context.leases(), ino, from, to)
             && let Ok(parts) = content.parts
@@ -161,7 +161,7 @@ impl Meta {
         &self,
         ino: Ino,
         mut starts: Vec<u64>,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Vec<(u64, Reply)>, CallError> {
         starts.sort_unstable();
         starts.dedup();
@@ -194,7 +194,7 @@ impl Meta {
     }
 
     /// Waits for the reply to [`Self::request_version`] and caches it.
-    pub async fn content_version(&self, request: Submitted, timeout: &Patience) -> Result<Position, FsError> {
+    pub async fn content_version(&self, request: Submitted, timeout: &WaitLimit) -> Result<Position, FsError> {
         let reply = self.context.client().wait(request, timeout).await??;
         let Outcome::Extents { attr, .. } = &reply.outcome else { return Err(FsError::WrongAnswer { op: "open" }) };
         let version = attr.version;

@@ -4,8 +4,8 @@ use super::Meta;
 use super::cache::{Found, LookupResult, Xattrs, covering_lease};
 use crate::error::FsError;
 use bytes::Bytes;
-use kfs_client::{CallError, Patience, Reply, Submitted};
-use proto::message::{Attr, Extension, Op, Outcome, Promise, Refusal, View};
+use kfs_client::{CallError, Reply, Submitted, WaitLimit};
+use proto::message::{Attr, Extension, Lease, Op, Outcome, Refusal, View};
 use proto::{Ino, Name};
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ const MAX_LOOKUP_ATTEMPTS: u32 = 4;
 
 impl Meta {
     /// The current attributes, from the cache or the server.
-    pub async fn attr(&self, ino: Ino, timeout: &Patience) -> Result<Attr, FsError> {
+    pub async fn attr(&self, ino: Ino, timeout: &WaitLimit) -> Result<Attr, FsError> {
         if let Some(attr) = self.cache.attr(self.context.leases(), ino) {
             return Ok(attr);
         }
@@ -30,7 +30,7 @@ impl Meta {
     }
 
     /// The last cached attributes, fetched only if there are none. For immutable fields, and for checks on open files.
-    pub async fn last_or_fetch_attr(&self, ino: Ino, timeout: &Patience) -> Result<Attr, FsError> {
+    pub async fn last_or_fetch_attr(&self, ino: Ino, timeout: &WaitLimit) -> Result<Attr, FsError> {
         match self.cache.last_attr(ino) {
             Some(attr) => Ok(attr),
             None => self.attr(ino, timeout).await,
@@ -59,7 +59,7 @@ impl Meta {
         dir: Ino,
         name: &Name,
         mut sent: Option<Submitted>,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Attr, FsError> {
         let client = self.context.client();
         let mut left = MAX_LOOKUP_ATTEMPTS;
@@ -78,7 +78,7 @@ impl Meta {
     }
 
     /// Looks a name up and opens its inode in one request. Needs machine version 4.
-    pub async fn open_name(&self, dir: Ino, name: &Name, timeout: &Patience) -> Result<Attr, FsError> {
+    pub async fn open_name(&self, dir: Ino, name: &Name, timeout: &WaitLimit) -> Result<Attr, FsError> {
         let client = self.context.client();
         let lookup = client.submit_modified(Op::View(View::Lookup { dir, name: name.clone() }), Extension::Open);
         client.somebody_waits();
@@ -114,7 +114,7 @@ impl Meta {
         }
     }
 
-    pub async fn xattrs(&self, ino: Ino, timeout: &Patience) -> Result<Xattrs, FsError> {
+    pub async fn xattrs(&self, ino: Ino, timeout: &WaitLimit) -> Result<Xattrs, FsError> {
         let attr = self.attr(ino, timeout).await?;
         if let Some(xattrs) = self.cache.xattrs(self.context.leases(), &attr) {
             return Ok(xattrs);
@@ -123,7 +123,7 @@ impl Meta {
         self.cache_xattrs(ino, covering_lease(&attr), &reply)
     }
 
-    pub(super) fn cache_xattrs(&self, ino: Ino, lease: Promise, reply: &Reply) -> Result<Xattrs, FsError> {
+    pub(super) fn cache_xattrs(&self, ino: Ino, lease: Lease, reply: &Reply) -> Result<Xattrs, FsError> {
         let Outcome::Xattrs(sealed) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "getxattr" }) };
         let open = |(name, value): &(serde_bytes::ByteBuf, _)| {
             Ok((name.to_vec(), Bytes::from(self.context.decrypt_xattr(value)?)))
@@ -133,7 +133,7 @@ impl Meta {
         Ok(xattrs)
     }
 
-    pub async fn fetch_target(&self, ino: Ino, timeout: &Patience) -> Result<Bytes, FsError> {
+    pub async fn fetch_target(&self, ino: Ino, timeout: &WaitLimit) -> Result<Bytes, FsError> {
         match self.context.view(View::Readlink { ino }, timeout).await?.outcome {
             Outcome::Link(sealed) => {
                 let target = Bytes::from(self.context.decrypt_target(&sealed)?);

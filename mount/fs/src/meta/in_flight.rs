@@ -5,9 +5,9 @@
 
 use super::Meta;
 use super::cache::{Cache, covering_lease};
-use kfs_client::{Promises, Reply};
+use kfs_client::{Leases, Reply};
 use proto::Ino;
-use proto::message::{Delete, Op, Outcome, Promise, Upload};
+use proto::message::{Delete, Lease, Op, Outcome, Upload};
 use std::sync::Arc;
 
 /// Bypasses the cache for one change's scope until dropped.
@@ -20,7 +20,7 @@ pub struct ChangeGuard {
 /// The leases on the names, attributes and content that a change may affect.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ChangeScope {
-    pub affected: Vec<Promise>,
+    pub affected: Vec<Lease>,
     /// The change affects an unknown inode, whose old attributes may arrive while the change is in flight. So all
     /// cached names and attributes are bypassed.
     pub any_inode: bool,
@@ -79,7 +79,7 @@ fn changed_extents_of(op: &Op) -> Option<Ino> {
     }
 }
 
-fn scope_of(cache: &Cache, leases: &Promises, op: &Op) -> ChangeScope {
+fn scope_of(cache: &Cache, leases: &Leases, op: &Op) -> ChangeScope {
     // A new name affects no existing inode: either the name is free or the change fails.
     let (mut made, mut names, mut inodes) = (Vec::new(), Vec::new(), Vec::new());
     match op {
@@ -102,7 +102,7 @@ fn scope_of(cache: &Cache, leases: &Promises, op: &Op) -> ChangeScope {
         Op::Delete(Delete::Unlink { dir, name } | Delete::Rmdir { dir, name }) => names.push((*dir, name)),
         Op::View(_) | Op::Lock(_) | Op::Session(_) => {}
     }
-    let mut affected: Vec<Promise> = made.iter().chain(&names).map(|(dir, _)| Promise::Dir(*dir)).collect();
+    let mut affected: Vec<Lease> = made.iter().chain(&names).map(|(dir, _)| Lease::Dir(*dir)).collect();
     let mut any_inode = false;
     for (dir, name) in names {
         match cache.leased_inode(leases, dir, name) {
@@ -110,9 +110,9 @@ fn scope_of(cache: &Cache, leases: &Promises, op: &Op) -> ChangeScope {
             None => any_inode = true,
         }
     }
-    let of_inode = |ino: Ino| [Some(Promise::Inode(ino)), cache.last_attr(ino).as_ref().map(covering_lease)];
+    let of_inode = |ino: Ino| [Some(Lease::Inode(ino)), cache.last_attr(ino).as_ref().map(covering_lease)];
     affected.extend(inodes.into_iter().flat_map(of_inode).flatten());
-    affected.extend(changed_extents_of(op).map(Promise::Content));
+    affected.extend(changed_extents_of(op).map(Lease::Content));
     affected.sort_unstable();
     affected.dedup();
     ChangeScope { affected, any_inode }
@@ -132,12 +132,12 @@ mod tests {
     }
 
     /// A cache that knows one name of the directory.
-    fn cache(leases: &Promises) -> Cache {
+    fn cache(leases: &Leases) -> Cache {
         let cache = Cache::new(Default::default());
         let at = Position { epoch: Epoch(1), partition: 0, offset: 1, index: 0 };
         let now_ms = proto::clock::monotonic_ms();
         leases.extend(now_ms, now_ms, at);
-        let granted = leases.granted(at, &[Promise::Dir(DIR)]);
+        let granted = leases.granted(at, &[Lease::Dir(DIR)]);
         cache.update_from(leases, at, 0, &granted, &[], |update| {
             update.name(DIR, &name("known"), Some((FILE, FileKind::File)))
         });
@@ -148,11 +148,11 @@ mod tests {
     /// change.
     #[test]
     fn the_cache_is_bypassed_while_a_change_to_an_unknown_inode_is_in_flight() {
-        let leases = Promises::default();
+        let leases = Leases::default();
         let cache = cache(&leases);
         let unlink = |of: &str| scope_of(&cache, &leases, &Op::Delete(Delete::Unlink { dir: DIR, name: name(of) }));
         let known = unlink("known");
-        assert_eq!((known.affected.contains(&Promise::Inode(FILE)), known.any_inode), (true, false));
+        assert_eq!((known.affected.contains(&Lease::Inode(FILE)), known.any_inode), (true, false));
         let rename = Upload::Rename {
             from_dir: DIR,
             from: name("known"),
@@ -166,7 +166,7 @@ mod tests {
 
         let elsewhere = Ino(9);
         let at = Position { epoch: Epoch(1), partition: 0, offset: 2, index: 0 };
-        let granted = leases.granted(at, &[Promise::Dir(elsewhere)]);
+        let granted = leases.granted(at, &[Lease::Dir(elsewhere)]);
         cache.update_from(&leases, at, 0, &granted, &[], |update| update.name(elsewhere, &name("a"), None));
         let looks = || cache.lookup(&leases, elsewhere, &name("a")).is_some();
         assert!(looks());
@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn only_changes_in_its_own_directory_make_a_name_unknown() {
-        let leases = Promises::default();
+        let leases = Leases::default();
         let cache = cache(&leases);
         let unlink = |dir| scope_of(&cache, &leases, &Op::Delete(Delete::Unlink { dir, name: name("known") }));
         let elsewhere = unlink(Ino(9));

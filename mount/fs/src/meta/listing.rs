@@ -5,7 +5,7 @@ use super::cache::CachedEntry;
 use super::lease_spans::LeaseSpan;
 use crate::error::FsError;
 use bytes::Bytes;
-use kfs_client::{Patience, Reply};
+use kfs_client::{Reply, WaitLimit};
 use proto::message::{Cursor, Listed, Listing, Outcome, View};
 use proto::{Ino, Name};
 
@@ -43,7 +43,7 @@ impl Page {
 
 impl Meta {
     /// Fetches and caches up to `limit` entries after `offset`.
-    pub async fn fetch_page(&self, dir: Ino, offset: u64, limit: u32, timeout: &Patience) -> Result<Page, FsError> {
+    pub async fn fetch_page(&self, dir: Ino, offset: u64, limit: u32, timeout: &WaitLimit) -> Result<Page, FsError> {
         let reply = self.context.view(page_view(dir, offset, limit), timeout).await?;
         self.cache_page(offset, reply)
     }

@@ -14,7 +14,7 @@ use super::cache::LocalChange;
 use super::pending::{Effect, Target, Touched};
 use crate::context::{ExtentMap, FailureCursor, Failures};
 use crate::error::FsError;
-use kfs_client::{CallError, Own, Patience, Reply, Room, Submitted, Terms};
+use kfs_client::{CallError, Reply, RequestOptions, Reservation, Submitted, UsedDelegations, WaitLimit};
 use proto::message::{Attr, AttrChange, Cursor, LockOp, Op, Outcome, Refusal, Upload};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name, Position, SessionId, Time, inline};
@@ -123,7 +123,7 @@ pub struct Plan<T> {
     pub(super) made: Option<Attr>,
     pub(super) extent_change: Option<ExtentChange>,
     /// The quota reservation for the inode or bytes that the change adds.
-    pub(super) reservation: Option<Room>,
+    pub(super) reservation: Option<Reservation>,
     pub(super) value: T,
 }
 
@@ -264,7 +264,7 @@ async fn in_later_poll<F: Future + Unpin>(mut future: F) -> F::Output {
 
 impl Meta {
     /// Waits for the replies to all changes completed locally so far.
-    pub async fn wait_all_acknowledged(&self, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn wait_all_acknowledged(&self, timeout: &WaitLimit) -> Result<(), FsError> {
         let last = self.local_changes.progress.borrow().orders.back().copied();
         let Some(last) = last else { return Ok(()) };
         self.context.client().somebody_waits();
@@ -273,7 +273,7 @@ impl Meta {
 
     /// Waits until fewer than [`MAX_IN_FLIGHT`] changes are in flight. Without a slot, the next change could not
     /// complete locally, and would wait behind all of them.
-    pub async fn wait_for_slot(&self, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn wait_for_slot(&self, timeout: &WaitLimit) -> Result<(), FsError> {
         let slots = &self.local_changes.slots;
         if slots.available_permits() == 0 {
             self.context.client().somebody_waits();
@@ -284,7 +284,7 @@ impl Meta {
     }
 
     /// Waits for the replies to all locally completed changes up to the sequence number `upto`.
-    pub(super) async fn wait_acknowledged(&self, upto: u64, timeout: &Patience) -> Result<(), FsError> {
+    pub(super) async fn wait_acknowledged(&self, upto: u64, timeout: &WaitLimit) -> Result<(), FsError> {
         // Earlier requests may carry much data, so progress extends the timeout.
         let moved = || self.local_changes.progress.borrow().orders.front().copied().unwrap_or(u64::MAX);
         Ok(timeout.wait_for_content(self.when_acknowledged(upto), moved).await?)
@@ -301,7 +301,7 @@ impl Meta {
 
     /// Waits until the file's pending copies and truncations are acknowledged, so that its extent map is current.
     /// Returns whether any was pending.
-    pub async fn wait_for_extent_changes(&self, ino: Ino, timeout: &Patience) -> Result<bool, FsError> {
+    pub async fn wait_for_extent_changes(&self, ino: Ino, timeout: &WaitLimit) -> Result<bool, FsError> {
         let last = self.last_extent_change(ino).filter(|_| !planted(Bug::ReadMissesCut));
         let Some(order) = last else { return Ok(false) };
         self.context.client().somebody_waits();
@@ -315,11 +315,11 @@ impl Meta {
     }
 
     /// The delegations under which writes to the file can complete locally, if this mount holds them.
-    pub fn write_delegation(&self, ino: Ino) -> Option<Own> {
+    pub fn write_delegation(&self, ino: Ino) -> Option<UsedDelegations> {
         let as_of = self.context.leases().as_of();
         let look = |local: &mut LocalChange<'_>| local.file(ino).map(|_| std::mem::take(&mut local.delegations));
         let under = self.context.client().may_answer().then(|| self.cache.locally(self.context.leases(), look))??;
-        Some(Own { as_of, under })
+        Some(UsedDelegations { as_of, under })
     }
 
     /// Completes a change locally if `plan` allows it. `None` means that the caller must send it and wait for the
@@ -340,8 +340,8 @@ impl Meta {
                     Ok(plan) => plan,
                     Err(refusal) => return Some(Err(FsError::refused(refusal))),
                 };
-            let own = Own { as_of, under: std::mem::take(&mut local.delegations) };
-            let terms = Terms { time, only_in, local: Some(own), known: None };
+            let own = UsedDelegations { as_of, under: std::mem::take(&mut local.delegations) };
+            let terms = RequestOptions { time, only_in, local: Some(own), known: None };
             let submitted = self.context.client().submit_answered(terms, op, reservation)?;
             let order = submitted.order();
             let mut touched = Touched {
@@ -380,7 +380,7 @@ impl Meta {
         change: AttrChange,
         locked_in: Option<SessionId>,
         on_refused: OnRefused,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(Attr, u64), FsError> {
         let client = self.context.client();
         let mut attr = self.last_or_fetch_attr(ino, timeout).await?;
@@ -388,7 +388,7 @@ impl Meta {
         let slot = slot.map_err(|_| CallError::Closed)?;
         let order = self.cache.locally(self.context.leases(), |local| {
             let time = client.now();
-            let terms = Terms { time, only_in: locked_in, local: None, known: None };
+            let terms = RequestOptions { time, only_in: locked_in, local: None, known: None };
             let submitted = client.submit_accepted(terms, Op::Upload(Upload::Setattr { ino, change: change.clone() }));
             let order = submitted.order();
             for effect in [Effect::Resized { size: 0, allocated: 0, time }, Effect::Set { change, time }] {

@@ -10,7 +10,7 @@ use super::pending::Effect;
 use crate::context::Part;
 use crate::error::FsError;
 use bytes::Bytes;
-use kfs_client::{CallError, Client, Room};
+use kfs_client::{CallError, Client, Reservation};
 use proto::chunk::SealedValue;
 use proto::message::{
     Acl, AclKind, Attr, AttrChange, Delete, FileKind, NewInode, Op, Refusal, RenameHow, Resource, Rights, Upload,
@@ -23,7 +23,7 @@ use std::sync::Arc;
 /// The quota reservation for an inode that is about to be created.
 pub enum InodeReservation {
     NotRequested,
-    Found(Room),
+    Found(Reservation),
     Missing,
 }
 
@@ -38,7 +38,7 @@ impl InodeReservation {
     }
 
     /// Takes the reservation out, if there is one.
-    pub fn take(&mut self) -> Option<Room> {
+    pub fn take(&mut self) -> Option<Reservation> {
         match std::mem::replace(self, InodeReservation::NotRequested) {
             InodeReservation::Found(reservation) => Some(reservation),
             InodeReservation::NotRequested | InodeReservation::Missing => None,
@@ -347,7 +347,11 @@ impl Meta {
         self: &Arc<Self>,
         ino: Ino,
         written: Option<Time>,
-        plan: impl FnOnce(&mut LocalChange<'_>, Attr, Time) -> Option<Result<(Upload, Effect, Option<Room>), Refusal>>,
+        plan: impl FnOnce(
+            &mut LocalChange<'_>,
+            Attr,
+            Time,
+        ) -> Option<Result<(Upload, Effect, Option<Reservation>), Refusal>>,
     ) -> Option<Result<(), FsError>> {
         self.locally(|local, time| {
             let (attr, mut inodes) = attr_with_pending_write(local, ino, written)?;

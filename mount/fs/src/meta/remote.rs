@@ -7,7 +7,7 @@ use super::Meta;
 use super::cache::CacheUpdate;
 use super::in_flight::ChangeGuard;
 use crate::error::FsError;
-use kfs_client::{Patience, Reply, Room, Submitted, Terms};
+use kfs_client::{Reply, RequestOptions, Reservation, Submitted, WaitLimit};
 use proto::message::{
     Acl, AclKind, Attr, AttrChange, Delete, Extension, FallocateHow, FileKind, NewInode, Op, Outcome, Owner, RenameHow,
     Upload,
@@ -23,8 +23,8 @@ impl Meta {
         dir: Ino,
         name: &Name,
         new: NewInode,
-        reservation: Option<Room>,
-        timeout: &Patience,
+        reservation: Option<Reservation>,
+        timeout: &WaitLimit,
     ) -> Result<Attr, FsError> {
         let create = Op::Upload(Upload::Create { dir, name: name.clone(), new });
         let (reply, _changing) = self.change_with(create, reservation, None, timeout).await?;
@@ -42,7 +42,7 @@ impl Meta {
         self: &Arc<Self>,
         dir: Ino,
         new: NewInode,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Attr, FsError> {
         let create = Upload::Create { dir, name: Name::new(b"O_TMPFILE")?, new };
         let (reply, _changing) = self.change_modified(create, Extension::Tmpfile, timeout).await?;
@@ -56,7 +56,7 @@ impl Meta {
         dir: Ino,
         name: &Name,
         delete: Delete,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let (reply, _changing) = self.change(Op::Delete(delete), timeout).await?;
         let Outcome::Removed(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "remove" }) };
@@ -74,7 +74,7 @@ impl Meta {
         dir: Ino,
         name: &Name,
         is_tmpfile: bool,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(Attr, ChangeGuard), FsError> {
         let link = Upload::Link { ino, dir, name: name.clone() };
         let (reply, changing) = match is_tmpfile {
@@ -95,7 +95,7 @@ impl Meta {
         (from_dir, from): (Ino, &Name),
         (to_dir, to): (Ino, &Name),
         how: RenameHow,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<ChangeGuard, FsError> {
         let op = Upload::Rename { from_dir, from: from.clone(), to_dir, to: to.clone(), how };
         let (reply, changing) = self.change(Op::Upload(op), timeout).await?;
@@ -112,7 +112,7 @@ impl Meta {
         self: &Arc<Self>,
         rename: Upload,
         (uid, gid): (Owner, Owner),
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let (reply, changing) = self.change_modified(rename, Extension::Whiteout { uid, gid }, timeout).await?;
         let Outcome::Renamed { moved, other } = &reply.outcome else {
@@ -132,7 +132,7 @@ impl Meta {
         ino: Ino,
         change: AttrChange,
         locked_in: Option<SessionId>,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(Attr, ChangeGuard), FsError> {
         let size = change.size;
         let op = Op::Upload(Upload::Setattr { ino, change });
@@ -149,7 +149,7 @@ impl Meta {
         self: &Arc<Self>,
         ino: Ino,
         upload: Upload,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let result = self.change(Op::Upload(upload), timeout).await;
         if result.is_err() {
@@ -173,7 +173,7 @@ impl Meta {
         which: AclKind,
         acl: Option<Acl>,
         clear_setgid: bool,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let op = Op::Upload(Upload::SetAcl { ino, which, acl, clear_setgid });
         let (reply, _changing) = self.change(op, timeout).await?;
@@ -188,7 +188,7 @@ impl Meta {
         range: Range<u64>,
         how: FallocateHow,
         locked_in: Option<SessionId>,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let op = Op::Upload(Upload::Fallocate { ino, offset: range.start, len: range.end - range.start, how });
         let (reply, _changing) = self.change_with(op, None, locked_in, timeout).await?;
@@ -207,7 +207,7 @@ impl Meta {
         from: proto::message::Range,
         (to, to_offset): (Ino, u64),
         locked_in: Option<SessionId>,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<u64, FsError> {
         let op = Op::Upload(Upload::Clone { from, to, to_offset });
         let (reply, _changing) = self.change_with(op, None, locked_in, timeout).await?;
@@ -220,7 +220,7 @@ impl Meta {
 
     /// Sends a change of names or attributes, and waits for the reply. Drop the guard only after caching the reply: a
     /// program that has seen the result of a later request must not then see the state before this change.
-    async fn change(self: &Arc<Self>, op: Op, timeout: &Patience) -> Result<(Reply, ChangeGuard), FsError> {
+    async fn change(self: &Arc<Self>, op: Op, timeout: &WaitLimit) -> Result<(Reply, ChangeGuard), FsError> {
         self.change_with(op, None, None, timeout).await
     }
 
@@ -228,12 +228,12 @@ impl Meta {
     async fn change_with(
         self: &Arc<Self>,
         op: Op,
-        reservation: Option<Room>,
+        reservation: Option<Reservation>,
         locked_in: Option<SessionId>,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(Reply, ChangeGuard), FsError> {
         let client = self.context.client();
-        let terms = || Terms { time: client.now(), only_in: locked_in, local: None, known: None };
+        let terms = || RequestOptions { time: client.now(), only_in: locked_in, local: None, known: None };
         self.await_change(op, |op| client.submit_awaited(terms(), op, reservation), timeout).await
     }
 
@@ -242,7 +242,7 @@ impl Meta {
         self: &Arc<Self>,
         upload: Upload,
         modifier: Extension,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(Reply, ChangeGuard), FsError> {
         self.await_change(Op::Upload(upload), |op| self.context.client().submit_modified(op, modifier), timeout).await
     }
@@ -252,7 +252,7 @@ impl Meta {
         self: &Arc<Self>,
         op: Op,
         submit: impl FnOnce(Op) -> Submitted,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(Reply, ChangeGuard), FsError> {
         let client = self.context.client();
         client.wait_until_online(timeout).await?;

@@ -7,7 +7,7 @@
 use crate::Fs;
 use crate::error::FsError;
 use bytes::Bytes;
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use proto::message::{Acl, AclKind, Attr};
 
 /// The names of the extended attributes that hold ACLs.
@@ -43,7 +43,7 @@ pub(super) fn acl_name(which: AclKind) -> &'static [u8] {
 }
 
 impl Fs {
-    pub(super) async fn acl(&self, ino: u64, which: AclKind, timeout: &Patience) -> Result<Bytes, FsError> {
+    pub(super) async fn acl(&self, ino: u64, which: AclKind, timeout: &WaitLimit) -> Result<Bytes, FsError> {
         let ino = self.ino(ino);
         // The last attributes suffice: the kernel has just fetched them, and caches the ACL only until it does so
         // again.
@@ -68,7 +68,7 @@ impl Fs {
         which: AclKind,
         value: &[u8],
         keeps_setgid: impl Fn(u32) -> bool,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let acl = parse_acl(value)?;
         let clear_setgid = match (which, &acl) {
@@ -84,7 +84,7 @@ impl Fs {
         which: AclKind,
         acl: Option<Acl>,
         clear_setgid: bool,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let ino = self.ino(ino);
         let has = |attr: Attr| attr.rights.is_some_and(|rights| rights.acl(which).is_some());

@@ -7,7 +7,7 @@ use crate::Fs;
 use crate::error::FsError;
 use crate::read::Seek;
 use crate::write::{FileHandle, Progress};
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use proto::message::{FallocateHow, Range, Upload};
 use std::pin::pin;
 
@@ -22,7 +22,7 @@ impl Fs {
         offset: u64,
         len: u64,
         how: FallocateHow,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let handle = self.inner.handles.file(handle)?;
         let volume = self.volume(handle.ino());
@@ -44,7 +44,7 @@ impl Fs {
         (from, offset): (u64, u64),
         (to, to_offset): (u64, u64),
         len: u64,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<u64, FsError> {
         let (source, target) = (self.inner.handles.file(from)?, self.inner.handles.file(to)?);
         let (from_ino, ino) = (source.ino(), target.ino());
@@ -82,7 +82,13 @@ impl Fs {
 
     /// The first offset of data or of a hole from `offset` on. The end of the file counts as a hole. `None` beyond the
     /// end, or if no data follows.
-    pub async fn seek(&self, handle: u64, offset: u64, what: Seek, timeout: &Patience) -> Result<Option<u64>, FsError> {
+    pub async fn seek(
+        &self,
+        handle: u64,
+        offset: u64,
+        what: Seek,
+        timeout: &WaitLimit,
+    ) -> Result<Option<u64>, FsError> {
         let handle = self.inner.handles.file(handle)?;
         let volume = self.volume(handle.ino());
         let request = pin!(volume.reader().seek_in_range(&handle, offset..u64::MAX, what, timeout));

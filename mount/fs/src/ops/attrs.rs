@@ -4,8 +4,8 @@ use crate::Fs;
 use crate::error::FsError;
 use crate::meta::covering_lease;
 use crate::write::Pending;
-use kfs_client::Patience;
-use proto::message::{Attr, AttrChange, FileKind, Promise, Upload};
+use kfs_client::WaitLimit;
+use proto::message::{Attr, AttrChange, FileKind, Lease, Upload};
 use proto::{Ino, Time};
 use std::pin::pin;
 
@@ -28,7 +28,7 @@ pub struct Stat {
     pub ctime: Time,
     pub rdev: u32,
     /// The lease under which these attributes were valid, if any.
-    pub covering: Option<Promise>,
+    pub covering: Option<Lease>,
 }
 
 /// The attributes that `setattr` changes. `None` leaves a field unchanged.
@@ -49,7 +49,7 @@ pub enum SetTime {
 }
 
 impl Fs {
-    pub async fn getattr(&self, ino: u64, timeout: &Patience) -> Result<Stat, FsError> {
+    pub async fn getattr(&self, ino: u64, timeout: &WaitLimit) -> Result<Stat, FsError> {
         let ino = self.ino(ino);
         let request = pin!(self.resolve_stat(|| self.volume(ino).meta().attr(ino, timeout), timeout));
         self.volume(ino).context().or_stale(request, || self.stale_stat(ino).map(Ok)).await
@@ -57,7 +57,7 @@ impl Fs {
 
     /// The root directory's attributes, or the last known values while the server is unreachable. Programs such as
     /// umount(8) only stat the mountpoint, and must not hang.
-    pub async fn mountpoint(&self, timeout: &Patience) -> Result<Stat, FsError> {
+    pub async fn mountpoint(&self, timeout: &WaitLimit) -> Result<Stat, FsError> {
         let root = self.inner.root;
         let volume = self.root_volume();
         let known = || self.last_root_attr();
@@ -65,7 +65,7 @@ impl Fs {
     }
 
     /// The last known attributes, fetched only if there are none.
-    pub(super) async fn last_or_fetch_attr(&self, ino: Ino, timeout: &Patience) -> Result<Attr, FsError> {
+    pub(super) async fn last_or_fetch_attr(&self, ino: Ino, timeout: &WaitLimit) -> Result<Attr, FsError> {
         let volume = self.volume(ino);
         let request = volume.meta().last_or_fetch_attr(ino, timeout);
         if ino == self.inner.root {
@@ -83,7 +83,7 @@ impl Fs {
 
     /// Changes attributes. Earlier writes are sent first, so they cannot override the new size or times. With no field
     /// set, as in `chown(-1, -1)`, only ctime changes.
-    pub async fn setattr(&self, ino: u64, set: SetAttr, timeout: &Patience) -> Result<Stat, FsError> {
+    pub async fn setattr(&self, ino: u64, set: SetAttr, timeout: &WaitLimit) -> Result<Stat, FsError> {
         let ino = self.ino(ino);
         let change = self.stored_change(&set)?;
         let size = change.size;
@@ -150,7 +150,7 @@ impl Fs {
     /// [`Fs::stat`] of the inode that `find` returns. If another client may have moved or overwritten its
     /// unacknowledged writes, waits for their replies and calls `find` again, because anything may have changed
     /// meanwhile.
-    pub(super) async fn resolve_stat<F>(&self, find: impl Fn() -> F, timeout: &Patience) -> Result<Stat, FsError>
+    pub(super) async fn resolve_stat<F>(&self, find: impl Fn() -> F, timeout: &WaitLimit) -> Result<Stat, FsError>
     where
         F: Future<Output = Result<Attr, FsError>>,
     {

@@ -13,7 +13,7 @@ use crate::Fs;
 use crate::context::FailureCursor;
 use crate::error::FsError;
 use crate::meta::{CachedEntry, Found, PAGE_ENTRIES, Page};
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use proto::Ino;
 use proto::message::{Attr, Cursor, FileKind, Listed};
 use std::pin::pin;
@@ -95,7 +95,7 @@ impl Fs {
         handle: u64,
         offset: u64,
         stats: bool,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Vec<DirEntry>, FsError> {
         let handle = self.inner.handles.dir(handle)?;
         self.record_access(handle.dir);
@@ -133,7 +133,7 @@ impl Fs {
         handle: &DirHandle,
         offset: u64,
         stats: bool,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(Vec<DirEntry>, bool), FsError> {
         let begins = offset == 0;
         let mut offset = if offset < Cursor::FIRST { 0 } else { offset };
@@ -269,7 +269,7 @@ impl Fs {
     }
 
     /// Returns the page with the entries after `offset`, and prefetches the next page.
-    async fn page(&self, handle: &DirHandle, offset: u64, timeout: &Patience) -> Result<Arc<Page>, FsError> {
+    async fn page(&self, handle: &DirHandle, offset: u64, timeout: &WaitLimit) -> Result<Arc<Page>, FsError> {
         let next_page = {
             let mut state = handle.state();
             match &state.page {
@@ -298,7 +298,7 @@ impl Fs {
         state.page = Some(page.clone());
         if let Some(next) = page.next() {
             let (meta, dir) = (volume.meta().clone(), handle.dir);
-            let timeout = Patience::within(self.config().close_timeout);
+            let timeout = WaitLimit::within(self.config().close_timeout);
             let fetch = async move { meta.fetch_page(dir, next, PAGE_ENTRIES, &timeout).await };
             state.next_page = Some(proto::task::spawn_on(volume.context().runtime(), fetch));
         }

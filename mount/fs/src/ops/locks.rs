@@ -3,7 +3,7 @@
 use crate::Fs;
 use crate::error::FsError;
 use crate::locks::LockCall;
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use proto::message::{LockHolder, LockMode};
 
 impl Fs {
@@ -15,7 +15,7 @@ impl Fs {
         call: LockCall,
         mode: LockMode,
         wait: bool,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let open = self.inner.handles.file(handle)?;
         let locks = self.volume(open.ino()).locks();
@@ -26,7 +26,7 @@ impl Fs {
     }
 
     /// Releases an owner's locks in a range, once the file's writes are acknowledged.
-    pub async fn unlock(&self, handle: u64, call: LockCall, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn unlock(&self, handle: u64, call: LockCall, timeout: &WaitLimit) -> Result<(), FsError> {
         let open = self.inner.handles.file(handle)?;
         self.volume(open.ino()).locks().unlock(&open, call, timeout).await
     }
@@ -37,7 +37,7 @@ impl Fs {
         handle: u64,
         call: LockCall,
         mode: LockMode,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Option<LockHolder>, FsError> {
         let open = self.inner.handles.file(handle)?;
         let locks = self.volume(open.ino()).locks();
@@ -60,8 +60,8 @@ impl Fs {
         &self,
         handle: u64,
         owner: u64,
-        timeout: &Patience,
-        exit_timeout: &Patience,
+        timeout: &WaitLimit,
+        exit_timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let flushed = self.flush_interruptibly(handle, timeout, exit_timeout).await;
         let file = self.inner.handles.file(handle)?.file().clone();

@@ -4,7 +4,7 @@ use super::{Opened, Stat};
 use crate::error::FsError;
 use crate::write::File;
 use crate::{Caller, Fs};
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use proto::message::{FileKind, NewInode, Refusal, RenameHow, Upload};
 use proto::{Ino, Name};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ impl Fs {
         dir: u64,
         mode: u32,
         append: bool,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(Stat, Opened), FsError> {
         let (dir, (uid, gid)) = (self.ino(dir), self.new_owner(who));
         let (kind, mode, umask) = (FileKind::File, mode & 0o7777, who.umask);
@@ -35,7 +35,7 @@ impl Fs {
         file: &Arc<File>,
         dir: Ino,
         name: &Name,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Stat, FsError> {
         let volume = self.volume(file.ino());
         // The name must never show a partial file.
@@ -53,7 +53,7 @@ impl Fs {
         from: (u64, &[u8]),
         to: (u64, &[u8]),
         how: RenameHow,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let (from_dir, to_dir, from, to) = (self.ino(from.0), self.ino(to.0), Name::new(from.1)?, Name::new(to.1)?);
         let volume = self.volume(from_dir);
@@ -67,7 +67,7 @@ impl Fs {
     }
 
     /// Runs `add`. At the inode quota, reclaims what sessions have reserved and runs it again.
-    async fn add_unreserved_inode<T, F>(&self, dir: Ino, add: impl Fn() -> F, timeout: &Patience) -> Result<T, FsError>
+    async fn add_unreserved_inode<T, F>(&self, dir: Ino, add: impl Fn() -> F, timeout: &WaitLimit) -> Result<T, FsError>
     where
         F: Future<Output = Result<T, FsError>>,
     {

@@ -8,7 +8,7 @@ use crate::error::FsError;
 use crate::meta::{Found, InodeReservation};
 use crate::{Caller, Fs};
 use bytes::Bytes;
-use kfs_client::{Forget, Patience};
+use kfs_client::{StaleEntries, WaitLimit};
 use proto::message::{Attr, Delete, FileKind, NewInode, Owner, Refusal, RenameHow};
 use proto::{Ino, Name};
 use std::pin::pin;
@@ -26,7 +26,7 @@ pub struct NewNode {
 }
 
 impl Fs {
-    pub async fn lookup(&self, dir: u64, name: &[u8], timeout: &Patience) -> Result<Stat, FsError> {
+    pub async fn lookup(&self, dir: u64, name: &[u8], timeout: &WaitLimit) -> Result<Stat, FsError> {
         let (dir, name) = (self.ino(dir), Name::new(name)?);
         let volume = self.volume(dir);
         let request = pin!(self.resolve_stat(|| volume.lookahead().lookup_attr(dir, &name, timeout), timeout));
@@ -37,7 +37,7 @@ impl Fs {
 
     /// [`Fs::lookup`] for a component of a path. While the client is offline, a directory resolves to its last known
     /// attributes, so a path walk waits only for its final component.
-    pub async fn lookup_on_the_way(&self, dir: u64, name: &[u8], timeout: &Patience) -> Result<Stat, FsError> {
+    pub async fn lookup_on_the_way(&self, dir: u64, name: &[u8], timeout: &WaitLimit) -> Result<Stat, FsError> {
         let request = self.lookup(dir, name, timeout);
         tokio::pin!(request);
         tokio::select! {
@@ -77,7 +77,7 @@ impl Fs {
         dir: u64,
         name: &[u8],
         node: NewNode,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Stat, FsError> {
         let _writing = self.root_volume().writer().path_write();
         let attr = self.create_inode(who, self.ino(dir), name, node, None, timeout).await?;
@@ -90,7 +90,7 @@ impl Fs {
         dir: u64,
         name: &[u8],
         mode: u32,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Stat, FsError> {
         let node = NewNode { kind: FileKind::Dir, mode, rdev: 0 };
         let attr = self.create_inode(who, self.ino(dir), name, node, None, timeout).await?;
@@ -103,7 +103,7 @@ impl Fs {
         dir: u64,
         name: &[u8],
         target: &[u8],
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Stat, FsError> {
         if target.len() > MAX_TARGET_BYTES {
             return Err(FsError::TargetTooLong);
@@ -121,7 +121,7 @@ impl Fs {
         name: &[u8],
         node: NewNode,
         target: Option<&[u8]>,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Attr, FsError> {
         let name = Name::new(name)?;
         let (uid, gid) = self.new_owner(who);
@@ -168,7 +168,7 @@ impl Fs {
         name: &Name,
         new: NewInode,
         (mut reservation, mut has_requested): (InodeReservation, bool),
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Attr, FsError> {
         let volume = self.volume(dir);
         loop {
@@ -185,13 +185,13 @@ impl Fs {
         }
     }
 
-    pub async fn readlink(&self, ino: u64, timeout: &Patience) -> Result<Bytes, FsError> {
+    pub async fn readlink(&self, ino: u64, timeout: &WaitLimit) -> Result<Bytes, FsError> {
         self.record_access(self.ino(ino));
         self.link_target(ino, timeout).await
     }
 
     /// [`Fs::readlink`] without a new access time.
-    pub(super) async fn link_target(&self, ino: u64, timeout: &Patience) -> Result<Bytes, FsError> {
+    pub(super) async fn link_target(&self, ino: u64, timeout: &WaitLimit) -> Result<Bytes, FsError> {
         let ino = self.ino(ino);
         let volume = self.volume(ino);
         if let Some(target) = volume.meta().symlink_target(ino) {
@@ -207,17 +207,17 @@ impl Fs {
         volume.meta().fetch_target(ino, timeout).await
     }
 
-    pub async fn unlink(&self, dir: u64, name: &[u8], timeout: &Patience) -> Result<(), FsError> {
+    pub async fn unlink(&self, dir: u64, name: &[u8], timeout: &WaitLimit) -> Result<(), FsError> {
         let (dir, name) = (self.ino(dir), Name::new(name)?);
         self.remove(dir, &name, Delete::Unlink { dir, name: name.clone() }, timeout).await
     }
 
-    pub async fn rmdir(&self, dir: u64, name: &[u8], timeout: &Patience) -> Result<(), FsError> {
+    pub async fn rmdir(&self, dir: u64, name: &[u8], timeout: &WaitLimit) -> Result<(), FsError> {
         let (dir, name) = (self.ino(dir), Name::new(name)?);
         self.remove(dir, &name, Delete::Rmdir { dir, name: name.clone() }, timeout).await
     }
 
-    async fn remove(&self, dir: Ino, name: &Name, delete: Delete, timeout: &Patience) -> Result<(), FsError> {
+    async fn remove(&self, dir: Ino, name: &Name, delete: Delete, timeout: &WaitLimit) -> Result<(), FsError> {
         let volume = self.volume(dir);
         volume.writer().before_publishing_name(dir, name, timeout).await?;
         volume.meta().wait_for_slot(timeout).await?;
@@ -227,7 +227,7 @@ impl Fs {
         volume.meta().remove_remotely(dir, name, delete, timeout).await
     }
 
-    pub async fn link(&self, ino: u64, dir: u64, name: &[u8], timeout: &Patience) -> Result<Stat, FsError> {
+    pub async fn link(&self, ino: u64, dir: u64, name: &[u8], timeout: &WaitLimit) -> Result<Stat, FsError> {
         let (ino, dir, name) = (self.ino(ino), self.ino(dir), Name::new(name)?);
         let volume = self.volume(ino);
         if let Some(file) = volume.writer().file(ino).filter(|file| file.is_tmpfile()) {
@@ -249,7 +249,7 @@ impl Fs {
         &self,
         from: (Ino, &Name),
         to: (Ino, &Name),
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let volume = self.volume(from.0);
         for (dir, name) in [from, to] {
@@ -266,7 +266,7 @@ impl Fs {
         from: (u64, &[u8]),
         to: (u64, &[u8]),
         how: RenameHow,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let (from_dir, from) = (self.ino(from.0), Name::new(from.1)?);
         let (to_dir, to) = (self.ino(to.0), Name::new(to.1)?);
@@ -302,6 +302,6 @@ impl Fs {
             !self.showing().name(self.inner.kernel.kernel_ino(*dir), name.as_bytes()).is_zero()
         };
         let names = names.into_iter().filter(|name| !is_kept(name)).map(|(dir, name)| (dir, name.clone())).collect();
-        self.inner.kernel.invalidate(Forget { inodes, names, until_ms: 0 }, Box::new(|| ()));
+        self.inner.kernel.invalidate(StaleEntries { inodes, names, until_ms: 0 }, Box::new(|| ()));
     }
 }

@@ -5,7 +5,7 @@ use super::names::NewNode;
 use crate::error::FsError;
 use crate::kernel::Pages;
 use crate::{Caller, Fs};
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use proto::message::FileKind;
 use std::pin::pin;
 
@@ -42,12 +42,12 @@ pub struct Opened {
 
 impl Fs {
     /// Opens a file for reading and writing. The handle sees all that another mount wrote before its last close.
-    pub async fn open(&self, ino: u64, append: bool, timeout: &Patience) -> Result<Opened, FsError> {
+    pub async fn open(&self, ino: u64, append: bool, timeout: &WaitLimit) -> Result<Opened, FsError> {
         self.open_as(ino, OpenHow { append, reads: true }, timeout).await
     }
 
     /// Like [`Fs::open`], but a write-only open prefetches no content.
-    pub async fn open_as(&self, ino: u64, how: OpenHow, timeout: &Patience) -> Result<Opened, FsError> {
+    pub async fn open_as(&self, ino: u64, how: OpenHow, timeout: &WaitLimit) -> Result<Opened, FsError> {
         let ino = self.ino(ino);
         let volume = self.volume(ino);
         // Register the file before the request, so that a notification of its last unlink finds it open.
@@ -74,7 +74,7 @@ impl Fs {
         name: &[u8],
         mode: u32,
         how: CreateHow,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(Stat, Opened), FsError> {
         let node = NewNode { kind: FileKind::File, mode, rdev: 0 };
         let bypasses = self.inner.kernel.count_create() && how.may_bypass;

@@ -11,7 +11,7 @@ use crate::error::FsError;
 use crate::meta::{PAGE_ENTRIES, page_view};
 use crate::{Fs, Seek, entry};
 use bytes::Bytes;
-use kfs_client::{ExtensionError, Patience, Reader, Reply};
+use kfs_client::{ExtensionError, Reader, Reply, WaitLimit};
 use proto::message::{AclKind, Attr, Extension, FileKind, Listing, Mark, Op, Outcome, Refusal, Rights, View};
 use proto::{Ino, Name};
 use std::time::Duration;
@@ -27,7 +27,7 @@ const MAX_DEPTH: usize = 2048;
 pub struct Past<'a> {
     fs: Fs,
     mark: Mark,
-    timeout: &'a Patience,
+    timeout: &'a WaitLimit,
 }
 
 /// An open file of the past, with one page of its extents.
@@ -40,7 +40,7 @@ pub struct PastFile {
 }
 
 impl Fs {
-    pub fn at(self, mark: Mark, timeout: &Patience) -> Past<'_> {
+    pub fn at(self, mark: Mark, timeout: &WaitLimit) -> Past<'_> {
         Past { fs: self, mark, timeout }
     }
 
@@ -55,7 +55,7 @@ impl Fs {
         Some(names)
     }
 
-    pub async fn call_extended(&self, op: Op, extension: Extension, timeout: &Patience) -> Result<Reply, FsError> {
+    pub async fn call_extended(&self, op: Op, extension: Extension, timeout: &WaitLimit) -> Result<Reply, FsError> {
         self.client().call_extended(op, extension, timeout).await.map_err(|error| match error {
             ExtensionError::Call(error) => error.into(),
             _ => FsError::Unsupported("history before machine version 2"),

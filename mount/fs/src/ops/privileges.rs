@@ -6,7 +6,7 @@
 use super::attrs::{SetAttr, SetTime};
 use crate::Fs;
 use crate::error::FsError;
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use proto::message::{Attr, FileKind, Refusal, Rights};
 
 const SETUID: u32 = 0o4000;
@@ -42,7 +42,7 @@ impl Fs {
         uid: u32,
         set: &SetAttr,
         acts_as_owner: impl FnOnce() -> bool,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let ino = self.ino(ino);
         if uid == 0 {
@@ -71,7 +71,7 @@ impl Fs {
         &self,
         ino: u64,
         keeps_setid: impl FnOnce() -> bool,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         self.disarm_as(ino, keeps_setid, |_| true, timeout).await
     }
@@ -82,7 +82,7 @@ impl Fs {
         ino: u64,
         keeps_setid: impl FnOnce() -> bool,
         is_in_group: impl FnOnce(u32) -> bool,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let attr = self.volume(self.ino(ino)).meta().last_or_fetch_attr(self.ino(ino), timeout).await?;
         if has_capability(&attr) {
@@ -105,7 +105,7 @@ impl Fs {
         ino: u64,
         set: SetAttr,
         keeps_setid: impl FnOnce() -> bool,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<SetAttr, FsError> {
         self.disarming_as(ino, set, keeps_setid, |_| true, timeout).await
     }
@@ -117,7 +117,7 @@ impl Fs {
         set: SetAttr,
         keeps_setid: impl FnOnce() -> bool,
         is_in_group: impl FnOnce(u32) -> bool,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<SetAttr, FsError> {
         let ino = self.ino(ino);
         let changes_owner = set.uid.is_some() || set.gid.is_some() || set == SetAttr::default();

@@ -11,7 +11,7 @@ use crate::error::FsError;
 use crate::meta::InodeReservation;
 use crate::read::Seek;
 use crate::write::FileHandle;
-use kfs_client::{Patience, Room};
+use kfs_client::{Reservation, WaitLimit};
 use proto::Ino;
 use proto::chunk::INLINE_BYTES;
 use proto::message::{Refusal, Resource};
@@ -24,7 +24,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_millis(640);
 /// How a write without a reservation can proceed.
 pub(super) enum QuotaOutcome {
     /// Quota is reserved for all or part of the write.
-    Reserved(Room),
+    Reserved(Reservation),
     /// This many bytes were written directly to the server.
     Written(u32),
 }
@@ -35,7 +35,7 @@ impl Fs {
         handle: &FileHandle,
         (offset, appends): (u64, bool),
         data: &[u8],
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<QuotaOutcome, FsError> {
         if let Some(reservation) = self.reserve_exactly(handle.ino(), Resource::Bytes, data.len(), timeout).await? {
             return Ok(QuotaOutcome::Reserved(reservation));
@@ -50,7 +50,7 @@ impl Fs {
     }
 
     /// Requests a quota reservation for one inode.
-    pub(super) async fn reserve_inode(&self, dir: Ino, timeout: &Patience) -> Result<InodeReservation, FsError> {
+    pub(super) async fn reserve_inode(&self, dir: Ino, timeout: &WaitLimit) -> Result<InodeReservation, FsError> {
         match self.reserve_exactly(dir, Resource::Inodes, 1, timeout).await {
             Ok(reservation) => Ok(reservation.map_or(InodeReservation::Missing, InodeReservation::Found)),
             // Try the create anyway: if the name exists, the program must get `EEXIST`.
@@ -65,8 +65,8 @@ impl Fs {
         ino: Ino,
         of: Resource,
         amount: usize,
-        timeout: &Patience,
-    ) -> Result<Option<Room>, FsError> {
+        timeout: &WaitLimit,
+    ) -> Result<Option<Reservation>, FsError> {
         let mut wait = INITIAL_RETRY_DELAY;
         let mut has_sent = of == Resource::Inodes;
         let volume = self.volume(ino);
@@ -100,7 +100,7 @@ impl Fs {
         handle: &FileHandle,
         offset: u64,
         data: &[u8],
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<u32, FsError> {
         let volume = self.volume(handle.ino());
         volume.writer().wait_acknowledged(handle.file(), timeout).await?;
@@ -127,7 +127,7 @@ impl Fs {
         handle: &FileHandle,
         offset: u64,
         data: &[u8],
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<usize, FsError> {
         let volume = self.volume(handle.ino());
         let check_locks = || volume.locks().session_for_write(handle);

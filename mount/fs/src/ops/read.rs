@@ -3,7 +3,7 @@
 use crate::Fs;
 use crate::error::FsError;
 use bytes::Bytes;
-use kfs_client::{CallError, Patience};
+use kfs_client::{CallError, WaitLimit};
 use proto::message::View;
 use std::pin::pin;
 use std::time::Duration;
@@ -14,7 +14,7 @@ const RETRY_DELAYS: [Duration; 3] =
 
 impl Fs {
     /// Up to `len` bytes from `offset` on; fewer only at the file's end.
-    pub async fn read(&self, handle: u64, offset: u64, len: u32, timeout: &Patience) -> Result<Bytes, FsError> {
+    pub async fn read(&self, handle: u64, offset: u64, len: u32, timeout: &WaitLimit) -> Result<Bytes, FsError> {
         for wait in RETRY_DELAYS {
             match self.read_once(handle, offset, len, timeout).await {
                 // Another mount has just replaced the chunk, or a merge has, which sends no invalidation.
@@ -32,7 +32,7 @@ impl Fs {
 
     /// Returns data read under a lock only once the lock is confirmed. A late reply may predate the end of the session,
     /// which only the next reply reveals, or may belong to the next session.
-    async fn confirm_locks(&self, handle: u64, data: Bytes, timeout: &Patience) -> Result<Bytes, FsError> {
+    async fn confirm_locks(&self, handle: u64, data: Bytes, timeout: &WaitLimit) -> Result<Bytes, FsError> {
         let handle = self.inner.handles.file(handle)?;
         let volume = self.volume(handle.ino());
         loop {
@@ -47,7 +47,7 @@ impl Fs {
         }
     }
 
-    async fn read_once(&self, number: u64, offset: u64, len: u32, timeout: &Patience) -> Result<Bytes, FsError> {
+    async fn read_once(&self, number: u64, offset: u64, len: u32, timeout: &WaitLimit) -> Result<Bytes, FsError> {
         let (handle, pattern) = self.inner.handles.file_to_read(number)?;
         let volume = self.volume(handle.ino());
         volume.locks().check_locks(&handle)?;

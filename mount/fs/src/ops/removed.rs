@@ -4,7 +4,7 @@ use super::{OpenHow, Opened, SetAttr, SetTime, Stat};
 use crate::Fs;
 use crate::error::FsError;
 use crate::meta::Found;
-use kfs_client::{OpenInode, Patience};
+use kfs_client::{OpenInode, WaitLimit};
 use proto::message::{FileKind, Refusal};
 use proto::{Ino, Name};
 
@@ -13,7 +13,7 @@ const MAX_DEPTH: usize = 4096;
 
 impl Fs {
     /// Like [`Fs::getattr`], but a removed inode shows its last cached attributes.
-    pub async fn getattr_in_use(&self, ino: u64, timeout: &Patience) -> Result<Stat, FsError> {
+    pub async fn getattr_in_use(&self, ino: u64, timeout: &WaitLimit) -> Result<Stat, FsError> {
         match self.getattr(ino, timeout).await {
             Err(error) if error.is(Refusal::Stale) && !self.is_open_file(ino) => self.removed_stat(ino),
             result => result,
@@ -56,7 +56,7 @@ impl Fs {
         &self,
         dir: u64,
         name: &[u8],
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Option<(Stat, OpenInode)>, FsError> {
         let (dir, name) = (self.ino(dir), Name::new(name)?);
         let (meta, client) = (self.volume(dir).meta(), self.volume(dir).client());
@@ -78,7 +78,7 @@ impl Fs {
     }
 
     /// Links a file from [`Fs::lookup_and_open`] that has lost its last name since.
-    pub async fn relink(&self, ino: u64, dir: u64, name: &[u8], timeout: &Patience) -> Result<Stat, FsError> {
+    pub async fn relink(&self, ino: u64, dir: u64, name: &[u8], timeout: &WaitLimit) -> Result<Stat, FsError> {
         let (ino, dir, name) = (self.ino(ino), self.ino(dir), Name::new(name)?);
         let (attr, _changing) = self.volume(ino).meta().link_remotely(ino, dir, &name, true, timeout).await?;
         Ok(self.stat(&attr))
@@ -91,7 +91,7 @@ impl Fs {
         uid: u32,
         (dir, name): (u64, &[u8]),
         flags: i32,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(Stat, Opened), FsError> {
         let is_ordinary = |stat: &Stat| stat.kind == FileKind::File && !self.is_armed(stat.ino);
         let found = self.lookup_and_open(dir, name, timeout).await?;

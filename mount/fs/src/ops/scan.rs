@@ -5,7 +5,7 @@ use crate::Fs;
 use crate::error::FsError;
 use crate::meta::PAGE_ENTRIES;
 use bytes::Bytes;
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use proto::message::Refusal;
 use proto::{Name, Position};
 
@@ -19,7 +19,7 @@ pub struct Scanned {
 
 impl Fs {
     /// Up to `limit` entries after `offset`. A removed directory has none.
-    pub async fn scan(&self, dir: u64, offset: u64, limit: u32, timeout: &Patience) -> Result<Scanned, FsError> {
+    pub async fn scan(&self, dir: u64, offset: u64, limit: u32, timeout: &WaitLimit) -> Result<Scanned, FsError> {
         let (dir, meta) = (self.ino(dir), self.root_volume().meta());
         let cached = meta.cached_listing(dir, offset, limit as usize).and_then(|entries| {
             let is_last = entries.len() < limit as usize;
@@ -37,19 +37,19 @@ impl Fs {
     }
 
     /// A symlink's target. It is empty for a removed or damaged link, which must not fail a whole listing.
-    pub async fn scan_link(&self, ino: u64, timeout: &Patience) -> Result<Bytes, FsError> {
+    pub async fn scan_link(&self, ino: u64, timeout: &WaitLimit) -> Result<Bytes, FsError> {
         match self.link_target(ino, timeout).await {
             Err(FsError::Sealed { .. }) => Ok(Bytes::new()),
             target => Ok(unless_removed(target)?.unwrap_or_default()),
         }
     }
 
-    pub async fn has_entry(&self, dir: u64, name: &Name, ino: u64, timeout: &Patience) -> Result<bool, FsError> {
+    pub async fn has_entry(&self, dir: u64, name: &Name, ino: u64, timeout: &WaitLimit) -> Result<bool, FsError> {
         Ok(unless_removed(self.lookup(dir, name.as_bytes(), timeout).await)?.is_some_and(|stat| stat.ino == ino))
     }
 
     /// An inode's current directory and name. `None` if it was removed, or has no single parent.
-    pub async fn find_entry(&self, ino: u64, timeout: &Patience) -> Result<Option<(u64, Name)>, FsError> {
+    pub async fn find_entry(&self, ino: u64, timeout: &WaitLimit) -> Result<Option<(u64, Name)>, FsError> {
         let (stored, kernel) = (self.ino(ino), &self.inner.kernel);
         if stored == self.client().root() {
             return Ok(None);

@@ -4,7 +4,7 @@ use super::Handles;
 use crate::context::call;
 use crate::error::FsError;
 use crate::{Fs, FsConfig, entry};
-use kfs_client::{BufferedWrite, Client, Patience};
+use kfs_client::{BufferedWrite, Client, WaitLimit};
 use proto::message::{Refusal, View};
 use std::sync::Arc;
 
@@ -48,7 +48,7 @@ impl Fs {
     }
 
     /// How far a directory is below the root. `NotFound` beyond `limit`.
-    pub async fn depth(&self, dir: u64, limit: u64, timeout: &Patience) -> Result<u64, FsError> {
+    pub async fn depth(&self, dir: u64, limit: u64, timeout: &WaitLimit) -> Result<u64, FsError> {
         let mut dir = self.ino(dir);
         for depth in 0..=limit {
             if dir == self.inner.root {

@@ -6,7 +6,7 @@
 use crate::Fs;
 use crate::error::FsError;
 use bytes::Bytes;
-use kfs_client::{Patience, Reply};
+use kfs_client::{Reply, WaitLimit};
 use proto::message::{Op, Outcome, Resource, View};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -49,7 +49,7 @@ struct CachedStatfs {
 impl Fs {
     /// The namespace's usage. Without a quota, a reply is reused for a second. The last reply is also used while the
     /// server is unreachable, so programs that query every mount do not hang.
-    pub async fn statfs(&self, timeout: &Patience) -> Result<Statfs, FsError> {
+    pub async fn statfs(&self, timeout: &WaitLimit) -> Result<Statfs, FsError> {
         self.client().free_unused();
         let is_fresh = self.last_statfs().fetched_at.is_some_and(|when| when.elapsed() < CACHE_TTL);
         if let Some(statfs) = self.known_statfs().filter(|_| is_fresh) {
@@ -70,7 +70,7 @@ impl Fs {
 
     /// [`Fs::statfs`] for an inode. If the inode or its parent is being listed, may return the last values without
     /// waiting.
-    pub async fn statfs_at(&self, ino: u64, timeout: &Patience) -> Result<Statfs, FsError> {
+    pub async fn statfs_at(&self, ino: u64, timeout: &WaitLimit) -> Result<Statfs, FsError> {
         let ino = self.ino(ino);
         let mut dirs = std::iter::once(ino).chain(self.volume(ino).meta().parent(ino));
         match self.known_statfs().filter(|_| dirs.any(|dir| self.is_being_listed(dir, LISTED_WITHIN))) {

@@ -6,7 +6,7 @@ use crate::error::FsError;
 use crate::write::Progress;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use kfs_client::{CallError, Patience};
+use kfs_client::{CallError, WaitLimit};
 use proto::message::{Op, SessionOp};
 use proto::planted::{Bug, planted};
 use std::time::Duration;
@@ -14,8 +14,8 @@ use std::time::Duration;
 impl Fs {
     /// close(2): waits until the file's writes are acknowledged, or submitted under a delegation. The wait is bounded
     /// even on a mount whose other calls wait for ever.
-    pub async fn flush(&self, handle: u64, timeout: &Patience) -> Result<(), FsError> {
-        self.flush_interruptibly(handle, timeout, &Patience::for_ever()).await
+    pub async fn flush(&self, handle: u64, timeout: &WaitLimit) -> Result<(), FsError> {
+        self.flush_interruptibly(handle, timeout, &WaitLimit::for_ever()).await
     }
 
     /// [`Fs::flush`] for a caller that may exit meanwhile. After an interrupt it waits only until the requests are
@@ -24,8 +24,8 @@ impl Fs {
     pub(super) async fn flush_interruptibly(
         &self,
         handle: u64,
-        timeout: &Patience,
-        exit_timeout: &Patience,
+        timeout: &WaitLimit,
+        exit_timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let handle = self.inner.handles.file(handle)?;
         let volume = self.volume(handle.ino());
@@ -33,7 +33,7 @@ impl Fs {
         if planted(Bug::CloseDoesNotWait) {
             return Ok(());
         }
-        let bounded = |timeout: &Patience| timeout.clone().bounded(self.config().close_timeout);
+        let bounded = |timeout: &WaitLimit| timeout.clone().bounded(self.config().close_timeout);
         match volume.writer().wait_visible(handle.file(), &bounded(timeout)).await {
             Err(FsError::Call(CallError::Interrupted)) => {
                 volume.writer().wait_sent(handle.file(), &bounded(exit_timeout)).await
@@ -48,7 +48,7 @@ impl Fs {
 
     /// Waits until the file's writes are as durable as the cluster allows: stored in Kafka under a delegation, or
     /// acknowledged by the server.
-    pub async fn fsync(&self, handle: u64, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn fsync(&self, handle: u64, timeout: &WaitLimit) -> Result<(), FsError> {
         let handle = self.inner.handles.file(handle)?;
         let volume = self.volume(handle.ino());
         volume.locks().check_locks(&handle)?;
@@ -64,7 +64,7 @@ impl Fs {
 
     /// Makes locally completed changes durable; all other changes to a directory are acknowledged already. Fails once
     /// per handle if the server has refused a change in this directory.
-    pub async fn fsyncdir(&self, handle: u64, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn fsyncdir(&self, handle: u64, timeout: &WaitLimit) -> Result<(), FsError> {
         let handle = self.inner.handles.dir(handle)?;
         let volume = self.volume(handle.dir);
         if !volume.client().stored(timeout).await? {
@@ -81,7 +81,7 @@ impl Fs {
     }
 
     /// [`Self::fsync`] for all files and directories, including the dirty data of open files.
-    pub async fn fsync_all(&self, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn fsync_all(&self, timeout: &WaitLimit) -> Result<(), FsError> {
         let (writer, client) = (self.root_volume().writer(), self.client());
         let (files, losses) = (writer.all_files(), self.losses().count());
         try_join_all(files.iter().map(|file| writer.wait_for(file, timeout, Progress::is_visible))).await?;
@@ -98,7 +98,7 @@ impl Fs {
 
     /// Waits until the server has accepted or refused all changes so far. Fails with a write-back error that no
     /// program has seen.
-    pub async fn wait_for_replies(&self, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn wait_for_replies(&self, timeout: &WaitLimit) -> Result<(), FsError> {
         let volume = self.root_volume();
         let failure = volume.writer().drain(timeout).await?;
         volume.meta().wait_all_acknowledged(timeout).await?;

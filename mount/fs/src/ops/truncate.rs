@@ -6,7 +6,7 @@
 use super::{SetAttr, Stat};
 use crate::Fs;
 use crate::error::FsError;
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use proto::Ino;
 use proto::message::{Resource, Upload, View};
 use std::time::Duration;
@@ -19,7 +19,7 @@ const FIRST_WRITE_BYTES: usize = 1 << 20;
 impl Fs {
     /// Empties a file that has just been opened, and makes the other changes in `set`. After an error nothing has
     /// changed. Other mounts see the result once the file is closed, at the latest.
-    pub async fn truncate_on_open(&self, ino: u64, set: SetAttr, timeout: &Patience) -> Result<Stat, FsError> {
+    pub async fn truncate_on_open(&self, ino: u64, set: SetAttr, timeout: &WaitLimit) -> Result<Stat, FsError> {
         let (set, volume) = (SetAttr { size: Some(0), ..set }, self.volume(self.ino(ino)));
         let Some(file) = volume.writer().file(self.ino(ino)) else { return self.setattr(ino, set, timeout).await };
         let (ino, change, writer) = (file.ino(), self.stored_change(&set)?, volume.writer());
@@ -43,10 +43,10 @@ impl Fs {
 
     /// Fails a save during an outage, while the old content is intact. The round trip takes the place of the first
     /// write's reservation, or of the truncation's own.
-    async fn probe_server(&self, ino: Ino, timeout: &Patience) -> Result<(), FsError> {
+    async fn probe_server(&self, ino: Ino, timeout: &WaitLimit) -> Result<(), FsError> {
         let volume = self.volume(ino);
         let client = volume.client();
-        if client.since_heard() < RECENT_REPLY {
+        if client.since_last_message() < RECENT_REPLY {
             return Ok(());
         }
         if client.take_room(Resource::Bytes, FIRST_WRITE_BYTES).is_none() {

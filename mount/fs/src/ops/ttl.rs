@@ -2,16 +2,16 @@
 
 use super::attrs::Stat;
 use crate::Fs;
-use kfs_client::Since;
+use kfs_client::RecallCount;
 use proto::Name;
-use proto::message::Promise;
+use proto::message::Lease;
 use std::time::Duration;
 
 /// Computes how long the kernel may cache an operation's results. The TTL is zero unless this mount is notified before
 /// another client changes them.
 pub struct KernelTtl {
     fs: Fs,
-    since: Since,
+    since: RecallCount,
     caches_names: bool,
 }
 
@@ -44,7 +44,7 @@ impl KernelTtl {
         let client = volume.client();
         let forgets = self.caches_names && self.fs.inner.kernel.forgets_names();
         // Expiring a name needs the directory's lock, so a recall would wait for one create per cached name.
-        if !forgets || volume.meta().is_contested(dir) || volume.meta().is_changing(&Promise::Dir(dir)) {
+        if !forgets || volume.meta().is_contested(dir) || volume.meta().is_changing(&Lease::Dir(dir)) {
             return Duration::ZERO;
         }
         client.shown().name(client.promises(), self.since, dir, &name)

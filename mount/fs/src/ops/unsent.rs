@@ -1,7 +1,7 @@
 //! Describes unacknowledged changes, for `kfs status` and for a mount that ends before it has sent everything.
 
 use crate::Fs;
-use kfs_client::{Unanswered, describe, describe_inode};
+use kfs_client::{PendingChange, describe, describe_inode};
 use proto::Ino;
 use proto::message::{Op, Upload};
 use serde::Serialize;
@@ -52,13 +52,13 @@ impl Fs {
 }
 
 fn describe_unsent(
-    changes: &[Unanswered],
+    changes: &[PendingChange],
     written: &[(Ino, usize)],
     path_of: impl Fn(Ino) -> Option<PathBuf>,
 ) -> Vec<Unsent> {
     let (listed, others) = changes.split_at(changes.len().min(MAX_LISTED));
     let (files, other_files) = written.split_at(written.len().min(MAX_LISTED));
-    let change = |change: &Unanswered| Unsent { what: describe(&change.op, &path_of), is_kept: change.is_kept };
+    let change = |change: &PendingChange| Unsent { what: describe(&change.op, &path_of), is_kept: change.is_kept };
     let written = |(ino, bytes): &(Ino, usize)| {
         let what = format!("{bytes} bytes written to {}", describe_inode(*ino, &path_of));
         Unsent { what, is_kept: false }
@@ -80,8 +80,8 @@ mod tests {
     use proto::Name;
     use proto::message::Delete;
 
-    fn removal(name: &str, is_kept: bool) -> Unanswered {
-        Unanswered {
+    fn removal(name: &str, is_kept: bool) -> PendingChange {
+        PendingChange {
             op: Op::Delete(Delete::Unlink { dir: Ino(1), name: Name::new(name.as_bytes()).unwrap() }),
             is_kept,
         }
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn a_few_changes_are_listed_with_their_paths_and_the_rest_is_counted() {
         let path_of = |ino: Ino| (ino == Ino(1)).then(|| PathBuf::from("Büro"));
-        let words = |changes: &[Unanswered], written: &[(Ino, usize)]| -> Vec<String> {
+        let words = |changes: &[PendingChange], written: &[(Ino, usize)]| -> Vec<String> {
             describe_unsent(changes, written, path_of).iter().map(ToString::to_string).collect()
         };
         let (kept, lost) =
@@ -104,7 +104,7 @@ mod tests {
             ]
         );
 
-        let changes: Vec<Unanswered> = (0..MAX_LISTED + 5).map(|i| removal("x", i % 2 == 0)).collect();
+        let changes: Vec<PendingChange> = (0..MAX_LISTED + 5).map(|i| removal("x", i % 2 == 0)).collect();
         let written: Vec<(Ino, usize)> = (0..MAX_LISTED as u64 + 1).map(|i| (Ino(i), 1)).collect();
         let words = words(&changes, &written);
         assert_eq!(words.len(), 2 * MAX_LISTED + 3);

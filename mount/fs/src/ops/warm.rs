@@ -4,11 +4,11 @@ use crate::Fs;
 use crate::context::{Extent, Part};
 use crate::error::FsError;
 use crate::write::FileHandle;
-use kfs_client::{CallError, Patience};
+use kfs_client::{CallError, WaitLimit};
 use kfs_sys::warm::{Reply, Request, STEP_BYTES};
 
 impl Fs {
-    pub async fn warm(&self, handle: u64, request: Request, timeout: &Patience) -> Result<Reply, FsError> {
+    pub async fn warm(&self, handle: u64, request: Request, timeout: &WaitLimit) -> Result<Reply, FsError> {
         let handle = self.inner.handles.file(handle)?;
         let volume = self.volume(handle.ino());
         let chunks = volume.chunks();
@@ -29,7 +29,7 @@ impl Fs {
     }
 
     /// One extent for each chunk of a step, including this mount's latest writes.
-    async fn step(&self, handle: &FileHandle, offset: u64, timeout: &Patience) -> Result<Vec<Extent>, FsError> {
+    async fn step(&self, handle: &FileHandle, offset: u64, timeout: &WaitLimit) -> Result<Vec<Extent>, FsError> {
         let (ino, volume) = (handle.ino(), self.volume(handle.ino()));
         volume.writer().wait_acknowledged(handle.file(), timeout).await?;
         volume.meta().wait_for_extent_changes(ino, timeout).await?;

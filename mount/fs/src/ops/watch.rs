@@ -3,7 +3,7 @@
 
 use crate::Fs;
 use kfs_client::Invalidation;
-use proto::message::Promise;
+use proto::message::Lease;
 use std::sync::Arc;
 use tokio::sync::broadcast::error::RecvError;
 
@@ -19,7 +19,7 @@ impl Fs {
                 match received {
                     Ok(Invalidation::Promises(leases)) => {
                         for lease in leases {
-                            if let Promise::Content(ino) = lease {
+                            if let Lease::Content(ino) = lease {
                                 fs.inner.kernel.content_invalidated(ino);
                             }
                         }

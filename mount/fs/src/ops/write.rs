@@ -4,7 +4,7 @@ use super::quota::QuotaOutcome;
 use crate::Fs;
 use crate::error::FsError;
 use crate::write::{FileHandle, WriteAttempt};
-use kfs_client::{CallError, Patience};
+use kfs_client::{CallError, WaitLimit};
 use tokio::time::Instant;
 
 /// The flags of one write. The program may have changed them since the open.
@@ -34,7 +34,7 @@ impl Fs {
     }
 
     /// Writes as the handle was opened: with `O_APPEND` to the end, whatever the offset.
-    pub async fn write(&self, handle: u64, offset: u64, data: &[u8], timeout: &Patience) -> Result<u32, FsError> {
+    pub async fn write(&self, handle: u64, offset: u64, data: &[u8], timeout: &WaitLimit) -> Result<u32, FsError> {
         let how = WriteHow { appends: self.inner.handles.file(handle)?.appends(), syncs: false };
         self.write_as(handle, offset, data, how, timeout).await
     }
@@ -47,7 +47,7 @@ impl Fs {
         offset: u64,
         data: &[u8],
         how: WriteHow,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<u32, FsError> {
         let handle = self.inner.handles.file(number)?;
         self.client().pace_write(data.len(), timeout).await?;
@@ -63,7 +63,7 @@ impl Fs {
         handle: &FileHandle,
         (offset, appends): (u64, bool),
         data: &[u8],
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<u32, FsError> {
         let started = Instant::now();
         let (mut data, mut reservation, mut end) = (data, None, None);

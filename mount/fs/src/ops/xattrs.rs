@@ -7,7 +7,7 @@ use crate::Fs;
 use crate::error::FsError;
 use crate::meta::Xattrs;
 use bytes::Bytes;
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use proto::Ino;
 use proto::message::{AclKind, Refusal, Rights, Upload, XattrHow};
 use std::pin::pin;
@@ -20,7 +20,7 @@ const TRUSTED: &[u8] = b"trusted.";
 const SELINUX_LABEL: &[u8] = b"security.selinux";
 
 impl Fs {
-    pub async fn getxattr(&self, ino: u64, name: &[u8], timeout: &Patience) -> Result<Bytes, FsError> {
+    pub async fn getxattr(&self, ino: u64, name: &[u8], timeout: &WaitLimit) -> Result<Bytes, FsError> {
         if let Some(which) = acl_kind(name) {
             return self.acl(ino, which, timeout).await;
         }
@@ -42,7 +42,7 @@ impl Fs {
     }
 
     /// The NUL-terminated names of the extended attributes. Includes `trusted.*` only with `trusted`.
-    pub async fn listxattr(&self, ino: u64, trusted: bool, timeout: &Patience) -> Result<Vec<u8>, FsError> {
+    pub async fn listxattr(&self, ino: u64, trusted: bool, timeout: &WaitLimit) -> Result<Vec<u8>, FsError> {
         let ino = self.ino(ino);
         let xattrs = self.xattrs(ino, timeout).await?;
         let rights = self.last_or_fetch_attr(ino, timeout).await?.rights.unwrap_or_default();
@@ -66,7 +66,7 @@ impl Fs {
         name: &[u8],
         value: &[u8],
         how: XattrHow,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         check_name(name)?;
         if name.len() > Upload::MAX_XATTR_NAME_BYTES || value.len() > Upload::MAX_XATTR_VALUE_BYTES {
@@ -75,7 +75,7 @@ impl Fs {
         self.change_xattr(self.ino(ino), name, Some((value, how)), timeout).await
     }
 
-    pub async fn removexattr(&self, ino: u64, name: &[u8], timeout: &Patience) -> Result<(), FsError> {
+    pub async fn removexattr(&self, ino: u64, name: &[u8], timeout: &WaitLimit) -> Result<(), FsError> {
         if let Some(which) = acl_kind(name) {
             return self.change_acl(ino, which, None, false, timeout).await;
         }
@@ -83,7 +83,7 @@ impl Fs {
         self.change_xattr(self.ino(ino), name, None, timeout).await
     }
 
-    async fn xattrs(&self, ino: Ino, timeout: &Patience) -> Result<Xattrs, FsError> {
+    async fn xattrs(&self, ino: Ino, timeout: &WaitLimit) -> Result<Xattrs, FsError> {
         let volume = self.volume(ino);
         let (request, last) = (pin!(volume.meta().xattrs(ino, timeout)), || volume.meta().last_xattrs(ino));
         match ino == self.inner.root {
@@ -98,7 +98,7 @@ impl Fs {
         ino: Ino,
         name: &[u8],
         value: Option<(&[u8], XattrHow)>,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let volume = self.volume(ino);
         volume.writer().before_publishing(ino, timeout).await?;

@@ -8,7 +8,7 @@ use super::dirty::Segment;
 use crate::error::FsError;
 use crate::meta::LeaseSpan;
 use bytes::{Bytes, BytesMut};
-use kfs_client::Known;
+use kfs_client::SessionPosition;
 use proto::SessionId;
 use proto::chunk::{CHUNK_BYTES, ChunkName, INLINE_BYTES, WrappedKey};
 use proto::message::{Piece, Source, Upload, WriteAt};
@@ -28,7 +28,7 @@ pub struct WriteBatch {
     /// The session of the lock under which the data was written. No other session may apply the batch.
     pub only_in: Option<SessionId>,
     /// The client's session and last seen log position at the batch's oldest write, for conflict detection.
-    pub known: Known,
+    pub known: SessionPosition,
     /// The data was appended, so the server places it at the file's actual end.
     pub append: bool,
     /// The span of the content lease in which the append's offset was determined.
@@ -256,7 +256,7 @@ mod tests {
             plain,
             stage,
             only_in: None,
-            known: Known::default(),
+            known: SessionPosition::default(),
             append: false,
             end_span: None,
             through: None,

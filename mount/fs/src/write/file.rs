@@ -9,7 +9,7 @@ use crate::context::Failures;
 use crate::locktable::InodeLocks;
 use crate::meta::LeaseSpan;
 use bytes::Bytes;
-use kfs_client::Known;
+use kfs_client::SessionPosition;
 use proto::planted::{Bug, planted};
 use proto::{Ino, SessionId, Time};
 use std::collections::VecDeque;
@@ -62,7 +62,7 @@ pub struct State {
     /// The session of the lock under which the dirty data was written, if any.
     pub(super) only_in: Option<SessionId>,
     /// The client's session and last seen log position at the oldest dirty write, for conflict detection.
-    pub(super) known: Known,
+    pub(super) known: SessionPosition,
     /// The span of the content lease in which the offset for appends was determined.
     pub(super) end_span: Option<LeaseSpan>,
     /// The time of the oldest dirty write. `written` is that of the newest.
@@ -211,7 +211,7 @@ impl File {
                 undelegated_truncation: None,
                 dirty: Dirty::default(),
                 only_in: None,
-                known: Known::default(),
+                known: SessionPosition::default(),
                 end_span: None,
                 dirty_since: None,
                 written: None,

@@ -6,7 +6,7 @@ use super::handle::FileHandle;
 use crate::context::FailureCursor;
 use crate::error::FsError;
 use crate::meta::Found;
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use proto::message::{Attr, FileKind};
 use proto::{Ino, Name};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ impl Writer {
     pub async fn write_back(
         self: &Arc<Self>,
         handle: &FileHandle,
-        timeout: &Patience,
+        timeout: &WaitLimit,
         reached: impl Fn(&Progress, u64) -> bool,
     ) -> Result<(), FsError> {
         self.wait_for(&handle.file, timeout, reached).await?;
@@ -28,7 +28,7 @@ impl Writer {
     pub async fn wait_for(
         self: &Arc<Self>,
         file: &Arc<File>,
-        timeout: &Patience,
+        timeout: &WaitLimit,
         reached: impl Fn(&Progress, u64) -> bool,
     ) -> Result<(), FsError> {
         if file.state().is_clean() {
@@ -43,7 +43,7 @@ impl Writer {
         &self,
         file: &File,
         last: u64,
-        timeout: &Patience,
+        timeout: &WaitLimit,
         reached: impl Fn(&Progress, u64) -> bool,
     ) -> Result<(), FsError> {
         if !reached(&file.progress.borrow(), last) {
@@ -60,7 +60,7 @@ impl Writer {
         &self,
         file: &File,
         last: u64,
-        timeout: &Patience,
+        timeout: &WaitLimit,
         reached: impl Fn(&Progress) -> bool,
     ) -> Result<(), FsError> {
         let mut progress = file.progress.subscribe();
@@ -76,7 +76,7 @@ impl Writer {
 
     /// Submits an inode's writes before an operation that other clients may see, or that sets ctime, which a later
     /// write would change again. Only the request order matters, so this awaits no reply.
-    pub async fn before_publishing(self: &Arc<Self>, ino: Ino, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn before_publishing(self: &Arc<Self>, ino: Ino, timeout: &WaitLimit) -> Result<(), FsError> {
         match self.files.get(ino) {
             Some(file) => self.wait_sent(&file, timeout).await,
             None => Ok(()),
@@ -89,7 +89,7 @@ impl Writer {
         self: &Arc<Self>,
         dir: Ino,
         name: &Name,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         if self.budget.used() == 0 {
             return Ok(());
@@ -120,7 +120,7 @@ impl Writer {
 
     /// Waits until the file's writes are acknowledged, so that no old data reappears when it grows again. Data beyond
     /// the new size is sent too, because the truncation may still fail.
-    pub async fn before_truncate(self: &Arc<Self>, ino: Ino, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn before_truncate(self: &Arc<Self>, ino: Ino, timeout: &WaitLimit) -> Result<(), FsError> {
         match self.files.get(ino) {
             Some(file) => self.wait_acknowledged(&file, timeout).await,
             None => Ok(()),
@@ -128,7 +128,7 @@ impl Writer {
     }
 
     /// Waits until all the file's writes are submitted.
-    pub async fn wait_sent(self: &Arc<Self>, file: &Arc<File>, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn wait_sent(self: &Arc<Self>, file: &Arc<File>, timeout: &WaitLimit) -> Result<(), FsError> {
         self.wait_for(file, timeout, |p, last| p.sent >= last).await
     }
 
@@ -139,7 +139,7 @@ impl Writer {
         self: &Arc<Self>,
         file: &Arc<File>,
         round: u32,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<bool, FsError> {
         let (last_in_doubt, is_all) = {
             let (state, span) = (file.state(), self.meta.content_span(file.ino));
@@ -161,19 +161,19 @@ impl Writer {
 
     /// Waits for the replies to the file's writes, as needed before its extent map is read or changed. A failed write
     /// is recorded on the file, not returned.
-    pub async fn wait_acknowledged(self: &Arc<Self>, file: &Arc<File>, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn wait_acknowledged(self: &Arc<Self>, file: &Arc<File>, timeout: &WaitLimit) -> Result<(), FsError> {
         self.wait_for(file, timeout, Progress::is_acknowledged).await?;
         self.wait_for_truncation(file, timeout).await.map(drop)
     }
 
     /// Waits until other mounts see all writes and truncations of the file.
-    pub async fn wait_visible(self: &Arc<Self>, file: &Arc<File>, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn wait_visible(self: &Arc<Self>, file: &Arc<File>, timeout: &WaitLimit) -> Result<(), FsError> {
         self.wait_for(file, timeout, Progress::is_visible).await?;
         self.wait_for_truncation(file, timeout).await.map(drop)
     }
 
     /// Waits for the reply to a truncation that was accepted without a delegation. Returns whether one was pending.
-    pub async fn wait_for_truncation(&self, file: &File, timeout: &Patience) -> Result<bool, FsError> {
+    pub async fn wait_for_truncation(&self, file: &File, timeout: &WaitLimit) -> Result<bool, FsError> {
         let order = file.state().undelegated_truncation;
         match order.is_some() && order == self.meta.last_extent_change(file.ino) {
             true => self.meta.wait_for_extent_changes(file.ino, timeout).await,
@@ -182,7 +182,7 @@ impl Writer {
     }
 
     /// Waits until the writes of all files are submitted.
-    pub async fn wait_all_sent(self: &Arc<Self>, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn wait_all_sent(self: &Arc<Self>, timeout: &WaitLimit) -> Result<(), FsError> {
         for file in self.files.all() {
             self.wait_sent(&file, timeout).await?;
         }
@@ -190,7 +190,7 @@ impl Writer {
     }
 
     /// Waits until all writes are acknowledged. Returns the first write-back error that no program has seen.
-    pub async fn drain(self: &Arc<Self>, timeout: &Patience) -> Result<Option<FsError>, FsError> {
+    pub async fn drain(self: &Arc<Self>, timeout: &WaitLimit) -> Result<Option<FsError>, FsError> {
         let files = self.files.all();
         files.iter().for_each(|file| {
             self.send_all(file);

@@ -7,7 +7,7 @@ use super::file::State;
 use super::handle::FileHandle;
 use crate::error::FsError;
 use bytes::Bytes;
-use kfs_client::{CallError, Patience};
+use kfs_client::{CallError, WaitLimit};
 use proto::SessionId;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -20,7 +20,7 @@ impl Writer {
         offset: u64,
         data: &[u8],
         check_locks: impl FnOnce() -> Result<Option<SessionId>, FsError>,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let taken = buffer_cost(data.len(), 1);
         loop {

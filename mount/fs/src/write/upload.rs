@@ -9,7 +9,7 @@ use super::batch::{self, Sealed, Stage};
 use super::file::{File, State};
 use crate::context::lost;
 use crate::error::FsError;
-use kfs_client::{KeyError, Patience, UPLOADS_MOST};
+use kfs_client::{KeyError, UPLOADS_MOST, WaitLimit};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Waker};
@@ -106,7 +106,7 @@ impl Writer {
             let (writer, file) = (self.clone(), file.clone());
             let mut upload = Box::pin(async move {
                 let stage = match sealed {
-                    Ok(sealed) => match writer.context.client().upload_chunk(&sealed, &Patience::for_ever()).await {
+                    Ok(sealed) => match writer.context.client().upload_chunk(&sealed, &WaitLimit::for_ever()).await {
                         Ok(name) => Ok(Stage::Chunk(name, sealed.key)),
                         Err(error) => Err(FsError::from(error)),
                     },

@@ -16,7 +16,7 @@ use crate::context::{Extent, lost};
 use crate::error::FsError;
 use crate::meta::LeaseSpan;
 use bytes::Bytes;
-use kfs_client::{Reply, Room, Submitted, Terms};
+use kfs_client::{Reply, RequestOptions, Reservation, Submitted};
 use proto::chunk::{CHUNK_BYTES, ChunkName};
 use proto::log::Topic;
 use proto::message::{Op, Outcome, Piece, Resource, Source, Upload, View, WriteAt};
@@ -104,7 +104,7 @@ impl Writer {
         (offset, appends): (u64, bool),
         data: &[u8],
         known_end: Option<u64>,
-        reservation: &mut Option<Room>,
+        reservation: &mut Option<Reservation>,
     ) -> Result<WriteAttempt, FsError> {
         let file = &handle.file;
         if offset.saturating_add(data.len() as u64) > Upload::MAX_FILE_BYTES {
@@ -261,12 +261,12 @@ impl Writer {
             let is_first_remote = local.is_none() && state.in_flight.is_empty();
             let parent = is_first_remote.then(|| self.meta.outdated_parent(file.ino)).flatten();
             let (client, terms) =
-                (self.context.client(), Terms { time: state.mtime, only_in, local, known: Some(known) });
+                (self.context.client(), RequestOptions { time: state.mtime, only_in, local, known: Some(known) });
             // Submit under the file's mutex, so that requests keep the order of the batches.
             let submitted = match (reserved, parent) {
                 (true, Some(ino)) => {
                     let [write, getattr] =
-                        client.write_and_look(terms, write, payload, group.bytes, View::Getattr { ino });
+                        client.write_with_view(terms, write, payload, group.bytes, View::Getattr { ino });
                     self.meta.prefetch_attr(getattr);
                     write
                 }

@@ -3,7 +3,7 @@
 use super::choice::{Choices, Link, rank};
 use super::search::Search;
 use crate::volumes::{Volumes, lock};
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use kfs_engines::history::is_internal;
 use kfs_engines::remote::place::{is_link_target, is_visible, link_target};
 use kfs_engines::shares::is_own;
@@ -65,7 +65,7 @@ impl Links {
         past: &Past<'_>,
         name: &Name,
         attr: &Attr,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Option<NamespaceId>, FsError> {
         if attr.kind != FileKind::Symlink
             || self.own_share(|share| link_target(share).len() as u64 == attr.size).is_none()
@@ -92,7 +92,7 @@ impl Links {
         dir: u64,
         name: &[u8],
         ino: u64,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Option<Link>, FsError> {
         if let Some(link) = self.last_at(dir, name).filter(|link| link.stat.ino == ino) {
             return Ok(Some(link));
@@ -135,7 +135,7 @@ impl Links {
         &self,
         share: NamespaceId,
         reach: SearchRange,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<Option<Link>, FsError> {
         let home = self.volumes.root();
         if self.own_share(|own| own.namespace == share).is_none() {
@@ -169,11 +169,11 @@ impl Links {
         lock(&self.choices)
     }
 
-    pub(super) async fn lock_changes(&self, timeout: &Patience) -> Result<tokio::sync::MutexGuard<'_, ()>, FsError> {
+    pub(super) async fn lock_changes(&self, timeout: &WaitLimit) -> Result<tokio::sync::MutexGuard<'_, ()>, FsError> {
         Ok(timeout.wait(self.change_lock.lock()).await?)
     }
 
-    async fn share_of(&self, link: u64, timeout: &Patience) -> Result<Option<NamespaceId>, FsError> {
+    async fn share_of(&self, link: u64, timeout: &WaitLimit) -> Result<Option<NamespaceId>, FsError> {
         let target = self.volumes.root().scan_link(link, timeout).await?;
         if !is_link_target(&target) {
             return Ok(None);
@@ -188,7 +188,7 @@ impl Links {
     }
 
     /// Updates the place of a share's chosen link.
-    async fn follow(&self, share: NamespaceId, timeout: &Patience) -> Result<Option<Link>, FsError> {
+    async fn follow(&self, share: NamespaceId, timeout: &WaitLimit) -> Result<Option<Link>, FsError> {
         let Some(link) = self.choices().get(share) else { return Ok(None) };
         let home = self.volumes.root();
         if !home.has_entry(link.dir, &link.name, link.stat.ino, timeout).await? {
@@ -201,7 +201,7 @@ impl Links {
     }
 
     /// One search serves all shares that have no chosen link.
-    async fn search(&self, near: u64, reach: SearchRange, timeout: &Patience) -> Result<(), FsError> {
+    async fn search(&self, near: u64, reach: SearchRange, timeout: &WaitLimit) -> Result<(), FsError> {
         let is_unplaced = |share: &ShareInfo| self.is_own(share) && self.choices().get(share.namespace).is_none();
         let mut wanted = self.volumes.shares().to_vec();
         wanted.retain(|share| is_unplaced(share) && self.can_open(share));

@@ -2,7 +2,7 @@
 
 use super::choice::Link;
 use bytes::Bytes;
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use kfs_fs::error::FsError;
 use kfs_fs::{Fs, ROOT};
 use proto::NamespaceId;
@@ -18,7 +18,7 @@ pub fn is_redirect(ino: u64) -> bool {
 }
 
 /// `None` if the link is outside the mount, or too deep for a symlink.
-pub async fn target_for(home: &Fs, link: &Link, timeout: &Patience) -> Result<Option<Bytes>, FsError> {
+pub async fn target_for(home: &Fs, link: &Link, timeout: &WaitLimit) -> Result<Option<Bytes>, FsError> {
     let (mut dir, mut path) = (link.dir, link.name.as_bytes().to_vec());
     while TO_ROOT.len() + path.len() < libc::PATH_MAX as usize {
         if dir == ROOT {

@@ -2,7 +2,7 @@
 
 use super::choice::Link;
 use futures_util::future::try_join_all;
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use kfs_engines::history::is_internal;
 use kfs_engines::remote::place::link_target;
 use kfs_fs::error::FsError;
@@ -50,7 +50,7 @@ impl<'a> Search<'a> {
     }
 
     /// Scans the nearest directories. Returns whether the search is finished.
-    pub async fn scan_nearby(&mut self, timeout: &Patience) -> Result<bool, FsError> {
+    pub async fn scan_nearby(&mut self, timeout: &WaitLimit) -> Result<bool, FsError> {
         let (mut rounds, mut entries) = (0, 0);
         while !self.is_done() && rounds < NEARBY_ROUNDS && entries < NEARBY_ENTRIES {
             entries += self.round(timeout).await?;
@@ -60,7 +60,7 @@ impl<'a> Search<'a> {
     }
 
     /// Continues until each share has a primary link, or the time is over.
-    pub async fn scan_further(&mut self, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn scan_further(&mut self, timeout: &WaitLimit) -> Result<(), FsError> {
         let deadline = Instant::now() + MAX_DURATION;
         while !self.is_done() && Instant::now() < deadline {
             self.round(timeout).await?;
@@ -81,7 +81,7 @@ impl<'a> Search<'a> {
     }
 
     /// Returns how many entries it has read.
-    async fn round(&mut self, timeout: &Patience) -> Result<usize, FsError> {
+    async fn round(&mut self, timeout: &WaitLimit) -> Result<usize, FsError> {
         let (home, mut entries) = (self.home, 0);
         let batch = Vec::from_iter(self.queue.drain(..self.queue.len().min(PAGES_PER_ROUND)));
         let pages =
@@ -103,7 +103,7 @@ impl<'a> Search<'a> {
         &mut self,
         dir: u64,
         (name, stat, created): (Name, Stat, Position),
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         match stat.kind {
             _ if is_internal(&name) || self.starts.contains(&stat.ino) => {}

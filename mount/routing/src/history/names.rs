@@ -4,7 +4,7 @@ use super::original::Original;
 use super::views::{State, View};
 use crate::volumes::lock;
 use chrono::{DateTime, Local, NaiveDate};
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use kfs_engines::history::when::{Moment, is_recent, part_name};
 use kfs_fs::Fs;
 use kfs_fs::error::FsError;
@@ -53,7 +53,7 @@ impl Names {
         live_dir: u64,
         name: &str,
         tid: Option<u32>,
-        timeout: &Patience,
+        timeout: &WaitLimit,
     ) -> Result<State, FsError> {
         let (fs, key) = (sources.live, (live_dir, name.to_owned()));
         for (when, original) in sources.interpretations(name) {
@@ -109,7 +109,7 @@ impl Names {
 
 impl Sources<'_> {
     /// Snapshots and days. A directory may be missing from some of them.
-    pub async fn list(&self, timeout: &Patience) -> Result<BTreeSet<String>, FsError> {
+    pub async fn list(&self, timeout: &WaitLimit) -> Result<BTreeSet<String>, FsError> {
         let mut names = list(self.live, timeout).await?;
         if let Some(original) = &self.original {
             let mut earlier = list(&original.home, timeout).await?;
@@ -136,7 +136,7 @@ impl Sources<'_> {
 }
 
 /// Resolves `when`, one interpretation of `name`, to a mark.
-pub async fn find_mark(fs: &Fs, name: &str, when: &When, timeout: &Patience) -> Result<Option<Mark>, FsError> {
+pub async fn find_mark(fs: &Fs, name: &str, when: &When, timeout: &WaitLimit) -> Result<Option<Mark>, FsError> {
     let selector = Moment::from(name.to_owned()).selector(when);
     if is_recent(when) {
         fs.call_extended(Extension::CARRIER, Extension::Barrier, timeout).await?;
@@ -148,7 +148,7 @@ pub async fn find_mark(fs: &Fs, name: &str, when: &When, timeout: &Patience) -> 
     }
 }
 
-async fn list(fs: &Fs, timeout: &Patience) -> Result<BTreeSet<String>, FsError> {
+async fn list(fs: &Fs, timeout: &WaitLimit) -> Result<BTreeSet<String>, FsError> {
     let replies =
         tokio::try_join!(request(fs, HistoryRequest::Snapshots, timeout), request(fs, HistoryRequest::Usage, timeout))?;
     let (HistoryResponse::Snapshots(snapshots), HistoryResponse::Usage(usage)) = replies else {
@@ -166,7 +166,7 @@ fn days(oldest: NaiveDate, today: NaiveDate) -> impl Iterator<Item = String> {
     back.take_while(move |day| *day > oldest).take(MAX_DAYS).map(|day| day.to_string())
 }
 
-async fn request(fs: &Fs, request: HistoryRequest, timeout: &Patience) -> Result<HistoryResponse, FsError> {
+async fn request(fs: &Fs, request: HistoryRequest, timeout: &WaitLimit) -> Result<HistoryResponse, FsError> {
     match Response::decode(&fs.call_extended(Extension::CARRIER, Extension::History(request), timeout).await?.payload) {
         Some(Response::History(response)) => Ok(response),
         _ => Err(FsError::WrongAnswer { op: "history" }),

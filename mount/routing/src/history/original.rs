@@ -3,7 +3,7 @@
 //! That history is in the home of the user who shared the folder, so no other user's session can read it.
 
 use crate::volumes::Volumes;
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use kfs_engines::remote::moved_name;
 use kfs_fs::error::FsError;
 use kfs_fs::{Fs, unless_removed};
@@ -18,7 +18,7 @@ pub struct Original {
 
 impl Original {
     /// `None` unless this user has created the share.
-    pub async fn of(volumes: &Volumes, share: NamespaceId, timeout: &Patience) -> Result<Option<Original>, FsError> {
+    pub async fn of(volumes: &Volumes, share: NamespaceId, timeout: &WaitLimit) -> Result<Option<Original>, FsError> {
         let origin = volumes.share(share).map(|share| share.origin);
         match origin.filter(|origin| origin.namespace() == volumes.home().namespace()) {
             Some(folder) => Ok(Some(Original { home: volumes.home_fs(timeout).await?, folder })),
@@ -27,7 +27,7 @@ impl Original {
     }
 
     /// The directory of the folder that had the path of `live_dir` at a mark of the home.
-    pub async fn find_dir(&self, share: &Fs, live_dir: u64, mark: Mark, timeout: &Patience) -> Result<Ino, FsError> {
+    pub async fn find_dir(&self, share: &Fs, live_dir: u64, mark: Mark, timeout: &WaitLimit) -> Result<Ino, FsError> {
         let (past, missing) = (self.home.clone().at(mark, timeout), || FsError::refused(Refusal::NotFound));
         let folder = unless_removed(past.getattr(self.folder).await)?.ok_or_else(missing)?;
         // Under its hidden name, the folder is being removed.

@@ -22,7 +22,7 @@ impl Restores {
         let namespaces = new.chunk_by(|one, next| one.namespace() == next.namespace());
         for files in namespaces.flat_map(|files| files.chunks(FeedRequest::MAX_FILES)) {
             let request = FeedRequest::DeletedByRestore { files: files.to_vec() };
-            if let Some(FeedResponse::Files(deleted)) = remote.of(files[0]).client.ask_feed(request).await? {
+            if let Some(FeedResponse::Files(deleted)) = remote.of(files[0]).client.query_feed(request).await? {
                 found.extend(deleted.into_iter().map(|ino| (ino, true)));
             }
         }

@@ -54,9 +54,9 @@ async fn check(
 /// Usually needs no download.
 async fn equals_local(path: &RelPath, local: Node, copy: Node, disk: &Disk, namespace: &Namespace) -> Result<bool> {
     let (file, flow) = (disk.open(path, local)?, Flow::new(Rate::default()));
-    let (lane, progress) = (&flow.admit(copy.size).await, &ProgressBar::hidden());
+    let (allowance, progress) = (&flow.admit(copy.size).await, &ProgressBar::hidden());
     let download =
-        Download { tree: &namespace.tree, path: path.as_path().as_os_str(), ino: copy.ino(), lane, progress };
+        Download { tree: &namespace.tree, path: path.as_path().as_os_str(), ino: copy.ino(), allowance, progress };
     let attr = download.compare(&file, &namespace.client, |_| ()).await?;
     disk.ensure_idle(path, local)?;
     Ok(attr.is_some_and(|attr| Node::remote(&attr).stamp == copy.stamp))

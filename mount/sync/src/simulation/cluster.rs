@@ -11,7 +11,7 @@ use proto::log::altered::Altered;
 use proto::log::memory::MemoryLog;
 use proto::log::{Layout, Log, Topic};
 use proto::login::{DeviceCredential, DeviceSecret};
-use proto::message::{DiskRoom, Quota, UserName};
+use proto::message::{DiskSpace, Quota, UserName};
 use proto::simulation::Simulation;
 use server::admin::Admin;
 use server::admin::users::UserSpec;
@@ -193,8 +193,8 @@ impl Databases for AmpleDisk {
         server::disk::Files.open(path, cache_bytes)
     }
 
-    fn room(&self, _: &Path) -> DiskRoom {
-        DiskRoom::Enough
+    fn room(&self, _: &Path) -> DiskSpace {
+        DiskSpace::Enough
     }
 }
 

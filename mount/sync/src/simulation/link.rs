@@ -2,7 +2,7 @@
 
 use super::trace::{now_ms, sleep_ms};
 use proto::log::altered::Altered;
-use proto::log::{Log, Tail};
+use proto::log::{Consumer, Log};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use tokio::sync::{Mutex, mpsc, oneshot};
@@ -53,8 +53,8 @@ impl Link {
         Arc::new(log.reads(move |log, starts| Ok(down.clone().delay(log.read_from(starts)?))))
     }
 
-    fn delay(self, mut tail: Tail) -> Tail {
-        let (sender, records) = mpsc::channel(Tail::QUEUE_RECORDS);
+    fn delay(self, mut tail: Consumer) -> Consumer {
+        let (sender, records) = mpsc::channel(Consumer::QUEUE_RECORDS);
         proto::task::spawn(async move {
             while let Some(item) = tail.next().await {
                 self.travel(item.as_ref().map_or(0, |record| record.append_time_ms)).await;
@@ -63,7 +63,7 @@ impl Link {
                 }
             }
         });
-        Tail::queue(records)
+        Consumer::queue(records)
     }
 
     async fn travel(&self, sent_ms: i64) {

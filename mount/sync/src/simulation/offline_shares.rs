@@ -67,17 +67,17 @@ fn with_share(test: impl AsyncFnOnce(&Client, &Link, &Arc<Volumes>, NamespaceId)
 
 async fn mount(client: Client) -> Result<Fs> {
     let owners = Owners { keep_numbers: true, uid: 1000, gid: 1000, every_uid: false, every_gid: false, umask: 0 };
-    let patience = client.patience();
-    let fs = Fs::open_root(client, FsConfig::new(owners), Path::new("/"), &patience).await?;
+    let wait_limit = client.patience();
+    let fs = Fs::open_root(client, FsConfig::new(owners), Path::new("/"), &wait_limit).await?;
     fs.enable_offline_reads();
     Ok(fs)
 }
 
 async fn read(share: &Fs) -> Result<Bytes> {
-    let patience = &share.client().patience();
-    let file = share.lookup(share.client().root().0, b"f", patience).await?;
-    let handle = share.open(file.ino, false, patience).await?.handle;
-    let data = share.read(handle, 0, 100, patience).await?;
+    let wait_limit = &share.client().patience();
+    let file = share.lookup(share.client().root().0, b"f", wait_limit).await?;
+    let handle = share.open(file.ino, false, wait_limit).await?.handle;
+    let data = share.read(handle, 0, 100, wait_limit).await?;
     share.release(handle)?;
     Ok(data)
 }

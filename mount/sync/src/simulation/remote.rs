@@ -214,8 +214,8 @@ pub async fn replace(tree: &Tree, path: &OsStr, bytes: &[u8]) -> Result<()> {
     let target =
         Target { dir, name, mode: 0o644, mtime: None, overwrite: Overwrite::Always, inherit: Inherit::Nothing };
     let mut blocks = bytes.chunks(CHUNK_BYTES).map(|block| Block::Data(block.to_vec()));
-    let (lane, progress) = (flow.admit(0).await, ProgressBar::hidden());
-    let uploaded = uploader.send(&target, None, None, async || Ok(blocks.next()), &lane, &progress).await?;
+    let (allowance, progress) = (flow.admit(0).await, ProgressBar::hidden());
+    let uploaded = uploader.send(&target, None, None, async || Ok(blocks.next()), &allowance, &progress).await?;
     uploader.publish(uploaded, &target).await.map(drop)
 }
 

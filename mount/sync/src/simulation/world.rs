@@ -17,7 +17,7 @@ use crate::path::{IGNORE_FILE, RelPath};
 use crate::status::Phase;
 use anyhow::{Result, anyhow};
 use proto::message::{Delete, Op, Role, Upload};
-use proto::simulation::{Seen, observe};
+use proto::simulation::{Observation, observe};
 use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::path::Path;
@@ -458,7 +458,7 @@ impl Requests {
         let requests = Rc::new(Requests::default());
         let counts = Rc::clone(&requests);
         observe(move |seen| {
-            let Seen::Applied { op, result, .. } = seen else { return };
+            let Observation::Applied { op, result, .. } = seen else { return };
             counts.all.set(counts.all.get() + u64::from(!matches!(op, Op::Session(_))));
             counts.changes.set(counts.changes.get() + u64::from(op.is_change() && result.is_ok()));
             let change = match op {

@@ -60,7 +60,7 @@ impl Syncer<'_> {
             unprotected: RefCell::default(),
         };
         let background = Vec::from_iter(transfers.paths().into_iter().filter(|path| !items.contains_key(path)));
-        let (mut next, mut renamed, mut has_made_room) = (0, Vec::new(), false);
+        let (mut next, mut renamed, mut has_freed_space) = (0, Vec::new(), false);
         while next < actions.len() {
             let pending = List::of(actions[next..].iter().map(|action| &action.path).chain(&background));
             monitor.update(|report| (report.state, report.pending) = (Phase::Syncing, pending));
@@ -96,7 +96,7 @@ impl Syncer<'_> {
                     differences.done(action);
                     growing.done(action, &items[&action.path]);
                     let is_smaller = items[&action.path].both().is_some_and(|now| now.local.size < now.remote.size);
-                    has_made_room |= action.step == Step::Delete(Side::Remote)
+                    has_freed_space |= action.step == Step::Delete(Side::Remote)
                         || action.step == Step::Copy(Side::Remote) && is_smaller;
                     // The path may need a second step, and a new local directory needs a watch.
                     let add = if action.step == Step::Mkdir(Side::Local) || is_linked {
@@ -119,8 +119,8 @@ impl Syncer<'_> {
             executor.base = ledger.state.snapshot()?;
             next += batch.len();
         }
-        if has_made_room {
-            retries.lacking_room().for_each(|path| monitor.events.rescan(path.clone()));
+        if has_freed_space {
+            retries.lacking_space().for_each(|path| monitor.events.rescan(path.clone()));
         }
         let has_renamed = !renamed.is_empty();
         for path in deferred {

@@ -60,9 +60,9 @@ impl Transfer for Fetching {
         is_large(self.remote.size).then(|| ResumeKey::of(&[self.path.bytes()]))
     }
 
-    async fn run(self, Context { disk, lane, progress, .. }: Context<'_>) -> Result<Fetched> {
+    async fn run(self, Context { disk, allowance, progress, .. }: Context<'_>) -> Result<Fetched> {
         let (path, ino) = (self.path.as_path().as_os_str(), self.remote.ino());
-        let download = Download { tree: &self.tree, path, ino, lane, progress };
+        let download = Download { tree: &self.tree, path, ino, allowance, progress };
         if let Some(local) =
             self.compared.filter(|local| (local.kind, local.size) == (FileKind::File, self.remote.size))
             && let Some(equal) = self.compare(&download, disk, local).await?

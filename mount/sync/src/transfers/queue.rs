@@ -8,7 +8,7 @@ use crate::node::Node;
 use crate::path::{RelPath, Scope};
 use anyhow::{Result, bail};
 use indicatif::ProgressBar;
-use kfs_engines::transfer::flow::{Flow, Lane, Rate};
+use kfs_engines::transfer::flow::{Allowance, Flow, Rate};
 use kfs_engines::transfer::{ResumeKey, is_large};
 use proto::NamespaceId;
 use std::cell::RefCell;
@@ -39,7 +39,7 @@ pub trait Transfer: Send + 'static {
 
 pub struct Context<'a> {
     pub disk: &'a Disk,
-    pub lane: &'a Lane<'a>,
+    pub allowance: &'a Allowance<'a>,
     pub progress: &'a ProgressBar,
     pub is_cancelled: &'a dyn Fn() -> bool,
 }
@@ -141,8 +141,8 @@ impl<T: Transfer> Queue<T> {
                 self.spawn(&order, transfer, delay);
                 bail!(InBackground);
             }
-            let lane = &self.shared.flow.admit(size).await;
-            transfer.run(Context { disk, lane, progress, is_cancelled: &|| false }).await?
+            let allowance = &self.shared.flow.admit(size).await;
+            transfer.run(Context { disk, allowance, progress, is_cancelled: &|| false }).await?
         };
         if order.has_grown {
             self.growth.borrow_mut().record(path, size, Instant::now());
@@ -242,7 +242,7 @@ impl Task {
     }
 
     async fn run<T: Transfer>(mut self, transfer: T) -> Result<T::Output> {
-        let (disk, lane) = (&Disk::new(&self.root), &self.shared.flow.admit(self.size).await);
+        let (disk, allowance) = (&Disk::new(&self.root), &self.shared.flow.admit(self.size).await);
         let is_cancelled = &|| self.alive.has_changed().is_err();
         let overdue = async {
             let _ = self.alive.clone().changed().await;
@@ -253,7 +253,7 @@ impl Task {
             biased;
             _ = self.stopping.changed() => {}
             () = overdue => {}
-            result = transfer.run(Context { disk, lane, progress: &self.progress, is_cancelled }) => return result,
+            result = transfer.run(Context { disk, allowance, progress: &self.progress, is_cancelled }) => return result,
         }
         bail!("the transfer was cancelled")
     }

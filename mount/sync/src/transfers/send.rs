@@ -75,7 +75,7 @@ impl Transfer for Sending {
             Ok(Some(Block::Unchanged { ino: source.ino(), len: len as u64 }))
         };
         let uploaded =
-            self.uploader.send(&self.target, self.key, Some(&file), next, context.lane, context.progress).await?;
+            self.uploader.send(&self.target, self.key, Some(&file), next, context.allowance, context.progress).await?;
         for source in sources.into_values() {
             ensure!(is_current(&self.uploader, source).await, Busy::Changed);
         }

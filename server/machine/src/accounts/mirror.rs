@@ -13,13 +13,13 @@ use crate::sessions::Sessions;
 use crate::{history, tree};
 use proto::NamespaceId;
 use proto::keys::ClusterKey;
-use proto::message::Each;
+use proto::message::PerResource;
 
 /// A user's state in one partition.
 pub struct OwnerState {
     pub settings: OwnerSettings,
     /// The usage without root directories, which every partition would count again.
-    pub used: Each<u64>,
+    pub used: PerResource<u64>,
     pub mirror: Option<Mirror>,
 }
 
@@ -36,7 +36,11 @@ pub fn owner_state(cluster: &Cluster, kv: &mut dyn Kv, home: NamespaceId) -> Own
         (settings.quota, settings.quota_decision) = (row.quota, row.quota_decision);
     }
     let (own, shared) = (txn.rows.usage_below_root(home), txn.rows.shared_usage(home));
-    OwnerState { settings, used: Each::of(|of| own[of].saturating_add(shared[of])), mirror: txn.rows.mirror(home) }
+    OwnerState {
+        settings,
+        used: PerResource::of(|of| own[of].saturating_add(shared[of])),
+        mirror: txn.rows.mirror(home),
+    }
 }
 
 pub(super) fn apply_mirror(

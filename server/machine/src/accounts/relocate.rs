@@ -10,7 +10,7 @@ use crate::rows::{InodeRow, Transaction, inode_key};
 use crate::sessions::Sessions;
 use crate::tree;
 use bytes::Bytes;
-use proto::message::{CopyPass, LockOp, Op, Outcome, Promise, Refusal, Relocate, RenameHow, Upload};
+use proto::message::{CopyPass, Lease, LockOp, Op, Outcome, Refusal, Relocate, RenameHow, Upload};
 use proto::{Epoch, Ino, NamespaceId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,7 +47,7 @@ impl Relocations {
         locks: &Locks,
         request: &ClientRequest,
         op: &Op,
-    ) -> Result<Result<(), Refusal>, BTreeSet<Promise>> {
+    ) -> Result<Result<(), Refusal>, BTreeSet<Lease>> {
         self.note_changes(txn, || request.ops().flat_map(Op::named));
         match (request.modifier(), op) {
             (Some(Modifier::RelocateCopy(pass) | Modifier::RelocateFile { pass, .. }), _) => {
@@ -59,9 +59,7 @@ impl Relocations {
                     Err(refusal) => return Ok(Err(refusal)),
                 };
                 let mut held = sessions.delegated().of_others(txn.ctx.namespace, txn.ctx.by);
-                held.retain(|(Promise::Dir(ino) | Promise::Inode(ino) | Promise::Content(ino))| {
-                    tree.contains(txn, *ino)
-                });
+                held.retain(|(Lease::Dir(ino) | Lease::Inode(ino) | Lease::Content(ino))| tree.contains(txn, *ino));
                 if held.is_empty() { Ok(Ok(())) } else { Err(held) }
             }
             (Some(Modifier::RelocateDiscard), op) => {

@@ -14,7 +14,8 @@ use bytes::Bytes;
 use proto::NamespaceId;
 use proto::keys::{ClusterKey, PublicKey};
 use proto::message::{
-    AccountRefusal, AccountRequest, Each, Member, Role, SealedNamespaceKey, ShareInfo, ShareTransfer, UserKey, UserName,
+    AccountRefusal, AccountRequest, Member, PerResource, Role, SealedNamespaceKey, ShareInfo, ShareTransfer, UserKey,
+    UserName,
 };
 use serde::{Deserialize, Serialize};
 
@@ -59,7 +60,7 @@ pub struct ShareSummary {
     pub is_transferred: bool,
     pub is_committed: bool,
     pub members: Vec<(UserName, Role)>,
-    pub used: Each<u64>,
+    pub used: PerResource<u64>,
 }
 
 /// The keys that an administrator needs to transfer a share, besides the recovery key.

@@ -18,7 +18,7 @@ use crate::rows::{Mirror, NamespaceRow, PolicyChange, ShareRow, Transaction, Tra
 use crate::sessions::Sessions;
 use proto::NamespaceId;
 use proto::keys::ClusterKey;
-use proto::message::{AccountRefusal, ActionKind, Each, Member, Resource, Role, ShareInfo, ShareTransfer};
+use proto::message::{AccountRefusal, ActionKind, Member, PerResource, Resource, Role, ShareInfo, ShareTransfer};
 
 /// Checks a share transfer before its record is written. `by` is `None` for an administrator.
 pub fn check_transfer(
@@ -81,8 +81,8 @@ fn move_usage(
 ) {
     let used = txn.rows.usage_below_root(share);
     let (old, new) = (txn.rows.shared_usage(from), txn.rows.shared_usage(to));
-    txn.rows.put(&key(kind::USAGE, from).done(), &Each::of(|of| old[of].saturating_sub(used[of])));
-    txn.rows.put(&key(kind::USAGE, to).done(), &Each::of(|of| new[of].saturating_add(used[of])));
+    txn.rows.put(&key(kind::USAGE, from).done(), &PerResource::of(|of| old[of].saturating_sub(used[of])));
+    txn.rows.put(&key(kind::USAGE, to).done(), &PerResource::of(|of| new[of].saturating_add(used[of])));
     txn.rows.put(&key(kind::OWNER, share).done(), &to);
 
     if let Some(row) = txn.rows.get::<NamespaceRow>(&namespace_key(share))
@@ -159,7 +159,7 @@ fn check_quota(txn: &mut Transaction, share: NamespaceId, recipient: &Mirror) ->
     if txn.rows.owned_shares(home).len() >= ShareInfo::MAX_PER_OWNER {
         return Err(AccountRefusal::TooManyShares);
     }
-    let root = Each { bytes: 0, inodes: 1 };
+    let root = PerResource { bytes: 0, inodes: 1 };
     let parts = [
         root,
         used_elsewhere,

@@ -20,10 +20,10 @@ use proto::frame::Frame;
 use proto::keys::ClusterKey;
 use proto::login::CredentialId;
 use proto::message::{
-    Admin, AdminAnswer, AdminOutcome, AdminRequest, NewCredential, NewUser, Quota, Refusal, SealedNamespaceKey,
+    Admin, AdminOutcome, AdminReply, AdminRequest, NewCredential, NewUser, Quota, Refusal, SealedNamespaceKey,
     ServerRecord, Usage, UserInfo, UserName,
 };
-use proto::{Epoch, IncarnationId, LogTime, NamespaceId, Position, SessionId};
+use proto::{Epoch, LogTime, NamespaceId, Position, RunId, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -115,7 +115,7 @@ impl Accounts {
         request: AdminRequest,
         append_time_ms: i64,
     ) {
-        let id = IncarnationId(frame.header().sender);
+        let id = RunId(frame.header().sender);
         let result = match request.admin {
             Admin::State => Ok(admin_state(txn)),
             Admin::UserStage { users } => user_stage(txn, id, users),
@@ -140,7 +140,7 @@ impl Accounts {
             replies_partition: request.replies_partition,
             number: frame.header().number,
             request: frame.hash(),
-            answer: AdminAnswer { at: txn.ctx.at, result },
+            answer: AdminReply { at: txn.ctx.at, result },
         });
     }
 
@@ -279,7 +279,7 @@ fn admin_state(txn: &mut Transaction) -> AdminOutcome {
     AdminOutcome::State { next_namespace: row.next_namespace, users: row.users, version: txn.ctx.version }
 }
 
-fn user_stage(txn: &mut Transaction, id: IncarnationId, users: Vec<NewUser>) -> Result<AdminOutcome, Refusal> {
+fn user_stage(txn: &mut Transaction, id: RunId, users: Vec<NewUser>) -> Result<AdminOutcome, Refusal> {
     let key = staged_key(id).u64(txn.ctx.at.offset).done();
     txn.rows.put(&key, &users);
     Ok(AdminOutcome::Done)
@@ -288,7 +288,7 @@ fn user_stage(txn: &mut Transaction, id: IncarnationId, users: Vec<NewUser>) -> 
 fn user_add(
     txn: &mut Transaction,
     secrets: &ClusterKey,
-    id: IncarnationId,
+    id: RunId,
     first: NamespaceId,
     users: Vec<NewUser>,
 ) -> Result<AdminOutcome, Refusal> {

@@ -12,7 +12,7 @@ use crate::rows::Transaction;
 use crate::sessions::ReplyTo;
 use crate::transfers;
 use bytes::Bytes;
-use proto::IncarnationId;
+use proto::RunId;
 use proto::frame::Frame;
 use proto::message::{AccountRefusal, AccountRequest, AccountResponse, Outcome, Refusal, Response};
 
@@ -59,7 +59,7 @@ impl Machine {
         if header.epoch != self.cluster.epoch() {
             return Err(Stop::NotBegun(header.epoch));
         }
-        let to = IncarnationId(header.sender);
+        let to = RunId(header.sender);
         self.cluster.admit_server_record(&txn.ctx, to, header.number)?;
         match record {
             AccountRecord::Revoke(revocation) => accounts::apply_revocation(txn, &mut self.clients, &revocation),

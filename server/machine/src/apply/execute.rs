@@ -13,7 +13,7 @@ use crate::tree::{self, Others};
 use crate::{Machine, history, locks};
 use bytes::Bytes;
 use proto::SessionId;
-use proto::message::{FileKind, Op, Outcome, Promise, Refusal, Response, Upload};
+use proto::message::{FileKind, Lease, Op, Outcome, Refusal, Response, Upload};
 use proto::planted::{Bug, planted};
 use std::collections::BTreeSet;
 
@@ -31,7 +31,7 @@ impl Machine {
         to: ReplyTo,
         request: &ClientRequest,
         repeat: bool,
-    ) -> Result<OpResult, BTreeSet<Promise>> {
+    ) -> Result<OpResult, BTreeSet<Lease>> {
         loop {
             match self.execute(txn, to, request, repeat) {
                 Err(leases) if self.clients.sessions.revoke_expired(txn.ctx.now, &leases) => {
@@ -48,7 +48,7 @@ impl Machine {
         to: ReplyTo,
         request: &ClientRequest,
         repeat: bool,
-    ) -> Result<OpResult, BTreeSet<Promise>> {
+    ) -> Result<OpResult, BTreeSet<Lease>> {
         let Clients { sessions, queue, locks, bursts, .. } = &mut self.clients;
         let id = to.session;
         if sessions.is_fenced(id) || request.local && sessions.has_lost_delegations(id) {
@@ -90,7 +90,7 @@ impl Machine {
         request: &ClientRequest,
         op: &Op,
         repeat: bool,
-    ) -> Result<OpResult, BTreeSet<Promise>> {
+    ) -> Result<OpResult, BTreeSet<Lease>> {
         let id = to.session;
         let skips_recalls = request.modifier() == Some(&Modifier::NoRecall);
         if let Err(refusal) =
@@ -136,7 +136,7 @@ impl Machine {
         }
         if request.local {
             let created = request.ops().zip(&results).filter_map(|(op, result)| match (op, result) {
-                (Op::Upload(Upload::Create { .. }), Ok(Outcome::Entry(attr))) => Promise::inside(attr.ino, attr.kind),
+                (Op::Upload(Upload::Create { .. }), Ok(Outcome::Entry(attr))) => Lease::inside(attr.ino, attr.kind),
                 _ => None,
             });
             txn.results.created_locally = created.collect();
@@ -204,11 +204,11 @@ impl Machine {
 }
 
 impl Others for OtherSessions<'_> {
-    fn has_delegation(&self, lease: &Promise) -> bool {
+    fn has_delegation(&self, lease: &Lease) -> bool {
         self.sessions.is_delegated_to_other(lease, self.requester)
     }
 
-    fn would_block(&self, leases: &[Promise]) -> bool {
+    fn would_block(&self, leases: &[Lease]) -> bool {
         !self.sessions.blocking_notifications(leases, self.requester).is_empty()
             || leases.iter().any(|lease| self.has_delegation(lease))
     }
@@ -282,7 +282,7 @@ fn report_applied(
     results: &[Result<Outcome, Refusal>],
 ) {
     for (index, ((op, sent, time, payload), result)) in (0..).zip(request.each().zip(results)) {
-        proto::simulation::seen(&proto::simulation::Seen::Applied {
+        proto::simulation::seen(&proto::simulation::Observation::Applied {
             at: proto::Position { index: txn.ctx.at.index + index, ..txn.ctx.at },
             session: to.session,
             number: to.number,

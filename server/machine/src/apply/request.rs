@@ -1,7 +1,7 @@
 //! Takes a client's request from its frame to its reply, and resumes the requests that had to wait.
 
 use crate::Machine;
-use crate::command::{BatchedChange, ClientRequest, Command, DecodedRequest, respond};
+use crate::command::{ClientRequest, Command, DecodedChange, DecodedRequest, respond};
 use crate::effect::{Stop, Urgency};
 use crate::features::Feature;
 use crate::limits::limits;
@@ -10,7 +10,7 @@ use crate::rows::Transaction;
 use crate::sessions::ReplyTo;
 use bytes::Bytes;
 use proto::frame::Frame;
-use proto::message::{Envelope, Op, Outcome, Promise, Refusal, Request, Response, Then, Upload};
+use proto::message::{BatchedChange, Envelope, Lease, Op, Outcome, Refusal, Request, Response, Upload};
 use proto::planted::{Bug, planted};
 use proto::seal::Key;
 use proto::{Position, RequestNo, SessionId, Time};
@@ -139,20 +139,20 @@ impl Machine {
     /// the payload too short.
     fn split_payload(
         &self,
-        then: Vec<Then>,
+        then: Vec<BatchedChange>,
         payload: Bytes,
         append_time_ms: i64,
-    ) -> Option<(Bytes, Vec<BatchedChange>)> {
+    ) -> Option<(Bytes, Vec<DecodedChange>)> {
         if then.len() > Request::MAX_THEN {
             return None;
         }
         let later: usize = then.iter().map(|then| then.payload_bytes as usize).sum();
         let mut from = payload.len().checked_sub(later)?;
         let first = payload.slice(..from);
-        let then = then.into_iter().map(|Then { time, op, payload_bytes }| {
+        let then = then.into_iter().map(|BatchedChange { time, op, payload_bytes }| {
             let own = payload.slice(from..from + payload_bytes as usize);
             from += own.len();
-            BatchedChange { op, sent: time, time: self.request_time(time, append_time_ms), payload: own }
+            DecodedChange { op, sent: time, time: self.request_time(time, append_time_ms), payload: own }
         });
         Some((first, then.collect()))
     }
@@ -253,7 +253,7 @@ impl Machine {
                     let granted = self.clients.sessions.grant(txn, to.session, created);
                     self.clients.delegate(txn, to.session, &granted);
                 }
-                let shown: Vec<Promise> = txn.results.reads.iter().copied().chain(changes).collect();
+                let shown: Vec<Lease> = txn.results.reads.iter().copied().chain(changes).collect();
                 self.clients.queue.complete(txn, &mut self.clients.sessions, to.session, to.number, result, &shown);
             }
             Err(leases) => {

@@ -7,7 +7,7 @@ use crate::rows::{EpochJump, Transaction, is_dated};
 use crate::{Machine, accounts};
 use proto::frame::Frame;
 use proto::message::{Admin, ServerRecord};
-use proto::{Epoch, IncarnationId, SessionId};
+use proto::{Epoch, RunId, SessionId};
 
 impl Machine {
     pub(super) fn server_record(
@@ -18,7 +18,7 @@ impl Machine {
         append_time_ms: i64,
     ) -> Result<(), Stop> {
         let header = frame.header();
-        let id = IncarnationId(header.sender);
+        let id = RunId(header.sender);
         let is_current_epoch = header.epoch == self.cluster.epoch();
         match record {
             ServerRecord::Epoch { server, supports, append_time, volatile, from, uploads_lost } => {
@@ -60,7 +60,7 @@ impl Machine {
     fn numbered_record(
         &mut self,
         txn: &mut Transaction,
-        id: IncarnationId,
+        id: RunId,
         frame: &Frame,
         record: ServerRecord,
         append_time_ms: i64,

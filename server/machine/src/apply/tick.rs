@@ -6,32 +6,32 @@ use crate::files::{Origin, conflict_name};
 use crate::rows::Transaction;
 use crate::transfers;
 use crate::{Machine, history, sessions, tree};
-use proto::message::{AttrChange, DiskRoom, Op, Promise, Refusal, Upload};
-use proto::{IncarnationId, Ino, LogTime, SessionId, Time};
+use proto::message::{AttrChange, DiskSpace, Lease, Op, Refusal, Upload};
+use proto::{Ino, LogTime, RunId, SessionId, Time};
 use std::collections::BTreeSet;
 
 impl Machine {
     pub(super) fn tick(
         &mut self,
         txn: &mut Transaction,
-        by: IncarnationId,
+        by: RunId,
         elapsed_ms: u64,
         append_time_ms: i64,
-        disk: DiskRoom,
+        disk: DiskSpace,
     ) {
         history::note_clock_jump(txn);
         let Some(before) = self.cluster.advance_clock(by, elapsed_ms, append_time_ms) else { return };
         txn.ctx.now = self.cluster.now();
         self.expire(txn, before);
         // Later versions also report `Full` for causes that freeing content does not cure.
-        let frees_files = disk == DiskRoom::Full && !txn.ctx.has(Feature::HistoryPolicy);
+        let frees_files = disk == DiskSpace::Full && !txn.ctx.has(Feature::HistoryPolicy);
         self.clients.locks.free_dormant_files(txn, &mut self.clients.open_files, |_| frees_files);
         self.link_displaced(txn);
         self.clients.open_files.free_pending(txn);
         tree::free_orphans(txn);
         tree::charge_older_xattrs(txn);
         self.retention.expire_history(txn, &self.clients.sessions, !disk.is_enough());
-        self.clients.quotas.set_disk_full(txn, &mut self.clients.sessions, disk == DiskRoom::Full);
+        self.clients.quotas.set_disk_full(txn, &mut self.clients.sessions, disk == DiskSpace::Full);
     }
 
     /// Expires all state that is due. Earlier ticks have handled the leases that expired by `before`.
@@ -70,7 +70,7 @@ impl Machine {
         let Origin { dirs, name: old_name, .. } = self.clients.open_files.origin_of(ino);
         let is_usable = |dir: &Ino| txn.rows.exists(*dir) && !self.relocations.has_moved(txn, *dir);
         let dir = dirs.iter().copied().find(is_usable).unwrap_or(Ino::root(txn.ctx.namespace));
-        let leases = BTreeSet::from([Promise::Dir(dir), Promise::Inode(ino), Promise::Content(ino)]);
+        let leases = BTreeSet::from([Lease::Dir(dir), Lease::Inode(ino), Lease::Content(ino)]);
         self.clients.sessions.revoke_expired(txn.ctx.now, &leases);
         if leases.iter().any(|lease| self.clients.sessions.delegated().holder(lease).is_some()) {
             self.clients.sessions.note_contended(txn.ctx.now, &leases);

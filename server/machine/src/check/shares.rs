@@ -4,7 +4,7 @@ use super::{Check, u32_at};
 use crate::rows::shares::kind;
 use crate::rows::{NamespaceRow, ShareRow, table};
 use proto::NamespaceId;
-use proto::message::Each;
+use proto::message::PerResource;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,8 +37,9 @@ impl Check<'_> {
         if owners.is_empty() {
             return;
         }
-        let counted: BTreeMap<NamespaceId, Each<u64>> = self.by_namespace(&[table::SHARES, kind::USAGE]).collect();
-        let mut used: BTreeMap<NamespaceId, Each<u64>> = BTreeMap::new();
+        let counted: BTreeMap<NamespaceId, PerResource<u64>> =
+            self.by_namespace(&[table::SHARES, kind::USAGE]).collect();
+        let mut used: BTreeMap<NamespaceId, PerResource<u64>> = BTreeMap::new();
         for (share, row) in self.by_namespace::<NamespaceRow>(&[table::NAMESPACE]) {
             let Some(sum) = owners.get(&share).map(|home| used.entry(*home).or_default()) else { continue };
             sum.bytes = sum.bytes.saturating_add(row.bytes_used);

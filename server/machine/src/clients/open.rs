@@ -13,9 +13,9 @@ use crate::tree;
 use bytes::Bytes;
 use proto::frame::Frame;
 use proto::keys::ClusterKey;
-use proto::message::{Answer, Each, Ended, Open, Outcome, Promise, Refusal, Ticket};
+use proto::message::{Ended, Lease, Open, Outcome, PerResource, Refusal, Reply, Ticket};
 use proto::planted::{Bug, planted};
-use proto::{Ino, LogTime, NamespaceId, PushNo, RequestNo, SessionId};
+use proto::{Ino, LogTime, NamespaceId, NotificationNo, RequestNo, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How long a ticket is valid after its issue, in log time.
@@ -30,9 +30,9 @@ struct Inheritance {
     /// The files that the predecessors had open.
     opened: BTreeSet<Ino>,
     may_have_any_open: bool,
-    unlimited: Each<bool>,
+    unlimited: PerResource<bool>,
     /// The delegations that the predecessors still held.
-    delegated: BTreeSet<Promise>,
+    delegated: BTreeSet<Lease>,
     refused: ReplayFailures,
 }
 
@@ -89,7 +89,7 @@ impl Clients {
             Ok(open) => open,
             Err(refusal) => {
                 // No session opens, so the ticket stays valid for another attempt.
-                let reply = Answer::bare(txn.ctx.at, PushNo(0), Err(refusal));
+                let reply = Reply::bare(txn.ctx.at, NotificationNo(0), Err(refusal));
                 let to = Peer {
                     session: id,
                     namespace: ticket.namespace,
@@ -110,7 +110,7 @@ impl Clients {
             lineages: Vec::new(),
             opened: BTreeSet::new(),
             may_have_any_open: false,
-            unlimited: Each::of(|of| !limited[of]),
+            unlimited: PerResource::of(|of| !limited[of]),
             delegated: BTreeSet::new(),
             refused: ReplayFailures::default(),
         };
@@ -137,7 +137,7 @@ impl Clients {
         txn.results.reads_attr(&root);
         waits.extend(self.sessions.blocking_notifications(&txn.results.reads, id));
         let result = Ok(Outcome::Opened { root, ended, now: txn.ctx.now, limited });
-        let reply = Answer::bare(txn.ctx.at, PushNo(0), result);
+        let reply = Reply::bare(txn.ctx.at, NotificationNo(0), result);
         let session = Session {
             user: ticket.user,
             user_seen: ticket.user_seen,
@@ -153,7 +153,7 @@ impl Clients {
             lineage: lineage(id, &inherited.lineages),
             reply_cache: BTreeMap::new(),
             opened: inherited.opened,
-            last_notification: PushNo(0),
+            last_notification: NotificationNo(0),
             pending: BTreeMap::new(),
             leases: BTreeMap::new(),
             lease_order: BTreeMap::new(),
@@ -212,7 +212,7 @@ impl Clients {
                 }
                 self.quotas.inherit_reservation(txn.rows.quota_namespace(row.namespace), id, by.session);
                 let unreserved = self.may_have_unreserved_changes(&mut txn.rows, id, &row);
-                inherited.unlimited = Each::of(|of| inherited.unlimited[of] || unreserved[of]);
+                inherited.unlimited = PerResource::of(|of| inherited.unlimited[of] || unreserved[of]);
                 if planted(Bug::ReplacedAppliedNothing) {
                     return Ended { known: true, ..unknown };
                 }
@@ -224,12 +224,12 @@ impl Clients {
 
     /// For each resource: whether the ended session may have acknowledged changes without a reservation, which its
     /// successor still has to send.
-    fn may_have_unreserved_changes(&self, rows: &mut Rows, id: SessionId, row: &EndedRow) -> Each<bool> {
+    fn may_have_unreserved_changes(&self, rows: &mut Rows, id: SessionId, row: &EndedRow) -> PerResource<bool> {
         let since = rows.get::<NamespaceRow>(&namespace_key(row.namespace)).map(|row| row.limited_since);
         let since = |of| since.map(|since| since[of]).max(self.quotas.disk_full_since());
         let knew_quota = |of| !row.unlimited[of] && since(of).is_none_or(|since| since < row.at);
         let is_in_time = self.uploads.deadlines().contains_key(&id);
-        Each::of(|of| is_in_time && !knew_quota(of))
+        PerResource::of(|of| is_in_time && !knew_quota(of))
     }
 }
 

@@ -7,7 +7,7 @@ use crate::rows::Transaction;
 use crate::sessions::{Acceptance, ReplyTo};
 use bytes::Bytes;
 use proto::SessionId;
-use proto::message::{FeedRequest, Outcome, Promise, Refusal, Response};
+use proto::message::{FeedRequest, Lease, Outcome, Refusal, Response};
 use proto::planted::{Bug, planted};
 
 impl Clients {
@@ -71,7 +71,7 @@ impl Clients {
     ///
     /// An inode that the session created locally is always delegated, because its client already works in it. The limit
     /// on leases also bounds delegations: evicting a lease recalls its delegation.
-    pub fn delegate(&mut self, txn: &mut Transaction, id: SessionId, leased: &[Promise]) -> Vec<Promise> {
+    pub fn delegate(&mut self, txn: &mut Transaction, id: SessionId, leased: &[Lease]) -> Vec<Lease> {
         let delegations = &self.sessions.live()[&id].delegations;
         if !delegations.is_supported || delegations.acceptance != Acceptance::All {
             return Vec::new();
@@ -89,7 +89,7 @@ impl Clients {
                     continue;
                 }
                 self.sessions.add_delegation(id, *lease);
-                if let Promise::Content(ino) = lease {
+                if let Lease::Content(ino) = lease {
                     self.locks.content_delegated(*ino, id);
                 }
             }
@@ -104,9 +104,9 @@ impl Clients {
     }
 
     /// Whether no other session has a lease, lock, delegation or unconfirmed invalidation for `lease`.
-    fn is_exclusive_to(&self, lease: &Promise, id: SessionId) -> bool {
+    fn is_exclusive_to(&self, lease: &Lease, id: SessionId) -> bool {
         let is_leased = self.sessions.holders_of(*lease).any(|holder| holder != id) && !planted(Bug::DelegateShared);
-        let is_locked = matches!(lease, Promise::Content(ino) if self.locks.is_locked_by_other(*ino, id));
+        let is_locked = matches!(lease, Lease::Content(ino) if self.locks.is_locked_by_other(*ino, id));
         !is_leased
             && !is_locked
             && self.sessions.delegated().holder(lease).is_none()

@@ -10,7 +10,7 @@ use crate::rows::Transaction;
 use crate::sessions::{self, ReplyTo};
 use crate::tree;
 use bytes::Bytes;
-use proto::message::{Answer, Outcome, Refusal, SessionOp};
+use proto::message::{Outcome, Refusal, Reply, SessionOp};
 use proto::planted::{Bug, planted};
 use proto::{RequestNo, SessionId};
 
@@ -94,7 +94,7 @@ impl Clients {
             }
         }
         let session = &self.sessions.live()[&to.session];
-        let reply = Answer::bare(txn.ctx.at, session.last_notification, Ok(Outcome::Done));
+        let reply = Reply::bare(txn.ctx.at, session.last_notification, Ok(Outcome::Done));
         txn.results.effects.push(Effect::Answer {
             to: session.peer(to.session),
             number: to.number,

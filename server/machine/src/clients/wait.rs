@@ -6,7 +6,7 @@ use crate::queue::{DeferredView, QueuedRequest, is_stored_while_queued};
 use crate::rows::Transaction;
 use crate::sessions::ReplyTo;
 use bytes::Bytes;
-use proto::message::{Op, Outcome, Promise, Refusal, View};
+use proto::message::{Lease, Op, Outcome, Refusal, View};
 use std::collections::BTreeSet;
 
 const FLUSH_TIMEOUT_MS: u64 = 1_500;
@@ -19,7 +19,7 @@ impl Clients {
         txn: &mut Transaction,
         to: ReplyTo,
         request: ClientRequest,
-        leases: BTreeSet<Promise>,
+        leases: BTreeSet<Lease>,
         behind: BTreeSet<u64>,
     ) {
         txn.results.reset_request();
@@ -64,7 +64,7 @@ impl Clients {
         to: ReplyTo,
         mut request: ClientRequest,
         repeat: bool,
-        mut leases: BTreeSet<Promise>,
+        mut leases: BTreeSet<Lease>,
     ) {
         let busy = leases
             .iter()
@@ -73,7 +73,7 @@ impl Clients {
             // The reader gets leases on idle directories and on the files that it opens, so those are recalled first.
             let opens = matches!(request.op(), Some(Op::View(View::Extents { .. })));
             leases.retain(|lease| match lease {
-                Promise::Dir(_) => self.bursts.busy_holder(&self.sessions, &self.queue, lease) != Some(holder),
+                Lease::Dir(_) => self.bursts.busy_holder(&self.sessions, &self.queue, lease) != Some(holder),
                 _ => opens || !self.sessions.keeps_delegation(holder, lease),
             });
             if leases.is_empty() {

@@ -3,14 +3,14 @@
 
 use super::Cluster;
 use proto::planted::{Bug, planted};
-use proto::{IncarnationId, LogTime};
+use proto::{LogTime, RunId};
 
 /// One tick moves log time by at most this.
 const MAX_TICK_MS: u64 = 2_000;
 
 impl Cluster {
     /// Returns the previous log time, if the tick has advanced it.
-    pub fn advance_clock(&mut self, by: IncarnationId, elapsed_ms: u64, append_time_ms: i64) -> Option<LogTime> {
+    pub fn advance_clock(&mut self, by: RunId, elapsed_ms: u64, append_time_ms: i64) -> Option<LogTime> {
         let run = self.state.runs.get_mut(&by)?;
         if !std::mem::replace(&mut run.ticked, true) {
             // The first tick of a run does not count, because the server's downtime is unknown.

@@ -6,7 +6,7 @@ use super::Cluster;
 use crate::features::Feature;
 use crate::kv::Kv;
 use crate::rows::{Key, Transaction, decode, table};
-use proto::{IncarnationId, ServerId};
+use proto::{RunId, ServerId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -64,7 +64,7 @@ impl Cluster {
     }
 
     /// Stores the payload of the heartbeat that was just applied.
-    pub fn note_condition(&self, txn: &mut Transaction, by: IncarnationId, payload: &[u8]) {
+    pub fn note_condition(&self, txn: &mut Transaction, by: RunId, payload: &[u8]) {
         let Some(run) = self.state.runs.get(&by).filter(|_| txn.ctx.has(Feature::ServerConditions)) else {
             return;
         };

@@ -6,7 +6,7 @@
 use super::Cluster;
 use crate::effect::Stop;
 use crate::rows::{Key, RequestContext, Rows, Transaction, prefix_end, table};
-use proto::{IncarnationId, ServerId};
+use proto::{RunId, ServerId};
 use serde::{Deserialize, Serialize};
 
 /// The most runs tracked at once. Each administrative command starts a run and never ends it, so the least recently
@@ -29,7 +29,7 @@ pub struct ServerRun {
 
 impl Cluster {
     /// Skips duplicates and the records of ended server runs.
-    pub fn admit_server_record(&mut self, ctx: &RequestContext, id: IncarnationId, number: u64) -> Result<(), Stop> {
+    pub fn admit_server_record(&mut self, ctx: &RequestContext, id: RunId, number: u64) -> Result<(), Stop> {
         let run = self.state.runs.get_mut(&id).ok_or(Stop::Skip(OF_NO_INCARNATION))?;
         if number <= run.last_number {
             return Err(Stop::Skip("duplicate server record"));
@@ -42,15 +42,15 @@ impl Cluster {
         Ok(())
     }
 
-    pub fn begin_run(&mut self, txn: &mut Transaction, id: IncarnationId, server: ServerId, supports: u32) {
-        let before: Vec<IncarnationId> =
+    pub fn begin_run(&mut self, txn: &mut Transaction, id: RunId, server: ServerId, supports: u32) {
+        let before: Vec<RunId> =
             self.state.runs.iter().filter(|(_, other)| other.server == server).map(|(id, _)| *id).collect();
         for id in before {
             self.end_run(&mut txn.rows, id);
         }
         if self.state.runs.len() >= MAX_RUNS
             && let Some(idle) = {
-                let idle = |(_, other): &(&IncarnationId, &ServerRun)| (other.supports > 0, other.last_offset);
+                let idle = |(_, other): &(&RunId, &ServerRun)| (other.supports > 0, other.last_offset);
                 self.state.runs.iter().min_by_key(idle).map(|(id, _)| *id)
             }
         {
@@ -62,13 +62,13 @@ impl Cluster {
         self.state.runs.insert(id, run);
     }
 
-    fn end_run(&mut self, rows: &mut Rows, id: IncarnationId) {
+    fn end_run(&mut self, rows: &mut Rows, id: RunId) {
         self.state.runs.remove(&id);
         unstage(rows, id);
     }
 
     pub fn end_runs(&mut self, rows: &mut Rows) {
-        let runs: Vec<IncarnationId> = self.state.runs.keys().copied().collect();
+        let runs: Vec<RunId> = self.state.runs.keys().copied().collect();
         for id in runs {
             self.end_run(rows, id);
         }
@@ -89,7 +89,7 @@ impl Cluster {
 }
 
 /// Deletes the users that a run has staged for an import.
-pub fn unstage(rows: &mut Rows, id: IncarnationId) {
+pub fn unstage(rows: &mut Rows, id: RunId) {
     let prefix = staged_key(id).done();
     let mut keys = Vec::new();
     rows.scan(&prefix, &prefix_end(&prefix), &mut |key, _| {
@@ -101,10 +101,10 @@ pub fn unstage(rows: &mut Rows, id: IncarnationId) {
     }
 }
 
-pub fn run_key(id: IncarnationId) -> Vec<u8> {
+pub fn run_key(id: RunId) -> Vec<u8> {
     Key::new(table::SERVER_RUN).bytes(&id.0).done()
 }
 
-pub fn staged_key(id: IncarnationId) -> Key {
+pub fn staged_key(id: RunId) -> Key {
     Key::new(table::STAGED).bytes(&id.0)
 }

@@ -10,7 +10,7 @@ use crate::rows::Results;
 use proto::frame::Frame;
 use proto::log::REQUEST_PARTITIONS;
 use proto::message::{AdminOutcome, Heartbeat, Progress, ServerInfo};
-use proto::{IncarnationId, ServerId};
+use proto::{RunId, ServerId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ const MAX_SERVERS: usize = 256;
 /// A server, as of its last heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registered {
-    pub incarnation: IncarnationId,
+    pub incarnation: RunId,
     /// The newest machine version that the server supports.
     pub supports: u32,
     /// Whether the server was the last to claim the active role, and still claims it.
@@ -53,7 +53,7 @@ impl Cluster {
     pub fn heartbeat(
         &mut self,
         results: &mut Results,
-        id: IncarnationId,
+        id: RunId,
         frame: &Frame,
         heartbeat: Heartbeat,
         append_time_ms: i64,

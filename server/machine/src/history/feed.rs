@@ -8,7 +8,7 @@ use super::{feed_names, feed_record, writers};
 use crate::features::Feature;
 use crate::rows::{AuthorId, Key, Rows, Transaction, decode, encode, table};
 use bytes::Bytes;
-use proto::message::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, Promise, Refusal};
+use proto::message::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, Lease, Refusal};
 use proto::{Ino, LogTime, NamespaceId, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -32,7 +32,7 @@ pub(super) struct ChangeRow {
     pub(super) change: Change,
     pub(super) logged: LogTime,
     /// One of the leases that the change invalidated.
-    pub(super) lease: Promise,
+    pub(super) lease: Lease,
     #[serde(default)]
     pub(super) author: Option<AuthorId>,
     #[serde(default)]
@@ -115,7 +115,7 @@ fn start_feed(txn: &mut Transaction) -> Option<FeedRow> {
         if feed.index_from.is_none() {
             // The first cursor needs a row.
             let start = Change::new(txn.ctx.time, ChangeKind::Rescan, proto::message::FileKind::Dir, Bytes::new());
-            feed_record::append_change(txn, &mut feed, start, Promise::Dir(Ino::root(txn.ctx.namespace)), None);
+            feed_record::append_change(txn, &mut feed, start, Lease::Dir(Ino::root(txn.ctx.namespace)), None);
         }
         txn.rows.put(&key, &feed);
     }

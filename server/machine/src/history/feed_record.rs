@@ -6,7 +6,7 @@ use crate::features::Feature;
 use crate::limits::limits;
 use crate::rows::{Transaction, covering_lease, decode, encode};
 use bytes::Bytes;
-use proto::message::{Attr, Change, ChangeKind, Delete, FeedCursor, FileKind, Op, Outcome, Promise, RenameHow, Upload};
+use proto::message::{Attr, Change, ChangeKind, Delete, FeedCursor, FileKind, Lease, Op, Outcome, RenameHow, Upload};
 use proto::{Ino, Name};
 
 /// The size limit of one namespace's feed: about a million changes.
@@ -45,7 +45,7 @@ pub(super) fn record_close(txn: &mut Transaction, ino: Ino) {
 pub fn record_rescan(txn: &mut Transaction) {
     let namespace = txn.ctx.namespace;
     if let Some(feed) = txn.rows.get::<FeedRow>(&feed_key(namespace)).filter(|feed| feed.index_from.is_none()) {
-        append_changes(txn, feed, vec![None], Promise::Dir(Ino::root(namespace)), None);
+        append_changes(txn, feed, vec![None], Lease::Dir(Ino::root(namespace)), None);
     }
 }
 
@@ -71,7 +71,7 @@ fn append_changes(
     txn: &mut Transaction,
     mut feed: FeedRow,
     changes: Vec<Option<Change>>,
-    lease: Promise,
+    lease: Lease,
     detail: Option<Detail>,
 ) {
     if let Some(Detail::DeletedByRestore(ino)) = detail {
@@ -89,7 +89,7 @@ pub(super) fn append_change(
     txn: &mut Transaction,
     feed: &mut FeedRow,
     mut change: Change,
-    lease: Promise,
+    lease: Lease,
     detail: Option<Detail>,
 ) {
     let hash = blake3::hash(&encode(&(feed.head, txn.ctx.at, &change)));
@@ -121,14 +121,14 @@ fn trim_feed(txn: &mut Transaction, feed: &mut FeedRow) {
 }
 
 /// The feed entries for an operation, and a lease that it invalidated. An entry is `None` if its paths cannot be given.
-fn describe_change(txn: &mut Transaction, op: &Op, outcome: &Outcome) -> Option<(Promise, Vec<Option<Change>>)> {
+fn describe_change(txn: &mut Transaction, op: &Op, outcome: &Outcome) -> Option<(Lease, Vec<Option<Change>>)> {
     let mut named = |kind, attr: &Attr, dir: &Ino, name: &Name| change_at(txn, kind, attr, *dir, name.as_bytes());
     Some(match (op, outcome) {
         (Op::Upload(Upload::Create { dir, name, .. } | Upload::Link { dir, name, .. }), Outcome::Entry(attr)) => {
-            (Promise::Dir(*dir), Vec::from_iter((attr.nlink > 0).then(|| named(ChangeKind::Create, attr, dir, name))))
+            (Lease::Dir(*dir), Vec::from_iter((attr.nlink > 0).then(|| named(ChangeKind::Create, attr, dir, name))))
         }
         (Op::Delete(Delete::Unlink { dir, name } | Delete::Rmdir { dir, name }), Outcome::Removed(attr)) => {
-            (Promise::Dir(*dir), vec![named(ChangeKind::Delete, attr, dir, name)])
+            (Lease::Dir(*dir), vec![named(ChangeKind::Delete, attr, dir, name)])
         }
         (Op::Upload(Upload::Rename { from_dir, from, to_dir, to, how }), Outcome::Renamed { moved, other }) => {
             let kind = match other {
@@ -141,7 +141,7 @@ fn describe_change(txn: &mut Transaction, op: &Op, outcome: &Outcome) -> Option<
                 change.from = Some(feed_names::path_of(txn, *from_dir, from.as_bytes())?);
                 Some(change)
             });
-            (Promise::Dir(*to_dir), vec![change])
+            (Lease::Dir(*to_dir), vec![change])
         }
         (Op::Upload(upload), Outcome::Entry(attr) | Outcome::Cloned { to: attr, len: 1.. }) => {
             let kind = match upload {

@@ -7,7 +7,7 @@ use super::Queue;
 use crate::command::ClientRequest;
 use crate::rows::Transaction;
 use crate::sessions::{Acceptance, Sessions};
-use proto::message::{Burst, FileKind, Op, Outcome, Promise, Refusal, Upload};
+use proto::message::{Burst, FileKind, Lease, Op, Outcome, Refusal, Upload};
 use proto::{Ino, LogTime, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,7 +65,7 @@ impl Bursts {
             Outcome::Entry(attr) if attr.kind == FileKind::Dir => attr.ino,
             _ => return Err(Refusal::NotDirectory),
         };
-        let (id, lease) = (txn.ctx.by, Promise::Dir(dir));
+        let (id, lease) = (txn.ctx.by, Lease::Dir(dir));
         let delegations = &sessions.live()[&id].delegations;
         let is_eligible =
             delegations.is_supported && delegations.acceptance == Acceptance::All && delegations.end_deadline.is_none();
@@ -96,7 +96,7 @@ impl Bursts {
         sessions: &mut Sessions,
         id: SessionId,
         request: &ClientRequest,
-        leases: &BTreeSet<Promise>,
+        leases: &BTreeSet<Lease>,
     ) {
         if !request.is_acquire() && !self.sessions.contains_key(&id) {
             if request.is_change() {
@@ -104,8 +104,8 @@ impl Bursts {
             }
             return sessions.recall(txn, leases);
         }
-        let is_due = |lease: &Promise| match lease {
-            Promise::Dir(dir) => self.slice_owner(*dir) != sessions.delegated().holder(lease),
+        let is_due = |lease: &Lease| match lease {
+            Lease::Dir(dir) => self.slice_owner(*dir) != sessions.delegated().holder(lease),
             _ => true,
         };
         let due = leases.iter().copied().filter(is_due).collect();
@@ -125,7 +125,7 @@ impl Bursts {
 
     fn end_slice(&mut self, txn: &mut Transaction, sessions: &mut Sessions, queue: &Queue, dir: Ino) {
         self.slices.remove(&dir);
-        let lease = Promise::Dir(dir);
+        let lease = Lease::Dir(dir);
         if queue.waiting().values().any(|waiting| waiting.leases.contains(&lease)) {
             let leases = BTreeSet::from([lease]);
             sessions.revoke_expired(txn.ctx.now, &leases);
@@ -154,9 +154,9 @@ impl Bursts {
     }
 
     /// Keeps bursts from taking the busy directories among `leases` back at once.
-    pub fn keep_shared(&mut self, leases: &BTreeSet<Promise>, needed_by: Option<SessionId>, now: LogTime) {
+    pub fn keep_shared(&mut self, leases: &BTreeSet<Lease>, needed_by: Option<SessionId>, now: LogTime) {
         for lease in leases {
-            if let Promise::Dir(dir) = lease
+            if let Lease::Dir(dir) = lease
                 && self.busy.contains_key(dir)
             {
                 insert_bounded(&mut self.shared, *dir, (needed_by, now.plus_ms(SHARED_MS)));

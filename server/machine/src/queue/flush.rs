@@ -9,8 +9,8 @@ use super::Queue;
 use super::burst::Bursts;
 use crate::command::ClientRequest;
 use crate::sessions::{ReplyTo, Sessions};
-use proto::message::{Op, Promise, Upload};
-use proto::{LogTime, PushNo, RequestNo, SessionId};
+use proto::message::{Lease, Op, Upload};
+use proto::{LogTime, NotificationNo, RequestNo, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -32,16 +32,16 @@ pub struct DeferredView {
     #[serde(rename = "asked")]
     pub request: ClientRequest,
     pub repeat: bool,
-    pub dir: Promise,
+    pub dir: Lease,
     pub holder: SessionId,
-    pub flush: PushNo,
+    pub flush: NotificationNo,
     pub deadline: LogTime,
     pub is_overtaken: bool,
 }
 
 impl Bursts {
-    pub fn busy_holder(&self, sessions: &Sessions, queue: &Queue, lease: &Promise) -> Option<SessionId> {
-        let Promise::Dir(dir) = lease else { return None };
+    pub fn busy_holder(&self, sessions: &Sessions, queue: &Queue, lease: &Lease) -> Option<SessionId> {
+        let Lease::Dir(dir) = lease else { return None };
         sessions.delegated().holder(lease).filter(|holder| {
             self.is_busy(*dir, *holder)
                 && sessions.keeps_delegation(*holder, lease)

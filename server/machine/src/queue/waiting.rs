@@ -13,9 +13,9 @@ use super::{Queue, WaitReason};
 use crate::command::ClientRequest;
 use crate::rows::{Shared, Transaction};
 use crate::sessions::{Acceptance, ReplyTo, Sessions};
-use proto::message::{Op, Promise};
+use proto::message::{Lease, Op};
 use proto::planted::{Bug, planted};
-use proto::{Ino, LogTime, Position, PushNo, RequestNo, SessionId};
+use proto::{Ino, LogTime, NotificationNo, Position, RequestNo, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -31,7 +31,7 @@ pub struct QueuedRequest {
     /// The request to execute; `None` for a read, which its client retries.
     pub change: Option<ClientRequest>,
     /// The delegations that blocked the last attempt.
-    pub leases: BTreeSet<Promise>,
+    pub leases: BTreeSet<Lease>,
     /// The queue numbers of earlier requests that must run first. They may have completed already.
     pub behind: BTreeSet<u64>,
     /// The size that counts against [`MAX_WAITING_BYTES`].
@@ -119,7 +119,7 @@ impl Queue {
     }
 
     /// The delegations that a session's queued requests wait for.
-    fn awaited(&self, id: SessionId) -> impl Iterator<Item = &Promise> + '_ {
+    fn awaited(&self, id: SessionId) -> impl Iterator<Item = &Lease> + '_ {
         self.waiting_of(id).filter_map(|order| self.state.waiting.get(&order)).flat_map(|waiting| &waiting.leases)
     }
 
@@ -153,7 +153,13 @@ impl Queue {
     /// Confirms a notification, but defers the return of inherited delegations while the session's replay is queued, at
     /// most until the recall's deadline. Another session could otherwise take a name that a program has already
     /// created.
-    pub fn confirm_or_defer(&self, txn: &mut Transaction, sessions: &mut Sessions, id: SessionId, number: PushNo) {
+    pub fn confirm_or_defer(
+        &self,
+        txn: &mut Transaction,
+        sessions: &mut Sessions,
+        id: SessionId,
+        number: NotificationNo,
+    ) {
         if self.has_queued_replay(id) && sessions.defer_confirmation(id, number) {
             self.confirm_deferred(txn, sessions, id);
         } else {
@@ -180,7 +186,7 @@ impl Queue {
     }
 
     /// Whether a request waits for `lease`, or has waited for it recently.
-    pub fn is_contended(&self, sessions: &Sessions, now: LogTime, lease: &Promise) -> bool {
+    pub fn is_contended(&self, sessions: &Sessions, now: LogTime, lease: &Lease) -> bool {
         let lately = sessions.was_contended(now, lease);
         lately || self.state.waiting.values().any(|waiting| waiting.leases.contains(lease))
     }
@@ -201,7 +207,7 @@ impl Queue {
     }
 
     /// A resumed request has met further delegations, and keeps its place.
-    pub fn wait_again(&mut self, order: u64, leases: BTreeSet<Promise>) {
+    pub fn wait_again(&mut self, order: u64, leases: BTreeSet<Lease>) {
         if let Some(waiting) = self.state.waiting.get_mut(&order) {
             waiting.leases = leases;
         }

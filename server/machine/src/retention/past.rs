@@ -8,7 +8,7 @@ use crate::rows::Transaction;
 use crate::sessions::{ReplyTo, Sessions};
 use crate::tree::{self, NoOthers};
 use bytes::Bytes;
-use proto::message::{Answer, Mark, MarkId, Outcome, Promise, Refusal, View};
+use proto::message::{Lease, Mark, MarkId, Outcome, Refusal, Reply, View};
 
 impl Retention {
     /// Serves a read at a mark. History never changes, so the read waits for no session and its leases are not tracked.
@@ -21,7 +21,7 @@ impl Retention {
         mark: &Mark,
         cache: bool,
     ) {
-        let mut granted: Vec<Promise> = Vec::new();
+        let mut granted: Vec<Lease> = Vec::new();
         let result = self.read_at(txn, view, mark, &mut granted);
         granted.retain(|_| cache);
         granted.sort_unstable();
@@ -33,9 +33,9 @@ impl Retention {
             number: to.number,
             request: to.request,
             after_checkpoint: None,
-            answer: Answer {
+            answer: Reply {
                 granted,
-                ..Answer::bare(txn.ctx.at, session.last_notification, result.map(|(outcome, _)| outcome))
+                ..Reply::bare(txn.ctx.at, session.last_notification, result.map(|(outcome, _)| outcome))
             },
             payload,
         });
@@ -46,7 +46,7 @@ impl Retention {
         txn: &mut Transaction,
         view: &View,
         mark: &Mark,
-        granted: &mut Vec<Promise>,
+        granted: &mut Vec<Lease>,
     ) -> Result<(Outcome, Bytes), Refusal> {
         if !history::is_readable(txn, mark) {
             return Err(Refusal::Stale);

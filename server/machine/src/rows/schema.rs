@@ -6,7 +6,7 @@ use crate::kv::{Kv, ROW_CAPACITY_BYTES};
 use crate::limits::limits;
 use bytes::Bytes;
 use proto::chunk::{ChunkName, SealedValue, WrappedKey};
-use proto::message::{Attr, Cursor, Each, FileKind, Mark, MarkId, Promise, Quota, Resource};
+use proto::message::{Attr, Cursor, FileKind, Lease, Mark, MarkId, PerResource, Quota, Resource};
 use proto::{Epoch, Ino, LogTime, NamespaceId, Position, SessionId, Time};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
@@ -152,7 +152,7 @@ pub struct NamespaceRow {
     /// The position in partition 0 that set the quota. `limited_since` is the position in this partition at which each
     /// resource last went from unlimited to limited.
     pub quota_decision: Option<Position>,
-    pub limited_since: Each<Position>,
+    pub limited_since: PerResource<Position>,
     /// The number of separate content ids allocated. They count down from the highest inode number.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub contents: u64,
@@ -393,11 +393,11 @@ pub fn bytes_total() -> u64 {
 }
 
 /// The lease that covers an inode's attributes.
-pub fn covering_lease(attr: &Attr) -> Promise {
+pub fn covering_lease(attr: &Attr) -> Lease {
     match (attr.kind, attr.parent) {
-        (FileKind::Dir, _) => Promise::Dir(attr.ino),
-        (_, Some(parent)) => Promise::Dir(parent),
-        (_, None) => Promise::Inode(attr.ino),
+        (FileKind::Dir, _) => Lease::Dir(attr.ino),
+        (_, Some(parent)) => Lease::Dir(parent),
+        (_, None) => Lease::Inode(attr.ino),
     }
 }
 

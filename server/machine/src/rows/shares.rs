@@ -4,7 +4,7 @@ use super::Rows;
 use super::schema::{Key, NamespaceRow, decode, namespace_key, prefix_end, table};
 use super::transaction::Transaction;
 use crate::kv::Kv;
-use proto::message::{Each, Member, OwnerKeys, Quota, Role, ShareInfo, UserName};
+use proto::message::{Member, OwnerKeys, PerResource, Quota, Role, ShareInfo, UserName};
 use proto::{Ino, Name, NamespaceId, Position};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -67,7 +67,7 @@ pub struct Transferred {
 pub struct Mirror {
     pub home: NamespaceId,
     pub settings: OwnerSettings,
-    pub used_elsewhere: Each<u64>,
+    pub used_elsewhere: PerResource<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -108,13 +108,14 @@ impl Rows<'_> {
         }
     }
 
-    pub fn usage_below_root(&mut self, namespace: NamespaceId) -> Each<u64> {
+    pub fn usage_below_root(&mut self, namespace: NamespaceId) -> PerResource<u64> {
         let row = self.get::<NamespaceRow>(&namespace_key(namespace));
-        row.map(|row| Each { bytes: row.bytes_used, inodes: row.inodes_used.saturating_sub(1) }).unwrap_or_default()
+        row.map(|row| PerResource { bytes: row.bytes_used, inodes: row.inodes_used.saturating_sub(1) })
+            .unwrap_or_default()
     }
 
     /// The usage of a user's shares in this partition.
-    pub fn shared_usage(&mut self, home: NamespaceId) -> Each<u64> {
+    pub fn shared_usage(&mut self, home: NamespaceId) -> PerResource<u64> {
         self.get(&key(kind::USAGE, home).done()).unwrap_or_default()
     }
 
@@ -157,12 +158,12 @@ impl Transaction<'_> {
     }
 
     /// Counts a change of the current namespace's usage against its owner, if it is a share.
-    pub fn charge_owner(&mut self, change: Each<i64>) {
+    pub fn charge_owner(&mut self, change: PerResource<i64>) {
         let home = self.rows.quota_namespace(self.ctx.namespace);
         if home != self.ctx.namespace {
             let key = key(kind::USAGE, home).done();
-            let used: Each<u64> = self.rows.get(&key).unwrap_or_default();
-            self.rows.put(&key, &Each::of(|of| used[of].saturating_add_signed(change[of])));
+            let used: PerResource<u64> = self.rows.get(&key).unwrap_or_default();
+            self.rows.put(&key, &PerResource::of(|of| used[of].saturating_add_signed(change[of])));
         }
     }
 }

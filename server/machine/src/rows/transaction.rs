@@ -13,7 +13,7 @@ use crate::kv::Kv;
 use crate::notice::Notice;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
-use proto::message::{Attr, Each, FileKind, Op, Promise, Refusal, Resource, Upload};
+use proto::message::{Attr, FileKind, Lease, Op, PerResource, Refusal, Resource, Upload};
 use proto::planted::{Bug, planted};
 use proto::{Ino, LogTime, NamespaceId, Position, SessionId, Time};
 use std::collections::BTreeMap;
@@ -59,18 +59,18 @@ pub struct RequestContext {
 /// The events of a transaction. Lower components add them, and higher components act on them.
 pub struct Results {
     /// The leases that cover the data on which the result depends.
-    pub reads: Vec<Promise>,
+    pub reads: Vec<Lease>,
     /// The leases that the request invalidates.
-    pub changes: Vec<Promise>,
+    pub changes: Vec<Lease>,
     /// The leases that the reply grants, if the session is eligible.
-    pub grants: Vec<Promise>,
+    pub grants: Vec<Lease>,
     /// The leases that must become delegations, mainly for inodes that the client has created locally and already uses.
-    pub created_locally: Vec<Promise>,
+    pub created_locally: Vec<Lease>,
     pub urgency: Urgency,
     /// Files that the session may have open from now on.
     pub opened: Vec<Ino>,
     /// New access times, each with the lease that covers the inode's attributes.
-    pub accesses: Vec<(Promise, Ino, Time)>,
+    pub accesses: Vec<(Lease, Ino, Time)>,
     /// Inodes that have lost their last name.
     pub unlinked: Vec<Ino>,
     pub effects: Vec<Effect>,
@@ -102,10 +102,10 @@ pub struct Ledger {
 #[derive(Clone, Copy, Default)]
 pub struct Allowance {
     /// Whether the session needs no reservation, because it knows of no quota.
-    pub unlimited: Each<bool>,
+    pub unlimited: PerResource<bool>,
     /// The session's reservation. `all` is the sum over all sessions.
-    pub own: Each<u64>,
-    pub all: Each<u64>,
+    pub own: PerResource<u64>,
+    pub all: PerResource<u64>,
     pub disk_full: bool,
 }
 
@@ -207,7 +207,7 @@ impl RequestContext {
     }
 
     /// The sum of all reservations in the namespace.
-    pub fn reserved(&self) -> Each<u64> {
+    pub fn reserved(&self) -> PerResource<u64> {
         self.allowance.all
     }
 }
@@ -225,7 +225,7 @@ impl Results {
     }
 
     /// Whether `lease` belongs to an inode that the client has created locally and already uses.
-    pub fn is_created_locally(&self, lease: &Promise) -> bool {
+    pub fn is_created_locally(&self, lease: &Lease) -> bool {
         self.created_locally.contains(lease) && !planted(Bug::MadeNotDelegated)
     }
 
@@ -233,7 +233,7 @@ impl Results {
     pub fn reads_attr(&mut self, attr: &Attr) {
         self.reads.push(covering_lease(attr));
         if attr.kind == FileKind::File {
-            self.reads.push(Promise::Content(attr.ino));
+            self.reads.push(Lease::Content(attr.ino));
         }
     }
 
@@ -246,7 +246,7 @@ impl Results {
 
     /// Records a read of all the inode's own leases. The inode may be deleted, so only its number is known.
     pub fn reads_inode(&mut self, ino: Ino) {
-        self.reads.extend([Promise::Inode(ino), Promise::Dir(ino), Promise::Content(ino)]);
+        self.reads.extend([Lease::Inode(ino), Lease::Dir(ino), Lease::Content(ino)]);
     }
 
     /// Records that the inode's attributes have changed to `attr`, and that the reply shows them.
@@ -254,7 +254,7 @@ impl Results {
         let covering_lease = covering_lease(&attr);
         self.changes.push(covering_lease);
         self.grants.push(covering_lease);
-        let content = Promise::Content(attr.ino);
+        let content = Lease::Content(attr.ino);
         if attr.kind == FileKind::File {
             self.reads.push(content);
         }

@@ -20,9 +20,9 @@
 
 use super::{LEASE_MS, Sessions};
 use crate::rows::{Results, Transaction};
-use proto::message::Promise;
+use proto::message::Lease;
 use proto::planted::{Bug, planted};
-use proto::{LogTime, NamespaceId, PushNo, SessionId};
+use proto::{LogTime, NamespaceId, NotificationNo, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,13 +43,13 @@ pub struct Delegations {
     /// Whether the client can complete changes locally and may write.
     pub is_supported: bool,
     /// Each delegation, with the number of the notification that recalls it, if any.
-    pub held: BTreeMap<Promise, Option<PushNo>>,
+    pub held: BTreeMap<Lease, Option<NotificationNo>>,
     pub acceptance: Acceptance,
     /// If set, the session ends once it has returned all delegations, and at this time at the latest.
     pub end_deadline: Option<LogTime>,
     /// Recalls of inherited delegations that the session confirmed while its replay was still queued.
     #[serde(default)]
-    pub deferred_confirmations: BTreeSet<PushNo>,
+    pub deferred_confirmations: BTreeSet<NotificationNo>,
 }
 
 /// Which of a session's operations the server accepts.
@@ -67,7 +67,7 @@ pub enum Acceptance {
 /// The holder of each delegation; derived from the sessions.
 #[derive(Default, PartialEq, Eq)]
 pub struct DelegationIndex {
-    holders: BTreeMap<Promise, SessionId>,
+    holders: BTreeMap<Lease, SessionId>,
     counts: BTreeMap<(NamespaceId, SessionId), usize>,
     /// The sessions that end once they have returned all delegations.
     ending: BTreeSet<SessionId>,
@@ -87,7 +87,7 @@ impl Sessions {
     }
 
     /// Gives a new session its predecessors' delegations, and recalls them at once.
-    pub fn inherit_delegations(&mut self, txn: &mut Transaction, id: SessionId, leases: BTreeSet<Promise>) {
+    pub fn inherit_delegations(&mut self, txn: &mut Transaction, id: SessionId, leases: BTreeSet<Lease>) {
         let Some(session) = self.state.live.get_mut(&id).filter(|session| session.delegations.is_supported) else {
             return;
         };
@@ -99,7 +99,7 @@ impl Sessions {
     }
 
     /// Records that a request had to wait for these delegations.
-    pub fn note_contended(&mut self, now: LogTime, leases: &BTreeSet<Promise>) {
+    pub fn note_contended(&mut self, now: LogTime, leases: &BTreeSet<Lease>) {
         for lease in leases {
             self.state.contended.insert(*lease, now);
             if self.state.contended.len() > MAX_CONTENDED
@@ -111,12 +111,12 @@ impl Sessions {
     }
 
     /// Keeps these leases contended until the read that waited for them has retried and been granted them.
-    pub fn note_retry_expected(&mut self, now: LogTime, leases: &BTreeSet<Promise>) {
+    pub fn note_retry_expected(&mut self, now: LogTime, leases: &BTreeSet<Lease>) {
         self.note_contended(now, leases);
         let until = now.plus_ms(RETRY_WINDOW_MS);
         // A listing reads files' attributes but gets only their directory's lease. Its retry would never end the pause
         // for their content.
-        for lease in leases.iter().filter(|lease| !matches!(lease, Promise::Content(_))) {
+        for lease in leases.iter().filter(|lease| !matches!(lease, Lease::Content(_))) {
             if let Some(at) = self.state.contended.get_mut(lease) {
                 *at = until;
             }
@@ -133,25 +133,25 @@ impl Sessions {
         results: &Results,
         id: SessionId,
         bypasses_content_delegations: bool,
-    ) -> BTreeSet<Promise> {
+    ) -> BTreeSet<Lease> {
         if planted(Bug::IgnoreDelegations) {
             return BTreeSet::new();
         }
         let touched = results.reads.iter().chain(&results.changes).chain(&results.grants);
-        let counts = |lease: &&Promise| !(bypasses_content_delegations && matches!(lease, Promise::Content(_)));
+        let counts = |lease: &&Lease| !(bypasses_content_delegations && matches!(lease, Lease::Content(_)));
         touched.filter(counts).filter(|lease| self.is_delegated_to_other(lease, id)).copied().collect()
     }
 
     /// Whether another session in the same namespace holds this delegation. Guessing a foreign inode number must cause
     /// no recall.
-    pub fn is_delegated_to_other(&self, lease: &Promise, id: SessionId) -> bool {
+    pub fn is_delegated_to_other(&self, lease: &Lease, id: SessionId) -> bool {
         let is_own = || self.state.live.get(&id).is_none_or(|session| session.namespace == namespace(*lease));
         self.delegated.holder(lease).is_some_and(|holder| holder != id) && is_own()
     }
 
     /// Recalls these delegations, except those that are already being recalled.
-    pub fn recall(&mut self, txn: &mut Transaction, leases: &BTreeSet<Promise>) {
-        let mut from: BTreeMap<SessionId, Vec<Promise>> = BTreeMap::new();
+    pub fn recall(&mut self, txn: &mut Transaction, leases: &BTreeSet<Lease>) {
+        let mut from: BTreeMap<SessionId, Vec<Lease>> = BTreeMap::new();
         for lease in leases {
             let Some(id) = self.delegated.holder(lease) else { continue };
             if self.state.live.get(&id).is_some_and(|session| session.delegations.held.get(lease) == Some(&None)) {
@@ -167,7 +167,7 @@ impl Sessions {
 
     /// Records that notification `number` recalls the session's delegations among `leases`. They last until it is
     /// confirmed.
-    pub(super) fn note_recalled(&mut self, id: SessionId, leases: &[Promise], number: PushNo) {
+    pub(super) fn note_recalled(&mut self, id: SessionId, leases: &[Lease], number: NotificationNo) {
         let Some(session) = self.state.live.get_mut(&id).filter(|session| !session.delegations.held.is_empty()) else {
             return;
         };
@@ -183,20 +183,20 @@ impl Sessions {
     }
 
     /// Ends the delegations whose recall, notification `number`, has been confirmed.
-    pub(super) fn finish_recall(&mut self, id: SessionId, number: PushNo, leases: &[Promise]) {
+    pub(super) fn finish_recall(&mut self, id: SessionId, number: NotificationNo, leases: &[Lease]) {
         let recalled_by = self.recalled_by(id, number, leases);
         self.end_delegations(id, &recalled_by);
     }
 
     /// Revokes the delegations whose recall, notification `number`, was not confirmed in time.
-    pub(super) fn revoke_recalled(&mut self, id: SessionId, number: PushNo, leases: &[Promise]) {
+    pub(super) fn revoke_recalled(&mut self, id: SessionId, number: NotificationNo, leases: &[Lease]) {
         let recalled_by = self.recalled_by(id, number, leases);
         self.revoke_delegations(id, &recalled_by);
     }
 
     /// Revokes all delegations of each session that holds one of `leases` and whose leases have expired. Returns
     /// whether there was such a session.
-    pub fn revoke_expired(&mut self, now: LogTime, leases: &BTreeSet<Promise>) -> bool {
+    pub fn revoke_expired(&mut self, now: LogTime, leases: &BTreeSet<Lease>) -> bool {
         let has_lapsed = |id: &SessionId| now >= self.state.live[id].lease_end();
         let lapsed: BTreeSet<SessionId> =
             leases.iter().filter_map(|lease| self.delegated.holder(lease)).filter(has_lapsed).collect();
@@ -209,17 +209,17 @@ impl Sessions {
     }
 
     /// The session's delegations among `leases` that notification `number` recalls.
-    fn recalled_by(&self, id: SessionId, number: PushNo, leases: &[Promise]) -> Vec<Promise> {
+    fn recalled_by(&self, id: SessionId, number: NotificationNo, leases: &[Lease]) -> Vec<Lease> {
         let Some(session) = self.state.live.get(&id) else { return Vec::new() };
         let held = &session.delegations.held;
         leases.iter().filter(|lease| held.get(lease) == Some(&Some(number))).copied().collect()
     }
 
-    fn delegations(&self, id: SessionId) -> Vec<Promise> {
+    fn delegations(&self, id: SessionId) -> Vec<Lease> {
         self.state.live.get(&id).map_or(Vec::new(), |session| session.delegations.held.keys().copied().collect())
     }
 
-    fn revoke_delegations(&mut self, id: SessionId, ended: &[Promise]) {
+    fn revoke_delegations(&mut self, id: SessionId, ended: &[Lease]) {
         let is_inherited = |lease| self.state.live.get(&id).is_some_and(|session| session.has_inherited(lease));
         let has_uninherited = !ended.iter().all(is_inherited);
         if self.end_delegations(id, ended)
@@ -276,7 +276,7 @@ impl Sessions {
     }
 
     /// Ends delegations that the session holds. Returns whether there were any.
-    fn end_delegations(&mut self, id: SessionId, ended: &[Promise]) -> bool {
+    fn end_delegations(&mut self, id: SessionId, ended: &[Lease]) -> bool {
         // Avoid a needless copy-on-write of the session.
         if ended.is_empty() {
             return false;
@@ -291,13 +291,13 @@ impl Sessions {
     }
 
     /// Whether the session has this delegation and has not been asked to return it.
-    pub fn keeps_delegation(&self, id: SessionId, lease: &Promise) -> bool {
+    pub fn keeps_delegation(&self, id: SessionId, lease: &Lease) -> bool {
         self.state.live.get(&id).is_some_and(|session| session.delegations.held.get(lease) == Some(&None))
     }
 
     /// Recalls all delegations of a session that has to end. Returns whether it has any.
     pub fn begin_ending(&mut self, txn: &mut Transaction, id: SessionId) -> bool {
-        let all: BTreeSet<Promise> = self.delegations(id).into_iter().collect();
+        let all: BTreeSet<Lease> = self.delegations(id).into_iter().collect();
         match self.state.live.get_mut(&id) {
             Some(session) if !all.is_empty() => {
                 session.delegations.end_deadline.get_or_insert(txn.ctx.now.plus_ms(LEASE_MS));
@@ -315,14 +315,14 @@ impl Sessions {
         self.delegated.ending.iter().filter(|id| has_nothing(id)).copied().collect()
     }
 
-    pub fn add_delegation(&mut self, id: SessionId, lease: Promise) {
+    pub fn add_delegation(&mut self, id: SessionId, lease: Lease) {
         let session = self.state.live.get_mut(&id).expect("a request's session lives");
         session.delegations.held.insert(lease, None);
         self.delegated.insert(lease, id);
     }
 
     /// Postpones a confirmation if it would return inherited delegations. Returns whether it did.
-    pub fn defer_confirmation(&mut self, id: SessionId, number: PushNo) -> bool {
+    pub fn defer_confirmation(&mut self, id: SessionId, number: NotificationNo) -> bool {
         let Some(session) = self.state.live.get_mut(&id).filter(|session| session.recalls_inherited(number)) else {
             return false;
         };
@@ -343,13 +343,13 @@ impl Sessions {
     }
 
     /// Whether a request has recently waited for `lease`.
-    pub fn was_contended(&self, now: LogTime, lease: &Promise) -> bool {
+    pub fn was_contended(&self, now: LogTime, lease: &Lease) -> bool {
         self.state.contended.get(lease).is_some_and(|at| now < at.plus_ms(CONTENDED_MS))
     }
 }
 
 impl DelegationIndex {
-    pub fn holder(&self, lease: &Promise) -> Option<SessionId> {
+    pub fn holder(&self, lease: &Lease) -> Option<SessionId> {
         self.holders.get(lease).copied()
     }
 
@@ -360,18 +360,18 @@ impl DelegationIndex {
     }
 
     /// The delegations that other sessions hold in a namespace.
-    pub fn of_others(&self, within: NamespaceId, id: SessionId) -> BTreeSet<Promise> {
+    pub fn of_others(&self, within: NamespaceId, id: SessionId) -> BTreeSet<Lease> {
         let others = self.holders.iter().filter(|(lease, holder)| **holder != id && namespace(**lease) == within);
         others.map(|(lease, _)| *lease).collect()
     }
 
-    fn insert(&mut self, lease: Promise, id: SessionId) {
+    fn insert(&mut self, lease: Lease, id: SessionId) {
         if self.holders.insert(lease, id).is_none() {
             *self.counts.entry((namespace(lease), id)).or_default() += 1;
         }
     }
 
-    fn remove(&mut self, lease: Promise) {
+    fn remove(&mut self, lease: Lease) {
         if let Some(id) = self.holders.remove(&lease)
             && let Some(count) = self.counts.get_mut(&(namespace(lease), id))
         {
@@ -383,7 +383,7 @@ impl DelegationIndex {
     }
 }
 
-fn namespace(lease: Promise) -> NamespaceId {
-    let (Promise::Dir(ino) | Promise::Inode(ino) | Promise::Content(ino)) = lease;
+fn namespace(lease: Lease) -> NamespaceId {
+    let (Lease::Dir(ino) | Lease::Inode(ino) | Lease::Content(ino)) = lease;
     ino.namespace()
 }

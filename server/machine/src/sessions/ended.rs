@@ -5,7 +5,7 @@ use super::{Session, Sessions};
 use crate::effect::Effect;
 use crate::rows::{Key as RowKey, Rows, Transaction, table};
 use proto::frame::Frame;
-use proto::message::{Answer, Each, Outcome, Push, UserName};
+use proto::message::{Notification, Outcome, PerResource, Reply, UserName};
 use proto::seal::Key;
 use proto::{Ino, LogTime, NamespaceId, Position, RequestNo, SessionId};
 use serde::{Deserialize, Serialize};
@@ -38,12 +38,12 @@ pub struct EndedRow {
     pub user: UserName,
     pub namespace: NamespaceId,
     pub last: RequestNo,
-    pub results: Vec<(RequestNo, Answer)>,
+    pub results: Vec<(RequestNo, Reply)>,
     pub lineage: Vec<SessionId>,
     /// The files that the session had open, at most `MAX_INHERITED_OPEN_FILES`.
     pub opened: Vec<Ino>,
     /// The resources that the session may have added without a reservation.
-    pub unlimited: Each<bool>,
+    pub unlimited: PerResource<bool>,
     pub at: Position,
     pub until: LogTime,
     /// This field must stay last: it is omitted when empty, and rows store fields by position.
@@ -84,7 +84,7 @@ impl Sessions {
         txn: &mut Transaction,
         id: SessionId,
         session: Session,
-        results: Vec<(RequestNo, Answer)>,
+        results: Vec<(RequestNo, Reply)>,
     ) {
         let until = txn.ctx.now.plus_ms(RESULTS_RETENTION_MS);
         let row = EndedRow {
@@ -170,7 +170,7 @@ impl Session {
     /// Files that others have deleted without this session's noticing. It has probably closed them long ago.
     pub fn deleted_while_silent(&self) -> BTreeSet<Ino> {
         let deleted = self.pending.values().filter_map(|pending| match pending.body.push {
-            Push::LastNameGone(ino) if pending.body.at != self.open_reply.at => Some(ino),
+            Notification::LastNameGone(ino) if pending.body.at != self.open_reply.at => Some(ino),
             _ => None,
         });
         deleted.collect()
@@ -218,11 +218,10 @@ fn ended_time_key(until: LogTime, id: SessionId) -> Vec<u8> {
 ///
 /// Successes can be dropped, because the client knows which requests were applied. Those of batches go first, since no
 /// program waits for them. Refusals are dropped only if there are hundreds.
-pub fn bound_results(results: &mut Vec<(RequestNo, Answer)>, budget_bytes: usize) -> usize {
-    let is_successful_batch =
-        |reply: &Answer| matches!(reply.result, Ok(Outcome::Each(_))) && reply.refusal().is_none();
+pub fn bound_results(results: &mut Vec<(RequestNo, Reply)>, budget_bytes: usize) -> usize {
+    let is_successful_batch = |reply: &Reply| matches!(reply.result, Ok(Outcome::Each(_))) && reply.refusal().is_none();
     let bytes =
-        |results: &[(RequestNo, Answer)]| rmp_serde::to_vec_named(results).expect("results have an encoding").len();
+        |results: &[(RequestNo, Reply)]| rmp_serde::to_vec_named(results).expect("results have an encoding").len();
     if bytes(results) > budget_bytes {
         results.retain(|(_, reply)| !is_successful_batch(reply));
         let each = results.iter_mut().filter_map(|(_, reply)| match &mut reply.result {

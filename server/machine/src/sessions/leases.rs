@@ -10,9 +10,9 @@ use super::retained::notification_weight;
 use super::{Session, Sessions};
 use crate::effect::Effect;
 use crate::rows::{Shared, Transaction};
-use proto::message::{Promise, Push, PushBody, Resource};
+use proto::message::{Lease, Notification, NotificationBody, Resource};
 use proto::planted::{Bug, planted};
-use proto::{Ino, LogTime, PushNo, SessionId, Time};
+use proto::{Ino, LogTime, NotificationNo, SessionId, Time};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,9 +36,9 @@ const LAST: SessionId = SessionId([0xff; 16]);
 /// A notification that its session has not confirmed.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct PendingNotification {
-    pub body: PushBody,
+    pub body: NotificationBody,
     /// Replies that depend on any of these leases wait for the confirmation.
-    pub leases: BTreeSet<Promise>,
+    pub leases: BTreeSet<Lease>,
     /// The time at which the recipient's leases expire, so that replies stop waiting.
     pub deadline: LogTime,
     /// Whether the deadline is still to come.
@@ -51,9 +51,9 @@ pub struct PendingNotification {
 #[derive(Default, PartialEq, Eq)]
 pub struct NotificationIndex {
     /// Unconfirmed notifications, by the leases whose replies they block.
-    unconfirmed: BTreeSet<(Promise, SessionId, PushNo)>,
+    unconfirmed: BTreeSet<(Lease, SessionId, NotificationNo)>,
     /// Held replies, by the notifications that they wait for.
-    pub(super) waiting: BTreeMap<(SessionId, PushNo), BTreeSet<u64>>,
+    pub(super) waiting: BTreeMap<(SessionId, NotificationNo), BTreeSet<u64>>,
     pub(super) held_bytes: u64,
 }
 
@@ -79,9 +79,9 @@ impl Sessions {
     /// The other sessions' unconfirmed notifications that a reply about `leases` must wait for.
     pub fn blocking_notifications<'a>(
         &self,
-        leases: impl IntoIterator<Item = &'a Promise>,
+        leases: impl IntoIterator<Item = &'a Lease>,
         requester: SessionId,
-    ) -> BTreeSet<(SessionId, PushNo)> {
+    ) -> BTreeSet<(SessionId, NotificationNo)> {
         if self.notification_index.unconfirmed.is_empty() {
             return BTreeSet::new();
         }
@@ -89,15 +89,15 @@ impl Sessions {
         about.filter(|(session, number)| *session != requester && self.is_awaited(*session, *number)).collect()
     }
 
-    pub(super) fn is_awaited(&self, session: SessionId, number: PushNo) -> bool {
+    pub(super) fn is_awaited(&self, session: SessionId, number: NotificationNo) -> bool {
         let session = self.state.live.get(&session);
         session.and_then(|session| session.pending.get(&number)).is_some_and(|pending| pending.is_awaited)
     }
 
     /// Sends one invalidation to each other session that holds a lease in `changes`.
-    pub fn invalidate_leases(&mut self, txn: &mut Transaction, initiator: SessionId, changes: &BTreeSet<Promise>) {
+    pub fn invalidate_leases(&mut self, txn: &mut Transaction, initiator: SessionId, changes: &BTreeSet<Lease>) {
         // A session that has not confirmed an earlier invalidation of these leases is unaware of this change too.
-        let earlier: BTreeSet<(SessionId, PushNo)> =
+        let earlier: BTreeSet<(SessionId, NotificationNo)> =
             changes.iter().flat_map(|lease| self.notification_index.about(*lease)).collect();
         for (id, number) in earlier {
             let session = self.state.live.get_mut(&id);
@@ -107,13 +107,13 @@ impl Sessions {
             }
         }
 
-        let mut invalidated: BTreeMap<SessionId, Vec<Promise>> = BTreeMap::new();
+        let mut invalidated: BTreeMap<SessionId, Vec<Lease>> = BTreeMap::new();
         for lease in changes {
             for id in self.holders_of(*lease) {
                 let is_forgotten = match lease {
-                    Promise::Inode(_) => planted(Bug::ForgetInodeInvalidation),
-                    Promise::Content(_) => planted(Bug::ForgetContentInvalidation),
-                    Promise::Dir(_) => {
+                    Lease::Inode(_) => planted(Bug::ForgetInodeInvalidation),
+                    Lease::Content(_) => planted(Bug::ForgetContentInvalidation),
+                    Lease::Dir(_) => {
                         planted(Bug::TellOneHolder) && invalidated.keys().any(|recipients| *recipients != id)
                     }
                 };
@@ -128,21 +128,21 @@ impl Sessions {
     }
 
     /// Invalidates a session's `leases`. Until it confirms, replies that depend on `about` are held.
-    pub fn invalidate(&mut self, txn: &mut Transaction, id: SessionId, leases: Vec<Promise>, about: BTreeSet<Promise>) {
+    pub fn invalidate(&mut self, txn: &mut Transaction, id: SessionId, leases: Vec<Lease>, about: BTreeSet<Lease>) {
         for lease in &leases {
             self.drop_lease(id, *lease);
         }
-        self.notify(txn, id, Push::Invalidate(leases.clone()), about);
+        self.notify(txn, id, Notification::Invalidate(leases.clone()), about);
         let Some(number) = self.state.live.get(&id).map(|session| session.last_notification) else { return };
         self.note_recalled(id, &leases, number);
     }
 
     /// The sessions that hold a lease.
-    pub fn holders_of(&self, lease: Promise) -> impl Iterator<Item = SessionId> + '_ {
+    pub fn holders_of(&self, lease: Lease) -> impl Iterator<Item = SessionId> + '_ {
         self.holders.range((lease, FIRST)..=(lease, LAST)).map(|(_, id)| *id)
     }
 
-    pub(super) fn drop_lease(&mut self, id: SessionId, lease: Promise) {
+    pub(super) fn drop_lease(&mut self, id: SessionId, lease: Lease) {
         self.holders.remove(&(lease, id));
         if let Some(session) = self.state.live.get_mut(&id)
             && let Some(order) = session.leases.remove(&lease)
@@ -152,22 +152,22 @@ impl Sessions {
     }
 
     /// Whether [`Sessions::grant`] would grant this lease.
-    pub fn may_lease(&self, now: LogTime, id: SessionId, lease: Promise) -> bool {
+    pub fn may_lease(&self, now: LogTime, id: SessionId, lease: Lease) -> bool {
         now >= self.state.live[&id].barred_until && !self.notification_index.is_unconfirmed(lease, id)
     }
 
     /// Grants those of `leases` for which the session is eligible, and returns them.
-    pub fn grant(&mut self, txn: &mut Transaction, id: SessionId, leases: Vec<Promise>) -> Vec<Promise> {
+    pub fn grant(&mut self, txn: &mut Transaction, id: SessionId, leases: Vec<Lease>) -> Vec<Lease> {
         let now = txn.ctx.now;
         let session = self.state.live.get_mut(&id).expect("a request's session lives");
         let is_barred = now < session.barred_until;
-        let leases: BTreeSet<Promise> = leases.into_iter().collect();
+        let leases: BTreeSet<Lease> = leases.into_iter().collect();
         // The client already relies on an inode that it created locally. Its unconfirmed invalidations concern other
         // data.
-        let is_grantable = |lease: &Promise| {
+        let is_grantable = |lease: &Lease| {
             txn.results.is_created_locally(lease) || (!is_barred && !self.notification_index.is_unconfirmed(*lease, id))
         };
-        let granted: Vec<Promise> = leases.into_iter().filter(is_grantable).collect();
+        let granted: Vec<Lease> = leases.into_iter().filter(is_grantable).collect();
         for lease in &granted {
             if let Some(at) = self.state.contended.get_mut(lease) {
                 *at = now.min(*at);
@@ -182,7 +182,7 @@ impl Sessions {
         }
         let excess = session.leases.len().saturating_sub(MAX_LEASES);
         let revoked = if excess > 0 { excess + LEASE_EVICTION_BATCH } else { 0 };
-        let oldest: Vec<Promise> = session.lease_order.values().take(revoked).copied().collect();
+        let oldest: Vec<Lease> = session.lease_order.values().take(revoked).copied().collect();
         if !oldest.is_empty() {
             // The session relies on the evicted leases until it confirms their invalidation.
             let leases = oldest.iter().copied().collect();
@@ -195,14 +195,14 @@ impl Sessions {
     /// needs them ([`Sessions::revoke_expired`]).
     pub fn expire_leases(&mut self, id: SessionId) {
         let session = &self.state.live[&id];
-        let is_over = |lease: &&Promise| !session.delegations.held.contains_key(lease);
+        let is_over = |lease: &&Lease| !session.delegations.held.contains_key(lease);
         for lease in session.leases.keys().filter(is_over).copied().collect::<Vec<_>>() {
             self.drop_lease(id, lease);
         }
     }
 
-    fn notify(&mut self, txn: &mut Transaction, id: SessionId, notification: Push, leases: BTreeSet<Promise>) {
-        let body = PushBody { at: txn.ctx.at, push: notification };
+    fn notify(&mut self, txn: &mut Transaction, id: SessionId, notification: Notification, leases: BTreeSet<Lease>) {
+        let body = NotificationBody { at: txn.ctx.at, push: notification };
         self.send_notification(txn, id, body, leases);
     }
 
@@ -210,8 +210,8 @@ impl Sessions {
         &mut self,
         txn: &mut Transaction,
         id: SessionId,
-        body: PushBody,
-        leases: BTreeSet<Promise>,
+        body: NotificationBody,
+        leases: BTreeSet<Lease>,
     ) {
         let now = txn.ctx.now;
         let Some(session) = self.state.live.get_mut(&id) else { return };
@@ -228,7 +228,7 @@ impl Sessions {
     }
 
     pub fn notify_unlinked(&mut self, txn: &mut Transaction, id: SessionId, ino: Ino) {
-        self.notify(txn, id, Push::LastNameGone(ino), BTreeSet::new());
+        self.notify(txn, id, Notification::LastNameGone(ino), BTreeSet::new());
     }
 
     /// Sends new access times to the other lease holders. No reply waits for these notifications.
@@ -240,24 +240,24 @@ impl Sessions {
             }
         }
         for (id, inodes) in recipients {
-            self.notify(txn, id, Push::Accessed(inodes), BTreeSet::new());
+            self.notify(txn, id, Notification::Accessed(inodes), BTreeSet::new());
         }
     }
 
     pub fn notify_limited(&mut self, txn: &mut Transaction, id: SessionId, of: Resource) {
-        self.notify(txn, id, Push::Limited(of), BTreeSet::new());
+        self.notify(txn, id, Notification::Limited(of), BTreeSet::new());
     }
 
     /// Asks a session to return its unused reservation, unless such a request is still unconfirmed.
     pub fn recall_reservation(&mut self, txn: &mut Transaction, id: SessionId, of: Resource) {
-        let notification = Push::GiveBack(of);
+        let notification = Notification::GiveBack(of);
         let is_pending = |session: &Shared<Session>| session.pending.values().any(|p| p.body.push == notification);
         if self.state.live.get(&id).is_some_and(|session| !is_pending(session)) {
             self.notify(txn, id, notification, BTreeSet::new());
         }
     }
 
-    pub fn resend_notifications(&mut self, txn: &mut Transaction, id: SessionId, from: PushNo) {
+    pub fn resend_notifications(&mut self, txn: &mut Transaction, id: SessionId, from: NotificationNo) {
         let now = txn.ctx.now;
         let Some(session) = self.state.live.get_mut(&id) else { return };
         let to = session.peer(id);
@@ -268,7 +268,7 @@ impl Sessions {
         }
     }
 
-    pub fn confirm(&mut self, txn: &mut Transaction, id: SessionId, number: PushNo) {
+    pub fn confirm(&mut self, txn: &mut Transaction, id: SessionId, number: NotificationNo) {
         let session = self.state.live.get_mut(&id);
         if let Some(pending) = session.and_then(|session| session.pending.remove(&number)) {
             self.retained.remove(id, notification_weight(&pending.body.push));
@@ -283,7 +283,7 @@ impl Sessions {
         &mut self,
         txn: &mut Transaction,
         id: SessionId,
-        number: PushNo,
+        number: NotificationNo,
         pending: &PendingNotification,
     ) {
         for lease in &pending.leases {
@@ -310,7 +310,7 @@ impl Sessions {
                 }
             }
             // A client waits for a queued request's result indefinitely, so it is resent past the deadline.
-            let is_outcome = matches!(pending.body.push, Push::Outcome { .. });
+            let is_outcome = matches!(pending.body.push, Notification::Outcome { .. });
             // Back off for large results, which may be resent for the session's whole life.
             let is_large = notification_weight(&pending.body.push) > 0;
             let age_ms = if is_large { pending.sent.0 - pending.created.0 } else { 0 };
@@ -347,22 +347,22 @@ impl Sessions {
 
 impl PendingNotification {
     /// The leases that this notification invalidates.
-    pub fn invalidated_leases(&self) -> &[Promise] {
+    pub fn invalidated_leases(&self) -> &[Lease] {
         match &self.body.push {
-            Push::Invalidate(leases) => leases,
+            Notification::Invalidate(leases) => leases,
             _ => &[],
         }
     }
 }
 
 impl NotificationIndex {
-    fn about(&self, lease: Promise) -> impl Iterator<Item = (SessionId, PushNo)> + '_ {
-        let all = (lease, FIRST, PushNo(0))..=(lease, LAST, PushNo(u64::MAX));
+    fn about(&self, lease: Lease) -> impl Iterator<Item = (SessionId, NotificationNo)> + '_ {
+        let all = (lease, FIRST, NotificationNo(0))..=(lease, LAST, NotificationNo(u64::MAX));
         self.unconfirmed.range(all).map(|(_, session, number)| (*session, *number))
     }
 
-    fn is_unconfirmed(&self, lease: Promise, session: SessionId) -> bool {
-        let all = (lease, session, PushNo(0))..=(lease, session, PushNo(u64::MAX));
+    fn is_unconfirmed(&self, lease: Lease, session: SessionId) -> bool {
+        let all = (lease, session, NotificationNo(0))..=(lease, session, NotificationNo(u64::MAX));
         self.unconfirmed.range(all).next().is_some()
     }
 }

@@ -4,9 +4,9 @@ use super::{LEASE_MS, Session, Sessions};
 use crate::effect::{Effect, Peer};
 use crate::rows::{RequestContext, Results, Transaction};
 use bytes::Bytes;
-use proto::message::{Answer, Outcome, Promise, Push, PushBody, Refusal};
+use proto::message::{Lease, Notification, NotificationBody, Outcome, Refusal, Reply};
 use proto::planted::{Bug, planted};
-use proto::{PushNo, RequestNo, SessionId};
+use proto::{NotificationNo, RequestNo, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -28,22 +28,22 @@ pub struct HeldReply {
     to: ReplyTo,
     message: HeldMessage,
     pub(super) bytes: u64,
-    pub(super) waits: BTreeSet<(SessionId, PushNo)>,
+    pub(super) waits: BTreeSet<(SessionId, NotificationNo)>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
 enum HeldMessage {
     #[serde(rename = "Answer")]
-    Reply(Answer, Bytes),
+    Reply(Reply, Bytes),
     /// The result of a queued request. Its notification gets a number when it is sent.
-    Outcome(PushBody),
+    Outcome(NotificationBody),
 }
 
 impl Sessions {
     /// Like [`Self::reply_now`], but a resent request gets the same reply instead of running again.
     pub fn reply_and_cache(&mut self, txn: &mut Transaction, to: ReplyTo, result: Result<Outcome, Refusal>) {
         let session = self.state.live.get_mut(&to.session).expect("a request's session lives");
-        let reply = Answer::bare(txn.ctx.at, session.last_notification, result);
+        let reply = Reply::bare(txn.ctx.at, session.last_notification, result);
         if let Some(cached) = session.reply_cache.get_mut(&to.number) {
             cached.reply = Some(reply.clone());
         }
@@ -53,17 +53,17 @@ impl Sessions {
     /// Sends a reply that depends on no lease, without holding it.
     pub fn reply_now(&mut self, txn: &mut Transaction, to: ReplyTo, result: Result<Outcome, Refusal>) {
         let session = &self.state.live[&to.session];
-        let reply = Answer::bare(txn.ctx.at, session.last_notification, result);
+        let reply = Reply::bare(txn.ctx.at, session.last_notification, result);
         txn.results.effects.push(reply_effect(session.peer(to.session), to.number, to.request, reply));
     }
 
     /// The notifications that the held replies of a live or ended session wait for.
-    pub fn blockers_of_session(&self, id: SessionId) -> BTreeSet<(SessionId, PushNo)> {
+    pub fn blockers_of_session(&self, id: SessionId) -> BTreeSet<(SessionId, NotificationNo)> {
         self.state.held.values().filter(|held| held.to.session == id).flat_map(|held| held.waits.clone()).collect()
     }
 
     /// Sends the replies that waited only for this notification, oldest first.
-    pub(super) fn release_replies(&mut self, txn: &mut Transaction, id: SessionId, number: PushNo) {
+    pub(super) fn release_replies(&mut self, txn: &mut Transaction, id: SessionId, number: NotificationNo) {
         for held_id in self.notification_index.waiting.remove(&(id, number)).unwrap_or_default() {
             let Some(held) = self.state.held.get_mut(&held_id) else { continue };
             held.waits.remove(&(id, number));
@@ -117,9 +117,9 @@ impl Sessions {
         &mut self,
         results: &mut Results,
         to: ReplyTo,
-        reply: Answer,
+        reply: Reply,
         payload: Bytes,
-        mut waits: BTreeSet<(SessionId, PushNo)>,
+        mut waits: BTreeSet<(SessionId, NotificationNo)>,
     ) {
         waits.retain(|(session, number)| self.is_awaited(*session, *number) && !planted(Bug::AnswerBeforeConfirmed));
         if waits.is_empty() && !self.is_in_grace(to) {
@@ -139,10 +139,10 @@ impl Sessions {
         txn: &mut Transaction,
         to: ReplyTo,
         result: Result<Outcome, Refusal>,
-        mut waits: BTreeSet<(SessionId, PushNo)>,
+        mut waits: BTreeSet<(SessionId, NotificationNo)>,
     ) {
         waits.retain(|(session, number)| self.is_awaited(*session, *number));
-        let body = PushBody { at: txn.ctx.at, push: Push::Outcome { number: to.number, result } };
+        let body = NotificationBody { at: txn.ctx.at, push: Notification::Outcome { number: to.number, result } };
         if waits.is_empty() {
             return self.send_notification(txn, to.session, body, BTreeSet::new());
         }
@@ -151,14 +151,14 @@ impl Sessions {
     }
 
     /// The results of a session's queued requests that are held or unconfirmed.
-    pub fn outcomes<'a>(&'a self, id: SessionId, session: &'a Session) -> impl Iterator<Item = &'a PushBody> {
+    pub fn outcomes<'a>(&'a self, id: SessionId, session: &'a Session) -> impl Iterator<Item = &'a NotificationBody> {
         let sent = session.pending.values().map(|pending| &pending.body);
         let held =
             self.state.held.values().filter(move |held| held.to.session == id).filter_map(|held| match &held.message {
                 HeldMessage::Outcome(body) => Some(body),
                 HeldMessage::Reply(..) => None,
             });
-        sent.filter(|body| matches!(body.push, Push::Outcome { .. })).chain(held)
+        sent.filter(|body| matches!(body.push, Notification::Outcome { .. })).chain(held)
     }
 
     fn hold(&mut self, held: HeldReply) {
@@ -171,7 +171,7 @@ impl Sessions {
         self.state.held.insert(id, held);
     }
 
-    fn send(&mut self, results: &mut Results, to: ReplyTo, reply: Answer, payload: Bytes) {
+    fn send(&mut self, results: &mut Results, to: ReplyTo, reply: Reply, payload: Bytes) {
         self.set_held(to, false);
         // An ended session gets no replies. Its successor receives the results.
         if let Some(session) = self.state.live.get(&to.session) {
@@ -206,14 +206,14 @@ impl Sessions {
         ctx: &RequestContext,
         to: ReplyTo,
         result: Result<Outcome, Refusal>,
-        granted: Vec<Promise>,
-        delegated: Vec<Promise>,
+        granted: Vec<Lease>,
+        delegated: Vec<Lease>,
         should_cache: bool,
-    ) -> Answer {
+    ) -> Reply {
         let session = self.state.live.get_mut(&to.session).expect("a request's session lives");
         // A reply carries the position of its frame's start, even if the request's changes have later positions.
         let at = ctx.at.frame_start();
-        let reply = Answer { at, pushed: session.last_notification, result, granted, delegated };
+        let reply = Reply { at, pushed: session.last_notification, result, granted, delegated };
         if should_cache && let Some(cached) = session.reply_cache.get_mut(&to.number) {
             let before = cached.weight();
             cached.reply = Some(reply.clone());
@@ -230,6 +230,6 @@ impl Sessions {
 }
 
 /// The effect that sends a reply without a payload.
-pub fn reply_effect(to: Peer, number: RequestNo, request: [u8; 32], reply: Answer) -> Effect {
+pub fn reply_effect(to: Peer, number: RequestNo, request: [u8; 32], reply: Reply) -> Effect {
     Effect::Answer { to, number, request, after_checkpoint: None, answer: reply, payload: Bytes::new() }
 }

@@ -9,7 +9,7 @@ use super::{CachedReply, Session, Sessions};
 use crate::effect::result_bytes;
 use crate::limits::limits;
 use proto::SessionId;
-use proto::message::{Outcome, Push, Refusal};
+use proto::message::{Notification, Outcome, Refusal};
 use std::collections::BTreeMap;
 
 /// Smaller results are not counted, because their number is bounded.
@@ -79,9 +79,9 @@ pub(super) fn weight(result: &Result<Outcome, Refusal>) -> u64 {
 }
 
 /// The counted size of a notification. Only the result of a queued request has any.
-pub(super) fn notification_weight(notification: &Push) -> u64 {
+pub(super) fn notification_weight(notification: &Notification) -> u64 {
     match notification {
-        Push::Outcome { result, .. } => weight(result),
+        Notification::Outcome { result, .. } => weight(result),
         _ => 0,
     }
 }

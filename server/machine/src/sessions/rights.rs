@@ -11,7 +11,7 @@ use crate::rows::{AuthorId, Key, Rows, ShareRow, Transaction, decode, prefix_end
 use proto::keys::ClusterKey;
 use proto::login::CredentialId;
 use proto::message::{
-    Author, FeedRequest, HistoryRequest, Lock, LockMode, LockOp, Op, Promise, Role, SessionOp, Ticket, UserName,
+    Author, FeedRequest, HistoryRequest, Lease, Lock, LockMode, LockOp, Op, Role, SessionOp, Ticket, UserName,
 };
 use proto::seal::{SealError, open_blob_of, seal_blob_of};
 use proto::{NamespaceId, Position, SessionId};
@@ -142,7 +142,7 @@ impl Sessions {
 
     pub fn invalidate_all(&mut self, txn: &mut Transaction, id: SessionId) {
         let Some(session) = self.state.live.get(&id) else { return };
-        let leases: Vec<Promise> = session.leases.keys().copied().collect();
+        let leases: Vec<Lease> = session.leases.keys().copied().collect();
         for part in leases.chunks(MAX_LEASES_PER_INVALIDATION) {
             self.invalidate(txn, id, part.to_vec(), part.iter().copied().collect());
         }

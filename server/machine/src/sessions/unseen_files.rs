@@ -1,12 +1,12 @@
 //! Lets a mount fill a new file without invalidating other mounts' leases on its directory.
 //!
 //! A directory's lease covers the attributes of its files. But a session cannot have cached attributes that no reply has
-//! shown it, and every reply that shows a file reads its [`Promise::Content`].
+//! shown it, and every reply that shows a file reads its [`Lease::Content`].
 
 use crate::command::ClientRequest;
 use crate::features::Feature;
 use crate::rows::Transaction;
-use proto::message::{FileKind, Op, Outcome, Promise, Refusal, Upload};
+use proto::message::{FileKind, Lease, Op, Outcome, Refusal, Upload};
 use proto::{Ino, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
@@ -36,7 +36,7 @@ impl UnseenFiles {
     ) {
         let session = txn.ctx.by;
         for lease in txn.results.reads.iter().chain(&txn.results.changes).chain(&txn.results.grants) {
-            if let Promise::Content(ino) = lease
+            if let Lease::Content(ino) = lease
                 && self.creators.get(ino).is_some_and(|creator| *creator != session)
             {
                 self.creators.remove(ino);
@@ -52,7 +52,7 @@ impl UnseenFiles {
             }
             (Op::Upload(Upload::Write { ino, .. }), Ok(_)) if self.creators.get(ino) == Some(&session) => {
                 // The reply grants the directory's lease, so it still waits for earlier invalidations.
-                txn.results.reads.extend(txn.results.changes.extract_if(.., |lease| matches!(lease, Promise::Dir(_))));
+                txn.results.reads.extend(txn.results.changes.extract_if(.., |lease| matches!(lease, Lease::Dir(_))));
             }
             _ => {}
         }

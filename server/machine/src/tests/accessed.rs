@@ -26,7 +26,7 @@ fn a_read_updates_only_atime_and_invalidates_no_lease() {
     let effects = world.send(&mut a, accessed(&[Access { ino: gone, ..known }, known]));
     let reply = reply_of(&effects, &a).expect("answered at once, whoever was promised what");
     assert_eq!((reply.result, reply.granted), (Ok(Outcome::Accessed(vec![(ino, read)])), vec![]));
-    assert_eq!(notifications(&effects, &b), [(PushNo(1), Push::Accessed(vec![(ino, read)]))]);
+    assert_eq!(notifications(&effects, &b), [(NotificationNo(1), Notification::Accessed(vec![(ino, read)]))]);
     assert!(notifications(&effects, &c).is_empty(), "it was promised nothing");
     assert_eq!(world.kv.rows.len(), rows, "history keeps no atime");
     let mut expected = before;
@@ -34,10 +34,12 @@ fn a_read_updates_only_atime_and_invalidates_no_lease() {
     assert_eq!(world.getattr(&mut b, ino), expected);
 
     // The lease is still valid, so the next change invalidates it.
-    world.send(&mut b, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1)] }));
+    world.send(&mut b, Op::Session(SessionOp::Confirm { pushes: vec![NotificationNo(1)] }));
     let effects = world.send(&mut a, truncate(ino, 5));
     let received = notifications(&effects, &b);
-    assert!(matches!(&received[..], [(PushNo(2), Push::Invalidate(leases))] if leases.contains(&Promise::Dir(ROOT))));
+    assert!(
+        matches!(&received[..], [(NotificationNo(2), Notification::Invalidate(leases))] if leases.contains(&Lease::Dir(ROOT)))
+    );
     world.assert_replayable();
 }
 

@@ -132,9 +132,9 @@ fn an_acl_change_invalidates_attributes() {
     let ino = world.mkfile(&mut a, ROOT, "f");
     world.entry(&mut b, lookup(ROOT, "f"));
     let effects = world.send(&mut a, set_acl(ino, AclKind::Access, Some(acl(7, 6, 5, 6, 1))));
-    assert_eq!(notifications(&effects, &b), [(PushNo(1), Push::Invalidate(vec![Promise::Dir(ROOT)]))]);
+    assert_eq!(notifications(&effects, &b), [(NotificationNo(1), Notification::Invalidate(vec![Lease::Dir(ROOT)]))]);
     assert!(reply_of(&effects, &a).is_none(), "the other one relies on the old list until it has confirmed");
-    let confirmed = world.send(&mut b, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1)] }));
+    let confirmed = world.send(&mut b, Op::Session(SessionOp::Confirm { pushes: vec![NotificationNo(1)] }));
     assert!(reply_of(&confirmed, &a).is_some());
     // History keeps the previous ACL.
     let kept = |world: &World| world.kv.rows.keys().filter(|key| key[0] == b'H').count();

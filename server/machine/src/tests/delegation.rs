@@ -12,7 +12,7 @@ use proto::frame::join;
 use proto::message::{Access, Quota, Resource};
 
 fn confirm(number: u64) -> Op {
-    Op::Session(SessionOp::Confirm { pushes: vec![PushNo(number)] })
+    Op::Session(SessionOp::Confirm { pushes: vec![NotificationNo(number)] })
 }
 
 fn undelegated() -> Op {
@@ -31,15 +31,15 @@ fn try_lock(ino: Ino) -> Op {
 
 fn outcomes(effects: &[Effect], client: &Client) -> Vec<(u64, Result<Outcome, Refusal>)> {
     let outcome = |(_, notification)| match notification {
-        Push::Outcome { number, result } => Some((number.0, result)),
+        Notification::Outcome { number, result } => Some((number.0, result)),
         _ => None,
     };
     notifications(effects, client).into_iter().filter_map(outcome).collect()
 }
 
-fn recalls(effects: &[Effect], client: &Client) -> Vec<(u64, Vec<Promise>)> {
-    let recall = |(number, notification): (PushNo, Push)| match notification {
-        Push::Invalidate(leases) => Some((number.0, leases)),
+fn recalls(effects: &[Effect], client: &Client) -> Vec<(u64, Vec<Lease>)> {
+    let recall = |(number, notification): (NotificationNo, Notification)| match notification {
+        Notification::Invalidate(leases) => Some((number.0, leases)),
         _ => None,
     };
     notifications(effects, client).into_iter().filter_map(recall).collect()
@@ -64,7 +64,7 @@ impl World {
         reply_of(&effects, client).expect("answered at once").result
     }
 
-    fn reply(&mut self, client: &mut Client, op: Op) -> Answer {
+    fn reply(&mut self, client: &mut Client, op: Op) -> Reply {
         let effects = self.send(client, op);
         reply_of(&effects, client).expect("answered at once")
     }
@@ -83,9 +83,9 @@ impl World {
     }
 
     /// The directories delegated to a session, including those being recalled.
-    fn delegated_to(&self, client: &Client) -> Vec<Promise> {
+    fn delegated_to(&self, client: &Client) -> Vec<Lease> {
         let has = &self.machine.clients.sessions.live()[&client.id].delegations.held;
-        has.keys().filter(|lease| matches!(lease, Promise::Dir(_))).copied().collect()
+        has.keys().filter(|lease| matches!(lease, Lease::Dir(_))).copied().collect()
     }
 
     fn assert_sound(&self) {
@@ -94,7 +94,7 @@ impl World {
     }
 }
 
-const DIR_ROOT: Promise = Promise::Dir(ROOT);
+const DIR_ROOT: Lease = Lease::Dir(ROOT);
 
 /// Returns a session that holds the delegations of `/` and `/d`, a session without leases, the file `/f`, and `/d`.
 fn delegated_root() -> (World, Client, Client, Ino, Ino) {
@@ -104,7 +104,7 @@ fn delegated_root() -> (World, Client, Client, Ino, Ino) {
     world.send(&mut creator, Op::Session(SessionOp::Close));
     let (mut a, b) = (world.open(DELEGABLE), world.open(1));
     for dir in [ROOT, dir] {
-        assert_eq!(world.reply(&mut a, lookup(dir, "nothing")).delegated, [Promise::Dir(dir)]);
+        assert_eq!(world.reply(&mut a, lookup(dir, "nothing")).delegated, [Lease::Dir(dir)]);
     }
     (world, a, b, file, dir)
 }
@@ -117,19 +117,19 @@ fn a_sole_lease_holder_gets_delegations() {
     assert_eq!((reply.granted, reply.delegated), (vec![DIR_ROOT], vec![DIR_ROOT]));
     let reply = world.reply(&mut a, create(ROOT, "f", FileKind::File));
     let file = entry(reply.result).ino;
-    assert_eq!(reply.delegated, [DIR_ROOT, Promise::Content(file)]);
+    assert_eq!(reply.delegated, [DIR_ROOT, Lease::Content(file)]);
     let reply = world.reply(&mut a, link(file, ROOT, "g"));
     assert_eq!((reply.granted, reply.delegated), (vec![DIR_ROOT], vec![DIR_ROOT]));
     // A file that is linked in several directories has its own delegation.
     let dir = world.mkdir(&mut a, ROOT, "d");
-    let leases = [Promise::Dir(dir), Promise::Inode(file)];
+    let leases = [Lease::Dir(dir), Lease::Inode(file)];
     let reply = world.reply(&mut a, link(file, dir, "g"));
     assert_eq!((&reply.granted[..], &reply.delegated[..]), (&leases[..], &leases[..]));
     // A client that does not support delegations gets only leases.
     assert_eq!(world.call(&mut plain_client, Op::Session(SessionOp::Renew)), Ok(Outcome::Done));
     world.send(&mut a, Op::Session(SessionOp::Close));
     let reply = world.reply(&mut plain_client, Op::View(View::Getattr { ino: dir }));
-    assert_eq!((reply.granted, reply.delegated), (vec![Promise::Dir(dir)], vec![]));
+    assert_eq!((reply.granted, reply.delegated), (vec![Lease::Dir(dir)], vec![]));
     world.assert_sound();
 }
 
@@ -158,9 +158,9 @@ fn a_listing_does_not_recall_subdirectories() {
     let reply = world.reply(&mut b, list());
     let Ok(Outcome::Listing(listing)) = &reply.result else { panic!("{reply:?}") };
     assert_eq!((listing.entries.len(), &reply.granted[..]), (2, &[DIR_ROOT][..]));
-    assert_eq!(world.delegated_to(&a), [Promise::Dir(dir)]);
+    assert_eq!(world.delegated_to(&a), [Lease::Dir(dir)]);
     let effects = world.expect_queued(&mut b, Op::View(View::Getattr { ino: dir }));
-    assert_eq!(recalls(&effects, &a), [(2, vec![Promise::Dir(dir)])]);
+    assert_eq!(recalls(&effects, &a), [(2, vec![Lease::Dir(dir)])]);
     world.assert_sound();
 }
 
@@ -170,13 +170,13 @@ fn a_request_on_a_delegated_directory_waits_and_recalls_it_once() {
         [
             (lookup(ROOT, "f"), vec![DIR_ROOT]),
             (Op::View(View::Getattr { ino: file }), vec![DIR_ROOT]),
-            (Op::View(View::Getattr { ino: dir }), vec![Promise::Dir(dir)]),
+            (Op::View(View::Getattr { ino: dir }), vec![Lease::Dir(dir)]),
             (Op::View(View::Readdir { dir: ROOT, after: None, limit: 10 }), vec![DIR_ROOT]),
             (create(ROOT, "g", FileKind::File), vec![DIR_ROOT]),
-            (create(dir, "g", FileKind::File), vec![Promise::Dir(dir)]),
+            (create(dir, "g", FileKind::File), vec![Lease::Dir(dir)]),
             (chmod(file, 0o600), vec![DIR_ROOT]),
             (write(file, 0, 3, 3), vec![DIR_ROOT]),
-            (rmdir(ROOT, "d"), vec![DIR_ROOT, Promise::Dir(dir)]),
+            (rmdir(ROOT, "d"), vec![DIR_ROOT, Lease::Dir(dir)]),
         ]
     };
     for index in 0..requests(ROOT, ROOT).len() {
@@ -214,7 +214,7 @@ fn locally_created_links_are_recalled_with_their_inode() {
     assert!(world.local(&mut a, unlink(ROOT, "f")).is_ok());
     // Another session waits whether it uses the inode number or a name.
     let effects = world.expect_queued(&mut b, Op::View(View::Getattr { ino: file }));
-    assert_eq!(recalls(&effects, &a), [(1, vec![Promise::Inode(file)])]);
+    assert_eq!(recalls(&effects, &a), [(1, vec![Lease::Inode(file)])]);
     world.expect_queued(&mut b, lookup(dir, "h"));
     assert!(world.local(&mut a, chmod(file, 0o640)).is_ok());
     world.send(&mut a, confirm(1));
@@ -309,12 +309,12 @@ fn queued_results_wait_for_invalidations_like_replies() {
     // A third session holds a lease on the rename's target directory.
     world.expect_queued(&mut c, Op::View(View::Getattr { ino: dir }));
     world.send(&mut a, confirm(1));
-    assert_eq!(world.reply(&mut c, Op::View(View::Getattr { ino: dir })).granted, [Promise::Dir(dir)]);
+    assert_eq!(world.reply(&mut c, Op::View(View::Getattr { ino: dir })).granted, [Lease::Dir(dir)]);
     world.expect_queued(&mut b, rename((ROOT, "f"), (dir, "g")));
     let effects = world.send(&mut a, confirm(2));
     assert_eq!(outcomes(&effects, &b), []);
     let [(number, leases)] = &recalls(&effects, &c)[..] else { panic!("told") };
-    assert_eq!(leases, &[Promise::Dir(dir)]);
+    assert_eq!(leases, &[Lease::Dir(dir)]);
     let effects = world.send(&mut c, confirm(*number));
     let [(_, Ok(Outcome::Renamed { moved, .. }))] = &outcomes(&effects, &b)[..] else { panic!("{effects:?}") };
     assert_eq!(moved.ino, file);
@@ -334,7 +334,7 @@ fn a_dead_holder_loses_its_delegation_after_one_lease_period() {
     assert!(matches!(outcomes(&effects, &b)[..], [(_, Ok(Outcome::Entry(_)))]));
     audit(&world);
     // `a` keeps its other delegation and can send ordinary changes, but gets no new delegations.
-    assert_eq!(world.delegated_to(&a), [Promise::Dir(dir)]);
+    assert_eq!(world.delegated_to(&a), [Lease::Dir(dir)]);
     world.send(&mut a, confirm(1));
     let reply = world.reply(&mut a, create(dir, "k", FileKind::File));
     assert!(reply.result.is_ok());
@@ -344,11 +344,11 @@ fn a_dead_holder_loses_its_delegation_after_one_lease_period() {
     assert_eq!(world.call(&mut a, undelegated()), Ok(Outcome::Done));
     let said = a.last.clone();
     assert_eq!(world.delegated_to(&a), []);
-    assert_eq!(world.reply(&mut a, Op::View(View::Getattr { ino: dir })).delegated, [Promise::Dir(dir)]);
+    assert_eq!(world.reply(&mut a, Op::View(View::Getattr { ino: dir })).delegated, [Lease::Dir(dir)]);
     assert!(world.local(&mut a, create(dir, "l", FileKind::File)).is_ok());
     // A late duplicate does not return delegations that were granted since.
     world.effects(&said);
-    assert_eq!(world.delegated_to(&a), [Promise::Dir(dir)]);
+    assert_eq!(world.delegated_to(&a), [Lease::Dir(dir)]);
     world.assert_sound();
 }
 
@@ -381,7 +381,7 @@ fn a_silent_holder_keeps_its_delegations_until_one_is_needed() {
     let (mut world, mut a, mut b, _, dir) = delegated_root();
     world.send(&mut b, renew());
     world.pass_ms(10_000);
-    assert_eq!(world.delegated_to(&a), [DIR_ROOT, Promise::Dir(dir)]);
+    assert_eq!(world.delegated_to(&a), [DIR_ROOT, Lease::Dir(dir)]);
     assert!(world.local(&mut a, create(dir, "late", FileKind::File)).is_ok());
     world.pass_ms(10_000);
     // No request waits for a holder whose leases have expired.
@@ -403,14 +403,14 @@ fn local_creates_are_accepted_until_the_session_knows_the_quota() {
     let decision = Position { epoch: Epoch(1), partition: 0, offset: world.log.len() as u64, index: 0 };
     let quota = Quota { bytes: None, inodes: Some(3) };
     let effects = world.server_record(ServerRecord::Quota { namespace: NAMESPACE, quota, decision });
-    assert_eq!(notifications(&effects, &a), [(PushNo(1), Push::Limited(Resource::Inodes))]);
+    assert_eq!(notifications(&effects, &a), [(NotificationNo(1), Notification::Limited(Resource::Inodes))]);
     assert_eq!(recalls(&effects, &a), [], "nobody else has to do with its directories");
     world.local(&mut a, create(dir, "g", FileKind::File)).expect("was made before it heard");
 
     let reserve = Op::Session(SessionOp::Reserve { of: Resource::Inodes, keep: 0, need: 1, extra: 0, part: false });
     assert_eq!(world.call(&mut a, reserve), Ok(Outcome::Reserved { amount: 0, more: false }));
     assert_eq!(world.call(&mut a, create(dir, "h", FileKind::File)), Err(Refusal::QuotaExceeded));
-    assert_eq!(world.delegated_to(&a), [DIR_ROOT, Promise::Dir(dir)], "and goes on to work in them");
+    assert_eq!(world.delegated_to(&a), [DIR_ROOT, Lease::Dir(dir)], "and goes on to work in them");
     world.call(&mut b, Op::Session(SessionOp::Close)).expect("closes");
     world.assert_sound();
 }
@@ -447,7 +447,7 @@ fn other_sessions_wait_for_the_replay_of_a_dead_holder() {
     let effects = world.effects(&record);
     assert_eq!(outcomes(&effects, &b), []);
     let mut c = Client { id: ticket.session, key: ticket.key, number: 0, ..a };
-    assert_eq!(recalls(&effects, &c), [(1, vec![DIR_ROOT, Promise::Dir(dir)])]);
+    assert_eq!(recalls(&effects, &c), [(1, vec![DIR_ROOT, Lease::Dir(dir)])]);
     world.expect_queued(&mut b, lookup(dir, "late"));
 
     for (dir, name) in [(ROOT, "g"), (dir, "late")] {
@@ -525,7 +525,7 @@ fn a_locally_created_directory_is_delegated_even_to_a_barred_session() {
     let effects = world.send_local(&mut a, create(dir, "sub", FileKind::Dir));
     let reply = reply_of(&effects, &a).expect("answered");
     let Ok(Outcome::Entry(made)) = reply.result else { panic!("made") };
-    assert_eq!((reply.granted, reply.delegated), (vec![Promise::Dir(made.ino)], vec![Promise::Dir(made.ino)]));
+    assert_eq!((reply.granted, reply.delegated), (vec![Lease::Dir(made.ino)], vec![Lease::Dir(made.ino)]));
     world.expect_queued(&mut b, create(made.ino, "g", FileKind::File));
     world.assert_sound();
 }
@@ -556,13 +556,13 @@ fn a_locally_created_directory_is_delegated_despite_unconfirmed_invalidations() 
             time,
             op,
             local: true,
-            then: vec![Then { time, op: inside, payload_bytes: 0 }],
+            then: vec![BatchedChange { time, op: inside, payload_bytes: 0 }],
             seen: None,
             done_in: None,
         };
         let record = world.sealed_request(&a, a.number, &request, &[]);
         world.effects(&record);
-        assert!(world.delegated_to(&a).contains(&Promise::Dir(sub)), "{is_own_notification}");
+        assert!(world.delegated_to(&a).contains(&Lease::Dir(sub)), "{is_own_notification}");
         world.expect_queued(&mut b, create(sub, "lock", FileKind::File));
         world.assert_sound();
     }
@@ -612,7 +612,7 @@ fn the_oldest_delegations_are_recalled_at_the_limit() {
     const MAX_LEASES: u64 = 65_536;
     let mut world = World::new();
     let mut a = world.open(DELEGABLE);
-    let many: Vec<Promise> = (0..=MAX_LEASES).map(|n| Promise::Dir(Ino::new(NAMESPACE, 1000 + n))).collect();
+    let many: Vec<Lease> = (0..=MAX_LEASES).map(|n| Lease::Dir(Ino::new(NAMESPACE, 1000 + n))).collect();
     let mut txn =
         super::super::rows::Transaction::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
     for leases in many.chunks(1000) {
@@ -645,7 +645,7 @@ fn a_rename_within_a_directory_recalls_no_ancestor() {
 #[test]
 fn the_delegation_of_an_evicted_lease_ends_on_confirmation() {
     let (mut world, mut a, mut b, ..) = delegated_root();
-    let many: Vec<Promise> = (0..65_536).map(|n| Promise::Content(Ino::new(NAMESPACE, 1000 + n))).collect();
+    let many: Vec<Lease> = (0..65_536).map(|n| Lease::Content(Ino::new(NAMESPACE, 1000 + n))).collect();
     let mut txn =
         super::super::rows::Transaction::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
     world.machine.clients.sessions.grant(&mut txn, a.id, many);

@@ -32,7 +32,7 @@ fn an_unlinked_file_stays_until_its_last_close() {
 
     let effects = world.send(&mut a, unlink(ROOT, "f"));
     let received = notifications(&effects, &b);
-    assert!(received.iter().any(|(_, notification)| *notification == Push::LastNameGone(ino)), "{received:?}");
+    assert!(received.iter().any(|(_, notification)| *notification == Notification::LastNameGone(ino)), "{received:?}");
     world.send(&mut b, Op::Session(SessionOp::Confirm { pushes: received.iter().map(|(n, _)| *n).collect() }));
     assert_eq!(world.getattr(&mut b, ino).nlink, 0);
     assert_eq!(world.call(&mut b, link(ino, ROOT, "back")), Err(Refusal::NotFound));
@@ -56,7 +56,7 @@ fn a_successor_inherits_open_files() {
     let open = world.sealed_open(&ticket, &[a.id]);
     let effects = world.effects(&open);
     let mut b = Client { id: ticket.session, namespace: ticket.namespace, key: ticket.key, number: 0, last: open };
-    assert_eq!(notifications(&effects, &b), vec![(PushNo(1), Push::LastNameGone(gone))]);
+    assert_eq!(notifications(&effects, &b), vec![(NotificationNo(1), Notification::LastNameGone(gone))]);
     assert_eq!(world.getattr(&mut b, gone).size, 10);
     world.restart();
     world.send(&mut b, Op::Session(SessionOp::Release { inos: vec![gone] }));
@@ -67,7 +67,7 @@ fn a_successor_inherits_open_files() {
     let mut c = world.open_ticket(&world.ticket(3), &[b.id]);
     let mut other = world.open_ticket(&world.ticket(10), &[other.id]);
     let effects = world.send(&mut other, unlink(ROOT, "kept"));
-    assert_eq!(notifications(&effects, &c), vec![(PushNo(1), Push::LastNameGone(kept))]);
+    assert_eq!(notifications(&effects, &c), vec![(NotificationNo(1), Notification::LastNameGone(kept))]);
     assert_eq!(world.getattr(&mut c, kept).nlink, 0);
     world.assert_replayable();
 }

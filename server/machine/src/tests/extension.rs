@@ -68,7 +68,7 @@ fn a_barrier_outwaits_a_dead_delegation_holder() {
     world.mkfile(holder, ROOT, "file");
     assert_eq!(world.call_extended(client, Extension::CARRIER, Extension::Barrier), Ok(Outcome::Waiting));
     world.restart();
-    let done = Push::Outcome { number: RequestNo(client.number), result: Ok(Outcome::Done) };
+    let done = Notification::Outcome { number: RequestNo(client.number), result: Ok(Outcome::Done) };
     assert!(notifications(&world.pass_ms(2 * LEASE_MS), client).iter().any(|(_, notification)| *notification == done));
 }
 
@@ -99,7 +99,7 @@ fn a_file_linked_and_unlinked_in_one_request_is_freed_on_release() {
     let ino = entry(world.call_extended(client, create(ROOT, "ignored", FileKind::File), Extension::Tmpfile)).ino;
     entry(world.call_extended(client, link(ino, ROOT, "a"), Extension::Tmpfile));
     let time = world.now();
-    let then = ["a", "b"].map(|name| Then { time, op: unlink(ROOT, name), payload_bytes: 0 }).into();
+    let then = ["a", "b"].map(|name| BatchedChange { time, op: unlink(ROOT, name), payload_bytes: 0 }).into();
     let request = Request { local: true, then, ..Request::bare(Acked::default(), time, link(ino, ROOT, "b")) };
     client.number += 1;
     world.effects(&world.sealed_request(client, client.number, &request, &[]));

@@ -84,10 +84,10 @@ fn a_queued_reader_survives_a_restart_and_waits_for_invalidations() {
     assert_eq!(send_request(world, reader, since(cursor, "")), None);
     world.restart();
     let effects = world.send(writer, create(ROOT, "f", FileKind::File));
-    let again = Push::Outcome { number: RequestNo(reader.number), result: Err(Refusal::Again) };
-    assert_eq!(notifications(&effects, reader), [(PushNo(1), again)], "the reader holds no lease");
+    let again = Notification::Outcome { number: RequestNo(reader.number), result: Err(Refusal::Again) };
+    assert_eq!(notifications(&effects, reader), [(NotificationNo(1), again)], "the reader holds no lease");
     assert_eq!(send_request(world, reader, since(cursor, "")), None);
-    let confirmed = world.send(mount, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1)] }));
+    let confirmed = world.send(mount, Op::Session(SessionOp::Confirm { pushes: vec![NotificationNo(1)] }));
     assert_eq!(lines(response(&confirmed)), ["Create f"]);
 }
 

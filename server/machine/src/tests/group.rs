@@ -22,7 +22,7 @@ impl World {
     }
 }
 
-fn without_positions(replies: Vec<(RequestNo, Answer)>) -> Vec<(RequestNo, Result<Attr, Refusal>)> {
+fn without_positions(replies: Vec<(RequestNo, Reply)>) -> Vec<(RequestNo, Result<Attr, Refusal>)> {
     let attr = |result| match result {
         Ok(Outcome::Entry(attr) | Outcome::Removed(attr)) => Ok(Attr { version: Position::default(), ..attr }),
         Ok(other) => panic!("no attributes: {other:?}"),
@@ -82,10 +82,11 @@ fn batched_changes_behave_like_separate_requests() {
     let (mut a, mut b) = (one.open(1), many.open(1));
     let time = one.now();
     let ((first, _), rest) = changes.split_first().expect("there are some");
-    let then = |(op, payload): &(Op, &[u8])| Then { time, op: op.clone(), payload_bytes: payload.len() as u32 };
-    let then: Vec<Then> = rest.iter().map(then).collect();
+    let then =
+        |(op, payload): &(Op, &[u8])| BatchedChange { time, op: op.clone(), payload_bytes: payload.len() as u32 };
+    let then: Vec<BatchedChange> = rest.iter().map(then).collect();
     let payload: Vec<u8> = changes.iter().flat_map(|(_, payload)| payload.iter().copied()).collect();
-    let mut send_request = |local, then: &[Then]| {
+    let mut send_request = |local, then: &[BatchedChange]| {
         a.number += 1;
         let request = Request {
             acked: Acked::default(),
@@ -101,7 +102,7 @@ fn batched_changes_behave_like_separate_requests() {
     };
     assert_eq!(send_request(false, &then).result, Err(Refusal::Invalid), "somebody may wait for one of them alone");
     assert_eq!(send_request(true, &vec![then[0].clone(); Request::MAX_THEN + 1]).result, Err(Refusal::Invalid));
-    let more = Then { payload_bytes: 15, ..then[0].clone() };
+    let more = BatchedChange { payload_bytes: 15, ..then[0].clone() };
     assert_eq!(send_request(true, &[more]).result, Err(Refusal::Invalid), "there is no such payload");
     let Ok(Outcome::Each(results)) = send_request(true, &then).result else { panic!("a result of each") };
 
@@ -109,7 +110,7 @@ fn batched_changes_behave_like_separate_requests() {
     for (op, payload) in changes {
         apart.extend(replies(&many.send_with(&mut b, op, payload), b.id));
     }
-    let each = |(number, result)| (number, Answer::bare(one.last_position(), PushNo(0), result));
+    let each = |(number, result)| (number, Reply::bare(one.last_position(), NotificationNo(0), result));
     let together = apart.iter().map(|(number, _)| *number).zip(results).map(each).collect();
     assert_eq!(without_positions(together), without_positions(apart));
     assert_eq!(one.extents(&mut a, file).len(), 2);
@@ -190,7 +191,7 @@ fn a_record_cannot_mix_senders() {
     let frames = world.sealed_next(&mut a, &[request("a"), request("b")]);
     let other = world.sealed_next(&mut b, &[request("c")]).remove(0);
     let open = world.sealed_open(&world.ticket(3), &[]);
-    let tick = world.sealed_server_record(ServerRecord::Tick { elapsed_ms: 5, disk: DiskRoom::Enough });
+    let tick = world.sealed_server_record(ServerRecord::Tick { elapsed_ms: 5, disk: DiskSpace::Enough });
     let rows = world.kv.clone();
     for stranger in [other, open, tick, Bytes::from_static(b"noise"), frames[1].slice(..80)] {
         let record = join(&[frames[0].clone(), stranger]);

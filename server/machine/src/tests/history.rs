@@ -133,7 +133,7 @@ fn all_history_is_freed_on_a_low_disk() {
     world.call(&mut c, truncate(ino, 0)).unwrap();
     assert_eq!(unreferenced(&world.tick(500)), []);
     world.append_ms += 500;
-    let effects = world.server_record(ServerRecord::Tick { elapsed_ms: 500, disk: DiskRoom::Short });
+    let effects = world.server_record(ServerRecord::Tick { elapsed_ms: 500, disk: DiskSpace::Short });
     assert_eq!((unreferenced(&effects), count(&world, table::HISTORY)), (vec![name], 0));
     audit(&world);
 }

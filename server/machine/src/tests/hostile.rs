@@ -32,7 +32,7 @@ fn records_before_the_first_epoch_are_skipped() {
     let mut machine = Machine::new(PARTITION, secrets);
     let mut kv = MemoryKv::default();
     let mut elsewhere = World::new();
-    let tick = elsewhere.sealed_server_record(ServerRecord::Tick { elapsed_ms: 5, disk: DiskRoom::Enough });
+    let tick = elsewhere.sealed_server_record(ServerRecord::Tick { elapsed_ms: 5, disk: DiskSpace::Enough });
     assert!(machine.apply(&mut kv, 0, 0, &tick).is_ok_and(|applied| applied.skipped.is_some()));
     assert!(kv.rows.is_empty());
     assert!(!machine.needs_ticks());

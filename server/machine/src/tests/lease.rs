@@ -4,7 +4,7 @@ use super::super::rows::Transaction;
 use super::*;
 
 fn confirm(pushes: &[u64]) -> Op {
-    Op::Session(SessionOp::Confirm { pushes: pushes.iter().map(|n| PushNo(*n)).collect() })
+    Op::Session(SessionOp::Confirm { pushes: pushes.iter().map(|n| NotificationNo(*n)).collect() })
 }
 
 /// Two sessions, and a file that the second has looked up.
@@ -20,7 +20,7 @@ fn watched() -> (World, Client, Client, Ino) {
 fn the_reply_to_a_change_waits_for_its_invalidations() {
     let (mut world, mut a, mut b, ino) = watched();
     let effects = world.send(&mut a, create(ROOT, "g", FileKind::File));
-    assert_eq!(notifications(&effects, &b), [(PushNo(1), Push::Invalidate(vec![Promise::Dir(ROOT)]))]);
+    assert_eq!(notifications(&effects, &b), [(NotificationNo(1), Notification::Invalidate(vec![Lease::Dir(ROOT)]))]);
     assert!(reply_of(&effects, &a).is_none());
     // Resending the request does not release the reply.
     let again = a.last.clone();
@@ -98,20 +98,20 @@ fn no_lease_is_granted_while_its_invalidation_is_unconfirmed() {
     world.send(&mut a, create(ROOT, "g", FileKind::File));
     let effects = world.send(&mut b, lookup(ROOT, "f"));
     let reply = reply_of(&effects, &b).unwrap();
-    assert!(!reply.granted.contains(&Promise::Dir(ROOT)));
-    assert_eq!(reply.pushed, PushNo(1));
+    assert!(!reply.granted.contains(&Lease::Dir(ROOT)));
+    assert_eq!(reply.pushed, NotificationNo(1));
     world.send(&mut b, confirm(&[1]));
     let reply = reply_of(&world.send(&mut b, Op::View(View::Getattr { ino })), &b).unwrap();
-    assert_eq!(reply.granted, [Promise::Dir(ROOT)]);
+    assert_eq!(reply.granted, [Lease::Dir(ROOT)]);
 }
 
 #[test]
 fn lost_notifications_are_resent_on_request() {
     let (mut world, mut a, mut b, _) = watched();
     world.send(&mut a, create(ROOT, "g", FileKind::File));
-    let effects = world.send(&mut b, Op::Session(SessionOp::Repeat { from: PushNo(1) }));
+    let effects = world.send(&mut b, Op::Session(SessionOp::Repeat { from: NotificationNo(1) }));
     assert_eq!(notifications(&effects, &b).len(), 1);
-    let effects = world.send(&mut b, Op::Session(SessionOp::Repeat { from: PushNo(2) }));
+    let effects = world.send(&mut b, Op::Session(SessionOp::Repeat { from: NotificationNo(2) }));
     assert_eq!(notifications(&effects, &b).len(), 0);
 }
 
@@ -162,7 +162,7 @@ fn leases_and_held_replies_survive_a_restart() {
 fn old_leases_are_evicted_in_batches() {
     let mut world = World::new();
     let b = world.open(2);
-    let lease = |n: u64| Promise::Content(Ino::new(NAMESPACE, 1000 + n));
+    let lease = |n: u64| Lease::Content(Ino::new(NAMESPACE, 1000 + n));
     let mut pushed = 0;
     for n in 0..68_000 {
         let mut txn = Transaction::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
@@ -178,15 +178,15 @@ fn the_oldest_leases_are_evicted_at_the_limit() {
     let mut world = World::new();
     let (mut a, mut b) = (world.open(1), world.open(2));
     world.getattr(&mut b, ROOT);
-    let many = (0..65_536).map(|n| Promise::Dir(Ino::new(NAMESPACE, 1000 + n))).collect();
+    let many = (0..65_536).map(|n| Lease::Dir(Ino::new(NAMESPACE, 1000 + n))).collect();
     let mut txn = Transaction::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
     assert_eq!(world.machine.clients.sessions.grant(&mut txn, b.id, many).len(), 65_536);
     let (_, effects) = txn.finish();
-    let [(PushNo(1), Push::Invalidate(leases))] = &notifications(&effects, &b)[..] else {
+    let [(NotificationNo(1), Notification::Invalidate(leases))] = &notifications(&effects, &b)[..] else {
         panic!("one push: {effects:?}")
     };
     // A whole batch is evicted, so that evictions are rare.
-    assert_eq!((leases[0], leases.len()), (Promise::Dir(ROOT), 1_025));
+    assert_eq!((leases[0], leases.len()), (Lease::Dir(ROOT), 1_025));
 
     // `b` relies on the evicted leases until it confirms.
     let effects = world.send(&mut a, create(ROOT, "g", FileKind::File));

@@ -38,8 +38,8 @@ fn cancel(number: u64) -> Op {
 /// The results of queued requests that were sent to a client, with their request numbers.
 fn outcomes(effects: &[Effect], client: &Client) -> Vec<(u64, Result<(), Refusal>)> {
     let outcome = |(_, notification)| match notification {
-        Push::Outcome { number, result: Ok(Outcome::Locked(_)) } => Some((number.0, Ok(()))),
-        Push::Outcome { number, result: Err(refusal) } => Some((number.0, Err(refusal))),
+        Notification::Outcome { number, result: Ok(Outcome::Locked(_)) } => Some((number.0, Ok(()))),
+        Notification::Outcome { number, result: Err(refusal) } => Some((number.0, Err(refusal))),
         _ => None,
     };
     notifications(effects, client).into_iter().filter_map(outcome).collect()
@@ -165,7 +165,7 @@ fn a_result_is_resent_until_it_is_confirmed() {
         world.pass_ms(25_000);
         world.send(&mut b, Op::Session(SessionOp::Renew));
     }
-    let received = notifications(&world.send(&mut b, Op::Session(SessionOp::Repeat { from: PushNo(1) })), &b);
+    let received = notifications(&world.send(&mut b, Op::Session(SessionOp::Repeat { from: NotificationNo(1) })), &b);
     assert_eq!(received.len(), 1);
     world.send(&mut b, Op::Session(SessionOp::Confirm { pushes: vec![received[0].0] }));
     assert_eq!(outcomes(&world.pass_ms(5_000), &b), []);
@@ -250,7 +250,7 @@ fn a_lock_request_in_another_namespace_recalls_nothing() {
     let mut a = world.open(DELEGABLE);
     let ino = world.mkfile(&mut a, ROOT, "f");
     world.call(&mut a, Op::View(View::Extents { ino, from: 0, limit: 1 })).unwrap();
-    assert_eq!(world.machine.clients.sessions.delegated().holder(&Promise::Content(ino)), Some(a.id));
+    assert_eq!(world.machine.clients.sessions.delegated().holder(&Lease::Content(ino)), Some(a.id));
     let ticket = Ticket { namespace: NamespaceId(32), ..world.ticket(2) };
     let mut b = world.open_ticket(&ticket, &[]);
     let effects = world.send(&mut b, lock(ino, process(1), WHOLE, Exclusive, true));

@@ -51,7 +51,7 @@ impl User {
 
     /// Sends changes in one request.
     fn batch(&mut self, first: Op, rest: Vec<(Time, Op)>) {
-        let then = rest.into_iter().map(|(time, op)| Then { time, op, payload_bytes: 0 }).collect();
+        let then = rest.into_iter().map(|(time, op)| BatchedChange { time, op, payload_bytes: 0 }).collect();
         let request = Request { local: true, then, ..Request::bare(Acked::default(), self.world.now(), first) };
         self.client.number += 1;
         self.world.effects(&self.world.sealed_request(&self.client, self.client.number, &request, &[]));

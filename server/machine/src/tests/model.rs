@@ -118,12 +118,12 @@ impl Model {
     }
 
     /// The lease that covers an inode's attributes.
-    pub fn covering_lease(&self, ino: Ino) -> Promise {
+    pub fn covering_lease(&self, ino: Ino) -> Lease {
         let parent = self.nodes.get(&ino).and_then(|node| node.parent);
         match parent {
-            _ if self.is_dir(ino) => Promise::Dir(ino),
-            Some(dir) => Promise::Dir(dir),
-            None => Promise::Inode(ino),
+            _ if self.is_dir(ino) => Lease::Dir(ino),
+            Some(dir) => Lease::Dir(dir),
+            None => Lease::Inode(ino),
         }
     }
 

@@ -91,10 +91,10 @@ fn an_unused_reservation_is_recalled_when_another_session_needs_it() {
     assert_eq!(reserved(world.call(&mut a, reserve(0, 90))), (90, false));
     let effects = world.send(&mut b, reserve(0, 20));
     assert_eq!(reserved(reply_of(&effects, &b).expect("answered").result), (0, true));
-    assert_eq!(notifications(&effects, &a), [(PushNo(1), Push::GiveBack(Resource::Bytes))]);
+    assert_eq!(notifications(&effects, &a), [(NotificationNo(1), Notification::GiveBack(Resource::Bytes))]);
     let again = world.send(&mut b, reserve(0, 20));
     assert_eq!(notifications(&again, &a), [], "asked once as long as it has not confirmed");
-    world.call(&mut a, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1)] })).expect("confirms");
+    world.call(&mut a, Op::Session(SessionOp::Confirm { pushes: vec![NotificationNo(1)] })).expect("confirms");
     assert_eq!(reserved(world.call(&mut a, reserve(50, 0))), (0, false));
     assert_eq!(reserved(world.call(&mut b, reserve(0, 20))), (20, false));
     // A request that accepts a partial reservation gets the remaining quota.
@@ -161,7 +161,7 @@ fn a_session_needs_no_reservation_until_it_knows_the_quota() {
     let file = world.mkfile(&mut a, ROOT, "a");
     assert_eq!(reserved(world.call(&mut a, reserve(0, 1 << 40))), (1 << 40, false), "nothing is counted");
     let effects = set(&mut world, Some(100), None);
-    assert_eq!(notifications(&effects, &a), [(PushNo(1), Push::Limited(Resource::Bytes))]);
+    assert_eq!(notifications(&effects, &a), [(NotificationNo(1), Notification::Limited(Resource::Bytes))]);
     world.call_with(&mut a, put(file, 0, 90, true), b"abcd").expect("was written before");
     // The mount has 50 more dirty bytes when it learns of the quota.
     assert_eq!(reserved(world.call(&mut a, reserve(50, 10))), (0, false));
@@ -194,7 +194,7 @@ fn removing_a_quota_resets_reservations() {
     set(&mut world, None, None);
     world.call_with(&mut a, put(file, 0, 500, true), b"abcd").expect("no quota");
     let effects = set(&mut world, Some(1000), None);
-    assert_eq!(notifications(&effects, &a), [(PushNo(1), Push::Limited(Resource::Bytes))]);
+    assert_eq!(notifications(&effects, &a), [(NotificationNo(1), Notification::Limited(Resource::Bytes))]);
     assert_eq!(reserved(world.call(&mut a, reserve(60, 440))), (440, false));
     assert_eq!(used(&mut world, &mut a), (1000, 1000));
     let late = Position { epoch: Epoch(1), partition: 0, offset: 0, index: 0 };
@@ -260,9 +260,10 @@ fn a_queued_write_keeps_its_reservation() {
         .0,
         40
     );
-    let effects = world.send(&mut a, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1), PushNo(2)] }));
+    let effects =
+        world.send(&mut a, Op::Session(SessionOp::Confirm { pushes: vec![NotificationNo(1), NotificationNo(2)] }));
     let written = notifications(&effects, &b).into_iter().find_map(|(_, notification)| match notification {
-        Push::Outcome { result, .. } => Some(result),
+        Notification::Outcome { result, .. } => Some(result),
         _ => None,
     });
     assert!(matches!(written, Some(Ok(Outcome::Entry(_)))), "{written:?}");
@@ -367,9 +368,9 @@ fn byte_and_inode_reservations_are_independent() {
     assert_eq!(reserved(world.call(&mut a, reserve_inodes(0, 9))), (9, false));
     assert_eq!(reserved(world.call(&mut a, reserve(0, 100))), (100, false));
     let effects = world.send(&mut b, reserve_inodes(0, 1));
-    assert_eq!(notifications(&effects, &a), [(PushNo(1), Push::GiveBack(Resource::Inodes))]);
+    assert_eq!(notifications(&effects, &a), [(NotificationNo(1), Notification::GiveBack(Resource::Inodes))]);
     let effects = world.send(&mut b, reserve(0, 1));
-    assert_eq!(notifications(&effects, &a), [(PushNo(2), Push::GiveBack(Resource::Bytes))]);
+    assert_eq!(notifications(&effects, &a), [(NotificationNo(2), Notification::GiveBack(Resource::Bytes))]);
     assert_eq!(reserved(world.call(&mut a, reserve_inodes(4, 0))), (0, false));
     assert_eq!((inodes(&mut world, &mut b), used(&mut world, &mut b)), ((10, 5), (100, 100)));
     // Removing the inode quota drops its reservations, and keeps those of bytes.
@@ -391,9 +392,9 @@ fn a_queued_create_keeps_its_reservation() {
     assert_eq!(reserved(world.call(&mut b, reserve_inodes(0, 0))), (0, false));
     assert_eq!(reserved(world.call(&mut a, reserve_inodes(0, 2))), (2, false));
     assert_eq!(reserved(world.call(&mut a, reserve_inodes(2, 1))).0, 0);
-    let effects = world.send(&mut a, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1)] }));
+    let effects = world.send(&mut a, Op::Session(SessionOp::Confirm { pushes: vec![NotificationNo(1)] }));
     let made = notifications(&effects, &b).into_iter().find_map(|(_, notification)| match notification {
-        Push::Outcome { result, .. } => Some(result),
+        Notification::Outcome { result, .. } => Some(result),
         _ => None,
     });
     assert!(matches!(made, Some(Ok(Outcome::Entry(_)))), "{made:?}");
@@ -422,7 +423,7 @@ fn a_successor_inherits_an_inode_reservation() {
 #[test]
 fn an_idle_partition_needs_ticks_while_the_disk_is_full() {
     let mut world = World::new();
-    for (disk, needs_ticks) in [(DiskRoom::Full, true), (DiskRoom::Short, false)] {
+    for (disk, needs_ticks) in [(DiskSpace::Full, true), (DiskSpace::Short, false)] {
         world.append_ms += 500;
         world.server_record(ServerRecord::Tick { elapsed_ms: 500, disk });
         assert_eq!(world.machine.needs_ticks(), needs_ticks);
@@ -438,11 +439,12 @@ fn a_full_disk_accepts_only_acknowledged_writes() {
         world.append_ms += 500;
         world.server_record(ServerRecord::Tick { elapsed_ms: 500, disk })
     };
-    let effects = disk(&mut world, DiskRoom::Full);
-    let expected = [Push::Limited(Resource::Bytes), Push::Limited(Resource::Inodes)];
-    let received: Vec<Push> = notifications(&effects, &a).into_iter().map(|(_, notification)| notification).collect();
+    let effects = disk(&mut world, DiskSpace::Full);
+    let expected = [Notification::Limited(Resource::Bytes), Notification::Limited(Resource::Inodes)];
+    let received: Vec<Notification> =
+        notifications(&effects, &a).into_iter().map(|(_, notification)| notification).collect();
     assert_eq!(received, expected);
-    assert!(notifications(&disk(&mut world, DiskRoom::Full), &a).is_empty(), "once");
+    assert!(notifications(&disk(&mut world, DiskSpace::Full), &a).is_empty(), "once");
 
     // The mount acknowledged these bytes before it learned of the full disk.
     assert_eq!(reserved(world.call(&mut a, reserve(60, 0))), (0, false));
@@ -462,7 +464,7 @@ fn a_full_disk_accepts_only_acknowledged_writes() {
     world.send(&mut a, unlink(ROOT, "a"));
     assert_ne!(world.kv.rows.len(), there, "that makes room");
 
-    disk(&mut world, DiskRoom::Short);
+    disk(&mut world, DiskSpace::Short);
     assert_eq!(reserved(world.call(&mut a, reserve(0, 1000))), (1000, false));
     assert_eq!(reserved(world.call(&mut late, inode())), (10, false));
     world.assert_replayable();
@@ -477,7 +479,7 @@ fn from_version_3_a_full_disk_refuses_links_and_extended_attributes() {
         let ino = world.mkfile(&mut client, ROOT, "a");
         for _ in 0..2 {
             world.append_ms += 500;
-            world.server_record(ServerRecord::Tick { elapsed_ms: 500, disk: DiskRoom::Full });
+            world.server_record(ServerRecord::Tick { elapsed_ms: 500, disk: DiskSpace::Full });
         }
         let set = Upload::SetXattr { ino, name: b"user.a".to_vec(), value: value(b"v"), how: XattrHow::Set };
         for op in [link(ino, ROOT, "b"), Op::Upload(set)] {

@@ -15,7 +15,7 @@ use crate::limits::{Limits, limits, set_limits};
 use proptest::prelude::*;
 use proto::LogTime;
 use proto::frame::join;
-use proto::message::{Acl, AclKind, FallocateHow, PushBody, Range, RenameHow};
+use proto::message::{Acl, AclKind, FallocateHow, NotificationBody, Range, RenameHow};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug)]
@@ -174,20 +174,20 @@ struct QueuedChange {
 struct ModelClient {
     client: Client,
     /// The delegations that the client believes it holds.
-    delegated: BTreeSet<Promise>,
+    delegated: BTreeSet<Lease>,
     unsent: Vec<LocalChange>,
     /// A local change was refused, so the server refuses all further operations.
     is_fenced: bool,
     /// Inode numbers for local creates.
     inodes: Vec<Ino>,
     sent: Vec<Sent>,
-    arrived: Vec<(PushNo, PushBody)>,
+    arrived: Vec<(NotificationNo, NotificationBody)>,
     seen: u64,
-    to_confirm: Vec<PushNo>,
+    to_confirm: Vec<NotificationNo>,
     /// Cached attributes, each with its lease and the position of its reply.
-    attrs: BTreeMap<Ino, (Attr, Promise, Position)>,
+    attrs: BTreeMap<Ino, (Attr, Lease, Position)>,
     names: BTreeMap<(Ino, Name), (Option<Ino>, Position)>,
-    invalidated: BTreeMap<Promise, Position>,
+    invalidated: BTreeMap<Lease, Position>,
     /// Replies from before this position are not cached.
     not_before: Position,
     lease_end: LogTime,
@@ -209,30 +209,30 @@ impl ModelClient {
     fn catch_up(&mut self, to: u64, at: Position) {
         self.forget_all(at);
         self.delegated.clear();
-        self.to_confirm.extend((self.seen + 1..=to).map(PushNo));
+        self.to_confirm.extend((self.seen + 1..=to).map(NotificationNo));
         self.seen = to;
     }
 
-    fn see(&mut self, number: PushNo, body: &PushBody) {
+    fn see(&mut self, number: NotificationNo, body: &NotificationBody) {
         if number.0 > self.seen + 1 {
             return self.catch_up(number.0, body.at);
         }
         self.seen = self.seen.max(number.0);
         self.to_confirm.push(number);
-        if let Push::Invalidate(leases) = &body.push {
+        if let Notification::Invalidate(leases) = &body.push {
             self.delegated.retain(|lease| !leases.contains(lease));
             for lease in leases {
                 let at = self.invalidated.entry(*lease).or_default();
                 *at = (*at).max(body.at);
             }
             self.attrs.retain(|_, (_, cover, _)| !leases.contains(cover));
-            self.names.retain(|(dir, _), _| !leases.contains(&Promise::Dir(*dir)));
+            self.names.retain(|(dir, _), _| !leases.contains(&Lease::Dir(*dir)));
         }
     }
 
     /// Caches the parts of a reply that its leases cover.
-    fn cache_reply(&mut self, op: &Op, reply: &Answer) {
-        let fresh = |lease: &Promise| {
+    fn cache_reply(&mut self, op: &Op, reply: &Reply) {
+        let fresh = |lease: &Lease| {
             reply.granted.contains(lease)
                 && reply.at >= self.not_before
                 && self.invalidated.get(lease).is_none_or(|at| *at <= reply.at)
@@ -245,14 +245,14 @@ impl ModelClient {
             }
         }
         for (place, ino) in shown_names(op, reply) {
-            if fresh(&Promise::Dir(place.0)) {
+            if fresh(&Lease::Dir(place.0)) {
                 self.names.insert(place, (ino, reply.at));
             }
         }
     }
 }
 
-fn shown_attrs(reply: &Answer) -> Vec<Attr> {
+fn shown_attrs(reply: &Reply) -> Vec<Attr> {
     match &reply.result {
         Ok(Outcome::Entry(attr) | Outcome::Extents { attr, .. } | Outcome::Cloned { to: attr, .. }) => {
             vec![attr.clone()]
@@ -269,7 +269,7 @@ fn shown_attrs(reply: &Answer) -> Vec<Attr> {
     }
 }
 
-fn shown_names(op: &Op, reply: &Answer) -> Vec<((Ino, Name), Option<Ino>)> {
+fn shown_names(op: &Op, reply: &Reply) -> Vec<((Ino, Name), Option<Ino>)> {
     match (op, &reply.result) {
         (Op::View(View::Lookup { dir, name }), Ok(Outcome::Entry(attr)))
         | (Op::Upload(Upload::Create { dir, name, .. } | Upload::Link { dir, name, .. }), Ok(Outcome::Entry(attr))) => {
@@ -384,18 +384,18 @@ impl Scenario {
             return;
         }
         for (_, other) in self.mounts.iter().enumerate().filter(|(other, _)| *other != who) {
-            let relies = |lease: &Promise| now < other.lease_end && mount.delegated.contains(lease);
+            let relies = |lease: &Lease| now < other.lease_end && mount.delegated.contains(lease);
             assert!(!other.attrs.values().any(|(_, cover, _)| relies(cover)), "another relies on what is delegated");
-            assert!(!other.names.keys().any(|(dir, _)| relies(&Promise::Dir(*dir))), "another relies on it");
+            assert!(!other.names.keys().any(|(dir, _)| relies(&Lease::Dir(*dir))), "another relies on it");
         }
         let mut model = self.with_unsent(who);
         let (mut op, payload) = choice.op(&model.inodes(true), &model.inodes(false));
-        let is_own = |dir: &Ino| mount.delegated.contains(&Promise::Dir(*dir));
+        let is_own = |dir: &Ino| mount.delegated.contains(&Lease::Dir(*dir));
         // A real mount knows an inode only from a reply, which would have recalled other sessions' delegations of it.
         let id = mount.client.id;
         let is_left =
-            |lease: Promise| self.world.machine.clients.sessions.delegated().holder(&lease).is_none_or(|of| of == id);
-        let is_shown = |ino: &Ino| is_left(Promise::Content(*ino)) && is_left(Promise::Dir(*ino));
+            |lease: Lease| self.world.machine.clients.sessions.delegated().holder(&lease).is_none_or(|of| of == id);
+        let is_shown = |ino: &Ino| is_left(Lease::Content(*ino)) && is_left(Lease::Dir(*ino));
         let is_own_file = |ino: &Ino| mount.delegated.contains(&model.covering_lease(*ino)) && is_shown(ino);
         let may = payload.is_empty()
             && match &op {
@@ -413,7 +413,7 @@ impl Scenario {
                 }
                 Op::Upload(Upload::Rename { from_dir, from, to_dir, to, .. }) => {
                     // Moving or replacing a directory reads more than the two parents.
-                    let is_file = |ino: &Ino| model.covering_lease(*ino) != Promise::Dir(*ino);
+                    let is_file = |ino: &Ino| model.covering_lease(*ino) != Lease::Dir(*ino);
                     let fits = |dir: &Ino, name, dirs: bool| {
                         model.named(*dir, name).is_none_or(|ino| is_own_file(&ino) && (dirs || is_file(&ino)))
                     };
@@ -438,7 +438,7 @@ impl Scenario {
         if let (Op::Upload(Upload::Create { new, .. }), Ok(ModelOutcome::Entry(_))) = (&op, &result)
             && new.kind == FileKind::Dir
         {
-            mount.delegated.extend(new.ino.map(Promise::Dir));
+            mount.delegated.extend(new.ino.map(Lease::Dir));
         }
         // A change that fails locally is not sent.
         if result.is_ok() {
@@ -608,7 +608,7 @@ impl Scenario {
             match effect {
                 Effect::Push { to, number, body } => {
                     let who = who_is(to.session);
-                    if let Push::Outcome { number, result } = &body.push {
+                    if let Notification::Outcome { number, result } = &body.push {
                         self.ended(who, number.0, body.at, result);
                     }
                     self.mounts[who].arrived.push((number, body));
@@ -626,13 +626,13 @@ impl Scenario {
     fn ended(&mut self, who: usize, number: u64, at: Position, result: &Result<Outcome, Refusal>) {
         let expected = &self.outcomes[&(who, number)];
         assert_eq!(&result.as_ref().map(ModelOutcome::of).map_err(|refusal| *refusal), expected);
-        let reply = Answer { at, pushed: PushNo(0), result: result.clone(), granted: vec![], delegated: vec![] };
+        let reply = Reply { at, pushed: NotificationNo(0), result: result.clone(), granted: vec![], delegated: vec![] };
         self.assert_coherent(who, number, &reply);
         self.mounts[who].sent[number as usize - 1].has_reply = true;
     }
 
     /// Asserts that no other client's valid cache contradicts this reply.
-    fn assert_coherent(&self, who: usize, number: u64, reply: &Answer) -> Op {
+    fn assert_coherent(&self, who: usize, number: u64, reply: &Reply) -> Op {
         let now = self.world.machine.log_time();
         let op = self.mounts[who].sent.get(number as usize - 1).map(|sent| sent.op.clone());
         let op = op.expect("answers follow requests");
@@ -644,7 +644,7 @@ impl Scenario {
         op
     }
 
-    fn receive_reply(&mut self, who: usize, number: u64, reply: &Answer) {
+    fn receive_reply(&mut self, who: usize, number: u64, reply: &Reply) {
         let expected = &self.expected[&(who, number, reply.at.offset)];
         assert_eq!(&reply.result.as_ref().map(ModelOutcome::of).map_err(|refusal| *refusal), expected);
         let op = (!reply.is_waiting()).then(|| self.assert_coherent(who, number, reply));
@@ -683,7 +683,7 @@ impl Scenario {
 
 impl ModelClient {
     /// Asserts that this client caches nothing older than a reply to the other client shows.
-    fn assert_not_stale(&self, op: &Op, reply: &Answer) {
+    fn assert_not_stale(&self, op: &Op, reply: &Reply) {
         for attr in shown_attrs(reply) {
             if let Some((cached, cover, at)) = self.attrs.get(&attr.ino) {
                 assert!(*at >= reply.at || *cached == attr, "{cached:?} under {cover:?} is over: {attr:?}");

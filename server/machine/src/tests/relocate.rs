@@ -97,7 +97,7 @@ fn the_search_for_writers_waits_for_reports_and_keeps_those_inside_the_tree() {
     let effects = scene.world.send_extended(&mut scene.client, Extension::CARRIER, send_request(1));
     assert!(reply_of(&effects, &scene.client).is_none());
     let (number, question) = notifications(&effects, mount).remove(0);
-    assert_eq!(question, Push::Invalidate(vec![Preflight::question(NAMESPACE)]));
+    assert_eq!(question, Notification::Invalidate(vec![Preflight::question(NAMESPACE)]));
 
     let report = preflight(Preflight::Writing(vec![outside, scene.file, scene.linked]));
     scene.world.send_extended(mount, Extension::CARRIER, report);
@@ -191,7 +191,7 @@ fn the_commit_waits_for_delegations_inside_the_tree() {
     scene.begin(1).unwrap();
     assert_eq!(scene.commit(), Ok(Outcome::Waiting));
     scene.world.mkfile(holder, scene.sub, "late");
-    let refused = Push::Outcome { number: RequestNo(scene.client.number), result: Err(Refusal::Conflict) };
+    let refused = Notification::Outcome { number: RequestNo(scene.client.number), result: Err(Refusal::Conflict) };
     assert!(
         notifications(&scene.world.pass_ms(2 * LEASE_MS), &scene.client)
             .iter()

@@ -287,7 +287,7 @@ fn namespace_cases(tree: &Tree) -> Vec<Case> {
     let session = [
         SessionOp::Renew,
         SessionOp::Confirm { pushes: Vec::new() },
-        SessionOp::Repeat { from: PushNo(1) },
+        SessionOp::Repeat { from: NotificationNo(1) },
         SessionOp::Release { inos: vec![tree.file] },
         SessionOp::Sync,
         SessionOp::Undelegated,

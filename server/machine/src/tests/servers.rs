@@ -65,7 +65,7 @@ fn a_server_is_registered_from_its_first_heartbeat_until_it_is_deregistered() {
 fn a_server_record_of_an_epoch_that_has_not_begun_stops_the_server() {
     let mut world = World::new();
     world.epoch = Epoch(2);
-    let record = world.sealed_server_record(ServerRecord::Tick { elapsed_ms: 1, disk: DiskRoom::Enough });
+    let record = world.sealed_server_record(ServerRecord::Tick { elapsed_ms: 1, disk: DiskSpace::Enough });
     let (rows, dump) = (world.kv.clone(), world.machine.dump());
     let error = world.machine.apply(&mut world.kv, 99, 0, &record).expect_err("it must not go on");
     assert!(matches!(error, NotApplied::NotBegun { epoch: Epoch(2), .. }), "{error}");
@@ -92,7 +92,7 @@ fn an_epoch_from_a_state_that_differs_in_memory_alone_stops_the_server() {
     let (mut rows, dump) = (world.kv.clone(), world.machine.dump());
     let mut other = Machine::restore(0, world.secrets.clone(), &dump).expect("a dump");
     let [lost, instead] = [100, 200]
-        .map(|elapsed_ms| world.sealed_server_record(ServerRecord::Tick { elapsed_ms, disk: DiskRoom::Enough }));
+        .map(|elapsed_ms| world.sealed_server_record(ServerRecord::Tick { elapsed_ms, disk: DiskSpace::Enough }));
     other.apply(&mut rows, 98, 0, &lost).expect("applies");
     world.machine.apply(&mut world.kv, 98, 0, &instead).expect("applies");
     let record = world.epoch_record(2, Some(other.dump_hash()), false);
@@ -111,8 +111,8 @@ fn a_new_epoch_on_an_unverified_log_stops_the_server() {
     let restored = || Machine::restore(0, secrets.clone(), &dump).expect("a dump");
     let unproven = || restored().on_unproven_log();
     let (proven, mut started, mut applied) = (restored(), unproven(), unproven());
-    let tick = world.sealed_server_record(ServerRecord::Tick { elapsed_ms: 1, disk: DiskRoom::Enough });
-    (world.run, world.server_number) = (IncarnationId([3; 16]), 0);
+    let tick = world.sealed_server_record(ServerRecord::Tick { elapsed_ms: 1, disk: DiskSpace::Enough });
+    (world.run, world.server_number) = (RunId([3; 16]), 0);
     let incarnation = world.sealed_server_record(ServerRecord::Incarnation { server, supports: 1 });
     let epoch = |world: &mut World, from| {
         let record = world.epoch_record(2, from, false);

@@ -157,11 +157,11 @@ fn log_time_is_moved_by_ticks_within_bounds() {
     assert_eq!(world.machine.log_time(), start.plus_ms(2_500));
     // A server's clock that runs ahead of the broker's is not believed.
     world.append_ms += 100;
-    world.server_record(ServerRecord::Tick { elapsed_ms: 2_000, disk: DiskRoom::Enough });
+    world.server_record(ServerRecord::Tick { elapsed_ms: 2_000, disk: DiskSpace::Enough });
     assert_eq!(world.machine.log_time(), start.plus_ms(2_600));
     // Setting the broker's clock back pauses log time, but does not reverse it.
     world.append_ms -= 10_000;
-    world.server_record(ServerRecord::Tick { elapsed_ms: 2_000, disk: DiskRoom::Enough });
+    world.server_record(ServerRecord::Tick { elapsed_ms: 2_000, disk: DiskSpace::Enough });
     assert_eq!(world.machine.log_time(), start.plus_ms(2_600));
 }
 
@@ -169,9 +169,9 @@ fn log_time_is_moved_by_ticks_within_bounds() {
 fn a_new_server_run_ends_the_previous_run() {
     let mut world = World::new();
     world.open(1);
-    let late = world.sealed_server_record(ServerRecord::Tick { elapsed_ms: 500, disk: DiskRoom::Enough });
+    let late = world.sealed_server_record(ServerRecord::Tick { elapsed_ms: 500, disk: DiskSpace::Enough });
     let opening = |world: &mut World| {
-        world.run = IncarnationId([50; 16]);
+        world.run = RunId([50; 16]);
         world.server_number = 0;
         let server = world.server;
         world.sealed_server_record(ServerRecord::Incarnation { server, supports: 1 })

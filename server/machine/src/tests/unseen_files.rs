@@ -14,7 +14,7 @@ fn write_invalidates(is_upgraded: bool, show: impl FnOnce(Ino) -> Op) -> bool {
     for (number, _) in notifications(&effects, &creator) {
         effects = world.send(&mut creator, Op::Session(SessionOp::Confirm { pushes: vec![number] }));
     }
-    assert!(reply_of(&effects, &other).unwrap().granted.contains(&Promise::Dir(ROOT)));
+    assert!(reply_of(&effects, &other).unwrap().granted.contains(&Lease::Dir(ROOT)));
     world.restart();
     let effects = world.send_with(&mut creator, write(ino, 0, 1, 1), b"x");
     let is_invalidated = !notifications(&effects, &other).is_empty();

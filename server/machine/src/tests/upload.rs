@@ -146,11 +146,11 @@ fn a_write_may_use_only_own_or_referenced_chunks() {
     let ino = world.mkfile(&mut b, ROOT, "f");
     assert_eq!(world.call(&mut b, write_reference(ino, WriteAt::Offsets)), Err(Refusal::ForeignChunk));
     let effects = world.send(&mut a, write_reference(ino, WriteAt::Offsets));
-    let to_confirm: Vec<PushNo> = notifications(&effects, &b).iter().map(|(n, _)| *n).collect();
+    let to_confirm: Vec<NotificationNo> = notifications(&effects, &b).iter().map(|(n, _)| *n).collect();
     world.send(&mut b, Op::Session(SessionOp::Confirm { pushes: to_confirm }));
     let effects = world.send(&mut b, write_reference(ino, WriteAt::End));
     assert!(notifications(&effects, &a).len() == 1 && reply_of(&effects, &b).is_none());
-    let confirmed = world.send(&mut a, Op::Session(SessionOp::Confirm { pushes: vec![PushNo(1)] }));
+    let confirmed = world.send(&mut a, Op::Session(SessionOp::Confirm { pushes: vec![NotificationNo(1)] }));
     assert_eq!(entry(reply_of(&confirmed, &b).unwrap().result).size, 18);
 
     // A successor may reference its predecessor's uploads.

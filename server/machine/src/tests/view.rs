@@ -156,7 +156,7 @@ fn a_walk_is_depth_first_and_matches_readdir() {
     let effects = world.send(&mut c, Op::View(View::Walk { dirs: vec![ROOT], limit: 1000 }));
     let reply = reply_of(&effects, &c).expect("it is answered at once");
     let all = [&[ROOT][..], &tops, &inside].concat();
-    assert!(all.iter().all(|dir| reply.granted.contains(&Promise::Dir(*dir))), "{:?}", reply.granted);
+    assert!(all.iter().all(|dir| reply.granted.contains(&Lease::Dir(*dir))), "{:?}", reply.granted);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use super::save_inode;
 use crate::rows::Transaction;
 use proto::Ino;
-use proto::message::{Acl, AclKind, FileKind, Outcome, Promise, Refusal};
+use proto::message::{Acl, AclKind, FileKind, Lease, Outcome, Refusal};
 
 pub(super) fn set_acl(
     txn: &mut Transaction,
@@ -12,7 +12,7 @@ pub(super) fn set_acl(
     acl: Option<&Acl>,
     clear_setgid: bool,
 ) -> Result<Outcome, Refusal> {
-    txn.results.reads.extend([Promise::Dir(ino), Promise::Inode(ino), Promise::Content(ino)]);
+    txn.results.reads.extend([Lease::Dir(ino), Lease::Inode(ino), Lease::Content(ino)]);
     let old = txn.inode(ino)?;
     txn.results.reads_attr(&old.attr);
     if acl.is_some_and(|acl| !acl.is_valid()) || old.attr.kind == FileKind::Symlink {

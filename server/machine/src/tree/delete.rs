@@ -4,7 +4,7 @@
 use super::{free, save_inode, upload};
 use crate::history;
 use crate::rows::{DirentRow, InodeRow, Transaction, covering_lease};
-use proto::message::{Attr, Delete, FileKind, Outcome, Promise, Refusal};
+use proto::message::{Attr, Delete, FileKind, Lease, Outcome, Refusal};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name};
 
@@ -16,7 +16,7 @@ pub fn delete_name(txn: &mut Transaction, delete: &Delete) -> Result<Outcome, Re
 }
 
 fn unlink(txn: &mut Transaction, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
-    txn.results.reads.push(Promise::Dir(dir));
+    txn.results.reads.push(Lease::Dir(dir));
     let parent = txn.dir(dir)?;
     let dirent = txn.rows.dirent(dir, name).ok_or(Refusal::NotFound)?;
     let child = txn.rows.inode_of(&dirent);
@@ -31,7 +31,7 @@ fn unlink(txn: &mut Transaction, dir: Ino, name: &Name) -> Result<Outcome, Refus
 }
 
 fn rmdir(txn: &mut Transaction, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
-    txn.results.reads.push(Promise::Dir(dir));
+    txn.results.reads.push(Lease::Dir(dir));
     let parent = txn.dir(dir)?;
     let dirent = txn.rows.dirent(dir, name).ok_or(Refusal::NotFound)?;
     let child = txn.rows.inode_of(&dirent);
@@ -64,7 +64,7 @@ pub(super) fn drop_link(txn: &mut Transaction, old: InodeRow) -> Attr {
         (new.attr.nlink, new.attr.parent) = (old.attr.nlink, old.attr.parent);
     }
     if new.attr.nlink == 0 {
-        txn.results.changes.extend([Promise::Inode(ino), Promise::Content(ino)]);
+        txn.results.changes.extend([Lease::Inode(ino), Lease::Content(ino)]);
         txn.results.unlinked.push(ino);
         history::note_loss(txn, &old);
         history::identity::note_unlinked(txn, ino);

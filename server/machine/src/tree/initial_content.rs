@@ -6,7 +6,7 @@ use super::{space, upload, write};
 use crate::history;
 use crate::rows::{InodeRow, Transaction, inode_key};
 use proto::chunk::{INLINE_BYTES, SEALED_OVERHEAD_BYTES};
-use proto::message::{FileKind, InitialContent, NewInode, Outcome, Piece, Promise, Refusal, Resource, Source};
+use proto::message::{FileKind, InitialContent, Lease, NewInode, Outcome, Piece, Refusal, Resource, Source};
 use proto::{Ino, Name};
 
 pub(super) fn create_with_content(
@@ -16,7 +16,7 @@ pub(super) fn create_with_content(
     new: &NewInode,
     content: &InitialContent,
 ) -> Result<Outcome, Refusal> {
-    txn.results.reads.push(Promise::Dir(dir));
+    txn.results.reads.push(Lease::Dir(dir));
     txn.dir(dir)?;
     let has_valid_time = content.mtime.is_none_or(|time| time.nanos <= 999_999_999);
     if new.kind != FileKind::File || !has_valid_time || content.key.is_none() != txn.ctx.payload.is_empty() {

@@ -6,7 +6,7 @@ use crate::history;
 use crate::rows::{InodeRow, Transaction, inode_key};
 use proto::Ino;
 use proto::message::{
-    Attr, Delete, Expected, FileKind, NewInode, Op, Outcome, Promise, Refusal, RenameHow, Resource, Upload,
+    Attr, Delete, Expected, FileKind, Lease, NewInode, Op, Outcome, Refusal, RenameHow, Resource, Upload,
 };
 
 /// Applies a change as its request's modifier asks.
@@ -29,7 +29,7 @@ pub fn upload_with(txn: &mut Transaction, upload: &Upload, modifier: Option<&Mod
         (Some(Modifier::Tmpfile), Upload::Link { ino, dir, name }) => upload::link(txn, *ino, *dir, name, true),
         (Some(Modifier::Whiteout { .. }), Upload::Rename { how: RenameHow::Exchange, .. }) => Err(Refusal::Invalid),
         (Some(&Modifier::Whiteout { uid, gid }), Upload::Rename { from_dir, from, .. }) => {
-            txn.results.reads.push(Promise::Dir(*from_dir));
+            txn.results.reads.push(Lease::Dir(*from_dir));
             txn.dir(*from_dir)?;
             // The create must not fail after the rename.
             space::check_space(txn, Resource::Inodes, 1, false, |_| 0)?;
@@ -48,7 +48,7 @@ pub fn upload_with(txn: &mut Transaction, upload: &Upload, modifier: Option<&Mod
 
 /// Creates an open, unlinked file. It inherits from `dir`, which does not change.
 fn tmpfile(txn: &mut Transaction, dir: Ino, new: &NewInode) -> Result<Outcome, Refusal> {
-    txn.results.reads.push(Promise::Dir(dir));
+    txn.results.reads.push(Lease::Dir(dir));
     let parent = txn.dir(dir)?;
     if new.kind != FileKind::File || new.target.is_some() {
         return Err(Refusal::Invalid);
@@ -59,7 +59,7 @@ fn tmpfile(txn: &mut Transaction, dir: Ino, new: &NewInode) -> Result<Outcome, R
     let mut attr = Attr::made(ino, &parent.attr, new, txn.ctx.time, txn.ctx.at);
     attr.unlink(txn.ctx.time);
     txn.rows.put(&inode_key(ino), &InodeRow::new(attr.clone(), txn.ctx.begin(), history::first_writer(&txn.ctx)));
-    txn.results.grants.extend([Promise::Dir(dir), Promise::Inode(ino), Promise::Content(ino)]);
+    txn.results.grants.extend([Lease::Dir(dir), Lease::Inode(ino), Lease::Content(ino)]);
     txn.results.opened.push(ino);
     txn.results.unlinked.push(ino);
     Ok(Outcome::Entry(attr))
@@ -75,7 +75,7 @@ pub fn check_precondition(txn: &mut Transaction, request: &ClientRequest) -> Res
     else {
         return Err(Refusal::Invalid);
     };
-    txn.results.reads.push(Promise::Dir(*dir));
+    txn.results.reads.push(Lease::Dir(*dir));
     txn.dir(*dir)?;
     let found = txn.rows.dirent(*dir, name).map(|dirent| txn.rows.inode_of(&dirent).attr);
     found.iter().for_each(|attr| txn.results.reads_attr(attr));

@@ -4,7 +4,7 @@
 use super::{delete, save_inode, upload};
 use crate::history::identity;
 use crate::rows::{DirentRow, InodeRow, Transaction, covering_lease, inode_key};
-use proto::message::{Attr, FileKind, Outcome, Promise, Refusal, RenameHow};
+use proto::message::{Attr, FileKind, Lease, Outcome, Refusal, RenameHow};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name};
 
@@ -39,7 +39,7 @@ pub(super) fn rename(
         return Err(Refusal::CrossNamespace);
     }
     let (from, to) = (EntryName { dir: from_dir, name: from }, EntryName { dir: to_dir, name: to });
-    txn.results.reads.extend([Promise::Dir(from_dir), Promise::Dir(to_dir)]);
+    txn.results.reads.extend([Lease::Dir(from_dir), Lease::Dir(to_dir)]);
     txn.dir(from_dir)?;
     txn.dir(to_dir)?;
     let moved = find_entry(txn, from).ok_or(Refusal::NotFound)?;
@@ -148,7 +148,7 @@ fn find_entry(txn: &mut Transaction, place: EntryName) -> Option<Entry> {
 fn is_within(txn: &mut Transaction, dir: Ino, ancestor: Ino) -> bool {
     let mut at = dir;
     loop {
-        txn.results.reads.push(Promise::Dir(at));
+        txn.results.reads.push(Lease::Dir(at));
         if at == ancestor {
             return true;
         }

@@ -14,7 +14,7 @@
 //!   place of the write.
 
 use crate::rows::{DirentRow, InodeRow, ReplayContext, Results, Transaction};
-use proto::message::{Delete, FileKind, Op, Promise, Range, Refusal, RenameHow, Upload, WriteAt};
+use proto::message::{Delete, FileKind, Lease, Op, Range, Refusal, RenameHow, Upload, WriteAt};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name};
 
@@ -84,7 +84,7 @@ fn entry_in(txn: &mut Transaction, dir: Ino, name: &Name) -> Option<DirentRow> {
 
 /// Whether another session has changed the named file, or has given it this name.
 fn has_conflicting_entry(txn: &mut Transaction, replay: &ReplayContext, dir: Ino, name: &Name) -> bool {
-    txn.results.reads.push(Promise::Dir(dir));
+    txn.results.reads.push(Lease::Dir(dir));
     let Some(dirent) = entry_in(txn, dir, name) else { return false };
     let inode = txn.rows.inode_of(&dirent);
     has_changed(&mut txn.results, replay, &inode)

@@ -5,7 +5,7 @@
 use super::{space, upload, write};
 use crate::history::{self, Gaps, Paging};
 use crate::rows::{ExtentRow, InodeRow, Transaction, inode_key};
-use proto::message::{Attr, FileKind, Mark, NewInode, Outcome, Promise, Refusal, Resource, Upload};
+use proto::message::{Attr, FileKind, Lease, Mark, NewInode, Outcome, Refusal, Resource, Upload};
 use proto::{Ino, Name};
 
 pub(super) fn create_from_history(
@@ -16,7 +16,7 @@ pub(super) fn create_from_history(
     mark: &Mark,
     source: Ino,
 ) -> Result<Outcome, Refusal> {
-    txn.results.reads.push(Promise::Dir(dir));
+    txn.results.reads.push(Lease::Dir(dir));
     txn.dir(dir)?;
     let (old, mut extents) = read_source(txn, mark, source)?;
     if (old.kind, new.kind) != (FileKind::File, FileKind::File) {
@@ -52,7 +52,7 @@ pub(super) fn create_successor(
     mark: &Mark,
     source: Ino,
 ) -> Result<Outcome, Refusal> {
-    txn.results.reads.push(Promise::Dir(dir));
+    txn.results.reads.push(Lease::Dir(dir));
     txn.dir(dir)?;
     if !history::is_readable(txn, mark) {
         return Err(Refusal::Stale);

@@ -9,7 +9,7 @@ use crate::rows::{
 };
 use proto::chunk::SealedValue;
 use proto::message::{
-    Attr, AttrChange, Cursor, Each, FileKind, NewInode, Outcome, Owner, Promise, Quota, Refusal, Resource, Rights,
+    Attr, AttrChange, Cursor, FileKind, Lease, NewInode, Outcome, Owner, PerResource, Quota, Refusal, Resource, Rights,
     Upload, XattrHow,
 };
 use proto::planted::{Bug, planted};
@@ -40,7 +40,7 @@ pub(super) fn upload(txn: &mut Transaction, upload: &Upload) -> Result<Outcome, 
 }
 
 pub(super) fn create(txn: &mut Transaction, dir: Ino, name: &Name, new: &NewInode) -> Result<Outcome, Refusal> {
-    txn.results.reads.push(Promise::Dir(dir));
+    txn.results.reads.push(Lease::Dir(dir));
     let parent = txn.dir(dir)?;
     if let Some(taken) = txn.rows.dirent(dir, name) {
         let attr = txn.rows.inode_of(&taken).attr;
@@ -65,7 +65,7 @@ pub(super) fn create(txn: &mut Transaction, dir: Ino, name: &Name, new: &NewInod
     txn.rows.put(&inode_key(ino), &InodeRow::new(attr.clone(), txn.ctx.begin(), history::first_writer(&txn.ctx)));
     add_entry(txn, dir, name, ino);
     update_dir(txn, parent, 1, i64::from(is_dir));
-    txn.results.grants.extend(Promise::inside(ino, attr.kind));
+    txn.results.grants.extend(Lease::inside(ino, attr.kind));
     if !is_dir {
         txn.results.opened.push(ino);
     }
@@ -82,7 +82,7 @@ pub(super) fn link(
     if ino.namespace() != dir.namespace() {
         return Err(Refusal::CrossNamespace);
     }
-    txn.results.reads.extend([Promise::Dir(dir), Promise::Inode(ino), Promise::Content(ino)]);
+    txn.results.reads.extend([Lease::Dir(dir), Lease::Inode(ino), Lease::Content(ino)]);
     let old = txn.inode(ino)?;
     txn.results.reads_attr(&old.attr);
     let parent = txn.dir(dir)?;
@@ -116,7 +116,7 @@ pub(super) fn link(
 }
 
 fn setattr(txn: &mut Transaction, ino: Ino, change: &AttrChange) -> Result<Outcome, Refusal> {
-    txn.results.reads.extend([Promise::Dir(ino), Promise::Inode(ino), Promise::Content(ino)]);
+    txn.results.reads.extend([Lease::Dir(ino), Lease::Inode(ino), Lease::Content(ino)]);
     let old = txn.inode(ino)?;
     txn.results.reads_attr(&old.attr);
     if let Some(size) = change.size {
@@ -140,7 +140,7 @@ fn setattr(txn: &mut Transaction, ino: Ino, change: &AttrChange) -> Result<Outco
     }
     new.attr.set(change, txn.ctx.time);
     if new.attr.kind == FileKind::File && (change.size.is_some() || times.iter().any(Option::is_some)) {
-        txn.results.changes.push(Promise::Content(ino));
+        txn.results.changes.push(Lease::Content(ino));
     }
     save_inode(txn, &old, new.clone());
     Ok(Outcome::Entry(txn.results.note_changed(new.attr)))
@@ -153,7 +153,7 @@ fn set_xattr(
     value: &SealedValue,
     how: XattrHow,
 ) -> Result<Outcome, Refusal> {
-    txn.results.reads.extend([Promise::Dir(ino), Promise::Inode(ino), Promise::Content(ino)]);
+    txn.results.reads.extend([Lease::Dir(ino), Lease::Inode(ino), Lease::Content(ino)]);
     let old = txn.inode(ino)?;
     txn.results.reads_attr(&old.attr);
     if name.is_empty() || name.len() > Upload::MAX_XATTR_NAME_BYTES || name.contains(&0) {
@@ -185,7 +185,7 @@ fn set_xattr(
 }
 
 fn remove_xattr(txn: &mut Transaction, ino: Ino, name: &[u8]) -> Result<Outcome, Refusal> {
-    txn.results.reads.extend([Promise::Dir(ino), Promise::Inode(ino), Promise::Content(ino)]);
+    txn.results.reads.extend([Lease::Dir(ino), Lease::Inode(ino), Lease::Content(ino)]);
     let old = txn.inode(ino)?;
     txn.results.reads_attr(&old.attr);
     let key = xattr_key(ino, name);
@@ -236,7 +236,7 @@ pub(super) fn update_dir(txn: &mut Transaction, old: InodeRow, entries: i64, sub
         (new.attr.mtime, new.attr.ctime) = (txn.ctx.time, txn.ctx.time);
     }
     new.attr.version = txn.ctx.at;
-    let lease = Promise::Dir(new.attr.ino);
+    let lease = Lease::Dir(new.attr.ino);
     txn.results.changes.push(lease);
     txn.results.grants.push(lease);
     save_inode(txn, &old, new);
@@ -277,7 +277,7 @@ pub fn ensure_root(txn: &mut Transaction, namespace: NamespaceId, now: Time) {
         bytes_total: bytes_total(),
         quota: Quota::default(),
         quota_decision: None,
-        limited_since: Each::default(),
+        limited_since: PerResource::default(),
         contents: 0,
     };
     txn.rows.put(&namespace_key(namespace), &row);

@@ -6,7 +6,7 @@ use crate::rows::{
 };
 use bytes::{Bytes, BytesMut};
 use proto::chunk::{ChunkName, SealedValue};
-use proto::message::{Attr, Cursor, FileKind, Listed, Listing, Outcome, Promise, Refusal, StoredExtent, View};
+use proto::message::{Attr, Cursor, FileKind, Lease, Listed, Listing, Outcome, Refusal, StoredExtent, View};
 use proto::{Ino, Name};
 use std::collections::BTreeMap;
 
@@ -42,10 +42,10 @@ struct ReplyBudget {
 /// The state of other sessions that a read depends on.
 pub trait Others {
     /// Whether another session has a delegation of `lease`.
-    fn has_delegation(&self, lease: &Promise) -> bool;
+    fn has_delegation(&self, lease: &Lease) -> bool;
 
     /// Whether a reply that depends on `leases` would wait for another session.
-    fn would_block(&self, leases: &[Promise]) -> bool;
+    fn would_block(&self, leases: &[Lease]) -> bool;
 }
 
 /// For reads of the past, which wait for no session.
@@ -87,11 +87,11 @@ impl ReplyBudget {
 }
 
 impl Others for NoOthers {
-    fn has_delegation(&self, _: &Promise) -> bool {
+    fn has_delegation(&self, _: &Lease) -> bool {
         false
     }
 
-    fn would_block(&self, _: &[Promise]) -> bool {
+    fn would_block(&self, _: &[Lease]) -> bool {
         false
     }
 }
@@ -117,9 +117,9 @@ pub fn view(txn: &mut Transaction, view: &View, others: &dyn Others) -> Result<(
 
 /// Reads a directory's attributes and grants its lease, which also covers the absence of names.
 fn read_directory(txn: &mut Transaction, dir: Ino) -> Result<Attr, Refusal> {
-    txn.results.reads.push(Promise::Dir(dir));
+    txn.results.reads.push(Lease::Dir(dir));
     let row = txn.dir(dir)?;
-    txn.results.grants.push(Promise::Dir(dir));
+    txn.results.grants.push(Lease::Dir(dir));
     Ok(row.attr)
 }
 
@@ -243,7 +243,7 @@ fn listing(
         // client that needs them requests them and waits then.
         if attr.kind != FileKind::Dir || !others.has_delegation(&covering_lease) {
             txn.results.reads_attr(&attr);
-            if covering_lease != Promise::Dir(dir.ino) {
+            if covering_lease != Lease::Dir(dir.ino) {
                 txn.results.grants.push(covering_lease);
             }
         }
@@ -300,7 +300,7 @@ fn extents(txn: &mut Transaction, ino: Ino, from: u64, limit: u32) -> Result<(Ou
         _ => return Err(Refusal::Invalid),
     }
     let attr = txn.results.note_shown(attr);
-    txn.results.grants.push(Promise::Content(ino));
+    txn.results.grants.push(Lease::Content(ino));
     txn.results.opened.push(ino);
 
     let limit = limit.clamp(1, MAX_PAGE) as usize;

@@ -10,7 +10,7 @@ use proto::Ino;
 use proto::chunk::{CHUNK_BYTES, ChunkName};
 use proto::log::Topic;
 use proto::message::{
-    Attr, FallocateHow, FileKind, Outcome, Piece, Promise, Range, Refusal, Resource, Source, Upload, WriteAt,
+    Attr, FallocateHow, FileKind, Lease, Outcome, Piece, Range, Refusal, Resource, Source, Upload, WriteAt,
 };
 use proto::planted::{Bug, planted};
 
@@ -118,7 +118,7 @@ pub(super) fn clone_range(txn: &mut Transaction, from: Range, to: Ino, to_offset
     if from.ino.namespace() != to.namespace() {
         return Err(Refusal::CrossNamespace);
     }
-    txn.results.reads.push(Promise::Content(from.ino));
+    txn.results.reads.push(Lease::Content(from.ino));
     let source = file(txn, from.ino)?;
     let old = file(txn, to)?;
     let from_end = from.offset.saturating_add(from.len).min(source.attr.size);
@@ -170,7 +170,7 @@ fn content_changed(txn: &mut Transaction, old: InodeRow, mut new: InodeRow) -> A
     new.attr.written(txn.ctx.time);
     new.attr.version = txn.ctx.at;
     save_inode(txn, &old, new.clone());
-    txn.results.changes.push(Promise::Content(ino));
+    txn.results.changes.push(Lease::Content(ino));
     txn.results.opened.push(ino);
     txn.results.note_changed(new.attr)
 }

@@ -363,7 +363,7 @@ async fn a_low_disk_rewrites_packs_that_are_mostly_used() {
     free(&packs, &chunks[..2], 40);
     assert!(packs.sparse().await.expect("reads").is_none());
 
-    *packs.shared.space_level.lock().expect("not poisoned") = proto::message::DiskRoom::Short;
+    *packs.shared.space_level.lock().expect("not poisoned") = proto::message::DiskSpace::Short;
     let sparse = packs.sparse().await.expect("reads").expect("a quarter is unused");
     assert_eq!(packs.rewrite(sparse).expect("rewrites").packs, 1);
     assert_eq!(packs.read(&chunks[2].0).await.expect("reads"), Some(chunks[2].1.clone()));

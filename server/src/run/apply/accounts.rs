@@ -17,9 +17,9 @@ use kfs_machine::effect::{Effect, Peer};
 use kfs_machine::{AccountRecord, AccountResult, Caller, Feature, Notice, ShareRow, StoredUser};
 use proto::login::Registration;
 use proto::message::{
-    AccountRefusal, AccountRequest, AccountResponse, Answer, Outcome, Response, Role, ShareInfo, UserName,
+    AccountRefusal, AccountRequest, AccountResponse, Outcome, Reply, Response, Role, ShareInfo, UserName,
 };
-use proto::{NamespaceId, Position, PushNo};
+use proto::{NamespaceId, NotificationNo, Position};
 use tokio::time::Instant;
 
 /// Shares and members in one page. Each takes less than 600 bytes.
@@ -243,6 +243,6 @@ fn needs_checkpoint(partition: &mut Partition, change: Position, now: Instant) -
 
 fn announcement(to: Peer, at: Position) -> Effect {
     let (number, request) = ShareInfo::ANNOUNCEMENT;
-    let answer = Answer::bare(at, PushNo(0), Ok(Outcome::Done));
+    let answer = Reply::bare(at, NotificationNo(0), Ok(Outcome::Done));
     Effect::Answer { to, number, request, after_checkpoint: None, answer, payload: Bytes::new() }
 }

@@ -21,7 +21,7 @@ use kfs_machine::{Feature, Registered};
 use proto::log::{REQUEST_PARTITIONS, Topic};
 use proto::message::{Heartbeat, Progress, ServerBody, ServerRecord};
 use proto::planted::{Bug, planted};
-use proto::{Epoch, IncarnationId, ServerId};
+use proto::{Epoch, RunId, ServerId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -223,7 +223,7 @@ impl Apply {
     pub(super) fn on_heartbeat(
         &mut self,
         server: ServerId,
-        incarnation: IncarnationId,
+        incarnation: RunId,
         number: u64,
         (answers, ends): (bool, bool),
         now: Instant,

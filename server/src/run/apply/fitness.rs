@@ -7,7 +7,7 @@ use crate::error::ServerError;
 use crate::replica::lag::Lag;
 use kfs_machine::{Condition, Conditions, Problem};
 use proto::ServerId;
-use proto::message::{DiskRoom, Progress};
+use proto::message::{DiskSpace, Progress};
 use tokio::time::Instant;
 
 #[derive(Default)]
@@ -35,10 +35,10 @@ impl Fitness {
 impl Apply {
     pub(super) fn condition(&self, now: Instant) -> Condition {
         let (disk, fitness) = (self.packs.disk_room(), &self.state.fitness);
-        let is_full = disk == DiskRoom::Full || self.metadata_disk.is_full() || self.packs.is_bucket_unwritable(now);
+        let is_full = disk == DiskSpace::Full || self.metadata_disk.is_full() || self.packs.is_bucket_unwritable(now);
         Condition::default()
             .with(Problem::Full, is_full)
-            .with(Problem::LowDisk, disk == DiskRoom::Short)
+            .with(Problem::LowDisk, disk == DiskSpace::Short)
             .with(Problem::Lagging, fitness.lag.is_lagging())
             .with(Problem::RestorePoints, fitness.do_restore_points_fail)
     }

@@ -7,7 +7,7 @@ use crate::run::own::OwnRecords;
 use crate::run::partition::Partition;
 use kfs_machine::{AccountRecord, Feature};
 use proto::NamespaceId;
-use proto::message::{DiskRoom, ExpiryReason, HistoryPressure};
+use proto::message::{DiskSpace, ExpiryReason, HistoryPressure};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -26,13 +26,13 @@ pub(super) struct LowDisk {
 
 impl LowDisk {
     /// Starts a round if one is due, and returns the time of the next.
-    pub fn shrink(&mut self, partitions: &mut [Partition], own: &OwnRecords, disk: DiskRoom, now: Instant) -> Instant {
+    pub fn shrink(&mut self, partitions: &mut [Partition], own: &OwnRecords, disk: DiskSpace, now: Instant) -> Instant {
         if let Some(due) = self.next_round.filter(|due| now < *due) {
             return due;
         }
         // Older state machine versions free these files at each tick.
         for at in
-            partitions.iter().filter(|at| disk == DiskRoom::Full && Feature::HistoryPolicy.is_in(at.machine.version()))
+            partitions.iter().filter(|at| disk == DiskSpace::Full && Feature::HistoryPolicy.is_in(at.machine.version()))
         {
             for namespace in at.machine.namespaces_with_dormant_files() {
                 drop(own.append_body(at.number, &AccountRecord::FreeDormantFiles { namespace }));

@@ -4,7 +4,7 @@ use crate::run::own::OwnRecords;
 use crate::run::partition::Partition;
 use kfs_machine::{AccountRecord, Mirror, OwnerState, ShareRecord, mirrored_homes};
 use proto::NamespaceId;
-use proto::message::Each;
+use proto::message::PerResource;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -58,7 +58,8 @@ impl Owner {
 
     pub fn mirror_for(&self, partition: u32) -> Mirror {
         let others = || (0..).zip(&self.states).filter(|(number, _)| partition != *number);
-        let used_elsewhere = Each::of(|of| others().map(|(_, state)| state.used[of]).fold(0, u64::saturating_add));
+        let used_elsewhere =
+            PerResource::of(|of| others().map(|(_, state)| state.used[of]).fold(0, u64::saturating_add));
         Mirror { home: self.home, settings: self.states[self.home_partition as usize].settings, used_elsewhere }
     }
 
@@ -67,7 +68,7 @@ impl Owner {
             let mirror = self.mirror_for(partition);
             let is_outdated = match &state.mirror {
                 Some(old) => *old != mirror,
-                None => partition == self.home_partition && mirror.used_elsewhere != Each::default(),
+                None => partition == self.home_partition && mirror.used_elsewhere != PerResource::default(),
             };
             if is_outdated {
                 drop(own.append_body(partition, &AccountRecord::Share(Box::new(ShareRecord::Mirror(mirror)))));

@@ -4,7 +4,7 @@ use super::Apply;
 use crate::run::{Control, Query};
 use kfs_machine::Condition;
 use proto::log::Topic;
-use proto::message::DiskRoom;
+use proto::message::DiskSpace;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -19,7 +19,7 @@ pub(crate) struct Progress {
     pub is_ready: bool,
     pub is_active: bool,
     pub is_storage_stuck: bool,
-    pub disk: DiskRoom,
+    pub disk: DiskSpace,
     pub condition: Condition,
     pub has_troubled_peer: bool,
     pub sessions: usize,
@@ -61,7 +61,7 @@ impl Apply {
             is_ready: self.state.ready,
             is_active: self.failover.is_active(),
             is_storage_stuck: self.packs.is_stalled(tokio::time::Instant::now()),
-            disk: if self.metadata_disk.is_full() { DiskRoom::Full } else { self.packs.disk_room() },
+            disk: if self.metadata_disk.is_full() { DiskSpace::Full } else { self.packs.disk_room() },
             condition: self.condition(tokio::time::Instant::now()),
             has_troubled_peer: self.state.fitness.has_troubled_peer(),
             sessions: self.sessions.count(),

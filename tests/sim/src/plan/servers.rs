@@ -4,7 +4,7 @@ use super::{ACTIVE_SERVER, Fault, FaultKind};
 use crate::rng::Rng;
 use kfs_machine::MACHINE_VERSION;
 use serde::{Deserialize, Serialize};
-use server::replica::Rules;
+use server::replica::ReplicaTiming;
 
 /// The servers of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,11 +129,11 @@ impl Servers {
     }
 
     /// The replication rules for the servers' configuration.
-    pub fn rules(&self) -> Rules {
+    pub fn rules(&self) -> ReplicaTiming {
         let watch_before_ms =
-            if self.deregister_ms == SHORT_DEREGISTER_MS { 80_000 } else { Rules::default().watch_before_ms };
+            if self.deregister_ms == SHORT_DEREGISTER_MS { 80_000 } else { ReplicaTiming::default().watch_before_ms };
         let (upkeep_every_ms, deregister_after_ms) = (self.upkeep_ms, self.deregister_ms);
-        Rules { upkeep_every_ms, deregister_after_ms, watch_before_ms, ..Rules::default() }
+        ReplicaTiming { upkeep_every_ms, deregister_after_ms, watch_before_ms, ..ReplicaTiming::default() }
     }
 
     /// Simpler configurations for the minimiser.

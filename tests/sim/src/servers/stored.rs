@@ -5,7 +5,7 @@ use crate::template::layout;
 use kfs_machine::Machine;
 use proto::keys::ClusterKey;
 use server::data::Identity;
-use server::store::snapshot::RowPart;
+use server::store::state_copy::RowPart;
 use server::store::{Checkpoint, PartitionStore, StoreError};
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -5,7 +5,7 @@ use crate::history::{Call, Found, as_operation};
 use crate::plan::{Content, Place, Range};
 use crate::rng::Rng;
 use crate::template::layout;
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use kfs_fs::error::FsError;
 use kfs_fs::{COPIED_HERE_BYTES, CreateHow, Stat};
 use proto::message::{FallocateHow, FileKind, Refusal};
@@ -41,7 +41,7 @@ impl Work {
         let reading = async {
             let handle = match early {
                 Some(handle) => handle,
-                None => self.fs.open(ino, false, &Patience::within(OP_TIMEOUT)).await?.handle,
+                None => self.fs.open(ino, false, &WaitLimit::within(OP_TIMEOUT)).await?.handle,
             };
             let content = self.read_from(handle, range).await;
             self.fs.release(handle)?;
@@ -65,7 +65,7 @@ impl Work {
         if !self.pace.reads_back || rng.chance(500) {
             return None;
         }
-        let handle = self.fs.open(ino, false, &Patience::within(OP_TIMEOUT)).await.ok()?.handle;
+        let handle = self.fs.open(ino, false, &WaitLimit::within(OP_TIMEOUT)).await.ok()?.handle;
         let ms = rng.range(1, 200) as u32;
         tokio::time::sleep(Duration::from_millis(ms.into())).await;
         self.history.exclude_sleep(ms);
@@ -73,7 +73,7 @@ impl Work {
     }
 
     async fn read_from(&self, handle: u64, range: Range) -> Result<Vec<u8>, FsError> {
-        let read = self.fs.read(handle, range.offset.into(), range.len, &Patience::within(OP_TIMEOUT)).await?;
+        let read = self.fs.read(handle, range.offset.into(), range.len, &WaitLimit::within(OP_TIMEOUT)).await?;
         Ok(read.to_vec())
     }
 
@@ -94,7 +94,7 @@ impl Work {
             }
             if synced {
                 let begun = self.history.moment();
-                self.fs.fsync(open.handle, &Patience::within(OP_TIMEOUT)).await?;
+                self.fs.fsync(open.handle, &WaitLimit::within(OP_TIMEOUT)).await?;
                 let partition = layout().partition_of(self.fs.client().namespace());
                 self.history.synced(self.client, (partition, found.ino), begun, calls);
             }
@@ -134,7 +134,7 @@ impl Work {
     ) {
         self.add_writer(ino);
         let writing = async {
-            let p = &Patience::within(OP_TIMEOUT);
+            let p = &WaitLimit::within(OP_TIMEOUT);
             let handle = self.fs.open(ino, appends, p).await?.handle;
             let written = async {
                 let is_known = write(Open { ino, handle, appends }).await?;
@@ -163,7 +163,7 @@ impl Work {
 
     /// Repeats short writes until all bytes are written or space runs out.
     async fn write_all(&self, open: Open, offset: u64, bytes: &[u8]) -> Result<Vec<Call>, FsError> {
-        let p = &Patience::within(OP_TIMEOUT);
+        let p = &WaitLimit::within(OP_TIMEOUT);
         let (mut calls, mut written) = (Vec::new(), 0);
         while written < bytes.len() {
             let (begun, offset, rest) = (self.history.moment(), offset + written as u64, &bytes[written..]);
@@ -190,7 +190,7 @@ impl Work {
     pub(super) async fn fallocate(&self, text: String, at: &Place, range: Range, how: FallocateHow) {
         let Some(found) = self.lookup(at).await.filter(|found| found.kind == FileKind::File) else { return };
         let changing = async {
-            let p = &Patience::within(OP_TIMEOUT);
+            let p = &WaitLimit::within(OP_TIMEOUT);
             let opened = self.fs.open(found.ino, false, p).await?;
             let (offset, len) = (u64::from(range.offset), u64::from(range.len));
             let call = self.fs.fallocate(opened.handle, offset, len, how, p);
@@ -214,7 +214,7 @@ impl Work {
             return self.copy(text, (from.ino, range), (to.ino, to_offset)).await;
         }
         let changing = async {
-            let p = &Patience::within(OP_TIMEOUT);
+            let p = &WaitLimit::within(OP_TIMEOUT);
             let source = self.fs.open(from.ino, false, p).await?.handle;
             let target = self.fs.open(to.ino, false, p).await;
             let copied = match &target {
@@ -235,7 +235,7 @@ impl Work {
 
     /// Copies a short range, which the mount reads and writes instead of cloning.
     async fn copy(&self, text: String, (from, range): (u64, Range), (to, to_offset): (u64, u32)) {
-        let p = &Patience::within(OP_TIMEOUT);
+        let p = &WaitLimit::within(OP_TIMEOUT);
         let Ok(source) = self.fs.open(from, false, p).await else { return };
         let part = async || self.fs.read(source.handle, range.offset.into(), range.len, p).await;
         let copy = async |target: Open| {
@@ -267,7 +267,7 @@ impl Work {
 
     /// Writes and reads a temporary file that is unlinked while open.
     pub(super) async fn unlinked(&self, text: String, at: &Place, content: &Content) {
-        let p = &Patience::within(OP_TIMEOUT);
+        let p = &WaitLimit::within(OP_TIMEOUT);
         let how = CreateHow::default();
         // A unique name keeps other workers from writing to the file.
         let private = format!("t{}-{}", self.client, content.fill).into_bytes();

@@ -6,7 +6,7 @@ use crate::side_by_side;
 use kfs_client::{AccountError, CallError, Client, ClientConfig, ConnectError, ExtensionError, Secret};
 use kfs_sim::{FaultKind, Lost, Script, open_share, read_file, run_sharing, write_file};
 use proto::frame::Frame;
-use proto::log::{Appended, Log, LogError, Start, Tail, Topic};
+use proto::log::{Appended, Consumer, Log, LogError, Start, Topic};
 use proto::login::{DeviceCredential, DeviceSecret};
 use proto::message::{AccountRefusal, Role, ShareInfo, UserName};
 use proto::{Name, NamespaceId};
@@ -136,7 +136,7 @@ impl Log for Consumers {
         self.log.append(topic, partition, value)
     }
 
-    fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Tail, LogError> {
+    fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Consumer, LogError> {
         self.count.fetch_add(usize::from(starts[0].0 == Topic::Replies), Ordering::Relaxed);
         let (mut tail, drops) = (self.log.read_from(starts)?, self.drops.clone());
         let (sender, records) = tokio::sync::mpsc::channel(16);
@@ -148,7 +148,7 @@ impl Log for Consumers {
                 }
             }
         });
-        Ok(Tail::queue(records))
+        Ok(Consumer::queue(records))
     }
 
     fn bounds(&self, topic: Topic, partition: u32) -> Result<(u64, u64), LogError> {

@@ -1,7 +1,7 @@
 //! Small files that share records, across a server crash and a lost log.
 
 use bytes::Bytes;
-use kfs_client::{Client, Patience};
+use kfs_client::{Client, WaitLimit};
 use kfs_fs::ROOT;
 use kfs_machine::MACHINE_VERSION;
 use kfs_sim::{FaultKind, Lost, Script};
@@ -13,8 +13,8 @@ use tokio::task::JoinSet;
 
 const FILES: u64 = 40;
 
-fn wait_limit() -> Patience {
-    Patience::within(Duration::from_secs(120))
+fn wait_limit() -> WaitLimit {
+    WaitLimit::within(Duration::from_secs(120))
 }
 
 /// The first file's content goes to a pack file, and the others' to rows.

@@ -1,6 +1,6 @@
 //! The cost of a burst of creates beside readers and other writers, in virtual time at a 20 ms round trip.
 
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use kfs_fs::{Caller, CreateHow, Fs, ROOT};
 use kfs_sim::{Mount, Plan, Script};
 use proto::message::{Outcome, Refusal, View};
@@ -24,8 +24,8 @@ struct Cost {
     round_trips: u64,
 }
 
-fn wait_limit() -> Patience {
-    Patience::within(Duration::from_secs(30))
+fn wait_limit() -> WaitLimit {
+    WaitLimit::within(Duration::from_secs(30))
 }
 
 /// Two mounts and a directory. Only the first announces bursts, so the second is like a released one.

@@ -1,6 +1,6 @@
 //! Counts a distant reader's requests while another mount writes continuously.
 
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use kfs_fs::{Caller, CreateHow, ROOT};
 use kfs_machine::MACHINE_VERSION;
 use kfs_sim::Script;
@@ -31,7 +31,7 @@ fn a_read_beside_a_writer_needs_no_history_at_any_distance() {
 fn lookups_in_a_changing_directory_prefetch_ever_less() {
     Script::run(MACHINE_VERSION, async |script| {
         let (reader, writer) = (script.mount_at(0, DISTANCE, |_| ()).await, script.mount(1, |_| ()).await);
-        let (p, lookups) = (&Patience::for_ever(), 200);
+        let (p, lookups) = (&WaitLimit::for_ever(), 200);
         let before = reader.fs.client().status().counters.requests;
         for name in (0..lookups).map(|number: u64| number.to_string()) {
             writer.fs.mkdir(USER, ROOT, name.as_bytes(), 0o755, p).await.expect("creates");
@@ -48,7 +48,7 @@ fn read_beside_writer(distance: Duration, has_history: bool, growth: usize) -> u
     const LAST: u64 = 600 * 1024;
     Script::run(MACHINE_VERSION, async |script| {
         let (reader, writer) = (script.mount_at(0, distance, |_| ()).await, script.mount(1, |_| ()).await);
-        let (reader, writer, p) = (&reader.fs, &writer.fs, &Patience::for_ever());
+        let (reader, writer, p) = (&reader.fs, &writer.fs, &WaitLimit::for_ever());
         if !has_history {
             let none = Extension::History(HistoryRequest::SetRetention { retention_ms: 0 });
             writer.client().request(none, p).await.expect("sets the retention");
@@ -71,7 +71,7 @@ fn read_beside_writer(distance: Duration, has_history: bool, growth: usize) -> u
                 }
                 write(LAST, counter).await;
                 // Sends the writes without waiting for the reader to confirm the invalidation.
-                let _ = writer.flush(output.handle, &Patience::within(Duration::from_millis(1))).await;
+                let _ = writer.flush(output.handle, &WaitLimit::within(Duration::from_millis(1))).await;
                 sleep((distance / 2).min(Duration::from_millis(100))).await;
             }
         };

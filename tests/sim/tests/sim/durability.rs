@@ -1,7 +1,7 @@
 //! Clients keep acknowledged changes until a server has them on disk, and restore what the log loses.
 
 use bytes::Bytes;
-use kfs_client::{ClientConfig, Patience, set_aside};
+use kfs_client::{ClientConfig, WaitLimit, set_aside};
 use kfs_fs::error::FsError;
 use kfs_fs::{Caller, NewNode, ROOT};
 use kfs_machine::MACHINE_VERSION;
@@ -21,8 +21,8 @@ const SLOW_INGEST: FaultKind = FaultKind::ServerDeaf { unread: StalledPartitions
 /// Enough for an idle mount to notice a new epoch and to replay.
 const REPLAY: Duration = Duration::from_secs(60);
 
-fn wait_limit() -> Patience {
-    Patience::within(Duration::from_secs(120))
+fn wait_limit() -> WaitLimit {
+    WaitLimit::within(Duration::from_secs(120))
 }
 
 fn journaled(_: &mut ClientConfig) {}

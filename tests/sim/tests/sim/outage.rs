@@ -5,7 +5,7 @@ mod locks;
 mod reads;
 
 use bytes::Bytes;
-use kfs_client::{Patience, set_aside};
+use kfs_client::{WaitLimit, set_aside};
 use kfs_fs::error::FsError;
 use kfs_fs::{Caller, CreateHow, ROOT};
 use kfs_machine::MACHINE_VERSION;
@@ -17,8 +17,8 @@ const USER: Caller = Caller { uid: 1000, gid: 1000, umask: 0 };
 /// Sessions expire after 60 s. The simulator keeps their locks for 40 s more, in place of 24 hours.
 const LONG_OUTAGE: Duration = Duration::from_secs(75);
 
-fn wait_limit() -> Patience {
-    Patience::within(Duration::from_secs(120))
+fn wait_limit() -> WaitLimit {
+    WaitLimit::within(Duration::from_secs(120))
 }
 
 fn with_laptop(test: impl AsyncFnOnce(&Script, Mount)) {

@@ -5,7 +5,7 @@ use kfs_machine::MACHINE_VERSION;
 use kfs_sim::Script;
 use proto::chunk::ChunkName;
 use proto::log::altered::Altered;
-use proto::log::{Tail, Topic};
+use proto::log::{Consumer, Topic};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -38,7 +38,7 @@ impl Metered {
                     meter.lock().unwrap().chunks += usize::from(record.value.len() > 1000);
                 }
             });
-            Ok(Tail::queue(records))
+            Ok(Consumer::queue(records))
         });
         Metered { client: Client::connect(ClientConfig { log: Arc::new(log), ..config }).await.unwrap(), received }
     }

@@ -1,6 +1,6 @@
 //! The cost of SQLite's transactions with a rollback journal, in virtual time.
 
-use kfs_client::Patience;
+use kfs_client::WaitLimit;
 use kfs_fs::{Caller, CreateHow, Fs, LockCall, ROOT};
 use kfs_sim::Script;
 use proto::message::LockMode::{self, Exclusive, Shared};
@@ -85,6 +85,6 @@ async fn set_locks(fs: &Fs, db: u64, locks: &[(LockRange, Option<LockMode>)]) {
     }
 }
 
-fn wait_limit() -> Patience {
-    Patience::within(Duration::from_secs(30))
+fn wait_limit() -> WaitLimit {
+    WaitLimit::within(Duration::from_secs(30))
 }

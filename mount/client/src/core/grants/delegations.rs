@@ -4,7 +4,7 @@
 //! When leases end without a recall, by expiry or a missed notification, the session returns all delegations with a
 //! request behind the queued changes. It ignores the delegations in the replies to all earlier requests.
 
-use proto::message::Promise;
+use proto::message::Lease;
 
 pub(super) struct Delegations {
     /// Whether this client's sessions accept delegations.
@@ -45,7 +45,7 @@ impl Delegations {
 
     /// The client ignores the delegations in the reply to a carried-over request, but the server counts them until they
     /// are returned.
-    pub fn note_ignored(&mut self, order: u64, leases: &[Promise]) {
+    pub fn note_ignored(&mut self, order: u64, leases: &[Lease]) {
         self.has_any |= self.delegable && order <= self.carried_up_to && !leases.is_empty();
     }
 

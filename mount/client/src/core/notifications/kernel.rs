@@ -4,7 +4,7 @@
 //! have expired. The session starts the invalidation in the step that receives the notification, so before any step
 //! that could confirm it.
 
-use proto::PushNo;
+use proto::NotificationNo;
 use std::collections::{BTreeMap, VecDeque};
 
 #[derive(Default)]
@@ -21,9 +21,9 @@ pub(super) struct KernelInvalidations {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Confirmation {
     /// Overtakes the queued requests.
-    AheadOfQueue(Vec<PushNo>),
+    AheadOfQueue(Vec<NotificationNo>),
     /// Follows all submitted requests.
-    BehindQueue(Vec<PushNo>),
+    BehindQueue(Vec<NotificationNo>),
 }
 
 impl KernelInvalidations {
@@ -75,23 +75,26 @@ mod tests {
     fn a_recall_waits_only_for_earlier_kernel_invalidations() {
         let mut kernel = KernelInvalidations::default();
         let first = kernel.begin(1000);
-        kernel.hold(Confirmation::BehindQueue(vec![PushNo(1)]));
+        kernel.hold(Confirmation::BehindQueue(vec![NotificationNo(1)]));
         let second = kernel.begin(1000);
-        kernel.hold(Confirmation::BehindQueue(vec![PushNo(2)]));
+        kernel.hold(Confirmation::BehindQueue(vec![NotificationNo(2)]));
         assert_eq!(kernel.release(0), None);
         kernel.done(first);
-        assert_eq!(kernel.release(0), Some(Confirmation::BehindQueue(vec![PushNo(1)])));
+        assert_eq!(kernel.release(0), Some(Confirmation::BehindQueue(vec![NotificationNo(1)])));
         assert_eq!((kernel.release(0), kernel.is_clear(0)), (None, false));
         kernel.done(second);
-        assert_eq!((kernel.release(0), kernel.is_clear(0)), (Some(Confirmation::BehindQueue(vec![PushNo(2)])), true));
+        assert_eq!(
+            (kernel.release(0), kernel.is_clear(0)),
+            (Some(Confirmation::BehindQueue(vec![NotificationNo(2)])), true)
+        );
     }
 
     #[test]
     fn the_wait_for_the_kernel_ends_when_its_entries_expire() {
         let mut kernel = KernelInvalidations::default();
         kernel.begin(1000);
-        kernel.hold(Confirmation::BehindQueue(vec![PushNo(1)]));
+        kernel.hold(Confirmation::BehindQueue(vec![NotificationNo(1)]));
         assert_eq!((kernel.release(999), kernel.deadline_ms()), (None, Some(1000)));
-        assert_eq!(kernel.release(1000), Some(Confirmation::BehindQueue(vec![PushNo(1)])));
+        assert_eq!(kernel.release(1000), Some(Confirmation::BehindQueue(vec![NotificationNo(1)])));
     }
 }

@@ -4,7 +4,7 @@
 //! So a [confirmation](super::sequence::Confirm) follows the whole replay, or others would see only part of the
 //! changes.
 
-use proto::message::{Each, Resource};
+use proto::message::{PerResource, Resource};
 
 /// How long confirmations wait for journals: half a lease, because the server waits no longer than a lease.
 const MAX_ADOPTION_WAIT_MS: u64 = 5_000;
@@ -15,12 +15,12 @@ pub(super) struct Replay {
     /// Requests up to this order may be part of the replay.
     up_to: u64,
     /// The resources that got a quota while journals were being adopted.
-    deferred_quotas: Each<bool>,
+    deferred_quotas: PerResource<bool>,
 }
 
 impl Replay {
     pub fn new(is_adopting: bool) -> Replay {
-        Replay { adopting_until_ms: is_adopting.then_some(0), up_to: 0, deferred_quotas: Each::default() }
+        Replay { adopting_until_ms: is_adopting.then_some(0), up_to: 0, deferred_quotas: PerResource::default() }
     }
 
     /// A new session replays the previous session's requests, up to this order.
@@ -32,7 +32,7 @@ impl Replay {
     }
 
     /// All changes from journals are queued, up to this order. Returns the deferred quota notices.
-    pub fn adopted(&mut self, up_to: u64) -> Each<bool> {
+    pub fn adopted(&mut self, up_to: u64) -> PerResource<bool> {
         (self.adopting_until_ms, self.up_to) = (None, up_to);
         std::mem::take(&mut self.deferred_quotas)
     }

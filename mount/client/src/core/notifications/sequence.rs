@@ -7,7 +7,7 @@
 //! the change. The client soon asks the server to repeat. It skips the notifications that the server does not repeat,
 //! which no request waits for any more.
 
-use proto::PushNo;
+use proto::NotificationNo;
 use std::collections::BTreeSet;
 
 /// How long a notification may lag behind the reply that announces it.
@@ -28,23 +28,23 @@ const MAX_CONFIRMED: usize = 4096;
 #[derive(Default)]
 pub(crate) struct Sequence {
     /// Every notification up to this number has arrived or was skipped.
-    floor: PushNo,
-    out_of_order: BTreeSet<PushNo>,
+    floor: NotificationNo,
+    out_of_order: BTreeSet<NotificationNo>,
     /// The highest number that a reply or notification has carried.
-    announced: PushNo,
+    announced: NotificationNo,
     missing_since: Option<u64>,
     repeat: Repeat,
-    confirm: Vec<PushNo>,
+    confirm: Vec<NotificationNo>,
     /// See [`Confirm::AfterKernel`].
-    confirm_after_kernel: Vec<PushNo>,
+    confirm_after_kernel: Vec<NotificationNo>,
     /// See [`Confirm::BehindQueue`].
-    confirm_behind: Vec<PushNo>,
+    confirm_behind: Vec<NotificationNo>,
     /// See [`Confirm::AfterJournals`].
-    confirm_after_journals: Vec<PushNo>,
+    confirm_after_journals: Vec<NotificationNo>,
     /// See [`Confirm::Flush`].
-    confirm_flush: Vec<PushNo>,
+    confirm_flush: Vec<NotificationNo>,
     /// The numbers whose confirmation is sent or scheduled. A restarted server sends duplicates.
-    confirmed: BTreeSet<PushNo>,
+    confirmed: BTreeSet<NotificationNo>,
 }
 
 /// When to confirm a notification.
@@ -67,18 +67,18 @@ enum Repeat {
     No,
     Requested,
     /// The server has replied. Notifications up to this number may still arrive until this time.
-    Grace(u64, PushNo),
+    Grace(u64, NotificationNo),
 }
 
 impl Sequence {
     /// Whether no notification up to `last_sent` is missing.
-    pub(crate) fn complete_up_to(&self, last_sent: PushNo) -> bool {
+    pub(crate) fn complete_up_to(&self, last_sent: NotificationNo) -> bool {
         last_sent <= self.floor
     }
 
     /// A reply announces the notifications up to `last_sent`. Returns whether that newly reveals a missing one, whose
     /// change the reply may already show.
-    pub(crate) fn announced(&mut self, now_ms: u64, last_sent: PushNo) -> bool {
+    pub(crate) fn announced(&mut self, now_ms: u64, last_sent: NotificationNo) -> bool {
         let missed = last_sent > self.announced && last_sent > self.floor;
         self.announced = self.announced.max(last_sent);
         self.advance_floor(now_ms);
@@ -86,17 +86,17 @@ impl Sequence {
     }
 
     /// Whether this number or a higher one was already known.
-    pub(crate) fn is_late(&self, number: PushNo) -> bool {
+    pub(crate) fn is_late(&self, number: NotificationNo) -> bool {
         number <= self.announced
     }
 
     /// Whether this notification's confirmation is sent or scheduled.
-    pub(crate) fn is_confirmed(&self, number: PushNo) -> bool {
+    pub(crate) fn is_confirmed(&self, number: NotificationNo) -> bool {
         self.confirmed.contains(&number)
     }
 
     /// Records a notification. Returns whether an earlier one is missing.
-    pub(crate) fn receive(&mut self, now_ms: u64, number: PushNo, confirm: Confirm) -> bool {
+    pub(crate) fn receive(&mut self, now_ms: u64, number: NotificationNo, confirm: Confirm) -> bool {
         let lost = number > self.floor.next() && !self.out_of_order.contains(&number);
         self.announced = self.announced.max(number);
         if number > self.floor {
@@ -130,17 +130,17 @@ impl Sequence {
     }
 
     /// One request's worth of the notifications that are confirmed at once.
-    pub(crate) fn take_confirmations(&mut self) -> Option<Vec<PushNo>> {
+    pub(crate) fn take_confirmations(&mut self) -> Option<Vec<NotificationNo>> {
         take(&mut self.confirm)
     }
 
     /// One request's worth of the notifications with [`Confirm::AfterKernel`].
-    pub(crate) fn take_confirmations_after_kernel(&mut self) -> Option<Vec<PushNo>> {
+    pub(crate) fn take_confirmations_after_kernel(&mut self) -> Option<Vec<NotificationNo>> {
         take(&mut self.confirm_after_kernel)
     }
 
     /// One request's worth of the notifications with [`Confirm::BehindQueue`].
-    pub(crate) fn take_confirmations_behind(&mut self) -> Option<Vec<PushNo>> {
+    pub(crate) fn take_confirmations_behind(&mut self) -> Option<Vec<NotificationNo>> {
         take(&mut self.confirm_behind)
     }
 
@@ -163,7 +163,7 @@ impl Sequence {
     }
 
     /// The first notification to repeat, once that is due. The caller must then send the request.
-    pub(crate) fn request_repeat(&mut self, now_ms: u64) -> Option<PushNo> {
+    pub(crate) fn request_repeat(&mut self, now_ms: u64) -> Option<NotificationNo> {
         if let Repeat::Grace(until, up_to) = self.repeat
             && now_ms >= until
         {
@@ -181,7 +181,7 @@ impl Sequence {
     }
 
     /// The reply to `Repeat` has arrived, with the server's highest notification number.
-    pub(crate) fn repeated(&mut self, now_ms: u64, last_sent: PushNo) {
+    pub(crate) fn repeated(&mut self, now_ms: u64, last_sent: NotificationNo) {
         self.announced(now_ms, last_sent);
         self.repeat = Repeat::Grace(now_ms + REPEAT_WAIT_MS, last_sent);
     }
@@ -208,7 +208,7 @@ impl Sequence {
     }
 }
 
-fn take(numbers: &mut Vec<PushNo>) -> Option<Vec<PushNo>> {
+fn take(numbers: &mut Vec<NotificationNo>) -> Option<Vec<NotificationNo>> {
     if numbers.is_empty() {
         return None;
     }
@@ -224,12 +224,12 @@ mod tests {
     fn notifications_in_order_leave_no_gap() {
         let mut p = Sequence::default();
         assert!(
-            !p.receive(0, PushNo(1), Confirm::AtOnce)
-                && !p.receive(0, PushNo(2), Confirm::AtOnce)
-                && !p.receive(1, PushNo(1), Confirm::AtOnce)
+            !p.receive(0, NotificationNo(1), Confirm::AtOnce)
+                && !p.receive(0, NotificationNo(2), Confirm::AtOnce)
+                && !p.receive(1, NotificationNo(1), Confirm::AtOnce)
         );
-        assert!(p.complete_up_to(PushNo(2)));
-        assert_eq!(p.take_confirmations(), Some(vec![PushNo(1), PushNo(2)]));
+        assert!(p.complete_up_to(NotificationNo(2)));
+        assert_eq!(p.take_confirmations(), Some(vec![NotificationNo(1), NotificationNo(2)]));
         assert_eq!((p.take_confirmations(), p.deadline_ms()), (None, None));
     }
 
@@ -237,51 +237,51 @@ mod tests {
     #[test]
     fn a_notification_is_confirmed_once() {
         let mut p = Sequence::default();
-        p.receive(0, PushNo(2), Confirm::AtOnce);
+        p.receive(0, NotificationNo(2), Confirm::AtOnce);
         p.request_repeat(100);
-        p.repeated(100, PushNo(2));
+        p.repeated(100, NotificationNo(2));
         p.request_repeat(400);
-        assert_eq!(p.take_confirmations(), Some(vec![PushNo(2)]));
-        p.receive(500, PushNo(2), Confirm::AtOnce);
-        p.receive(500, PushNo(1), Confirm::AtOnce);
-        p.receive(501, PushNo(1), Confirm::AtOnce);
-        assert_eq!(p.take_confirmations(), Some(vec![PushNo(1)]));
+        assert_eq!(p.take_confirmations(), Some(vec![NotificationNo(2)]));
+        p.receive(500, NotificationNo(2), Confirm::AtOnce);
+        p.receive(500, NotificationNo(1), Confirm::AtOnce);
+        p.receive(501, NotificationNo(1), Confirm::AtOnce);
+        assert_eq!(p.take_confirmations(), Some(vec![NotificationNo(1)]));
     }
 
     #[test]
     fn a_duplicate_of_a_very_old_recall_is_not_confirmed_early() {
         let mut p = Sequence::default();
-        p.receive(0, PushNo(1), Confirm::BehindQueue);
+        p.receive(0, NotificationNo(1), Confirm::BehindQueue);
         for number in 2..=1 + MAX_CONFIRMED as u64 {
-            p.receive(0, PushNo(number), Confirm::AtOnce);
+            p.receive(0, NotificationNo(number), Confirm::AtOnce);
         }
         while p.take_confirmations().is_some() {}
-        p.receive(1000, PushNo(1), Confirm::AtOnce);
+        p.receive(1000, NotificationNo(1), Confirm::AtOnce);
         assert_eq!(p.take_confirmations(), None);
     }
 
     #[test]
     fn a_lost_notification_is_requested_once_and_then_skipped() {
         let mut p = Sequence::default();
-        assert!(p.receive(100, PushNo(3), Confirm::AtOnce));
-        assert_eq!(p.request_repeat(100), Some(PushNo(1)));
+        assert!(p.receive(100, NotificationNo(3), Confirm::AtOnce));
+        assert_eq!(p.request_repeat(100), Some(NotificationNo(1)));
         assert_eq!(p.request_repeat(1000), None);
-        p.repeated(1000, PushNo(3));
-        p.receive(1010, PushNo(2), Confirm::AtOnce);
-        assert!(!p.complete_up_to(PushNo(1)));
+        p.repeated(1000, NotificationNo(3));
+        p.receive(1010, NotificationNo(2), Confirm::AtOnce);
+        assert!(!p.complete_up_to(NotificationNo(1)));
         assert_eq!(p.request_repeat(1200), None);
-        assert!(p.complete_up_to(PushNo(3)));
+        assert!(p.complete_up_to(NotificationNo(3)));
     }
 
     #[test]
     fn a_notification_may_arrive_shortly_after_the_reply_that_announces_it() {
         let mut p = Sequence::default();
-        assert!(p.announced(0, PushNo(1)));
+        assert!(p.announced(0, NotificationNo(1)));
         assert_eq!((p.request_repeat(49), p.deadline_ms()), (None, Some(50)));
-        assert!(!p.receive(49, PushNo(1), Confirm::AtOnce));
+        assert!(!p.receive(49, NotificationNo(1), Confirm::AtOnce));
         assert_eq!(p.request_repeat(50), None);
-        assert!(p.announced(60, PushNo(2)));
-        assert!(!p.announced(60, PushNo(2)) && !p.announced(60, PushNo(1)));
-        assert_eq!(p.request_repeat(110), Some(PushNo(2)));
+        assert!(p.announced(60, NotificationNo(2)));
+        assert!(!p.announced(60, NotificationNo(2)) && !p.announced(60, NotificationNo(1)));
+        assert_eq!(p.request_repeat(110), Some(NotificationNo(2)));
     }
 }

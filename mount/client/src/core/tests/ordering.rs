@@ -85,16 +85,21 @@ fn a_recall_is_confirmed_although_the_window_is_full() {
     let view = Op::View(View::Lookup { dir: root(), name: Name::new(b"none").expect("valid") });
     core.submit(now, Entry { waiter: Some(Token(1)), ..Entry::internal(view, now) }, &mut out);
     let number = *core.window.numbers().last().expect("is sent");
-    let leases = vec![Promise::Dir(root())];
-    let absent = Answer::bare(at(20), PushNo(0), Err(Refusal::NotFound));
-    let reply = Answer { granted: leases.clone(), delegated: leases.clone(), ..absent };
+    let leases = vec![Lease::Dir(root())];
+    let absent = message::Reply::bare(at(20), NotificationNo(0), Err(Refusal::NotFound));
+    let reply = message::Reply { granted: leases.clone(), delegated: leases.clone(), ..absent };
     core.on_reply(now, number, reply, Bytes::new(), &mut out);
     for number in 0..20 {
         let op = create(&format!("{number}"));
         core.submit(now, Entry { is_completed: true, local: true, ..Entry::internal(op, now) }, &mut out);
     }
     assert_eq!((core.window.numbers().len(), core.queue.entries().len()), (16, 4), "the window is full");
-    core.on_notification(now, PushNo(1), PushBody { at: at(21), push: Push::Invalidate(leases) }, &mut out);
+    core.on_notification(
+        now,
+        NotificationNo(1),
+        NotificationBody { at: at(21), push: Notification::Invalidate(leases) },
+        &mut out,
+    );
     core.flush(now, &mut out);
     let last = core.window.entries().last().map(|entry| &entry.op);
     assert!(matches!(last, Some(Op::Session(SessionOp::Confirm { .. }))), "{last:?}");
@@ -107,7 +112,7 @@ fn a_confirmation_waits_only_for_changes_under_the_recalled_delegation() {
     let mut sim = opened();
     let (now, core) = (sim.now_ms, &mut sim.clients[0].core);
     let mut out = Vec::new();
-    let (own, shared, used) = (Promise::Dir(Ino(70)), Promise::Dir(Ino(71)), Promise::Dir(root()));
+    let (own, shared, used) = (Lease::Dir(Ino(70)), Lease::Dir(Ino(71)), Lease::Dir(root()));
     core.grants.allow_delegations();
     core.grants.table().granted(at(10), &[own, shared, used]);
     core.grants.table().add_delegations(&[own, used]);
@@ -121,8 +126,8 @@ fn a_confirmation_waits_only_for_changes_under_the_recalled_delegation() {
         );
     }
     let mut invalidate = |number, lease| {
-        let push = PushBody { at: at(20 + number), push: Push::Invalidate(vec![lease]) };
-        core.on_notification(now, PushNo(number), push, &mut out);
+        let push = NotificationBody { at: at(20 + number), push: Notification::Invalidate(vec![lease]) };
+        core.on_notification(now, NotificationNo(number), push, &mut out);
         core.flush(now, &mut out);
         let last = core.window.entries().last().map(|entry| &entry.op);
         (matches!(last, Some(Op::Session(SessionOp::Confirm { .. }))), core.queue.is_empty())
@@ -157,7 +162,13 @@ fn a_view_overtakes_queued_changes_to_other_inodes() {
     let number = *core.window.numbers().last().expect("is sent");
     let at = at(20);
     out.clear();
-    core.on_reply(now, number, Answer::bare(at, PushNo(0), Err(Refusal::NotFound)), Bytes::new(), &mut out);
+    core.on_reply(
+        now,
+        number,
+        message::Reply::bare(at, NotificationNo(0), Err(Refusal::NotFound)),
+        Bytes::new(),
+        &mut out,
+    );
     assert_eq!(refused_order(&out), Some(orders[sent - 1]), "the reply shows only the sent changes");
 }
 
@@ -205,7 +216,7 @@ fn bytes_that_the_log_has_not_acknowledged_are_bounded() {
     assert_eq!((sent(core).len(), core.queue.entries().len()), (5, 0));
     // A reply also frees the request's bytes.
     let position = Position { offset: 30, ..core.grants.seen().expect("a reply has arrived") };
-    let refused = Answer::bare(position, PushNo(0), Err(Refusal::Exists));
+    let refused = message::Reply::bare(position, NotificationNo(0), Err(Refusal::Exists));
     core.on_reply(now, first[2], refused, Bytes::new(), &mut out);
     core.submit(now, Entry::internal(create("f"), now), &mut out);
     assert_eq!((sent(core).len(), core.queue.entries().len()), (5, 0));
@@ -229,15 +240,15 @@ fn a_replay_pauses_while_many_requests_are_queued_on_the_server() {
     let first = core.window.next_number();
     for number in 0..200 {
         core.submit(now, Entry::internal(create(&format!("waits{number}")), now), &mut out);
-        let waits = Answer::bare(at, PushNo(0), Ok(Outcome::Waiting));
+        let waits = message::Reply::bare(at, NotificationNo(0), Ok(Outcome::Waiting));
         core.on_reply(now, RequestNo(first.0 + number), waits, Bytes::new(), &mut out);
     }
     let before = core.window.next_number();
     core.submit(now, Entry { is_carried_over: true, ..Entry::internal(create("again"), now) }, &mut out);
     assert_eq!(core.window.next_number(), before);
     for number in 0..100 {
-        let push = Push::Outcome { number: RequestNo(first.0 + number), result: Err(Refusal::Exists) };
-        core.on_notification(now, PushNo(number + 1), PushBody { at, push }, &mut out);
+        let push = Notification::Outcome { number: RequestNo(first.0 + number), result: Err(Refusal::Exists) };
+        core.on_notification(now, NotificationNo(number + 1), NotificationBody { at, push }, &mut out);
     }
     assert_eq!(core.window.next_number(), before.next());
 }
@@ -261,7 +272,13 @@ fn requests_are_batched_only_while_the_server_has_a_backlog() {
 
     // The server may hold the earlier replies for seconds while it waits for a silent session.
     let last = *core.window.numbers().last().expect("is sent");
-    core.on_reply(begun + 340, last, Answer::bare(at(20), PushNo(0), Err(Refusal::Exists)), Bytes::new(), out);
+    core.on_reply(
+        begun + 340,
+        last,
+        message::Reply::bare(at(20), NotificationNo(0), Err(Refusal::Exists)),
+        Bytes::new(),
+        out,
+    );
     assert_eq!(submit(core, 350), 0);
 }
 

@@ -42,8 +42,9 @@ fn a_result_that_overtakes_the_waiting_reply_completes_the_request() {
     let now = sim.now_ms;
     let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
     core.submit(now, Entry { waiter: Some(Token(77)), ..Entry::internal(create("waits"), now) }, &mut out);
-    let push = Push::Outcome { number: RequestNo(core.window.next_number().0 - 1), result: Err(Refusal::Exists) };
-    core.on_notification(now, PushNo(1), PushBody { at, push }, &mut out);
+    let push =
+        Notification::Outcome { number: RequestNo(core.window.next_number().0 - 1), result: Err(Refusal::Exists) };
+    core.on_notification(now, NotificationNo(1), NotificationBody { at, push }, &mut out);
     let is_refusal = |action: &Action<Token>| {
         matches!(action, Action::Done { result: Err(CallError::Refused { refusal: Refusal::Exists, .. }), .. })
     };
@@ -54,14 +55,19 @@ fn a_result_that_overtakes_the_waiting_reply_completes_the_request() {
 /// of the delegation (seed 2951207 of `sim-many`).
 #[test]
 fn local_changes_are_not_safe_while_a_recall_is_overdue() {
-    for recalled in [Promise::Dir(root()), Promise::Content(root())] {
+    for recalled in [Lease::Dir(root()), Lease::Content(root())] {
         let mut sim = Sim::new(7, 1, RELIABLE);
         let at = sim.call(0, create("before")).expect("is made").at;
         let now = sim.now_ms;
         let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
-        core.grants.table().made(&[Promise::Dir(root())]);
+        core.grants.table().made(&[Lease::Dir(root())]);
         let until_ms = core.grants.table().lease_end_ms();
-        core.on_notification(now, PushNo(1), PushBody { at, push: Push::Invalidate(vec![recalled]) }, &mut out);
+        core.on_notification(
+            now,
+            NotificationNo(1),
+            NotificationBody { at, push: Notification::Invalidate(vec![recalled]) },
+            &mut out,
+        );
         core.flush(now, &mut out);
         // Other replies renew the leases, but the confirmation gets no reply.
         core.grants.table().extend(now, until_ms, at);
@@ -78,15 +84,20 @@ fn all_delegations_are_returned_after_a_late_confirmation() {
         let at = sim.call(0, create("before")).expect("is made").at;
         let now = sim.now_ms;
         let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
-        let (recalled, other) = (Promise::Dir(root()), Promise::Content(root()));
+        let (recalled, other) = (Lease::Dir(root()), Lease::Content(root()));
         core.grants.table().made(&[recalled, other]);
         core.grants.assume_delegation();
         let until_ms = core.grants.table().lease_end_ms();
-        core.on_notification(now, PushNo(1), PushBody { at, push: Push::Invalidate(vec![recalled]) }, &mut out);
+        core.on_notification(
+            now,
+            NotificationNo(1),
+            NotificationBody { at, push: Notification::Invalidate(vec![recalled]) },
+            &mut out,
+        );
         core.flush(now, &mut out);
         core.grants.table().extend(now, until_ms, at);
         let mut reply = |core: &mut Core<Token>, now_ms, pushed| {
-            let done = Answer::bare(at, PushNo(pushed), Ok(Outcome::Done));
+            let done = message::Reply::bare(at, NotificationNo(pushed), Ok(Outcome::Done));
             core.on_reply(now_ms, RequestNo(core.window.next_number().0 - 1), done, Bytes::new(), &mut out);
             core.flush(now_ms, &mut out);
             let is_delegated = core.grants.table().delegated_until_ms(now_ms, &other).is_some();
@@ -97,8 +108,8 @@ fn all_delegations_are_returned_after_a_late_confirmation() {
             // The confirmed recall's deadline does not apply to the next notification.
             core.on_notification(
                 until_ms,
-                PushNo(2),
-                PushBody { at, push: Push::LastNameGone(root()) },
+                NotificationNo(2),
+                NotificationBody { at, push: Notification::LastNameGone(root()) },
                 &mut Vec::new(),
             );
             core.flush(until_ms, &mut Vec::new());
@@ -115,7 +126,13 @@ fn a_change_that_is_queued_on_the_server_counts_as_pending() {
     let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
     core.submit(now, Entry::internal(create("waits"), now), &mut out);
     let number = RequestNo(core.window.next_number().0 - 1);
-    core.on_reply(now, number, Answer::bare(at, PushNo(0), Ok(Outcome::Waiting)), Bytes::new(), &mut out);
+    core.on_reply(
+        now,
+        number,
+        message::Reply::bare(at, NotificationNo(0), Ok(Outcome::Waiting)),
+        Bytes::new(),
+        &mut out,
+    );
     assert_eq!(core.pending().count(), 1);
 }
 
@@ -130,7 +147,13 @@ fn a_retry_is_journaled_before_its_reply_is_acknowledged() {
     core.submit(now, Entry { journaled: Some(journaled), ..Entry::internal(create("waits"), now) }, &mut out);
     let number = RequestNo(core.window.next_number().0 - 1);
     out.clear();
-    core.on_reply(now, number, Answer::bare(at, PushNo(0), Err(Refusal::Again)), Bytes::new(), &mut out);
+    core.on_reply(
+        now,
+        number,
+        message::Reply::bare(at, NotificationNo(0), Err(Refusal::Again)),
+        Bytes::new(),
+        &mut out,
+    );
     assert!(matches!(&out[0], Action::NotSent(unsent) if *unsent == [journaled]));
     assert!(matches!(&out[1], Action::Send { journaled: sent, .. } if *sent == [journaled]));
 }
@@ -156,8 +179,14 @@ fn content_that_was_uploaded_before_a_long_outage_is_uploaded_again() {
         let seal = TestSeal { key: Key::random(), session: id, ticket: Vec::new() };
         core.open(now, id, Box::new(seal), LIMITS, &mut out).expect("seals");
         let ended = vec![Ended { session, known: true, last: RequestNo(1), results: Vec::new(), at }];
-        let opened = Outcome::Opened { root: attr, ended, now: LogTime(0), limited: Each::default() };
-        core.on_reply(now, RequestNo(0), Answer::bare(at, PushNo(0), Ok(opened)), Bytes::new(), &mut out);
+        let opened = Outcome::Opened { root: attr, ended, now: LogTime(0), limited: PerResource::default() };
+        core.on_reply(
+            now,
+            RequestNo(0),
+            message::Reply::bare(at, NotificationNo(0), Ok(opened)),
+            Bytes::new(),
+            &mut out,
+        );
         assert_eq!(core.stale_chunks().contains(&name), is_stale, "after {silent_hours} hours");
         assert_eq!(core.window.is_empty(), is_stale);
     }
@@ -173,7 +202,12 @@ fn a_new_quota_is_deferred_until_the_journals_are_replayed() {
     core.notifications.await_journals();
     let is_limited =
         |out: &[Action<Token>]| out.iter().any(|action| matches!(action, Action::QuotaSet(Resource::Bytes)));
-    core.on_notification(now, PushNo(1), PushBody { at, push: Push::Limited(Resource::Bytes) }, &mut out);
+    core.on_notification(
+        now,
+        NotificationNo(1),
+        NotificationBody { at, push: Notification::Limited(Resource::Bytes) },
+        &mut out,
+    );
     assert!(!is_limited(&out));
     core.adopted(now, &mut out);
     assert!(is_limited(&out));
@@ -232,7 +266,7 @@ fn no_stale_reads(seed: u64, faults: Faults) -> u64 {
     let Ok(Reply { outcome: Outcome::Entry(attr), .. }) = sim.call(0, create("shared")) else {
         panic!("seed {seed}: cannot create")
     };
-    let covering = Promise::Dir(root());
+    let covering = Lease::Dir(root());
     let mut done = 0;
     let mut writing: Option<(u64, u32)> = None;
     let mut reading: [Option<(u64, u32)>; 3] = [None; 3];
@@ -387,9 +421,9 @@ fn a_completed_change_that_an_ended_session_applied_succeeds_without_its_reply()
             root: kfs_support::fixture::file(Time::default()),
             ended,
             now: LogTime(0),
-            limited: Each::default(),
+            limited: PerResource::default(),
         };
-        core.on_reply(now, RequestNo(0), Answer::bare(at, PushNo(0), Ok(opened)), Bytes::new(), out);
+        core.on_reply(now, RequestNo(0), message::Reply::bare(at, NotificationNo(0), Ok(opened)), Bytes::new(), out);
     });
     let results = &sim.clients[0].results;
     assert_eq!(results.len(), 3);
@@ -400,14 +434,14 @@ fn a_completed_change_that_an_ended_session_applied_succeeds_without_its_reply()
 #[test]
 fn a_duplicate_recall_does_not_let_the_next_one_be_confirmed_early() {
     let mut sim = opened();
-    let (now_ms, dir) = (sim.now_ms, Promise::Dir(root()));
+    let (now_ms, dir) = (sim.now_ms, Lease::Dir(root()));
     let TestClient { core, leases, .. } = &mut sim.clients[0];
     let confirms_at_once = |core: &mut Core<Token>, number, offset| {
         let mut out = Vec::new();
         core.on_notification(
             now_ms,
-            PushNo(number),
-            PushBody { at: at(offset), push: Push::Invalidate(vec![dir]) },
+            NotificationNo(number),
+            NotificationBody { at: at(offset), push: Notification::Invalidate(vec![dir]) },
             &mut out,
         );
         core.flush(now_ms, &mut out);
@@ -438,10 +472,19 @@ fn replies_before_a_carried_over_change_grant_no_lease() {
             core.open(now, id, seal, LIMITS, out).expect("seals");
             let attr = kfs_support::fixture::file(Time::default());
             let ended = vec![Ended { session, known: true, last: RequestNo(1), results: Vec::new(), at: at(50) }];
-            let open = Outcome::Opened { root: attr.clone(), ended, now: LogTime(0), limited: Each::default() };
-            core.on_reply(now, RequestNo(0), Answer::bare(at(50), PushNo(0), Ok(open)), Bytes::new(), out);
-            let dir = Promise::Dir(root());
-            let done = Answer { granted: vec![dir], ..Answer::bare(at(51), PushNo(0), Ok(Outcome::Entry(attr))) };
+            let open = Outcome::Opened { root: attr.clone(), ended, now: LogTime(0), limited: PerResource::default() };
+            core.on_reply(
+                now,
+                RequestNo(0),
+                message::Reply::bare(at(50), NotificationNo(0), Ok(open)),
+                Bytes::new(),
+                out,
+            );
+            let dir = Lease::Dir(root());
+            let done = message::Reply {
+                granted: vec![dir],
+                ..message::Reply::bare(at(51), NotificationNo(0), Ok(Outcome::Entry(attr)))
+            };
             core.on_reply(now, RequestNo(1), done, Bytes::new(), out);
             assert_eq!(core.grants.table().grant_at(now, &dir).is_some(), !is_completed, "{first:?}");
         }

@@ -121,7 +121,7 @@ impl<H: Host> Sessions<H> {
     }
 }
 
-/// Whether a call leaves nothing in the host's session that matters, even if it is answered after the command has ended.
+/// Whether a call leaves no relevant state in the host's session, even if its reply arrives after the command ends.
 fn can_borrow(call: &Call) -> bool {
     use HistoryRequest::{Deleted, Former, Relatives, Resolve, Snapshots, Successors, Usage, Versions};
     match call {

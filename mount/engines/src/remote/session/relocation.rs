@@ -90,8 +90,8 @@ impl Session {
 pub(super) async fn execute(client: &Client, call: RelocationCall) -> Result<RelocationOutput, SessionError> {
     match call {
         RelocationCall::Preflight(call) => {
-            let patience = client.patience().bounded(client.timeout());
-            match client.request(Extension::Relocate(Relocate::Preflight(call)), &patience).await {
+            let wait_limit = client.patience().bounded(client.timeout());
+            match client.request(Extension::Relocate(Relocate::Preflight(call)), &wait_limit).await {
                 Ok(Response::Preflight(response)) => Ok(RelocationOutput::Preflight(Some(response))),
                 Ok(_) => Err(SessionError::wrong_reply()),
                 Err(ExtensionError::Unsupported) => Ok(RelocationOutput::Preflight(None)),

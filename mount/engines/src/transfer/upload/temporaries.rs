@@ -94,7 +94,7 @@ impl Temporaries {
         }
     }
 
-    /// Removes the leftovers that have expired or leave no room for `needed_bytes`, except this tag's `wanted` ones.
+    /// Removes the leftovers that have expired or leave no space for `needed_bytes`, except this tag's `wanted` ones.
     /// Returns the bytes that this tag still has there.
     pub async fn sweep(&self, dir: Ino, needed_bytes: u64, wanted: &[ResumeKey]) -> u64 {
         self.remove_if(dir, needed_bytes, |leftover, quota| !leftover.resumes(wanted) && leftover.has_expired(quota))
@@ -134,7 +134,7 @@ impl Temporaries {
     }
 
     /// The free and the total bytes, if there is a quota.
-    pub(super) async fn room(&self) -> Option<(u64, u64)> {
+    pub(super) async fn space(&self) -> Option<(u64, u64)> {
         if !self.requests.client.is_limited(Resource::Bytes) {
             return None;
         }
@@ -147,10 +147,10 @@ impl Temporaries {
     async fn remove_if(&self, dir: Ino, needed_bytes: u64, is_garbage: impl Fn(Leftover, Quota) -> bool) -> u64 {
         let look = async {
             let found = self.list(dir).await.ok().filter(|found| !found.is_empty())?;
-            Some((found, self.room().await))
+            Some((found, self.space().await))
         };
-        let Ok(Some((found, room))) = timeout(CLEANUP_TIMEOUT, look).await else { return 0 };
-        let quota = match room {
+        let Ok(Some((found, space))) = timeout(CLEANUP_TIMEOUT, look).await else { return 0 };
+        let quota = match space {
             Some((free, _)) if free < needed_bytes => Quota::Exhausted,
             Some((free, total)) if free < total / 10 => Quota::Tight,
             _ => Quota::Ample,

@@ -1,12 +1,12 @@
 //! Writes blocks to a temporary remote file, except those that an interrupted upload has already sent.
 
 use super::Block;
+use super::quota::Claim;
 use super::requests::Requests;
-use super::room::Claim;
 use crate::remote::pipeline;
 use crate::remote::session::SessionError;
 use crate::transfer::extents::{end_of, holds, is_zero};
-use crate::transfer::flow::Lane;
+use crate::transfer::flow::Allowance;
 use anyhow::Result;
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -32,7 +32,7 @@ pub struct Writer<'a> {
     requests: &'a Requests,
     ino: Ino,
     claim: Claim<'a>,
-    lane: &'a Lane<'a>,
+    allowance: &'a Allowance<'a>,
     progress: &'a ProgressBar,
     offset: u64,
     /// The remote file's size once everything is written.
@@ -51,14 +51,14 @@ impl<'a> Writer<'a> {
         requests: &'a Requests,
         ino: Ino,
         claim: Claim<'a>,
-        lane: &'a Lane<'a>,
+        allowance: &'a Allowance<'a>,
         progress: &'a ProgressBar,
     ) -> Writer<'a> {
         Writer {
             requests,
             ino,
             claim,
-            lane,
+            allowance,
             progress,
             offset: 0,
             size: 0,
@@ -72,7 +72,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Moves the first `size` bytes of an interrupted upload here. A clone counts towards the quota, so each step takes
-    /// only `free_bytes`. Without that room, the rest is sent again.
+    /// only `free_bytes`. Without that space, the rest is sent again.
     pub async fn take_over(&mut self, ino: Ino, size: u64, free_bytes: u64) -> Result<(), SessionError> {
         let mut offset = 0;
         // No upload ends at this size, so the real one is always set.
@@ -136,7 +136,8 @@ impl<'a> Writer<'a> {
                 self.offset += len;
                 if !earlier.is_some_and(|extent| extent.offset == offset && holds(client, &extent, &plain)) {
                     self.size = self.size.max(self.offset);
-                    let (turn, upload) = (self.lane.pace(plain.len()), upload_piece(client.clone(), offset, plain));
+                    let (turn, upload) =
+                        (self.allowance.pace(plain.len()), upload_piece(client.clone(), offset, plain));
                     self.uploads.push_back(tokio::spawn(async move {
                         turn.await;
                         upload.await
@@ -208,7 +209,7 @@ impl<'a> Writer<'a> {
     /// Chunks in flight and unreferenced chunks each get a quarter of the session's window, so none waits for a later one.
     fn window(&self) -> usize {
         let client = &self.requests.client;
-        self.lane.window(client.uploads_at_once().min(client.window_bytes() as usize / 4 / CHUNK_BYTES))
+        self.allowance.window(client.uploads_at_once().min(client.window_bytes() as usize / 4 / CHUNK_BYTES))
     }
 }
 

@@ -5,7 +5,7 @@
 //! files are opened, or when the link is congested.
 
 use crate::lookahead::HIGH_LATENCY_MS;
-use kfs_client::Trips;
+use kfs_client::RoundTrips;
 use lru::LruCache;
 use proto::Ino;
 use std::num::NonZeroUsize;
@@ -63,7 +63,7 @@ impl Speculation {
     }
 
     /// Records an open that no prefetch predicted. Returns how many other files of its directory to prefetch.
-    pub fn missed(&mut self, now_ms: u64, trips: Trips) -> usize {
+    pub fn missed(&mut self, now_ms: u64, trips: RoundTrips) -> usize {
         let is_soon = now_ms <= self.missed_ms + MAX_MISS_GAP_MS + trips.last_ms;
         (self.misses, self.missed_ms) = (if is_soon { self.misses.wrapping_add(1) } else { 1 }, now_ms);
         self.credit = (self.credit + usize::from(self.misses.is_multiple_of(MISSES_PER_CREDIT))).min(MAX_CREDIT);
@@ -88,10 +88,10 @@ impl Speculation {
 mod tests {
     use super::*;
 
-    const FAR: Trips = Trips { least_ms: 20, last_ms: 25 };
+    const FAR: RoundTrips = RoundTrips { least_ms: 20, last_ms: 25 };
 
     /// Simulates `times` misses, `every_ms` apart, and opens every `hit`th guessed file. Returns each batch's size.
-    fn miss(speculation: &mut Speculation, times: u64, every_ms: u64, trips: Trips, hit: usize) -> Vec<usize> {
+    fn miss(speculation: &mut Speculation, times: u64, every_ms: u64, trips: RoundTrips, hit: usize) -> Vec<usize> {
         let mut next = 0;
         let once = |_| {
             let guessed = speculation.missed(speculation.missed_ms + every_ms, trips);
@@ -108,7 +108,7 @@ mod tests {
     fn speculation_needs_rapid_misses_and_high_latency() {
         assert_eq!(miss(&mut Speculation::default(), 4, 30, FAR, 4), [0, 0, MAX_BATCH, MAX_BATCH]);
         assert_eq!(miss(&mut Speculation::default(), 4, 3000, FAR, 4), [0; 4]);
-        assert_eq!(miss(&mut Speculation::default(), 4, 30, Trips { least_ms: 1, last_ms: 2 }, 4), [0; 4]);
+        assert_eq!(miss(&mut Speculation::default(), 4, 30, RoundTrips { least_ms: 1, last_ms: 2 }, 4), [0; 4]);
     }
 
     #[test]
@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn congestion_stops_speculation_and_shrinks_the_batch() {
         let mut speculation = Speculation::default();
-        assert_eq!(miss(&mut speculation, 4, 30, Trips { last_ms: 900, ..FAR }, 4), [0; 4]);
+        assert_eq!(miss(&mut speculation, 4, 30, RoundTrips { last_ms: 900, ..FAR }, 4), [0; 4]);
         assert_eq!(miss(&mut speculation, 2, 30, FAR, 4), [5, 6]);
     }
 }

@@ -3,20 +3,20 @@
 use super::{CachedAttr, CachedMap, Content, Found, Inner, ListedRange, Xattrs, covering_lease};
 use crate::context::ExtentMap;
 use crate::meta::pending::{Effect, Target};
-use kfs_client::Promises;
-use proto::message::{Attr, Cursor, FileKind, Promise};
+use kfs_client::Leases;
+use proto::message::{Attr, Cursor, FileKind, Lease};
 use proto::{Ino, Name, Position};
 
 /// Exclusive access to the cache while one change is validated and applied.
 pub struct LocalChange<'a> {
-    pub(super) leases: &'a Promises,
+    pub(super) leases: &'a Leases,
     pub(super) inner: &'a mut Inner,
     /// The delegations that the change relies on.
-    pub delegations: Vec<Promise>,
+    pub delegations: Vec<Lease>,
 }
 
 impl LocalChange<'_> {
-    fn require_delegation(&mut self, lease: Promise) -> bool {
+    fn require_delegation(&mut self, lease: Lease) -> bool {
         let is_delegated = self.leases.is_delegated(&lease);
         if is_delegated && !self.delegations.contains(&lease) {
             self.delegations.push(lease);
@@ -38,7 +38,7 @@ impl LocalChange<'_> {
     /// A file's attributes, if delegations cover both them and its content.
     pub fn file(&mut self, ino: Ino) -> Option<Attr> {
         let attr = self.inode(ino).filter(|attr| attr.kind == FileKind::File)?;
-        self.require_delegation(Promise::Content(ino)).then_some(attr)
+        self.require_delegation(Lease::Content(ino)).then_some(attr)
     }
 
     /// A file's cached extents, which reflect only acknowledged changes.
@@ -49,7 +49,7 @@ impl LocalChange<'_> {
     /// The version of a file's content, if the content is delegated to this mount.
     pub fn version(&mut self, ino: Ino) -> Option<Position> {
         let content = self.inner.content(self.leases, ino, 0, 0)?;
-        self.require_delegation(Promise::Content(ino)).then_some(content.version)
+        self.require_delegation(Lease::Content(ino)).then_some(content.version)
     }
 
     pub fn lookup(&mut self, dir: Ino, name: &Name) -> Option<Found> {
@@ -80,21 +80,21 @@ impl LocalChange<'_> {
 
     /// Caches an inode that the request numbered `order` creates.
     pub fn created(&mut self, order: u64, attr: &Attr) {
-        for (lease, grant) in self.leases.made(Promise::inside(attr.ino, attr.kind).as_slice()) {
+        for (lease, grant) in self.leases.made(Lease::inside(attr.ino, attr.kind).as_slice()) {
             let Some(span) = self.inner.lease_spans.granted(self.leases, lease, grant) else { continue };
             match lease {
-                Promise::Dir(dir) => {
+                Lease::Dir(dir) => {
                     self.inner.begin_dir(dir, span, Vec::new());
                     if let Some(known) = self.inner.dirs.get(&dir) {
                         known.listed = ListedRange::All;
                     }
                 }
-                Promise::Content(ino) => {
+                Lease::Content(ino) => {
                     let map = ExtentMap::empty_file();
                     let bytes = map.bytes();
                     self.inner.maps.insert(ino, CachedMap { span, size: 0, version: attr.version, map }, bytes);
                 }
-                Promise::Inode(_) => {}
+                Lease::Inode(_) => {}
             }
         }
         if attr.kind == FileKind::Dir {

@@ -15,7 +15,7 @@ const LATER: Time = Time { secs: 2, nanos: 0 };
 /// A cache and an unexpired lease table.
 struct Fixture {
     cache: Cache,
-    leases: Promises,
+    leases: Leases,
 }
 
 fn at(offset: u64) -> Position {
@@ -33,14 +33,14 @@ fn xattrs(value: &'static [u8]) -> Xattrs {
 
 impl Fixture {
     fn new() -> Fixture {
-        let setup = Fixture { cache: Cache::new(Default::default()), leases: Promises::default() };
+        let setup = Fixture { cache: Cache::new(Default::default()), leases: Leases::default() };
         let now_ms = proto::clock::monotonic_ms();
         setup.leases.extend(now_ms, now_ms, at(1));
         setup
     }
 
     /// Applies a reply at log offset `offset` to the request numbered `order`.
-    fn update(&self, offset: u64, order: u64, granted: &[Promise], apply: impl FnOnce(&mut CacheUpdate<'_>)) {
+    fn update(&self, offset: u64, order: u64, granted: &[Lease], apply: impl FnOnce(&mut CacheUpdate<'_>)) {
         let granted = self.leases.granted(at(offset), granted);
         self.cache.update_from(&self.leases, at(offset), order, &granted, &[], apply);
     }
@@ -53,7 +53,7 @@ impl Fixture {
 #[test]
 fn extended_attributes_from_before_a_change_are_not_kept() {
     let setup = Fixture::new();
-    let lease = Promise::Dir(DIR);
+    let lease = Lease::Dir(DIR);
     setup.update(2, 1, &[lease], |update| update.attr(&attr(DIR)));
     setup.update(3, 2, &[lease], |update| update.xattrs(lease, FILE, xattrs(b"one")));
     assert_eq!(setup.value().as_deref(), Some(&b"one"[..]));
@@ -77,13 +77,13 @@ fn set_locally(setup: &Fixture, order: u64, change: AttrChange) {
 #[test]
 fn an_old_reply_with_a_pending_change_is_not_valid_under_a_new_lease() {
     let setup = Fixture::new();
-    let lease = Promise::Dir(DIR);
+    let lease = Lease::Dir(DIR);
     setup.update(2, 1, &[lease], |update| update.attr(&attr(DIR)));
     for order in [2, 3] {
         set_locally(&setup, order, AttrChange { mode: Some(0o600), ..AttrChange::default() });
     }
     // The server applies both, and another mount changes the file. Then an unrelated lookup gets a new lease.
-    setup.leases.broken(at(5), &[lease], false);
+    setup.leases.invalidate(at(5), &[lease], false);
     setup.update(7, 4, &[lease], |_| ());
     setup.update(3, 2, &[lease], |update| update.attr(&attr(DIR)));
     assert_eq!(setup.cache.attr(&setup.leases, FILE), None);
@@ -92,7 +92,7 @@ fn an_old_reply_with_a_pending_change_is_not_valid_under_a_new_lease() {
 #[test]
 fn a_late_access_notification_keeps_a_locally_set_atime() {
     let setup = Fixture::new();
-    setup.update(2, 1, &[Promise::Dir(DIR)], |update| update.attr(&attr(DIR)));
+    setup.update(2, 1, &[Lease::Dir(DIR)], |update| update.attr(&attr(DIR)));
     let atime = Time { secs: 0, nanos: 7 };
     set_locally(&setup, 2, AttrChange { atime: Some(atime), ..AttrChange::default() });
     setup.cache.accessed(at(3), &[(FILE, Time { secs: 9, nanos: 0 })]);
@@ -102,7 +102,7 @@ fn a_late_access_notification_keeps_a_locally_set_atime() {
 #[test]
 fn a_directory_has_the_time_that_the_server_has_corrected() {
     let setup = Fixture::new();
-    let lease = Promise::Dir(FILE);
+    let lease = Lease::Dir(FILE);
     let dir = Attr { kind: FileKind::Dir, ..attr(DIR) };
     setup.update(2, 1, &[lease], |update| update.attr(&dir));
     let (sent, corrected) = (Time { secs: 90, nanos: 0 }, Time { secs: 50, nanos: 0 });
@@ -138,7 +138,7 @@ fn a_directory_has_the_time_that_the_server_has_corrected() {
 #[test]
 fn a_late_listing_does_not_lower_the_link_count() {
     let setup = Fixture::new();
-    let (lease, time) = (Promise::Dir(FILE), Time { secs: 2, nanos: 0 });
+    let (lease, time) = (Lease::Dir(FILE), Time { secs: 2, nanos: 0 });
     let dir = Attr { kind: FileKind::Dir, nlink: 2, ..attr(DIR) };
     setup.update(2, 1, &[lease], |update| update.attr(&dir));
     setup.update(5, 3, &[lease], |update| update.dir_changed(FILE, time, 1));
@@ -152,7 +152,7 @@ fn a_late_listing_does_not_lower_the_link_count() {
 fn a_lookup_result_does_not_show_the_ctime_of_a_later_unlink() {
     let setup = Fixture::new();
     let found = Attr { nlink: 2, parent: None, ..attr(DIR) };
-    setup.update(2, 1, &[Promise::Inode(FILE)], |update| update.attr(&found));
+    setup.update(2, 1, &[Lease::Inode(FILE)], |update| update.attr(&found));
     let change = |order, effect| setup.cache.locally(&setup.leases, |local| local.changed(order, FILE, effect));
     // The file is written before the unlink.
     let written = Time { secs: 2, nanos: 0 };
@@ -166,7 +166,7 @@ fn a_lookup_result_does_not_show_the_ctime_of_a_later_unlink() {
 fn a_locally_removed_directory_keeps_the_attributes_from_its_lookup() {
     let setup = Fixture::new();
     let found = Attr { kind: FileKind::Dir, ..attr(DIR) };
-    setup.update(2, 1, &[Promise::Dir(FILE)], |update| update.attr(&found));
+    setup.update(2, 1, &[Lease::Dir(FILE)], |update| update.attr(&found));
     let change = |order, effect| setup.cache.locally(&setup.leases, |local| local.changed(order, FILE, effect));
     change(2, Effect::Entry { time: LATER, links: 0 });
     change(3, Effect::Unlinked { time: Time { secs: 3, nanos: 0 } });
@@ -206,7 +206,7 @@ fn a_mkdir_is_not_overlaid_on_unleased_attributes() {
 fn a_local_create_is_not_overlaid_on_a_reply_that_lacks_an_earlier_mkdir() {
     let setup = Fixture::new();
     let dir = Attr { kind: FileKind::Dir, nlink: 2, ..attr(DIR) };
-    setup.update(2, 1, &[Promise::Dir(FILE)], |update| update.attr(&dir));
+    setup.update(2, 1, &[Lease::Dir(FILE)], |update| update.attr(&dir));
     setup.update(5, 3, &[], |update| update.dir_changed(FILE, LATER, 1));
     let created = Effect::Entry { time: Time { secs: 3, nanos: 0 }, links: 0 };
     setup.cache.locally(&setup.leases, |local| local.changed(4, FILE, created));
@@ -229,7 +229,7 @@ fn a_locally_replaced_name_is_looked_up_again() {
 fn a_directory_lookup_reflects_later_creates() {
     let setup = Fixture::new();
     let found = Attr { kind: FileKind::Dir, nlink: 2, ..attr(DIR) };
-    setup.update(2, 1, &[Promise::Dir(FILE)], |update| update.attr(&found));
+    setup.update(2, 1, &[Lease::Dir(FILE)], |update| update.attr(&found));
     let time = Time { secs: 2, nanos: 0 };
     setup.cache.locally(&setup.leases, |local| local.changed(2, FILE, Effect::Entry { time, links: 1 }));
     let (newest, is_valid) = setup.cache.newest(&setup.leases, &found);
@@ -240,7 +240,7 @@ fn a_directory_lookup_reflects_later_creates() {
 #[test]
 fn a_reply_does_not_hide_a_later_local_setxattr() {
     let setup = Fixture::new();
-    let lease = Promise::Dir(DIR);
+    let lease = Lease::Dir(DIR);
     setup.update(2, 1, &[lease], |update| update.attr(&attr(DIR)));
     // Request 2 is the read, and request 3 the change.
     setup.cache.locally(&setup.leases, |local| {
@@ -256,7 +256,7 @@ fn a_reply_does_not_hide_a_later_local_setxattr() {
 #[test]
 fn a_lookup_reflects_local_changes_while_the_cache_is_bypassed() {
     let setup = Fixture::new();
-    let (lease, name) = (Promise::Dir(DIR), Name::new(b"name").expect("is a name"));
+    let (lease, name) = (Lease::Dir(DIR), Name::new(b"name").expect("is a name"));
     setup.update(2, 1, &[lease], |update| update.attr(&attr(DIR)));
     let change = AttrChange { mode: Some(0o600), ..AttrChange::default() };
     let mode = Effect::Set { change, time: Time { secs: 2, nanos: 0 } };
@@ -288,7 +288,7 @@ fn an_inode_linked_since_its_lookup_is_looked_up_again() {
     let name = Name::new(b"name").expect("is a name");
     setup.update(5, 4, &[], |update| update.attr(&Attr { nlink: 2, parent: None, ..attr(DIR) }));
     let mut found = LookupResult::Gone;
-    setup.update(4, 3, &[Promise::Dir(DIR)], |update| found = update.lookup_result(DIR, &name, attr(DIR)));
+    setup.update(4, 3, &[Lease::Dir(DIR)], |update| found = update.lookup_result(DIR, &name, attr(DIR)));
     assert_eq!(found, LookupResult::Outdated(attr(DIR)));
 }
 
@@ -296,7 +296,7 @@ fn an_inode_linked_since_its_lookup_is_looked_up_again() {
 #[test]
 fn a_local_unlink_is_overlaid_on_an_earlier_reply() {
     let setup = Fixture::new();
-    setup.update(2, 1, &[Promise::Dir(DIR)], |update| update.attr(&attr(DIR)));
+    setup.update(2, 1, &[Lease::Dir(DIR)], |update| update.attr(&attr(DIR)));
     let unlinked = Effect::Unlinked { time: Time { secs: 2, nanos: 0 } };
     setup.cache.locally(&setup.leases, |local| local.changed(4, FILE, unlinked));
     assert_eq!(setup.cache.attr(&setup.leases, FILE), None);
@@ -324,7 +324,7 @@ fn local_name_changes_are_overlaid_on_an_earlier_listing() {
         entries.sort_by_key(Listed::cursor);
         Listing { dir: dir(ino), entries, end: true }
     };
-    let granted = [DIR, ELSEWHERE].map(Promise::Dir);
+    let granted = [DIR, ELSEWHERE].map(Lease::Dir);
     setup.update(2, 1, &granted[..1], |update| update.name(DIR, &gone, Some((FILE, FileKind::File))));
     setup.cache.locally(&setup.leases, |local| {
         local.set_name(4, DIR, &gone, None);
@@ -351,20 +351,20 @@ fn a_locally_removed_name_is_unknown_under_a_new_lease() {
         local.set_name(6, DIR, &made, Some((FILE, FileKind::File)));
     });
     let lookup = |name| setup.cache.lookup(&setup.leases, DIR, name);
-    setup.update(9, 7, &[Promise::Dir(DIR)], |update| update.name(DIR, &other, None));
+    setup.update(9, 7, &[Lease::Dir(DIR)], |update| update.name(DIR, &other, None));
     assert!(matches!(lookup(&other), Some(Found::Absent)));
     assert!(lookup(&removed).is_none() && lookup(&made).is_none());
     // A listing from between the removal and the create arrives late.
     let dir = Attr { ino: DIR, kind: FileKind::Dir, ..attr(DIR) };
     let listing = Listing { dir, entries: Vec::new(), end: true };
-    setup.update(8, 5, &[Promise::Dir(DIR)], |update| update.page(None, &listing));
+    setup.update(8, 5, &[Lease::Dir(DIR)], |update| update.page(None, &listing));
     assert!(matches!(lookup(&removed), Some(Found::Absent)) && matches!(lookup(&made), Some(Found::Inode(FILE))));
 }
 
 #[test]
 fn extended_attributes_expire_when_their_inode_moves_to_another_lease() {
     let setup = Fixture::new();
-    let (here, there) = (Promise::Dir(DIR), Promise::Dir(ELSEWHERE));
+    let (here, there) = (Lease::Dir(DIR), Lease::Dir(ELSEWHERE));
     setup.update(2, 1, &[here, there], |update| {
         update.attr(&attr(DIR));
         update.xattrs(here, FILE, xattrs(b"one"));
@@ -381,7 +381,7 @@ fn extended_attributes_expire_when_their_inode_moves_to_another_lease() {
 #[test]
 fn an_extent_map_of_a_newer_version_replaces_the_cached_map() {
     let setup = Fixture::new();
-    let content = Promise::Content(FILE);
+    let content = Lease::Content(FILE);
     let chunk = |offset| StoredExtent {
         offset,
         len: 4,
@@ -418,11 +418,11 @@ fn an_extent_map_of_a_newer_version_replaces_the_cached_map() {
 #[test]
 fn cached_content_is_bypassed_while_a_change_to_it_is_in_flight() {
     let setup = Fixture::new();
-    let (dir, content) = (Promise::Dir(DIR), Promise::Content(FILE));
+    let (dir, content) = (Lease::Dir(DIR), Lease::Content(FILE));
     let size = || setup.cache.content(&setup.leases, FILE, 0, 0).map(|content| content.size);
     setup.update(2, 1, &[dir, content], |update| update.extents(&attr(DIR), 0, &[], true));
     let [chmod, truncate] =
-        [Promise::Inode(FILE), content].map(|lease| ChangeScope { affected: vec![lease], any_inode: false });
+        [Lease::Inode(FILE), content].map(|lease| ChangeScope { affected: vec![lease], any_inode: false });
     setup.cache.begin_change(&chmod);
     assert_eq!(size(), Some(8));
     setup.cache.begin_change(&truncate);
@@ -443,8 +443,8 @@ fn cached_content_is_bypassed_while_a_change_to_it_is_in_flight() {
 #[test]
 fn an_unlinked_inode_is_evicted_once_the_kernel_forgets_it() {
     let setup = Fixture::new();
-    let (lease, name) = (Promise::Dir(FILE), Name::new(b"was there").expect("is a name"));
-    let (dir, content) = (Attr { kind: FileKind::Dir, ..attr(DIR) }, Promise::Content(FILE));
+    let (lease, name) = (Lease::Dir(FILE), Name::new(b"was there").expect("is a name"));
+    let (dir, content) = (Attr { kind: FileKind::Dir, ..attr(DIR) }, Lease::Content(FILE));
     let made = |offset, order| {
         setup.update(offset, order, &[lease], |update| {
             update.created(&dir);

@@ -5,8 +5,8 @@ use crate::context::ExtentMap;
 use crate::meta::large::LargeDir;
 use crate::meta::lease_spans::LeaseSpan;
 use foldhash::HashMap;
-use kfs_client::Promises;
-use proto::message::{Attr, Cursor, FileKind, Listed, Listing, Promise, StoredExtent};
+use kfs_client::Leases;
+use proto::message::{Attr, Cursor, FileKind, Lease, Listed, Listing, StoredExtent};
 use proto::{Ino, Name, Position, Time};
 
 /// Write access to the cache for one reply.
@@ -14,8 +14,8 @@ pub struct CacheUpdate<'a> {
     pub(super) at: Position,
     /// The request's sequence number among this mount's requests.
     pub(super) order: u64,
-    pub(super) spans: HashMap<Promise, LeaseSpan>,
-    pub(super) leases: &'a Promises,
+    pub(super) spans: HashMap<Lease, LeaseSpan>,
+    pub(super) leases: &'a Leases,
     pub(super) inner: &'a mut Inner,
 }
 
@@ -76,7 +76,7 @@ impl CacheUpdate<'_> {
 
     /// Replaces the placeholder version of a locally created file with the server's version. Returns the placeholder.
     pub fn set_initial_version(&mut self, attr: &Attr) -> Option<Position> {
-        let span = self.inner.lease_spans.span(self.leases, &Promise::Content(attr.ino))?;
+        let span = self.inner.lease_spans.span(self.leases, &Lease::Content(attr.ino))?;
         let known = self.inner.maps.get(&attr.ino).filter(|known| known.span == span)?;
         (known.version == Position::default()).then(|| std::mem::replace(&mut known.version, attr.version))
     }
@@ -94,7 +94,7 @@ impl CacheUpdate<'_> {
     /// Applies this mount's change of an entry to the directory: sets its times, and adds `links` to its link count.
     pub fn dir_changed(&mut self, dir: Ino, time: Time, links: i32) {
         self.inner.update_last_names(|names| names.changed(dir, self.at));
-        let lease = Promise::Dir(dir);
+        let lease = Lease::Dir(dir);
         let span = self.inner.lease_spans.span(self.leases, &lease).map(|span| (lease, span));
         if let Some(known) = self.inner.attrs.get(&dir)
             && known.at < self.at
@@ -168,7 +168,7 @@ impl CacheUpdate<'_> {
 
     /// The lease on a directory, if this reply grants one.
     pub fn dir_lease(&self, dir: Ino) -> Option<LeaseSpan> {
-        self.spans.get(&Promise::Dir(dir)).copied()
+        self.spans.get(&Lease::Dir(dir)).copied()
     }
 
     /// A page of a listing: all names after `after` up to the last one.
@@ -265,7 +265,7 @@ impl CacheUpdate<'_> {
             // The inode may have been unlinked and evicted, so do not cache it again.
             return None;
         }
-        let span = *self.spans.get(&Promise::Content(attr.ino))?;
+        let span = *self.spans.get(&Lease::Content(attr.ino))?;
         let before = self.inner.maps.get(&attr.ino).filter(|m| m.span == span).map(|m| m.version);
         let at = self.at;
         let known = self.map(attr)?;
@@ -280,7 +280,7 @@ impl CacheUpdate<'_> {
     }
 
     /// Caches an inode's extended attributes, unless this mount may have changed them since the request.
-    pub fn xattrs(&mut self, lease: Promise, ino: Ino, xattrs: Xattrs) {
+    pub fn xattrs(&mut self, lease: Lease, ino: Ino, xattrs: Xattrs) {
         let inner = &mut *self.inner;
         let is_late = inner.attrs.get(&ino).is_none_or(|known| known.at > self.at)
             || inner.pending.has_touched(ino, self.order)
@@ -298,7 +298,7 @@ impl CacheUpdate<'_> {
 
     /// The directory's cached names, if this reply grants their lease and is not outdated.
     fn dir(&mut self, dir: Ino) -> Option<&mut CachedDir> {
-        let span = *self.spans.get(&Promise::Dir(dir))?;
+        let span = *self.spans.get(&Lease::Dir(dir))?;
         if self.inner.dirs.get(&dir).is_none_or(|d| d.span != span) {
             if self.inner.pending.predates_acknowledged(self.at) {
                 return None;
@@ -311,7 +311,7 @@ impl CacheUpdate<'_> {
     }
 
     fn map(&mut self, attr: &Attr) -> Option<&mut CachedMap> {
-        let (lease, keeps_stale) = (self.spans.get(&Promise::Content(attr.ino)).copied(), self.inner.keeps_stale());
+        let (lease, keeps_stale) = (self.spans.get(&Lease::Content(attr.ino)).copied(), self.inner.keeps_stale());
         let mut span = lease.or(keeps_stale.then_some(LeaseSpan::ENDED))?;
         let maps = &mut self.inner.maps;
         if let Some(known) = maps.get(&attr.ino).filter(|_| keeps_stale) {

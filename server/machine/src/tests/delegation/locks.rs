@@ -14,7 +14,7 @@ fn unlock(ino: Ino) -> Op {
 /// Reads a file's extent map, and returns whether that delegates its content.
 fn has_content(world: &mut World, client: &mut Client, ino: Ino) -> bool {
     let looks = Op::View(View::Extents { ino, from: 0, limit: 10 });
-    world.reply(client, looks).delegated.contains(&Promise::Content(ino))
+    world.reply(client, looks).delegated.contains(&Lease::Content(ino))
 }
 
 #[test]

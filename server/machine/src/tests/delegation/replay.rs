@@ -30,7 +30,7 @@ fn replayed_removals_keep_their_order_across_a_recall() {
     let inner = world.mkdir(&mut b, outer, "inner");
     world.mkdir(&mut b, inner, "leaf");
     world.pass_ms(10_000);
-    assert_eq!(world.reply(&mut a, lookup(inner, "x")).delegated, [Promise::Dir(inner)]);
+    assert_eq!(world.reply(&mut a, lookup(inner, "x")).delegated, [Lease::Dir(inner)]);
     let seen = world.last_position();
     for op in [rmdir(inner, "leaf"), rmdir(outer, "inner"), rmdir(ROOT, "outer"), create(ROOT, "new", FileKind::Dir)] {
         world.expect_queued_replay(&mut b, seen, op);
@@ -47,7 +47,7 @@ fn later_requests_queue_behind_a_queued_replay() {
     let (theirs, own) = (world.mkdir(&mut b, ROOT, "theirs"), world.mkdir(&mut b, ROOT, "own"));
     let file = world.mkfile(&mut b, own, "f");
     world.pass_ms(10_000);
-    assert_eq!(world.reply(&mut a, lookup(theirs, "x")).delegated, [Promise::Dir(theirs)]);
+    assert_eq!(world.reply(&mut a, lookup(theirs, "x")).delegated, [Lease::Dir(theirs)]);
     let seen = world.last_position();
     world.expect_queued_replay(&mut b, seen, link(file, theirs, "f"));
     world.expect_queued_replay(&mut b, seen, link(file, own, "g"));
@@ -68,8 +68,8 @@ fn inherited_delegations_last_while_a_replay_is_queued() {
     let (theirs, own) = (world.mkdir(&mut rival, ROOT, "theirs"), world.mkdir(&mut rival, ROOT, "own"));
     let file = world.mkfile(&mut rival, ROOT, "f");
     world.pass_ms(10_000);
-    assert_eq!(world.reply(&mut holder, lookup(theirs, "x")).delegated, [Promise::Dir(theirs)]);
-    assert_eq!(world.reply(&mut a, lookup(own, "x")).delegated, [Promise::Dir(own)]);
+    assert_eq!(world.reply(&mut holder, lookup(theirs, "x")).delegated, [Lease::Dir(theirs)]);
+    assert_eq!(world.reply(&mut a, lookup(own, "x")).delegated, [Lease::Dir(own)]);
     let seen = world.last_position();
     let mut successor = world.successor(&a);
     world.expect_queued(&mut rival, create(own, "lock", FileKind::Dir));
@@ -77,7 +77,7 @@ fn inherited_delegations_last_while_a_replay_is_queued() {
     world.expect_queued_replay(&mut successor, seen, link(file, own, "lock"));
     world.send(&mut successor, confirm(1));
     world.send(&mut successor, undelegated());
-    assert_eq!(world.delegated_to(&successor), [Promise::Dir(own)]);
+    assert_eq!(world.delegated_to(&successor), [Lease::Dir(own)]);
     world.restart();
     let effects = world.send(&mut holder, confirm(1));
     assert_eq!(are_done(&effects, &successor), [true, true]);
@@ -92,7 +92,7 @@ fn two_successors_do_not_wait_for_each_other() {
     let (of_a, of_b) = (world.mkdir(&mut creator, ROOT, "a"), world.mkdir(&mut creator, ROOT, "b"));
     world.pass_ms(10_000);
     for (client, dir) in [(&mut a, of_a), (&mut b, of_b)] {
-        assert_eq!(world.reply(client, lookup(dir, "x")).delegated, [Promise::Dir(dir)]);
+        assert_eq!(world.reply(client, lookup(dir, "x")).delegated, [Lease::Dir(dir)]);
     }
     let seen = world.last_position();
     let (mut a, mut b) = (world.successor(&a), world.successor(&b));

@@ -14,7 +14,7 @@ fn changes_of_one_session_to_one_inode_stay_in_order() {
     // The leases of `b` expire, and `a` gets the delegations of `one` and `two`.
     world.pass_ms(10_000);
     for dir in [one, two] {
-        assert_eq!(world.reply(&mut a, lookup(dir, "x")).delegated, [Promise::Dir(dir)]);
+        assert_eq!(world.reply(&mut a, lookup(dir, "x")).delegated, [Lease::Dir(dir)]);
     }
     world.expect_queued(&mut b, link(file, one, "g"));
     let first = b.number;
@@ -44,17 +44,17 @@ fn a_resumed_request_can_wait_for_another_delegation() {
     let file = world.mkfile(&mut creator, ROOT, "f");
     world.send(&mut creator, Op::Session(SessionOp::Close));
     let (mut a, mut b, mut c) = (world.open(DELEGABLE), world.open(1), world.open(DELEGABLE + 1));
-    assert_eq!(world.reply(&mut a, lookup(one, "nothing")).delegated, [Promise::Dir(one)]);
-    assert_eq!(world.reply(&mut c, lookup(two, "nothing")).delegated, [Promise::Dir(two)]);
+    assert_eq!(world.reply(&mut a, lookup(one, "nothing")).delegated, [Lease::Dir(one)]);
+    assert_eq!(world.reply(&mut c, lookup(two, "nothing")).delegated, [Lease::Dir(two)]);
 
     let effects = world.expect_queued(&mut b, link(file, one, "g"));
-    assert_eq!(recalls(&effects, &a), [(1, vec![Promise::Dir(one)])]);
+    assert_eq!(recalls(&effects, &a), [(1, vec![Lease::Dir(one)])]);
     // The second link queues behind the first without running, so it recalls nothing yet.
     let effects = world.expect_queued(&mut b, link(file, two, "g"));
     assert_eq!(recalls(&effects, &c), []);
     let effects = world.send(&mut a, confirm(1));
     assert_eq!(outcomes(&effects, &b).len(), 1);
-    assert_eq!(recalls(&effects, &c), [(1, vec![Promise::Dir(two)])]);
+    assert_eq!(recalls(&effects, &c), [(1, vec![Lease::Dir(two)])]);
     audit(&world);
     let effects = world.send(&mut c, confirm(1));
     let [(number, result)] = &outcomes(&effects, &b)[..] else { panic!("{effects:?}") };
@@ -83,7 +83,7 @@ fn a_directory_stays_undelegated_for_a_slow_retry() {
     assert_eq!(outcomes(&world.send(&mut a, confirm(1)), &b), [(b.number, Err(Refusal::Again))]);
     world.pass_ms(1_500);
     let made = world.reply(&mut a, create(dir, "x", FileKind::File));
-    assert!(!made.delegated.contains(&Promise::Dir(dir)), "{made:?}");
+    assert!(!made.delegated.contains(&Lease::Dir(dir)), "{made:?}");
     assert!(world.call(&mut b, lookup(dir, "x")).is_ok());
     world.assert_sound();
 }
@@ -99,7 +99,7 @@ fn an_awaited_directory_is_not_delegated() {
     world.pass_ms(1_000);
     // Only the root still blocks the rename, but it needs `dir` too.
     let reply = world.reply(&mut c, lookup(dir, "nothing"));
-    assert_eq!((reply.granted, reply.delegated), (vec![Promise::Dir(dir)], vec![]));
+    assert_eq!((reply.granted, reply.delegated), (vec![Lease::Dir(dir)], vec![]));
     let effects = world.send(&mut a, confirm(2));
     let [(number, _)] = recalls(&effects, &c)[..] else { panic!("told") };
     assert_eq!(outcomes(&world.send(&mut c, confirm(number)), &b).len(), 1);
@@ -271,7 +271,7 @@ fn a_replayed_removal_waits_for_all_earlier_changes() {
     let (theirs, own) = (world.mkdir(&mut b, ROOT, "theirs"), world.mkdir(&mut b, ROOT, "own"));
     world.mkfile(&mut b, own, "f");
     world.pass_ms(10_000);
-    assert_eq!(world.reply(&mut a, lookup(theirs, "x")).delegated, [Promise::Dir(theirs)]);
+    assert_eq!(world.reply(&mut a, lookup(theirs, "x")).delegated, [Lease::Dir(theirs)]);
     let seen = world.last_position();
     for op in [create(theirs, "f", FileKind::File), unlink(own, "f")] {
         let effects = world.send_replay(&mut b, seen, op, &[]);
@@ -297,7 +297,7 @@ pub(super) fn directory_and_content_apart() -> (World, Client, Client, Ino) {
     world.send(&mut a, lookup(ROOT, "nothing"));
     world.pass_ms(1_000);
     assert_eq!(world.reply(&mut a, lookup(ROOT, "nothing")).delegated, [DIR_ROOT]);
-    assert_eq!(world.machine.clients.sessions.delegated().holder(&Promise::Content(file)), Some(b.id));
+    assert_eq!(world.machine.clients.sessions.delegated().holder(&Lease::Content(file)), Some(b.id));
     (world, a, b, file)
 }
 
@@ -314,7 +314,7 @@ fn a_local_rename_does_not_wait_for_a_content_delegation() {
     let effects = world.send(&mut a, confirm(recall));
     assert_eq!(outcomes(&effects, &c), [], "the name is taken, by a file whose content is another's");
     assert_eq!(world.call(&mut c, lookup(ROOT, "f")), Err(Refusal::NotFound));
-    assert!(world.machine.clients.sessions.delegated().holder(&Promise::Content(file)).is_some());
+    assert!(world.machine.clients.sessions.delegated().holder(&Lease::Content(file)).is_some());
     world.assert_sound();
 }
 
@@ -329,14 +329,14 @@ fn a_local_change_runs_at_once_and_recalls_a_content_delegation() {
         let effects = world.send_local(&mut a, change(file));
         assert!(world.machine.clients.queue.waiting().is_empty());
         let (recall, leases) = recalls(&effects, &b).remove(0);
-        assert!(leases.contains(&Promise::Content(file)));
+        assert!(leases.contains(&Lease::Content(file)));
         audit(&world);
         // `b` may have granted this lock locally before the recall arrived.
         let locked = world.send_local(&mut b, try_lock(file));
         let effects = [locked, world.send(&mut b, confirm(recall))].concat();
         assert!(replies(&effects, b.id).iter().all(|(_, reply)| reply.result.is_ok()), "{effects:?}");
         let (_, reply) = replies(&effects, a.id).remove(0);
-        assert!(reply.result.is_ok() && !reply.granted.contains(&Promise::Content(file)), "{reply:?}");
+        assert!(reply.result.is_ok() && !reply.granted.contains(&Lease::Content(file)), "{reply:?}");
         world.assert_sound();
     }
 }

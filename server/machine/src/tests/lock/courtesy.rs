@@ -95,7 +95,7 @@ fn another_session_can_neither_reclaim_nor_be_delegated_the_file() {
     let other = &mut sleeper.world.open(DELEGABLE);
     assert!(!sleeper.reclaim(other, (0, 9)));
     let effects = sleeper.world.send(other, Op::View(View::Extents { ino: sleeper.locked, from: 0, limit: 1 }));
-    assert!(!reply_of(&effects, other).expect("replies").delegated.contains(&Promise::Content(sleeper.locked)));
+    assert!(!reply_of(&effects, other).expect("replies").delegated.contains(&Lease::Content(sleeper.locked)));
     sleeper.world.send(other, Op::Session(SessionOp::Close));
     assert_eq!(sleeper.wake(), (true, true));
 }
@@ -140,7 +140,7 @@ fn refused_writes_cost_an_unlinked_file_only_if_the_server_asks_for_its_space() 
         let mut sleeper = Sleeper::new();
         let world = &mut sleeper.world;
         world.append_ms += 500;
-        world.server_record(ServerRecord::Tick { elapsed_ms: 500, disk: DiskRoom::Full });
+        world.server_record(ServerRecord::Tick { elapsed_ms: 500, disk: DiskSpace::Full });
         assert!(world.machine.is_disk_full() && world.machine.namespaces_with_dormant_files().eq([NAMESPACE]));
         if is_requested {
             let record = world.sealed_server_body(&AccountRecord::FreeDormantFiles { namespace: NAMESPACE });

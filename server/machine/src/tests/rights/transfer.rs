@@ -3,7 +3,7 @@
 use super::*;
 use crate::{Caller, HistoryLimit, Mirror, PolicyChange, ShareRecord, deleted_share, is_referenced};
 use proto::keys::{KeyPair, NamespaceKey, ShareSecret};
-use proto::message::{Each, ShareTransfer, TransferProof};
+use proto::message::{PerResource, ShareTransfer, TransferProof};
 
 /// A home in another partition.
 const REMOTE: NamespaceId = NamespaceId(17);
@@ -25,7 +25,7 @@ fn append(world: &mut World, record: ShareRecord) {
 fn recipient(world: &mut World, home: NamespaceId, quota_bytes: Option<u64>) -> Mirror {
     let mut settings = world.machine.owner_state(&mut world.kv, home).settings;
     (settings.quota.bytes, settings.quota_decision) = (quota_bytes, Some(world.last_position()));
-    Mirror { home, settings, used_elsewhere: Each::default() }
+    Mirror { home, settings, used_elsewhere: PerResource::default() }
 }
 
 fn request(world: &mut World, to: User, home: NamespaceId) -> Box<ShareTransfer> {

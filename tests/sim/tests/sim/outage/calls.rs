@@ -128,7 +128,7 @@ fn a_save_without_a_delegation_takes_two_round_trips_at_most() {
     const TRIP: Duration = Duration::from_millis(200);
     Script::run(MACHINE_VERSION, async |script| {
         let (laptop, desktop) = (script.mount_at(0, TRIP, |_| ()).await, script.mount(1, |_| ()).await);
-        let (fs, p) = (&laptop.fs, &Patience::for_ever());
+        let (fs, p) = (&laptop.fs, &WaitLimit::for_ever());
         let Place { file, handle, .. } = prepare(fs, "save").await;
         let (watched, unset) = (desktop.fs.open(file, false, p).await.expect("opens").handle, SetAttr::default());
         for (text, pause, trips) in [("first", 1, 2), ("2nd", 0, 1), ("", 0, 1)] {
@@ -154,7 +154,7 @@ fn a_change_that_times_out_behind_a_recall_is_cancelled() {
         laptop.fs.sync_all(LONG_OUTAGE).await.expect("syncs");
         let before = state(&laptop.fs, "held").await;
         laptop.disconnect(Duration::from_secs(5));
-        desktop.fs.unlink(place.dir, b"file", &Patience::within(Duration::from_secs(1))).await.expect_err("times out");
+        desktop.fs.unlink(place.dir, b"file", &WaitLimit::within(Duration::from_secs(1))).await.expect_err("times out");
         sleep(Duration::from_secs(20)).await;
         assert_eq!((state(&desktop.fs, "held").await, desktop.fs.client().failed_calls()), (before, Vec::new()));
     });
@@ -165,7 +165,7 @@ fn a_change_that_times_out_behind_a_recall_is_cancelled() {
 fn direct_and_batched_calls_are_withdrawn() {
     with_laptop(async |script, laptop| {
         File::create(&laptop, ROOT, "file").await;
-        let (client, short) = (laptop.fs.client(), Patience::within(TIMEOUT));
+        let (client, short) = (laptop.fs.client(), WaitLimit::within(TIMEOUT));
         let unlink = || Op::Delete(Delete::Unlink { dir: client.root(), name: Name::new(b"file").unwrap() });
         let batched = || client.call_batched(unlink(), None, Bytes::new(), &short);
         laptop.disconnect(2 * TIMEOUT);
@@ -181,7 +181,7 @@ fn a_copy_into_a_file_that_its_open_emptied_is_retried() {
     Script::run(MACHINE_VERSION, async |script| {
         let laptop = script.mount(0, |config| config.journal = None).await;
         let (source, target) = (File::create(&laptop, ROOT, "source").await, prepare(&laptop.fs, "cp").await);
-        let (fs, short) = (&laptop.fs, &Patience::within(TIMEOUT));
+        let (fs, short) = (&laptop.fs, &WaitLimit::within(TIMEOUT));
         fs.sync_all(LONG_OUTAGE).await.expect("syncs");
         laptop.disconnect(2 * TIMEOUT);
         fs.truncate_on_open(target.file, SetAttr::default(), short).await.expect("the server has just replied");
@@ -214,7 +214,7 @@ fn a_withdrawal_keeps_the_session_whether_or_not_the_change_arrived() {
             };
             let laptop = script.mount_at(0, Duration::from_millis(200), configure).await;
             is_mounted.store(true, Ordering::Relaxed);
-            let (fs, short) = (&laptop.fs, Patience::within(Duration::from_secs(3)));
+            let (fs, short) = (&laptop.fs, WaitLimit::within(Duration::from_secs(3)));
             let session = fs.client().session();
             let cut = async {
                 if has_arrived {
@@ -380,7 +380,7 @@ async fn perform(
     Place { dir, file, handle }: Place,
     result: &Mutex<CallResult>,
 ) -> Result<(), FsError> {
-    let (p, unset) = (&Patience::within(TIMEOUT), SetAttr::default());
+    let (p, unset) = (&WaitLimit::within(TIMEOUT), SetAttr::default());
     match call {
         "save" => {
             let handle = fs.open(file, false, p).await?.handle;

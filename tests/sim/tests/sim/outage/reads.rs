@@ -7,8 +7,8 @@ use kfs_client::{CallError, Invalidation};
 use kfs_fs::{Seek, SetAttr};
 use proto::message::{Refusal, XattrHow};
 
-fn short() -> Patience {
-    Patience::within(Duration::from_secs(5))
+fn short() -> WaitLimit {
+    WaitLimit::within(Duration::from_secs(5))
 }
 
 fn timed_out<T>(result: &Result<T, FsError>) -> bool {
@@ -18,7 +18,7 @@ fn timed_out<T>(result: &Result<T, FsError>) -> bool {
 #[test]
 fn by_default_only_the_mountpoint_replies() {
     with_laptop(async |_, laptop| {
-        let (fs, p) = (&laptop.fs, &Patience::for_ever());
+        let (fs, p) = (&laptop.fs, &WaitLimit::for_ever());
         fs.release(File::create(&laptop, ROOT, "file").await.handle).expect("closes");
         fs.ask_statfs_ahead();
         // An idle mount has no lease, and has not noticed the outage.
@@ -40,7 +40,7 @@ fn by_default_only_the_mountpoint_replies() {
 #[test]
 fn offline_reads_serves_the_cache_until_the_server_is_back() {
     with_laptop(async |script, laptop| {
-        let (fs, p) = (&laptop.fs, &Patience::for_ever());
+        let (fs, p) = (&laptop.fs, &WaitLimit::for_ever());
         fs.enable_offline_reads();
         let edited = File::create(&laptop, ROOT, "edited").await;
         let file = File::create(&laptop, ROOT, "file").await;

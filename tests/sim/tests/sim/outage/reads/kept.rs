@@ -11,7 +11,7 @@ const MANY: u64 = 300;
 #[test]
 fn names_outlive_the_changes_of_both_mounts() {
     with_colleague(async |laptop, colleague| {
-        let (fs, p) = (&laptop.fs, &Patience::for_ever());
+        let (fs, p) = (&laptop.fs, &WaitLimit::for_ever());
         for number in 0..MANY {
             create(colleague, &number.to_string()).await;
         }
@@ -40,7 +40,7 @@ fn names_outlive_the_changes_of_both_mounts() {
 #[test]
 fn an_extent_map_outlives_a_new_lease_and_own_writes() {
     with_colleague(async |laptop, colleague| {
-        let (fs, p) = (&laptop.fs, &Patience::for_ever());
+        let (fs, p) = (&laptop.fs, &WaitLimit::for_ever());
         let original = File::create(colleague, ROOT, "file").await;
         for number in 1..MANY {
             colleague.fs.write(original.handle, 16 * number, b"extent", p).await.expect("writes");
@@ -68,7 +68,7 @@ fn an_extent_map_outlives_a_new_lease_and_own_writes() {
 #[test]
 fn extended_attributes_outlive_moves_and_changes() {
     with_colleague(async |laptop, colleague| {
-        let (fs, p) = (&laptop.fs, &Patience::for_ever());
+        let (fs, p) = (&laptop.fs, &WaitLimit::for_ever());
         let set = async |fs: &Fs, ino, name: &[u8]| fs.setxattr(ino, name, b"1", XattrHow::Set, p).await.expect("sets");
         let dir = colleague.fs.mkdir(USER, ROOT, b"dir", 0o755, p).await.expect("creates").ino;
         let (moved, edited) = (create(colleague, "moved").await, create(colleague, "edited").await);

@@ -26,15 +26,15 @@ const CLAIM_POLL: Duration = Duration::from_millis(200);
 const EXTRA_PART: u64 = 16;
 
 #[derive(Default)]
-pub struct Room {
+pub struct QuotaCheck {
     /// The bytes that running uploads have yet to write.
     claimed: AtomicU64,
     last: Mutex<Option<Measurement>>,
 }
 
-/// One upload's part of [`Room::claimed`].
+/// One upload's part of [`QuotaCheck::claimed`].
 pub struct Claim<'a> {
-    room: &'a Room,
+    quota: &'a QuotaCheck,
     bytes: u64,
 }
 
@@ -47,11 +47,11 @@ struct Measurement {
     refusal: Option<Refusal>,
 }
 
-impl Room {
-    /// Claims room for a file, of which an interrupted upload has `stored_bytes`. A stream claims nothing.
+impl QuotaCheck {
+    /// Claims quota for a file, of which an interrupted upload has `stored_bytes`. A stream claims nothing.
     pub async fn claim(&self, requests: &Requests, file: Option<&File>, stored_bytes: u64) -> Result<Claim<'_>> {
         let Some(file) = file.filter(|_| requests.client.is_limited(Resource::Bytes)) else {
-            return Ok(Claim { room: self, bytes: 0 });
+            return Ok(Claim { quota: self, bytes: 0 });
         };
         let (meta, started) = (file.metadata()?, Instant::now());
         let (mut bytes, mut is_counted) = (meta.len().min(meta.blocks() * 512).saturating_sub(stored_bytes), false);
@@ -83,7 +83,7 @@ impl Room {
         Ok(())
     }
 
-    /// Returns a claim, or the measurement that has no room for it.
+    /// Returns a claim, or the measurement that shows too little free quota.
     async fn try_claim(&self, requests: &Requests, bytes: u64) -> Result<Result<Claim<'_>, Measurement>, SessionError> {
         let arrived = Instant::now();
         let mut last = self.last.lock().await;
@@ -99,7 +99,7 @@ impl Room {
         let Some(left) = known.unclaimed_bytes.checked_sub(bytes) else { return Ok(Err(*known)) };
         known.unclaimed_bytes = left;
         self.claimed.fetch_add(bytes, Ordering::Relaxed);
-        Ok(Ok(Claim { room: self, bytes }))
+        Ok(Ok(Claim { quota: self, bytes }))
     }
 
     async fn measure(&self, requests: &Requests, needed_bytes: u64) -> Result<Measurement, SessionError> {
@@ -110,7 +110,7 @@ impl Room {
         };
         let (mut free_bytes, mut refusal, claimed) = (bytes_total.saturating_sub(bytes_used), None, self.claimed());
         if needed_bytes + claimed > free_bytes {
-            // `Statfs` also reflects the server's disk, where expiring history can still make room.
+            // `Statfs` also reflects the server's disk, where expiring history can still free space.
             (free_bytes, refusal) = match free_quota(requests).await {
                 Err(SessionError::Refused(refusal)) => (0, Some(refusal)),
                 quota => (free_bytes.max(quota?), Some(Refusal::QuotaExceeded)),
@@ -129,7 +129,7 @@ impl Claim<'_> {
     pub fn spend(&mut self, bytes: u64) {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
-        self.room.claimed.fetch_sub(bytes, Ordering::Relaxed);
+        self.quota.claimed.fetch_sub(bytes, Ordering::Relaxed);
     }
 }
 

@@ -42,7 +42,7 @@ impl HistoryCost {
         Ok(HistoryCost { bytes: Some(content + names + FIXED_BYTES) })
     }
 
-    /// Fails unless the user's history has room now.
+    /// Fails unless the user's history has enough space now.
     pub async fn check(&self, home: &Tree) -> Result<()> {
         let Some(needed) = self.bytes else { return Ok(()) };
         let usage = home.session.manage(HistoryRequest::Usage).await?;
