@@ -1,6 +1,16 @@
 //! Works on the remote tree by path, for the commands, the library and sync.
 //!
-//! Engines parse no flags and print nothing: they report through [`report::Reporter`].
+//! # Invariants
+//!
+//! * Engines parse no flags and print nothing: they report through [`report::Reporter`].
+//! * A transferred file gets its name only when it is complete, so readers see the old content or the new.
+//! * Paths start at the user's root. Only links to shares are followed.
+//!
+//! # Read first
+//!
+//! 1. `remote.rs`: resolves paths, now or at a mark.
+//! 2. `remote/walk.rs`: walks a tree with many requests in flight.
+//! 3. `transfer/upload.rs`: uploads and publishes a file.
 
 pub mod history;
 pub mod remote;

@@ -4,8 +4,18 @@
 //! from the base and both sides, acts, flushes, and only then updates the base. After a crash the base is therefore
 //! behind at worst, and the next round compares contents.
 //!
-//! Nodes are tracked by identity: a scan grows until it has both paths of every move, and a local node counts as deleted
-//! only when it is nowhere in the folder.
+//! # Invariants
+//!
+//! * Only content that equals its base is deleted or replaced.
+//! * Each action checks that its target is still as it was scanned.
+//! * Nodes are tracked by identity: a scan grows until it has both paths of every move, and a local node counts as
+//!   deleted only when it is nowhere in the folder.
+//!
+//! # Read first
+//!
+//! 1. `syncer.rs`: runs the rounds.
+//! 2. `plan.rs`: decides a round's actions, without I/O.
+//! 3. `apply.rs`: executes them.
 
 mod apply;
 mod checksum;
