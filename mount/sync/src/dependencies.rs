@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 pub struct Dependencies {
-    /// What each unfinished copy brings to a side.
+    /// The prerequisites that each unfinished copy brings to a side.
     copies: BTreeMap<RelPath, Vec<(Side, Need)>>,
     waiting: BTreeMap<RelPath, (Side, Need)>,
     /// Journals whose database has arrived. They must follow it, even if it has changed again.

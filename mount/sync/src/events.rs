@@ -38,7 +38,7 @@ pub struct Queue {
     quiet_at: Option<Instant>,
 }
 
-/// What the user can ask of a running sync. The values are sent over its socket.
+/// A user's command to a running sync. The values are sent over its socket.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Request {

@@ -106,7 +106,7 @@ impl fmt::Debug for RelPath {
     }
 }
 
-/// What a round scans, besides the directories that lead there.
+/// The paths that a round scans, besides the directories that lead there.
 #[derive(Default)]
 pub struct Scope {
     entries: BTreeSet<RelPath>,

@@ -90,7 +90,7 @@ pub fn provided_by(path: &RelPath, size: u64) -> impl Iterator<Item = Prerequisi
     objects.into_iter().chain(is_large(size).then(|| Prerequisite::Database(path.clone())))
 }
 
-/// What must arrive before this path is copied or deleted.
+/// The prerequisites that must be synced before this path is copied or deleted.
 pub fn required_by(path: &RelPath, is_delete: bool) -> Vec<Prerequisite> {
     // New objects harm nothing, and a stale lock blocks git.
     let is_urgent =

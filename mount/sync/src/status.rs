@@ -57,7 +57,7 @@ pub struct Report {
     /// The parts of the held deletions that `--hold` can name.
     pub holds: List,
     pub warning: Option<String>,
-    /// What keeps the whole folder from syncing.
+    /// The error that keeps the whole folder from syncing.
     pub problem: Option<String>,
     direction: Direction,
     pub only: Vec<String>,
@@ -100,7 +100,7 @@ struct Line {
     reason: String,
 }
 
-/// What a syncer shares with its socket.
+/// The state that a syncer shares with its socket.
 pub struct Monitor {
     pub events: Arc<Events>,
     pub lookout: Arc<Lookout>,

@@ -16,7 +16,7 @@ const SYNCED_SUFFIX: &str = "-synced";
 const MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
 const MAX_BYTES: u64 = 1 << 30;
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
-/// What a file's directories are assumed to take.
+/// The estimated disk space of a file's parent directories.
 const OVERHEAD_BYTES: u64 = 16 << 10;
 
 pub struct Trash {

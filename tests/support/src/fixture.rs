@@ -1,4 +1,4 @@
-//! What unit tests of several modules need.
+//! Fixtures that the unit tests of several modules share.
 
 use proto::message::{Attr, FileKind, Owner};
 use proto::{Ino, Position, Time};

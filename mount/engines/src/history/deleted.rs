@@ -17,7 +17,7 @@ pub struct Directory {
     predecessors: BTreeSet<Ino>,
 }
 
-/// What has ended in a [`Directory`].
+/// The deleted and renamed entries of a [`Directory`].
 #[derive(Default)]
 pub struct FormerNames {
     latest: BTreeMap<Name, FormerEntry>,

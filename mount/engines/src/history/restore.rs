@@ -39,7 +39,7 @@ pub enum Mode {
     Exact,
 }
 
-/// What every restore of one command shares.
+/// The settings that all restores of one command share.
 #[derive(Clone, Copy)]
 pub struct Target<'a> {
     pub live: &'a Tree,
@@ -56,7 +56,7 @@ pub struct Source {
 }
 
 impl Source {
-    /// What had the path at WHEN, or got it later by a rename.
+    /// Finds the inode that had the path at WHEN, or got it later by a rename.
     pub async fn find(home: &Tree, live: &Tree, path: &OsStr, at: &Moment, reporter: &dyn Reporter) -> Result<Source> {
         let (tree, mark) = past::select(home, live, &[path.to_owned()], at, reporter).await?;
         let missing = || format!("{} did not exist in version {}; see `kfs versions`", shown(path), describe(&mark));

@@ -108,7 +108,7 @@ impl Moment {
         }
     }
 
-    /// What the text can select, in order of preference.
+    /// The possible meanings of the text, in order of preference.
     pub fn readings(&self) -> &[When] {
         self.readings.as_deref().unwrap_or_default()
     }

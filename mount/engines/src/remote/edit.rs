@@ -89,7 +89,7 @@ impl Tree {
         let rename = Upload::Rename { from_dir, from: from_name, to_dir, to: to_name, how };
         match source.call(from, Op::Upload(rename)).await {
             Err(RemoteError::Refused { path, refusal: Refusal::Invalid }) => Err(RemoteError::IntoItself { path }),
-            // What is wrong is at the other end.
+            // These errors concern the destination.
             Err(RemoteError::Refused { refusal: refusal @ (Refusal::NotDirectory | Refusal::NotEmpty), .. }) => {
                 Err(RemoteError::Refused { path: printable(to.as_bytes()), refusal })
             }
@@ -153,7 +153,7 @@ impl Tree {
     }
 }
 
-/// What the caller lets no new file have.
+/// The process's file mode creation mask.
 pub fn umask() -> u32 {
     // The system call below clears the mask for a moment, also for the files that other threads create.
     let status = std::fs::read("/proc/thread-self/status").unwrap_or_default();

@@ -7,7 +7,7 @@ use proto::message::Refusal;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
-/// What goes wrong with a remote path.
+/// An error of an operation on a remote path.
 #[derive(Debug, thiserror::Error)]
 pub enum RemoteError {
     #[error("{path}: no such file or directory")]

@@ -82,7 +82,7 @@ impl Tree {
         }
     }
 
-    /// What the path names.
+    /// Returns the attributes of the inode at `path`.
     pub async fn resolve(&self, path: &OsStr) -> Result<Attr, RemoteError> {
         let mut names = self.names(path)?.into_iter();
         let first = names.next().map_or(View::Getattr { ino: self.root }, |name| View::Lookup { dir: self.root, name });
@@ -93,7 +93,7 @@ impl Tree {
         Ok(attr)
     }
 
-    /// What the path names, if it exists.
+    /// Like [`Self::resolve`], but returns `None` if the path does not exist.
     pub async fn find(&self, path: &OsStr) -> Result<Option<Attr>, RemoteError> {
         match self.resolve(path).await {
             Err(RemoteError::NotFound { .. } | RemoteError::Refused { refusal: Refusal::NotDirectory, .. }) => Ok(None),
@@ -171,7 +171,7 @@ impl Tree {
         Ok(entries)
     }
 
-    /// Waits for a turn to read this much, which bounds the replies that a walk has in flight. Hold only one at a time.
+    /// Waits for a permit to read this much, which bounds the replies that a walk has in flight. Hold only one at a time.
     pub async fn reserve(&self, bytes: u64) -> SemaphorePermit<'_> {
         self.budget.acquire_many(bytes.min(READER_BYTES) as u32).await.expect("nothing closes the semaphore")
     }

@@ -54,7 +54,7 @@ impl Inventory {
         self.levels.iter().flatten()
     }
 
-    /// What the tree takes of a quota.
+    /// The tree's quota usage.
     pub fn usage(&self) -> PerResource<u64> {
         let sizes: BTreeMap<Ino, u64> = self.nodes().map(|node| (node.attr.ino, node.attr.allocated)).collect();
         PerResource { bytes: sizes.values().sum(), inodes: sizes.len() as u64 }

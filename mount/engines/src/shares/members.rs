@@ -124,7 +124,7 @@ pub async fn revoke(home: &Tree, path: &OsStr, member: UserName) -> Result<Share
     Ok(share)
 }
 
-/// Raises the share's key epoch to `epoch`, or else by one. Returns the share and its new epoch.
+/// Raises the share's key generation to `epoch`, or else by one. Returns the share and its new generation.
 pub async fn rekey(home: &Tree, path: &OsStr, epoch: Option<u32>) -> Result<(ShareInfo, u32)> {
     let share = existing_share(home, path).await?;
     let epoch = epoch.unwrap_or(share.key_epoch.saturating_add(1)).max(share.key_epoch);

@@ -138,7 +138,7 @@ impl Content {
     }
 }
 
-/// What `put` and `get` say about a skipped path.
+/// The message of `put` and `get` for a skipped path.
 pub(super) fn notice(path: &Path) -> String {
     format!("skipped {}: {REASON}; to copy it, name it in the command", shown(path))
 }

@@ -6,7 +6,7 @@ use crate::sketch::Sketch;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
 
-/// What editors and `patch` put before and after the name of a file.
+/// The prefixes and suffixes that editors and `patch` give backup files.
 const BACKUP_AFFIXES: [(&str, &str); 8] =
     [("", "~"), ("", ".bak"), ("", ".orig"), ("", ".save"), ("", ".swp"), (".", ".swp"), (".", ".swo"), ("#", "#")];
 /// Bounds the comparisons for one file. Equal content is always found.

@@ -29,7 +29,7 @@ pub struct Withheld {
     names: Names,
     stored: Names,
     lookout: Arc<Lookout>,
-    /// What the user has released by path, until it is uploaded.
+    /// The paths that the user has released, until they are uploaded.
     released: BTreeSet<RelPath>,
     /// Any file that the server lacks may be private, until the whole folder has been merged.
     has_lost_records: bool,

@@ -16,7 +16,7 @@ pub struct Consent {
     lookalikes: BTreeSet<u64>,
     /// Those of them that no sync has seen yet.
     unseen: BTreeSet<u64>,
-    /// What was in such a directory when another of its name was shared.
+    /// The contents of such a directory when another of its name was shared.
     private: BTreeMap<Content, Place>,
     /// A user has moved a lookalike away, which keeps it private.
     pub has_private_lookalike: bool,

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Model {
     pub versions: BTreeMap<Content, Version>,
     pub open: Vec<Change>,
-    /// What a folder has ignored at some time since the last check.
+    /// The contents that a folder has ignored at some time since the last check.
     pub ignored: BTreeSet<(Place, Content)>,
 }
 

@@ -1,6 +1,6 @@
 //! Finds files in the base by their content, so that a copy needs no transfer.
 //!
-//! A key is a size, a fingerprint and a path. Entries are hints: whoever uses one verifies each block.
+//! A key is a size, a fingerprint and a path. Entries are hints: the caller verifies each block.
 
 use super::Raw;
 use crate::node::{Base, Hash};

@@ -44,7 +44,7 @@ pub struct Commands {
     answers: Mutex<BTreeMap<RelPath, Decision>>,
 }
 
-/// What a round has left undone.
+/// The work that a round has left undone.
 pub struct Backlog<'a> {
     pub busy: Vec<RelPath>,
     pub held: &'a Paths,

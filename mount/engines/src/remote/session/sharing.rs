@@ -17,7 +17,7 @@ pub enum ShareCall {
     Grant(NamespaceId, UserKey, Role),
     Revoke(NamespaceId, UserName),
     Leave(NamespaceId),
-    /// With the new key epoch.
+    /// With the new key generation.
     Rekey(NamespaceId, u32),
     Delete(NamespaceId),
     Transfer(NamespaceId, UserKey),

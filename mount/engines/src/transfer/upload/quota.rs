@@ -43,7 +43,7 @@ struct Measurement {
     began: Instant,
     free_bytes: u64,
     unclaimed_bytes: u64,
-    /// What a write beyond `free_bytes` would get. `None` if the server was not asked.
+    /// The refusal that a write beyond `free_bytes` would get. `None` if the server was not asked.
     refusal: Option<Refusal>,
 }
 
