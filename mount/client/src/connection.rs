@@ -160,7 +160,7 @@ impl Connection {
                 offline_ms: core.offline_since_ms().map(|since| now_ms.saturating_sub(since)),
                 last_heard_ms: now_ms.saturating_sub(core.last_received_ms()),
                 unanswered: core.pending().count(),
-                oldest_unanswered_ms: oldest.map(|last_order| now_ms.saturating_sub(last_order)),
+                oldest_unanswered_ms: oldest.map(|submitted_ms| now_ms.saturating_sub(submitted_ms)),
                 upload_bytes,
                 download_bytes,
                 promises: self.leases.table.held(),

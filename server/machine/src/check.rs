@@ -224,10 +224,8 @@ impl Check<'_> {
                 packed(namespace, name);
             }
             let freed = [&[table::FREED][..], &name.session.0, &bytes].concat();
-            let may_have_ready = self.kv.get(&freed).is_some();
-            self.report
-                .violations
-                .check(!may_have_ready, || format!("the chunk {name} is referred to, and marked as freed"));
+            let is_freed = self.kv.get(&freed).is_some();
+            self.report.violations.check(!is_freed, || format!("the chunk {name} is referred to, and marked as freed"));
         }
     }
 

@@ -23,8 +23,8 @@ impl Accounts {
             for names in names.chunks(NAMES_PER_LOOKUP) {
                 let mut getent = Command::new("getent");
                 // Ignore the exit code, which is nonzero if any name is unknown.
-                let getent = getent.arg("passwd").args(names).stdin(Stdio::null()).stderr(Stdio::null()).output();
-                let text = getent.map(|getent| getent.stdout).unwrap_or_default();
+                let output = getent.arg("passwd").args(names).stdin(Stdio::null()).stderr(Stdio::null()).output();
+                let text = output.map(|output| output.stdout).unwrap_or_default();
                 found.extend(String::from_utf8_lossy(&text).lines().filter_map(account));
             }
         }

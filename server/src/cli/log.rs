@@ -246,7 +246,7 @@ impl CheckpointSource {
         self.data.get_or_insert_with(open).as_ref()
     }
 
-    fn remote_machines(&mut self, partition: u32) -> Option<&Machine> {
+    fn remote_machine(&mut self, partition: u32) -> Option<&Machine> {
         let fetch = || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             anyhow::Ok(runtime.block_on(machines(&self.identity, self.log.clone(), SERVER_TIMEOUT))?)
@@ -276,7 +276,7 @@ impl CheckpointSource {
 
     fn load_session_keys(&mut self, partition: u32, trace: &mut Trace) {
         let own = self.store(partition).and_then(|(_, machine)| machine);
-        if let Some(machine) = own.as_ref().or_else(|| self.remote_machines(partition)) {
+        if let Some(machine) = own.as_ref().or_else(|| self.remote_machine(partition)) {
             for (session, key) in machine.session_keys() {
                 trace.know(partition, session, key);
             }

@@ -73,13 +73,13 @@ impl Forwarder {
     ) {
         let mut chunks = chunks.into_iter().peekable();
         while chunks.peek().is_some() {
-            let (mut names, mut slot, mut bytes) = (Vec::new(), Vec::new(), 0);
+            let (mut names, mut slots, mut bytes) = (Vec::new(), Vec::new(), 0);
             while bytes < BATCH_BYTES
                 && let Some((name, admitted)) = chunks.next()
             {
                 bytes += if name.topic == Topic::Requests { INLINE_ESTIMATE_BYTES } else { reader.max_bytes() };
                 names.push(name);
-                slot.push(admitted);
+                slots.push(admitted);
             }
             let target = self.balancer.assign(partition, bytes, self.busy_bytes, Instant::now());
             let (this, reader) = (self.clone(), reader.clone());
@@ -93,7 +93,7 @@ impl Forwarder {
                     this.balancer.succeeded(target, bytes, started.elapsed(), Instant::now());
                 }
                 this.balancer.release(target, bytes);
-                drop(slot);
+                drop(slots);
             });
         }
     }

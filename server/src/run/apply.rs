@@ -354,7 +354,7 @@ impl Apply {
         }
         self.take_due_checkpoints(now);
         let due = self.send_due_records(now);
-        Ok(self.replies.flush_if_due(now).map_or(due, |replies| replies.min(due)))
+        Ok(self.replies.flush_if_due(now).map_or(due, |flush_at| flush_at.min(due)))
     }
 
     /// Whether this server is active, and has not sent its last record.

@@ -120,11 +120,11 @@ impl Replayer {
     fn settle_provisional(&self, journal: &Journal, entry: AdoptedEntry, fate: Fate<'_>, ended: &[Ended]) {
         let is_known = |session| ended.iter().any(|ended| ended.session == session && ended.known);
         // After a power loss, the journal may lack the records that the change was sent and acknowledged.
-        let is_complete = entry.unsynced_session.is_none();
+        let has_all_records = entry.unsynced_session.is_none();
         let effect = match fate {
             Fate::Executed(Some(reply)) if reply.refusal().is_some() => Effect::Withdrawn,
-            Fate::Executed(Some(_)) if is_complete => Effect::Applied,
-            Fate::NotExecuted if is_complete && entry.attempts().sessions().all(is_known) => Effect::Withdrawn,
+            Fate::Executed(Some(_)) if has_all_records => Effect::Applied,
+            Fate::NotExecuted if has_all_records && entry.attempts().sessions().all(is_known) => Effect::Withdrawn,
             _ => Effect::Unknown,
         };
         self.failed_calls.add(self.context.identity.namespace, journal.describe(entry.journaled, &entry.op), effect);

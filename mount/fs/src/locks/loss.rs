@@ -65,14 +65,14 @@ impl Locks {
         }
         // If the session is still alive, the server holds the locks that it did not refuse. They must be released.
         let current_session = self.context.client().lock_session(file.ino());
-        let held_before: Vec<LockOwner> =
+        let owners_to_release: Vec<LockOwner> =
             lost.iter().filter(|lost| Some(lost.session) == current_session).map(|lost| lost.owner).collect();
         for lost in lost {
             self.log_lost_lock(file, lost.pid);
         }
         self.writer.send_all(file);
-        if !held_before.is_empty() {
-            self.release_in_background(file, held_before, LockRange::WHOLE);
+        if !owners_to_release.is_empty() {
+            self.release_in_background(file, owners_to_release, LockRange::WHOLE);
         }
     }
 

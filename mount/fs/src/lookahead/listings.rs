@@ -72,8 +72,8 @@ impl InFlight {
         match self.table().entry(ino) {
             Entry::Occupied(_) => None,
             Entry::Vacant(free) => {
-                let (done, requested) = watch::channel(());
-                free.insert(requested);
+                let (done, completion) = watch::channel(());
+                free.insert(completion);
                 Some(RequestGuard { ino, all: self.clone(), _done: done })
             }
         }
@@ -89,10 +89,10 @@ impl InFlight {
 
     /// Waits for the inode's request in flight. Returns whether there was one.
     pub async fn wait(&self, ino: Ino, timeout: &WaitLimit) -> Result<bool, FsError> {
-        let requested = self.table().get(&ino).cloned();
-        let Some(mut requested) = requested else { return Ok(false) };
+        let completion = self.table().get(&ino).cloned();
+        let Some(mut completion) = completion else { return Ok(false) };
         // No value is ever sent; the wait ends when the guard drops the sender.
-        let _ = timeout.wait(requested.changed()).await?;
+        let _ = timeout.wait(completion.changed()).await?;
         Ok(true)
     }
 }

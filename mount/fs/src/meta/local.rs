@@ -53,7 +53,7 @@ struct Progress {
     /// The sequence numbers of the changes in flight, ascending.
     orders: VecDeque<u64>,
     /// The sequence number of each file's last unacknowledged copy or truncation, which its cached extent map lacks.
-    extent_change: BTreeMap<Ino, u64>,
+    last_extent_changes: BTreeMap<Ino, u64>,
 }
 
 impl Progress {
@@ -64,15 +64,15 @@ impl Progress {
 
     fn begin(&mut self, order: u64, extent_change: Option<&ExtentChange>) {
         self.orders.push_back(order);
-        self.extent_change.extend(extent_change.map(|extent_change| (extent_change.ino, order)));
+        self.last_extent_changes.extend(extent_change.map(|extent_change| (extent_change.ino, order)));
     }
 
     fn end(&mut self, order: u64, extent_change: Option<&ExtentChange>) {
         self.orders.pop_front();
         if let Some(extent_change) = extent_change
-            && self.extent_change.get(&extent_change.ino) == Some(&order)
+            && self.last_extent_changes.get(&extent_change.ino) == Some(&order)
         {
-            self.extent_change.remove(&extent_change.ino);
+            self.last_extent_changes.remove(&extent_change.ino);
         }
     }
 }
@@ -311,7 +311,7 @@ impl Meta {
 
     /// The sequence number of the file's last unacknowledged copy or truncation.
     pub fn last_extent_change(&self, ino: Ino) -> Option<u64> {
-        self.local_changes.progress.borrow().extent_change.get(&ino).copied()
+        self.local_changes.progress.borrow().last_extent_changes.get(&ino).copied()
     }
 
     /// The delegations under which writes to the file can complete locally, if this mount holds them.

@@ -502,8 +502,8 @@ async fn process_replies(writer: Weak<Writer>, file: Arc<File>) {
         };
         // Another thread may still be processing the reply to an earlier truncation or copy, which must be applied
         // first.
-        let extent_change = writer.upgrade().filter(|writer| writer.meta.last_extent_change(file.ino).is_some());
-        if let Some(acknowledged) = extent_change.map(|writer| writer.meta.when_acknowledged(order)) {
+        let waiting_writer = writer.upgrade().filter(|writer| writer.meta.last_extent_change(file.ino).is_some());
+        if let Some(acknowledged) = waiting_writer.map(|writer| writer.meta.when_acknowledged(order)) {
             acknowledged.await;
         }
         let Some(writer) = writer.upgrade() else { return };

@@ -184,14 +184,14 @@ impl Sessions {
 
     /// Ends the delegations whose recall, notification `number`, has been confirmed.
     pub(super) fn finish_recall(&mut self, id: SessionId, number: NotificationNo, leases: &[Lease]) {
-        let recalled_by = self.recalled_by(id, number, leases);
-        self.end_delegations(id, &recalled_by);
+        let recalled = self.recalled_by(id, number, leases);
+        self.end_delegations(id, &recalled);
     }
 
     /// Revokes the delegations whose recall, notification `number`, was not confirmed in time.
     pub(super) fn revoke_recalled(&mut self, id: SessionId, number: NotificationNo, leases: &[Lease]) {
-        let recalled_by = self.recalled_by(id, number, leases);
-        self.revoke_delegations(id, &recalled_by);
+        let recalled = self.recalled_by(id, number, leases);
+        self.revoke_delegations(id, &recalled);
     }
 
     /// Revokes all delegations of each session that holds one of `leases` and whose leases have expired. Returns

@@ -113,9 +113,7 @@ impl Sessions {
                 let is_forgotten = match lease {
                     Lease::Inode(_) => planted(Bug::ForgetInodeInvalidation),
                     Lease::Content(_) => planted(Bug::ForgetContentInvalidation),
-                    Lease::Dir(_) => {
-                        planted(Bug::TellOneHolder) && invalidated.keys().any(|recipients| *recipients != id)
-                    }
+                    Lease::Dir(_) => planted(Bug::TellOneHolder) && invalidated.keys().any(|holder| *holder != id),
                 };
                 if id != initiator && !is_forgotten {
                     invalidated.entry(id).or_default().push(*lease);
@@ -324,7 +322,7 @@ impl Sessions {
                 old.push(*number);
             }
         }
-        session.missed_deadlines.retain(|missed_deadlines| now < missed_deadlines.plus_ms(BARRED_MS));
+        session.missed_deadlines.retain(|missed_at| now < missed_at.plus_ms(BARRED_MS));
         if session.missed_deadlines.len() >= MAX_MISSED_DEADLINES {
             session.missed_deadlines.clear();
             session.barred_until = now.plus_ms(BARRED_MS);

@@ -126,7 +126,7 @@ impl Apply {
                 }
                 Ok(AccountResponse::Share(Box::new(info)))
             }
-            AccountRequest::LeaveShare { share, key } => self.flush(caller, *share, key, now),
+            AccountRequest::LeaveShare { share, key } => self.leave_share(caller, *share, key, now),
             AccountRequest::Ticket { share } => {
                 let share = Box::new(self.share(caller, *share)?);
                 let machine = &self.partition_of(share.namespace).machine;
@@ -139,7 +139,7 @@ impl Apply {
     }
 
     /// Each grant encrypts the key anew, so a replayed request cannot end a later membership.
-    fn flush(&mut self, caller: &Caller, share: NamespaceId, key: &Bytes, now: Instant) -> AccountResult {
+    fn leave_share(&mut self, caller: &Caller, share: NamespaceId, key: &Bytes, now: Instant) -> AccountResult {
         let (info, row) = (self.share(caller, share)?, self.share_row(share)?);
         match info.role {
             Some(Role::Owner) => Err(AccountRefusal::Invalid),

@@ -240,8 +240,8 @@ impl Apply {
             // nothing, because state hashes are chained.
             if self.partitions[0].opened && server != failover.server && !failover.is_active() {
                 for progress in known.progress.values() {
-                    let report = failover.hashes.told(progress.partition, progress.hash_at, progress.hash);
-                    report.map_err(|mismatch| failover.mismatch(mismatch, Some(server)))?;
+                    let comparison = failover.hashes.told(progress.partition, progress.hash_at, progress.hash);
+                    comparison.map_err(|mismatch| failover.mismatch(mismatch, Some(server)))?;
                 }
             }
         }

@@ -38,8 +38,8 @@ impl KernelInvalidations {
     }
 
     /// Holds a confirmation until the invalidations that are running now have finished.
-    pub fn hold(&mut self, numbers: Confirmation) {
-        self.held.push_back((self.next, numbers));
+    pub fn hold(&mut self, confirmation: Confirmation) {
+        self.held.push_back((self.next, confirmation));
     }
 
     /// The next confirmation that no invalidation holds back.
@@ -47,7 +47,7 @@ impl KernelInvalidations {
         self.in_progress.retain(|_, until_ms| *until_ms > now_ms);
         let (up_to, _) = self.held.front()?;
         let is_done = self.in_progress.first_key_value().is_none_or(|(first, _)| first > up_to);
-        is_done.then(|| self.held.pop_front())?.map(|(_, numbers)| numbers)
+        is_done.then(|| self.held.pop_front())?.map(|(_, confirmation)| confirmation)
     }
 
     /// Whether no invalidation is running.
