@@ -8,6 +8,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+#[cfg(feature = "simulation")]
+const SIMULATED_BOOT_NANOS: i128 = 1_800_000_000 * 1_000_000_000;
+
 /// Returns nanoseconds since 1970.
 type Source = Arc<dyn Fn() -> i128 + Send + Sync>;
 
@@ -25,6 +28,8 @@ impl Clock {
     pub fn nanos(&self) -> i128 {
         match &self.0 {
             Some(source) => source(),
+            #[cfg(feature = "simulation")]
+            None if crate::virtual_world::is_on() => SIMULATED_BOOT_NANOS + self.steady_nanos(),
             None => SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as i128),
         }
     }
@@ -34,6 +39,8 @@ impl Clock {
     pub fn steady_nanos(&self) -> i128 {
         match &self.0 {
             Some(source) => i128::from(monotonic_ms()) * 1_000_000 + source().rem_euclid(1_000_000),
+            #[cfg(feature = "simulation")]
+            None if crate::virtual_world::is_on() => i128::from(monotonic_ms()) * 1_000_000,
             None => boot_time().as_nanos() as i128,
         }
     }

@@ -25,8 +25,9 @@ pub enum CredentialId {
 impl CredentialId {
     /// The key-stretching parameters. They are part of the stored format: a change would invalidate every registered
     /// credential.
-    pub(crate) fn stretching(&self) -> Argon2<'static> {
+    pub(crate) fn stretching(&self, secret: &[u8]) -> Argon2<'static> {
         let (memory_kib, passes) = match self {
+            CredentialId::Password if is_test_password(secret) => (Params::MIN_M_COST, 1),
             // RFC 9106's second recommendation with a parallelism of 1. It takes about 0.1 s.
             CredentialId::Password => (64 * 1024, 3),
             // 32 random bytes cannot be guessed, so there is nothing to slow down.
@@ -35,6 +36,17 @@ impl CredentialId {
         let params = Params::new(memory_kib, passes, 1, None).expect("constants within Argon2's bounds");
         Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
     }
+}
+
+/// Tests log in thousands of times, and mostly skip Argon2's cost.
+#[cfg(feature = "simulation")]
+fn is_test_password(password: &[u8]) -> bool {
+    crate::virtual_world::is_on() || password.starts_with(b"unstretched test password")
+}
+
+#[cfg(not(feature = "simulation"))]
+fn is_test_password(_: &[u8]) -> bool {
+    false
 }
 
 impl fmt::Display for CredentialId {

@@ -118,7 +118,7 @@ impl ClientLogin {
     ) -> Result<ClientDone, LoginError> {
         let response = CredentialResponse::deserialize(ke2).map_err(|_| LoginError::Malformed("challenge"))?;
         let identity = bound_identity(user, credential);
-        let stretching = credential.stretching();
+        let stretching = credential.stretching(password);
         let parameters = ClientLoginFinishParameters::new(Some(CONTEXT), identifiers(&identity), Some(&stretching));
         let done =
             self.state.finish(&mut Source, password, response, parameters).map_err(|_| LoginError::WrongPassword)?;

@@ -43,7 +43,7 @@ impl Registration {
         credential: &CredentialId,
     ) -> Result<Registered, LoginError> {
         let response = RegistrationResponse::deserialize(response).or(Err(MALFORMED))?;
-        let (identity, stretching) = (bound_identity(user, credential), credential.stretching());
+        let (identity, stretching) = (bound_identity(user, credential), credential.stretching(password));
         let parameters = ClientRegistrationFinishParameters::new(identifiers(&identity), Some(&stretching));
         let done = self.0.finish(&mut Source, password, response, parameters).or(Err(MALFORMED))?;
         Ok(Registered {
