@@ -191,7 +191,7 @@ impl Default for Disk {
             databases: Arc::new(Files),
             objects: None,
             #[cfg(any(test, feature = "simulation"))]
-            inline: false,
+            inline: proto::simulation::is_on(),
         }
     }
 }
@@ -207,7 +207,7 @@ impl fmt::Debug for Disk {
 pub(crate) enum Wait {
     /// Blocks the calling thread, which must not be one of the runtime's.
     On(tokio::runtime::Handle),
-    /// Polls the future once, and panics unless it is ready.
+    /// Polls on the calling thread. The future must need no task or timer.
     #[cfg(any(test, feature = "simulation"))]
     Never,
 }
@@ -229,9 +229,13 @@ impl Wait {
             #[cfg(any(test, feature = "simulation"))]
             Wait::Never => {
                 let mut context = std::task::Context::from_waker(std::task::Waker::noop());
-                match std::pin::pin!(future).poll(&mut context) {
-                    std::task::Poll::Ready(value) => value,
-                    std::task::Poll::Pending => panic!("objects of a simulation answer at once"),
+                let mut future = std::pin::pin!(tokio::task::unconstrained(future));
+                loop {
+                    match future.as_mut().poll(&mut context) {
+                        std::task::Poll::Ready(value) => return value,
+                        // Real files use the blocking pool.
+                        std::task::Poll::Pending => std::thread::sleep(std::time::Duration::from_micros(100)),
+                    }
                 }
             }
         }

@@ -58,8 +58,11 @@ pub mod trace;
 pub use error::ServerError;
 #[doc(hidden)]
 pub use kfs_machine::limits;
-#[cfg(feature = "simulation")]
+#[cfg(any(test, feature = "simulation"))]
 pub use run::tasks::Tasks;
+#[cfg(any(test, feature = "simulation"))]
+#[doc(hidden)]
+pub use run::testing;
 pub use run::{NewLog, Server, ServerConfig, Waiter};
 
 #[doc(hidden)]

@@ -16,8 +16,10 @@ mod queries;
 mod replies;
 pub(crate) mod restored;
 mod start;
-#[cfg(feature = "simulation")]
+#[cfg(any(test, feature = "simulation"))]
 pub mod tasks;
+#[cfg(any(test, feature = "simulation"))]
+pub mod testing;
 
 pub(crate) use apply::progress::{Offsets, Probe, Progress};
 pub(crate) use queries::{LoginState, Query, QuerySender, UserHome};
@@ -138,10 +140,6 @@ pub struct Server {
     probe: Probe,
     access: StateAccess,
     bucket: Option<Arc<Bucket>>,
-    #[cfg(test)]
-    packs: Arc<Packs>,
-    #[cfg(test)]
-    queries: QuerySender,
 }
 
 /// Lets another thread read a server's state without keeping its files open.
@@ -211,8 +209,6 @@ impl Server {
             log: Arc::downgrade(&log),
         };
         let probe = Probe::new(services.control.clone());
-        #[cfg(test)]
-        let (packs, queries) = (services.packs.clone(), QuerySender { control: services.control.clone() });
         let checkpoint_thread = spawn("kfs-checkpoint", {
             let runtime = runtime.handle();
             move || runtime.block_on(checkpoints.write())
@@ -242,10 +238,6 @@ impl Server {
             probe,
             access,
             bucket,
-            #[cfg(test)]
-            packs,
-            #[cfg(test)]
-            queries,
         })
     }
 

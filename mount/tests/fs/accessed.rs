@@ -24,7 +24,7 @@ async fn told(fs: &Fs, ino: u64, atime: Time) {
     tokio::time::timeout(Duration::from_secs(60), waited).await.expect("it comes to be known");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_read_is_known_here_at_once_and_elsewhere_soon() {
     let place = Place::in_memory().await;
     let (fs, other) = (place.fs_with_relatime().await, place.fs_with_relatime().await);
@@ -71,7 +71,7 @@ async fn a_read_is_known_here_at_once_and_elsewhere_soon() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn listings_and_links_are_read_too_and_noatime_tells_nothing() {
     let place = Place::in_memory().await;
     let (fs, quiet) = (place.fs_with_relatime().await, place.fs().await);
@@ -95,7 +95,7 @@ async fn listings_and_links_are_read_too_and_noatime_tells_nothing() {
 }
 
 /// The write's answer brings the time of the write; the read came after it all the same.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_read_of_what_is_still_on_its_way_is_not_forgotten_when_that_is_there() {
     let place = Place::in_memory().await;
     let (fs, p) = (place.fs_slow(Duration::from_millis(200)).await, patience());

@@ -18,7 +18,7 @@ fn acl() -> Vec<u8> {
 }
 
 /// The kernel asks before every write, and for every step of a path: that must cost nothing.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn asking_for_rights_costs_no_request() {
     let place = Place::in_memory().await;
     let (fs, other) = (place.fs().await, place.fs().await);
@@ -48,7 +48,7 @@ async fn asking_for_rights_costs_no_request() {
     assert!(place.sent() < before + 50);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn lists_follow_the_mode_on_every_mount() {
     let place = Place::in_memory().await;
     let (fs, other) = (place.fs().await, place.fs().await);

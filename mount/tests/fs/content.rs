@@ -65,7 +65,7 @@ async fn close(fs: &Fs, handle: u64) {
     fs.release(handle).expect("closes");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn of_many_files_that_are_made_and_only_written_to_the_kernel_has_no_pages() {
     let place = Place::in_memory().await;
     let fs = place.fs().await;
@@ -101,7 +101,7 @@ async fn of_many_files_that_are_made_and_only_written_to_the_kernel_has_no_pages
 }
 
 /// The kernel drops them only when the program that was answered first runs again.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn pages_are_kept_only_once_an_open_that_drops_them_has_returned() {
     let place = Place::in_memory().await;
     let (fs, other) = (place.fs().await, place.fs().await);
@@ -132,7 +132,7 @@ async fn pages_are_kept_only_once_an_open_that_drops_them_has_returned() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_synced_write_past_the_kernels_pages_waits_until_it_is_safe() {
     let place = Place::in_memory().await;
     let (fs, held) = place.fs_held(Topic::Requests).await;
@@ -152,7 +152,7 @@ async fn a_synced_write_past_the_kernels_pages_waits_until_it_is_safe() {
     fs.write_as(last, 6, b"three", synced, &patience()).await.expect("is safe");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn what_is_closed_is_read_back_here_and_elsewhere() {
     let place = Place::in_memory().await;
     let (fs, other) = (place.fs().await, place.fs().await);
@@ -174,7 +174,7 @@ async fn what_is_closed_is_read_back_here_and_elsewhere() {
 
 /// The server's answer takes what was written out of the open file and into what is known, and then the file is
 /// forgotten: whoever looks meanwhile must not see it as it was made.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn what_was_closed_has_its_size_while_it_is_answered_for() {
     const FILES: u64 = 200;
     let place = Place::in_memory().await;
@@ -196,7 +196,7 @@ async fn what_was_closed_has_its_size_while_it_is_answered_for() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn times_are_those_of_the_writing_and_do_not_move_when_it_is_sent() {
     let place = Place::in_memory().await;
     let (fs, other) = (place.fs().await, place.fs().await);
@@ -228,7 +228,7 @@ async fn times_are_those_of_the_writing_and_do_not_move_when_it_is_sent() {
 }
 
 /// What comes behind other changes in the log gets a time behind theirs.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn what_changes_attributes_comes_behind_what_was_written_before() {
     /// `user::rw-,group::r--,other::r--`
     const ACL: &[u8] =
@@ -260,7 +260,7 @@ async fn what_changes_attributes_comes_behind_what_was_written_before() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn random_writes_reads_and_truncations_agree_with_a_byte_vector() {
     let place = Place::in_memory().await;
     let (fs, other) = (place.fs().await, place.fs().await);
@@ -321,7 +321,7 @@ async fn random_writes_reads_and_truncations_agree_with_a_byte_vector() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn holes_are_found_where_they_were_made() {
     let place = Place::in_memory().await;
     let (fs, other) = (place.fs().await, place.fs().await);
@@ -353,7 +353,7 @@ async fn holes_are_found_where_they_were_made() {
     assert_eq!(other.getattr(ino, &p).await.expect("is there").size, end + 10);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_copy_sends_nothing_but_one_request() {
     let place = Place::in_memory().await;
     let (fs, other) = (place.fs().await, place.fs().await);
@@ -391,7 +391,7 @@ async fn a_copy_sends_nothing_but_one_request() {
     assert!(read_all(&other, copy).await == copied);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn two_mounts_with_one_file_open_append_without_loss() {
     let place = Place::in_memory().await;
     // One hears late where what it has appended stands.
@@ -428,7 +428,7 @@ async fn two_mounts_with_one_file_open_append_without_loss() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn what_another_mount_has_appended_and_closed_is_read_before_what_lies_here() {
     let place = Place::in_memory().await;
     let (one, two) = (place.fs().await, place.fs().await);
@@ -447,7 +447,7 @@ async fn what_another_mount_has_appended_and_closed_is_read_before_what_lies_her
 
 /// It leaves under a promise that is newer than what was known of the file's end; so does what is appended behind it, while a read
 /// waits or before.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn what_another_mount_has_appended_is_read_before_what_is_on_its_way() {
     for is_before in [false, true] {
         let place = Place::in_memory().await;
@@ -474,7 +474,7 @@ async fn what_another_mount_has_appended_is_read_before_what_is_on_its_way() {
 }
 
 /// A write may have to wait in the server, where a rename does not wait for it.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_file_gets_another_name_only_when_what_was_written_to_it_is_answered_for() {
     let place = Place::in_memory().await;
     let ((one, held), two, p) = (place.fs_held(Topic::Requests).await, place.fs().await, &patience());
@@ -493,7 +493,7 @@ async fn a_file_gets_another_name_only_when_what_was_written_to_it_is_answered_f
 }
 
 /// The file is another promise's from then on, and nobody is told of an own change.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_link_that_nobody_has_waited_for_is_counted() {
     let place = Place::in_memory().await;
     let ((fs, held), p) = (place.fs_held(Topic::Requests).await, &patience());
@@ -514,7 +514,7 @@ async fn a_link_that_nobody_has_waited_for_is_counted() {
 }
 
 /// A write elsewhere in the file says nothing of its end, nor does it take along what is to be appended.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn what_is_appended_stands_at_the_end_whatever_else_was_just_written() {
     let place = Place::in_memory().await;
     let (one, two) = (place.fs().await, place.fs().await);
@@ -546,7 +546,7 @@ async fn what_is_appended_stands_at_the_end_whatever_else_was_just_written() {
     close(&two, theirs).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn what_is_appended_behind_an_upload_while_others_append_leaves_no_hole() {
     let place = Place::in_memory().await;
     let ((one, held), two) = (place.fs_held(Topic::Chunks).await, place.fs().await);
@@ -569,7 +569,7 @@ async fn what_is_appended_behind_an_upload_while_others_append_leaves_no_hole() 
     assert_eq!(String::from_utf8_lossy(&read[600_000..]), "theirs, first, second");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn what_was_written_stays_when_a_cut_is_given_up() {
     let place = Place::in_memory().await;
     let (fs, held) = place.fs_held(Topic::Requests).await;
@@ -588,7 +588,7 @@ async fn what_was_written_stays_when_a_cut_is_given_up() {
 }
 
 /// Somebody tries to unmount, which sends everything first; others have the file open too, or have inherited the writer's own handle.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_program_hears_that_its_write_has_failed_whoever_has_synced_everything_or_closed_the_file() {
     let place = Place::in_memory().await;
     let fs = place.fs_refused(Topic::Chunks).await;
@@ -612,7 +612,7 @@ async fn a_program_hears_that_its_write_has_failed_whoever_has_synced_everything
     fs.release(handle).expect("closes");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_file_that_was_cut_elsewhere_is_not_shown_longer_while_an_answer_is_lost() {
     let (place, losing) = Place::losing().await;
     let (one, two) = (place.fs().await, place.fs().await);
@@ -633,7 +633,7 @@ async fn a_file_that_was_cut_elsewhere_is_not_shown_longer_while_an_answer_is_lo
     assert_eq!(one.getattr(ino, &patience()).await.expect("looks").size, 3);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn sparse_files_are_large_and_holes_are_zeros() {
     let place = Place::in_memory().await;
     let fs = place.fs().await;
@@ -651,7 +651,7 @@ async fn sparse_files_are_large_and_holes_are_zeros() {
     close(&fs, handle).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn handles_outlive_names() {
     let place = Place::in_memory().await;
     let (fs, other) = (place.fs().await, place.fs().await);
@@ -669,9 +669,9 @@ async fn handles_outlive_names() {
     close(&other, theirs).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn more_than_the_buffer_holds_is_written_in_bounded_memory() {
-    let place = Place::on_broker().await;
+    let place = Place::in_memory().await;
     let (fs, other) = (place.fs().await, place.fs().await);
     let (ino, handle) = make(&fs, "big", CreateHow::default()).await;
     let part = bytes(3, 1 << 20);

@@ -14,7 +14,8 @@ use mount::client::Patience;
 use mount::fs::{CreateHow, DirEntry, Fs, FsConfig, NewNode, ROOT, SetAttr, SetTime};
 use proto::log::Topic;
 use proto::message::{FileKind, Refusal};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 const LARGE: u64 = 64 << 20;
 const CHUNK: u64 = 512 << 10;
@@ -97,7 +98,7 @@ async fn list(fs: &Fs, dir: u64) -> usize {
     entries.len()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_listing_costs_a_request_for_each_thousand_names_and_nothing_the_second_time() {
     const NAMES: u64 = 2500;
     let place = Place::in_memory().await;
@@ -142,7 +143,7 @@ async fn a_listing_costs_a_request_for_each_thousand_names_and_nothing_the_secon
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_file_that_is_too_large_for_the_cache_leaves_a_small_one_there() {
     const CACHE: u64 = 48 << 20;
     let place = Place::in_memory().await;
@@ -184,7 +185,7 @@ async fn a_file_that_is_too_large_for_the_cache_leaves_a_small_one_there() {
     panic!("the small file is driven out each time");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn chunks_that_go_slowly_are_not_quoted_one_by_one() {
     const CHUNKS: usize = 32;
     let place = Place::lasting().await;
@@ -196,7 +197,7 @@ async fn chunks_that_go_slowly_are_not_quoted_one_by_one() {
     assert!(cost.requests <= 8 + late, "{cost:?}, {late}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn small_files_are_there_before_they_are_opened() {
     const NAMES: usize = 60;
     let place = Place::in_memory().await;
@@ -244,7 +245,7 @@ async fn small_files_are_there_before_they_are_opened() {
 }
 
 /// As `stat dir/name` does, again and again; and removing them one by one.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn names_of_an_unknown_directory_cost_a_few_requests_however_many() {
     const NAMES: usize = 500;
     let place = Place::in_memory().await;
@@ -276,7 +277,7 @@ async fn names_of_an_unknown_directory_cost_a_few_requests_however_many() {
 }
 
 /// As `ls -l` shows them; and as whoever goes through them finds them.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn symlinks_come_with_the_listing() {
     const LINKS: usize = 300;
     let place = Place::in_memory().await;
@@ -313,7 +314,7 @@ async fn symlinks_come_with_the_listing() {
 }
 
 /// As find does.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_tree_costs_a_few_requests() {
     let (requests, waits) = walk_through(true).await;
     assert!(requests <= 6 && waits <= 4, "{requests} requests, {waits} waits");
@@ -322,7 +323,7 @@ async fn a_tree_costs_a_few_requests() {
 /// Each directory is asked for once, after one walk in vain, and few are waited for. A listing does not ask back the directories in it,
 /// and so their attributes are not kept before their own listings have come. A program that is quicker than those asks for each of
 /// the 13 above them once more, and may wait for that and for the first one inside.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_tree_that_another_mount_has_made_costs_a_request_for_each_directory() {
     let (requests, waits) = walk_through(false).await;
     assert!(requests <= 157 + 1 + 13 && waits <= 2 * 13, "{requests} requests, {waits} waits");
@@ -368,7 +369,7 @@ async fn walk(fs: &Fs, dir: u64) -> usize {
 }
 
 /// They want to know what kind of filesystem it is; df wants to know how full.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn find_and_rm_do_not_wait_to_be_told_how_full_it_is() {
     let (_place, fs, top) = tree(2, 1).await;
     fs.ask_statfs_ahead();
@@ -384,20 +385,20 @@ async fn find_and_rm_do_not_wait_to_be_told_how_full_it_is() {
 }
 
 /// As grep -r does.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn reading_through_a_tree_waits_for_few_of_its_files() {
     let (_place, fs, top) = tree(30, 6).await;
     read_through(&fs, top, 30 * 6).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn so_does_reading_the_only_file_of_each_directory() {
     let (_place, fs, top) = tree(100, 1).await;
     read_through(&fs, top, 100).await;
 }
 
 /// As `find -type f | xargs cat` does, or in the order of making, or what has sorted the names before: rsync, git.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn so_does_reading_what_has_been_listed_before() {
     for order in ["listed", "made", "named"] {
         let (_place, fs, top) = tree(50, 3).await;
@@ -476,7 +477,7 @@ fn noise(name: &[u8]) -> Vec<u8> {
 }
 
 /// As a table is read by one of its columns.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn reads_at_even_distances_are_fetched_many_with_one_record() {
     const STEP: u64 = 3 * CHUNK;
     let place = Place::lasting().await;
@@ -512,7 +513,7 @@ async fn reads_at_even_distances_are_fetched_many_with_one_record() {
 }
 
 /// What is too large to come along with the answer to an open is fetched ahead too, however much of it is under way.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn files_of_some_pages_are_fetched_many_with_one_record() {
     const FILES: usize = 400;
     let place = Place::lasting().await;
@@ -540,7 +541,7 @@ async fn files_of_some_pages_are_fetched_many_with_one_record() {
     assert!(cost.reads <= FILES as u64 / 8, "{cost:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn cutting_a_file_where_it_ends_costs_nothing() {
     let place = Place::in_memory().await;
     let (fs, p) = (place.fs().await, patience());

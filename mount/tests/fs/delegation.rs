@@ -113,7 +113,7 @@ async fn costs_at_most(fs: &Fs, most: u64, mut work: impl AsyncFnMut(u64)) {
 }
 
 /// The write's answer is not here yet when the file gets another name and mode.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn what_was_just_written_keeps_its_time_under_another_name() {
     let place = Place::lasting().await;
     let (fs, p) = (place.fs().await, &patience());
@@ -136,14 +136,14 @@ async fn what_was_just_written_keeps_its_time_under_another_name() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn whoever_sets_the_clock_does_not_move_what_is_written() {
     const HOUR_NANOS: i128 = 3_600_000_000_000;
     let place = Place::lasting().await;
     let hours = Arc::new(AtomicI64::new(-9));
     let clock = {
         let hours = Arc::clone(&hours);
-        Clock::new(move || Clock::default().nanos() + i128::from(hours.load(Ordering::Relaxed)) * HOUR_NANOS)
+        Clock::new(move || crate::place::ticking_clock().nanos() + i128::from(hours.load(Ordering::Relaxed)) * HOUR_NANOS)
     };
     let (fs, p) = (place.fs_by(clock).await, &patience());
     let mut before = Clock::default().now().secs - 1;
@@ -157,13 +157,13 @@ async fn whoever_sets_the_clock_does_not_move_what_is_written() {
 }
 
 /// The second mount logs in where the server's clock is an hour behind, as another server's may be.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn nothing_is_made_with_an_earlier_time_than_what_was_seen() {
     const HOUR_NANOS: i128 = 3_600_000_000_000;
     let hours = Arc::new(AtomicI64::new(0));
     let clock = {
         let hours = Arc::clone(&hours);
-        Clock::new(move || Clock::default().nanos() + i128::from(hours.load(Ordering::Relaxed)) * HOUR_NANOS)
+        Clock::new(move || crate::place::ticking_clock().nanos() + i128::from(hours.load(Ordering::Relaxed)) * HOUR_NANOS)
     };
     let (place, p) = (Place::by(clock).await, &patience());
     let seen = place.fs().await.mkdir(ME, ROOT, b"seen", 0o755, p).await.expect("makes").ctime;
@@ -174,7 +174,7 @@ async fn nothing_is_made_with_an_earlier_time_than_what_was_seen() {
     assert!(made > seen && made.secs <= Clock::default().now().secs + 1, "{made:?} after {seen:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn all_that_is_done_to_a_small_file_is_one_record() {
     let place = Place::lasting().await;
     let fs = place.fs().await;
@@ -182,7 +182,7 @@ async fn all_that_is_done_to_a_small_file_is_one_record() {
     costs_at_most(&fs, 1, async |round| unpack(&fs, top, &format!("file {round}")).await).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn mode_and_times_that_are_set_behind_the_close_are_in_that_record_too() {
     let place = Place::lasting().await;
     let (fs, p) = (place.fs().await, &patience());
@@ -208,7 +208,7 @@ async fn mode_and_times_that_are_set_behind_the_close_are_in_that_record_too() {
 }
 
 /// Where this process gets no time for 8 s its delegation lapses, so there is more than one try.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_small_file_costs_no_wait_and_an_fsync_one() {
     let place = Place::lasting().await;
     let (fs, p) = (place.fs().await, &patience());
@@ -225,7 +225,7 @@ async fn a_small_file_costs_no_wait_and_an_fsync_one() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_small_file_is_copied_as_one_record() {
     let place = Place::lasting().await;
     let fs = place.fs().await;
@@ -247,7 +247,7 @@ async fn a_small_file_is_copied_as_one_record() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_tree_is_unpacked_without_waiting() {
     const FILES: u64 = 200;
     const DIRS: u64 = 10;
@@ -295,7 +295,7 @@ async fn a_tree_is_unpacked_without_waiting() {
     is_unpacked(&other, dirs[0], "another").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_tree_is_removed_without_waiting() {
     const FILES: u64 = 50;
     let place = Place::lasting().await;
@@ -324,7 +324,7 @@ async fn a_tree_is_removed_without_waiting() {
     assert!(names(&other, found).await.is_empty());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn names_are_moved_here_and_found_there() {
     let place = Place::lasting().await;
     let fs = place.fs().await;
@@ -371,7 +371,7 @@ async fn names_are_moved_here_and_found_there() {
 }
 
 /// As `cp -a`, `rsync -AX` and `setfacl -R` do with each file.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn extended_attributes_and_lists_are_set_without_waiting() {
     const ACCESS: &[u8] = b"system.posix_acl_access";
     let list = |named: u8| {
@@ -440,7 +440,7 @@ async fn extended_attributes_and_lists_are_set_without_waiting() {
 }
 
 /// The link goes right after the program was answered, and another mount removes what it has renamed.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn whoever_syncs_a_directory_hears_of_what_was_refused_after_all() {
     let place = Place::in_memory().await;
     let (fs, held) = place.fs_held(Topic::Requests).await;
@@ -461,7 +461,7 @@ async fn whoever_syncs_a_directory_hears_of_what_was_refused_after_all() {
 }
 
 /// All that one inode has has room up to a limit, which the server counts the same way.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn what_is_too_much_for_an_inode_is_refused_at_once() {
     let place = Place::lasting().await;
     let fs = place.fs().await;
@@ -488,7 +488,7 @@ async fn what_is_too_much_for_an_inode_is_refused_at_once() {
 }
 
 /// git makes each of its objects under another name, links it and takes the first name away.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn links_are_made_and_taken_away_without_waiting() {
     const FILES: u64 = 20;
     let place = Place::lasting().await;
@@ -527,7 +527,7 @@ async fn links_are_made_and_taken_away_without_waiting() {
 }
 
 /// What has names in several directories is this mount's own when the answers are there.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn what_has_names_in_two_directories_is_changed_here() {
     let place = Place::lasting().await;
     let fs = place.fs().await;
@@ -558,7 +558,7 @@ async fn what_has_names_in_two_directories_is_changed_here() {
 }
 
 /// Whoever still has a directory that was removed here makes nothing in it.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn nothing_is_made_in_what_was_removed() {
     let place = Place::lasting().await;
     let fs = place.fs().await;
@@ -572,6 +572,7 @@ async fn nothing_is_made_in_what_was_removed() {
 }
 
 /// What the server was asked for is known here behind all that was answered here before it.
+/// The race needs real threads.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_that_was_asked_for_is_the_last_one_known() {
     let place = Place::lasting().await;
@@ -601,7 +602,7 @@ async fn a_change_that_was_asked_for_is_the_last_one_known() {
 }
 
 /// A database on a file that nobody else uses: what is under way when another mount asks for the lock is seen to first.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn locks_are_had_without_waiting_and_others_find_them() {
     let place = Place::lasting().await;
     let (fs, p) = (place.fs().await, &patience());
@@ -639,7 +640,7 @@ async fn locks_are_had_without_waiting_and_others_find_them() {
 }
 
 /// Two mounts that work in one place by turns never see an older state than the other one has left.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn mounts_that_take_turns_see_each_other() {
     let place = Place::lasting().await;
     let mounts = [place.fs().await, place.fs().await];
@@ -679,7 +680,7 @@ async fn mounts_that_take_turns_see_each_other() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn who_opens_a_file_does_not_wait_for_another_one_that_comes_late() {
     let place = Place::in_memory().await;
     let (maker, p) = (place.fs().await, &patience());

@@ -31,7 +31,7 @@ impl Databases for FillingDisk {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_writer_with_more_unstored_content_than_it_retains_gets_enospc_and_can_delete() {
     let disk = Arc::new(FillingDisk::default());
     let place = Place::on_disk(Disk { databases: disk.clone(), ..Disk::default() }).await;

@@ -49,7 +49,7 @@ async fn gives_up(fs: &Fs, handle: u64, wait: bool, soon: Patience) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn whoever_gets_a_lock_reads_what_was_written_under_it() {
     let place = Place::in_memory().await;
     let ((one, a), (two, b)) = two(&place).await;
@@ -78,8 +78,8 @@ pub struct SlowKernel(pub Arc<AtomicBool>, pub Duration);
 impl Kernel for SlowKernel {
     fn inval_inode(&self, _: u64, done: Option<oneshot::Sender<()>>) {
         let (are_gone, takes) = (Arc::clone(&self.0), self.1);
-        std::thread::spawn(move || {
-            std::thread::sleep(takes);
+        tokio::spawn(async move {
+            tokio::time::sleep(takes).await;
             are_gone.store(true, Ordering::Release);
             done.map(|done| done.send(()))
         });
@@ -96,7 +96,7 @@ impl Kernel for SlowKernel {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn whoever_has_waited_long_for_a_lock_finds_no_old_pages_either() {
     let place = Place::in_memory().await;
     let ((one, a), (two, b)) = two(&place).await;
@@ -115,7 +115,7 @@ async fn whoever_has_waited_long_for_a_lock_finds_no_old_pages_either() {
     assert!(are_gone.load(Ordering::Acquire));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn whoever_would_read_old_pages_under_a_lock_does_not_get_it() {
     let place = Place::in_memory().await;
     let ((one, a), (two, b)) = two(&place).await;
@@ -129,7 +129,7 @@ async fn whoever_would_read_old_pages_under_a_lock_does_not_get_it() {
 }
 
 /// It waits for what another mount is delegated, and that one's word does not come.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn whoever_would_not_wait_for_a_lock_waits_no_longer_than_for_anything_else() {
     let place = Place::in_memory().await;
     let ((one, a), (two, b)) = two(&place).await;
@@ -150,7 +150,7 @@ async fn whoever_would_not_wait_for_a_lock_waits_no_longer_than_for_anything_els
     locked.expect("who has given up does not have it").expect("locks");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn an_unlock_that_nobody_waits_for_waits_for_what_was_written() {
     let place = Place::in_memory().await;
     let ((one, a), (two, b)) = two(&place).await;
@@ -178,7 +178,7 @@ async fn an_unlock_that_nobody_waits_for_waits_for_what_was_written() {
 }
 
 /// Whoever wants it elsewhere waits for what was answered here, but not for ever.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_lock_that_would_leave_behind_much_is_not_answered_before_the_server_has_it() {
     let place = Place::in_memory().await;
     let (fs, held) = place.fs_slow_and_held(EACH).await;
@@ -190,7 +190,7 @@ async fn a_lock_that_would_leave_behind_much_is_not_answered_before_the_server_h
     assert!(before > 1 << 20 && left < 1 << 20, "{before} bytes went before it, {left} are left");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn whoever_locks_right_behind_anothers_close_has_the_lock_for_good() {
     let place = Place::in_memory().await;
     let fs = place.fs().await;
@@ -209,7 +209,7 @@ async fn whoever_locks_right_behind_anothers_close_has_the_lock_for_good() {
     assert!(!try_lock(&other, theirs, of(1, Flock)).await);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn whoever_is_interrupted_has_no_lock_and_is_in_nobody_s_way() {
     let place = Place::in_memory().await;
     let ((one, a), (two, b)) = two(&place).await;
@@ -224,7 +224,7 @@ async fn whoever_is_interrupted_has_no_lock_and_is_in_nobody_s_way() {
 }
 
 /// Two threads wait for one lock; one is interrupted, and the server gives it to both before it hears of that.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn what_is_given_up_for_an_interrupted_thread_is_not_anothers_lock() {
     let place = Place::in_memory().await;
     let (one, (two, held), p) = (place.fs().await, place.fs_held(Topic::Requests).await, &patience());
@@ -255,7 +255,7 @@ async fn what_is_given_up_for_an_interrupted_thread_is_not_anothers_lock() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn closing_gives_up_what_it_should() {
     let place = Place::in_memory().await;
     let ((one, a), (two, b)) = two(&place).await;

@@ -3,8 +3,6 @@
 
 mod accessed;
 mod acls;
-#[path = "../checked/mod.rs"]
-mod checked;
 mod content;
 mod counts;
 mod delegation;
@@ -17,3 +15,5 @@ mod owners;
 mod place;
 mod quota;
 mod slow;
+
+use server::testing;

@@ -11,7 +11,7 @@ async fn list(fs: &Fs, dir: u64) -> Vec<String> {
     all_names(fs, dir).await.into_iter().map(|name| String::from_utf8(name).expect("text")).collect()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn names_are_made_found_moved_and_taken_away() {
     let place = Place::in_memory().await;
     let fs = place.fs().await;
@@ -55,7 +55,7 @@ async fn names_are_made_found_moved_and_taken_away() {
     assert!(matches!(fs.lookup(ROOT, &[b'x'; 256], &p).await, Err(FsError::Name(_))));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_directorys_times_are_those_of_its_last_change_wherever_they_stood() {
     let place = Place::in_memory().await;
     let (fs, other) = (place.fs().await, place.fs().await);
@@ -71,7 +71,7 @@ async fn a_directorys_times_are_those_of_its_last_change_wherever_they_stood() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn two_mounts_see_each_others_names_at_once() {
     let place = Place::in_memory().await;
     let (one, two) = (place.fs().await, place.fs().await);
@@ -88,7 +88,7 @@ async fn two_mounts_see_each_others_names_at_once() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn large_directories_are_listed_once_each_while_they_change() {
     let place = Place::in_memory().await;
     let fs = place.fs().await;
@@ -133,7 +133,7 @@ async fn large_directories_are_listed_once_each_while_they_change() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn attributes_and_extended_attributes_are_kept() {
     let place = Place::in_memory().await;
     let (fs, other) = (place.fs().await, place.fs().await);
@@ -201,7 +201,7 @@ async fn attributes_and_extended_attributes_are_kept() {
     assert_eq!(below.lookup(ROOT, b"s", &p).await.expect("is there").ino, sub.ino);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_listing_keeps_an_entry_that_another_mount_renames() {
     let place = Place::in_memory().await;
     let (fs, other, p) = (place.fs().await, place.fs().await, &patience());

@@ -15,7 +15,7 @@ fn owner(stat: &Stat) -> (u32, u32) {
 
 const FILE: NewNode = NewNode { kind: FileKind::File, mode: 0o666, rdev: 0 };
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_root_mount_keeps_numbers_and_shows_the_owner_as_it_was_told_to() {
     let place = Place::in_memory().await;
     let (root, plain) = (place.fs_of("/", ROOTS).await, place.fs_of("/", PLAIN).await);
@@ -37,7 +37,7 @@ async fn a_root_mount_keeps_numbers_and_shows_the_owner_as_it_was_told_to() {
     assert_eq!(owner(&plain.lookup(ROOT, b"owned", p).await.expect("finds")), (1000, 1001));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_plain_mount_lets_nobody_else_own_anything() {
     let place = Place::in_memory().await;
     let (root, plain) = (place.fs_of("/", ROOTS).await, place.fs_of("/", PLAIN).await);
@@ -56,7 +56,7 @@ async fn a_plain_mount_lets_nobody_else_own_anything() {
     assert_eq!(owner(&root.lookup(ROOT, b"file", p).await.expect("finds")), (1000, 1001));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn options_override_what_is_shown_and_not_what_is_kept() {
     let place = Place::in_memory().await;
     let root = place.fs_of("/", ROOTS).await;
@@ -72,7 +72,7 @@ async fn options_override_what_is_shown_and_not_what_is_kept() {
     assert_eq!(owner(&one.lookup(ROOT, b"numbered", p).await.expect("finds")), (70, 44));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_secondary_group_is_stored_and_no_other_group_gets_its_rights() {
     let place = Place::in_memory().await;
     let mapped = place.fs_of("/", Owners { every_uid: true, every_gid: true, ..PLAIN }).await;

@@ -1,6 +1,5 @@
 //! A cluster in this process: its log, its data, its server, one user.
 
-use crate::checked::Checked;
 use crate::logs::{self, Losing};
 use mount::client::{Client, ClientConfig, JournalConfig, Patience, Secret};
 use mount::fs::{Caller, Fs, FsConfig, Owners};
@@ -9,12 +8,14 @@ use proto::frame::{Kind, frames};
 use proto::log::embedded::EmbeddedBroker;
 use proto::log::kafka::{KafkaLog, KafkaSettings};
 use proto::log::memory::MemoryLog;
-use proto::log::{Log, Record, Start, Topic};
+use proto::log::{Layout, Log, Record, Start, Topic};
 use proto::message::{Quota, UserName};
 use server::admin::Admin;
 use server::admin::users::UserSpec;
 use server::disk::Disk;
-use server::{Server, ServerConfig, data};
+use server::testing::{CheckedDir, TestServer};
+use server::{ServerConfig, data};
+use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -22,7 +23,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-const PASSWORD: &str = "correct horse battery staple";
+const PASSWORD: &str = "unstretched test password";
 const WAIT: Duration = Duration::from_secs(30);
 
 pub const ME: Caller = Caller { uid: 0, gid: 0, umask: 0 };
@@ -37,10 +38,10 @@ pub fn patience() -> Patience {
 
 pub struct Place {
     // Ends first: its last checkpoint asks the broker.
-    _server: Server,
+    _server: TestServer,
     log: Arc<dyn Log>,
     broker: Option<EmbeddedBroker>,
-    pub dir: Checked,
+    pub dir: Arc<CheckedDir>,
 }
 
 impl Place {
@@ -95,7 +96,7 @@ impl Place {
     }
 
     pub async fn on_broker() -> Place {
-        let broker = EmbeddedBroker::start("kfs").expect("a broker starts");
+        let broker = EmbeddedBroker::start_long_polling("kfs").expect("a broker starts");
         let (log, server_log) = (kafka(&broker), kafka(&broker));
         Place::with(log, server_log, Some(broker), ServerConfig::embedded).await
     }
@@ -104,23 +105,17 @@ impl Place {
         log: Arc<dyn Log>,
         server_log: Arc<dyn Log>,
         broker: Option<EmbeddedBroker>,
-        config: impl FnOnce(PathBuf) -> ServerConfig + Send + 'static,
+        config: impl FnOnce(PathBuf) -> ServerConfig,
     ) -> Place {
         // Shown when a test fails, or with RUST_LOG.
         let filter = tracing_subscriber::EnvFilter::from_default_env();
         let _ = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().try_init();
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = CheckedDir::create();
         let data = dir.path().join("data");
-        data::init(&data, &dir.path().join("recovery.key")).expect("initialises");
-        let server = tokio::task::spawn_blocking({
-            let data = data.clone();
-            move || {
-                let server = Server::start(config(data), server_log).expect("starts");
-                server.ready().expect("becomes ready");
-                server
-            }
-        });
-        let place = Place { dir: Checked(dir), log, broker, _server: server.await.expect("starts") };
+        data::init_with_layout(&data, &dir.path().join("recovery.key"), Layout::Small).expect("initialises");
+        let server = TestServer::start(config(data.clone()), server_log).expect("starts");
+        server.ready().await.expect("becomes ready");
+        let place = Place { dir, log, broker, _server: server };
         let identity = data::Identity::read(&data, None).expect("reads");
         let epoch = data::epoch(&data).expect("known");
         let mut admin = Admin::connect(&identity, epoch, Arc::clone(&place.log), WAIT).await.expect("connects");
@@ -151,7 +146,7 @@ impl Place {
     }
 
     async fn client_on(&self, log: Arc<dyn Log>) -> Client {
-        self.client_with(log, Clock::default()).await
+        self.client_with(log, ticking_clock()).await
     }
 
     async fn client_with(&self, log: Arc<dyn Log>, clock: Clock) -> Client {
@@ -229,7 +224,7 @@ impl Place {
     /// As [`Place::fs_held`], with a journal of this size.
     pub async fn fs_held_with_journal(&self, topic: Topic, journal_bytes: u64) -> (Fs, watch::Sender<bool>) {
         let (held, is_held) = watch::channel(false);
-        let mut config = self.client_config(logs::held(Arc::clone(&self.log), topic, is_held), Clock::default());
+        let mut config = self.client_config(logs::held(Arc::clone(&self.log), topic, is_held), ticking_clock());
         config.journal.as_mut().expect("has one").max_bytes = journal_bytes;
         (Place::configured(Client::connect(config).await.expect("logs in"), |_| ()).await, held)
     }
@@ -274,6 +269,18 @@ pub async fn all_names(fs: &Fs, dir: u64) -> Vec<Vec<u8>> {
     }
     fs.releasedir(handle).expect("it is open");
     names
+}
+
+/// Virtual time stands still between two calls, but their timestamps must differ.
+pub fn ticking_clock() -> Clock {
+    if !proto::simulation::is_on() {
+        return Clock::default();
+    }
+    thread_local!(static LAST: Cell<i128> = const { Cell::new(0) });
+    Clock::new(|| {
+        LAST.set(Clock::default().nanos().max(LAST.get() + 1));
+        LAST.get()
+    })
 }
 
 fn kafka(broker: &EmbeddedBroker) -> Arc<dyn Log> {

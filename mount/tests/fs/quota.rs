@@ -45,7 +45,7 @@ async fn full(fs: &Fs) -> Statfs {
     fs.statfs(&patience()).await.expect("tells")
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn the_quota_is_told_at_the_write_that_exceeds_it_and_not_later() {
     let place = limited(3_000_000).await;
     let fs = place.fs().await;
@@ -67,7 +67,7 @@ async fn the_quota_is_told_at_the_write_that_exceeds_it_and_not_later() {
     close(&fs, handle).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_full_namespace_can_be_written_over() {
     let place = limited(200_000).await;
     let fs = place.fs().await;
@@ -88,7 +88,7 @@ async fn a_full_namespace_can_be_written_over() {
 }
 
 /// What one has reserved and does not use, another one gets.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn two_mounts_fill_a_namespace_to_the_last_byte() {
     let place = limited(1 << 20).await;
     let (one, other) = (place.fs().await, place.fs().await);
@@ -107,7 +107,7 @@ async fn two_mounts_fill_a_namespace_to_the_last_byte() {
     close(&one, c).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn what_was_written_before_a_quota_is_set_is_kept_and_the_next_write_is_told() {
     let place = Place::in_memory().await;
     let fs = place.fs().await;
@@ -126,7 +126,7 @@ async fn what_was_written_before_a_quota_is_set_is_kept_and_the_next_write_is_to
     close(&fs, handle).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn writes_that_find_no_room_in_an_outage_leave_nothing_behind() {
     let place = limited(1_000_000).await;
     let (fs, held) = place.fs_held(Topic::Requests).await;
@@ -142,7 +142,7 @@ async fn writes_that_find_no_room_in_an_outage_leave_nothing_behind() {
     assert!(alive() < before + 20, "{} tasks, {before} before", alive());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn inodes_are_limited_at_their_making() {
     let place = Place::in_memory().await;
     place.quota(Quota { bytes: None, inodes: Some(2) }).await;
@@ -157,7 +157,7 @@ async fn inodes_are_limited_at_their_making() {
 }
 
 /// What a mount makes where nobody else is waits for a reserve now and then, not for each.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn what_is_made_under_a_quota_of_inodes_is_answered_here() {
     let place = Place::in_memory().await;
     place.quota(Quota { bytes: None, inodes: Some(100_000) }).await;
@@ -173,7 +173,7 @@ async fn what_is_made_under_a_quota_of_inodes_is_answered_here() {
     assert_eq!(full(&fs).await.inodes_used, 202);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn two_mounts_make_to_the_last_inode_and_nothing_that_was_answered_is_taken_back() {
     let place = Place::in_memory().await;
     place.quota(Quota { bytes: None, inodes: Some(100) }).await;
@@ -206,7 +206,7 @@ async fn two_mounts_make_to_the_last_inode_and_nothing_that_was_answered_is_take
 
 /// What is written over frees as much as it has taken, so with little room left it went on for hours, a few bytes at a time (seed
 /// 62025565 of `sim-many`).
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_write_that_does_not_fit_goes_over_what_is_there_in_one_step() {
     let place = limited(10_014).await;
     let fs = place.fs().await;
@@ -224,7 +224,7 @@ async fn a_write_that_does_not_fit_goes_over_what_is_there_in_one_step() {
 }
 
 /// Who had found it under its name a moment before is not told that this has gone.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_file_that_is_opened_or_cut_just_after_its_removal_takes_no_room_for_ever() {
     let place = limited(10_000).await;
     let (one, late) = (place.fs().await, place.fs().await);
@@ -248,7 +248,7 @@ async fn a_file_that_is_opened_or_cut_just_after_its_removal_takes_no_room_for_e
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn setxattr_itself_reports_the_quota() {
     let place = limited(100_000).await;
     let fs = place.fs().await;

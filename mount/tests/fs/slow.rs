@@ -5,8 +5,9 @@ use crate::place::{ME, Place, patience};
 use futures_util::FutureExt;
 use mount::client::Patience;
 use mount::fs::{CreateHow, Fs, ROOT};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// Each record takes so long to the log.
 pub const EACH: Duration = Duration::from_millis(60);
@@ -46,7 +47,7 @@ async fn left() -> Place {
     place
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_look_elsewhere_does_not_wait_for_what_is_unpacked() {
     let place = left().await;
     let (fs, held) = place.fs_slow_and_held(EACH).await;
@@ -60,7 +61,7 @@ async fn a_look_elsewhere_does_not_wait_for_what_is_unpacked() {
 }
 
 /// `timeout=` is for silence.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn what_stands_behind_much_is_waited_for_while_that_goes() {
     let place = left().await;
     let (fs, held) = place.fs_slow_and_held(EACH).await;
@@ -73,7 +74,7 @@ async fn what_stands_behind_much_is_waited_for_while_that_goes() {
 }
 
 /// Somebody looks after the mount every few seconds while the server is away.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn what_others_ask_for_makes_nobody_wait_longer() {
     let (place, losing) = Place::losing().await;
     let fs = place.fs().await;
@@ -92,7 +93,7 @@ async fn what_others_ask_for_makes_nobody_wait_longer() {
 }
 
 /// One byte here and there takes more memory than a byte.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn the_buffer_is_bounded_for_tiny_writes_too() {
     let (place, losing) = Place::losing().await;
     let fs = place.fs().await;

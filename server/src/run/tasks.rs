@@ -33,9 +33,13 @@ impl Tasks {
     }
 
     fn start_tuned(config: &ServerConfig, log: Arc<dyn Log>, tuning: Tuning) -> Result<Tasks, ServerError> {
-        let Parts { data, apply, mut services, epoch, checkpoints, halt } =
-            Parts::open(config, &log, tokio::runtime::Handle::current())?;
-        services.tuning = tuning;
+        let mut parts = Parts::open(config, &log, tokio::runtime::Handle::current())?;
+        parts.services.tuning = tuning;
+        Ok(Tasks::spawn(parts))
+    }
+
+    pub(super) fn spawn(parts: Parts) -> Tasks {
+        let Parts { data, apply, services, epoch, checkpoints, halt } = parts;
         let (lifecycle, is_active) = (services.lifecycle.clone(), services.is_active.clone());
         task::spawn(checkpoints.write());
         task::spawn(services.serve(epoch));
@@ -48,7 +52,7 @@ impl Tasks {
                 lifecycle.ended(ended);
             }
         });
-        Ok(Tasks { lifecycle, halt, is_active })
+        Tasks { lifecycle, halt, is_active }
     }
 
     /// Whether this server is running and active.

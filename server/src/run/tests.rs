@@ -9,6 +9,7 @@ mod replicas;
 mod restart;
 mod restored;
 
+use super::testing::{CheckedDir, TestServer};
 use super::*;
 use crate::admin::Admin;
 use crate::admin::users::UserSpec;
@@ -38,7 +39,7 @@ use zeroize::Zeroizing;
 const WAIT: Duration = Duration::from_secs(20);
 
 struct Fixture {
-    dir: CheckedDir,
+    dir: Arc<CheckedDir>,
     log: MemoryLog,
 }
 
@@ -46,7 +47,7 @@ impl Fixture {
     fn new() -> Fixture {
         // The log output is shown when a test fails.
         let _ = tracing_subscriber::fmt().with_test_writer().try_init();
-        let dir = CheckedDir(tempfile::tempdir().expect("a temporary directory"));
+        let dir = CheckedDir::create();
         data::init(&dir.path().join("data"), &dir.path().join("recovery.key")).expect("initialises");
         Fixture { dir, log: stamping_log() }
     }
@@ -55,15 +56,15 @@ impl Fixture {
         self.dir.path().join("data")
     }
 
-    fn start(&self) -> Server {
+    async fn start(&self) -> TestServer {
         let server = self.try_start(NewLog::Refuse).expect("starts");
-        server.ready().expect("becomes ready");
+        server.ready().await.expect("becomes ready");
         server
     }
 
-    fn try_start(&self, on_new_log: NewLog) -> Result<Server, ServerError> {
+    fn try_start(&self, on_new_log: NewLog) -> Result<TestServer, ServerError> {
         let config = ServerConfig { on_new_log, ..ServerConfig::embedded(self.data()) };
-        Server::start(config, Arc::new(self.log.clone()))
+        TestServer::start(config, Arc::new(self.log.clone()))
     }
 
     async fn admin(&self) -> Admin {
@@ -82,46 +83,11 @@ impl Fixture {
     }
 }
 
-/// Waits for a server to stop by itself, and returns its error.
-fn stopped(server: &Server) -> ServerError {
-    let (sender, why) = std::sync::mpsc::channel();
-    let waiter = server.waiter();
-    std::thread::spawn(move || sender.send(waiter.failed()));
-    why.recv_timeout(WAIT).expect("it stops")
-}
-
 /// A log that sets append times, as Kafka must. Its clock advances only when a test sets it.
 fn stamping_log() -> MemoryLog {
     let log = MemoryLog::new();
     log.set_time(1);
     log
-}
-
-/// A temporary directory whose data directories are checked when it is dropped.
-struct CheckedDir(tempfile::TempDir);
-
-impl std::ops::Deref for CheckedDir {
-    type Target = tempfile::TempDir;
-
-    fn deref(&self) -> &tempfile::TempDir {
-        &self.0
-    }
-}
-
-impl Drop for CheckedDir {
-    /// Every test must leave data directories that pass the offline check.
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            return;
-        }
-        for entry in std::fs::read_dir(self.0.path()).expect("a directory") {
-            let data = entry.expect("an entry").path();
-            if data.join("server.toml").exists() {
-                let report = crate::check::check(&data, None, &Disk::default()).expect("its server has ended");
-                assert_eq!(report.violations().told, Vec::<String>::new(), "{}", data.display());
-            }
-        }
-    }
 }
 
 fn spec(name: &str, password: &[u8]) -> UserSpec {
@@ -332,10 +298,10 @@ fn make(dir: Ino, name: &str, kind: FileKind, mode: u32) -> Op {
     Op::Upload(Upload::Create { dir, name, new })
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn sessions_metadata_and_chunks_survive_restarts() {
     let fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     assert!(matches!(client.root().await.result, Ok(Outcome::Entry(_))));
@@ -346,8 +312,8 @@ async fn sessions_metadata_and_chunks_survive_restarts() {
     assert_eq!(client.download(name).await, (Served::Chunk(name), Bytes::from(vec![7; 100_000])));
 
     // A clean stop loses nothing, and the session goes on.
-    server.stop().expect("stops cleanly");
-    let server = fixture.start();
+    server.stop().await.expect("stops cleanly");
+    let server = fixture.start().await;
     let again = client.call(mkdir(root, "a")).await;
     assert_eq!(again.result, Err(proto::message::Refusal::Exists));
     assert_eq!(client.download(name).await.0, Served::Chunk(name));
@@ -356,17 +322,17 @@ async fn sessions_metadata_and_chunks_survive_restarts() {
     assert!(matches!(client.call(mkdir(root, "b")).await.result, Ok(Outcome::Entry(_))));
     let late = client.upload(&[8; 1000]).await;
     assert_eq!(client.download(late).await.0, Served::Chunk(late));
-    server.crash();
-    let server = fixture.start();
+    server.crash().await;
+    let server = fixture.start().await;
     assert_eq!(client.call(mkdir(root, "b")).await.result, Err(proto::message::Refusal::Exists));
     assert_eq!(client.download(late).await, (Served::Chunk(late), Bytes::from(vec![8; 1000])));
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_sync_on_a_volatile_log_waits_for_a_checkpoint() {
     let fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     assert!(client.done.volatile);
@@ -374,7 +340,7 @@ async fn a_sync_on_a_volatile_log_waits_for_a_checkpoint() {
     client.call(mkdir(root, "a")).await;
     let reply = client.call(Op::Session(SessionOp::Sync)).await;
     assert_eq!(reply.result, Ok(Outcome::Done));
-    server.crash();
+    server.crash().await;
 
     let partition = client.done.partition;
     let cluster = Identity::read(&fixture.data(), None).expect("reads").cluster_key.id().0;
@@ -384,10 +350,10 @@ async fn a_sync_on_a_volatile_log_waits_for_a_checkpoint() {
     assert!(checkpoint.expect("taken").next_offset > reply.at.offset);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn passwords_are_checked_changed_and_guessing_is_slowed() {
     let fixture = Fixture::new();
-    let server = start_with_frozen_clock(&fixture);
+    let server = start_with_frozen_clock(&fixture).await;
     fixture.add_user("ann", b"secret").await;
     assert_eq!(login(&fixture.log, "ann", b"wrong").await.err(), Some(LoginAnswer::Refused));
     assert_eq!(login(&fixture.log, "nobody", b"secret").await.err(), Some(LoginAnswer::Refused));
@@ -425,21 +391,21 @@ async fn passwords_are_checked_changed_and_guessing_is_slowed() {
         answers.push(login(&fixture.log, "ann", b"guess").await.err());
     }
     assert!(matches!(answers.last(), Some(Some(LoginAnswer::SlowDown { .. }))), "{answers:?}");
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 }
 
 /// This server follows the log's clock, which stands still, so no delay expires between two guesses.
-fn start_with_frozen_clock(fixture: &Fixture) -> Server {
-    let server = Server::start(ServerConfig::new(fixture.data()), Arc::new(fixture.log.clone())).expect("starts");
-    server.ready().expect("becomes ready");
+async fn start_with_frozen_clock(fixture: &Fixture) -> TestServer {
+    let server = TestServer::start(ServerConfig::new(fixture.data()), Arc::new(fixture.log.clone())).expect("starts");
+    server.ready().await.expect("becomes ready");
     server
 }
 
 /// Any client can read other users' login messages from the topic, and replay them.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_replayed_login_does_not_reset_the_failure_count() {
     let fixture = Fixture::new();
-    let server = start_with_frozen_clock(&fixture);
+    let server = start_with_frozen_clock(&fixture).await;
     fixture.add_user("ann", b"secret").await;
     let (.., finish) = login_with_last_message(&fixture.log, "ann", b"secret").await.expect("logs in");
     let mut slowed = false;
@@ -450,13 +416,13 @@ async fn a_replayed_login_does_not_reset_the_failure_count() {
         assert!(matches!(again, LoginAnswer::Done { .. }), "whoever lost the answer gets it: {again:?}");
     }
     assert!(slowed);
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn the_reply_decides_a_change_that_kafka_has_not_acknowledged() {
     let fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     let is_unsure = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let log = Altered::new(Arc::new(fixture.log.clone())).appends({
         let is_unsure = is_unsure.clone();
@@ -471,13 +437,13 @@ async fn the_reply_decides_a_change_that_kafka_has_not_acknowledged() {
     let mut admin = Admin::connect(&identity, Epoch(1), Arc::new(log), WAIT).await.expect("connects");
     is_unsure.store(true, std::sync::atomic::Ordering::Relaxed);
     admin.user_add(&[spec("ann", b"secret")]).await.expect("adds");
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn users_are_imported_all_or_none() {
     let fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     let mut admin = fixture.admin().await;
     assert_eq!(admin.user_import("f", "ann:a\nbob:b\n", |_| (1, 2)).await.expect("imports"), 2);
     let error = admin.user_import("f", "carl:c\nbob:b\n", |_| (1, 2)).await.expect_err("bob exists").to_string();
@@ -489,56 +455,56 @@ async fn users_are_imported_all_or_none() {
     admin.user_remove(&UserName::new("ann").expect("a name")).await.expect("removes");
     assert_eq!(names(admin.user_list().await.expect("lists")), ["bob"]);
     assert_eq!(login(&fixture.log, "ann", b"a").await.err(), Some(LoginAnswer::Refused));
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn another_log_is_refused_or_begins_an_epoch() {
     let mut fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let root = Ino::root(client.done.namespace);
     client.call(mkdir(root, "a")).await;
     let before = client.done.epoch;
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 
     fixture.log = stamping_log();
     let error = fixture.try_start(NewLog::Refuse).err().expect("refused").to_string();
     assert!(error.contains("recreated, truncated"), "{error}");
     let server = fixture.try_start(NewLog::BeginEpoch).expect("starts");
-    server.ready().expect("becomes ready");
+    server.ready().await.expect("becomes ready");
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     assert_eq!(client.done.epoch, Epoch(before.0 + 1));
     assert_eq!(client.call(mkdir(root, "a")).await.result, Err(proto::message::Refusal::Exists));
     let name = client.upload(&[9; 1000]).await;
     assert_eq!(client.download(name).await.0, Served::Chunk(name));
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 }
 
-#[test]
-fn another_clusters_topics_and_a_directory_in_use_are_refused() {
+#[kfs_macros::simulated_test]
+async fn another_clusters_topics_and_a_directory_in_use_are_refused() {
     let fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     let error = fixture.try_start(NewLog::Refuse).err().expect("refused").to_string();
     assert!(error.contains("in use"), "{error}");
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 
     let other = Fixture { log: fixture.log.clone(), ..Fixture::new() };
     let server = other.try_start(NewLog::Refuse).expect("starts");
-    let error = server.ready().expect_err("refused").to_string();
+    let error = server.ready().await.expect_err("refused").to_string();
     assert!(error.contains("another kfs cluster"), "{error}");
     assert!(!Path::new(&other.data().join("epoch")).exists());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn the_epoch_is_found_in_a_log_that_is_trimmed_meanwhile() {
     let fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     for name in ["one", "two", "three"] {
         fixture.add_user(name, b"password of theirs").await;
     }
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
     let identity = Identity::read(&fixture.data(), None).expect("reads");
     let epoch = data::epoch(&fixture.data()).expect("known");
     // The log is trimmed right after each of the first `trims` queries for its offsets.

@@ -26,7 +26,7 @@ async fn cut_by(other: &Fs, fs: &Fs, ino: u64, size: u64) -> Stat {
     listed.into_iter().find(|entry| entry.ino == ino).and_then(|entry| entry.stat).expect("it is listed")
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_size_without_what_was_appended_is_not_kept() {
     let place = Place::in_memory().await;
     let (fs, other) = (place.fs().await, place.fs().await);
@@ -35,7 +35,7 @@ async fn a_size_without_what_was_appended_is_not_kept() {
     assert!(listed.covering.is_none() || listed.size == read_all(&fs, ino).await.len() as u64, "{listed:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_cut_where_an_append_was_thought_to_end_is_made() {
     let place = Place::in_memory().await;
     let (fs, other) = (place.fs().await, place.fs().await);
@@ -46,7 +46,7 @@ async fn a_cut_where_an_append_was_thought_to_end_is_made() {
     assert_eq!(read_all(&fs, ino).await.len(), 110);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn what_is_appended_while_a_size_is_waited_for_does_not_count_from_an_old_end() {
     let place = Place::in_memory().await;
     let ((fs, held), other, p) = (place.fs_held(Topic::Requests).await, place.fs().await, &patience());
@@ -62,7 +62,7 @@ async fn what_is_appended_while_a_size_is_waited_for_does_not_count_from_an_old_
     assert!(size <= 20, "{size}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_file_that_gets_a_name_while_its_size_is_waited_for_is_shown_with_what_was_appended() {
     let place = Place::in_memory().await;
     let ((fs, held), other, p) = (place.fs_held(Topic::Requests).await, place.fs().await, &patience());
@@ -81,7 +81,7 @@ async fn a_file_that_gets_a_name_while_its_size_is_waited_for_is_shown_with_what
 }
 
 /// After its own cut a mount knows where the file ends, and not what is in it (seed 1655507 of `sim-many`).
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn what_was_appended_is_not_read_at_an_end_that_has_moved_while_the_map_was_waited_for() {
     let place = Place::in_memory().await;
     let ((fs, held), other, p) = (place.fs_held(Topic::Requests).await, place.fs().await, &patience());
@@ -105,7 +105,7 @@ async fn what_was_appended_is_not_read_at_an_end_that_has_moved_while_the_map_wa
 }
 
 /// The answer to a write is lost, and a stat waits until it has been asked for again.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_stat_that_has_waited_is_of_one_moment() {
     let (place, losing) = Place::losing().await;
     let (fs, other, p) = (place.fs().await, place.fs().await, &patience());
@@ -122,7 +122,7 @@ async fn a_stat_that_has_waited_is_of_one_moment() {
 }
 
 /// The file has more extents than one answer tells of, and is written to between the first answer and the next question.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_read_that_needs_several_answers_is_of_one_version() {
     let place = Place::in_memory().await;
     let (fs, other, p) = (place.fs().await, place.fs().await, &patience());

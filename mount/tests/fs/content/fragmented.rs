@@ -6,7 +6,7 @@ use mount::client::Patience;
 use mount::fs::CreateHow;
 use std::time::Duration;
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_read_returns_one_version_while_another_mount_keeps_writing() {
     const LAST: u64 = 600 * 16;
     let place = Place::in_memory().await;

@@ -6,7 +6,8 @@ use crate::place::{Place, patience};
 use mount::fs::{CreateHow, Fs};
 use proto::log::Topic;
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 const MIB: u64 = 1 << 20;
 
@@ -43,7 +44,7 @@ pub(super) async fn reaches(least: u64, counter: impl Fn() -> u64) -> bool {
     counter() >= least
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_large_file_costs_little_beside_its_chunks() {
     const SIZE: u64 = 256 * MIB;
     let place = Place::lasting().await;
@@ -82,7 +83,7 @@ async fn a_large_file_costs_little_beside_its_chunks() {
 }
 
 /// No request gets through, so nothing is answered.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn chunks_leave_while_their_writer_goes_on_and_waits_for_nothing() {
     const SIZE: u64 = 16 * MIB;
     let place = Place::lasting().await;
@@ -97,7 +98,7 @@ async fn chunks_leave_while_their_writer_goes_on_and_waits_for_nothing() {
 
 /// Nobody knows at its first bytes that all of a file will be read: this holds from the fourth MiB on. How much of it is under way
 /// at once is the matter of `client/transfer/window.rs`.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn eight_mib_are_fetched_ahead_of_a_reader_and_a_second_one_costs_nothing() {
     const SIZE: u64 = 64 * MIB;
     let place = Place::lasting().await;

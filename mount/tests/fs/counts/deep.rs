@@ -36,14 +36,14 @@ async fn read_deep_file(subdirs: &[&[u8]]) -> (u64, u64) {
     (waits, (after.requests - before.requests).saturating_sub(after.records_sent - before.records_sent))
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn each_level_takes_one_round_trip() {
     let (waits, shared) = read_deep_file(&[b"aside", b"down"]).await;
     // Nine listings share their lookup's record, but each lease renewal adds a record.
     assert!(waits <= 10 && shared >= 5, "{waits} waits, {shared} shared records");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_chain_of_directories_is_listed_at_once() {
     let (waits, _) = read_deep_file(&[b"down"]).await;
     assert!(waits <= 5, "{waits}");

@@ -48,7 +48,7 @@ async fn find_all(fs: &Fs, names: impl Iterator<Item = impl AsRef<[u8]>>) -> u64
     cost(fs, finding).await.1.requests
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn new_names_are_made_without_asking_and_none_that_is_there_is_missed() {
     let (place, listed) = filled().await;
     let fs = keeping(&place, 400).await;
@@ -63,7 +63,7 @@ async fn new_names_are_made_without_asking_and_none_that_is_there_is_missed() {
     find_all(&fs, ["of another"].into_iter()).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_directory_that_outgrows_the_cache_is_still_answered_for() {
     let place = Place::lasting().await;
     let fs = keeping(&place, 400).await;
@@ -72,7 +72,7 @@ async fn a_directory_that_outgrows_the_cache_is_still_answered_for() {
     find_all(&fs, (0..1500).map(unruly)).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn names_are_asked_for_ahead_by_their_numbers_along_the_listing_or_all() {
     let (place, listed) = filled().await;
     let name = |number| format!("small {number}");
@@ -82,7 +82,7 @@ async fn names_are_asked_for_ahead_by_their_numbers_along_the_listing_or_all() {
     assert!(counting.max(along) < 100 && anyhow < 600, "{counting} {along} {anyhow}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn files_that_count_up_are_read_ahead() {
     let (place, _) = filled().await;
     let fs = keeping(&place, 1400).await;

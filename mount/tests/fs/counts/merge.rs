@@ -4,7 +4,7 @@ use super::*;
 use crate::place::OWNERS;
 use mount::fs::{FsConfig, MergeFrom};
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_log_that_was_read_once_has_its_extents_in_one_answer_from_then_on() {
     let place = Place::lasting().await;
     // It knows the extents, and keeps no content.

@@ -25,7 +25,7 @@ async fn missed(fs: &Fs, files: impl IntoIterator<Item = &DirEntry>, reads: bool
     waits(fs) - before
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn empty_and_large_files_are_asked_for_ahead_too() {
     let place = left(200, |name| match name.as_bytes().last() {
         Some(b'0' | b'5') => Vec::new(),
@@ -38,7 +38,7 @@ async fn empty_and_large_files_are_asked_for_ahead_too() {
     assert!(missed <= 12, "{missed} of 200, of which 40 are empty and 20 large");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn who_only_writes_is_fetched_no_content() {
     let place = left(100, |name| noise(name.as_bytes())).await;
     let fs = place.fs().await;
@@ -48,7 +48,7 @@ async fn who_only_writes_is_fetched_no_content() {
 }
 
 /// As an interpreter imports half of a package.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn far_away_the_rest_of_a_directory_comes_whatever_the_order() {
     let place = left(60, |name| name.into()).await;
     let fs = place.fs_slow(Duration::from_millis(10)).await;

@@ -59,7 +59,7 @@ fn scattered(steps: Range<u64>) -> Vec<u64> {
     steps.map(|step| (step + 1) * 23 % 63 * CHUNK + within(step)).collect()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_random_read_downloads_a_few_blocks() {
     // Raw and compressed content, with the KiB per read in new chunks and in those that were read before.
     for (mask, first_kib, later_kib) in [(0xff, 24.0, 16.0), (0x07, 64.0, 40.0)] {
@@ -71,7 +71,7 @@ async fn a_random_read_downloads_a_few_blocks() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn hot_chunks_and_files_that_fit_are_cached_whole() {
     let file = Large::write(0xff).await;
     let hot = || Vec::from_iter((0..16).map(|step| (10 + step % 2 * 20) * CHUNK + step * PAGE));
@@ -82,7 +82,7 @@ async fn hot_chunks_and_files_that_fit_are_cached_whole() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn two_interleaved_streams_download_their_chunks_about_once() {
     const READ: u64 = 128 << 10;
     const STREAM: u64 = 8 * CHUNK;
@@ -97,7 +97,7 @@ async fn two_interleaved_streams_download_their_chunks_about_once() {
     assert!(overhead < 1.5, "{overhead}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_lost_partial_download_falls_back_to_the_whole_chunk() {
     let file = Large::write(0xff).await;
     let (fs, held) = file.place.fs_held_with(Topic::Reads, |config| config.cache_bytes = SIZE as usize / 4).await;

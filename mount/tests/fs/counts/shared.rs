@@ -28,7 +28,7 @@ async fn create_in_step(mounts: &[Fs; 2], dir: u64, number: u64) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_file_in_a_shared_directory_costs_about_four_records() {
     let place = Place::lasting().await;
     let mounts = [place.fs().await, place.fs().await];

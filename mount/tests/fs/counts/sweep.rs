@@ -9,7 +9,7 @@ use std::time::Duration;
 const FILES: u64 = 20;
 const CHUNKS_EACH: u64 = 3;
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn each_photo_or_its_first_block_arrives_before_it_is_opened() {
     let content =
         |name: &[u8]| format!("{:16}", String::from_utf8_lossy(name)).repeat((CHUNKS_EACH * CHUNK / 16) as usize);

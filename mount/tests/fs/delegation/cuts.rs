@@ -3,7 +3,7 @@
 use super::*;
 
 /// What is too large to be copied by reading and writing is copied on the server, and nobody waits for that either.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_large_file_is_copied_without_waiting() {
     const BYTES: usize = 300_000;
     let place = Place::lasting().await;
@@ -51,7 +51,7 @@ async fn a_large_file_is_copied_without_waiting() {
 }
 
 /// As a shell does with `>` onto a file that is there, and an editor that cuts what was longer before.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_file_is_cut_and_written_anew_without_waiting() {
     const BYTES: usize = 1_300_000;
     let place = Place::lasting().await;
@@ -94,7 +94,7 @@ async fn a_file_is_cut_and_written_anew_without_waiting() {
 }
 
 /// As many programs keep their state: written anew, and read by the next step. Nothing gets to the server meanwhile.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_small_file_that_is_written_anew_is_read_back_without_waiting() {
     let place = Place::lasting().await;
     let ((fs, held), p) = (place.fs_held(Topic::Requests).await, &patience());
@@ -116,7 +116,7 @@ async fn a_small_file_that_is_written_anew_is_read_back_without_waiting() {
 }
 
 /// What another mount asks for sees the cut that it was not told of before.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn what_was_cut_here_is_cut_for_others() {
     let place = Place::lasting().await;
     let (fs, other) = (place.fs().await, place.fs().await);

@@ -29,14 +29,14 @@ pub(super) async fn file(client: &mut Client) -> Ino {
 }
 
 /// Drops freed chunks as if the grace period had passed, and returns their number.
-pub(super) fn collect(server: &Server) -> usize {
+pub(super) fn collect(server: &TestServer) -> usize {
     server.packs.collect(1000, Instant::now() + limits().grace).expect("collects")
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn freed_content_is_dropped_after_a_checkpoint() {
     let fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let ino = file(&mut client).await;
@@ -62,10 +62,10 @@ async fn freed_content_is_dropped_after_a_checkpoint() {
     // Free a chunk and crash the server, with or without a checkpoint in between. A truncation would keep a version.
     let punch = Upload::Fallocate { ino, offset: 0, len: 6000, how: FallocateHow::Clear };
     assert!(client.call(Op::Upload(punch)).await.result.is_ok());
-    server.crash();
+    server.crash().await;
     let report = crate::check::check(&fixture.data(), None, &Disk::default()).expect("checks");
     assert_eq!(report.violations().told, Vec::<String>::new());
-    let server = fixture.start();
+    let server = fixture.start().await;
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
     let deadline = Instant::now() + WAIT;
     while collect(&server) == 0 {
@@ -73,20 +73,20 @@ async fn freed_content_is_dropped_after_a_checkpoint() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(server.packs.read(&kept).await.expect("reads"), None);
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_full_disk_stops_the_server_and_nothing_is_lost() {
     let fixture = Fixture::new();
     let full = FaultyDisk::default();
-    let start = || {
+    let start = async || {
         let config = ServerConfig { disk: full.disk(), ..ServerConfig::embedded(fixture.data()) };
-        let server = Server::start(config, Arc::new(fixture.log.clone())).expect("starts");
-        server.ready().expect("becomes ready");
+        let server = TestServer::start(config, Arc::new(fixture.log.clone())).expect("starts");
+        server.ready().await.expect("becomes ready");
         server
     };
-    let server = start();
+    let server = start().await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let root = Ino::root(client.done.namespace);
@@ -100,24 +100,22 @@ async fn a_full_disk_stops_the_server_and_nothing_is_lost() {
     assert!(matches!(made.result, Ok(Outcome::Entry(_))), "{made:?}");
     let synced = client.call(Op::Session(SessionOp::Sync));
     assert!(tokio::time::timeout(Duration::from_secs(2), synced).await.is_err());
-    let waiter = server.waiter();
-    let failed = tokio::task::spawn_blocking(move || waiter.failed());
-    let failed = tokio::time::timeout(WAIT, failed).await.expect("in time").expect("runs").to_string();
+    let failed = server.failed().await.to_string();
     assert!(failed.contains("requests remain in Kafka"), "{failed}");
-    server.crash();
+    server.crash().await;
 
     full.set(false);
-    let server = start();
+    let server = start().await;
     assert_eq!(client.call(mkdir(root, "b")).await.result, Err(proto::message::Refusal::Exists));
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
     assert_eq!(client.download(name).await.0, Served::Chunk(name));
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_low_disk_frees_history_in_a_partition_without_sessions() {
     let mut fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     fixture.add_user("ann", b"secret").await;
     let mut writer = Client::open(&fixture.log, "ann", b"secret").await;
     let (ino, name) = (file(&mut writer).await, writer.upload(&[7; 100_000]).await);
@@ -128,12 +126,12 @@ async fn a_low_disk_frees_history_in_a_partition_without_sessions() {
     for client in [&mut writer, &mut truncator] {
         assert!(client.call(Op::Session(SessionOp::Close)).await.result.is_ok());
     }
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 
     // A new epoch forgets ended sessions, which otherwise takes a day.
     fixture.log = stamping_log();
     let config = ServerConfig { on_new_log: NewLog::BeginEpoch, ..ServerConfig::embedded(fixture.data()) };
-    let server = Server::start(ServerConfig { disk: LowDisk::disk(), ..config }, Arc::new(fixture.log.clone()));
+    let server = TestServer::start(ServerConfig { disk: LowDisk::disk(), ..config }, Arc::new(fixture.log.clone()));
     let server = server.expect("starts");
     let deadline = Instant::now() + WAIT;
     while server.packs.read(&name).await.expect("reads").is_some() {
@@ -141,11 +139,11 @@ async fn a_low_disk_frees_history_in_a_partition_without_sessions() {
         collect(&server);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 }
 
 /// A reply lets the mount upload more, and a volatile log holds only a few MiB.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn on_a_volatile_log_a_reply_waits_for_its_content_to_be_ingested() {
     let fixture = Fixture::new();
     // The consumer of `chunks` delivers nothing until the test allows it.
@@ -167,8 +165,8 @@ async fn on_a_volatile_log_a_reply_waits_for_its_content_to_be_ingested() {
         });
         Ok(Tail::queue(items))
     });
-    let server = Server::start(ServerConfig::embedded(fixture.data()), Arc::new(log)).expect("starts");
-    server.ready().expect("becomes ready");
+    let server = TestServer::start(ServerConfig::embedded(fixture.data()), Arc::new(log)).expect("starts");
+    server.ready().await.expect("becomes ready");
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let ino = file(&mut client).await;
@@ -180,15 +178,15 @@ async fn on_a_volatile_log_a_reply_waits_for_its_content_to_be_ingested() {
         give.send_replace(true);
         assert!(written.await.result.is_ok());
     }
-    server.crash();
+    server.crash().await;
     let report = crate::check::check(&fixture.data(), None, &Disk::default()).expect("checks");
     assert_eq!(report.violations().told, Vec::<String>::new());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn an_unmounted_content_disk_prevents_the_start() {
     let fixture = Fixture::new();
-    fixture.start().stop().expect("stops cleanly");
+    fixture.start().await.stop().await.expect("stops cleanly");
     let (packs, elsewhere) = (fixture.data().join("packs"), fixture.data().join("elsewhere"));
     std::fs::rename(&packs, &elsewhere).expect("is there");
     std::fs::create_dir(&packs).expect("a mountpoint");
@@ -198,13 +196,13 @@ async fn an_unmounted_content_disk_prevents_the_start() {
     }
     std::fs::remove_dir(&packs).expect("nothing was put there");
     std::fs::rename(&elsewhere, &packs).expect("is there");
-    fixture.start().stop().expect("stops cleanly");
+    fixture.start().await.stop().await.expect("stops cleanly");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn requests_for_absent_chunks_do_not_block_other_sessions() {
     let fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     fixture.add_user("ann", b"secret").await;
     let (greedy, mut other) =
         (Client::open(&fixture.log, "ann", b"secret").await, Client::open(&fixture.log, "ann", b"secret").await);
@@ -216,10 +214,10 @@ async fn requests_for_absent_chunks_do_not_block_other_sessions() {
     }
     let served = tokio::time::timeout(Duration::from_secs(5), other.download(name)).await;
     assert_eq!(served.expect("at once").0, Served::Chunk(name));
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 }
 
-pub(super) fn maintenance(fixture: &Fixture, server: &Server) -> Maintenance {
+pub(super) fn maintenance(fixture: &Fixture, server: &TestServer) -> Maintenance {
     Maintenance {
         log: Arc::new(fixture.log.clone()),
         packs: server.packs.clone(),
@@ -228,10 +226,10 @@ pub(super) fn maintenance(fixture: &Fixture, server: &Server) -> Maintenance {
     }
 }
 
-#[tokio::test]
+#[kfs_macros::simulated_test]
 async fn unreferenced_uploads_are_dropped_after_their_session_ends() {
     let fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     fixture.add_user("ann", b"secret").await;
     let (mut client, mut other) =
         (Client::open(&fixture.log, "ann", b"secret").await, Client::open(&fixture.log, "ann", b"secret").await);
@@ -270,7 +268,7 @@ async fn unreferenced_uploads_are_dropped_after_their_session_ends() {
     let started = Instant::now();
     assert_eq!(other.download(gone).await.0, Served::Missing(gone));
     assert!(started.elapsed() < Duration::from_secs(5));
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 }
 
 /// Uploads and references just enough chunks for a pack, so one pack holds them all whenever flushes happen.
@@ -305,10 +303,10 @@ pub(super) fn flip_a_bit_in(data: &Path) {
     std::fs::write(&pack, bytes).expect("writes");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn damage_is_healed_from_the_log_and_never_served() {
     let fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let maintenance = maintenance(&fixture, &server);
@@ -319,14 +317,14 @@ async fn damage_is_healed_from_the_log_and_never_served() {
     maintenance.repair_damaged().await.expect("heals");
     assert_eq!(client.download(*name).await, (Served::Chunk(*name), Bytes::from(content.clone())));
     server.packs.flush().expect("flushed");
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 }
 
 /// Mounts send several ranges of a file in one request, each its own piece.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn every_piece_of_a_request_is_healed() {
     let fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let ino = file(&mut client).await;
@@ -354,14 +352,14 @@ async fn every_piece_of_a_request_is_healed() {
         let other = ChunkName { hash: hash_of(b"other"), ..name };
         assert_eq!(maintenance.read_from_log(&other, 7000).await, LogLookup::Gone);
     }
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 }
 
 /// Inline chunks of requests in the same record are distinguished by their frame index, also after a crash.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn content_of_every_request_in_a_record_is_served_and_healed() {
     let fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let ino = file(&mut client).await;
@@ -380,8 +378,8 @@ async fn content_of_every_request_in_a_record_is_served_and_healed() {
     let reply_records = fixture.log.bounds(Topic::Replies, replies).expect("a partition").1 - before;
     assert_eq!(reply_records, 1, "what came together is answered together");
     assert!(answers.iter().all(|reply| reply.result.is_ok()), "{answers:?}");
-    server.crash();
-    let server = fixture.start();
+    server.crash().await;
+    let server = fixture.start().await;
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
     let maintenance = maintenance(&fixture, &server);
     for (reply, content) in answers.iter().zip(&contents) {
@@ -391,7 +389,7 @@ async fn content_of_every_request_in_a_record_is_served_and_healed() {
         let elsewhere = ChunkName { index: name.index ^ 1 << 24, ..name };
         assert_eq!(maintenance.read_from_log(&elsewhere, content.len()).await, LogLookup::Gone);
     }
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 }
 
 /// A log on which every operation fails.
@@ -421,10 +419,10 @@ impl UnreachableLog {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_repair_is_retried_after_a_kafka_outage() {
     let fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let names: Vec<_> = upload_one_pack(&mut client).await.into_iter().map(|(name, _)| name).collect();
@@ -440,13 +438,13 @@ async fn a_repair_is_retried_after_a_kafka_outage() {
     packed.iter().for_each(|name| server.packs.note_damaged(*name));
     there.repair_damaged().await.expect("heals");
     assert!(server.packs.take_damaged().is_empty());
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn an_upgrade_frees_the_content_of_users_removed_before_it() {
     let fixture = Fixture::new();
-    let server = super::restart::start(&fixture, NewLog::Refuse, 2);
+    let server = super::restart::start(&fixture, NewLog::Refuse, 2).await;
     let mut chunks = Vec::new();
     for user in ["gone", "kept"] {
         fixture.add_user(user, b"secret").await;
@@ -458,9 +456,9 @@ async fn an_upgrade_frees_the_content_of_users_removed_before_it() {
     }
     fixture.admin().await.user_remove(&UserName::new("gone").expect("valid")).await.expect("removes");
     fixture.add_user("gone", b"another person").await;
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 
-    let server = super::restart::start(&fixture, NewLog::Refuse, MACHINE_VERSION);
+    let server = super::restart::start(&fixture, NewLog::Refuse, MACHINE_VERSION).await;
     let deadline = Instant::now() + 3 * WAIT;
     while collect(&server) == 0 {
         assert!(Instant::now() < deadline);
@@ -470,11 +468,11 @@ async fn an_upgrade_frees_the_content_of_users_removed_before_it() {
     assert!(server.packs.read(&chunks[1]).await.expect("reads").is_some());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn only_a_transfers_oldest_unused_uploads_go_early() {
     use crate::maintenance::unused::{MAX_UNUSED_CHUNKS, UnusedUploads};
     let fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     fixture.add_user("ann", b"secret").await;
     let mount = Client::open(&fixture.log, "ann", b"secret").await;
     let mut transfer = Client::open(&fixture.log, "ann", b"secret").await;

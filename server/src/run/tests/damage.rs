@@ -12,7 +12,7 @@ const SEEDS: u64 = 8;
 const SECTOR_BYTES: usize = 512;
 const NAME: &str = "a name to find in the database";
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn damage_to_a_data_directory_is_harmless_or_named_with_a_remedy() {
     let (fixture, partition) = filled().await;
     let (data, rows) = (fixture.data(), format!("state/{partition}.redb"));
@@ -25,13 +25,13 @@ async fn damage_to_a_data_directory_is_harmless_or_named_with_a_remedy() {
     });
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn damage_to_a_backup_is_harmless_or_named_with_a_remedy() {
     let (fixture, partition) = filled().await;
-    let (server, dir, progress) = (fixture.start(), fixture.dir.path().join("backup"), Arc::new(Progress::new()));
+    let (server, dir, progress) = (fixture.start().await, fixture.dir.path().join("backup"), Arc::new(Progress::new()));
     let backup = Backup::open(&dir, &fixture.data(), None, Arc::new(fixture.log.clone())).expect("opens");
     let expected = format!("{:?}", backup.run(None, &progress).await.expect("copies"));
-    server.stop().expect("stops");
+    server.stop().await.expect("stops");
     let rows = format!("state/{partition}.redb");
     for_each_damage(&dir, &["manifest.json", "cluster.key", "recovery.pub", &rows, "packs/index.redb"], |name| {
         match Manifest::read(&dir).and_then(|manifest| manifest.verify(&dir, &progress).map(|()| manifest)) {
@@ -41,7 +41,7 @@ async fn damage_to_a_backup_is_harmless_or_named_with_a_remedy() {
     });
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_flipped_bit_in_a_row_reaches_no_copy_and_no_restarted_server() {
     let (fixture, partition) = filled().await;
     let name = format!("{partition}.redb");
@@ -63,24 +63,24 @@ async fn a_flipped_bit_in_a_row_reaches_no_copy_and_no_restarted_server() {
     fs::write(&path, intact).expect("writes");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_start_adds_checksums_to_an_older_directory() {
     let fixture = Fixture::new();
     let path = fixture.data().join("server.toml");
     let text = fs::read_to_string(&path).expect("reads");
     fs::write(&path, text.split_once('\n').expect("has lines").1).expect("writes");
-    fixture.start().stop().expect("stops");
+    fixture.start().await.stop().await.expect("stops");
     assert_eq!(fs::read_to_string(&path).expect("reads"), text);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_salvaged_directory_passes_no_check_and_gives_no_backup() {
     let fixture = Fixture::new();
     data::salvage::mark(&DataDir::open(&fixture.data(), None).expect("opens")).expect("marks");
-    let (server, dir) = (fixture.start(), tempfile::tempdir().expect("creates"));
+    let (server, dir) = (fixture.start().await, tempfile::tempdir().expect("creates"));
     let backup = Backup::open(dir.path(), &fixture.data(), None, Arc::new(fixture.log.clone())).expect("opens");
     let copied = backup.run(None, &Arc::new(Progress::new())).await.expect_err("is refused").to_string();
-    server.stop().expect("stops");
+    server.stop().await.expect("stops");
     let checked = crate::check::check(&fixture.data(), None, &Disk::default()).expect_err("is refused").to_string();
     assert!(copied.contains("--salvage") && checked.contains("--salvage"), "{copied}; {checked}");
     let data = DataDir::open(&fixture.data(), None).expect("opens");
@@ -89,10 +89,10 @@ async fn a_salvaged_directory_passes_no_check_and_gives_no_backup() {
 
 /// A stopped server with rows and a pack file, and the partition of those rows.
 async fn filled() -> (Fixture, u32) {
-    let fixture = Fixture { dir: CheckedDir(tempfile::tempdir().expect("creates")), log: stamping_log() };
+    let fixture = Fixture { dir: CheckedDir::create(), log: stamping_log() };
     data::init_with_layout(&fixture.data(), &fixture.dir.path().join("recovery.key"), Layout::Small)
         .expect("initialises");
-    let server = fixture.start();
+    let server = fixture.start().await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let root = Ino::root(client.done.namespace);
@@ -106,7 +106,7 @@ async fn filled() -> (Fixture, u32) {
         assert!(client.call(content::reference(ino, offset, name)).await.result.is_ok());
         assert_eq!(client.download(name).await.0, Served::Chunk(name));
     }
-    server.stop().expect("stops");
+    server.stop().await.expect("stops");
     (fixture, client.done.partition)
 }
 

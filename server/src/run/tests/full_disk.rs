@@ -49,17 +49,17 @@ async fn wait_until_writes_get(client: &mut Client, refusal: Option<Refusal>) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn an_upload_without_space_stays_readable_and_is_stored_later() {
     let (fixture, gauge) = (Fixture::new(), Arc::new(Gauge(TOTAL_BYTES.into())));
-    let start = || {
+    let start = async || {
         let disk = Disk { databases: gauge.clone(), ..Disk::default() };
         let config = ServerConfig { disk, append_time: false, ..ServerConfig::new(fixture.data()) };
-        let server = Server::start(config, Arc::new(fixture.log.clone())).expect("starts");
-        server.ready().expect("becomes ready");
+        let server = TestServer::start(config, Arc::new(fixture.log.clone())).expect("starts");
+        server.ready().await.expect("becomes ready");
         server
     };
-    let server = start();
+    let server = start().await;
     fixture.add_user("ann", b"secret").await;
     let mut writer = Client::open(&fixture.log, "ann", b"secret").await;
     let (dir, ino) = (Ino::root(writer.done.namespace), file(&mut writer).await);
@@ -72,9 +72,9 @@ async fn an_upload_without_space_stays_readable_and_is_stored_later() {
     let states = report_on(&mut writer, Query::repairing(chunk, content.clone())).await.chunks;
     assert_eq!(states, [ChunkState::Buffered], "the writer must keep its copy");
     writer.call(Op::Session(SessionOp::Close)).await;
-    server.stop().expect("stops while the upload waits");
+    server.stop().await.expect("stops while the upload waits");
 
-    let server = start();
+    let server = start().await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     assert_eq!(client.download(chunk).await, (Served::Chunk(chunk), content.clone()));
     assert_eq!(server.packs.chunk_state(&chunk).expect("reads"), ChunkState::Unread);
@@ -91,14 +91,14 @@ async fn an_upload_without_space_stays_readable_and_is_stored_later() {
 async fn a_full_bucket_refuses_writes_until_a_standby_takes_over() {
     let (fixture, mock) = (Fixture::new(), MockS3::start());
     mock.state().quota_bytes = Some(0);
-    let start = |data: PathBuf, bucket| {
+    let start = async |data: PathBuf, bucket| {
         let config = ServerConfig { bucket, append_time: false, ..ServerConfig::new(data) };
         let server =
-            Server::start(config, Arc::new(Altered::untrimmed(Arc::new(fixture.log.clone())))).expect("starts");
-        server.ready().expect("becomes ready");
+            TestServer::start(config, Arc::new(Altered::untrimmed(Arc::new(fixture.log.clone())))).expect("starts");
+        server.ready().await.expect("becomes ready");
         server
     };
-    let full = start(fixture.data(), Some(mock.bucket()));
+    let full = start(fixture.data(), Some(mock.bucket())).await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let dir = Ino::root(client.done.namespace);
@@ -117,26 +117,26 @@ async fn a_full_bucket_refuses_writes_until_a_standby_takes_over() {
     let name = proto::Name::new(b"old").expect("valid");
     assert!(client.call(Op::Delete(Delete::Rmdir { dir, name })).await.result.is_ok());
 
-    let _standby = start(fixture.joined(2), None);
+    let _standby = start(fixture.joined(2), None).await;
     wait_until_writes_get(&mut client, None).await;
     assert!(client.download(chunk).await.1 == content);
-    assert!(full.probe().progress().is_some_and(|progress| !progress.is_active && progress.is_storage_stuck));
-    full.crash();
+    assert!(full.progress().await.is_some_and(|progress| !progress.is_active && progress.is_storage_stuck));
+    full.crash().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_full_standby_keeps_history_and_gives_the_active_role_back() {
     let (fixture, gauge) = (Fixture::new(), Arc::new(Gauge(TOTAL_BYTES.into())));
-    let start = |data: PathBuf, disk: Disk| {
+    let start = async |data: PathBuf, disk: Disk| {
         let config = ServerConfig { disk, append_time: false, ..ServerConfig::new(data) };
         let server =
-            Server::start(config, Arc::new(Altered::untrimmed(Arc::new(fixture.log.clone())))).expect("starts");
-        server.ready().expect("becomes ready");
+            TestServer::start(config, Arc::new(Altered::untrimmed(Arc::new(fixture.log.clone())))).expect("starts");
+        server.ready().await.expect("becomes ready");
         server
     };
     let roomy = || Disk { databases: Arc::new(Gauge(TOTAL_BYTES.into())), ..Disk::default() };
-    let healthy = start(fixture.data(), roomy());
-    let full = start(fixture.joined(2), Disk { databases: gauge.clone(), ..Disk::default() });
+    let healthy = start(fixture.data(), roomy()).await;
+    let full = start(fixture.joined(2), Disk { databases: gauge.clone(), ..Disk::default() }).await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let (dir, name) = (Ino::root(client.done.namespace), proto::Name::new(b"old").expect("valid"));
@@ -156,14 +156,14 @@ async fn a_full_standby_keeps_history_and_gives_the_active_role_back() {
         warnings.iter().any(|warning| warning.message.contains("no space"))
     };
     fixture.until("status warns", warns).await;
-    assert!(healthy.probe().progress().is_some_and(|progress| progress.has_troubled_peer));
-    healthy.stop().expect("stops cleanly");
+    assert!(healthy.progress().await.is_some_and(|progress| progress.has_troubled_peer));
+    healthy.stop().await.expect("stops cleanly");
     wait_until_writes_get(&mut client, Some(Refusal::NoSpace)).await;
-    let healthy = start(fixture.data(), roomy());
+    let healthy = start(fixture.data(), roomy()).await;
     wait_until_writes_get(&mut client, None).await;
     assert_eq!(history_bytes().await, before);
 
-    healthy.stop().expect("stops cleanly");
+    healthy.stop().await.expect("stops cleanly");
     assert!(fixture.admin().await.deregister(fixture.id(&fixture.data())).await.expect("replies"));
     fixture.until("the only server thins history", async |_| history_bytes().await < before).await;
 }

@@ -11,15 +11,15 @@ async fn log_without(log: &MemoryLog, is_lost: impl Fn(Topic, u32) -> bool) -> M
 }
 
 /// After tail loss, a resent request can get its old offset with different records before it.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_resent_record_at_the_same_offset_does_not_hide_tail_loss() {
     let mut fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let (topic, partition) = (Topic::Requests, client.done.partition);
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 
     let records = fixture.log.records(topic, partition);
     let [.., before, last] = &records[..] else { panic!("{} records", records.len()) };
@@ -52,46 +52,46 @@ async fn filtered_log(log: &MemoryLog, is_kept: impl Fn(&Record) -> bool) -> Mem
 }
 
 /// Starts a server with production settings, on a log that is never trimmed.
-fn run(fixture: &Fixture, dir: &Path, on_new_log: NewLog) -> Result<Server, ServerError> {
+async fn run(fixture: &Fixture, dir: &Path, on_new_log: NewLog) -> Result<TestServer, ServerError> {
     let log = Altered::untrimmed(Arc::new(fixture.log.clone()));
-    let server = Server::start(ServerConfig { on_new_log, ..ServerConfig::new(dir) }, Arc::new(log))?;
-    server.ready()?;
+    let server = TestServer::start(ServerConfig { on_new_log, ..ServerConfig::new(dir) }, Arc::new(log))?;
+    server.ready().await?;
     Ok(server)
 }
 
-fn begin_epoch(fixture: &Fixture) -> Result<(), ServerError> {
+async fn begin_epoch(fixture: &Fixture) -> Result<(), ServerError> {
     let server = fixture.try_start(NewLog::NewEpochOnly)?;
-    server.ready()?;
-    server.stop()
+    server.ready().await?;
+    server.stop().await
 }
 
 /// Asserts that the log needs a new epoch, and that the server then serves both `kept` and new uploads.
 async fn assert_recovers_in_a_new_epoch(fixture: &Fixture, ino: Ino, kept: ChunkName) {
     let error = fixture.try_start(NewLog::Refuse).err().expect("refused").to_string();
     assert!(error.contains("kfs-server epoch --from"), "{error}");
-    begin_epoch(fixture).expect("begins");
+    begin_epoch(fixture).await.expect("begins");
 
-    let server = fixture.start();
+    let server = fixture.start().await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     assert_eq!(client.download(kept).await.0, Served::Chunk(kept));
     let later = client.upload(&[8; 100_000]).await;
     assert!(client.call(reference(ino, 0, later)).await.result.is_ok());
     assert_eq!(client.download(later).await.0, Served::Chunk(later));
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 }
 
 /// A client with an empty file, whose server has stopped.
 async fn with_a_file(fixture: &Fixture) -> (Client, Ino) {
-    let server = fixture.start();
+    let server = fixture.start().await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let ino = file(&mut client).await;
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
     (client, ino)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn content_that_no_server_has_ingested_is_kept_where_only_requests_are_lost() {
     let mut fixture = Fixture::new();
     let (mut client, ino) = with_a_file(&fixture).await;
@@ -106,7 +106,7 @@ async fn content_that_no_server_has_ingested_is_kept_where_only_requests_are_los
 }
 
 /// A client of the old epoch uploads and references a chunk while the new epoch has begun only in other partitions.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn content_is_kept_that_comes_before_the_epoch_has_begun_in_its_partition() {
     let mut fixture = Fixture::new();
     let (mut client, ino) = with_a_file(&fixture).await;
@@ -119,7 +119,7 @@ async fn content_is_kept_that_comes_before_the_epoch_has_begun_in_its_partition(
     let is_meant = move |topic, of| (topic, of) == (Topic::Requests, partition);
     let log = Arc::new(Altered::held(Arc::new(fixture.log.clone()), is_meant, is_held));
     let config = ServerConfig { on_new_log: NewLog::NewEpochOnly, ..ServerConfig::embedded(fixture.data()) };
-    let server = Server::start(config, log).expect("starts");
+    let server = TestServer::start(config, log).expect("starts");
     let deadline = Instant::now() + WAIT;
     while fixture.log.records(Topic::Requests, other).is_empty() {
         assert!(Instant::now() < deadline, "the epoch does not begin");
@@ -131,26 +131,26 @@ async fn content_is_kept_that_comes_before_the_epoch_has_begun_in_its_partition(
     let pending = client.call(reference(ino, 0, name));
     assert!(tokio::time::timeout(Duration::from_millis(200), pending).await.is_err());
     hold.send_replace(false);
-    server.ready().expect("begins");
-    server.stop().expect("stops cleanly");
+    server.ready().await.expect("begins");
+    server.stop().await.expect("stops cleanly");
 
-    let server = fixture.start();
+    let server = fixture.start().await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     assert_eq!(client.download(name).await.0, Served::Chunk(name));
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn an_epoch_goes_on_where_only_uploads_are_lost() {
     let mut fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let ino = file(&mut client).await;
     let kept = client.upload(&[7; 100_000]).await;
     assert!(client.call(reference(ino, 0, kept)).await.result.is_ok());
     assert_eq!(client.download(kept).await.0, Served::Chunk(kept));
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 
     fixture.log = log_without(&fixture.log, |topic, _| topic == Topic::Chunks).await;
     assert_recovers_in_a_new_epoch(&fixture, ino, kept).await;
@@ -166,119 +166,122 @@ async fn a_file_with_content(fixture: &Fixture) -> ChunkName {
     name
 }
 
-async fn assert_has_chunk(server: &Server, name: ChunkName) {
+async fn assert_has_chunk(server: &TestServer, name: ChunkName) {
     let read = tokio::time::timeout(WAIT, server.packs.read_when_there(&name)).await;
     read.expect("the content comes").expect("it is whole");
 }
 
 /// The second server would reach the same metadata, but lack chunks that it references.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_server_that_was_away_does_not_follow_an_epoch_whose_log_lacks_uploads() {
     let mut fixture = Fixture::new();
     let dirs = [fixture.data(), fixture.joined(2)];
-    let [a, b] = dirs.each_ref().map(|dir| run(&fixture, dir, NewLog::Refuse).expect("becomes ready"));
-    b.stop().expect("stops cleanly");
+    let a = run(&fixture, &dirs[0], NewLog::Refuse).await.expect("becomes ready");
+    let b = run(&fixture, &dirs[1], NewLog::Refuse).await.expect("becomes ready");
+    b.stop().await.expect("stops cleanly");
     let name = a_file_with_content(&fixture).await;
-    a.stop().expect("stops cleanly");
+    a.stop().await.expect("stops cleanly");
     fixture.log = log_without(&fixture.log, |topic, _| topic == Topic::Chunks).await;
-    run(&fixture, &dirs[0], NewLog::NewEpochOnly).expect("begins").stop().expect("stops cleanly");
+    run(&fixture, &dirs[0], NewLog::NewEpochOnly).await.expect("begins").stop().await.expect("stops cleanly");
 
-    let error = run(&fixture, &dirs[1], NewLog::Refuse).err().expect("refused").to_string();
+    let error = run(&fixture, &dirs[1], NewLog::Refuse).await.err().expect("refused").to_string();
     assert!(error.contains("lost uploads") && error.contains("kfs-server bootstrap"), "{error}");
-    let a = run(&fixture, &dirs[0], NewLog::Refuse).expect("becomes ready");
+    let a = run(&fixture, &dirs[0], NewLog::Refuse).await.expect("becomes ready");
     fixture.bootstrap(&dirs[1]).await.expect("takes it");
-    let b = run(&fixture, &dirs[1], NewLog::Refuse).expect("becomes ready");
+    let b = run(&fixture, &dirs[1], NewLog::Refuse).await.expect("becomes ready");
     assert_has_chunk(&b, name).await;
-    b.stop().expect("stops cleanly");
-    a.stop().expect("stops cleanly");
+    b.stop().await.expect("stops cleanly");
+    a.stop().await.expect("stops cleanly");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_new_server_that_replays_a_whole_log_has_the_content_of_all_its_epochs() {
     let fixture = Fixture::new();
-    let a = run(&fixture, &fixture.data(), NewLog::Refuse).expect("becomes ready");
+    let a = run(&fixture, &fixture.data(), NewLog::Refuse).await.expect("becomes ready");
     let name = a_file_with_content(&fixture).await;
-    a.stop().expect("stops cleanly");
-    run(&fixture, &fixture.data(), NewLog::NewEpochAnyway).expect("begins").stop().expect("stops cleanly");
+    a.stop().await.expect("stops cleanly");
+    run(&fixture, &fixture.data(), NewLog::NewEpochAnyway).await.expect("begins").stop().await.expect("stops cleanly");
 
-    let b = run(&fixture, &fixture.joined(2), NewLog::Refuse).expect("becomes ready");
+    let b = run(&fixture, &fixture.joined(2), NewLog::Refuse).await.expect("becomes ready");
     assert_has_chunk(&b, name).await;
-    b.stop().expect("stops cleanly");
+    b.stop().await.expect("stops cleanly");
 }
 
 /// The second server would start the epoch from its own state in the partitions that the first has not reached.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_server_that_starts_meanwhile_does_not_finish_anothers_epoch() {
     let fixture = Fixture::new();
     let dirs = [fixture.data(), fixture.joined(2)];
     for dir in &dirs {
-        run(&fixture, dir, NewLog::Refuse).expect("becomes ready").stop().expect("stops cleanly");
+        run(&fixture, dir, NewLog::Refuse).await.expect("becomes ready").stop().await.expect("stops cleanly");
     }
     let (hold, is_held) = watch::channel(true);
     let log = Arc::new(Altered::untrimmed(Arc::new(fixture.log.clone())));
     let log = Altered::held(log, |topic, of| (topic, of) == (Topic::Requests, 1), is_held);
     let config = ServerConfig { on_new_log: NewLog::NewEpochAnyway, ..ServerConfig::new(&dirs[0]) };
     let before = fixture.log.records(Topic::Requests, 0).len();
-    let a = Server::start(config, Arc::new(log)).expect("starts");
+    let a = TestServer::start(config, Arc::new(log)).expect("starts");
     let deadline = Instant::now() + WAIT;
     while fixture.log.records(Topic::Requests, 0).len() == before {
         assert!(Instant::now() < deadline, "the epoch does not begin");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 
-    let error = run(&fixture, &dirs[1], NewLog::Refuse).err().expect("refused").to_string();
+    let error = run(&fixture, &dirs[1], NewLog::Refuse).await.err().expect("refused").to_string();
     assert!(error.contains("has started in some partitions only"), "{error}");
     hold.send_replace(false);
-    a.ready().expect("begins");
-    a.stop().expect("stops cleanly");
-    run(&fixture, &dirs[1], NewLog::Refuse).expect("follows").stop().expect("stops cleanly");
+    a.ready().await.expect("begins");
+    a.stop().await.expect("stops cleanly");
+    run(&fixture, &dirs[1], NewLog::Refuse).await.expect("follows").stop().await.expect("stops cleanly");
 }
 
 /// Only the other server had applied the lost records.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn another_servers_heartbeat_reveals_tail_loss() {
     let mut fixture = Fixture::new();
     let dirs = [fixture.data(), fixture.joined(2)];
-    let [a, b] = dirs.each_ref().map(|dir| run(&fixture, dir, NewLog::Refuse).expect("becomes ready"));
+    let a = run(&fixture, &dirs[0], NewLog::Refuse).await.expect("becomes ready");
+    let b = run(&fixture, &dirs[1], NewLog::Refuse).await.expect("becomes ready");
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let (root, partition) = (Ino::root(client.done.namespace), client.done.partition);
-    b.stop().expect("stops cleanly");
+    b.stop().await.expect("stops cleanly");
     let end = fixture.log.records(Topic::Requests, partition).len() as u64;
     assert!(client.call(mkdir(root, "a")).await.result.is_ok());
-    a.stop().expect("stops cleanly");
+    a.stop().await.expect("stops cleanly");
 
     let is_lost = |record: &Record| (record.topic, record.partition) == (Topic::Requests, partition);
     fixture.log = filtered_log(&fixture.log, |record| !is_lost(record) || record.offset < end).await;
-    let refused = |on_new_log: NewLog| run(&fixture, &dirs[1], on_new_log).err().expect("refused").to_string();
-    let error = refused(NewLog::Refuse);
+    let refused =
+        async |on_new_log: NewLog| run(&fixture, &dirs[1], on_new_log).await.err().expect("refused").to_string();
+    let error = refused(NewLog::Refuse).await;
     assert!(error.contains(&format!("the server {} has applied it", fixture.id(&dirs[0]))), "{error}");
     assert!(error.contains("kfs-server epoch --from DIR --anyway"), "{error}");
-    let error = refused(NewLog::NewEpochOnly);
+    let error = refused(NewLog::NewEpochOnly).await;
     assert!(error.contains("--anyway"), "{error}");
-    run(&fixture, &dirs[1], NewLog::NewEpochAnyway).expect("begins").stop().expect("stops cleanly");
+    run(&fixture, &dirs[1], NewLog::NewEpochAnyway).await.expect("begins").stop().await.expect("stops cleanly");
 
-    let b = run(&fixture, &dirs[1], NewLog::Refuse).expect("becomes ready");
-    assert!(run(&fixture, &dirs[0], NewLog::Refuse).is_err());
+    let b = run(&fixture, &dirs[1], NewLog::Refuse).await.expect("becomes ready");
+    assert!(run(&fixture, &dirs[0], NewLog::Refuse).await.is_err());
     fixture.bootstrap(&dirs[0]).await.expect("takes it");
-    let a = run(&fixture, &dirs[0], NewLog::Refuse).expect("becomes ready");
+    let a = run(&fixture, &dirs[0], NewLog::Refuse).await.expect("becomes ready");
     let mut client = while_time_passes(&fixture.log, Client::open(&fixture.log, "ann", b"secret")).await;
     assert!(client.call(mkdir(root, "a")).await.result.is_ok());
-    b.stop().expect("stops cleanly");
-    a.stop().expect("stops cleanly");
+    b.stop().await.expect("stops cleanly");
+    a.stop().await.expect("stops cleanly");
 }
 
 /// After the loss, a new upload gets an offset that the server has already ingested.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_new_chunk_at_the_offset_of_a_lost_one_is_ingested() {
     let mut fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let ino = file(&mut client).await;
     let lost = client.upload(&[7; 100_000]).await;
     assert_eq!(client.download(lost).await.0, Served::Chunk(lost));
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 
     let later = client.upload(&[8; 100_000]).await;
     let record = fixture.log.records(Topic::Chunks, later.partition).pop().expect("uploaded").value;
@@ -290,62 +293,63 @@ async fn a_new_chunk_at_the_offset_of_a_lost_one_is_ingested() {
     assert_recovers_in_a_new_epoch(&fixture, ino, name).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_state_copy_omits_unrepairable_chunks() {
     assert_omitted_from_state_copy(flip_a_bit, |chunks| chunks - 1).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_state_copy_omits_an_unreadable_pack() {
     assert_omitted_from_state_copy(|fixture| std::fs::write(first_pack(fixture), "").expect("cut"), |_| 0).await;
 }
 
 async fn assert_omitted_from_state_copy(damage: fn(&Fixture), left: fn(u64) -> u64) {
     let mut fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let chunks = upload_one_pack(&mut client).await;
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
     fixture.log = log_without(&fixture.log, |topic, _| topic == Topic::Chunks).await;
-    begin_epoch(&fixture).expect("begins");
+    begin_epoch(&fixture).await.expect("begins");
     let whole = std::fs::read(first_pack(&fixture)).expect("reads");
     damage(&fixture);
 
-    let server = fixture.start();
+    let server = fixture.start().await;
     let new = fixture.joined(2);
     let stats = fixture.bootstrap(&new).await.expect("takes the rest");
     let all = chunks.len() as u64;
     assert_eq!((stats.chunks, stats.left_out), (left(all), all - left(all)));
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
     // Undo the damage, because the fixture checks all remaining data directories.
     std::fs::write(first_pack(&fixture), whole).expect("restored");
     std::fs::remove_dir_all(new).expect("removed");
 }
 
 /// Both the source server and the log have lost the chunk.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_state_copy_keeps_content_that_only_the_receiver_has() {
     let mut fixture = Fixture::new();
     let dirs = [fixture.data(), fixture.joined(2)];
-    let [a, b] = dirs.each_ref().map(|dir| run(&fixture, dir, NewLog::Refuse).expect("becomes ready"));
+    let a = run(&fixture, &dirs[0], NewLog::Refuse).await.expect("becomes ready");
+    let b = run(&fixture, &dirs[1], NewLog::Refuse).await.expect("becomes ready");
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let chunks = upload_one_pack(&mut client).await;
     for (name, _) in &chunks {
         b.packs.read_when_there(name).await.expect("the other one has it too");
     }
-    b.stop().expect("stops cleanly");
-    a.stop().expect("stops cleanly");
+    b.stop().await.expect("stops cleanly");
+    a.stop().await.expect("stops cleanly");
     fixture.log = log_without(&fixture.log, |topic, _| topic == Topic::Chunks).await;
-    begin_epoch(&fixture).expect("begins");
+    begin_epoch(&fixture).await.expect("begins");
     flip_a_bit(&fixture);
 
-    let a = run(&fixture, &dirs[0], NewLog::Refuse).expect("becomes ready");
+    let a = run(&fixture, &dirs[0], NewLog::Refuse).await.expect("becomes ready");
     let stats = fixture.bootstrap(&dirs[1]).await.expect("takes it");
     assert_eq!((stats.chunks, stats.left_out), (chunks.len() as u64, 0));
     assert!(stats.bytes < chunks[0].1.len() as u64, "no chunk is transferred: {stats:?}");
-    a.stop().expect("stops cleanly");
+    a.stop().await.expect("stops cleanly");
     // Undo the damage, because the fixture checks the source's data directory too.
     flip_a_bit(&fixture);
     let report = crate::check::check(&dirs[1], None, &Disk::default()).expect("checks");
@@ -354,7 +358,7 @@ async fn a_state_copy_keeps_content_that_only_the_receiver_has() {
 
 /// A server follows a new epoch but lags in one partition of `chunks`, which the active server trims before it knows of
 /// this server.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn uploads_trimmed_before_their_ingest_are_detected_in_any_epoch() {
     let (dir, log) = (tempfile::tempdir().expect("a temporary directory"), stamping_log());
     let packs = Packs::open(dir.path(), [1; 16], &Disk::default(), tokio::runtime::Handle::current()).expect("opens");

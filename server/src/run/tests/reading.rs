@@ -2,7 +2,7 @@
 
 use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_server_that_can_read_no_more_stops_and_says_why() {
     let fixture = Fixture::new();
     // The consumer of `requests` works until the test makes it fail permanently.
@@ -30,25 +30,25 @@ async fn a_server_that_can_read_no_more_stops_and_says_why() {
         });
         Ok(Tail::queue(items))
     });
-    let server = Server::start(ServerConfig::embedded(fixture.data()), Arc::new(log)).expect("starts");
-    server.ready().expect("becomes ready");
+    let server = TestServer::start(ServerConfig::embedded(fixture.data()), Arc::new(log)).expect("starts");
+    server.ready().await.expect("becomes ready");
     refuse.send_replace(true);
-    let error = stopped(&server).to_string();
+    let error = server.failed().await.to_string();
     assert!(error.contains("cannot read the log: Kafka refused to assign partitions: no more memory"), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_topic_without_append_times_is_refused_until_it_has_them() {
     let fixture = Fixture::new();
-    let start = || Server::start(ServerConfig::new(fixture.data()), Arc::new(fixture.log.clone())).expect("starts");
+    let start = || TestServer::start(ServerConfig::new(fixture.data()), Arc::new(fixture.log.clone())).expect("starts");
     fixture.log.set_time(0);
-    let error = start().ready().expect_err("refused").to_string();
+    let error = start().ready().await.expect_err("refused").to_string();
     assert!(
         error.contains("--entity-name PREFIX.requests --add-config message.timestamp.type=LogAppendTime"),
         "{error}"
     );
     fixture.log.set_time(1);
     let server = start();
-    server.ready().expect("becomes ready");
-    server.stop().expect("stops cleanly");
+    server.ready().await.expect("becomes ready");
+    server.stop().await.expect("stops cleanly");
 }

@@ -5,31 +5,31 @@ use crate::admin::AdminError;
 use proto::message::{Quota, Refusal, ServerRecord};
 use proto::{Position, ServerId};
 
-pub(super) fn start(fixture: &Fixture, on_new_log: NewLog, supports: u32) -> Server {
+pub(super) async fn start(fixture: &Fixture, on_new_log: NewLog, supports: u32) -> TestServer {
     let config = ServerConfig { on_new_log, supports, ..ServerConfig::new(fixture.data()) };
-    let server = Server::start(config, Arc::new(fixture.log.clone())).expect("starts");
-    server.ready().expect("becomes ready");
+    let server = TestServer::start(config, Arc::new(fixture.log.clone())).expect("starts");
+    server.ready().await.expect("becomes ready");
     server
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_cleanly_stopped_server_starts_on_an_emptied_log() {
     let fixture = Fixture::new();
-    let mut server = start(&fixture, NewLog::Refuse, MACHINE_VERSION);
+    let mut server = start(&fixture, NewLog::Refuse, MACHINE_VERSION).await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let root = Ino::root(client.done.namespace);
     for name in ["a", "b"] {
         assert!(client.call(mkdir(root, name)).await.result.is_ok());
-        server.stop().expect("stops cleanly");
+        server.stop().await.expect("stops cleanly");
         for partition in 0..Topic::Requests.partitions() {
             let (_, end) = fixture.log.bounds(Topic::Requests, partition).expect("bounds");
             fixture.log.trim(Topic::Requests, partition, end).expect("trims");
         }
-        server = start(&fixture, NewLog::Refuse, MACHINE_VERSION);
+        server = start(&fixture, NewLog::Refuse, MACHINE_VERSION).await;
         assert_eq!(client.call(mkdir(root, name)).await.result, Err(Refusal::Exists));
     }
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 }
 
 /// Creates namespaces that partition 0 does not know, as a lost import leaves them.
@@ -46,24 +46,24 @@ async fn create_orphaned_namespaces(fixture: &Fixture, numbers: [u32; 2]) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn new_users_never_get_the_namespaces_of_a_lost_import() {
     let fixture = Fixture::new();
-    start(&fixture, NewLog::Refuse, 1).stop().expect("stops cleanly");
+    start(&fixture, NewLog::Refuse, 1).await.stop().await.expect("stops cleanly");
     // The epoch skips 256 namespaces, so the second new user would get 258.
     create_orphaned_namespaces(&fixture, [258, 700]).await;
-    let server = start(&fixture, NewLog::NewEpochAnyway, 1);
+    let server = start(&fixture, NewLog::NewEpochAnyway, 1).await;
     let users = [spec("ann", b"secret"), spec("bob", b"secret")];
     let refused = fixture.admin().await.user_add(&users).await;
     assert!(matches!(refused, Err(AdminError::Refused { reason: Refusal::Exists, .. })), "{refused:?}");
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 
-    let server = start(&fixture, NewLog::Refuse, MACHINE_VERSION);
+    let server = start(&fixture, NewLog::Refuse, MACHINE_VERSION).await;
     let mut admin = fixture.admin().await;
     let upgraded = async { while admin.status(&fixture.log).await.expect("replies").version < MACHINE_VERSION {} };
     tokio::time::timeout(3 * WAIT, upgraded).await.expect("the version is raised");
     admin.user_add(&users).await.expect("adds");
     let namespaces: Vec<u32> = admin.user_list().await.expect("lists").iter().map(|user| user.namespace.0).collect();
     assert_eq!(namespaces, [701, 702]);
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 }

@@ -9,26 +9,26 @@ use proto::message::ServerRecord;
 
 /// Restores a stopped server onto an empty log, and returns the epoch, a new inode and a new user's namespace.
 async fn restore_at(backup: &Fixture, unix_s: i128) -> (Epoch, Ino, NamespaceId) {
-    let fixture = Fixture { dir: CheckedDir(tempfile::tempdir().expect("a directory")), log: stamping_log() };
+    let fixture = Fixture { dir: CheckedDir::create(), log: stamping_log() };
     let copied = std::process::Command::new("cp").arg("-a").args([backup.data(), fixture.data()]).status();
     assert!(copied.expect("runs").success());
     std::fs::write(fixture.data().join(data::RESTORED), "").expect("writes");
     let clock = Clock::new(move || unix_s * 1_000_000_000);
     let config = ServerConfig { on_new_log: NewLog::NewEpochAnyway, clock, ..ServerConfig::embedded(fixture.data()) };
-    let server = Server::start(config, Arc::new(fixture.log.clone())).expect("starts");
-    server.ready().expect("becomes ready");
+    let server = TestServer::start(config, Arc::new(fixture.log.clone())).expect("starts");
+    server.ready().await.expect("becomes ready");
     fixture.add_user("bob", b"secret").await;
     let home = fixture.admin().await.user_list().await.expect("lists")[1].namespace;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     (client.done.epoch, file(&mut client).await, home)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn two_restores_of_one_backup_share_no_numbers() {
     let backup = Fixture::new();
-    let server = start(&backup, NewLog::Refuse, 1);
+    let server = start(&backup, NewLog::Refuse, 1).await;
     backup.add_user("ann", b"secret").await;
-    server.stop().expect("stops cleanly");
+    server.stop().await.expect("stops cleanly");
 
     let (first_epoch, first_ino, first_home) = restore_at(&backup, 1_800_000_000).await;
     let (second_epoch, second_ino, second_home) = restore_at(&backup, 1_800_000_060).await;
@@ -37,7 +37,7 @@ async fn two_restores_of_one_backup_share_no_numbers() {
     assert_ne!(first_home, second_home);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn only_servers_make_topics_unusable_for_a_restore() {
     let (log, cluster) = (stamping_log(), Arc::new(ClusterKey::generate()));
     let is_used = |cluster: &ClusterKey| has_had_server(cluster, &log).expect("reads");

@@ -17,8 +17,8 @@ async fn new_client(fixture: &Fixture) -> Client {
 }
 
 /// Two servers with one pack each, whose chunks Kafka no longer has.
-async fn trimmed_pair(fixture: &Fixture) -> ([Server; 2], Client, Vec<(ChunkName, Vec<u8>)>) {
-    let servers = [fixture.run(fixture.data()), fixture.run(fixture.joined(2))];
+async fn trimmed_pair(fixture: &Fixture) -> ([TestServer; 2], Client, Vec<(ChunkName, Vec<u8>)>) {
+    let servers = [fixture.run(fixture.data()).await, fixture.run(fixture.joined(2)).await];
     let mut client = new_client(fixture).await;
     let chunks = upload_one_pack(&mut client).await;
     let (last, _) = chunks.last().unwrap();
@@ -35,12 +35,12 @@ async fn back_up(fixture: &Fixture, dir: &Path, log: impl Log) -> Manifest {
     backup.run(None, &Arc::new(progress::Progress::new())).await.unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn an_interrupted_bootstrap_fetches_only_missing_and_damaged_chunks() {
     const PER_PACK: u64 = (PACK_BYTES / CHUNK_BYTES) as u64;
     const REST: u64 = 10;
     let fixture = Fixture::new();
-    let _server = fixture.start();
+    let _server = fixture.start().await;
     let mut client = new_client(&fixture).await;
     let ino = file(&mut client).await;
     for n in 0..PER_PACK + REST {
@@ -65,7 +65,7 @@ async fn an_interrupted_bootstrap_fetches_only_missing_and_damaged_chunks() {
     assert_eq!((stats.chunks, stats.left_out, stats.bytes / CHUNK_BYTES as u64), (PER_PACK + REST, 0, REST + 1));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_reader_waits_while_a_lost_pack_is_repaired_from_the_standby() {
     let fixture = Fixture::new();
     let ([active, _standby], mut client, chunks) = trimmed_pair(&fixture).await;
@@ -93,7 +93,7 @@ async fn a_reader_waits_while_a_lost_pack_is_repaired_from_the_standby() {
     active.packs.flush().unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_backup_reports_damage_only_if_no_server_has_the_chunk() {
     let fixture = Fixture::new();
     let (_servers, ..) = trimmed_pair(&fixture).await;
@@ -107,10 +107,10 @@ async fn a_backup_reports_damage_only_if_no_server_has_the_chunk() {
     flip_a_bit_in(&fixture.joined(2));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_backup_is_whole_although_its_source_drops_chunks_during_the_copy() {
     let fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     let mut client = new_client(&fixture).await;
     let (ino, old) = (file(&mut client).await, client.upload(&[7; 100_000]).await);
     assert!(client.call(reference(ino, 0, old)).await.result.is_ok());
@@ -140,15 +140,15 @@ async fn a_backup_is_whole_although_its_source_drops_chunks_during_the_copy() {
 
     let (data, progress) = (fixture.dir.path().join("restored"), progress::Progress::new());
     Restore { data: &data, objects: None, progress: &progress }.copy_backup(&dir, &manifest, false).unwrap();
-    let restored = Server::start(ServerConfig::embedded(data), Arc::new(stamping_log())).unwrap();
-    restored.ready().unwrap();
+    let restored = TestServer::start(ServerConfig::embedded(data), Arc::new(stamping_log())).unwrap();
+    restored.ready().await.unwrap();
     assert!(restored.packs.read(&old).await.unwrap().is_none() && restored.packs.read(&new).await.unwrap().is_some());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_bootstrap_batches_pages_on_a_reserved_partition_and_survives_a_lost_one() {
     let fixture = Fixture::new();
-    let _server = fixture.start();
+    let _server = fixture.start().await;
     let mut client = new_client(&fixture).await;
     let ino = file(&mut client).await;
     for n in 0..24u64 {
@@ -181,10 +181,10 @@ async fn a_bootstrap_batches_pages_on_a_reserved_partition_and_survives_a_lost_o
     assert!((1..20).contains(&requests.len()), "{requests:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn an_unreferenced_upload_is_copied_once_and_kept_while_the_source_has_it() {
     let fixture = Fixture::new();
-    let server = fixture.start();
+    let server = fixture.start().await;
     let mut client = new_client(&fixture).await;
     let chunk = client.upload(&[7; CHUNK_BYTES]).await;
     server.packs.read_when_there(&chunk).await.unwrap();

@@ -5,12 +5,12 @@ use crate::disk::full::FaultyDisk;
 use crate::packs::PACK_BYTES;
 
 /// The server's heartbeats continue, because applying the log does not need the pack files at once.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_hung_disk_causes_a_failover() {
     let fixture = Fixture::new();
     let (first, second) = (fixture.data(), fixture.joined(2));
-    let a = fixture.run(first.clone());
-    let b = fixture.run(second.clone());
+    let a = fixture.run(first.clone()).await;
+    let b = fixture.run(second.clone()).await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let mut chunk = client.upload(&[0; CHUNK_BYTES]).await;
@@ -18,7 +18,7 @@ async fn a_hung_disk_causes_a_failover() {
         chunk = client.upload(&[n; CHUNK_BYTES]).await;
     }
     assert_eq!(client.download(chunk).await.0, Served::Chunk(chunk));
-    a.stop().expect("stops cleanly");
+    a.stop().await.expect("stops cleanly");
 
     // Replace the packs with FIFOs, so that opening them blocks.
     let files = std::fs::read_dir(first.join("packs")).expect("reads").map(|entry| entry.expect("reads").path());
@@ -30,9 +30,9 @@ async fn a_hung_disk_causes_a_failover() {
         let mode = rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR;
         rustix::fs::mknodat(rustix::fs::CWD, pack, rustix::fs::FileType::Fifo, mode, 0).expect("makes a pipe");
     }
-    let a = fixture.run(first.clone());
-    b.stop().expect("stops cleanly");
-    let _b = fixture.run(second.clone());
+    let a = fixture.run(first.clone()).await;
+    b.stop().await.expect("stops cleanly");
+    let _b = fixture.run(second.clone()).await;
     assert_eq!(fixture.active_server().await, fixture.id(&first));
     let served = async {
         let again = Duration::from_secs(2);
@@ -47,23 +47,23 @@ async fn a_hung_disk_causes_a_failover() {
         std::fs::rename(aside(pack), pack).expect("moves back");
         drop(pipe);
     }
-    let error = stopped(&a).to_string();
+    let error = a.failed().await.to_string();
     assert!(error.contains("stopped so that a standby can take over"), "{error}");
 }
 
 /// Otherwise the server would count as a usable standby until its next checkpoint, a minute later (seed 61023047 of
 /// `sim-many`).
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_server_whose_packs_cannot_be_written_stops_though_nothing_more_comes() {
     let (fixture, disk) = (Fixture::new(), FaultyDisk::default());
-    let before = fixture.run(fixture.data());
+    let before = fixture.run(fixture.data()).await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
-    before.stop().expect("no checkpoint is due any more");
+    before.stop().await.expect("no checkpoint is due any more");
 
     let config = ServerConfig { disk: disk.disk(), ..ServerConfig::new(fixture.data()) };
-    let server = Server::start(config, Arc::new(fixture.log.clone())).expect("starts");
-    server.ready().expect("becomes ready");
+    let server = TestServer::start(config, Arc::new(fixture.log.clone())).expect("starts");
+    server.ready().await.expect("becomes ready");
     let has_opened = async |fixture: &Fixture| {
         let servers = fixture.servers().await;
         servers[0].partitions.last().is_some_and(|last| last.checkpointed == last.applied)
@@ -75,6 +75,6 @@ async fn a_server_whose_packs_cannot_be_written_stops_though_nothing_more_comes(
     }
     disk.set(true);
     client.upload(&[7; CHUNK_BYTES]).await;
-    let error = stopped(&server);
+    let error = server.failed().await;
     assert!(matches!(error, ServerError::Packs(_)), "{error}");
 }

@@ -30,11 +30,11 @@ fn impaired(log: &MemoryLog, impairment: Impairment, is_on: Arc<AtomicBool>) -> 
 async fn fails_over(impairment: Impairment) {
     let (fixture, is_on) = (Fixture::new(), Arc::new(AtomicBool::new(false)));
     let log = Altered::untrimmed(Arc::new(impaired(&fixture.log, impairment, is_on.clone())));
-    let active = Server::start(ServerConfig::new(fixture.data()), Arc::new(log)).expect("starts");
-    active.ready().expect("becomes ready");
+    let active = TestServer::start(ServerConfig::new(fixture.data()), Arc::new(log)).expect("starts");
+    active.ready().await.expect("becomes ready");
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
-    let standby = fixture.run(fixture.joined(2));
+    let standby = fixture.run(fixture.joined(2)).await;
 
     is_on.store(true, Ordering::Relaxed);
     let chunk = client.upload(&[7; 1000]).await;
@@ -51,12 +51,11 @@ async fn fails_over(impairment: Impairment) {
     };
     assert_eq!(served, Served::Chunk(chunk));
     assert!(active.failure().is_none(), "the impaired server keeps running");
-    active.crash();
-    standby.stop().expect("stops cleanly");
+    active.crash().await;
+    standby.stop().await.expect("stops cleanly");
 }
 
-/// The cases mostly wait, so they run concurrently.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_standby_takes_over_from_a_server_that_cannot_use_a_topic() {
     let cases = [
         Impairment::SilentConsumer(Topic::Chunks),
@@ -64,10 +63,7 @@ async fn a_standby_takes_over_from_a_server_that_cannot_use_a_topic() {
         Impairment::RefusedAppends(Topic::Replies),
         Impairment::HangingAppends(Topic::Bulk),
     ];
-    let runtime = &tokio::runtime::Handle::current();
-    std::thread::scope(|scope| {
-        for case in cases {
-            scope.spawn(move || runtime.block_on(fails_over(case)));
-        }
-    });
+    for case in cases {
+        fails_over(case).await;
+    }
 }

@@ -2,12 +2,10 @@
 //! over the embedded broker: logging in, changes and views, content both ways,
 //! promises between two clients, and everything going away and coming back.
 
-mod checked;
 mod keys;
 
 use bytes::Bytes;
-use checked::Checked;
-use mount::client::{
+use kfs_client::{
     AsOf, CallError, Client, ClientConfig, ConnectError, Invalidation, JournalConfig, Known, Own, Patience, Reply,
     Secret, Terms,
 };
@@ -27,19 +25,21 @@ use proto::{Ino, Name};
 use server::admin::Admin;
 use server::admin::users::UserSpec;
 use server::data;
-use server::{NewLog, Server, ServerConfig};
+use server::testing::{self, CheckedDir, TestServer};
+use server::{NewLog, ServerConfig};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use zeroize::Zeroizing;
 
-const PASSWORD: &str = "correct horse battery staple";
+const PASSWORD: &str = "unstretched test password";
 const WAIT: Duration = Duration::from_secs(20);
 
 /// A cluster: its log, its data, perhaps its broker.
 struct Place {
-    dir: Checked,
+    dir: Arc<CheckedDir>,
     log: Arc<dyn Log>,
     broker: Option<EmbeddedBroker>,
 }
@@ -58,9 +58,9 @@ impl Place {
     fn with(log: Arc<dyn Log>, broker: Option<EmbeddedBroker>) -> Place {
         // Shown when a test fails.
         let _ = tracing_subscriber::fmt().with_test_writer().try_init();
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = CheckedDir::create();
         data::init(&dir.path().join("data"), &dir.path().join("recovery.key")).expect("initialises");
-        Place { dir: Checked(dir), log, broker }
+        Place { dir, log, broker }
     }
 
     fn data(&self) -> PathBuf {
@@ -72,25 +72,11 @@ impl Place {
         self.broker.as_ref().map_or_else(|| Arc::clone(&self.log), kafka)
     }
 
-    fn server(&self) -> Server {
+    async fn server(&self) -> TestServer {
         let config = ServerConfig { on_new_log: NewLog::Refuse, ..ServerConfig::embedded(self.data()) };
-        let log = self.another_log();
-        // On a thread of its own: a server may not be made inside another runtime.
-        let started = std::thread::spawn(move || {
-            let since = Instant::now();
-            loop {
-                match Server::start(config.clone(), Arc::clone(&log)) {
-                    Ok(server) => {
-                        server.ready().expect("becomes ready");
-                        return server;
-                    }
-                    // One that crashed in this process lets go of its files only when its last task ends.
-                    Err(error) => assert!(since.elapsed() < WAIT, "{error}"),
-                }
-                std::thread::sleep(Duration::from_millis(50));
-            }
-        });
-        started.join().expect("starts")
+        let server = TestServer::start(config, self.another_log()).expect("starts");
+        server.ready().await.expect("becomes ready");
+        server
     }
 
     async fn admin(&self) -> Admin {
@@ -213,7 +199,7 @@ fn pattern(bytes: usize) -> Vec<u8> {
     .collect()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_login_needs_the_right_password_and_a_server() {
     let place = Place::in_memory();
     let impatient = ClientConfig { timeout: Duration::from_secs(2), ..place.config("anna") };
@@ -221,7 +207,7 @@ async fn a_login_needs_the_right_password_and_a_server() {
         Some(ConnectError::NoServer { .. }) => {}
         other => panic!("no server, but {other:?}"),
     }
-    let server = place.server();
+    let server = place.server().await;
     place.add_user("anna").await;
     let client = Client::connect(place.config("anna")).await.expect("connects");
     assert_eq!(client.owner_ids(), (1000, 1001));
@@ -236,24 +222,24 @@ async fn a_login_needs_the_right_password_and_a_server() {
         }
     }
     client.close().await;
-    server.stop().expect("stops");
+    server.stop().await.expect("stops");
 }
 
 /// As the machines of a cluster log in when they start.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn many_logins_at_once_are_no_guesses() {
     let place = Place::in_memory();
-    let server = place.server();
+    let server = place.server().await;
     place.add_user("anna").await;
     let logins: Vec<_> = (0..12).map(|_| tokio::spawn(Client::connect(place.config("anna")))).collect();
     for login in logins {
         login.await.expect("ends").expect("logs in").close().await;
     }
-    server.stop().expect("stops");
+    server.stop().await.expect("stops");
 }
 
 async fn changes_views_and_content(place: Place) {
-    let server = place.server();
+    let server = place.server().await;
     place.add_user("anna").await;
     let client = Client::connect(place.config("anna")).await.expect("connects");
     let dir = attr(&call(&client, create(client.root(), "dir", FileKind::Dir)).await.expect("created")).ino;
@@ -309,10 +295,10 @@ async fn changes_views_and_content(place: Place) {
     let status = client.status();
     assert!(status.online && status.unanswered == 0 && status.counters.quarantined == 0, "{status:?}");
     client.close().await;
-    server.stop().expect("stops");
+    server.stop().await.expect("stops");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn changes_views_and_content_in_memory() {
     changes_views_and_content(Place::in_memory()).await;
 }
@@ -333,10 +319,10 @@ fn numbers(place: &Place) -> Vec<Vec<u64>> {
 }
 
 // On one thread, so that nothing else happens between what stands here without a wait.
-#[tokio::test]
+#[kfs_macros::simulated_test]
 async fn what_nobody_waits_for_shares_a_record_with_what_comes_behind_it() {
     let place = Place::in_memory();
-    let server = place.server();
+    let server = place.server().await;
     place.add_user("anna").await;
     let client = Client::connect(place.journaled("anna")).await.expect("connects");
     let local = |op, payload| {
@@ -386,14 +372,14 @@ async fn what_nobody_waits_for_shares_a_record_with_what_comes_behind_it() {
     let records = numbers(&place);
     assert_eq!(records[records.len() - 2..].iter().map(Vec::len).collect::<Vec<_>>(), [1, 1]);
     client.close().await;
-    server.stop().expect("stops");
+    server.stop().await.expect("stops");
 }
 
 /// What a journal does not have is no secret between a program and this client: the program waits.
-#[tokio::test]
+#[kfs_macros::simulated_test]
 async fn nothing_is_held_back_that_no_journal_has() {
     let place = Place::in_memory();
-    let server = place.server();
+    let server = place.server().await;
     place.add_user("anna").await;
     let client = Client::connect(place.config("anna")).await.expect("connects");
     let before = client.status().counters.records_sent;
@@ -402,14 +388,14 @@ async fn nothing_is_held_back_that_no_journal_has() {
     assert_eq!(client.status().counters.records_sent, before + 1);
     made.await.expect("made");
     client.close().await;
-    server.stop().expect("stops");
+    server.stop().await.expect("stops");
 }
 
 /// Others may have been told by then of how it was.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_change_that_enters_behind_a_recall_or_in_a_later_session_is_not_answered_here() {
     let place = Place::in_memory();
-    let _server = place.server();
+    let _server = place.server().await;
     place.add_user("anna").await;
     let a = Client::connect(place.journaled("anna")).await.expect("connects");
     let b = Client::connect(place.config("anna")).await.expect("connects");
@@ -434,10 +420,10 @@ async fn a_change_that_enters_behind_a_recall_or_in_a_later_session_is_not_answe
     b.close().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_second_client_hears_of_a_change_before_it_is_answered() {
     let place = Place::in_memory();
-    let _server = place.server();
+    let _server = place.server().await;
     place.add_user("anna").await;
     let a = Client::connect(place.config("anna")).await.expect("connects");
     let b = Client::connect(place.config("anna")).await.expect("connects");
@@ -474,18 +460,18 @@ async fn a_second_client_hears_of_a_change_before_it_is_answered() {
     b.close().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_server_that_crashes_costs_only_time() {
     let place = Place::in_memory();
-    let server = place.server();
+    let server = place.server().await;
     place.add_user("anna").await;
     let client = Client::connect(place.config("anna")).await.expect("connects");
     let before: Vec<_> =
         (0..50).map(|i| client.submit(create(client.root(), &format!("a{i}"), FileKind::File), Bytes::new())).collect();
-    tokio::task::spawn_blocking(move || server.crash()).await.expect("crashes");
+    server.crash().await;
     let during: Vec<_> =
         (0..50).map(|i| client.submit(create(client.root(), &format!("b{i}"), FileKind::File), Bytes::new())).collect();
-    let _server = place.server();
+    let _server = place.server().await;
     let mut last = Ino(0);
     for submitted in before.into_iter().chain(during) {
         let ino = attr(&tokio::time::timeout(WAIT, submitted).await.expect("in time").expect("created")).ino;
@@ -498,7 +484,7 @@ async fn a_server_that_crashes_costs_only_time() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broker_that_goes_away_costs_only_time() {
     let place = Place::on_broker();
-    let _server = place.server();
+    let _server = place.server().await;
     place.add_user("anna").await;
     let client = Client::connect(place.config("anna")).await.expect("connects");
     make_file(&client, "before").await;
@@ -517,10 +503,10 @@ async fn a_broker_that_goes_away_costs_only_time() {
     client.close().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn an_ended_session_is_replaced_and_nothing_happens_twice() {
     let place = Place::in_memory();
-    let _server = place.server();
+    let _server = place.server().await;
     place.add_user("anna").await;
     let client = Client::connect(place.config("anna")).await.expect("connects");
     let mut heard = client.invalidations();
@@ -544,15 +530,16 @@ async fn an_ended_session_is_replaced_and_nothing_happens_twice() {
     while client.status().session == session {
         assert!(replaced.elapsed() < WAIT, "replaced");
         let _ = call(&client, lookup(client.root(), "before")).await;
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(heard.recv().await.expect("not closed"), Invalidation::All);
     client.close().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_client_does_not_go_on_as_another_user_of_the_same_name_and_password() {
     let place = Place::in_memory();
-    let _server = place.server();
+    let _server = place.server().await;
     place.add_user("anna").await;
     let client = Client::connect(place.config("anna")).await.expect("connects");
     make_file(&client, "before").await;
@@ -564,16 +551,17 @@ async fn a_client_does_not_go_on_as_another_user_of_the_same_name_and_password()
         if let Err(error) = client.call(lookup(client.root(), "before"), Bytes::new(), &client.patience()).await {
             break error;
         }
+        tokio::time::sleep(Duration::from_millis(50)).await;
     };
     assert!(matches!(error, CallError::ShutOut), "{error}");
     assert!(client.status().session.is_none() || client.status().session == session);
 }
 
 /// What whoever begins then does would come before it, and be undone by it.
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn nobody_begins_before_what_was_left_can_be_sent() {
     let place = Place::in_memory();
-    let _server = place.server();
+    let _server = place.server().await;
     place.add_user("anna").await;
     let quota = Quota { bytes: Some(400_000), inodes: None };
     place.admin().await.user_quota(&user("anna"), |_| quota).await.expect("is set");
@@ -610,15 +598,15 @@ async fn nobody_begins_before_what_was_left_can_be_sent() {
     next.close().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn what_a_killed_client_left_is_done_by_the_next() {
     let place = Place::in_memory();
-    let server = place.server();
+    let server = place.server().await;
     place.add_user("anna").await;
     let client = Client::connect(place.journaled("anna")).await.expect("connects");
     let kept = make_file(&client, "kept").await;
     let content = pattern(300_000);
-    server.stop().expect("stops");
+    server.stop().await.expect("stops");
 
     // Nobody answers any more: this is what a crash must not lose.
     let write = chunk_write(&client, kept, &content).await;
@@ -631,7 +619,7 @@ async fn what_a_killed_client_left_is_done_by_the_next() {
     // Its tasks let go of the journal as soon as they notice.
     tokio::time::sleep(Duration::from_millis(300)).await;
 
-    let _server = place.server();
+    let _server = place.server().await;
     place.set_password("anna").await;
     let next = Client::connect(place.journaled("anna")).await.expect("connects");
     assert_eq!(read(&next, kept).await, content);
@@ -653,10 +641,10 @@ async fn what_a_killed_client_left_is_done_by_the_next() {
     assert_eq!(std::fs::read_dir(&left[0]).expect("a directory").count(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_password_file_with_a_byte_order_mark_opens_old_and_new_accounts() {
     let place = Place::in_memory();
-    let server = place.server();
+    let server = place.server().await;
     let line = format!("\u{feff}{PASSWORD}");
     let password = Zeroizing::new(line.clone().into_bytes());
     let spec = UserSpec { name: user("old"), uid: 1000, gid: 1001, password, device: None };
@@ -666,5 +654,5 @@ async fn a_password_file_with_a_byte_order_mark_opens_old_and_new_accounts() {
         let config = ClientConfig { secret: Secret::Password(Zeroizing::new(line.clone())), ..place.config(name) };
         Client::connect(config).await.expect("logs in").close().await;
     }
-    server.stop().expect("stops");
+    server.stop().await.expect("stops");
 }

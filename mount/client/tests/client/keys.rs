@@ -4,7 +4,7 @@ mod double;
 
 use super::*;
 use double::Double;
-use mount::client::AccountError;
+use kfs_client::AccountError;
 use proto::NamespaceId;
 use proto::keys::{NamespaceKey, PublicKey, ShareSecret};
 use proto::login::{DeviceCredential, DeviceSecret};
@@ -18,14 +18,14 @@ type Forgery = fn(&mut ShareInfo, &UserKey);
 
 struct World {
     place: Place,
-    server: Server,
+    server: TestServer,
     double: Double,
 }
 
 impl World {
     async fn new(users: &[&str]) -> World {
         let place = Place::in_memory();
-        let server = place.server();
+        let server = place.server().await;
         for name in users {
             place.add_user(name).await;
         }
@@ -126,7 +126,7 @@ async fn role(client: &Client) -> Role {
     client.shares().await.unwrap()[0].role.unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_new_machine_verifies_the_home_key_with_any_new_credential() {
     let (world, phone) = (World::new(&["anna"]).await, device("phone"));
     let anna = world.login("anna", "laptop", None).await.unwrap();
@@ -153,10 +153,10 @@ async fn a_new_machine_verifies_the_home_key_with_any_new_credential() {
     world.double.alter_logins(|_| ());
     let anna = world.login("anna", "laptop", None).await.unwrap();
     assert_eq!(anna.keys().open_value(ValuePurpose::Xattr, &value).unwrap(), b"text");
-    world.server.stop().unwrap();
+    world.server.stop().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn an_older_credential_pins_the_home_key_at_its_first_login() {
     let (world, phone) = (World::new(&["anna"]).await, device("phone"));
     let (mut admin, dir) = (world.place.admin().await, world.place.dir.path());
@@ -180,10 +180,10 @@ async fn an_older_credential_pins_the_home_key_at_its_first_login() {
     fs::write(world.known_keys("phone", &anna).join(".home"), "").unwrap();
     let error = world.login("anna", "phone", Some(&phone)).await.err().unwrap().to_string();
     assert!(error.contains(".home") && error.contains("damaged"), "{error}");
-    world.server.stop().unwrap();
+    world.server.stop().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_creator_uses_only_the_derived_secret() {
     let world = World::new(&["anna"]).await;
     let anna = world.login("anna", "laptop", None).await.unwrap();
@@ -201,10 +201,10 @@ async fn a_creator_uses_only_the_derived_secret() {
     world.double.alter_shares(move |share| forge_creator(share, &key));
     assert_stays_closed(&anna, share).await;
     assert!(anna.create_share(&name("second"), anna.root()).await.is_err());
-    world.server.stop().unwrap();
+    world.server.stop().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_received_secret_needs_the_pinned_givers_proof_and_then_stays_pinned() {
     let world = World::new(&["anna", "bob"]).await;
     let (anna, bob, share) = world.team().await;
@@ -236,10 +236,10 @@ async fn a_received_secret_needs_the_pinned_givers_proof_and_then_stays_pinned()
         world.double.alter_shares(move |share| forge(share, &key));
         assert_stays_closed(&bob, share).await;
     }
-    world.server.stop().unwrap();
+    world.server.stop().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[kfs_macros::simulated_test]
 async fn a_transfer_from_before_the_upgrade_is_pinned_by_the_first_listing() {
     let world = World::new(&["anna", "bob"]).await;
     let (anna, bob, share) = world.team().await;
@@ -252,5 +252,5 @@ async fn a_transfer_from_before_the_upgrade_is_pinned_by_the_first_listing() {
     let key = bob.own_key();
     world.double.alter_shares(move |share| forge_transfer(share, &key));
     assert_stays_closed(&bob, share).await;
-    world.server.stop().unwrap();
+    world.server.stop().await.unwrap();
 }
