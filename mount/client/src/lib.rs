@@ -125,14 +125,14 @@ impl Client {
     /// Keys are pinned in the journal's directory, if there is one.
     pub async fn connect(config: ClientConfig) -> Result<Client, ConnectError> {
         let state = config.journal.as_ref().map(|journal| journal.dir.clone());
+        // Simulations reuse their users' keys.
+        #[cfg(feature = "simulation")]
+        let state = state.filter(|_| !proto::simulation::is_on());
         Client::connect_with_state(config, state).await
     }
 
     /// [`Client::connect`] with the pinned keys in the directory `state`.
     pub async fn connect_with_state(config: ClientConfig, state: Option<PathBuf>) -> Result<Client, ConnectError> {
-        // Simulations reuse their users' keys.
-        #[cfg(feature = "simulation")]
-        let state = state.filter(|_| !proto::simulation::is_on());
         let check = |login: &mut auth::LoggedIn| {
             if let Some(state) = state {
                 login.trust = Arc::new(login.trust.with_pins(&state)?);

@@ -71,6 +71,10 @@ impl KnownKeys {
 
 /// Holds journals and pins: `$XDG_STATE_HOME/kfs`, or else `/var/lib/kfs` for root and `~/.local/state/kfs` for others.
 pub fn state_dir() -> Option<PathBuf> {
+    #[cfg(feature = "simulation")]
+    if proto::simulation::is_on() {
+        return None;
+    }
     let absolute = |name| std::env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
     if let Some(state) = absolute("XDG_STATE_HOME") {
         return Some(state.join("kfs"));

@@ -16,6 +16,12 @@ static SERVERS_KEY: LazyLock<NamespaceKey> = LazyLock::new(|| NamespaceKey::gene
 
 type Forgery = fn(&mut ShareInfo, &UserKey);
 
+/// In virtual time, `Client::connect` pins no keys.
+async fn connect_pinning(config: ClientConfig) -> Result<Client, ConnectError> {
+    let state = config.journal.as_ref().map(|journal| journal.dir.clone());
+    Client::connect_with_state(config, state).await
+}
+
 struct World {
     place: Place,
     server: TestServer,
@@ -39,7 +45,7 @@ impl World {
         config.log = self.double.in_front_of(config.log);
         config.journal = Some(JournalConfig::new(self.place.dir.path().join(machine), 1 << 20));
         config.secret = secret.cloned().unwrap_or(config.secret);
-        Client::connect(config).await
+        connect_pinning(config).await
     }
 
     async fn assert_refused(&self, machine: &str, secret: Option<&Secret>) {
@@ -49,7 +55,7 @@ impl World {
 
     /// Anna, Bob, and her share with him.
     async fn team(&self) -> (Client, Client, NamespaceId) {
-        let anna = Client::connect(self.place.journaled("anna")).await.unwrap();
+        let anna = connect_pinning(self.place.journaled("anna")).await.unwrap();
         let bob = self.login("bob", "laptop", None).await.unwrap();
         let share = anna.create_share(&name("team"), anna.root()).await.unwrap().namespace;
         anna.grant_share(share, &bob.own_key(), Role::Writer).await.unwrap();
