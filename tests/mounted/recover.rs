@@ -3,7 +3,7 @@
 use crate::executable;
 use bytes::Bytes;
 use harness::Cluster;
-use mount::client::{Client, JournalConfig, Terms};
+use mount::client::{Client, JournalConfig, RequestOptions};
 use proto::chunk::ValuePurpose;
 use proto::message::{AttrChange, FallocateHow, FileKind, NewInode, Op, Owner, Piece, Source, Upload, WriteAt};
 use proto::{Ino, Name, SessionId};
@@ -34,7 +34,8 @@ impl ConflictingClient {
 
     /// Submits a change that is bound to a dead session, like a write under a lost lock.
     fn change(&self, change: Upload, payload: Bytes) {
-        let options = Terms { time: self.client.now(), only_in: Some(SessionId::random()), local: None, known: None };
+        let options =
+            RequestOptions { time: self.client.now(), only_in: Some(SessionId::random()), local: None, known: None };
         let refused =
             self.runtime.block_on(async { self.client.submit_on(options, Op::Upload(change), payload).await });
         refused.expect_err("it is not sent");

@@ -12,9 +12,9 @@ pub use team::Team;
 use crate::run::Scratch;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use mount::client::{Client, ClientConfig, Patience, Secret};
+use mount::client::{Client, ClientConfig, Secret, WaitLimit};
 use mount::fs::{Caller, CreateHow, Fs, FsConfig, Owners, ROOT, SetAttr};
-use mount::tier::Tier;
+use mount::tier::DiskCache;
 use proto::clock::Clock;
 use proto::keys::ClusterKey;
 use proto::log::memory::MemoryLog;
@@ -268,18 +268,18 @@ fn client_config(log: Arc<dyn Log>) -> Result<ClientConfig> {
     })
 }
 
-async fn open(config: ClientConfig, tier: Option<Arc<Tier>>) -> Result<(Client, Fs)> {
+async fn open(config: ClientConfig, tier: Option<Arc<DiskCache>>) -> Result<(Client, Fs)> {
     let client = Client::connect(config).await?;
     Ok((client.clone(), filesystem(client, tier).await?))
 }
 
-async fn filesystem(client: Client, tier: Option<Arc<Tier>>) -> Result<Fs> {
+async fn filesystem(client: Client, tier: Option<Arc<DiskCache>>) -> Result<Fs> {
     let owners = Owners { keep_numbers: true, uid: 1000, gid: 1000, every_uid: false, every_gid: false, umask: 0 };
     Ok(Fs::open_root(client, FsConfig { tier, ..FsConfig::new(owners) }, Path::new("/"), &wait_limit()).await?)
 }
 
-fn wait_limit() -> Patience {
-    Patience::within(TIMEOUT)
+fn wait_limit() -> WaitLimit {
+    WaitLimit::within(TIMEOUT)
 }
 
 const NEW: CreateHow = CreateHow { append: false, may_bypass: false };

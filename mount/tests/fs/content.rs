@@ -5,7 +5,7 @@ mod fragmented;
 
 use crate::locks::SlowKernel;
 use crate::place::{ME, Place, patience};
-use mount::client::Patience;
+use mount::client::WaitLimit;
 use mount::fs::{CreateHow, Fs, Pages, ROOT, Seek, SetAttr, SetTime, WriteHow};
 use proto::Time;
 use proto::log::Topic;
@@ -143,7 +143,7 @@ async fn a_synced_write_past_the_kernels_pages_waits_until_it_is_safe() {
         last = fs.create(ME, ROOT, name.as_bytes(), 0o644, how, &patience()).await.expect("makes").1.handle;
     }
     held.send(true).expect("somebody listens");
-    let soon = || Patience::within(Duration::from_millis(300));
+    let soon = || WaitLimit::within(Duration::from_millis(300));
     let synced = WriteHow { appends: false, syncs: true };
     assert_eq!(fs.write_now(last, 0, b"one", synced).expect("is open"), None);
     fs.write_as(last, 0, b"one", synced, &soon()).await.expect_err("it is in no log");
@@ -459,7 +459,7 @@ async fn what_another_mount_has_appended_is_read_before_what_is_on_its_way() {
         two.flush(b, p).await.expect("closed");
         let reader = one.open(ino, false, p).await.expect("opens").handle;
         held.send_replace(true);
-        let _ = one.flush(a, &Patience::within(Duration::from_millis(50))).await;
+        let _ = one.flush(a, &WaitLimit::within(Duration::from_millis(50))).await;
         if is_before {
             write_all(&one, reader, 3, b"\n").await;
             write_all(&one, a, 0, b"new\n").await;
@@ -505,7 +505,7 @@ async fn a_link_that_nobody_has_waited_for_is_counted() {
     other.lookup(dir, b"g", p).await.expect_err("is not there");
     assert_eq!(fs.getattr(ino, p).await.expect("is there").nlink, 1);
     held.send_replace(true);
-    fs.link(ino, dir, b"g", &Patience::within(Duration::from_millis(50))).await.expect_err("gives up");
+    fs.link(ino, dir, b"g", &WaitLimit::within(Duration::from_millis(50))).await.expect_err("gives up");
     held.send_replace(false);
     fs.client().drain(Duration::from_secs(60)).await;
     // Until its answer is taken in, the server would be asked.
@@ -578,7 +578,7 @@ async fn what_was_written_stays_when_a_cut_is_given_up() {
     fs.fsync(handle, &patience()).await.expect("syncs");
     held.send(true).expect("somebody listens");
     write_all(&fs, handle, 5, b", and more").await;
-    let soon = Patience::within(Duration::from_millis(200));
+    let soon = WaitLimit::within(Duration::from_millis(200));
     let set = SetAttr { size: Some(7), ..SetAttr::default() };
     fs.setattr(ino, set, &soon).await.expect_err("nobody answers");
     held.send(false).expect("somebody listens");

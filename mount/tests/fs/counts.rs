@@ -10,7 +10,7 @@ mod shared;
 mod sweep;
 
 use crate::place::{ME, OWNERS, Place, patience};
-use mount::client::Patience;
+use mount::client::WaitLimit;
 use mount::fs::{CreateHow, DirEntry, Fs, FsConfig, NewNode, ROOT, SetAttr, SetTime};
 use proto::log::Topic;
 use proto::message::{FileKind, Refusal};
@@ -573,7 +573,7 @@ async fn a_directory_is_listed_beside_its_first_name_though_the_runtime_gets_no_
         let fs = stands_still.block_on(Fs::open_root(client, config, root, &patience())).expect("opens");
         tokio::runtime::Handle::current().block_on(async {
             let is_absent = async |name| {
-                let found = fs.lookup(ROOT, name, &Patience::within(Duration::from_secs(30))).await;
+                let found = fs.lookup(ROOT, name, &WaitLimit::within(Duration::from_secs(30))).await;
                 found.is_err_and(|error| error.is(Refusal::NotFound))
             };
             assert!(is_absent(b"one").await);

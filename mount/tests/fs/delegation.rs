@@ -3,7 +3,7 @@
 mod cuts;
 
 use crate::place::{ME, Place, all_names, patience};
-use mount::client::Patience;
+use mount::client::WaitLimit;
 use mount::fs::{CreateHow, Fs, LockCall, NewNode, ROOT, SetAttr, SetTime};
 use proto::clock::Clock;
 use proto::log::Topic;
@@ -143,7 +143,9 @@ async fn whoever_sets_the_clock_does_not_move_what_is_written() {
     let hours = Arc::new(AtomicI64::new(-9));
     let clock = {
         let hours = Arc::clone(&hours);
-        Clock::new(move || crate::place::ticking_clock().nanos() + i128::from(hours.load(Ordering::Relaxed)) * HOUR_NANOS)
+        Clock::new(move || {
+            crate::place::ticking_clock().nanos() + i128::from(hours.load(Ordering::Relaxed)) * HOUR_NANOS
+        })
     };
     let (fs, p) = (place.fs_by(clock).await, &patience());
     let mut before = Clock::default().now().secs - 1;
@@ -163,7 +165,9 @@ async fn nothing_is_made_with_an_earlier_time_than_what_was_seen() {
     let hours = Arc::new(AtomicI64::new(0));
     let clock = {
         let hours = Arc::clone(&hours);
-        Clock::new(move || crate::place::ticking_clock().nanos() + i128::from(hours.load(Ordering::Relaxed)) * HOUR_NANOS)
+        Clock::new(move || {
+            crate::place::ticking_clock().nanos() + i128::from(hours.load(Ordering::Relaxed)) * HOUR_NANOS
+        })
     };
     let (place, p) = (Place::by(clock).await, &patience());
     let seen = place.fs().await.mkdir(ME, ROOT, b"seen", 0o755, p).await.expect("makes").ctime;

@@ -4,9 +4,9 @@
 use crate::content::make;
 use crate::place::{ME, Place, patience};
 use crate::slow::{EACH, unpack};
-use mount::client::{CallError, Patience};
+use mount::client::{CallError, WaitLimit};
 use mount::error::FsError;
-use mount::fs::{CreateHow, Fs, Kernel, KernelForget, LockCall};
+use mount::fs::{CreateHow, Fs, Kernel, KernelInvalidation, LockCall};
 use proto::log::Topic;
 use proto::message::LockKind::{Flock, OpenFile, Process};
 use proto::message::LockMode::{Exclusive, Shared};
@@ -41,7 +41,7 @@ async fn try_lock(fs: &Fs, handle: u64, call: LockCall) -> bool {
 
 /// Asks for a lock that does not come, and gives up. The server's word on that is awaited for a tenth of a second only: on a busy
 /// machine it comes behind the caller's back.
-async fn gives_up(fs: &Fs, handle: u64, wait: bool, soon: Patience) {
+async fn gives_up(fs: &Fs, handle: u64, wait: bool, soon: WaitLimit) {
     match fs.lock(handle, of(2, Flock), Exclusive, wait, &soon).await {
         Err(error) if error.is(Refusal::Cancelled) => {}
         Err(FsError::Call(CallError::Interrupted | CallError::TimedOut { .. })) => {}
@@ -85,7 +85,7 @@ impl Kernel for SlowKernel {
         });
     }
 
-    fn forget(&self, _: KernelForget, done: Box<dyn FnOnce() + Send>) {
+    fn forget(&self, _: KernelInvalidation, done: Box<dyn FnOnce() + Send>) {
         done();
     }
 
@@ -103,7 +103,7 @@ async fn whoever_has_waited_long_for_a_lock_finds_no_old_pages_either() {
     let are_gone = Arc::<AtomicBool>::default();
     two.set_kernel(Arc::new(SlowKernel(Arc::clone(&are_gone), Duration::from_millis(200))));
     one.lock(a, of(1, Process), Exclusive, true, &patience()).await.expect("locks");
-    let soon = Patience::within(Duration::from_millis(2000));
+    let soon = WaitLimit::within(Duration::from_millis(2000));
     let goes_on = async {
         tokio::time::sleep(Duration::from_millis(2300)).await;
         are_gone.store(false, Ordering::Release);
@@ -122,7 +122,7 @@ async fn whoever_would_read_old_pages_under_a_lock_does_not_get_it() {
     two.set_kernel(Arc::new(SlowKernel(Arc::default(), Duration::from_secs(10))));
     one.write(a, 0, b"new", &patience()).await.expect("writes");
     one.fsync(a, &patience()).await.expect("syncs");
-    let soon = Patience::within(Duration::from_millis(500));
+    let soon = WaitLimit::within(Duration::from_millis(500));
     let locked = two.lock(b, of(2, Process), Exclusive, true, &soon).await;
     assert!(matches!(locked, Err(FsError::Call(CallError::TimedOut { .. }))), "{locked:?}");
     one.lock(a, of(1, Process), Exclusive, true, &patience()).await.expect("nobody has it");
@@ -142,7 +142,7 @@ async fn whoever_would_not_wait_for_a_lock_waits_no_longer_than_for_anything_els
         third.fsync(c, &patience()).await.expect("syncs");
     }
     held.send_replace(true);
-    let soon = Patience::within(Duration::from_millis(500));
+    let soon = WaitLimit::within(Duration::from_millis(500));
     tokio::time::timeout(Duration::from_secs(5), gives_up(&two, b, false, soon)).await.expect("its time is over");
     held.send_replace(false);
     let p = patience();

@@ -1,7 +1,7 @@
 //! Through the kernel: real mounts, real programs. An unprivileged user mounts through fusermount3.
 
 use crate::place::{ME, Place, patience};
-use mount::client::Patience;
+use mount::client::WaitLimit;
 use mount::fs::{Fs, NewNode, ROOT, SetAttr};
 use mount::fuse::{Serving, serve};
 use mount::sys::attach::attach;
@@ -153,7 +153,7 @@ async fn what_was_read_without_a_promise_does_not_stay() {
     let file = one.open("d/f").await;
     assert_eq!(read(&file, 0).await, *b"old");
     let write = async {
-        let p = Patience::within(Duration::from_secs(60));
+        let p = WaitLimit::within(Duration::from_secs(60));
         let ino = other.lookup(dir, b"f", &p).await.expect("is there").ino;
         let opened = other.open(ino, false, &p).await.expect("opens");
         other.write(opened.handle, 0, b"new", &p).await.expect("writes");
@@ -169,7 +169,7 @@ async fn what_was_read_without_a_promise_does_not_stay() {
 async fn what_was_written_without_a_promise_does_not_stay() {
     let place = Place::in_memory().await;
     let (one, other, p) =
-        (Mounted::at(&place, "one").await, place.fs().await, Patience::within(Duration::from_secs(60)));
+        (Mounted::at(&place, "one").await, place.fs().await, WaitLimit::within(Duration::from_secs(60)));
     let ino = one.run("head -c 4096 /dev/zero > f; sync f; stat -c %i f").await.trim().parse().expect("a number");
     let file = one.open("f").await;
     let theirs = other.open(ino, false, &p).await.expect("opens").handle;
@@ -198,7 +198,7 @@ async fn what_was_written_without_a_promise_does_not_stay() {
 async fn a_file_that_is_being_read_keeps_no_other_one_as_it_was() {
     let place = Place::in_memory().await;
     let ((fs, held), other) = (place.fs_held(Topic::Reads).await, place.fs().await);
-    let p = Patience::within(Duration::from_secs(60));
+    let p = WaitLimit::within(Duration::from_secs(60));
     let write = async |name: &[u8], content: &[u8]| {
         let ino = match other.lookup(ROOT, name, &p).await {
             Ok(stat) => stat.ino,

@@ -1,7 +1,7 @@
 //! A cluster in this process: its log, its data, its server, one user.
 
 use crate::logs::{self, Losing};
-use mount::client::{Client, ClientConfig, JournalConfig, Patience, Secret};
+use mount::client::{Client, ClientConfig, JournalConfig, Secret, WaitLimit};
 use mount::fs::{Caller, Fs, FsConfig, Owners};
 use proto::clock::Clock;
 use proto::frame::{Kind, frames};
@@ -32,8 +32,8 @@ pub const OWNERS: Owners =
     Owners { keep_numbers: true, uid: 1000, gid: 1001, every_uid: false, every_gid: false, umask: 0 };
 
 /// For all the calls of one test together, on a machine that may be busy with much else.
-pub fn patience() -> Patience {
-    Patience::within(Duration::from_secs(300))
+pub fn patience() -> WaitLimit {
+    WaitLimit::within(Duration::from_secs(300))
 }
 
 pub struct Place {

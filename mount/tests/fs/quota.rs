@@ -1,7 +1,7 @@
 //! Quotas: what programs are told, and when.
 
 use crate::place::{ME, Place, all_names, patience};
-use mount::client::Patience;
+use mount::client::WaitLimit;
 use mount::error::FsError;
 use mount::fs::{CreateHow, Fs, ROOT, SetAttr, Statfs};
 use proto::log::Topic;
@@ -135,7 +135,7 @@ async fn writes_that_find_no_room_in_an_outage_leave_nothing_behind() {
     let alive = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
     let before = alive();
     for _ in 0..100 {
-        let soon = Patience::within(Duration::from_millis(5));
+        let soon = WaitLimit::within(Duration::from_millis(5));
         assert!(fs.write(handle, 0, &[1; 900_000], &soon).await.is_err(), "nobody says that there is room");
     }
     tokio::time::sleep(Duration::from_millis(100)).await;

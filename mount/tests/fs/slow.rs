@@ -3,7 +3,7 @@
 use crate::content::{bytes, make};
 use crate::place::{ME, Place, patience};
 use futures_util::FutureExt;
-use mount::client::Patience;
+use mount::client::WaitLimit;
 use mount::fs::{CreateHow, Fs, ROOT};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -68,7 +68,7 @@ async fn what_stands_behind_much_is_waited_for_while_that_goes() {
     unpack(&fs, &held, 100).await;
     let (begun, timeout) = (Instant::now(), Duration::from_secs(1));
     // What is used depends on all of it.
-    let told = fs.statfs(&Patience::within(timeout)).await.expect("is told in the end");
+    let told = fs.statfs(&WaitLimit::within(timeout)).await.expect("is told in the end");
     assert!(told.inodes_used >= 104, "{told:?}");
     assert!(begun.elapsed() > timeout, "or there was nothing to be waited for: {:?}", begun.elapsed());
 }
@@ -82,10 +82,10 @@ async fn what_others_ask_for_makes_nobody_wait_longer() {
         let (theirs, timeout) = (fs.clone(), Duration::from_secs(1));
         let others = tokio::spawn(async move {
             loop {
-                let _ = theirs.statfs(&Patience::within(timeout / 10)).await;
+                let _ = theirs.statfs(&WaitLimit::within(timeout / 10)).await;
             }
         });
-        let told = tokio::time::timeout(10 * timeout, fs.statfs(&Patience::within(timeout))).await;
+        let told = tokio::time::timeout(10 * timeout, fs.statfs(&WaitLimit::within(timeout))).await;
         others.abort();
         told.expect("it ends").expect_err("nobody answers");
     };
@@ -99,7 +99,7 @@ async fn the_buffer_is_bounded_for_tiny_writes_too() {
     let fs = place.fs().await;
     let (_, handle) = make(&fs, "scattered", CreateHow::default()).await;
     let waits = async {
-        let patience = Patience::within(Duration::from_secs(1));
+        let patience = WaitLimit::within(Duration::from_secs(1));
         for number in 0..200_000 {
             if let Err(error) = fs.write(handle, 2 * number, b"x", &patience).await {
                 assert_eq!(i32::from(error.errno()), libc::ETIMEDOUT, "{error}");

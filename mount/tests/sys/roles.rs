@@ -9,8 +9,8 @@ use std::process::Command;
 
 use mount::sys::attach::{attach, preflight};
 use mount::sys::daemon::{Readiness, Side, daemonize};
-use mount::sys::guardian::Supervisor;
 use mount::sys::options::MountOptions;
+use mount::sys::supervisor::Supervisor;
 
 /// Holds the role's name; `KFS_SYS_ARG0` and so on hold its arguments.
 pub const ROLE: &str = "KFS_SYS_ROLE";

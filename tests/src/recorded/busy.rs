@@ -11,7 +11,7 @@ use crate::tree::Random;
 use anyhow::{Context, Result, ensure};
 use mount::client::{Client, ClientConfig, JournalConfig, Secret};
 use mount::fs::{Fs, LockCall, ROOT};
-use mount::tier::{Tier, TierConfig};
+use mount::tier::{DiskCache, DiskCacheConfig};
 use proto::log::altered::Altered;
 use proto::log::memory::MemoryLog;
 use proto::log::{Log, Topic};
@@ -134,7 +134,7 @@ async fn device_mount(log: Arc<dyn Log>, dir: &Path) -> Result<(Client, Fs)> {
         journal: Some(JournalConfig::new(dir.join("journals"), 64 << 20)),
         ..client_config(log)?
     };
-    let cache = Tier::start(&TierConfig { dir: dir.join("cache"), max_bytes: 64 << 20 })?;
+    let cache = DiskCache::start(&DiskCacheConfig { dir: dir.join("cache"), max_bytes: 64 << 20 })?;
     open(config, Some(Arc::new(cache))).await
 }
 

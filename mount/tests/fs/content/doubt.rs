@@ -2,7 +2,7 @@
 
 use super::{close, make, read_all, write_all};
 use crate::place::{Place, patience};
-use mount::client::Patience;
+use mount::client::WaitLimit;
 use mount::fs::{CreateHow, Fs, ROOT, SetAttr, Stat};
 use proto::log::Topic;
 use proto::message::RenameHow;
@@ -72,7 +72,7 @@ async fn a_file_that_gets_a_name_while_its_size_is_waited_for_is_shown_with_what
     held.send_replace(true);
     let (stat, ()) = tokio::join!(fs.lookup(ROOT, b"old", p), async {
         // It stands in the log, and its answer waits for the mount that is held.
-        let soon = Patience::within(Duration::from_millis(100));
+        let soon = WaitLimit::within(Duration::from_millis(100));
         let _ = other.rename((ROOT, b"new"), (ROOT, b"old"), RenameHow::Exchange, &soon).await;
         held.send_replace(false);
     });
@@ -95,7 +95,7 @@ async fn what_was_appended_is_not_read_at_an_end_that_has_moved_while_the_map_wa
     let (read, ()) = tokio::join!(fs.read(log, 0, 200, p), async {
         write_all(&other, theirs, 0, &[3; 120]).await;
         // It stands in the log, and its answer waits for the mount that is held.
-        let _ = other.flush(theirs, &Patience::within(Duration::from_millis(100))).await;
+        let _ = other.flush(theirs, &WaitLimit::within(Duration::from_millis(100))).await;
         held.send_replace(false);
     });
     let read = read.expect("reads");

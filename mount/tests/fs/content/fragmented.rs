@@ -2,7 +2,7 @@
 
 use super::{make, write_all};
 use crate::place::{Place, patience};
-use mount::client::Patience;
+use mount::client::WaitLimit;
 use mount::fs::CreateHow;
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ async fn a_read_returns_one_version_while_another_mount_keeps_writing() {
             write_all(&writer, output, 0, &counter.to_le_bytes()).await;
             write_all(&writer, output, LAST, &counter.to_le_bytes()).await;
             // Sends the writes without waiting for the slow reader to confirm the invalidation.
-            let _ = writer.flush(output, &Patience::within(Duration::from_millis(1))).await;
+            let _ = writer.flush(output, &WaitLimit::within(Duration::from_millis(1))).await;
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };

@@ -107,7 +107,7 @@ async fn a_small_file_that_is_written_anew_is_read_back_without_waiting() {
     fs.setattr(stat.ino, SetAttr { size: Some(0), ..SetAttr::default() }, p).await.expect("cuts");
     fs.write(opened.handle, 0, b"anew", p).await.expect("writes");
     fs.flush(opened.handle, p).await.expect("closes");
-    let soon = Patience::within(Duration::from_secs(5));
+    let soon = WaitLimit::within(Duration::from_secs(5));
     assert_eq!(fs.read(opened.handle, 0, 4096, &soon).await.expect("reads")[..], *b"anew");
     assert_eq!(fs.read(opened.handle, 2, 4096, &soon).await.expect("reads")[..], *b"ew");
     held.send_replace(false);
