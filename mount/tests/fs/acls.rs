@@ -1,6 +1,6 @@
 //! Access control lists as programs and the kernel ask for them.
 
-use crate::place::{ME, Place, patience};
+use crate::cluster::{CALLER, TestCluster, wait_limit};
 use mount::fs::{Caller, CreateHow, NewNode, ROOT, SetAttr};
 use proto::message::{AclKind, FileKind, XattrHow};
 
@@ -19,13 +19,13 @@ fn acl() -> Vec<u8> {
 
 /// The kernel asks before every write, and for every step of a path: that must cost nothing.
 #[kfs_macros::simulated_test]
-async fn asking_for_rights_costs_no_request() {
-    let place = Place::in_memory().await;
-    let (fs, other) = (place.fs().await, place.fs().await);
-    let p = patience();
-    let dir = fs.mkdir(ME, ROOT, b"d", 0o755, &p).await.expect("makes").ino;
+async fn reading_acls_costs_no_request() {
+    let cluster = TestCluster::in_memory().await;
+    let (fs, other) = (cluster.fs().await, cluster.fs().await);
+    let p = wait_limit();
+    let dir = fs.mkdir(CALLER, ROOT, b"d", 0o755, &p).await.expect("makes").ino;
     fs.set_acl(dir, AclKind::Default, &acl(), |_| true, &p).await.expect("sets");
-    let (file, opened) = fs.create(ME, dir, b"f", 0o666, CreateHow::default(), &p).await.expect("makes");
+    let (file, opened) = fs.create(CALLER, dir, b"f", 0o666, CreateHow::default(), &p).await.expect("makes");
     fs.release(opened.handle).expect("closes");
     fs.setxattr(file.ino, b"user.a", b"1", XattrHow::Set, &p).await.expect("sets");
     let listed = other.opendir(ROOT);
@@ -33,7 +33,7 @@ async fn asking_for_rights_costs_no_request() {
     let seen = other.lookup(other.lookup(ROOT, b"d", &p).await.expect("is there").ino, b"f", &p).await;
     assert_eq!(seen.expect("is there").ino, file.ino);
 
-    let before = place.sent();
+    let before = cluster.sent();
     for _ in 0..100 {
         for fs in [&fs, &other] {
             assert_eq!(&fs.getxattr(dir, DEFAULT, &p).await.expect("has one")[..], acl());
@@ -45,15 +45,15 @@ async fn asking_for_rights_costs_no_request() {
         }
     }
     // No more than renewals.
-    assert!(place.sent() < before + 50);
+    assert!(cluster.sent() < before + 50);
 }
 
 #[kfs_macros::simulated_test]
-async fn lists_follow_the_mode_on_every_mount() {
-    let place = Place::in_memory().await;
-    let (fs, other) = (place.fs().await, place.fs().await);
-    let p = patience();
-    let who = Caller { umask: 0o027, ..ME };
+async fn acls_follow_the_mode_on_every_mount() {
+    let cluster = TestCluster::in_memory().await;
+    let (fs, other) = (cluster.fs().await, cluster.fs().await);
+    let p = wait_limit();
+    let who = Caller { umask: 0o027, ..CALLER };
     let node = NewNode { kind: FileKind::File, mode: 0o2666, rdev: 0 };
     let file = fs.mknod(who, ROOT, b"f", node, &p).await.expect("makes");
     assert_eq!(file.mode, 0o2640);

@@ -1,10 +1,10 @@
 //! Reading and writing.
 
-mod doubt;
 mod fragmented;
+mod remote_changes;
 
+use crate::cluster::{CALLER, TestCluster, wait_limit};
 use crate::locks::SlowKernel;
-use crate::place::{ME, Place, patience};
 use mount::client::WaitLimit;
 use mount::fs::{CreateHow, Fs, Pages, ROOT, Seek, SetAttr, SetTime, WriteHow};
 use proto::Time;
@@ -15,9 +15,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Numbers that only the seed decides.
-struct Numbers(u64);
+struct Xorshift(u64);
 
-impl Numbers {
+impl Xorshift {
     fn below(&mut self, limit: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -28,24 +28,24 @@ impl Numbers {
 
 /// What does not get smaller.
 pub fn bytes(seed: u64, len: usize) -> Vec<u8> {
-    let mut numbers = Numbers(seed | 1);
-    (0..len).map(|_| numbers.below(256) as u8).collect()
+    let mut random = Xorshift(seed | 1);
+    (0..len).map(|_| random.below(256) as u8).collect()
 }
 
 pub async fn make(fs: &Fs, name: &str, how: CreateHow) -> (u64, u64) {
-    let (stat, opened) = fs.create(ME, ROOT, name.as_bytes(), 0o644, how, &patience()).await.expect("makes");
+    let (stat, opened) = fs.create(CALLER, ROOT, name.as_bytes(), 0o644, how, &wait_limit()).await.expect("makes");
     (stat.ino, opened.handle)
 }
 
 async fn write_all(fs: &Fs, handle: u64, mut offset: u64, data: &[u8]) {
     for part in data.chunks(1 << 20) {
-        assert_eq!(fs.write(handle, offset, part, &patience()).await.expect("writes"), part.len() as u32);
+        assert_eq!(fs.write(handle, offset, part, &wait_limit()).await.expect("writes"), part.len() as u32);
         offset += part.len() as u64;
     }
 }
 
 async fn read_all(fs: &Fs, ino: u64) -> Vec<u8> {
-    let p = patience();
+    let p = wait_limit();
     let opened = fs.open(ino, false, &p).await.expect("opens");
     let mut out = Vec::new();
     loop {
@@ -61,20 +61,20 @@ async fn read_all(fs: &Fs, ino: u64) -> Vec<u8> {
 }
 
 async fn close(fs: &Fs, handle: u64) {
-    fs.flush(handle, &patience()).await.expect("closes");
+    fs.flush(handle, &wait_limit()).await.expect("closes");
     fs.release(handle).expect("closes");
 }
 
 #[kfs_macros::simulated_test]
-async fn of_many_files_that_are_made_and_only_written_to_the_kernel_has_no_pages() {
-    let place = Place::in_memory().await;
-    let fs = place.fs().await;
-    let p = patience();
+async fn a_burst_of_write_only_creates_bypasses_the_page_cache() {
+    let cluster = TestCluster::in_memory().await;
+    let fs = cluster.fs().await;
+    let p = wait_limit();
     let how = CreateHow { may_bypass: true, ..CreateHow::default() };
     let mut made = Vec::new();
     // Bypassing depends on the rate of creates, so a stalled machine needs more files. A unit test has the threshold.
     for number in 0..500 {
-        made.push(fs.create(ME, ROOT, format!("f{number}").as_bytes(), 0o644, how, &p).await.expect("makes"));
+        made.push(fs.create(CALLER, ROOT, format!("f{number}").as_bytes(), 0o644, how, &p).await.expect("makes"));
         if made[number].1.pages != Pages::Keep {
             break;
         }
@@ -96,30 +96,30 @@ async fn of_many_files_that_are_made_and_only_written_to_the_kernel_has_no_pages
         later.push(opened.pages);
     }
     assert_eq!(later, [Pages::Drop, Pages::Keep], "what was mapped meanwhile may be older");
-    let (_, opened) = fs.create(ME, ROOT, b"read too", 0o644, CreateHow::default(), &p).await.expect("makes");
+    let (_, opened) = fs.create(CALLER, ROOT, b"read too", 0o644, CreateHow::default(), &p).await.expect("makes");
     assert_eq!(opened.pages, Pages::Keep);
 }
 
 /// The kernel drops them only when the program that was answered first runs again.
 #[kfs_macros::simulated_test]
 async fn pages_are_kept_only_once_an_open_that_drops_them_has_returned() {
-    let place = Place::in_memory().await;
-    let (fs, other) = (place.fs().await, place.fs().await);
-    let p = patience();
+    let cluster = TestCluster::in_memory().await;
+    let (fs, other) = (cluster.fs().await, cluster.fs().await);
+    let p = wait_limit();
     let (ino, handle) = make(&other, "f", CreateHow::default()).await;
     // Of a file that is open the kernel is told when another's write has been taken in, a moment after that has returned.
-    let is_told = Arc::<AtomicBool>::default();
-    fs.set_kernel(Arc::new(SlowKernel(Arc::clone(&is_told), Duration::ZERO)));
+    let is_invalidated = Arc::<AtomicBool>::default();
+    fs.set_kernel(Arc::new(SlowKernel(Arc::clone(&is_invalidated), Duration::ZERO)));
     fs.open(ino, false, &p).await.expect("opens");
     for content in [b"old", b"new"] {
         write_all(&other, handle, 0, content).await;
         other.flush(handle, &p).await.expect("is sent");
-        let told = async {
-            while !is_told.swap(false, Ordering::AcqRel) {
+        let invalidated = async {
+            while !is_invalidated.swap(false, Ordering::AcqRel) {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(30), told).await.expect("the kernel is told");
+        tokio::time::timeout(Duration::from_secs(30), invalidated).await.expect("the kernel is told");
         let (first, second) = (fs.open(ino, false, &p).await, fs.open(ino, false, &p).await);
         let (first, second) = (first.expect("opens"), second.expect("opens"));
         assert_eq!([first.pages, second.pages], [Pages::Drop; 2]);
@@ -133,29 +133,29 @@ async fn pages_are_kept_only_once_an_open_that_drops_them_has_returned() {
 }
 
 #[kfs_macros::simulated_test]
-async fn a_synced_write_past_the_kernels_pages_waits_until_it_is_safe() {
-    let place = Place::in_memory().await;
-    let (fs, held) = place.fs_held(Topic::Requests).await;
+async fn a_sync_write_that_bypasses_the_page_cache_waits_until_durable() {
+    let cluster = TestCluster::in_memory().await;
+    let (fs, held) = cluster.fs_held(Topic::Requests).await;
     let how = CreateHow { may_bypass: true, ..CreateHow::default() };
     let mut last = 0;
     for number in 0..20 {
         let name = format!("f{number}");
-        last = fs.create(ME, ROOT, name.as_bytes(), 0o644, how, &patience()).await.expect("makes").1.handle;
+        last = fs.create(CALLER, ROOT, name.as_bytes(), 0o644, how, &wait_limit()).await.expect("makes").1.handle;
     }
     held.send(true).expect("somebody listens");
-    let soon = || WaitLimit::within(Duration::from_millis(300));
+    let short_limit = || WaitLimit::within(Duration::from_millis(300));
     let synced = WriteHow { appends: false, syncs: true };
     assert_eq!(fs.write_now(last, 0, b"one", synced).expect("is open"), None);
-    fs.write_as(last, 0, b"one", synced, &soon()).await.expect_err("it is in no log");
-    assert_eq!(fs.write_as(last, 3, b"two", WriteHow::default(), &soon()).await.expect("writes"), 3);
+    fs.write_as(last, 0, b"one", synced, &short_limit()).await.expect_err("it is in no log");
+    assert_eq!(fs.write_as(last, 3, b"two", WriteHow::default(), &short_limit()).await.expect("writes"), 3);
     held.send(false).expect("somebody listens");
-    fs.write_as(last, 6, b"three", synced, &patience()).await.expect("is safe");
+    fs.write_as(last, 6, b"three", synced, &wait_limit()).await.expect("is safe");
 }
 
 #[kfs_macros::simulated_test]
-async fn what_is_closed_is_read_back_here_and_elsewhere() {
-    let place = Place::in_memory().await;
-    let (fs, other) = (place.fs().await, place.fs().await);
+async fn closed_files_are_readable_on_both_mounts() {
+    let cluster = TestCluster::in_memory().await;
+    let (fs, other) = (cluster.fs().await, cluster.fs().await);
     for (i, len) in [0, 1, 4000, 5000, 64 << 10, (64 << 10) + 1, 256 << 10, (256 << 10) + 1, 512 << 10, (3 << 20) + 17]
         .into_iter()
         .enumerate()
@@ -163,11 +163,11 @@ async fn what_is_closed_is_read_back_here_and_elsewhere() {
         let (ino, handle) = make(&fs, &format!("f{i}"), CreateHow::default()).await;
         let data = bytes(i as u64 + 1, len);
         write_all(&fs, handle, 0, &data).await;
-        assert_eq!(fs.getattr(ino, &patience()).await.expect("is there").size, len as u64);
+        assert_eq!(fs.getattr(ino, &wait_limit()).await.expect("is there").size, len as u64);
         close(&fs, handle).await;
         assert!(read_all(&fs, ino).await == data, "{len} bytes here");
         assert!(read_all(&other, ino).await == data, "{len} bytes elsewhere");
-        assert_eq!(other.getattr(ino, &patience()).await.expect("is there").size, len as u64);
+        assert_eq!(other.getattr(ino, &wait_limit()).await.expect("is there").size, len as u64);
     }
     assert_eq!(fs.dirty_bytes(), 0);
 }
@@ -175,19 +175,19 @@ async fn what_is_closed_is_read_back_here_and_elsewhere() {
 /// The server's answer takes what was written out of the open file and into what is known, and then the file is
 /// forgotten: whoever looks meanwhile must not see it as it was made.
 #[kfs_macros::simulated_test]
-async fn what_was_closed_has_its_size_while_it_is_answered_for() {
+async fn a_closed_file_keeps_its_size_while_its_write_is_acknowledged() {
     const FILES: u64 = 200;
-    let place = Place::in_memory().await;
-    let fs = place.fs().await;
-    let dir = fs.mkdir(ME, ROOT, b"d", 0o755, &patience()).await.expect("makes").ino;
+    let cluster = TestCluster::in_memory().await;
+    let fs = cluster.fs().await;
+    let dir = fs.mkdir(CALLER, ROOT, b"d", 0o755, &wait_limit()).await.expect("makes").ino;
     for i in 0..FILES {
         let name = format!("f{i}");
         let how = CreateHow::default();
-        let (_, opened) = fs.create(ME, dir, name.as_bytes(), 0o644, how, &patience()).await.expect("makes");
+        let (_, opened) = fs.create(CALLER, dir, name.as_bytes(), 0o644, how, &wait_limit()).await.expect("makes");
         write_all(&fs, opened.handle, 0, b"1\n").await;
         close(&fs, opened.handle).await;
         let handle = fs.opendir(dir);
-        let entries = fs.readdir(handle, 2, true, &patience()).await.expect("lists");
+        let entries = fs.readdir(handle, 2, true, &wait_limit()).await.expect("lists");
         fs.releasedir(handle).expect("closes");
         assert_eq!(entries.len() as u64, i + 1);
         for entry in entries {
@@ -197,10 +197,10 @@ async fn what_was_closed_has_its_size_while_it_is_answered_for() {
 }
 
 #[kfs_macros::simulated_test]
-async fn times_are_those_of_the_writing_and_do_not_move_when_it_is_sent() {
-    let place = Place::in_memory().await;
-    let (fs, other) = (place.fs().await, place.fs().await);
-    let p = patience();
+async fn write_times_do_not_change_when_the_write_is_sent() {
+    let cluster = TestCluster::in_memory().await;
+    let (fs, other) = (cluster.fs().await, cluster.fs().await);
+    let p = wait_limit();
     let (ino, handle) = make(&fs, "f", CreateHow::default()).await;
     // What travels with the request, and what takes several.
     for len in [100, 12 << 20] {
@@ -229,13 +229,13 @@ async fn times_are_those_of_the_writing_and_do_not_move_when_it_is_sent() {
 
 /// What comes behind other changes in the log gets a time behind theirs.
 #[kfs_macros::simulated_test]
-async fn what_changes_attributes_comes_behind_what_was_written_before() {
+async fn attribute_changes_are_ordered_after_earlier_writes() {
     /// `user::rw-,group::r--,other::r--`
     const ACL: &[u8] =
         b"\x02\0\0\0\x01\0\x06\0\xff\xff\xff\xff\x04\0\x04\0\xff\xff\xff\xff\x20\0\x04\0\xff\xff\xff\xff";
-    let place = Place::in_memory().await;
-    let (fs, other) = (place.fs().await, place.fs().await);
-    let p = patience();
+    let cluster = TestCluster::in_memory().await;
+    let (fs, other) = (cluster.fs().await, cluster.fs().await);
+    let p = wait_limit();
     let (ino, handle) = make(&fs, "f", CreateHow::default()).await;
     for what in ["chmod", "setxattr", "removexattr", "setfacl"] {
         write_all(&fs, handle, 0, what.as_bytes()).await;
@@ -262,27 +262,27 @@ async fn what_changes_attributes_comes_behind_what_was_written_before() {
 
 #[kfs_macros::simulated_test]
 async fn random_writes_reads_and_truncations_agree_with_a_byte_vector() {
-    let place = Place::in_memory().await;
-    let (fs, other) = (place.fs().await, place.fs().await);
-    let p = patience();
+    let cluster = TestCluster::in_memory().await;
+    let (fs, other) = (cluster.fs().await, cluster.fs().await);
+    let p = wait_limit();
     for seed in 1..6 {
-        let mut numbers = Numbers(seed * 0x9e37_79b9);
+        let mut random = Xorshift(seed * 0x9e37_79b9);
         let (ino, handle) = make(&fs, &format!("r{seed}"), CreateHow::default()).await;
         let mut model: Vec<u8> = Vec::new();
         for step in 0..120 {
-            let offset = numbers.below(2 << 20) as usize;
-            match numbers.below(10) {
+            let offset = random.below(2 << 20) as usize;
+            match random.below(10) {
                 0 => {
                     fs.setattr(ino, SetAttr { size: Some(offset as u64), ..SetAttr::default() }, &p)
                         .await
-                        .expect("cuts");
+                        .expect("truncates");
                     model.resize(offset, 0);
                 }
                 1 if step % 3 == 0 => fs.fsync(handle, &p).await.expect("syncs"),
                 1 => {
-                    let len = numbers.below(700_000) + 1;
+                    let len = random.below(700_000) + 1;
                     use FallocateHow::{Clear, ClearAndExtend, Extend, Keep};
-                    let how = [Extend, Clear, ClearAndExtend, Keep][numbers.below(4) as usize];
+                    let how = [Extend, Clear, ClearAndExtend, Keep][random.below(4) as usize];
                     let end = offset + len as usize;
                     fs.fallocate(handle, offset as u64, len, how, &p).await.expect("allocates");
                     if how.extends() {
@@ -293,16 +293,16 @@ async fn random_writes_reads_and_truncations_agree_with_a_byte_vector() {
                         model[offset..end].fill(0);
                     }
                 }
-                2 => tokio::time::sleep(Duration::from_millis(numbers.below(80))).await,
+                2 => tokio::time::sleep(Duration::from_millis(random.below(80))).await,
                 3 | 4 => {
-                    let len = numbers.below(300_000) as u32;
+                    let len = random.below(300_000) as u32;
                     let read = fs.read(handle, offset as u64, len, &p).await.expect("reads");
                     let from = offset.min(model.len());
                     let to = (offset + len as usize).min(model.len());
                     assert!(read[..] == model[from..to.max(from)], "seed {seed}, step {step}");
                 }
                 what => {
-                    let len = if what < 8 { numbers.below(5000) } else { numbers.below(900_000) } as usize + 1;
+                    let len = if what < 8 { random.below(5000) } else { random.below(900_000) } as usize + 1;
                     let data = bytes(seed * 1000 + step, len);
                     write_all(&fs, handle, offset as u64, &data).await;
                     model.resize(model.len().max(offset + len), 0);
@@ -323,9 +323,9 @@ async fn random_writes_reads_and_truncations_agree_with_a_byte_vector() {
 
 #[kfs_macros::simulated_test]
 async fn holes_are_found_where_they_were_made() {
-    let place = Place::in_memory().await;
-    let (fs, other) = (place.fs().await, place.fs().await);
-    let p = patience();
+    let cluster = TestCluster::in_memory().await;
+    let (fs, other) = (cluster.fs().await, cluster.fs().await);
+    let p = wait_limit();
     let (ino, handle) = make(&fs, "holes", CreateHow::default()).await;
     write_all(&fs, handle, 0, &bytes(1, 5000)).await;
     write_all(&fs, handle, 3 << 30, &bytes(2, 700_000)).await;
@@ -355,9 +355,9 @@ async fn holes_are_found_where_they_were_made() {
 
 #[kfs_macros::simulated_test]
 async fn a_copy_sends_nothing_but_one_request() {
-    let place = Place::in_memory().await;
-    let (fs, other) = (place.fs().await, place.fs().await);
-    let p = patience();
+    let cluster = TestCluster::in_memory().await;
+    let (fs, other) = (cluster.fs().await, cluster.fs().await);
+    let p = wait_limit();
     let mut model = bytes(1, 20 << 20);
     let (ino, from) = make(&fs, "from", CreateHow::default()).await;
     write_all(&fs, from, 0, &model).await;
@@ -393,12 +393,12 @@ async fn a_copy_sends_nothing_but_one_request() {
 
 #[kfs_macros::simulated_test]
 async fn two_mounts_with_one_file_open_append_without_loss() {
-    let place = Place::in_memory().await;
+    let cluster = TestCluster::in_memory().await;
     // One hears late where what it has appended stands.
-    let (one, two) = (place.fs_slow(Duration::from_millis(20)).await, place.fs().await);
+    let (one, two) = (cluster.fs_slow(Duration::from_millis(20)).await, cluster.fs().await);
     let append = CreateHow { append: true, ..CreateHow::default() };
     let (ino, a) = make(&one, "log", append).await;
-    let b = two.open(ino, true, &patience()).await.expect("opens").handle;
+    let b = two.open(ino, true, &wait_limit()).await.expect("opens").handle;
     for i in 0..40 {
         let line = |who: &str| format!("{who} {i:05}{}\n", "!".repeat(i * 37 % 100)).into_bytes();
         for _ in 0..3 {
@@ -409,10 +409,10 @@ async fn two_mounts_with_one_file_open_append_without_loss() {
         write_all(&one, a, 0, &line("one")).await;
         write_all(&two, b, 0, &line("two")).await;
         if i % 3 == 0 {
-            one.flush(a, &patience()).await.expect("flushes");
+            one.flush(a, &wait_limit()).await.expect("flushes");
         }
         if i % 4 == 0 {
-            two.flush(b, &patience()).await.expect("flushes");
+            two.flush(b, &wait_limit()).await.expect("flushes");
         }
     }
     close(&one, a).await;
@@ -429,17 +429,17 @@ async fn two_mounts_with_one_file_open_append_without_loss() {
 }
 
 #[kfs_macros::simulated_test]
-async fn what_another_mount_has_appended_and_closed_is_read_before_what_lies_here() {
-    let place = Place::in_memory().await;
-    let (one, two) = (place.fs().await, place.fs().await);
+async fn a_remote_append_is_visible_despite_a_dirty_local_append() {
+    let cluster = TestCluster::in_memory().await;
+    let (one, two) = (cluster.fs().await, cluster.fs().await);
     let append = CreateHow { append: true, ..CreateHow::default() };
     let (ino, a) = make(&one, "log", append).await;
-    let b = two.open(ino, true, &patience()).await.expect("opens").handle;
+    let b = two.open(ino, true, &wait_limit()).await.expect("opens").handle;
     write_all(&one, a, 0, b"one\n").await;
     write_all(&two, b, 0, b"two\n").await;
-    two.flush(b, &patience()).await.expect("closed");
+    two.flush(b, &wait_limit()).await.expect("closed");
     // The kernel asks for the size first, and reads no further.
-    let size = one.getattr(ino, &patience()).await.expect("looked at").size;
+    let size = one.getattr(ino, &wait_limit()).await.expect("looked at").size;
     let read = read_all(&one, ino).await;
     assert!(read == b"two\none\n" || read == b"one\ntwo\n", "{read:?}");
     assert_eq!(size, 8);
@@ -448,10 +448,10 @@ async fn what_another_mount_has_appended_and_closed_is_read_before_what_lies_her
 /// It leaves under a promise that is newer than what was known of the file's end; so does what is appended behind it, while a read
 /// waits or before.
 #[kfs_macros::simulated_test]
-async fn what_another_mount_has_appended_is_read_before_what_is_on_its_way() {
+async fn a_remote_append_is_read_before_a_local_append_in_flight() {
     for is_before in [false, true] {
-        let place = Place::in_memory().await;
-        let ((one, held), two, p) = (place.fs_held(Topic::Requests).await, place.fs().await, &patience());
+        let cluster = TestCluster::in_memory().await;
+        let ((one, held), two, p) = (cluster.fs_held(Topic::Requests).await, cluster.fs().await, &wait_limit());
         let (ino, a) = make(&one, "log", CreateHow { append: true, ..CreateHow::default() }).await;
         let b = two.open(ino, true, p).await.expect("opens").handle;
         write_all(&one, a, 0, b"one\n").await;
@@ -475,9 +475,9 @@ async fn what_another_mount_has_appended_is_read_before_what_is_on_its_way() {
 
 /// A write may have to wait in the server, where a rename does not wait for it.
 #[kfs_macros::simulated_test]
-async fn a_file_gets_another_name_only_when_what_was_written_to_it_is_answered_for() {
-    let place = Place::in_memory().await;
-    let ((one, held), two, p) = (place.fs_held(Topic::Requests).await, place.fs().await, &patience());
+async fn a_rename_waits_until_earlier_writes_are_acknowledged() {
+    let cluster = TestCluster::in_memory().await;
+    let ((one, held), two, p) = (cluster.fs_held(Topic::Requests).await, cluster.fs().await, &wait_limit());
     let (ino, handle) = make(&one, "f", CreateHow::default()).await;
     two.open(ino, false, p).await.expect("opens");
     held.send_replace(true);
@@ -494,14 +494,14 @@ async fn a_file_gets_another_name_only_when_what_was_written_to_it_is_answered_f
 
 /// The file is another promise's from then on, and nobody is told of an own change.
 #[kfs_macros::simulated_test]
-async fn a_link_that_nobody_has_waited_for_is_counted() {
-    let place = Place::in_memory().await;
-    let ((fs, held), p) = (place.fs_held(Topic::Requests).await, &patience());
-    let dir = fs.mkdir(ME, ROOT, b"dir", 0o755, p).await.expect("makes").ino;
+async fn a_timed_out_link_still_updates_the_link_count() {
+    let cluster = TestCluster::in_memory().await;
+    let ((fs, held), p) = (cluster.fs_held(Topic::Requests).await, &wait_limit());
+    let dir = fs.mkdir(CALLER, ROOT, b"dir", 0o755, p).await.expect("makes").ino;
     let (ino, handle) = make(&fs, "f", CreateHow::default()).await;
     close(&fs, handle).await;
     // So the link is not answered here.
-    let other = place.fs().await;
+    let other = cluster.fs().await;
     other.lookup(dir, b"g", p).await.expect_err("is not there");
     assert_eq!(fs.getattr(ino, p).await.expect("is there").nlink, 1);
     held.send_replace(true);
@@ -515,19 +515,19 @@ async fn a_link_that_nobody_has_waited_for_is_counted() {
 
 /// A write elsewhere in the file says nothing of its end, nor does it take along what is to be appended.
 #[kfs_macros::simulated_test]
-async fn what_is_appended_stands_at_the_end_whatever_else_was_just_written() {
-    let place = Place::in_memory().await;
-    let (one, two) = (place.fs().await, place.fs().await);
+async fn appends_land_at_the_end_despite_other_dirty_writes() {
+    let cluster = TestCluster::in_memory().await;
+    let (one, two) = (cluster.fs().await, cluster.fs().await);
     let (ino, writer) = make(&one, "f", CreateHow::default()).await;
     write_all(&one, writer, 0, &[b'.'; 1000]).await;
-    one.fsync(writer, &patience()).await.expect("syncs");
-    let log = one.open(ino, true, &patience()).await.expect("opens").handle;
-    let theirs = two.open(ino, true, &patience()).await.expect("opens").handle;
+    one.fsync(writer, &wait_limit()).await.expect("syncs");
+    let log = one.open(ino, true, &wait_limit()).await.expect("opens").handle;
+    let theirs = two.open(ino, true, &wait_limit()).await.expect("opens").handle;
     let mut expected = vec![b'.'; 1000];
     for is_first in [true, false] {
         // From here on the first mount does not know where the file ends.
         write_all(&two, theirs, 0, b"theirs").await;
-        two.fsync(theirs, &patience()).await.expect("syncs");
+        two.fsync(theirs, &wait_limit()).await.expect("syncs");
         expected.extend_from_slice(b"theirs");
         if is_first {
             write_all(&one, writer, 0, b"head").await;
@@ -538,7 +538,7 @@ async fn what_is_appended_stands_at_the_end_whatever_else_was_just_written() {
         }
         expected[..4].copy_from_slice(if is_first { b"head" } else { b"HEAD" });
         expected.extend_from_slice(b"tail");
-        one.fsync(log, &patience()).await.expect("syncs");
+        one.fsync(log, &wait_limit()).await.expect("syncs");
         assert_eq!(String::from_utf8(read_all(&two, ino).await), String::from_utf8(expected.clone()));
     }
     close(&one, log).await;
@@ -547,115 +547,115 @@ async fn what_is_appended_stands_at_the_end_whatever_else_was_just_written() {
 }
 
 #[kfs_macros::simulated_test]
-async fn what_is_appended_behind_an_upload_while_others_append_leaves_no_hole() {
-    let place = Place::in_memory().await;
-    let ((one, held), two) = (place.fs_held(Topic::Chunks).await, place.fs().await);
+async fn an_append_queued_behind_an_upload_leaves_no_hole_when_others_append() {
+    let cluster = TestCluster::in_memory().await;
+    let ((one, held), two) = (cluster.fs_held(Topic::Chunks).await, cluster.fs().await);
     let (ino, writer) = make(&one, "f", CreateHow::default()).await;
     write_all(&one, writer, 0, &[b'.'; 600_000]).await;
-    one.fsync(writer, &patience()).await.expect("syncs");
-    let log = one.open(ino, true, &patience()).await.expect("opens").handle;
-    let theirs = two.open(ino, true, &patience()).await.expect("opens").handle;
+    one.fsync(writer, &wait_limit()).await.expect("syncs");
+    let log = one.open(ino, true, &wait_limit()).await.expect("opens").handle;
+    let theirs = two.open(ino, true, &wait_limit()).await.expect("opens").handle;
     held.send(true).expect("somebody listens");
     write_all(&one, writer, 0, &[b','; 300_000]).await;
     write_all(&one, log, 0, b"first, ").await;
     // It is not left lying for so long.
     tokio::time::sleep(Duration::from_millis(300)).await;
     write_all(&two, theirs, 0, b"theirs, ").await;
-    two.fsync(theirs, &patience()).await.expect("syncs");
+    two.fsync(theirs, &wait_limit()).await.expect("syncs");
     write_all(&one, log, 0, b"second").await;
     held.send(false).expect("somebody listens");
-    one.fsync(log, &patience()).await.expect("syncs");
+    one.fsync(log, &wait_limit()).await.expect("syncs");
     let read = read_all(&two, ino).await;
     assert_eq!(String::from_utf8_lossy(&read[600_000..]), "theirs, first, second");
 }
 
 #[kfs_macros::simulated_test]
-async fn what_was_written_stays_when_a_cut_is_given_up() {
-    let place = Place::in_memory().await;
-    let (fs, held) = place.fs_held(Topic::Requests).await;
+async fn written_data_survives_a_timed_out_truncate() {
+    let cluster = TestCluster::in_memory().await;
+    let (fs, held) = cluster.fs_held(Topic::Requests).await;
     let (ino, handle) = make(&fs, "f", CreateHow::default()).await;
     write_all(&fs, handle, 0, b"first").await;
-    fs.fsync(handle, &patience()).await.expect("syncs");
+    fs.fsync(handle, &wait_limit()).await.expect("syncs");
     held.send(true).expect("somebody listens");
     write_all(&fs, handle, 5, b", and more").await;
-    let soon = WaitLimit::within(Duration::from_millis(200));
+    let short_limit = WaitLimit::within(Duration::from_millis(200));
     let set = SetAttr { size: Some(7), ..SetAttr::default() };
-    fs.setattr(ino, set, &soon).await.expect_err("nobody answers");
+    fs.setattr(ino, set, &short_limit).await.expect_err("nobody answers");
     held.send(false).expect("somebody listens");
-    fs.fsync(handle, &patience()).await.expect("syncs");
-    assert_eq!(read_all(&place.fs().await, ino).await, b"first, and more");
+    fs.fsync(handle, &wait_limit()).await.expect("syncs");
+    assert_eq!(read_all(&cluster.fs().await, ino).await, b"first, and more");
     close(&fs, handle).await;
 }
 
 /// Somebody tries to unmount, which sends everything first; others have the file open too, or have inherited the writer's own handle.
 #[kfs_macros::simulated_test]
-async fn a_program_hears_that_its_write_has_failed_whoever_has_synced_everything_or_closed_the_file() {
-    let place = Place::in_memory().await;
-    let fs = place.fs_refused(Topic::Chunks).await;
+async fn a_write_error_reaches_the_writer_despite_other_syncs_and_closes() {
+    let cluster = TestCluster::in_memory().await;
+    let fs = cluster.fs_refused(Topic::Chunks).await;
     let (ino, handle) = make(&fs, "f", CreateHow::default()).await;
     // More than goes with a request.
     write_all(&fs, handle, 0, &bytes(1, 600_000)).await;
     for _ in 0..2 {
         fs.sync_all(Duration::from_secs(60)).await.expect_err("it is in no log");
     }
-    let other = fs.open(ino, false, &patience()).await.expect("opens").handle;
+    let other = fs.open(ino, false, &wait_limit()).await.expect("opens").handle;
     for handle in [other, handle] {
-        fs.flush(handle, &patience()).await.expect_err("nobody has told it yet");
+        fs.flush(handle, &wait_limit()).await.expect_err("nobody has told it yet");
     }
     fs.release(other).expect("closes");
-    fs.fsync(handle, &patience()).await.expect_err("it may not have been this program's close");
-    fs.fsync(handle, &patience()).await.expect("it was told");
-    fs.flush(handle, &patience()).await.expect("it was told");
-    let late = fs.open(ino, false, &patience()).await.expect("opens").handle;
-    fs.fsync(late, &patience()).await.expect("it has nothing to do with it");
+    fs.fsync(handle, &wait_limit()).await.expect_err("it may not have been this program's close");
+    fs.fsync(handle, &wait_limit()).await.expect("it was told");
+    fs.flush(handle, &wait_limit()).await.expect("it was told");
+    let late = fs.open(ino, false, &wait_limit()).await.expect("opens").handle;
+    fs.fsync(late, &wait_limit()).await.expect("it has nothing to do with it");
     fs.release(late).expect("closes");
     fs.release(handle).expect("closes");
 }
 
 #[kfs_macros::simulated_test]
-async fn a_file_that_was_cut_elsewhere_is_not_shown_longer_while_an_answer_is_lost() {
-    let (place, losing) = Place::losing().await;
-    let (one, two) = (place.fs().await, place.fs().await);
+async fn a_remote_truncate_is_visible_while_a_write_reply_is_lost() {
+    let (cluster, reply_loss) = TestCluster::with_reply_loss().await;
+    let (one, two) = (cluster.fs().await, cluster.fs().await);
     let (ino, handle) = make(&one, "f", CreateHow::default()).await;
     write_all(&one, handle, 0, b"first").await;
-    one.fsync(handle, &patience()).await.expect("syncs");
-    losing
-        .loses_while(async {
+    one.fsync(handle, &wait_limit()).await.expect("syncs");
+    reply_loss
+        .drop_replies_during(async {
             write_all(&one, handle, 5, b", and more").await;
             // Delegated, it does not wait for the answer.
-            let soon = patience().or(Arc::new(|| Box::pin(tokio::time::sleep(Duration::from_millis(100)))));
-            let _ = one.flush(handle, &soon).await;
+            let short_limit = wait_limit().or(Arc::new(|| Box::pin(tokio::time::sleep(Duration::from_millis(100)))));
+            let _ = one.flush(handle, &short_limit).await;
         })
         .await;
     let set = SetAttr { size: Some(3), ..SetAttr::default() };
-    assert_eq!(two.setattr(ino, set, &patience()).await.expect("cuts").size, 3);
-    assert_eq!(one.lookup(one.root(), b"f", &patience()).await.expect("looks").size, 3);
-    assert_eq!(one.getattr(ino, &patience()).await.expect("looks").size, 3);
+    assert_eq!(two.setattr(ino, set, &wait_limit()).await.expect("truncates").size, 3);
+    assert_eq!(one.lookup(one.root(), b"f", &wait_limit()).await.expect("looks").size, 3);
+    assert_eq!(one.getattr(ino, &wait_limit()).await.expect("looks").size, 3);
 }
 
 #[kfs_macros::simulated_test]
 async fn sparse_files_are_large_and_holes_are_zeros() {
-    let place = Place::in_memory().await;
-    let fs = place.fs().await;
+    let cluster = TestCluster::in_memory().await;
+    let fs = cluster.fs().await;
     let (ino, handle) = make(&fs, "sparse", CreateHow::default()).await;
     let far = (1 << 40) - 5;
     write_all(&fs, handle, far, b"end").await;
     write_all(&fs, handle, 1 << 30, b"middle").await;
-    fs.fsync(handle, &patience()).await.expect("syncs");
-    let stat = fs.getattr(ino, &patience()).await.expect("is there");
+    fs.fsync(handle, &wait_limit()).await.expect("syncs");
+    let stat = fs.getattr(ino, &wait_limit()).await.expect("is there");
     assert_eq!(stat.size, (1 << 40) - 2);
     assert!(stat.blocks < 1024);
-    let read = fs.read(handle, (1 << 30) - 2, 10, &patience()).await.expect("reads");
+    let read = fs.read(handle, (1 << 30) - 2, 10, &wait_limit()).await.expect("reads");
     assert_eq!(&read[..], b"\0\0middle\0\0");
-    assert_eq!(&fs.read(handle, far - 1, 100, &patience()).await.expect("reads")[..], b"\0end");
+    assert_eq!(&fs.read(handle, far - 1, 100, &wait_limit()).await.expect("reads")[..], b"\0end");
     close(&fs, handle).await;
 }
 
 #[kfs_macros::simulated_test]
 async fn handles_outlive_names() {
-    let place = Place::in_memory().await;
-    let (fs, other) = (place.fs().await, place.fs().await);
-    let p = patience();
+    let cluster = TestCluster::in_memory().await;
+    let (fs, other) = (cluster.fs().await, cluster.fs().await);
+    let p = wait_limit();
     let (ino, handle) = make(&fs, "f", CreateHow::default()).await;
     write_all(&fs, handle, 0, b"content").await;
     let theirs = other.open(ino, false, &p).await.expect("opens").handle;
@@ -671,8 +671,8 @@ async fn handles_outlive_names() {
 
 #[kfs_macros::simulated_test]
 async fn more_than_the_buffer_holds_is_written_in_bounded_memory() {
-    let place = Place::in_memory().await;
-    let (fs, other) = (place.fs().await, place.fs().await);
+    let cluster = TestCluster::in_memory().await;
+    let (fs, other) = (cluster.fs().await, cluster.fs().await);
     let (ino, handle) = make(&fs, "big", CreateHow::default()).await;
     let part = bytes(3, 1 << 20);
     for i in 0..100 {
@@ -686,22 +686,22 @@ async fn more_than_the_buffer_holds_is_written_in_bounded_memory() {
 }
 
 #[test]
-fn an_append_that_waits_for_room_asks_where_the_file_ends_by_then() {
+fn an_append_that_waits_for_buffer_space_refreshes_the_file_size() {
     // A runtime that can be left behind: a write that turns round and round gives its thread to nobody.
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("starts");
     let ended = runtime.block_on(async {
-        let place = Place::on_broker().await;
-        let (fs, other) = (place.fs().await, place.fs().await);
+        let cluster = TestCluster::on_broker().await;
+        let (fs, other) = (cluster.fs().await, cluster.fs().await);
         let (ino, log) = make(&fs, "log", CreateHow { append: true, ..CreateHow::default() }).await;
         let (_, big) = make(&fs, "big", CreateHow::default()).await;
-        let theirs = other.open(ino, true, &patience()).await.expect("opens").handle;
-        let (most, much) = (vec![5; 63 << 20], vec![6; 48 << 20]);
+        let theirs = other.open(ino, true, &wait_limit()).await.expect("opens").handle;
+        let (filler, large_append) = (vec![5; 63 << 20], vec![6; 48 << 20]);
         // The buffer is nearly full when a little is appended, and must be nearly empty for the next part. By then
         // the little one has left, and somebody else has appended, so nothing says where the file ends.
-        assert_eq!(fs.write(big, 0, &most, &patience()).await.expect("writes") as usize, most.len());
+        assert_eq!(fs.write(big, 0, &filler, &wait_limit()).await.expect("writes") as usize, filler.len());
         write_all(&fs, log, 0, b"a little, ").await;
-        let (appending, len) = (fs.clone(), much.len());
-        let append = tokio::spawn(async move { appending.write(log, 0, &much, &patience()).await });
+        let (appending, len) = (fs.clone(), large_append.len());
+        let append = tokio::spawn(async move { appending.write(log, 0, &large_append, &wait_limit()).await });
         write_all(&other, theirs, 0, b"theirs").await;
         close(&other, theirs).await;
         let Ok(written) = tokio::time::timeout(Duration::from_secs(60), append).await else { return false };

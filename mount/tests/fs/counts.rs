@@ -9,7 +9,7 @@ mod random;
 mod shared;
 mod sweep;
 
-use crate::place::{ME, OWNERS, Place, patience};
+use crate::cluster::{CALLER, OWNERS, TestCluster, wait_limit};
 use mount::client::WaitLimit;
 use mount::fs::{CreateHow, DirEntry, Fs, FsConfig, NewNode, ROOT, SetAttr, SetTime};
 use proto::log::Topic;
@@ -61,17 +61,17 @@ async fn costs_nothing(fs: &Fs, work: impl AsyncFn()) {
 }
 
 /// Makes so many small files, each with its name as its content.
-async fn make_small(maker: &Fs, dir: u64, count: usize) {
-    make_files(maker, dir, count, |name| name.as_bytes().to_vec()).await;
+async fn make_small(creator: &Fs, dir: u64, count: usize) {
+    make_files(creator, dir, count, |name| name.as_bytes().to_vec()).await;
 }
 
-async fn make_files(maker: &Fs, dir: u64, count: usize, content: impl Fn(&str) -> Vec<u8>) {
+async fn make_files(creator: &Fs, dir: u64, count: usize, content: impl Fn(&str) -> Vec<u8>) {
     for number in 0..count {
         let (name, how) = (format!("small {number}"), CreateHow::default());
-        let (_, opened) = maker.create(ME, dir, name.as_bytes(), 0o644, how, &patience()).await.expect("makes");
-        maker.write(opened.handle, 0, &content(&name), &patience()).await.expect("writes");
-        maker.flush(opened.handle, &patience()).await.expect("closes");
-        maker.release(opened.handle).expect("closes");
+        let (_, opened) = creator.create(CALLER, dir, name.as_bytes(), 0o644, how, &wait_limit()).await.expect("makes");
+        creator.write(opened.handle, 0, &content(&name), &wait_limit()).await.expect("writes");
+        creator.flush(opened.handle, &wait_limit()).await.expect("closes");
+        creator.release(opened.handle).expect("closes");
     }
 }
 
@@ -80,7 +80,7 @@ async fn entries(fs: &Fs, dir: u64) -> Vec<DirEntry> {
     let handle = fs.opendir(dir);
     let (mut all, mut offset) = (Vec::new(), 0);
     loop {
-        let entries = fs.readdir(handle, offset, true, &patience()).await.expect("lists");
+        let entries = fs.readdir(handle, offset, true, &wait_limit()).await.expect("lists");
         let Some(last) = entries.last() else { break };
         offset = last.offset;
         all.extend(entries.into_iter().filter(|entry| !matches!(&entry.name[..], b"." | b"..")));
@@ -93,7 +93,7 @@ async fn entries(fs: &Fs, dir: u64) -> Vec<DirEntry> {
 async fn list(fs: &Fs, dir: u64) -> usize {
     let entries = entries(fs, dir).await;
     for entry in &entries {
-        fs.getattr(entry.ino, &patience()).await.expect("is there");
+        fs.getattr(entry.ino, &wait_limit()).await.expect("is there");
     }
     entries.len()
 }
@@ -101,16 +101,17 @@ async fn list(fs: &Fs, dir: u64) -> usize {
 #[kfs_macros::simulated_test]
 async fn a_listing_costs_a_request_for_each_thousand_names_and_nothing_the_second_time() {
     const NAMES: u64 = 2500;
-    let place = Place::in_memory().await;
-    let maker = place.fs().await;
-    let dir = maker.mkdir(ME, ROOT, b"dir", 0o755, &patience()).await.expect("makes").ino;
+    let cluster = TestCluster::in_memory().await;
+    let creator = cluster.fs().await;
+    let dir = creator.mkdir(CALLER, ROOT, b"dir", 0o755, &wait_limit()).await.expect("makes").ino;
     let made: Vec<_> = (0..NAMES)
         .map(|number| {
-            let fs = maker.clone();
+            let fs = creator.clone();
             let name = format!("file {number}");
             tokio::spawn(async move {
                 let how = CreateHow::default();
-                let (_, opened) = fs.create(ME, dir, name.as_bytes(), 0o644, how, &patience()).await.expect("makes");
+                let (_, opened) =
+                    fs.create(CALLER, dir, name.as_bytes(), 0o644, how, &wait_limit()).await.expect("makes");
                 fs.release(opened.handle).expect("closes");
             })
         })
@@ -122,7 +123,7 @@ async fn a_listing_costs_a_request_for_each_thousand_names_and_nothing_the_secon
     // Where this process gets no time for 8 s promises lapse, and what they were about is asked for again.
     let mut tries = Vec::new();
     let fs = loop {
-        let fs = place.fs().await;
+        let fs = cluster.fs().await;
         let ((count, first), waits) = waited(&fs, cost(&fs, list(&fs, dir))).await;
         assert_eq!(count as u64, NAMES);
         if first.requests.max(waits) <= 1 + NAMES / 1000 {
@@ -135,8 +136,8 @@ async fn a_listing_costs_a_request_for_each_thousand_names_and_nothing_the_secon
     costs_nothing(&fs, async || {
         for number in 0..NAMES {
             let name = format!("file {number}");
-            fs.lookup(dir, name.as_bytes(), &patience()).await.expect("is there");
-            let absent = fs.lookup(dir, format!("{name}~").as_bytes(), &patience()).await;
+            fs.lookup(dir, name.as_bytes(), &wait_limit()).await.expect("is there");
+            let absent = fs.lookup(dir, format!("{name}~").as_bytes(), &wait_limit()).await;
             assert!(absent.expect_err("is not").is(Refusal::NotFound));
         }
     })
@@ -144,14 +145,15 @@ async fn a_listing_costs_a_request_for_each_thousand_names_and_nothing_the_secon
 }
 
 #[kfs_macros::simulated_test]
-async fn a_file_that_is_too_large_for_the_cache_leaves_a_small_one_there() {
+async fn a_file_larger_than_the_cache_does_not_evict_a_small_one() {
     const CACHE: u64 = 48 << 20;
-    let place = Place::in_memory().await;
-    let with_cache = async || place.fs_with(|config| config.cache_bytes = CACHE as usize).await;
+    let cluster = TestCluster::in_memory().await;
+    let with_cache = async || cluster.fs_with(|config| config.cache_bytes = CACHE as usize).await;
     let write = async |fs: &Fs, name: &[u8], size: u64| {
-        let (stat, opened) = fs.create(ME, ROOT, name, 0o644, CreateHow::default(), &patience()).await.expect("makes");
+        let (stat, opened) =
+            fs.create(CALLER, ROOT, name, 0o644, CreateHow::default(), &wait_limit()).await.expect("makes");
         for offset in (0..size).step_by(CHUNK as usize) {
-            fs.write(opened.handle, offset, &vec![7; CHUNK as usize], &patience()).await.expect("writes");
+            fs.write(opened.handle, offset, &vec![7; CHUNK as usize], &wait_limit()).await.expect("writes");
         }
         fs.sync_all(Duration::from_secs(600)).await.expect("syncs");
         fs.release(opened.handle).expect("closes");
@@ -160,10 +162,10 @@ async fn a_file_that_is_too_large_for_the_cache_leaves_a_small_one_there() {
     // How many chunks are downloaded for it.
     let read = async |fs: &Fs, (ino, size): (u64, u64)| {
         let downloaded = || fs.client().status().counters.chunks_downloaded;
-        let (before, handle) = (downloaded(), fs.open(ino, false, &patience()).await.expect("opens").handle);
+        let (before, handle) = (downloaded(), fs.open(ino, false, &wait_limit()).await.expect("opens").handle);
         for offset in (0..size).step_by(CHUNK as usize) {
             assert!(
-                fs.read(handle, offset, CHUNK as u32, &patience()).await.expect("reads") == vec![7; CHUNK as usize]
+                fs.read(handle, offset, CHUNK as u32, &wait_limit()).await.expect("reads") == vec![7; CHUNK as usize]
             );
         }
         fs.release(handle).expect("closes");
@@ -186,10 +188,10 @@ async fn a_file_that_is_too_large_for_the_cache_leaves_a_small_one_there() {
 }
 
 #[kfs_macros::simulated_test]
-async fn chunks_that_go_slowly_are_not_quoted_one_by_one() {
+async fn slow_uploads_are_referenced_in_batches() {
     const CHUNKS: usize = 32;
-    let place = Place::lasting().await;
-    let fs = place.fs_slow_on(Topic::Chunks, Duration::from_millis(30)).await;
+    let cluster = TestCluster::with_durable_log().await;
+    let fs = cluster.fs_slow_on(Topic::Chunks, Duration::from_millis(30)).await;
     let begun = Instant::now();
     let ((), cost) = cost(&fs, make_files(&fs, ROOT, 1, |_| vec![7; CHUNKS * CHUNK as usize])).await;
     assert_eq!(cost.chunks, CHUNKS as u64);
@@ -198,17 +200,17 @@ async fn chunks_that_go_slowly_are_not_quoted_one_by_one() {
 }
 
 #[kfs_macros::simulated_test]
-async fn small_files_are_there_before_they_are_opened() {
+async fn small_files_are_prefetched_before_they_are_opened() {
     const NAMES: usize = 60;
-    let place = Place::in_memory().await;
-    let maker = place.fs().await;
-    make_small(&maker, ROOT, NAMES).await;
-    let fs = place.fs().await;
+    let cluster = TestCluster::in_memory().await;
+    let creator = cluster.fs().await;
+    make_small(&creator, ROOT, NAMES).await;
+    let fs = cluster.fs().await;
     let handle = fs.opendir(ROOT);
     let mut entries = Vec::new();
     while entries.len() < NAMES + 2 {
         let offset = entries.last().map_or(0, |entry: &DirEntry| entry.offset);
-        entries.extend(fs.readdir(handle, offset, true, &patience()).await.expect("lists"));
+        entries.extend(fs.readdir(handle, offset, true, &wait_limit()).await.expect("lists"));
     }
     entries.retain(|entry| entry.name.starts_with(b"small"));
     let read = async || {
@@ -220,11 +222,11 @@ async fn small_files_are_there_before_they_are_opened() {
     assert!(first.requests <= NAMES as u64 && first.reads == 0, "{first:?}");
     costs_nothing(&fs, read).await;
     // Another mount has read three of them: the others follow by themselves.
-    let other = place.fs().await;
+    let other = cluster.fs().await;
     let handle = other.opendir(ROOT);
-    while !other.readdir(handle, 0, true, &patience()).await.expect("lists").iter().any(|entry| entry.offset > 2) {}
+    while !other.readdir(handle, 0, true, &wait_limit()).await.expect("lists").iter().any(|entry| entry.offset > 2) {}
     for entry in &entries[..3] {
-        let opened = other.open(entry.ino, false, &patience()).await.expect("opens");
+        let opened = other.open(entry.ino, false, &wait_limit()).await.expect("opens");
         other.release(opened.handle).expect("closes");
     }
     let is_ahead = async {
@@ -238,7 +240,7 @@ async fn small_files_are_there_before_they_are_opened() {
     };
     tokio::time::timeout(Duration::from_secs(60), is_ahead).await.expect("some are asked for before they are opened");
     costs_nothing(&other, async || {
-        let opened = other.open(entries[4].ino, false, &patience()).await.expect("opens");
+        let opened = other.open(entries[4].ino, false, &wait_limit()).await.expect("opens");
         other.release(opened.handle).expect("closes");
     })
     .await;
@@ -248,19 +250,19 @@ async fn small_files_are_there_before_they_are_opened() {
 #[kfs_macros::simulated_test]
 async fn names_of_an_unknown_directory_cost_a_few_requests_however_many() {
     const NAMES: usize = 500;
-    let place = Place::in_memory().await;
-    let maker = place.fs().await;
-    let dir = maker.mkdir(ME, ROOT, b"dir", 0o755, &patience()).await.expect("makes").ino;
+    let cluster = TestCluster::in_memory().await;
+    let creator = cluster.fs().await;
+    let dir = creator.mkdir(CALLER, ROOT, b"dir", 0o755, &wait_limit()).await.expect("makes").ino;
     let name = |number: usize| format!("file {number}");
     for number in 0..NAMES {
         let node = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
-        maker.mknod(ME, dir, name(number).as_bytes(), node, &patience()).await.expect("makes");
+        creator.mknod(CALLER, dir, name(number).as_bytes(), node, &wait_limit()).await.expect("makes");
     }
-    maker.client().drain(Duration::from_secs(60)).await;
+    creator.client().drain(Duration::from_secs(60)).await;
 
-    let fs = place.fs().await;
-    let dir = fs.lookup(ROOT, b"dir", &patience()).await.expect("is there").ino;
-    let stat = async |number: usize| fs.lookup(dir, name(number).as_bytes(), &patience()).await.expect("is there");
+    let fs = cluster.fs().await;
+    let dir = fs.lookup(ROOT, b"dir", &wait_limit()).await.expect("is there").ino;
+    let stat = async |number: usize| fs.lookup(dir, name(number).as_bytes(), &wait_limit()).await.expect("is there");
     let ((), cost) = cost(&fs, async {
         for number in 0..NAMES {
             stat(number * 7 % NAMES).await;
@@ -270,7 +272,7 @@ async fn names_of_an_unknown_directory_cost_a_few_requests_however_many() {
     // The first name and some of the listing, then another one and the rest.
     assert_eq!(cost.requests, 4);
     costs_nothing(&fs, async || {
-        let absent = fs.lookup(dir, b"absent", &patience()).await;
+        let absent = fs.lookup(dir, b"absent", &wait_limit()).await;
         assert!(absent.is_err_and(|error| error.is(Refusal::NotFound)));
     })
     .await;
@@ -280,32 +282,35 @@ async fn names_of_an_unknown_directory_cost_a_few_requests_however_many() {
 #[kfs_macros::simulated_test]
 async fn symlinks_come_with_the_listing() {
     const LINKS: usize = 300;
-    let place = Place::in_memory().await;
-    let maker = place.fs().await;
-    let dir = maker.mkdir(ME, ROOT, b"dir", 0o755, &patience()).await.expect("makes").ino;
+    let cluster = TestCluster::in_memory().await;
+    let creator = cluster.fs().await;
+    let dir = creator.mkdir(CALLER, ROOT, b"dir", 0o755, &wait_limit()).await.expect("makes").ino;
     for number in 0..LINKS {
         let name = format!("link {number}");
-        maker.symlink(ME, dir, name.as_bytes(), format!("to {name}").as_bytes(), &patience()).await.expect("makes");
+        creator
+            .symlink(CALLER, dir, name.as_bytes(), format!("to {name}").as_bytes(), &wait_limit())
+            .await
+            .expect("makes");
     }
-    maker.client().drain(Duration::from_secs(60)).await;
+    creator.client().drain(Duration::from_secs(60)).await;
 
-    let fs = place.fs().await;
+    let fs = cluster.fs().await;
     let ((), first) = cost(&fs, async {
         for link in entries(&fs, dir).await {
-            let target = fs.readlink(link.ino, &patience()).await.expect("is there");
+            let target = fs.readlink(link.ino, &wait_limit()).await.expect("is there");
             assert_eq!(target, [b"to ", &link.name[..]].concat());
         }
     })
     .await;
     assert!(first.requests <= 2, "{first:?}");
 
-    let fs = place.fs().await;
-    let dir = fs.lookup(ROOT, b"dir", &patience()).await.expect("is there").ino;
+    let fs = cluster.fs().await;
+    let dir = fs.lookup(ROOT, b"dir", &wait_limit()).await.expect("is there").ino;
     let ((), all) = cost(&fs, async {
         for number in 0..LINKS {
             let name = format!("link {number}");
-            let link = fs.lookup(dir, name.as_bytes(), &patience()).await.expect("is there");
-            fs.readlink(link.ino, &patience()).await.expect("is there");
+            let link = fs.lookup(dir, name.as_bytes(), &wait_limit()).await.expect("is there");
+            fs.readlink(link.ino, &wait_limit()).await.expect("is there");
         }
     })
     .await;
@@ -330,26 +335,26 @@ async fn a_tree_that_another_mount_has_made_costs_a_request_for_each_directory()
 }
 
 /// Goes through a tree of 157 directories, whose maker may have gone. Gives requests and waits.
-async fn walk_through(is_alone: bool) -> (u64, u64) {
+async fn walk_through(creator_has_closed: bool) -> (u64, u64) {
     const WIDE: usize = 12;
-    let place = Place::in_memory().await;
-    let maker = place.fs().await;
-    let top = maker.mkdir(ME, ROOT, b"top", 0o755, &patience()).await.expect("makes").ino;
+    let cluster = TestCluster::in_memory().await;
+    let creator = cluster.fs().await;
+    let top = creator.mkdir(CALLER, ROOT, b"top", 0o755, &wait_limit()).await.expect("makes").ino;
     for number in 0..WIDE {
         let name = format!("dir {number}");
-        let dir = maker.mkdir(ME, top, name.as_bytes(), 0o755, &patience()).await.expect("makes").ino;
+        let dir = creator.mkdir(CALLER, top, name.as_bytes(), 0o755, &wait_limit()).await.expect("makes").ino;
         for inner in 0..WIDE {
             let name = format!("inner {inner}");
-            maker.mkdir(ME, dir, name.as_bytes(), 0o755, &patience()).await.expect("makes");
+            creator.mkdir(CALLER, dir, name.as_bytes(), 0o755, &wait_limit()).await.expect("makes");
         }
     }
-    maker.client().drain(Duration::from_secs(60)).await;
-    if is_alone {
-        maker.client().clone().close().await;
+    creator.client().drain(Duration::from_secs(60)).await;
+    if creator_has_closed {
+        creator.client().clone().close().await;
     }
 
-    let fs = place.fs().await;
-    let top = fs.lookup(ROOT, b"top", &patience()).await.expect("is there").ino;
+    let fs = cluster.fs().await;
+    let top = fs.lookup(ROOT, b"top", &wait_limit()).await.expect("is there").ino;
     let before = waits(&fs);
     let (count, cost) = cost(&fs, walk(&fs, top)).await;
     assert_eq!(count, 1 + WIDE + WIDE * WIDE);
@@ -370,18 +375,18 @@ async fn walk(fs: &Fs, dir: u64) -> usize {
 
 /// They want to know what kind of filesystem it is; df wants to know how full.
 #[kfs_macros::simulated_test]
-async fn find_and_rm_do_not_wait_to_be_told_how_full_it_is() {
+async fn find_and_rm_do_not_wait_for_statfs() {
     let (_place, fs, top) = tree(2, 1).await;
     fs.ask_statfs_ahead();
     let inside = entries(&fs, top).await[0].ino;
-    fs.mkdir(ME, ROOT, b"later", 0o755, &patience()).await.expect("makes");
+    fs.mkdir(CALLER, ROOT, b"later", 0o755, &wait_limit()).await.expect("makes");
     let handle = fs.opendir(top);
-    fs.readdir(handle, 0, true, &patience()).await.expect("lists");
+    fs.readdir(handle, 0, true, &wait_limit()).await.expect("lists");
     let before = waits(&fs);
-    assert_eq!(fs.statfs_at(inside, &patience()).await.expect("tells").inodes_used, 6);
-    fs.statfs_at(top, &patience()).await.expect("tells");
+    assert_eq!(fs.statfs_at(inside, &wait_limit()).await.expect("tells").inodes_used, 6);
+    fs.statfs_at(top, &wait_limit()).await.expect("tells");
     assert_eq!(waits(&fs), before);
-    assert_eq!(fs.statfs_at(ROOT, &patience()).await.expect("tells").inodes_used, 7);
+    assert_eq!(fs.statfs_at(ROOT, &wait_limit()).await.expect("tells").inodes_used, 7);
 }
 
 /// As grep -r does.
@@ -392,14 +397,14 @@ async fn reading_through_a_tree_waits_for_few_of_its_files() {
 }
 
 #[kfs_macros::simulated_test]
-async fn so_does_reading_the_only_file_of_each_directory() {
+async fn reading_one_file_per_directory_rarely_waits() {
     let (_place, fs, top) = tree(100, 1).await;
     read_through(&fs, top, 100).await;
 }
 
 /// As `find -type f | xargs cat` does, or in the order of making, or what has sorted the names before: rsync, git.
 #[kfs_macros::simulated_test]
-async fn so_does_reading_what_has_been_listed_before() {
+async fn reading_previously_listed_files_rarely_waits() {
     for order in ["listed", "made", "named"] {
         let (_place, fs, top) = tree(50, 3).await;
         let mut files = Vec::new();
@@ -422,21 +427,21 @@ async fn so_does_reading_what_has_been_listed_before() {
 
 /// A new mount of a directory with so many directories, each with so many small files. Their names tell nothing of when they were
 /// made.
-async fn tree(dirs: usize, files_in_each: usize) -> (Place, Fs, u64) {
-    let place = Place::in_memory().await;
-    let maker = place.fs().await;
-    let top = maker.mkdir(ME, ROOT, b"top", 0o755, &patience()).await.expect("makes").ino;
+async fn tree(dirs: usize, files_in_each: usize) -> (TestCluster, Fs, u64) {
+    let cluster = TestCluster::in_memory().await;
+    let creator = cluster.fs().await;
+    let top = creator.mkdir(CALLER, ROOT, b"top", 0o755, &wait_limit()).await.expect("makes").ino;
     for number in 0..dirs {
         let name = format!("dir {:03}", number * 23 % dirs);
-        let dir = maker.mkdir(ME, top, name.as_bytes(), 0o755, &patience()).await.expect("makes").ino;
-        make_small(&maker, dir, files_in_each).await;
+        let dir = creator.mkdir(CALLER, top, name.as_bytes(), 0o755, &wait_limit()).await.expect("makes").ino;
+        make_small(&creator, dir, files_in_each).await;
     }
-    maker.client().drain(Duration::from_secs(60)).await;
+    creator.client().drain(Duration::from_secs(60)).await;
     // What it is delegated would else be waited for, until its lease is over.
-    maker.client().clone().close().await;
-    let fs = place.fs().await;
-    let top = fs.lookup(ROOT, b"top", &patience()).await.expect("is there").ino;
-    (place, fs, top)
+    creator.client().clone().close().await;
+    let fs = cluster.fs().await;
+    let top = fs.lookup(ROOT, b"top", &wait_limit()).await.expect("is there").ino;
+    (cluster, fs, top)
 }
 
 /// Each file is asked for once, directories many at once, and hardly any is waited for, small though they are.
@@ -459,8 +464,8 @@ async fn read_through(fs: &Fs, top: u64, expected: usize) {
 }
 
 async fn read_small(fs: &Fs, file: &DirEntry) {
-    let opened = fs.open(file.ino, false, &patience()).await.expect("opens");
-    let content = fs.read(opened.handle, 0, 1000, &patience()).await.expect("reads");
+    let opened = fs.open(file.ino, false, &wait_limit()).await.expect("opens");
+    let content = fs.read(opened.handle, 0, 1000, &wait_limit()).await.expect("reads");
     assert_eq!(content[..], file.name[..]);
     fs.release(opened.handle).expect("closes");
 }
@@ -478,61 +483,61 @@ fn noise(name: &[u8]) -> Vec<u8> {
 
 /// As a table is read by one of its columns.
 #[kfs_macros::simulated_test]
-async fn reads_at_even_distances_are_fetched_many_with_one_record() {
+async fn strided_reads_are_prefetched_in_batches() {
     const STEP: u64 = 3 * CHUNK;
-    let place = Place::lasting().await;
-    let maker = place.fs().await;
+    let cluster = TestCluster::with_durable_log().await;
+    let creator = cluster.fs().await;
     let (stat, opened) =
-        maker.create(ME, ROOT, b"table", 0o644, CreateHow::default(), &patience()).await.expect("makes");
+        creator.create(CALLER, ROOT, b"table", 0o644, CreateHow::default(), &wait_limit()).await.expect("makes");
     let piece = noise(b"table").repeat((1 << 20) / (16 << 10));
     for offset in (0..LARGE).step_by(1 << 20) {
-        maker.write(opened.handle, offset, &piece, &patience()).await.expect("writes");
+        creator.write(opened.handle, offset, &piece, &wait_limit()).await.expect("writes");
     }
-    maker.flush(opened.handle, &patience()).await.expect("closes");
-    maker.release(opened.handle).expect("closes");
-    make_files(&maker, ROOT, 40, |name| noise(name.as_bytes()).repeat(32)).await;
-    maker.client().drain(Duration::from_secs(60)).await;
+    creator.flush(opened.handle, &wait_limit()).await.expect("closes");
+    creator.release(opened.handle).expect("closes");
+    make_files(&creator, ROOT, 40, |name| noise(name.as_bytes()).repeat(32)).await;
+    creator.client().drain(Duration::from_secs(60)).await;
 
-    let fs = place.fs().await;
+    let fs = cluster.fs().await;
     // Little is asked for at once until it is known what the way takes.
     for file in entries(&fs, ROOT).await.iter().filter(|file| file.ino != stat.ino) {
-        let opened = fs.open(file.ino, false, &patience()).await.expect("opens");
-        fs.read(opened.handle, 0, 4096, &patience()).await.expect("reads");
+        let opened = fs.open(file.ino, false, &wait_limit()).await.expect("opens");
+        fs.read(opened.handle, 0, 4096, &wait_limit()).await.expect("reads");
         fs.release(opened.handle).expect("closes");
     }
-    let opened = fs.open(stat.ino, false, &patience()).await.expect("opens");
-    let places: Vec<u64> = (0..LARGE).step_by(STEP as usize).collect();
+    let opened = fs.open(stat.ino, false, &wait_limit()).await.expect("opens");
+    let offsets: Vec<u64> = (0..LARGE).step_by(STEP as usize).collect();
     let (_, cost) = cost(&fs, async {
-        for place in &places {
-            let read = fs.read(opened.handle, *place, 4096, &patience()).await.expect("reads");
-            assert!(read[..] == piece[(place % (16 << 10)) as usize..][..4096]);
+        for offset in &offsets {
+            let read = fs.read(opened.handle, *offset, 4096, &wait_limit()).await.expect("reads");
+            assert!(read[..] == piece[(offset % (16 << 10)) as usize..][..4096]);
         }
     })
     .await;
-    assert!(cost.reads <= places.len() as u64 / 3, "{cost:?} for {}", places.len());
+    assert!(cost.reads <= offsets.len() as u64 / 3, "{cost:?} for {}", offsets.len());
 }
 
 /// What is too large to come along with the answer to an open is fetched ahead too, however much of it is under way.
 #[kfs_macros::simulated_test]
-async fn files_of_some_pages_are_fetched_many_with_one_record() {
+async fn medium_files_are_prefetched_in_batches() {
     const FILES: usize = 400;
-    let place = Place::lasting().await;
-    let maker = place.fs().await;
-    make_files(&maker, ROOT, FILES, |name| noise(name.as_bytes())).await;
-    maker.client().drain(Duration::from_secs(60)).await;
+    let cluster = TestCluster::with_durable_log().await;
+    let creator = cluster.fs().await;
+    make_files(&creator, ROOT, FILES, |name| noise(name.as_bytes())).await;
+    creator.client().drain(Duration::from_secs(60)).await;
 
     // Nothing comes before all are open.
-    let (fs, held) = place.fs_held(Topic::Reads).await;
+    let (fs, held) = cluster.fs_held(Topic::Reads).await;
     let (_, cost) = cost(&fs, async {
         held.send_replace(true);
         let mut open = Vec::new();
         for file in entries(&fs, ROOT).await {
-            let opened = fs.open(file.ino, false, &patience()).await.expect("opens");
+            let opened = fs.open(file.ino, false, &wait_limit()).await.expect("opens");
             open.push((opened.handle, noise(&file.name)));
         }
         held.send_replace(false);
         for (handle, expected) in open {
-            let content = fs.read(handle, 0, 100_000, &patience()).await.expect("reads");
+            let content = fs.read(handle, 0, 100_000, &wait_limit()).await.expect("reads");
             assert!(content[..] == expected[..]);
             fs.release(handle).expect("closes");
         }
@@ -542,35 +547,35 @@ async fn files_of_some_pages_are_fetched_many_with_one_record() {
 }
 
 #[kfs_macros::simulated_test]
-async fn cutting_a_file_where_it_ends_costs_nothing() {
-    let place = Place::in_memory().await;
-    let (fs, p) = (place.fs().await, patience());
-    let (stat, opened) = fs.create(ME, ROOT, b"extracted", 0o644, CreateHow::default(), &p).await.expect("makes");
+async fn truncating_to_the_current_size_costs_nothing() {
+    let cluster = TestCluster::in_memory().await;
+    let (fs, p) = (cluster.fs().await, wait_limit());
+    let (stat, opened) = fs.create(CALLER, ROOT, b"extracted", 0o644, CreateHow::default(), &p).await.expect("makes");
     let end = SetAttr { size: Some(5000), mtime: Some(SetTime::Now), ..SetAttr::default() };
     // What lies there for long is sent by itself, so it may take more than one try.
     costs_nothing(&fs, async || {
-        fs.write(opened.handle, 0, &[7; 5000], &patience()).await.expect("writes");
-        let written = fs.getattr(stat.ino, &patience()).await.expect("is there").mtime;
-        let cut = fs.setattr(stat.ino, end, &patience()).await.expect("cuts");
-        assert!(cut.size == 5000 && cut.mtime > written, "{cut:?}");
+        fs.write(opened.handle, 0, &[7; 5000], &wait_limit()).await.expect("writes");
+        let written = fs.getattr(stat.ino, &wait_limit()).await.expect("is there").mtime;
+        let truncated = fs.setattr(stat.ino, end, &wait_limit()).await.expect("truncates");
+        assert!(truncated.size == 5000 && truncated.mtime > written, "{truncated:?}");
     })
     .await;
-    let shorter = fs.setattr(stat.ino, SetAttr { size: Some(4000), ..end }, &p).await.expect("cuts");
+    let shorter = fs.setattr(stat.ino, SetAttr { size: Some(4000), ..end }, &p).await.expect("truncates");
     assert_eq!(shorter.size, 4000);
     fs.flush(opened.handle, &p).await.expect("closes");
     fs.release(opened.handle).expect("closes");
-    assert_eq!(place.fs().await.lookup(ROOT, b"extracted", &p).await.expect("is there").size, 4000);
+    assert_eq!(cluster.fs().await.lookup(ROOT, b"extracted", &p).await.expect("is there").size, 4000);
 }
 
 /// On a busy machine the listing came too late to be kept, and for a second each new name cost a round trip.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_is_listed_beside_its_first_name_though_the_runtime_gets_no_time() {
-    let place = Place::in_memory().await;
-    let client = place.client().await;
-    let looks = move || {
-        let stands_still = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+async fn the_first_lookup_caches_the_listing_even_on_a_stalled_runtime() {
+    let cluster = TestCluster::in_memory().await;
+    let client = cluster.client().await;
+    let lookups = move || {
+        let stalled_runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let (config, root) = (FsConfig::new(OWNERS), std::path::Path::new("/"));
-        let fs = stands_still.block_on(Fs::open_root(client, config, root, &patience())).expect("opens");
+        let fs = stalled_runtime.block_on(Fs::open_root(client, config, root, &wait_limit())).expect("opens");
         tokio::runtime::Handle::current().block_on(async {
             let is_absent = async |name| {
                 let found = fs.lookup(ROOT, name, &WaitLimit::within(Duration::from_secs(30))).await;
@@ -580,5 +585,5 @@ async fn a_directory_is_listed_beside_its_first_name_though_the_runtime_gets_no_
             assert_eq!(cost(&fs, is_absent(b"two")).await, (true, NOTHING));
         });
     };
-    tokio::task::spawn_blocking(looks).await.expect("passes");
+    tokio::task::spawn_blocking(lookups).await.expect("passes");
 }

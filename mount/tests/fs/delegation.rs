@@ -1,13 +1,13 @@
 //! A mount that is alone in a place answers for it itself, and others find all of it.
 
-mod cuts;
+mod truncation;
 
-use crate::place::{ME, Place, all_names, patience};
+use crate::cluster::{CALLER, TestCluster, all_names, wait_limit};
 use mount::client::WaitLimit;
 use mount::fs::{CreateHow, Fs, LockCall, NewNode, ROOT, SetAttr, SetTime};
 use proto::clock::Clock;
 use proto::log::Topic;
-use proto::message::{AclKind, FileKind, LockKind, LockMode, LockRange, Promise, Refusal, RenameHow, XattrHow};
+use proto::message::{AclKind, FileKind, Lease, LockKind, LockMode, LockRange, Refusal, RenameHow, XattrHow};
 use proto::{Ino, Time};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -23,18 +23,18 @@ async fn cost<T>(fs: &Fs, work: impl Future<Output = T>) -> (T, (u64, u64)) {
 
 /// What tar does with a file.
 async fn unpack(fs: &Fs, dir: u64, name: &str) {
-    let p = &patience();
+    let p = &wait_limit();
     // What the kernel asks before.
     assert!(fs.lookup(dir, name.as_bytes(), p).await.expect_err("is not there").is(Refusal::NotFound));
     let how = CreateHow::default();
-    let (stat, opened) = fs.create(ME, dir, name.as_bytes(), 0o600, how, p).await.expect("makes");
+    let (stat, opened) = fs.create(CALLER, dir, name.as_bytes(), 0o600, how, p).await.expect("makes");
     fs.write(opened.handle, 0, &content(name), p).await.expect("writes");
     let times = SetAttr { mtime: Some(SetTime::At(LONG_AGO)), ..SetAttr::default() };
     fs.setattr(stat.ino, times, p).await.expect("sets times");
     fs.setattr(stat.ino, SetAttr { mode: Some(0o640), ..SetAttr::default() }, p).await.expect("sets the mode");
     fs.flush(opened.handle, p).await.expect("closes");
     fs.release(opened.handle).expect("closes");
-    is_unpacked(fs, dir, name).await;
+    assert_unpacked(fs, dir, name).await;
 }
 
 const LONG_AGO: Time = Time { secs: 1_000_000_000, nanos: 7 };
@@ -43,8 +43,8 @@ fn content(name: &str) -> Vec<u8> {
     name.bytes().cycle().take(4096).collect()
 }
 
-async fn is_unpacked(fs: &Fs, dir: u64, name: &str) {
-    let stat = fs.lookup(dir, name.as_bytes(), &patience()).await.expect("is there");
+async fn assert_unpacked(fs: &Fs, dir: u64, name: &str) {
+    let stat = fs.lookup(dir, name.as_bytes(), &wait_limit()).await.expect("is there");
     assert_eq!((stat.size, stat.mtime, stat.mode & 0o7777), (4096, LONG_AGO, 0o640), "{name}: {stat:?}");
 }
 
@@ -56,14 +56,14 @@ async fn names(fs: &Fs, dir: u64) -> Vec<Vec<u8>> {
 }
 
 /// A directory that this mount may answer for, with numbers for new inodes at hand.
-async fn own_dir(fs: &Fs, name: &str) -> u64 {
-    let p = &patience();
-    let dir = fs.mkdir(ME, ROOT, name.as_bytes(), 0o755, p).await.expect("makes").ino;
+async fn delegated_dir(fs: &Fs, name: &str) -> u64 {
+    let p = &wait_limit();
+    let dir = fs.mkdir(CALLER, ROOT, name.as_bytes(), 0o755, p).await.expect("makes").ino;
     for number in 0.. {
         let name = format!("first {number}");
         let ((), (_, waits)) = cost(fs, async {
             fs.lookup(dir, name.as_bytes(), p).await.expect_err("is not there");
-            fs.mkdir(ME, dir, name.as_bytes(), 0o755, p).await.expect("makes");
+            fs.mkdir(CALLER, dir, name.as_bytes(), 0o755, p).await.expect("makes");
         })
         .await;
         fs.rmdir(dir, name.as_bytes(), p).await.expect("removes");
@@ -81,13 +81,13 @@ async fn own_dir(fs: &Fs, name: &str) -> u64 {
 
 /// Everything that was answered here has been answered by the server too, and what it says is known: the filesystem takes that in
 /// a moment after the client.
-async fn sent(fs: &Fs) {
-    drained(fs).await;
+async fn wait_for_replies(fs: &Fs) {
+    drain_client(fs).await;
     fs.sync_all(Duration::from_secs(60)).await.expect("nothing is refused");
 }
 
 /// The same of the client alone, which costs no wait and no record.
-async fn drained(fs: &Fs) {
+async fn drain_client(fs: &Fs) {
     fs.client().drain(Duration::from_secs(60)).await;
     let left = fs.client().unanswered();
     assert!(left.is_empty(), "{left:?}");
@@ -95,32 +95,32 @@ async fn drained(fs: &Fs) {
 
 /// Does something again and again, until it costs no more records than that. What belongs together leaves in parts where
 /// this process gets no time, and a session renews itself now and then.
-async fn costs_at_most(fs: &Fs, most: u64, mut work: impl AsyncFnMut(u64)) {
+async fn costs_at_most(fs: &Fs, max_records: u64, mut work: impl AsyncFnMut(u64)) {
     let mut costs = Vec::new();
     for round in 0..10 {
         let ((), (records, waits)) = cost(fs, async {
             work(round).await;
-            drained(fs).await;
+            drain_client(fs).await;
         })
         .await;
         assert!(waits <= 10, "{waits} waits, {records} records");
-        if records <= most {
+        if records <= max_records {
             return;
         }
         costs.push(records);
     }
-    panic!("{costs:?} records, and not {most}");
+    panic!("{costs:?} records, and not {max_records}");
 }
 
 /// The write's answer is not here yet when the file gets another name and mode.
 #[kfs_macros::simulated_test]
-async fn what_was_just_written_keeps_its_time_under_another_name() {
-    let place = Place::lasting().await;
-    let (fs, p) = (place.fs().await, &patience());
-    let dir = own_dir(&fs, "dir").await;
+async fn mtime_survives_a_rename_while_the_write_is_in_flight() {
+    let cluster = TestCluster::with_durable_log().await;
+    let (fs, p) = (cluster.fs().await, &wait_limit());
+    let dir = delegated_dir(&fs, "dir").await;
     for number in 0..20 {
         let name = format!("f{number}");
-        let (stat, opened) = fs.create(ME, dir, b"new", 0o644, CreateHow::default(), p).await.expect("makes");
+        let (stat, opened) = fs.create(CALLER, dir, b"new", 0o644, CreateHow::default(), p).await.expect("makes");
         tokio::time::sleep(Duration::from_millis(3)).await;
         fs.write(opened.handle, 0, b"content", p).await.expect("writes");
         fs.flush(opened.handle, p).await.expect("closes");
@@ -131,28 +131,28 @@ async fn what_was_just_written_keeps_its_time_under_another_name() {
         assert_eq!(fs.getattr(stat.ino, p).await.expect("is there").mtime, written);
         fs.setattr(stat.ino, SetAttr { mode: Some(0o600), ..SetAttr::default() }, p).await.expect("sets the mode");
         assert_eq!(fs.getattr(stat.ino, p).await.expect("is there").mtime, written);
-        sent(&fs).await;
+        wait_for_replies(&fs).await;
         assert_eq!(fs.getattr(stat.ino, p).await.expect("is there").mtime, written);
     }
 }
 
 #[kfs_macros::simulated_test]
-async fn whoever_sets_the_clock_does_not_move_what_is_written() {
+async fn client_clock_jumps_do_not_affect_file_times() {
     const HOUR_NANOS: i128 = 3_600_000_000_000;
-    let place = Place::lasting().await;
+    let cluster = TestCluster::with_durable_log().await;
     let hours = Arc::new(AtomicI64::new(-9));
     let clock = {
         let hours = Arc::clone(&hours);
         Clock::new(move || {
-            crate::place::ticking_clock().nanos() + i128::from(hours.load(Ordering::Relaxed)) * HOUR_NANOS
+            crate::cluster::ticking_clock().nanos() + i128::from(hours.load(Ordering::Relaxed)) * HOUR_NANOS
         })
     };
-    let (fs, p) = (place.fs_by(clock).await, &patience());
+    let (fs, p) = (cluster.fs_with_clock(clock).await, &wait_limit());
     let mut before = Clock::default().now().secs - 1;
     for hour in [-9, 0, 7, -30] {
         hours.store(hour, Ordering::Relaxed);
         let name = format!("at {hour}");
-        let made = fs.mkdir(ME, ROOT, name.as_bytes(), 0o755, p).await.expect("makes").mtime.secs;
+        let made = fs.mkdir(CALLER, ROOT, name.as_bytes(), 0o755, p).await.expect("makes").mtime.secs;
         assert!(made >= before && made <= Clock::default().now().secs + 1, "{made} at {hour}, {before} before");
         before = made;
     }
@@ -160,64 +160,64 @@ async fn whoever_sets_the_clock_does_not_move_what_is_written() {
 
 /// The second mount logs in where the server's clock is an hour behind, as another server's may be.
 #[kfs_macros::simulated_test]
-async fn nothing_is_made_with_an_earlier_time_than_what_was_seen() {
+async fn new_times_never_precede_observed_times() {
     const HOUR_NANOS: i128 = 3_600_000_000_000;
     let hours = Arc::new(AtomicI64::new(0));
     let clock = {
         let hours = Arc::clone(&hours);
         Clock::new(move || {
-            crate::place::ticking_clock().nanos() + i128::from(hours.load(Ordering::Relaxed)) * HOUR_NANOS
+            crate::cluster::ticking_clock().nanos() + i128::from(hours.load(Ordering::Relaxed)) * HOUR_NANOS
         })
     };
-    let (place, p) = (Place::by(clock).await, &patience());
-    let seen = place.fs().await.mkdir(ME, ROOT, b"seen", 0o755, p).await.expect("makes").ctime;
+    let (cluster, p) = (TestCluster::with_clock(clock).await, &wait_limit());
+    let seen = cluster.fs().await.mkdir(CALLER, ROOT, b"seen", 0o755, p).await.expect("makes").ctime;
     hours.store(-1, Ordering::Relaxed);
-    let fs = place.fs().await;
+    let fs = cluster.fs().await;
     assert_eq!(fs.lookup(ROOT, b"seen", p).await.expect("is there").ctime, seen);
-    let made = fs.mkdir(ME, ROOT, b"made", 0o755, p).await.expect("makes").ctime;
+    let made = fs.mkdir(CALLER, ROOT, b"made", 0o755, p).await.expect("makes").ctime;
     assert!(made > seen && made.secs <= Clock::default().now().secs + 1, "{made:?} after {seen:?}");
 }
 
 #[kfs_macros::simulated_test]
-async fn all_that_is_done_to_a_small_file_is_one_record() {
-    let place = Place::lasting().await;
-    let fs = place.fs().await;
-    let top = own_dir(&fs, "top").await;
+async fn unpacking_a_small_file_costs_one_record() {
+    let cluster = TestCluster::with_durable_log().await;
+    let fs = cluster.fs().await;
+    let top = delegated_dir(&fs, "top").await;
     costs_at_most(&fs, 1, async |round| unpack(&fs, top, &format!("file {round}")).await).await;
 }
 
 #[kfs_macros::simulated_test]
-async fn mode_and_times_that_are_set_behind_the_close_are_in_that_record_too() {
-    let place = Place::lasting().await;
-    let (fs, p) = (place.fs().await, &patience());
-    let top = own_dir(&fs, "top").await;
+async fn mode_and_times_set_after_close_share_the_files_record() {
+    let cluster = TestCluster::with_durable_log().await;
+    let (fs, p) = (cluster.fs().await, &wait_limit());
+    let top = delegated_dir(&fs, "top").await;
     let mut tries = Vec::new();
     while tries.last() != Some(&(1, 0)) {
         assert!(tries.len() < 10, "{tries:?}");
         let name = format!("file {}", tries.len());
         let work = async {
             let how = CreateHow::default();
-            let (stat, opened) = fs.create(ME, top, name.as_bytes(), 0o600, how, p).await.expect("makes");
+            let (stat, opened) = fs.create(CALLER, top, name.as_bytes(), 0o600, how, p).await.expect("makes");
             fs.write(opened.handle, 0, &content(&name), p).await.expect("writes");
             fs.flush(opened.handle, p).await.expect("closes");
             fs.release(opened.handle).expect("closes");
             fs.setattr(stat.ino, SetAttr { mode: Some(0o640), ..SetAttr::default() }, p).await.expect("sets the mode");
             let times = SetAttr { mtime: Some(SetTime::At(LONG_AGO)), ..SetAttr::default() };
             fs.setattr(stat.ino, times, p).await.expect("sets times");
-            drained(&fs).await;
+            drain_client(&fs).await;
         };
         tries.push(cost(&fs, work).await.1);
-        is_unpacked(&fs, top, &name).await;
+        assert_unpacked(&fs, top, &name).await;
     }
 }
 
 /// Where this process gets no time for 8 s its delegation lapses, so there is more than one try.
 #[kfs_macros::simulated_test]
-async fn a_small_file_costs_no_wait_and_an_fsync_one() {
-    let place = Place::lasting().await;
-    let (fs, p) = (place.fs().await, &patience());
-    let dir = own_dir(&fs, "dir").await;
-    let (_, log) = fs.create(ME, dir, b"log", 0o644, CreateHow::default(), p).await.expect("makes");
+async fn a_small_file_costs_no_wait_and_fsync_costs_one_wait() {
+    let cluster = TestCluster::with_durable_log().await;
+    let (fs, p) = (cluster.fs().await, &wait_limit());
+    let dir = delegated_dir(&fs, "dir").await;
+    let (_, log) = fs.create(CALLER, dir, b"log", 0o644, CreateHow::default(), p).await.expect("makes");
     let mut tries = Vec::new();
     while tries.last() != Some(&(0, 1)) {
         assert!(tries.len() < 10, "{tries:?}");
@@ -231,15 +231,15 @@ async fn a_small_file_costs_no_wait_and_an_fsync_one() {
 
 #[kfs_macros::simulated_test]
 async fn a_small_file_is_copied_as_one_record() {
-    let place = Place::lasting().await;
-    let fs = place.fs().await;
-    let (top, p) = (own_dir(&fs, "top").await, &patience());
+    let cluster = TestCluster::with_durable_log().await;
+    let fs = cluster.fs().await;
+    let (top, p) = (delegated_dir(&fs, "top").await, &wait_limit());
     unpack(&fs, top, "from").await;
     let from = fs.lookup(top, b"from", p).await.expect("is there").ino;
     costs_at_most(&fs, 1, async |round| {
         let name = format!("to {round}");
         let source = fs.open(from, false, p).await.expect("opens").handle;
-        let (stat, to) = fs.create(ME, top, name.as_bytes(), 0o600, CreateHow::default(), p).await.expect("makes");
+        let (stat, to) = fs.create(CALLER, top, name.as_bytes(), 0o600, CreateHow::default(), p).await.expect("makes");
         assert_eq!(fs.copy_range((source, 96), (to.handle, 0), 9000, p).await.expect("copies"), 4000);
         assert_eq!(fs.read(to.handle, 0, 9000, p).await.expect("reads")[..], content("from")[96..]);
         for handle in [source, to.handle] {
@@ -255,21 +255,21 @@ async fn a_small_file_is_copied_as_one_record() {
 async fn a_tree_is_unpacked_without_waiting() {
     const FILES: u64 = 200;
     const DIRS: u64 = 10;
-    let place = Place::lasting().await;
-    let fs = place.fs().await;
-    let p = &patience();
+    let cluster = TestCluster::with_durable_log().await;
+    let fs = cluster.fs().await;
+    let p = &wait_limit();
 
-    let (own, mut top, mut dirs) = (own_dir(&fs, "own").await, 0, Vec::new());
+    let (own, mut top, mut dirs) = (delegated_dir(&fs, "own").await, 0, Vec::new());
     // A fifth more than there are files, and one for each directory.
     costs_at_most(&fs, FILES * 6 / 5 + DIRS, async |round| {
         let name = format!("top {round}");
         fs.lookup(own, name.as_bytes(), p).await.expect_err("is not there");
-        top = fs.mkdir(ME, own, name.as_bytes(), 0o755, p).await.expect("makes").ino;
+        top = fs.mkdir(CALLER, own, name.as_bytes(), 0o755, p).await.expect("makes").ino;
         dirs.clear();
         for dir in 0..DIRS {
             let name = format!("dir {dir}");
             fs.lookup(top, name.as_bytes(), p).await.expect_err("is not there");
-            let made = fs.mkdir(ME, top, name.as_bytes(), 0o755, p).await.expect("makes").ino;
+            let made = fs.mkdir(CALLER, top, name.as_bytes(), 0o755, p).await.expect("makes").ino;
             for file in 0..FILES / DIRS {
                 unpack(&fs, made, &format!("file {file}")).await;
             }
@@ -279,7 +279,7 @@ async fn a_tree_is_unpacked_without_waiting() {
     .await;
 
     // Another mount finds all of it, and what this one adds to it from now on.
-    let other = place.fs().await;
+    let other = cluster.fs().await;
     let found = top;
     assert_eq!(names(&other, found).await.len() as u64, DIRS);
     for (number, dir) in dirs.iter().enumerate() {
@@ -288,7 +288,7 @@ async fn a_tree_is_unpacked_without_waiting() {
         assert_eq!(names(&other, dir_there).await.len() as u64, FILES / DIRS);
         for file in 0..FILES / DIRS {
             let name = format!("file {file}");
-            is_unpacked(&other, dir_there, &name).await;
+            assert_unpacked(&other, dir_there, &name).await;
             let ino = other.lookup(dir_there, name.as_bytes(), p).await.expect("is there").ino;
             let opened = other.open(ino, false, p).await.expect("opens");
             assert_eq!(other.read(opened.handle, 0, 8192, p).await.expect("reads")[..], content(&name)[..]);
@@ -296,21 +296,21 @@ async fn a_tree_is_unpacked_without_waiting() {
         }
     }
     unpack(&fs, dirs[0], "another").await;
-    is_unpacked(&other, dirs[0], "another").await;
+    assert_unpacked(&other, dirs[0], "another").await;
 }
 
 #[kfs_macros::simulated_test]
 async fn a_tree_is_removed_without_waiting() {
     const FILES: u64 = 50;
-    let place = Place::lasting().await;
-    let fs = place.fs().await;
-    let top = own_dir(&fs, "top").await;
-    let p = &patience();
-    let dir = fs.mkdir(ME, top, b"dir", 0o755, p).await.expect("makes").ino;
+    let cluster = TestCluster::with_durable_log().await;
+    let fs = cluster.fs().await;
+    let top = delegated_dir(&fs, "top").await;
+    let p = &wait_limit();
+    let dir = fs.mkdir(CALLER, top, b"dir", 0o755, p).await.expect("makes").ino;
     for file in 0..FILES {
         unpack(&fs, dir, &format!("file {file}")).await;
     }
-    sent(&fs).await;
+    wait_for_replies(&fs).await;
     let ((), (records, waits)) = cost(&fs, async {
         for name in names(&fs, dir).await {
             fs.lookup(dir, &name, p).await.expect("is there");
@@ -318,25 +318,25 @@ async fn a_tree_is_removed_without_waiting() {
         }
         assert!(fs.rmdir(top, b"none", p).await.expect_err("is not there").is(Refusal::NotFound));
         fs.rmdir(top, b"dir", p).await.expect("removes");
-        drained(&fs).await;
+        drain_client(&fs).await;
     })
     .await;
     assert!(waits <= 10 && records <= FILES + 1, "{waits} waits, {records} records for {FILES} files");
     assert!(names(&fs, top).await.is_empty());
-    let other = place.fs().await;
+    let other = cluster.fs().await;
     let found = other.lookup(ROOT, b"top", p).await.expect("is there").ino;
     assert!(names(&other, found).await.is_empty());
 }
 
 #[kfs_macros::simulated_test]
-async fn names_are_moved_here_and_found_there() {
-    let place = Place::lasting().await;
-    let fs = place.fs().await;
-    let top = own_dir(&fs, "top").await;
-    let p = &patience();
+async fn renames_complete_locally_and_reach_other_mounts() {
+    let cluster = TestCluster::with_durable_log().await;
+    let fs = cluster.fs().await;
+    let top = delegated_dir(&fs, "top").await;
+    let p = &wait_limit();
     let (a, b) = (
-        fs.mkdir(ME, top, b"a", 0o755, p).await.expect("makes").ino,
-        fs.mkdir(ME, top, b"b", 0o755, p).await.expect("makes").ino,
+        fs.mkdir(CALLER, top, b"a", 0o755, p).await.expect("makes").ino,
+        fs.mkdir(CALLER, top, b"b", 0o755, p).await.expect("makes").ino,
     );
     for name in ["one", "two", "three"] {
         unpack(&fs, a, name).await;
@@ -361,7 +361,7 @@ async fn names_are_moved_here_and_found_there() {
     })
     .await;
     assert_eq!(waits, 0);
-    let other = place.fs().await;
+    let other = cluster.fs().await;
     let found = other.lookup(ROOT, b"top", p).await.expect("is there").ino;
     let there = async |fs: &Fs, dir: u64| {
         names(fs, dir).await.into_iter().map(|n| String::from_utf8(n).unwrap()).collect::<Vec<_>>()
@@ -376,7 +376,7 @@ async fn names_are_moved_here_and_found_there() {
 
 /// As `cp -a`, `rsync -AX` and `setfacl -R` do with each file.
 #[kfs_macros::simulated_test]
-async fn extended_attributes_and_lists_are_set_without_waiting() {
+async fn xattrs_and_acls_are_set_without_waiting() {
     const ACCESS: &[u8] = b"system.posix_acl_access";
     let list = |named: u8| {
         let entry = |tag: u8, perm: u8, id: u32| [&[tag, 0, perm, 0][..], &id.to_le_bytes()].concat();
@@ -385,15 +385,15 @@ async fn extended_attributes_and_lists_are_set_without_waiting() {
             [entry(1, 6, none), entry(2, named, 5), entry(4, 4, none), entry(16, 7, none), entry(32, 0, none)];
         [&[2, 0, 0, 0][..], &entries.concat()].concat()
     };
-    let place = Place::lasting().await;
-    let fs = place.fs().await;
-    let top = own_dir(&fs, "top").await;
-    let p = &patience();
+    let cluster = TestCluster::with_durable_log().await;
+    let fs = cluster.fs().await;
+    let top = delegated_dir(&fs, "top").await;
+    let p = &wait_limit();
     let mut inodes = Vec::new();
     let ((), (_, waits)) = cost(&fs, async {
         unpack(&fs, top, "file").await;
         inodes.push(fs.lookup(top, b"file", p).await.expect("is there").ino);
-        inodes.push(fs.mkdir(ME, top, b"dir", 0o755, p).await.expect("makes").ino);
+        inodes.push(fs.mkdir(CALLER, top, b"dir", 0o755, p).await.expect("makes").ino);
         for ino in &inodes {
             fs.setxattr(*ino, b"user.b", b"one", XattrHow::Create, p).await.expect("sets");
             fs.setxattr(*ino, b"user.a", b"two", XattrHow::Set, p).await.expect("sets");
@@ -415,7 +415,7 @@ async fn extended_attributes_and_lists_are_set_without_waiting() {
         let default = fs.set_acl(inodes[0], AclKind::Default, &list(6), |_| true, p).await;
         assert!(default.expect_err("is no directory").is(Refusal::NotDirectory));
         fs.set_acl(inodes[1], AclKind::Default, &list(5), |_| true, p).await.expect("sets");
-        inodes.push(fs.mkdir(ME, inodes[1], b"inner", 0o777, p).await.expect("makes").ino);
+        inodes.push(fs.mkdir(CALLER, inodes[1], b"inner", 0o777, p).await.expect("makes").ino);
     })
     .await;
     assert_eq!(waits, 0);
@@ -434,8 +434,8 @@ async fn extended_attributes_and_lists_are_set_without_waiting() {
         seen
     };
     let here = seen(&fs).await;
-    sent(&fs).await;
-    let other = place.fs().await;
+    wait_for_replies(&fs).await;
+    let other = cluster.fs().await;
     assert_eq!((seen(&other).await, seen(&fs).await), (here.clone(), here));
     other.setxattr(inodes[0], b"user.b", b"theirs", XattrHow::Set, p).await.expect("sets");
     assert_eq!(&fs.getxattr(inodes[0], b"user.b", p).await.expect("is there")[..], b"theirs");
@@ -445,16 +445,16 @@ async fn extended_attributes_and_lists_are_set_without_waiting() {
 
 /// The link goes right after the program was answered, and another mount removes what it has renamed.
 #[kfs_macros::simulated_test]
-async fn whoever_syncs_a_directory_hears_of_what_was_refused_after_all() {
-    let place = Place::in_memory().await;
-    let (fs, held) = place.fs_held(Topic::Requests).await;
-    let p = &patience();
-    let dir = own_dir(&fs, "dir").await;
-    fs.mkdir(ME, dir, b"new", 0o755, p).await.expect("makes");
-    sent(&fs).await;
+async fn fsyncdir_reports_a_locally_completed_change_that_was_rejected() {
+    let cluster = TestCluster::in_memory().await;
+    let (fs, held) = cluster.fs_held(Topic::Requests).await;
+    let p = &wait_limit();
+    let dir = delegated_dir(&fs, "dir").await;
+    fs.mkdir(CALLER, dir, b"new", 0o755, p).await.expect("makes");
+    wait_for_replies(&fs).await;
     held.send(true).expect("somebody listens");
     fs.rename((dir, b"new"), (dir, b"name"), RenameHow::Replace, p).await.expect("is answered here");
-    let other = place.fs().await;
+    let other = cluster.fs().await;
     let there = other.lookup(ROOT, b"dir", p).await.expect("is there").ino;
     other.rmdir(there, b"new", p).await.expect("nobody answers for it any more");
     held.send(false).expect("somebody listens");
@@ -466,11 +466,11 @@ async fn whoever_syncs_a_directory_hears_of_what_was_refused_after_all() {
 
 /// All that one inode has has room up to a limit, which the server counts the same way.
 #[kfs_macros::simulated_test]
-async fn what_is_too_much_for_an_inode_is_refused_at_once() {
-    let place = Place::lasting().await;
-    let fs = place.fs().await;
-    let top = own_dir(&fs, "top").await;
-    let p = &patience();
+async fn the_xattr_size_limit_is_enforced_locally() {
+    let cluster = TestCluster::with_durable_log().await;
+    let fs = cluster.fs().await;
+    let top = delegated_dir(&fs, "top").await;
+    let p = &wait_limit();
     unpack(&fs, top, "file").await;
     let ino = fs.lookup(top, b"file", p).await.expect("is there").ino;
     let value = vec![7; 60_000];
@@ -483,8 +483,8 @@ async fn what_is_too_much_for_an_inode_is_refused_at_once() {
         }
     };
     assert!(refused.is(Refusal::NoSpace) && fitted == 4, "{refused} after {fitted}");
-    sent(&fs).await;
-    let other = place.fs().await;
+    wait_for_replies(&fs).await;
+    let other = cluster.fs().await;
     let refused = other.setxattr(ino, b"user.4", &value, XattrHow::Set, p).await;
     assert!(refused.expect_err("is full").is(Refusal::NoSpace));
     other.setxattr(ino, b"user.4", b"small", XattrHow::Set, p).await.expect("fits");
@@ -493,13 +493,13 @@ async fn what_is_too_much_for_an_inode_is_refused_at_once() {
 
 /// git makes each of its objects under another name, links it and takes the first name away.
 #[kfs_macros::simulated_test]
-async fn links_are_made_and_taken_away_without_waiting() {
+async fn link_and_unlink_complete_without_waiting() {
     const FILES: u64 = 20;
-    let place = Place::lasting().await;
-    let fs = place.fs().await;
-    let top = own_dir(&fs, "top").await;
-    let p = &patience();
-    let dir = fs.mkdir(ME, top, b"dir", 0o755, p).await.expect("makes").ino;
+    let cluster = TestCluster::with_durable_log().await;
+    let fs = cluster.fs().await;
+    let top = delegated_dir(&fs, "top").await;
+    let p = &wait_limit();
+    let dir = fs.mkdir(CALLER, top, b"dir", 0o755, p).await.expect("makes").ino;
     let ((), (_, waits)) = cost(&fs, async {
         for file in 0..FILES {
             let (temporary, name) = (format!("tmp {file}"), format!("file {file}"));
@@ -518,8 +518,8 @@ async fn links_are_made_and_taken_away_without_waiting() {
     })
     .await;
     assert_eq!(waits, 0);
-    sent(&fs).await;
-    let other = place.fs().await;
+    wait_for_replies(&fs).await;
+    let other = cluster.fs().await;
     let found = other.lookup(ROOT, b"top", p).await.expect("is there").ino;
     for file in 0..FILES {
         let name = format!("file {file}");
@@ -532,17 +532,17 @@ async fn links_are_made_and_taken_away_without_waiting() {
 
 /// What has names in several directories is this mount's own when the answers are there.
 #[kfs_macros::simulated_test]
-async fn what_has_names_in_two_directories_is_changed_here() {
-    let place = Place::lasting().await;
-    let fs = place.fs().await;
-    let top = own_dir(&fs, "top").await;
-    let p = &patience();
-    let dir = fs.mkdir(ME, top, b"dir", 0o755, p).await.expect("makes").ino;
+async fn changes_to_a_file_linked_in_two_directories_complete_locally() {
+    let cluster = TestCluster::with_durable_log().await;
+    let fs = cluster.fs().await;
+    let top = delegated_dir(&fs, "top").await;
+    let p = &wait_limit();
+    let dir = fs.mkdir(CALLER, top, b"dir", 0o755, p).await.expect("makes").ino;
     unpack(&fs, top, "file").await;
     let ino = fs.lookup(top, b"file", p).await.expect("is there").ino;
     fs.lookup(dir, b"link", p).await.expect_err("is not there");
     fs.link(ino, dir, b"link", p).await.expect("links");
-    sent(&fs).await;
+    wait_for_replies(&fs).await;
     let ((), (_, waits)) = cost(&fs, async {
         assert_eq!(fs.lookup(dir, b"link", p).await.expect("is there").nlink, 2);
         let mode = SetAttr { mode: Some(0o604), ..SetAttr::default() };
@@ -552,7 +552,7 @@ async fn what_has_names_in_two_directories_is_changed_here() {
     })
     .await;
     assert_eq!(waits, 0);
-    let other = place.fs().await;
+    let other = cluster.fs().await;
     let found = other.lookup(ROOT, b"top", p).await.expect("is there").ino;
     let stat = other.lookup(found, b"moved", p).await.expect("is there");
     assert_eq!((stat.ino, stat.nlink, stat.mode & 0o7777), (ino, 1, 0o604));
@@ -563,35 +563,35 @@ async fn what_has_names_in_two_directories_is_changed_here() {
 
 /// Whoever still has a directory that was removed here makes nothing in it.
 #[kfs_macros::simulated_test]
-async fn nothing_is_made_in_what_was_removed() {
-    let place = Place::lasting().await;
-    let fs = place.fs().await;
-    let top = own_dir(&fs, "top").await;
-    let p = &patience();
-    let dir = fs.mkdir(ME, top, b"dir", 0o755, p).await.expect("makes").ino;
+async fn creating_in_a_removed_directory_fails() {
+    let cluster = TestCluster::with_durable_log().await;
+    let fs = cluster.fs().await;
+    let top = delegated_dir(&fs, "top").await;
+    let p = &wait_limit();
+    let dir = fs.mkdir(CALLER, top, b"dir", 0o755, p).await.expect("makes").ino;
     let ((), (_, waits)) = cost(&fs, async { fs.rmdir(top, b"dir", p).await.expect("removes") }).await;
     assert_eq!(waits, 0);
-    let made = fs.mkdir(ME, dir, b"inside", 0o755, p).await;
+    let made = fs.mkdir(CALLER, dir, b"inside", 0o755, p).await;
     assert!(made.expect_err("has gone").is(Refusal::Stale));
 }
 
 /// What the server was asked for is known here behind all that was answered here before it.
 /// The race needs real threads.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_that_was_asked_for_is_the_last_one_known() {
-    let place = Place::lasting().await;
-    let fs = place.fs().await;
-    let top = own_dir(&fs, "top").await;
+async fn earlier_replies_do_not_overwrite_a_later_change() {
+    let cluster = TestCluster::with_durable_log().await;
+    let fs = cluster.fs().await;
+    let top = delegated_dir(&fs, "top").await;
     let busy = (0..8).map(|worker| {
         let fs = fs.clone();
         tokio::spawn(async move {
-            let p = &patience();
+            let p = &wait_limit();
             let node = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
             for round in 0..100 {
                 let name = format!("dir {worker} {round}");
-                let dir = fs.mkdir(ME, top, name.as_bytes(), 0o755, p).await.expect("makes").ino;
-                let file = fs.mknod(ME, dir, b"one", node, p).await.expect("makes").ino;
-                fs.mknod(ME, dir, b"two", node, p).await.expect("makes");
+                let dir = fs.mkdir(CALLER, top, name.as_bytes(), 0o755, p).await.expect("makes").ino;
+                let file = fs.mknod(CALLER, dir, b"one", node, p).await.expect("makes").ino;
+                fs.mknod(CALLER, dir, b"two", node, p).await.expect("makes");
                 fs.rename((dir, b"one"), (dir, b"two"), RenameHow::Exchange, p).await.expect("exchanges");
                 // The answers to what came before it are taken in by another task.
                 tokio::task::yield_now().await;
@@ -607,12 +607,12 @@ async fn a_change_that_was_asked_for_is_the_last_one_known() {
 
 /// A database on a file that nobody else uses: what is under way when another mount asks for the lock is seen to first.
 #[kfs_macros::simulated_test]
-async fn locks_are_had_without_waiting_and_others_find_them() {
-    let place = Place::lasting().await;
-    let (fs, p) = (place.fs().await, &patience());
-    let dir = own_dir(&fs, "dir").await;
-    let (stat, opened) = fs.create(ME, dir, b"db", 0o644, CreateHow::default(), p).await.expect("makes");
-    sent(&fs).await;
+async fn locks_complete_locally_and_exclude_other_mounts() {
+    let cluster = TestCluster::with_durable_log().await;
+    let (fs, p) = (cluster.fs().await, &wait_limit());
+    let dir = delegated_dir(&fs, "dir").await;
+    let (stat, opened) = fs.create(CALLER, dir, b"db", 0o644, CreateHow::default(), p).await.expect("makes");
+    wait_for_replies(&fs).await;
     let of = |owner| LockCall { owner, kind: Some(LockKind::Process), pid: owner as u32, range: LockRange::WHOLE };
     let (_, (records, waits)) = cost(&fs, async {
         for owner in 0..100 {
@@ -628,7 +628,7 @@ async fn locks_are_had_without_waiting_and_others_find_them() {
     .await;
     assert!(waits == 0 && records <= 203, "{records} records, {waits} waits");
 
-    let other = place.fs().await;
+    let other = cluster.fs().await;
     let ino =
         other.lookup(other.lookup(ROOT, b"dir", p).await.expect("is there").ino, b"db", p).await.expect("is there").ino;
     assert_eq!(ino, stat.ino);
@@ -636,20 +636,20 @@ async fn locks_are_had_without_waiting_and_others_find_them() {
     let taken = other.lock(there, of(7), LockMode::Exclusive, false, p).await;
     assert!(taken.expect_err("is taken").is(Refusal::WouldBlock));
     fs.write(opened.handle, 0, b"written", p).await.expect("writes");
-    let (locked, given_up) =
+    let (locked, unlocked) =
         tokio::join!(other.lock(there, of(7), LockMode::Exclusive, true, p), fs.unlock(opened.handle, of(7), p));
     locked.expect("gets it");
-    given_up.expect("gives it up");
+    unlocked.expect("gives it up");
     assert_eq!(other.read(there, 0, 10, p).await.expect("reads")[..], b"written"[..]);
 }
 
 /// Two mounts that work in one place by turns never see an older state than the other one has left.
 #[kfs_macros::simulated_test]
 async fn mounts_that_take_turns_see_each_other() {
-    let place = Place::lasting().await;
-    let mounts = [place.fs().await, place.fs().await];
-    let p = &patience();
-    let dir = own_dir(&mounts[0], "turns").await;
+    let cluster = TestCluster::with_durable_log().await;
+    let mounts = [cluster.fs().await, cluster.fs().await];
+    let p = &wait_limit();
+    let dir = delegated_dir(&mounts[0], "turns").await;
     mounts[1].lookup(ROOT, b"turns", p).await.expect("is there");
     for round in 0..60 {
         let (fs, other) = (&mounts[round % 2], &mounts[(round + 1) % 2]);
@@ -685,25 +685,25 @@ async fn mounts_that_take_turns_see_each_other() {
 }
 
 #[kfs_macros::simulated_test]
-async fn who_opens_a_file_does_not_wait_for_another_one_that_comes_late() {
-    let place = Place::in_memory().await;
-    let (maker, p) = (place.fs().await, &patience());
+async fn an_open_does_not_wait_for_another_files_delayed_prefetch() {
+    let cluster = TestCluster::in_memory().await;
+    let (creator, p) = (cluster.fs().await, &wait_limit());
     let mut files = Vec::new();
     for number in 0..12 {
         let (name, how) = (format!("f{number}"), CreateHow::default());
-        let (stat, opened) = maker.create(ME, ROOT, name.as_bytes(), 0o644, how, p).await.expect("makes");
-        maker.write(opened.handle, 0, b"content", p).await.expect("writes");
-        maker.flush(opened.handle, p).await.expect("closes");
-        maker.release(opened.handle).expect("closes");
+        let (stat, opened) = creator.create(CALLER, ROOT, name.as_bytes(), 0o644, how, p).await.expect("makes");
+        creator.write(opened.handle, 0, b"content", p).await.expect("writes");
+        creator.flush(opened.handle, p).await.expect("closes");
+        creator.release(opened.handle).expect("closes");
         files.push(stat.ino);
     }
-    let fs = place.fs().await;
+    let fs = cluster.fs().await;
     all_names(&fs, ROOT).await;
     // The content of one is delegated to another mount: nobody has waited for it for a second.
-    let (other, held) = place.fs_held(Topic::Requests).await;
+    let (other, held) = cluster.fs_held(Topic::Requests).await;
     tokio::time::sleep(Duration::from_millis(1200)).await;
     other.open(files[6], false, p).await.expect("opens");
-    assert!(other.client().promises().is_delegated(&Promise::Content(Ino(files[6]))));
+    assert!(other.client().promises().is_delegated(&Lease::Content(Ino(files[6]))));
     held.send_replace(true);
     // From the fourth on they have been asked for ahead, with the late one.
     for ino in &files[..6] {

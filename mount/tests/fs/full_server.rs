@@ -1,6 +1,6 @@
 //! A server whose disk fills up while writes are under way.
 
-use crate::place::{Place, all_names, patience};
+use crate::cluster::{TestCluster, all_names, wait_limit};
 use crate::quota::{close, make, write};
 use mount::fs::ROOT;
 use proto::log::Topic;
@@ -34,8 +34,8 @@ impl Databases for FillingDisk {
 #[kfs_macros::simulated_test]
 async fn a_writer_with_more_unstored_content_than_it_retains_gets_enospc_and_can_delete() {
     let disk = Arc::new(FillingDisk::default());
-    let place = Place::on_disk(Disk { databases: disk.clone(), ..Disk::default() }).await;
-    let (fs, held) = place.fs_held_with_journal(Topic::Chunks, 1 << 20).await;
+    let cluster = TestCluster::on_disk(Disk { databases: disk.clone(), ..Disk::default() }).await;
+    let (fs, held) = cluster.fs_held_with_journal(Topic::Chunks, 1 << 20).await;
     let (_, handle) = make(&fs, "large", false).await;
     let mut content = vec![0; 4 << 20];
     blake3::Hasher::new().finalize_xof().fill(&mut content);
@@ -46,16 +46,16 @@ async fn a_writer_with_more_unstored_content_than_it_retains_gets_enospc_and_can
 
     let steps = async {
         let error = loop {
-            fs.fsync(handle, &patience()).await.expect("accepted writes are kept");
+            fs.fsync(handle, &wait_limit()).await.expect("accepted writes are kept");
             if let (_, Some(error)) = write(&fs, handle, content.len() as u64, b"more").await {
                 break error;
             }
         };
         assert_eq!(i32::from(error.errno()), libc::ENOSPC);
-        assert!(fs.read(handle, 3 << 20, 100, &patience()).await.expect("reads") == content[3 << 20..][..100]);
+        assert!(fs.read(handle, 3 << 20, 100, &wait_limit()).await.expect("reads") == content[3 << 20..][..100]);
         close(&fs, handle).await;
-        fs.unlink(ROOT, b"large", &patience()).await.expect("deletes");
-        assert!(!all_names(&place.fs().await, ROOT).await.contains(&b"large".to_vec()));
+        fs.unlink(ROOT, b"large", &wait_limit()).await.expect("deletes");
+        assert!(!all_names(&cluster.fs().await, ROOT).await.contains(&b"large".to_vec()));
     };
     tokio::time::timeout(Duration::from_secs(60), steps).await.expect("nothing waits for space");
 }

@@ -1,16 +1,16 @@
 //! Through the kernel: real mounts, real programs. An unprivileged user mounts through fusermount3.
 
-use crate::place::{ME, Place, patience};
+use crate::cluster::{CALLER, TestCluster, wait_limit};
 use mount::client::WaitLimit;
 use mount::fs::{Fs, NewNode, ROOT, SetAttr};
 use mount::fuse::{Serving, serve};
 use mount::sys::attach::attach;
-use mount::sys::detach::{How, detach};
+use mount::sys::detach::{DetachMode, detach};
 use mount::sys::mountinfo::MountIdentity;
 use mount::sys::options::MountOptions;
 use proto::Ino;
 use proto::log::Topic;
-use proto::message::{FileKind, Promise};
+use proto::message::{FileKind, Lease};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -28,14 +28,14 @@ struct Mounted {
 }
 
 impl Mounted {
-    async fn at(place: &Place, name: &str) -> Mounted {
-        Mounted::with(place.fs().await, place, name).await
+    async fn at(cluster: &TestCluster, name: &str) -> Mounted {
+        Mounted::with(cluster.fs().await, cluster, name).await
     }
 
-    async fn with(fs: Fs, place: &Place, name: &str) -> Mounted {
+    async fn with(fs: Fs, cluster: &TestCluster, name: &str) -> Mounted {
         // The root directory belongs to the fixture's uid, not to the user who runs the tests.
-        fs.setattr(ROOT, SetAttr { mode: Some(0o777), ..SetAttr::default() }, &patience()).await.expect("chmod");
-        let dir = place.dir.path().join(name);
+        fs.setattr(ROOT, SetAttr { mode: Some(0o777), ..SetAttr::default() }, &wait_limit()).await.expect("chmod");
+        let dir = cluster.dir.path().join(name);
         std::fs::create_dir(&dir).expect("makes");
         let attached = attach(OsStr::new("test"), &dir, &MountOptions::default()).expect("mounts");
         Mounted { identity: attached.identity.clone(), serving: Some(serve(fs, attached).expect("serves")), dir }
@@ -46,9 +46,9 @@ impl Mounted {
         let run = move || {
             let out = Command::new("bash").args(["-euxc", &script]).current_dir(&dir).output().expect("bash runs");
             let err = String::from_utf8_lossy(&out.stderr).into_owned();
-            let said = String::from_utf8_lossy(&out.stdout).into_owned();
-            assert!(out.status.success(), "{script}: {} {err} {said}", out.status);
-            said
+            let stdout = String::from_utf8_lossy(&out.stdout).into_owned();
+            assert!(out.status.success(), "{script}: {} {err} {stdout}", out.status);
+            stdout
         };
         tokio::task::spawn_blocking(run).await.expect("runs")
     }
@@ -61,7 +61,10 @@ impl Mounted {
 
     async fn unmount(mut self) {
         let identity = self.identity.clone();
-        tokio::task::spawn_blocking(move || detach(&identity, How::Idle)).await.expect("runs").expect("unmounts");
+        tokio::task::spawn_blocking(move || detach(&identity, DetachMode::Idle))
+            .await
+            .expect("runs")
+            .expect("unmounts");
         let serving = self.serving.take().expect("it is being served");
         tokio::task::spawn_blocking(|| serving.join()).await.expect("ends").expect("ends well");
     }
@@ -70,7 +73,7 @@ impl Mounted {
 impl Drop for Mounted {
     fn drop(&mut self) {
         if self.serving.is_some() {
-            let _ = detach(&self.identity, How::Lazy);
+            let _ = detach(&self.identity, DetachMode::Lazy);
         }
     }
 }
@@ -86,24 +89,24 @@ async fn read(file: &Arc<File>, offset: u64) -> [u8; 3] {
 }
 
 /// Whether they soon are these.
-async fn shows(file: &Arc<File>, offset: u64, expected: &[u8; 3]) -> bool {
-    let shows = async {
+async fn eventually_reads(file: &Arc<File>, offset: u64, expected: &[u8; 3]) -> bool {
+    let eventually_reads = async {
         while read(file, offset).await != *expected {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), shows).await.is_ok()
+    tokio::time::timeout(Duration::from_secs(10), eventually_reads).await.is_ok()
 }
 
-async fn shows_soon(file: &Arc<File>, offset: u64, expected: &[u8; 3]) {
-    assert!(shows(file, offset, expected).await, "the open file shows it");
+async fn assert_eventually_reads(file: &Arc<File>, offset: u64, expected: &[u8; 3]) {
+    assert!(eventually_reads(file, offset, expected).await, "the open file shows it");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn programs_work_on_a_mount() {
-    let place = Place::on_broker().await;
-    let one = Mounted::at(&place, "one").await;
-    let two = Mounted::at(&place, "two").await;
+    let cluster = TestCluster::on_broker().await;
+    let one = Mounted::at(&cluster, "one").await;
+    let two = Mounted::at(&cluster, "two").await;
     let other = two.dir.display();
     one.run("mkdir -p a/b/c && echo hello > a/b/c/f && cat a/b/c/f | grep -q hello && ls -la a/b/c").await;
     one.run("for i in $(seq 300); do echo $i > a/f$i; done; test $(ls a | wc -l) = 301").await;
@@ -128,8 +131,8 @@ async fn programs_work_on_a_mount() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn git_works_on_a_mount() {
-    let place = Place::on_broker().await;
-    let one = Mounted::at(&place, "one").await;
+    let cluster = TestCluster::on_broker().await;
+    let one = Mounted::at(&cluster, "one").await;
     one.run(
         "export HOME=$PWD GIT_AUTHOR_NAME=a GIT_AUTHOR_EMAIL=a GIT_COMMITTER_NAME=a GIT_COMMITTER_EMAIL=a
          git init -q r; cd r; for i in $(seq 50); do echo $i > f$i; done; git add .; git commit -qm one
@@ -143,12 +146,12 @@ async fn git_works_on_a_mount() {
 
 /// The server tells a mount of no change that comes before it has confirmed that it has heard of another mount's interest.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_read_without_a_promise_does_not_stay() {
-    let place = Place::in_memory().await;
-    let (fs, other) = (place.fs().await, place.fs().await);
+async fn pages_read_without_a_lease_are_not_kept() {
+    let cluster = TestCluster::in_memory().await;
+    let (fs, other) = (cluster.fs().await, cluster.fs().await);
     // It confirms late: as if the kernel did not say when it has forgotten attributes.
     fs.client().set_forgetter(Box::new(|_, _| ()));
-    let one = Mounted::with(fs, &place, "one").await;
+    let one = Mounted::with(fs, &cluster, "one").await;
     let dir = one.run("mkdir d; echo old > d/f; sync d/f; stat -c %i d").await.trim().parse().expect("a number");
     let file = one.open("d/f").await;
     assert_eq!(read(&file, 0).await, *b"old");
@@ -159,17 +162,17 @@ async fn what_was_read_without_a_promise_does_not_stay() {
         other.write(opened.handle, 0, b"new", &p).await.expect("writes");
         other.fsync(opened.handle, &p).await.expect("is sent");
     };
-    tokio::join!(write, shows_soon(&file, 0, b"new"));
+    tokio::join!(write, assert_eventually_reads(&file, 0, b"new"));
     drop(file);
     one.unmount().await;
 }
 
 /// A write that had to wait for what another mount was delegated is answered without a promise.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_written_without_a_promise_does_not_stay() {
-    let place = Place::in_memory().await;
+async fn pages_written_without_a_lease_are_not_kept() {
+    let cluster = TestCluster::in_memory().await;
     let (one, other, p) =
-        (Mounted::at(&place, "one").await, place.fs().await, WaitLimit::within(Duration::from_secs(60)));
+        (Mounted::at(&cluster, "one").await, cluster.fs().await, WaitLimit::within(Duration::from_secs(60)));
     let ino = one.run("head -c 4096 /dev/zero > f; sync f; stat -c %i f").await.trim().parse().expect("a number");
     let file = one.open("f").await;
     let theirs = other.open(ino, false, &p).await.expect("opens").handle;
@@ -178,7 +181,7 @@ async fn what_was_written_without_a_promise_does_not_stay() {
         other.fsync(theirs, &p).await.expect("is sent");
     };
     // Who alone goes on writing is delegated the content.
-    while !other.client().promises().is_delegated(&Promise::Content(Ino(ino))) {
+    while !other.client().promises().is_delegated(&Lease::Content(Ino(ino))) {
         write(b"old").await;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -188,21 +191,21 @@ async fn what_was_written_without_a_promise_does_not_stay() {
         tokio::task::spawn_blocking(move || ours.write_all_at(&[b'.'; 4096], 0).and_then(|()| ours.sync_all()));
     written.await.expect("writes").expect("writes");
     write(b"new").await;
-    shows_soon(&file, 0, b"new").await;
+    assert_eventually_reads(&file, 0, b"new").await;
     drop(file);
     one.unmount().await;
 }
 
 /// The kernel drops no page that is just being read, and lets who asks for it wait.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_that_is_being_read_keeps_no_other_one_as_it_was() {
-    let place = Place::in_memory().await;
-    let ((fs, held), other) = (place.fs_held(Topic::Reads).await, place.fs().await);
+async fn a_blocked_read_does_not_delay_invalidation_of_other_files() {
+    let cluster = TestCluster::in_memory().await;
+    let ((fs, held), other) = (cluster.fs_held(Topic::Reads).await, cluster.fs().await);
     let p = WaitLimit::within(Duration::from_secs(60));
     let write = async |name: &[u8], content: &[u8]| {
         let ino = match other.lookup(ROOT, name, &p).await {
             Ok(stat) => stat.ino,
-            Err(_) => other.mknod(ME, ROOT, name, FILE, &p).await.expect("makes").ino,
+            Err(_) => other.mknod(CALLER, ROOT, name, FILE, &p).await.expect("makes").ino,
         };
         let opened = other.open(ino, false, &p).await.expect("opens").handle;
         other.write(opened, 0, content, &p).await.expect("writes");
@@ -212,7 +215,7 @@ async fn a_file_that_is_being_read_keeps_no_other_one_as_it_was() {
     // More than comes along.
     write(b"large", &[b'.'; 300_000]).await;
     write(b"small", b"old").await;
-    let one = Mounted::with(fs, &place, "one").await;
+    let one = Mounted::with(fs, &cluster, "one").await;
     let (large, small) = (one.open("large").await, one.open("small").await);
     assert_eq!(read(&small, 0).await, *b"old");
     held.send_replace(true);
@@ -221,7 +224,7 @@ async fn a_file_that_is_being_read_keeps_no_other_one_as_it_was() {
     write(b"large", b"new").await;
     tokio::time::sleep(Duration::from_millis(200)).await;
     write(b"small", b"new").await;
-    let (is_shown, is_read) = (shows(&small, 0, b"new").await, reading.is_finished());
+    let (is_shown, is_read) = (eventually_reads(&small, 0, b"new").await, reading.is_finished());
     // Or nothing here would ever end.
     held.send_replace(false);
     reading.await.expect("reads");
@@ -232,10 +235,10 @@ async fn a_file_that_is_being_read_keeps_no_other_one_as_it_was() {
 
 /// The kernel drops its pages of a hole only if it is told that there is one.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hole_that_nobody_has_waited_for_is_seen_through_what_is_open() {
-    let place = Place::in_memory().await;
-    let (fs, held) = place.fs_held(Topic::Requests).await;
-    let one = Mounted::with(fs, &place, "one").await;
+async fn an_interrupted_hole_punch_becomes_visible_to_open_files() {
+    let cluster = TestCluster::in_memory().await;
+    let (fs, held) = cluster.fs_held(Topic::Requests).await;
+    let one = Mounted::with(fs, &cluster, "one").await;
     one.run("echo content > f; sync f").await;
     let file = one.open("f").await;
     assert_eq!(read(&file, 0).await, *b"con");
@@ -243,7 +246,7 @@ async fn a_hole_that_nobody_has_waited_for_is_seen_through_what_is_open() {
     one.run("! timeout -s KILL 0.5 fallocate -p -l 3 f").await;
     assert_eq!(read(&file, 0).await, *b"con");
     held.send_replace(false);
-    shows_soon(&file, 0, &[0; 3]).await;
+    assert_eventually_reads(&file, 0, &[0; 3]).await;
     drop(file);
     one.unmount().await;
 }

@@ -1,6 +1,6 @@
 //! Names, attributes, listings, links and extended attributes.
 
-use crate::place::{ME, Place, all_names, patience};
+use crate::cluster::{CALLER, TestCluster, all_names, wait_limit};
 use mount::error::FsError;
 use mount::fs::{CreateHow, Fs, ROOT, SetAttr, SetTime};
 use proto::Time;
@@ -12,14 +12,14 @@ async fn list(fs: &Fs, dir: u64) -> Vec<String> {
 }
 
 #[kfs_macros::simulated_test]
-async fn names_are_made_found_moved_and_taken_away() {
-    let place = Place::in_memory().await;
-    let fs = place.fs().await;
-    let p = patience();
-    let dir = fs.mkdir(ME, ROOT, b"dir", 0o755, &p).await.expect("makes");
+async fn entries_are_created_looked_up_renamed_and_removed() {
+    let cluster = TestCluster::in_memory().await;
+    let fs = cluster.fs().await;
+    let p = wait_limit();
+    let dir = fs.mkdir(CALLER, ROOT, b"dir", 0o755, &p).await.expect("makes");
     assert_eq!((dir.kind, dir.nlink), (FileKind::Dir, 2));
     assert_eq!(fs.getattr(ROOT, &p).await.expect("is there").nlink, 3);
-    let (file, opened) = fs.create(ME, dir.ino, b"a", 0o600, CreateHow::default(), &p).await.expect("makes");
+    let (file, opened) = fs.create(CALLER, dir.ino, b"a", 0o600, CreateHow::default(), &p).await.expect("makes");
     fs.release(opened.handle).expect("closes");
     assert_eq!(fs.lookup(dir.ino, b"a", &p).await.expect("is there"), file);
     assert!(fs.lookup(dir.ino, b"b", &p).await.expect_err("is not").is(Refusal::NotFound));
@@ -30,7 +30,7 @@ async fn names_are_made_found_moved_and_taken_away() {
     assert!(fs.lookup(dir.ino, b"b", &p).await.expect_err("has gone").is(Refusal::NotFound));
     let taken = fs.rename((dir.ino, b"a"), (ROOT, b"c"), RenameHow::NoReplace, &p).await;
     assert!(taken.expect_err("is taken").is(Refusal::Exists));
-    fs.symlink(ME, ROOT, b"l", b"dir/a", &p).await.expect("makes");
+    fs.symlink(CALLER, ROOT, b"l", b"dir/a", &p).await.expect("makes");
     fs.rename((ROOT, b"c"), (ROOT, b"l"), RenameHow::Exchange, &p).await.expect("exchanges");
     assert_eq!(fs.lookup(ROOT, b"l", &p).await.expect("is there").ino, file.ino);
     let link = fs.lookup(ROOT, b"c", &p).await.expect("is there");
@@ -46,7 +46,7 @@ async fn names_are_made_found_moved_and_taken_away() {
     );
 
     // A second mount sees the same, from the server.
-    let other = place.fs().await;
+    let other = cluster.fs().await;
     assert_eq!(other.getattr(ROOT, &p).await.expect("is there"), fs.getattr(ROOT, &p).await.expect("is there"));
     assert_eq!(
         list(&other, ROOT).await.into_iter().collect::<BTreeSet<_>>(),
@@ -56,15 +56,15 @@ async fn names_are_made_found_moved_and_taken_away() {
 }
 
 #[kfs_macros::simulated_test]
-async fn a_directorys_times_are_those_of_its_last_change_wherever_they_stood() {
-    let place = Place::in_memory().await;
-    let (fs, other) = (place.fs().await, place.fs().await);
-    let p = patience();
-    let dir = fs.mkdir(ME, ROOT, b"dir", 0o755, &p).await.expect("makes").ino;
+async fn a_change_resets_a_directorys_times_even_from_the_future() {
+    let cluster = TestCluster::in_memory().await;
+    let (fs, other) = (cluster.fs().await, cluster.fs().await);
+    let p = wait_limit();
+    let dir = fs.mkdir(CALLER, ROOT, b"dir", 0o755, &p).await.expect("makes").ino;
     let far = Time { secs: 5_000_000_000, nanos: 0 };
     let set = SetAttr { mtime: Some(SetTime::At(far)), ..SetAttr::default() };
     assert_eq!(fs.setattr(dir, set, &p).await.expect("is set").mtime, far);
-    let made = fs.mkdir(ME, dir, b"below", 0o755, &p).await.expect("makes");
+    let made = fs.mkdir(CALLER, dir, b"below", 0o755, &p).await.expect("makes");
     for fs in [&fs, &other] {
         let dir = fs.getattr(dir, &p).await.expect("is there");
         assert_eq!((dir.mtime, dir.ctime), (made.ctime, made.ctime));
@@ -73,14 +73,14 @@ async fn a_directorys_times_are_those_of_its_last_change_wherever_they_stood() {
 
 #[kfs_macros::simulated_test]
 async fn two_mounts_see_each_others_names_at_once() {
-    let place = Place::in_memory().await;
-    let (one, two) = (place.fs().await, place.fs().await);
-    let p = patience();
+    let cluster = TestCluster::in_memory().await;
+    let (one, two) = (cluster.fs().await, cluster.fs().await);
+    let p = wait_limit();
     for i in 0..50 {
         let name = format!("n{i}");
         // The other has just learned that it is absent.
         assert!(two.lookup(ROOT, name.as_bytes(), &p).await.expect_err("is not there").is(Refusal::NotFound));
-        let made = one.mkdir(ME, ROOT, name.as_bytes(), 0o755, &p).await.expect("makes");
+        let made = one.mkdir(CALLER, ROOT, name.as_bytes(), 0o755, &p).await.expect("makes");
         assert_eq!(two.lookup(ROOT, name.as_bytes(), &p).await.expect("is there").ino, made.ino);
         two.setattr(made.ino, SetAttr { mode: Some(0o700), ..SetAttr::default() }, &p).await.expect("sets");
         assert_eq!(one.getattr(made.ino, &p).await.expect("is there").mode, 0o700);
@@ -90,29 +90,31 @@ async fn two_mounts_see_each_others_names_at_once() {
 
 #[kfs_macros::simulated_test]
 async fn large_directories_are_listed_once_each_while_they_change() {
-    let place = Place::in_memory().await;
-    let fs = place.fs().await;
-    let p = patience();
-    let dir = fs.mkdir(ME, ROOT, b"d", 0o755, &p).await.expect("makes").ino;
+    let cluster = TestCluster::in_memory().await;
+    let fs = cluster.fs().await;
+    let p = wait_limit();
+    let dir = fs.mkdir(CALLER, ROOT, b"d", 0o755, &p).await.expect("makes").ino;
     let makes = (0..3000).map(|i| {
         let fs = fs.clone();
         tokio::spawn(async move {
             let name = format!("file-{i}");
-            let (_, opened) =
-                fs.create(ME, dir, name.as_bytes(), 0o644, CreateHow::default(), &patience()).await.expect("makes");
+            let (_, opened) = fs
+                .create(CALLER, dir, name.as_bytes(), 0o644, CreateHow::default(), &wait_limit())
+                .await
+                .expect("makes");
             fs.release(opened.handle).expect("closes");
         })
     });
     for made in makes.collect::<Vec<_>>() {
         made.await.expect("makes");
     }
-    for fs in [&fs, &place.fs().await] {
+    for fs in [&fs, &cluster.fs().await] {
         let names = list(fs, dir).await;
         assert_eq!(names.len(), 3002);
         assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), 3002);
     }
     // Half of them go while another mount lists.
-    let other = place.fs().await;
+    let other = cluster.fs().await;
     let handle = other.opendir(dir);
     let (mut names, mut offset, mut round) = (Vec::new(), 0, 0);
     loop {
@@ -135,10 +137,10 @@ async fn large_directories_are_listed_once_each_while_they_change() {
 
 #[kfs_macros::simulated_test]
 async fn attributes_and_extended_attributes_are_kept() {
-    let place = Place::in_memory().await;
-    let (fs, other) = (place.fs().await, place.fs().await);
-    let p = patience();
-    let (file, opened) = fs.create(ME, ROOT, b"f", 0o644, CreateHow::default(), &p).await.expect("makes");
+    let cluster = TestCluster::in_memory().await;
+    let (fs, other) = (cluster.fs().await, cluster.fs().await);
+    let p = wait_limit();
+    let (file, opened) = fs.create(CALLER, ROOT, b"f", 0o644, CreateHow::default(), &p).await.expect("makes");
     fs.release(opened.handle).expect("closes");
     let at = Time { secs: -5, nanos: 7 };
     let set = SetAttr {
@@ -166,7 +168,7 @@ async fn attributes_and_extended_attributes_are_kept() {
     other.removexattr(file.ino, b"user.a", &p).await.expect("removes");
     assert!(matches!(fs.getxattr(file.ino, b"user.a", &p).await, Err(FsError::NoAttribute)));
     // What becomes of it in another directory nobody tells whoever looks at the first one.
-    let dir = fs.mkdir(ME, ROOT, b"elsewhere", 0o755, &p).await.expect("makes").ino;
+    let dir = fs.mkdir(CALLER, ROOT, b"elsewhere", 0o755, &p).await.expect("makes").ino;
     assert_eq!(&fs.getxattr(file.ino, b"user.b", &p).await.expect("is there")[..], &big[..]);
     fs.rename((ROOT, b"f"), (dir, b"f"), RenameHow::Replace, &p).await.expect("moves");
     other.setxattr(file.ino, b"user.b", b"two", XattrHow::Replace, &p).await.expect("sets");
@@ -193,27 +195,27 @@ async fn attributes_and_extended_attributes_are_kept() {
     assert_eq!(listed, b"security.s\0security.selinux\0user.b\0");
 
     // Below a setgid directory everything is of its group.
-    let dir = fs.mkdir(ME, ROOT, b"g", 0o755, &p).await.expect("makes");
+    let dir = fs.mkdir(CALLER, ROOT, b"g", 0o755, &p).await.expect("makes");
     fs.setattr(dir.ino, SetAttr { mode: Some(0o2775), gid: Some(77), ..SetAttr::default() }, &p).await.expect("sets");
-    let sub = fs.mkdir(ME, dir.ino, b"s", 0o755, &p).await.expect("makes");
+    let sub = fs.mkdir(CALLER, dir.ino, b"s", 0o755, &p).await.expect("makes");
     assert_eq!((sub.mode, sub.gid), (0o2755, 77));
-    let below = place.fs_at("/g").await;
+    let below = cluster.fs_at("/g").await;
     assert_eq!(below.lookup(ROOT, b"s", &p).await.expect("is there").ino, sub.ino);
 }
 
 #[kfs_macros::simulated_test]
 async fn a_listing_keeps_an_entry_that_another_mount_renames() {
-    let place = Place::in_memory().await;
-    let (fs, other, p) = (place.fs().await, place.fs().await, &patience());
+    let cluster = TestCluster::in_memory().await;
+    let (fs, other, p) = (cluster.fs().await, cluster.fs().await, &wait_limit());
     let mut names = [b"a", b"b", b"c", b"d"];
     names.sort_by_key(|name| proto::message::Cursor::of(&proto::Name::new(*name).expect("a name")));
     // The rename moves the last entry to a position that the listing has passed.
     let [new, first, second, old] = names;
     for (case, is_cached, looks_up) in [("fetched", false, true), ("cached", true, true), ("invalidated", true, false)]
     {
-        let dir = other.mkdir(ME, ROOT, case.as_bytes(), 0o755, p).await.expect("makes").ino;
+        let dir = other.mkdir(CALLER, ROOT, case.as_bytes(), 0o755, p).await.expect("makes").ino;
         for name in [first, second, old] {
-            other.symlink(ME, dir, name, b"target", p).await.expect("makes");
+            other.symlink(CALLER, dir, name, b"target", p).await.expect("makes");
         }
         if is_cached {
             all_names(&fs, dir).await;

@@ -1,7 +1,7 @@
 //! A slow link: what is waited for beside much that is on its way.
 
+use crate::cluster::{CALLER, TestCluster, wait_limit};
 use crate::content::{bytes, make};
-use crate::place::{ME, Place, patience};
 use futures_util::FutureExt;
 use mount::client::WaitLimit;
 use mount::fs::{CreateHow, Fs, ROOT};
@@ -10,27 +10,27 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// Each record takes so long to the log.
-pub const EACH: Duration = Duration::from_millis(60);
+pub const RECORD_DELAY: Duration = Duration::from_millis(60);
 
 /// Writes incompressible files of 48 KiB. The link is held meanwhile, so all writes are queued even on a slow machine.
 pub async fn unpack(fs: &Fs, held: &watch::Sender<bool>, files: usize) {
-    let dir = fs.mkdir(ME, ROOT, b"unpacked", 0o755, &patience()).await.expect("makes").ino;
+    let dir = fs.mkdir(CALLER, ROOT, b"unpacked", 0o755, &wait_limit()).await.expect("makes").ino;
     let mut handles: Vec<u64> = Vec::new();
     for number in 0..files {
         let (name, how) = (format!("{number}"), CreateHow::default());
-        handles.push(fs.create(ME, dir, name.as_bytes(), 0o644, how, &patience()).await.expect("makes").1.handle);
+        handles.push(fs.create(CALLER, dir, name.as_bytes(), 0o644, how, &wait_limit()).await.expect("makes").1.handle);
     }
     fs.client().drain(Duration::from_secs(300)).await;
     let content = bytes(1, 48 << 10);
     held.send_replace(true);
     for handle in handles {
-        fs.write(handle, 0, &content, &patience()).await.expect("writes");
+        fs.write(handle, 0, &content, &wait_limit()).await.expect("writes");
         // Only starts the flush: behind an old backlog, it would wait for the server.
-        fs.flush(handle, &patience()).now_or_never().transpose().expect("flushes");
+        fs.flush(handle, &wait_limit()).now_or_never().transpose().expect("flushes");
     }
     let queued = async {
         while fs.client().unanswered().len() < files {
-            tokio::time::sleep(EACH).await;
+            tokio::time::sleep(RECORD_DELAY).await;
         }
     };
     tokio::time::timeout(Duration::from_secs(300), queued).await.expect("every write is queued");
@@ -38,46 +38,46 @@ pub async fn unpack(fs: &Fs, held: &watch::Sender<bool>, files: usize) {
 }
 
 /// A place where another mount, which is gone, has left a file in a directory.
-async fn left() -> Place {
-    let place = Place::in_memory().await;
-    let other = place.fs().await;
-    let dir = other.mkdir(ME, ROOT, b"other", 0o755, &patience()).await.expect("makes").ino;
-    other.symlink(ME, dir, b"link", b"there", &patience()).await.expect("makes");
+async fn cluster_with_symlink() -> TestCluster {
+    let cluster = TestCluster::in_memory().await;
+    let other = cluster.fs().await;
+    let dir = other.mkdir(CALLER, ROOT, b"other", 0o755, &wait_limit()).await.expect("makes").ino;
+    other.symlink(CALLER, dir, b"link", b"there", &wait_limit()).await.expect("makes");
     other.client().clone().close().await;
-    place
+    cluster
 }
 
 #[kfs_macros::simulated_test]
-async fn a_look_elsewhere_does_not_wait_for_what_is_unpacked() {
-    let place = left().await;
-    let (fs, held) = place.fs_slow_and_held(EACH).await;
-    let dir = fs.lookup(ROOT, b"other", &patience()).await.expect("is there").ino;
+async fn an_unrelated_lookup_does_not_wait_for_the_write_backlog() {
+    let cluster = cluster_with_symlink().await;
+    let (fs, held) = cluster.fs_slow_and_held(RECORD_DELAY).await;
+    let dir = fs.lookup(ROOT, b"other", &wait_limit()).await.expect("is there").ino;
     unpack(&fs, &held, 100).await;
     let before = fs.dirty_bytes();
-    let link = fs.lookup(dir, b"link", &patience()).await.expect("is there").ino;
-    assert_eq!(fs.readlink(link, &patience()).await.expect("looks")[..], b"there"[..]);
+    let link = fs.lookup(dir, b"link", &wait_limit()).await.expect("is there").ino;
+    assert_eq!(fs.readlink(link, &wait_limit()).await.expect("looks")[..], b"there"[..]);
     let left = fs.dirty_bytes();
     assert!(left > 1 << 20, "{before} bytes were on their way, {left} are still");
 }
 
 /// `timeout=` is for silence.
 #[kfs_macros::simulated_test]
-async fn what_stands_behind_much_is_waited_for_while_that_goes() {
-    let place = left().await;
-    let (fs, held) = place.fs_slow_and_held(EACH).await;
+async fn a_request_does_not_time_out_while_its_backlog_drains() {
+    let cluster = cluster_with_symlink().await;
+    let (fs, held) = cluster.fs_slow_and_held(RECORD_DELAY).await;
     unpack(&fs, &held, 100).await;
     let (begun, timeout) = (Instant::now(), Duration::from_secs(1));
     // What is used depends on all of it.
-    let told = fs.statfs(&WaitLimit::within(timeout)).await.expect("is told in the end");
-    assert!(told.inodes_used >= 104, "{told:?}");
+    let statfs = fs.statfs(&WaitLimit::within(timeout)).await.expect("is told in the end");
+    assert!(statfs.inodes_used >= 104, "{statfs:?}");
     assert!(begun.elapsed() > timeout, "or there was nothing to be waited for: {:?}", begun.elapsed());
 }
 
 /// Somebody looks after the mount every few seconds while the server is away.
 #[kfs_macros::simulated_test]
-async fn what_others_ask_for_makes_nobody_wait_longer() {
-    let (place, losing) = Place::losing().await;
-    let fs = place.fs().await;
+async fn other_requests_do_not_extend_a_timeout() {
+    let (cluster, reply_loss) = TestCluster::with_reply_loss().await;
+    let fs = cluster.fs().await;
     let waits = async {
         let (theirs, timeout) = (fs.clone(), Duration::from_secs(1));
         let others = tokio::spawn(async move {
@@ -85,23 +85,23 @@ async fn what_others_ask_for_makes_nobody_wait_longer() {
                 let _ = theirs.statfs(&WaitLimit::within(timeout / 10)).await;
             }
         });
-        let told = tokio::time::timeout(10 * timeout, fs.statfs(&WaitLimit::within(timeout))).await;
+        let statfs = tokio::time::timeout(10 * timeout, fs.statfs(&WaitLimit::within(timeout))).await;
         others.abort();
-        told.expect("it ends").expect_err("nobody answers");
+        statfs.expect("it ends").expect_err("nobody answers");
     };
-    losing.loses_while(waits).await;
+    reply_loss.drop_replies_during(waits).await;
 }
 
 /// One byte here and there takes more memory than a byte.
 #[kfs_macros::simulated_test]
 async fn the_buffer_is_bounded_for_tiny_writes_too() {
-    let (place, losing) = Place::losing().await;
-    let fs = place.fs().await;
+    let (cluster, reply_loss) = TestCluster::with_reply_loss().await;
+    let fs = cluster.fs().await;
     let (_, handle) = make(&fs, "scattered", CreateHow::default()).await;
     let waits = async {
-        let patience = WaitLimit::within(Duration::from_secs(1));
+        let wait_limit = WaitLimit::within(Duration::from_secs(1));
         for number in 0..200_000 {
-            if let Err(error) = fs.write(handle, 2 * number, b"x", &patience).await {
+            if let Err(error) = fs.write(handle, 2 * number, b"x", &wait_limit).await {
                 assert_eq!(i32::from(error.errno()), libc::ETIMEDOUT, "{error}");
                 assert_eq!(fs.dirty_bytes() as u64, number);
                 return;
@@ -109,5 +109,5 @@ async fn the_buffer_is_bounded_for_tiny_writes_too() {
         }
         panic!("all of it is in memory");
     };
-    losing.loses_while(waits).await;
+    reply_loss.drop_replies_during(waits).await;
 }

@@ -3,7 +3,7 @@
 mod double;
 
 use super::*;
-use double::Double;
+use double::LyingServer;
 use kfs_client::AccountError;
 use proto::NamespaceId;
 use proto::keys::{NamespaceKey, PublicKey, ShareSecret};
@@ -22,28 +22,28 @@ async fn connect_pinning(config: ClientConfig) -> Result<Client, ConnectError> {
     Client::connect_with_state(config, state).await
 }
 
-struct World {
-    place: Place,
+struct Fixture {
+    cluster: TestCluster,
     server: TestServer,
-    double: Double,
+    double: LyingServer,
 }
 
-impl World {
-    async fn new(users: &[&str]) -> World {
-        let place = Place::in_memory();
-        let server = place.server().await;
+impl Fixture {
+    async fn new(users: &[&str]) -> Fixture {
+        let cluster = TestCluster::in_memory();
+        let server = cluster.server().await;
         for name in users {
-            place.add_user(name).await;
+            cluster.add_user(name).await;
         }
-        let double = Double::new(data::Identity::read(&place.data(), None).unwrap().cluster_key);
-        World { place, server, double }
+        let double = LyingServer::new(data::Identity::read(&cluster.data(), None).unwrap().cluster_key);
+        Fixture { cluster, server, double }
     }
 
     /// Logs in through the double. Each `machine` has its own state directory.
     async fn login(&self, name: &str, machine: &str, secret: Option<&Secret>) -> Result<Client, ConnectError> {
-        let mut config = self.place.config(name);
+        let mut config = self.cluster.config(name);
         config.log = self.double.in_front_of(config.log);
-        config.journal = Some(JournalConfig::new(self.place.dir.path().join(machine), 1 << 20));
+        config.journal = Some(JournalConfig::new(self.cluster.dir.path().join(machine), 1 << 20));
         config.secret = secret.cloned().unwrap_or(config.secret);
         connect_pinning(config).await
     }
@@ -55,7 +55,7 @@ impl World {
 
     /// Anna, Bob, and her share with him.
     async fn team(&self) -> (Client, Client, NamespaceId) {
-        let anna = connect_pinning(self.place.journaled("anna")).await.unwrap();
+        let anna = connect_pinning(self.cluster.journaled("anna")).await.unwrap();
         let bob = self.login("bob", "laptop", None).await.unwrap();
         let share = anna.create_share(&name("team"), anna.root()).await.unwrap().namespace;
         anna.grant_share(share, &bob.own_key(), Role::Writer).await.unwrap();
@@ -63,7 +63,7 @@ impl World {
     }
 
     fn known_keys(&self, machine: &str, of: &Client) -> PathBuf {
-        self.place.dir.path().join(machine).join("known-keys").join(of.own_key().fingerprint())
+        self.cluster.dir.path().join(machine).join("known-keys").join(of.own_key().fingerprint())
     }
 
     /// As `kfs share` of 0.1.2 does.
@@ -134,38 +134,38 @@ async fn role(client: &Client) -> Role {
 
 #[kfs_macros::simulated_test]
 async fn a_new_machine_verifies_the_home_key_with_any_new_credential() {
-    let (world, phone) = (World::new(&["anna"]).await, device("phone"));
-    let anna = world.login("anna", "laptop", None).await.unwrap();
-    world.double.alter_logins(|done| add_home_key(done, 2));
-    world.assert_refused("new", None).await;
-    world.double.alter_logins(|done| {
+    let (fixture, phone) = (Fixture::new(&["anna"]).await, device("phone"));
+    let anna = fixture.login("anna", "laptop", None).await.unwrap();
+    fixture.double.alter_logins(|done| add_home_key(done, 2));
+    fixture.assert_refused("new", None).await;
+    fixture.double.alter_logins(|done| {
         replace_home_key(done);
         // Poses as an older credential.
         done.wrapped_private_key[0] ^= 1;
     });
-    world.assert_refused("new", None).await;
-    world.double.alter_logins(replace_home_key);
-    world.assert_refused("new", None).await;
+    fixture.assert_refused("new", None).await;
+    fixture.double.alter_logins(replace_home_key);
+    fixture.assert_refused("new", None).await;
 
     anna.add_device(&phone).await.unwrap();
-    world.assert_refused("new", Some(&Secret::Device(phone))).await;
+    fixture.assert_refused("new", Some(&Secret::Device(phone))).await;
     anna.change_password(PASSWORD).await.unwrap();
-    world.assert_refused("new", None).await;
+    fixture.assert_refused("new", None).await;
     let value = anna.keys().seal_value(ValuePurpose::Xattr, b"text");
     anna.close().await;
-    world.place.set_password("anna").await;
-    world.assert_refused("new", None).await;
+    fixture.cluster.set_password("anna").await;
+    fixture.assert_refused("new", None).await;
 
-    world.double.alter_logins(|_| ());
-    let anna = world.login("anna", "laptop", None).await.unwrap();
+    fixture.double.alter_logins(|_| ());
+    let anna = fixture.login("anna", "laptop", None).await.unwrap();
     assert_eq!(anna.keys().open_value(ValuePurpose::Xattr, &value).unwrap(), b"text");
-    world.server.stop().await.unwrap();
+    fixture.server.stop().await.unwrap();
 }
 
 #[kfs_macros::simulated_test]
 async fn an_older_credential_pins_the_home_key_at_its_first_login() {
-    let (world, phone) = (World::new(&["anna"]).await, device("phone"));
-    let (mut admin, dir) = (world.place.admin().await, world.place.dir.path());
+    let (fixture, phone) = (Fixture::new(&["anna"]).await, device("phone"));
+    let (mut admin, dir) = (fixture.cluster.admin().await, fixture.cluster.dir.path());
     let recovery = KeyPair::read_recovery(&dir.join("recovery.key")).unwrap();
     let pair = admin.user_passwd(&user("anna"), PASSWORD.as_bytes(), &recovery).await.unwrap();
     // The file has only the private key, as a credential of 0.1.2 does.
@@ -173,48 +173,48 @@ async fn an_older_credential_pins_the_home_key_at_its_first_login() {
     admin.device_add(&user("anna"), &phone, &KeyPair::read_recovery(&dir.join("pair")).unwrap()).await.unwrap();
     let phone = Secret::Device(phone);
 
-    let anna = world.login("anna", "phone", Some(&phone)).await.unwrap();
-    world.login("anna", "laptop", None).await.unwrap();
-    world.double.alter_logins(replace_home_key);
-    world.assert_refused("phone", Some(&phone)).await;
-    world.assert_refused("laptop", Some(&phone)).await;
+    let anna = fixture.login("anna", "phone", Some(&phone)).await.unwrap();
+    fixture.login("anna", "laptop", None).await.unwrap();
+    fixture.double.alter_logins(replace_home_key);
+    fixture.assert_refused("phone", Some(&phone)).await;
+    fixture.assert_refused("laptop", Some(&phone)).await;
     assert!(anna.sibling().await.is_err());
-    world.double.alter_logins(|_| ());
-    world.login("anna", "phone", Some(&phone)).await.unwrap();
-    world.login("anna", "pair/unwritable", Some(&phone)).await.unwrap();
+    fixture.double.alter_logins(|_| ());
+    fixture.login("anna", "phone", Some(&phone)).await.unwrap();
+    fixture.login("anna", "pair/unwritable", Some(&phone)).await.unwrap();
 
-    fs::write(world.known_keys("phone", &anna).join(".home"), "").unwrap();
-    let error = world.login("anna", "phone", Some(&phone)).await.err().unwrap().to_string();
+    fs::write(fixture.known_keys("phone", &anna).join(".home"), "").unwrap();
+    let error = fixture.login("anna", "phone", Some(&phone)).await.err().unwrap().to_string();
     assert!(error.contains(".home") && error.contains("damaged"), "{error}");
-    world.server.stop().await.unwrap();
+    fixture.server.stop().await.unwrap();
 }
 
 #[kfs_macros::simulated_test]
 async fn a_creator_uses_only_the_derived_secret() {
-    let world = World::new(&["anna"]).await;
-    let anna = world.login("anna", "laptop", None).await.unwrap();
+    let fixture = Fixture::new(&["anna"]).await;
+    let anna = fixture.login("anna", "laptop", None).await.unwrap();
     let share = anna.create_share(&name("team"), anna.root()).await.unwrap().namespace;
     anna.open_share(share, None).await.unwrap().close().await;
     for forge in [forge_transfer, forge_membership, forge_origin] {
         let key = anna.own_key();
-        world.double.alter_shares(move |share| forge(share, &key));
-        let new = world.login("anna", "new", None).await.unwrap();
+        fixture.double.alter_shares(move |share| forge(share, &key));
+        let new = fixture.login("anna", "new", None).await.unwrap();
         assert_eq!(new.shares().await.unwrap().len(), 1);
         assert_stays_closed(&new, share).await;
         assert!(new.rekey_share(share, 2).await.is_err());
     }
     let key = anna.own_key();
-    world.double.alter_shares(move |share| forge_creator(share, &key));
+    fixture.double.alter_shares(move |share| forge_creator(share, &key));
     assert_stays_closed(&anna, share).await;
     assert!(anna.create_share(&name("second"), anna.root()).await.is_err());
-    world.server.stop().await.unwrap();
+    fixture.server.stop().await.unwrap();
 }
 
 #[kfs_macros::simulated_test]
 async fn a_received_secret_needs_the_pinned_givers_proof_and_then_stays_pinned() {
-    let world = World::new(&["anna", "bob"]).await;
-    let (anna, bob, share) = world.team().await;
-    world.pin("laptop", &bob, &anna.own_key());
+    let fixture = Fixture::new(&["anna", "bob"]).await;
+    let (anna, bob, share) = fixture.team().await;
+    fixture.pin("laptop", &bob, &anna.own_key());
     assert_eq!(role(&bob).await, Role::Writer);
     anna.transfer_share(share, &bob.own_key()).await.unwrap();
 
@@ -227,36 +227,36 @@ async fn a_received_secret_needs_the_pinned_givers_proof_and_then_stays_pinned()
     let as_administrator: Forgery = |share, to| forge_proof(share, to, None);
     for forge in [forge_transfer, keep_proof, as_giver, as_stranger, as_administrator] {
         let key = bob.own_key();
-        world.double.alter_shares(move |share| forge(share, &key));
+        fixture.double.alter_shares(move |share| forge(share, &key));
         assert_eq!(role(&bob).await, Role::Writer, "took the server's secret");
         assert!(bob.rekey_share(share, 2).await.is_err());
     }
-    world.double.alter_shares(|_| ());
+    fixture.double.alter_shares(|_| ());
     assert_eq!(role(&bob).await, Role::Owner);
     bob.rekey_share(share, 2).await.unwrap();
     anna.open_share(share, None).await.unwrap().close().await;
 
-    let bob = world.login("bob", "laptop", None).await.unwrap();
+    let bob = fixture.login("bob", "laptop", None).await.unwrap();
     for forge in [forge_transfer, forge_membership, as_stranger] {
         let key = bob.own_key();
-        world.double.alter_shares(move |share| forge(share, &key));
+        fixture.double.alter_shares(move |share| forge(share, &key));
         assert_stays_closed(&bob, share).await;
     }
-    world.server.stop().await.unwrap();
+    fixture.server.stop().await.unwrap();
 }
 
 #[kfs_macros::simulated_test]
 async fn a_transfer_from_before_the_upgrade_is_pinned_by_the_first_listing() {
-    let world = World::new(&["anna", "bob"]).await;
-    let (anna, bob, share) = world.team().await;
-    world.pin("laptop", &bob, &anna.own_key());
+    let fixture = Fixture::new(&["anna", "bob"]).await;
+    let (anna, bob, share) = fixture.team().await;
+    fixture.pin("laptop", &bob, &anna.own_key());
     anna.transfer_share(share, &bob.own_key()).await.unwrap();
-    world.double.alter_shares(|share| share.owner_keys.as_mut().unwrap().proof = None);
+    fixture.double.alter_shares(|share| share.owner_keys.as_mut().unwrap().proof = None);
     assert_eq!(role(&bob).await, Role::Owner);
     bob.rekey_share(share, 2).await.unwrap();
 
     let key = bob.own_key();
-    world.double.alter_shares(move |share| forge_transfer(share, &key));
+    fixture.double.alter_shares(move |share| forge_transfer(share, &key));
     assert_stays_closed(&bob, share).await;
-    world.server.stop().await.unwrap();
+    fixture.server.stop().await.unwrap();
 }

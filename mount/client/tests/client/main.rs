@@ -6,8 +6,8 @@ mod keys;
 
 use bytes::Bytes;
 use kfs_client::{
-    AsOf, CallError, Client, ClientConfig, ConnectError, Invalidation, JournalConfig, Known, Own, Patience, Reply,
-    Secret, Terms,
+    CallError, Client, ClientConfig, ConnectError, Invalidation, JournalConfig, LeaseGeneration, Reply, RequestOptions,
+    Secret, SessionPosition, UsedDelegations, WaitLimit,
 };
 use proto::chunk::ValuePurpose;
 use proto::frame::{Kind, frames};
@@ -18,7 +18,7 @@ use proto::log::kafka::{KafkaLog, KafkaSettings};
 use proto::log::memory::MemoryLog;
 use proto::log::{Log, REQUEST_PARTITIONS, Start, Topic};
 use proto::message::{
-    Delete, FileKind, NewInode, Op, Outcome, Owner, Piece, Promise, Quota, Refusal, Resource, Source, Upload, UserName,
+    Delete, FileKind, Lease, NewInode, Op, Outcome, Owner, Piece, Quota, Refusal, Resource, Source, Upload, UserName,
     View, WriteAt,
 };
 use proto::{Ino, Name};
@@ -35,32 +35,32 @@ use tokio::time::Instant;
 use zeroize::Zeroizing;
 
 const PASSWORD: &str = "unstretched test password";
-const WAIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A cluster: its log, its data, perhaps its broker.
-struct Place {
+struct TestCluster {
     dir: Arc<CheckedDir>,
     log: Arc<dyn Log>,
     broker: Option<EmbeddedBroker>,
 }
 
-impl Place {
-    fn in_memory() -> Place {
-        Place::with(Arc::new(MemoryLog::new()), None)
+impl TestCluster {
+    fn in_memory() -> TestCluster {
+        TestCluster::with(Arc::new(MemoryLog::new()), None)
     }
 
-    fn on_broker() -> Place {
+    fn on_broker() -> TestCluster {
         let broker = EmbeddedBroker::start("kfs").expect("a broker starts");
         let log = kafka(&broker);
-        Place::with(log, Some(broker))
+        TestCluster::with(log, Some(broker))
     }
 
-    fn with(log: Arc<dyn Log>, broker: Option<EmbeddedBroker>) -> Place {
+    fn with(log: Arc<dyn Log>, broker: Option<EmbeddedBroker>) -> TestCluster {
         // Shown when a test fails.
         let _ = tracing_subscriber::fmt().with_test_writer().try_init();
         let dir = CheckedDir::create();
         data::init(&dir.path().join("data"), &dir.path().join("recovery.key")).expect("initialises");
-        Place { dir, log, broker }
+        TestCluster { dir, log, broker }
     }
 
     fn data(&self) -> PathBuf {
@@ -82,7 +82,7 @@ impl Place {
     async fn admin(&self) -> Admin {
         let identity = data::Identity::read(&self.data(), None).expect("reads");
         let epoch = data::epoch(&self.data()).expect("known");
-        Admin::connect(&identity, epoch, Arc::clone(&self.log), WAIT).await.expect("connects")
+        Admin::connect(&identity, epoch, Arc::clone(&self.log), TIMEOUT).await.expect("connects")
     }
 
     async fn add_user(&self, name: &str) {
@@ -104,7 +104,7 @@ impl Place {
             prefix: "kfs".to_owned(),
             user: user(name),
             secret: Secret::Password(Zeroizing::new(PASSWORD.to_owned())),
-            timeout: WAIT,
+            timeout: TIMEOUT,
             hard: false,
             journal: None,
             clock: proto::clock::Clock::default(),
@@ -118,8 +118,8 @@ impl Place {
 }
 
 /// Nobody says under what.
-fn own(as_of: AsOf) -> Own {
-    Own { as_of, under: Vec::new() }
+fn without_delegations(as_of: LeaseGeneration) -> UsedDelegations {
+    UsedDelegations { as_of, under: Vec::new() }
 }
 
 fn kafka(broker: &EmbeddedBroker) -> Arc<dyn Log> {
@@ -201,19 +201,19 @@ fn pattern(bytes: usize) -> Vec<u8> {
 
 #[kfs_macros::simulated_test]
 async fn a_login_needs_the_right_password_and_a_server() {
-    let place = Place::in_memory();
-    let impatient = ClientConfig { timeout: Duration::from_secs(2), ..place.config("anna") };
-    match Client::connect(impatient).await.err() {
+    let cluster = TestCluster::in_memory();
+    let short_timeout = ClientConfig { timeout: Duration::from_secs(2), ..cluster.config("anna") };
+    match Client::connect(short_timeout).await.err() {
         Some(ConnectError::NoServer { .. }) => {}
         other => panic!("no server, but {other:?}"),
     }
-    let server = place.server().await;
-    place.add_user("anna").await;
-    let client = Client::connect(place.config("anna")).await.expect("connects");
+    let server = cluster.server().await;
+    cluster.add_user("anna").await;
+    let client = Client::connect(cluster.config("anna")).await.expect("connects");
     assert_eq!(client.owner_ids(), (1000, 1001));
     assert_eq!(client.root(), Ino::root(client.namespace()));
     let wrong = Secret::Password(Zeroizing::new("wrong".to_owned()));
-    for config in [ClientConfig { secret: wrong, ..place.config("anna") }, place.config("nobody")] {
+    for config in [ClientConfig { secret: wrong, ..cluster.config("anna") }, cluster.config("nobody")] {
         match Client::connect(config).await.err() {
             Some(error @ ConnectError::WrongLogin { .. }) => {
                 assert!(error.to_string().contains("wrong user name or password"));
@@ -227,21 +227,21 @@ async fn a_login_needs_the_right_password_and_a_server() {
 
 /// As the machines of a cluster log in when they start.
 #[kfs_macros::simulated_test]
-async fn many_logins_at_once_are_no_guesses() {
-    let place = Place::in_memory();
-    let server = place.server().await;
-    place.add_user("anna").await;
-    let logins: Vec<_> = (0..12).map(|_| tokio::spawn(Client::connect(place.config("anna")))).collect();
+async fn concurrent_logins_are_not_treated_as_password_guessing() {
+    let cluster = TestCluster::in_memory();
+    let server = cluster.server().await;
+    cluster.add_user("anna").await;
+    let logins: Vec<_> = (0..12).map(|_| tokio::spawn(Client::connect(cluster.config("anna")))).collect();
     for login in logins {
         login.await.expect("ends").expect("logs in").close().await;
     }
     server.stop().await.expect("stops");
 }
 
-async fn changes_views_and_content(place: Place) {
-    let server = place.server().await;
-    place.add_user("anna").await;
-    let client = Client::connect(place.config("anna")).await.expect("connects");
+async fn changes_views_and_content(cluster: TestCluster) {
+    let server = cluster.server().await;
+    cluster.add_user("anna").await;
+    let client = Client::connect(cluster.config("anna")).await.expect("connects");
     let dir = attr(&call(&client, create(client.root(), "dir", FileKind::Dir)).await.expect("created")).ino;
     let taken = call(&client, create(client.root(), "dir", FileKind::Dir)).await.expect_err("taken");
     assert_eq!(taken.refusal(), Some(Refusal::Exists));
@@ -249,9 +249,9 @@ async fn changes_views_and_content(place: Place) {
     // An absent name is promised to stay absent until further notice.
     match call(&client, lookup(dir, "x")).await {
         Err(CallError::Refused { refusal: Refusal::NotFound, granted, .. }) => {
-            let (promise, grant) = granted[0];
-            assert_eq!(promise, Promise::Dir(dir));
-            assert_eq!(client.promises().grant(&promise), Some(grant));
+            let (lease, grant) = granted[0];
+            assert_eq!(lease, Lease::Dir(dir));
+            assert_eq!(client.promises().grant(&lease), Some(grant));
         }
         other => panic!("absent, but {other:?}"),
     }
@@ -290,7 +290,7 @@ async fn changes_views_and_content(place: Place) {
     let value = client.keys().seal_value(ValuePurpose::Xattr, b"value");
     assert_eq!(client.keys().open_value(ValuePurpose::Xattr, &value).expect("opens"), b"value");
     client.sync(&client.patience()).await.expect("a checkpoint covers it");
-    client.drain(WAIT).await;
+    client.drain(TIMEOUT).await;
     assert!(client.unanswered().is_empty());
     let status = client.status();
     assert!(status.online && status.unanswered == 0 && status.counters.quarantined == 0, "{status:?}");
@@ -300,19 +300,19 @@ async fn changes_views_and_content(place: Place) {
 
 #[kfs_macros::simulated_test]
 async fn changes_views_and_content_in_memory() {
-    changes_views_and_content(Place::in_memory()).await;
+    changes_views_and_content(TestCluster::in_memory()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changes_views_and_content_on_a_broker() {
-    changes_views_and_content(Place::on_broker()).await;
+    changes_views_and_content(TestCluster::on_broker()).await;
 }
 
 /// The numbers of the requests in each record of the log that has any.
-fn numbers(place: &Place) -> Vec<Vec<u64>> {
+fn request_numbers(cluster: &TestCluster) -> Vec<Vec<u64>> {
     let starts: Vec<_> = (0..REQUEST_PARTITIONS).map(|number| (Topic::Requests, number, Start::At(0))).collect();
-    let mut tail = place.log.read_from(&starts).expect("is there");
-    let records = std::iter::from_fn(|| tail.try_next()).map(|record| record.expect("is there"));
+    let mut consumer = cluster.log.read_from(&starts).expect("is there");
+    let records = std::iter::from_fn(|| consumer.try_next()).map(|record| record.expect("is there"));
     let frames = records.map(|record| frames(record.value).expect("well-formed"));
     let requests = frames.filter(|frames| frames[0].header().kind == Kind::Request);
     requests.map(|frames| frames.iter().map(|frame| frame.header().number).collect()).collect()
@@ -320,22 +320,26 @@ fn numbers(place: &Place) -> Vec<Vec<u64>> {
 
 // On one thread, so that nothing else happens between what stands here without a wait.
 #[kfs_macros::simulated_test]
-async fn what_nobody_waits_for_shares_a_record_with_what_comes_behind_it() {
-    let place = Place::in_memory();
-    let server = place.server().await;
-    place.add_user("anna").await;
-    let client = Client::connect(place.journaled("anna")).await.expect("connects");
+async fn locally_completed_changes_share_a_record_with_later_requests() {
+    let cluster = TestCluster::in_memory();
+    let server = cluster.server().await;
+    cluster.add_user("anna").await;
+    let client = Client::connect(cluster.journaled("anna")).await.expect("connects");
     let local = |op, payload| {
-        let terms =
-            Terms { time: client.now(), only_in: None, local: Some(own(client.promises().as_of())), known: None };
-        client.submit_on(terms, op, payload)
+        let options = RequestOptions {
+            time: client.now(),
+            only_in: None,
+            local: Some(without_delegations(client.promises().as_of())),
+            known: None,
+        };
+        client.submit_on(options, op, payload)
     };
     let made = |of: &str| local(create(client.root(), of, FileKind::File), Bytes::new());
     let sent = || client.status().counters.records_sent;
     call(&client, lookup(client.root(), "a")).await.expect_err("is not there");
 
     // Whoever waits takes along what is held.
-    let before = (sent(), numbers(&place).len());
+    let before = (sent(), request_numbers(&cluster).len());
     let three = ["a", "b", "c"].map(made);
     assert_eq!(sent(), before.0);
     let found = client.submit(lookup(client.root(), "c"), Bytes::new());
@@ -344,7 +348,7 @@ async fn what_nobody_waits_for_shares_a_record_with_what_comes_behind_it() {
     for (made, of) in three.into_iter().zip(["a", "b", "c"]) {
         assert_eq!(attr(&made.await.expect("made")).ino == found, of == "c");
     }
-    let records = numbers(&place);
+    let records = request_numbers(&cluster);
     assert_eq!(
         (records.len(), records[before.1].len()),
         (before.1 + 1, 2),
@@ -369,7 +373,7 @@ async fn what_nobody_waits_for_shares_a_record_with_what_comes_behind_it() {
         made.await.expect("made");
     }
     assert_eq!(sent(), before + 2);
-    let records = numbers(&place);
+    let records = request_numbers(&cluster);
     assert_eq!(records[records.len() - 2..].iter().map(Vec::len).collect::<Vec<_>>(), [1, 1]);
     client.close().await;
     server.stop().await.expect("stops");
@@ -377,14 +381,19 @@ async fn what_nobody_waits_for_shares_a_record_with_what_comes_behind_it() {
 
 /// What a journal does not have is no secret between a program and this client: the program waits.
 #[kfs_macros::simulated_test]
-async fn nothing_is_held_back_that_no_journal_has() {
-    let place = Place::in_memory();
-    let server = place.server().await;
-    place.add_user("anna").await;
-    let client = Client::connect(place.config("anna")).await.expect("connects");
+async fn changes_are_sent_immediately_without_a_journal() {
+    let cluster = TestCluster::in_memory();
+    let server = cluster.server().await;
+    cluster.add_user("anna").await;
+    let client = Client::connect(cluster.config("anna")).await.expect("connects");
     let before = client.status().counters.records_sent;
-    let terms = Terms { time: client.now(), only_in: None, local: Some(own(client.promises().as_of())), known: None };
-    let made = client.submit_on(terms, create(client.root(), "a", FileKind::File), Bytes::new());
+    let options = RequestOptions {
+        time: client.now(),
+        only_in: None,
+        local: Some(without_delegations(client.promises().as_of())),
+        known: None,
+    };
+    let made = client.submit_on(options, create(client.root(), "a", FileKind::File), Bytes::new());
     assert_eq!(client.status().counters.records_sent, before + 1);
     made.await.expect("made");
     client.close().await;
@@ -393,12 +402,12 @@ async fn nothing_is_held_back_that_no_journal_has() {
 
 /// Others may have been told by then of how it was.
 #[kfs_macros::simulated_test]
-async fn a_change_that_enters_behind_a_recall_or_in_a_later_session_is_not_answered_here() {
-    let place = Place::in_memory();
-    let _server = place.server().await;
-    place.add_user("anna").await;
-    let a = Client::connect(place.journaled("anna")).await.expect("connects");
-    let b = Client::connect(place.config("anna")).await.expect("connects");
+async fn a_change_after_a_recall_or_in_a_later_session_does_not_complete_locally() {
+    let cluster = TestCluster::in_memory();
+    let _server = cluster.server().await;
+    cluster.add_user("anna").await;
+    let a = Client::connect(cluster.journaled("anna")).await.expect("connects");
+    let b = Client::connect(cluster.config("anna")).await.expect("connects");
     let file = make_file(&a, "file").await;
     call(&a, Op::View(View::Getattr { ino: file })).await.expect("answered");
     let as_of = a.promises().as_of();
@@ -407,13 +416,13 @@ async fn a_change_that_enters_behind_a_recall_or_in_a_later_session_is_not_answe
         Op::Upload(Upload::Setattr { ino: file, change })
     };
     call(&b, change(0o600)).await.expect("changed");
-    let (now, of_another_session) = (a.promises().as_of(), Some(Known::default()));
+    let (now, of_another_session) = (a.promises().as_of(), Some(SessionPosition::default()));
     let cases =
         [(as_of, None, false), (now, of_another_session, false), (now, Some(a.known()), true), (now, None, true)];
-    for (as_of, known, may) in cases {
-        let terms = Terms { time: a.now(), only_in: None, local: Some(own(as_of)), known };
-        let changed = a.submit_on(terms, change(0o640), Bytes::new());
-        assert_eq!(changed.may_answer(), may);
+    for (as_of, known, may_complete_locally) in cases {
+        let options = RequestOptions { time: a.now(), only_in: None, local: Some(without_delegations(as_of)), known };
+        let changed = a.submit_on(options, change(0o640), Bytes::new());
+        assert_eq!(changed.may_answer(), may_complete_locally);
         changed.await.expect("changed");
     }
     a.close().await;
@@ -421,26 +430,26 @@ async fn a_change_that_enters_behind_a_recall_or_in_a_later_session_is_not_answe
 }
 
 #[kfs_macros::simulated_test]
-async fn a_second_client_hears_of_a_change_before_it_is_answered() {
-    let place = Place::in_memory();
-    let _server = place.server().await;
-    place.add_user("anna").await;
-    let a = Client::connect(place.config("anna")).await.expect("connects");
-    let b = Client::connect(place.config("anna")).await.expect("connects");
-    let mut heard = b.invalidations();
+async fn leases_are_invalidated_before_a_change_is_acknowledged() {
+    let cluster = TestCluster::in_memory();
+    let _server = cluster.server().await;
+    cluster.add_user("anna").await;
+    let a = Client::connect(cluster.config("anna")).await.expect("connects");
+    let b = Client::connect(cluster.config("anna")).await.expect("connects");
+    let mut invalidations = b.invalidations();
     let file = make_file(&a, "file").await;
     for round in 0..50 {
         let reply = call(&b, Op::View(View::Getattr { ino: file })).await.expect("answered");
-        let (promise, grant) = reply.granted[0];
-        assert_eq!(b.promises().grant(&promise), Some(grant));
+        let (lease, grant) = reply.granted[0];
+        assert_eq!(b.promises().grant(&lease), Some(grant));
         let change = proto::message::AttrChange { mode: Some(round), ..Default::default() };
         let changing = Instant::now();
         call(&a, Op::Upload(Upload::Setattr { ino: file, change })).await.expect("changed");
         // Without the confirmation it would take until the lease ends.
         assert!(changing.elapsed() < Duration::from_secs(8), "the confirmation releases the answer");
-        assert_eq!(b.promises().grant(&promise), None, "it was broken before the change was answered");
-        match heard.recv().await.expect("not closed") {
-            Invalidation::Promises(promises) => assert!(promises.contains(&promise)),
+        assert_eq!(b.promises().grant(&lease), None, "it was broken before the change was answered");
+        match invalidations.recv().await.expect("not closed") {
+            Invalidation::Promises(leases) => assert!(leases.contains(&lease)),
             other => panic!("heard {other:?}"),
         }
     }
@@ -448,12 +457,12 @@ async fn a_second_client_hears_of_a_change_before_it_is_answered() {
     call(&b, Op::View(View::Extents { ino: file, from: 0, limit: 1 })).await.expect("answered");
     b.set_open(file);
     call(&a, Op::Delete(Delete::Unlink { dir: a.root(), name: name("file") })).await.expect("removed");
-    while !matches!(heard.recv().await.expect("not closed"), Invalidation::LastNameGone(ino) if ino == file) {}
+    while !matches!(invalidations.recv().await.expect("not closed"), Invalidation::LastNameGone(ino) if ino == file) {}
     call(&b, Op::View(View::Getattr { ino: file })).await.expect("still there");
     b.set_closed(file);
     let gone = Instant::now();
     while call(&b, Op::View(View::Getattr { ino: file })).await.is_ok() {
-        assert!(gone.elapsed() < WAIT, "released");
+        assert!(gone.elapsed() < TIMEOUT, "released");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     a.close().await;
@@ -461,20 +470,20 @@ async fn a_second_client_hears_of_a_change_before_it_is_answered() {
 }
 
 #[kfs_macros::simulated_test]
-async fn a_server_that_crashes_costs_only_time() {
-    let place = Place::in_memory();
-    let server = place.server().await;
-    place.add_user("anna").await;
-    let client = Client::connect(place.config("anna")).await.expect("connects");
+async fn a_server_crash_only_delays_requests() {
+    let cluster = TestCluster::in_memory();
+    let server = cluster.server().await;
+    cluster.add_user("anna").await;
+    let client = Client::connect(cluster.config("anna")).await.expect("connects");
     let before: Vec<_> =
         (0..50).map(|i| client.submit(create(client.root(), &format!("a{i}"), FileKind::File), Bytes::new())).collect();
     server.crash().await;
     let during: Vec<_> =
         (0..50).map(|i| client.submit(create(client.root(), &format!("b{i}"), FileKind::File), Bytes::new())).collect();
-    let _server = place.server().await;
+    let _server = cluster.server().await;
     let mut last = Ino(0);
     for submitted in before.into_iter().chain(during) {
-        let ino = attr(&tokio::time::timeout(WAIT, submitted).await.expect("in time").expect("created")).ino;
+        let ino = attr(&tokio::time::timeout(TIMEOUT, submitted).await.expect("in time").expect("created")).ino;
         assert!(ino > last, "in order, and once");
         last = ino;
     }
@@ -482,72 +491,72 @@ async fn a_server_that_crashes_costs_only_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_goes_away_costs_only_time() {
-    let place = Place::on_broker();
-    let _server = place.server().await;
-    place.add_user("anna").await;
-    let client = Client::connect(place.config("anna")).await.expect("connects");
+async fn a_broker_outage_only_delays_requests() {
+    let cluster = TestCluster::on_broker();
+    let _server = cluster.server().await;
+    cluster.add_user("anna").await;
+    let client = Client::connect(cluster.config("anna")).await.expect("connects");
     make_file(&client, "before").await;
-    let broker = place.broker.as_ref().expect("there");
+    let broker = cluster.broker.as_ref().expect("there");
     broker.down().expect("goes down");
     let waiting = client.submit(create(client.root(), "during", FileKind::File), Bytes::new());
-    let short = Patience::within(Duration::from_millis(500));
+    let short = WaitLimit::within(Duration::from_millis(500));
     match client.call(lookup(client.root(), "before"), Bytes::new(), &short).await {
         Err(CallError::TimedOut { .. }) => {}
         other => panic!("without a broker, {other:?}"),
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
     broker.up().expect("comes back");
-    tokio::time::timeout(WAIT, waiting).await.expect("in time").expect("created");
+    tokio::time::timeout(TIMEOUT, waiting).await.expect("in time").expect("created");
     call(&client, lookup(client.root(), "during")).await.expect("there");
     client.close().await;
 }
 
 #[kfs_macros::simulated_test]
 async fn an_ended_session_is_replaced_and_nothing_happens_twice() {
-    let place = Place::in_memory();
-    let _server = place.server().await;
-    place.add_user("anna").await;
-    let client = Client::connect(place.config("anna")).await.expect("connects");
-    let mut heard = client.invalidations();
+    let cluster = TestCluster::in_memory();
+    let _server = cluster.server().await;
+    cluster.add_user("anna").await;
+    let client = Client::connect(cluster.config("anna")).await.expect("connects");
+    let mut invalidations = client.invalidations();
     make_file(&client, "before").await;
     let session = client.status().session;
     let submitted: Vec<_> = (0..100)
         .map(|i| client.submit(create(client.root(), &format!("f{i}"), FileKind::File), Bytes::new()))
         .collect();
-    place.set_password("anna").await;
+    cluster.set_password("anna").await;
     let more: Vec<_> = (100..200)
         .map(|i| client.submit(create(client.root(), &format!("f{i}"), FileKind::File), Bytes::new()))
         .collect();
     let mut last = Ino(0);
     for submitted in submitted.into_iter().chain(more) {
-        let ino = attr(&tokio::time::timeout(WAIT * 2, submitted).await.expect("in time").expect("created")).ino;
+        let ino = attr(&tokio::time::timeout(TIMEOUT * 2, submitted).await.expect("in time").expect("created")).ino;
         assert!(ino > last, "in order, and once");
         last = ino;
     }
     // The last ones may have been answered before the session ended; what comes now is not.
     let replaced = Instant::now();
     while client.status().session == session {
-        assert!(replaced.elapsed() < WAIT, "replaced");
+        assert!(replaced.elapsed() < TIMEOUT, "replaced");
         let _ = call(&client, lookup(client.root(), "before")).await;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    assert_eq!(heard.recv().await.expect("not closed"), Invalidation::All);
+    assert_eq!(invalidations.recv().await.expect("not closed"), Invalidation::All);
     client.close().await;
 }
 
 #[kfs_macros::simulated_test]
-async fn a_client_does_not_go_on_as_another_user_of_the_same_name_and_password() {
-    let place = Place::in_memory();
-    let _server = place.server().await;
-    place.add_user("anna").await;
-    let client = Client::connect(place.config("anna")).await.expect("connects");
+async fn a_client_does_not_continue_as_a_recreated_user() {
+    let cluster = TestCluster::in_memory();
+    let _server = cluster.server().await;
+    cluster.add_user("anna").await;
+    let client = Client::connect(cluster.config("anna")).await.expect("connects");
     make_file(&client, "before").await;
     let (session, begun) = (client.status().session, Instant::now());
-    place.admin().await.user_remove(&user("anna")).await.expect("removes");
-    place.add_user("anna").await;
+    cluster.admin().await.user_remove(&user("anna")).await.expect("removes");
+    cluster.add_user("anna").await;
     let error = loop {
-        assert!(begun.elapsed() < WAIT, "it goes on");
+        assert!(begun.elapsed() < TIMEOUT, "it goes on");
         if let Err(error) = client.call(lookup(client.root(), "before"), Bytes::new(), &client.patience()).await {
             break error;
         }
@@ -559,51 +568,52 @@ async fn a_client_does_not_go_on_as_another_user_of_the_same_name_and_password()
 
 /// What whoever begins then does would come before it, and be undone by it.
 #[kfs_macros::simulated_test]
-async fn nobody_begins_before_what_was_left_can_be_sent() {
-    let place = Place::in_memory();
-    let _server = place.server().await;
-    place.add_user("anna").await;
+async fn connect_fails_until_an_orphaned_journal_can_be_replayed() {
+    let cluster = TestCluster::in_memory();
+    let _server = cluster.server().await;
+    cluster.add_user("anna").await;
     let quota = Quota { bytes: Some(400_000), inodes: None };
-    place.admin().await.user_quota(&user("anna"), |_| quota).await.expect("is set");
-    let gets_room = async |client: &Client| {
-        let asked = client.ask_for_room(Resource::Bytes, 300_000, false, &client.patience()).await;
-        asked.ok().and_then(|(room, _)| room)
+    cluster.admin().await.user_quota(&user("anna"), |_| quota).await.expect("is set");
+    let reserve = async |client: &Client| {
+        let reply = client.ask_for_room(Resource::Bytes, 300_000, false, &client.patience()).await;
+        reply.ok().and_then(|(reservation, _)| reservation)
     };
-    let (cut, is_cut) = watch::channel(false);
-    let without = |topic| Arc::new(Altered::held(place.another_log(), move |of, _| of == topic, is_cut.clone()));
-    let config = ClientConfig { log: without(Topic::Requests), ..place.journaled("anna") };
+    let (disconnect, is_disconnected) = watch::channel(false);
+    let without =
+        |topic| Arc::new(Altered::held(cluster.another_log(), move |of, _| of == topic, is_disconnected.clone()));
+    let config = ClientConfig { log: without(Topic::Requests), ..cluster.journaled("anna") };
     let client = Client::connect(config).await.expect("connects");
     let (file, content) = (make_file(&client, "file").await, pattern(300_000));
-    let room = gets_room(&client).await.expect("fits");
-    cut.send_replace(true);
+    let reservation = reserve(&client).await.expect("fits");
+    disconnect.send_replace(true);
     let mut write = chunk_write(&client, file, &content).await;
     if let Op::Upload(Upload::Write { reserved, .. }) = &mut write {
         *reserved = true;
     }
     let written = client.submit(write, Bytes::new());
-    drop((written, room, client));
+    drop((written, reservation, client));
     tokio::time::sleep(Duration::from_millis(300)).await;
 
     // Also who waits for ever once it has begun.
     let (log, timeout) = (without(Topic::Chunks), Duration::from_secs(5));
-    let config = ClientConfig { log, timeout, hard: true, ..place.journaled("anna") };
-    let refused = tokio::time::timeout(WAIT * 2, Client::connect(config)).await.expect("gives up").err();
+    let config = ClientConfig { log, timeout, hard: true, ..cluster.journaled("anna") };
+    let refused = tokio::time::timeout(TIMEOUT * 2, Client::connect(config)).await.expect("gives up").err();
     assert!(matches!(refused, Some(ConnectError::Left { .. })), "{refused:?}");
-    let other = Client::connect(place.config("anna")).await.expect("connects");
-    assert!(gets_room(&other).await.is_none(), "it is reserved for what was left");
+    let other = Client::connect(cluster.config("anna")).await.expect("connects");
+    assert!(reserve(&other).await.is_none(), "it is reserved for what was left");
     other.close().await;
-    place.set_password("anna").await;
-    let next = Client::connect(place.journaled("anna")).await.expect("connects");
+    cluster.set_password("anna").await;
+    let next = Client::connect(cluster.journaled("anna")).await.expect("connects");
     assert_eq!(read(&next, file).await, content);
     next.close().await;
 }
 
 #[kfs_macros::simulated_test]
-async fn what_a_killed_client_left_is_done_by_the_next() {
-    let place = Place::in_memory();
-    let server = place.server().await;
-    place.add_user("anna").await;
-    let client = Client::connect(place.journaled("anna")).await.expect("connects");
+async fn the_next_client_replays_a_killed_clients_journal() {
+    let cluster = TestCluster::in_memory();
+    let server = cluster.server().await;
+    cluster.add_user("anna").await;
+    let client = Client::connect(cluster.journaled("anna")).await.expect("connects");
     let kept = make_file(&client, "kept").await;
     let content = pattern(300_000);
     server.stop().await.expect("stops");
@@ -612,16 +622,16 @@ async fn what_a_killed_client_left_is_done_by_the_next() {
     let write = chunk_write(&client, kept, &content).await;
     let written = client.submit(write, Bytes::new());
     let created = client.submit(create(client.root(), "late", FileKind::File), Bytes::new());
-    let doomed =
+    let rejected =
         client.submit(Op::Delete(Delete::Unlink { dir: client.root(), name: name("never-was") }), Bytes::new());
     assert_eq!(client.status().journal.expect("there is one").entries, 3);
-    drop((written, created, doomed, client));
+    drop((written, created, rejected, client));
     // Its tasks let go of the journal as soon as they notice.
     tokio::time::sleep(Duration::from_millis(300)).await;
 
-    let _server = place.server().await;
-    place.set_password("anna").await;
-    let next = Client::connect(place.journaled("anna")).await.expect("connects");
+    let _server = cluster.server().await;
+    cluster.set_password("anna").await;
+    let next = Client::connect(cluster.journaled("anna")).await.expect("connects");
     assert_eq!(read(&next, kept).await, content);
     call(&next, lookup(next.root(), "late")).await.expect("created once");
     // What was refused leaves the journal when its copy is on disk.
@@ -630,9 +640,9 @@ async fn what_a_killed_client_left_is_done_by_the_next() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(WAIT, emptied).await.expect("nothing stays in the journal");
+    tokio::time::timeout(TIMEOUT, emptied).await.expect("nothing stays in the journal");
     next.close().await;
-    let left: Vec<_> = std::fs::read_dir(place.dir.path().join("journal"))
+    let left: Vec<_> = std::fs::read_dir(cluster.dir.path().join("journal"))
         .expect("there")
         .map(|entry| entry.expect("readable").path())
         .filter(|path| path.extension().is_none_or(|suffix| suffix != "turn") && !path.ends_with("known-keys"))
@@ -643,15 +653,15 @@ async fn what_a_killed_client_left_is_done_by_the_next() {
 
 #[kfs_macros::simulated_test]
 async fn a_password_file_with_a_byte_order_mark_opens_old_and_new_accounts() {
-    let place = Place::in_memory();
-    let server = place.server().await;
+    let cluster = TestCluster::in_memory();
+    let server = cluster.server().await;
     let line = format!("\u{feff}{PASSWORD}");
     let password = Zeroizing::new(line.clone().into_bytes());
     let spec = UserSpec { name: user("old"), uid: 1000, gid: 1001, password, device: None };
-    place.admin().await.user_add(&[spec]).await.expect("adds");
-    place.add_user("new").await;
+    cluster.admin().await.user_add(&[spec]).await.expect("adds");
+    cluster.add_user("new").await;
     for name in ["old", "new"] {
-        let config = ClientConfig { secret: Secret::Password(Zeroizing::new(line.clone())), ..place.config(name) };
+        let config = ClientConfig { secret: Secret::Password(Zeroizing::new(line.clone())), ..cluster.config(name) };
         Client::connect(config).await.expect("logs in").close().await;
     }
     server.stop().await.expect("stops");

@@ -1,7 +1,7 @@
 //! Reads of a file whose extent map takes several replies.
 
 use super::{make, write_all};
-use crate::place::{Place, patience};
+use crate::cluster::{TestCluster, wait_limit};
 use mount::client::WaitLimit;
 use mount::fs::CreateHow;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use std::time::Duration;
 #[kfs_macros::simulated_test]
 async fn a_read_returns_one_version_while_another_mount_keeps_writing() {
     const LAST: u64 = 600 * 16;
-    let place = Place::in_memory().await;
-    let (reader, writer, p) = (place.fs_slow(Duration::from_millis(30)).await, place.fs().await, &patience());
+    let cluster = TestCluster::in_memory().await;
+    let (reader, writer, p) = (cluster.fs_slow(Duration::from_millis(30)).await, cluster.fs().await, &wait_limit());
     let (ino, output) = make(&writer, "sparse", CreateHow::default()).await;
     for offset in (0..=LAST).step_by(16) {
         write_all(&writer, output, offset, &[0; 8]).await;

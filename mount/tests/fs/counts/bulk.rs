@@ -1,8 +1,8 @@
 //! What a large file costs that is written and read in sequence.
 
 use super::{CHUNK, cost, costs_nothing, waited};
+use crate::cluster::{TestCluster, wait_limit};
 use crate::content::make;
-use crate::place::{Place, patience};
 use mount::fs::{CreateHow, Fs};
 use proto::log::Topic;
 use std::ops::Range;
@@ -19,40 +19,40 @@ fn chunk() -> Vec<u8> {
 async fn write(fs: &Fs, handle: u64, size: u64) {
     let data = chunk();
     for offset in (0..size).step_by(CHUNK as usize) {
-        fs.write(handle, offset, &data, &patience()).await.expect("writes");
+        fs.write(handle, offset, &data, &wait_limit()).await.expect("writes");
     }
 }
 
 async fn read(fs: &Fs, handle: u64, range: Range<u64>, data: &[u8]) {
     const PIECE: usize = 128 << 10;
     for offset in range.step_by(PIECE) {
-        let read = fs.read(handle, offset, PIECE as u32, &patience()).await.expect("reads");
+        let read = fs.read(handle, offset, PIECE as u32, &wait_limit()).await.expect("reads");
         assert!(read[..] == data[(offset % CHUNK) as usize..][..PIECE], "at {offset}");
     }
 }
 
 async fn open(fs: &Fs, ino: u64) -> u64 {
-    fs.open(ino, false, &patience()).await.expect("opens").handle
+    fs.open(ino, false, &wait_limit()).await.expect("opens").handle
 }
 
 /// Waits until a counter is that high; whether it comes to be.
-pub(super) async fn reaches(least: u64, counter: impl Fn() -> u64) -> bool {
+pub(super) async fn reaches(min: u64, counter: impl Fn() -> u64) -> bool {
     let begun = Instant::now();
-    while counter() < least && begun.elapsed() < Duration::from_secs(60) {
+    while counter() < min && begun.elapsed() < Duration::from_secs(60) {
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    counter() >= least
+    counter() >= min
 }
 
 #[kfs_macros::simulated_test]
 async fn a_large_file_costs_little_beside_its_chunks() {
     const SIZE: u64 = 256 * MIB;
-    let place = Place::lasting().await;
-    let (fs, data) = (place.fs().await, chunk());
+    let cluster = TestCluster::with_durable_log().await;
+    let (fs, data) = (cluster.fs().await, chunk());
     let written = async {
         let (ino, handle) = make(&fs, "large", CreateHow::default()).await;
         write(&fs, handle, SIZE).await;
-        let (synced, waits) = waited(&fs, fs.fsync(handle, &patience())).await;
+        let (synced, waits) = waited(&fs, fs.fsync(handle, &wait_limit())).await;
         synced.expect("syncs");
         fs.release(handle).expect("closes");
         (ino, waits)
@@ -67,7 +67,7 @@ async fn a_large_file_costs_little_beside_its_chunks() {
     // A request names chunks by where the log has put them, so the last one leaves when they are there.
     assert!(waits <= 2);
 
-    let cold = place.fs().await;
+    let cold = cluster.fs().await;
     let begun = Instant::now();
     let (handle, reading) = cost(&cold, async {
         let handle = open(&cold, ino).await;
@@ -84,16 +84,16 @@ async fn a_large_file_costs_little_beside_its_chunks() {
 
 /// No request gets through, so nothing is answered.
 #[kfs_macros::simulated_test]
-async fn chunks_leave_while_their_writer_goes_on_and_waits_for_nothing() {
+async fn chunks_upload_without_blocking_the_writer() {
     const SIZE: u64 = 16 * MIB;
-    let place = Place::lasting().await;
-    let (fs, held) = place.fs_held(Topic::Requests).await;
+    let cluster = TestCluster::with_durable_log().await;
+    let (fs, held) = cluster.fs_held(Topic::Requests).await;
     let (_, handle) = make(&fs, "large", CreateHow::default()).await;
     held.send_replace(true);
     assert_eq!(waited(&fs, write(&fs, handle, SIZE)).await.1, 0);
     assert!(reaches(SIZE / CHUNK, || fs.client().status().counters.chunks_uploaded).await);
     held.send_replace(false);
-    fs.fsync(handle, &patience()).await.expect("syncs");
+    fs.fsync(handle, &wait_limit()).await.expect("syncs");
 }
 
 /// Nobody knows at its first bytes that all of a file will be read: this holds from the fourth MiB on. How much of it is under way
@@ -101,13 +101,13 @@ async fn chunks_leave_while_their_writer_goes_on_and_waits_for_nothing() {
 #[kfs_macros::simulated_test]
 async fn eight_mib_are_fetched_ahead_of_a_reader_and_a_second_one_costs_nothing() {
     const SIZE: u64 = 64 * MIB;
-    let place = Place::lasting().await;
-    let (fs, data) = (place.fs().await, chunk());
+    let cluster = TestCluster::with_durable_log().await;
+    let (fs, data) = (cluster.fs().await, chunk());
     let (ino, handle) = make(&fs, "large", CreateHow::default()).await;
     write(&fs, handle, SIZE).await;
-    fs.fsync(handle, &patience()).await.expect("syncs");
+    fs.fsync(handle, &wait_limit()).await.expect("syncs");
 
-    let cold = place.fs().await;
+    let cold = cluster.fs().await;
     let handle = open(&cold, ino).await;
     read(&cold, handle, 0..3 * MIB, &data).await;
     for mib in 4..=SIZE / MIB - 8 {

@@ -1,7 +1,7 @@
 //! The round trips to a file far down in a tree.
 
 use super::{make_small, waited};
-use crate::place::{ME, Place, patience};
+use crate::cluster::{CALLER, TestCluster, wait_limit};
 use mount::fs::ROOT;
 use std::time::Duration;
 
@@ -9,27 +9,27 @@ const LEVELS: usize = 8;
 
 /// Each level has these directories. Returns the waits, and the requests that shared a record with another.
 async fn read_deep_file(subdirs: &[&[u8]]) -> (u64, u64) {
-    let place = Place::lasting().await;
-    let (maker, mut dir) = (place.fs().await, ROOT);
+    let cluster = TestCluster::with_durable_log().await;
+    let (creator, mut dir) = (cluster.fs().await, ROOT);
     for _ in 0..LEVELS {
         let parent = dir;
         for name in subdirs {
-            dir = maker.mkdir(ME, parent, name, 0o755, &patience()).await.expect("makes").ino;
+            dir = creator.mkdir(CALLER, parent, name, 0o755, &wait_limit()).await.expect("makes").ino;
         }
     }
-    make_small(&maker, dir, 1).await;
-    maker.client().drain(Duration::from_secs(60)).await;
-    maker.client().clone().close().await;
+    make_small(&creator, dir, 1).await;
+    creator.client().drain(Duration::from_secs(60)).await;
+    creator.client().clone().close().await;
 
-    let fs = place.fs_slow(Duration::from_millis(10)).await;
+    let fs = cluster.fs_slow(Duration::from_millis(10)).await;
     let before = fs.client().status().counters;
     let read = async {
         let mut ino = ROOT;
         for name in ["down"; LEVELS].into_iter().chain(["small 0"]) {
-            ino = fs.lookup(ino, name.as_bytes(), &patience()).await.expect("is there").ino;
+            ino = fs.lookup(ino, name.as_bytes(), &wait_limit()).await.expect("is there").ino;
         }
-        let handle = fs.open(ino, false, &patience()).await.expect("opens").handle;
-        assert_eq!(fs.read(handle, 0, 4096, &patience()).await.expect("reads"), "small 0");
+        let handle = fs.open(ino, false, &wait_limit()).await.expect("opens").handle;
+        assert_eq!(fs.read(handle, 0, 4096, &wait_limit()).await.expect("reads"), "small 0");
     };
     let waits = waited(&fs, read).await.1;
     let after = fs.client().status().counters;

@@ -7,34 +7,34 @@ const NAMES: usize = 1500;
 const FILE: NewNode = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
 
 /// A mount that takes the directory for a large one, and keeps so many of its names.
-async fn keeping(place: &Place, names: usize) -> Fs {
+async fn fs_with_name_cache(cluster: &TestCluster, names: usize) -> Fs {
     let dirs = DirBounds { large_above: 200, names_bytes: names * 110, fingerprints: 200, ..DirBounds::default() };
-    place.fs_with(|config| config.dirs = dirs).await
+    cluster.fs_with(|config| config.dirs = dirs).await
 }
 
 /// With a root of small files that nobody is promised anything of; and their names as they are listed.
-async fn filled() -> (Place, Vec<DirEntry>) {
-    let place = Place::lasting().await;
-    let maker = place.fs().await;
-    make_small(&maker, ROOT, NAMES).await;
-    maker.sync_all(Duration::from_secs(60)).await.expect("syncs");
-    let listed = entries(&maker, ROOT).await;
-    maker.client().clone().close().await;
-    (place, listed)
+async fn cluster_with_files() -> (TestCluster, Vec<DirEntry>) {
+    let cluster = TestCluster::with_durable_log().await;
+    let creator = cluster.fs().await;
+    make_small(&creator, ROOT, NAMES).await;
+    creator.sync_all(Duration::from_secs(60)).await.expect("syncs");
+    let listed = entries(&creator, ROOT).await;
+    creator.client().clone().close().await;
+    (cluster, listed)
 }
 
 /// Makes names that follow no rule, as the kernel does it. Gives how many looks at the server that took.
-async fn make_unruly(fs: &Fs, count: u64) -> u64 {
+async fn create_random_names(fs: &Fs, count: u64) -> u64 {
     let making = async {
-        for name in (0..count).map(unruly) {
-            assert!(fs.lookup(ROOT, name.as_bytes(), &patience()).await.expect_err("is new").is(Refusal::NotFound));
-            fs.mknod(ME, ROOT, name.as_bytes(), FILE, &patience()).await.expect("makes");
+        for name in (0..count).map(random_name) {
+            assert!(fs.lookup(ROOT, name.as_bytes(), &wait_limit()).await.expect_err("is new").is(Refusal::NotFound));
+            fs.mknod(CALLER, ROOT, name.as_bytes(), FILE, &wait_limit()).await.expect("makes");
         }
     };
     cost(fs, making).await.1.requests - count
 }
 
-fn unruly(number: u64) -> String {
+fn random_name(number: u64) -> String {
     format!("{:x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }
 
@@ -42,54 +42,56 @@ fn unruly(number: u64) -> String {
 async fn find_all(fs: &Fs, names: impl Iterator<Item = impl AsRef<[u8]>>) -> u64 {
     let finding = async {
         for name in names {
-            fs.lookup(ROOT, name.as_ref(), &patience()).await.expect("is there");
+            fs.lookup(ROOT, name.as_ref(), &wait_limit()).await.expect("is there");
         }
     };
     cost(fs, finding).await.1.requests
 }
 
 #[kfs_macros::simulated_test]
-async fn new_names_are_made_without_asking_and_none_that_is_there_is_missed() {
-    let (place, listed) = filled().await;
-    let fs = keeping(&place, 400).await;
-    let looks = make_unruly(&fs, 1000).await;
+async fn creates_need_few_lookups_and_no_existing_name_is_missed() {
+    let (cluster, listed) = cluster_with_files().await;
+    let fs = fs_with_name_cache(&cluster, 400).await;
+    let lookups = create_random_names(&fs, 1000).await;
     // Some 30, and more where a busy machine makes pages slow.
-    assert!(looks < 500, "{looks}");
+    assert!(lookups < 500, "{lookups}");
     // In listing order each lookup prefetches a page that exceeds this tiny cache, so most names come in reverse.
     let (in_order, rest) = listed.split_at(30);
     find_all(&fs, in_order.iter().chain(rest.iter().rev()).map(|entry| &entry.name)).await;
-    find_all(&fs, (0..1000).map(unruly)).await;
-    place.fs().await.mknod(ME, ROOT, b"of another", FILE, &patience()).await.expect("makes");
+    find_all(&fs, (0..1000).map(random_name)).await;
+    cluster.fs().await.mknod(CALLER, ROOT, b"of another", FILE, &wait_limit()).await.expect("makes");
     find_all(&fs, ["of another"].into_iter()).await;
 }
 
 #[kfs_macros::simulated_test]
-async fn a_directory_that_outgrows_the_cache_is_still_answered_for() {
-    let place = Place::lasting().await;
-    let fs = keeping(&place, 400).await;
-    let looks = make_unruly(&fs, 1500).await;
-    assert!(looks < 100, "{looks}");
-    find_all(&fs, (0..1500).map(unruly)).await;
+async fn a_directory_that_outgrows_the_cache_still_needs_few_lookups() {
+    let cluster = TestCluster::with_durable_log().await;
+    let fs = fs_with_name_cache(&cluster, 400).await;
+    let lookups = create_random_names(&fs, 1500).await;
+    assert!(lookups < 100, "{lookups}");
+    find_all(&fs, (0..1500).map(random_name)).await;
 }
 
 #[kfs_macros::simulated_test]
-async fn names_are_asked_for_ahead_by_their_numbers_along_the_listing_or_all() {
-    let (place, listed) = filled().await;
+async fn lookups_prefetch_in_numeric_listing_and_random_order() {
+    let (cluster, listed) = cluster_with_files().await;
     let name = |number| format!("small {number}");
-    let counting = find_all(&keeping(&place, 1400).await, (0..600).map(name)).await;
-    let along = find_all(&keeping(&place, 1400).await, listed[200..1000].iter().map(|entry| &entry.name)).await;
-    let anyhow = find_all(&keeping(&place, 10_000).await, (0..NAMES).map(|at| name(at * at % 1499))).await;
-    assert!(counting.max(along) < 100 && anyhow < 600, "{counting} {along} {anyhow}");
+    let by_number = find_all(&fs_with_name_cache(&cluster, 1400).await, (0..600).map(name)).await;
+    let in_listing_order =
+        find_all(&fs_with_name_cache(&cluster, 1400).await, listed[200..1000].iter().map(|entry| &entry.name)).await;
+    let at_random =
+        find_all(&fs_with_name_cache(&cluster, 10_000).await, (0..NAMES).map(|at| name(at * at % 1499))).await;
+    assert!(by_number.max(in_listing_order) < 100 && at_random < 600, "{by_number} {in_listing_order} {at_random}");
 }
 
 #[kfs_macros::simulated_test]
-async fn files_that_count_up_are_read_ahead() {
-    let (place, _) = filled().await;
-    let fs = keeping(&place, 1400).await;
+async fn numbered_files_are_read_ahead() {
+    let (cluster, _) = cluster_with_files().await;
+    let fs = fs_with_name_cache(&cluster, 1400).await;
     for name in (0..600).map(|number| format!("small {number}")) {
-        let ino = fs.lookup(ROOT, name.as_bytes(), &patience()).await.expect("is there").ino;
-        let handle = fs.open(ino, false, &patience()).await.expect("opens").handle;
-        assert_eq!(fs.read(handle, 0, 100, &patience()).await.expect("reads"), name.as_bytes());
+        let ino = fs.lookup(ROOT, name.as_bytes(), &wait_limit()).await.expect("is there").ino;
+        let handle = fs.open(ino, false, &wait_limit()).await.expect("opens").handle;
+        assert_eq!(fs.read(handle, 0, 100, &wait_limit()).await.expect("reads"), name.as_bytes());
         fs.release(handle).expect("closes");
     }
     let waits = fs.client().status().counters.waits;

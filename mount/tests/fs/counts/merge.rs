@@ -1,35 +1,35 @@
 //! Files with very many extents.
 
 use super::*;
-use crate::place::OWNERS;
+use crate::cluster::OWNERS;
 use mount::fs::{FsConfig, MergeFrom};
 
 #[kfs_macros::simulated_test]
-async fn a_log_that_was_read_once_has_its_extents_in_one_answer_from_then_on() {
-    let place = Place::lasting().await;
+async fn reading_a_fragmented_log_merges_its_extents() {
+    let cluster = TestCluster::with_durable_log().await;
     // It knows the extents, and keeps no content.
-    let writer = place.fs_with(|config| config.cache_bytes = 1).await;
+    let writer = cluster.fs_with(|config| config.cache_bytes = 1).await;
     let how = CreateHow { append: true, ..CreateHow::default() };
-    let (made, opened) = writer.create(ME, ROOT, b"log", 0o644, how, &patience()).await.expect("makes");
+    let (made, opened) = writer.create(CALLER, ROOT, b"log", 0o644, how, &wait_limit()).await.expect("makes");
     let lines: Vec<String> = (0..1000).map(|number| format!("line {number}\n")).collect();
     for line in &lines {
-        writer.write(opened.handle, 0, line.as_bytes(), &patience()).await.expect("writes");
-        writer.flush(opened.handle, &patience()).await.expect("flushes");
+        writer.write(opened.handle, 0, line.as_bytes(), &wait_limit()).await.expect("writes");
+        writer.flush(opened.handle, &wait_limit()).await.expect("flushes");
     }
     writer.sync_all(Duration::from_secs(60)).await.expect("syncs");
-    let before = writer.getattr(made.ino, &patience()).await.expect("is there");
+    let before = writer.getattr(made.ino, &wait_limit()).await.expect("is there");
     let read = async |fs: &Fs| {
-        let handle = fs.open(made.ino, false, &patience()).await.expect("opens").handle;
-        assert!(fs.read(handle, 0, 1 << 20, &patience()).await.expect("reads") == lines.concat().as_bytes());
+        let handle = fs.open(made.ino, false, &wait_limit()).await.expect("opens").handle;
+        assert!(fs.read(handle, 0, 1 << 20, &wait_limit()).await.expect("reads") == lines.concat().as_bytes());
         fs.release(handle).expect("closes");
-        let now = fs.getattr(made.ino, &patience()).await.expect("is there");
+        let now = fs.getattr(made.ino, &wait_limit()).await.expect("is there");
         assert_eq!((now.size, now.mtime, now.ctime), (before.size, before.mtime, before.ctime));
     };
 
     // Nobody waits for a merge that does not get through.
-    let (held, is_held) = place.fs_held(Topic::Requests).await;
+    let (held, is_held) = cluster.fs_held(Topic::Requests).await;
     let config = FsConfig { merge_from: Some(MergeFrom::default()), ..FsConfig::new(OWNERS) };
-    let reader = Fs::open_root(held.client().clone(), config, "/".as_ref(), &patience()).await.expect("opens");
+    let reader = Fs::open_root(held.client().clone(), config, "/".as_ref(), &wait_limit()).await.expect("opens");
     assert!(cost(&reader, read(&reader)).await.1.requests >= 4);
     is_held.send_replace(true);
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -39,7 +39,7 @@ async fn a_log_that_was_read_once_has_its_extents_in_one_answer_from_then_on() {
     let begun = Instant::now();
     loop {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let fresh = place.fs().await;
+        let fresh = cluster.fs().await;
         if cost(&fresh, read(&fresh)).await.1.requests == 1 {
             break;
         }

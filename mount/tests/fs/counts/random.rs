@@ -1,8 +1,8 @@
 //! The cost of small reads at random places in a file that exceeds the cache.
 
 use super::{CHUNK, cost};
+use crate::cluster::{TestCluster, wait_limit};
 use crate::content::make;
-use crate::place::{Place, patience};
 use mount::fs::{CreateHow, Fs};
 use proto::log::Topic;
 use std::ops::Range;
@@ -11,7 +11,7 @@ const SIZE: u64 = 32 << 20;
 const PAGE: u64 = 4096;
 
 struct Large {
-    place: Place,
+    cluster: TestCluster,
     ino: u64,
     content: Vec<u8>,
 }
@@ -22,34 +22,34 @@ impl Large {
         let mut content = vec![0; SIZE as usize];
         blake3::Hasher::new().finalize_xof().fill(&mut content);
         content.iter_mut().for_each(|byte| *byte &= mask);
-        let place = Place::lasting().await;
-        let fs = place.fs().await;
+        let cluster = TestCluster::with_durable_log().await;
+        let fs = cluster.fs().await;
         let (ino, handle) = make(&fs, "large", CreateHow::default()).await;
         for (index, chunk) in (0..).zip(content.chunks(CHUNK as usize)) {
-            fs.write(handle, index * CHUNK, chunk, &patience()).await.expect("writes");
+            fs.write(handle, index * CHUNK, chunk, &wait_limit()).await.expect("writes");
         }
-        fs.fsync(handle, &patience()).await.expect("syncs");
+        fs.fsync(handle, &wait_limit()).await.expect("syncs");
         fs.release(handle).expect("closes");
-        Large { place, ino, content }
+        Large { cluster, ino, content }
     }
 
     async fn open(&self, cache_bytes: u64) -> (Fs, u64) {
-        let fs = self.place.fs_with(|config| config.cache_bytes = cache_bytes as usize).await;
-        let handle = fs.open(self.ino, false, &patience()).await.expect("opens").handle;
+        let fs = self.cluster.fs_with(|config| config.cache_bytes = cache_bytes as usize).await;
+        let handle = fs.open(self.ino, false, &wait_limit()).await.expect("opens").handle;
         (fs, handle)
     }
 
     /// Reads a page at each offset. Returns the KiB and the requests that this took per page.
     async fn read(&self, (fs, handle): &(Fs, u64), offsets: Vec<u64>) -> (f64, f64) {
-        let before = self.place.bytes_in(Topic::Bulk);
+        let before = self.cluster.bytes_in(Topic::Bulk);
         let reads = async {
             for &offset in &offsets {
-                let page = fs.read(*handle, offset, PAGE as u32, &patience()).await.expect("reads");
+                let page = fs.read(*handle, offset, PAGE as u32, &wait_limit()).await.expect("reads");
                 assert!(page == self.content[offset as usize..][..PAGE as usize], "at {offset}");
             }
         };
         let (requests, pages) = (cost(fs, reads).await.1.reads, offsets.len() as f64);
-        ((self.place.bytes_in(Topic::Bulk) - before) as f64 / 1024.0 / pages, requests as f64 / pages)
+        ((self.cluster.bytes_in(Topic::Bulk) - before) as f64 / 1024.0 / pages, requests as f64 / pages)
     }
 }
 
@@ -88,20 +88,20 @@ async fn two_interleaved_streams_download_their_chunks_about_once() {
     const STREAM: u64 = 8 * CHUNK;
     let file = Large::write(0xff).await;
     let (fs, handle) = file.open(SIZE / 4).await;
-    let before = file.place.bytes_in(Topic::Bulk);
+    let before = file.cluster.bytes_in(Topic::Bulk);
     for offset in (0..STREAM).step_by(READ as usize).flat_map(|at| [10 * CHUNK + at, 40 * CHUNK + at]) {
-        let data = fs.read(handle, offset, READ as u32, &patience()).await.expect("reads");
+        let data = fs.read(handle, offset, READ as u32, &wait_limit()).await.expect("reads");
         assert!(data == file.content[offset as usize..][..READ as usize], "at {offset}");
     }
-    let overhead = (file.place.bytes_in(Topic::Bulk) - before) as f64 / (2 * STREAM) as f64;
+    let overhead = (file.cluster.bytes_in(Topic::Bulk) - before) as f64 / (2 * STREAM) as f64;
     assert!(overhead < 1.5, "{overhead}");
 }
 
 #[kfs_macros::simulated_test]
 async fn a_lost_partial_download_falls_back_to_the_whole_chunk() {
     let file = Large::write(0xff).await;
-    let (fs, held) = file.place.fs_held_with(Topic::Reads, |config| config.cache_bytes = SIZE as usize / 4).await;
-    let handle = fs.open(file.ino, false, &patience()).await.expect("opens").handle;
+    let (fs, held) = file.cluster.fs_held_with(Topic::Reads, |config| config.cache_bytes = SIZE as usize / 4).await;
+    let handle = fs.open(file.ino, false, &wait_limit()).await.expect("opens").handle;
     let reader = (fs.clone(), handle);
     // A held record is never sent, because nobody awaits its append.
     held.send_replace(true);

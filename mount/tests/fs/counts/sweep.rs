@@ -2,7 +2,7 @@
 
 use super::bulk::reaches;
 use super::{CHUNK, entries, make_files, waits};
-use crate::place::{Place, patience};
+use crate::cluster::{TestCluster, wait_limit};
 use mount::fs::ROOT;
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ const CHUNKS_EACH: u64 = 3;
 async fn each_photo_or_its_first_block_arrives_before_it_is_opened() {
     let content =
         |name: &[u8]| format!("{:16}", String::from_utf8_lossy(name)).repeat((CHUNKS_EACH * CHUNK / 16) as usize);
-    let place = Place::lasting().await;
-    let maker = place.fs().await;
-    make_files(&maker, ROOT, FILES as usize, |name| content(name.as_bytes()).into_bytes()).await;
-    maker.client().drain(Duration::from_secs(60)).await;
-    maker.client().clone().close().await;
+    let cluster = TestCluster::with_durable_log().await;
+    let creator = cluster.fs().await;
+    make_files(&creator, ROOT, FILES as usize, |name| content(name.as_bytes()).into_bytes()).await;
+    creator.client().drain(Duration::from_secs(60)).await;
+    creator.client().clone().close().await;
 
     for len in [CHUNKS_EACH * CHUNK, 64 << 10] {
-        let (fs, chunks_each) = (place.fs().await, len.div_ceil(CHUNK));
+        let (fs, chunks_each) = (cluster.fs().await, len.div_ceil(CHUNK));
         let mut files = entries(&fs, ROOT).await;
         files.sort_by(|one, other| one.name.cmp(&other.name));
         let (before, downloaded) = (waits(&fs), || fs.client().downloaded_chunks());
@@ -28,8 +28,8 @@ async fn each_photo_or_its_first_block_arrives_before_it_is_opened() {
         let needed = |files: u64| CHUNKS_EACH + (files - 1) * chunks_each;
         for (number, file) in (1..).zip(&files) {
             assert!(number <= 3 || reaches(needed(number), downloaded).await, "file {number} was not prefetched");
-            let handle = fs.open(file.ino, false, &patience()).await.expect("opens").handle;
-            let data = fs.read(handle, 0, len as u32, &patience()).await.expect("reads");
+            let handle = fs.open(file.ino, false, &wait_limit()).await.expect("opens").handle;
+            let data = fs.read(handle, 0, len as u32, &wait_limit()).await.expect("reads");
             assert!(data == content(&file.name).as_bytes()[..len as usize]);
             fs.release(handle).expect("closes");
         }

@@ -4,45 +4,46 @@ use bytes::Bytes;
 use proto::frame::{Frame, Kind, frames, join};
 use proto::keys::{ClusterKey, SessionSecret};
 use proto::log::altered::Altered;
-use proto::log::{Log, Tail, Topic};
+use proto::log::{Consumer, Log, Topic};
 use proto::login::{AsOf, HALF_STATE_MS, public_key, server_finish};
-use proto::message::{AccountResponse, Answer, LoginAnswer, LoginDone, LoginRequest, Response, ShareInfo};
+use proto::message::{AccountResponse, LoginDone, LoginReply, LoginRequest, Reply, Response, ShareInfo};
 use proto::seal::{Context, Direction, Head, open, seal};
 use proto::{Epoch, LogTime, SessionId};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
-type Lie<T> = Box<dyn Fn(&mut T) + Send>;
+type Alteration<T> = Box<dyn Fn(&mut T) + Send>;
 type Sender = [u8; 16];
 /// The partition and the hash of a request.
-type Sent = (u32, [u8; 32]);
+type SentRequest = (u32, [u8; 32]);
 
 #[derive(Clone)]
-pub struct Double(Arc<Mutex<State>>);
+pub struct LyingServer(Arc<Mutex<State>>);
 
 struct State {
     cluster: ClusterKey,
     /// By login attempt, and by session.
     sessions: HashMap<Sender, (SessionId, SessionSecret)>,
     /// The partition and hash of each request.
-    requests: HashMap<(Sender, u64), Vec<Sent>>,
-    login: Lie<LoginDone>,
-    account: Lie<AccountResponse>,
+    requests: HashMap<(Sender, u64), Vec<SentRequest>>,
+    login: Alteration<LoginDone>,
+    account: Alteration<AccountResponse>,
 }
 
-impl Double {
-    pub fn new(cluster: ClusterKey) -> Double {
+impl LyingServer {
+    pub fn new(cluster: ClusterKey) -> LyingServer {
         let (sessions, requests) = Default::default();
         let state = State { cluster, sessions, requests, login: Box::new(|_| ()), account: Box::new(|_| ()) };
-        Double(Arc::new(Mutex::new(state)))
+        LyingServer(Arc::new(Mutex::new(state)))
     }
 
-    pub fn alter_logins(&self, lie: impl Fn(&mut LoginDone) + Send + 'static) {
-        self.0.lock().unwrap().login = Box::new(lie);
+    pub fn alter_logins(&self, alteration: impl Fn(&mut LoginDone) + Send + 'static) {
+        self.0.lock().unwrap().login = Box::new(alteration);
     }
 
-    pub fn alter_shares(&self, lie: impl Fn(&mut ShareInfo) + Send + 'static) {
-        self.0.lock().unwrap().account = Box::new(move |response| response.shares_mut().iter_mut().for_each(&lie));
+    pub fn alter_shares(&self, alteration: impl Fn(&mut ShareInfo) + Send + 'static) {
+        self.0.lock().unwrap().account =
+            Box::new(move |response| response.shares_mut().iter_mut().for_each(&alteration));
     }
 
     pub fn in_front_of(&self, log: Arc<dyn Log>) -> Arc<dyn Log> {
@@ -54,17 +55,17 @@ impl Double {
             log.append(topic, partition, value)
         });
         Arc::new(log.reads(move |log, starts| {
-            let (mut tail, double) = (log.read_from(starts)?, down.clone());
-            let (sender, records) = tokio::sync::mpsc::channel(Tail::QUEUE_RECORDS);
+            let (mut consumer, double) = (log.read_from(starts)?, down.clone());
+            let (sender, records) = tokio::sync::mpsc::channel(Consumer::QUEUE_RECORDS);
             runtime.spawn(async move {
-                while let Some(Ok(mut record)) = tail.next().await {
+                while let Some(Ok(mut record)) = consumer.next().await {
                     record.value = double.alter(record.topic, record.partition, record.value.clone());
                     if sender.send(Ok(record)).await.is_err() {
                         break;
                     }
                 }
             });
-            Ok(Tail::queue(records))
+            Ok(Consumer::queue(records))
         }))
     }
 
@@ -99,20 +100,20 @@ impl State {
         self.requests.get(&(sender, number))?.iter().find_map(|(request_partition, hash)| {
             let context = Context { direction: Direction::ToClient, topic, partition, answers: Some(*hash) };
             if kind == Kind::LoginAnswer {
-                let answer = open::<LoginAnswer>(&public_key(), frame, &context).ok()?.body;
-                let LoginAnswer::Done { sealed } = answer else { return None };
+                let reply = open::<LoginReply>(&public_key(), frame, &context).ok()?.body;
+                let LoginReply::Done { sealed } = reply else { return None };
                 let mut done = LoginDone::open(&secret.login_key(), *session, &sealed).unwrap();
                 (self.login)(&mut done);
-                let answer = LoginAnswer::Done { sealed: done.seal(&secret.login_key()).unwrap() };
-                return Some(seal(&public_key(), &head, &context, &answer, &[]).unwrap().record);
+                let reply = LoginReply::Done { sealed: done.seal(&secret.login_key()).unwrap() };
+                return Some(seal(&public_key(), &head, &context, &reply, &[]).unwrap().record);
             }
             let key = secret.partition_key(*request_partition);
-            let answer = open::<Answer>(&key, frame, &context).ok()?.body;
-            let payload = Response::decrypt_payload(&key, &answer, frame.payload()).unwrap();
+            let reply = open::<Reply>(&key, frame, &context).ok()?.body;
+            let payload = Response::decrypt_payload(&key, &reply, frame.payload()).unwrap();
             let Response::Account(Ok(mut response)) = Response::decode(&payload)? else { return None };
             (self.account)(&mut response);
-            let payload = Response::encrypt_payload(&key, &answer, Response::Account(Ok(response)).encode());
-            Some(seal(&key, &head, &context, &answer, &payload).unwrap().record)
+            let payload = Response::encrypt_payload(&key, &reply, Response::Account(Ok(response)).encode());
+            Some(seal(&key, &head, &context, &reply, &payload).unwrap().record)
         })
     }
 }

@@ -1,7 +1,7 @@
 //! Sizes and content while another mount's change puts in doubt what was written here.
 
 use super::{close, make, read_all, write_all};
-use crate::place::{Place, patience};
+use crate::cluster::{TestCluster, wait_limit};
 use mount::client::WaitLimit;
 use mount::fs::{CreateHow, Fs, ROOT, SetAttr, Stat};
 use proto::log::Topic;
@@ -10,48 +10,48 @@ use std::task::Poll;
 use std::time::Duration;
 
 /// A file of 100 bytes, and ten more that one mount has appended and keeps for half a second: the rest of that write may follow.
-async fn with_ten_lying(fs: &Fs, name: &str) -> (u64, u64) {
+async fn file_with_dirty_append(fs: &Fs, name: &str) -> (u64, u64) {
     let (ino, log) = make(fs, name, CreateHow { append: true, ..CreateHow::default() }).await;
     write_all(fs, log, 0, &[1; 100]).await;
-    fs.fsync(log, &patience()).await.expect("syncs");
+    fs.fsync(log, &wait_limit()).await.expect("syncs");
     write_all(fs, log, 4086, &[2; 10]).await;
     (ino, log)
 }
 
 /// Gives a file another size from another mount. This one lists the directory, and so knows that size without sending anything.
-async fn cut_by(other: &Fs, fs: &Fs, ino: u64, size: u64) -> Stat {
-    let p = &patience();
-    other.setattr(ino, SetAttr { size: Some(size), ..SetAttr::default() }, p).await.expect("cuts");
+async fn truncate_remotely(other: &Fs, fs: &Fs, ino: u64, size: u64) -> Stat {
+    let p = &wait_limit();
+    other.setattr(ino, SetAttr { size: Some(size), ..SetAttr::default() }, p).await.expect("truncates");
     let listed = fs.readdir(fs.opendir(ROOT), 0, true, p).await.expect("lists");
     listed.into_iter().find(|entry| entry.ino == ino).and_then(|entry| entry.stat).expect("it is listed")
 }
 
 #[kfs_macros::simulated_test]
-async fn a_size_without_what_was_appended_is_not_kept() {
-    let place = Place::in_memory().await;
-    let (fs, other) = (place.fs().await, place.fs().await);
-    let (ino, _) = with_ten_lying(&fs, "log").await;
-    let listed = cut_by(&other, &fs, ino, 150).await;
+async fn a_size_that_omits_a_dirty_append_is_not_cached() {
+    let cluster = TestCluster::in_memory().await;
+    let (fs, other) = (cluster.fs().await, cluster.fs().await);
+    let (ino, _) = file_with_dirty_append(&fs, "log").await;
+    let listed = truncate_remotely(&other, &fs, ino, 150).await;
     assert!(listed.covering.is_none() || listed.size == read_all(&fs, ino).await.len() as u64, "{listed:?}");
 }
 
 #[kfs_macros::simulated_test]
-async fn a_cut_where_an_append_was_thought_to_end_is_made() {
-    let place = Place::in_memory().await;
-    let (fs, other) = (place.fs().await, place.fs().await);
-    let (ino, log) = with_ten_lying(&fs, "log").await;
-    cut_by(&other, &fs, ino, 105).await;
-    fs.setattr(ino, SetAttr { size: Some(110), ..SetAttr::default() }, &patience()).await.expect("cuts");
+async fn a_truncate_to_the_stale_expected_size_is_not_skipped() {
+    let cluster = TestCluster::in_memory().await;
+    let (fs, other) = (cluster.fs().await, cluster.fs().await);
+    let (ino, log) = file_with_dirty_append(&fs, "log").await;
+    truncate_remotely(&other, &fs, ino, 105).await;
+    fs.setattr(ino, SetAttr { size: Some(110), ..SetAttr::default() }, &wait_limit()).await.expect("truncates");
     close(&fs, log).await;
     assert_eq!(read_all(&fs, ino).await.len(), 110);
 }
 
 #[kfs_macros::simulated_test]
-async fn what_is_appended_while_a_size_is_waited_for_does_not_count_from_an_old_end() {
-    let place = Place::in_memory().await;
-    let ((fs, held), other, p) = (place.fs_held(Topic::Requests).await, place.fs().await, &patience());
-    let (ino, log) = with_ten_lying(&fs, "log").await;
-    cut_by(&other, &fs, ino, 0).await;
+async fn an_append_during_getattr_does_not_use_a_stale_size() {
+    let cluster = TestCluster::in_memory().await;
+    let ((fs, held), other, p) = (cluster.fs_held(Topic::Requests).await, cluster.fs().await, &wait_limit());
+    let (ino, log) = file_with_dirty_append(&fs, "log").await;
+    truncate_remotely(&other, &fs, ino, 0).await;
     held.send_replace(true);
     let (stat, ()) = tokio::join!(fs.getattr(ino, p), async {
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -63,17 +63,17 @@ async fn what_is_appended_while_a_size_is_waited_for_does_not_count_from_an_old_
 }
 
 #[kfs_macros::simulated_test]
-async fn a_file_that_gets_a_name_while_its_size_is_waited_for_is_shown_with_what_was_appended() {
-    let place = Place::in_memory().await;
-    let ((fs, held), other, p) = (place.fs_held(Topic::Requests).await, place.fs().await, &patience());
-    let ((old, _), (new, _)) = (with_ten_lying(&fs, "old").await, with_ten_lying(&fs, "new").await);
-    cut_by(&other, &fs, old, 150).await;
-    cut_by(&other, &fs, new, 150).await;
+async fn a_file_renamed_during_lookup_has_its_append_in_its_size() {
+    let cluster = TestCluster::in_memory().await;
+    let ((fs, held), other, p) = (cluster.fs_held(Topic::Requests).await, cluster.fs().await, &wait_limit());
+    let ((old, _), (new, _)) = (file_with_dirty_append(&fs, "old").await, file_with_dirty_append(&fs, "new").await);
+    truncate_remotely(&other, &fs, old, 150).await;
+    truncate_remotely(&other, &fs, new, 150).await;
     held.send_replace(true);
     let (stat, ()) = tokio::join!(fs.lookup(ROOT, b"old", p), async {
         // It stands in the log, and its answer waits for the mount that is held.
-        let soon = WaitLimit::within(Duration::from_millis(100));
-        let _ = other.rename((ROOT, b"new"), (ROOT, b"old"), RenameHow::Exchange, &soon).await;
+        let short_limit = WaitLimit::within(Duration::from_millis(100));
+        let _ = other.rename((ROOT, b"new"), (ROOT, b"old"), RenameHow::Exchange, &short_limit).await;
         held.send_replace(false);
     });
     let stat = stat.expect("is there");
@@ -82,14 +82,14 @@ async fn a_file_that_gets_a_name_while_its_size_is_waited_for_is_shown_with_what
 
 /// After its own cut a mount knows where the file ends, and not what is in it (seed 1655507 of `sim-many`).
 #[kfs_macros::simulated_test]
-async fn what_was_appended_is_not_read_at_an_end_that_has_moved_while_the_map_was_waited_for() {
-    let place = Place::in_memory().await;
-    let ((fs, held), other, p) = (place.fs_held(Topic::Requests).await, place.fs().await, &patience());
+async fn a_dirty_append_is_not_read_at_a_stale_offset() {
+    let cluster = TestCluster::in_memory().await;
+    let ((fs, held), other, p) = (cluster.fs_held(Topic::Requests).await, cluster.fs().await, &wait_limit());
     let (ino, theirs) = make(&other, "log", CreateHow::default()).await;
     let log = fs.open(ino, true, p).await.expect("opens").handle;
     write_all(&other, theirs, 0, &[1; 200]).await;
     other.fsync(theirs, p).await.expect("syncs");
-    fs.setattr(ino, SetAttr { size: Some(100), ..SetAttr::default() }, p).await.expect("cuts");
+    fs.setattr(ino, SetAttr { size: Some(100), ..SetAttr::default() }, p).await.expect("truncates");
     write_all(&fs, log, 4086, &[2; 10]).await;
     held.send_replace(true);
     let (read, ()) = tokio::join!(fs.read(log, 0, 200, p), async {
@@ -106,16 +106,16 @@ async fn what_was_appended_is_not_read_at_an_end_that_has_moved_while_the_map_wa
 
 /// The answer to a write is lost, and a stat waits until it has been asked for again.
 #[kfs_macros::simulated_test]
-async fn a_stat_that_has_waited_is_of_one_moment() {
-    let (place, losing) = Place::losing().await;
-    let (fs, other, p) = (place.fs().await, place.fs().await, &patience());
+async fn a_delayed_stat_returns_consistent_attributes() {
+    let (cluster, reply_loss) = TestCluster::with_reply_loss().await;
+    let (fs, other, p) = (cluster.fs().await, cluster.fs().await, &wait_limit());
     let (ino, handle) = make(&fs, "f", CreateHow::default()).await;
-    cut_by(&other, &fs, ino, 1).await;
-    losing.loses_while(write_all(&fs, handle, 0, b"lost")).await;
-    cut_by(&other, &fs, ino, 3).await;
+    truncate_remotely(&other, &fs, ino, 1).await;
+    reply_loss.drop_replies_during(write_all(&fs, handle, 0, b"lost")).await;
+    truncate_remotely(&other, &fs, ino, 3).await;
     let (stat, _) = tokio::join!(fs.getattr(ino, p), async {
         other.link(ino, ROOT, b"g", p).await.expect("links");
-        cut_by(&other, &fs, ino, 9).await
+        truncate_remotely(&other, &fs, ino, 9).await
     });
     let stat = stat.expect("is there");
     assert!(stat.nlink == 2 || stat.size < 9, "{stat:?}");
@@ -123,9 +123,9 @@ async fn a_stat_that_has_waited_is_of_one_moment() {
 
 /// The file has more extents than one answer tells of, and is written to between the first answer and the next question.
 #[kfs_macros::simulated_test]
-async fn a_read_that_needs_several_answers_is_of_one_version() {
-    let place = Place::in_memory().await;
-    let (fs, other, p) = (place.fs().await, place.fs().await, &patience());
+async fn a_read_that_needs_several_replies_returns_one_version() {
+    let cluster = TestCluster::in_memory().await;
+    let (fs, other, p) = (cluster.fs().await, cluster.fs().await, &wait_limit());
     let (ino, theirs) = make(&other, "pieces", CreateHow::default()).await;
     for offset in (0..600).step_by(2) {
         write_all(&other, theirs, offset, &[1]).await;

@@ -1,23 +1,23 @@
 //! Reading moves atime: at once here, soon elsewhere, and nothing waits or is asked again for it.
 
-use crate::place::{ME, Place, patience};
+use crate::cluster::{CALLER, TestCluster, wait_limit};
 use mount::fs::{CreateHow, Fs, ROOT, SetAttr, SetTime};
 use proto::Time;
 use std::time::Duration;
 
-async fn read(fs: &Fs, ino: u64, quietly: bool) {
-    let handle = fs.open(ino, false, &patience()).await.expect("opens").handle;
-    if quietly {
+async fn read(fs: &Fs, ino: u64, no_atime: bool) {
+    let handle = fs.open(ino, false, &wait_limit()).await.expect("opens").handle;
+    if no_atime {
         fs.keep_atime(handle);
     }
-    assert_eq!(&fs.read(handle, 0, 100, &patience()).await.expect("reads")[..], b"content");
+    assert_eq!(&fs.read(handle, 0, 100, &wait_limit()).await.expect("reads")[..], b"content");
     fs.release(handle).expect("closes");
 }
 
 /// Waits until the other mount has been told of an atime, which it is without asking.
-async fn told(fs: &Fs, ino: u64, atime: Time) {
+async fn wait_for_atime(fs: &Fs, ino: u64, atime: Time) {
     let waited = async {
-        while fs.getattr(ino, &patience()).await.expect("is there").atime != atime {
+        while fs.getattr(ino, &wait_limit()).await.expect("is there").atime != atime {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
@@ -25,11 +25,11 @@ async fn told(fs: &Fs, ino: u64, atime: Time) {
 }
 
 #[kfs_macros::simulated_test]
-async fn a_read_is_known_here_at_once_and_elsewhere_soon() {
-    let place = Place::in_memory().await;
-    let (fs, other) = (place.fs_with_relatime().await, place.fs_with_relatime().await);
-    let p = patience();
-    let (file, opened) = fs.create(ME, ROOT, b"f", 0o644, CreateHow::default(), &p).await.expect("makes");
+async fn a_read_updates_atime_locally_at_once_and_remotely_soon() {
+    let cluster = TestCluster::in_memory().await;
+    let (fs, other) = (cluster.fs_with_relatime().await, cluster.fs_with_relatime().await);
+    let p = wait_limit();
+    let (file, opened) = fs.create(CALLER, ROOT, b"f", 0o644, CreateHow::default(), &p).await.expect("makes");
     fs.write(opened.handle, 0, b"content", &p).await.expect("writes");
     fs.flush(opened.handle, &p).await.expect("closes");
     fs.release(opened.handle).expect("closes");
@@ -42,13 +42,13 @@ async fn a_read_is_known_here_at_once_and_elsewhere_soon() {
     let read_once = fs.getattr(file.ino, &p).await.expect("is there");
     assert!(read_once.atime > read_once.mtime);
     assert_eq!((read_once.mtime, read_once.ctime), (unread.mtime, unread.ctime));
-    told(&other, file.ino, read_once.atime).await;
+    wait_for_atime(&other, file.ino, read_once.atime).await;
     assert_eq!(other.getattr(file.ino, &p).await.expect("is there"), read_once, "all else is as it was");
 
     // It is not due again, on either mount.
     read(&fs, file.ino, false).await;
     read(&other, file.ino, false).await;
-    let before = place.sent();
+    let before = cluster.sent();
     for fs in [&fs, &other] {
         for _ in 0..100 {
             read(fs, file.ino, false).await;
@@ -56,7 +56,7 @@ async fn a_read_is_known_here_at_once_and_elsewhere_soon() {
         }
     }
     // Promises still stand: no more than renewals.
-    assert!(place.sent() < before + 50);
+    assert!(cluster.sent() < before + 50);
 
     // What a program sets stays, though a read before it is still to be told of.
     let change = SetAttr { mode: Some(0o600), ..SetAttr::default() };
@@ -72,34 +72,34 @@ async fn a_read_is_known_here_at_once_and_elsewhere_soon() {
 }
 
 #[kfs_macros::simulated_test]
-async fn listings_and_links_are_read_too_and_noatime_tells_nothing() {
-    let place = Place::in_memory().await;
-    let (fs, quiet) = (place.fs_with_relatime().await, place.fs().await);
-    let p = patience();
-    let dir = fs.mkdir(ME, ROOT, b"d", 0o755, &p).await.expect("makes");
-    let link = fs.symlink(ME, dir.ino, b"l", b"there", &p).await.expect("makes");
+async fn readdir_and_readlink_update_atime_unless_noatime() {
+    let cluster = TestCluster::in_memory().await;
+    let (fs, noatime) = (cluster.fs_with_relatime().await, cluster.fs().await);
+    let p = wait_limit();
+    let dir = fs.mkdir(CALLER, ROOT, b"d", 0o755, &p).await.expect("makes");
+    let link = fs.symlink(CALLER, dir.ino, b"l", b"there", &p).await.expect("makes");
     let before = fs.getattr(dir.ino, &p).await.expect("is there");
-    for fs in [&quiet, &fs] {
+    for fs in [&noatime, &fs] {
         let listed = fs.opendir(dir.ino);
         fs.readdir(listed, 0, true, &p).await.expect("lists");
         fs.releasedir(listed).expect("is open");
         fs.readlink(link.ino, &p).await.expect("reads");
     }
-    assert_eq!(quiet.getattr(dir.ino, &p).await.expect("is there").atime, before.atime);
+    assert_eq!(noatime.getattr(dir.ino, &p).await.expect("is there").atime, before.atime);
     let (seen_dir, seen_link) = (fs.getattr(dir.ino, &p).await, fs.getattr(link.ino, &p).await);
     let (seen_dir, seen_link) = (seen_dir.expect("is there"), seen_link.expect("is there"));
     assert!(seen_dir.atime > before.mtime && seen_link.atime > link.mtime);
     fs.sync_all(Duration::from_secs(60)).await.expect("all is told");
-    told(&quiet, dir.ino, seen_dir.atime).await;
-    told(&quiet, link.ino, seen_link.atime).await;
+    wait_for_atime(&noatime, dir.ino, seen_dir.atime).await;
+    wait_for_atime(&noatime, link.ino, seen_link.atime).await;
 }
 
 /// The write's answer brings the time of the write; the read came after it all the same.
 #[kfs_macros::simulated_test]
-async fn a_read_of_what_is_still_on_its_way_is_not_forgotten_when_that_is_there() {
-    let place = Place::in_memory().await;
-    let (fs, p) = (place.fs_slow(Duration::from_millis(200)).await, patience());
-    let (file, opened) = fs.create(ME, ROOT, b"f", 0o644, CreateHow::default(), &p).await.expect("makes");
+async fn atime_survives_the_reply_to_an_earlier_write() {
+    let cluster = TestCluster::in_memory().await;
+    let (fs, p) = (cluster.fs_slow(Duration::from_millis(200)).await, wait_limit());
+    let (file, opened) = fs.create(CALLER, ROOT, b"f", 0o644, CreateHow::default(), &p).await.expect("makes");
     tokio::time::sleep(Duration::from_millis(5)).await;
     fs.write(opened.handle, 0, b"content", &p).await.expect("writes");
     fs.flush(opened.handle, &p).await.expect("closes");

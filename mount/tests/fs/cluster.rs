@@ -1,6 +1,6 @@
 //! A cluster in this process: its log, its data, its server, one user.
 
-use crate::logs::{self, Losing};
+use crate::logs::{self, ReplyLoss};
 use mount::client::{Client, ClientConfig, JournalConfig, Secret, WaitLimit};
 use mount::fs::{Caller, Fs, FsConfig, Owners};
 use proto::clock::Clock;
@@ -24,19 +24,19 @@ use tokio::sync::watch;
 use zeroize::Zeroizing;
 
 const PASSWORD: &str = "unstretched test password";
-const WAIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-pub const ME: Caller = Caller { uid: 0, gid: 0, umask: 0 };
+pub const CALLER: Caller = Caller { uid: 0, gid: 0, umask: 0 };
 
 pub const OWNERS: Owners =
     Owners { keep_numbers: true, uid: 1000, gid: 1001, every_uid: false, every_gid: false, umask: 0 };
 
 /// For all the calls of one test together, on a machine that may be busy with much else.
-pub fn patience() -> WaitLimit {
+pub fn wait_limit() -> WaitLimit {
     WaitLimit::within(Duration::from_secs(300))
 }
 
-pub struct Place {
+pub struct TestCluster {
     // Ends first: its last checkpoint asks the broker.
     _server: TestServer,
     log: Arc<dyn Log>,
@@ -44,38 +44,38 @@ pub struct Place {
     pub dir: Arc<CheckedDir>,
 }
 
-impl Place {
-    pub async fn in_memory() -> Place {
+impl TestCluster {
+    pub async fn in_memory() -> TestCluster {
         let log = Arc::new(MemoryLog::new());
-        Place::with(log.clone(), log, None, ServerConfig::embedded).await
+        TestCluster::with(log.clone(), log, None, ServerConfig::embedded).await
     }
 
     /// One whose server's answers can be lost.
-    pub async fn losing() -> (Place, Arc<Losing>) {
+    pub async fn with_reply_loss() -> (TestCluster, Arc<ReplyLoss>) {
         let log = Arc::new(MemoryLog::new());
-        let losing = Arc::<Losing>::default();
-        (Place::with(log.clone(), losing.log(log), None, ServerConfig::embedded).await, losing)
+        let reply_loss = Arc::<ReplyLoss>::default();
+        (TestCluster::with(log.clone(), reply_loss.log(log), None, ServerConfig::embedded).await, reply_loss)
     }
 
     /// With a log that is taken for one that lasts, as Kafka's, so with its windows. It stamps nothing.
-    pub async fn lasting() -> Place {
+    pub async fn with_durable_log() -> TestCluster {
         let config = |data| ServerConfig { append_time: false, ..ServerConfig::new(data) };
         let log = Arc::new(MemoryLog::new());
-        Place::with(log.clone(), log, None, config).await
+        TestCluster::with(log.clone(), log, None, config).await
     }
 
     /// The same, with a server that goes by this clock.
-    pub async fn by(clock: Clock) -> Place {
+    pub async fn with_clock(clock: Clock) -> TestCluster {
         let config = |data| ServerConfig { append_time: false, clock, ..ServerConfig::new(data) };
         let log = Arc::new(MemoryLog::new());
-        Place::with(log.clone(), log, None, config).await
+        TestCluster::with(log.clone(), log, None, config).await
     }
 
     /// A lasting log, and a server on this disk.
-    pub async fn on_disk(disk: Disk) -> Place {
+    pub async fn on_disk(disk: Disk) -> TestCluster {
         let config = |data| ServerConfig { append_time: false, disk, ..ServerConfig::new(data) };
         let log = Arc::new(MemoryLog::new());
-        Place::with(log.clone(), log, None, config).await
+        TestCluster::with(log.clone(), log, None, config).await
     }
 
     /// Clients' requests that are in the log.
@@ -91,14 +91,14 @@ impl Place {
     fn records(&self, topic: Topic) -> impl Iterator<Item = Record> {
         let first = |number| self.log.bounds(topic, number).expect("is there").0;
         let starts: Vec<_> = (0..topic.partitions()).map(|number| (topic, number, Start::At(first(number)))).collect();
-        let mut tail = self.log.read_from(&starts).expect("is there");
-        std::iter::from_fn(move || tail.try_next()).map(|record| record.expect("is there"))
+        let mut consumer = self.log.read_from(&starts).expect("is there");
+        std::iter::from_fn(move || consumer.try_next()).map(|record| record.expect("is there"))
     }
 
-    pub async fn on_broker() -> Place {
+    pub async fn on_broker() -> TestCluster {
         let broker = EmbeddedBroker::start_long_polling("kfs").expect("a broker starts");
         let (log, server_log) = (kafka(&broker), kafka(&broker));
-        Place::with(log, server_log, Some(broker), ServerConfig::embedded).await
+        TestCluster::with(log, server_log, Some(broker), ServerConfig::embedded).await
     }
 
     async fn with(
@@ -106,7 +106,7 @@ impl Place {
         server_log: Arc<dyn Log>,
         broker: Option<EmbeddedBroker>,
         config: impl FnOnce(PathBuf) -> ServerConfig,
-    ) -> Place {
+    ) -> TestCluster {
         // Shown when a test fails, or with RUST_LOG.
         let filter = tracing_subscriber::EnvFilter::from_default_env();
         let _ = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().try_init();
@@ -115,14 +115,14 @@ impl Place {
         data::init_with_layout(&data, &dir.path().join("recovery.key"), Layout::Small).expect("initialises");
         let server = TestServer::start(config(data.clone()), server_log).expect("starts");
         server.ready().await.expect("becomes ready");
-        let place = Place { dir, log, broker, _server: server };
+        let cluster = TestCluster { dir, log, broker, _server: server };
         let identity = data::Identity::read(&data, None).expect("reads");
         let epoch = data::epoch(&data).expect("known");
-        let mut admin = Admin::connect(&identity, epoch, Arc::clone(&place.log), WAIT).await.expect("connects");
+        let mut admin = Admin::connect(&identity, epoch, Arc::clone(&cluster.log), TIMEOUT).await.expect("connects");
         let password = Zeroizing::new(PASSWORD.as_bytes().to_vec());
         let spec = UserSpec { name: user(), uid: 1000, gid: 1001, password, device: None };
         admin.user_add(&[spec]).await.expect("adds");
-        place
+        cluster
     }
 
     /// Sets the user's quota, which is in force when this returns.
@@ -130,7 +130,7 @@ impl Place {
         let data = self.dir.path().join("data");
         let identity = data::Identity::read(&data, None).expect("reads");
         let epoch = data::epoch(&data).expect("known");
-        let mut admin = Admin::connect(&identity, epoch, Arc::clone(&self.log), WAIT).await.expect("connects");
+        let mut admin = Admin::connect(&identity, epoch, Arc::clone(&self.log), TIMEOUT).await.expect("connects");
         admin.user_quota(&user(), |_| quota).await.expect("sets");
     }
 
@@ -160,7 +160,7 @@ impl Place {
             prefix: "kfs".to_owned(),
             user: user(),
             secret: Secret::Password(Zeroizing::new(PASSWORD.to_owned())),
-            timeout: WAIT,
+            timeout: TIMEOUT,
             hard: false,
             journal: Some(self.journal()),
             clock,
@@ -172,42 +172,42 @@ impl Place {
     }
 
     pub async fn fs_at(&self, path: &str) -> Fs {
-        self.fs_made(path, OWNERS, false).await
+        self.fs_with_options(path, OWNERS, false).await
     }
 
     /// One whose reads move atime.
     pub async fn fs_with_relatime(&self) -> Fs {
-        self.fs_made("/", OWNERS, true).await
+        self.fs_with_options("/", OWNERS, true).await
     }
 
     /// As one who shows owners like this sees it.
-    pub async fn fs_of(&self, path: &str, owners: Owners) -> Fs {
-        self.fs_made(path, owners, false).await
+    pub async fn fs_with_owners(&self, path: &str, owners: Owners) -> Fs {
+        self.fs_with_options(path, owners, false).await
     }
 
     /// One whose requests take so long to the log, one record after the other.
-    pub async fn fs_slow(&self, each: Duration) -> Fs {
-        self.fs_slow_on(Topic::Requests, each).await
+    pub async fn fs_slow(&self, record_delay: Duration) -> Fs {
+        self.fs_slow_on(Topic::Requests, record_delay).await
     }
 
     /// The same of another topic's records.
-    pub async fn fs_slow_on(&self, topic: Topic, each: Duration) -> Fs {
-        let client = self.client_on(logs::slow(Arc::clone(&self.log), topic, each)).await;
-        Place::made_with(client, "/", OWNERS, true).await
+    pub async fn fs_slow_on(&self, topic: Topic, record_delay: Duration) -> Fs {
+        let client = self.client_on(logs::slow(Arc::clone(&self.log), topic, record_delay)).await;
+        TestCluster::open_fs(client, "/", OWNERS, true).await
     }
 
     /// As [`Place::fs_slow`], and its requests can be held back.
-    pub async fn fs_slow_and_held(&self, each: Duration) -> (Fs, watch::Sender<bool>) {
+    pub async fn fs_slow_and_held(&self, record_delay: Duration) -> (Fs, watch::Sender<bool>) {
         let (held, is_held) = watch::channel(false);
-        let slow = logs::slow(Arc::clone(&self.log), Topic::Requests, each);
+        let slow = logs::slow(Arc::clone(&self.log), Topic::Requests, record_delay);
         let client = self.client_on(logs::held(slow, Topic::Requests, is_held)).await;
-        (Place::made_with(client, "/", OWNERS, true).await, held)
+        (TestCluster::open_fs(client, "/", OWNERS, true).await, held)
     }
 
     /// One on a machine with this clock.
-    pub async fn fs_by(&self, clock: Clock) -> Fs {
+    pub async fn fs_with_clock(&self, clock: Clock) -> Fs {
         let client = self.client_with(Arc::clone(&self.log), clock).await;
-        Place::made_with(client, "/", OWNERS, false).await
+        TestCluster::open_fs(client, "/", OWNERS, false).await
     }
 
     /// One whose records on a topic can be held back.
@@ -218,7 +218,7 @@ impl Place {
     pub async fn fs_held_with(&self, topic: Topic, change: impl FnOnce(&mut FsConfig)) -> (Fs, watch::Sender<bool>) {
         let (held, is_held) = watch::channel(false);
         let client = self.client_on(logs::held(Arc::clone(&self.log), topic, is_held)).await;
-        (Place::configured(client, change).await, held)
+        (TestCluster::configured(client, change).await, held)
     }
 
     /// As [`Place::fs_held`], with a journal of this size.
@@ -226,43 +226,43 @@ impl Place {
         let (held, is_held) = watch::channel(false);
         let mut config = self.client_config(logs::held(Arc::clone(&self.log), topic, is_held), ticking_clock());
         config.journal.as_mut().expect("has one").max_bytes = journal_bytes;
-        (Place::configured(Client::connect(config).await.expect("logs in"), |_| ()).await, held)
+        (TestCluster::configured(Client::connect(config).await.expect("logs in"), |_| ()).await, held)
     }
 
     /// One whose broker refuses all records on a topic.
     pub async fn fs_refused(&self, topic: Topic) -> Fs {
         let client = self.client_on(logs::refusing(Arc::clone(&self.log), topic)).await;
-        Place::made_with(client, "/", OWNERS, false).await
+        TestCluster::open_fs(client, "/", OWNERS, false).await
     }
 
     /// One that is set up otherwise.
     pub async fn fs_with(&self, change: impl FnOnce(&mut FsConfig)) -> Fs {
-        Place::configured(self.client().await, change).await
+        TestCluster::configured(self.client().await, change).await
     }
 
     async fn configured(client: Client, change: impl FnOnce(&mut FsConfig)) -> Fs {
         let mut config = FsConfig::new(OWNERS);
         change(&mut config);
-        Fs::open_root(client, config, Path::new("/"), &patience()).await.expect("opens")
+        Fs::open_root(client, config, Path::new("/"), &wait_limit()).await.expect("opens")
     }
 
-    async fn fs_made(&self, path: &str, owners: Owners, relatime: bool) -> Fs {
-        Place::made_with(self.client().await, path, owners, relatime).await
+    async fn fs_with_options(&self, path: &str, owners: Owners, relatime: bool) -> Fs {
+        TestCluster::open_fs(self.client().await, path, owners, relatime).await
     }
 
-    async fn made_with(client: Client, path: &str, owners: Owners, relatime: bool) -> Fs {
-        let patience = client.patience();
+    async fn open_fs(client: Client, path: &str, owners: Owners, relatime: bool) -> Fs {
+        let wait_limit = client.patience();
         let config = FsConfig { relatime, ..FsConfig::new(owners) };
-        Fs::open_root(client, config, Path::new(path), &patience).await.expect("opens")
+        Fs::open_root(client, config, Path::new(path), &wait_limit).await.expect("opens")
     }
 }
 
 /// Every name in a directory, read to its end in whatever pieces come.
 pub async fn all_names(fs: &Fs, dir: u64) -> Vec<Vec<u8>> {
-    let (handle, patience) = (fs.opendir(dir), patience());
+    let (handle, wait_limit) = (fs.opendir(dir), wait_limit());
     let (mut names, mut offset) = (Vec::new(), 0);
     loop {
-        let entries = fs.readdir(handle, offset, true, &patience).await.expect("lists");
+        let entries = fs.readdir(handle, offset, true, &wait_limit).await.expect("lists");
         let Some(last) = entries.last() else { break };
         offset = last.offset;
         names.extend(entries.into_iter().map(|entry| entry.name));

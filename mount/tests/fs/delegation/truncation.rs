@@ -6,21 +6,21 @@ use super::*;
 #[kfs_macros::simulated_test]
 async fn a_large_file_is_copied_without_waiting() {
     const BYTES: usize = 300_000;
-    let place = Place::lasting().await;
-    let fs = place.fs().await;
-    let top = own_dir(&fs, "top").await;
-    let p = &patience();
+    let cluster = TestCluster::with_durable_log().await;
+    let fs = cluster.fs().await;
+    let top = delegated_dir(&fs, "top").await;
+    let p = &wait_limit();
     let bytes: Vec<u8> = (0..BYTES).map(|at| (at % 251) as u8).collect();
-    let (from, source) = fs.create(ME, top, b"from", 0o600, CreateHow::default(), p).await.expect("makes");
+    let (from, source) = fs.create(CALLER, top, b"from", 0o600, CreateHow::default(), p).await.expect("makes");
     fs.write(source.handle, 0, &bytes, p).await.expect("writes");
     fs.fsync(source.handle, p).await.expect("syncs");
-    sent(&fs).await;
+    wait_for_replies(&fs).await;
     fs.getattr(from.ino, p).await.expect("is there");
 
     fs.lookup(top, b"to", p).await.expect_err("is not there");
     let times = SetAttr { mtime: Some(SetTime::At(LONG_AGO)), ..SetAttr::default() };
     let ((to, target), (_, waits)) = cost(&fs, async {
-        let (to, target) = fs.create(ME, top, b"to", 0o600, CreateHow::default(), p).await.expect("makes");
+        let (to, target) = fs.create(CALLER, top, b"to", 0o600, CreateHow::default(), p).await.expect("makes");
         let copied = fs.copy_range((source.handle, 0), (target.handle, 0), BYTES as u64 - 100_000, p).await;
         assert_eq!(copied.expect("copies"), BYTES as u64 - 100_000);
         let copied = fs.copy_range((source.handle, 200_000), (target.handle, 200_000), 1 << 30, p).await;
@@ -41,8 +41,8 @@ async fn a_large_file_is_copied_without_waiting() {
     expected.extend_from_slice(b"behind");
     let found = fs.read(target.handle, 0, 400_000, p).await.expect("reads");
     assert!(found[..] == expected[..], "{} bytes", found.len());
-    sent(&fs).await;
-    let other = place.fs().await;
+    wait_for_replies(&fs).await;
+    let other = cluster.fs().await;
     let dir = other.lookup(ROOT, b"top", p).await.expect("is there").ino;
     let there = other.lookup(dir, b"to", p).await.expect("is there");
     assert_eq!(there, fs.lookup(top, b"to", p).await.expect("is there"));
@@ -52,39 +52,42 @@ async fn a_large_file_is_copied_without_waiting() {
 
 /// As a shell does with `>` onto a file that is there, and an editor that cuts what was longer before.
 #[kfs_macros::simulated_test]
-async fn a_file_is_cut_and_written_anew_without_waiting() {
+async fn a_file_is_truncated_and_rewritten_without_waiting() {
     const BYTES: usize = 1_300_000;
-    let place = Place::lasting().await;
-    let fs = place.fs().await;
-    let (top, p) = (own_dir(&fs, "top").await, &patience());
-    let (stat, opened) = fs.create(ME, top, b"file", 0o600, CreateHow::default(), p).await.expect("makes");
+    let cluster = TestCluster::with_durable_log().await;
+    let fs = cluster.fs().await;
+    let (top, p) = (delegated_dir(&fs, "top").await, &wait_limit());
+    let (stat, opened) = fs.create(CALLER, top, b"file", 0o600, CreateHow::default(), p).await.expect("makes");
     let size = |size: usize| SetAttr { size: Some(size as u64), ..SetAttr::default() };
-    let other = place.fs().await;
-    for (round, cut) in [0, 700_001, 0, 90, 0, BYTES + 5].into_iter().enumerate() {
+    let other = cluster.fs().await;
+    for (round, truncated) in [0, 700_001, 0, 90, 0, BYTES + 5].into_iter().enumerate() {
         let bytes: Vec<u8> = (0..BYTES).map(|at| ((at + round) % 251) as u8).collect();
         fs.write(opened.handle, 0, &bytes, p).await.expect("writes");
         fs.flush(opened.handle, p).await.expect("closes");
         // All of it is answered for, and its content known.
-        sent(&fs).await;
+        wait_for_replies(&fs).await;
         let mut expected = bytes.clone();
         assert_eq!(fs.read(opened.handle, 0, 2_000_000, p).await.expect("reads").len(), BYTES);
-        expected.resize(cut, 0);
+        expected.resize(truncated, 0);
         let ((), (_, waits)) = cost(&fs, async {
-            let cut = fs.setattr(stat.ino, size(cut), p).await.expect("cuts");
-            assert_eq!(fs.getattr(stat.ino, p).await.expect("is there"), cut);
+            let truncated = fs.setattr(stat.ino, size(truncated), p).await.expect("truncates");
+            assert_eq!(fs.getattr(stat.ino, p).await.expect("is there"), truncated);
             fs.write(opened.handle, 40, b"new", p).await.expect("writes");
             fs.flush(opened.handle, p).await.expect("closes");
         })
         .await;
-        assert_eq!(waits, 0, "cut to {cut}");
-        expected.resize(cut.max(43), 0);
+        assert_eq!(waits, 0, "cut to {truncated}");
+        expected.resize(truncated.max(43), 0);
         expected[40..43].copy_from_slice(b"new");
         assert_eq!(fs.getattr(stat.ino, p).await.expect("is there").size, expected.len() as u64);
-        assert!(fs.read(opened.handle, 0, 2_000_000, p).await.expect("reads")[..] == expected[..], "cut to {cut}");
-        sent(&fs).await;
+        assert!(
+            fs.read(opened.handle, 0, 2_000_000, p).await.expect("reads")[..] == expected[..],
+            "cut to {truncated}"
+        );
+        wait_for_replies(&fs).await;
         let here = fs.getattr(stat.ino, p).await.expect("is there");
-        let data = if cut == 0 { 3 } else { cut.clamp(43, BYTES) as u64 };
-        assert_eq!(here.blocks, data.div_ceil(512), "cut to {cut}");
+        let data = if truncated == 0 { 3 } else { truncated.clamp(43, BYTES) as u64 };
+        assert_eq!(here.blocks, data.div_ceil(512), "cut to {truncated}");
         if round == 5 {
             assert_eq!(other.getattr(stat.ino, p).await.expect("is there"), here);
             let there = other.open(stat.ino, false, p).await.expect("opens").handle;
@@ -95,37 +98,37 @@ async fn a_file_is_cut_and_written_anew_without_waiting() {
 
 /// As many programs keep their state: written anew, and read by the next step. Nothing gets to the server meanwhile.
 #[kfs_macros::simulated_test]
-async fn a_small_file_that_is_written_anew_is_read_back_without_waiting() {
-    let place = Place::lasting().await;
-    let ((fs, held), p) = (place.fs_held(Topic::Requests).await, &patience());
-    let top = own_dir(&fs, "top").await;
-    let (stat, opened) = fs.create(ME, top, b"state", 0o600, CreateHow::default(), p).await.expect("makes");
+async fn a_rewritten_small_file_is_read_back_without_waiting() {
+    let cluster = TestCluster::with_durable_log().await;
+    let ((fs, held), p) = (cluster.fs_held(Topic::Requests).await, &wait_limit());
+    let top = delegated_dir(&fs, "top").await;
+    let (stat, opened) = fs.create(CALLER, top, b"state", 0o600, CreateHow::default(), p).await.expect("makes");
     fs.write(opened.handle, 0, &[b'x'; 5000], p).await.expect("writes");
     fs.flush(opened.handle, p).await.expect("closes");
-    sent(&fs).await;
+    wait_for_replies(&fs).await;
     held.send_replace(true);
-    fs.setattr(stat.ino, SetAttr { size: Some(0), ..SetAttr::default() }, p).await.expect("cuts");
+    fs.setattr(stat.ino, SetAttr { size: Some(0), ..SetAttr::default() }, p).await.expect("truncates");
     fs.write(opened.handle, 0, b"anew", p).await.expect("writes");
     fs.flush(opened.handle, p).await.expect("closes");
-    let soon = WaitLimit::within(Duration::from_secs(5));
-    assert_eq!(fs.read(opened.handle, 0, 4096, &soon).await.expect("reads")[..], *b"anew");
-    assert_eq!(fs.read(opened.handle, 2, 4096, &soon).await.expect("reads")[..], *b"ew");
+    let short_limit = WaitLimit::within(Duration::from_secs(5));
+    assert_eq!(fs.read(opened.handle, 0, 4096, &short_limit).await.expect("reads")[..], *b"anew");
+    assert_eq!(fs.read(opened.handle, 2, 4096, &short_limit).await.expect("reads")[..], *b"ew");
     held.send_replace(false);
-    sent(&fs).await;
+    wait_for_replies(&fs).await;
     assert_eq!(fs.read(opened.handle, 0, 4096, p).await.expect("reads")[..], *b"anew");
 }
 
 /// What another mount asks for sees the cut that it was not told of before.
 #[kfs_macros::simulated_test]
-async fn what_was_cut_here_is_cut_for_others() {
-    let place = Place::lasting().await;
-    let (fs, other) = (place.fs().await, place.fs().await);
-    let (top, p) = (own_dir(&fs, "top").await, &patience());
-    let (stat, opened) = fs.create(ME, top, b"file", 0o600, CreateHow::default(), p).await.expect("makes");
+async fn a_locally_completed_truncate_is_visible_to_other_mounts() {
+    let cluster = TestCluster::with_durable_log().await;
+    let (fs, other) = (cluster.fs().await, cluster.fs().await);
+    let (top, p) = (delegated_dir(&fs, "top").await, &wait_limit());
+    let (stat, opened) = fs.create(CALLER, top, b"file", 0o600, CreateHow::default(), p).await.expect("makes");
     for round in 0_u8..10 {
         fs.write(opened.handle, 0, &[round + 1; 5000], p).await.expect("writes");
         fs.flush(opened.handle, p).await.expect("closes");
-        fs.setattr(stat.ino, SetAttr { size: Some(7), ..SetAttr::default() }, p).await.expect("cuts");
+        fs.setattr(stat.ino, SetAttr { size: Some(7), ..SetAttr::default() }, p).await.expect("truncates");
         assert_eq!(other.getattr(stat.ino, p).await.expect("is there").size, 7);
         let there = other.open(stat.ino, false, p).await.expect("opens").handle;
         assert_eq!(other.read(there, 0, 100, p).await.expect("reads")[..], [round + 1; 7]);
