@@ -1,4 +1,4 @@
-//! Access control lists as programs and the kernel ask for them.
+//! Access control lists, through the xattr calls that programs and the kernel use.
 
 use crate::cluster::{CALLER, TestCluster, wait_limit};
 use mount::fs::{Caller, CreateHow, NewNode, ROOT, SetAttr};
@@ -7,7 +7,7 @@ use proto::message::{AclKind, FileKind, XattrHow};
 const ACCESS: &[u8] = b"system.posix_acl_access";
 const DEFAULT: &[u8] = b"system.posix_acl_default";
 
-/// Owner 7, user 5 6, group 5, mask 7, others 0, as Linux has it.
+/// `user::rwx,user:5:rw-,group::r-x,mask::rwx,other::---` in Linux's xattr encoding.
 fn acl() -> Vec<u8> {
     let entry =
         |tag: u16, perm: u16, id: u32| [&tag.to_le_bytes()[..], &perm.to_le_bytes(), &id.to_le_bytes()].concat();
@@ -17,7 +17,7 @@ fn acl() -> Vec<u8> {
     [&2_u32.to_le_bytes()[..], &entries.concat()].concat()
 }
 
-/// The kernel asks before every write, and for every step of a path: that must cost nothing.
+/// The kernel reads these attributes before every write and for every path component.
 #[kfs_macros::simulated_test]
 async fn reading_acls_costs_no_request() {
     let cluster = TestCluster::in_memory().await;
@@ -39,12 +39,12 @@ async fn reading_acls_costs_no_request() {
             assert_eq!(&fs.getxattr(dir, DEFAULT, &p).await.expect("has one")[..], acl());
             assert!(fs.getxattr(dir, ACCESS, &p).await.is_err());
             let access = fs.getxattr(file.ino, ACCESS, &p).await.expect("has one");
-            // Owner, mask and others as the mode that was asked for allows.
+            // The create's mode limits the owner, mask and other entries.
             assert_eq!([access[6], access[14], access[22], access[30], access[38]], [6, 6, 5, 6, 0]);
             assert!(fs.getxattr(file.ino, b"security.capability", &p).await.is_err());
         }
     }
-    // No more than renewals.
+    // Only lease renewals were sent.
     assert!(cluster.sent() < before + 50);
 }
 
@@ -66,7 +66,7 @@ async fn acls_follow_the_mode_on_every_mount() {
     other.setattr(file.ino, SetAttr { mode: Some(0o2741), ..SetAttr::default() }, &p).await.expect("sets");
     fs.getattr(file.ino, &p).await.expect("is there");
     assert_eq!(fs.getxattr(file.ino, ACCESS, &p).await.expect("has one")[30], 4);
-    // Set by someone else than a member of the group.
+    // A caller outside the file's group clears the setgid bit.
     fs.set_acl(file.ino, AclKind::Access, &acl(), |_| false, &p).await.expect("sets");
     assert_eq!(fs.getattr(file.ino, &p).await.expect("is there").mode, 0o770);
     fs.removexattr(file.ino, ACCESS, &p).await.expect("removes");

@@ -1,4 +1,4 @@
-//! Reading moves atime: at once here, soon elsewhere, and nothing waits or is asked again for it.
+//! Reads update atime locally at once and on other mounts soon, without waits or cache invalidations.
 
 use crate::cluster::{CALLER, TestCluster, wait_limit};
 use mount::fs::{CreateHow, Fs, ROOT, SetAttr, SetTime};
@@ -14,7 +14,7 @@ async fn read(fs: &Fs, ino: u64, no_atime: bool) {
     fs.release(handle).expect("closes");
 }
 
-/// Waits until the other mount has been told of an atime, which it is without asking.
+/// Waits until a notification brings this atime to `fs`.
 async fn wait_for_atime(fs: &Fs, ino: u64, atime: Time) {
     let waited = async {
         while fs.getattr(ino, &wait_limit()).await.expect("is there").atime != atime {
@@ -45,7 +45,7 @@ async fn a_read_updates_atime_locally_at_once_and_remotely_soon() {
     wait_for_atime(&other, file.ino, read_once.atime).await;
     assert_eq!(other.getattr(file.ino, &p).await.expect("is there"), read_once, "all else is as it was");
 
-    // It is not due again, on either mount.
+    // Under relatime, further reads on either mount do not update atime.
     read(&fs, file.ino, false).await;
     read(&other, file.ino, false).await;
     let before = cluster.sent();
@@ -55,10 +55,10 @@ async fn a_read_updates_atime_locally_at_once_and_remotely_soon() {
             assert_eq!(fs.getattr(file.ino, &p).await.expect("is there").atime, read_once.atime);
         }
     }
-    // Promises still stand: no more than renewals.
+    // The leases are still valid, so only renewals were sent.
     assert!(cluster.sent() < before + 50);
 
-    // What a program sets stays, though a read before it is still to be told of.
+    // An explicitly set atime wins over an earlier read's unsent update.
     let change = SetAttr { mode: Some(0o600), ..SetAttr::default() };
     fs.setattr(file.ino, change, &p).await.expect("sets");
     read(&fs, file.ino, false).await;
@@ -94,7 +94,7 @@ async fn readdir_and_readlink_update_atime_unless_noatime() {
     wait_for_atime(&noatime, link.ino, seen_link.atime).await;
 }
 
-/// The write's answer brings the time of the write; the read came after it all the same.
+/// The write's reply carries an older atime than that of the later read.
 #[kfs_macros::simulated_test]
 async fn atime_survives_the_reply_to_an_earlier_write() {
     let cluster = TestCluster::in_memory().await;

@@ -31,13 +31,13 @@ pub const CALLER: Caller = Caller { uid: 0, gid: 0, umask: 0 };
 pub const OWNERS: Owners =
     Owners { keep_numbers: true, uid: 1000, gid: 1001, every_uid: false, every_gid: false, umask: 0 };
 
-/// For all the calls of one test together, on a machine that may be busy with much else.
+/// A timeout that covers all calls of one test on a busy machine.
 pub fn wait_limit() -> WaitLimit {
     WaitLimit::within(Duration::from_secs(300))
 }
 
 pub struct TestCluster {
-    // Ends first: its last checkpoint asks the broker.
+    // Dropped first, because the server's last checkpoint needs the broker.
     _server: TestServer,
     log: Arc<dyn Log>,
     broker: Option<EmbeddedBroker>,
@@ -50,35 +50,35 @@ impl TestCluster {
         TestCluster::with(log.clone(), log, None, ServerConfig::embedded).await
     }
 
-    /// One whose server's answers can be lost.
+    /// A cluster whose server's replies can be dropped.
     pub async fn with_reply_loss() -> (TestCluster, Arc<ReplyLoss>) {
         let log = Arc::new(MemoryLog::new());
         let reply_loss = Arc::<ReplyLoss>::default();
         (TestCluster::with(log.clone(), reply_loss.log(log), None, ServerConfig::embedded).await, reply_loss)
     }
 
-    /// With a log that is taken for one that lasts, as Kafka's, so with its windows. It stamps nothing.
+    /// Treats the in-memory log as durable, so the transfer windows are those for Kafka. Records have no append times.
     pub async fn with_durable_log() -> TestCluster {
         let config = |data| ServerConfig { append_time: false, ..ServerConfig::new(data) };
         let log = Arc::new(MemoryLog::new());
         TestCluster::with(log.clone(), log, None, config).await
     }
 
-    /// The same, with a server that goes by this clock.
+    /// A durable log, and a server with this clock.
     pub async fn with_clock(clock: Clock) -> TestCluster {
         let config = |data| ServerConfig { append_time: false, clock, ..ServerConfig::new(data) };
         let log = Arc::new(MemoryLog::new());
         TestCluster::with(log.clone(), log, None, config).await
     }
 
-    /// A lasting log, and a server on this disk.
+    /// A durable log, and a server on this disk.
     pub async fn on_disk(disk: Disk) -> TestCluster {
         let config = |data| ServerConfig { append_time: false, disk, ..ServerConfig::new(data) };
         let log = Arc::new(MemoryLog::new());
         TestCluster::with(log.clone(), log, None, config).await
     }
 
-    /// Clients' requests that are in the log.
+    /// The number of client requests in the log.
     pub fn sent(&self) -> usize {
         let sent = self.records(Topic::Requests).flat_map(|record| frames(record.value).expect("well-formed"));
         sent.filter(|frame| frame.header().kind == Kind::Request).count()
@@ -175,28 +175,28 @@ impl TestCluster {
         self.fs_with_options(path, OWNERS, false).await
     }
 
-    /// One whose reads move atime.
+    /// A filesystem whose reads update atime.
     pub async fn fs_with_relatime(&self) -> Fs {
         self.fs_with_options("/", OWNERS, true).await
     }
 
-    /// As one who shows owners like this sees it.
+    /// A filesystem rooted at `path`, with this owner mapping.
     pub async fn fs_with_owners(&self, path: &str, owners: Owners) -> Fs {
         self.fs_with_options(path, owners, false).await
     }
 
-    /// One whose requests take so long to the log, one record after the other.
+    /// A filesystem that sends request records one at a time, each after `record_delay`.
     pub async fn fs_slow(&self, record_delay: Duration) -> Fs {
         self.fs_slow_on(Topic::Requests, record_delay).await
     }
 
-    /// The same of another topic's records.
+    /// Like [`TestCluster::fs_slow`], for any topic.
     pub async fn fs_slow_on(&self, topic: Topic, record_delay: Duration) -> Fs {
         let client = self.client_on(logs::slow(Arc::clone(&self.log), topic, record_delay)).await;
         TestCluster::open_fs(client, "/", OWNERS, true).await
     }
 
-    /// As [`Place::fs_slow`], and its requests can be held back.
+    /// Like [`TestCluster::fs_slow`], with a switch that holds back requests.
     pub async fn fs_slow_and_held(&self, record_delay: Duration) -> (Fs, watch::Sender<bool>) {
         let (held, is_held) = watch::channel(false);
         let slow = logs::slow(Arc::clone(&self.log), Topic::Requests, record_delay);
@@ -204,13 +204,13 @@ impl TestCluster {
         (TestCluster::open_fs(client, "/", OWNERS, true).await, held)
     }
 
-    /// One on a machine with this clock.
+    /// A filesystem whose client uses this clock.
     pub async fn fs_with_clock(&self, clock: Clock) -> Fs {
         let client = self.client_with(Arc::clone(&self.log), clock).await;
         TestCluster::open_fs(client, "/", OWNERS, false).await
     }
 
-    /// One whose records on a topic can be held back.
+    /// A filesystem, and a switch that holds back its records on `topic`.
     pub async fn fs_held(&self, topic: Topic) -> (Fs, watch::Sender<bool>) {
         self.fs_held_with(topic, |_| ()).await
     }
@@ -221,7 +221,7 @@ impl TestCluster {
         (TestCluster::configured(client, change).await, held)
     }
 
-    /// As [`Place::fs_held`], with a journal of this size.
+    /// Like [`TestCluster::fs_held`], with a journal of this size.
     pub async fn fs_held_with_journal(&self, topic: Topic, journal_bytes: u64) -> (Fs, watch::Sender<bool>) {
         let (held, is_held) = watch::channel(false);
         let mut config = self.client_config(logs::held(Arc::clone(&self.log), topic, is_held), ticking_clock());
@@ -229,13 +229,13 @@ impl TestCluster {
         (TestCluster::configured(Client::connect(config).await.expect("logs in"), |_| ()).await, held)
     }
 
-    /// One whose broker refuses all records on a topic.
+    /// A filesystem whose appends to `topic` are all rejected.
     pub async fn fs_refused(&self, topic: Topic) -> Fs {
         let client = self.client_on(logs::refusing(Arc::clone(&self.log), topic)).await;
         TestCluster::open_fs(client, "/", OWNERS, false).await
     }
 
-    /// One that is set up otherwise.
+    /// A filesystem with a modified configuration.
     pub async fn fs_with(&self, change: impl FnOnce(&mut FsConfig)) -> Fs {
         TestCluster::configured(self.client().await, change).await
     }
@@ -257,7 +257,7 @@ impl TestCluster {
     }
 }
 
-/// Every name in a directory, read to its end in whatever pieces come.
+/// Every name in a directory, including `.` and `..`.
 pub async fn all_names(fs: &Fs, dir: u64) -> Vec<Vec<u8>> {
     let (handle, wait_limit) = (fs.opendir(dir), wait_limit());
     let (mut names, mut offset) = (Vec::new(), 0);

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Numbers that only the seed decides.
+/// A seeded pseudo-random generator.
 struct Xorshift(u64);
 
 impl Xorshift {
@@ -26,7 +26,7 @@ impl Xorshift {
     }
 }
 
-/// What does not get smaller.
+/// Incompressible bytes.
 pub fn bytes(seed: u64, len: usize) -> Vec<u8> {
     let mut random = Xorshift(seed | 1);
     (0..len).map(|_| random.below(256) as u8).collect()
@@ -82,7 +82,7 @@ async fn a_burst_of_write_only_creates_bypasses_the_page_cache() {
     let pages: Vec<Pages> = made.iter().map(|(_, opened)| opened.pages).collect();
     assert!(pages.len() > 16 && pages.ends_with(&[Pages::Bypass]), "{pages:?}");
     let (stat, writer) = made.pop().expect("was made");
-    // Nobody else has pages either while it is being written, nor while one of these has it open.
+    // Other handles also bypass the page cache, as long as any bypassing handle is open.
     let first = fs.open(stat.ino, false, &p).await.expect("opens");
     fs.release(writer.handle).expect("closes");
     let second = fs.open(stat.ino, false, &p).await.expect("opens");
@@ -100,14 +100,14 @@ async fn a_burst_of_write_only_creates_bypasses_the_page_cache() {
     assert_eq!(opened.pages, Pages::Keep);
 }
 
-/// The kernel drops them only when the program that was answered first runs again.
+/// The kernel drops the pages only when the first opener is scheduled again.
 #[kfs_macros::simulated_test]
 async fn pages_are_kept_only_once_an_open_that_drops_them_has_returned() {
     let cluster = TestCluster::in_memory().await;
     let (fs, other) = (cluster.fs().await, cluster.fs().await);
     let p = wait_limit();
     let (ino, handle) = make(&other, "f", CreateHow::default()).await;
-    // Of a file that is open the kernel is told when another's write has been taken in, a moment after that has returned.
+    // For an open file, the kernel invalidation follows shortly after the other mount's write returns.
     let is_invalidated = Arc::<AtomicBool>::default();
     fs.set_kernel(Arc::new(SlowKernel(Arc::clone(&is_invalidated), Duration::ZERO)));
     fs.open(ino, false, &p).await.expect("opens");
@@ -172,8 +172,8 @@ async fn closed_files_are_readable_on_both_mounts() {
     assert_eq!(fs.dirty_bytes(), 0);
 }
 
-/// The server's answer takes what was written out of the open file and into what is known, and then the file is
-/// forgotten: whoever looks meanwhile must not see it as it was made.
+/// The server's reply moves the size from the open file's state to the attribute cache, and that state is then dropped.
+/// A concurrent listing must never see the file as empty.
 #[kfs_macros::simulated_test]
 async fn a_closed_file_keeps_its_size_while_its_write_is_acknowledged() {
     const FILES: u64 = 200;
@@ -202,7 +202,7 @@ async fn write_times_do_not_change_when_the_write_is_sent() {
     let (fs, other) = (cluster.fs().await, cluster.fs().await);
     let p = wait_limit();
     let (ino, handle) = make(&fs, "f", CreateHow::default()).await;
-    // What travels with the request, and what takes several.
+    // An inline write, and a write that takes several requests.
     for len in [100, 12 << 20] {
         write_all(&fs, handle, 0, &bytes(3, len)).await;
         let written = fs.getattr(ino, &p).await.expect("is there");
@@ -216,7 +216,7 @@ async fn write_times_do_not_change_when_the_write_is_sent() {
     let before = fs.getattr(ino, &p).await.expect("is there");
     let after = fs.setattr(ino, SetAttr::default(), &p).await.expect("owners are kept");
     assert!(after.ctime > before.ctime && after.mtime == before.mtime, "as chown(-1, -1) has it");
-    // A time that was set is not the writing's.
+    // A write replaces an explicitly set mtime, even one in the future.
     let far = Time { secs: 5_000_000_000, nanos: 0 };
     let set = SetAttr { mtime: Some(SetTime::At(far)), ..SetAttr::default() };
     fs.setattr(ino, set, &p).await.expect("is set");
@@ -227,7 +227,7 @@ async fn write_times_do_not_change_when_the_write_is_sent() {
     assert_eq!(fs.getattr(ino, &p).await.expect("is there").mtime, written);
 }
 
-/// What comes behind other changes in the log gets a time behind theirs.
+/// A change that is later in the log gets a later time.
 #[kfs_macros::simulated_test]
 async fn attribute_changes_are_ordered_after_earlier_writes() {
     /// `user::rw-,group::r--,other::r--`
@@ -378,12 +378,12 @@ async fn a_copy_sends_nothing_but_one_request() {
     assert!(read_all(&other, copy).await == copied);
     assert!(read_all(&fs, copy).await == copied);
 
-    // Within one file, beside it, behind its end; what overlaps is nothing.
+    // Copy within one file, then from its end. Overlapping ranges are refused.
     assert_eq!(fs.copy_range((from, 1_000_000), (from, 7), 300_000, &p).await.expect("copies"), 300_000);
     model.copy_within(1_000_000..1_300_000, 7);
     assert_eq!(fs.copy_range((from, 20 << 20), (to, 0), 1, &p).await.expect("has no more"), 0);
     assert!(fs.copy_range((from, 0), (from, 10), 11, &p).await.is_err());
-    // The copy is its own from here on.
+    // Later writes to the source do not affect the copy.
     write_all(&fs, from, 100, &[7; 1000]).await;
     model[100..1100].fill(7);
     fs.flush(from, &p).await.expect("flushes");
@@ -394,7 +394,7 @@ async fn a_copy_sends_nothing_but_one_request() {
 #[kfs_macros::simulated_test]
 async fn two_mounts_with_one_file_open_append_without_loss() {
     let cluster = TestCluster::in_memory().await;
-    // One hears late where what it has appended stands.
+    // The slow mount learns the offsets of its appends late.
     let (one, two) = (cluster.fs_slow(Duration::from_millis(20)).await, cluster.fs().await);
     let append = CreateHow { append: true, ..CreateHow::default() };
     let (ino, a) = make(&one, "log", append).await;
@@ -402,7 +402,7 @@ async fn two_mounts_with_one_file_open_append_without_loss() {
     for i in 0..40 {
         let line = |who: &str| format!("{who} {i:05}{}\n", "!".repeat(i * 37 % 100)).into_bytes();
         for _ in 0..3 {
-            // As long as it is written to it is not left lying.
+            // Keep writing, so that the dirty data is never idle long enough for background writeback.
             tokio::time::sleep(Duration::from_millis(20)).await;
             write_all(&one, a, 0, b"-\n").await;
         }
@@ -445,8 +445,8 @@ async fn a_remote_append_is_visible_despite_a_dirty_local_append() {
     assert_eq!(size, 8);
 }
 
-/// It leaves under a promise that is newer than what was known of the file's end; so does what is appended behind it, while a read
-/// waits or before.
+/// The local append is sent under a lease that is newer than the cached file size. So are further appends, made before
+/// or during a read.
 #[kfs_macros::simulated_test]
 async fn a_remote_append_is_read_before_a_local_append_in_flight() {
     for is_before in [false, true] {
@@ -473,7 +473,7 @@ async fn a_remote_append_is_read_before_a_local_append_in_flight() {
     }
 }
 
-/// A write may have to wait in the server, where a rename does not wait for it.
+/// The server may queue a write, and a later rename would overtake it.
 #[kfs_macros::simulated_test]
 async fn a_rename_waits_until_earlier_writes_are_acknowledged() {
     let cluster = TestCluster::in_memory().await;
@@ -492,7 +492,7 @@ async fn a_rename_waits_until_earlier_writes_are_acknowledged() {
     assert!(!sent.contains("rename"), "{sent}");
 }
 
-/// The file is another promise's from then on, and nobody is told of an own change.
+/// After the link, a different lease covers the file, and a client gets no notification of its own change.
 #[kfs_macros::simulated_test]
 async fn a_timed_out_link_still_updates_the_link_count() {
     let cluster = TestCluster::in_memory().await;
@@ -500,7 +500,7 @@ async fn a_timed_out_link_still_updates_the_link_count() {
     let dir = fs.mkdir(CALLER, ROOT, b"dir", 0o755, p).await.expect("makes").ino;
     let (ino, handle) = make(&fs, "f", CreateHow::default()).await;
     close(&fs, handle).await;
-    // So the link is not answered here.
+    // A second mount's lookup recalls the delegation, so the link cannot complete locally.
     let other = cluster.fs().await;
     other.lookup(dir, b"g", p).await.expect_err("is not there");
     assert_eq!(fs.getattr(ino, p).await.expect("is there").nlink, 1);
@@ -508,12 +508,12 @@ async fn a_timed_out_link_still_updates_the_link_count() {
     fs.link(ino, dir, b"g", &WaitLimit::within(Duration::from_millis(50))).await.expect_err("gives up");
     held.send_replace(false);
     fs.client().drain(Duration::from_secs(60)).await;
-    // Until its answer is taken in, the server would be asked.
+    // Let the filesystem process the reply. Until then, getattr would bypass the cache.
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(fs.getattr(ino, p).await.expect("is there").nlink, 2);
 }
 
-/// A write elsewhere in the file says nothing of its end, nor does it take along what is to be appended.
+/// A write elsewhere in the file must neither establish the file's size nor absorb a pending append.
 #[kfs_macros::simulated_test]
 async fn appends_land_at_the_end_despite_other_dirty_writes() {
     let cluster = TestCluster::in_memory().await;
@@ -558,7 +558,7 @@ async fn an_append_queued_behind_an_upload_leaves_no_hole_when_others_append() {
     held.send(true).expect("somebody listens");
     write_all(&one, writer, 0, &[b','; 300_000]).await;
     write_all(&one, log, 0, b"first, ").await;
-    // It is not left lying for so long.
+    // Wait until background writeback has picked up the dirty data.
     tokio::time::sleep(Duration::from_millis(300)).await;
     write_all(&two, theirs, 0, b"theirs, ").await;
     two.fsync(theirs, &wait_limit()).await.expect("syncs");
@@ -587,13 +587,14 @@ async fn written_data_survives_a_timed_out_truncate() {
     close(&fs, handle).await;
 }
 
-/// Somebody tries to unmount, which sends everything first; others have the file open too, or have inherited the writer's own handle.
+/// An unmount attempt syncs everything, and other processes close their own or inherited handles. None of these may
+/// consume the error.
 #[kfs_macros::simulated_test]
 async fn a_write_error_reaches_the_writer_despite_other_syncs_and_closes() {
     let cluster = TestCluster::in_memory().await;
     let fs = cluster.fs_refused(Topic::Chunks).await;
     let (ino, handle) = make(&fs, "f", CreateHow::default()).await;
-    // More than goes with a request.
+    // Too large to be inline, so the write needs the refused chunk upload.
     write_all(&fs, handle, 0, &bytes(1, 600_000)).await;
     for _ in 0..2 {
         fs.sync_all(Duration::from_secs(60)).await.expect_err("it is in no log");
@@ -622,7 +623,7 @@ async fn a_remote_truncate_is_visible_while_a_write_reply_is_lost() {
     reply_loss
         .drop_replies_during(async {
             write_all(&one, handle, 5, b", and more").await;
-            // Delegated, it does not wait for the answer.
+            // Under a delegation, the flush returns without the reply. Otherwise it is interrupted.
             let short_limit = wait_limit().or(Arc::new(|| Box::pin(tokio::time::sleep(Duration::from_millis(100)))));
             let _ = one.flush(handle, &short_limit).await;
         })
@@ -687,7 +688,7 @@ async fn more_than_the_buffer_holds_is_written_in_bounded_memory() {
 
 #[test]
 fn an_append_that_waits_for_buffer_space_refreshes_the_file_size() {
-    // A runtime that can be left behind: a write that turns round and round gives its thread to nobody.
+    // Use a runtime that can be abandoned, because a write that spins would never yield its thread.
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("starts");
     let ended = runtime.block_on(async {
         let cluster = TestCluster::on_broker().await;
@@ -696,8 +697,8 @@ fn an_append_that_waits_for_buffer_space_refreshes_the_file_size() {
         let (_, big) = make(&fs, "big", CreateHow::default()).await;
         let theirs = other.open(ino, true, &wait_limit()).await.expect("opens").handle;
         let (filler, large_append) = (vec![5; 63 << 20], vec![6; 48 << 20]);
-        // The buffer is nearly full when a little is appended, and must be nearly empty for the next part. By then
-        // the little one has left, and somebody else has appended, so nothing says where the file ends.
+        // The small append finds the buffer nearly full, and the large one must wait until it is nearly empty. By then
+        // the small one is sent and another mount has appended, so the file's size is unknown.
         assert_eq!(fs.write(big, 0, &filler, &wait_limit()).await.expect("writes") as usize, filler.len());
         write_all(&fs, log, 0, b"a little, ").await;
         let (appending, len) = (fs.clone(), large_append.len());

@@ -1,4 +1,4 @@
-//! How many requests, reads and chunks everyday work costs: the cheapest round trip is the one that is not made.
+//! Bounds the requests, downloads and uploads of everyday workloads.
 
 mod bulk;
 mod deep;
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 const LARGE: u64 = 64 << 20;
 const CHUNK: u64 = 512 << 10;
 
-/// What work cost: requests, of which several may share a record, records that ask for content, uploaded chunks.
+/// The numbers of requests (several may share a record), download request records and uploaded chunks.
 #[derive(Debug, PartialEq, Eq)]
 struct Cost {
     requests: u64,
@@ -42,15 +42,14 @@ async fn cost<T>(fs: &Fs, work: impl Future<Output = T>) -> (T, Cost) {
     (done, cost)
 }
 
-/// How often work has waited for an answer.
+/// Counts how often `work` waits for a reply.
 async fn waited<T>(fs: &Fs, work: impl Future<Output = T>) -> (T, u64) {
     let before = waits(fs);
     let done = work.await;
     (done, waits(fs) - before)
 }
 
-/// What is known and promised costs nothing. Where this process gets no time for 8 s promises lapse, and the next
-/// look renews them.
+/// Checks that `work` is served from the cache. Retries because leases expire if this process stalls for 8 s.
 async fn costs_nothing(fs: &Fs, work: impl AsyncFn()) {
     for _ in 0..10 {
         if cost(fs, work()).await.1 == NOTHING {
@@ -60,7 +59,7 @@ async fn costs_nothing(fs: &Fs, work: impl AsyncFn()) {
     panic!("it costs something each time");
 }
 
-/// Makes so many small files, each with its name as its content.
+/// Creates `count` small files, each with its name as its content.
 async fn make_small(creator: &Fs, dir: u64, count: usize) {
     make_files(creator, dir, count, |name| name.as_bytes().to_vec()).await;
 }
@@ -89,7 +88,7 @@ async fn entries(fs: &Fs, dir: u64) -> Vec<DirEntry> {
     all
 }
 
-/// What `ls -l` does.
+/// Lists and stats all entries, like `ls -l`.
 async fn list(fs: &Fs, dir: u64) -> usize {
     let entries = entries(fs, dir).await;
     for entry in &entries {
@@ -120,7 +119,7 @@ async fn a_listing_costs_a_request_for_each_thousand_names_and_nothing_the_secon
         made.await.expect("makes");
     }
 
-    // Where this process gets no time for 8 s promises lapse, and what they were about is asked for again.
+    // Retry, because a stall of 8 s expires the leases and causes extra requests.
     let mut tries = Vec::new();
     let fs = loop {
         let fs = cluster.fs().await;
@@ -159,7 +158,7 @@ async fn a_file_larger_than_the_cache_does_not_evict_a_small_one() {
         fs.release(opened.handle).expect("closes");
         (stat.ino, size)
     };
-    // How many chunks are downloaded for it.
+    // Reads a file and returns the number of downloaded chunks.
     let read = async |fs: &Fs, (ino, size): (u64, u64)| {
         let downloaded = || fs.client().status().counters.chunks_downloaded;
         let (before, handle) = (downloaded(), fs.open(ino, false, &wait_limit()).await.expect("opens").handle);
@@ -175,7 +174,7 @@ async fn a_file_larger_than_the_cache_does_not_evict_a_small_one() {
     let (small, large) = (write(&writer, b"small", CHUNK).await, write(&writer, b"large", LARGE).await);
     assert_eq!(read(&writer, small).await, 0);
 
-    // Where this process gets no time for 8 s, it does not know any more what lies behind the reader.
+    // Retry, because after a stall of 8 s the mount no longer knows which chunks the reader has passed.
     for _ in 0..5 {
         let reader = with_cache().await;
         assert!(read(&reader, small).await >= 1);
@@ -221,7 +220,7 @@ async fn small_files_are_prefetched_before_they_are_opened() {
     let (_, first) = cost(&fs, read()).await;
     assert!(first.requests <= NAMES as u64 && first.reads == 0, "{first:?}");
     costs_nothing(&fs, read).await;
-    // Another mount has read three of them: the others follow by themselves.
+    // After a new mount opens three files, it prefetches the following ones.
     let other = cluster.fs().await;
     let handle = other.opendir(ROOT);
     while !other.readdir(handle, 0, true, &wait_limit()).await.expect("lists").iter().any(|entry| entry.offset > 2) {}
@@ -246,7 +245,7 @@ async fn small_files_are_prefetched_before_they_are_opened() {
     .await;
 }
 
-/// As `stat dir/name` does, again and again; and removing them one by one.
+/// Models repeated `stat dir/name` calls, or removing files one by one.
 #[kfs_macros::simulated_test]
 async fn names_of_an_unknown_directory_cost_a_few_requests_however_many() {
     const NAMES: usize = 500;
@@ -269,7 +268,7 @@ async fn names_of_an_unknown_directory_cost_a_few_requests_however_many() {
         }
     })
     .await;
-    // The first name and some of the listing, then another one and the rest.
+    // Two lookups: the first fetches part of the listing, and the second fetches the rest.
     assert_eq!(cost.requests, 4);
     costs_nothing(&fs, async || {
         let absent = fs.lookup(dir, b"absent", &wait_limit()).await;
@@ -278,7 +277,7 @@ async fn names_of_an_unknown_directory_cost_a_few_requests_however_many() {
     .await;
 }
 
-/// As `ls -l` shows them; and as whoever goes through them finds them.
+/// Covers both `ls -l` and lookups of one symlink after another.
 #[kfs_macros::simulated_test]
 async fn symlinks_come_with_the_listing() {
     const LINKS: usize = 300;
@@ -314,27 +313,29 @@ async fn symlinks_come_with_the_listing() {
         }
     })
     .await;
-    // Beside four for the names, one may stand behind the first names of the listing.
+    // Four requests for the names, and one for a target that the first part of the listing may lack.
     assert!(all.requests <= 5, "{all:?}");
 }
 
-/// As find does.
+/// Models `find`.
 #[kfs_macros::simulated_test]
 async fn a_tree_costs_a_few_requests() {
     let (requests, waits) = walk_through(true).await;
     assert!(requests <= 6 && waits <= 4, "{requests} requests, {waits} waits");
 }
 
-/// Each directory is asked for once, after one walk in vain, and few are waited for. A listing does not ask back the directories in it,
-/// and so their attributes are not kept before their own listings have come. A program that is quicker than those asks for each of
-/// the 13 above them once more, and may wait for that and for the first one inside.
+/// After one unsuccessful tree prefetch, each directory takes one request, and few cause a wait.
+///
+/// A listing does not recall its subdirectories' delegations, so their attributes are not cached until their own
+/// listings arrive. A faster program requests each of the 13 parent directories again, and may wait for that request
+/// and for the first child.
 #[kfs_macros::simulated_test]
 async fn a_tree_that_another_mount_has_made_costs_a_request_for_each_directory() {
     let (requests, waits) = walk_through(false).await;
     assert!(requests <= 157 + 1 + 13 && waits <= 2 * 13, "{requests} requests, {waits} waits");
 }
 
-/// Goes through a tree of 157 directories, whose maker may have gone. Gives requests and waits.
+/// Walks a tree of 157 directories that another mount created. Returns the numbers of requests and waits.
 async fn walk_through(creator_has_closed: bool) -> (u64, u64) {
     const WIDE: usize = 12;
     let cluster = TestCluster::in_memory().await;
@@ -361,19 +362,19 @@ async fn walk_through(creator_has_closed: bool) -> (u64, u64) {
     (cost.requests, waits(&fs) - before)
 }
 
-/// Lists a directory and all below it. Gives how many it has listed.
+/// Lists a directory recursively. Returns the number of directories.
 async fn walk(fs: &Fs, dir: u64) -> usize {
     let (mut left, mut count) = (vec![dir], 0);
     while let Some(dir) = left.pop() {
         count += 1;
         let dirs = entries(fs, dir).await.into_iter().filter(|entry| entry.kind == FileKind::Dir);
-        // What is inside comes next, in its order.
+        // Walk depth first, in listing order.
         left.extend(dirs.rev().map(|entry| entry.ino));
     }
     count
 }
 
-/// They want to know what kind of filesystem it is; df wants to know how full.
+/// These programs call statfs only for the filesystem type. df needs current usage.
 #[kfs_macros::simulated_test]
 async fn find_and_rm_do_not_wait_for_statfs() {
     let (_place, fs, top) = tree(2, 1).await;
@@ -389,7 +390,7 @@ async fn find_and_rm_do_not_wait_for_statfs() {
     assert_eq!(fs.statfs_at(ROOT, &wait_limit()).await.expect("tells").inodes_used, 7);
 }
 
-/// As grep -r does.
+/// Models `grep -r`.
 #[kfs_macros::simulated_test]
 async fn reading_through_a_tree_waits_for_few_of_its_files() {
     let (_place, fs, top) = tree(30, 6).await;
@@ -402,7 +403,7 @@ async fn reading_one_file_per_directory_rarely_waits() {
     read_through(&fs, top, 100).await;
 }
 
-/// As `find -type f | xargs cat` does, or in the order of making, or what has sorted the names before: rsync, git.
+/// Reads in listing order (`find -type f | xargs cat`), creation order and name order (rsync, git).
 #[kfs_macros::simulated_test]
 async fn reading_previously_listed_files_rarely_waits() {
     for order in ["listed", "made", "named"] {
@@ -425,8 +426,8 @@ async fn reading_previously_listed_files_rarely_waits() {
     }
 }
 
-/// A new mount of a directory with so many directories, each with so many small files. Their names tell nothing of when they were
-/// made.
+/// Creates a tree of small files and returns a new mount of it. The directories' name order differs from their creation
+/// order.
 async fn tree(dirs: usize, files_in_each: usize) -> (TestCluster, Fs, u64) {
     let cluster = TestCluster::in_memory().await;
     let creator = cluster.fs().await;
@@ -437,14 +438,14 @@ async fn tree(dirs: usize, files_in_each: usize) -> (TestCluster, Fs, u64) {
         make_small(&creator, dir, files_in_each).await;
     }
     creator.client().drain(Duration::from_secs(60)).await;
-    // What it is delegated would else be waited for, until its lease is over.
+    // Return the delegations, or readers would wait for them to expire.
     creator.client().clone().close().await;
     let fs = cluster.fs().await;
     let top = fs.lookup(ROOT, b"top", &wait_limit()).await.expect("is there").ino;
     (cluster, fs, top)
 }
 
-/// Each file is asked for once, directories many at once, and hardly any is waited for, small though they are.
+/// Reads the whole tree. Checks for one request per file, batched listings and few waits.
 async fn read_through(fs: &Fs, top: u64, expected: usize) {
     let before = waits(fs);
     let (files, cost) = cost(fs, async {
@@ -474,14 +475,14 @@ fn waits(fs: &Fs) -> u64 {
     fs.client().status().counters.waits
 }
 
-/// Content that does not get smaller.
+/// Incompressible content.
 fn noise(name: &[u8]) -> Vec<u8> {
     let mut content = vec![0; 16 << 10];
     blake3::Hasher::new().update(name).finalize_xof().fill(&mut content);
     content
 }
 
-/// As a table is read by one of its columns.
+/// Models reading one column of a table.
 #[kfs_macros::simulated_test]
 async fn strided_reads_are_prefetched_in_batches() {
     const STEP: u64 = 3 * CHUNK;
@@ -499,7 +500,7 @@ async fn strided_reads_are_prefetched_in_batches() {
     creator.client().drain(Duration::from_secs(60)).await;
 
     let fs = cluster.fs().await;
-    // Little is asked for at once until it is known what the way takes.
+    // Warm up, because the download window stays small until the link has been measured.
     for file in entries(&fs, ROOT).await.iter().filter(|file| file.ino != stat.ino) {
         let opened = fs.open(file.ino, false, &wait_limit()).await.expect("opens");
         fs.read(opened.handle, 0, 4096, &wait_limit()).await.expect("reads");
@@ -517,7 +518,7 @@ async fn strided_reads_are_prefetched_in_batches() {
     assert!(cost.reads <= offsets.len() as u64 / 3, "{cost:?} for {}", offsets.len());
 }
 
-/// What is too large to come along with the answer to an open is fetched ahead too, however much of it is under way.
+/// Content that is too large for an open's reply is also prefetched, however much is already in flight.
 #[kfs_macros::simulated_test]
 async fn medium_files_are_prefetched_in_batches() {
     const FILES: usize = 400;
@@ -526,7 +527,7 @@ async fn medium_files_are_prefetched_in_batches() {
     make_files(&creator, ROOT, FILES, |name| noise(name.as_bytes())).await;
     creator.client().drain(Duration::from_secs(60)).await;
 
-    // Nothing comes before all are open.
+    // Hold all downloads until every file is open.
     let (fs, held) = cluster.fs_held(Topic::Reads).await;
     let (_, cost) = cost(&fs, async {
         held.send_replace(true);
@@ -552,7 +553,7 @@ async fn truncating_to_the_current_size_costs_nothing() {
     let (fs, p) = (cluster.fs().await, wait_limit());
     let (stat, opened) = fs.create(CALLER, ROOT, b"extracted", 0o644, CreateHow::default(), &p).await.expect("makes");
     let end = SetAttr { size: Some(5000), mtime: Some(SetTime::Now), ..SetAttr::default() };
-    // What lies there for long is sent by itself, so it may take more than one try.
+    // Background writeback may send the dirty data meanwhile, so this can take several attempts.
     costs_nothing(&fs, async || {
         fs.write(opened.handle, 0, &[7; 5000], &wait_limit()).await.expect("writes");
         let written = fs.getattr(stat.ino, &wait_limit()).await.expect("is there").mtime;
@@ -567,7 +568,7 @@ async fn truncating_to_the_current_size_costs_nothing() {
     assert_eq!(cluster.fs().await.lookup(ROOT, b"extracted", &p).await.expect("is there").size, 4000);
 }
 
-/// On a busy machine the listing came too late to be kept, and for a second each new name cost a round trip.
+/// On a busy machine, a listing that is processed too late to be cached makes each new name cost a round trip.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_lookup_caches_the_listing_even_on_a_stalled_runtime() {
     let cluster = TestCluster::in_memory().await;

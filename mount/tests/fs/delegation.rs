@@ -1,4 +1,4 @@
-//! A mount that is alone in a place answers for it itself, and others find all of it.
+//! A mount with a delegation completes changes locally, and other mounts still see all of them.
 
 mod truncation;
 
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-/// Records sent and times waited for an answer.
+/// Counts the records that `work` sends and its waits for a reply.
 async fn cost<T>(fs: &Fs, work: impl Future<Output = T>) -> (T, (u64, u64)) {
     let before = fs.client().status().counters;
     let done = work.await;
@@ -21,10 +21,10 @@ async fn cost<T>(fs: &Fs, work: impl Future<Output = T>) -> (T, (u64, u64)) {
     (done, (after.records_sent - before.records_sent, after.waits - before.waits))
 }
 
-/// What tar does with a file.
+/// Creates a file with the calls that tar makes.
 async fn unpack(fs: &Fs, dir: u64, name: &str) {
     let p = &wait_limit();
-    // What the kernel asks before.
+    // The kernel looks a name up before it creates it.
     assert!(fs.lookup(dir, name.as_bytes(), p).await.expect_err("is not there").is(Refusal::NotFound));
     let how = CreateHow::default();
     let (stat, opened) = fs.create(CALLER, dir, name.as_bytes(), 0o600, how, p).await.expect("makes");
@@ -55,7 +55,7 @@ async fn names(fs: &Fs, dir: u64) -> Vec<Vec<u8>> {
     names
 }
 
-/// A directory that this mount may answer for, with numbers for new inodes at hand.
+/// Creates a directory, and waits until the mount has its delegation and preallocated inode numbers.
 async fn delegated_dir(fs: &Fs, name: &str) -> u64 {
     let p = &wait_limit();
     let dir = fs.mkdir(CALLER, ROOT, name.as_bytes(), 0o755, p).await.expect("makes").ino;
@@ -79,22 +79,20 @@ async fn delegated_dir(fs: &Fs, name: &str) -> u64 {
     dir
 }
 
-/// Everything that was answered here has been answered by the server too, and what it says is known: the filesystem takes that in
-/// a moment after the client.
+/// Waits until the server has acknowledged all locally completed changes, and the filesystem has processed the replies.
 async fn wait_for_replies(fs: &Fs) {
     drain_client(fs).await;
     fs.sync_all(Duration::from_secs(60)).await.expect("nothing is refused");
 }
 
-/// The same of the client alone, which costs no wait and no record.
+/// Waits only until the client has all replies, which adds no counted wait or record.
 async fn drain_client(fs: &Fs) {
     fs.client().drain(Duration::from_secs(60)).await;
     let left = fs.client().unanswered();
     assert!(left.is_empty(), "{left:?}");
 }
 
-/// Does something again and again, until it costs no more records than that. What belongs together leaves in parts where
-/// this process gets no time, and a session renews itself now and then.
+/// Repeats `work` until it costs at most `max_records`. A stall can split a batch, and session renewals add records.
 async fn costs_at_most(fs: &Fs, max_records: u64, mut work: impl AsyncFnMut(u64)) {
     let mut costs = Vec::new();
     for round in 0..10 {
@@ -112,7 +110,7 @@ async fn costs_at_most(fs: &Fs, max_records: u64, mut work: impl AsyncFnMut(u64)
     panic!("{costs:?} records, and not {max_records}");
 }
 
-/// The write's answer is not here yet when the file gets another name and mode.
+/// The rename and the chmod happen before the write's reply arrives.
 #[kfs_macros::simulated_test]
 async fn mtime_survives_a_rename_while_the_write_is_in_flight() {
     let cluster = TestCluster::with_durable_log().await;
@@ -158,7 +156,7 @@ async fn client_clock_jumps_do_not_affect_file_times() {
     }
 }
 
-/// The second mount logs in where the server's clock is an hour behind, as another server's may be.
+/// The server's clock is an hour behind when the second mount logs in, as it may be after a failover.
 #[kfs_macros::simulated_test]
 async fn new_times_never_precede_observed_times() {
     const HOUR_NANOS: i128 = 3_600_000_000_000;
@@ -211,7 +209,7 @@ async fn mode_and_times_set_after_close_share_the_files_record() {
     }
 }
 
-/// Where this process gets no time for 8 s its delegation lapses, so there is more than one try.
+/// Retries because the delegation expires if this process stalls for 8 s.
 #[kfs_macros::simulated_test]
 async fn a_small_file_costs_no_wait_and_fsync_costs_one_wait() {
     let cluster = TestCluster::with_durable_log().await;
@@ -260,7 +258,7 @@ async fn a_tree_is_unpacked_without_waiting() {
     let p = &wait_limit();
 
     let (own, mut top, mut dirs) = (delegated_dir(&fs, "own").await, 0, Vec::new());
-    // A fifth more than there are files, and one for each directory.
+    // Allow 1.2 records per file and one per directory.
     costs_at_most(&fs, FILES * 6 / 5 + DIRS, async |round| {
         let name = format!("top {round}");
         fs.lookup(own, name.as_bytes(), p).await.expect_err("is not there");
@@ -278,7 +276,7 @@ async fn a_tree_is_unpacked_without_waiting() {
     })
     .await;
 
-    // Another mount finds all of it, and what this one adds to it from now on.
+    // Another mount sees the whole tree, and later additions too.
     let other = cluster.fs().await;
     let found = top;
     assert_eq!(names(&other, found).await.len() as u64, DIRS);
@@ -374,7 +372,7 @@ async fn renames_complete_locally_and_reach_other_mounts() {
     assert_eq!(here, there);
 }
 
-/// As `cp -a`, `rsync -AX` and `setfacl -R` do with each file.
+/// Models the calls that `cp -a`, `rsync -AX` and `setfacl -R` make for each file.
 #[kfs_macros::simulated_test]
 async fn xattrs_and_acls_are_set_without_waiting() {
     const ACCESS: &[u8] = b"system.posix_acl_access";
@@ -443,7 +441,7 @@ async fn xattrs_and_acls_are_set_without_waiting() {
     assert_eq!(&other.getxattr(inodes[0], b"user.b", p).await.expect("is there")[..], b"ours");
 }
 
-/// The link goes right after the program was answered, and another mount removes what it has renamed.
+/// A rename completes locally but cannot be sent, and another mount then removes its source.
 #[kfs_macros::simulated_test]
 async fn fsyncdir_reports_a_locally_completed_change_that_was_rejected() {
     let cluster = TestCluster::in_memory().await;
@@ -464,7 +462,7 @@ async fn fsyncdir_reports_a_locally_completed_change_that_was_rejected() {
     fs.releasedir(handle).expect("is open");
 }
 
-/// All that one inode has has room up to a limit, which the server counts the same way.
+/// The mount and the server compute the total size of an inode's xattrs in the same way.
 #[kfs_macros::simulated_test]
 async fn the_xattr_size_limit_is_enforced_locally() {
     let cluster = TestCluster::with_durable_log().await;
@@ -491,7 +489,7 @@ async fn the_xattr_size_limit_is_enforced_locally() {
     assert_eq!(fs.listxattr(ino, true, p).await.expect("lists").len(), 5 * "user.0\0".len());
 }
 
-/// git makes each of its objects under another name, links it and takes the first name away.
+/// git writes each object under a temporary name, links it and unlinks the temporary name.
 #[kfs_macros::simulated_test]
 async fn link_and_unlink_complete_without_waiting() {
     const FILES: u64 = 20;
@@ -512,7 +510,7 @@ async fn link_and_unlink_complete_without_waiting() {
             fs.unlink(top, temporary.as_bytes(), p).await.expect("removes");
             let stat = fs.lookup(top, name.as_bytes(), p).await.expect("is there");
             assert_eq!((stat.nlink, stat.ino, stat.mtime), (1, ino, LONG_AGO));
-            // And a copy of the tree with its links.
+            // Also link the file into another directory, like `cp -al`.
             fs.link(ino, dir, name.as_bytes(), p).await.expect("links");
         }
     })
@@ -530,7 +528,7 @@ async fn link_and_unlink_complete_without_waiting() {
     }
 }
 
-/// What has names in several directories is this mount's own when the answers are there.
+/// A file with links in several directories is delegated to the mount once the replies have arrived.
 #[kfs_macros::simulated_test]
 async fn changes_to_a_file_linked_in_two_directories_complete_locally() {
     let cluster = TestCluster::with_durable_log().await;
@@ -561,7 +559,7 @@ async fn changes_to_a_file_linked_in_two_directories_complete_locally() {
     assert!(other.lookup(found, b"moved", p).await.expect_err("is gone").is(Refusal::NotFound));
 }
 
-/// Whoever still has a directory that was removed here makes nothing in it.
+/// A process may still hold a directory whose removal completed locally.
 #[kfs_macros::simulated_test]
 async fn creating_in_a_removed_directory_fails() {
     let cluster = TestCluster::with_durable_log().await;
@@ -575,7 +573,7 @@ async fn creating_in_a_removed_directory_fails() {
     assert!(made.expect_err("has gone").is(Refusal::Stale));
 }
 
-/// What the server was asked for is known here behind all that was answered here before it.
+/// The cache must apply a change after all locally completed changes that preceded it.
 /// The race needs real threads.
 #[tokio::test(flavor = "multi_thread")]
 async fn earlier_replies_do_not_overwrite_a_later_change() {
@@ -593,7 +591,7 @@ async fn earlier_replies_do_not_overwrite_a_later_change() {
                 let file = fs.mknod(CALLER, dir, b"one", node, p).await.expect("makes").ino;
                 fs.mknod(CALLER, dir, b"two", node, p).await.expect("makes");
                 fs.rename((dir, b"one"), (dir, b"two"), RenameHow::Exchange, p).await.expect("exchanges");
-                // The answers to what came before it are taken in by another task.
+                // Let the task that processes the earlier replies run.
                 tokio::task::yield_now().await;
                 let moved = fs.getattr(file, p).await.expect("is there").ctime;
                 assert_eq!(fs.getattr(dir, p).await.expect("is there").mtime, moved, "{name}");
@@ -605,7 +603,7 @@ async fn earlier_replies_do_not_overwrite_a_later_change() {
     }
 }
 
-/// A database on a file that nobody else uses: what is under way when another mount asks for the lock is seen to first.
+/// Models a database with a single user. Its requests in flight are applied before another mount's lock request.
 #[kfs_macros::simulated_test]
 async fn locks_complete_locally_and_exclude_other_mounts() {
     let cluster = TestCluster::with_durable_log().await;
@@ -643,7 +641,7 @@ async fn locks_complete_locally_and_exclude_other_mounts() {
     assert_eq!(other.read(there, 0, 10, p).await.expect("reads")[..], b"written"[..]);
 }
 
-/// Two mounts that work in one place by turns never see an older state than the other one has left.
+/// Two mounts alternate in one directory, and each always sees the other's latest change.
 #[kfs_macros::simulated_test]
 async fn mounts_that_take_turns_see_each_other() {
     let cluster = TestCluster::with_durable_log().await;
@@ -678,7 +676,7 @@ async fn mounts_that_take_turns_see_each_other() {
             );
         }
         if round % 8 > 4 {
-            // Long enough for the one who comes next to have it for itself.
+            // Pause long enough for the next mount to get a delegation.
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
     }
@@ -699,13 +697,13 @@ async fn an_open_does_not_wait_for_another_files_delayed_prefetch() {
     }
     let fs = cluster.fs().await;
     all_names(&fs, ROOT).await;
-    // The content of one is delegated to another mount: nobody has waited for it for a second.
+    // After a second without contention, another mount gets the delegation of one file's content.
     let (other, held) = cluster.fs_held(Topic::Requests).await;
     tokio::time::sleep(Duration::from_millis(1200)).await;
     other.open(files[6], false, p).await.expect("opens");
     assert!(other.client().promises().is_delegated(&Lease::Content(Ino(files[6]))));
     held.send_replace(true);
-    // From the fourth on they have been asked for ahead, with the late one.
+    // From the fourth file on, these are prefetched together with the delegated file.
     for ino in &files[..6] {
         let opened = tokio::time::timeout(Duration::from_secs(3), fs.open(*ino, false, p)).await;
         fs.release(opened.expect("does not wait for the late one").expect("opens").handle).expect("closes");

@@ -1,4 +1,4 @@
-//! A server whose disk fills up while writes are under way.
+//! A server whose disk fills up while writes are in flight.
 
 use crate::cluster::{TestCluster, all_names, wait_limit};
 use crate::quota::{close, make, write};

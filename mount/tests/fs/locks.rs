@@ -1,5 +1,4 @@
-//! Locks between two filesystems: who has one sees what was written under it before, waiting ends as it
-//! should, and closing gives up what it should.
+//! Locks between two mounts: visibility of writes under a lock, timeouts, interrupts and release on close.
 
 use crate::cluster::{CALLER, TestCluster, wait_limit};
 use crate::content::make;
@@ -39,8 +38,8 @@ async fn try_lock(fs: &Fs, handle: u64, call: LockCall) -> bool {
     }
 }
 
-/// Asks for a lock that does not come, and gives up. The server's word on that is awaited for a tenth of a second only: on a busy
-/// machine it comes behind the caller's back.
+/// Requests an unavailable lock and gives up. The mount waits only 100 ms for the server to confirm the cancellation,
+/// so on a busy machine the error can differ.
 async fn assert_lock_is_abandoned(fs: &Fs, handle: u64, wait: bool, short_limit: WaitLimit) {
     match fs.lock(handle, lock_call(2, Flock), Exclusive, wait, &short_limit).await {
         Err(error) if error.is(Refusal::Cancelled) => {}
@@ -72,7 +71,7 @@ async fn a_new_lock_holder_reads_the_previous_holders_writes() {
     }
 }
 
-/// One whose pages are gone so long after it was asked to drop them: before, it may wait for one that it is reading.
+/// A fake kernel that drops pages only after a delay, as if one were being read, and then sets the flag.
 pub struct SlowKernel(pub Arc<AtomicBool>, pub Duration);
 
 impl Kernel for SlowKernel {
@@ -129,7 +128,7 @@ async fn a_lock_fails_if_stale_pages_cannot_be_dropped() {
     one.lock(a, lock_call(1, Process), Exclusive, true, &wait_limit()).await.expect("nobody has it");
 }
 
-/// It waits for what another mount is delegated, and that one's word does not come.
+/// The lock request waits for the recall of a delegation whose holder does not respond.
 #[kfs_macros::simulated_test]
 async fn a_nonblocking_lock_obeys_the_normal_timeout() {
     let cluster = TestCluster::in_memory().await;
@@ -158,7 +157,7 @@ async fn an_interrupted_unlock_still_follows_earlier_writes() {
     let cluster = TestCluster::in_memory().await;
     let ((one, a), (two, b)) = two_mounts(&cluster).await;
     one.lock(a, lock_call(1, Process), Exclusive, true, &wait_limit()).await.expect("locks");
-    // One more is delegated the content, and gives it back late: so the write waits in the server.
+    // A third mount gets the content's delegation and returns it late, so the server queues the write.
     let (third, held) = cluster.fs_held(Topic::Requests).await;
     let ino = third.lookup(third.root(), b"f", &wait_limit()).await.expect("looks").ino;
     let c = third.open(ino, false, &wait_limit()).await.expect("opens").handle;
@@ -180,7 +179,7 @@ async fn an_interrupted_unlock_still_follows_earlier_writes() {
     assert_eq!(two.read(b, 0, 3, &wait_limit()).await.expect("reads")[..], b"new"[..]);
 }
 
-/// Whoever wants it elsewhere waits for what was answered here, but not for ever.
+/// Another mount that wants the lock waits only a limited time for locally completed changes.
 #[kfs_macros::simulated_test]
 async fn a_lock_behind_a_large_backlog_does_not_complete_locally() {
     let cluster = TestCluster::in_memory().await;
@@ -200,7 +199,7 @@ async fn a_lock_taken_right_after_another_owners_close_is_kept() {
     let (ino, mut handle) = make(&fs, "file", CreateHow::default()).await;
     for round in 0..200 {
         assert!(try_lock(&fs, handle, lock_call(round, Flock)).await);
-        // Who is refused after all hears of that here.
+        // If the server rejected the locally granted lock, the read after this drain would fail.
         fs.client().drain(TIMEOUT).await;
         fs.read(handle, 0, 1, &wait_limit()).await.expect("still has its lock");
         fs.release(handle).expect("is open");
@@ -230,7 +229,7 @@ async fn an_interrupted_lock_request_is_cancelled() {
     assert!(!try_lock(&two, b, lock_call(2, Flock)).await);
 }
 
-/// Two threads wait for one lock; one is interrupted, and the server gives it to both before it hears of that.
+/// Two threads wait for one lock. One is interrupted, but the server grants both requests before the cancel arrives.
 #[kfs_macros::simulated_test]
 async fn cancelling_one_threads_lock_request_keeps_another_threads_lock() {
     let cluster = TestCluster::in_memory().await;

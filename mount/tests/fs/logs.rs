@@ -1,4 +1,4 @@
-//! Logs that are not always as they should be.
+//! Log wrappers that inject faults.
 
 use proto::frame::{Kind, frames, join};
 use proto::log::altered::Altered;
@@ -8,15 +8,15 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// For an answer to be lost.
+/// How long to wait for a reply to drop.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// One that brings no record of a topic there while it is told so.
+/// A log that holds back appends to `topic` while `is_held` is true.
 pub fn held(log: Arc<dyn Log>, topic: Topic, is_held: watch::Receiver<bool>) -> Arc<dyn Log> {
     Arc::new(Altered::held(log, move |of, _| of == topic, is_held))
 }
 
-/// One whose broker takes no record of a topic, for good.
+/// A log that permanently rejects appends to `topic`.
 pub fn refusing(log: Arc<dyn Log>, topic: Topic) -> Arc<dyn Log> {
     Arc::new(Altered::new(log).appends(move |log, of, partition, value| match of == topic {
         true => Box::pin(std::future::ready(Err(LogError::TooLarge { bytes: value.len() }))),
@@ -24,7 +24,7 @@ pub fn refusing(log: Arc<dyn Log>, topic: Topic) -> Arc<dyn Log> {
     }))
 }
 
-/// One to which each record of a topic takes its time, one after the other.
+/// A log that appends to `topic` one record at a time, each after `record_delay`.
 pub fn slow(log: Arc<dyn Log>, topic: Topic, record_delay: Duration) -> Arc<dyn Log> {
     let link: Arc<tokio::sync::Mutex<()>> = Arc::default();
     Arc::new(Altered::new(log).appends(move |log, of, partition, value| {
@@ -40,7 +40,7 @@ pub fn slow(log: Arc<dyn Log>, topic: Topic, record_delay: Duration) -> Arc<dyn 
     }))
 }
 
-/// Whether answers are taken and forgotten.
+/// Controls and counts the dropping of server replies.
 #[derive(Default)]
 pub struct ReplyLoss {
     is_dropping: AtomicBool,
@@ -48,7 +48,7 @@ pub struct ReplyLoss {
 }
 
 impl ReplyLoss {
-    /// Loses every answer from now on until one has been.
+    /// Drops all replies until `work` has finished and at least one was dropped.
     pub async fn drop_replies_during(&self, work: impl Future<Output = ()>) {
         let before = self.lost.load(Ordering::SeqCst);
         self.is_dropping.store(true, Ordering::SeqCst);
@@ -62,14 +62,14 @@ impl ReplyLoss {
         self.is_dropping.store(false, Ordering::SeqCst);
     }
 
-    /// A log that does so.
+    /// Wraps the server's log, so that its replies can be dropped.
     pub fn log(self: &Arc<Self>, log: Arc<dyn Log>) -> Arc<dyn Log> {
         let reply_loss = Arc::clone(self);
         Arc::new(Altered::new(log).appends(move |log, of, partition, value| {
             if of != Topic::Replies || !reply_loss.is_dropping.load(Ordering::SeqCst) {
                 return log.append(of, partition, value);
             }
-            // A busy server puts answers and pushes into one record.
+            // A busy server puts replies and notifications into one record.
             let all = frames(value).expect("the server writes whole frames");
             let others = all.iter().filter(|frame| frame.header().kind != Kind::Answer);
             let kept: Vec<_> = others.map(|frame| frame.record().clone()).collect();

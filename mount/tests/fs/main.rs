@@ -1,5 +1,4 @@
-//! The filesystem against a whole server in this process: over the log in memory
-//! through its functions, and over the embedded broker through real mounts.
+//! The filesystem against an in-process server, through direct calls and through real mounts.
 
 mod acls;
 mod atime;

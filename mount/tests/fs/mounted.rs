@@ -88,7 +88,7 @@ async fn read(file: &Arc<File>, offset: u64) -> [u8; 3] {
     tokio::task::spawn_blocking(read).await.expect("reads").expect("reads")
 }
 
-/// Whether they soon are these.
+/// Whether the file shows `expected` at `offset` within 10 s.
 async fn eventually_reads(file: &Arc<File>, offset: u64, expected: &[u8; 3]) -> bool {
     let eventually_reads = async {
         while read(file, offset).await != *expected {
@@ -144,12 +144,12 @@ async fn git_works_on_a_mount() {
     one.unmount().await;
 }
 
-/// The server tells a mount of no change that comes before it has confirmed that it has heard of another mount's interest.
+/// Until a mount confirms a recall or invalidation, the server does not notify it of further changes.
 #[tokio::test(flavor = "multi_thread")]
 async fn pages_read_without_a_lease_are_not_kept() {
     let cluster = TestCluster::in_memory().await;
     let (fs, other) = (cluster.fs().await, cluster.fs().await);
-    // It confirms late: as if the kernel did not say when it has forgotten attributes.
+    // Delay the confirmation, as if the kernel never finished invalidating attributes.
     fs.client().set_forgetter(Box::new(|_, _| ()));
     let one = Mounted::with(fs, &cluster, "one").await;
     let dir = one.run("mkdir d; echo old > d/f; sync d/f; stat -c %i d").await.trim().parse().expect("a number");
@@ -167,7 +167,7 @@ async fn pages_read_without_a_lease_are_not_kept() {
     one.unmount().await;
 }
 
-/// A write that had to wait for what another mount was delegated is answered without a promise.
+/// A write that waited for another mount's delegation gets a reply without a lease.
 #[tokio::test(flavor = "multi_thread")]
 async fn pages_written_without_a_lease_are_not_kept() {
     let cluster = TestCluster::in_memory().await;
@@ -180,7 +180,7 @@ async fn pages_written_without_a_lease_are_not_kept() {
         other.write(theirs, 0, content, &p).await.expect("writes");
         other.fsync(theirs, &p).await.expect("is sent");
     };
-    // Who alone goes on writing is delegated the content.
+    // A sole writer eventually gets the content's delegation.
     while !other.client().promises().is_delegated(&Lease::Content(Ino(ino))) {
         write(b"old").await;
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -196,7 +196,7 @@ async fn pages_written_without_a_lease_are_not_kept() {
     one.unmount().await;
 }
 
-/// The kernel drops no page that is just being read, and lets who asks for it wait.
+/// The kernel blocks the invalidation of a page that is being read.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_blocked_read_does_not_delay_invalidation_of_other_files() {
     let cluster = TestCluster::in_memory().await;
@@ -212,7 +212,7 @@ async fn a_blocked_read_does_not_delay_invalidation_of_other_files() {
         other.fsync(opened, &p).await.expect("is sent");
         other.release(opened).expect("closes");
     };
-    // More than comes along.
+    // Too large to arrive inline with the open's reply.
     write(b"large", &[b'.'; 300_000]).await;
     write(b"small", b"old").await;
     let one = Mounted::with(fs, &cluster, "one").await;
@@ -225,7 +225,7 @@ async fn a_blocked_read_does_not_delay_invalidation_of_other_files() {
     tokio::time::sleep(Duration::from_millis(200)).await;
     write(b"small", b"new").await;
     let (is_shown, is_read) = (eventually_reads(&small, 0, b"new").await, reading.is_finished());
-    // Or nothing here would ever end.
+    // Release the read before asserting, so that a failure cannot hang the test.
     held.send_replace(false);
     reading.await.expect("reads");
     assert!(is_shown && !is_read);
@@ -233,7 +233,7 @@ async fn a_blocked_read_does_not_delay_invalidation_of_other_files() {
     one.unmount().await;
 }
 
-/// The kernel drops its pages of a hole only if it is told that there is one.
+/// The killed call never succeeds in the kernel, so the mount must invalidate the pages itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_hole_punch_becomes_visible_to_open_files() {
     let cluster = TestCluster::in_memory().await;

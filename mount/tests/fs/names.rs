@@ -78,7 +78,7 @@ async fn two_mounts_see_each_others_names_at_once() {
     let p = wait_limit();
     for i in 0..50 {
         let name = format!("n{i}");
-        // The other has just learned that it is absent.
+        // Make the second mount cache the name as absent.
         assert!(two.lookup(ROOT, name.as_bytes(), &p).await.expect_err("is not there").is(Refusal::NotFound));
         let made = one.mkdir(CALLER, ROOT, name.as_bytes(), 0o755, &p).await.expect("makes");
         assert_eq!(two.lookup(ROOT, name.as_bytes(), &p).await.expect("is there").ino, made.ino);
@@ -113,13 +113,13 @@ async fn large_directories_are_listed_once_each_while_they_change() {
         assert_eq!(names.len(), 3002);
         assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), 3002);
     }
-    // Half of them go while another mount lists.
+    // Remove half of the files while another mount lists the directory.
     let other = cluster.fs().await;
     let handle = other.opendir(dir);
     let (mut names, mut offset, mut round) = (Vec::new(), 0, 0);
     loop {
         let entries = other.readdir(handle, offset, round % 2 == 0, &p).await.expect("lists");
-        // As a kernel's buffer would: a part of what is offered.
+        // Take only some entries, as the kernel's limited buffer would.
         let Some(last) = entries.get(99).or(entries.last()) else { break };
         offset = last.offset;
         names.extend(entries.iter().take(100).map(|e| String::from_utf8(e.name.clone()).expect("text")));
@@ -167,7 +167,7 @@ async fn attributes_and_extended_attributes_are_kept() {
     }
     other.removexattr(file.ino, b"user.a", &p).await.expect("removes");
     assert!(matches!(fs.getxattr(file.ino, b"user.a", &p).await, Err(FsError::NoAttribute)));
-    // What becomes of it in another directory nobody tells whoever looks at the first one.
+    // After a move, the old directory's lease no longer covers the file's cached xattrs.
     let dir = fs.mkdir(CALLER, ROOT, b"elsewhere", 0o755, &p).await.expect("makes").ino;
     assert_eq!(&fs.getxattr(file.ino, b"user.b", &p).await.expect("is there")[..], &big[..]);
     fs.rename((ROOT, b"f"), (dir, b"f"), RenameHow::Replace, &p).await.expect("moves");
@@ -194,7 +194,7 @@ async fn attributes_and_extended_attributes_are_kept() {
     let listed = fs.listxattr(file.ino, false, &p).await.expect("lists");
     assert_eq!(listed, b"security.s\0security.selinux\0user.b\0");
 
-    // Below a setgid directory everything is of its group.
+    // New entries inherit the group of a setgid directory.
     let dir = fs.mkdir(CALLER, ROOT, b"g", 0o755, &p).await.expect("makes");
     fs.setattr(dir.ino, SetAttr { mode: Some(0o2775), gid: Some(77), ..SetAttr::default() }, &p).await.expect("sets");
     let sub = fs.mkdir(CALLER, dir.ino, b"s", 0o755, &p).await.expect("makes");

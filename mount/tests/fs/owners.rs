@@ -1,13 +1,13 @@
-//! Who owns what, as root mounts and plain ones keep and show it.
+//! How root and unprivileged mounts store and display owners.
 
 use crate::cluster::{TestCluster, wait_limit};
 use mount::fs::{Caller, NewNode, Owners, ROOT, SetAttr, Stat};
 use proto::message::FileKind;
 
-/// A root mount: numbers stay, and the namespace's owner is shown as 1000 and 1001.
+/// A root mount stores numeric ids, and shows the namespace's owner as 1000:1001.
 const ROOT_MOUNT: Owners =
     Owners { keep_numbers: true, uid: 1000, gid: 1001, every_uid: false, every_gid: false, umask: 0 };
-/// A mount of a user with the number 7.
+/// A mount by the unprivileged user 7:8.
 const USER_MOUNT: Owners = Owners { keep_numbers: false, uid: 7, gid: 8, every_uid: false, every_gid: false, umask: 0 };
 
 fn owner(stat: &Stat) -> (u32, u32) {
@@ -33,7 +33,7 @@ async fn a_root_mount_stores_numeric_ids_and_maps_the_namespace_owner() {
     let other = cluster.fs_with_owners("/", Owners { uid: 5, gid: 6, ..USER_MOUNT }).await;
     assert_eq!(owner(&other.lookup(ROOT, b"owned", p).await.expect("finds")), (5, 6), "whoever mounts");
 
-    // The same number is another owner than the namespace's.
+    // An explicit uid stays numeric, even if it equals the one shown for the namespace's owner.
     let own = SetAttr { uid: Some(1000), gid: Some(1001), ..SetAttr::default() };
     root.setattr(owned.ino, own, p).await.expect("changes");
     assert_eq!(owner(&unprivileged.lookup(ROOT, b"owned", p).await.expect("finds")), (1000, 1001));
@@ -45,7 +45,7 @@ async fn an_unprivileged_mount_allows_no_other_owner() {
     let (root, unprivileged) =
         (cluster.fs_with_owners("/", ROOT_MOUNT).await, cluster.fs_with_owners("/", USER_MOUNT).await);
     let p = &wait_limit();
-    // allow_other lets others in; what they make is the namespace's as well.
+    // With allow_other, files that other users create also belong to the namespace's owner.
     let file = unprivileged.mknod(Caller { uid: 99, gid: 99, umask: 0 }, ROOT, b"file", FILE, p).await.expect("makes");
     assert_eq!(owner(&file), (7, 8));
     for set in

@@ -1,4 +1,4 @@
-//! Quotas: what programs are told, and when.
+//! When and how programs get quota errors.
 
 use crate::cluster::{CALLER, TestCluster, all_names, wait_limit};
 use mount::client::WaitLimit;
@@ -20,7 +20,7 @@ pub async fn make(fs: &Fs, name: &str, append: bool) -> (u64, u64) {
     (stat.ino, opened.handle)
 }
 
-/// Writes as write(2) is used: until nothing is left, or an error comes. Says how much went in.
+/// Repeats short writes until all data is written or one fails. Returns the bytes written and the error.
 pub async fn write(fs: &Fs, handle: u64, offset: u64, data: &[u8]) -> (usize, Option<FsError>) {
     let mut done = 0;
     while done < data.len() {
@@ -57,7 +57,7 @@ async fn the_write_that_exceeds_the_quota_gets_the_error() {
     let usage = statfs(&fs).await;
     assert_eq!((usage.bytes_total, usage.bytes_used), (3_000_000, 3_000_000));
 
-    // What is removed is free for the next write.
+    // A removal frees quota for the next write.
     fs.unlink(ROOT, b"a", &wait_limit()).await.expect("removes");
     assert_eq!(statfs(&fs).await.bytes_used, 0);
     let (_, handle) = make(&fs, "b", true).await;
@@ -87,7 +87,7 @@ async fn a_full_namespace_can_be_written_over() {
     assert_eq!(statfs(&fs).await.bytes_used, 200_000);
 }
 
-/// What one has reserved and does not use, another one gets.
+/// One mount's unused reservation is recalled for the other.
 #[kfs_macros::simulated_test]
 async fn two_mounts_fill_a_namespace_to_the_last_byte() {
     let cluster = cluster_with_quota(1 << 20).await;
@@ -100,7 +100,7 @@ async fn two_mounts_fill_a_namespace_to_the_last_byte() {
     close(&one, a).await;
     close(&other, b).await;
     assert_eq!(statfs(&one).await.bytes_used, 1 << 20);
-    // Removed there, free here, though it was open there a moment before.
+    // A removal on one mount frees quota for the other, although the file was open just before.
     other.unlink(ROOT, b"a", &wait_limit()).await.expect("removes");
     let (_, c) = make(&one, "c", false).await;
     assert_eq!(write(&one, c, 0, &vec![3; 100_000]).await.0, 100_000);
@@ -156,7 +156,7 @@ async fn the_inode_quota_is_enforced_at_creation() {
     fs.symlink(CALLER, ROOT, b"l", b"d", &wait_limit()).await.expect("there is room again");
 }
 
-/// What a mount makes where nobody else is waits for a reserve now and then, not for each.
+/// Under a delegation, only an occasional create waits for a new reservation.
 #[kfs_macros::simulated_test]
 async fn creates_complete_locally_under_an_inode_quota() {
     let cluster = TestCluster::in_memory().await;
@@ -192,7 +192,7 @@ async fn two_mounts_fill_the_inode_quota_without_losing_acknowledged_creates() {
     let ((by_one, one_hit_quota), (by_other, other_hit_quota)) = tokio::join!(fill(&one, a.ino), fill(&other, b.ino));
     assert!(one_hit_quota && other_hit_quota);
     assert_eq!(by_one + by_other, 97, "one made {by_one}, the other {by_other}");
-    // What one removes the other may make.
+    // An inode that one mount frees is available to the other.
     one.rmdir(a.ino, b"0", &wait_limit()).await.expect("removes");
     assert_eq!(statfs(&one).await.inodes_used, 99);
     other.mkdir(CALLER, b.ino, b"last", 0o755, &wait_limit()).await.expect("there is room again");
@@ -204,8 +204,8 @@ async fn two_mounts_fill_the_inode_quota_without_losing_acknowledged_creates() {
     assert_eq!((a, b), (by_one - 1 + 2, by_other + 1 + 2), "what was answered is there, beside . and ..");
 }
 
-/// What is written over frees as much as it has taken, so with little room left it went on for hours, a few bytes at a time (seed
-/// 62025565 of `sim-many`).
+/// An overwrite frees as much quota as it uses. If limited to the few free bytes, it would take hours of tiny writes
+/// (seed 62025565 of `sim-many`).
 #[kfs_macros::simulated_test]
 async fn a_write_beyond_the_quota_overwrites_existing_data_in_one_step() {
     let cluster = cluster_with_quota(10_014).await;
@@ -214,7 +214,7 @@ async fn a_write_beyond_the_quota_overwrites_existing_data_in_one_step() {
     for offset in [0, 20_000] {
         assert_eq!(write(&fs, handle, offset, &[1; 5000]).await.0, 5000);
     }
-    // Up to a hole, and up to the end.
+    // The first write stops at a hole, and the second at the end of the file.
     for offset in [0, 20_000] {
         assert_eq!(fs.write(handle, offset, &[2; 8000], &wait_limit()).await.expect("writes"), 5000);
     }
@@ -223,7 +223,7 @@ async fn a_write_beyond_the_quota_overwrites_existing_data_in_one_step() {
     close(&fs, handle).await;
 }
 
-/// Who had found it under its name a moment before is not told that this has gone.
+/// A mount that looked the file up just before its removal gets no notification that its last link is gone.
 #[kfs_macros::simulated_test]
 async fn a_file_opened_or_truncated_just_after_removal_is_eventually_freed() {
     let cluster = cluster_with_quota(10_000).await;

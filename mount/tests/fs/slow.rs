@@ -1,4 +1,4 @@
-//! A slow link: what is waited for beside much that is on its way.
+//! Waits and timeouts behind a large backlog on a slow link.
 
 use crate::cluster::{CALLER, TestCluster, wait_limit};
 use crate::content::{bytes, make};
@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Each record takes so long to the log.
+/// The time that each record takes to reach the log.
 pub const RECORD_DELAY: Duration = Duration::from_millis(60);
 
 /// Writes incompressible files of 48 KiB. The link is held meanwhile, so all writes are queued even on a slow machine.
@@ -37,7 +37,7 @@ pub async fn unpack(fs: &Fs, held: &watch::Sender<bool>, files: usize) {
     held.send_replace(false);
 }
 
-/// A place where another mount, which is gone, has left a file in a directory.
+/// A cluster with a directory and a symlink from a mount that has since closed.
 async fn cluster_with_symlink() -> TestCluster {
     let cluster = TestCluster::in_memory().await;
     let other = cluster.fs().await;
@@ -60,20 +60,20 @@ async fn an_unrelated_lookup_does_not_wait_for_the_write_backlog() {
     assert!(left > 1 << 20, "{before} bytes were on their way, {left} are still");
 }
 
-/// `timeout=` is for silence.
+/// `timeout=` limits the time without progress, not the total wait.
 #[kfs_macros::simulated_test]
 async fn a_request_does_not_time_out_while_its_backlog_drains() {
     let cluster = cluster_with_symlink().await;
     let (fs, held) = cluster.fs_slow_and_held(RECORD_DELAY).await;
     unpack(&fs, &held, 100).await;
     let (begun, timeout) = (Instant::now(), Duration::from_secs(1));
-    // What is used depends on all of it.
+    // Usage depends on all queued changes, so statfs waits for them.
     let statfs = fs.statfs(&WaitLimit::within(timeout)).await.expect("is told in the end");
     assert!(statfs.inodes_used >= 104, "{statfs:?}");
     assert!(begun.elapsed() > timeout, "or there was nothing to be waited for: {:?}", begun.elapsed());
 }
 
-/// Somebody looks after the mount every few seconds while the server is away.
+/// Models a monitor that polls the mount during a server outage.
 #[kfs_macros::simulated_test]
 async fn other_requests_do_not_extend_a_timeout() {
     let (cluster, reply_loss) = TestCluster::with_reply_loss().await;
@@ -92,7 +92,7 @@ async fn other_requests_do_not_extend_a_timeout() {
     reply_loss.drop_replies_during(waits).await;
 }
 
-/// One byte here and there takes more memory than a byte.
+/// Each scattered byte costs much more than a byte of memory.
 #[kfs_macros::simulated_test]
 async fn the_buffer_is_bounded_for_tiny_writes_too() {
     let (cluster, reply_loss) = TestCluster::with_reply_loss().await;

@@ -66,7 +66,7 @@ impl Fixture {
         self.cluster.dir.path().join(machine).join("known-keys").join(of.own_key().fingerprint())
     }
 
-    /// As `kfs share` of 0.1.2 does.
+    /// Pins a user's key in the format of `kfs share` 0.1.2.
     fn pin(&self, machine: &str, by: &Client, key: &UserKey) {
         fs::create_dir_all(self.known_keys(machine, by)).unwrap();
         fs::write(self.known_keys(machine, by).join(key.name.as_str()), key.fingerprint() + "\n").unwrap();

@@ -1,6 +1,5 @@
-//! The client against a whole server in this process, over the log in memory and
-//! over the embedded broker: logging in, changes and views, content both ways,
-//! promises between two clients, and everything going away and coming back.
+//! The client against an in-process server, over the in-memory log and the embedded broker: logins, changes, metadata
+//! reads, transfers, leases and recovery from failures.
 
 mod keys;
 
@@ -37,7 +36,7 @@ use zeroize::Zeroizing;
 const PASSWORD: &str = "unstretched test password";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A cluster: its log, its data, perhaps its broker.
+/// A log, a server's data directory and an optional embedded broker.
 struct TestCluster {
     dir: Arc<CheckedDir>,
     log: Arc<dyn Log>,
@@ -56,7 +55,7 @@ impl TestCluster {
     }
 
     fn with(log: Arc<dyn Log>, broker: Option<EmbeddedBroker>) -> TestCluster {
-        // Shown when a test fails.
+        // The log output is shown when a test fails.
         let _ = tracing_subscriber::fmt().with_test_writer().try_init();
         let dir = CheckedDir::create();
         data::init(&dir.path().join("data"), &dir.path().join("recovery.key")).expect("initialises");
@@ -67,7 +66,7 @@ impl TestCluster {
         self.dir.path().join("data")
     }
 
-    /// A log of its own, as another process has.
+    /// A separate connection to the log, as another process would have.
     fn another_log(&self) -> Arc<dyn Log> {
         self.broker.as_ref().map_or_else(|| Arc::clone(&self.log), kafka)
     }
@@ -91,7 +90,7 @@ impl TestCluster {
         self.admin().await.user_add(&[spec]).await.expect("adds");
     }
 
-    /// The user's sessions end, and the key pair is another one, though the password stays the same.
+    /// Resets the password to the same value, which ends the user's sessions and replaces the key pair.
     async fn set_password(&self, name: &str) {
         let recovery = KeyPair::read_recovery(&self.dir.path().join("recovery.key")).expect("reads");
         self.admin().await.user_passwd(&user(name), PASSWORD.as_bytes(), &recovery).await.expect("sets");
@@ -117,7 +116,7 @@ impl TestCluster {
     }
 }
 
-/// Nobody says under what.
+/// Marks a change as completed locally, without naming a delegation.
 fn without_delegations(as_of: LeaseGeneration) -> UsedDelegations {
     UsedDelegations { as_of, under: Vec::new() }
 }
@@ -168,7 +167,7 @@ async fn make_file(client: &Client, of: &str) -> Ino {
     attr(&call(client, create(client.root(), of, FileKind::File)).await.expect("created")).ino
 }
 
-/// Uploads `content` as a chunk; gives the write that puts it at the file's start.
+/// Uploads `content` as a chunk. Returns the write that puts it at the file's start.
 async fn chunk_write(client: &Client, ino: Ino, content: &[u8]) -> Op {
     let sealed = client.keys().seal_content(content).expect("seals");
     let chunk = client.upload_chunk(&sealed, &client.patience()).await.expect("uploads");
@@ -225,7 +224,7 @@ async fn a_login_needs_the_right_password_and_a_server() {
     server.stop().await.expect("stops");
 }
 
-/// As the machines of a cluster log in when they start.
+/// Many machines log in together when a compute cluster starts.
 #[kfs_macros::simulated_test]
 async fn concurrent_logins_are_not_treated_as_password_guessing() {
     let cluster = TestCluster::in_memory();
@@ -246,7 +245,7 @@ async fn changes_views_and_content(cluster: TestCluster) {
     let taken = call(&client, create(client.root(), "dir", FileKind::Dir)).await.expect_err("taken");
     assert_eq!(taken.refusal(), Some(Refusal::Exists));
 
-    // An absent name is promised to stay absent until further notice.
+    // A failed lookup grants a directory lease, so the absence can be cached.
     match call(&client, lookup(dir, "x")).await {
         Err(CallError::Refused { refusal: Refusal::NotFound, granted, .. }) => {
             let (lease, grant) = granted[0];
@@ -318,7 +317,7 @@ fn request_numbers(cluster: &TestCluster) -> Vec<Vec<u64>> {
     requests.map(|frames| frames.iter().map(|frame| frame.header().number).collect()).collect()
 }
 
-// On one thread, so that nothing else happens between what stands here without a wait.
+// Runs on one thread, so that background tasks run only at this test's await points.
 #[kfs_macros::simulated_test]
 async fn locally_completed_changes_share_a_record_with_later_requests() {
     let cluster = TestCluster::in_memory();
@@ -338,7 +337,7 @@ async fn locally_completed_changes_share_a_record_with_later_requests() {
     let sent = || client.status().counters.records_sent;
     call(&client, lookup(client.root(), "a")).await.expect_err("is not there");
 
-    // Whoever waits takes along what is held.
+    // An awaited request flushes the batched changes in its record.
     let before = (sent(), request_numbers(&cluster).len());
     let three = ["a", "b", "c"].map(made);
     assert_eq!(sent(), before.0);
@@ -355,7 +354,7 @@ async fn locally_completed_changes_share_a_record_with_later_requests() {
         "three changes are one request: {records:?}"
     );
 
-    // Where nothing comes behind it, it leaves by itself, and waiting for what is sent lets it leave.
+    // A batched change is sent after a delay, or as soon as a caller waits.
     let before = sent();
     made("d").await.expect("made");
     assert_eq!(sent(), before + 1);
@@ -364,7 +363,7 @@ async fn locally_completed_changes_share_a_record_with_later_requests() {
     assert_eq!(sent(), before + 2);
     held.await.expect("made");
 
-    // Large ones do not fit in one record.
+    // Large changes do not fit in one record.
     let before = sent();
     let large = ["f", "g", "h"].map(|of| local(create(client.root(), of, FileKind::File), vec![7; 30_000].into()));
     client.somebody_waits();
@@ -379,7 +378,7 @@ async fn locally_completed_changes_share_a_record_with_later_requests() {
     server.stop().await.expect("stops");
 }
 
-/// What a journal does not have is no secret between a program and this client: the program waits.
+/// Without a journal, the program waits for the server's reply, so batching would only delay it.
 #[kfs_macros::simulated_test]
 async fn changes_are_sent_immediately_without_a_journal() {
     let cluster = TestCluster::in_memory();
@@ -400,7 +399,7 @@ async fn changes_are_sent_immediately_without_a_journal() {
     server.stop().await.expect("stops");
 }
 
-/// Others may have been told by then of how it was.
+/// Other clients may already have seen the state without the change.
 #[kfs_macros::simulated_test]
 async fn a_change_after_a_recall_or_in_a_later_session_does_not_complete_locally() {
     let cluster = TestCluster::in_memory();
@@ -445,7 +444,7 @@ async fn leases_are_invalidated_before_a_change_is_acknowledged() {
         let change = proto::message::AttrChange { mode: Some(round), ..Default::default() };
         let changing = Instant::now();
         call(&a, Op::Upload(Upload::Setattr { ino: file, change })).await.expect("changed");
-        // Without the confirmation it would take until the lease ends.
+        // Unless `b` confirms the invalidation, the reply waits until the lease expires.
         assert!(changing.elapsed() < Duration::from_secs(8), "the confirmation releases the answer");
         assert_eq!(b.promises().grant(&lease), None, "it was broken before the change was answered");
         match invalidations.recv().await.expect("not closed") {
@@ -453,7 +452,7 @@ async fn leases_are_invalidated_before_a_change_is_acknowledged() {
             other => panic!("heard {other:?}"),
         }
     }
-    // A nameless file is kept for whoever has it open, and goes when that closes it.
+    // An unlinked file is kept until the client that has it open closes it.
     call(&b, Op::View(View::Extents { ino: file, from: 0, limit: 1 })).await.expect("answered");
     b.set_open(file);
     call(&a, Op::Delete(Delete::Unlink { dir: a.root(), name: name("file") })).await.expect("removed");
@@ -534,7 +533,7 @@ async fn an_ended_session_is_replaced_and_nothing_happens_twice() {
         assert!(ino > last, "in order, and once");
         last = ino;
     }
-    // The last ones may have been answered before the session ended; what comes now is not.
+    // Those changes may all have finished in the old session, so keep sending until it is replaced.
     let replaced = Instant::now();
     while client.status().session == session {
         assert!(replaced.elapsed() < TIMEOUT, "replaced");
@@ -566,7 +565,7 @@ async fn a_client_does_not_continue_as_a_recreated_user() {
     assert!(client.status().session.is_none() || client.status().session == session);
 }
 
-/// What whoever begins then does would come before it, and be undone by it.
+/// Otherwise the later replay would overwrite the new client's changes.
 #[kfs_macros::simulated_test]
 async fn connect_fails_until_an_orphaned_journal_can_be_replayed() {
     let cluster = TestCluster::in_memory();
@@ -594,7 +593,7 @@ async fn connect_fails_until_an_orphaned_journal_can_be_replayed() {
     drop((written, reservation, client));
     tokio::time::sleep(Duration::from_millis(300)).await;
 
-    // Also who waits for ever once it has begun.
+    // Even a `hard` client, which never times out once connected, must give up.
     let (log, timeout) = (without(Topic::Chunks), Duration::from_secs(5));
     let config = ClientConfig { log, timeout, hard: true, ..cluster.journaled("anna") };
     let refused = tokio::time::timeout(TIMEOUT * 2, Client::connect(config)).await.expect("gives up").err();
@@ -618,7 +617,7 @@ async fn the_next_client_replays_a_killed_clients_journal() {
     let content = pattern(300_000);
     server.stop().await.expect("stops");
 
-    // Nobody answers any more: this is what a crash must not lose.
+    // The server is down, so these changes stay in the journal, and must survive the client's crash.
     let write = chunk_write(&client, kept, &content).await;
     let written = client.submit(write, Bytes::new());
     let created = client.submit(create(client.root(), "late", FileKind::File), Bytes::new());
@@ -626,7 +625,7 @@ async fn the_next_client_replays_a_killed_clients_journal() {
         client.submit(Op::Delete(Delete::Unlink { dir: client.root(), name: name("never-was") }), Bytes::new());
     assert_eq!(client.status().journal.expect("there is one").entries, 3);
     drop((written, created, rejected, client));
-    // Its tasks let go of the journal as soon as they notice.
+    // Give the dropped client's tasks time to release the journal.
     tokio::time::sleep(Duration::from_millis(300)).await;
 
     let _server = cluster.server().await;
@@ -634,7 +633,7 @@ async fn the_next_client_replays_a_killed_clients_journal() {
     let next = Client::connect(cluster.journaled("anna")).await.expect("connects");
     assert_eq!(read(&next, kept).await, content);
     call(&next, lookup(next.root(), "late")).await.expect("created once");
-    // What was refused leaves the journal when its copy is on disk.
+    // A rejected change leaves the journal once its conflict file is on disk.
     let emptied = async {
         while next.status().journal.expect("there is one").entries > 0 {
             tokio::time::sleep(Duration::from_millis(10)).await;

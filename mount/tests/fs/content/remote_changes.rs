@@ -1,4 +1,4 @@
-//! Sizes and content while another mount's change puts in doubt what was written here.
+//! Sizes and content when another mount changes a file that has unacknowledged local writes.
 
 use super::{close, make, read_all, write_all};
 use crate::cluster::{TestCluster, wait_limit};
@@ -9,7 +9,8 @@ use proto::message::RenameHow;
 use std::task::Poll;
 use std::time::Duration;
 
-/// A file of 100 bytes, and ten more that one mount has appended and keeps for half a second: the rest of that write may follow.
+/// Creates a file of 100 bytes and appends ten more. They end on a page boundary, so the mount keeps them dirty for
+/// half a second in case the write continues.
 async fn file_with_dirty_append(fs: &Fs, name: &str) -> (u64, u64) {
     let (ino, log) = make(fs, name, CreateHow { append: true, ..CreateHow::default() }).await;
     write_all(fs, log, 0, &[1; 100]).await;
@@ -18,7 +19,7 @@ async fn file_with_dirty_append(fs: &Fs, name: &str) -> (u64, u64) {
     (ino, log)
 }
 
-/// Gives a file another size from another mount. This one lists the directory, and so knows that size without sending anything.
+/// Truncates the file through `other`. `fs` learns the new size from a listing, which does not flush its writes.
 async fn truncate_remotely(other: &Fs, fs: &Fs, ino: u64, size: u64) -> Stat {
     let p = &wait_limit();
     other.setattr(ino, SetAttr { size: Some(size), ..SetAttr::default() }, p).await.expect("truncates");
@@ -71,7 +72,7 @@ async fn a_file_renamed_during_lookup_has_its_append_in_its_size() {
     truncate_remotely(&other, &fs, new, 150).await;
     held.send_replace(true);
     let (stat, ()) = tokio::join!(fs.lookup(ROOT, b"old", p), async {
-        // It stands in the log, and its answer waits for the mount that is held.
+        // The rename reaches the log, but its reply waits for the mount whose requests are held.
         let short_limit = WaitLimit::within(Duration::from_millis(100));
         let _ = other.rename((ROOT, b"new"), (ROOT, b"old"), RenameHow::Exchange, &short_limit).await;
         held.send_replace(false);
@@ -80,7 +81,8 @@ async fn a_file_renamed_during_lookup_has_its_append_in_its_size() {
     assert_eq!(stat.size, read_all(&fs, stat.ino).await.len() as u64);
 }
 
-/// After its own cut a mount knows where the file ends, and not what is in it (seed 1655507 of `sim-many`).
+/// After its own truncate, a mount knows the size but not the extent map. The size then changes while a read fetches
+/// the map (seed 1655507 of `sim-many`).
 #[kfs_macros::simulated_test]
 async fn a_dirty_append_is_not_read_at_a_stale_offset() {
     let cluster = TestCluster::in_memory().await;
@@ -94,17 +96,17 @@ async fn a_dirty_append_is_not_read_at_a_stale_offset() {
     held.send_replace(true);
     let (read, ()) = tokio::join!(fs.read(log, 0, 200, p), async {
         write_all(&other, theirs, 0, &[3; 120]).await;
-        // It stands in the log, and its answer waits for the mount that is held.
+        // The write reaches the log, but its reply waits for the mount whose requests are held.
         let _ = other.flush(theirs, &WaitLimit::within(Duration::from_millis(100))).await;
         held.send_replace(false);
     });
     let read = read.expect("reads");
-    // Where this process gets no time for half a second, the append is first.
+    // If this process stalls for half a second, the append is applied first.
     let right = [[&[3; 120][..], &[2; 10]].concat(), [&[1; 100][..], &[2; 10]].concat(), vec![3; 120]];
     assert!(right.contains(&read.to_vec()), "{read:?}");
 }
 
-/// The answer to a write is lost, and a stat waits until it has been asked for again.
+/// A write's reply is lost, so a stat waits for the retry.
 #[kfs_macros::simulated_test]
 async fn a_delayed_stat_returns_consistent_attributes() {
     let (cluster, reply_loss) = TestCluster::with_reply_loss().await;
@@ -121,7 +123,7 @@ async fn a_delayed_stat_returns_consistent_attributes() {
     assert!(stat.nlink == 2 || stat.size < 9, "{stat:?}");
 }
 
-/// The file has more extents than one answer tells of, and is written to between the first answer and the next question.
+/// The extent map takes several replies, and the file changes between the first reply and the next request.
 #[kfs_macros::simulated_test]
 async fn a_read_that_needs_several_replies_returns_one_version() {
     let cluster = TestCluster::in_memory().await;
@@ -133,7 +135,7 @@ async fn a_read_that_needs_several_replies_returns_one_version() {
     other.fsync(theirs, p).await.expect("syncs");
     let handle = fs.open(ino, false, p).await.expect("opens").handle;
     let mut read = std::pin::pin!(fs.read(handle, 0, 599, p));
-    // It asks, and gets no further while it is not polled.
+    // Poll once, so that the read sends only its first request.
     assert!(std::future::poll_fn(|context| Poll::Ready(read.as_mut().poll(context))).await.is_pending());
     fs.statfs(p).await.expect("is answered behind it");
     write_all(&other, theirs, 1, &[2]).await;

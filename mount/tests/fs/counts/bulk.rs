@@ -1,4 +1,4 @@
-//! What a large file costs that is written and read in sequence.
+//! The cost of writing and reading a large file sequentially.
 
 use super::{CHUNK, cost, costs_nothing, waited};
 use crate::cluster::{TestCluster, wait_limit};
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 const MIB: u64 = 1 << 20;
 
-/// What each chunk holds.
+/// The content of every chunk.
 fn chunk() -> Vec<u8> {
     (0..CHUNK).map(|at| (at % 251) as u8 ^ (at >> 11) as u8).collect()
 }
@@ -35,7 +35,7 @@ async fn open(fs: &Fs, ino: u64) -> u64 {
     fs.open(ino, false, &wait_limit()).await.expect("opens").handle
 }
 
-/// Waits until a counter is that high; whether it comes to be.
+/// Waits until `counter` reaches `min`. Returns false on a timeout.
 pub(super) async fn reaches(min: u64, counter: impl Fn() -> u64) -> bool {
     let begun = Instant::now();
     while counter() < min && begun.elapsed() < Duration::from_secs(60) {
@@ -60,11 +60,11 @@ async fn a_large_file_costs_little_beside_its_chunks() {
     let begun = Instant::now();
     let ((ino, waits), writing) = cost(&fs, written).await;
     assert_eq!(writing.chunks, SIZE / CHUNK);
-    // One for each 8 MiB, and what a slow moment sends earlier: nothing lies for longer than half a second.
+    // Expect one request per 8 MiB, plus one per half second, after which dirty data is sent anyway.
     let late = begun.elapsed().as_millis() as u64 / 500;
     println!("{writing:?}, {late} for the time that it took, {waits} waits of the fsync");
     assert!(writing.requests <= 40 + late);
-    // A request names chunks by where the log has put them, so the last one leaves when they are there.
+    // A write references chunks by log offset, so fsync waits once for the uploads and once for the write.
     assert!(waits <= 2);
 
     let cold = cluster.fs().await;
@@ -75,14 +75,14 @@ async fn a_large_file_costs_little_beside_its_chunks() {
         handle
     })
     .await;
-    // What takes long to come, as on a slow link, is asked for in smaller parts.
+    // Slow downloads are requested in smaller batches.
     let late = begun.elapsed().as_millis() as u64 / 100;
     println!("{reading:?}, {late} for the time that it took");
     assert!(reading.reads + reading.requests <= SIZE / (4 * MIB) + late);
     costs_nothing(&cold, async || read(&cold, handle, SIZE - 8 * MIB..SIZE, &data).await).await;
 }
 
-/// No request gets through, so nothing is answered.
+/// All requests are held, so the writer gets no reply.
 #[kfs_macros::simulated_test]
 async fn chunks_upload_without_blocking_the_writer() {
     const SIZE: u64 = 16 * MIB;
@@ -96,8 +96,8 @@ async fn chunks_upload_without_blocking_the_writer() {
     fs.fsync(handle, &wait_limit()).await.expect("syncs");
 }
 
-/// Nobody knows at its first bytes that all of a file will be read: this holds from the fourth MiB on. How much of it is under way
-/// at once is the matter of `client/transfer/window.rs`.
+/// Read-ahead starts small, so the full distance applies from the fourth MiB. The client's transfer window decides how
+/// much is in flight at once.
 #[kfs_macros::simulated_test]
 async fn eight_mib_are_fetched_ahead_of_a_reader_and_a_second_one_costs_nothing() {
     const SIZE: u64 = 64 * MIB;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 const LEVELS: usize = 8;
 
-/// Each level has these directories. Returns the waits, and the requests that shared a record with another.
+/// Each level has the directories `subdirs`. Returns the waits, and the requests that shared a record with another.
 async fn read_deep_file(subdirs: &[&[u8]]) -> (u64, u64) {
     let cluster = TestCluster::with_durable_log().await;
     let (creator, mut dir) = (cluster.fs().await, ROOT);

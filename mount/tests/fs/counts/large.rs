@@ -6,13 +6,13 @@ use mount::fs::DirBounds;
 const NAMES: usize = 1500;
 const FILE: NewNode = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
 
-/// A mount that takes the directory for a large one, and keeps so many of its names.
+/// A mount that treats the test directory as large, and caches about `names` entries.
 async fn fs_with_name_cache(cluster: &TestCluster, names: usize) -> Fs {
     let dirs = DirBounds { large_above: 200, names_bytes: names * 110, fingerprints: 200, ..DirBounds::default() };
     cluster.fs_with(|config| config.dirs = dirs).await
 }
 
-/// With a root of small files that nobody is promised anything of; and their names as they are listed.
+/// A cluster whose root has many small files and no leases, and that directory's listing.
 async fn cluster_with_files() -> (TestCluster, Vec<DirEntry>) {
     let cluster = TestCluster::with_durable_log().await;
     let creator = cluster.fs().await;
@@ -23,7 +23,7 @@ async fn cluster_with_files() -> (TestCluster, Vec<DirEntry>) {
     (cluster, listed)
 }
 
-/// Makes names that follow no rule, as the kernel does it. Gives how many looks at the server that took.
+/// Looks up and creates unpredictable names, as the kernel would. Returns the number of requests besides the creates.
 async fn create_random_names(fs: &Fs, count: u64) -> u64 {
     let making = async {
         for name in (0..count).map(random_name) {
@@ -38,7 +38,7 @@ fn random_name(number: u64) -> String {
     format!("{:x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }
 
-/// Requests that it takes to find all of these.
+/// Looks up all `names` and returns the number of requests.
 async fn find_all(fs: &Fs, names: impl Iterator<Item = impl AsRef<[u8]>>) -> u64 {
     let finding = async {
         for name in names {
@@ -53,7 +53,7 @@ async fn creates_need_few_lookups_and_no_existing_name_is_missed() {
     let (cluster, listed) = cluster_with_files().await;
     let fs = fs_with_name_cache(&cluster, 400).await;
     let lookups = create_random_names(&fs, 1000).await;
-    // Some 30, and more where a busy machine makes pages slow.
+    // Usually about 30, and more if a busy machine delays the listing pages.
     assert!(lookups < 500, "{lookups}");
     // In listing order each lookup prefetches a page that exceeds this tiny cache, so most names come in reverse.
     let (in_order, rest) = listed.split_at(30);

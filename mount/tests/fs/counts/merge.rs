@@ -7,7 +7,7 @@ use mount::fs::{FsConfig, MergeFrom};
 #[kfs_macros::simulated_test]
 async fn reading_a_fragmented_log_merges_its_extents() {
     let cluster = TestCluster::with_durable_log().await;
-    // It knows the extents, and keeps no content.
+    // The writer caches the extent map but no content.
     let writer = cluster.fs_with(|config| config.cache_bytes = 1).await;
     let how = CreateHow { append: true, ..CreateHow::default() };
     let (made, opened) = writer.create(CALLER, ROOT, b"log", 0o644, how, &wait_limit()).await.expect("makes");
@@ -26,7 +26,7 @@ async fn reading_a_fragmented_log_merges_its_extents() {
         assert_eq!((now.size, now.mtime, now.ctime), (before.size, before.mtime, before.ctime));
     };
 
-    // Nobody waits for a merge that does not get through.
+    // A held merge must not count as a pending change.
     let (held, is_held) = cluster.fs_held(Topic::Requests).await;
     let config = FsConfig { merge_from: Some(MergeFrom::default()), ..FsConfig::new(OWNERS) };
     let reader = Fs::open_root(held.client().clone(), config, "/".as_ref(), &wait_limit()).await.expect("opens");

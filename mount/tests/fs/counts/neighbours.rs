@@ -1,11 +1,11 @@
-//! What programs wait for that open many files, of whatever size and in whatever order.
+//! The waits of programs that open many files, of any size and in any order.
 
 use super::{entries, make_files, noise, waits};
 use crate::cluster::{TestCluster, wait_limit};
 use mount::fs::{DirEntry, Fs, OpenHow, ROOT};
 use std::time::Duration;
 
-/// A cluster whose root has so many files, made by a mount that has gone.
+/// A cluster whose root has `count` files from a mount that has since closed.
 async fn cluster_with_files(count: usize, content: impl Fn(&str) -> Vec<u8>) -> TestCluster {
     let cluster = TestCluster::with_durable_log().await;
     let creator = cluster.fs().await;
@@ -15,7 +15,7 @@ async fn cluster_with_files(count: usize, content: impl Fn(&str) -> Vec<u8>) -> 
     cluster
 }
 
-/// Opens one after the other. Gives how many of them had to be asked for then.
+/// Opens the files in order. Returns how many opens waited for the server.
 async fn missed(fs: &Fs, files: impl IntoIterator<Item = &DirEntry>, reads: bool) -> u64 {
     let before = waits(fs);
     for file in files {
@@ -47,7 +47,7 @@ async fn write_only_opens_prefetch_no_content() {
     assert_eq!(fs.client().status().counters.reads, 0);
 }
 
-/// As an interpreter imports half of a package.
+/// Models an interpreter that imports half of a package.
 #[kfs_macros::simulated_test]
 async fn on_a_slow_link_a_directory_is_prefetched_in_any_access_order() {
     let cluster = cluster_with_files(60, |name| name.into()).await;

@@ -6,7 +6,7 @@ use proto::message::Refusal;
 
 /// A lookup, the create, the other mount's confirmation and the write.
 const RECORDS_PER_FILE: u64 = 4;
-/// How many steps must cost no more than that.
+/// The number of steps that must stay within `RECORDS_PER_FILE`.
 const MIN_CHEAP_STEPS: usize = 20;
 const MAX_STEPS: u64 = 500;
 

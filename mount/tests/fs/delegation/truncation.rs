@@ -1,8 +1,8 @@
-//! Large copies, cuts and files that are written anew, in a place that a mount has for itself.
+//! Large copies, truncations and rewrites under a delegation.
 
 use super::*;
 
-/// What is too large to be copied by reading and writing is copied on the server, and nobody waits for that either.
+/// A large copy runs on the server, and still completes locally.
 #[kfs_macros::simulated_test]
 async fn a_large_file_is_copied_without_waiting() {
     const BYTES: usize = 300_000;
@@ -33,7 +33,7 @@ async fn a_large_file_is_copied_without_waiting() {
     })
     .await;
     assert_eq!(waits, 0);
-    // Whoever reads it finds all of it, and what is appended stands behind it.
+    // A read sees the whole copy, followed by the appended data.
     let appended = fs.open(to.ino, true, p).await.expect("opens").handle;
     fs.write(appended, 0, b"behind", p).await.expect("appends");
     fs.flush(appended, p).await.expect("closes");
@@ -50,7 +50,7 @@ async fn a_large_file_is_copied_without_waiting() {
     assert!(other.read(opened, 0, 400_000, p).await.expect("reads")[..] == expected[..]);
 }
 
-/// As a shell does with `>` onto a file that is there, and an editor that cuts what was longer before.
+/// Models a shell's `>` on an existing file, and an editor that shortens a file.
 #[kfs_macros::simulated_test]
 async fn a_file_is_truncated_and_rewritten_without_waiting() {
     const BYTES: usize = 1_300_000;
@@ -64,7 +64,7 @@ async fn a_file_is_truncated_and_rewritten_without_waiting() {
         let bytes: Vec<u8> = (0..BYTES).map(|at| ((at + round) % 251) as u8).collect();
         fs.write(opened.handle, 0, &bytes, p).await.expect("writes");
         fs.flush(opened.handle, p).await.expect("closes");
-        // All of it is answered for, and its content known.
+        // Start with all writes acknowledged and the content cached.
         wait_for_replies(&fs).await;
         let mut expected = bytes.clone();
         assert_eq!(fs.read(opened.handle, 0, 2_000_000, p).await.expect("reads").len(), BYTES);
@@ -96,7 +96,7 @@ async fn a_file_is_truncated_and_rewritten_without_waiting() {
     }
 }
 
-/// As many programs keep their state: written anew, and read by the next step. Nothing gets to the server meanwhile.
+/// Models a state file that one step rewrites and the next reads, while no request reaches the server.
 #[kfs_macros::simulated_test]
 async fn a_rewritten_small_file_is_read_back_without_waiting() {
     let cluster = TestCluster::with_durable_log().await;
@@ -118,7 +118,6 @@ async fn a_rewritten_small_file_is_read_back_without_waiting() {
     assert_eq!(fs.read(opened.handle, 0, 4096, p).await.expect("reads")[..], *b"anew");
 }
 
-/// What another mount asks for sees the cut that it was not told of before.
 #[kfs_macros::simulated_test]
 async fn a_locally_completed_truncate_is_visible_to_other_mounts() {
     let cluster = TestCluster::with_durable_log().await;
@@ -133,7 +132,7 @@ async fn a_locally_completed_truncate_is_visible_to_other_mounts() {
         let there = other.open(stat.ino, false, p).await.expect("opens").handle;
         assert_eq!(other.read(there, 0, 100, p).await.expect("reads")[..], [round + 1; 7]);
         other.release(there).expect("closes");
-        // So long that it becomes this mount's again.
+        // In odd rounds, pause until the first mount can regain the delegation.
         tokio::time::sleep(Duration::from_millis(if round % 2 == 0 { 0 } else { 1100 })).await;
     }
 }

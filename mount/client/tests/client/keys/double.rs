@@ -22,7 +22,7 @@ pub struct LyingServer(Arc<Mutex<State>>);
 
 struct State {
     cluster: ClusterKey,
-    /// By login attempt, and by session.
+    /// The sessions, by login attempt id and by session id.
     sessions: HashMap<Sender, (SessionId, SessionSecret)>,
     /// The partition and hash of each request.
     requests: HashMap<(Sender, u64), Vec<SentRequest>>,
