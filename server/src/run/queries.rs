@@ -185,6 +185,8 @@ impl Apply {
             Query::Content { partition, name, reply } => {
                 let Some(partition) = self.partitions.get_mut(partition as usize) else { return Ok(()) };
                 let content: Option<Bytes> = kfs_machine::content(&mut partition.store, &name);
+                // An unreadable row looks absent, although a standby may have the content.
+                partition.store.check()?;
                 let (at, next) = ((name.epoch, name.offset), (partition.machine.epoch(), partition.next_offset));
                 let _ = reply.send((content, at < next && !partition.machine.is_waiting(name.position())));
             }

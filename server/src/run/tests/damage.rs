@@ -5,7 +5,9 @@ use crate::backup::Backup;
 use crate::backup::manifest::Manifest;
 use crate::backup::progress::Progress;
 use crate::store::PartitionStore;
+use proto::chunk::WrappedKey;
 use proto::log::Layout;
+use proto::message::{Piece, Source, Upload, WriteAt};
 use std::fs;
 
 const SEEDS: u64 = 8;
@@ -85,6 +87,41 @@ async fn a_salvaged_directory_passes_no_check_and_gives_no_backup() {
     assert!(copied.contains("--salvage") && checked.contains("--salvage"), "{copied}; {checked}");
     let data = DataDir::open(&fixture.data(), None).expect("opens");
     data.begin_state_copy().and_then(|()| data.end_state_copy()).expect("clears the marker for the final check");
+}
+
+#[kfs_macros::simulated_test]
+async fn an_unreadable_small_file_is_not_reported_as_missing() {
+    let (fixture, content) = (Fixture::new(), NAME.repeat(130).into_bytes());
+    let server = fixture.start().await;
+    fixture.add_user("ann", b"secret").await;
+    let mut client = Client::open(&fixture.log, "ann", b"secret").await;
+    let (ino, key) = (content::file(&mut client).await, WrappedKey { key_epoch: 1, wrapped: [7; WrappedKey::BYTES] });
+    let source = Source::Inline { payload_from: 0, payload_len: content.len() as u32 };
+    let pieces = vec![Piece { offset: 0, len: 100, source, chunk_from: 0, key }];
+    let write = Op::Upload(Upload::Write { ino, at: WriteAt::Offsets, pieces, reserved: false });
+    let proto::Position { epoch, partition, offset, .. } =
+        client.call_together(vec![(write, content.clone())]).await[0].at;
+    let (session, hash) = (client.done.session, hash_of(&content));
+    let name = ChunkName { topic: Topic::Requests, epoch, partition, offset, index: 0, session, hash };
+    server.stop().await.expect("stops");
+
+    let uncached = ServerConfig { cache_bytes: 0, ..ServerConfig::embedded(fixture.data()) };
+    let server = TestServer::start(uncached, Arc::new(fixture.log.clone())).expect("starts");
+    server.ready().await.expect("becomes ready");
+    let path = fixture.data().join(format!("state/{partition}.redb"));
+    let intact = fs::read(&path).expect("reads");
+    let mut damaged = intact.clone();
+    for (at, _) in intact.windows(content.len()).enumerate().filter(|(_, bytes)| *bytes == content) {
+        damaged[at] ^= 1;
+    }
+    fs::write(&path, damaged).expect("writes");
+    tokio::select! {
+        biased;
+        (served, _) = client.download(name) => panic!("the server replied {served:?}"),
+        error = server.failed() => assert!(error.to_string().contains("damaged"), "{error}"),
+    }
+    drop(server);
+    fs::write(&path, intact).expect("writes");
 }
 
 /// A stopped server with rows and a pack file, and the partition of those rows.
