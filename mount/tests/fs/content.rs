@@ -716,3 +716,21 @@ fn an_append_that_waits_for_buffer_space_refreshes_the_file_size() {
     runtime.shutdown_background();
     assert!(ended, "it has to end");
 }
+
+#[kfs_macros::simulated_test]
+async fn a_file_whose_write_has_failed_gets_no_new_name() {
+    let cluster = TestCluster::in_memory().await;
+    let fs = cluster.fs_refused(Topic::Chunks).await;
+    let (old, _) = make(&fs, "doc", CreateHow::default()).await;
+    let (_, handle) = make(&fs, "new", CreateHow::default()).await;
+    write_all(&fs, handle, 0, &bytes(1, 600_000)).await;
+    let renamed = fs.rename((ROOT, b"new"), (ROOT, b"doc"), RenameHow::Replace, &wait_limit()).await;
+    renamed.expect_err("the content is incomplete");
+    assert_eq!(fs.lookup(ROOT, b"doc", &wait_limit()).await.expect("exists").ino, old);
+    fs.fsync(handle, &wait_limit()).await.expect_err("the writer gets the error too");
+
+    let (stat, opened) = fs.tmpfile(CALLER, ROOT, 0o644, false, &wait_limit()).await.expect("creates");
+    write_all(&fs, opened.handle, 0, &bytes(1, 600_000)).await;
+    fs.link(stat.ino, ROOT, b"linked", &wait_limit()).await.expect_err("the content is incomplete");
+    fs.lookup(ROOT, b"linked", &wait_limit()).await.expect_err("does not exist");
+}
