@@ -13,12 +13,13 @@ mod tests;
 pub mod ticket_cache;
 mod value;
 
-use crate::log::kafka::{KafkaSettings, is_secret};
-use std::collections::BTreeMap;
+use crate::log::kafka::{KafkaSettings, is_secret, properties};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fmt;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 pub use value::{check_brokers, check_prefix, check_user, parse_duration, parse_size};
@@ -180,6 +181,12 @@ impl Config {
         })
     }
 
+    /// Opens fewer connections, for a command that normally transfers no content. Its first download takes longer.
+    pub fn for_metadata_only(mut self) -> Self {
+        self.kafka.0.insert(properties::METADATA_ONLY.to_owned(), true.to_string());
+        self
+    }
+
     /// Where the server serves metrics.
     pub fn server_metrics(&self) -> Option<std::net::SocketAddr> {
         self.kafka.0.get(SERVER_METRICS)?.parse().ok()
@@ -192,7 +199,32 @@ impl Config {
             prefix: self.prefix.clone(),
             properties: self.kafka.0.clone(),
             timeout: self.mount.timeout,
-        })
+        }
+        .with_config_files(&self.files))
+    }
+}
+
+/// Reads the files of [`Config::files`] again.
+pub(crate) fn reread(files: &[PathBuf]) -> Result<Options, ConfigError> {
+    let mut layers = Options::default();
+    for file in files {
+        // Opening a pipe again would block.
+        if !file.is_file() {
+            return Err(ConfigError::Unreadable {
+                file: file.clone(),
+                reason: "it is missing or not a regular file".into(),
+            });
+        }
+        layers.replace_by(file::read(file)?);
+    }
+    Ok(layers)
+}
+
+/// A running program reads its configuration repeatedly, and must not repeat the warnings.
+fn warn_once(message: &str) {
+    static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    if WARNED.lock().unwrap_or_else(PoisonError::into_inner).insert(message.to_owned()) {
+        tracing::warn!("{message}");
     }
 }
 

@@ -133,10 +133,18 @@ pub enum LogError {
     TooLarge { bytes: usize },
 }
 
-/// Callers retry a failing token source like an outage, but its message must not blame the brokers.
+/// Callers retry a failing login or partition like an outage, but its message must not say that all brokers are down.
 fn outage_summary(reason: &str) -> &'static str {
-    let is_login = reason.contains("token_command ") || reason.contains("the IAM login ");
-    if is_login { "cannot log in to Kafka" } else { "no Kafka broker is reachable" }
+    if reason.starts_with(kafka::faults::SUBJECT) {
+        "Kafka is degraded"
+    } else if ["token_command ", "the IAM login ", "SASL authentication", "SSL handshake failed", "SSL alert"]
+        .iter()
+        .any(|sign| reason.contains(sign))
+    {
+        "cannot log in to Kafka"
+    } else {
+        "no Kafka broker is reachable"
+    }
 }
 
 /// Tells a slow or broken link to the brokers from a silent server.
@@ -174,6 +182,11 @@ pub trait Log: Send + Sync + 'static {
 
     /// Starts to connect for a [`Log::read_from`] of one partition that will follow soon. Does not wait.
     fn prepare_read(&self, _topic: Topic) {}
+
+    /// Whether a client should connect for downloads before it needs one.
+    fn expects_downloads(&self) -> bool {
+        true
+    }
 
     /// Reads the given partitions from their starts as one stream. Blocks until
     /// the starts are known (at most the log's timeout).

@@ -111,7 +111,9 @@ pub(super) fn parse(file: &Path, text: &str) -> Result<Options, ConfigError> {
     for (key, (line, text)) in settings.0.iter().filter(|(key, _)| starts_with_any(key, &CONNECTION_KEYS)) {
         let wrong = |what: String| at(*line, escape_controls(&format!("`{key}`: {what}")));
         if starts_with_any(key, &BROKER_KEYS) {
-            tracing::warn!("{}", wrong("ignored, because only brokers use this setting; remove the line".to_owned()));
+            super::warn_once(
+                &wrong("ignored, because only brokers use this setting; remove the line".to_owned()).to_string(),
+            );
             continue;
         }
         if text.contains("${") && settings.get("config.providers").is_some() {

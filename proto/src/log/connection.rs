@@ -38,7 +38,7 @@ const ACTIVITY_LIMIT: Duration = Duration::from_secs(90);
 const DISRUPTED_AFTER: Duration = Duration::from_secs(7);
 const BACKOFF_RESET: Duration = Duration::from_secs(120);
 /// Fewer bytes in a sample may be only polls and metadata.
-const TRANSFER_BYTES: u64 = 8 << 10;
+pub(super) const TRANSFER_BYTES: u64 = 8 << 10;
 
 /// How long after a disruption a live session may still be waiting for its delayed replies.
 const SETTLE_TIME: Duration = Duration::from_secs(6);
@@ -82,7 +82,7 @@ pub(super) struct Sample {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Wait,
-    /// The client has no connection and no attempt in progress: start again from the configured addresses.
+    /// The client has no connection and no attempt in progress: start again from all known addresses.
     Bootstrap,
     Replace,
     /// [`Policy::fetch_size`] has changed.

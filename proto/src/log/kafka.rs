@@ -3,6 +3,7 @@
 //! * Up to four [producers](producer) open on first use: durable or transient (their `acks` differ), and control or
 //!   bulk (so that a large record never delays a small one).
 //! * Each [consumer](reader) has a polling thread and explicit offsets. There are no consumer groups.
+//! * All clients are opened from one [view] of the cluster, which knows its brokers, leaders and credentials.
 //! * One [policy](super::connection) decides when a producer or consumer is replaced.
 //! * Every blocking call ends within the settings' timeout.
 //! * The embedded broker is recognised by its cluster id. It does not wake a waiting fetch, so consumers poll it.
@@ -11,9 +12,11 @@ pub mod acl;
 pub mod audit;
 mod client;
 pub mod doctor;
+pub mod faults;
 pub mod incidents;
 mod inspect;
 pub(crate) mod msk;
+mod native;
 pub mod policy;
 mod produce;
 mod producer;
@@ -28,6 +31,7 @@ mod tests;
 pub(crate) mod tls;
 mod token;
 pub mod topics;
+mod view;
 mod warm_up;
 
 use crate::log::{Appended, Consumer, Layout, LinkStatus, Log, LogError, MAX_RECORD_BYTES, Start, Topic, block_on};
@@ -43,6 +47,7 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+use view::View;
 
 pub use topics::{create_topics, mending_commands, missing_topics, topic_commands};
 
@@ -130,6 +135,7 @@ pub(crate) struct Cluster {
     /// The attempt timeout that sufficed for the last query.
     attempt_timeout_ms: AtomicU64,
     link: supervisor::Link,
+    view: Arc<View>,
     spares: reader::Spares,
 }
 
@@ -138,6 +144,7 @@ impl Cluster {
         let names = Topic::ALL.iter().map(|&topic| (topic, settings.topic_name(topic))).collect();
         let attempt_timeout_ms = AtomicU64::new(MIN_ATTEMPT_TIMEOUT.as_millis() as u64);
         Cluster {
+            view: View::of(&settings),
             settings,
             names,
             embedded: false,
@@ -149,6 +156,27 @@ impl Cluster {
 
     fn name(&self, topic: Topic) -> &str {
         &self.names[&topic]
+    }
+
+    /// The fault that blocks any of these partitions, if one is known.
+    fn fault(&self, partitions: &[(Topic, u32)]) -> Option<LogError> {
+        let mut faults = self.view.faults();
+        faults.retain(|fault| partitions.contains(&(fault.topic, fault.partition)));
+        faults::outage(&self.settings.brokers, &faults)
+    }
+
+    /// The error for an operation on these partitions that has timed out.
+    fn unavailable(&self, partitions: &[(Topic, u32)], last_error: &LastError) -> LogError {
+        self.fault(partitions)
+            .filter(|_| last_error.refused().is_none())
+            .unwrap_or_else(|| self.unreachable(last_error))
+    }
+
+    /// The index of the topic's producer.
+    fn producer_index(&self, topic: Topic) -> usize {
+        // Without downloads, the login would be the only use of its producer.
+        let is_durable = topic.is_durable() || topic == Topic::Auth && self.settings.is_metadata_only();
+        usize::from(is_durable) * 2 + usize::from(topic.is_bulk())
     }
 
     fn unreachable(&self, last_error: &LastError) -> LogError {
@@ -171,14 +199,10 @@ impl Cluster {
 /// await those that matter.
 pub struct KafkaLog {
     cluster: Arc<Cluster>,
-    /// Indexed by [`producer_index`].
-    producers: [Producer; 4],
-    /// Until it fails: what it was opened with, such as a certificate, may be another by then.
-    admin: Mutex<Option<AdminClient<client::Callbacks>>>,
-}
-
-fn producer_index(topic: Topic) -> usize {
-    usize::from(topic.is_durable()) * 2 + usize::from(topic.is_bulk())
+    /// Indexed by [`Cluster::producer_index`].
+    producers: [Arc<Producer>; 4],
+    /// Kept only until its first error, because it caches leaders for 15 minutes.
+    admin: Mutex<Option<Arc<AdminClient<client::Callbacks>>>>,
 }
 
 impl KafkaLog {
@@ -193,15 +217,12 @@ impl KafkaLog {
         let querying = Producer::new(&cluster, true, false);
         let timeout = cluster.settings.timeout;
         cluster.embedded = querying.with_client(|client, last_error| {
-            let topic = Some(cluster.name(Topic::Requests));
-            retry_query(&cluster, last_error, timeout, |attempt_timeout| {
-                client.fetch_metadata(topic, attempt_timeout)
-            })?;
-            // librdkafka looks for its producer id when metadata comes, but the first may come
-            // before it is ready to; without a second the first append would wait for 0.5 s.
-            retry_query(&cluster, last_error, timeout, |attempt_timeout| {
-                client.fetch_metadata(topic, attempt_timeout)
-            })?;
+            // The bootstrap connection may serve the first query. The second opens one that stays.
+            for _ in 0..2 {
+                retry_query(&cluster, last_error, timeout, |within| {
+                    cluster.view.metadata(client, Topic::Requests, within)
+                })?;
+            }
             Ok(client::is_embedded(client, timeout))
         })?;
         let cluster = Arc::new(cluster);
@@ -218,7 +239,7 @@ impl KafkaLog {
         let (mut cluster, started) = (Cluster::new(settings), Instant::now());
         let producer = |durable, bulk| Producer::new(&cluster, durable, bulk);
         let producers = [producer(false, false), producer(false, true), producer(true, false), producer(true, true)];
-        let id = producers[producer_index(Topic::Auth)].with_client(|client, last_error| {
+        let id = producers[cluster.producer_index(Topic::Auth)].with_client(|client, last_error| {
             for topic in [Topic::Auth, Topic::Reads] {
                 warm_up::expect_topic(client, cluster.name(topic));
             }
@@ -242,6 +263,33 @@ impl KafkaLog {
     pub fn is_embedded(&self) -> bool {
         self.cluster.embedded
     }
+
+    fn producer(&self, topic: Topic) -> &Arc<Producer> {
+        &self.producers[self.cluster.producer_index(topic)]
+    }
+
+    /// Sends DeleteRecords for one partition. If the kept client fails, a new one tries with the current leaders.
+    fn delete_records(&self, offsets: &TopicPartitionList) -> Result<Result<(), KafkaError>, LogError> {
+        let Cluster { settings, view, .. } = &*self.cluster;
+        let options =
+            AdminOptions::new().request_timeout(Some(settings.timeout)).operation_timeout(Some(settings.timeout));
+        let mut kept = self.admin.lock().unwrap_or_else(PoisonError::into_inner);
+        loop {
+            let reused = kept.take().filter(|admin| !view.is_outdated(admin.inner().context()));
+            let is_new = reused.is_none();
+            let admin = reused.map_or_else(|| client::admin(&self.cluster), Ok)?;
+            client::renew_token(&admin, settings)?;
+            let result = block_on(admin.delete_records(offsets, &options))
+                .and_then(|list| list.elements().iter().try_for_each(|element| element.error()));
+            let has_timed_out = result
+                .as_ref()
+                .is_err_and(|error| error.rdkafka_error_code() == Some(RDKafkaErrorCode::OperationTimedOut));
+            *kept = result.is_ok().then_some(admin);
+            if result.is_ok() || is_new || has_timed_out {
+                return Ok(result);
+            }
+        }
+    }
 }
 
 impl Log for KafkaLog {
@@ -249,32 +297,40 @@ impl Log for KafkaLog {
         if value.len() > MAX_RECORD_BYTES {
             return Box::pin(std::future::ready(Err(LogError::TooLarge { bytes: value.len() })));
         }
-        self.producers[producer_index(topic)].append(&self.cluster, topic, partition, value)
+        let stored = self.producer(topic).append(&self.cluster, topic, partition, value);
+        Box::pin(async move { Ok(stored.await?.offset) })
     }
 
     fn hurry(&self, topic: Topic) {
-        self.producers[producer_index(topic)].hurry();
+        self.producer(topic).hurry();
     }
 
     fn abort_appends(&self, topic: Topic) {
-        self.producers[producer_index(topic)].purge();
+        self.producer(topic).purge();
     }
 
     fn prepare_append(&self, topic: Topic, partition: Option<u32>) {
-        self.producers[producer_index(topic)].warm_up(self.cluster.name(topic).to_owned(), partition);
+        // The login connects the shared producer.
+        if partition.is_some() || !self.cluster.settings.is_metadata_only() {
+            self.producer(topic).warm_up(topic, partition);
+        }
     }
 
     fn prepare_read(&self, topic: Topic) {
         self.cluster.spares.open(&self.cluster, topic);
     }
 
+    fn expects_downloads(&self) -> bool {
+        !self.cluster.settings.is_metadata_only()
+    }
+
     fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Consumer, LogError> {
-        reader::start(&self.cluster, starts)
+        self.cluster.view.with_current_credentials(|| reader::start(&self.cluster, starts))
     }
 
     fn bounds(&self, topic: Topic, partition: u32) -> Result<(u64, u64), LogError> {
         let cluster = &self.cluster;
-        self.producers[producer_index(Topic::Requests)].with_client(|client, last_error| {
+        self.producer(Topic::Requests).with_client(|client, last_error| {
             bounds(cluster, client, last_error, topic, partition, cluster.settings.timeout)
         })
     }
@@ -285,8 +341,8 @@ impl Log for KafkaLog {
             return Ok(None);
         }
         // The topic's own producer asks, because it rejects partitions beyond its cached count.
-        self.producers[producer_index(topic)].with_client(|client, last_error| {
-            let metadata = client.fetch_metadata(Some(cluster.name(topic)), cluster.settings.timeout);
+        self.producer(topic).with_client(|client, last_error| {
+            let metadata = cluster.view.metadata(client, topic, cluster.settings.timeout);
             match metadata.map_err(|_| cluster.unreachable(last_error))?.topics() {
                 [found] if found.error().is_none() => Ok(Some(found.partitions().len() as u32)),
                 _ => Err(cluster.no_topic(topic)),
@@ -309,21 +365,7 @@ impl Log for KafkaLog {
         offsets
             .add_partition_offset(name, partition as i32, Offset::Offset(before as i64))
             .map_err(|error| refusal(tried(), &error))?;
-        let timeout = Some(self.cluster.settings.timeout);
-        let options = AdminOptions::new().request_timeout(timeout).operation_timeout(timeout);
-        let done = {
-            let mut place = self.admin.lock().unwrap_or_else(PoisonError::into_inner);
-            let admin = place.take().map_or_else(|| client::admin(&self.cluster.settings), Ok)?;
-            client::renew_token(&admin, &self.cluster.settings)?;
-            let done = block_on(admin.delete_records(&offsets, &options));
-            *place = done.is_ok().then_some(admin);
-            done
-        };
-        let outcome = done.and_then(|list| match list.elements().first() {
-            Some(element) => element.error(),
-            None => Ok(()),
-        });
-        match outcome {
+        match self.delete_records(&offsets)? {
             Ok(()) => Ok(()),
             Err(error) => match error.rdkafka_error_code() {
                 Some(RDKafkaErrorCode::OffsetOutOfRange) => {
@@ -332,10 +374,12 @@ impl Log for KafkaLog {
                 }
                 Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Err(acl::denied(acl::Operation::Delete, name)),
                 Some(RDKafkaErrorCode::UnknownTopicOrPartition) => Err(self.cluster.no_topic(topic)),
-                Some(code) if client::is_transient(code) => Err(LogError::Unreachable {
-                    brokers: self.cluster.settings.brokers.clone(),
-                    reason: format!("could not {}: {code}", tried()),
-                }),
+                Some(code) if client::is_transient(code) => {
+                    Err(self.cluster.fault(&[(topic, partition)]).unwrap_or_else(|| LogError::Unreachable {
+                        brokers: self.cluster.settings.brokers.clone(),
+                        reason: format!("could not {}: {code}", tried()),
+                    }))
+                }
                 _ => Err(refusal(tried(), &error)),
             },
         }
@@ -381,8 +425,8 @@ fn query_leaders<C: ClientContext, T>(
         for of_topic in partitions.chunk_by(|one, other| one.0 == other.0) {
             let topic = of_topic[0].0;
             let within = attempt_timeout.min(deadline.saturating_duration_since(Instant::now()));
-            // This creates no topic: `allow.auto.create.topics` is off.
-            let metadata = client.fetch_metadata(Some(cluster.name(topic)), within)?;
+
+            let metadata = cluster.view.metadata(client, topic, within)?;
             let Some(found) = metadata.topics().first() else { continue };
             if let Some(RDKafkaErrorCode::TopicAuthorizationFailed) = found.error().map(Into::into) {
                 return Ok(Err(acl::denied(acl::Operation::Read, cluster.name(topic))));
@@ -394,6 +438,10 @@ fn query_leaders<C: ClientContext, T>(
             }
         }
         Err(error)
+    })
+    .map_err(|error| match error {
+        LogError::Unreachable { .. } => cluster.unavailable(partitions, last_error),
+        error => error,
     })?
 }
 

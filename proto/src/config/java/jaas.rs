@@ -65,7 +65,9 @@ fn token_endpoint(file: &Path, options: &BTreeMap<&str, String>) -> Result<Trans
         return Err(format!("oauth.{option} has no translation: {USE_TOKEN_COMMAND}"));
     }
     if get("ssl.keystore.location").or(get("ssl.keystore.key")).is_some() {
-        tracing::warn!("kfs sends no client certificate to the token endpoint; if it needs one, use `token_command`");
+        crate::config::warn_once(
+            "kfs sends no client certificate to the token endpoint; if it needs one, use `token_command`",
+        );
     }
     let mut translated = truststore(file, ["https.ca.location", "https.ca.pem"], get)?;
     translated.extend(get("token.endpoint.uri").map(|_| ("sasl.oauthbearer.method", "oidc".to_owned())));

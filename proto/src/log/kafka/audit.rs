@@ -147,6 +147,7 @@ impl TopicDescription {
         use Severity::{Advisory, Unsafe, Unusable};
         const DELETES: &str = "Kafka may delete data before kfs stores it";
         const ONE_COPY: &str = "the failure of one broker can lose acknowledged changes";
+        const NEEDS_ALL: &str = "a partition needs every replica and stops while one broker restarts";
         const LINGERS: &str = "records fill the brokers' disks long after their retention";
         // Negative limits mean "unlimited".
         let below = |limit: i64| value.parse().is_ok_and(|number: i64| (0..limit).contains(&number));
@@ -178,6 +179,8 @@ impl TopicDescription {
             "min.insync.replicas" if replicated && below(2) => (Unsafe, ONE_COPY),
             // A single broker is taken to be for development.
             "replication.factor" if durable && self.brokers > 1 && below(2) => (Unsafe, ONE_COPY),
+            "replication.factor" if self.brokers > 1 && below(2) => (Advisory, NEEDS_ALL),
+            "min.insync.replicas" if self.replicas > 1 && above(i64::from(self.replicas) - 1) => (Advisory, NEEDS_ALL),
             "segment.ms" if above(retention_ms.max(60 * MINUTE_MS)) => (Advisory, LINGERS),
             "segment.bytes" if above(256 << 20) => (Advisory, LINGERS),
             _ => return None,
@@ -200,7 +203,7 @@ mod tests {
 
     #[test]
     fn topics_that_kfs_creates_have_no_issues() {
-        for (topic, brokers) in Topic::ALL.into_iter().flat_map(|topic| [(topic, 1), (topic, 2), (topic, 3)]) {
+        for (topic, brokers) in Topic::ALL.into_iter().flat_map(|topic| [(topic, 1), (topic, 3)]) {
             assert_eq!(issues(&KafkaSettings::new("b:1", "t"), topic, brokers, brokers as u32, ""), []);
         }
     }
@@ -215,7 +218,9 @@ mod tests {
             (Topic::Requests, 1, 1, "unclean.leader.election.enable=true", None),
             (Topic::Chunks, 3, 3, "min.insync.replicas=1", Some(Unsafe)),
             (Topic::Chunks, 3, 1, "replication.factor=1", Some(Unsafe)),
-            (Topic::Replies, 3, 1, "replication.factor=1", None),
+            (Topic::Replies, 3, 1, "replication.factor=1", Some(Advisory)),
+            (Topic::Chunks, 3, 2, "min.insync.replicas=2", Some(Advisory)),
+            (Topic::Chunks, 3, 3, "min.insync.replicas=3", Some(Advisory)),
             (Topic::Auth, 1, 1, "cleanup.policy=compact,delete", Some(Unusable)),
             (Topic::Requests, 1, 1, "message.timestamp.type=CreateTime", Some(Unusable)),
             (Topic::Bulk, 1, 1, "max.message.bytes=131072", Some(Unusable)),

@@ -1,15 +1,17 @@
 //! The properties, logging and error tracking that all librdkafka clients share.
 
 use super::sockets::Sockets;
-use super::{KafkaSettings, incidents, msk, properties, tls, token};
+use super::{Cluster, KafkaSettings, incidents, msk, native, properties, tls, token};
 use crate::log::LogError;
 use crate::log::connection::SETUP_TIMEOUT;
 use rdkafka::admin::AdminClient;
 use rdkafka::client::{Client, ClientContext, OAuthToken};
 use rdkafka::config::{FromClientConfigAndContext, RDKafkaLogLevel};
-use rdkafka::consumer::ConsumerContext;
+use rdkafka::consumer::{BaseConsumer, ConsumerContext};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
-use rdkafka::{ClientConfig, Statistics};
+use rdkafka::{ClientConfig, Statistics, Timestamp};
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -62,7 +64,7 @@ pub(super) fn config(settings: &KafkaSettings, defaults: &[(&str, &str)], fixed:
     config
 }
 
-/// [`config`] for [`super::supervisor::open`]. A connection in the broker's queue is subject to both timeouts.
+/// [`config`] for a long-lived client. A connection in the broker's queue is subject to both timeouts.
 pub(super) fn supervised_config(
     settings: &KafkaSettings,
     defaults: &[(&str, &str)],
@@ -70,7 +72,12 @@ pub(super) fn supervised_config(
 ) -> ClientConfig {
     let setup_ms = SETUP_TIMEOUT.as_millis().to_string();
     let setup = ["socket.connection.setup.timeout.ms", "api.version.request.timeout.ms"].map(|key| (key, &*setup_ms));
-    config(settings, &[&setup, defaults].concat(), fixed)
+    let mut config = config(settings, &[&setup, defaults].concat(), fixed);
+    // librdkafka would bootstrap beside each reconnection, and so double the connections to an overloaded broker.
+    if native::can_track_sockets(&config) && config.get("metadata.recovery.strategy").is_none() {
+        config.set("metadata.recovery.strategy", "none");
+    }
+    config
 }
 
 /// Creates a client. The error names an invalid property.
@@ -101,9 +108,11 @@ pub(super) fn with_feature_hint(reason: String) -> String {
     }
 }
 
-pub(super) fn admin(settings: &KafkaSettings) -> Result<AdminClient<Callbacks>, LogError> {
+pub(super) fn admin(cluster: &Cluster) -> Result<Arc<AdminClient<Callbacks>>, LogError> {
+    let settings = &cluster.settings;
     // Nobody polls an admin client's events, so statistics would pile up.
-    let admin = open(config(settings, &[], &[]).remove("statistics.interval.ms"), Callbacks::default())?;
+    let admin: Arc<AdminClient<Callbacks>> =
+        cluster.view.open(config(settings, &[], &[]).remove("statistics.interval.ms"), Callbacks::default(), None)?;
     renew_token(&admin, settings)?;
     Ok(admin)
 }
@@ -115,8 +124,20 @@ pub(super) fn renew_token(admin: &AdminClient<Callbacks>, settings: &KafkaSettin
         .map_err(|reason| LogError::Unreachable { brokers: settings.brokers.clone(), reason })
 }
 
+/// Serves errors and token requests while nothing is fetched. A log line polls as nothing, so one empty poll is not enough.
+pub(super) fn serve_events(consumer: &BaseConsumer<Callbacks>) {
+    for _ in 0..64 {
+        while consumer.poll(Duration::ZERO).is_some() {}
+    }
+}
+
 pub(super) fn is_embedded<C: ClientContext>(client: &Client<C>, timeout: Duration) -> bool {
     client.fetch_cluster_id(timeout).is_some_and(|id| id.starts_with(EMBEDDED_ID_PREFIX))
+}
+
+/// The broker's time. A producer's own timestamp is not trusted.
+pub(super) fn append_time_ms(timestamp: Timestamp) -> Option<i64> {
+    if let Timestamp::LogAppendTime(ms) = timestamp { Some(ms) } else { None }
 }
 
 /// Converts a permanent Kafka error.
@@ -151,6 +172,7 @@ pub(super) fn is_transient(code: RDKafkaErrorCode) -> bool {
             | FencedLeaderEpoch
             | UnknownLeaderEpoch
             | NotController
+            | RebootstrapRequired
             | UnknownBroker
             | DestroyBroker
             | KafkaStorageError
@@ -166,36 +188,46 @@ pub(super) fn is_no_topic(error: &KafkaError) -> bool {
 
 /// The latest error that a client has reported.
 #[derive(Clone, Default)]
-pub(super) struct LastError(Arc<Mutex<Option<(RDKafkaErrorCode, String)>>>);
+pub(super) struct LastError {
+    error: Arc<Mutex<Option<(RDKafkaErrorCode, String)>>>,
+    /// Whether the monitor has yet to see the error.
+    is_new: Arc<AtomicBool>,
+}
 
 impl LastError {
     pub(super) fn note(&self, code: RDKafkaErrorCode, reason: &str) {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.error.lock().unwrap_or_else(PoisonError::into_inner);
         // "1/1 brokers are down" says less than why each of them is.
         if code == RDKafkaErrorCode::AllBrokersDown && last.is_some() {
             return;
         }
         *last = Some((code, reason.to_owned()));
+        self.is_new.store(true, Ordering::Relaxed);
+    }
+
+    /// [`Self::refused`], once for each error.
+    pub(super) fn take_new_refusal(&self) -> Option<String> {
+        self.is_new.swap(false, Ordering::Relaxed).then(|| self.refused()).flatten()
     }
 
     pub(super) fn code(&self) -> Option<RDKafkaErrorCode> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(code, _)| *code)
+        self.error.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(code, _)| *code)
     }
 
     pub(super) fn reason(&self) -> Option<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(_, reason)| reason.clone())
+        self.error.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(_, reason)| reason.clone())
     }
 
     /// The message of a TLS or SASL failure, which a retry will not fix.
     pub(super) fn refused(&self) -> Option<String> {
-        match &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.error.lock().unwrap_or_else(PoisonError::into_inner) {
             Some((RDKafkaErrorCode::Authentication | RDKafkaErrorCode::SSL, reason)) => Some(reason.clone()),
             _ => None,
         }
     }
 
     pub(super) fn clear(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.error.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 }
 
@@ -204,6 +236,23 @@ impl LastError {
 pub(super) struct Callbacks {
     pub(super) last_error: LastError,
     pub(super) sockets: Arc<Sockets>,
+    /// The view's generation when the client was opened.
+    pub(super) generation: Arc<AtomicU64>,
+    /// The topics whose leaders the client needs.
+    topics: Arc<Mutex<BTreeSet<String>>>,
+}
+
+impl Callbacks {
+    pub(super) fn add_topic(&self, name: &str) {
+        let mut topics = self.topics.lock().unwrap_or_else(PoisonError::into_inner);
+        if !topics.contains(name) {
+            topics.insert(name.to_owned());
+        }
+    }
+
+    pub(super) fn topics(&self) -> BTreeSet<String> {
+        self.topics.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
 }
 
 impl AsRef<Callbacks> for Callbacks {

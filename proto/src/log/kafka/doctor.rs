@@ -1,8 +1,10 @@
-//! The Kafka checks that both doctors share: brokers, TLS, login, topics, ACLs and topic settings.
+//! The Kafka checks that both doctors share: brokers, TLS, login, topics, ACLs, replicas, clocks and topic settings.
+
+mod clocks;
 
 use super::acl::{self, Operation, Resource, Role};
 use super::inspect::{Inspector, Survey, TopicState};
-use super::{KafkaSettings, audit, topics};
+use super::{KafkaSettings, audit, faults, topics};
 use crate::log::{LogError, Topic};
 use crate::print::report::Report;
 use rdkafka::error::RDKafkaErrorCode;
@@ -12,6 +14,7 @@ const FIX_BROKERS: &str =
     "check `brokers`, DNS and the firewall, and that security.protocol in [kafka] matches the broker's listener";
 const FIX_TLS: &str = "in [kafka], set ssl.ca.location to the brokers' CA certificate and check the other ssl.* \
                        properties; connect by a name that the broker's certificate lists";
+const FIX_REPLICAS: &str = "ask the Kafka team to restore those brokers, or to move the replicas to others";
 const FIX_LOGIN: &str = "check sasl.mechanism and its password, keytab, ticket or token source in [kafka]";
 
 /// Adds the findings to `report`. Returns whether Kafka works well enough to try a kfs server.
@@ -28,10 +31,15 @@ pub fn examine(settings: &KafkaSettings, role: Role, report: &mut Report) -> boo
     doctor.security();
     doctor.topics();
     let may_read_settings = doctor.acls();
-    let works = doctor.report.problems() == problems;
+    let has_access = doctor.report.problems() == problems;
     match may_read_settings || role == Role::Server {
         true => doctor.topic_settings(),
         false => doctor.report.skip("settings", "this principal cannot read them; run `kfs-server doctor`"),
+    }
+    // After the settings, which include min.insync.replicas.
+    let works = doctor.replicas() && has_access;
+    if works && !doctor.inspector.is_embedded() {
+        clocks::examine(settings, role, &doctor.survey, doctor.report);
     }
     works
 }
@@ -74,11 +82,8 @@ impl Doctor<'_> {
             }
         }
         for (leader, (topic, partition)) in led {
-            let Some(address) = self.survey.brokers.get(&leader) else {
-                let message = format!("partition {}/{partition} has no leader", self.settings.topic_name(topic));
-                self.report.problem("brokers", message, "start the brokers that hold its replicas");
-                continue;
-            };
+            // `replicas` reports a partition without a leader.
+            let Some(address) = self.survey.brokers.get(&leader) else { continue };
             match self.inspector.reach_leader(topic, partition) {
                 Ok(()) => self.report.ok("brokers", format!("broker {leader} replies at {address}")),
                 Err(error) => self.report.problem(
@@ -88,6 +93,25 @@ impl Doctor<'_> {
                 ),
             }
         }
+    }
+
+    /// Returns whether all partitions are available.
+    fn replicas(&mut self) -> bool {
+        // The first survey may have aged during the other checks.
+        if self.report.require("replicas", self.inspector.survey(), FIX_BROKERS).is_none() {
+            return false;
+        }
+        let found = self.inspector.cluster.view.faults();
+        if found.is_empty() {
+            self.report.ok("replicas", "every partition has a leader, and all replicas are in sync");
+        }
+        for line in faults::summarize(found.iter().filter(|fault| fault.is_blocking())) {
+            self.report.problem("replicas", line, FIX_REPLICAS);
+        }
+        for line in faults::summarize(found.iter().filter(|fault| !fault.is_blocking())) {
+            self.report.warning("replicas", line, FIX_REPLICAS);
+        }
+        !found.iter().any(faults::Fault::is_blocking)
     }
 
     fn security(&mut self) {
@@ -150,8 +174,7 @@ impl Doctor<'_> {
             may_read_settings &= allowed.as_ref().is_ok_and(|allowed| allowed.contains(&Operation::DescribeConfigs));
             self.compare(&Resource::Topic(self.settings.topic_name(topic)), self.role.needs(topic), allowed);
         }
-        let allowed = self.inspector.may_describe_group().map(|may| Vec::from_iter(may.then_some(Operation::Describe)));
-        self.compare(&Resource::Group(self.settings.group()), &[Operation::Describe], allowed);
+
         may_read_settings
     }
 

@@ -14,6 +14,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 static REFUSAL: Latest<LogError> = Latest(Mutex::new(None));
 static THROTTLE: Latest<Throttle> = Latest(Mutex::new(None));
+static FAULT: Latest<()> = Latest(Mutex::new(None));
 
 /// A broker delayed a client that exceeded its quota.
 #[derive(Clone, Debug)]
@@ -39,6 +40,10 @@ pub(super) fn refused(error: LogError) -> LogError {
         tracing::warn!("{error}");
     }
     error
+}
+
+pub(super) fn is_fault_log_due() -> bool {
+    FAULT.set(())
 }
 
 pub(super) fn observe(statistics: &Statistics) {

@@ -13,12 +13,13 @@ use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::metadata::Metadata;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 pub(super) struct Inspector {
-    cluster: Cluster,
+    pub cluster: Cluster,
     /// Unlike rdkafka's admin client, a consumer reports why a connection failed.
-    consumer: BaseConsumer<Callbacks>,
+    consumer: Arc<BaseConsumer<Callbacks>>,
 }
 
 #[derive(Default)]
@@ -43,8 +44,9 @@ pub(super) enum TopicState {
 
 impl Inspector {
     pub fn new(settings: &KafkaSettings) -> Result<Inspector, LogError> {
-        let consumer = client::open(&client::config(settings, &[], &[]), Callbacks::default())?;
-        Ok(Inspector { cluster: Cluster::new(settings.clone()), consumer })
+        let cluster = Cluster::new(settings.clone());
+        let consumer = cluster.view.open(&client::config(settings, &[], &[]), Callbacks::default(), None)?;
+        Ok(Inspector { cluster, consumer })
     }
 
     /// Asks for each topic by name, because a full listing omits forbidden topics.
@@ -52,8 +54,7 @@ impl Inspector {
         let mut survey = Survey::default();
         self.query(|timeout| {
             for topic in Topic::ALL.into_iter().skip(survey.topics.len()) {
-                // This creates no topic: `allow.auto.create.topics` is off.
-                let metadata = self.consumer.fetch_metadata(Some(self.cluster.name(topic)), timeout)?;
+                let metadata = self.cluster.view.metadata(self.consumer.client(), topic, timeout)?;
                 let brokers = metadata.brokers().iter();
                 survey.brokers.extend(brokers.map(|at| (at.id(), format!("{}:{}", at.host(), at.port()))));
                 survey.topics.insert(topic, topic_state(&metadata)?);
@@ -72,13 +73,17 @@ impl Inspector {
         let settings = &self.cluster.settings;
         let topics = Topic::ALL.map(|topic| ResourceSpecifier::Topic(self.cluster.name(topic)));
         let options = AdminOptions::new().request_timeout(Some(settings.timeout));
-        let admin = client::admin(settings)?;
+        let admin = client::admin(&self.cluster)?;
         let described = block_on(admin.describe_configs(&topics, &options))
             .map_err(|error| refusal("describe the topic settings".to_owned(), &error))?;
         let entry = |resource: ConfigResource| {
             let OwnedResourceSpecifier::Topic(name) = resource.specifier else { return None };
             let values = resource.entries.into_iter().filter_map(|entry| Some((entry.name, entry.value?)));
-            Some((self.topic_named(&name)?, values.collect()))
+            let (topic, values) = (self.topic_named(&name)?, BTreeMap::from_iter(values));
+            if let Some(replicas) = values.get("min.insync.replicas").and_then(|replicas| replicas.parse().ok()) {
+                self.cluster.view.set_min_in_sync(topic, replicas);
+            }
+            Some((topic, values))
         };
         // rdkafka drops a topic's error and returns it without entries.
         Ok(described.into_iter().flatten().filter(|resource| !resource.entries.is_empty()).filter_map(entry).collect())
@@ -100,14 +105,9 @@ impl Inspector {
 
     fn query<T>(&self, mut request: impl FnMut(Duration) -> Result<T, KafkaError>) -> Result<T, LogError> {
         retry_query(&self.cluster, &self.consumer.context().last_error, self.cluster.settings.timeout, |timeout| {
-            self.take_events();
-            request(timeout).inspect_err(|_| self.take_events())
+            client::serve_events(&self.consumer);
+            request(timeout).inspect_err(|_| client::serve_events(&self.consumer))
         })
-    }
-
-    /// Serves errors and token requests. A log line polls as nothing, so an empty poll does not end the queue.
-    fn take_events(&self) {
-        (0..64).for_each(|_| drop(self.consumer.poll(Duration::ZERO)));
     }
 }
 

@@ -13,7 +13,7 @@ use std::ffi::CString;
 /// Owns a record's memory until its delivery report. The report's payload is invalid once this is dropped.
 pub(super) struct Queued<T> {
     pub receipt: T,
-    value: Bytes,
+    pub value: Bytes,
 }
 
 /// Returns the receipt if no delivery report will come.

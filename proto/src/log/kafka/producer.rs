@@ -3,19 +3,23 @@
 //! A broker that wakes up can list no broker at all, not even itself. librdkafka 2.12.1 then has no address left, until
 //! the policy makes it bootstrap again.
 //!
+//! When the view outdates a client, its unacknowledged records move to the next one, where their timeout starts again.
+//!
 //! A record is in librdkafka's queue when `append` returns; the delivery report
 //! completes the future. Nothing here waits: a full queue is an error at once.
 
 use super::acl::{self, Operation};
 use super::audit::MIN_MESSAGE_BYTES;
 use super::client::{self, Callbacks, LastError};
+use super::native::{ClientKind, Native};
 use super::produce::{Queued, produce};
-use super::supervisor::{self, Supervisor};
+use super::supervisor::Supervisor;
+use super::view::View;
 use super::{Cluster, incidents, warm_up};
 use crate::clock::monotonic_ms;
 use crate::inline;
 use crate::log::connection::{Action, PRODUCER_IDLE_LIMIT, Sample};
-use crate::log::{Appended, LogError, MAX_RECORD_BYTES, Topic};
+use crate::log::{LogError, MAX_RECORD_BYTES, Topic};
 use bytes::Bytes;
 use rdkafka::client::{Client, ClientContext, OAuthToken};
 use rdkafka::config::RDKafkaLogLevel;
@@ -51,11 +55,19 @@ pub(super) struct Producer {
     /// Whether delivery reports are batched. Callers of control records wait for the server's reply instead, and the
     /// report should not compete with that reply for a CPU.
     batches_reports: bool,
-    supervisor: Arc<Mutex<Supervisor>>,
-    running: Arc<Slot>,
+    supervisor: Mutex<Supervisor>,
+    view: Arc<View>,
+    running: RwLock<Option<Arc<Running>>>,
+    /// The number of [purges](Self::purge). Lock order: this, then `running`.
+    purges: RwLock<u64>,
 }
 
-type Slot = RwLock<Option<Arc<Running>>>;
+/// A record's place in the log.
+pub(super) struct Stored {
+    pub offset: u64,
+    /// The leader's clock, if the topic has `LogAppendTime`.
+    pub append_time_ms: Option<i64>,
+}
 
 /// Stops its thread, which then flushes and closes the producer, when dropped.
 struct Running {
@@ -82,7 +94,7 @@ impl Drop for Running {
 }
 
 impl Producer {
-    pub(super) fn new(cluster: &Cluster, durable: bool, bulk: bool) -> Self {
+    pub(super) fn new(cluster: &Cluster, durable: bool, bulk: bool) -> Arc<Self> {
         let timeout = cluster.settings.timeout.as_millis().clamp(1, i32::MAX as u128).to_string();
         let request_timeout_ms = if bulk { client::BULK_TIMEOUT_MS } else { "10000" };
         let (client_id, batch_bytes) = (cluster.settings.client_id(bulk), MAX_RECORD_BYTES.to_string());
@@ -121,44 +133,62 @@ impl Producer {
             (true, true) => "kfs-append-chunk",
         };
         let config = client::supervised_config(&cluster.settings, &defaults, &fixed);
-        let supervisor = Arc::new(Mutex::new(Supervisor::new(&cluster.link, bulk)));
-        Producer { config, name, batches_reports: !bulk, supervisor, running: Arc::default() }
+        let (supervisor, view) = (Mutex::new(Supervisor::new(cluster, bulk)), cluster.view.clone());
+        Arc::new(Producer {
+            config,
+            name,
+            batches_reports: !bulk,
+            supervisor,
+            view,
+            running: RwLock::default(),
+            purges: RwLock::default(),
+        })
     }
 
-    pub(super) fn append(&self, cluster: &Arc<Cluster>, topic: Topic, partition: u32, value: Bytes) -> Appended {
+    pub(super) fn append(
+        self: &Arc<Self>,
+        cluster: &Arc<Cluster>,
+        topic: Topic,
+        partition: u32,
+        value: Bytes,
+    ) -> impl Future<Output = Result<Stored, LogError>> + use<> {
         let (done, outcome) = oneshot::channel();
-        let receipt = Receipt { cluster: Arc::clone(cluster), topic, partition, done };
+        let purges = *self.purges.read().unwrap_or_else(PoisonError::into_inner);
+        let receipt = Receipt { cluster: Arc::clone(cluster), topic, partition, purges, done };
         self.send(cluster, receipt, value);
         let closed = LogError::NotAppended {
             topic: cluster.name(topic).to_owned(),
             partition,
             reason: "the log was closed".to_owned(),
         };
-        Box::pin(async move { outcome.await.unwrap_or(Err(closed)) })
+        async move { outcome.await.unwrap_or(Err(closed)) }
     }
 
     /// Runs a query on the producer's client, which is opened if necessary.
     pub(super) fn with_client<T>(
-        &self,
-        query: impl FnOnce(&Client<Delivery>, &LastError) -> Result<T, LogError>,
+        self: &Arc<Self>,
+        query: impl Fn(&Client<Delivery>, &LastError) -> Result<T, LogError>,
     ) -> Result<T, LogError> {
-        let running = self.running()?;
-        let context = running.producer.context();
-        context.queries.fetch_add(1, Ordering::Relaxed);
-        let result = query(running.producer.client(), &context.callbacks.last_error);
-        context.last_query.set(!matches!(result, Err(LogError::Unreachable { .. })));
-        context.used_ms.store(monotonic_ms(), Ordering::Relaxed);
-        context.queries.fetch_sub(1, Ordering::Relaxed);
-        result
+        self.view.with_current_credentials(|| {
+            let running = self.running()?;
+            let context = running.producer.context();
+            context.queries.fetch_add(1, Ordering::Relaxed);
+            let result = query(running.producer.client(), &context.callbacks.last_error);
+            context.last_query.set(!matches!(result, Err(LogError::Unreachable { .. })));
+            context.used_ms.store(monotonic_ms(), Ordering::Relaxed);
+            context.queries.fetch_sub(1, Ordering::Relaxed);
+            result
+        })
     }
 
     /// Opens the producer and connects it in the background, unless it has sent records already.
-    pub(super) fn warm_up(&self, topic: String, partition: Option<u32>) {
+    pub(super) fn warm_up(self: &Arc<Self>, topic: Topic, partition: Option<u32>) {
         if let Ok(running) = self.running()
             && running.producer.context().reports.load(Ordering::Relaxed) == 0
         {
-            let producer = Arc::clone(&running.producer);
-            warm_up::spawn(move || warm_up::connect(producer.client(), &topic, partition));
+            running.producer.callbacks().add_topic(&self.view.settings.topic_name(topic));
+            let (view, producer) = (self.view.clone(), running.producer.clone());
+            warm_up::spawn(move || warm_up::connect(&view, producer.client(), topic, partition));
         }
     }
 
@@ -171,10 +201,12 @@ impl Producer {
         }
     }
 
-    /// Includes the records in flight, because librdkafka would send them again on its next connection.
+    /// Fails all unacknowledged records.
     pub(super) fn purge(&self) {
-        if let Some(running) = self.current() {
-            running.producer.purge(PurgeConfig::default().queue().inflight().non_blocking());
+        let mut purges = self.purges.write().unwrap_or_else(PoisonError::into_inner);
+        *purges += 1;
+        if let Some(running) = &*self.running.read().unwrap_or_else(PoisonError::into_inner) {
+            purge(&running.producer);
         }
     }
 
@@ -183,13 +215,14 @@ impl Producer {
         self.current().is_some()
     }
 
-    fn send(&self, cluster: &Cluster, receipt: Receipt, value: Bytes) {
+    fn send(self: &Arc<Self>, cluster: &Cluster, receipt: Receipt, value: Bytes) {
         let running = match self.running() {
             Ok(running) => running,
             Err(error) => return receipt.complete(Err(error)),
         };
         let producer = &running.producer;
         let (topic, partition) = (cluster.name(receipt.topic), receipt.partition as i32);
+        producer.callbacks().add_topic(topic);
         if let Err((error, receipt)) = produce::<Receipt, Delivery>(producer, topic, partition, value, receipt) {
             let error = receipt.failure(&error, &producer.context().callbacks.last_error);
             receipt.complete(Err(error));
@@ -200,27 +233,73 @@ impl Producer {
         }
     }
 
-    /// The open client, unless it has been idle for too long.
-    fn current(&self) -> Option<Arc<Running>> {
-        in_use(&self.running.read().unwrap_or_else(PoisonError::into_inner))
+    /// Sends a record of an outdated client again. Returns it instead if a caller has aborted it.
+    fn resend(self: &Arc<Self>, receipt: Receipt, value: Bytes) -> Option<Receipt> {
+        let purges = self.purges.read().unwrap_or_else(PoisonError::into_inner);
+        if *purges != receipt.purges {
+            return Some(receipt);
+        }
+        self.send(&receipt.cluster.clone(), receipt, value);
+        None
     }
 
-    fn running(&self) -> Result<Arc<Running>, LogError> {
+    /// The open client, unless it is outdated or has been idle for too long.
+    fn current(&self) -> Option<Arc<Running>> {
+        self.usable(&self.running.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn running(self: &Arc<Self>) -> Result<Arc<Running>, LogError> {
         if let Some(running) = self.current() {
             return Ok(running);
         }
         let mut running = self.running.write().unwrap_or_else(PoisonError::into_inner);
-        if let Some(running) = in_use(&running) {
+        if let Some(running) = self.usable(&running) {
             return Ok(running);
         }
         let opened = Arc::new(Running::open(self)?);
-        *running = Some(Arc::clone(&opened));
+        if let Some(previous) = running.replace(Arc::clone(&opened)) {
+            purge(&previous.producer);
+        }
         Ok(opened)
+    }
+
+    fn usable(&self, running: &Option<Arc<Running>>) -> Option<Arc<Running>> {
+        running
+            .clone()
+            .filter(|running| !is_expired(&running.producer) && !self.view.is_outdated(running.producer.callbacks()))
+    }
+
+    /// Carries out the connection policy, on the client's polling thread.
+    fn maintain(&self, producer: &BaseProducer<Delivery>) {
+        let is_outdated = self.view.is_outdated(producer.callbacks());
+        let action = if is_outdated {
+            purge(producer);
+            Action::Replace
+        } else {
+            let sample = || producer.context().sample(producer.in_flight_count() > 0);
+            self.supervisor.lock().unwrap_or_else(PoisonError::into_inner).check(&producer.callbacks().sockets, sample)
+        };
+        if action == Action::Bootstrap {
+            producer.add_brokers(&self.view.addresses());
+        } else if action == Action::Replace || is_expired(producer) {
+            // Records that are still queued fail, and the next append opens another client.
+            let mut running = self.running.write().unwrap_or_else(PoisonError::into_inner);
+            running.take_if(|running| std::ptr::eq(&*running.producer, producer));
+        }
     }
 }
 
-fn in_use(running: &Option<Arc<Running>>) -> Option<Arc<Running>> {
-    running.as_ref().filter(|running| !is_expired(&running.producer)).cloned()
+impl ClientKind for BaseProducer<Delivery> {
+    type Context = Delivery;
+
+    fn base(&self) -> &Client<Delivery> {
+        self.client()
+    }
+}
+
+/// Includes the records in flight, because librdkafka would send them again on its next connection.
+fn purge(producer: &BaseProducer<Delivery>) {
+    producer.purge(PurgeConfig::default().queue().inflight().non_blocking());
 }
 
 fn is_expired(producer: &BaseProducer<Delivery>) -> bool {
@@ -230,66 +309,33 @@ fn is_expired(producer: &BaseProducer<Delivery>) -> bool {
 }
 
 impl Running {
-    fn open(owner: &Producer) -> Result<Self, LogError> {
-        let context = Delivery { used_ms: AtomicU64::new(monotonic_ms()), ..Delivery::default() };
-        let producer: Arc<BaseProducer<Delivery>> =
-            Arc::new(supervisor::open(&owner.config, context, BaseProducer::client, None)?);
+    fn open(owner: &Arc<Producer>) -> Result<Self, LogError> {
+        let context =
+            Delivery { owner: Arc::downgrade(owner), used_ms: AtomicU64::new(monotonic_ms()), ..Delivery::default() };
+        let producer: Arc<BaseProducer<Delivery>> = owner.view.open(&owner.config, context, None)?;
         owner.supervisor.lock().unwrap_or_else(PoisonError::into_inner).restart();
-        let maintenance = Maintenance {
-            config: owner.config.clone(),
-            supervisor: Arc::clone(&owner.supervisor),
-            slot: Arc::downgrade(&owner.running),
-        };
+
         let batches_reports = owner.batches_reports;
         let (stop, signals) = (Arc::new(AtomicBool::new(false)), Arc::new(Signals::default()));
         let (thread_producer, thread_stop, thread_signals) =
             (Arc::clone(&producer), Arc::clone(&stop), Arc::clone(&signals));
         let polls = std::thread::Builder::new()
             .name(owner.name.to_owned())
-            .spawn(move || poll_reports(&thread_producer, batches_reports, &thread_stop, &thread_signals, &maintenance))
+            .spawn(move || poll_reports(&thread_producer, batches_reports, &thread_stop, &thread_signals))
             .map_err(|error| LogError::Refused { tried: "start a client".to_owned(), reason: error.to_string() })?;
         Ok(Running { producer, stop, signals, thread: polls.thread().clone() })
     }
 }
 
-/// Carries out the connection policy on a producer's polling thread.
-struct Maintenance {
-    config: ClientConfig,
-    supervisor: Arc<Mutex<Supervisor>>,
-    slot: Weak<Slot>,
-}
-
-impl Maintenance {
-    fn run(&self, producer: &BaseProducer<Delivery>) {
-        let context = producer.context();
-        let sample = || context.sample(producer.in_flight_count() > 0);
-        let action =
-            self.supervisor.lock().unwrap_or_else(PoisonError::into_inner).check(&context.callbacks.sockets, sample);
-        if action == Action::Bootstrap {
-            supervisor::bootstrap(producer.client(), &self.config);
-        } else if (action == Action::Replace || is_expired(producer))
-            && let Some(slot) = self.slot.upgrade()
-        {
-            // Records that are still queued fail, and the next append opens another producer.
-            let mut slot = slot.write().unwrap_or_else(PoisonError::into_inner);
-            slot.take_if(|running| std::ptr::eq(&*running.producer, producer));
-        }
-    }
-}
-
 /// Handles delivery reports until `stop` is set. A blocking poll spins for up to a millisecond, because `rdkafka`
 /// rounds its remaining time down. The thread therefore parks instead while it is idle or batches reports.
-fn poll_reports(
-    producer: &BaseProducer<Delivery>,
-    batches_reports: bool,
-    stop: &AtomicBool,
-    signals: &Signals,
-    maintenance: &Maintenance,
-) {
+fn poll_reports(producer: &BaseProducer<Delivery>, batches_reports: bool, stop: &AtomicBool, signals: &Signals) {
     let reports = &producer.context().reports;
     let mut is_busy = false;
     while !stop.load(Ordering::Relaxed) {
-        maintenance.run(producer);
+        if let Some(owner) = producer.context().owner.upgrade() {
+            owner.maintain(producer);
+        }
         let before = reports.load(Ordering::Relaxed);
         // Cleared before the poll, so that a caller who starts to wait during the poll is served in the next iteration.
         let is_hurried = signals.hurry.swap(false, Ordering::Relaxed);
@@ -334,11 +380,13 @@ pub(super) struct Receipt {
     cluster: Arc<Cluster>,
     topic: Topic,
     partition: u32,
-    done: oneshot::Sender<Result<u64, LogError>>,
+    /// The producer's number of purges when the record was appended.
+    purges: u64,
+    done: oneshot::Sender<Result<Stored, LogError>>,
 }
 
 impl Receipt {
-    fn complete(self, outcome: Result<u64, LogError>) {
+    fn complete(self, outcome: Result<Stored, LogError>) {
         // The caller may have dropped the future.
         let _ = self.done.send(outcome);
     }
@@ -366,15 +414,20 @@ impl Receipt {
                 self.refused(format!("{code}; check that the topic has cleanup.policy=delete"))
             }
             Some(code @ (ClusterAuthorizationFailed | PolicyViolation)) => self.refused(code.to_string()),
-            Some(PurgeQueue | PurgeInflight) => {
-                self.not_appended("a caller stopped waiting for it; the broker is slow or unreachable".to_owned())
-            }
+            Some(PurgeQueue | PurgeInflight) => match cluster.fault(&[(self.topic, self.partition)]) {
+                Some(fault) => self.not_appended(fault.to_string()),
+                None => {
+                    self.not_appended("a caller stopped waiting for it; the broker is slow or unreachable".to_owned())
+                }
+            },
             Some(QueueFull) => {
                 self.not_appended("the send queue is full; the broker is slow or unreachable".to_owned())
             }
             // The error is transient, but the broker has replied, so it is not unreachable.
             Some(code @ KafkaStorageError) => self.not_appended(code.to_string()),
-            Some(code) if client::is_transient(code) => cluster.unreachable(last_error),
+            Some(code) if client::is_transient(code) => {
+                cluster.unavailable(&[(self.topic, self.partition)], last_error)
+            }
             Some(code) => self.not_appended(code.to_string()),
             None => self.not_appended(error.to_string()),
         }
@@ -383,6 +436,7 @@ impl Receipt {
 
 #[derive(Default)]
 pub(super) struct Delivery {
+    owner: Weak<Producer>,
     callbacks: Callbacks,
     /// The number of delivery reports so far.
     reports: AtomicU64,
@@ -460,11 +514,18 @@ impl ProducerContext for Delivery {
     type DeliveryOpaque = Box<Queued<Receipt>>;
 
     fn delivery(&self, report: &DeliveryResult<'_>, queued: Box<Queued<Receipt>>) {
-        let receipt = queued.receipt;
+        let Queued { mut receipt, value } = *queued;
         self.reports.fetch_add(1, Ordering::Relaxed);
+        if let Err((KafkaError::MessageProduction(RDKafkaErrorCode::PurgeQueue | RDKafkaErrorCode::PurgeInflight), _)) =
+            report
+            && let Some(owner) = self.owner.upgrade().filter(|owner| owner.view.is_outdated(&self.callbacks))
+        {
+            let Some(aborted) = owner.resend(receipt, value) else { return };
+            receipt = aborted;
+        }
         let outcome = match report {
             Ok(message) => match u64::try_from(message.offset()) {
-                Ok(offset) => Ok(offset),
+                Ok(offset) => Ok(Stored { offset, append_time_ms: client::append_time_ms(message.timestamp()) }),
                 Err(_) => Err(receipt.not_appended("the broker returned no offset for a retried record".to_owned())),
             },
             Err((error, _)) => Err(receipt.failure(error, &self.callbacks.last_error)),

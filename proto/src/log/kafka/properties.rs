@@ -5,11 +5,16 @@
 use super::{KafkaSettings, token};
 use rdkafka::ClientConfig;
 use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 /// The shell command that prints an OAUTHBEARER token.
 pub(crate) const TOKEN_COMMAND: &str = "kfs.token.command";
 const CLIENT_NAME: &str = "kfs.client.name";
+/// The files from which rotated credentials are read, as a JSON list.
+const CONFIG_FILES: &str = "kfs.config.files";
+pub(super) const BROKER_CACHE: &str = "kfs.broker.cache";
+pub(crate) const METADATA_ONLY: &str = "kfs.metadata.only";
 
 /// Two names of one property. rdkafka applies properties in hash order, so only one of them may be set.
 const ALIASES: [[&str; 2]; 7] = [
@@ -33,6 +38,37 @@ impl KafkaSettings {
     pub fn with_throttle_reports(mut self) -> Self {
         self.properties.entry("statistics.interval.ms".to_owned()).or_insert_with(|| "5000".to_owned());
         self
+    }
+
+    /// Saves the cluster's brokers in `file`, and tries those if the configured ones are down.
+    pub fn with_broker_cache(mut self, file: &Path) -> Self {
+        self.properties.extend(file.to_str().map(|file| (BROKER_CACHE.to_owned(), file.to_owned())));
+        self
+    }
+
+    /// Follows the credentials in these files, if the connection has any.
+    pub(crate) fn with_config_files(mut self, files: &[PathBuf]) -> Self {
+        if self.properties.contains_key("security.protocol")
+            && let Ok(files) = serde_json::to_string(files)
+        {
+            self.properties.insert(CONFIG_FILES.to_owned(), files);
+        }
+        self
+    }
+
+    pub(super) fn config_files(&self) -> Vec<PathBuf> {
+        self.property(CONFIG_FILES).and_then(|files| serde_json::from_str(files).ok()).unwrap_or_default()
+    }
+
+    pub(super) fn is_metadata_only(&self) -> bool {
+        self.properties.contains_key(METADATA_ONLY)
+    }
+
+    /// Whether both reach the same topics in the same way, whatever their client names and timeouts.
+    pub(super) fn has_same_access(&self, other: &KafkaSettings) -> bool {
+        let [own, others] =
+            [self, other].map(|settings| settings.properties.iter().filter(|(key, _)| *key != CLIENT_NAME));
+        self.brokers == other.brokers && self.prefix == other.prefix && own.eq(others)
     }
 
     /// Bulk traffic has its own id, so that a quota on it does not delay control traffic.

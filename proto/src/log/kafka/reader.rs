@@ -12,6 +12,7 @@
 //!   [`stall_check_timeout`], and closes the client if it was replaced meanwhile.
 
 mod fetcher;
+mod leaderless;
 mod pause;
 mod profile;
 mod recovery;
@@ -19,7 +20,7 @@ mod spares;
 
 pub(super) use spares::Spares;
 
-use super::client::{self, Callbacks, LastError, refusal};
+use super::client::{self, Callbacks, LastError, refusal, serve_events};
 use super::stalled::StallDetector;
 use super::supervisor::Supervisor;
 use super::{Cluster, acl, bounds, incidents, query_leaders};
@@ -94,19 +95,24 @@ pub(super) fn start(cluster: &Arc<Cluster>, starts: &[(Topic, u32, Start)]) -> R
 
 fn reader(cluster: &Arc<Cluster>, starts: &[(Topic, u32, Start)]) -> Result<Reader, LogError> {
     let profile = Profile::of(cluster, starts);
-    let supervisor = Supervisor::new(&cluster.link, profile.is_bulk());
+    let supervisor = Supervisor::new(cluster, profile.is_bulk());
     let profile = profile.with_fetch_size(supervisor.policy.fetch_size());
-    let consumer = match starts.first().and_then(|start| cluster.spares.take(start.0, profile, LEADER_QUERY_TIMEOUT)) {
+    let spare = starts.first().and_then(|start| cluster.spares.take(start.0, profile, LEADER_QUERY_TIMEOUT));
+    let consumer = match spare.filter(|spare| !cluster.view.is_outdated(spare.context())) {
         Some(spare) => spare,
         None => Arc::new(open(cluster, profile)?.0),
     };
     let last_error = consumer.context().last_error.clone();
-    let next = resolve(cluster, &consumer, &last_error, starts)?;
+    starts.iter().for_each(|start| consumer.context().add_topic(cluster.name(start.0)));
+    let deferred = leaderless::find(cluster, &consumer, starts)?;
+    let starts = Vec::from_iter(starts.iter().copied().filter(|start| !deferred.contains(&(start.0, start.1))));
+    let next = resolve(cluster, &consumer, &last_error, &starts)?;
     let reader = Reader {
         cluster: Arc::clone(cluster),
         consumer,
         last_error,
         next,
+        deferred,
         profile,
         commands: None,
         outage: false,
@@ -125,7 +131,7 @@ fn reader(cluster: &Arc<Cluster>, starts: &[(Topic, u32, Start)]) -> Result<Read
 }
 
 fn open(cluster: &Cluster, profile: Profile) -> Result<(Fetcher, LastError), LogError> {
-    let consumer = Fetcher::open(&config(cluster, profile), None)?;
+    let consumer = Fetcher::open(&cluster.view, &config(cluster, profile), None)?;
     let last_error = consumer.context().last_error.clone();
     Ok((consumer, last_error))
 }
@@ -230,7 +236,7 @@ fn boundary_offsets(
     let timeout = cluster.settings.timeout;
     let started = Instant::now();
     let list = query_leaders(cluster, consumer.client(), last_error, partitions, timeout, |attempt_timeout| {
-        take_events(consumer);
+        serve_events(consumer);
         // When a query times out, librdkafka also closes a connection that still waits in the broker's queue.
         let is_queued = started.elapsed() >= LEADER_QUERY_TIMEOUT && consumer.context().sockets.is_queued();
         let within =
@@ -266,13 +272,6 @@ fn offsets_in(
     partitions.iter().filter_map(offset).collect()
 }
 
-/// Serves errors and token requests while nothing is fetched. A log line polls as nothing, so one empty poll is not enough.
-fn take_events(consumer: &BaseConsumer<Callbacks>) {
-    for _ in 0..8 {
-        while consumer.poll(Duration::ZERO).is_some() {}
-    }
-}
-
 /// Sends one offset query. The caller must check each partition's error.
 fn list_offsets(
     cluster: &Cluster,
@@ -296,6 +295,8 @@ struct Reader {
     last_error: LastError,
     /// The position in each assigned partition.
     next: BTreeMap<(Topic, u32), Position>,
+    /// The partitions that have had no leader since the start.
+    deferred: Vec<(Topic, u32)>,
     profile: Profile,
     commands: Option<mpsc::Receiver<Command>>,
     /// Whether an outage has been reported and not ended.
@@ -407,12 +408,12 @@ impl Reader {
         let lost_broker = self.lost_broker.take();
         let is_receiving = || self.supervisor.policy.is_link_busy() && self.consumer.sockets().is_connected();
         if lost_broker.is_some_and(|within| !is_receiving() && !self.has_leaders(within)) {
-            self.report(sink, self.cluster.unreachable(&self.last_error))?;
+            self.report(sink, self.outage_error())?;
             return self.resume_with_leaders(sink, stop);
         }
         if self.needs_replacement(true) {
             if !self.consumer.sockets().is_connected() {
-                self.report(sink, self.cluster.unreachable(&self.last_error))?;
+                self.report(sink, self.outage_error())?;
             }
             return self.replace(sink, stop);
         }
@@ -475,11 +476,7 @@ impl Reader {
             topic,
             partition: u32::try_from(message.partition()).ok()?,
             offset: u64::try_from(message.offset()).ok()?,
-            append_time_ms: match message.timestamp() {
-                Timestamp::LogAppendTime(ms) => ms,
-                // A producer's own timestamp is not trusted.
-                Timestamp::CreateTime(_) | Timestamp::NotAvailable => 0,
-            },
+            append_time_ms: client::append_time_ms(message.timestamp()).unwrap_or(0),
             value: Bytes::copy_from_slice(message.payload().unwrap_or_default()),
         })
     }
@@ -525,6 +522,10 @@ impl Reader {
         }
     }
 
+    fn outage_error(&self) -> LogError {
+        self.cluster.unavailable(&Vec::from_iter(self.next.keys().copied()), &self.last_error)
+    }
+
     fn topics(&self) -> String {
         let mut names: Vec<&str> = self.next.keys().map(|&(topic, _)| self.cluster.name(topic)).collect();
         names.dedup();
@@ -553,24 +554,25 @@ impl Reader {
         topics
     }
 
-    /// Whether a broker replies and names a leader for each assigned partition.
+    /// Whether a broker replies and names a leader for each durable partition, and for any of a transient topic.
     fn has_leaders(&self, within: Duration) -> bool {
         self.read_topics().into_iter().all(|topic| {
-            let name = self.cluster.name(topic);
-            let Ok(metadata) = self.consumer.fetch_metadata(Some(name), within) else { return false };
-            let Some(found) = metadata.topics().first() else { return false };
-            let led = |partition: u32| {
-                found.partitions().iter().any(|found| found.id() == partition as i32 && found.leader() >= 0)
-            };
-            self.next.range((topic, 0)..=(topic, u32::MAX)).all(|(&(_, partition), _)| led(partition))
+            let Ok(metadata) = self.cluster.view.metadata(self.consumer.client(), topic, within) else { return false };
+            let mut partitions = self.next.range((topic, 0)..=(topic, u32::MAX)).map(|(&(_, partition), _)| partition);
+            let is_led = |partition: u32| leaderless::has_leader(&metadata, partition) == Some(true);
+            if topic.is_durable() { partitions.all(is_led) } else { partitions.any(is_led) }
         })
     }
 
     /// Returns a blocking query for the first or end offsets, which any thread can run. It makes one attempt.
     fn offset_query(&self, boundary: Offset, within: Duration) -> impl FnOnce() -> Result<Offsets, KafkaError> + use<> {
         let (cluster, consumer) = (Arc::clone(&self.cluster), Arc::clone(&self.consumer));
-        let partitions: Vec<(Topic, u32)> = self.next.keys().copied().collect();
+        let partitions: Vec<(Topic, u32)> = self.next.keys().chain(&self.deferred).copied().collect();
+        let deferred_topic = self.deferred.first().map(|(topic, _)| *topic);
         move || {
+            if let Some(topic) = deferred_topic {
+                cluster.view.metadata(consumer.client(), topic, within)?;
+            }
             Ok(offsets_in(&cluster, &list_offsets(&cluster, &consumer, &partitions, boundary, within)?, &partitions))
         }
     }
@@ -607,6 +609,7 @@ impl Reader {
         self.stall_checked_at = Instant::now();
         let Ok(ends) = ends else { return ControlFlow::Continue(()) };
         self.has_succeeded = true;
+        self.start_deferred(&ends, sink)?;
         // The log has shrunk, perhaps because the topic was recreated. A new consumer confirms and reports that.
         if stall_check
             .position

@@ -2,29 +2,63 @@
 //!
 //! librdkafka counts only complete replies, so only the kernel can tell a slow link from a dead one.
 
-use crate::log::connection::Traffic;
+use crate::log::connection::{TRANSFER_BYTES, Traffic};
 use rustix::net::{Shutdown, sockopt};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Keeps a router's mapping alive. Linux would send its first probe after two hours.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Gives up a dead address after about 8 s, although a broker that has queued the connection gets longer.
 const SYN_RETRIES: libc::c_int = 2;
+/// Longer than librdkafka's pause between attempts, so that a broker that stays down counts as failed throughout.
+const FAILURE_LIFETIME: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(super) struct Sockets(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// Each open socket, with the counters that were last added to `traffic`.
-    open: BTreeMap<RawFd, (OwnedFd, TcpInfo)>,
+    open: BTreeMap<RawFd, Socket>,
+    /// The addresses to which the client may not connect.
+    blocked: BTreeSet<String>,
+    /// The addresses whose latest connection has failed, and when.
+    failed: BTreeMap<String, Instant>,
+    /// The number of connections that have ever had a reply.
+    replied: usize,
     traffic: Traffic,
     is_tracking: bool,
     is_shut_down: bool,
+}
+
+struct Socket {
+    fd: OwnedFd,
+    /// The broker's HOST:PORT.
+    address: String,
+    /// The counters that were last added to the traffic.
+    info: TcpInfo,
+    /// Since when a reply is outstanding without progress, and the bytes that had been sent by then.
+    waiting: Option<(Instant, u64)>,
+}
+
+impl Socket {
+    fn update(&mut self, info: TcpInfo) {
+        let is_waiting = !info.has_reply() || info.last_received_ms > info.last_sent_ms;
+        let is_stuck = |&(_, sent_bytes): &(Instant, u64)| {
+            info.bytes_received == self.info.bytes_received && info.bytes_acked < sent_bytes + TRANSFER_BYTES
+        };
+        let since = ago(if info.has_reply() { info.last_sent_ms } else { 0 });
+        self.waiting = is_waiting.then(|| self.waiting.filter(is_stuck).unwrap_or((since, info.bytes_acked)));
+        self.info = info;
+    }
+}
+
+fn ago(ms: u32) -> Instant {
+    let now = Instant::now();
+    now.checked_sub(Duration::from_millis(ms.into())).unwrap_or(now)
 }
 
 impl Sockets {
@@ -46,26 +80,77 @@ impl Sockets {
         if state.is_shut_down {
             return None;
         }
-        state.open.insert(fd, (socket, TcpInfo::default()));
+        state.open.insert(fd, Socket { fd: socket, address: String::new(), info: TcpInfo::default(), waiting: None });
         Some(fd)
     }
 
+    /// Records the socket's broker. Returns whether it may connect there.
+    pub fn admit(&self, fd: RawFd, address: String) -> bool {
+        let mut state = self.state();
+        let is_allowed = !state.blocked.contains(&address);
+        state.open.entry(fd).and_modify(|socket| socket.address = address);
+        is_allowed
+    }
+
     pub fn close(&self, fd: RawFd) {
+        let mut state = self.refreshed();
+        let Some(socket) = state.open.remove(&fd) else { return };
         // The kernel would go on sending an abandoned request, in competition with its retry.
-        if let Some((socket, info)) = self.refreshed().open.remove(&fd)
-            && info.notsent_bytes > 0
-        {
-            let _ = sockopt::set_socket_linger(&socket, Some(Duration::ZERO));
+        if socket.info.notsent_bytes > 0 {
+            let _ = sockopt::set_socket_linger(&socket.fd, Some(Duration::ZERO));
         }
+        if !socket.info.has_reply() || state.blocked.contains(&socket.address) {
+            state.failed.insert(socket.address, Instant::now());
+        }
+    }
+
+    /// Ends and refuses connections to exactly these addresses. Returns whether any was open.
+    pub fn block(&self, addresses: &BTreeSet<String>) -> bool {
+        let mut state = self.state();
+        state.blocked.clone_from(addresses);
+        let blocked = state.open.values().filter(|socket| addresses.contains(&socket.address));
+        blocked.filter(|socket| rustix::net::shutdown(&socket.fd, Shutdown::Both).is_ok()).count() > 0
+    }
+
+    /// The addresses at which a connection has just failed, or has made no progress for `reply_time`.
+    pub fn unresponsive(&self, reply_time: Duration) -> BTreeSet<String> {
+        let mut state = self.refreshed();
+        state.failed.retain(|_, at| at.elapsed() < FAILURE_LIFETIME);
+        let silent =
+            state.open.values().filter(|socket| socket.waiting.is_some_and(|(since, _)| since.elapsed() >= reply_time));
+        silent.map(|socket| &socket.address).chain(state.failed.keys()).cloned().collect()
+    }
+
+    /// The time and address of the latest reply on an open connection.
+    pub fn latest_reply(&self) -> Option<(Instant, String)> {
+        let state = self.refreshed();
+        let ready = state.open.values().filter(|socket| socket.info.has_reply());
+        ready.map(|socket| (ago(socket.info.last_received_ms), socket.address.clone())).max()
+    }
+
+    pub fn has_had_reply(&self) -> bool {
+        let state = self.refreshed();
+        state.replied + state.traffic.ready > 0
+    }
+
+    /// Whether the client has had a reply after its first connection, and so knows the cluster's brokers.
+    pub fn has_left_bootstrap(&self) -> bool {
+        self.refreshed().replied > 1
+    }
+
+    /// Whether an attempt has just failed, and no other is in progress.
+    pub fn have_all_failed(&self) -> bool {
+        let state = self.state();
+        state.open.is_empty() && !state.failed.is_empty()
     }
 
     /// Ends all traffic of a client that cannot be destroyed yet.
     pub fn shut_down(&self) {
         let mut state = self.state();
         state.is_shut_down = true;
-        for (socket, _) in state.open.values() {
+        for socket in state.open.values() {
             // This fails only if the connection has ended already.
-            let _ = rustix::net::shutdown(socket, Shutdown::Both);
+            let _ = rustix::net::shutdown(&socket.fd, Shutdown::Both);
         }
     }
 
@@ -80,20 +165,28 @@ impl Sockets {
 
     /// Whether a broker's machine has accepted a connection on which the broker has not replied yet.
     pub fn is_queued(&self) -> bool {
-        self.refreshed().open.values().any(|(_, info)| info.state == TcpInfo::ESTABLISHED && info.bytes_received == 0)
+        self.refreshed()
+            .open
+            .values()
+            .any(|Socket { info, .. }| info.state == TcpInfo::ESTABLISHED && info.bytes_received == 0)
     }
 
     fn refreshed(&self) -> MutexGuard<'_, State> {
         let mut state = self.state();
-        let State { open, traffic, is_tracking, .. } = &mut *state;
+        let State { open, traffic, is_tracking, failed, replied, .. } = &mut *state;
         traffic.pending = 0;
-        for (socket, before) in open.values_mut() {
-            let Some(info) = TcpInfo::of(socket) else { continue };
+        for socket in open.values_mut() {
+            let Some(info) = TcpInfo::of(&socket.fd) else { continue };
+            let before = &socket.info;
             traffic.pending += usize::from(!info.has_reply());
-            traffic.has_connected |= info.has_reply() && !before.has_reply();
+            if info.has_reply() && !before.has_reply() {
+                traffic.has_connected = true;
+                *replied += 1;
+                failed.remove(&socket.address);
+            }
             traffic.received_bytes += info.bytes_received.saturating_sub(before.bytes_received);
             traffic.sent_bytes += info.bytes_acked.saturating_sub(before.bytes_acked);
-            *before = info;
+            socket.update(info);
         }
         traffic.ready = if *is_tracking { open.len() - traffic.pending } else { 1 };
         state
@@ -110,7 +203,12 @@ impl Sockets {
 struct TcpInfo {
     state: u8,
     _flags: [u8; 7],
-    _timers_and_rates: [u64; 14],
+    _timeouts_and_segments: [u32; 9],
+    /// The times since data last left and arrived.
+    last_sent_ms: u32,
+    _last_ack_sent_ms: u32,
+    last_received_ms: u32,
+    _windows_and_rates: [u64; 8],
     bytes_acked: u64,
     bytes_received: u64,
     _segments_out: u32,

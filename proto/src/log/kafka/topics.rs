@@ -11,6 +11,7 @@ use crate::log::connection::Backoff;
 use crate::log::{Log, LogError, Start, Topic};
 use rdkafka::error::RDKafkaErrorCode;
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 /// The timeout for queries whose result is optional.
@@ -45,21 +46,14 @@ pub fn create_topics(settings: &KafkaSettings) -> Result<Created, LogError> {
     let inspector = Inspector::new(settings)?;
     let survey = survey(&inspector, settings)?;
     let brokers = survey.brokers.len();
-    let replication = policy::replication(settings).unwrap_or(replication(brokers));
-    let durable_replicas = survey.topics.iter().filter_map(|(topic, state)| match state {
-        TopicState::Present { replicas, .. } if topic.is_durable() => Some(*replicas),
-        _ => None,
-    });
-    let copies = durable_replicas.min().unwrap_or(replication);
-    let warning = warning(copies, brokers).filter(|_| policy::replication(settings) != Some(copies));
-    let created = Created { topics: survey.topics_in(&TopicState::Missing), replication, warning };
-    if created.topics.is_empty() {
-        return Ok(created);
-    }
+    let (topics, mut factors) = (survey.topics_in(&TopicState::Missing), replication_factors(settings, brokers));
     let mut omitted = BTreeSet::new();
-    for &topic in &created.topics {
-        let config = policy::requested(settings, topic, replication);
-        let result = create_within_policy(config, |config| inspector.create_topic(topic, replication, config));
+    for &topic in &topics {
+        let result = create_with_most_replicas(&mut factors, |replicas| {
+            create_within_policy(policy::requested(settings, topic, replicas), |config| {
+                inspector.create_topic(topic, replicas, config)
+            })
+        });
         omitted.extend(result.map_err(|Refusal { code, explanation }| LogError::Refused {
             tried: format!("create the topic {}", settings.topic_name(topic)),
             reason: format!(
@@ -74,8 +68,45 @@ pub fn create_topics(settings: &KafkaSettings) -> Result<Created, LogError> {
             Vec::from_iter(omitted)
         );
     }
-    await_topics(&inspector, settings)?;
-    Ok(created)
+    let replication = if topics.is_empty() {
+        *factors.start()
+    } else {
+        await_topics(&inspector, settings)?;
+        *factors.end()
+    };
+    let durable_replicas = survey.topics.iter().filter_map(|(topic, state)| match state {
+        TopicState::Present { replicas, .. } if topic.is_durable() => Some(*replicas),
+        _ => None,
+    });
+    let copies = durable_replicas.min().unwrap_or(replication);
+    let warning = warning(copies, brokers).filter(|_| policy::replication(settings) != Some(copies));
+    Ok(Created { topics, replication, warning })
+}
+
+/// The acceptable replication factors when `listed` brokers are running.
+///
+/// Metadata omit a stopped broker, but Kafka still places replicas on it, so only an attempt shows the cluster's size.
+fn replication_factors(settings: &KafkaSettings, listed: usize) -> RangeInclusive<u32> {
+    // Two replicas are both needed for every write, which is wrong if the configuration names a third broker.
+    let brokers = if listed == 2 { settings.brokers.split(',').count().max(listed) } else { listed };
+    policy::replication(settings).map_or(replication(brokers)..=3, |chosen| chosen..=chosen)
+}
+
+/// Lowers the end of `factors` until Kafka accepts it.
+fn create_with_most_replicas<T>(
+    factors: &mut RangeInclusive<u32>,
+    create: impl Fn(u32) -> Result<T, Refusal>,
+) -> Result<T, Refusal> {
+    use RDKafkaErrorCode::{InvalidReplicationFactor, PolicyViolation};
+    loop {
+        let (fewest, most) = (*factors.start(), *factors.end());
+        match create(most) {
+            Err(Refusal { code: InvalidReplicationFactor | PolicyViolation, .. }) if most > fewest => {
+                *factors = fewest..=most - 1
+            }
+            result => return result,
+        }
+    }
 }
 
 /// Retries without the optional settings that a refusal names, or else without all of them. Returns those left out.
@@ -163,7 +194,7 @@ fn read_all_topics(inspector: &Inspector, settings: &KafkaSettings) -> Result<()
 pub fn topic_commands(settings: &KafkaSettings) -> Vec<String> {
     let by_brokers = || {
         let survey = Inspector::new(&with_short_timeout(settings)).and_then(|inspector| inspector.survey());
-        survey.map_or(3, |survey| replication(survey.brokers.len()))
+        survey.map_or(3, |survey| *replication_factors(settings, survey.brokers.len()).start())
     };
     commands(settings, policy::replication(settings).unwrap_or_else(by_brokers))
 }
@@ -243,6 +274,23 @@ mod tests {
         assert!(commands[3].contains("retention.ms=600000"));
         assert!(commands[3].contains("segment.ms=600000"));
         assert!(!commands[0].contains("--command-config"));
+    }
+
+    #[test]
+    fn a_stopped_broker_does_not_lower_the_replication_factor() {
+        for (configured, listed, registered, expected) in [
+            ("a:1", 2, 3, Some(3)),
+            ("a:1", 1, 3, Some(3)),
+            ("a:1", 2, 2, Some(2)),
+            ("a:1", 1, 1, Some(1)),
+            ("a:1,b:1,c:1", 2, 2, None),
+        ] {
+            let mut factors = replication_factors(&KafkaSettings::new(configured, "t"), listed);
+            let create = |replicas: u32| {
+                (replicas <= registered).then_some(replicas).ok_or(RDKafkaErrorCode::InvalidReplicationFactor.into())
+            };
+            assert_eq!(create_with_most_replicas(&mut factors, create).ok(), expected);
+        }
     }
 
     #[test]

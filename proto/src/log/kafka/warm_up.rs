@@ -2,6 +2,8 @@
 //!
 //! Failures are ignored here. The first real use of the client meets and reports them.
 
+use super::view::View;
+use crate::log::Topic;
 use crate::log::connection::SETUP_TIMEOUT;
 use rdkafka::client::{Client, ClientContext};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
@@ -30,14 +32,21 @@ pub(super) fn cluster_id<C: ClientContext>(client: &Client<C>, within: Duration)
     Err(KafkaError::MetadataFetch(RDKafkaErrorCode::OperationTimedOut))
 }
 
-/// Blocks until the client has reached the partition's leader, or else any broker.
-pub(super) fn connect<C: ClientContext>(client: &Client<C>, topic: &str, partition: Option<u32>) {
+/// Blocks until the client has reached the partition's leader, or else any broker. The view learns the brokers from it.
+pub(super) fn connect<C: ClientContext>(view: &View, client: &Client<C>, topic: Topic, partition: Option<u32>) {
     // A shorter timeout would close a connection that waits in the broker's queue.
-    let _ = match partition {
-        Some(partition) => client.fetch_watermarks(topic, partition as i32, SETUP_TIMEOUT).map(drop),
-        // The bootstrap connection may answer the first query, and is then closed.
-        None => (0..2).try_for_each(|_| client.fetch_metadata(Some(topic), SETUP_TIMEOUT).map(drop)),
+    let metadata = || view.metadata(client, topic, SETUP_TIMEOUT).map(drop);
+    let reached = match partition {
+        Some(partition) => {
+            client.fetch_watermarks(&view.settings.topic_name(topic), partition as i32, SETUP_TIMEOUT).map(drop)
+        }
+        // The bootstrap connection may serve the first query, and is then closed.
+        None => metadata(),
     };
+    // A leader that is down must not keep the view from learning the other brokers.
+    if reached.is_ok() || partition.is_some() {
+        let _ = metadata();
+    }
 }
 
 pub(super) fn spawn(work: impl FnOnce() + Send + 'static) -> Option<JoinHandle<()>> {

@@ -28,7 +28,7 @@ impl Inspector {
         let name = CString::new(self.cluster.name(topic)).map_err(|_| RDKafkaErrorCode::InvalidTopic)?;
         let partitions = self.cluster.settings.layout().partitions(topic) as i32;
         let mut reason = [0; 256];
-        self.take_events();
+        super::client::serve_events(&self.consumer);
         // SAFETY: librdkafka copies the strings, and the request copies `new`. The event is the result of CreateTopics
         // and owns all that is read from it.
         unsafe {

@@ -1,6 +1,6 @@
 //! Asks Kafka which operations this principal may perform (KIP-430), without performing any.
 //!
-//! The rdkafka crate does not wrap these two admin calls, so they go to librdkafka directly.
+//! The rdkafka crate does not wrap this admin call, so it goes to librdkafka directly.
 
 use super::super::acl::Operation;
 use super::Inspector;
@@ -31,30 +31,6 @@ impl Inspector {
             succeeded(native::rd_kafka_error_code(native::rd_kafka_TopicDescription_error(topic)))?;
             let allowed = array(|count| native::rd_kafka_TopicDescription_authorized_operations(topic, count))?;
             Ok(allowed.into_iter().filter_map(operation).collect())
-        }
-    }
-
-    pub fn may_describe_group(&self) -> Result<bool, RDKafkaErrorCode> {
-        let name = CString::new(self.cluster.settings.group()).map_err(|_| RDKafkaErrorCode::InvalidGroupId)?;
-        let event = self.call(AdminOp::RD_KAFKA_ADMIN_OP_DESCRIBECONSUMERGROUPS, |client, options, queue| {
-            // SAFETY: `call` passes live handles, and the function copies the name.
-            unsafe { native::rd_kafka_DescribeConsumerGroups(client, &mut name.as_ptr(), 1, options, queue) }
-        })?;
-        // SAFETY: the event is the result of DescribeConsumerGroups. It owns all that is read here.
-        let code = unsafe {
-            let result = native::rd_kafka_event_DescribeConsumerGroups_result(event.0);
-            let groups = array(|count| native::rd_kafka_DescribeConsumerGroups_result_groups(result, count))?;
-            let group = *groups.first().ok_or(RDKafkaErrorCode::BadMessage)?;
-            native::rd_kafka_error_code(native::rd_kafka_ConsumerGroupDescription_error(group))
-        };
-        use RDKafkaErrorCode::*;
-        match code.into() {
-            GroupAuthorizationFailed => Ok(false),
-            // Kafka authorizes the request before it looks for the group.
-            NoError | GroupIdNotFound | NotCoordinator | CoordinatorNotAvailable | CoordinatorLoadInProgress => {
-                Ok(true)
-            }
-            code => Err(code),
         }
     }
 }

@@ -6,23 +6,23 @@
 use crate::log::LogError;
 use crate::log::kafka::client::Callbacks;
 use crate::log::kafka::sockets::Sockets;
-use crate::log::kafka::supervisor;
+use crate::log::kafka::view::View;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::KafkaError;
 use rdkafka::{ClientConfig, bindings};
 use std::ffi::CString;
 use std::ops::Deref;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 pub(super) struct Fetcher {
     /// Declared first, because librdkafka needs every partition stopped before the client is destroyed.
     started: Mutex<Vec<Started>>,
-    consumer: BaseConsumer<Callbacks>,
+    consumer: Arc<BaseConsumer<Callbacks>>,
 }
 
 impl Fetcher {
-    pub fn open(config: &ClientConfig, topic: Option<&str>) -> Result<Fetcher, LogError> {
-        let consumer = supervisor::open(config, Callbacks::default(), BaseConsumer::client, topic)?;
+    pub fn open(view: &Arc<View>, config: &ClientConfig, topic: Option<&str>) -> Result<Fetcher, LogError> {
+        let consumer = view.open(config, Callbacks::default(), topic)?;
         Ok(Fetcher { started: Mutex::default(), consumer })
     }
 
@@ -32,6 +32,7 @@ impl Fetcher {
 
     /// Starts a stopped partition. Its records and errors come from `poll`.
     pub fn start(&self, topic: &str, partition: u32, offset: u64) -> Result<(), KafkaError> {
+        self.consumer.context().add_topic(topic);
         let (client, name, partition) = (self.consumer.client().native_ptr(), CString::new(topic)?, partition as i32);
         // SAFETY: the client lives. Each handle is released once: the queue here, and the topic here or by `Started`.
         let topic = unsafe {

@@ -46,7 +46,7 @@ impl Reader {
     }
 
     fn wait_for_resume(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> Option<oneshot::Sender<()>> {
-        while stop.has_changed().is_ok() && sink.rest().is_continue() {
+        while stop.has_changed().is_ok() && sink.rest().is_continue() && !self.is_outdated() {
             match self.commands.as_ref()?.recv_timeout(POLL_INTERVAL) {
                 Ok(Command::Resume(resumed)) => return Some(resumed),
                 Ok(Command::Pause) | Err(RecvTimeoutError::Timeout) => {}

@@ -3,7 +3,7 @@
 //! Nothing is fetched until Kafka names every leader. If librdkafka 2.12.1 fetches from a broker that has just started,
 //! it can take uninitialised memory for a leader epoch, and then ignores all later leaders.
 
-use super::{LEADER_QUERY_TIMEOUT, POLL_TIMEOUT, Reader, StallDetector, open, stall_check_timeout, take_events};
+use super::{LEADER_QUERY_TIMEOUT, POLL_TIMEOUT, Reader, StallDetector, open, serve_events, stall_check_timeout};
 use crate::log::connection::{Action, Sample};
 use crate::log::{Sink, Topic};
 use rdkafka::consumer::Consumer;
@@ -27,7 +27,11 @@ impl Reader {
             fetched_bytes: Some(std::mem::take(&mut self.fetched_bytes)).filter(|_| is_fetching),
             ..Sample::default()
         };
-        self.supervisor.check(self.consumer.sockets(), sample) != Action::Wait
+        self.supervisor.check(self.consumer.sockets(), sample) != Action::Wait || self.is_outdated()
+    }
+
+    pub(super) fn is_outdated(&self) -> bool {
+        self.cluster.view.is_outdated(self.consumer.context())
     }
 
     /// Replaces a consumer that must not continue, as soon as the backoff allows.
@@ -47,7 +51,7 @@ impl Reader {
     /// Stops fetching, and continues with the last record once every partition has a leader.
     pub(super) fn resume_with_leaders(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
         self.consumer.stop();
-        take_events(&self.consumer);
+        serve_events(&self.consumer);
         let (started, mut within) = (Instant::now(), LEADER_QUERY_TIMEOUT);
         while !self.has_leaders(within) {
             within = (within * 2).min(MAX_LEADER_QUERY_TIMEOUT);
@@ -61,10 +65,10 @@ impl Reader {
             }
             if self.needs_replacement(false) {
                 self.open_another(sink)?;
-                take_events(&self.consumer);
+                serve_events(&self.consumer);
             }
         }
-        take_events(&self.consumer);
+        serve_events(&self.consumer);
         self.outage = false;
         self.last_error.clear();
         let firsts = self.offset_query(Offset::Beginning, stall_check_timeout(&self.cluster, self.profile))()
@@ -111,14 +115,14 @@ impl Reader {
     }
 
     fn idle(&self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
-        take_events(&self.consumer);
+        serve_events(&self.consumer);
         drop(self.consumer.poll(POLL_TIMEOUT));
         if stop.has_changed().is_ok() { sink.rest() } else { ControlFlow::Break(()) }
     }
 
     fn missing_topic(&self, within: Duration) -> Option<Topic> {
         self.read_topics().into_iter().find(|topic| {
-            let metadata = self.consumer.fetch_metadata(Some(self.cluster.name(*topic)), within);
+            let metadata = self.cluster.view.metadata(self.consumer.client(), *topic, within);
             let error = metadata.ok().and_then(|metadata| metadata.topics().first()?.error());
             error.map(RDKafkaErrorCode::from) == Some(RDKafkaErrorCode::UnknownTopicOrPartition)
         })

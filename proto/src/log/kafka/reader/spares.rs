@@ -2,7 +2,7 @@
 //!
 //! A thread owns each spare, and closes it if no reader takes it. Once it is offered, only the reader polls it.
 
-use super::{Fetcher, Profile, config, take_events};
+use super::{Fetcher, Profile, config, serve_events};
 use crate::log::kafka::{Cluster, warm_up};
 use crate::log::{Start, Topic};
 use rdkafka::consumer::Consumer;
@@ -34,12 +34,13 @@ impl Spares {
         let profile = Profile::of(cluster, &[(topic, 0, Start::End)]);
         let (config, name) = (config(cluster, profile), cluster.name(topic).to_owned());
         let ((offer, opened), (_keep, kept)) = (mpsc::channel(), mpsc::channel());
+        let view = cluster.view.clone();
         let owner = warm_up::spawn(move || {
-            let Ok(consumer) = Fetcher::open(&config, Some(&name)).map(Arc::new) else { return };
-            take_events(&consumer);
+            let Ok(consumer) = Fetcher::open(&view, &config, Some(&name)).map(Arc::new) else { return };
+            serve_events(&consumer);
             // `auth` is read right after the bootstrap, which connects to its leader.
             if offer.send(Arc::downgrade(&consumer)).is_ok() && topic != Topic::Auth {
-                warm_up::connect(consumer.client(), &name, None);
+                warm_up::connect(&view, consumer.client(), topic, None);
             }
             let _ = kept.recv_timeout(LIFETIME);
         });

@@ -15,7 +15,7 @@ const ASK_ADMINISTRATOR: &str = "add --print to get the commands for an administ
 pub fn grow_reply_topics(settings: &KafkaSettings, count: u32) -> Result<(), LogError> {
     let inspector = Inspector::new(settings)?;
     let smaller = smaller_topics(&inspector, settings, count)?;
-    let admin = client::admin(settings)?;
+    let admin = client::admin(&inspector.cluster)?;
     let options = AdminOptions::new().request_timeout(Some(settings.timeout)).operation_timeout(Some(settings.timeout));
     for topic in smaller {
         let name = settings.topic_name(topic);

@@ -1,0 +1,64 @@
+//! Compares each broker's clock with this machine's, by the append time of an empty record.
+//!
+//! Only transient topics are used, whose readers skip such records.
+
+use super::{KafkaSettings, Operation, Report, Role, Survey, TopicState};
+use crate::log::block_on;
+use crate::log::kafka::{Cluster, Producer};
+use chrono::{DateTime, Utc};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+const TOLERANCE_MS: i64 = 5000;
+const FIX: &str = "check NTP on this machine, then ask the Kafka team to check it on that broker; \
+                   kfs dates files and versions by the brokers' clocks";
+
+pub(super) fn examine(settings: &KafkaSettings, role: Role, survey: &Survey, report: &mut Report) {
+    let mut partition_by_leader = BTreeMap::new();
+    for (&topic, state) in &survey.topics {
+        let TopicState::Present { leaders, .. } = state else { continue };
+        let is_usable = !topic.is_durable() && role.needs(topic).contains(&Operation::Write);
+        for (&partition, &leader) in leaders {
+            let chosen = partition_by_leader.entry(leader).or_insert(None);
+            *chosen = chosen.or(is_usable.then_some((topic, partition as u32)));
+        }
+    }
+    let cluster = Arc::new(Cluster::new(settings.clone()));
+    let producer = Producer::new(&cluster, false, false);
+    let now_ms = || DateTime::<Utc>::from(SystemTime::now()).timestamp_millis();
+    for (leader, partition) in partition_by_leader {
+        let Some(address) = survey.brokers.get(&leader) else { continue };
+        let broker = format!("broker {leader} at {address}");
+        let Some((topic, partition)) = partition else {
+            report.skip("clock", format!("{broker} leads no partition for a test record"));
+            continue;
+        };
+        let sent_ms = now_ms();
+        match block_on(producer.append(&cluster, topic, partition, bytes::Bytes::new()))
+            .map(|stored| stored.append_time_ms)
+        {
+            Ok(Some(broker_ms)) => match skew(sent_ms, broker_ms, now_ms()) {
+                Some(skew) => report.warning("clock", format!("the clock of {broker} is {skew} this machine's"), FIX),
+                None => report.ok("clock", format!("the clock of {broker} agrees with this machine's")),
+            },
+            Ok(None) => report.skip("clock", format!("topic {} lacks LogAppendTime", settings.topic_name(topic))),
+            Err(error) => report.skip("clock", format!("cannot write a test record to {broker}: {error}")),
+        }
+    }
+}
+
+/// Describes the difference that the round trip cannot explain, if it is beyond the tolerance.
+fn skew(sent_ms: i64, broker_ms: i64, acknowledged_ms: i64) -> Option<String> {
+    let differences =
+        [(broker_ms.saturating_sub(acknowledged_ms), "ahead of"), (sent_ms.saturating_sub(broker_ms), "behind")];
+    let (ms, direction) = differences.into_iter().find(|(ms, _)| *ms > TOLERANCE_MS)?;
+    Some(format!("{} s {direction}", ms.saturating_add(500) / 1000))
+}
+
+#[test]
+fn a_slow_round_trip_is_no_skew() {
+    assert_eq!([0, 20_000, 25_000].map(|broker_ms| skew(0, broker_ms, 20_000)), [None, None, None]);
+    assert_eq!(skew(0, 3_600_010, 20).unwrap(), "3600 s ahead of");
+    assert_eq!(skew(60_000, 10, 60_020).unwrap(), "60 s behind");
+}

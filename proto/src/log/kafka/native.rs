@@ -1,0 +1,182 @@
+//! Creates librdkafka clients whose sockets kfs controls, and steers them whatever their kind.
+
+use super::client::{self, Callbacks};
+use super::{view, warm_up};
+use crate::log::LogError;
+use rdkafka::admin::AdminClient;
+use rdkafka::client::{Client, ClientContext};
+use rdkafka::config::FromClientConfigAndContext;
+use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::error::RDKafkaErrorCode;
+use rdkafka::{ClientConfig, bindings};
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
+use std::os::fd::{FromRawFd, OwnedFd};
+use std::sync::{Arc, Once};
+use std::time::Duration;
+
+/// The release whose source shows that [`open`] is sound. Check it again before raising this.
+const REVIEWED_VERSION: c_int = 0x02_0c_01_ff;
+
+/// A producer, consumer or admin client of the `rdkafka` crate.
+pub(super) trait ClientKind: Send + Sync + 'static {
+    type Context: ClientContext + AsRef<Callbacks>;
+    /// A healthy broker replies within this time.
+    const REPLY_TIME: Duration = Duration::from_secs(2);
+
+    fn base(&self) -> &Client<Self::Context>;
+}
+
+impl ClientKind for BaseConsumer<Callbacks> {
+    type Context = Callbacks;
+    /// Longer than the longest wait of a fetch.
+    const REPLY_TIME: Duration = Duration::from_secs(4);
+
+    fn base(&self) -> &Client<Callbacks> {
+        self.client()
+    }
+}
+
+impl ClientKind for AdminClient<Callbacks> {
+    type Context = Callbacks;
+
+    fn base(&self) -> &Client<Callbacks> {
+        self.inner()
+    }
+}
+
+/// The operations on a client of any kind. None of them blocks.
+pub(super) trait Native: Send + Sync + 'static {
+    fn callbacks(&self) -> &Callbacks;
+
+    fn reply_time(&self) -> Duration;
+
+    /// Adds bootstrap addresses. librdkafka forgets them once it has metadata.
+    fn add_brokers(&self, addresses: &[String]);
+
+    /// Requests the leaders of the client's topics, or else starts to connect.
+    fn refresh_metadata(&self);
+}
+
+impl<T: ClientKind> Native for T {
+    fn callbacks(&self) -> &Callbacks {
+        T::Context::as_ref(self.base().context())
+    }
+
+    fn reply_time(&self) -> Duration {
+        T::REPLY_TIME
+    }
+
+    fn add_brokers(&self, addresses: &[String]) {
+        let brokers = CString::new(addresses.join(",")).unwrap_or_default();
+        // SAFETY: the client lives, and librdkafka copies the string.
+        if unsafe { bindings::rd_kafka_brokers_add(self.base().native_ptr(), brokers.as_ptr()) } == 0 {
+            let reason = "the list has no valid address; use HOST:PORT[,HOST:PORT...]";
+            self.callbacks().last_error.note(RDKafkaErrorCode::AllBrokersDown, reason);
+        }
+    }
+
+    fn refresh_metadata(&self) {
+        for topic in self.callbacks().topics() {
+            // The call times out at once, but librdkafka still applies the reply.
+            let _ = self.base().fetch_metadata(Some(&topic), Duration::ZERO);
+        }
+    }
+}
+
+pub(super) fn can_track_sockets(config: &ClientConfig) -> bool {
+    static WARNING: Once = Once::new();
+    // SAFETY: the function returns a constant.
+    if unsafe { bindings::rd_kafka_version() } != REVIEWED_VERSION {
+        WARNING
+            .call_once(|| tracing::warn!("with this librdkafka, kfs detects hung brokers late; build with --locked"));
+        return false;
+    }
+    // librdkafka resolves canonical names only for the brokers that it is created with.
+    config.get("client.dns.lookup").is_none_or(|lookup| lookup == "use_all_dns_ips")
+}
+
+/// Opens a client whose first metadata request includes `topic`.
+///
+/// The `rdkafka` crate cannot set socket callbacks before it creates a client. So the client starts without brokers,
+/// and gets them after the callbacks.
+pub(super) fn open<C, T>(
+    config: &ClientConfig,
+    context: C,
+    topic: Option<&str>,
+    addresses: &[String],
+) -> Result<T, LogError>
+where
+    C: ClientContext + AsRef<Callbacks>,
+    T: ClientKind<Context = C> + FromClientConfigAndContext<C>,
+{
+    let mut config = config.clone();
+    if !can_track_sockets(&config) {
+        return client::open(config.set("bootstrap.servers", addresses.join(",")), context);
+    }
+    context.as_ref().sockets.start_tracking();
+    let opened: T = client::open(config.remove("bootstrap.servers"), context)?;
+    let client = opened.base();
+    // SAFETY: rdkafka.h calls this configuration read-only, but in the reviewed version it is a mutable part of the live
+    // client. Only the threads of brokers read these fields, and none exists yet. The callbacks get the context, which
+    // `Client` drops after those threads have ended.
+    unsafe {
+        let opaque = bindings::rd_kafka_opaque(client.native_ptr());
+        assert!(std::ptr::addr_eq(opaque, Arc::as_ptr(client.context())), "rdkafka passes its context to callbacks");
+        let native_config = bindings::rd_kafka_conf(client.native_ptr()).cast_mut();
+        bindings::rd_kafka_conf_set_socket_cb(native_config, Some(open_socket::<C>));
+        bindings::rd_kafka_conf_set_connect_cb(native_config, Some(connect_socket::<C>));
+        bindings::rd_kafka_conf_set_closesocket_cb(native_config, Some(close_socket::<C>));
+    }
+    if let Some(topic) = topic {
+        warm_up::expect_topic(client, topic);
+    }
+    opened.add_brokers(addresses);
+    Ok(opened)
+}
+
+unsafe extern "C" fn open_socket<C: AsRef<Callbacks>>(
+    domain: c_int,
+    kind: c_int,
+    protocol: c_int,
+    context: *mut c_void,
+) -> c_int {
+    // SAFETY: `open` has checked that `context` is a `C`. A new descriptor has no other owner.
+    unsafe {
+        match libc::socket(domain, kind | libc::SOCK_CLOEXEC, protocol) {
+            ..0 => -1,
+            fd => (*context.cast::<C>()).as_ref().sockets.add(OwnedFd::from_raw_fd(fd)).unwrap_or(-1),
+        }
+    }
+}
+
+/// Returns 0 or an errno.
+unsafe extern "C" fn connect_socket<C: AsRef<Callbacks>>(
+    fd: c_int,
+    peer: *const libc::sockaddr,
+    peer_bytes: c_int,
+    name: *const c_char,
+    context: *mut c_void,
+) -> c_int {
+    // SAFETY: `open` has checked that `context` is a `C`, and `name` is the broker's HOST:PORT as a C string.
+    let (context, name) = unsafe { (&*context.cast::<C>(), CStr::from_ptr(name).to_string_lossy()) };
+    let (host, port) = name.rsplit_once(':').unwrap_or_default();
+    if !context.as_ref().sockets.admit(fd, view::address(host, port)) {
+        return libc::EHOSTDOWN;
+    }
+    // SAFETY: librdkafka passes an open socket and an address of that length.
+    match unsafe { libc::connect(fd, peer, peer_bytes as libc::socklen_t) } {
+        0 => 0,
+        _ => std::io::Error::last_os_error().raw_os_error().filter(|errno| *errno != libc::EINPROGRESS).unwrap_or(0),
+    }
+}
+
+unsafe extern "C" fn close_socket<C: AsRef<Callbacks>>(fd: c_int, context: *mut c_void) -> c_int {
+    // SAFETY: `open` has checked that `context` is a `C`.
+    unsafe { &*context.cast::<C>() }.as_ref().sockets.close(fd);
+    0
+}
+
+#[test]
+fn the_linked_librdkafka_is_the_reviewed_one() {
+    assert!(can_track_sockets(&ClientConfig::new()), "check the safety comment in `open`, then raise REVIEWED_VERSION");
+}

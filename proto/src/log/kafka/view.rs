@@ -1,0 +1,200 @@
+//! A process's single view of a Kafka cluster: its brokers, its partitions' leaders and the current credentials.
+//!
+//! Every librdkafka client is opened from the view and stays registered with it. Alone, a client knows only the
+//! settings that it was created with, and waits for a hung broker until its requests time out.
+//!
+//! * The [`monitor`] watches all clients' sockets, and disconnects them from brokers that Kafka has given up.
+//! * A [`probe`] gets metadata over its own connection while a client is in trouble.
+//! * A new [generation](View::generation) makes every producer and consumer replace its client.
+//!
+//! No lock but `rotation` is held during I/O.
+
+mod credentials;
+mod monitor;
+mod probe;
+mod saved;
+#[cfg(test)]
+mod tests;
+mod topology;
+
+pub(super) use topology::address;
+
+use super::client::{self, Callbacks};
+use super::faults::{Fault, Partition};
+use super::native::{self, ClientKind};
+use super::{KafkaSettings, properties};
+use crate::log::{LogError, Topic};
+use credentials::{Credentials, Rotation};
+use monitor::Monitor;
+use rdkafka::ClientConfig;
+use rdkafka::client::{Client, ClientContext};
+use rdkafka::config::FromClientConfigAndContext;
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::metadata::Metadata;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use topology::Topology;
+
+/// Views outlive their logs, so that a program that reconnects keeps what it has learnt.
+static VIEWS: Mutex<Vec<Arc<View>>> = Mutex::new(Vec::new());
+const MAX_UNUSED_VIEWS: usize = 8;
+
+pub(super) struct View {
+    pub settings: KafkaSettings,
+    topology: Mutex<Topology>,
+    credentials: Mutex<Arc<Credentials>>,
+    rotation: Mutex<Rotation>,
+    generation: AtomicU64,
+    pub monitor: Monitor,
+}
+
+impl View {
+    /// The view that all users of these brokers, topics and credentials share.
+    pub fn of(settings: &KafkaSettings) -> Arc<View> {
+        let find = |views: &[Arc<View>]| views.iter().find(|view| view.settings.has_same_access(settings)).cloned();
+        if let Some(view) = find(&lock(&VIEWS)) {
+            return view;
+        }
+        let (rotation, credentials) = Rotation::start(settings);
+        let new = Arc::new(View {
+            settings: settings.clone(),
+            topology: Mutex::new(Topology::new(&settings.brokers, usize::from_le_bytes(crate::random::random()))),
+            credentials: Mutex::new(Arc::new(credentials)),
+            rotation: Mutex::new(rotation),
+            generation: AtomicU64::new(0),
+            monitor: Monitor::default(),
+        });
+        let mut views = lock(&VIEWS);
+        find(&views).unwrap_or_else(|| {
+            if views.len() >= MAX_UNUSED_VIEWS {
+                views.retain(|view| Arc::strong_count(view) > 1);
+            }
+            views.push(new.clone());
+            new
+        })
+    }
+
+    pub fn all() -> Vec<Arc<View>> {
+        lock(&VIEWS).clone()
+    }
+
+    /// Opens a client whose first metadata request includes `topic`.
+    ///
+    /// It starts with one address, because librdkafka would connect to several. The monitor adds the others if needed.
+    pub fn open<C, T>(
+        self: &Arc<Self>,
+        config: &ClientConfig,
+        context: C,
+        topic: Option<&str>,
+    ) -> Result<Arc<T>, LogError>
+    where
+        C: ClientContext + AsRef<Callbacks>,
+        T: ClientKind<Context = C> + FromClientConfigAndContext<C>,
+    {
+        let generation = self.generation();
+        context.as_ref().generation.store(generation, Ordering::Relaxed);
+        let mut addresses = self.addresses();
+        if native::can_track_sockets(config) {
+            addresses = Vec::from_iter(self.monitor.working_address(generation).or(addresses.into_iter().next()));
+        }
+        let credentials = self.credentials();
+        let client = Arc::new(native::open::<C, T>(&credentials.apply(config), context, topic, &addresses)?);
+        self.monitor.register(self, client.clone(), addresses);
+        Ok(client)
+    }
+
+    /// The configured and the learnt addresses, the most promising first.
+    pub fn addresses(&self) -> Vec<String> {
+        self.topology().addresses()
+    }
+
+    /// Whether the client predates a change of credentials or a redirection.
+    pub fn is_outdated(&self, client: &Callbacks) -> bool {
+        client.generation.load(Ordering::Relaxed) != self.generation()
+    }
+
+    /// Repeats an operation that Kafka refused, if the credentials turn out to have been rotated.
+    pub fn with_current_credentials<T>(&self, operation: impl Fn() -> Result<T, LogError>) -> Result<T, LogError> {
+        let generation = self.generation();
+        let result = operation();
+        if let Err(LogError::Refused { .. }) = result {
+            self.reload_credentials();
+            if self.generation() != generation {
+                return operation();
+            }
+        }
+        result
+    }
+
+    /// Fetches a topic's metadata through `client`, and learns from them. This creates no topic.
+    pub fn metadata<C: ClientContext>(
+        &self,
+        client: &Client<C>,
+        topic: Topic,
+        timeout: Duration,
+    ) -> Result<Metadata, KafkaError> {
+        let metadata = client
+            .fetch_metadata(Some(&self.settings.topic_name(topic)), timeout)
+            .inspect_err(|error| self.follow_redirection(error))?;
+        let cluster_id = client.fetch_cluster_id(Duration::ZERO);
+        let brokers = metadata.brokers().iter().map(|broker| (broker.id(), address(broker.host(), broker.port())));
+        let partitions = metadata.topics().iter().flat_map(|topic| topic.partitions()).map(Partition::from);
+        let mut topology = self.topology();
+        let has_changed = topology.set_brokers(cluster_id.clone(), brokers.collect(), Instant::now());
+        topology.set_partitions(topic, partitions.collect(), Instant::now());
+        let listed = topology.listed();
+        drop(topology);
+        if has_changed && let Some(cluster_id) = cluster_id {
+            saved::store(&self.settings, cluster_id, listed);
+        }
+        Ok(metadata)
+    }
+
+    pub fn set_min_in_sync(&self, topic: Topic, replicas: usize) {
+        self.topology().set_min_in_sync(topic, replicas);
+    }
+
+    /// The faults in recent metadata, the most severe first.
+    pub fn faults(&self) -> Vec<Fault> {
+        self.topology().faults(&self.settings, Instant::now())
+    }
+
+    /// A broker or proxy can send its clients back to the configured addresses (KIP-1102).
+    fn follow_redirection(&self, error: &KafkaError) {
+        // librdkafka's own recovery is off; see `client::supervised_config`.
+        if error.rdkafka_error_code() == Some(RDKafkaErrorCode::RebootstrapRequired)
+            && self.topology().redirect(Instant::now())
+        {
+            tracing::info!("Kafka redirects its clients; reconnecting through {}", self.settings.brokers);
+            self.generation.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
+    /// Adopts changed credentials once Kafka accepts them. Blocks for that login.
+    fn reload_credentials(&self) {
+        let mut rotation = lock(&self.rotation);
+        let verify = |candidate: &Credentials| probe::log_in(self, candidate);
+        if let Some(rotated) = rotation.check(&self.settings, &self.credentials(), verify) {
+            tracing::info!("Kafka accepts the changed credentials; reconnecting with them");
+            *lock(&self.credentials) = Arc::new(rotated);
+            self.generation.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
+    fn generation(&self) -> u64 {
+        self.generation.load(Ordering::SeqCst)
+    }
+
+    fn credentials(&self) -> Arc<Credentials> {
+        lock(&self.credentials).clone()
+    }
+
+    fn topology(&self) -> MutexGuard<'_, Topology> {
+        lock(&self.topology)
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

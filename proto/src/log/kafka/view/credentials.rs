@@ -1,0 +1,169 @@
+//! Follows rotated passwords and certificates in the configuration and the files that it names.
+//!
+//! A change takes effect only after Kafka has accepted it. Clients read private copies of the TLS files, so neither a
+//! half-written file nor a password that is not valid yet can break a new connection.
+
+use super::{KafkaSettings, properties};
+use crate::config::{Options, reread};
+use rdkafka::ClientConfig;
+use rustix::fs::{MemfdFlags, memfd_create};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Write;
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+use zeroize::Zeroizing;
+
+/// The files that librdkafka reads once, when a client is created.
+const FILE_PROPERTIES: [&str; 5] =
+    ["ssl.ca.location", "ssl.certificate.location", "ssl.key.location", "ssl.keystore.location", "ssl.crl.location"];
+const MAX_FILE_BYTES: u64 = 16 << 20;
+
+type Properties = BTreeMap<String, String>;
+
+/// The properties that override those from the start of the process.
+pub(super) struct Credentials {
+    overrides: Properties,
+    /// Covers the changed properties and the content of the files.
+    digest: blake3::Hash,
+    /// The in-memory files to which `overrides` refers.
+    _copies: Vec<File>,
+}
+
+impl Credentials {
+    /// The result is valid while `self` lives.
+    pub fn apply(&self, config: &ClientConfig) -> ClientConfig {
+        let mut config = config.clone();
+        config.extend(self.overrides.clone());
+        config
+    }
+
+    fn read(settings: &KafkaSettings, mut overrides: Properties) -> Credentials {
+        let (mut digest, mut copies) = (blake3::Hasher::new(), Vec::new());
+        digest.update(format!("{overrides:?}").as_bytes());
+        for key in FILE_PROPERTIES {
+            let path =
+                overrides.get(key).or(settings.properties.get(key)).filter(|path| properties::is_path(key, path));
+            // librdkafka reads a directory itself, and reports a missing file.
+            let Some(content) = path.and_then(|path| read_regular(Path::new(path))) else { continue };
+            digest.update(key.as_bytes()).update(&content);
+            if let Some((copy, path)) = copy_in_memory(&content) {
+                overrides.insert(key.to_owned(), path);
+                copies.push(copy);
+            }
+        }
+        Credentials { overrides, digest: digest.finalize(), _copies: copies }
+    }
+}
+
+/// Detects changes since the start of the process.
+pub(super) struct Rotation {
+    files: Vec<PathBuf>,
+    /// The content of `files` at the start. Only differences apply, because the program may override the files.
+    original: Options,
+    has_warned: bool,
+}
+
+impl Rotation {
+    pub fn start(settings: &KafkaSettings) -> (Rotation, Credentials) {
+        let files = settings.config_files();
+        let (files, original) = reread(&files).map(|original| (files, original)).unwrap_or_default();
+        (Rotation { files, original, has_warned: false }, Credentials::read(settings, Properties::new()))
+    }
+
+    /// The credentials in the files, if they differ from `current` and pass `verify`.
+    pub fn check(
+        &mut self,
+        settings: &KafkaSettings,
+        current: &Credentials,
+        verify: impl FnOnce(&Credentials) -> Result<(), String>,
+    ) -> Option<Credentials> {
+        let latest = reread(&self.files).map_err(|error| error.to_string());
+        let result = latest.and_then(|latest| changes(&self.original, latest)).and_then(|changes| {
+            let candidate = Credentials::read(settings, changes);
+            if candidate.digest == current.digest { Ok(None) } else { verify(&candidate).map(|()| Some(candidate)) }
+        });
+        if !std::mem::replace(&mut self.has_warned, result.is_err())
+            && let Err(reason) = &result
+        {
+            tracing::warn!("keeping the previous Kafka credentials, because the changed ones are unusable: {reason}");
+        }
+        result.ok().flatten()
+    }
+}
+
+/// The changed credentials. Fails if the configuration seems incomplete, or meant for another cluster.
+fn changes(original: &Options, latest: Options) -> Result<Properties, String> {
+    let is_credential = |key: &str| ["sasl.", "ssl.", "https."].iter().any(|start| key.starts_with(start));
+    let (before, mut after) = (&original.kafka.0, latest.kafka.0);
+    if let Some(key) = before.keys().find(|key| is_credential(key) && !after.contains_key(*key)) {
+        return Err(format!("the configuration lacks {key}; restore it, or restart kfs"));
+    }
+    let has_common_broker = match (&original.brokers, &latest.brokers) {
+        (Some(old), Some(new)) => old.split(',').any(|old| new.split(',').any(|new| old.trim() == new.trim())),
+        (old, new) => old == new,
+    };
+    if !has_common_broker || before.get("security.protocol") != after.get("security.protocol") {
+        return Err("the configuration has other brokers or another security.protocol; restart kfs".to_owned());
+    }
+    after.retain(|key, value| is_credential(key) && before.get(key) != Some(value));
+    Ok(after)
+}
+
+fn read_regular(path: &Path) -> Option<Zeroizing<Vec<u8>>> {
+    path.metadata().ok().filter(|found| found.is_file() && found.len() <= MAX_FILE_BYTES)?;
+    std::fs::read(path).ok().map(Zeroizing::new)
+}
+
+/// `None` without `/proc`; clients then read the original.
+fn copy_in_memory(content: &[u8]) -> Option<(File, String)> {
+    let mut copy = File::from(memfd_create("kfs-tls", MemfdFlags::CLOEXEC).ok()?);
+    copy.write_all(content).ok()?;
+    let path = format!("/proc/self/fd/{}", copy.as_raw_fd());
+    File::open(&path).is_ok().then_some((copy, path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CONFIG: &str = "brokers = 'b:1'\n[kafka]\n'security.protocol' = 'SASL_SSL'\n'ssl.key.location' = 'key'\n'sasl.password' = 'old'";
+
+    fn start() -> (tempfile::TempDir, KafkaSettings, Rotation, Credentials) {
+        let dir = tempfile::tempdir().unwrap();
+        let files = [dir.path().join("config.toml")];
+        std::fs::write(&files[0], CONFIG).unwrap();
+        std::fs::write(dir.path().join("key"), "old key").unwrap();
+        let properties = reread(&files).unwrap().kafka.0;
+        let settings = KafkaSettings { properties, ..KafkaSettings::new("b:1", "t") }.with_config_files(&files);
+        let (rotation, credentials) = Rotation::start(&settings);
+        (dir, settings, rotation, credentials)
+    }
+
+    #[test]
+    fn changed_credentials_apply_only_once_kafka_accepts_them() {
+        let (dir, settings, mut rotation, old) = start();
+        let key =
+            |credentials: &Credentials| std::fs::read_to_string(&credentials.overrides["ssl.key.location"]).unwrap();
+        std::fs::write(dir.path().join("key"), "new key").unwrap();
+        assert!(rotation.check(&settings, &old, |_| Err("refused".into())).is_none());
+        let new = rotation.check(&settings, &old, |_| Ok(())).unwrap();
+        assert_eq!([key(&old), key(&new)], ["old key", "new key"]);
+        assert!(rotation.check(&settings, &new, |_| Ok(())).is_none());
+
+        std::fs::write(dir.path().join("config.toml"), CONFIG.replace("old", "new") + "\nacks = 0").unwrap();
+        let config = rotation.check(&settings, &new, |_| Ok(())).unwrap().apply(&ClientConfig::new());
+        assert_eq!((config.get("sasl.password"), config.get("acks")), (Some("new"), None));
+    }
+
+    #[test]
+    fn a_truncated_file_or_another_clusters_password_is_never_tried() {
+        let (dir, settings, mut rotation, old) = start();
+        let new = CONFIG.replace("old", "new");
+        let truncated = (0..new.len()).map(|bytes| new[..bytes].to_owned());
+        for text in truncated.chain([new.replace("b:1", "c:1"), new.replace("SASL_SSL", "SASL_PLAINTEXT")]) {
+            std::fs::write(dir.path().join("config.toml"), &text).unwrap();
+            assert!(rotation.check(&settings, &old, |_| panic!("tried {text:?}")).is_none());
+        }
+    }
+}

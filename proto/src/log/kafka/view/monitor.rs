@@ -1,0 +1,183 @@
+//! The thread that watches a view's clients. It never waits for Kafka, and ends with the last client.
+//!
+//! A hung broker sends no error. Closing its connections makes librdkafka treat it like a crashed one, and retry its
+//! requests at the new leaders.
+
+use super::{View, lock, probe};
+use crate::log::LogError;
+use crate::log::kafka::incidents;
+use crate::log::kafka::native::Native;
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+const IDLE_TICK: Duration = Duration::from_secs(1);
+const BUSY_TICK: Duration = Duration::from_millis(250);
+/// How long a new client waits for its first address before it gets the others.
+const FIRST_ADDRESS_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long all configured addresses may be silent before saved ones are tried.
+const CONFIGURED_ADDRESS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Trouble counts as ongoing for this long after its last sign.
+const TROUBLE_LIFETIME: Duration = Duration::from_secs(2);
+/// Probing continues for this long afterwards, so that a diagnosis stays current.
+const PROBE_LINGER: Duration = Duration::from_secs(20);
+/// How often the credentials' files are read: normally, and during trouble.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
+const URGENT_RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub struct Monitor {
+    state: Mutex<State>,
+    probes_always: AtomicBool,
+}
+
+#[derive(Default)]
+struct State {
+    members: Vec<Arc<Member>>,
+    thread: Option<JoinHandle<()>>,
+    trouble_at: Option<Instant>,
+}
+
+/// A registered client.
+struct Member {
+    client: Weak<dyn Native>,
+    opened_at: Instant,
+    /// The bootstrap addresses that it has been given.
+    addresses: Mutex<Vec<String>>,
+}
+
+impl Monitor {
+    /// Reports that a client makes no progress, although its brokers may reply.
+    pub fn report_trouble(&self) {
+        lock(&self.state).trouble_at = Some(Instant::now());
+    }
+
+    /// Keeps the metadata current even without trouble, at the cost of one connection.
+    pub fn probe_always(&self) {
+        self.probes_always.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn register(&self, view: &Arc<View>, client: Arc<dyn Native>, addresses: Vec<String>) {
+        let member =
+            Member { client: Arc::downgrade(&client), opened_at: Instant::now(), addresses: Mutex::new(addresses) };
+        let mut state = lock(&self.state);
+        state.members.push(Arc::new(member));
+        spawn_unless_running(&mut state.thread, "kfs-brokers", view, run);
+    }
+
+    /// The address at which a client of this generation has most recently had a reply.
+    pub(super) fn working_address(&self, generation: u64) -> Option<String> {
+        let clients = self.clients().into_iter().map(|(_, client)| client);
+        let current = clients.filter(|client| client.callbacks().generation.load(Ordering::Relaxed) == generation);
+        current.filter_map(|client| client.callbacks().sockets.latest_reply()).max().map(|(_, address)| address)
+    }
+
+    pub(super) fn has_trouble(&self) -> bool {
+        lock(&self.state).trouble_at.is_some_and(|at| at.elapsed() < TROUBLE_LIFETIME)
+    }
+
+    pub(super) fn needs_probe(&self) -> bool {
+        let state = lock(&self.state);
+        let had_trouble = state.trouble_at.is_some_and(|at| at.elapsed() < PROBE_LINGER);
+        !state.members.is_empty() && (had_trouble || self.probes_always.load(Ordering::Relaxed))
+    }
+
+    /// Whether no client has had a reply, and one has given the configured addresses their time.
+    pub(super) fn is_bootstrap_failing(&self) -> bool {
+        let clients = self.clients();
+        !clients.iter().any(|(_, client)| client.callbacks().sockets.has_had_reply())
+            && clients.iter().any(|(member, client)| member.has_failed(client.as_ref(), CONFIGURED_ADDRESS_TIMEOUT))
+    }
+
+    fn clients(&self) -> Vec<(Arc<Member>, Arc<dyn Native>)> {
+        lock(&self.state).members.iter().filter_map(|member| Some((member.clone(), member.client.upgrade()?))).collect()
+    }
+
+    /// Without clients it also releases the thread's slot, so that the next registration starts another.
+    fn prune(&self) -> bool {
+        let mut state = lock(&self.state);
+        state.members.retain(|member| member.client.strong_count() > 0);
+        if state.members.is_empty() {
+            state.thread = None;
+        }
+        state.thread.is_some()
+    }
+}
+
+impl Member {
+    /// Whether the client has never had a reply, and its attempts have failed or taken `timeout`.
+    fn has_failed(&self, client: &dyn Native, timeout: Duration) -> bool {
+        let sockets = &client.callbacks().sockets;
+        !sockets.has_had_reply() && (sockets.have_all_failed() || self.opened_at.elapsed() >= timeout)
+    }
+
+    fn add_addresses(&self, client: &dyn Native, mut addresses: Vec<String>) {
+        let mut given = lock(&self.addresses);
+        addresses.retain(|address| !given.contains(address));
+        if !addresses.is_empty() {
+            client.add_brokers(&addresses);
+            client.refresh_metadata();
+            given.append(&mut addresses);
+        }
+    }
+}
+
+fn run(view: &Arc<View>) {
+    let (mut prober, mut reloader, mut reloaded_at) = (None, None, Instant::now());
+    std::thread::sleep(BUSY_TICK);
+    while view.monitor.prune() {
+        let is_waiting = check_clients(view);
+        let has_trouble = view.monitor.has_trouble();
+        if view.monitor.needs_probe() {
+            spawn_unless_running(&mut prober, "kfs-probe", view, |view| probe::run(view));
+        }
+        if reloaded_at.elapsed() >= if has_trouble { URGENT_RELOAD_INTERVAL } else { RELOAD_INTERVAL } {
+            reloaded_at = Instant::now();
+            spawn_unless_running(&mut reloader, "kfs-credentials", view, |view| view.reload_credentials());
+        }
+        std::thread::sleep(if has_trouble || is_waiting { BUSY_TICK } else { IDLE_TICK });
+    }
+}
+
+/// Returns whether a client still waits for its first reply.
+fn check_clients(view: &View) -> bool {
+    let (blocked, mut silent, mut is_waiting) = (view.topology().blocked(Instant::now()), BTreeSet::new(), false);
+    for (member, client) in view.monitor.clients() {
+        let callbacks = client.callbacks();
+        let unresponsive = callbacks.sockets.unresponsive(client.reply_time());
+        let was_disconnected = callbacks.sockets.block(&blocked);
+        let has_failed = member.has_failed(client.as_ref(), FIRST_ADDRESS_TIMEOUT);
+        if has_failed || was_disconnected && !callbacks.sockets.has_left_bootstrap() {
+            member.add_addresses(client.as_ref(), view.addresses());
+        }
+        // librdkafka skips its own refresh if no other broker is connected at the moment of the failure.
+        if !was_disconnected && !unresponsive.is_disjoint(&blocked) {
+            client.refresh_metadata();
+        }
+        let refusal = callbacks.last_error.take_new_refusal();
+        if has_failed || refusal.is_some() || !unresponsive.is_empty() {
+            view.monitor.report_trouble();
+        }
+        // A first login's caller reports the refusal itself.
+        if let Some(reason) = refusal.filter(|_| view.topology().cluster_id().is_some()) {
+            incidents::refused(LogError::Refused {
+                tried: format!("accept the login at {}", view.settings.brokers),
+                reason,
+            });
+        }
+        is_waiting |= !callbacks.sockets.has_had_reply();
+        silent.extend(unresponsive);
+    }
+    view.topology().set_silent(silent, Instant::now());
+    is_waiting
+}
+
+/// If the thread cannot start, the next call tries again.
+fn spawn_unless_running(slot: &mut Option<JoinHandle<()>>, name: &str, view: &Arc<View>, work: fn(&Arc<View>)) {
+    if slot.as_ref().is_none_or(JoinHandle::is_finished) {
+        let view = view.clone();
+        *slot = std::thread::Builder::new().name(name.to_owned()).spawn(move || work(&view)).ok();
+    }
+}

@@ -1,0 +1,97 @@
+//! Saves a cluster's brokers for later processes, which try them if the configured ones are down.
+//!
+//! The file is only a cache: if it is damaged, old or for other settings, it is ignored. Kafka reveals its cluster id
+//! only after the login, so a login that exposes its secret to an unverified broker never uses the file.
+
+use super::{KafkaSettings, properties};
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+use std::time::Duration;
+
+/// An address may be given to another machine in time.
+const MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
+const MAX_ADDRESSES: usize = 16;
+const MAX_FILE_BYTES: u64 = 64 << 10;
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct SavedBrokers {
+    pub cluster_id: String,
+    pub addresses: Vec<String>,
+    /// Also covers the settings with which the brokers were found.
+    checksum: String,
+}
+
+pub(super) fn load(settings: &KafkaSettings) -> Option<SavedBrokers> {
+    let path = path(settings)?;
+    let found = path.metadata().ok().filter(|found| found.is_file() && is_own(found))?;
+    let saved: SavedBrokers = serde_json::from_str(&crate::text::read_file(path, MAX_FILE_BYTES).ok()?).ok()?;
+    let is_recent = found.modified().ok()?.elapsed().unwrap_or_default() < MAX_AGE;
+    (is_recent && saved.checksum == checksum(settings, &saved.cluster_id, &saved.addresses)).then_some(saved)
+}
+
+pub(super) fn store(settings: &KafkaSettings, cluster_id: String, mut addresses: Vec<String>) {
+    let Some(path) = path(settings) else { return };
+    if !path.parent().is_some_and(|dir| dir.metadata().is_ok_and(|dir| is_own(&dir))) {
+        return;
+    }
+    addresses.truncate(MAX_ADDRESSES);
+    let saved = SavedBrokers { checksum: checksum(settings, &cluster_id, &addresses), cluster_id, addresses };
+    let temporary = path.with_extension(format!("{:x}.new", u64::from_le_bytes(crate::random::random())));
+    let write = || -> io::Result<()> {
+        File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&temporary)?
+            .write_all(&serde_json::to_vec(&saved)?)?;
+        fs::rename(&temporary, path)
+    };
+    if let Err(error) = write() {
+        tracing::debug!("cannot save the brokers in {}: {error}", path.display());
+        let _ = fs::remove_file(&temporary);
+    }
+}
+
+fn path(settings: &KafkaSettings) -> Option<&Path> {
+    let is = |key: &str, value: &str| settings.property(key).is_some_and(|set| set.eq_ignore_ascii_case(value));
+    let sends_secret = ["PLAIN", "OAUTHBEARER", "AWS_MSK_IAM"]
+        .iter()
+        .any(|name| is("sasl.mechanism", name) || is("sasl.mechanisms", name));
+    let verifies_broker = is("security.protocol", "SASL_SSL")
+        && settings.property("enable.ssl.certificate.verification").is_none_or(|value| value == "true")
+        && !is("ssl.endpoint.identification.algorithm", "none");
+    settings.property(properties::BROKER_CACHE).filter(|_| verifies_broker || !sends_secret).map(Path::new)
+}
+
+/// Another user's file must not decide where this user's Kafka login goes.
+fn is_own(found: &fs::Metadata) -> bool {
+    found.uid() == rustix::process::geteuid().as_raw()
+}
+
+fn checksum(settings: &KafkaSettings, cluster_id: &str, addresses: &[String]) -> String {
+    let login = ["security.protocol", "sasl.username"].map(|key| settings.property(key));
+    let fields = serde_json::json!([settings.brokers.replace(' ', ""), login, cluster_id, addresses]);
+    blake3::hash(fields.to_string().as_bytes()).to_hex()[..16].to_owned()
+}
+
+#[test]
+fn saved_brokers_apply_only_intact_and_with_the_same_settings() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("brokers.json");
+    let settings = KafkaSettings::new("a:1", "t").with_broker_cache(&file);
+    store(&settings, "id".into(), vec!["b:2".into()]);
+    assert_eq!(load(&settings).unwrap().addresses, ["b:2"]);
+    assert!(load(&KafkaSettings { brokers: "other:1".into(), ..settings.clone() }).is_none());
+    for (key, value) in [("security.protocol", "SSL"), ("sasl.username", "bob"), ("sasl.mechanism", "PLAIN")] {
+        let mut changed = settings.clone();
+        changed.properties.insert(key.into(), value.into());
+        assert!(load(&changed).is_none(), "{key}");
+    }
+    File::open(&file).unwrap().set_modified(std::time::SystemTime::now() - MAX_AGE).unwrap();
+    assert!(load(&settings).is_none());
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("b:2", "c:2")).unwrap();
+    assert!(load(&settings).is_none());
+}
