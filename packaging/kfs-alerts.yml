@@ -20,6 +20,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The kfs server {{ $labels.instance }} is unhealthy. Its /health page gives the reason."
+      - alert: KfsKafkaDegraded
+        expr: count without (instance, partition) (kfs_kafka_partition_fault{cause!="under_replicated"}) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Partitions of {{ $labels.topic }} are unavailable: {{ $labels.cause }}, broker {{ $labels.broker }}. Send the output of kfs-server doctor to the Kafka team."
       - alert: KfsRetentionNear
         expr: kfs_server_retention_left_seconds < kfs_server_log_lag_seconds
         for: 1m

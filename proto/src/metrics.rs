@@ -27,6 +27,11 @@ pub trait Source: Send + Sync + 'static {
     fn health(&self) -> Option<Result<&'static str, &'static str>> {
         None
     }
+
+    /// Further lines for `/health`.
+    fn health_warnings(&self) -> Vec<String> {
+        Vec::new()
+    }
 }
 
 /// A metric with one label, registered on first use.
@@ -87,6 +92,25 @@ pub struct Scrape(Registry);
 impl Scrape {
     pub fn gauge(&self, name: &str, help: &str, value: f64) {
         register(&self.0, prometheus::Gauge::new(name, help)).set(value);
+    }
+
+    /// The faults of Kafka's partitions that this process knows of.
+    pub fn kafka_faults(&self) {
+        let options = Opts::new("kfs_kafka_partition_fault", "A partition that is impaired because of this broker.");
+        let series = register(&self.0, GaugeVec::new(options, &["topic", "partition", "broker", "cause"]));
+        for fault in crate::log::kafka::faults::current() {
+            let partition = fault.partition.to_string();
+            for broker in fault.brokers.iter().map(i32::to_string) {
+                series
+                    .with_label_values(&[
+                        fault.topic.suffix(),
+                        partition.as_str(),
+                        broker.as_str(),
+                        fault.cause.label(),
+                    ])
+                    .set(1.0);
+            }
+        }
     }
 
     pub fn flag(&self, name: &str, help: &str, value: bool) {

@@ -6,8 +6,9 @@ mod trimming;
 use crate::run::{Probe, Progress};
 use backlog::Backlog;
 use kfs_machine::Problem;
-use proto::log::Log;
 use proto::log::kafka::KafkaSettings;
+use proto::log::kafka::faults::{self, Fault};
+use proto::log::{Log, Topic};
 use proto::message::{DiskRoom, ExpiryReason};
 use proto::metrics::{Counter, Endpoint, Latency, Scrape, Source};
 use std::io;
@@ -48,6 +49,7 @@ impl ServerMetrics {
     }
 
     pub fn attach(&self, probe: Probe, log: &Arc<dyn Log>, kafka: KafkaSettings) -> io::Result<()> {
+        faults::watch(&kafka);
         let backlog = Backlog::start(probe.clone(), Arc::downgrade(log), kafka)?;
         self.server.get_or_init(|| (probe, backlog));
         Ok(())
@@ -59,6 +61,9 @@ impl ServerMetrics {
         let progress = probe.progress();
         let health = match &progress {
             None => Err(STALLED),
+            Some(_) if faults::current().iter().any(stops_service) => {
+                Err("Kafka is degraded; send the lines below to the Kafka team")
+            }
             Some(_) if backlog.is_kafka_down() => Err("Kafka is unreachable; run `kfs-server doctor`"),
             Some(Progress { is_storage_stuck: true, .. }) => {
                 Err("stalled: the content storage does not respond or refuses writes")
@@ -86,6 +91,7 @@ impl Source for ServerMetrics {
         if let Some((_, backlog)) = self.server.get() {
             backlog.collect(scrape);
         }
+        scrape.kafka_faults();
         scrape.disk(&self.data);
         crate::backup::age::collect(&self.data, scrape);
     }
@@ -93,6 +99,15 @@ impl Source for ServerMetrics {
     fn health(&self) -> Option<Result<&'static str, &'static str>> {
         Some(self.examine().1)
     }
+
+    fn health_warnings(&self) -> Vec<String> {
+        faults::summarize(faults::current().iter().filter(|fault| fault.is_blocking()))
+    }
+}
+
+/// Whether writes or logins fail. A partition of another topic may have no client.
+fn stops_service(fault: &Fault) -> bool {
+    fault.is_blocking() && (fault.topic.is_durable() || fault.topic == Topic::Auth)
 }
 
 /// The health page of a server that works. A warning has its own line, so that checks of the role still match.

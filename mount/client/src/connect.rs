@@ -107,6 +107,9 @@ impl Login {
         };
         let mut kafka = config.kafka_settings()?.with_client_name("kfs-cli");
         kafka.timeout = config.mount.timeout;
+        if let Some(file) = config.credential.as_deref().and_then(saved::broker_cache) {
+            kafka = kafka.with_broker_cache(&file);
+        }
         let (timeout, hard) = (config.mount.timeout, config.mount.hard);
         Ok(Login { kafka, user, secret, timeout, hard, journal: None })
     }

@@ -63,7 +63,9 @@ impl Connection {
         let log = Arc::clone(&config.log);
         let _ = task::offload(move || {
             log.prepare_read(Topic::Replies);
-            log.prepare_read(Topic::Bulk);
+            if log.expects_downloads() {
+                log.prepare_read(Topic::Bulk);
+            }
             log.prepare_append(Topic::Requests, None);
         })
         .await;

@@ -1,7 +1,8 @@
-//! How a mount identifies itself to Kafka, and how it reports Kafka's refusals and throttling.
+//! How a mount identifies itself to Kafka, and how it reports Kafka's refusals, faults and throttling.
 
 use crate::ConnectError;
-use proto::log::kafka::{KafkaSettings, incidents};
+use proto::log::Topic;
+use proto::log::kafka::{KafkaSettings, faults, incidents};
 use serde_json::{Value, json};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -13,12 +14,22 @@ pub fn for_mount(settings: KafkaSettings, mountpoint: &Path) -> KafkaSettings {
     settings.with_client_name(&format!("kfs-mount-{}", &hash.to_hex()[..8])).with_throttle_reports()
 }
 
-/// A server also seems absent when Kafka refuses the request or withholds the reply. Names the refusal then.
+/// A server also seems absent when Kafka refuses the request or withholds the reply. Names that cause instead.
 pub fn root_cause(error: ConnectError) -> ConnectError {
     match (&error, incidents::last_refusal()) {
         (ConnectError::NoServer { waited, .. }, Some((refusal, age))) if age <= *waited => refusal.into(),
+        (ConnectError::NoServer { brokers, .. }, _) => {
+            let mut found = faults::current();
+            found.retain(|fault| matches!(fault.topic, Topic::Auth | Topic::Requests | Topic::Replies));
+            faults::outage(brokers, &found).map_or(error, Into::into)
+        }
         _ => error,
     }
+}
+
+/// The descriptions of the partitions that this process has found unavailable.
+pub fn blocking_faults() -> Vec<String> {
+    faults::summarize(faults::current().iter().filter(|fault| fault.is_blocking()))
 }
 
 /// The key `kafka` of a mount's status.
@@ -28,7 +39,7 @@ pub fn status() -> Value {
     let throttled = incidents::last_throttle().map(|(throttle, age)| {
         json!({ "client_id": throttle.client_id, "delay_ms": throttle.delay_ms, "ago_ms": age.as_millis() as u64 })
     });
-    json!({ "refused": refused, "throttled": throttled })
+    json!({ "refused": refused, "throttled": throttled, "faults": blocking_faults() })
 }
 
 /// The lines of `kfs status` for a value of [`status`].
@@ -40,5 +51,6 @@ pub fn status_lines(status: &Value) -> impl Iterator<Item = String> {
         let (ago, client) = (seconds(throttled), &throttled["client_id"]);
         format!("  throttled {ago} s ago: a Kafka quota delayed the client {client} by up to {delay_ms} ms")
     });
-    refused.into_iter().chain(throttled)
+    let faults = status["faults"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    refused.into_iter().chain(throttled).chain(faults.map(|fault| format!("  Kafka is degraded: {fault}")))
 }

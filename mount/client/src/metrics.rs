@@ -25,6 +25,7 @@ pub(crate) fn count_reply(error: Option<&CallError>) {
 }
 
 pub fn collect_client(scrape: &Scrape, is_online: bool, unsent_bytes: u64) {
+    scrape.kafka_faults();
     scrape.flag("kfs_client_online", "Whether the server replies.", is_online);
     scrape.gauge("kfs_client_unsent_bytes", "Content that the server has not acknowledged.", unsent_bytes as f64);
 }

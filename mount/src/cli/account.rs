@@ -83,7 +83,7 @@ fn login(options: &Options, name: Option<String>, has_moved: bool) -> anyhow::Re
     if let Some(device) = valid.as_ref().filter(|_| config.password_file.is_none()) {
         return finish(device);
     }
-    with_client(Login::from_config(&config)?, async |client| {
+    with_client(saved.with_broker_cache(Login::from_config(&config)?), async |client| {
         if let Some(device) = &valid {
             return finish(device);
         }

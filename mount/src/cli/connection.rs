@@ -37,17 +37,17 @@ pub fn change_with_cleanup(
     with_location(location.writable()?, work, clean_up)
 }
 
-/// Runs a command whose `paths` are always remote.
+/// Runs a command whose `paths` are always remote, and which transfers no content.
 pub fn with_paths(
     access: &Access,
     paths: &[OsString],
     intent: Intent,
     work: impl AsyncFnOnce(&Remote) -> Result<()>,
 ) -> Result<()> {
-    with_config(&load_config(&access.options())?, paths, intent, work)
+    with_config(&load_config(&access.options())?.for_metadata_only(), paths, intent, work)
 }
 
-/// [`with_paths`] for a command that has loaded its configuration.
+/// [`with_paths`] for a command that may transfer content.
 pub fn with_config(
     config: &Config,
     paths: &[OsString],
@@ -146,5 +146,13 @@ pub fn with_connection<C>(
     });
     // A shell may still be waiting for its next line.
     runtime.shutdown_background();
+    // A call's own timeout does not say why the server was silent.
+    if let Err(error) = &done
+        && !format!("{error:#}").contains("Kafka is degraded")
+    {
+        for fault in kfs_client::kafka::blocking_faults() {
+            proto::errln!("kfs: Kafka is degraded: {fault}");
+        }
+    }
     done
 }

@@ -91,9 +91,12 @@ impl Endpoint {
 }
 
 fn respond(path: &str, source: &dyn Source) -> Response<String> {
+    let page = |text: &str| {
+        source.health_warnings().iter().fold(format!("{text}\n"), |page, line| format!("{page}warning: {line}\n"))
+    };
     let (status, body) = match (path == "/health").then(|| source.health()).flatten() {
-        Some(Ok(text)) => (StatusCode::OK, format!("{text}\n")),
-        Some(Err(text)) => (StatusCode::SERVICE_UNAVAILABLE, format!("{text}\n")),
+        Some(Ok(text)) => (StatusCode::OK, page(text)),
+        Some(Err(text)) => (StatusCode::SERVICE_UNAVAILABLE, page(text)),
         None if path == "/metrics" => (StatusCode::OK, render(source)),
         None => (StatusCode::NOT_FOUND, "not found; see /metrics\n".to_owned()),
     };

@@ -21,6 +21,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 const DESCRIPTION: &str = "login.json";
+/// A separate file, because released programs verify and rewrite the description.
+const BROKER_CACHE: &str = "brokers.json";
 const MAX_DESCRIPTION_BYTES: u64 = 64 << 10;
 const DEFAULT_PREFIX: &str = "kfs";
 /// The length limit of each address list in a saved login.
@@ -232,6 +234,11 @@ impl SavedLogin {
         self.dir.join("credential")
     }
 
+    /// Makes a password login save the cluster's brokers here, as every use of the credential does.
+    pub fn with_broker_cache(&self, login: Login) -> Login {
+        Login { kafka: login.kafka.with_broker_cache(&self.dir.join(BROKER_CACHE)), ..login }
+    }
+
     /// Makes this the most recent login.
     pub fn save(&self) -> anyhow::Result<()> {
         self.save_as_of(SystemTime::now())
@@ -362,6 +369,13 @@ impl SavedLogin {
             ..options.clone()
         }
     }
+}
+
+/// The file for the cluster's brokers, if the credential belongs to a saved login.
+pub(super) fn broker_cache(credential: &Path) -> Option<PathBuf> {
+    // A background mount changes its directory.
+    let credential = std::path::absolute(credential).ok()?;
+    credential.with_file_name(DESCRIPTION).is_file().then(|| credential.with_file_name(BROKER_CACHE))
 }
 
 fn has_secret(config: &Config) -> bool {

@@ -61,8 +61,13 @@ impl Inbox {
         // Each of the three partitions may have another leader.
         self.context.config.log.prepare_append(Topic::Requests, Some(link.partition));
         let reply_records = open_consumer(self, Topic::Replies, link.replies_partition);
-        let (reply_records, bulk) =
-            try_join(reply_records, open_consumer(self, Topic::Bulk, link.bulk_partition)).await?;
+        let bulk = async {
+            match self.context.config.log.expects_downloads() {
+                true => open_consumer(self, Topic::Bulk, link.bulk_partition).await.map(Some),
+                false => Ok(None),
+            }
+        };
+        let (reply_records, bulk) = try_join(reply_records, bulk).await?;
         let replies = replies(Arc::clone(self), Arc::clone(link), reply_records);
         Ok(vec![Box::pin(replies), Box::pin(bulk::receive(Arc::clone(self), Arc::clone(link), bulk))])
     }

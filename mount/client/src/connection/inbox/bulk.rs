@@ -26,19 +26,26 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const FOREIGN_BYTES: usize = 256 << 10;
 const MAX_EVENTS: usize = 64;
 
-/// Receives the downloads of a session and its shares until aborted. `first` reads the session's own partition.
-pub(super) async fn receive(inbox: Arc<Inbox>, link: Arc<Link>, mut first: Tail) {
+/// Receives the downloads of a session and its shares until aborted. `first` reads the session's own partition;
+/// without it, the first download opens a consumer.
+pub(super) async fn receive(inbox: Arc<Inbox>, link: Arc<Link>, first: Option<Tail>) {
     let receiver = Receiver { inbox, link, demand: Arc::default() };
     receiver.inbox.downloader.set_demand(Arc::clone(&receiver.demand));
     let partition = receiver.link.bulk_partition;
+    let mut next = match first {
+        Some(first) => receiver.start(first, partition, 0),
+        None => {
+            receiver.demand.wanted().await;
+            receiver.open(partition, 0).await
+        }
+    };
     loop {
-        let mut next = receiver.start(first, partition, 0);
         while let Some(consumer) = next {
             let Some(idle) = receiver.run_until_idle(consumer).await else { break };
             next = receiver.pause_until_wanted(idle).await;
         }
         receiver.demand.withdraw();
-        first = reopen_consumer(&receiver.inbox, Topic::Bulk, partition).await;
+        next = receiver.start(reopen_consumer(&receiver.inbox, Topic::Bulk, partition).await, partition, 0);
     }
 }
 

@@ -67,7 +67,10 @@ impl Route {
         drop(self);
         let reply_records = reopen_consumer(&inbox, Topic::Replies, link.replies_partition).await;
         let bulk = reopen_consumer(&inbox, Topic::Bulk, link.bulk_partition).await;
-        tokio::join!(replies(Arc::clone(&inbox), Arc::clone(&link), reply_records), bulk::receive(inbox, link, bulk));
+        tokio::join!(
+            replies(Arc::clone(&inbox), Arc::clone(&link), reply_records),
+            bulk::receive(inbox, link, Some(bulk))
+        );
     }
 }
 
