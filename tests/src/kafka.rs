@@ -6,6 +6,7 @@
 //! The class path is asked of Maven once and kept in a cache directory.
 
 mod kdc;
+pub mod maintenance;
 pub mod managed;
 mod tools;
 

@@ -7,6 +7,7 @@
 //! * Ports are free ones, so that test binaries can run side by side.
 
 pub mod broker;
+pub mod chaos;
 pub mod cluster;
 pub mod command;
 pub mod distance;

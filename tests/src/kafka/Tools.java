@@ -2,9 +2,10 @@
 
 import java.io.ByteArrayOutputStream;
 import java.io.PrintStream;
-import java.util.Arrays;
-import java.util.Scanner;
+import java.util.*;
 import java.util.concurrent.atomic.AtomicInteger;
+import org.apache.kafka.clients.admin.*;
+import org.apache.kafka.common.*;
 import org.apache.kafka.common.utils.Exit;
 
 public class Tools {
@@ -24,6 +25,7 @@ public class Tools {
                     case "kafka-acls.sh" -> org.apache.kafka.tools.AclCommand.main(args);
                     case "kafka-configs.sh" -> kafka.admin.ConfigCommand.main(args);
                     case "kafka-topics.sh" -> org.apache.kafka.tools.TopicCommand.main(args);
+                    case "rotate-leaders" -> rotateLeaders(args[0]);
                     default -> throw new IllegalArgumentException("unknown tool " + words[0]);
                 }
             } catch (Throwable error) {
@@ -32,6 +34,26 @@ public class Tools {
             }
             replies.println(exitCode.getAndSet(0) + " " + output.toString().replace('\n', ' '));
             output.reset();
+        }
+    }
+
+    // Makes the next replica of every partition its leader.
+    static void rotateLeaders(String brokers) throws Exception {
+        try (Admin admin = Admin.create(Map.<String, Object>of("bootstrap.servers", brokers))) {
+            var assignments = new HashMap<TopicPartition, Optional<NewPartitionReassignment>>();
+            for (var topic : admin.describeTopics(admin.listTopics().names().get()).allTopicNames().get().values()) {
+                for (var partition : topic.partitions()) {
+                    var replicas = new ArrayList<>(partition.replicas().stream().map(Node::id).toList());
+                    Collections.rotate(replicas, -1 - replicas.indexOf(partition.leader().id()));
+                    var key = new TopicPartition(topic.name(), partition.partition());
+                    assignments.put(key, Optional.of(new NewPartitionReassignment(replicas)));
+                }
+            }
+            admin.alterPartitionReassignments(assignments).all().get();
+            var errors = admin.electLeaders(ElectionType.PREFERRED, assignments.keySet()).partitions().get();
+            if (errors.values().stream().allMatch(Optional::isPresent)) {
+                throw new IllegalStateException("no leader has moved: " + errors);
+            }
         }
     }
 }

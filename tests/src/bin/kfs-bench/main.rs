@@ -7,7 +7,7 @@
 //! one, `sessions` many sessions beside one, `all` each of these in turn.
 
 mod backup;
-mod chaos;
+
 mod chart;
 mod device;
 mod fleet;
@@ -66,7 +66,7 @@ enum Beside {
     /// Print an SVG chart of the ratios in Markdown tables, such as those that `peers` and `overhead` print.
     Chart(chart::ChartArgs),
     /// Kill brokers, servers and mounts at random under load; fail if an fsync is lost.
-    Chaos(chaos::ChaosArgs),
+    Chaos(harness::chaos::ChaosArgs),
     /// Another user's requests during a listing of the past.
     FormerNames(former_names::FormerNamesArgs),
     /// A large tree beside an empty one.
@@ -148,7 +148,7 @@ fn run(args: &Args) -> Result<()> {
         Some(Beside::Bystanders(bystanders)) => fleet::bystanders::measure(bystanders),
         Some(Beside::Servers(servers)) => fleet::servers::measure(servers),
         Some(Beside::Chart(chart)) => chart::print(chart),
-        Some(Beside::Chaos(chaos)) => chaos::measure(chaos),
+        Some(Beside::Chaos(chaos)) => harness::chaos::run(&executable()?, chaos),
         Some(Beside::FormerNames(names)) => former_names::measure(names),
         Some(Beside::Growth(growth)) => growth::measure(growth),
         Some(Beside::Sessions(sessions)) => sessions::measure(sessions),

@@ -1,13 +1,14 @@
-//! Kills three brokers, two servers and three mounts at random under load. Fails if an fsync is lost, or if a program
-//! gets an error from a mount that was not killed.
+//! The crash test: three brokers, two servers and three mounts go through crashes and Kafka maintenance under load.
+//!
+//! At most one broker is impaired at a time. The test fails if an fsync is lost, or if a program gets an error from a
+//! mount that was not killed. Mounts have the default timeout, and all programs are given only the first broker.
 
-use crate::through::resident_mib;
+use crate::broker::Broker;
+use crate::kafka::maintenance::MaintainedKafka;
+use crate::tree::Random;
+use crate::writers::{Ledger, Writer};
+use crate::{Cluster, Mount, run};
 use anyhow::{Context, Result, ensure};
-use harness::broker::Broker;
-use harness::kafka::Kafka;
-use harness::tree::Random;
-use harness::writers::{Ledger, Writer};
-use harness::{Cluster, Mount, run};
 use proto::log::Topic;
 use proto::log::kafka::{KafkaSettings, audit};
 use rdkafka::consumer::{BaseConsumer, Consumer};
@@ -19,18 +20,19 @@ const BROKERS: usize = 3;
 const SERVERS: usize = 2;
 /// The user of each mount.
 const USERS: [&str; 3] = ["alice", "alice", "bob"];
-/// Longer than the default, so that a long pause is measured instead of ending the run.
-const MOUNT_OPTIONS: &str = "timeout=120";
+/// Longer than the timeout of a call, so that a mount cannot simply wait for the broker.
+const FREEZE_TIME: Duration = Duration::from_secs(40);
 const RECOVERY_BOUND: Duration = Duration::from_secs(180);
 const STEP_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(clap::Args)]
 pub struct ChaosArgs {
+    /// The minimum duration. Every kind of event occurs at least once.
     #[arg(long, default_value_t = 15)]
-    minutes: u32,
+    pub minutes: u32,
     /// Chooses the victims and their downtime.
     #[arg(long, default_value_t = 1)]
-    seed: u64,
+    pub seed: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,27 +42,41 @@ enum Member {
     Mount(usize),
 }
 
+#[derive(Debug)]
+enum Event {
+    RotatePassword,
+    Freeze(usize),
+    MoveLeaders,
+    RollingRestart,
+    Kill(Vec<Member>, Duration),
+}
+
 /// The fields are in the order of their shutdown.
 struct Site {
     writers: Vec<Writer>,
     mounts: Vec<Mount>,
     cluster: Cluster,
-    kafka: Kafka,
+    brokers: MaintainedKafka,
 }
 
-pub fn measure(args: &ChaosArgs) -> Result<()> {
-    let mut site = Site::start()?;
+pub fn run(executable: &str, args: &ChaosArgs) -> Result<()> {
+    let mut site = Site::start(executable)?;
     site.wait_for_recovery()?;
     let memory_at_start = site.memory_mib()?;
     let (started, mut random) = (Instant::now(), Random::new(args.seed));
     let mut kills: BTreeMap<Member, Vec<Instant>> = BTreeMap::new();
-    while started.elapsed() < Duration::from_secs(60) * args.minutes {
-        let victims = choose_victims(&mut random);
-        let downtime = Duration::from_millis(random.below(12_000));
-        eprintln!("{:>4} s: killing {victims:?} for {downtime:.1?}", started.elapsed().as_secs());
-        victims.iter().for_each(|victim| kills.entry(*victim).or_default().push(Instant::now()));
-        site.interrupt(&victims, downtime)?;
-        site.wait_for_recovery()?;
+    for round in 0.. {
+        let is_over = || round > 0 && started.elapsed() >= Duration::from_secs(60) * args.minutes;
+        for event in plan_round(round, &mut random).into_iter().take_while(|_| !is_over()) {
+            eprintln!("{:>4} s: {event:?}", started.elapsed().as_secs());
+            if let Event::Kill(victims, _) = &event {
+                victims.iter().for_each(|victim| kills.entry(*victim).or_default().push(Instant::now()));
+            }
+            site.undergo(&event).with_context(|| format!("{event:?}\n{}", site.log_ends()))?;
+        }
+        if is_over() {
+            break;
+        }
     }
     let memory_at_end = site.memory_mib()?;
     let ledgers: Vec<Ledger> = site.writers.iter_mut().map(Writer::finish).collect::<Result<_>>()?;
@@ -77,6 +93,30 @@ pub fn measure(args: &ChaosArgs) -> Result<()> {
     Ok(())
 }
 
+/// The rotation comes first, so that the other events force logins with the new password.
+fn plan_round(round: usize, random: &mut Random) -> Vec<Event> {
+    let mut events =
+        vec![Event::RotatePassword, Event::Freeze(round % BROKERS), Event::RollingRestart, Event::MoveLeaders];
+    events.extend((0..3).map(|_| Event::Kill(choose_victims(random), Duration::from_millis(random.below(12_000)))));
+    events
+}
+
+/// Writes the configuration in two steps, so that programs can read half of it.
+fn configure(cluster: &Cluster, brokers: &MaintainedKafka) -> Result<()> {
+    let mut config = format!("brokers = {:?}\nprefix = {:?}\n[kafka]\n", cluster.broker.bootstrap(), cluster.prefix());
+    config.extend(brokers.kafka.client_properties().iter().map(|(key, value)| format!("{key:?} = {value:?}\n")));
+    let file = cluster.dir().join("config.toml");
+    std::fs::write(&file, &config.as_bytes()[..config.len() / 2])?;
+    std::thread::sleep(Duration::from_secs(3));
+    Ok(std::fs::write(file, config)?)
+}
+
+fn resident_mib(pid: u32) -> Result<f64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let kib = status.split_whitespace().skip_while(|word| *word != "VmRSS:").nth(1).context("the process has ended")?;
+    Ok(kib.parse::<f64>()? / 1024.0)
+}
+
 /// At least one process, and at most one of each kind.
 fn choose_victims(random: &mut Random) -> Vec<Member> {
     let kinds = 1 + random.below(7);
@@ -87,7 +127,7 @@ fn choose_victims(random: &mut Random) -> Vec<Member> {
 
 /// The last user's mount never finds its previous journal, as if its machine had been replaced.
 fn start_mount(cluster: &Cluster, user: &str, dir: PathBuf) -> Result<Mount> {
-    let mut command = cluster.mount_command(user, MOUNT_OPTIONS, &dir);
+    let mut command = cluster.mount_command(user, "", &dir);
     if user == USERS[2] {
         command = command.env("XDG_STATE_HOME", tempfile::tempdir_in(cluster.dir())?.keep());
     }
@@ -95,18 +135,52 @@ fn start_mount(cluster: &Cluster, user: &str, dir: PathBuf) -> Result<Mount> {
 }
 
 impl Site {
-    fn start() -> Result<Site> {
-        let kafka = Kafka::start(BROKERS)?;
-        let mut cluster = Cluster::start_with(&crate::executable()?, |_| Ok(Broker::at(kafka.bootstrap())))?;
+    fn start(executable: &str) -> Result<Site> {
+        let brokers = MaintainedKafka::start(BROKERS)?;
+        let first = brokers.kafka.bootstrap().split(',').take(1).collect();
+        let mut cluster = Cluster::bare(executable, |_| Ok(Broker::at(first)))?;
+        cluster.s3 = crate::minio::Endpoint::from_env()?;
+        configure(&cluster, &brokers)?;
+        cluster.init_and_start()?;
         // This includes min.insync.replicas=2.
-        let issues = audit::check(&KafkaSettings::new(kafka.bootstrap(), cluster.prefix()))?;
+        let issues = audit::check(&KafkaSettings::new(brokers.admin_bootstrap(), cluster.prefix()))?;
         ensure!(issues.is_empty(), "the topics are unsafe: {issues:?}");
         cluster.add_server()?;
         USERS[1..].iter().try_for_each(|user| cluster.user_add(user))?;
         let mounts: Vec<Mount> =
             USERS.iter().map(|user| start_mount(&cluster, user, cluster.mountpoint()?)).collect::<Result<_>>()?;
         let start = |(index, mount): (usize, &Mount)| Writer::start(mount.join(index.to_string()), STEP_INTERVAL);
-        Ok(Site { writers: mounts.iter().enumerate().map(start).collect::<Result<_>>()?, mounts, cluster, kafka })
+        Ok(Site { writers: mounts.iter().enumerate().map(start).collect::<Result<_>>()?, mounts, cluster, brokers })
+    }
+
+    fn undergo(&mut self, event: &Event) -> Result<()> {
+        match event {
+            Event::RotatePassword => {
+                self.brokers.rotate_password()?;
+                configure(&self.cluster, &self.brokers)?;
+            }
+            Event::Freeze(index) => self.brokers.kafka.sleep(*index, FREEZE_TIME),
+            Event::MoveLeaders => self.brokers.move_leaders()?,
+            Event::RollingRestart => {
+                for index in 0..BROKERS {
+                    self.brokers.kafka.restart(index)?;
+                    self.wait_for_recovery()?;
+                }
+            }
+            Event::Kill(victims, downtime) => self.interrupt(victims, *downtime)?,
+        }
+        self.wait_for_recovery()
+    }
+
+    /// The last lines of the servers' and mounts' logs.
+    fn log_ends(&self) -> String {
+        let files = self.cluster.dir().read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+        let end = |file: PathBuf| {
+            let text = std::fs::read_to_string(&file).unwrap_or_default();
+            let lines = Vec::from_iter(text.lines());
+            format!("{}:\n{}\n", file.display(), lines[lines.len().saturating_sub(40)..].join("\n"))
+        };
+        files.filter(|file| file.extension().is_some_and(|extension| extension == "log")).map(end).collect()
     }
 
     /// Kills the victims together, and starts them again in reverse order.
@@ -114,9 +188,9 @@ impl Site {
         match *victims {
             [] => std::thread::sleep(downtime),
             [Member::Broker(index), ref others @ ..] => {
-                self.kafka.kill(index);
+                self.brokers.kafka.kill(index);
                 self.interrupt(others, downtime)?;
-                self.kafka.restart(index)?;
+                self.brokers.kafka.restart(index)?;
             }
             [Member::Server(index), ref others @ ..] => {
                 self.cluster.kill_server_at(index);
@@ -141,9 +215,9 @@ impl Site {
 
     /// Waits until all replicas are in sync and all writers make progress.
     fn wait_for_recovery(&mut self) -> Result<()> {
-        let settings = KafkaSettings::new(self.kafka.bootstrap(), self.cluster.prefix());
+        let settings = KafkaSettings::new(self.brokers.admin_bootstrap(), self.cluster.prefix());
         let client: BaseConsumer = rdkafka::ClientConfig::new().set("bootstrap.servers", &settings.brokers).create()?;
-        for topic in [Topic::Requests, Topic::Chunks].map(|topic| settings.topic_name(topic)) {
+        for topic in Topic::ALL.map(|topic| settings.topic_name(topic)) {
             run::wait_for(&format!("three in-sync replicas of {topic}"), RECOVERY_BOUND, || {
                 let metadata = client.fetch_metadata(Some(&topic), Duration::from_secs(5)).ok()?;
                 let in_sync = metadata.topics().first()?.partitions().iter().map(|partition| partition.isr().len());
@@ -159,7 +233,7 @@ impl Site {
     }
 
     fn memory_mib(&mut self) -> Result<BTreeMap<Member, f64>> {
-        let brokers = (0..BROKERS).filter_map(|index| Some((Member::Broker(index), self.kafka.pid(index)?)));
+        let brokers = (0..BROKERS).filter_map(|index| Some((Member::Broker(index), self.brokers.kafka.pid(index)?)));
         let servers = (0..SERVERS).map(|index| (Member::Server(index), self.cluster.server_at(index).pid()));
         let mounts = self.mounts.iter().enumerate().map(|(index, mount)| (Member::Mount(index), mount.pid()));
         brokers.chain(servers).chain(mounts).map(|(member, pid)| Ok((member, resident_mib(pid)?))).collect()
@@ -170,7 +244,7 @@ impl Site {
         self.mounts.drain(..).try_for_each(|mount| mount.unmount())?;
         for _ in 0..SERVERS {
             for (index, ledger) in ledgers.iter().enumerate() {
-                let mount = self.cluster.mount_with(USERS[index], MOUNT_OPTIONS)?;
+                let mount = self.cluster.mount_with(USERS[index], "")?;
                 ledger.verify(&mount.join(index.to_string()))?;
                 mount.unmount()?;
             }
