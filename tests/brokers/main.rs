@@ -1,5 +1,4 @@
-//! The brokers that the other tests stand on: real Apache Kafka, started by the
-//! harness, and the log on it. The log's own crate tests it on the embedded broker.
+//! Tests of the harness's Apache Kafka and of the log on it. `kfs-proto` tests the log on the embedded broker.
 
 mod chaos;
 mod kafka;

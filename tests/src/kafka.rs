@@ -1,9 +1,7 @@
-//! Real Apache Kafka for tests: fetched by Maven, run by Java, one to three brokers.
+//! Apache Kafka for tests, with one to three brokers. Maven fetches it once, and the class path is cached.
 //!
-//! Each broker is a combined KRaft controller and broker with the defaults that a
-//! fresh installation has, since kfs promises to work on those; only what one
-//! machine needs (ports, directories, replication of internal topics) is set.
-//! The class path is asked of Maven once and kept in a cache directory.
+//! Each node is a combined KRaft controller and broker. kfs must work with Kafka's defaults, so only ports, directories
+//! and the internal topics are configured.
 
 mod kdc;
 pub mod maintenance;
@@ -21,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Who may connect to a secured broker.
+/// The SASL user of a secured broker.
 pub const USER: &str = "kfs";
 pub const PASSWORD: &str = "a password for the broker";
 
@@ -29,7 +27,7 @@ const START_BOUND: Duration = Duration::from_secs(90);
 const STOP_BOUND: Duration = Duration::from_secs(30);
 const INSTALL: &str = "install both with `apt-get install -y openjdk-17-jre-headless maven`";
 
-/// The newest 4.x that Maven knows of, and a logger that prints.
+/// Selects the newest Kafka 4.x and a console logger.
 const POM: &str = include_str!("kafka/pom.xml");
 
 /// A Kafka cluster on this machine; ended and removed on drop.
@@ -38,17 +36,17 @@ pub struct Kafka {
     class_path: String,
     java_options: Vec<String>,
     client_properties: Vec<(&'static str, String)>,
-    /// Where it is far away, one for each link.
+    /// One delay proxy for each simulated link.
     far: Vec<Far>,
     dir: Scratch,
 }
 
-/// How brokers are reached.
+/// The kinds of listener that the brokers offer.
 #[derive(Clone, Copy)]
 enum Reached<'a> {
     Plainly,
     Secured,
-    /// Plainly, and by others over one of these links.
+    /// A plaintext listener, and another one behind each of these simulated links.
     From(&'a [Distance]),
 }
 
@@ -61,9 +59,9 @@ struct Extras {
 }
 
 struct Broker {
-    /// For clients.
+    /// The port for clients.
     port: u16,
-    /// For whoever needs no password: the brokers among each other, and this harness.
+    /// The port without authentication, for other brokers and this harness.
     inner_port: u16,
     properties: PathBuf,
     log: PathBuf,
@@ -71,17 +69,17 @@ struct Broker {
 }
 
 impl Kafka {
-    /// Starts `n_brokers` brokers and waits until all of them answer.
+    /// Starts `n_brokers` brokers and waits until all are ready.
     pub fn start(n_brokers: usize) -> Result<Kafka> {
         Kafka::start_as(n_brokers, Reached::Plainly)
     }
 
-    /// One broker that lets in only who speaks TLS with it and knows [`USER`]'s password.
+    /// One broker that requires TLS and [`USER`]'s password.
     pub fn start_secured() -> Result<Kafka> {
         Kafka::start_as(1, Reached::Secured)
     }
 
-    /// One broker that is far away for whoever comes by [`Kafka::far_bootstrap`].
+    /// One broker with a delay proxy at [`Kafka::far_bootstrap`].
     pub fn start_far(distance: Distance) -> Result<Kafka> {
         Kafka::start_with_links(&[distance])
     }
@@ -132,7 +130,7 @@ impl Kafka {
             ]
             .join("\n");
             let inner = format!("PLAINTEXT://127.0.0.1:{inner_port}");
-            // A broker tells its clients where to go, so that has to lead over the same way.
+            // Clients follow the advertised address, so it must be the proxy's.
             let (listeners, advertised, more) = match reached {
                 Reached::Plainly => (inner.clone(), inner, String::new()),
                 Reached::Secured => {
@@ -166,22 +164,22 @@ impl Kafka {
         Ok(kafka)
     }
 
-    /// What a client is given: `host:port[,host:port]`.
+    /// The bootstrap addresses: `host:port[,host:port]`.
     pub fn bootstrap(&self) -> String {
         addresses(&self.brokers, |broker| broker.port)
     }
 
-    /// The same for clients that are far away, where it was started for some.
+    /// The first delay proxy's address, or the direct addresses if there is no proxy.
     pub fn far_bootstrap(&self) -> String {
         self.far.first().map_or_else(|| self.bootstrap(), Far::address)
     }
 
-    /// What a client needs beside the addresses, as librdkafka's properties.
+    /// The librdkafka properties that a client needs besides the addresses.
     pub fn client_properties(&self) -> &[(&'static str, String)] {
         &self.client_properties
     }
 
-    /// Where the brokers' own files are.
+    /// The directory with the brokers' files.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
@@ -198,7 +196,7 @@ impl Kafka {
         }
     }
 
-    /// One broker's machine sleeps for so long: the others, and itself, take it for dead when it wakes up.
+    /// Suspends a broker for `long`, so that the cluster considers it dead when it resumes.
     pub fn sleep(&mut self, broker: usize, long: Duration) {
         if let Some(process) = &mut self.brokers[broker].process {
             process.signal(libc::SIGSTOP);
@@ -207,7 +205,7 @@ impl Kafka {
         }
     }
 
-    /// An orderly end of one broker.
+    /// Stops one broker cleanly.
     pub fn stop(&mut self, broker: usize) -> Result<()> {
         if let Some(mut process) = self.brokers[broker].process.take() {
             process.stop(STOP_BOUND)?;
@@ -215,7 +213,7 @@ impl Kafka {
         Ok(())
     }
 
-    /// Starts a stopped or killed broker again on its old port and data, and waits until all answer.
+    /// Restarts a broker with its old port and data, and waits until all brokers are ready.
     pub fn restart(&mut self, broker: usize) -> Result<()> {
         self.stop(broker)?;
         self.launch(broker)?;
@@ -288,8 +286,7 @@ fn addresses(brokers: &[Broker], port: impl Fn(&Broker) -> u16) -> String {
     addresses.join(",")
 }
 
-/// Makes a certificate authority and a certificate for the broker; gives what a client
-/// is told to trust and to say.
+/// Creates a CA and a broker certificate. Returns the client's TLS and SASL properties.
 fn make_certificates(dir: &Path) -> Result<Vec<(&'static str, String)>> {
     crate::command::sh(
         dir,

@@ -1,10 +1,17 @@
-//! The harness: starts brokers, servers and mounts for tests, and always ends them.
+//! The end-to-end test harness. It starts brokers, servers and mounts as real processes, and always cleans them up.
 //!
-//! * Everything a test binary starts or mounts belongs to its [`run`]: one
-//!   directory and one mark in the environment. Whatever is left of either when
-//!   the binary has ended, however it ended, is removed by the run's janitor.
-//! * Every wait is bounded, and says what it waited for when the bound is hit.
-//! * Ports are free ones, so that test binaries can run side by side.
+//! # Invariants
+//!
+//! - Every process and mount belongs to a [`run`], which removes it even if the test binary is killed.
+//! - Every wait has a timeout, whose error names the awaited condition.
+//! - Ports, directories and topic prefixes are unique, so test binaries can run concurrently.
+//! - Dropping a [`Cluster`] runs `kfs-server check` on each server's data, and fails the test on damage.
+//!
+//! # Read first
+//!
+//! 1. `cluster.rs`: clusters, users, commands and mounts.
+//! 2. `broker.rs`: the choice between the embedded broker and Apache Kafka.
+//! 3. `run.rs`: temporary directories, ports, polling and cleanup.
 
 pub mod broker;
 pub mod chaos;
