@@ -49,7 +49,8 @@ async fn wait_until_writes_get(client: &mut Client, refusal: Option<Refusal>) {
     }
 }
 
-#[kfs_macros::simulated_test]
+/// Reading a deferred upload blocks a real thread.
+#[tokio::test(flavor = "multi_thread")]
 async fn an_upload_without_space_stays_readable_and_is_stored_later() {
     let (fixture, gauge) = (Fixture::new(), Arc::new(Gauge(TOTAL_BYTES.into())));
     let start = async || {

@@ -17,7 +17,7 @@ use proto::log::Appended;
 use proto::message::{Heartbeat, Progress, ServerRecord};
 use std::sync::atomic::AtomicBool;
 
-/// The failover timeout, one heartbeat interval, and a margin for a busy machine.
+/// The failover timeout, one heartbeat interval, and a margin.
 const FAILOVER_TIMEOUT: Duration = Duration::from_millis(2_000 + 500 + 1_500);
 
 impl Fixture {
@@ -387,6 +387,7 @@ async fn the_log_is_retained_during_a_state_copy_that_takes_days() {
                 hours += 2;
                 fixture.log.set_time(1 + hours * 3_600_000);
             }
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     tokio::select! {

@@ -5,7 +5,8 @@ use crate::disk::full::FaultyDisk;
 use crate::packs::PACK_BYTES;
 
 /// The server's heartbeats continue, because applying the log does not need the pack files at once.
-#[kfs_macros::simulated_test]
+/// Virtual time would stand still during the hung read.
+#[tokio::test(flavor = "multi_thread")]
 async fn a_hung_disk_causes_a_failover() {
     let fixture = Fixture::new();
     let (first, second) = (fixture.data(), fixture.joined(2));
