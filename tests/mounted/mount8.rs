@@ -90,12 +90,12 @@ fn mount_and_umount_work() {
         [ -z "$(mounts)" ]
         mount -n -v -r -t kfs "$SOURCE" "$DIR" -o "$OPTIONS"
         [ "$(cat "$DIR/file")" = content ]
-        ! touch "$DIR/new" 2>/dev/null
+        if touch "$DIR/new" 2>/dev/null; then exit 1; fi
         mount -o remount,rw "$DIR"
         touch "$DIR/new"
         kfs-mount -o remount,hide_shares "$DIR" 2>&1 | grep 'does not change hide_shares' >&2
         kfs-mount -o remount,ro "$DIR"
-        ! touch "$DIR/newer" 2>/dev/null
+        if touch "$DIR/newer" 2>/dev/null; then exit 1; fi
         umount "$DIR"
         [ -z "$(mounts)" ]
 
