@@ -10,7 +10,7 @@ pub(crate) mod metadata;
 pub(crate) mod verified;
 
 use object_store::ObjectStore;
-use proto::message::DiskRoom;
+use proto::message::DiskSpace;
 use redb::{Database, DatabaseError};
 use std::fmt;
 use std::io;
@@ -35,8 +35,8 @@ pub trait Databases: Send + Sync {
     }
 
     /// How full this directory's disk is. A disk that cannot be measured counts as having enough space.
-    fn room(&self, dir: &Path) -> DiskRoom {
-        let Ok(disk) = rustix::fs::statvfs(dir) else { return DiskRoom::Enough };
+    fn room(&self, dir: &Path) -> DiskSpace {
+        let Ok(disk) = rustix::fs::statvfs(dir) else { return DiskSpace::Enough };
         space_level(disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize))
     }
 
@@ -68,7 +68,7 @@ pub struct Space {
 }
 
 impl Space {
-    pub(crate) fn level(self) -> DiskRoom {
+    pub(crate) fn level(self) -> DiskSpace {
         space_level(self.free_bytes, self.total_bytes)
     }
 
@@ -92,12 +92,12 @@ const MIN_RESERVE_BYTES: u64 = 256 << 20;
 
 /// A disk is `Full` when less than its reserve is free, and `Short` below twice the reserve. The reserve is the larger
 /// of 1/40 of the disk and [`MIN_RESERVE_BYTES`], with the latter capped at 1/8 of the disk.
-fn space_level(free: u64, total: u64) -> DiskRoom {
+fn space_level(free: u64, total: u64) -> DiskSpace {
     let own = reserve_bytes(total);
     match free {
-        _ if free < own => DiskRoom::Full,
-        _ if free < 2 * own => DiskRoom::Short,
-        _ => DiskRoom::Enough,
+        _ if free < own => DiskSpace::Full,
+        _ if free < 2 * own => DiskSpace::Short,
+        _ => DiskSpace::Enough,
     }
 }
 
@@ -250,7 +250,7 @@ mod tests {
     fn a_disk_reserves_space_for_pending_writes() {
         const GB: u64 = 1 << 30;
         let levels = |total: u64, free: [u64; 3]| free.map(|free| space_level(free, total));
-        let all = [DiskRoom::Full, DiskRoom::Short, DiskRoom::Enough];
+        let all = [DiskSpace::Full, DiskSpace::Short, DiskSpace::Enough];
         assert_eq!(levels(1000 * GB, [24 * GB, 49 * GB, 51 * GB]), all);
         assert_eq!(levels(4 * GB, [GB / 5, GB / 3, GB]), all);
         assert_eq!(levels(GB / 8, [GB / 65, GB / 33, GB / 31]), all);

@@ -47,8 +47,8 @@ use kfs_machine::effect::Peer;
 use own::OwnRecords;
 use proto::clock::Clock;
 use proto::keys::ClusterKey;
-use proto::log::{Log, Tail, Topic};
-use proto::{Epoch, IncarnationId, SessionId, task};
+use proto::log::{Consumer, Log, Topic};
+use proto::{Epoch, RunId, SessionId, task};
 use replies::ReplySender;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -355,7 +355,7 @@ impl Parts {
         let (control, controlled) = mpsc::channel(CONTROL_QUEUE);
         let (epoch, epoch_known) = oneshot::channel();
         let (active_sender, is_active) = watch::channel(false);
-        let own = Arc::new(OwnRecords::new(log.clone(), cluster.clone(), IncarnationId::random()));
+        let own = Arc::new(OwnRecords::new(log.clone(), cluster.clone(), RunId::random()));
         let (checkpoints, pending_checkpoints) = mpsc::unbounded_channel();
         let uploads_lost = plan.uploads.partitions.clone();
         let services = Services {
@@ -437,7 +437,7 @@ fn open_packs(data: &DataDir, config: &ServerConfig, runtime: tokio::runtime::Ha
 /// The apply loop's state, consumer and control channels.
 struct ApplyParts {
     apply: Apply,
-    consumer: Tail,
+    consumer: Consumer,
     control: mpsc::Receiver<Control>,
     reports: mpsc::Sender<Control>,
     halted: watch::Receiver<Halt>,

@@ -122,7 +122,7 @@ fn user_remove_asks_on_a_terminal() {
     cluster.kfs(user, &["mkdir", "/a", "/b"]).finish().unwrap();
     for (answer, code) in [("\n", 1), ("y\n", 0)] {
         let mut terminal = Command::new("script");
-        cluster.surround(&mut terminal);
+        cluster.set_env(&mut terminal);
         terminal.args(["-qec", r#"kfs-server user remove confirming --data "$DATA""#, "/dev/null"]);
         let finished = command::run_with(terminal.env("DATA", cluster.data()), answer, COMMAND_BOUND).unwrap();
         assert!(finished.text().contains("has 2 files and directories with 0 bytes"), "{}", finished.text());

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// The embedded broker retains only 5 MiB per partition, so it gets few large files.
 fn content(number: u64) -> Vec<u8> {
-    let is_large = number.is_multiple_of(4) && (number < 32 || Kind::asked_for() == Kind::Kafka);
+    let is_large = number.is_multiple_of(4) && (number < 32 || Kind::from_env() == Kind::Kafka);
     Random::new(number).bytes(if is_large { 300_000 } else { 5000 })
 }
 

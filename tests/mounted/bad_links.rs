@@ -3,7 +3,7 @@
 use harness::Cluster;
 use harness::broker::Broker;
 use harness::cluster::Mount;
-use harness::distance::{Distance, Far, Faults};
+use harness::distance::{DelayProxy, Distance, Faults};
 use harness::kafka::Kafka;
 use harness::tree::Random;
 use harness::writers::Writer;
@@ -85,7 +85,7 @@ fn a_backlog_larger_than_a_fetch_arrives_at_half_a_megabit() {
 }
 
 /// Gives each fault one phase, in random order. A phase may add any other fault except a stall.
-fn inject_faults(link: &Far, mut random: Random) {
+fn inject_faults(link: &DelayProxy, mut random: Random) {
     let mut left = vec![Fault::Delay, Fault::Throttle, Fault::Stall, Fault::SilentDrop, Fault::ConnectionLimit];
     while !left.is_empty() {
         let main = left.swap_remove(random.below(left.len() as u64) as usize);
@@ -123,7 +123,7 @@ fn store(mount: &Mount, content: &[u8]) {
 }
 
 /// Each mount has its own journal and cache, as on a machine of its own.
-fn mount(cluster: &Cluster, link: &Far) -> Mount {
+fn mount(cluster: &Cluster, link: &DelayProxy) -> Mount {
     let (dir, mut command) = (cluster.mountpoint().unwrap(), cluster.command("kfs-mount"));
     command.env("XDG_STATE_HOME", dir.with_extension("state")).env("XDG_CACHE_HOME", dir.with_extension("cache"));
     command.arg("-o").arg(format!("hard,password_file={}", cluster.password_file(USER).display()));

@@ -50,7 +50,7 @@ fn next(watcher: &mut Watcher) -> (ChangeKind, PathBuf) {
 
 fn example(name: &str) -> Command {
     let mut command = Command::new(executable());
-    shared().surround(command.arg0(name));
+    shared().set_env(command.arg0(name));
     command
 }
 

@@ -418,7 +418,7 @@ fn a_signal_ends_the_lock_wait_of_a_process_that_the_mount_cannot_see() {
     let dir = shared().mountpoint().unwrap();
     let mount = shared().mount_command("hidden-caller", "", &dir).command;
     let mut unshare = Command::new("unshare");
-    shared().surround(&mut unshare);
+    shared().set_env(&mut unshare);
     unshare.args(["--pid", "--kill-child"]).arg(mount.get_program()).arg("-f").args(mount.get_args());
     let mut daemon = unshare.stderr(Stdio::null()).spawn().unwrap();
     wait_until("the mount", PROGRAM_TIMEOUT, || harness::cluster::is_mounted(&dir));

@@ -60,7 +60,7 @@ fn sample_tests_pass_as_an_unprivileged_user() {
     // MinIO may be installed where only root can run it.
     shell.env_remove("KFS_TEST_OBJECTS");
     // Start Kafka here, because Java and Maven's downloads may be readable only by root.
-    let broker = (Kind::asked_for() == Kind::Kafka).then(|| Broker::shared("unused").unwrap());
+    let broker = (Kind::from_env() == Kind::Kafka).then(|| Broker::shared("unused").unwrap());
     if let Some(broker) = &broker {
         shell.env(PARENT_BROKER_VAR, broker.bootstrap());
     }

@@ -36,7 +36,7 @@ fn follow(recipe: &str) {
     let mut shell = Command::new("unshare");
     shell.args(["--mount", "--propagation", "private", "--pid", "--mount-proc", "--kill-child", "bash"]);
     shell.arg(tests.join("mounted/recipes.sh")).arg(recipe).current_dir(scratch.path());
-    cluster.surround(&mut shell);
+    cluster.set_env(&mut shell);
     shell.env("MANUAL", tests.join("../mount/RECIPES.md")).env("DATA", cluster.data());
     shell.env("UNPACKED", std::env::home_dir().unwrap().join(".cache/kfs-tests/debian"));
     shell.env("SOURCE", cluster.source(&alice)).env("ALICE", alice).env("BOB", bob);

@@ -159,7 +159,7 @@ fn in_namespace(user: &str, before: &str, as_nobody: bool, options: &str) -> (i3
         format!("{before}\nexec {become_user} kfs-mount -o \"password_file=$PASSWORD{options}\" \"$SOURCE\" \"$DIR\"");
     let mut shell = Command::new("unshare");
     shell.args(["--mount", "--propagation", "private", "bash", "-euc", &script]);
-    cluster.surround(&mut shell);
+    cluster.set_env(&mut shell);
     shell
         .env("DIR", &dir)
         .env("SCRATCH", scratch.path())

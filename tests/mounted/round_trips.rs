@@ -2,7 +2,7 @@
 
 use crate::{executable, mounted, shared};
 use harness::broker::Broker;
-use harness::distance::{Distance, Far};
+use harness::distance::{DelayProxy, Distance};
 use harness::kafka::Kafka;
 use harness::{Cluster, Mount, sh};
 
@@ -54,7 +54,7 @@ fn versions_in_a_mount_uses_its_session_and_does_not_walk_the_path() {
 }
 
 /// Tries again because idle consumers' polls lengthen the chain while an overloaded machine delays the work.
-fn takes_at_most<T>(link: &Far, what: &str, limit: u64, work: impl Fn() -> T) -> T {
+fn takes_at_most<T>(link: &DelayProxy, what: &str, limit: u64, work: impl Fn() -> T) -> T {
     for _ in 0..ATTEMPTS {
         link.take_usage();
         let (result, round_trips) = (work(), link.take_usage().round_trips);

@@ -138,7 +138,7 @@ fn directories(client: &Client, mount: &Mount) -> usize {
 /// Kills or suspends the active server, waits for the failover, and brings the server back. After a suspension, two
 /// servers are briefly active.
 fn force_failover(cluster: &mut Cluster, kill: bool) {
-    let answering = |cluster: &Cluster| cluster.answering().expect("a server tells who answers");
+    let answering = |cluster: &Cluster| cluster.active_server().expect("a server tells who answers");
     let victim = run::wait_for("a server to answer", FAILOVER_TIMEOUT, || answering(cluster)).unwrap();
     if kill {
         cluster.kill_server_at(victim);

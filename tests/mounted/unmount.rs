@@ -36,7 +36,7 @@ fn after_the_helpers_timeout_a_mount_waits_again_only_without_a_journal() {
         let script = format!("exec 3> file; sync file; kill -STOP {}; echo unsent >&3 || true", cluster.server().pid());
         sh(mount.path(), &script, &[]).unwrap();
         let mut helper = Command::new(cluster.programs().dir().join("kfs-mount"));
-        cluster.surround(helper.args(["--as-helper", "umount.fuse.kfs"]).arg(mount.path()));
+        cluster.set_env(helper.args(["--as-helper", "umount.fuse.kfs"]).arg(mount.path()));
         command::run(&mut helper, READY_BOUND).unwrap().done().unwrap();
         mount.wait_gone().unwrap();
         cluster.server().signal(libc::SIGCONT);

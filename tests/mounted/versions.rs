@@ -177,7 +177,7 @@ fn a_past_mount_stays_equal_through_changes_and_failover() {
     let time = script(&cluster, &live, r#"cp -a "$1" a; cp -a "$1" b; instant; chmod -R u+w .; rm -r a"#, &[&source]);
     let past = cluster.mount_with("ann", &format!("at={}", time.trim())).unwrap();
     tree::compare(&source, &past.join("a"), Depth::Everything).unwrap();
-    let active = cluster.answering().unwrap().expect("a server is active");
+    let active = cluster.active_server().unwrap().expect("a server is active");
     cluster.kill_server_at(active);
     script(&cluster, &live, "find b -type f -exec truncate -s 1 {} +; mv b a; sync .", &[]);
     tree::compare(&source, &past.join("b"), Depth::Everything).unwrap();

@@ -108,7 +108,7 @@ fn clients_work(clients: Programs, server: Programs) {
     cluster.user_add("bob").unwrap();
     cluster.server_command(&["user", "quota", "bob", "--bytes", "1G"]).finish().unwrap();
     assert!(cluster.server_command(&["user", "list"]).finish().unwrap().text().contains("bob"));
-    assert_eq!(cluster.answering().unwrap(), Some(0));
+    assert_eq!(cluster.active_server().unwrap(), Some(0));
     cluster.kfs("bob", &["put"]).arg(local.join("tree/large")).arg("/large").finish().unwrap();
     cluster.kfs("bob", &["mv", "/large", "/renamed"]).finish().unwrap();
     assert_eq!(cluster.kfs("bob", &["ls", "/"]).finish().unwrap().text(), "renamed\n");

@@ -18,7 +18,7 @@ pub enum Kind {
 impl Kind {
     /// # Panics
     /// If the value is neither `embedded` nor `kafka`, so that a typo cannot silently reduce coverage.
-    pub fn asked_for() -> Kind {
+    pub fn from_env() -> Kind {
         match std::env::var("KFS_TEST_BROKER").as_deref() {
             Err(_) | Ok("" | "embedded") => {
                 assert!(Distance::from_env().is_none(), "KFS_TEST_ROUND_TRIP_MS needs KFS_TEST_BROKER=kafka");
@@ -45,7 +45,7 @@ enum Inner {
 impl Broker {
     /// A broker that this test may also stop.
     pub fn own(prefix: &str) -> Result<Broker> {
-        match Kind::asked_for() {
+        match Kind::from_env() {
             Kind::Embedded => Broker::embedded(prefix),
             Kind::Kafka => Broker::own_kafka(prefix),
         }
@@ -88,7 +88,7 @@ impl Broker {
 
     /// Shares Apache Kafka with other tests, because it takes seconds to start. An embedded broker is not shared.
     pub fn shared(prefix: &str) -> Result<Broker> {
-        match Kind::asked_for() {
+        match Kind::from_env() {
             Kind::Embedded => Broker::embedded(prefix),
             Kind::Kafka => Broker::shared_kafka(),
         }

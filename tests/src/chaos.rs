@@ -248,7 +248,7 @@ impl Site {
                 ledger.verify(&mount.join(index.to_string()))?;
                 mount.unmount()?;
             }
-            let active = self.cluster.answering()?.context("no server is active")?;
+            let active = self.cluster.active_server()?.context("no server is active")?;
             self.cluster.kill_server_at(active);
         }
         self.cluster.check()

@@ -140,12 +140,12 @@ impl Cluster {
     /// A kfs program, configured for this cluster.
     pub fn command(&self, program: &str) -> Command {
         let mut command = self.programs.command(program);
-        self.surround(&mut command);
+        self.set_env(&mut command);
         command
     }
 
     /// Sets the environment in which any program, such as a shell or mount(8), uses this cluster.
-    pub fn surround(&self, command: &mut Command) {
+    pub fn set_env(&self, command: &mut Command) {
         let path = std::env::var("PATH").unwrap_or_default();
         command
             .env("PATH", format!("{}:{path}", self.programs.dir().display()))
@@ -167,7 +167,7 @@ impl Cluster {
     /// A bash script that stops at its first error. Further arguments become `$1`, `$2` and so on.
     pub fn shell(&self, script: &str) -> Invocation {
         let mut command = Command::new("bash");
-        self.surround(command.args(["-euc", script, "script"]));
+        self.set_env(command.args(["-euc", script, "script"]));
         command.into()
     }
 

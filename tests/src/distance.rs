@@ -73,7 +73,7 @@ struct LinkDirection {
 }
 
 /// A delay proxy on a loopback port. Dropping it closes the listener but not the open connections.
-pub struct Far {
+pub struct DelayProxy {
     port: u16,
     stopped: Arc<AtomicBool>,
     control: Arc<Control>,
@@ -82,9 +82,9 @@ pub struct Far {
     reported_hops: AtomicU64,
 }
 
-impl Far {
+impl DelayProxy {
     /// Starts a proxy for the loopback port `target`, which need not be listening yet.
-    pub fn from(target: u16, distance: Distance) -> Result<Far> {
+    pub fn from(target: u16, distance: Distance) -> Result<DelayProxy> {
         let listener = TcpListener::bind(("127.0.0.1", 0)).context("bind the delay proxy")?;
         rustix::net::listen(&listener, LISTEN_QUEUE)?;
         let port = listener.local_addr()?.port();
@@ -106,7 +106,7 @@ impl Far {
                 thread::sleep(gate.faults().accept_interval);
             }
         })?;
-        Ok(Far { port, stopped, control, directions, reported_hops: AtomicU64::new(0) })
+        Ok(DelayProxy { port, stopped, control, directions, reported_hops: AtomicU64::new(0) })
     }
 
     pub fn port(&self) -> u16 {
@@ -146,7 +146,7 @@ impl Far {
     }
 }
 
-impl Drop for Far {
+impl Drop for DelayProxy {
     fn drop(&mut self) {
         self.stopped.store(true, Ordering::Relaxed);
         self.set_faults(Faults::default());
@@ -258,7 +258,7 @@ mod tests {
         let service = TcpListener::bind(("127.0.0.1", 0)).expect("listens");
         let round_trip = Duration::from_millis(40);
         let distance = Distance { round_trip, rate: Some(10e6) };
-        let far = Far::from(service.local_addr().expect("has one").port(), distance).expect("starts");
+        let far = DelayProxy::from(service.local_addr().expect("has one").port(), distance).expect("starts");
         let echo = thread::spawn(move || {
             let (mut stream, _) = service.accept().expect("somebody comes");
             let mut all = Vec::new();

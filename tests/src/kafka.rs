@@ -8,7 +8,7 @@ pub mod maintenance;
 pub mod managed;
 mod tools;
 
-use crate::distance::{Distance, Far};
+use crate::distance::{DelayProxy, Distance};
 use crate::process::Process;
 use crate::run::{self, Scratch};
 use anyhow::{Context, Result, bail, ensure};
@@ -37,17 +37,17 @@ pub struct Kafka {
     java_options: Vec<String>,
     client_properties: Vec<(&'static str, String)>,
     /// One delay proxy for each simulated link.
-    far: Vec<Far>,
+    far: Vec<DelayProxy>,
     dir: Scratch,
 }
 
 /// The kinds of listener that the brokers offer.
 #[derive(Clone, Copy)]
-enum Reached<'a> {
-    Plainly,
+enum Listeners<'a> {
+    Plain,
     Secured,
     /// A plaintext listener, and another one behind each of these simulated links.
-    From(&'a [Distance]),
+    Delayed(&'a [Distance]),
 }
 
 /// Additions to every broker's configuration.
@@ -71,12 +71,12 @@ struct Broker {
 impl Kafka {
     /// Starts `n_brokers` brokers and waits until all are ready.
     pub fn start(n_brokers: usize) -> Result<Kafka> {
-        Kafka::start_as(n_brokers, Reached::Plainly)
+        Kafka::start_as(n_brokers, Listeners::Plain)
     }
 
     /// One broker that requires TLS and [`USER`]'s password.
     pub fn start_secured() -> Result<Kafka> {
-        Kafka::start_as(1, Reached::Secured)
+        Kafka::start_as(1, Listeners::Secured)
     }
 
     /// One broker with a delay proxy at [`Kafka::far_bootstrap`].
@@ -86,20 +86,20 @@ impl Kafka {
 
     /// One broker with a further listener behind each [`Kafka::link`].
     pub fn start_with_links(links: &[Distance]) -> Result<Kafka> {
-        Kafka::start_as(1, Reached::From(links))
+        Kafka::start_as(1, Listeners::Delayed(links))
     }
 
     /// A client that bootstraps from this proxy's address makes all its connections through it.
-    pub fn link(&self, index: usize) -> &Far {
+    pub fn link(&self, index: usize) -> &DelayProxy {
         &self.far[index]
     }
 
-    fn start_as(n_brokers: usize, reached: Reached<'_>) -> Result<Kafka> {
+    fn start_as(n_brokers: usize, reached: Listeners<'_>) -> Result<Kafka> {
         Kafka::start_with(n_brokers, reached, Extras::default())
     }
 
-    fn start_with(n_brokers: usize, reached: Reached<'_>, extras: Extras) -> Result<Kafka> {
-        let secured = matches!(reached, Reached::Secured);
+    fn start_with(n_brokers: usize, reached: Listeners<'_>, extras: Extras) -> Result<Kafka> {
+        let secured = matches!(reached, Listeners::Secured);
         let class_path = fetch_class_path(&cache_dir()?, POM)?;
         let dir = Scratch::new("kafka");
         let client_properties = if secured { make_certificates(dir.path())? } else { Vec::new() };
@@ -132,16 +132,16 @@ impl Kafka {
             let inner = format!("PLAINTEXT://127.0.0.1:{inner_port}");
             // Clients follow the advertised address, so it must be the proxy's.
             let (listeners, advertised, more) = match reached {
-                Reached::Plainly => (inner.clone(), inner, String::new()),
-                Reached::Secured => {
+                Listeners::Plain => (inner.clone(), inner, String::new()),
+                Listeners::Secured => {
                     let both = format!("SASL_SSL://127.0.0.1:{port},{inner}");
                     (both.clone(), both, secured_listener(dir.path()))
                 }
-                Reached::From(links) => {
+                Listeners::Delayed(links) => {
                     let (mut listeners, mut advertised) = (inner.clone(), inner);
                     for (index, distance) in links.iter().enumerate() {
                         let behind = run::free_port();
-                        let way = Far::from(behind, *distance)?;
+                        let way = DelayProxy::from(behind, *distance)?;
                         write!(listeners, ",FAR{index}://127.0.0.1:{behind}")?;
                         write!(advertised, ",FAR{index}://{}", way.address())?;
                         far.push(way);
@@ -171,7 +171,7 @@ impl Kafka {
 
     /// The first delay proxy's address, or the direct addresses if there is no proxy.
     pub fn far_bootstrap(&self) -> String {
-        self.far.first().map_or_else(|| self.bootstrap(), Far::address)
+        self.far.first().map_or_else(|| self.bootstrap(), DelayProxy::address)
     }
 
     /// The librdkafka properties that a client needs besides the addresses.

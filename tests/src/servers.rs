@@ -103,7 +103,7 @@ impl Cluster {
     }
 
     /// The index of the active server, according to `kfs-server status`.
-    pub fn answering(&self) -> Result<Option<usize>> {
+    pub fn active_server(&self) -> Result<Option<usize>> {
         let status = self.status()?;
         let servers = status["servers"].as_array().context("the status lists the servers")?;
         let Some(answering) = servers.iter().find(|server| server["role"] == "answering") else { return Ok(None) };

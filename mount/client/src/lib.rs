@@ -62,13 +62,6 @@ pub use types::{
     UsedDelegations, WaitLimit, describe, describe_inode,
 };
 
-// The names under which these types were released.
-#[doc(hidden)]
-pub use self::{
-    LeaseGeneration as AsOf, RequestOptions as Terms, SessionPosition as Known, UsedDelegations as Own,
-    WaitLimit as Patience,
-};
-
 use bytes::Bytes;
 use connection::Connection;
 use core::Core;

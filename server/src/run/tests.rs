@@ -20,10 +20,10 @@ use proto::frame::{Frame, Kind, frames, join, record_hash};
 use proto::keys::KeyPair;
 use proto::log::altered::Altered;
 use proto::log::memory::MemoryLog;
-use proto::log::{LogError, Record, Start, Tail};
+use proto::log::{Consumer, LogError, Record, Start};
 use proto::login::{ClientDone, ClientLogin, CredentialId, public_key};
 use proto::message::{
-    Acked, Answer, Download, FileKind, LoginAnswer, LoginDone, LoginRequest, Op, Open, Outcome, Request, Served,
+    Acked, Download, FileKind, LoginDone, LoginReply, LoginRequest, Op, Open, Outcome, Reply, Request, Served,
     SessionOp, UserName, View,
 };
 use proto::seal::{Context, Direction, Head, hash_of, open, random, seal};
@@ -95,18 +95,18 @@ fn spec(name: &str, password: &[u8]) -> UserSpec {
     UserSpec { name: UserName::new(name).expect("a name"), uid: 1, gid: 2, password, device: None }
 }
 
-async fn next(consumer: &mut Tail) -> Record {
+async fn next(consumer: &mut Consumer) -> Record {
     tokio::time::timeout(WAIT, consumer.next()).await.expect("in time").expect("a record").expect("no trouble")
 }
 
 /// Reads a client's replies frame by frame.
 struct FrameReader {
-    consumer: Tail,
+    consumer: Consumer,
     buffered: VecDeque<Frame>,
 }
 
 impl FrameReader {
-    fn new(consumer: Tail) -> FrameReader {
+    fn new(consumer: Consumer) -> FrameReader {
         FrameReader { consumer, buffered: VecDeque::new() }
     }
 
@@ -148,7 +148,7 @@ struct Client {
     number: u64,
 }
 
-async fn login_step(log: &MemoryLog, attempt: [u8; 16], number: u64, request: &LoginRequest) -> LoginAnswer {
+async fn login_step(log: &MemoryLog, attempt: [u8; 16], number: u64, request: &LoginRequest) -> LoginReply {
     let mut auth = FrameReader::new(log.read_from(&[(Topic::Auth, 0, Start::End)]).expect("reads"));
     let head = Head { kind: Kind::Login, namespace: NamespaceId(0), epoch: Epoch(0), sender: attempt, number };
     let context = Context { direction: Direction::ToServer, topic: Topic::Auth, partition: 0, answers: None };
@@ -158,7 +158,7 @@ async fn login_step(log: &MemoryLog, attempt: [u8; 16], number: u64, request: &L
     // This log's clock stands still, so late in a test the server skips a message as stale. Real clients repeat it too.
     for _ in 0..4 {
         log.append(Topic::Auth, 0, sealed.record.clone()).await.expect("appends");
-        let reply = next_reply::<LoginAnswer>(&mut auth, Kind::LoginAnswer, &key, Topic::Auth, 0, hash);
+        let reply = next_reply::<LoginReply>(&mut auth, Kind::LoginAnswer, &key, Topic::Auth, 0, hash);
         if let Ok((reply, _)) = tokio::time::timeout(WAIT / 4, reply).await {
             return reply;
         }
@@ -166,7 +166,7 @@ async fn login_step(log: &MemoryLog, attempt: [u8; 16], number: u64, request: &L
     panic!("the login got no reply")
 }
 
-async fn login(log: &MemoryLog, user: &str, password: &[u8]) -> Result<(ClientDone, LoginDone), LoginAnswer> {
+async fn login(log: &MemoryLog, user: &str, password: &[u8]) -> Result<(ClientDone, LoginDone), LoginReply> {
     login_with_last_message(log, user, password).await.map(|(done, given, _)| (done, given))
 }
 
@@ -175,21 +175,21 @@ async fn login_with_last_message(
     log: &MemoryLog,
     user: &str,
     password: &[u8],
-) -> Result<(ClientDone, LoginDone, LoginRequest), LoginAnswer> {
+) -> Result<(ClientDone, LoginDone, LoginRequest), LoginReply> {
     let attempt = random();
     let (client, ke1) = ClientLogin::start(password).expect("starts");
     let user_name = UserName::new(user).expect("a name");
     let start = LoginRequest::Start { user: user_name, credential: CredentialId::Password, ke1: ke1.clone() };
     let (ke2, half_state) = match login_step(log, attempt, 1, &start).await {
-        LoginAnswer::Challenge { ke2, half_state } => (ke2, half_state),
+        LoginReply::Challenge { ke2, half_state } => (ke2, half_state),
         other => return Err(other),
     };
     let Ok(done) = client.finish(password, &ke2, user, &CredentialId::Password) else {
-        return Err(LoginAnswer::Refused);
+        return Err(LoginReply::Refused);
     };
     let finish = LoginRequest::Finish { half_state, ke1, ke3: done.ke3.clone() };
     match login_step(log, attempt, 2, &finish).await {
-        LoginAnswer::Done { sealed } => {
+        LoginReply::Done { sealed } => {
             let given = LoginDone::open(&done.session_secret.login_key(), done.session, &sealed).expect("opens");
             Ok((done, given, finish))
         }
@@ -216,14 +216,14 @@ impl Client {
         client
     }
 
-    async fn call(&mut self, op: Op) -> Answer {
+    async fn call(&mut self, op: Op) -> Reply {
         self.number += 1;
         let acked = Acked { floor: RequestNo(self.number - 1), also: Vec::new() };
         let request = Request::bare(acked, Time::from_millis(0), op);
         self.send(Kind::Request, self.number, &request, &[]).await
     }
 
-    async fn send<T: Serialize>(&mut self, kind: Kind, number: u64, body: &T, payload: &[u8]) -> Answer {
+    async fn send<T: Serialize>(&mut self, kind: Kind, number: u64, body: &T, payload: &[u8]) -> Reply {
         let hash = self.append(kind, Topic::Requests, number, body, payload).await;
         let partition = self.done.replies_partition;
         next_reply(&mut self.replies, Kind::Answer, &self.key, Topic::Replies, partition, hash).await.0
@@ -244,7 +244,7 @@ impl Client {
     }
 
     /// Sends several requests in one record, and returns their replies.
-    async fn call_together(&mut self, requests: Vec<(Op, Vec<u8>)>) -> Vec<Answer> {
+    async fn call_together(&mut self, requests: Vec<(Op, Vec<u8>)>) -> Vec<Reply> {
         let mut frames = Vec::new();
         for (op, payload) in requests {
             self.number += 1;
@@ -276,7 +276,7 @@ impl Client {
         next_reply(&mut self.bulk, Kind::Served, &self.key, Topic::Bulk, partition, hash).await
     }
 
-    async fn root(&mut self) -> Answer {
+    async fn root(&mut self) -> Reply {
         let ino = Ino::root(self.done.namespace);
         self.call(Op::View(View::Getattr { ino })).await
     }
@@ -355,14 +355,14 @@ async fn passwords_are_checked_changed_and_guessing_is_slowed() {
     let fixture = Fixture::new();
     let server = start_with_frozen_clock(&fixture).await;
     fixture.add_user("ann", b"secret").await;
-    assert_eq!(login(&fixture.log, "ann", b"wrong").await.err(), Some(LoginAnswer::Refused));
-    assert_eq!(login(&fixture.log, "nobody", b"secret").await.err(), Some(LoginAnswer::Refused));
+    assert_eq!(login(&fixture.log, "ann", b"wrong").await.err(), Some(LoginReply::Refused));
+    assert_eq!(login(&fixture.log, "nobody", b"secret").await.err(), Some(LoginReply::Refused));
 
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let recovery = KeyPair::read_recovery(&fixture.dir.path().join("recovery.key")).expect("reads");
     let name = UserName::new("ann").expect("a name");
     fixture.admin().await.user_passwd(&name, b"new secret", &recovery).await.expect("changes");
-    assert_eq!(login(&fixture.log, "ann", b"secret").await.err(), Some(LoginAnswer::Refused));
+    assert_eq!(login(&fixture.log, "ann", b"secret").await.err(), Some(LoginReply::Refused));
     // The new password works at once, even if log time has not advanced.
     Client::open(&fixture.log, "ann", b"new secret").await;
     // Old sessions end once the password change reaches their partition. Until then, a renewal gets a normal reply
@@ -377,7 +377,7 @@ async fn passwords_are_checked_changed_and_guessing_is_slowed() {
             let hash = client.append(Kind::Request, Topic::Requests, client.number, &request, &[]).await;
             let partition = client.done.replies_partition;
             let ended =
-                next_reply::<Answer>(&mut client.replies, Kind::Answer, &chunk_key, Topic::Replies, partition, hash);
+                next_reply::<Reply>(&mut client.replies, Kind::Answer, &chunk_key, Topic::Replies, partition, hash);
             if let Ok((reply, ..)) = tokio::time::timeout(Duration::from_millis(500), ended).await {
                 return reply;
             }
@@ -390,7 +390,7 @@ async fn passwords_are_checked_changed_and_guessing_is_slowed() {
     for _ in 0..7 {
         answers.push(login(&fixture.log, "ann", b"guess").await.err());
     }
-    assert!(matches!(answers.last(), Some(Some(LoginAnswer::SlowDown { .. }))), "{answers:?}");
+    assert!(matches!(answers.last(), Some(Some(LoginReply::SlowDown { .. }))), "{answers:?}");
     server.stop().await.expect("stops cleanly");
 }
 
@@ -411,9 +411,9 @@ async fn a_replayed_login_does_not_reset_the_failure_count() {
     let mut slowed = false;
     for _ in 0..7 {
         let guess = login(&fixture.log, "ann", b"guess").await.err();
-        slowed |= matches!(guess, Some(LoginAnswer::SlowDown { .. }));
+        slowed |= matches!(guess, Some(LoginReply::SlowDown { .. }));
         let again = login_step(&fixture.log, random(), 2, &finish).await;
-        assert!(matches!(again, LoginAnswer::Done { .. }), "whoever lost the answer gets it: {again:?}");
+        assert!(matches!(again, LoginReply::Done { .. }), "whoever lost the answer gets it: {again:?}");
     }
     assert!(slowed);
     server.stop().await.expect("stops cleanly");
@@ -454,7 +454,7 @@ async fn users_are_imported_all_or_none() {
     assert_eq!(names(admin.user_list().await.expect("lists")), ["ann", "bob"]);
     admin.user_remove(&UserName::new("ann").expect("a name")).await.expect("removes");
     assert_eq!(names(admin.user_list().await.expect("lists")), ["bob"]);
-    assert_eq!(login(&fixture.log, "ann", b"a").await.err(), Some(LoginAnswer::Refused));
+    assert_eq!(login(&fixture.log, "ann", b"a").await.err(), Some(LoginReply::Refused));
     server.stop().await.expect("stops cleanly");
 }
 

@@ -41,7 +41,7 @@ fn small_files_share_records_in_both_directions() {
     assert!(counts[..2].iter().all(|count| (1..=MAX_RECORDS).contains(count)));
     assert!(counts[2..].iter().all(|count| (1..=MAX_RECORDS / 2).contains(count)));
     // On Kafka the server may have trimmed the records by now. It never trims the embedded broker.
-    if Kind::asked_for() == Kind::Kafka {
+    if Kind::from_env() == Kind::Kafka {
         return;
     }
     let dump = cluster.server_command(&["log", "dump", "--namespace", "small"]).finish().unwrap().text();
@@ -100,6 +100,6 @@ fn a_start_and_a_rename_take_no_request_per_directory() {
     println!("request records: {start} for the start, {rename} for the rename");
     assert!(start < 50 && rename < 50);
     // On Kafka the server may have trimmed the records.
-    assert!(Kind::asked_for() == Kind::Kafka || earlier_walks > 0 && walks() == earlier_walks);
+    assert!(Kind::from_env() == Kind::Kafka || earlier_walks > 0 && walks() == earlier_walks);
     assert_eq!(user.output("ls /s"), "new\n");
 }

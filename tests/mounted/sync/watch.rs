@@ -40,7 +40,7 @@ fn a_watcher_misses_nothing_across_a_kill_and_a_failover() {
     create(0..20);
     eventually("a change", || !changes(&killed).is_empty());
     killed.kill();
-    let active = run::wait_for("an active server", BOUND, || cluster.answering().unwrap()).unwrap();
+    let active = run::wait_for("an active server", BOUND, || cluster.active_server().unwrap()).unwrap();
     create(20..40);
     cluster.kill_server_at(active);
     create(40..60);

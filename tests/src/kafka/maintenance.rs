@@ -1,7 +1,7 @@
 //! Brokers with TLS and SCRAM, and the routine work of their administrators.
 
 use super::tools::Tools;
-use super::{Extras, Kafka, Reached, USER, addresses};
+use super::{Extras, Kafka, Listeners, USER, addresses};
 use anyhow::Result;
 
 pub struct MaintainedKafka {
@@ -18,7 +18,7 @@ impl MaintainedKafka {
              org.apache.kafka.common.security.scram.ScramLoginModule required;",
         ];
         let extras = Extras { properties: properties.map(str::to_owned).into(), ..Extras::default() };
-        let kafka = Kafka::start_with(brokers, Reached::Secured, extras)?;
+        let kafka = Kafka::start_with(brokers, Listeners::Secured, extras)?;
         let mut started = MaintainedKafka { tools: Tools::start(kafka.dir())?, kafka, rotations: 0 };
         started.rotate_password()?;
         Ok(started)

@@ -2,7 +2,7 @@
 
 use super::kdc::{BROKER_PRINCIPAL, Kdc};
 use super::tools::Tools;
-use super::{Extras, Kafka, PASSWORD, Reached, USER, addresses};
+use super::{Extras, Kafka, Listeners, PASSWORD, USER, addresses};
 use crate::Scratch;
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
@@ -97,7 +97,7 @@ impl ManagedKafka {
             ),
         ];
         let java_options = vec![format!("-Djava.security.krb5.conf={}", kdc.dir.join("krb5.conf").display())];
-        let kafka = Kafka::start_with(1, Reached::Secured, Extras { properties, java_options })?;
+        let kafka = Kafka::start_with(1, Listeners::Secured, Extras { properties, java_options })?;
         Ok(ManagedKafka {
             bootstrap: kafka.bootstrap(),
             admin_bootstrap: addresses(&kafka.brokers, |broker| broker.inner_port),

@@ -126,7 +126,7 @@ fn log_of(cluster: &Cluster) -> Result<Arc<dyn Log>> {
 
 fn run_step(cluster: &Cluster, script: &str, step: &str) -> Result<()> {
     let mut bash = Command::new("bash");
-    cluster.surround(bash.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("recorded").join(script)).arg(step));
+    cluster.set_env(bash.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("recorded").join(script)).arg(step));
     bash.current_dir(cluster.dir()).env("BROKERS", cluster.broker.bootstrap()).env("PASSWORD", PASSWORD);
     command::run(&mut bash, 2 * SCRIPT_BOUND)?.done().map(drop).with_context(|| format!("{script} {step} failed"))
 }

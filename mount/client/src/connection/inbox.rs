@@ -17,7 +17,7 @@ use crate::types::ConnectError;
 use futures_util::future::try_join;
 use proto::frame::{Frame, Kind, frames};
 use proto::log::connection::Backoff;
-use proto::log::{LogError, Record, Sink, Start, Tail, Topic};
+use proto::log::{Consumer, LogError, Record, Sink, Start, Topic};
 use proto::message::{Answer, PushBody, Refusal, Response, ShareInfo};
 use proto::seal::{Context, Direction, Opened, open};
 use proto::{PushNo, RequestNo, inline, task};
@@ -152,7 +152,7 @@ impl Inbox {
 }
 
 /// Opens a consumer at the end of a partition.
-async fn open_consumer(inbox: &Arc<Inbox>, topic: Topic, partition: u32) -> Result<Tail, ConnectError> {
+async fn open_consumer(inbox: &Arc<Inbox>, topic: Topic, partition: u32) -> Result<Consumer, ConnectError> {
     let log = Arc::clone(&inbox.context.config.log);
     task::offload(move || log.read_from(&[(topic, partition, Start::End)]))
         .await
@@ -161,7 +161,7 @@ async fn open_consumer(inbox: &Arc<Inbox>, topic: Topic, partition: u32) -> Resu
 }
 
 /// Retries [`open_consumer`]. Sequence numbers reveal missed notifications, and unacknowledged requests are resent.
-async fn reopen_consumer(inbox: &Arc<Inbox>, topic: Topic, partition: u32) -> Tail {
+async fn reopen_consumer(inbox: &Arc<Inbox>, topic: Topic, partition: u32) -> Consumer {
     let mut backoff = Backoff::new(RESTART_DELAY, MAX_RESTART_DELAY, inbox.context.jitter_seed());
     loop {
         tokio::time::sleep(backoff.next_delay()).await;
@@ -174,10 +174,10 @@ async fn reopen_consumer(inbox: &Arc<Inbox>, topic: Topic, partition: u32) -> Ta
 }
 
 /// Receives one session's replies and notifications until aborted. After a gap it resumes at the partition's end.
-async fn replies(inbox: Arc<Inbox>, link: Arc<Link>, mut records: Tail) {
+async fn replies(inbox: Arc<Inbox>, link: Arc<Link>, mut records: Consumer) {
     loop {
         let (running, stopped) = oneshot::channel();
-        let sink = Consumer { inbox: Arc::clone(&inbox), link: Arc::clone(&link), routed: Vec::new(), running };
+        let sink = ReplyReader { inbox: Arc::clone(&inbox), link: Arc::clone(&link), routed: Vec::new(), running };
         match records.hand_to("kfs-replies", sink) {
             Ok(_reading) => {
                 // Resolves when the consumer stops and drops the sender.
@@ -191,7 +191,7 @@ async fn replies(inbox: Arc<Inbox>, link: Arc<Link>, mut records: Tail) {
     }
 }
 
-struct Consumer {
+struct ReplyReader {
     inbox: Arc<Inbox>,
     link: Arc<Link>,
     /// The shares that got a record in the current batch.
@@ -201,7 +201,7 @@ struct Consumer {
     running: oneshot::Sender<()>,
 }
 
-impl Sink for Consumer {
+impl Sink for ReplyReader {
     fn take(&mut self, item: Result<Record, LogError>) -> ControlFlow<()> {
         match item {
             // The woken callers run on this thread.

@@ -153,7 +153,7 @@ async fn on_a_volatile_log_a_reply_waits_for_its_content_to_be_ingested() {
         if starts.iter().all(|(topic, ..)| *topic != Topic::Chunks) {
             return Ok(consumer);
         }
-        let (queue, items) = mpsc::channel(Tail::QUEUE_BULK_RECORDS);
+        let (queue, items) = mpsc::channel(Consumer::QUEUE_BULK_RECORDS);
         let mut gives = gives.clone();
         tokio::spawn(async move {
             let _ = gives.wait_for(|gives| *gives).await;
@@ -163,7 +163,7 @@ async fn on_a_volatile_log_a_reply_waits_for_its_content_to_be_ingested() {
                 }
             }
         });
-        Ok(Tail::queue(items))
+        Ok(Consumer::queue(items))
     });
     let server = TestServer::start(ServerConfig::embedded(fixture.data()), Arc::new(log)).expect("starts");
     server.ready().await.expect("becomes ready");
@@ -400,7 +400,7 @@ impl Log for UnreachableLog {
         Box::pin(std::future::ready(Err(UnreachableLog::error())))
     }
 
-    fn read_from(&self, _: &[(Topic, u32, Start)]) -> Result<Tail, LogError> {
+    fn read_from(&self, _: &[(Topic, u32, Start)]) -> Result<Consumer, LogError> {
         Err(UnreachableLog::error())
     }
 

@@ -34,7 +34,7 @@ async fn report_on(client: &mut Client, query: Query) -> Report {
     let request = Request::bare(Acked::default(), Time::from_millis(0), Op::Session(SessionOp::Renew));
     let hash = client.append(Kind::Request, Topic::Requests, client.number, &request, &query.encode()).await;
     let partition = client.done.replies_partition;
-    let reply = next_reply::<Answer>(&mut client.replies, Kind::Answer, &client.key, Topic::Replies, partition, hash);
+    let reply = next_reply::<Reply>(&mut client.replies, Kind::Answer, &client.key, Topic::Replies, partition, hash);
     let (reply, payload) = reply.await;
     let payload = Response::decrypt_payload(&client.key, &reply, payload).expect("decrypts");
     Report::decode(&payload).expect("a report")
@@ -113,7 +113,7 @@ async fn a_full_bucket_refuses_writes_until_a_standby_takes_over() {
     full.packs.flush().expect("keeps refused content");
 
     wait_until_writes_get(&mut client, Some(Refusal::NoSpace)).await;
-    assert_eq!(full.packs.disk_room(), proto::message::DiskRoom::Enough, "history is not thinned");
+    assert_eq!(full.packs.disk_room(), proto::message::DiskSpace::Enough, "history is not thinned");
     assert!(client.download(chunk).await.1 == content);
     let name = proto::Name::new(b"old").expect("valid");
     assert!(client.call(Op::Delete(Delete::Rmdir { dir, name })).await.result.is_ok());

@@ -12,7 +12,7 @@ async fn a_server_that_can_read_no_more_stops_and_says_why() {
         if starts.iter().all(|(topic, ..)| *topic != Topic::Requests) {
             return Ok(consumer);
         }
-        let (queue, items) = mpsc::channel(Tail::QUEUE_RECORDS);
+        let (queue, items) = mpsc::channel(Consumer::QUEUE_RECORDS);
         let mut refused = refused.clone();
         tokio::spawn(async move {
             loop {
@@ -28,7 +28,7 @@ async fn a_server_that_can_read_no_more_stops_and_says_why() {
             let refusal = LogError::Refused { tried: "assign partitions".into(), reason: "no more memory".into() };
             let _ = queue.send(Err(refusal)).await;
         });
-        Ok(Tail::queue(items))
+        Ok(Consumer::queue(items))
     });
     let server = TestServer::start(ServerConfig::embedded(fixture.data()), Arc::new(log)).expect("starts");
     server.ready().await.expect("becomes ready");

@@ -101,7 +101,7 @@ async fn a_standby_sends_the_outstanding_replies_of_a_crashed_server() {
     let hash = record_hash(&repeated);
     fixture.log.append(Topic::Requests, client.done.partition, repeated).await.expect("appends");
     let (key, partition) = (client.key.clone(), client.done.replies_partition);
-    let again: (Answer, Bytes) =
+    let again: (Reply, Bytes) =
         next_reply(&mut client.replies, Kind::Answer, &key, Topic::Replies, partition, hash).await;
     assert!(matches!(again.0.result, Ok(Outcome::Entry(_))), "a repeat is answered as before: {:?}", again.0);
 
@@ -144,7 +144,7 @@ async fn a_server_whose_state_differs_stops() {
     let a = fixture.run(fixture.data()).await;
     let epoch = data::epoch(&fixture.data()).expect("known");
     let cluster = Arc::new(Identity::read(&fixture.data(), None).expect("reads").cluster_key.clone());
-    let other = OwnRecords::new(Arc::new(fixture.log.clone()), cluster, IncarnationId::random());
+    let other = OwnRecords::new(Arc::new(fixture.log.clone()), cluster, RunId::random());
     // The fake server has the lowest possible id, so the real one yields to it.
     let server = ServerId([0; 16]);
     other.open(0, epoch, ServerRecord::Incarnation { server, supports: 1 }).appended.await.expect("appends");
@@ -327,7 +327,7 @@ async fn a_new_server_bootstraps_from_a_busy_cluster_and_becomes_active() {
     for name in chunks.into_iter().chain([late]) {
         assert_eq!(client.download(name).await.0, Served::Chunk(name));
     }
-    let Answer { at, .. } = written;
+    let Reply { at, .. } = written;
     let inline = ChunkName {
         topic: Topic::Requests,
         epoch: at.epoch,

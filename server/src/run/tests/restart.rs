@@ -35,7 +35,7 @@ async fn a_cleanly_stopped_server_starts_on_an_emptied_log() {
 /// Creates namespaces that partition 0 does not know, as a lost import leaves them.
 async fn create_orphaned_namespaces(fixture: &Fixture, numbers: [u32; 2]) {
     let cluster = Arc::new(Identity::read(&fixture.data(), None).expect("reads").cluster_key);
-    let own = OwnRecords::new(Arc::new(fixture.log.clone()), cluster.clone(), IncarnationId::random());
+    let own = OwnRecords::new(Arc::new(fixture.log.clone()), cluster.clone(), RunId::random());
     let decision = Position { epoch: Epoch(1), partition: 0, offset: 1000, index: 0 };
     for namespace in numbers.map(NamespaceId) {
         let partition = cluster.layout().partition_of(namespace);

@@ -42,7 +42,7 @@ async fn only_servers_make_topics_unusable_for_a_restore() {
     let (log, cluster) = (stamping_log(), Arc::new(ClusterKey::generate()));
     let is_used = |cluster: &ClusterKey| has_had_server(cluster, &log).expect("reads");
     let open_as = |supports| {
-        let own = OwnRecords::new(Arc::new(log.clone()), cluster.clone(), IncarnationId::random());
+        let own = OwnRecords::new(Arc::new(log.clone()), cluster.clone(), RunId::random());
         own.open(0, Epoch(1), ServerRecord::Incarnation { server: ServerId::random(), supports }).appended
     };
     let head = Head { kind: Kind::Request, namespace: NamespaceId(16), epoch: Epoch(1), sender: [1; 16], number: 7 };

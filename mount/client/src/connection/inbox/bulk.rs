@@ -10,7 +10,7 @@ use crate::auth::Link;
 use crate::transfer::{Demand, Subscription};
 use proto::clock::monotonic_ms;
 use proto::frame::{Frame, Kind};
-use proto::log::{Handing, LogError, PauseHandle, Record, Sink, Tail, Topic};
+use proto::log::{Consumer, Handing, LogError, PauseHandle, Record, Sink, Topic};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ const MAX_EVENTS: usize = 64;
 
 /// Receives the downloads of a session and its shares until aborted. `first` reads the session's own partition;
 /// without it, the first download opens a consumer.
-pub(super) async fn receive(inbox: Arc<Inbox>, link: Arc<Link>, first: Option<Tail>) {
+pub(super) async fn receive(inbox: Arc<Inbox>, link: Arc<Link>, first: Option<Consumer>) {
     let receiver = Receiver { inbox, link, demand: Arc::default() };
     receiver.inbox.downloader.set_demand(Arc::clone(&receiver.demand));
     let partition = receiver.link.bulk_partition;
@@ -56,7 +56,7 @@ struct Receiver {
     demand: Arc<Demand>,
 }
 
-struct Consumer {
+struct BulkReader {
     subscription: Subscription,
     /// Closes when the Kafka consumer stops.
     events: mpsc::Receiver<Event>,
@@ -71,11 +71,11 @@ enum Event {
 }
 
 impl Receiver {
-    async fn run_until_idle(&self, mut consumer: Consumer) -> Option<Consumer> {
+    async fn run_until_idle(&self, mut consumer: BulkReader) -> Option<BulkReader> {
         self.demand.offer(&consumer.subscription);
         let mut rebalancer = Rebalancer::default();
         // After a move, the previous consumer receives the replies that are still in flight.
-        let mut draining: Option<Consumer> = None;
+        let mut draining: Option<BulkReader> = None;
         let mut skips = 0;
         let mut check_at = Instant::now() + IDLE_AFTER;
         loop {
@@ -115,7 +115,7 @@ impl Receiver {
         }
     }
 
-    async fn pause_until_wanted(&self, mut consumer: Consumer) -> Option<Consumer> {
+    async fn pause_until_wanted(&self, mut consumer: BulkReader) -> Option<BulkReader> {
         let partition = consumer.subscription.partition();
         let Some(handle) = &consumer.pause else {
             drop(consumer);
@@ -137,20 +137,20 @@ impl Receiver {
         if handle.resume().await { Some(consumer) } else { self.open(partition, 0).await }
     }
 
-    async fn open(&self, partition: u32, skips: u32) -> Option<Consumer> {
+    async fn open(&self, partition: u32, skips: u32) -> Option<BulkReader> {
         let opened = open_consumer(&self.inbox, Topic::Bulk, partition).await;
         let records = opened.inspect_err(|error| tracing::debug!("cannot receive downloads: {error}")).ok()?;
         self.start(records, partition, skips)
     }
 
-    fn start(&self, mut records: Tail, partition: u32, skips: u32) -> Option<Consumer> {
+    fn start(&self, mut records: Consumer, partition: u32, skips: u32) -> Option<BulkReader> {
         let (sender, events) = mpsc::channel(MAX_EVENTS);
         let (inbox, link) = (Arc::clone(&self.inbox), Arc::clone(&self.link));
         let pause = records.pause_handle();
         let dispatcher = Dispatcher { inbox, link, events: sender, foreign_bytes: 0, backlog: Backlog::after(skips) };
         let reading = records.hand_to("kfs-content", dispatcher);
         let _reading = reading.inspect_err(|error| self.inbox.context.log_error(error)).ok()?;
-        Some(Consumer { subscription: Subscription::new(partition), events, pause, _reading })
+        Some(BulkReader { subscription: Subscription::new(partition), events, pause, _reading })
     }
 }
 

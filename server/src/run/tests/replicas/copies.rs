@@ -169,7 +169,7 @@ async fn a_bootstrap_batches_pages_on_a_reserved_partition_and_survives_a_lost_o
                 }
             }
         });
-        Ok(Tail::queue(records))
+        Ok(Consumer::queue(records))
     });
     let config = ServerConfig::new(fixture.joined(2));
     let stats = take(&config, Arc::new(lossy), tokio::runtime::Handle::current(), |_| ()).await.unwrap();

@@ -5,7 +5,7 @@
 use super::Mountable;
 use anyhow::{Context, Result};
 use harness::cluster::{READY_BOUND, is_mounted};
-use harness::distance::{Distance, Far};
+use harness::distance::{DelayProxy, Distance};
 use harness::{Process, Scratch, run, sh};
 use std::fs;
 use std::net::TcpStream;
@@ -26,7 +26,7 @@ const CLIENT_LAYERS: [&str; 7] = [
 pub struct Gluster {
     mountpoint: PathBuf,
     client: Option<Process>,
-    _far: Option<Far>,
+    _far: Option<DelayProxy>,
     _brick: Process,
     dir: Scratch,
 }
@@ -35,7 +35,7 @@ impl Gluster {
     pub fn start(distance: Option<Distance>) -> Result<Gluster> {
         let (dir, port) = (Scratch::new("gluster"), run::free_port());
         sh(dir.path(), "mkdir -p mnt brick/.glusterfs", &[])?;
-        let far = distance.map(|distance| Far::from(port, distance)).transpose()?;
+        let far = distance.map(|distance| DelayProxy::from(port, distance)).transpose()?;
         let (export, tcp) =
             (format!("layer{}", BRICK_LAYERS.len()), "option transport-type tcp\noption transport.address-family inet");
         let storage = format!("storage/posix\noption directory {}", dir.join("brick").display());
@@ -45,7 +45,7 @@ impl Gluster {
         );
         let client = format!(
             "protocol/client\n{tcp}\noption remote-host 127.0.0.1\noption remote-port {}\noption remote-subvolume {export}",
-            far.as_ref().map_or(port, Far::port)
+            far.as_ref().map_or(port, DelayProxy::port)
         );
         fs::write(dir.join("glusterfsd.vol"), volume_file(&storage, &[&BRICK_LAYERS[..], &[&server]].concat()))?;
         fs::write(dir.join("glusterfs.vol"), volume_file(&client, &CLIENT_LAYERS))?;

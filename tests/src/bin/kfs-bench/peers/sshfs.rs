@@ -3,7 +3,7 @@
 use super::Mountable;
 use anyhow::{Context, Result};
 use harness::command::{self, sh};
-use harness::distance::{Distance, Far};
+use harness::distance::{DelayProxy, Distance};
 use harness::process::Process;
 use harness::run::{self, Scratch};
 use std::net::TcpStream;
@@ -17,7 +17,7 @@ pub struct Sshfs {
     mount: PathBuf,
     port: u16,
     options: &'static str,
-    _far: Option<Far>,
+    _far: Option<DelayProxy>,
     _sshd: Process,
     // Declared last, so that it is removed after sshd has stopped.
     dir: Scratch,
@@ -54,8 +54,8 @@ impl Sshfs {
         sshd.args(["--pdeathsig", "KILL", program, "-D", "-e", "-f"]).arg(dir.join("config"));
         let sshd = Process::start("sshd", &mut sshd, &dir.join("sshd.log"))?;
         run::wait_for("sshd", READY_BOUND, || TcpStream::connect(("127.0.0.1", port)).ok())?;
-        let far = distance.map(|distance| Far::from(port, distance)).transpose()?;
-        let port = far.as_ref().map_or(port, Far::port);
+        let far = distance.map(|distance| DelayProxy::from(port, distance)).transpose()?;
+        let port = far.as_ref().map_or(port, DelayProxy::port);
         let sshfs = Sshfs { mount: dir.join("mnt"), port, options: "", _far: far, _sshd: sshd, dir };
         sshfs.mount_at(&sshfs.mount)?;
         Ok(sshfs)
