@@ -163,7 +163,7 @@ pub type Appended = Pin<Box<dyn Future<Output = Result<u64, LogError>> + Send>>;
 ///
 /// Appends to one partition from one `Log` take effect in call order, unless the broker or the network fails. The log
 /// retries transient errors within its timeout, and a retry can duplicate or reorder records. Callers that need order
-/// or uniqueness use sequence numbers.
+/// or uniqueness use sequence numbers. A rotation of credentials causes such retries too.
 pub trait Log: Send + Sync + 'static {
     /// Queues the record at once, before the first poll, and resolves to its
     /// offset when the broker has acknowledged it.

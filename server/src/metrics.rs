@@ -6,9 +6,9 @@ mod trimming;
 use crate::run::{Probe, Progress};
 use backlog::Backlog;
 use kfs_machine::Problem;
+use proto::log::Log;
 use proto::log::kafka::KafkaSettings;
 use proto::log::kafka::faults::{self, Fault};
-use proto::log::{Log, Topic};
 use proto::message::{DiskRoom, ExpiryReason};
 use proto::metrics::{Counter, Endpoint, Latency, Scrape, Source};
 use std::io;
@@ -61,7 +61,7 @@ impl ServerMetrics {
         let progress = probe.progress();
         let health = match &progress {
             None => Err(STALLED),
-            Some(_) if faults::current().iter().any(stops_service) => {
+            Some(_) if faults::current().iter().any(Fault::stops_service) => {
                 Err("Kafka is degraded; send the lines below to the Kafka team")
             }
             Some(_) if backlog.is_kafka_down() => Err("Kafka is unreachable; run `kfs-server doctor`"),
@@ -103,11 +103,6 @@ impl Source for ServerMetrics {
     fn health_warnings(&self) -> Vec<String> {
         faults::summarize(faults::current().iter().filter(|fault| fault.is_blocking()))
     }
-}
-
-/// Whether writes or logins fail. A partition of another topic may have no client.
-fn stops_service(fault: &Fault) -> bool {
-    fault.is_blocking() && (fault.topic.is_durable() || fault.topic == Topic::Auth)
 }
 
 /// The health page of a server that works. A warning has its own line, so that checks of the role still match.

@@ -95,23 +95,26 @@ impl Doctor<'_> {
         }
     }
 
-    /// Returns whether all partitions are available.
+    /// Returns whether logins and writes can work.
     fn replicas(&mut self) -> bool {
         // The first survey may have aged during the other checks.
         if self.report.require("replicas", self.inspector.survey(), FIX_BROKERS).is_none() {
             return false;
         }
         let found = self.inspector.cluster.view.faults();
-        if found.is_empty() {
+        let is_problem = |fault: &&faults::Fault| fault.is_blocking() && !fault.is_uncertain;
+        if !self.survey.topics.values().any(|state| matches!(state, TopicState::Present { .. })) {
+            self.report.skip("replicas", "needs the topics");
+        } else if found.is_empty() {
             self.report.ok("replicas", "every partition has a leader, and all replicas are in sync");
         }
-        for line in faults::summarize(found.iter().filter(|fault| fault.is_blocking())) {
+        for line in faults::summarize(found.iter().filter(is_problem)) {
             self.report.problem("replicas", line, FIX_REPLICAS);
         }
-        for line in faults::summarize(found.iter().filter(|fault| !fault.is_blocking())) {
+        for line in faults::summarize(found.iter().filter(|fault| !is_problem(fault))) {
             self.report.warning("replicas", line, FIX_REPLICAS);
         }
-        !found.iter().any(faults::Fault::is_blocking)
+        !found.iter().filter(is_problem).any(faults::Fault::stops_service)
     }
 
     fn security(&mut self) {

@@ -22,6 +22,8 @@ pub struct Fault {
     pub brokers: Vec<i32>,
     topic_name: String,
     explanation: String,
+    /// The topic may well have a lower minimum than kfs assumes.
+    pub(super) is_uncertain: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,6 +82,11 @@ pub(super) fn log(faults: &[Fault]) {
 }
 
 impl Fault {
+    /// Whether writes or logins fail. A partition of another topic may have no client.
+    pub fn stops_service(&self) -> bool {
+        self.is_blocking() && (self.topic.is_durable() || self.topic == Topic::Auth)
+    }
+
     /// Whether reads or writes of the partition fail.
     pub fn is_blocking(&self) -> bool {
         self.cause != Cause::UnderReplicated
@@ -165,7 +172,16 @@ impl Partition {
             }
         };
         let explanation = format!("{state} ({})", Vec::from_iter(brokers.iter().map(describe)).join(", "));
-        Some(Fault { topic, partition: self.number, cause, brokers, topic_name: topic_name.to_owned(), explanation })
+        let is_uncertain = cause == Cause::TooFewInSync && min_in_sync.is_none() && self.replicas.len() == 2;
+        Some(Fault {
+            topic,
+            is_uncertain,
+            partition: self.number,
+            cause,
+            brokers,
+            topic_name: topic_name.to_owned(),
+            explanation,
+        })
     }
 }
 

@@ -83,6 +83,17 @@ impl<T: ClientKind> Native for T {
     }
 }
 
+/// The id in the client's latest metadata. The crate's `fetch_cluster_id` leaks its string.
+pub(super) fn cluster_id<C: ClientContext>(client: &Client<C>) -> Option<String> {
+    // SAFETY: the client lives. librdkafka returns null or a C string that the caller owns.
+    unsafe {
+        let id = std::ptr::NonNull::new(bindings::rd_kafka_clusterid(client.native_ptr(), 0))?.as_ptr();
+        let copy = CStr::from_ptr(id).to_string_lossy().into_owned();
+        bindings::rd_kafka_mem_free(client.native_ptr(), id.cast());
+        Some(copy)
+    }
+}
+
 pub(super) fn can_track_sockets(config: &ClientConfig) -> bool {
     static WARNING: Once = Once::new();
     // SAFETY: the function returns a constant.

@@ -3,7 +3,7 @@
 //! A broker that wakes up can list no broker at all, not even itself. librdkafka 2.12.1 then has no address left, until
 //! the policy makes it bootstrap again.
 //!
-//! When the view outdates a client, its unacknowledged records move to the next one, where their timeout starts again.
+//! When the view outdates a client, its unacknowledged records move to the next one, which can double their timeout.
 //!
 //! A record is in librdkafka's queue when `append` returns; the delivery report
 //! completes the future. Nothing here waits: a full queue is an error at once.
@@ -154,7 +154,8 @@ impl Producer {
     ) -> impl Future<Output = Result<Stored, LogError>> + use<> {
         let (done, outcome) = oneshot::channel();
         let purges = *self.purges.read().unwrap_or_else(PoisonError::into_inner);
-        let receipt = Receipt { cluster: Arc::clone(cluster), topic, partition, purges, done };
+        let receipt =
+            Receipt { cluster: Arc::clone(cluster), topic, partition, purges, appended_ms: monotonic_ms(), done };
         self.send(cluster, receipt, value);
         let closed = LogError::NotAppended {
             topic: cluster.name(topic).to_owned(),
@@ -233,10 +234,11 @@ impl Producer {
         }
     }
 
-    /// Sends a record of an outdated client again. Returns it instead if a caller has aborted it.
+    /// Sends a record of an outdated client again. Returns it instead if it is aborted or overdue.
     fn resend(self: &Arc<Self>, receipt: Receipt, value: Bytes) -> Option<Receipt> {
         let purges = self.purges.read().unwrap_or_else(PoisonError::into_inner);
-        if *purges != receipt.purges {
+        let age = Duration::from_millis(monotonic_ms().saturating_sub(receipt.appended_ms));
+        if *purges != receipt.purges || age >= receipt.cluster.settings.timeout {
             return Some(receipt);
         }
         self.send(&receipt.cluster.clone(), receipt, value);
@@ -382,6 +384,7 @@ pub(super) struct Receipt {
     partition: u32,
     /// The producer's number of purges when the record was appended.
     purges: u64,
+    appended_ms: u64,
     done: oneshot::Sender<Result<Stored, LogError>>,
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Keys that start with `kfs.` carry kfs's own settings and never reach librdkafka.
 
+use super::view::Baseline;
 use super::{KafkaSettings, token};
 use rdkafka::ClientConfig;
 use std::collections::BTreeSet;
@@ -11,8 +12,8 @@ use std::sync::{Mutex, PoisonError};
 /// The shell command that prints an OAUTHBEARER token.
 pub(crate) const TOKEN_COMMAND: &str = "kfs.token.command";
 const CLIENT_NAME: &str = "kfs.client.name";
-/// The files from which rotated credentials are read, as a JSON list.
-const CONFIG_FILES: &str = "kfs.config.files";
+/// The [`Baseline`] as JSON. The word "secret" keeps it out of logs.
+const BASELINE: &str = "kfs.secret.baseline";
 pub(super) const BROKER_CACHE: &str = "kfs.broker.cache";
 pub(crate) const METADATA_ONLY: &str = "kfs.metadata.only";
 
@@ -49,15 +50,15 @@ impl KafkaSettings {
     /// Follows the credentials in these files, if the connection has any.
     pub(crate) fn with_config_files(mut self, files: &[PathBuf]) -> Self {
         if self.properties.contains_key("security.protocol")
-            && let Ok(files) = serde_json::to_string(files)
+            && let Some(baseline) = Baseline::read(files).ok().and_then(|read| serde_json::to_string(&read).ok())
         {
-            self.properties.insert(CONFIG_FILES.to_owned(), files);
+            self.properties.insert(BASELINE.to_owned(), baseline);
         }
         self
     }
 
-    pub(super) fn config_files(&self) -> Vec<PathBuf> {
-        self.property(CONFIG_FILES).and_then(|files| serde_json::from_str(files).ok()).unwrap_or_default()
+    pub(super) fn baseline(&self) -> Baseline {
+        self.property(BASELINE).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }
 
     pub(super) fn is_metadata_only(&self) -> bool {

@@ -57,8 +57,13 @@ pub fn create_topics(settings: &KafkaSettings) -> Result<Created, LogError> {
         omitted.extend(result.map_err(|Refusal { code, explanation }| LogError::Refused {
             tried: format!("create the topic {}", settings.topic_name(topic)),
             reason: format!(
-                "{code}{}; `kfs-server topics --print` shows the commands for an administrator",
-                explanation.map(|text| format!(": {text}")).unwrap_or_default()
+                "{code}{}{}; `kfs-server topics --print` shows the commands for an administrator",
+                explanation.map(|text| format!(": {text}")).unwrap_or_default(),
+                if code == RDKafkaErrorCode::InvalidReplicationFactor {
+                    "; start all brokers, or set `replication` in [topics]"
+                } else {
+                    ""
+                }
             ),
         })?);
     }
@@ -88,7 +93,7 @@ pub fn create_topics(settings: &KafkaSettings) -> Result<Created, LogError> {
 /// Metadata omit a stopped broker, but Kafka still places replicas on it, so only an attempt shows the cluster's size.
 fn replication_factors(settings: &KafkaSettings, listed: usize) -> RangeInclusive<u32> {
     // Two replicas are both needed for every write, which is wrong if the configuration names a third broker.
-    let brokers = if listed == 2 { settings.brokers.split(',').count().max(listed) } else { listed };
+    let brokers = if settings.brokers.split(',').count() >= 3 { 3 } else { listed };
     policy::replication(settings).map_or(replication(brokers)..=3, |chosen| chosen..=chosen)
 }
 
@@ -284,6 +289,7 @@ mod tests {
             ("a:1", 2, 2, Some(2)),
             ("a:1", 1, 1, Some(1)),
             ("a:1,b:1,c:1", 2, 2, None),
+            ("a:1,b:1,c:1", 1, 2, None),
         ] {
             let mut factors = replication_factors(&KafkaSettings::new(configured, "t"), listed);
             let create = |replicas: u32| {

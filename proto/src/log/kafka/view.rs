@@ -17,6 +17,7 @@ mod saved;
 mod tests;
 mod topology;
 
+pub(super) use credentials::Baseline;
 pub(super) use topology::address;
 
 use super::client::{self, Callbacks};
@@ -119,7 +120,7 @@ impl View {
         let generation = self.generation();
         let result = operation();
         if let Err(LogError::Refused { .. }) = result {
-            self.reload_credentials();
+            self.reload_credentials(true);
             if self.generation() != generation {
                 return operation();
             }
@@ -137,7 +138,7 @@ impl View {
         let metadata = client
             .fetch_metadata(Some(&self.settings.topic_name(topic)), timeout)
             .inspect_err(|error| self.follow_redirection(error))?;
-        let cluster_id = client.fetch_cluster_id(Duration::ZERO);
+        let cluster_id = native::cluster_id(client);
         let brokers = metadata.brokers().iter().map(|broker| (broker.id(), address(broker.host(), broker.port())));
         let partitions = metadata.topics().iter().flat_map(|topic| topic.partitions()).map(Partition::from);
         let mut topology = self.topology();
@@ -172,8 +173,11 @@ impl View {
     }
 
     /// Adopts changed credentials once Kafka accepts them. Blocks for that login.
-    fn reload_credentials(&self) {
+    fn reload_credentials(&self, is_refused: bool) {
         let mut rotation = lock(&self.rotation);
+        if is_refused {
+            rotation.end_backoff();
+        }
         let verify = |candidate: &Credentials| probe::log_in(self, candidate);
         if let Some(rotated) = rotation.check(&self.settings, &self.credentials(), verify) {
             tracing::info!("Kafka accepts the changed credentials; reconnecting with them");

@@ -1,7 +1,8 @@
 //! Carries out the connection policy for a consumer, and resumes reading after an outage.
 //!
-//! Nothing is fetched until Kafka names every leader. If librdkafka 2.12.1 fetches from a broker that has just started,
-//! it can take uninitialised memory for a leader epoch, and then ignores all later leaders.
+//! A durable topic is not fetched until Kafka names every leader. If librdkafka 2.12.1 fetches from a broker that has
+//! just started, it can take uninitialised memory for a leader epoch, and then ignores all later leaders. A transient
+//! topic resumes with any leader, and relies on the stall check.
 
 use super::{LEADER_QUERY_TIMEOUT, POLL_TIMEOUT, Reader, StallDetector, open, serve_events, stall_check_timeout};
 use crate::log::connection::{Action, Sample};
@@ -48,7 +49,7 @@ impl Reader {
         self.resume_with_leaders(sink, stop)
     }
 
-    /// Stops fetching, and continues with the last record once every partition has a leader.
+    /// Stops fetching, and continues with the last record once [`Self::has_leaders`] holds.
     pub(super) fn resume_with_leaders(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
         self.consumer.stop();
         serve_events(&self.consumer);

@@ -4,20 +4,29 @@
 //! half-written file nor a password that is not valid yet can break a new connection.
 
 use super::{KafkaSettings, properties};
-use crate::config::{Options, reread};
+use crate::config::reread;
+use crate::log::connection::Backoff;
 use rdkafka::ClientConfig;
 use rustix::fs::{MemfdFlags, memfd_create};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 use zeroize::Zeroizing;
 
 /// The files that librdkafka reads once, when a client is created.
 const FILE_PROPERTIES: [&str; 5] =
     ["ssl.ca.location", "ssl.certificate.location", "ssl.key.location", "ssl.keystore.location", "ssl.crl.location"];
 const MAX_FILE_BYTES: u64 = 16 << 20;
+/// The properties that decide who can see the secret. They never change while a process runs.
+const FIXED_PROPERTIES: [&str; 4] =
+    ["security.protocol", "sasl.mechanism", "sasl.mechanisms", "ssl.endpoint.identification.algorithm"];
+/// Repeated failed logins could lock an account whose old password still works.
+const FIRST_RETRY: Duration = Duration::from_secs(30);
+const MAX_RETRY: Duration = Duration::from_secs(3600);
 
 type Properties = BTreeMap<String, String>;
 
@@ -56,19 +65,47 @@ impl Credentials {
     }
 }
 
-/// Detects changes since the start of the process.
-pub(super) struct Rotation {
+/// The configuration files as they were when the settings were made, which can be long before a mount's restart.
+///
+/// Only differences from it apply, because a program may override the files.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Baseline {
     files: Vec<PathBuf>,
-    /// The content of `files` at the start. Only differences apply, because the program may override the files.
-    original: Options,
+    brokers: Option<String>,
+    properties: Properties,
+}
+
+impl Baseline {
+    pub fn read(files: &[PathBuf]) -> Result<Baseline, String> {
+        let options = reread(files).map_err(|error| error.to_string())?;
+        Ok(Baseline { files: files.to_vec(), brokers: options.brokers, properties: options.kafka.0 })
+    }
+}
+
+/// Detects and tests changed credentials.
+pub(super) struct Rotation {
+    original: Baseline,
+    rejected: Option<Rejected>,
     has_warned: bool,
+}
+
+struct Rejected {
+    digest: blake3::Hash,
+    retry_at: Instant,
+    backoff: Backoff,
 }
 
 impl Rotation {
     pub fn start(settings: &KafkaSettings) -> (Rotation, Credentials) {
-        let files = settings.config_files();
-        let (files, original) = reread(&files).map(|original| (files, original)).unwrap_or_default();
-        (Rotation { files, original, has_warned: false }, Credentials::read(settings, Properties::new()))
+        (
+            Rotation { original: settings.baseline(), rejected: None, has_warned: false },
+            Credentials::read(settings, Properties::new()),
+        )
+    }
+
+    /// Call this when Kafka refuses the current credentials: those that it rejected earlier may be valid now.
+    pub fn end_backoff(&mut self) {
+        self.rejected = None;
     }
 
     /// The credentials in the files, if they differ from `current` and pass `verify`.
@@ -78,11 +115,23 @@ impl Rotation {
         current: &Credentials,
         verify: impl FnOnce(&Credentials) -> Result<(), String>,
     ) -> Option<Credentials> {
-        let latest = reread(&self.files).map_err(|error| error.to_string());
-        let result = latest.and_then(|latest| changes(&self.original, latest)).and_then(|changes| {
-            let candidate = Credentials::read(settings, changes);
-            if candidate.digest == current.digest { Ok(None) } else { verify(&candidate).map(|()| Some(candidate)) }
-        });
+        let changed = Baseline::read(&self.original.files).and_then(|latest| changes(&self.original, latest));
+        let result = match changed.map(|changed| Credentials::read(settings, changed)) {
+            Ok(candidate) if candidate.digest == current.digest => Ok(None),
+            Ok(candidate) => {
+                let (digest, now) = (candidate.digest, Instant::now());
+                self.rejected.take_if(|rejected| rejected.digest != digest);
+                let backoff = Backoff::new(FIRST_RETRY, MAX_RETRY, u64::from_le_bytes(crate::random::random()));
+                let rejected = self.rejected.get_or_insert(Rejected { digest, retry_at: now, backoff });
+                if now < rejected.retry_at {
+                    return None;
+                }
+                verify(&candidate)
+                    .map(|()| Some(candidate))
+                    .inspect_err(|_| rejected.retry_at = now + rejected.backoff.next_delay())
+            }
+            Err(reason) => Err(reason),
+        };
         if !std::mem::replace(&mut self.has_warned, result.is_err())
             && let Err(reason) = &result
         {
@@ -93,9 +142,9 @@ impl Rotation {
 }
 
 /// The changed credentials. Fails if the configuration seems incomplete, or meant for another cluster.
-fn changes(original: &Options, latest: Options) -> Result<Properties, String> {
+fn changes(original: &Baseline, latest: Baseline) -> Result<Properties, String> {
     let is_credential = |key: &str| ["sasl.", "ssl.", "https."].iter().any(|start| key.starts_with(start));
-    let (before, mut after) = (&original.kafka.0, latest.kafka.0);
+    let (before, mut after) = (&original.properties, latest.properties);
     if let Some(key) = before.keys().find(|key| is_credential(key) && !after.contains_key(*key)) {
         return Err(format!("the configuration lacks {key}; restore it, or restart kfs"));
     }
@@ -103,8 +152,9 @@ fn changes(original: &Options, latest: Options) -> Result<Properties, String> {
         (Some(old), Some(new)) => old.split(',').any(|old| new.split(',').any(|new| old.trim() == new.trim())),
         (old, new) => old == new,
     };
-    if !has_common_broker || before.get("security.protocol") != after.get("security.protocol") {
-        return Err("the configuration has other brokers or another security.protocol; restart kfs".to_owned());
+    let changed = FIXED_PROPERTIES.into_iter().find(|key| before.get(*key) != after.get(*key));
+    if let Some(key) = changed.or((!has_common_broker).then_some("brokers")) {
+        return Err(format!("`{key}` has changed; restart kfs to apply that"));
     }
     after.retain(|key, value| is_credential(key) && before.get(key) != Some(value));
     Ok(after)
@@ -147,11 +197,15 @@ mod tests {
             |credentials: &Credentials| std::fs::read_to_string(&credentials.overrides["ssl.key.location"]).unwrap();
         std::fs::write(dir.path().join("key"), "new key").unwrap();
         assert!(rotation.check(&settings, &old, |_| Err("refused".into())).is_none());
+        assert!(rotation.check(&settings, &old, |_| panic!("retried at once")).is_none());
+        rotation.end_backoff();
         let new = rotation.check(&settings, &old, |_| Ok(())).unwrap();
         assert_eq!([key(&old), key(&new)], ["old key", "new key"]);
         assert!(rotation.check(&settings, &new, |_| Ok(())).is_none());
 
         std::fs::write(dir.path().join("config.toml"), CONFIG.replace("old", "new") + "\nacks = 0").unwrap();
+        // A restarted mount has the old settings and the new file.
+        let (mut rotation, _) = Rotation::start(&settings);
         let config = rotation.check(&settings, &new, |_| Ok(())).unwrap().apply(&ClientConfig::new());
         assert_eq!((config.get("sasl.password"), config.get("acks")), (Some("new"), None));
     }
@@ -161,7 +215,11 @@ mod tests {
         let (dir, settings, mut rotation, old) = start();
         let new = CONFIG.replace("old", "new");
         let truncated = (0..new.len()).map(|bytes| new[..bytes].to_owned());
-        for text in truncated.chain([new.replace("b:1", "c:1"), new.replace("SASL_SSL", "SASL_PLAINTEXT")]) {
+        for text in truncated.chain([
+            format!("{new}\n'ssl.endpoint.identification.algorithm' = 'none'"),
+            new.replace("b:1", "c:1"),
+            new.replace("SASL_SSL", "SASL_PLAINTEXT"),
+        ]) {
             std::fs::write(dir.path().join("config.toml"), &text).unwrap();
             assert!(rotation.check(&settings, &old, |_| panic!("tried {text:?}")).is_none());
         }

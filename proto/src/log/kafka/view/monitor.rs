@@ -3,7 +3,7 @@
 //! A hung broker sends no error. Closing its connections makes librdkafka treat it like a crashed one, and retry its
 //! requests at the new leaders.
 
-use super::{View, lock, probe};
+use super::{Callbacks, View, lock, probe};
 use crate::log::LogError;
 use crate::log::kafka::incidents;
 use crate::log::kafka::native::Native;
@@ -26,6 +26,8 @@ const PROBE_LINGER: Duration = Duration::from_secs(20);
 /// How often the credentials' files are read: normally, and during trouble.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 const URGENT_RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+/// librdkafka repeats an identical error only after 30 s.
+const REFUSAL_LIFETIME: Duration = Duration::from_secs(35);
 
 #[derive(Default)]
 pub struct Monitor {
@@ -38,11 +40,15 @@ struct State {
     members: Vec<Arc<Member>>,
     thread: Option<JoinHandle<()>>,
     trouble_at: Option<Instant>,
+    refused_at: Option<Instant>,
 }
 
 /// A registered client.
 struct Member {
+    /// Upgraded only to steer the client, because its last owner has to wait for its threads.
     client: Weak<dyn Native>,
+    callbacks: Callbacks,
+    reply_time: Duration,
     opened_at: Instant,
     /// The bootstrap addresses that it has been given.
     addresses: Mutex<Vec<String>>,
@@ -60,8 +66,13 @@ impl Monitor {
     }
 
     pub(super) fn register(&self, view: &Arc<View>, client: Arc<dyn Native>, addresses: Vec<String>) {
-        let member =
-            Member { client: Arc::downgrade(&client), opened_at: Instant::now(), addresses: Mutex::new(addresses) };
+        let member = Member {
+            client: Arc::downgrade(&client),
+            callbacks: client.callbacks().clone(),
+            reply_time: client.reply_time(),
+            opened_at: Instant::now(),
+            addresses: Mutex::new(addresses),
+        };
         let mut state = lock(&self.state);
         state.members.push(Arc::new(member));
         spawn_unless_running(&mut state.thread, "kfs-brokers", view, run);
@@ -69,9 +80,11 @@ impl Monitor {
 
     /// The address at which a client of this generation has most recently had a reply.
     pub(super) fn working_address(&self, generation: u64) -> Option<String> {
-        let clients = self.clients().into_iter().map(|(_, client)| client);
-        let current = clients.filter(|client| client.callbacks().generation.load(Ordering::Relaxed) == generation);
-        current.filter_map(|client| client.callbacks().sockets.latest_reply()).max().map(|(_, address)| address)
+        let current = self
+            .members()
+            .into_iter()
+            .filter(|member| member.callbacks.generation.load(Ordering::Relaxed) == generation);
+        current.filter_map(|member| member.callbacks.sockets.latest_reply()).max().map(|(_, address)| address)
     }
 
     pub(super) fn has_trouble(&self) -> bool {
@@ -86,13 +99,17 @@ impl Monitor {
 
     /// Whether no client has had a reply, and one has given the configured addresses their time.
     pub(super) fn is_bootstrap_failing(&self) -> bool {
-        let clients = self.clients();
-        !clients.iter().any(|(_, client)| client.callbacks().sockets.has_had_reply())
-            && clients.iter().any(|(member, client)| member.has_failed(client.as_ref(), CONFIGURED_ADDRESS_TIMEOUT))
+        let members = self.members();
+        !members.iter().any(|member| member.callbacks.sockets.has_had_reply())
+            && members.iter().any(|member| member.has_failed(CONFIGURED_ADDRESS_TIMEOUT))
     }
 
-    fn clients(&self) -> Vec<(Arc<Member>, Arc<dyn Native>)> {
-        lock(&self.state).members.iter().filter_map(|member| Some((member.clone(), member.client.upgrade()?))).collect()
+    fn is_refused(&self) -> bool {
+        lock(&self.state).refused_at.is_some_and(|at| at.elapsed() < REFUSAL_LIFETIME)
+    }
+
+    fn members(&self) -> Vec<Arc<Member>> {
+        lock(&self.state).members.iter().filter(|member| member.client.strong_count() > 0).cloned().collect()
     }
 
     /// Without clients it also releases the thread's slot, so that the next registration starts another.
@@ -108,15 +125,17 @@ impl Monitor {
 
 impl Member {
     /// Whether the client has never had a reply, and its attempts have failed or taken `timeout`.
-    fn has_failed(&self, client: &dyn Native, timeout: Duration) -> bool {
-        let sockets = &client.callbacks().sockets;
+    fn has_failed(&self, timeout: Duration) -> bool {
+        let sockets = &self.callbacks.sockets;
         !sockets.has_had_reply() && (sockets.have_all_failed() || self.opened_at.elapsed() >= timeout)
     }
 
-    fn add_addresses(&self, client: &dyn Native, mut addresses: Vec<String>) {
+    fn add_addresses(&self, mut addresses: Vec<String>) {
         let mut given = lock(&self.addresses);
         addresses.retain(|address| !given.contains(address));
-        if !addresses.is_empty() {
+        if !addresses.is_empty()
+            && let Some(client) = self.client.upgrade()
+        {
             client.add_brokers(&addresses);
             client.refresh_metadata();
             given.append(&mut addresses);
@@ -133,9 +152,13 @@ fn run(view: &Arc<View>) {
         if view.monitor.needs_probe() {
             spawn_unless_running(&mut prober, "kfs-probe", view, |view| probe::run(view));
         }
-        if reloaded_at.elapsed() >= if has_trouble { URGENT_RELOAD_INTERVAL } else { RELOAD_INTERVAL } {
+        if reloaded_at.elapsed()
+            >= if has_trouble || view.monitor.is_refused() { URGENT_RELOAD_INTERVAL } else { RELOAD_INTERVAL }
+        {
             reloaded_at = Instant::now();
-            spawn_unless_running(&mut reloader, "kfs-credentials", view, |view| view.reload_credentials());
+            spawn_unless_running(&mut reloader, "kfs-credentials", view, |view| {
+                view.reload_credentials(view.monitor.is_refused())
+            });
         }
         std::thread::sleep(if has_trouble || is_waiting { BUSY_TICK } else { IDLE_TICK });
     }
@@ -144,20 +167,26 @@ fn run(view: &Arc<View>) {
 /// Returns whether a client still waits for its first reply.
 fn check_clients(view: &View) -> bool {
     let (blocked, mut silent, mut is_waiting) = (view.topology().blocked(Instant::now()), BTreeSet::new(), false);
-    for (member, client) in view.monitor.clients() {
-        let callbacks = client.callbacks();
-        let unresponsive = callbacks.sockets.unresponsive(client.reply_time());
+    for member in view.monitor.members() {
+        let callbacks = &member.callbacks;
+        let unresponsive = callbacks.sockets.unresponsive(member.reply_time);
         let was_disconnected = callbacks.sockets.block(&blocked);
-        let has_failed = member.has_failed(client.as_ref(), FIRST_ADDRESS_TIMEOUT);
+        let has_failed = member.has_failed(FIRST_ADDRESS_TIMEOUT);
         if has_failed || was_disconnected && !callbacks.sockets.has_left_bootstrap() {
-            member.add_addresses(client.as_ref(), view.addresses());
+            member.add_addresses(view.addresses());
         }
         // librdkafka skips its own refresh if no other broker is connected at the moment of the failure.
-        if !was_disconnected && !unresponsive.is_disjoint(&blocked) {
+        if !was_disconnected
+            && !unresponsive.is_disjoint(&blocked)
+            && let Some(client) = member.client.upgrade()
+        {
             client.refresh_metadata();
         }
         let refusal = callbacks.last_error.take_new_refusal();
-        if has_failed || refusal.is_some() || !unresponsive.is_empty() {
+        if refusal.is_some() {
+            lock(&view.monitor.state).refused_at = Some(Instant::now());
+        }
+        if has_failed || !unresponsive.is_empty() {
             view.monitor.report_trouble();
         }
         // A first login's caller reports the refusal itself.

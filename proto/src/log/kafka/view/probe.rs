@@ -14,6 +14,8 @@ use std::time::{Duration, Instant};
 const BROKERS_INTERVAL: Duration = Duration::from_millis(500);
 /// How often all topics are fetched, which takes some kilobytes.
 const TOPICS_INTERVAL: Duration = Duration::from_secs(5);
+/// Large topics are fetched less often, so that they take at most 10% of a 0.5 Mbit/s link.
+const INTERVAL_PER_PARTITION: Duration = Duration::from_millis(7);
 /// The timeout doubles after each round in which no broker replied, to fit a slow link.
 const MIN_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_PAUSE: Duration = Duration::from_secs(15);
@@ -101,7 +103,9 @@ impl Probe {
                 return Ok(Probe { client, cluster_id });
             }
             let is_down = addresses.len() == 1 && callbacks.sockets.have_all_failed();
-            if is_down || callbacks.last_error.refused().is_some() || started.elapsed() >= timeout {
+            // An abandoned connection would stay in an overloaded broker's queue, and no other broker is better.
+            let limit = if view.topology().are_all_silent() { SETUP_TIMEOUT } else { timeout };
+            if is_down || callbacks.last_error.refused().is_some() || started.elapsed() >= limit {
                 // A broker that redirects its clients sends no cluster id, and only a query shows the redirection.
                 if callbacks.sockets.is_connected()
                     && let Err(error) = client.fetch_metadata(Some(&view.settings.topic_name(Topic::Auth)), timeout)
@@ -122,7 +126,8 @@ impl Probe {
             && view.generation() == generation
         {
             client::serve_events(&self.client);
-            if topics_at.is_none_or(|at| at.elapsed() >= TOPICS_INTERVAL) {
+            let interval = TOPICS_INTERVAL.max(INTERVAL_PER_PARTITION * view.topology().partition_count());
+            if topics_at.is_none_or(|at| at.elapsed() >= interval) {
                 if !Topic::ALL.into_iter().all(fetch) {
                     break;
                 }

@@ -94,6 +94,10 @@ impl Topology {
         self.cluster_id.clone()
     }
 
+    pub fn partition_count(&self) -> u32 {
+        self.partitions.values().map(|(partitions, _)| partitions.len() as u32).sum()
+    }
+
     pub fn listed(&self) -> Vec<String> {
         self.listed.values().cloned().collect()
     }
@@ -111,12 +115,19 @@ impl Topology {
     /// The brokers to query, the most promising first. A silent broker without peers would only get more load.
     pub fn probe_targets(&self) -> Vec<String> {
         let mut targets = self.addresses();
-        targets.retain(|target| self.listed.values().any(|address| address == target));
-        targets.extend(self.former.values().cloned());
+        // A former broker's address may belong to another machine by now, unless the user still names it.
+        let is_known =
+            |target: &String| self.listed.values().chain(self.former.values()).any(|address| address == target);
+        targets.retain(is_known);
         if targets.len() == 1 && !self.silent.is_empty() { Vec::new() } else { targets }
     }
 
-    /// The brokers for which no client should wait: those that Kafka has dropped, and silent ones that lead nothing.
+    /// Whether the cluster as a whole is stalled or unreachable.
+    pub fn are_all_silent(&self) -> bool {
+        !self.listed.is_empty() && self.listed.values().all(|address| self.silent.contains_key(address))
+    }
+
+    /// The silent brokers for which no client should wait, because Kafka has dropped them or they lead nothing.
     pub fn blocked(&self, now: Instant) -> BTreeSet<String> {
         if self.listed_at.is_none_or(|at| now >= at + BLOCK_LIFETIME) {
             return BTreeSet::new();
@@ -129,9 +140,8 @@ impl Topology {
                 })
             })
         };
-        let replaced =
-            self.listed.iter().filter(|(id, address)| self.silent.contains_key(*address) && is_replaced(**id));
-        replaced.chain(&self.former).map(|(_, address)| address.clone()).collect()
+        let replaced = self.listed.iter().filter(|(id, _)| is_replaced(**id)).chain(&self.former);
+        replaced.map(|(_, address)| address.clone()).filter(|address| self.silent.contains_key(address)).collect()
     }
 
     pub fn faults(&self, settings: &KafkaSettings, now: Instant) -> Vec<Fault> {
@@ -191,6 +201,9 @@ mod tests {
     fn a_dropped_broker_is_blocked_until_it_returns_or_the_metadata_age() {
         let now = Instant::now();
         let mut topology = three_brokers_led_by(1, now);
+        list(&mut topology, &[2, 3], now);
+        assert!(topology.blocked(now).is_empty(), "the metadata may be stale");
+        topology.set_silent(["b:1".to_owned()].into(), now);
         for ids in [&[2, 3][..], &[]] {
             list(&mut topology, ids, now);
             assert_eq!(topology.blocked(now), ["b:1".to_owned()].into());
