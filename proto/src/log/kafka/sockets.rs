@@ -16,6 +16,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const SYN_RETRIES: libc::c_int = 2;
 /// Longer than librdkafka's pause between attempts, so that a broker that stays down counts as failed throughout.
 const FAILURE_LIFETIME: Duration = Duration::from_secs(2);
+/// Longer than the pauses between the fetches of a consumer.
+const SURPLUS_AFTER_MS: u32 = 5000;
 
 #[derive(Default)]
 pub(super) struct Sockets(Mutex<State>);
@@ -29,6 +31,8 @@ struct State {
     failed: BTreeMap<String, Instant>,
     /// The number of connections that have ever had a reply.
     replied: usize,
+    /// The addresses whose connection was once closed as surplus.
+    pruned: BTreeSet<String>,
     traffic: Traffic,
     is_tracking: bool,
     is_shut_down: bool,
@@ -110,6 +114,20 @@ impl Sockets {
         state.blocked.clone_from(addresses);
         let blocked = state.open.values().filter(|socket| addresses.contains(&socket.address));
         blocked.filter(|socket| rustix::net::shutdown(&socket.fd, Shutdown::Both).is_ok()).count() > 0
+    }
+
+    /// Closes idle connections, except the one used last. While librdkafka connects to a leader, it also connects to
+    /// random brokers and keeps those. Each address is closed only once: a client that returns there needs it.
+    pub fn close_surplus(&self) {
+        let mut state = self.refreshed();
+        let State { open, pruned, .. } = &mut *state;
+        let mut ready = Vec::from_iter(open.values().filter(|socket| socket.info.has_reply()));
+        ready.sort_by_key(|socket| socket.info.last_received_ms);
+        for socket in ready.into_iter().skip(1).filter(|socket| socket.waiting.is_none()) {
+            if socket.info.last_received_ms >= SURPLUS_AFTER_MS && pruned.insert(socket.address.clone()) {
+                let _ = rustix::net::shutdown(&socket.fd, Shutdown::Both);
+            }
+        }
     }
 
     /// The addresses at which a connection has just failed, or has made no progress for `reply_time`.

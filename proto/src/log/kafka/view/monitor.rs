@@ -196,6 +196,9 @@ fn check_clients(view: &View) -> bool {
                 reason,
             });
         }
+        if unresponsive.is_empty() {
+            callbacks.sockets.close_surplus();
+        }
         is_waiting |= !callbacks.sockets.has_had_reply();
         silent.extend(unresponsive);
     }

@@ -121,3 +121,20 @@ fn a_leaderless_partition_is_named_and_joins_its_consumer_later() {
         std::thread::sleep(Duration::from_millis(100));
     }
 }
+
+#[test]
+fn a_connection_to_a_former_leader_is_closed() {
+    let (brokers, settings) = start();
+    let log = KafkaLog::connect(settings).unwrap();
+    append(&log, Topic::Chunks, "first").unwrap();
+    elect(&brokers, 2);
+    let count = || {
+        log.producer(Topic::Chunks)
+            .with_client(|client, _| Ok(client.context().as_ref().as_ref().sockets.take_traffic().ready))
+    };
+    let started = Instant::now();
+    while append(&log, Topic::Chunks, "next").and_then(|_| count()).unwrap() > 1 {
+        assert!(started.elapsed() < TEST_TIMEOUT, "the connection stays open");
+        std::thread::sleep(Duration::from_millis(200));
+    }
+}
