@@ -3,7 +3,7 @@
 pub mod doubts;
 mod holds;
 mod restores;
-mod successors;
+pub mod successors;
 
 use super::events::Events;
 use super::guard::{Deletion, Guard, Paths};
@@ -112,7 +112,13 @@ impl Deletions {
         for (path, _) in unexplained.clone().filter(|(path, _)| self.checkouts.has_taken_from_share(path)) {
             self.guard.hold_file(path.clone());
         }
-        self.doubts.planned(scope, unexplained.map(|(path, _)| path.clone()).collect());
+        let by_git = found.iter().filter(|(path, kind)| {
+            **kind == Deletion::Routine
+                && total.is_some()
+                && self.checkouts.has_removed(path)
+                && !self.answers.has(path)
+        });
+        self.doubts.planned(scope, unexplained.chain(by_git).map(|(path, kind)| (path.clone(), *kind)).collect());
         let kept = BTreeSet::from_iter(self.guard.held().keys().filter(|path| path.is_within_any(&undecided)).cloned());
         let admitted =
             self.guard.admit(|path| scope.covers(path) && !kept.contains(path), found, total, Instant::now());

@@ -9,7 +9,9 @@ pub mod remote;
 mod saved;
 pub mod unfinished;
 
+use super::deletions::doubts::Checkpoints;
 use super::disk::{Disk, stat};
+use super::folder::Pairing;
 use super::host::{Fault, has_fault};
 use super::namespaces::Namespaces;
 use super::node::{FileId, Item, Items, Node, NodeKey, Side, Skip};
@@ -55,6 +57,8 @@ pub struct Finder<'a> {
     pub frozen: Option<Side>,
     /// The base may not describe this folder, so a missing file says nothing.
     pub is_merge: bool,
+    pub pairing: &'a Pairing,
+    pub checkpoints: Checkpoints,
 }
 
 /// Nodes with their paths.

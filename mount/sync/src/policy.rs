@@ -50,10 +50,13 @@ pub fn own_file_reason(own: &Exclusions, path: &RelPath, item: &Item) -> Option<
 
 /// Why an entry is withheld. Old branches often lack the rule for build output, which needs no answer.
 pub fn withheld_reason(disk: &Disk, path: &RelPath, item: &Item) -> &'static str {
-    let is_output = BUILD_DIRS.iter().any(|name| name.as_bytes() == path.name())
-        && item.now.local.is_some_and(|node| node.is_dir())
-        && item.now.remote.is_none();
-    if is_output && git::has_checked_out_rules(&disk.join(path)) { BUILD_OUTPUT } else { withheld::REASON }
+    if item.now.remote.is_none() && is_build_output(disk, path) { BUILD_OUTPUT } else { withheld::REASON }
+}
+
+pub fn is_build_output(disk: &Disk, withheld: &RelPath) -> bool {
+    BUILD_DIRS.iter().any(|name| name.as_bytes() == withheld.name())
+        && disk.join(withheld).is_dir()
+        && git::has_checked_out_rules(&disk.join(withheld))
 }
 
 /// Whether a path that is skipped for this reason has content that the user expects on the server.

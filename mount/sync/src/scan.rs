@@ -506,7 +506,11 @@ impl Scanner<'_> {
         } else {
             let is_unknown =
                 self.withheld.is_unknown(path, item, self.pairing.choices.direction == Direction::SendOnly);
-            let is_recorded = item.now.local.is_some() && self.withheld.contains(path, &self.found.items);
+            // A backup that was synced before its original was ignored has never been private.
+            let is_synced_backup =
+                || item.base.is_some() && item.pause.is_none() && parent.rules.excludes_original_of(path);
+            let is_recorded =
+                item.now.local.is_some() && self.withheld.contains(path, &self.found.items) && !is_synced_backup();
             ((is_unknown || is_recorded) && !is_reserved(path.name())).then_some(Skip::Withheld)
         }
     }

@@ -36,6 +36,7 @@ use std::ops::Range;
 use world::{Outcome, run};
 
 const DEFAULT_SEEDS: u64 = 60;
+const REGRESSION_SEEDS: [u64; 3] = [817, 901, 1557];
 const SEARCHED_SEEDS: u64 = 400;
 /// The failures of each rule that are shrunk and shown.
 const DEFAULT_SHOWN: u64 = 2;
@@ -44,7 +45,7 @@ const DEFAULT_SHOWN: u64 = 2;
 fn seeds_keep_the_rules() {
     let seeds = match std::env::var("KFS_TEST_SYNC_SEEDS") {
         Ok(list) => Vec::from_iter(list.split(',').flat_map(parse_range)),
-        Err(_) => Vec::from_iter(0..DEFAULT_SEEDS),
+        Err(_) => Vec::from_iter((0..DEFAULT_SEEDS).chain(REGRESSION_SEEDS)),
     };
     let mut failures = BTreeMap::<Rule, Vec<Outcome>>::new();
     for seed in &seeds {

@@ -65,6 +65,7 @@ pub enum Note {
     UnfinishedMoves = 9,
     HasLostRecords = 10,
     Checkpoints = 13,
+    ShareClaims = 14,
 }
 
 /// See [`Meta::horizon`]. Each share below the root has its own feed.
@@ -149,6 +150,7 @@ impl State {
         self.write(|writer| {
             if writer.meta.root != root {
                 writer.notes.remove(Note::ShareLinks as u8)?;
+                writer.notes.remove(Note::ShareClaims as u8)?;
             }
             writer.meta =
                 Meta { root, identity: writer.meta.identity, commits: writer.meta.commits + 1, ..Meta::default() };

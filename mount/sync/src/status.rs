@@ -34,7 +34,7 @@ use std::time::Duration;
 pub const SOCKET_FILE: &str = "control";
 const SAVED_FILE: &str = "status.json";
 const TIMEOUT: Duration = Duration::from_secs(10);
-const MAX_LISTED: usize = 100;
+pub(super) const MAX_LISTED: usize = 100;
 /// This and each [`Request`] are answered with the report.
 const QUERY: u8 = b's';
 
@@ -72,6 +72,10 @@ pub struct Report {
     pub ignored: List,
     /// Secrets of kfs that the server has, and how to revoke each.
     pub exposed: List,
+    kafka: serde_json::Value,
+    /// The skipped paths beyond the listed ones that do not fail a flush.
+    #[serde(skip)]
+    pub(super) unlisted_harmless: usize,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,7 +127,8 @@ pub fn describe(dir: &Path, as_json: bool) -> Result<Option<String>> {
     let Some(pairing) = (if is_in_mount(&dir) { None } else { Pairing::load(&dir)? }) else { return Ok(None) };
     let report = match request(&dir, QUERY) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {
-            Report { pid: None, state: Phase::Stopped, ..saved(&dir) }.with_pairing(&dir, &pairing)
+            Report { pid: None, state: Phase::Stopped, kafka: serde_json::Value::Null, ..saved(&dir) }
+                .with_pairing(&dir, &pairing)
         }
         report => report.with_context(|| format!("the sync of {} does not respond", shown(&dir)))?,
     };
@@ -269,7 +274,7 @@ impl Monitor {
 
     pub(super) fn report(&self) -> Report {
         let live = self.live();
-        let mut report = live.report.clone();
+        let mut report = Report { kafka: kfs_client::kafka::status(), ..live.report.clone() };
         if let Some(progress) = live.progress.upgrade() {
             (report.bytes_done, report.bytes_total) = (progress.position(), progress.length().unwrap_or(0));
         }
@@ -362,6 +367,7 @@ impl Report {
         let differences = (self.direction != Direction::TwoWay).then_some(("differences", &self.differences));
         let held = (self.held_deletions > 0).then(|| held_message(self.held_deletions));
         lines.extend([self.problem.clone(), self.warning.clone(), held].into_iter().flatten());
+        lines.extend(kfs_client::kafka::status_lines(&self.kafka).map(|line| line.trim_start().to_owned()));
         for (title, list) in [
             ("pending", &self.pending),
             ("conflicts", &self.conflicts),

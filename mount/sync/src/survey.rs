@@ -18,8 +18,8 @@ use super::rules::sources::Sources;
 use super::rules::withheld::{self, Withheld};
 use super::scan::joins::{self, Joins};
 use super::scan::{Scan, Scanner};
-use super::state::{Snapshot, State, Update};
-use super::status::{List, Monitor, Report};
+use super::state::{Note, Snapshot, State, Update};
+use super::status::{List, MAX_LISTED, Monitor, Report};
 use super::watcher::LocalWatcher;
 use super::{pauses, policy};
 use anyhow::Result;
@@ -120,6 +120,7 @@ impl Survey {
     ) -> Result<Findings> {
         let (started, is_full) = (Instant::now(), scope.is_everything());
         let (base, root, frozen) = (&state.snapshot()?, state.meta().root, pairing.choices.direction.frozen());
+        let checkpoints = state.load(Note::Checkpoints)?;
         // A merge has to see every deletion.
         let is_merge = state.meta().merge.is_some();
         let (mut prunes, mut scans) = (!is_merge, 0);
@@ -132,9 +133,10 @@ impl Survey {
             self.sources.scanned(scope, std::mem::take(&mut scan.links));
             scan.corrections.extend(pauses::apply(&mut scan.items, &self.sources, disk, base));
             let (unfinished, watcher) = (&self.unfinished, self.watcher.as_ref());
-            let mut moves = Finder { disk, unfinished, watcher, remote, base, scope, root, frozen, is_merge }
-                .run(&mut scan.items)
-                .await?;
+            let mut moves =
+                Finder { disk, unfinished, watcher, remote, base, scope, root, frozen, is_merge, pairing, checkpoints }
+                    .run(&mut scan.items)
+                    .await?;
             if has_fault(Fault::UnselectedMoveDeletes) {
                 moves.retain(|found| found.target(&scan) != Coverage::Skipped(Skip::Unselected));
             }
@@ -152,14 +154,11 @@ impl Survey {
             scans += 1;
             if unscanned.is_empty() || scans == MAX_SCANS {
                 unscanned.iter().for_each(|tree| scan.postpone(tree));
-                if frozen != Some(Side::Remote) {
-                    let is_copy = state.meta().merge == Some(Merge::CopiedFolder);
-                    let withheld = &mut self.withheld;
-                    self.joins.ask(&mut scan, joins::Context { disk, base, remote, withheld, state, is_copy }).await?;
-                    let copies =
-                        withheld.skip_copies(&mut scan.items, &moves.iter().map(|found| &found.to).collect(), disk);
-                    scan.skipped.extend(copies.into_iter().map(|path| (path, withheld::REASON)));
-                }
+                let (is_copy, withheld) = (state.meta().merge == Some(Merge::CopiedFolder), &mut self.withheld);
+                self.joins.ask(&mut scan, joins::Context { disk, base, remote, withheld, state, is_copy }).await?;
+                let copies =
+                    withheld.skip_copies(&mut scan.items, &moves.iter().map(|found| &found.to).collect(), disk);
+                scan.skipped.extend(copies.into_iter().map(|path| (path, withheld::REASON)));
                 moves.retain(|found| found.source(&scan) == Coverage::Scanned);
                 break (scan, moves);
             }
@@ -243,6 +242,8 @@ impl Survey {
         report.conflicts = List::of(self.conflicts.iter());
         report.ignored = List::of(self.ignored.iter());
         let stuck = self.unfinished.stuck().map(|path| (path, unfinished::REASON)).chain(also_skipped);
+        let unlisted = self.skipped.values().skip(MAX_LISTED);
+        report.unlisted_harmless = unlisted.filter(|reason| !policy::omits_content(reason)).count();
         report.skipped = List::with_reasons(self.skipped.iter().map(|(path, reason)| (path, *reason)).chain(stuck));
     }
 

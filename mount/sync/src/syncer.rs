@@ -403,7 +403,11 @@ impl<'a> Syncer<'a> {
 
     async fn guard_deletions(&mut self, scope: &Scope, items: &Items, plan: &mut Plan) -> Result<()> {
         let is_deleting = self.deletions.guard.pending().next().is_some();
-        self.deletions.checkouts.observe(items, &plan.actions, is_deleting, &self.disk, &self.remote).await;
+        let since_nanos = self.deletions.doubts.checkpoints.complete_nanos;
+        self.deletions
+            .checkouts
+            .observe(items, &plan.actions, is_deleting, since_nanos, &self.disk, &self.remote)
+            .await;
         self.deletions.restores.observe(items, &plan.actions, &self.remote).await?;
         let (base, total) = (self.ledger.state.snapshot()?, self.survey.selected_files(&self.ledger.state));
         for action in self.deletions.filter(scope, items, plan, &base, total, &self.monitor.events) {

@@ -5,6 +5,7 @@
 use super::successors::{self, NewFile, Place};
 use crate::disk::Disk;
 use crate::folder::Pairing;
+use crate::guard::{Deletion, Paths};
 use crate::host;
 use crate::node::{Item, Items, Node, Side};
 use crate::path::{RelPath, Scope};
@@ -26,18 +27,18 @@ const MAX_NOTICES: usize = 20;
 
 pub struct Doubts {
     kept: BTreeMap<RelPath, Doubt>,
-    /// The deletions of this round that neither the user nor a program's routine explains.
-    unexplained: BTreeSet<RelPath>,
-    checkpoints: Checkpoints,
+    /// The deletions of this round that may be moves. Those that have left git's index are routine.
+    unexplained: Paths,
+    pub checkpoints: Checkpoints,
     full_scan_nanos: Option<i64>,
 }
 
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
-struct Checkpoints {
+pub struct Checkpoints {
     /// No synced file was missing then.
-    complete_nanos: i64,
+    pub complete_nanos: i64,
     /// Every earlier save of a synced file is on the server.
-    uploaded_nanos: i64,
+    pub uploaded_nanos: i64,
 }
 
 pub struct Context<'a> {
@@ -61,7 +62,7 @@ struct Doubt {
 impl Doubts {
     pub fn load(state: &mut State) -> Result<Doubts> {
         let checkpoints = state.load(Note::Checkpoints)?;
-        Ok(Doubts { kept: BTreeMap::new(), unexplained: BTreeSet::new(), checkpoints, full_scan_nanos: None })
+        Ok(Doubts { kept: BTreeMap::new(), unexplained: Paths::new(), checkpoints, full_scan_nanos: None })
     }
 
     /// A deletion is judged again after each scan of its successor. The reverse would repeat a failing upload forever.
@@ -69,8 +70,9 @@ impl Doubts {
         if scope.is_everything() {
             self.full_scan_nanos = Some(host::now_nanos() - TICK_NANOS);
         }
-        for (path, Doubt { successor, .. }) in &self.kept {
-            if has_answer || scope.covers(successor) {
+        for (path, Doubt { successor, is_stuck, .. }) in &self.kept {
+            // A write to a file that stays local changes nothing.
+            if has_answer || scope.covers_tree(successor) || !is_stuck && scope.covers(successor) {
                 scope.add_entry(path.clone());
             }
         }
@@ -80,8 +82,8 @@ impl Doubts {
         self.kept.contains_key(path) || path.below(&self.kept).next().is_some()
     }
 
-    pub fn planned(&mut self, scope: &Scope, unexplained: BTreeSet<RelPath>) {
-        self.kept.retain(|path, _| !scope.covers(path) || unexplained.contains(path));
+    pub fn planned(&mut self, scope: &Scope, unexplained: Paths) {
+        self.kept.retain(|path, _| !scope.covers(path) || unexplained.contains_key(path));
         self.unexplained = unexplained;
     }
 
@@ -110,6 +112,8 @@ impl Doubts {
                 };
                 let fits = |file: &&NewFile| {
                     file.may_continue(old, seen_nanos.min(now))
+                        && (self.unexplained[&path] == Deletion::File
+                            || file.resembles(&path, &items[&path], context.disk))
                         && earlier.as_ref().is_none_or(|doubt| doubt.admits(file, &path, items))
                 };
                 let Some(file) = by_name.get(path.name()).copied().into_iter().chain(&files).find(fits) else {
@@ -124,7 +128,7 @@ impl Doubts {
                 let is_stuck = !expects_upload;
                 let question = format!(
                     "it may have become {to}, which is not uploaded, so the server keeps it; run kfs sync with \
-                     --allow-deletes to delete it, or with --undo-deletes to get it back"
+                     --allow-deletes --hold PATH to delete it, or with --undo-deletes --hold PATH to get it back"
                 );
                 if is_stuck && earlier.as_ref().is_none_or(|doubt| !doubt.is_stuck) {
                     notices.push(format!("skipped {path}: {question}"));
@@ -170,9 +174,13 @@ impl Doubts {
         let mut missing = Vec::new();
         for Action { path, .. } in actions.iter().filter(|action| action.step == Step::Delete(Side::Remote)) {
             if let Some(old) = items[path].before(Side::Local).filter(|node| node.kind == FileKind::File)
-                && self.unexplained.contains(path)
+                && self.unexplained.contains_key(path)
                 && context.watcher.and_then(|watcher| watcher.departure(path)) != Some(Departure::Deleted)
-                && context.base.paths_of(Side::Local, old)?.iter().all(|it| it == path || self.unexplained.contains(it))
+                && context
+                    .base
+                    .paths_of(Side::Local, old)?
+                    .iter()
+                    .all(|it| it == path || self.unexplained.contains_key(it))
             {
                 missing.push((path.clone(), old));
             } else {

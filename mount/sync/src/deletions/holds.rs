@@ -54,6 +54,10 @@ impl Answers {
         }
     }
 
+    pub fn has(&self, path: &RelPath) -> bool {
+        self.0.contains_key(path)
+    }
+
     pub fn drop_finished(&mut self, guard: &Guard) {
         if !self.0.is_empty() {
             let waiting = BTreeSet::from_iter(guard.pending());

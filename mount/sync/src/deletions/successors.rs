@@ -3,12 +3,14 @@
 
 use crate::disk::{Disk, is_mountpoint};
 use crate::folder::Pairing;
-use crate::node::{Node, Side};
+use crate::node::{Item, Node, Side};
 use crate::path::RelPath;
 use crate::policy::{is_desktop_trash, is_reserved};
 use crate::rules::Rules;
+use crate::sketch::Sketch;
 use crate::state::Snapshot;
 use anyhow::Result;
+use std::cell::OnceCell;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
@@ -20,6 +22,7 @@ pub struct NewFile {
     pub path: RelPath,
     pub node: Node,
     pub place: Place,
+    sketch: OnceCell<Sketch>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,7 +56,7 @@ pub fn search(disk: &Disk, pairing: &Pairing, base: &Snapshot, since_nanos: i64)
                     Some(_) if pairing.choices.only.includes(&path, false) => Place::Synced,
                     Some(_) => Place::Unselected,
                 };
-                found.push(NewFile { path, node, place });
+                found.push(NewFile { path, node, place, sketch: OnceCell::new() });
             }
         }
     }
@@ -62,6 +65,13 @@ pub fn search(disk: &Disk, pairing: &Pairing, base: &Snapshot, since_nanos: i64)
 }
 
 impl NewFile {
+    /// Whether it has the name or much of the content of a missing file.
+    pub fn resembles(&self, path: &RelPath, item: &Item, disk: &Disk) -> bool {
+        let sketch = || self.sketch.get_or_init(|| Sketch::read(&disk.join(&self.path)));
+        self.path.name() == path.name()
+            || item.base.as_ref().is_some_and(|base| base.content.sketch.similarity(sketch()).is_some())
+    }
+
     /// `old` was still in its place at `seen_nanos`. A later save or move has set the ctime.
     pub fn may_continue(&self, old: Node, seen_nanos: i64) -> bool {
         is_since(self.node.id.birth_nanos, old.id.birth_nanos)

@@ -4,6 +4,7 @@
 
 use super::{Finder, Move};
 use crate::conflict::is_conflict_copy;
+use crate::deletions::successors::{self, Place};
 use crate::node::{Items, Node, Side};
 use crate::path::RelPath;
 use crate::policy;
@@ -19,7 +20,7 @@ const FILES_PER_SAMPLE: usize = 8;
 /// Why a new file continues a missing one, weakest first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Evidence {
-    /// No other missing or new file has their name.
+    /// It is the only missing file, and no other new one has its name.
     Name,
     Content {
         has_same_name: bool,
@@ -43,9 +44,17 @@ impl Finder<'_> {
             return Ok(Vec::new());
         }
         let mut missing = Vec::from_iter(self.departures(items, Side::Local)?.into_values());
-        missing.retain(|path| !taken.contains(path) && self.departure(path) != Some(Departure::Deleted));
+        missing.retain(|path| {
+            !taken.contains(path) && matches!(self.departure(path), None | Some(Departure::Left { .. }))
+        });
         missing.retain(|path| items[path].before(Side::Local).is_some_and(is_file) && self.is_document(path));
         let mut matches = self.compare(items, &missing, &new);
+        if !matches.is_empty() {
+            // A guess must not overwrite a file that may have gone where it is not uploaded.
+            let mut rivals = successors::search(self.disk, self.pairing, self.base, self.checkpoints.uploaded_nanos)?;
+            rivals.retain(|file| file.place != Place::Synced);
+            matches.retain(|(_, from, _)| !rivals.iter().any(|file| file.resembles(from, &items[from], self.disk)));
+        }
         for to in new {
             for from in self.watcher.map(|watcher| watcher.sources_of(to)).unwrap_or_default() {
                 if self.has_left(&from)? {
@@ -84,7 +93,7 @@ impl Finder<'_> {
         let mut matches = Vec::new();
         for &to in new.iter().filter(|to| !missing.is_empty() && self.is_document(to)) {
             let (sketch, namesakes) = (Sketch::read(&self.disk.join(to)), by_name.get(to.name()));
-            if let Some((paths, 1)) = namesakes.filter(|(paths, _)| paths.len() == 1) {
+            if let Some((paths, 1)) = namesakes.filter(|(paths, _)| paths.len() == 1 && missing.len() == 1) {
                 matches.push((Evidence::Name, paths[0].clone(), to.clone()));
             }
             let groups = sketch.samples().iter().filter_map(|sample| by_sample.get(sample));

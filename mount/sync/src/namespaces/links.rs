@@ -12,6 +12,9 @@ use std::collections::BTreeMap;
 pub struct Links {
     shares: BTreeMap<NamespaceId, Link>,
     stored: BTreeMap<NamespaceId, Link>,
+    /// One more path for each share, at which its directory may have been deleted.
+    claims: BTreeMap<NamespaceId, RelPath>,
+    stored_claims: BTreeMap<NamespaceId, RelPath>,
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,7 +26,8 @@ struct Link {
 impl Links {
     pub fn load(state: &mut State) -> Result<Links> {
         let shares: BTreeMap<NamespaceId, Link> = state.load(Note::ShareLinks)?;
-        Ok(Links { stored: shares.clone(), shares })
+        let claims: BTreeMap<NamespaceId, RelPath> = state.load(Note::ShareClaims)?;
+        Ok(Links { stored: shares.clone(), shares, stored_claims: claims.clone(), claims })
     }
 
     pub fn scanned(&mut self, items: &Items) {
@@ -39,6 +43,7 @@ impl Links {
                 self.adopt(share, if id.has_birth() || item.now.local.is_some() { id } else { FileId::NONE }, path);
             } else if !item.is_share() {
                 // A private directory has taken the path for good.
+                self.claims.retain(|_, at| at != path);
                 let dirs = self.shares.values_mut().filter_map(|link| link.dir.as_mut());
                 dirs.filter(|(_, at)| at == path).for_each(|(_, at)| *at = RelPath::default());
             }
@@ -46,16 +51,32 @@ impl Links {
     }
 
     pub fn adopt(&mut self, share: NamespaceId, id: FileId, path: &RelPath) {
-        self.shares.entry(share).or_default().dir = Some((id, path.clone()));
+        let earlier = self.shares.entry(share).or_default().dir.replace((id, path.clone()));
+        self.claims.retain(|_, at| at != path);
+        self.claims.extend(earlier.filter(|(old, at)| *old != id && at != path).map(|(_, at)| (share, at)));
+    }
+
+    /// A missing share may have been moved before a new directory of its name replaced it.
+    pub fn claim_namesake(&mut self, path: &RelPath, is_missing: impl Fn(FileId, &RelPath) -> bool) {
+        for (share, link) in &self.shares {
+            if link.dir.as_ref().is_some_and(|(id, at)| at.name() == path.name() && is_missing(*id, at)) {
+                self.claims.insert(*share, path.clone());
+            }
+        }
     }
 
     /// The newest share whose directory was last seen at this path.
     pub fn last_at(&self, path: &RelPath) -> Option<NamespaceId> {
         let is_at = |link: &Link| link.dir.as_ref().is_some_and(|(_, at)| at == path);
-        self.shares.iter().rfind(|(_, link)| is_at(link)).map(|(share, _)| *share)
+        let claimed = || self.claims.iter().rfind(|(_, at)| *at == path).map(|(share, _)| *share);
+        self.shares.iter().rfind(|(_, link)| is_at(link)).map(|(share, _)| *share).or_else(claimed)
     }
 
     pub fn save(&mut self, state: &mut State) -> Result<()> {
+        if self.claims != self.stored_claims {
+            state.store(Note::ShareClaims, &self.claims)?;
+            self.stored_claims = self.claims.clone();
+        }
         if self.shares != self.stored {
             state.store(Note::ShareLinks, &self.shares)?;
             self.stored = self.shares.clone();

@@ -11,10 +11,11 @@ use crate::plan::{Action, Step};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
 const MAX_INDEX_BYTES: u64 = 32 << 20;
+const CHECKOUT_TIME: Duration = Duration::from_secs(2);
 const MAX_LINK_BYTES: u64 = 8192;
 const MAX_REMOVED_FILES: usize = 200_000;
 /// An index entry starts with ten numbers from `stat`, then has an object id, flags and the path.
@@ -38,6 +39,7 @@ impl Checkouts {
         items: &Items,
         actions: &[Action],
         has_pending: bool,
+        complete_nanos: i64,
         disk: &Disk,
         remote: &Namespaces,
     ) {
@@ -62,7 +64,9 @@ impl Checkouts {
             let share = share.or_else(|| remote.top.client.namespace().is_share().then(RelPath::default));
             let file = disk.join(path);
             let outer = share.and_then(|share| dot_git(&file).filter(|git| !git.starts_with(disk.join(&share))));
-            outer.is_some_and(|dot_git| self.has_removed(path) || may_have_removed(&repository(dot_git), &file))
+            let written = items[path].before(Side::Local).and_then(|node| node.ctime_nanos()).unwrap_or(0);
+            let seen = SystemTime::UNIX_EPOCH + Duration::from_nanos(written.max(complete_nanos).max(0) as u64);
+            outer.is_some_and(|dot_git| self.has_removed(path) || may_have_removed(&repository(dot_git), seen))
         };
         let deleted = actions.iter().filter(|action| action.step == Step::Delete(Side::Remote));
         self.from_shares = deleted.map(|action| action.path.clone()).filter(is_taken).collect();
@@ -94,15 +98,18 @@ fn dot_git(file: &Path) -> Option<PathBuf> {
     file.ancestors().map(|dir| dir.join(".git")).find(|path| path.exists())
 }
 
-/// Whether git has switched branches since the ignore files above this path were written.
+/// Whether git's last switch of branches has written or removed an ignore file above this path, and none is newer.
 pub fn has_checked_out_rules(path: &Path) -> bool {
     let Some(switched) = dot_git(path).and_then(|it| mtime(&repository(it).join("HEAD"))) else { return false };
-    path.ancestors().filter_map(|dir| mtime(&dir.join(IGNORE_FILE))).all(|written| written <= switched)
+    let (dirs, rules) = (|| path.ancestors().skip(1), |dir: &Path| mtime(&dir.join(IGNORE_FILE)));
+    let is_by_checkout = |time: SystemTime| switched.duration_since(time).is_ok_and(|age| age < CHECKOUT_TIME);
+    dirs().filter_map(rules).all(|written| written <= switched)
+        && dirs().filter_map(|dir| rules(dir).or_else(|| mtime(dir))).any(is_by_checkout)
 }
 
-/// Whether git is at work, or has written its index since the directory of the missing file changed.
-fn may_have_removed(repository: &Path, file: &Path) -> bool {
-    repository.join("index.lock").exists() || mtime(&repository.join("index")) >= file.ancestors().find_map(mtime)
+/// Whether git is at work, or has written its index since a missing file was last seen.
+fn may_have_removed(repository: &Path, seen: SystemTime) -> bool {
+    repository.join("index.lock").exists() || mtime(&repository.join("index")) >= Some(seen)
 }
 
 fn mtime(path: &Path) -> Option<SystemTime> {

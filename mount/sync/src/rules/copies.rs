@@ -7,10 +7,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
 
 /// The prefixes and suffixes that editors and `patch` give backup files.
-const BACKUP_AFFIXES: [(&str, &str); 8] =
-    [("", "~"), ("", ".bak"), ("", ".orig"), ("", ".save"), ("", ".swp"), (".", ".swp"), (".", ".swo"), ("#", "#")];
+const BACKUP_AFFIXES: [(&str, &str); 9] = [
+    ("", "~"),
+    ("", ".bak"),
+    ("", ".orig"),
+    ("", ".save"),
+    ("", ".swp"),
+    ("", ".swo"),
+    (".", ".swp"),
+    (".", ".swo"),
+    ("#", "#"),
+];
 /// Bounds the comparisons for one file. Equal content is always found.
 const MAX_COMPARISONS: usize = 256;
+/// Files that only share a header have less in common.
+const MIN_PERCENT: usize = 66;
 
 /// The paths of which this one may be a backup or swap file.
 pub fn originals(path: &RelPath) -> impl Iterator<Item = RelPath> {
@@ -45,7 +56,7 @@ pub fn find(disk: &Disk, private: &BTreeSet<RelPath>, uploads: &[(&RelPath, u64)
         let mut groups = Vec::from_iter(sketch.samples().iter().filter_map(|sample| by_sample.get(sample)));
         groups.sort_by_key(|group| group.len());
         let limit = groups.first().map_or(0, |rarest| rarest.len().max(MAX_COMPARISONS));
-        groups.into_iter().flatten().take(limit).any(|index| sketches[*index].similarity(&sketch).is_some())
+        groups.into_iter().flatten().take(limit).any(|index| sketches[*index].similarity(&sketch) >= Some(MIN_PERCENT))
     };
     let paths = || uploads.iter().map(|(path, _)| *path);
     let copies = BTreeSet::from_iter(paths().filter(|path| !sketches.is_empty() && has_private_content(path)));

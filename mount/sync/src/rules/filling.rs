@@ -28,10 +28,7 @@ impl Filling {
     /// Removes the uploads that have to wait.
     pub fn filter(&mut self, scope: &Scope, items: &Items, actions: &mut Vec<Action>, disk: &Disk) {
         let now = Instant::now();
-        // On a slow link, the first entries can be seen much later than they were made.
-        self.0.retain(|top, dir| {
-            !dir.entries.is_empty() || now < dir.quiet_at || now < dir.deadline && is_filled_at_once(top, items)
-        });
+        self.0.retain(|_, dir| !dir.entries.is_empty() || now < dir.deadline);
         let renames = actions.iter().filter(|action| matches!(action.step, Step::Rename { .. }));
         let needed = BTreeSet::from_iter(renames.flat_map(|rename| rename.path.ancestry()));
         let is_new = |Action { path, step }: &Action| {
@@ -52,10 +49,14 @@ impl Filling {
         }
         self.0.retain(|top, dir| {
             let sizes = top.below(items).map(|(path, item)| (path.clone(), size(item)));
+            let was_empty = dir.entries.is_empty();
             if sizes.filter(|(path, bytes)| dir.entries.insert(path.clone(), *bytes) < Some(*bytes)).count() > 0 {
+                if was_empty {
+                    dir.deadline = now + MAX_WAIT;
+                }
                 dir.quiet_at = (now + QUIET).min(dir.deadline);
             }
-            now < dir.quiet_at || !scope.covers_tree(top)
+            dir.entries.is_empty() || now < dir.quiet_at || !scope.covers_tree(top)
         });
         actions
             .retain(|action| !is_new(action) || needed.contains(&action.path) || self.top_of(&action.path).is_none());
@@ -82,11 +83,4 @@ fn age(dir: &RelPath, items: &Items) -> Duration {
         _ => None,
     });
     times.max().map_or(Duration::ZERO, |newest| Duration::from_nanos(host::now_nanos() as u64).saturating_sub(newest))
-}
-
-fn is_filled_at_once(dir: &RelPath, items: &Items) -> bool {
-    let Some(created) = items.get(dir).and_then(|item| item.now.local) else { return true };
-    let limit = created.id.birth_nanos.saturating_add(QUIET.as_nanos() as i64);
-    let first = dir.below(items).filter_map(|(_, item)| Some(item.now.local?.id.birth_nanos)).min();
-    first.is_none_or(|birth| birth < limit)
 }

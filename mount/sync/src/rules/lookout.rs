@@ -105,7 +105,7 @@ impl Lookout {
             let entries = entries.filter_map(|entry| Some((entry.file_name(), entry.file_type().ok()?.is_dir())));
             for (name, is_dir) in BTreeSet::from_iter(entries.filter(|(name, _)| !is_reserved(name.as_bytes()))) {
                 let path = dir.join(name.as_bytes());
-                if rules.excludes(&path, is_dir) {
+                if rules.excludes(&path, is_dir) || !is_dir && rules.excludes_original_of(&path) {
                     notes.add(Sighting { path, is_dir, parent: (!dir.is_root()).then_some(node.id) });
                 } else if is_dir && self.pairing.choices.only.includes(&path, true) && !is_mountpoint(&disk.join(&path))
                 {

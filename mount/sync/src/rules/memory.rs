@@ -105,10 +105,11 @@ impl Memory {
         let views = self.views.get(if dir.is_root() { &FileId::NONE } else { &id }).into_iter().flatten();
         for old in views.filter_map(View::own_version).map(|id| &self.versions[&id]) {
             if old.file == file.node.id && old.text.len() == file.text.len() && old.text != file.text {
-                let bits: u32 =
-                    old.text.bytes().zip(file.text.bytes()).map(|(old, new)| (old ^ new).count_ones()).sum();
+                let changes = Vec::from_iter(old.text.bytes().zip(file.text.bytes()).filter(|(old, new)| old != new));
+                // People change digits and case.
+                let is_flip = matches!(changes[..], [(old, new)] if (old ^ new).is_power_of_two() && !old.eq_ignore_ascii_case(&new) && !(old.is_ascii_digit() && new.is_ascii_digit()));
                 ensure!(
-                    bits > 1 && old.mtime != file.node.mtime,
+                    !is_flip && old.mtime != file.node.mtime,
                     "its last change looks like damage; correct it, or add an empty line to confirm it"
                 );
             }
@@ -148,7 +149,7 @@ impl Memory {
             }
             uncovered.retain(|path| match visit.rules.verdict(path, entries[path].is_dir()) {
                 Some((index, is_ignored)) => !is_ignored && !self.versions[&layers[index].version].is_own,
-                None => true,
+                None => entries[path].is_dir() || !visit.rules.excludes_original_of(path),
             });
         }
         let earlier = if layers.is_empty() { self.views.remove(&key) } else { self.views.insert(key, vec![current]) };
@@ -248,7 +249,7 @@ impl Memory {
         let (rules, mut excluded) = (self.rules_of(view)?, Vec::new());
         for (path, node) in entries.iter().filter(|(path, _)| !is_reserved(path.name())) {
             let old_path = view.path.join(path.name());
-            if rules.excludes(&old_path, node.is_dir()) {
+            if rules.excludes(&old_path, node.is_dir()) || !node.is_dir() && rules.excludes_original_of(&old_path) {
                 excluded.push(path.clone());
             } else if node.is_dir() {
                 let views = self.views.entry(node.id).or_default();

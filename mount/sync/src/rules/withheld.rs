@@ -12,6 +12,7 @@ use crate::moves::is_pruned;
 use crate::node::{FileId, Item, Items, Node, Side, Skip};
 use crate::path::{RelPath, Scope};
 use crate::plan::{Action, Plan, Step};
+use crate::policy::is_build_output;
 use crate::state::{Note, State};
 use anyhow::Result;
 use proto::message::FileKind;
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub const REASON: &str = "it may be private, because it or its original was ignored or unselected, or sync has lost its records; add it to a .kfsignore, or run kfs sync with --allow-uploads";
+pub const REASON: &str = "it may be private, because it or its original was ignored or unselected, or sync has lost its records; add it to a .kfsignore, or run kfs sync with --allow-uploads --hold PATH";
 
 /// For each name, the directories that have it.
 type Names = BTreeMap<RelPath, BTreeSet<Dir>>;
@@ -113,7 +114,8 @@ impl Withheld {
         let recorded = self.names.iter().flat_map(|(name, dirs)| dirs.iter().map(|dir| dir.path.join(name.bytes())));
         let scanned = items.iter().filter(|(_, item)| item.skip == Some(Skip::Withheld)).map(|(path, _)| path.clone());
         let private = recorded.filter(|path| items.get(path).is_none_or(|item| item.skip != Some(Skip::Ignored)));
-        let found = copies::find(disk, &private.chain(scanned).collect(), &uploads);
+        let found =
+            copies::find(disk, &private.chain(scanned).filter(|path| !is_build_output(disk, path)).collect(), &uploads);
         found.iter().for_each(|path| _ = items.entry(path.clone()).and_modify(|item| item.skip = Some(Skip::Withheld)));
         found
     }

@@ -14,11 +14,12 @@ use proto::NamespaceId;
 use std::collections::{BTreeMap, BTreeSet};
 
 const CURRENT_PATH: &str = "a share has this path, but this is another directory; rename it with `mv` to keep it private, \
-                            or run kfs sync with --allow-uploads to make it the share's content";
-const REPLACED: &str = "another directory has replaced this share; run kfs sync with --allow-uploads to make it the share's \
-                        content, or with --undo-deletes to get the share's files back and keep the new ones private";
-const LAST_PATH: &str = "a share had this path, but this is another directory; create its remote path with `kfs mkdir` to \
-                         keep it private, or run kfs sync with --allow-uploads to share it as before";
+                            or run kfs sync with --allow-uploads --hold PATH to make it the share's content";
+const REPLACED: &str = "another directory has replaced this share; run kfs sync with --allow-uploads --hold PATH to make it \
+                        the share's content, or with --undo-deletes --hold PATH to get the share's files back and keep \
+                        the new ones private";
+const LAST_PATH: &str = "a share had this path or name, but this is another directory; create its remote path with \
+                         `kfs mkdir` to keep it private, or run kfs sync with --allow-uploads --hold PATH to share it as before";
 
 #[derive(Default)]
 pub struct Joins {
@@ -97,8 +98,26 @@ impl Context<'_> {
         let (item, known) = (&items[path], self.remote.links.share_of(local.id, path));
         let Some(root) = item.now.remote else {
             let is_nested = || path.ancestry().any(|dir| items.get(&dir).is_some_and(Item::is_share));
+            let is_missing = |id: FileId, at: &RelPath| {
+                self.base.get(at).is_ok_and(|base| base.is_some())
+                    && stat(&self.disk.join(at)).is_err()
+                    && items.values().all(|item| item.now.local.is_none_or(|node| node.id != id || !id.has_birth()))
+            };
+            let is_moved = |old: &RelPath| {
+                local.id.has_birth()
+                    || items
+                        .get(old)
+                        .is_some_and(|item| item.before(Side::Local).is_some_and(|node| node.id == local.id))
+            };
+            if item.base.is_none()
+                && known.is_none()
+                && !is_nested()
+                && !self.base.paths_of(Side::Local, local)?.iter().any(is_moved)
+            {
+                self.remote.links.claim_namesake(path, is_missing);
+            }
             let last = self.remote.links.last_at(path).filter(|_| known.is_none() && !is_nested());
-            let Some(share) = last else { return Ok(None) };
+            let Some(share) = last.filter(|_| item.frozen != Some(Side::Remote)) else { return Ok(None) };
             self.remote.list_shares().await?;
             return Ok(self.remote.origin_of(share).map(|_| share));
         };

@@ -67,6 +67,7 @@ fn a_slow_extraction_waits_for_its_ignore_file() {
     Laptop::test(async |laptop| {
         laptop.settle().await.unwrap();
         laptop.sh("mkdir team/new");
+        sleep_ms(5000).await;
         for number in 0..12_u32 {
             sleep_ms(400).await;
             laptop.sh(&format!("mkdir -p team/new/secrets; echo more >>team/new/secrets/{}", number.min(5)));
@@ -260,5 +261,28 @@ fn build_output_needs_no_answer_after_a_checkout() {
         laptop.sh("git -C work checkout -q old");
         assert_eq!(laptop.settle().await.unwrap().named(), ["work/dist".into()]);
         assert!(laptop.device.passes_flush() && !laptop.server().await.contains("secret"));
+    });
+}
+
+#[test]
+fn neither_a_lookalike_nor_git_explains_a_move_to_an_ignored_path() {
+    for script in ["cp b template; mv b done.key/", "git mv b done.key/"] {
+        Laptop::test(async |laptop| {
+            laptop.sh("cd work; mkdir done.key; git init -q --template=; git add .");
+            laptop.sync().await;
+            laptop.sh(&format!("cd work; sed -i s/B/final/ b; {script}"));
+            assert_eq!(laptop.settle().await.unwrap().named(), ["work/b".into()], "{script}");
+            assert!(laptop.server().await.contains("work/b=B"));
+            laptop.device.answer_at("work/b", Decision::Allow);
+            assert_eq!(laptop.sync().await.named(), []);
+        });
+    }
+}
+
+#[test]
+fn a_backup_stays_private_without_its_original_and_its_rule() {
+    Laptop::test(async |laptop| {
+        laptop.sh("echo secret >my.key.bak; rm .kfsignore");
+        assert_eq!(laptop.sync().await.named(), ["my.key.bak".into()]);
     });
 }

@@ -14,6 +14,8 @@ pub struct Model {
     pub open: Vec<Change>,
     /// The contents that a folder has ignored at some time since the last check.
     pub ignored: BTreeSet<(Place, Content)>,
+    /// The secrets below each ignore file that was removed since the last check. Writing it again completes a save.
+    pub removed_rules: BTreeSet<(RelPath, Content)>,
 }
 
 /// Shared by a file's versions.
@@ -92,7 +94,12 @@ impl Model {
                 let is_synced = place == Place::Server || !self.ignored.contains(&(place, content.clone()));
                 destroyed.extend((is_synced && !files::has(after, content)).then(|| (path.clone(), content.clone())));
             }
-            if version.secret_of == Some(place) && releases(edit, path, before) {
+            let (is_own, rule) = (version.secret_of == Some(place), (target.clone(), content.clone()));
+            let completes_save = matches!(edit, Edit::Write { .. }) && self.removed_rules.contains(&rule);
+            if is_own && matches!(edit, Edit::Remove(_)) && is_ignored(before, path) && !is_ignored(after, path) {
+                self.removed_rules.insert(rule);
+            }
+            if is_own && (completes_save || releases(edit, path, before)) {
                 version
                     .secret_of
                     .take_if(|_| files::copies(after, content).iter().any(|(at, _)| !is_ignored(after, at)));

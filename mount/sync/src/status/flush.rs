@@ -94,7 +94,7 @@ fn judge(report: &Report) -> Verdict {
     }
     let mut skipped = report.skipped.clone();
     skipped.items.retain(|line| omits_content(&line.reason));
-    skipped.count -= report.skipped.items.len() - skipped.items.len();
+    skipped.count -= report.skipped.items.len() - skipped.items.len() + report.unlisted_harmless;
     require_empty(&report.errors, "paths could not be synced")?;
     require_empty(&report.pending, "paths are still pending")?;
     require_empty(&skipped, "paths are skipped")?;
