@@ -142,6 +142,7 @@ impl Deletions {
     }
 
     pub fn save(&mut self, state: &mut State) -> Result<()> {
+        self.doubts.save(state)?;
         let (held, files) = (self.guard.held(), self.guard.held_files());
         if *held != self.stored {
             state.store(Note::Held, held)?;

@@ -66,6 +66,7 @@ pub enum Note {
     HasLostRecords = 10,
     Checkpoints = 13,
     ShareClaims = 14,
+    WatchedMoves = 15,
 }
 
 /// See [`Meta::horizon`]. Each share below the root has its own feed.

@@ -162,9 +162,9 @@ fn a_folder_follows_the_rename_of_a_directory_above_its_share() {
 #[test]
 fn questions_are_answered_by_path() {
     let user = User::add(shared(), "sync-answers");
-    user.sh("mkdir a; echo '*.key' >a/.kfsignore; touch a/{file,other,1.key}");
+    user.sh("mkdir a; echo '*.key' >a/.kfsignore; touch a/{other,1.key}; seq 9 >a/file");
     user.pair(&["a"]);
-    user.sh("rm a/{file,.kfsignore}; touch a/2.key");
+    user.sh("rm a/{file,.kfsignore}; seq 9 >a/2.key");
     user.fails("sync a --once --allow-uploads --hold 1.key", "1 path was not synced");
     let _syncer = user.keep_syncing("a");
     user.output("sync a --allow-deletes --hold file");

@@ -1,6 +1,6 @@
 //! Keeps a missing file on the server while it may have become a file that is not uploaded.
 //!
-//! Only the [`Checkpoints`] are stored. They stand still during a doubt, so each start finds that again.
+//! The stored [`Checkpoints`] stand still during a doubt, so each start finds that again.
 
 use super::successors::{self, NewFile, Place};
 use crate::disk::Disk;
@@ -31,6 +31,9 @@ pub struct Doubts {
     unexplained: Paths,
     pub checkpoints: Checkpoints,
     full_scan_nanos: Option<i64>,
+    /// The missing files whose move sync has seen. A restart must not forget that.
+    watched: BTreeSet<RelPath>,
+    stored_watched: BTreeSet<RelPath>,
 }
 
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
@@ -62,7 +65,15 @@ struct Doubt {
 impl Doubts {
     pub fn load(state: &mut State) -> Result<Doubts> {
         let checkpoints = state.load(Note::Checkpoints)?;
-        Ok(Doubts { kept: BTreeMap::new(), unexplained: Paths::new(), checkpoints, full_scan_nanos: None })
+        let watched: BTreeSet<RelPath> = state.load(Note::WatchedMoves)?;
+        Ok(Doubts {
+            stored_watched: watched.clone(),
+            watched,
+            kept: BTreeMap::new(),
+            unexplained: Paths::new(),
+            checkpoints,
+            full_scan_nanos: None,
+        })
     }
 
     /// A deletion is judged again after each scan of its successor. The reverse would repeat a failing upload forever.
@@ -78,12 +89,21 @@ impl Doubts {
         }
     }
 
+    pub fn save(&mut self, state: &mut State) -> Result<()> {
+        if self.watched != self.stored_watched {
+            state.store(Note::WatchedMoves, &self.watched)?;
+            self.stored_watched = self.watched.clone();
+        }
+        Ok(())
+    }
+
     fn keeps(&self, path: &RelPath) -> bool {
         self.kept.contains_key(path) || path.below(&self.kept).next().is_some()
     }
 
     pub fn planned(&mut self, scope: &Scope, unexplained: Paths) {
         self.kept.retain(|path, _| !scope.covers(path) || unexplained.contains_key(path));
+        self.watched.retain(|path| !scope.covers(path) || unexplained.contains_key(path));
         self.unexplained = unexplained;
     }
 
@@ -106,19 +126,24 @@ impl Doubts {
                 let earlier = self.kept.remove(&path);
                 let has_birth = |it: &RelPath| items[it].before(Side::Local).is_some_and(|node| node.id.has_birth());
                 let departure = path.ancestry().take_while(has_birth).find_map(|it| context.watcher?.departure(&it));
+                let is_moved = self.watched.contains(&path)
+                    || matches!(departure, Some(Departure::Left { .. } | Departure::Renamed(_)));
+                let is_by_git = self.unexplained[&path] != Deletion::File;
                 let seen_nanos = match departure {
                     Some(Departure::Left { after_nanos }) => self.checkpoints.complete_nanos.max(after_nanos),
                     _ => self.checkpoints.complete_nanos,
                 };
                 let fits = |file: &&NewFile| {
+                    // Builds and checkouts make unrelated files all the time.
+                    let needs_likeness = !is_moved && (is_by_git || file.place == Place::Ignored);
                     file.may_continue(old, seen_nanos.min(now))
-                        && (self.unexplained[&path] == Deletion::File
-                            || file.resembles(&path, &items[&path], context.disk))
+                        && (!needs_likeness || file.resembles(&path, &items[&path], context.disk))
                         && earlier.as_ref().is_none_or(|doubt| doubt.admits(file, &path, items))
                 };
                 let Some(file) = by_name.get(path.name()).copied().into_iter().chain(&files).find(fits) else {
                     continue;
                 };
+                self.watched.extend(is_moved.then(|| path.clone()));
                 let to = &file.path;
                 let known = earlier.as_ref().filter(|doubt| doubt.successor == *to);
                 let expects_upload = known.map_or(file.place == Place::Synced, |doubt| doubt.expects_upload);

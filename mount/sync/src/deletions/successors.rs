@@ -1,5 +1,4 @@
-//! Finds the new local files that a missing file may have become. A save can change the inode, the size and all
-//! content, so only times rule a file out.
+//! Finds the new local files that a missing file may have become.
 
 use crate::disk::{Disk, is_mountpoint};
 use crate::folder::Pairing;

@@ -7,7 +7,7 @@ use crate::Decision;
 
 #[test]
 fn an_ordinary_day_asks_no_question() {
-    const DAY: [&str; 11] = [
+    const DAY: [&str; 12] = [
         "mkdir src; seq 9 | tee src/{main,old}.c notes; printf '*.o\nbuild/\n*.txt\n' >.gitignore
          ln -s .gitignore .kfsignore; git init -q --template= -b main; git add .; git commit -qm one",
         "mkdir build; echo secret | tee src/{main,old}.o build/app; echo plan >plan.txt",
@@ -17,6 +17,7 @@ fn an_ordinary_day_asks_no_question() {
         "git checkout -q main; rm -r build; mkdir build; echo secret >build/app",
         "git checkout -q topic",
         "mv src lib",
+        "rm c.log; echo secret >lib/new.o",
         "sed -i s/2/two/ notes; mv notes docs/todo",
         r#"rules=$(grep -v txt .gitignore); echo "$rules" >.gitignore; touch -d @1600003600 .gitignore"#,
         "echo '!kept.key' >../club/.kfsignore; echo kept >../club/kept.key",
@@ -84,7 +85,7 @@ fn a_saved_file_that_moves_to_an_unsynced_path_stays_on_the_server() {
     for (target, answer) in [("club/other", Answer::AllowDeletes), ("club/z.key", Answer::UndoDeletes)] {
         Laptop::test(async |laptop| {
             laptop.device.new_choice = Some(Choice::Only(vec!["work".into()]));
-            laptop.sync().await;
+            laptop.settle().await.unwrap();
             laptop.sh(&format!("seq 9999 >new; mv new work/b; mv work/b {target}"));
             for _ in 0..2 {
                 assert_eq!(laptop.sync().await.paths("skipped"), ["work/b".into()]);
@@ -213,7 +214,7 @@ fn copies_of_a_private_file_wait_for_their_own_answers() {
 #[test]
 fn doubtful_deletions_are_answered_one_by_one() {
     Laptop::test(async |laptop| {
-        laptop.sh("rm a work/b club/e; touch new.key");
+        laptop.sh("mkdir new.key; cp a work/b club/e new.key; rm a work/b club/e");
         assert_eq!(laptop.settle().await.unwrap().paths("skipped").len(), 3);
         laptop.device.answer_at("a", Decision::Allow);
         laptop.device.answer_at("work", Decision::Undo);
