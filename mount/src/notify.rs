@@ -71,7 +71,8 @@ impl Notifier {
         Ok(notifier)
     }
 
-    /// Call this before a lookup's reply, so that a watch on a share misses nothing from its start.
+    /// Records a name that a lookup found and, for a share's root, follows that share's change feed. Call this before
+    /// replying, so that a new inotify watch on the share misses nothing.
     pub async fn found(self: &Arc<Self>, dir: u64, name: &[u8], stat: &Stat) {
         self.emitter.names().add(dir, name, stat);
         let ino = Ino(stat.ino);
@@ -139,7 +140,8 @@ impl Notifier {
         }
     }
 
-    /// A watch keeps its inode in the kernel, so a share that the kernel has forgotten has none.
+    /// Waits until the share at `root` is inaccessible or the kernel has dropped its inode. An inotify watch pins its
+    /// inode, so nobody watches a dropped share. Never returns for the mount's root.
     async fn until_unused(&self, root: Ino) {
         if root == self.volumes.root().mounted_dir() {
             return std::future::pending().await;

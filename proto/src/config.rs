@@ -1,6 +1,6 @@
 //! Configuration of all programs, in one place.
 //!
-//! In rising order: `/etc/kfs/config.toml`, `kfs/config.toml` in the user's
+//! The sources are, from lowest to highest precedence: `/etc/kfs/config.toml`, `kfs/config.toml` in the user's
 //! configuration directory (or only the file named by `--config` or `KFS_CONFIG`), the environment, the command line.
 //! Each source is a layer of [`Options`], and overrides only the settings that it contains. An error names its file,
 //! line and key.
@@ -90,7 +90,7 @@ pub struct Config {
     pub kafka: Properties,
     pub server: ServerConfig,
     pub mount: MountConfig,
-    /// The files that were read, in rising order.
+    /// The configuration files that were read. Later ones override earlier ones.
     pub files: Vec<PathBuf>,
 }
 

@@ -297,7 +297,7 @@ impl Connection {
     }
 
     fn stop_tasks(&self) {
-        self.inbox.set_reading(None);
+        self.inbox.set_consumed_partitions(None);
         self.session.delivery.stop();
         lock(&self.tasks).drain(..).for_each(|task| task.abort());
         self.inbox.replace_readers(Vec::new());

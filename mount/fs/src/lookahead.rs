@@ -100,7 +100,7 @@ impl Lookahead {
     ) -> Result<Position, FsError> {
         // The order matters: a prefetch caches its reply before it stops counting as in flight.
         let is_requested = self.is_prefetching(ino) || self.meta.known_version(ino).is_some();
-        // The request that the program waits for is sent first, apart from the prefetches.
+        // Send the request that the program waits for before the prefetches, and separately from them.
         let request = (!is_requested).then(|| self.meta.request_version(ino));
         self.prefetch_neighbours(ino, wants_data, true);
         let request = match request {

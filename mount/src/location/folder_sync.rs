@@ -13,7 +13,8 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(30);
 const NOTICE_AFTER: Duration = Duration::from_secs(2);
 
-/// All methods take remote paths, and do nothing for those that no synced folder is known to have.
+/// Waits for the sync of the folder that a command runs in. The methods take remote paths, and ignore those that do not
+/// overlap the folder.
 #[derive(Default)]
 pub struct FolderSync {
     dir: PathBuf,
@@ -37,7 +38,8 @@ impl FolderSync {
         Ok(())
     }
 
-    /// Also refuses while sync is still at work there, because a late upload could undo the restore.
+    /// Like [`Self::before_reading`], but fails if sync is still busy with `paths`, because a late upload could undo
+    /// the restore.
     pub async fn before_replacing(&self, paths: &[OsString], reporter: &dyn Reporter) -> Result<()> {
         let lag = self.wait(paths, reporter).await?;
         ensure!(lag != Some(Lag::Busy), "nothing was restored: {}, or stop it", Lag::Busy.describe(&self.dir));
@@ -77,7 +79,7 @@ impl FolderSync {
         Ok(waiting.await?)
     }
 
-    /// Relative to the folder. A path above it stands for all of it.
+    /// Makes remote paths relative to the folder. An ancestor of the folder becomes the empty path: the whole folder.
     fn local(&self, paths: &[OsString]) -> Vec<PathBuf> {
         let local = |path: PathBuf| {
             let root = self.remote_root.as_ref()?;

@@ -34,7 +34,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const PARTIAL_DIR: &str = "partial";
-/// For a folder that always has events waiting.
+/// Unused temporary files are removed at least this often, even if events are always waiting.
 const MAX_TIDY_INTERVAL: Duration = Duration::from_secs(600);
 
 pub struct Transfers {
@@ -129,7 +129,7 @@ pub async fn extent_ids(tree: &Tree, path: &RelPath, ino: Ino, size: u64) -> Res
     Ok(ids)
 }
 
-/// Only the base of such a file lists its extents.
+/// Whether a file is larger than one chunk. Sync records extent ids only for such files.
 pub fn has_several_blocks(size: u64) -> bool {
     size > CHUNK_BYTES as u64
 }

@@ -26,6 +26,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+/// A dump's first byte. Each constant is named after the machine version that introduced the format.
 const FORMAT_V1: u8 = 2;
 const FORMAT_V2: u8 = 3;
 const FORMAT_V3: u8 = 4;

@@ -34,7 +34,8 @@ impl IngestPosition {
 /// The ingest position of each partition.
 pub(super) type Ingested = BTreeMap<u32, IngestPosition>;
 
-/// Full buffers that may wait for a bucket. Content in requests cannot stay in Kafka without delaying deletions.
+/// How many packs' worth of content may be buffered while the bucket refuses uploads. Beyond that, an inline chunk
+/// blocks the apply loop, and with it the deletions that could free space.
 const REFUSED_BUFFERS: usize = 8;
 
 /// Whether content may become a pack.
@@ -163,7 +164,7 @@ impl Buffers {
         }
     }
 
-    /// Makes the refused content the next pack.
+    /// Makes the writer try again to pack the buffered content, including what the bucket refused.
     pub fn retry_packing(&mut self) {
         self.packing = Packing::RetryDue;
     }
@@ -184,7 +185,8 @@ impl Buffers {
         self.waiting_bytes() >= buffers * limits().pack_bytes
     }
 
-    /// Content that is being retried counts, or each retry would admit another buffer.
+    /// The bytes that wait for the writer. They include a pack that is being retried; otherwise, each retry would admit
+    /// another buffer.
     fn waiting_bytes(&self) -> usize {
         let retried = self.writing.as_ref().filter(|_| self.packing == Packing::RetryDue);
         self.filling.bytes + retried.map_or(0, |buffer| buffer.bytes)
@@ -272,7 +274,7 @@ impl Buffers {
         self.scrubbed
     }
 
-    /// A record of this partition has freed a chunk.
+    /// Notes that a record of this partition has freed a chunk.
     pub fn note_freed(&mut self, partition: u32, name: ChunkName) {
         self.freed.entry(partition).or_default().push(name);
     }

@@ -28,7 +28,8 @@ impl Packs {
         }
     }
 
-    /// A volatile log would drop waiting uploads and its checkpoints need them, so they may use all of the reserve.
+    /// Lets uploads use the disk's whole reserve if the log is volatile. They cannot wait in such a log: it would drop
+    /// them, and checkpoints must include them.
     pub(crate) fn with_volatile_log(mut self, is_volatile: bool) -> Packs {
         self.is_log_volatile = is_volatile;
         self
@@ -77,7 +78,7 @@ impl Packs {
         self.shared.disk.databases.usable_bytes(&self.shared.dir).filter(|_| self.is_local())
     }
 
-    /// Completes a reply's payload if it is a `RelocationCost`.
+    /// Fills in `spare_disk_bytes` if the reply's payload is a `RelocationCost`.
     pub(crate) fn add_spare_bytes(&self, answer: &Reply, payload: Bytes) -> Bytes {
         if matches!(answer.result, Ok(Outcome::Done))
             && (1..=MAX_COST_BYTES).contains(&payload.len())
@@ -95,7 +96,7 @@ impl Packs {
 
     /// The space that is left once the buffers are written.
     fn space(&self) -> Option<Space> {
-        // In this order, a pack that is written meanwhile counts at least once.
+        // Measure the buffers before the disk, so that a pack that is written in between counts at least once.
         let buffered = self.is_local().then(|| self.buffered_bytes())?;
         let space = self.shared.disk.databases.space(&self.shared.dir)?;
         Some(space.without(buffered as u64))

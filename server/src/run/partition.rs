@@ -223,7 +223,7 @@ impl Partition {
         self.checkpoint_soon(now);
     }
 
-    /// Lets the next checkpoint be taken as if a sync waited for it.
+    /// Makes the next checkpoint due within `SYNC_COALESCE`, as a `Sync` request does.
     pub fn checkpoint_soon(&mut self, now: Instant) {
         self.sync_since.get_or_insert(now);
     }
@@ -242,7 +242,7 @@ impl Partition {
         if self.store.changed_bytes() >= CHECKPOINT_THRESHOLD_BYTES {
             return Some(since);
         }
-        // Partitions differ a little, so that their checkpoints do not coincide.
+        // Each partition adds a different delay, so that their checkpoints do not coincide.
         let stagger = Duration::from_millis(u64::from(self.number) * 40);
         let every = match (client, self.machine.volatile()) {
             (true, true) => CHECKPOINT_EVERY_VOLATILE,
@@ -290,8 +290,8 @@ impl Partition {
         Some(PendingCheckpoint { boundary, last_hash, machine, rows: self.store.freeze() })
     }
 
-    /// Finishes a checkpoint, and returns the replies that waited for it and its boundary. Without `with_uploads` those
-    /// replies are dropped, and their clients retry.
+    /// Finishes a checkpoint. Returns the deferred replies that it covers, and the checkpoint's boundary. If it lacks
+    /// uploads that it had to include (`with_uploads` is false), the replies are dropped and their clients retry.
     pub fn end_checkpoint(
         &mut self,
         written: WrittenCheckpoint,

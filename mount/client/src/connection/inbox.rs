@@ -80,8 +80,8 @@ impl Inbox {
     }
 
     /// Tells the shares which session's partitions this inbox reads.
-    pub fn set_reading(&self, link: Option<&Link>) {
-        self.routes.set_reading(link);
+    pub fn set_consumed_partitions(&self, link: Option<&Link>) {
+        self.routes.set_consumed_partitions(link);
     }
 
     fn receive_record(&self, link: &Link, record: Record) {

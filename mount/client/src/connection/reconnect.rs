@@ -49,7 +49,7 @@ impl Reconnector {
         let readers = self.inbox.subscribe(&link, self.home.as_ref().map(|home| &home.inbox)).await?;
         let start_readers = || {
             self.inbox.replace_readers(readers);
-            self.inbox.set_reading(Some(&link));
+            self.inbox.set_consumed_partitions(Some(&link));
         };
         let opened = self.session.open(&link, ticket, start_readers).await;
         opened.map_err(|error| ConnectError::Protocol { reason: error.to_string() })

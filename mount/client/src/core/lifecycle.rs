@@ -131,7 +131,7 @@ impl Lifecycle {
         Some(Action::Send { number: RequestNo(0), frame: open.frame.clone(), journaled: Vec::new(), is_resend: true })
     }
 
-    /// The server has replied to a record that was first sent at `sent_ms`.
+    /// Notes that the server has replied to a record that was first sent at `sent_ms`.
     pub fn note_reply(&mut self, sent_ms: u64) {
         self.alive_ms = if self.open.is_some() { sent_ms } else { self.alive_ms.max(sent_ms) };
     }
@@ -152,7 +152,7 @@ impl Lifecycle {
             self.past_sessions.push_back((session, self.alive_ms));
         }
         self.predecessors.push(session);
-        // Keep the oldest ones, because requests were numbered in them.
+        // Drop the second newest session. The oldest must stay, because the unacknowledged requests were sent in them.
         if self.predecessors.len() > Open::MAX_PREDECESSORS {
             self.predecessors.remove(Open::MAX_PREDECESSORS - 1);
         }
@@ -179,7 +179,8 @@ impl Lifecycle {
         names
     }
 
-    /// The server counts from the session's end, which follows `alive_ms`. Half of the time is left for the request to arrive.
+    /// Whether an ended session's chunks are too old to reference. The server accepts them for `reference_ttl_ms` from
+    /// the session's end, which is after `alive_ms`. The client keeps half of that time for its request to arrive.
     fn have_chunks_expired(&self, session: SessionId, last_received_ms: u64) -> bool {
         let is_long_ago = |alive_ms: u64| last_received_ms.saturating_sub(alive_ms) >= self.reference_ttl_ms / 2;
         !planted(Bug::QuotedForEver)

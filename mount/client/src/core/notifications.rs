@@ -157,7 +157,8 @@ impl Notifications {
         self.replay.defers_quota(of)
     }
 
-    /// The journals' changes are all queued, up to the order `last_order`. Returns the deferred quota notices.
+    /// Notes that all changes from orphaned journals are queued, with sequence numbers up to `last_order`. Returns the
+    /// resources whose `Limited` notification was deferred meanwhile.
     pub fn adopted(&mut self, last_order: u64) -> PerResource<bool> {
         self.replay.adopted(last_order)
     }

@@ -19,7 +19,7 @@ pub fn qualify(text: String, is_before_sharing: bool) -> String {
     if is_before_sharing { text.replacen('@', HOME_ID_PREFIX, 1) } else { text }
 }
 
-/// Oldest first. Empty if `share` is the home itself.
+/// The path's versions from before its folder was shared, oldest first. Empty if `share` is the home itself.
 pub async fn versions(home: &Tree, share: &Tree, path: &OsStr) -> Result<Vec<NamedVersion>> {
     if !share.root.namespace().is_share() {
         return Ok(Vec::new());
@@ -30,9 +30,9 @@ pub async fn versions(home: &Tree, share: &Tree, path: &OsStr) -> Result<Vec<Nam
     Ok(found)
 }
 
-/// The home at `mark`, rooted so that it resolves `paths`. `None` if it does not have the first one.
+/// The home's tree at `mark`, rooted so that it resolves the share's `paths`. `None` if it lacks the first path.
 ///
-/// Only an id from [`versions`] selects something outside the original folder, which was never meant to be shared.
+/// Files outside the original folder were never meant to be shared, so only an id from [`versions`] selects them.
 pub async fn open(
     home: &Tree,
     share: &Tree,
@@ -62,7 +62,7 @@ pub async fn open(
 }
 
 async fn version_at(home: &Tree, share: &Tree, path: &OsStr, mark: Mark) -> Result<Option<NamedVersion>> {
-    // No mark may show a recent rename yet.
+    // Set a mark, because the path may have been renamed since the last one.
     share.session.mark_now().await?;
     let ((former, until), is_root) = (former_path(home, share, path).await?, share.names(path)?.is_empty());
     Ok(versions::at_mark(home, &former, mark).await?.filter(|named| is_original(named, is_root, until)))

@@ -30,7 +30,7 @@ use writer::Writer;
 
 const PRIVATE_MODE: u32 = 0o600;
 
-/// Errors from the server are [`SessionError`]s without a path.
+/// Uploads files to one namespace. Errors from the server are [`SessionError`]s without a path.
 #[derive(Clone)]
 pub struct Uploader {
     requests: Requests,
@@ -52,16 +52,16 @@ pub struct Target {
 #[derive(Clone, Copy)]
 pub enum Overwrite {
     Always,
-    /// Fails with `Exists`.
+    /// The upload fails with `Exists` if the name is taken.
     Never,
-    /// Fails with `Conflict`.
+    /// The upload fails with `Conflict` unless the target is in the expected state.
     Only(Expected),
 }
 
 /// What a file keeps of the owner, group, mode, ACL and extended attributes of the file that it replaces.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Inherit {
-    /// The name was free, which saves a lookup.
+    /// The caller found no file to replace, so the upload need not look one up.
     Nothing,
     AllButMode,
     All,
@@ -84,14 +84,14 @@ pub enum Block {
 
 /// Complete content that waits for its name.
 pub enum Uploaded {
-    /// It travels in the request that creates the file.
+    /// A small file's content, which is sent in the request that creates the file.
     Buffered(Vec<u8>),
     Stored(Box<TemporaryFile>),
 }
 
 pub struct TemporaryFile {
     temporary: Temporary,
-    /// As of its creation.
+    /// The attributes that the file had when it was created.
     attr: Attr,
     /// The size, if the writes have not set it.
     size: Option<u64>,
@@ -251,7 +251,7 @@ impl Uploader {
         let result = finish.await;
         match &result {
             Ok(_) => temporary.release(),
-            // The next attempt resumes it.
+            // Keep the temporary file, so that the next attempt can resume.
             Err(SessionError::Failed(_)) if temporary.key.is_some() => {}
             Err(_) => temporary.discard().await,
         }

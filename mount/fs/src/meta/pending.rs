@@ -144,7 +144,7 @@ impl Pending {
     }
 
     /// The name's target, if a change after the request numbered `order` has set it.
-    pub fn name_after(&self, dir: Ino, name: &Cursor, order: u64) -> Option<Target> {
+    pub fn target_set_after(&self, dir: Ino, name: &Cursor, order: u64) -> Option<Target> {
         let (last, target) = self.names.get(&(dir, name.clone()))?.back()?;
         (*last > order).then_some(*target)
     }
@@ -234,8 +234,8 @@ mod tests {
         pending.name(DIR, a.clone(), 4, None);
         pending.name(DIR, b.clone(), 4, Some((FILE, FileKind::File)));
         pending.name(Ino(2), b.clone(), 4, None);
-        assert_eq!(pending.name_after(DIR, &a, 2), Some(None));
-        assert_eq!(pending.name_after(DIR, &a, 4), None);
+        assert_eq!(pending.target_set_after(DIR, &a, 2), Some(None));
+        assert_eq!(pending.target_set_after(DIR, &a, 4), None);
         let mut names = pending.names_of(DIR, 0);
         names.sort_by_key(|(name, _)| name.name.as_bytes().to_vec());
         assert_eq!(names, [(a.clone(), None), (b.clone(), Some((FILE, FileKind::File)))]);
@@ -243,7 +243,7 @@ mod tests {
         let at = Position { epoch: Epoch(1), partition: 0, offset: 9, index: 0 };
         pending.complete_change(&touches(&[&a]), 3, Some(at));
         pending.complete_change(&touches(&[&a, &b]), 4, None);
-        assert_eq!((pending.name_after(DIR, &a, 0), pending.names_of(DIR, 0).len()), (None, 0));
+        assert_eq!((pending.target_set_after(DIR, &a, 0), pending.names_of(DIR, 0).len()), (None, 0));
         assert!(pending.predates_acknowledged(Position { offset: 8, ..at }) && !pending.predates_acknowledged(at));
     }
 }

@@ -30,7 +30,7 @@ pub enum InodeReservation {
 impl InodeReservation {
     /// Takes one inode from the session's reservation, unless that is done already. Returns whether an inode is
     /// reserved.
-    pub fn find(&mut self, client: &Client) -> bool {
+    pub fn try_reserve(&mut self, client: &Client) -> bool {
         if !matches!(self, InodeReservation::Found(_)) {
             *self = client.take_room(Resource::Inodes, 1).map_or(InodeReservation::Missing, InodeReservation::Found);
         }
@@ -74,7 +74,7 @@ impl Meta {
                 Found::Absent => {}
                 Found::Entry(_) | Found::Inode(_) => return Some(Err(Refusal::Exists)),
             }
-            if !reservation.find(self.context.client()) {
+            if !reservation.try_reserve(self.context.client()) {
                 return None;
             }
             let ino = self.context.client().take_ino()?;

@@ -172,7 +172,7 @@ impl Fs {
     ) -> Result<Attr, FsError> {
         let volume = self.volume(dir);
         loop {
-            let has_reservation = reservation.find(volume.client());
+            let has_reservation = reservation.try_reserve(volume.client());
             let new = NewInode { reserved: has_reservation, ..new.clone() };
             match volume.meta().create_remotely(dir, name, new, reservation.take(), timeout).await {
                 // Other sessions may hold unused reservations. Request them only now, because an existing name needs no

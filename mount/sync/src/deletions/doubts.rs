@@ -1,6 +1,7 @@
 //! Keeps a missing file on the server while it may have become a file that is not uploaded.
 //!
-//! The stored [`Checkpoints`] stand still during a doubt, so each start finds that again.
+//! Such a postponed deletion is a *doubt*, and the new file is its *successor*. The stored [`Checkpoints`] do not
+//! advance while a doubt exists, so a restarted sync finds the doubt again.
 
 use super::successors::{self, NewFile, Place};
 use crate::disk::Disk;
@@ -20,7 +21,7 @@ use proto::message::FileKind;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The times of files come from a coarser clock.
+/// The margin for comparing file timestamps with the current time, because they come from a coarser clock.
 const TICK_NANOS: i64 = 20_000_000;
 /// Further doubts of one round appear only in the status.
 const MAX_NOTICES: usize = 20;
@@ -38,9 +39,9 @@ pub struct Doubts {
 
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Checkpoints {
-    /// No synced file was missing then.
+    /// The last time at which no synced file was missing, as shown by a full scan.
     pub complete_nanos: i64,
-    /// Every earlier save of a synced file is on the server.
+    /// Every save of a synced file before this time is on the server.
     pub uploaded_nanos: i64,
 }
 
@@ -76,7 +77,8 @@ impl Doubts {
         })
     }
 
-    /// A deletion is judged again after each scan of its successor. The reverse would repeat a failing upload forever.
+    /// Adds a doubtful deletion to `scope` if the user has answered, or a scan of its successor may resolve it. It
+    /// never adds the successor, because that would repeat a failing upload forever.
     pub fn begin_round(&mut self, scope: &mut Scope, has_answer: bool) {
         if scope.is_everything() {
             self.full_scan_nanos = Some(host::now_nanos() - TICK_NANOS);
@@ -168,7 +170,8 @@ impl Doubts {
         Ok(())
     }
 
-    /// No other deletion is left. Without `has_failures`, no upload is either.
+    /// Advances the checkpoints to the last full scan, unless a doubt remains. Call this when all deletions but the
+    /// doubtful ones are done. With `has_failures`, uploads may be missing, so `uploaded_nanos` does not advance.
     pub fn settled(&mut self, state: &mut State, has_failures: bool) -> Result<()> {
         if let Some(complete_nanos) = self.full_scan_nanos.take_if(|_| self.kept.is_empty()) {
             let uploaded_nanos = if has_failures { self.checkpoints.uploaded_nanos } else { complete_nanos };
@@ -217,7 +220,8 @@ impl Doubts {
 }
 
 impl Doubt {
-    /// Later files count only as further saves of the successor. Otherwise, a busy folder would delete nothing.
+    /// Whether `file` can be the successor. A file created at a synced path after the doubt arose counts only if it
+    /// looks like another save of the same file. Otherwise, a busy folder would delete nothing.
     fn admits(&self, file: &NewFile, missing: &RelPath, items: &Items) -> bool {
         let is_unsent = items.get(&file.path).is_none_or(|item| item.base.is_none());
         file.node.id.birth_nanos <= self.noticed_nanos

@@ -238,8 +238,8 @@ impl Machine {
         if !request.is_barrier() {
             self.clients.sessions.note_contended(txn.ctx.now, leases);
         }
-        // The index cannot overflow into its frame number: the queue's size is bounded, and each change takes more than
-        // four bytes of it.
+        // The index's low 24 bits count effects, and cannot overflow into the frame number: a transaction resumes only
+        // about `waited_at_once` changes.
         txn.ctx.at.index += 1;
         self.prepare(txn, to.session, request);
         match self.execute_or_wait(txn, *to, request, false) {

@@ -1,4 +1,4 @@
-//! Queues a request that has met other sessions' delegations, and sends the recalls or the flush that it needs.
+//! Queues a request that other sessions' delegations block, and asks their holders to return them or to flush.
 
 use super::Clients;
 use crate::command::{ClientRequest, Command, Modifier};
@@ -23,7 +23,7 @@ impl Clients {
         behind: BTreeSet<u64>,
     ) {
         txn.results.reset_request();
-        // A barrier does not use what it recalls, so the holder may have it back at once.
+        // A barrier only waits for the holders' changes, so they may get their delegations back at once.
         if !request.is_barrier() {
             self.sessions.note_contended(txn.ctx.now, &leases);
         }
@@ -57,7 +57,9 @@ impl Clients {
         self.reply(txn, to, Ok(Outcome::Waiting), Bytes::new(), true);
     }
 
-    /// Handles a request that has met these delegations of other sessions.
+    /// Delays a request that is blocked by `leases`, which are delegated to other sessions. If possible, a small read
+    /// of a directory that is being filled waits only until the holder has sent its changes. Other requests wait for
+    /// recalls.
     pub fn flush_or_wait(
         &mut self,
         txn: &mut Transaction,

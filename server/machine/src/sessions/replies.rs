@@ -183,8 +183,8 @@ impl Sessions {
         }
     }
 
-    /// Records whether a cached reply is held. Returns `false` if the reply is not cached, so that a resend would
-    /// compute it again.
+    /// Marks a cached reply as waiting to be sent (`held`), or as sent. Returns `false` if the reply is not cached; a
+    /// resent request then runs again.
     fn set_held(&mut self, to: ReplyTo, held: bool) -> bool {
         let Some(session) = self.state.live.get_mut(&to.session) else { return false };
         if to.number == RequestNo(0) {

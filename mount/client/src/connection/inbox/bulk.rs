@@ -10,7 +10,7 @@ use crate::auth::Link;
 use crate::transfer::{Demand, Subscription};
 use proto::clock::monotonic_ms;
 use proto::frame::{Frame, Kind};
-use proto::log::{Consumer, Handing, LogError, PauseHandle, Record, Sink, Topic};
+use proto::log::{Consumer, LogError, PauseHandle, Record, Sink, SinkHandle, Topic};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +61,7 @@ struct BulkReader {
     /// Closes when the Kafka consumer stops.
     events: mpsc::Receiver<Event>,
     pause: Option<PauseHandle>,
-    _reading: Handing,
+    _reading: SinkHandle,
 }
 
 enum Event {

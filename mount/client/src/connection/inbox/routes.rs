@@ -24,7 +24,7 @@ pub(super) struct Routes {
 }
 
 impl Routes {
-    pub fn set_reading(&self, link: Option<&Link>) {
+    pub fn set_consumed_partitions(&self, link: Option<&Link>) {
         self.partitions.send_replace(link.map(partitions));
     }
 

@@ -12,7 +12,7 @@ const MAX_ADOPTION_WAIT_MS: u64 = 5_000;
 pub(super) struct Replay {
     /// Set while adopted journals may hold changes that are not queued yet. Confirmations wait at most until this time.
     adopting_until_ms: Option<u64>,
-    /// Requests up to this order may be part of the replay.
+    /// Requests up to this sequence number (`Entry::order`) may be part of the replay.
     up_to: u64,
     /// The resources that got a quota while journals were being adopted.
     deferred_quotas: PerResource<bool>,
@@ -23,7 +23,7 @@ impl Replay {
         Replay { adopting_until_ms: is_adopting.then_some(0), up_to: 0, deferred_quotas: PerResource::default() }
     }
 
-    /// A new session replays the previous session's requests, up to this order.
+    /// Starts a new session's replay of the previous session's requests, with sequence numbers up to `up_to`.
     pub fn begin(&mut self, now_ms: u64, up_to: u64) {
         self.up_to = up_to;
         if let Some(until_ms) = &mut self.adopting_until_ms {
@@ -31,14 +31,15 @@ impl Replay {
         }
     }
 
-    /// All changes from journals are queued, up to this order. Returns the deferred quota notices.
+    /// Notes that all changes from orphaned journals are queued, with sequence numbers (`Entry::order`) up to `up_to`.
+    /// Returns the resources whose `Limited` notification was deferred meanwhile.
     pub fn adopted(&mut self, up_to: u64) -> PerResource<bool> {
         (self.adopting_until_ms, self.up_to) = (None, up_to);
         std::mem::take(&mut self.deferred_quotas)
     }
 
-    /// Whether a quota notice must wait for the journals. Responding to it ends the reservation that their changes
-    /// need.
+    /// Defers the notification of a new quota until the journals' changes are queued, because responding to it ends the
+    /// reservation that they need. Returns whether it was deferred.
     pub fn defers_quota(&mut self, of: Resource) -> bool {
         self.deferred_quotas[of] = self.adopting_until_ms.is_some();
         self.deferred_quotas[of]

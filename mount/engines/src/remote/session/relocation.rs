@@ -55,7 +55,8 @@ impl Session {
         }
     }
 
-    /// Asked of the home's session. [`Session::read_small`] and [`Session::create_small`] need the same version.
+    /// Whether the servers and any relaying mount support machine version 4, which [`Session::preflight`],
+    /// [`Session::read_small`] and [`Session::create_small`] need. Call this on the home's session.
     pub async fn has_preflight(&self) -> Result<bool, SessionError> {
         Ok(self.preflight(Preflight::Measure { inodes: Vec::new(), from: 0 }).await?.is_some())
     }

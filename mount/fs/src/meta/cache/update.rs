@@ -137,7 +137,7 @@ impl CacheUpdate<'_> {
     /// Caches a name's target; `None` means absent.
     pub fn name(&mut self, dir: Ino, name: &Name, target: Option<(Ino, FileKind)>) {
         let cursor = Cursor::of(name);
-        let target = self.inner.pending.name_after(dir, &cursor, self.order).unwrap_or(target);
+        let target = self.inner.pending.target_set_after(dir, &cursor, self.order).unwrap_or(target);
         self.inner.update_last_names(|names| names.set(dir, cursor.clone(), target));
         let Some(known) = self.dir(dir) else { return };
         known.put(cursor, target);
@@ -149,7 +149,7 @@ impl CacheUpdate<'_> {
     pub fn lookup_result(&mut self, dir: Ino, name: &Name, mut attr: Attr) -> LookupResult {
         self.attr(&attr);
         self.name(dir, name, Some((attr.ino, attr.kind)));
-        match self.inner.pending.name_after(dir, &Cursor::of(name), self.order) {
+        match self.inner.pending.target_set_after(dir, &Cursor::of(name), self.order) {
             Some(None) => return LookupResult::Gone,
             // The name now refers to an inode that this reply does not describe.
             Some(Some((ino, _))) if ino != attr.ino => return LookupResult::Outdated(attr),
