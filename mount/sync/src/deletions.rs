@@ -34,7 +34,7 @@ pub struct Deletions {
     pub doubts: Doubts,
     pub checkouts: Checkouts,
     pub restores: Restores,
-    /// Applies until no deletion is pending.
+    /// The user's answer to all held deletions. It applies until no deletion is pending.
     pub decision: Option<Decision>,
     allows_all: bool,
     answers: Answers,
@@ -151,7 +151,7 @@ impl Deletions {
         state.change_meta(|meta| meta.held_files = files)
     }
 
-    /// A rename can uncover more deletions that the decision was meant for.
+    /// Drops the decision once no deletion is pending. After a rename it stays, because more deletions may appear.
     pub fn end_round(&mut self, has_renamed: bool) {
         self.decision.take_if(|_| self.guard.due().is_none() && !has_renamed);
     }

@@ -32,7 +32,7 @@ use std::sync::LazyLock;
 pub const STAGING_DIR: &str = "tmp";
 /// Downloads leave this much, so that the state can still be written.
 const RESERVE_BYTES: u64 = 4 << 20;
-/// For more paths, flushing the whole filesystem is faster.
+/// The most paths to flush one by one. For more, flushing the whole filesystem is faster.
 const MAX_FSYNCS: usize = 16;
 /// The libc crate lacks it.
 const F_SETSIG: libc::c_int = 10;
@@ -254,7 +254,7 @@ pub fn hash_hole(file: &File, size: u64, blocks: &mut Vec<Hash>) -> io::Result<u
     Ok(bytes)
 }
 
-/// Also finds bind mounts, which keep the device number.
+/// Whether a filesystem is mounted here, including bind mounts, which keep the device number.
 pub fn is_mountpoint(dir: &Path) -> bool {
     let stat = rustix::fs::statx(CWD, dir, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty());
     stat.is_ok_and(|stat| stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))

@@ -19,7 +19,7 @@ use std::os::unix::ffi::OsStrExt;
 use zeroize::Zeroizing;
 
 const MAX_CREDENTIAL_BYTES: u64 = 64 << 10;
-/// For each secret path.
+/// The most remote copies to report for each secret path.
 const MAX_COPIES: usize = 100;
 
 /// The advice for each remote secret.

@@ -42,11 +42,11 @@ pub struct Guard {
     burst: Option<Burst>,
     removal: Option<Removal>,
     held: Paths,
-    /// The stored hold has no paths, so it covers the deletions of the first scan.
+    /// Whether to hold all deletions of the first scan, because an earlier release stored a hold without its paths.
     holds_everything: bool,
     /// When the last hold began or grew, and the directory of its deletions.
     last_held: Option<(Instant, RelPath)>,
-    /// The files that were admitted within the window.
+    /// The files whose deletion was allowed within [`WINDOW`], and when.
     recent: BTreeMap<RelPath, Instant>,
     /// The last few new files. Temporary files come and go without adding up to a hold.
     newest: VecDeque<RelPath>,
@@ -69,7 +69,7 @@ struct Removal {
 }
 
 impl Guard {
-    /// Earlier versions stored only `held_files`.
+    /// Restores a stored hold. Earlier releases stored only the count `held_files`.
     pub fn new(held: Paths, held_files: u64) -> Guard {
         match count_files(&held) == held_files {
             true => Guard { held, ..Guard::default() },
@@ -137,7 +137,7 @@ impl Guard {
         }
     }
 
-    /// Holds both names until a scan shows whether the rename has happened.
+    /// Extends the held deletions below `from` to `to`, until a scan shows whether the rename has happened.
     pub fn renaming(&mut self, from: &RelPath, to: &RelPath) {
         let moved = Vec::from_iter(from.below(&self.held).map(|(path, kind)| (path.moved(from, to), *kind)));
         self.held.extend(moved);
@@ -152,7 +152,7 @@ impl Guard {
         self.pending.keys().chain(self.held.keys().take_while(|_| self.burst.is_some_and(|burst| burst.is_held)))
     }
 
-    /// Includes the held deletions.
+    /// All deletions that wait, for a second scan or for the user.
     pub fn pending(&self) -> impl Iterator<Item = &RelPath> {
         self.pending.keys().chain(self.held.keys())
     }
@@ -212,7 +212,7 @@ impl Guard {
         is_held
     }
 
-    /// A slow `rm -r` continues in the same directory after its first part is held.
+    /// Adds further deletions in the last hold's directory to that hold, because a slow `rm -r` continues there.
     fn extend_hold(&mut self, now: Instant) {
         let Some((_, dir)) = self.last_held.clone().filter(|(at, _)| now < *at + WINDOW) else { return };
         let continues = |path: &RelPath| path.is_within(&dir) && !self.newest.contains(path);

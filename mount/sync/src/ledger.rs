@@ -18,7 +18,7 @@ use std::path::PathBuf;
 pub struct Ledger {
     pub state: State,
     horizons: Horizons,
-    /// They stay until a commit succeeds.
+    /// The results of actions, until a commit succeeds.
     updates: Vec<Update>,
     unflushed: BTreeSet<PathBuf>,
 }

@@ -27,7 +27,7 @@ pub enum Merge {
 pub struct Identity {
     root: FileId,
     lock: FileId,
-    /// Without a birth time, a [`FileId`] changes with each write.
+    /// The state file's inode number. Without a birth time, its [`FileId`] would change with each write.
     state_ino: u64,
 }
 

@@ -55,7 +55,7 @@ pub struct Finder<'a> {
     pub root: Option<Ino>,
     /// The side that the folder never changes.
     pub frozen: Option<Side>,
-    /// The base may not describe this folder, so a missing file says nothing.
+    /// Whether sync is merging, so that a missing file is no evidence of a move.
     pub is_merge: bool,
     pub pairing: &'a Pairing,
     pub checkpoints: Checkpoints,
@@ -159,7 +159,7 @@ impl Finder<'_> {
         Ok(self.base.paths_of(side, node)?.into_iter().find(may_have_left))
     }
 
-    /// Without birth times, only its entries tell a moved directory from a new one that has inherited its number.
+    /// Whether an apparently moved directory is a new one with a reused inode number, judging by its entries.
     fn is_reused_number(&self, Move { side, key, from, to }: &Move) -> Result<bool> {
         if *side == Side::Remote || key.id.has_birth() {
             return Ok(false);

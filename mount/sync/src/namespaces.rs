@@ -34,7 +34,7 @@ pub struct Namespace {
     pub tree: Tree,
     pub uploader: Uploader,
     pub is_read_only: bool,
-    /// They end when the namespace is dropped.
+    /// The tasks that follow remote changes. They end when the namespace is dropped.
     tasks: JoinSet<()>,
 }
 

@@ -95,7 +95,7 @@ pub struct Base {
 pub enum Skip {
     /// An ignore file matches it.
     Ignored,
-    /// It was ignored until a change elsewhere.
+    /// It may be private, and waits for `--allow-uploads`.
     Withheld,
     /// `--only` leaves it out.
     Unselected,
@@ -139,7 +139,7 @@ pub struct Item {
     pub is_elsewhere: bool,
 }
 
-/// Includes the directories above each item, and everything below a directory that one side lacks, unless it is pruned.
+/// A scan's changed paths, the directories above them, and all below an unpruned directory that one side lacks.
 pub type Items = BTreeMap<RelPath, Item>;
 
 pub fn hash(bytes: &[u8]) -> Hash {

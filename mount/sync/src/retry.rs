@@ -51,7 +51,7 @@ struct Failure {
     attempts: u32,
     lacks_space: bool,
     due: Instant,
-    /// Set once it is reported.
+    /// The error text, once the failure is reported to the user.
     message: Option<String>,
 }
 

@@ -87,7 +87,7 @@ struct Dir {
     rules: Rules,
     /// The remembered versions of `rules`.
     layers: Vec<Layer>,
-    /// Its rules are unknown. Only their files are synced, so that any machine can fix them.
+    /// Whether its rules are unreadable. Only ignore files are then synced, so that any machine can fix them.
     is_paused: bool,
     is_read_only: bool,
     /// The base describes its remote entries.
@@ -100,7 +100,7 @@ struct Dir {
 struct Backlog {
     /// The entries of each directory that lead to the scope.
     wanted: BTreeMap<RelPath, BTreeSet<RelPath>>,
-    /// Those that need a request.
+    /// The directories that need a listing from the server.
     remote: BTreeMap<Ino, Dir>,
     local: Vec<Dir>,
     moved: Vec<Dir>,
@@ -111,7 +111,7 @@ struct Entry {
     item: Item,
     error: Option<io::Error>,
     unsupported: Option<&'static str>,
-    /// With an ACL, it has more bits than the node's mode.
+    /// The remote file's full mode. With an ACL, it has more bits than the node's mode.
     remote_mode: u32,
     /// The target of a remote link to a share.
     share: Option<Bytes>,
@@ -303,7 +303,7 @@ impl Scanner<'_> {
         if let Some((_, id)) = dir.local {
             let errors = self.found.errors.len();
             let own_file = if listed.is_ok() { self.read_rules(dir, id) } else { None };
-            // Otherwise, the entries and rules are missing or belong to another directory.
+            // If the directory was moved or replaced meanwhile, the entries and rules may not be its own.
             if !stat(&self.disk.join(&dir.path)).is_ok_and(|now| now.id == id) {
                 self.found.errors.truncate(errors);
                 self.fail_dir(dir.path.clone(), Busy::Changed.into());

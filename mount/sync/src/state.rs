@@ -22,7 +22,7 @@ use std::path::PathBuf;
 
 type Raw = &'static [u8];
 const BASE: TableDefinition<Raw, Raw> = TableDefinition::new("base");
-/// Has the keys of the base.
+/// The [`Pause`] of each paused path, keyed like the base.
 const PAUSES: TableDefinition<Raw, Raw> = TableDefinition::new("pauses");
 const META: TableDefinition<(), Raw> = TableDefinition::new("meta");
 const NOTES: TableDefinition<u8, Raw> = TableDefinition::new("notes");
@@ -337,7 +337,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Without a target, the rows are removed, here and below.
+    /// Moves the rows at and below `from`. Without a target, removes them.
     fn move_tree(&mut self, from: &RelPath, to: Option<&RelPath>) -> Result<()> {
         self.move_below(from, to)?;
         self.move_row(from, to.cloned())

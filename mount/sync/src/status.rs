@@ -35,7 +35,7 @@ pub const SOCKET_FILE: &str = "control";
 const SAVED_FILE: &str = "status.json";
 const TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const MAX_LISTED: usize = 100;
-/// This and each [`Request`] are answered with the report.
+/// Asks a running sync for its report, which is also the reply to each [`Request`].
 const QUERY: u8 = b's';
 
 /// The output of `--json`. All text is escaped for terminals.

@@ -31,7 +31,7 @@ use tokio::time::Instant;
 
 /// Finds what inotify does not report, such as writes through other hard links.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(3600);
-/// Without inotify. A large folder is polled less often, to stay below a twentieth of the time.
+/// The time between scans without inotify. It grows so that scans take at most a twentieth of the time.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A round scans again while it finds moves that it has seen only one end of.
 const MAX_SCANS: usize = 5;

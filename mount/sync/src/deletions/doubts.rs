@@ -23,16 +23,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The margin for comparing file timestamps with the current time, because they come from a coarser clock.
 const TICK_NANOS: i64 = 20_000_000;
-/// Further doubts of one round appear only in the status.
+/// The most doubts that one round logs. The status lists the others too.
 const MAX_NOTICES: usize = 20;
 
 pub struct Doubts {
     kept: BTreeMap<RelPath, Doubt>,
-    /// The deletions of this round that may be moves. Those that have left git's index are routine.
+    /// This round's deletions that may really be moves. [`Deletion::Routine`] marks files that have left git's index.
     unexplained: Paths,
     pub checkpoints: Checkpoints,
     full_scan_nanos: Option<i64>,
-    /// The missing files whose move sync has seen. A restart must not forget that.
+    /// The missing files that inotify reported as moved. They are stored, so their doubts survive a restart.
     watched: BTreeSet<RelPath>,
     stored_watched: BTreeSet<RelPath>,
 }
@@ -56,9 +56,9 @@ pub struct Context<'a> {
 struct Doubt {
     successor: RelPath,
     question: String,
-    /// The last scan of the successor has planned its upload, or the first is still to come.
+    /// Whether the successor's upload is planned. Before its first scan, whether its path is synced.
     expects_upload: bool,
-    /// The user has been asked.
+    /// Whether the doubt needs the user's answer, because no upload will resolve it.
     is_stuck: bool,
     noticed_nanos: i64,
 }
@@ -84,7 +84,7 @@ impl Doubts {
             self.full_scan_nanos = Some(host::now_nanos() - TICK_NANOS);
         }
         for (path, Doubt { successor, is_stuck, .. }) in &self.kept {
-            // A write to a file that stays local changes nothing.
+            // A stuck doubt skips plain writes to its successor, because each check searches the whole folder.
             if has_answer || scope.covers_tree(successor) || !is_stuck && scope.covers(successor) {
                 scope.add_entry(path.clone());
             }
@@ -109,7 +109,7 @@ impl Doubts {
         self.unexplained = unexplained;
     }
 
-    /// Removes the doubtful deletions from those that the guard has admitted.
+    /// Removes from `plan` each remote deletion whose file has a possible successor, and records it as a doubt.
     pub fn filter(&mut self, scope: &Scope, items: &Items, plan: &mut Plan, context: &Context) -> Result<()> {
         let (missing, now) = (self.missing(items, &plan.actions, context)?, host::now_nanos());
         let uploads = plan.actions.iter().filter(|it| matches!(it.step, Step::Copy(Side::Remote) | Step::Compare));
@@ -230,7 +230,7 @@ impl Doubt {
     }
 }
 
-/// Whether the server has the file's content, or its upload needs a name that a deletion frees.
+/// Whether a new file must not delay deletions: the server has its content, or its upload needs a deleted name.
 fn needs_no_wait(path: &RelPath, items: &Items) -> bool {
     let scanned = |path: &RelPath| items.get(path).filter(|item| item.skip.is_none());
     scanned(path).is_some_and(|item| item.is_unchanged(Side::Local))

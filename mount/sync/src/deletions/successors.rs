@@ -64,14 +64,14 @@ pub fn search(disk: &Disk, pairing: &Pairing, base: &Snapshot, since_nanos: i64)
 }
 
 impl NewFile {
-    /// Whether it has the name or much of the content of a missing file.
+    /// Whether this file has the name or much of the content of the missing file at `path`.
     pub fn resembles(&self, path: &RelPath, item: &Item, disk: &Disk) -> bool {
         let sketch = || self.sketch.get_or_init(|| Sketch::read(&disk.join(&self.path)));
         self.path.name() == path.name()
             || item.base.as_ref().is_some_and(|base| base.content.sketch.similarity(sketch()).is_some())
     }
 
-    /// `old` was still in its place at `seen_nanos`. A later save or move has set the ctime.
+    /// Whether this file's times allow it to be a later version of `old`, which was still in place at `seen_nanos`.
     pub fn may_continue(&self, old: Node, seen_nanos: i64) -> bool {
         is_since(self.node.id.birth_nanos, old.id.birth_nanos)
             && self.node.ctime_nanos().is_none_or(|ctime| is_since(ctime, seen_nanos))

@@ -32,7 +32,7 @@ enum Evidence {
 type Match = (Evidence, RelPath, RelPath);
 
 impl Finder<'_> {
-    /// `known` are the local moves that have kept their inode.
+    /// Pairs missing files with the new files that continue them. `known` are the moves that have kept their inode.
     pub(super) fn edited_moves(&self, items: &mut Items, known: &[Move]) -> Result<Vec<Move>> {
         let mut taken = BTreeSet::from_iter(known.iter().flat_map(|found| [found.from.clone(), found.to.clone()]));
         let new = items.iter().filter(|(path, item)| {
@@ -114,7 +114,7 @@ impl Finder<'_> {
         Ok(was_file && self.disk.join(path).symlink_metadata().is_err() && self.is_document(path))
     }
 
-    /// The meaning of other files depends on their path.
+    /// Whether a file can be paired. Ignore files, locks, journals and git's metadata are tied to their paths.
     fn is_document(&self, path: &RelPath) -> bool {
         !path.is_ignore_file() && !policy::is_routine(path, |other| self.disk.join(other).exists())
     }

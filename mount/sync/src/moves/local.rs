@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirEntryExt;
 
-/// A node that moves during the search can escape it, but each deletion needs a second scan, which searches again.
+/// The current paths of `wanted`. A node that moves meanwhile can be missed, so a deletion needs a second search.
 pub(super) fn search(disk: &Disk, wanted: &Places) -> Places {
     let numbers = BTreeSet::from_iter(wanted.keys().map(|key| key.id.ino));
     let (mut found, mut dirs) = (Places::new(), VecDeque::from([(RelPath::default(), false)]));

@@ -11,9 +11,9 @@ use proto::{Ino, Name};
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 use std::ffi::OsStr;
 
-/// The highest ones are searched for. Missing another costs only a download, because the server still has it.
+/// The most nodes to search for, topmost first. Missing another costs only a download.
 const MAX_NODES: usize = 256;
-/// Concurrent renames could lead the search in a circle.
+/// The most parents to follow, because concurrent renames could lead the search in a circle.
 const MAX_DEPTH: usize = 2048;
 
 struct Resolver<'a> {

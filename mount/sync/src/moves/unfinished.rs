@@ -69,7 +69,7 @@ impl Unfinished {
         pauses::forget(items, reverted)
     }
 
-    /// Returns the sources that have just become stuck.
+    /// Records the moves that the plan leaves unfinished. Returns the sources whose targets newly cannot be uploaded.
     pub fn planned(&mut self, scope: &Scope, items: &Items, plan: &Plan, moves: Vec<Move>) -> Vec<RelPath> {
         self.sources.retain(|_, from| !scope.covers(from));
         let earlier = BTreeSet::from_iter(self.stuck.extract_if(.., |from| scope.covers(from)));

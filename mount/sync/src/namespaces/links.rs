@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 pub struct Links {
     shares: BTreeMap<NamespaceId, Link>,
     stored: BTreeMap<NamespaceId, Link>,
-    /// One more path for each share, at which its directory may have been deleted.
+    /// For each share, another path that its directory may have had. A new directory there needs an answer too.
     claims: BTreeMap<NamespaceId, RelPath>,
     stored_claims: BTreeMap<NamespaceId, RelPath>,
 }
@@ -56,7 +56,7 @@ impl Links {
         self.claims.extend(earlier.filter(|(old, at)| *old != id && at != path).map(|(_, at)| (share, at)));
     }
 
-    /// A missing share may have been moved before a new directory of its name replaced it.
+    /// Claims `path` for each missing share of that name, which may have been moved there and then replaced.
     pub fn claim_namesake(&mut self, path: &RelPath, is_missing: impl Fn(FileId, &RelPath) -> bool) {
         for (share, link) in &self.shares {
             if link.dir.as_ref().is_some_and(|(id, at)| at.name() == path.name() && is_missing(*id, at)) {

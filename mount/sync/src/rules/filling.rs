@@ -13,14 +13,14 @@ use tokio::time::Instant;
 const QUIET: Duration = Duration::from_secs(1);
 const MAX_WAIT: Duration = Duration::from_secs(60);
 
-/// The highest new directories.
+/// The topmost new directories, whose uploads may have to wait.
 #[derive(Default)]
 pub struct Filling(BTreeMap<RelPath, NewDir>);
 
 struct NewDir {
     deadline: Instant,
     quiet_at: Instant,
-    /// With their sizes.
+    /// The paths seen below the directory, with their sizes.
     entries: BTreeMap<RelPath, u64>,
 }
 

@@ -1,6 +1,6 @@
 //! Notes which entries are ignored while sync cannot scan, because it is offline or in a long round.
 //!
-//! A waiting round has the state, so the notes have their own file until a scan has taken them over.
+//! The round that waits holds the state database, so these *sightings* have their own file until a scan stores them.
 
 use super::{Rules, Syntax};
 use crate::checksum;
@@ -36,7 +36,7 @@ pub struct Lookout {
 pub struct Sighting {
     pub path: RelPath,
     pub is_dir: bool,
-    /// `None` for the root.
+    /// The id of the entry's directory; `None` for the root.
     pub parent: Option<FileId>,
 }
 
@@ -44,7 +44,7 @@ pub struct Sighting {
 struct Notes {
     all: BTreeSet<Sighting>,
     untaken: Vec<Sighting>,
-    /// The file was damaged, or the sightings were too many.
+    /// Whether sightings were lost, because their file was damaged or they exceeded [`MAX_SIGHTINGS`].
     is_incomplete: bool,
     is_unsaved: bool,
     next_walk: Option<Instant>,
@@ -84,7 +84,7 @@ impl Lookout {
         (std::mem::take(&mut notes.untaken), std::mem::take(&mut notes.is_incomplete))
     }
 
-    /// The state has everything that was taken.
+    /// Deletes the sightings and their file, unless new ones have come. Call this once the state has the taken ones.
     pub(super) fn discard_taken(&self) {
         let mut notes = self.notes();
         if notes.untaken.is_empty() && !notes.is_incomplete && (notes.is_unsaved || !notes.all.is_empty()) {

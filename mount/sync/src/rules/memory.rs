@@ -22,7 +22,7 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::rc::Rc;
 
-/// A directory that no scan enters collects one view for each change above it.
+/// The most views of one directory. While no scan enters it, each change of the rules above adds one.
 const MAX_VIEWS: usize = 32;
 /// Up to this many missing directories are remembered, because they may return.
 const MAX_MISSING: usize = 1024;
@@ -31,7 +31,7 @@ const MAX_MISSING: usize = 1024;
 pub struct Memory {
     syntax: Syntax,
     versions: BTreeMap<VersionId, Version>,
-    /// The root has [`FileId::NONE`]. Directories without rules have no entry.
+    /// Each directory's views, by its id or [`FileId::NONE`] for the root. Directories without rules have no entry.
     views: BTreeMap<FileId, Vec<View>>,
     parsed: BTreeMap<Layer, Rc<(RelPath, Gitignore)>>,
     unsaved: BTreeSet<Key>,
@@ -77,7 +77,7 @@ struct Version {
     mtime: Time,
     /// The file's time in the base, which a download changes.
     synced_mtime: Option<Time>,
-    /// The user has created the file here, so its exceptions are consent.
+    /// Whether this machine's user created the file, so that its `!` patterns count as consent to upload.
     is_own: bool,
 }
 
@@ -106,7 +106,7 @@ impl Memory {
         for old in views.filter_map(View::own_version).map(|id| &self.versions[&id]) {
             if old.file == file.node.id && old.text.len() == file.text.len() && old.text != file.text {
                 let changes = Vec::from_iter(old.text.bytes().zip(file.text.bytes()).filter(|(old, new)| old != new));
-                // People change digits and case.
+                // A changed digit or letter case can differ by one bit too, but is an ordinary edit.
                 let is_flip = matches!(changes[..], [(old, new)] if (old ^ new).is_power_of_two() && !old.eq_ignore_ascii_case(&new) && !(old.is_ascii_digit() && new.is_ascii_digit()));
                 ensure!(
                     !is_flip && old.mtime != file.node.mtime,
@@ -123,7 +123,7 @@ impl Memory {
         views.iter().any(|view| self.rules_of(view).is_ok_and(|it| it.excludes(&view.path.join(path.name()), *is_dir)))
     }
 
-    /// Returns the directory's uncovered entries, and adds its own ignore file to `layers`.
+    /// Returns the entries that have lost their rule without consent. Adds the directory's ignore file to `layers`.
     pub fn visit(
         &mut self,
         visit: &Visit,
@@ -161,7 +161,7 @@ impl Memory {
         self.unsaved.extend(std::mem::take(&mut self.views).into_keys().map(Key::Views));
     }
 
-    /// `items` come from a scan of the whole folder.
+    /// Forgets the directories that `items`, a scan of the whole folder, lacks, once they exceed [`MAX_MISSING`].
     pub fn drop_missing(&mut self, items: &Items) {
         let nodes = items.values().flat_map(|item| item.now.local.into_iter().chain(item.before(Side::Local)));
         let present = BTreeSet::from_iter(nodes.filter(Node::is_dir).map(|node| node.id).chain([FileId::NONE]));
@@ -194,7 +194,7 @@ impl Memory {
         Ok(())
     }
 
-    /// Keeps the `earlier` id if the file is unchanged, or if only this machine's user has changed it.
+    /// Records an ignore file's text. Returns `earlier` if at most this machine's user has changed it, else a new id.
     fn version_of(&mut self, visit: &Visit, file: &RuleFile, earlier: Option<VersionId>) -> Result<VersionId> {
         let name = visit.path.join(IGNORE_FILE.as_bytes());
         let (local, mtime) = (visit.disk.join(&name), file.node.mtime);
@@ -244,7 +244,7 @@ impl Memory {
         Ok(rules)
     }
 
-    /// Also passes the view to the subdirectories that lack it, because no scan has entered them in its time.
+    /// The entries that a former view excludes. Subdirectories that were never scanned under that view inherit it.
     fn excluded_by(&mut self, view: &View, entries: &BTreeMap<RelPath, Node>) -> Result<Vec<RelPath>> {
         let (rules, mut excluded) = (self.rules_of(view)?, Vec::new());
         for (path, node) in entries.iter().filter(|(path, _)| !is_reserved(path.name())) {
@@ -271,7 +271,7 @@ impl View {
 }
 
 impl Visit<'_> {
-    /// The scan may have listed only some entries, and did so before it read the rules.
+    /// Lists the directory again. The scan may have listed only some entries, and did so before it read the rules.
     fn list(&self) -> Result<Vec<(RelPath, Node)>> {
         let dir = self.disk.join(self.path);
         let names = fs::read_dir(&dir)?.map(|entry| Ok(self.path.join(entry?.file_name().as_bytes())));

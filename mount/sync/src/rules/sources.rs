@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
-/// As many as the kernel follows.
+/// The most symlinks to follow, as in the kernel.
 const MAX_LINKS: usize = 40;
 
 /// For each directory whose ignore file is a symlink, the paths that it leads through.

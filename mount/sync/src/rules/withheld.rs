@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 pub const REASON: &str = "it may be private, because it or its original was ignored or unselected, or sync has lost its records; add it to a .kfsignore, or run kfs sync with --allow-uploads --hold PATH";
 
-/// For each name, the directories that have it.
+/// The withheld entries: for each file name, the directories in which it is withheld.
 type Names = BTreeMap<RelPath, BTreeSet<Dir>>;
 
 pub struct Withheld {
@@ -32,11 +32,11 @@ pub struct Withheld {
     lookout: Arc<Lookout>,
     /// The paths that the user has released, until they are uploaded.
     released: BTreeSet<RelPath>,
-    /// Any file that the server lacks may be private, until the whole folder has been merged.
+    /// Whether sync's state was lost. Until the merge ends, any file that the server lacks then counts as private.
     has_lost_records: bool,
 }
 
-/// The id survives a rename, and the path survives a copy of the folder. The root has no id.
+/// A withheld entry's directory. The id survives a rename, and the path a copy of the folder. The root has no id.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Dir {
     path: RelPath,
@@ -60,7 +60,7 @@ impl Withheld {
         state.store(Note::HasLostRecords, &true)
     }
 
-    /// Every file that the server lacks has its own record now, including the conflict copies of the merge.
+    /// Stops withholding unknown files. Call this when sync is idle, so that each private file has its own record.
     pub fn end_merge(&mut self, state: &mut State) -> Result<()> {
         self.has_lost_records = false;
         self.released.clear();
@@ -75,7 +75,7 @@ impl Withheld {
             && !path.is_within_any(&self.released)
     }
 
-    /// `items` has the path's directory.
+    /// Whether the path is withheld. `items` must have its directory.
     pub fn contains(&self, path: &RelPath, items: &Items) -> bool {
         self.names.get(&RelPath::new(path.name())).is_some_and(|dirs| {
             let here = Dir::at(path.parent(), items);
@@ -83,12 +83,12 @@ impl Withheld {
         })
     }
 
-    /// `items` has the path's directory.
+    /// Withholds the path. `items` must have its directory.
     pub fn add(&mut self, path: &RelPath, items: &Items) {
         self.names.entry(RelPath::new(path.name())).or_default().insert(Dir::at(path.parent(), items));
     }
 
-    /// Takes over what was ignored since the last scan, by rules that no scan has read.
+    /// Withholds the entries that the [`Lookout`] saw ignored by rules that no scan has read.
     pub fn add_sightings(&mut self) {
         let (sightings, is_incomplete) = self.lookout.take();
         self.has_lost_records |= is_incomplete;
@@ -98,7 +98,7 @@ impl Withheld {
         }
     }
 
-    /// Skips the new files that are copies of withheld ones, and returns them. Synced files have `moved`.
+    /// Skips and returns the new files that are copies of withheld ones. `moved` has the new paths of synced files.
     pub fn skip_copies(&self, items: &mut Items, moved: &BTreeSet<&RelPath>, disk: &Disk) -> Vec<RelPath> {
         let uploads = items.iter().take_while(|_| !self.names.is_empty()).filter_map(|(path, item)| {
             let local = item.now.local.filter(|node| node.kind == FileKind::File && item.skip.is_none())?;
@@ -147,7 +147,7 @@ impl Withheld {
         }
     }
 
-    /// Must succeed before the plan runs.
+    /// Stores the entries that a scan has withheld. This must succeed before the plan runs.
     pub fn record(&mut self, scope: &Scope, items: &Items, state: &mut State) -> Result<()> {
         if !self.names.is_empty() {
             self.refresh(scope, items);
@@ -174,7 +174,7 @@ impl Withheld {
         self.memory.save(state)
     }
 
-    /// A record outlives its file, because an editor's save removes the name for a moment.
+    /// Follows renamed directories and drops obsolete records. A missing file keeps its record, as it may be mid-save.
     fn refresh(&mut self, scope: &Scope, items: &Items) {
         let by_id = BTreeMap::from_iter(items.keys().filter_map(|path| Some((Dir::at(path.clone(), items).id?, path))));
         let skip = |path: &RelPath| items.get(path).and_then(|item| item.skip);

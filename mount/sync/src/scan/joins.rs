@@ -23,9 +23,9 @@ const LAST_PATH: &str = "a share had this path or name, but this is another dire
 
 #[derive(Default)]
 pub struct Joins {
-    /// The next scan applies each to the directories at and below its path.
+    /// The user's answers. The next scan applies each to the directories at and below its path.
     answers: BTreeMap<RelPath, Decision>,
-    /// They stay until the base has them.
+    /// The directories that the user has let join a share, until the base records them.
     accepted: BTreeSet<FileId>,
 }
 
@@ -35,7 +35,7 @@ pub struct Context<'a> {
     pub remote: &'a mut Namespaces,
     pub withheld: &'a mut Withheld,
     pub state: &'a mut State,
-    /// In a copied folder, every directory has a new id.
+    /// Whether the folder was copied, which gives every directory a new id.
     pub is_copy: bool,
 }
 
@@ -136,7 +136,7 @@ impl Context<'_> {
         Ok(is_stranger.then_some(share))
     }
 
-    /// Without birth times, only its entries tell a directory from a new one that has inherited its number.
+    /// Whether a directory has none of its synced entries. Without birth times, only that reveals a replacement.
     fn has_lost_all(&self, dir: &RelPath) -> Result<bool> {
         let children = self.base.children(dir)?;
         if children.is_empty() || children.iter().any(|(path, _)| self.disk.join(path).symlink_metadata().is_ok()) {
@@ -148,7 +148,7 @@ impl Context<'_> {
     }
 }
 
-/// Whether a merge could upload it.
+/// Whether the item is a local file that joining the share would upload.
 fn is_own_file(item: &Item) -> bool {
     let is_new = |local: Node| !local.is_dir() && !item.now.remote.is_some_and(|remote| local.looks_like(remote));
     item.skip.is_none() && !item.is_unchanged(Side::Local) && item.now.local.is_some_and(is_new)

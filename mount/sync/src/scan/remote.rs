@@ -30,7 +30,7 @@ pub(super) async fn list(
             listings.into_iter().filter(|listing| listing.end).map(|Listing { dir, entries, .. }| (dir.ino, entries)),
         );
     }
-    // It is large, gone, or delegated to a mount.
+    // A walk omits a directory that is large, gone, or delegated to a mount.
     if listed.first().is_none_or(|(ino, _)| *ino != first) {
         listed.push((first, list_one(namespaces, first, &dirs[0]).await?));
     }

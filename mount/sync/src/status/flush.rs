@@ -42,7 +42,7 @@ pub fn ask(dir: &Path, deadline: Instant) -> Result<bool> {
     }
 }
 
-/// For a sync that has nothing left to do.
+/// The result of a flush. Call this when sync has nothing left to do.
 pub fn verdict(monitor: &Monitor) -> Verdict {
     judge(&monitor.live().report)
 }
@@ -57,7 +57,7 @@ pub(super) fn enqueue(stream: UnixStream, monitor: &Monitor) -> io::Result<()> {
 }
 
 impl Waiters {
-    /// Also drops the commands that have hung up, which would pile up during an outage.
+    /// Adds waiters, and drops the commands that have hung up, which would pile up during an outage.
     pub fn add(&mut self, others: Waiters) {
         self.0.retain_mut(|stream| stream.read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock));
         self.0.extend(others.0);

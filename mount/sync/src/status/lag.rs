@@ -33,7 +33,7 @@ pub enum Lag {
 }
 
 impl Lag {
-    /// For paths at which sync has nothing left to do.
+    /// Why `paths` still differ from the server, although sync has nothing left to do there.
     pub(super) fn of_idle(paths: &BTreeSet<RelPath>, held: &Paths, report: &Report) -> Option<Lag> {
         let files = held.iter().filter(|(path, kind)| **kind == Deletion::File && path.is_within_any(paths)).count();
         if files > 0 {

@@ -31,7 +31,7 @@ pub trait Transfer: Send + 'static {
     /// The time that a cancelled transfer gets to end by itself.
     const GRACE: Duration;
 
-    /// Set for large files.
+    /// The key for resuming the transfer. Only large files have one.
     fn key(&self) -> Option<ResumeKey>;
 
     async fn run(self, context: Context<'_>) -> Result<Self::Output>;
@@ -70,7 +70,7 @@ pub struct InBackground;
 pub struct Queue<T: Transfer> {
     shared: Arc<Shared>,
     jobs: RefCell<BTreeMap<RelPath, Job<T>>>,
-    /// They outlive the jobs that fail.
+    /// The resume key of each path. It outlives a failed job, so that a retry can resume.
     keys: RefCell<BTreeMap<RelPath, ResumeKey>>,
     growth: RefCell<Growth>,
     /// Each task holds a receiver until it ends.
@@ -88,7 +88,7 @@ struct Shared {
 struct Job<T: Transfer> {
     subject: Subject,
     finished: oneshot::Receiver<Finished<T>>,
-    /// Set once a round has taken the result.
+    /// How long the transfer took, once a round has taken its result.
     duration: Option<Duration>,
     /// The current round has asked for it.
     is_wanted: bool,

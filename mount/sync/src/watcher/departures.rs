@@ -1,9 +1,9 @@
-//! Remembers how each local name has ended, as inotify has reported it.
+//! Remembers whether each local path was deleted or renamed, as inotify has reported it.
 
 use crate::path::RelPath;
 use std::collections::BTreeMap;
 
-/// Forgetting a departure costs a search of the folder.
+/// The most paths to remember. Beyond that all are forgotten, and sync searches the folder for missing files.
 const MAX_PATHS: usize = 65_536;
 const MAX_RENAMES: usize = 16;
 
