@@ -427,7 +427,9 @@ impl Scanner<'_> {
             && base.nodes.local.size > 0
         {
             base.content.sketch = Sketch::read(&self.disk.join(&path));
-            self.found.corrections.extend((!base.content.sketch.samples().is_empty()).then(|| Update::Set(path, base)));
+            self.found
+                .corrections
+                .extend((!base.content.sketch.samples().is_empty()).then_some(Update::Set(path, base)));
         }
         dir
     }
