@@ -1,4 +1,4 @@
-//! The command line of `kfs`: flags, questions, printing and exit codes. The engines beside it do the work.
+//! The command line of `kfs`: flags, prompts, printing and exit codes. The inner crates do the work.
 
 mod account;
 mod author;
@@ -193,7 +193,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     }
 }
 
-/// For `kfs mount`, clap would suggest `logout`.
+/// Explains how to mount if the unknown command is `mount` or `umount`. clap itself would suggest `logout`.
 fn with_advice(error: clap::Error) -> clap::Error {
     match error.get(ContextKind::InvalidSubcommand).map(ToString::to_string).as_deref() {
         Some(name @ ("mount" | "umount" | "unmount")) => {

@@ -30,7 +30,7 @@ pub struct Warmed {
     pub cache: Option<Capacity>,
 }
 
-/// `path` must be in a kfs mount.
+/// Caches the tree at `path`, which must be in a kfs mount.
 pub fn warm(path: &Path, reporter: &dyn Reporter) -> Result<Warmed> {
     let device = path.metadata()?.dev();
     let inventory = Inventory::scan(path, reporter)?;
@@ -89,7 +89,8 @@ fn ensure_fits(inventory: &Inventory, bytes: u64, cache: Capacity) -> Result<()>
     Ok(())
 }
 
-/// The mount fetches the values along with the names, and only for inodes that have any.
+/// Caches a path's extended attributes by listing them. The mount fetches the values along with the names, and only for
+/// inodes that have any.
 fn cache_xattrs(path: &Path) -> Result<()> {
     match rustix::fs::llistxattr(path, &mut [0u8; 0][..]) {
         Err(error) if error != rustix::io::Errno::OPNOTSUPP && !has_vanished(path, &error.into()) => {
@@ -110,7 +111,7 @@ fn check(step: &Step) -> Result<()> {
     Ok(())
 }
 
-/// `None` if the file has vanished.
+/// Sends a request about a file to its mount. Returns `None` if the file has vanished.
 fn send(file: &FoundFile, request: Request) -> Result<Option<Reply>> {
     let Some(opened) = file.open()? else { return Ok(None) };
     match warm::call(&opened, request) {
@@ -129,7 +130,7 @@ fn send(file: &FoundFile, request: Request) -> Result<Option<Reply>> {
     }
 }
 
-/// Stops at the first error.
+/// Runs `work` on all steps in parallel, and stops at the first error.
 fn run_all<T: Sync>(steps: &[T], work: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
     let (next, failure) = (AtomicUsize::new(0), OnceLock::<anyhow::Error>::new());
     let run = || {

@@ -98,7 +98,7 @@ fn login(options: &Options, name: Option<String>, has_moved: bool) -> anyhow::Re
         let credential = DeviceCredential { user: user.to_string(), device, secret: DeviceSecret::random(), brokers };
         // If an invalid credential cannot be removed, the write reports it.
         let _ = std::fs::remove_file(&file);
-        // Written first, so that the next run finds it if this one is interrupted.
+        // Write the credential before registering it, so that the next `kfs login` finds it after an interruption.
         credential.write(&file)?;
         client.add_device(&credential).await.context("cannot register this device")?;
         finish(&credential.device)
@@ -152,9 +152,9 @@ fn devices(options: &Options, args: &DeviceArgs) -> anyhow::Result<()> {
     with_client(login, async |client| {
         let devices = client.devices().await.context("cannot list the devices")?;
         let Some(name) = &args.device else { return args.print(&devices, current.as_deref()) };
-        // A device that revokes itself cannot ask afterwards.
+        // A device that revokes itself must fetch its recorded actions first, while it still has access.
         let own_actions = if args.device == current { Some(client.device_actions(name).await) } else { None };
-        // Also for an unknown name: this waits for the revocation that an interrupted run has started.
+        // Revoke even an unknown name, because that waits for a revocation that an interrupted command has started.
         revoke(client, name, args.device == current).await.with_context(|| format!("cannot revoke {name:?}"))?;
         let actions = match own_actions {
             Some(actions) => actions,
@@ -198,7 +198,7 @@ fn valid_device(config: &Config, file: &Path) -> anyhow::Result<Option<String>> 
     }
 }
 
-/// Keeps a credential's user and brokers, for a login with the password.
+/// Removes the device credential from `config` for a password login, but keeps the credential's user and brokers.
 fn without_credential(mut config: Config) -> anyhow::Result<Config> {
     if let Some(file) = config.credential.take().filter(|_| config.user.is_none() || config.brokers.is_none()) {
         let credential = DeviceCredential::read(&file)?;

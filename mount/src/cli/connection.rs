@@ -13,7 +13,7 @@ use proto::config::Config;
 use std::ffi::{OsStr, OsString};
 use std::process::ExitCode;
 
-/// Gives `work` the user's tree and the remote paths of the arguments.
+/// Connects, runs `work` with the user's tree and the arguments' remote paths, and disconnects.
 pub fn read(location: Location, work: impl AsyncFnOnce(&Tree, &[OsString]) -> Result<()>) -> Result<()> {
     with_location(location, work, async || {})
 }
@@ -24,7 +24,7 @@ pub fn change(location: Location, work: impl AsyncFnOnce(&Tree, &[OsString]) -> 
     change_with_cleanup(location, work, async || {})
 }
 
-/// `clean_up` also runs after a failure or Ctrl-C. The caller deals with a folder's sync.
+/// Like [`change`], but then runs `clean_up`, even after a failure or Ctrl-C. It does not warn of a stopped sync.
 pub fn change_with_cleanup(
     location: Location,
     work: impl AsyncFnOnce(&Tree, &[OsString]) -> Result<()>,
@@ -61,7 +61,7 @@ pub fn with_config(
     with_uploads(config, work).map_err(|error| spelling::explain_missing(error, paths))
 }
 
-/// [`spelling::check`]. Before a change, also names the remote paths that could pass for local ones.
+/// Checks paths with [`spelling::check`]. Before a change, also prints the remote paths that look like local paths.
 pub async fn check_paths(home: &Tree, paths: &[OsString], intent: Intent) -> Result<()> {
     spelling::check(home, paths, intent, &Terminal::default()).await?;
     if let Intent::Change | Intent::Create = intent {
@@ -144,9 +144,9 @@ pub fn with_connection<C>(
         }
         done
     });
-    // A shell may still be waiting for its next line.
+    // Do not wait for tasks: `kfs shell` may still be blocked on stdin.
     runtime.shutdown_background();
-    // A call's own timeout does not say why the server was silent.
+    // Print Kafka's faults, because a timeout error does not say why the server was silent.
     if let Err(error) = &done
         && !format!("{error:#}").contains("Kafka is degraded")
     {

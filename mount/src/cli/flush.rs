@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-/// Keeps the deadline from overflowing.
+/// Caps `--timeout`, so that the deadline cannot overflow.
 const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 #[derive(clap::Args)]
@@ -33,14 +33,14 @@ pub(super) fn run(args: &FlushArgs) -> Result<()> {
 
 fn flush(dir: PathBuf, timeout: Duration) -> Result<()> {
     let (deadline, (sender, found)) = (Instant::now() + timeout, mpsc::channel());
-    // Resolving a path inside a mount waits for the server.
+    // Search on another thread, because resolving a path inside a mount can block on the server.
     let finder = std::thread::Builder::new().spawn(move || drop(sender.send(find(&dir))))?;
     let target = found.recv_timeout(timeout).ok().context("timed out while looking for its mount; see `kfs status`")?;
-    // Loading a configuration may set environment variables, which needs a single thread.
+    // Join the thread, because loading a configuration may set environment variables, which needs a single thread.
     let _ = finder.join();
     match target? {
         Target::Mount(mut mount) => {
-            // The mount closes a connection that stays idle.
+            // Reconnect after a wait, because the mount closes idle connections.
             let hello = mount.hello().clone();
             if wait_for_predecessors(&hello, deadline)? {
                 *mount = control::connect_for(hello.mount.mountpoint())?;
@@ -52,7 +52,8 @@ fn flush(dir: PathBuf, timeout: Duration) -> Result<()> {
     }
 }
 
-/// An unmounted mount keeps its journal until it has sent it or given up. Returns whether there was one.
+/// Waits for earlier mounts of this directory to exit, because each keeps its journal until it has sent it or given up.
+/// Returns whether there were any.
 fn wait_for_predecessors(mount: &Hello, deadline: Instant) -> Result<bool> {
     let is_earlier = |other: &Hello| other.mountpoint == mount.mountpoint && other.pid != mount.pid && !other.is_served;
     let mut all = control::connect_at(mount.mount.mountpoint());
@@ -67,7 +68,7 @@ fn wait_for_predecessors(mount: &Hello, deadline: Instant) -> Result<bool> {
 }
 
 fn find(dir: &Path) -> Result<Target> {
-    // The mount's own timeout may be shorter than the one that bounds this thread.
+    // Retry after a timeout, because the mount's `timeout=` may be shorter than `--timeout`.
     let origin = loop {
         match Origin::containing(dir) {
             Err(error) if error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::TimedOut) => {}

@@ -116,7 +116,7 @@ pub(super) fn get(WithAt { mut args, at }: WithAt<TransferArgs>) -> anyhow::Resu
         });
     };
     let location = Location::find(&args.access, &args.paths[..sources])?;
-    // A mount's login needs no configuration. Any other login reports this error itself.
+    // Ignore a configuration error here: a mount's login needs no configuration, and any other login reports the error.
     let config = args.recursive.then(|| location.config().ok().cloned()).flatten();
     connection::read(location, async |home, paths| {
         args.paths[..sources].clone_from_slice(paths);

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 const FILE_PROPERTIES: [&str; 5] = ["key.location", "keystore.location", "keytab", "key.file", "assertion.file"];
 const SECRET_PROPERTIES: [&str; 4] = ["password", "passphrase", "secret", "key.pem"];
 
-/// `config` is that of the command's login, if it has one of its own.
+/// Lists the secret files and the state directory. `config` is `None` if the command has no login of its own.
 pub(super) fn list(config: Option<&Config>) -> OwnFiles {
     let secrets = config.into_iter().flat_map(secret_files).chain(logins_dir()).map(|path| (path, Kind::Secret));
     OwnFiles(secrets.chain(journal_dir().map(|dir| (dir, Kind::State))).collect())

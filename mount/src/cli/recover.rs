@@ -43,7 +43,7 @@ struct Change {
     op: Op,
     time: Time,
     links: Links,
-    /// Set if the file is damaged. A journal has too many changes to scan it again for each.
+    /// The conflict itself, kept in memory if its file is damaged. A journal is too long to scan again for each change.
     salvaged: Option<Conflict>,
 }
 
@@ -189,7 +189,7 @@ fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> anyhow::Result<us
         report(*ino, made.map(|path| (path, 0)), "")?;
     }
     let mut files = Vec::from_iter(versions::by_file(changes));
-    // A file that was replaced must not take its successor's name.
+    // Write replaced files last, so that they cannot take the name of the file that replaced them.
     files.sort_by_key(|(ino, _)| !named.contains(ino));
     for (ino, versions) in files {
         // The newest version is written first, so that it gets the name without a suffix.

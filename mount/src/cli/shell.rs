@@ -94,7 +94,7 @@ async fn execute(remote: &Remote, uploaders: &Uploaders, line: Line) -> anyhow::
         Line::Download { name, file } => {
             let remote = &explain_error("DOWNLOAD", remote.enter(&name).await)?;
             explain_error("DOWNLOAD", remote.resolve(&name).await)?;
-            // A symlink that the user has not named may come from an earlier download.
+            // Follow a local symlink only if the user named it. Otherwise it may come from an earlier download.
             let (target, file) = match &file {
                 Some(file) => (transfer::followed(Path::new(file)), file.as_os_str()),
                 None => (".".into(), Path::new(&name).file_name().context("DOWNLOAD: invalid file name")?),

@@ -34,7 +34,7 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
         let dir = std::path::absolute(dir)?;
         waiting.retain(|waits| waits.mountpoint == dir);
     }
-    // A path that leads to neither may still have a detached mount, or be the copy of a synced folder.
+    // Keep a path that is in no mount or synced folder: it may have a detached mount, or be a synced folder's copy.
     if let Some(dir) = args.dir.as_mut().filter(|_| waiting.is_empty())
         && let Ok(Some(origin)) = Origin::containing(dir)
     {

@@ -59,7 +59,7 @@ pub(super) async fn run(home: &Remote, args: &WatchArgs) -> anyhow::Result<()> {
     }
 }
 
-/// The caller adds advice to a `RemoteError`.
+/// Unwraps a `RemoteError`, so that the caller can recognise it and add advice.
 fn flatten(error: WatchError) -> anyhow::Error {
     match error {
         WatchError::Remote(error) => error.into(),

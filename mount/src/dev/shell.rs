@@ -17,7 +17,8 @@ pub(super) struct Shell<'a> {
 }
 
 impl Shell<'_> {
-    /// The port is only in the configurations, so a shell that has sourced `env` also reaches the next run.
+    /// Writes the program links, the configurations and the script `env`. Only the configurations have the broker's
+    /// port, so a shell that has sourced `env` still works after a restart.
     pub fn write_files(&self) -> anyhow::Result<()> {
         self.data.link_program("kfs")?;
         self.data.link_program("kfs-mount")?;
@@ -52,7 +53,7 @@ export KFS_DEV_GUEST={guest}
         format!("{}@{}", self.user, self.brokers)
     }
 
-    /// Scripts may parse the text, so only a terminal gets the short commands.
+    /// The startup message. Scripts may parse the text, so only a terminal gets the short commands.
     pub fn greeting(&self, is_terminal: bool) -> String {
         format!(
             "kfs dev: {} is mounted on {}

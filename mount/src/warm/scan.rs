@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 #[derive(Default)]
 pub struct Inventory {
     pub files: Vec<FoundFile>,
-    /// Every inode, of any kind.
+    /// One path for each inode, of any kind.
     pub paths: Vec<PathBuf>,
     /// The number of paths that the user may not read. Each has been reported.
     pub unreadable: usize,
@@ -31,15 +31,16 @@ pub struct Inventory {
 pub struct FoundFile {
     pub path: PathBuf,
     pub size: u64,
-    /// Without holes.
+    /// The file's size without holes.
     pub data_bytes: u64,
     vanished: AtomicBool,
 }
 
+/// The part of a file that one request downloads.
 pub struct Step<'a> {
     pub file: &'a FoundFile,
     pub offset: u64,
-    /// Its share of the file's data, for the progress bar.
+    /// This step's part of the file's data, for the progress bar.
     pub bytes: u64,
 }
 
@@ -75,7 +76,7 @@ impl Inventory {
         Ok(steps)
     }
 
-    /// Returns the entries of a directory.
+    /// Adds a path to the inventory. Returns its entries if it is a directory.
     fn visit(&mut self, path: &Path, device: u64) -> io::Result<Vec<PathBuf>> {
         let mut meta = path.symlink_metadata()?;
         if meta.is_symlink() && is_link_target(path.read_link()?.as_os_str().as_bytes()) {
@@ -99,7 +100,7 @@ impl Inventory {
 }
 
 impl FoundFile {
-    /// `None` if the file has vanished.
+    /// Opens the file for reading. Returns `None` if it has vanished.
     pub fn open(&self) -> Result<Option<File>> {
         // Another program may have replaced it with a FIFO or a symlink.
         let opened = File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW).open(&self.path);

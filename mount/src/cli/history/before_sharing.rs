@@ -13,7 +13,8 @@ use proto::message::FileKind;
 use std::ffi::OsStr;
 use std::io::IsTerminal;
 
-/// For a path that the share's own history could not bring back, because of `error`.
+/// Finds a deleted path in the history from before sharing, and asks before publishing a directory. `error` is the
+/// failure in the share's own history, and is returned if this search finds nothing either.
 pub async fn find_source(home: &Tree, target: Target<'_>, path: &OsStr, error: anyhow::Error) -> Result<Source> {
     let Some(folder) = OriginalFolder::open(home, target.live, path).await? else { return Err(error) };
     let source = folder.find_source(path).await?.ok_or(error)?;
@@ -34,7 +35,8 @@ pub async fn find_source(home: &Tree, target: Target<'_>, path: &OsStr, error: a
     Ok(source)
 }
 
-/// Ends `undelete -r`. A script never publishes names that it did not give.
+/// The last step of `undelete -r`: offers to restore the names deleted before sharing. Without a terminal it skips
+/// them, so that a script publishes only the names that it gives.
 pub async fn refill(
     home: &Tree,
     target: Target<'_>,

@@ -18,7 +18,7 @@ use std::slice::from_ref;
 use std::time::Duration;
 
 const MAX_TEXT_BYTES: u64 = 16 << 20;
-/// After this the diff is still correct, but may not be the shortest.
+/// The time limit for computing a diff. After it, the diff is still correct but may not be the shortest.
 const DIFF_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(clap::Args)]

@@ -30,7 +30,7 @@ impl Scope {
         self.run_synced(is_change, false, work)
     }
 
-    /// With `awaits_sync`, first lets a synced folder send its changes.
+    /// Runs `work` on the selected home or share. With `awaits_sync`, first lets a synced folder send its changes.
     fn run_synced(
         &self,
         is_change: bool,
@@ -66,7 +66,7 @@ async fn scope_name(tree: &Tree, path: &OsStr) -> anyhow::Result<String> {
     if tree.root.namespace().is_share() {
         return Ok(format!("the share {}", shown(tree.root_path(path)?)));
     }
-    // The local copy of a share outlives the access to it, and must not stand for the user's own tree.
+    // A share's local copy remains after access has ended. A command run there must not fall back to the user's home.
     ensure!(
         tree.find(path).await?.is_some_and(|attr| attr.kind == FileKind::Dir),
         "the remote directory {} does not exist or is no longer shared with you; run this command in another directory",

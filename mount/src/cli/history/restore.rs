@@ -134,7 +134,8 @@ fn for_each_path(
     result
 }
 
-/// A directory from before sharing may hold files that were deleted to keep them from the members.
+/// Asks before restoring a directory from before sharing, which may hold files that were deleted to hide them from
+/// members.
 async fn confirm_publishing(live: &Tree, path: &OsStr, source: &Source, at: &Moment) -> Result<()> {
     if source.original.is_none() || source.attr.kind != FileKind::Dir {
         return Ok(());
@@ -153,6 +154,7 @@ async fn confirm_publishing(live: &Tree, path: &OsStr, source: &Source, at: &Mom
     Ok(())
 }
 
+/// Prints the paths that a restore from before sharing would reveal to members.
 pub(super) async fn list_published(live: &Tree, path: &OsStr, source: &Source) -> Result<()> {
     restore::plan(live, path, source, Mode::Replace, &Terminal::default(), |step, path| {
         proto::errln!("{:<8} {}", verb(step), shown(path));

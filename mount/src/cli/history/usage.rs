@@ -21,7 +21,8 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Purged history is unreadable at once. Under steady thinning, the server never finishes freeing.
+/// Bounds the wait for freed space, because under steady thinning the server never finishes. Purged history is
+/// unreadable at once anyway.
 const MAX_POLLS: usize = 2400;
 
 #[derive(clap::Args)]
@@ -72,7 +73,8 @@ pub fn run(args: HistoryArgs) -> Result<()> {
             change(&scope, async |session| set_retention(session, duration, yes).await)
         }
         Some(HistoryCommand::Purge { scope, path: Some(path), yes, .. }) => {
-            // A purged name has no history, so a repeated command would purge the one at the root.
+            // Do not fall back to a path from the remote root. A purged file has no history, so a repeated command
+            // would purge the root's file of the same name.
             let location = Location::find(&scope.access, &[path])?.without_fallback();
             connection::change(location, async |home, paths| purge_path(home, &paths[0], yes).await)
         }
@@ -158,7 +160,7 @@ async fn purge_path(home: &Tree, path: &OsStr, is_confirmed: bool) -> Result<()>
     let (editor_files, purges) = tokio::join!(EditorFiles::of(home, path), Purge::prepare(home, path, &terminal));
     let editor_files = editor_files.with_context(failure)?;
     let purged = async { purge_versions(purges.with_context(failure)?, path, is_confirmed).await }.await;
-    // Also after a failure: a file that was never saved has only its swap file.
+    // List editors' copies even if the purge failed: a file that was never saved has only its swap file.
     let listed = editor_files.list().await;
     for copy in listed.iter().flatten() {
         proto::errln!(
@@ -191,6 +193,7 @@ async fn purge_versions(purges: Vec<Purge>, path: &OsStr, is_confirmed: bool) ->
     Ok(outln!("purged the history of {name}")?)
 }
 
+/// Sends a request that deletes history, and explains a refusal.
 async fn erase(session: &Session, request: HistoryRequest) -> Result<HistoryUsage> {
     match session.manage(request).await {
         Ok(usage) => Ok(usage),

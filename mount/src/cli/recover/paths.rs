@@ -9,6 +9,7 @@ use std::collections::btree_map::{BTreeMap, Entry};
 
 const PAGE_ENTRIES: u32 = 1024;
 
+/// Adds the missing names to each change's `links`.
 pub(super) async fn complete(client: &Client, changes: &mut [Change]) -> Result<(), CallError> {
     let mut found = BTreeMap::new();
     for Change { op, links, .. } in changes {
