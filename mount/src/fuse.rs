@@ -56,7 +56,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-/// The filesystem that the router chose. Otherwise the callback replies with the error and returns.
+/// Unwraps the filesystem that the router chose, or replies with the routing error and returns from the callback.
 macro_rules! routed {
     ($reply:ident, $route:expr) => {
         match $route {
@@ -89,7 +89,7 @@ struct KfsFuse {
 }
 
 impl KfsFuse {
-    /// For calls that go through the router, which opens a share on demand.
+    /// The router and the caller's wait limit, for calls that may have to open a share first.
     fn router_and_wait_limit(&self, req: &Request, ino: INodeNo) -> (Arc<Router>, WaitLimit) {
         (self.router.clone(), self.wait_limit(&self.router.nearest(ino.0), req, Kind::Ordinary))
     }

@@ -12,12 +12,14 @@ const MAX_COUNT: u64 = i32::MAX as u64;
 /// An open directory: its inode number and its handle.
 pub(super) type OpenDir = (u64, u64);
 
-/// Short offsets are the high bits of the real ones, raised where they collide. Each handle remembers its last reply,
-/// so a sequential listing is exact. After a `seekdir` further back, colliding names can be skipped.
+/// Maps directory offsets to 31 bits. A short offset is the real offset's high bits, incremented on a collision. Each
+/// handle remembers its last reply, so a sequential listing is exact. After a `seekdir` further back, colliding names
+/// can be skipped.
 #[derive(Default)]
 pub(super) struct ShortOffsets(Mutex<HashMap<OpenDir, HashMap<u64, u64>>>);
 
 impl ShortOffsets {
+    /// The real directory offset for a short offset.
     pub fn widen(&self, dir: OpenDir, short: u64) -> u64 {
         let known = self.replies().get(&dir).and_then(|reply| reply.get(&short).copied());
         known.unwrap_or_else(|| match short.checked_sub(Cursor::FIRST) {

@@ -101,7 +101,7 @@ impl KfsFuse {
         self.run_call("fallocate", reply, work, empty_reply);
     }
 
-    /// The kernel sends only `SEEK_DATA` and `SEEK_HOLE`.
+    /// Finds the next data or hole. The kernel sends only `SEEK_DATA` and `SEEK_HOLE`.
     pub(super) fn on_lseek(
         &self,
         req: &Request,

@@ -201,7 +201,7 @@ fn unmapped_attr(stat: &Stat) -> FileAttr {
     }
 }
 
-/// A time that the system's type cannot hold becomes 1970.
+/// Converts a timestamp. A time that the system's type cannot hold becomes 1970.
 pub(crate) fn system_time(time: Time) -> SystemTime {
     let whole = Duration::from_secs(time.secs.unsigned_abs());
     let base = match time.secs >= 0 {
@@ -246,7 +246,7 @@ pub(super) fn dot_attr(entry: &DirEntry, inodes: &InodeNumbers) -> FileAttr {
     placeholder(inodes.to_kernel(entry.ino).0)
 }
 
-/// Inode number 0 marks a negative entry.
+/// The attributes of a negative entry, which inode number 0 marks.
 fn absent_attr() -> FileAttr {
     placeholder(0)
 }

@@ -8,7 +8,7 @@ pub(super) fn caller(owner: Owner, umask: u32) -> Caller {
     Caller { uid: owner.uid, gid: owner.gid, umask }
 }
 
-/// Only idmapped mounts omit the caller's ids, and `init` does not allow those.
+/// The caller's uid. Only idmapped mounts omit the caller's ids, and `init` does not allow those.
 pub(super) fn caller_uid(req: &Request) -> u32 {
     req.uid().unwrap_or(u32::MAX)
 }

@@ -38,7 +38,7 @@ impl Filesystem for KfsFuse {
         self.on_getattr(req, self.inodes.to_fs(ino), reply);
     }
 
-    /// The kernel then uses `getattr`. fuser's default gives the same reply, but logs a warning.
+    /// Replies `ENOSYS`, so that the kernel uses `getattr`. fuser's default does the same, but logs a warning.
     fn statx(&self, _: &Request, _: INodeNo, _: Option<FileHandle>, _: u32, _: StatxMask, reply: ReplyStatx) {
         reply.error(Errno::ENOSYS);
     }
@@ -318,7 +318,7 @@ impl Filesystem for KfsFuse {
         reply.error(Errno::EINVAL);
     }
 
-    /// Programs probe files with other ioctls, and expect `ENOTTY` for an unsupported one.
+    /// Serves the ioctl of `kfs warm`. All others get `ENOTTY`, which programs expect when they probe a file.
     fn ioctl(
         &self,
         req: &Request,

@@ -35,7 +35,8 @@ impl KfsFuse {
         self.run_call("lookup", reply, work, move |reply, result| lookup_reply(reply, &router, &inodes, result));
     }
 
-    /// Only `notify` counts lookups. Otherwise an inode stays valid for as long as it has a name.
+    /// Notes that the kernel has dropped references to an inode. Only `notify` counts lookups. Otherwise an inode stays
+    /// valid for as long as it has a name.
     pub(super) fn on_forget(&self, ino: INodeNo, nlookup: u64) {
         if let Some(notify) = &self.notify {
             notify.emitter.names().forget(ino.0, nlookup);

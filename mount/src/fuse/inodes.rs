@@ -10,7 +10,8 @@ use std::sync::{PoisonError, RwLock};
 
 pub(super) struct InodeNumbers {
     low_bits: u32,
-    /// A prime, because namespaces and epochs advance in powers of two. Slot 0 is extra, and holds the root.
+    /// The number of slots, without slot 0, which holds the root. It is prime, because namespaces and epochs advance
+    /// inode numbers by powers of two.
     slots: u64,
     table: RwLock<Table>,
 }
@@ -21,7 +22,7 @@ struct Table {
     block_in: HashMap<u64, u64>,
 }
 
-/// Marks a number that found all slots taken. It is unique, but large. No [`Ino`] has this bit.
+/// The bit set in an inode number if no slot is free. The result is unique but large. No [`Ino`] has this bit.
 const UNMAPPED: u64 = 1 << 63;
 
 impl InodeNumbers {

@@ -1,6 +1,6 @@
 //! Ends lock waits on FUSE_INTERRUPT. The kernel restarts the call or returns `EINTR`, as the signal's handler asks.
 //!
-//! It restarts no other call, so those must know which signal came: see [`kfs_sys::interrupt`].
+//! The kernel restarts only lock calls, so other calls must know which signal came: see [`kfs_sys::interrupt`].
 
 use fuser::RequestId;
 use kfs_client::Interrupt;
@@ -24,6 +24,7 @@ impl Interrupts {
         });
     }
 
+    /// An interrupt that fires once the kernel has interrupted `request`.
     pub fn of(self: &Arc<Self>, request: RequestId) -> Interrupt {
         let interrupts = self.clone();
         Arc::new(move || {

@@ -133,7 +133,7 @@ impl LockRequest {
         loop {
             let Err(error) = fs.lock(file.1, call, mode, wait, &wait_limit).await else { return Ok(()) };
             if error.is(Refusal::Deadlock) && lock_call::kind(tid).await == Some(LockKind::OpenFile) {
-                // Linux detects no deadlocks for these, because any thread may unlock.
+                // Retry, because Linux reports no deadlocks for OFD locks: any thread may unlock them.
                 wait_limit.renew();
                 wait_limit.wait(tokio::time::sleep(RETRY_INTERVAL)).await?;
             } else if !error.is(Refusal::WouldBlock) || !handles.wait_for_release(std::mem::take(&mut closing)).await {
@@ -150,11 +150,12 @@ pub(super) struct LockHandles(watch::Sender<BTreeMap<OpenFile, LockHandle>>);
 #[derive(Default)]
 struct LockHandle {
     owners: BTreeSet<u64>,
+    /// After a FLUSH: until when a RELEASE is expected.
     release_by: Option<Instant>,
 }
 
 impl LockHandles {
-    /// The process `owner` closes a descriptor, which ends all its locks on the inode.
+    /// Notes that the process `owner` has closed a descriptor, which ends all its locks on the inode.
     pub fn flush(&self, file: OpenFile, owner: u64) {
         self.0.send_if_modified(|handles| {
             for (open, handle) in handles.range_mut((file.0, 0)..=(file.0, u64::MAX)) {

@@ -45,6 +45,7 @@ impl HelperCall<'_> {
         }
     }
 
+    /// Replies to `mknod` or `mkdir` with a placeholder inode.
     pub fn make(&self, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
         self.entry(self.change(dir, name).and_then(|()| self.emitter.script().placeholder().map_err(errno)), reply);
     }
@@ -65,7 +66,7 @@ impl HelperCall<'_> {
         reply.opened(HELPER_HANDLE, FopenFlags::FOPEN_KEEP_CACHE | FopenFlags::FOPEN_NOFLUSH);
     }
 
-    /// Each permission check on another owner's inode asks for its ACL.
+    /// Replies with the cached ACL, which the kernel requests for each permission check on another owner's inode.
     pub fn getxattr(&self, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let Some(which) = acl_kind(name.as_bytes()).filter(|_| !kfs_routing::is_virtual(ino.0)) else {
             return reply.error(Errno::ENODATA);
@@ -100,7 +101,8 @@ impl HelperCall<'_> {
         (file_attr(&stat, &self.fuse.inodes), Generation(generation))
     }
 
-    /// All processes share the kernel's inode, so an old size or mode must not replace a newer one.
+    /// The inode's newest cached attributes, or else `held`. All processes share the kernel's inode, so an old size or
+    /// mode must not replace a newer one.
     fn latest(&self, held: Stat) -> Stat {
         let fs = self.fuse.router.nearest(held.ino);
         let cached = if held.ino == ROOT { Some(fs.last_root_stat()) } else { fs.last_stat(held.ino) };

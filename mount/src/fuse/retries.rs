@@ -23,10 +23,10 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 const MAX_THREADS: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
-/// The kernel looks a replaced file or symlink up twice.
+/// The most inodes that one retry keeps open in turn. The kernel looks a replaced file or symlink up twice.
 const MAX_OPENS: u32 = 32;
 const MAX_DURATION: Duration = Duration::from_secs(30);
-/// For a name that another client keeps creating and deleting.
+/// How often a create is tried while another client keeps creating and deleting the name.
 const CREATE_ATTEMPTS: u32 = 32;
 
 pub(super) struct Retries {
@@ -36,8 +36,8 @@ pub(super) struct Retries {
 }
 
 struct Retry {
-    /// False after a lookup's `ESTALE`: if that lookup only revalidated a name, the kernel repeats it without a new
-    /// walk. A new walk shows by the `getattr` of its permission check.
+    /// Whether the kernel's second path walk has begun, as the `getattr` of its permission check shows. False after a
+    /// lookup's `ESTALE`, because the kernel repeats a mere revalidation without a new walk.
     has_begun: bool,
     opens: u32,
     open: Option<OpenInode>,
@@ -61,7 +61,7 @@ impl Retries {
 }
 
 impl Attempt {
-    /// `ordinary` is the lookup for a thread that does not retry.
+    /// Looks a name up, and opens its inode if the thread is retrying. Other threads use `ordinary`.
     pub async fn lookup<F: Future<Output = Result<Stat, FsError>>>(
         &self,
         fs: Fs,
@@ -87,7 +87,7 @@ impl Attempt {
         result
     }
 
-    /// `result` has the attributes, and how long the kernel may cache them.
+    /// Handles the result of a `getattr` (the attributes and their TTL), and notes that an expected retry has begun.
     pub async fn getattr(&self, mut result: Result<(Stat, Duration), FsError>) -> Result<(Stat, Duration), FsError> {
         if let Some(retry) = self.threads().peek_mut(&self.tid) {
             retry.has_begun = true;
@@ -210,7 +210,7 @@ impl Attempt {
         let _ended = self.threads().pop(&self.tid);
     }
 
-    /// A [`Retry`] must outlive this guard, because closing its inode enters the session.
+    /// Locks the table of retries. Drop no [`Retry`] under this lock, because closing its inode calls into the session.
     fn threads(&self) -> MutexGuard<'_, LruCache<u32, Retry>> {
         self.retries.by_thread.lock().unwrap_or_else(PoisonError::into_inner)
     }

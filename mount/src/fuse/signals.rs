@@ -33,7 +33,8 @@ impl KfsFuse {
     }
 }
 
-/// The mount cannot see the signals of a caller outside its pid namespace, not even SIGKILL.
+/// Forces a timeout on a caller outside the mount's pid namespace, whose signals the mount cannot see, not even
+/// SIGKILL.
 fn bound_if_unwatched(wait_limit: WaitLimit, fs: &Fs, req: &Request) -> WaitLimit {
     if req.pid() == 0 { wait_limit.bounded(fs.client().timeout()) } else { wait_limit }
 }
@@ -45,7 +46,7 @@ async fn killed(watcher: Watcher, tid: u32) {
 async fn interrupted(watcher: Watcher, client: Client, tid: u32, kind: Kind) {
     let in_outage = async {
         loop {
-            // A handled signal stays pending during the call, so this polls once one has come.
+            // A handled signal stays pending during the call, so after a signal this loop polls for an outage.
             watcher.interrupted(tid, kind).await;
             if client.silence() >= OUTAGE_THRESHOLD {
                 return;

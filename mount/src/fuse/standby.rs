@@ -20,9 +20,9 @@ const BACKLOG_RETRY_CALLS: u64 = 1024;
 #[derive(Default)]
 pub(super) struct Standby {
     calls: AtomicU64,
-    /// The calls at whose end another one was waiting.
+    /// The number of calls that ended while another call was waiting.
     backlogged: AtomicU64,
-    /// The number of the call that makes the next attempt. The thread that stands by holds the lock.
+    /// The value of `calls` from which a thread may stand by again. The thread that stands by holds the lock.
     next_attempt: Mutex<u64>,
 }
 
