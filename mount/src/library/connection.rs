@@ -60,10 +60,10 @@ impl Connection {
         })
     }
 
-    /// Runs `work` on the caller's thread. `path` is for errors that name none.
+    /// Runs `work` on the caller's thread, and adds `path` to errors that have no path.
     pub fn run<T>(&self, path: &OsStr, work: impl AsyncFnOnce(&Tree) -> anyhow::Result<T>) -> Result<T> {
         self.handle.block_on(Box::pin(work(&self.home))).map_err(|error| match Error::from_engine_at(path, error) {
-            // A share has its own session, whose login fails in the same way.
+            // A share has its own session. If the home's login still works, only the access to that share has ended.
             error if error.kind() == ErrorKind::LoginRefused && self.is_logged_in() => {
                 Error::at(path, ErrorKind::PermissionDenied, "you no longer have access to this share; ask its owner")
             }
@@ -71,7 +71,7 @@ impl Connection {
         })
     }
 
-    /// Changes when the handle closes, which then waits until it is dropped.
+    /// A receiver that is notified when the handle closes. The logout then waits until the receiver is dropped.
     pub fn closing(&self) -> watch::Receiver<()> {
         self.closing.subscribe()
     }
@@ -79,7 +79,8 @@ impl Connection {
     pub fn namespace(&self, tree: &Tree) -> Arc<Namespace> {
         let Session::Direct(client) = &tree.session else { unreachable!("a handle has its own login") };
         let new = || {
-            // With the machine's tag, other handles and `kfs put` would take running uploads for their own leftovers.
+            // Tag temporary files randomly. With this host's usual tag, other handles and `kfs put` would mistake
+            // running uploads for their own leftovers.
             let tag = format!("{:.16}-", SessionId::random().to_string());
             Arc::new(Namespace { uploader: Uploader::tagged(client.clone(), &tag), flow: Flow::new(Rate::default()) })
         };
@@ -102,7 +103,7 @@ impl Connection {
         self.handle.block_on(Box::pin(self.home.session.request(Op::View(View::Statfs), None))).is_ok()
     }
 
-    /// Uses another thread, because a drop can happen in an async task.
+    /// Logs out on another thread, because the handle may be dropped in an async task, which must not call `block_on`.
     fn log_out(&self) {
         self.closing.send_replace(());
         let log_out = async || {
@@ -152,7 +153,8 @@ impl Transfer {
         Ok(Transfer { thread: Some(thread), result: Err(Error::new(ErrorKind::Other, "the transfer has panicked")) })
     }
 
-    /// Every call returns the same result, so a retry cannot mistake a failure for the end.
+    /// Waits for the transfer to end. Every call returns the same result, so a retry cannot mistake a failure for the
+    /// end.
     pub fn wait(&mut self) -> Result<()> {
         if let Some(Ok(result)) = self.thread.take().map(JoinHandle::join) {
             self.result = result;

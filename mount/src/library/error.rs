@@ -79,7 +79,7 @@ impl Error {
 
     pub(super) fn from_engine_at(path: &OsStr, error: anyhow::Error) -> Error {
         match engine_kind(&error) {
-            // The engines' advice for these names commands and flags.
+            // Reword these errors, because the engines' messages name commands and flags.
             kind @ ErrorKind::Changed => Error::at(path, kind, "changed during the transfer; try again"),
             kind @ ErrorKind::CrossesShares => {
                 Error::at(path, kind, "only one is in the share; copy and remove instead")

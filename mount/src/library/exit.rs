@@ -12,7 +12,8 @@ unsafe extern "C" {
     safe fn rd_kafka_wait_destroyed(timeout_ms: c_int) -> c_int;
 }
 
-/// Call it after creating a Kafka client, because the last handler registered runs first.
+/// Registers the exit handler once. Call this after creating a Kafka client, because the last handler registered runs
+/// first.
 pub fn register_handler() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {

@@ -63,7 +63,7 @@ impl DirEntry {
 }
 
 impl Version {
-    /// `current` is the namespace that holds the path now.
+    /// Converts a version from history. `current` is the namespace that holds the path now.
     pub(super) fn new(NamedVersion { path, version }: NamedVersion, current: NamespaceId) -> Version {
         let (mark, attr) = (version.first, version.attr);
         Version {

@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 /// meanwhile, a read can fail instead. After an error, open the file again.
 pub struct Reader {
     current: Bytes,
-    // These two drop before `transfer`, which ends its thread.
+    // These two fields must drop before `transfer`, because closing them ends the thread that it waits for.
     blocks: Receiver<Bytes>,
     _cancel: oneshot::Sender<()>,
     transfer: Transfer,

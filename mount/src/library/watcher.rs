@@ -22,9 +22,9 @@ use tokio::sync::watch as latest;
 pub struct Watcher {
     path: OsString,
     cursor: FeedCursor,
-    /// The end of the last page without events.
+    /// The cursor after the latest page of the feed that had no events.
     idle: latest::Receiver<FeedCursor>,
-    /// This drops before the transfer, which ends its thread.
+    /// Must drop before `_transfer`, because closing the channel ends the thread that it waits for.
     changes: Receiver<Result<Change, WatchError>>,
     _transfer: Transfer,
     connection: Arc<Connection>,
@@ -45,7 +45,7 @@ pub struct Event {
 }
 
 impl Watcher {
-    /// Waits for the next event. An error skips none.
+    /// Waits for the next event. No event is lost when this returns an error.
     pub fn recv(&mut self) -> Result<Event> {
         loop {
             if let Some(event) = self.recv_timeout(Duration::MAX)? {
@@ -74,8 +74,9 @@ impl Watcher {
         }))
     }
 
-    /// Save this as text once you have processed the events so far. A watch that resumes there misses no later event,
-    /// but may repeat some. It also advances without events: save it now and then, so that it does not expire.
+    /// The position in the feed. Save it as text once you have processed the events so far. A watch that resumes there
+    /// misses no later event, but may repeat some. It also advances without events: save it now and then, so that it
+    /// does not expire.
     pub fn cursor(&self) -> FeedCursor {
         std::cmp::max_by_key(self.cursor, *self.idle.borrow(), |cursor| cursor.number)
     }
@@ -86,7 +87,7 @@ impl Watcher {
         since: Option<FeedCursor>,
         select: Select,
     ) -> Result<Watcher> {
-        // A session can wait for only one page of the feed.
+        // Each watcher needs its own session, because a session can wait for only one page of the feed.
         let (login, watch) = connection.run(path, async |_| {
             let login = connection.log_in().await?;
             let watch = async {
@@ -102,7 +103,8 @@ impl Watcher {
         let (cursor, (sender, changes)) = (watch.cursor(), channel(1));
         let (idle_sender, idle) = latest::channel(cursor);
         let (shared, watched) = (Arc::clone(connection), path.to_owned());
-        // If a timeout cancelled the request, a caller that polls faster than a round trip would get nothing.
+        // Read the feed on another thread. If a timeout cancelled the request, a caller that polls faster than a round
+        // trip would get nothing.
         let transfer = Transfer::start(move || {
             shared.run(&watched, async |_| {
                 tokio::select! {
@@ -131,7 +133,7 @@ impl fmt::Debug for Watcher {
 }
 
 async fn forward(mut watch: Watch, sender: &Sender<Result<Change, WatchError>>, idle: &latest::Sender<FeedCursor>) {
-    // The only slot is free once the caller has every earlier event, so an idle cursor cannot pass one.
+    // The channel's only slot is free once the caller has every earlier event, so `idle` never skips an unread event.
     while let Ok(slot) = sender.reserve().await {
         slot.send(next_change(&mut watch, idle).await);
     }

@@ -34,7 +34,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 #[must_use = "the file appears only after `commit`"]
 pub struct Writer {
     buffer: Vec<u8>,
-    /// `None` is the commit. This drops before `transfer`, which ends its thread.
+    /// Sends blocks to the upload; `None` commits. Must drop before `transfer`, because closing it ends that thread.
     blocks: Sender<Option<Block>>,
     transfer: Transfer,
 }
@@ -60,7 +60,7 @@ impl Writer {
             let upload = Box::pin(upload(&namespace, &target, input, closing));
             let result = connection.run(&path, async |_| namespace.durably(upload).await);
             if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::QuotaExceeded) {
-                // Leftovers of a crash must not fail the retry too.
+                // Remove temporary files that a crash has left, so that they do not make a retry exceed the quota too.
                 connection
                     .run(&path, async |_| Ok(namespace.uploader.temporaries.sweep(target.dir, u64::MAX, &[]).await))?;
             }
