@@ -41,6 +41,7 @@ const UNUSED_INTERVAL: Duration = Duration::from_secs(30);
 pub struct Notifier {
     pub emitter: Arc<Emitter>,
     volumes: Arc<Volumes>,
+    /// The timestamps of this mount's requests, which identify its own changes in the feed.
     own_times: Arc<RequestTimes>,
     has_share_dirs: bool,
     /// The start state of each namespace's follower, and the deadline for waiting for it.
@@ -48,6 +49,7 @@ pub struct Notifier {
     is_stopped: watch::Sender<bool>,
 }
 
+/// The state of a follower's first attempt to open its feed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Start {
     Pending,
@@ -56,7 +58,7 @@ enum Start {
 }
 
 impl Notifier {
-    /// Call this before the mount changes anything.
+    /// Starts following the change feed of the mount's root. Call this before the mount changes anything.
     pub async fn start(volumes: Arc<Volumes>, has_share_dirs: bool) -> anyhow::Result<Arc<Notifier>> {
         let (root, own_times) = (volumes.root().clone(), Arc::<RequestTimes>::default());
         root.client().record_times(own_times.clone());
@@ -120,7 +122,7 @@ impl Notifier {
         loop {
             match Follower::open(self.clone(), root).await {
                 Ok(follower) => {
-                    // Programs may have added watches without waiting for the feed.
+                    // After a late start, ask for a rescan: programs may have added watches before the feed opened.
                     if started.send_replace(Start::Tried) != Start::Pending || started_at.elapsed() > START_TIMEOUT / 2
                     {
                         follower.touch_all().await;

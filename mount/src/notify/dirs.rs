@@ -20,7 +20,7 @@ pub struct Dirs {
     emitter: Arc<Emitter>,
     /// Rooted at the followed directory.
     tree: Tree,
-    /// The mount's number for that directory, and its path in the feed.
+    /// The followed directory's inode number in the mount. `root_path` is its path in the feed.
     root: u64,
     root_path: Bytes,
     /// The server's directories, by their path below the root.
@@ -36,7 +36,7 @@ impl Dirs {
         self.root
     }
 
-    /// Call this when a directory may have changed its path.
+    /// Clears the cache. Call this when a directory may have changed its path.
     pub fn reset(&mut self, root_path: Bytes) {
         self.root_path = root_path;
         self.cache.clear();
@@ -63,6 +63,7 @@ impl Dirs {
         Ok(())
     }
 
+    /// The directory and name for a path in the feed, if the kernel has cached that directory.
     pub fn place(&self, path: &[u8]) -> Option<Place> {
         self.place_below(Change::relative(&self.root_path, path).filter(|below| !below.is_empty())?)
     }
@@ -82,7 +83,7 @@ impl Dirs {
         for above in ancestors(path) {
             let held = match self.cache.get(above)? {
                 Some(ino) => names.stat(ino.0),
-                // It has been removed or renamed since the change.
+                // The directory has been removed or renamed since the change, so use the kernel's entry.
                 None => names.get(dir, split(above).1),
             }?;
             let is_own = held.kind == FileKind::Dir && Ino(held.ino).namespace() == self.tree.root.namespace();

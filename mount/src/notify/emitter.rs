@@ -13,18 +13,18 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// A call can race with a local lookup or rename.
+/// How often the helper tries a system call, which can race with a local lookup or rename.
 const ATTEMPTS: usize = 3;
 const UNMOUNT_PAUSE: Duration = Duration::from_secs(2);
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
-/// Requests from another pid namespace have pid 0.
+/// The value of `helper_pid` without a helper. It is not 0, because requests from another pid namespace have pid 0.
 const NO_PID: u32 = u32::MAX;
 
 pub struct Emitter {
-    /// Locked before `names`.
+    /// The replies for the current event. Lock this before `names`.
     script: Mutex<Script>,
     names: Mutex<KernelNames>,
-    /// Locked for each event.
+    /// The helper process. Its lock is held throughout each event.
     helper: tokio::sync::Mutex<Option<Helper>>,
     helper_pid: AtomicU32,
     mount: Mutex<Option<MountIdentity>>,
@@ -45,7 +45,7 @@ impl Emitter {
         }
     }
 
-    /// Earlier events are dropped, because nothing can watch yet.
+    /// Starts emitting events on this mount. Earlier events are dropped, because nothing can watch yet.
     pub fn attach(&self, mount: MountIdentity, kernel: Arc<dyn Kernel>) {
         self.kernel.get_or_init(|| kernel);
         *lock(&self.mount) = Some(mount);

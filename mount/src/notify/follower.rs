@@ -25,6 +25,7 @@ const ITEMS_IN_FLIGHT: usize = 128;
 const WATCH_DELAY: Duration = Duration::from_millis(100);
 const WATCH_ROUND_TRIPS: u64 = 6;
 
+/// The reader of one namespace's change feed.
 pub struct Follower {
     notifier: Arc<Notifier>,
     feed: Feed,
@@ -34,7 +35,7 @@ pub struct Follower {
 }
 
 impl Follower {
-    /// `root` is the mounted directory or a share's root.
+    /// Opens a session and the change feed for `root`, which is the mounted directory or a share's root.
     pub async fn open(notifier: Arc<Notifier>, root: Ino) -> anyhow::Result<Follower> {
         let mounted = notifier.volumes.root();
         let (client, number) = match root == mounted.mounted_dir() {
@@ -79,7 +80,7 @@ impl Follower {
             (self.feed.after, self.feed.path) = (page.changes[*at].cursor, path.clone());
             page.changes.truncate(*at);
         }
-        // The kernel has reported this mount's own changes.
+        // Skip this mount's own changes, which the kernel has already reported.
         page.changes.retain(|change| !self.notifier.own_times.contains(change.time));
         let rounds = in_two_rounds(page.changes.iter());
         for items in rounds {
@@ -99,7 +100,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Returns the moved directories, whose files are still to be reported.
+    /// Emits the events for `items`. Returns the moved directories, whose files are still to be reported.
     async fn deliver(&mut self, items: &[Item]) -> Vec<MovedTree> {
         let mut walks = Vec::new();
         for items in items.chunks(ITEMS_IN_FLIGHT) {
@@ -206,7 +207,7 @@ fn moved_to(change: &Change, dir: &[u8]) -> Option<Bytes> {
     follow(from, &change.path).or_else(|| follow(&change.path, from).filter(|_| change.kind == ChangeKind::Exchange))
 }
 
-/// The client logs an outage itself.
+/// Waits before a retry. Logs only at debug level, because the client reports an outage itself.
 async fn back_off(error: WatchError) {
     tracing::debug!("events are delayed: {error}");
     sleep(RETRY_INTERVAL).await;

@@ -72,7 +72,7 @@ impl Helper {
         self.child.id()
     }
 
-    /// The outer error means that the helper has gone.
+    /// Has the helper make a system call, and returns its result. The outer error means that the helper has gone.
     pub async fn call(&mut self, mountpoint: &Path, call: Call) -> io::Result<Result<(), Errno>> {
         let request = (Bytes::copy_from_slice(mountpoint.as_os_str().as_bytes()), call);
         self.socket.write_all(&rmp_serde::to_vec(&request).map_err(io::Error::other)?).await?;

@@ -19,7 +19,8 @@ pub enum ItemKind {
     Arrived(Arrival, FeedCursor),
 }
 
-/// The second list has the contents of the directories that appear in the first. Nothing watches those yet.
+/// Splits changes into two lists of items. The second has the contents of directories that appear in the first, because
+/// watchers need time to add watches there.
 pub fn in_two_rounds<'a>(changes: impl Iterator<Item = &'a Change>) -> [Vec<Item>; 2] {
     let (mut rounds, mut new_dirs) = ([Vec::new(), Vec::new()], BTreeSet::<Bytes>::new());
     for item in changes.flat_map(items) {

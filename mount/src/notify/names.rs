@@ -7,9 +7,9 @@ use foldhash::HashMap;
 use kfs_fs::{ROOT, Stat};
 use proto::message::FileKind;
 
-/// The oldest hard link is dropped beyond this.
+/// The most names tracked per inode. Beyond this, the oldest hard link is dropped.
 const MAX_NAMES: usize = 64;
-/// Outdated names can form a cycle.
+/// Bounds the walk up to the root, because outdated names can form a cycle.
 const MAX_DEPTH: usize = 2048;
 
 /// A directory and a name in it.
@@ -20,7 +20,7 @@ pub struct KernelNames {
 }
 
 struct Node {
-    /// As of the last lookup.
+    /// The attributes at the last lookup.
     stat: Stat,
     lookups: u64,
     places: Vec<Place>,

@@ -49,6 +49,7 @@ impl Planner<'_> {
         }))
     }
 
+    /// Whether the kernel has cached the inode.
     pub fn is_held(&self, ino: Ino) -> bool {
         self.notifier.emitter.names().stat(ino.0).is_some()
     }
@@ -118,6 +119,7 @@ impl Planner<'_> {
         Ok((!is_current).then_some(held))
     }
 
+    /// The inode that the kernel has cached under this name.
     fn held(&self, (dir, name): &Place) -> Option<Stat> {
         self.notifier.emitter.names().get(*dir, name).cloned()
     }

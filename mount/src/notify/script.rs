@@ -29,9 +29,9 @@ pub struct Event {
 pub enum EventKind {
     Create(FileKind),
     Delete(FileKind),
-    /// The outdated directory exists nowhere, so its own watches end too.
+    /// Deletes the directory [`Event::outdated`], which exists nowhere else, so that its own watches end too.
     DeleteSelf,
-    /// The outdated directory has this name now.
+    /// Renames the directory [`Event::outdated`] to this place.
     MoveTo(Place),
     Close,
     ClosePlaceholder(FileKind),
@@ -39,12 +39,14 @@ pub enum EventKind {
     Touch,
 }
 
+/// The inode shown to the helper: the one that the kernel has cached (`Held`), or a placeholder.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ScriptedReply {
     Held(Stat),
     Placeholder { stat: Stat, generation: u64 },
 }
 
+/// The mount's prepared replies to the helper's current system call.
 #[derive(Default)]
 pub struct Script {
     steps: Vec<Step>,
@@ -69,7 +71,7 @@ enum LookupResult {
 }
 
 impl Script {
-    /// Replaces the script. `None` if the event has no harmless call.
+    /// Prepares the replies for an event, and returns the system call that produces it. `None` if no call is harmless.
     pub fn prepare(&mut self, event: &Event, names: &KernelNames) -> Option<Call> {
         *self = Script { serial: self.serial + 1, ..Script::default() };
         let held = names.get(event.place.0, &event.place.1);
@@ -122,7 +124,7 @@ impl Script {
         Ok(ScriptedReply::Placeholder { stat, generation: self.serial })
     }
 
-    /// The kernel may change an entry only if it has that entry from this script.
+    /// Checks that the helper may change this entry: the kernel must have looked it up through this script.
     pub fn change(&mut self, dir: u64, name: &[u8]) -> Result<(), Errno> {
         self.step(dir, name).filter(|step| step.is_seen).map(|_| ()).ok_or(RACE_ERRNO)
     }
