@@ -113,7 +113,7 @@ impl Mounted {
         let serving = fuse::serve_with(volumes.clone(), notify.clone(), attached, extra)
             .context("cannot serve the mount")
             .map_err(undo)?;
-        // Under a limit, megabytes of the kernel's read-ahead would compete with reads that programs wait for.
+        // Under `bwlimit`, do not raise the kernel's read-ahead: it would compete with reads that programs wait for.
         if !volumes.home().has_bwlimit()
             && let Err(error) = attach::set_read_ahead(&identity)
         {
@@ -235,7 +235,8 @@ impl Mounted {
         if is_journaled { self.budget.remaining(Instant::now()) } else { self.budget.total() }
     }
 
-    /// umount(2) does not wait for a FUSE daemon, so a slow drain after it is announced in the log.
+    /// Sends pending changes after the unmount. Warns if that is slow, because umount(2) does not wait for a FUSE
+    /// daemon.
     async fn drain_unmounted(&self, limit: Duration) -> Vec<Unsent> {
         if limit <= MIN_FINAL_DRAIN {
             return drain(&self.volumes, MIN_FINAL_DRAIN).await;
@@ -425,7 +426,8 @@ impl Controlled for Control {
         self.status_with(&users, conflicts(&self.volumes))
     }
 
-    /// Omits the processes, which may be other accounts', and the paths of conflicts, which may be other mounts'.
+    /// The status for the user that `uid=` names on a root mount. Omits the processes, which may be other accounts',
+    /// and the paths of conflicts, which may be other mounts'.
     fn account_status(&self) -> serde_json::Value {
         let counted = |all: Conflicts| Conflicts { listed: Vec::new(), unlisted: all.listed.len() + all.unlisted };
         self.status_with(&[], conflicts(&self.volumes).map(counted))

@@ -81,11 +81,11 @@ pub async fn replay_periodically(client: Client, login: Login) {
 /// The journals that no client holds. `None` if they cannot be listed.
 async fn orphaned_journals(client: &Client, login: &Login) -> Option<Vec<PathBuf>> {
     let (client, dir) = (client.clone(), login.journal.as_ref()?.dir.clone());
-    // The disk may hang.
+    // List them on a blocking thread, because the disk may hang.
     tokio::task::spawn_blocking(move || client.left_journals(&dir)).await.ok()?.ok()
 }
 
-/// Keeps the journals that no longer exist. A replay leaves those that it cannot adopt.
+/// Those of `journals` that no longer exist. A replay does not remove the journals that it cannot adopt.
 fn removed_journals(mut journals: Vec<PathBuf>) -> Vec<PathBuf> {
     journals.retain(|journal| journal.try_exists().is_ok_and(|is_there| !is_there));
     journals

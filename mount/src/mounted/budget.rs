@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// A wait that ended longer ago belongs to an earlier attempt to unmount.
+/// If the helper's wait ended longer ago than this, it belongs to an earlier unmount and is not deducted.
 const SAME_UNMOUNT: Duration = Duration::from_secs(10);
 
 pub(super) struct UnmountBudget {

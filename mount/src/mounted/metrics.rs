@@ -9,7 +9,7 @@ use proto::metrics::{Endpoint, Scrape, Source};
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, Weak};
 
-/// Empty until the mount has logged in.
+/// The source of a mount's metrics. It is empty until the mount has logged in.
 #[derive(Default)]
 pub struct MountMetrics(OnceLock<Weak<Volumes>>);
 

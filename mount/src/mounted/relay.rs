@@ -1,4 +1,4 @@
-//! A mount as the host of relayed commands.
+//! Lets `kfs` commands use a mount's sessions instead of logging in themselves.
 
 use kfs_client::Client;
 use kfs_engines::remote::relay::Host;
