@@ -74,7 +74,7 @@ pub enum AccountRecord {
     Revoked { decision: Position },
     /// The user's partition, from machine version 3: an administrator reads or changes the history policy.
     HistoryPolicy { replies_partition: u32, user: UserName, home: NamespaceId, change: PolicyChange },
-    /// The user's partition, from machine version 3: the disk is low, and this user has the most history.
+    /// The user's partition, from machine version 3: thins the largest history because the disk is low.
     ShrinkHistory { home: NamespaceId, target_bytes: u64 },
     /// The namespace's partition, from machine version 3: the content disk is full, so silent mounts lose unlinked files.
     FreeDormantFiles { namespace: NamespaceId },
@@ -86,7 +86,8 @@ pub enum AccountRecord {
     Share(Box<ShareRecord>),
     /// Partition 0, from machine version 4: an administrator asks for the servers' conditions.
     Conditions { replies_partition: u32 },
-    /// The session's partition, from machine version 4: its user has too many unused uploads.
+    /// The session's partition, from machine version 4: frees these chunks, because its user has too many unused
+    /// uploads.
     DiscardUploads { session: SessionId, chunks: Vec<ChunkName> },
 }
 

@@ -49,7 +49,8 @@ impl Clients {
         let Some(session) = self.sessions.remove_session(id) else { return };
         let mut results = self.results(id, &session);
         bound_results(&mut results, MAX_RESULTS_BYTES);
-        // No successor may use the reservation, and it would block the owner's quota for a day.
+        // If the member's role has changed, no successor may use the reservation. Drop it, or it would block the
+        // owner's quota for a day.
         if self.sessions.drop_access(id).is_some_and(|access| access.is_outdated) {
             self.quotas.drop_reservation(id);
         }

@@ -13,7 +13,8 @@ use proto::{LogTime, NamespaceId, Time};
 
 pub(super) const MAX_PER_KIND: usize = 64;
 const LIFETIME_MS: u64 = 90 * 24 * 3_600_000;
-/// Twice what a user's devices can fill. Only a login with the password can add devices, and so exceed it.
+/// The most lists per user: twice what a user's devices can fill. Only a password login can add devices, and so exceed
+/// it.
 const MAX_LISTS_PER_USER: usize = 4096;
 
 /// One device's actions of one kind, oldest first, each with its expiry time.

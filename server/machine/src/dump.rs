@@ -34,7 +34,8 @@ const FORMAT_V3: u8 = 4;
 const PAIR: u8 = 0x92;
 const TRIPLE: u8 = 0x93;
 
-/// The in-memory state as a checkpoint stores it. The order of the fields is frozen; their owners describe them.
+/// The in-memory state as a checkpoint stores it. The order of the fields is frozen. Each is documented in its
+/// component.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct MemoryState {
     pub epoch: Epoch,

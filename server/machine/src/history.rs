@@ -278,6 +278,7 @@ pub fn expire_row(txn: &mut Transaction, listed: &[u8], row: &HistoryIndexRow, m
     }
 }
 
+/// Deletes a history row. `listed` is the key of its index entry, which the caller deletes.
 pub fn free_row(txn: &mut Transaction, listed: &[u8], row: &HistoryIndexRow) {
     // After a removal under machine version 2, this row has the only key to the user's shares.
     if original_key(&row.key).is_some_and(|key| key.first() == Some(&table::USER))
@@ -318,6 +319,7 @@ pub fn listed_rows(
     (rows, next)
 }
 
+/// The position at which an indexed history row was written.
 pub fn begin_of_listed(rows: &mut Rows, row: &HistoryIndexRow) -> Option<Position> {
     begin_of_row(original_key(&row.key)?, &rows.get_bytes(&row.key)?)
 }

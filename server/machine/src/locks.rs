@@ -145,7 +145,7 @@ impl Locks {
         true
     }
 
-    /// Without a `waiter`, a conflict refuses the request instead of queueing it.
+    /// Grants a lock, or queues the request. Without a `waiter`, a conflict refuses the request instead of queueing it.
     fn lock(
         &mut self,
         txn: &mut Transaction,

@@ -78,7 +78,8 @@ pub struct SessionsState {
     /// The end of the grace period, in which the previous epoch's leases may still be in use. Replies to session opens
     /// are held until then.
     pub grace_until: Option<LogTime>,
-    /// The leases that requests have recently waited for, each with the time from which its pause in delegation counts.
+    /// The leases that requests have recently waited for. Each is not delegated again until shortly after the stored
+    /// time.
     pub contended: BTreeMap<Lease, LogTime>,
     /// The rights of the sessions that opened after the upgrade to version 2.
     pub access: BTreeMap<SessionId, Access>,
@@ -101,6 +102,7 @@ pub struct Session {
     /// The number of the last admitted request.
     pub admitted: RequestNo,
     pub admitted_at: LogTime,
+    /// The session and its predecessors, nearest first.
     pub lineage: Vec<SessionId>,
     pub reply_cache: BTreeMap<RequestNo, CachedReply>,
     /// The files that the session may have open.
@@ -265,7 +267,7 @@ impl Sessions {
         self.session_mut(id).opened.clear();
     }
 
-    /// The session has learned of the quota. Returns whether it could add without a reservation until now.
+    /// Notes that the session has learned of the quota. Returns whether it could add without a reservation until now.
     pub fn take_unlimited(&mut self, id: SessionId, of: Resource) -> bool {
         std::mem::take(&mut self.session_mut(id).unlimited[of])
     }
@@ -290,6 +292,7 @@ impl Sessions {
 }
 
 impl CachedReply {
+    /// The bytes that this reply counts against the limit on retained replies.
     pub fn weight(&self) -> u64 {
         self.reply.as_ref().map_or(0, |reply| weight(&reply.result))
     }

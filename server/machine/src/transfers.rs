@@ -23,6 +23,7 @@ use proto::{NamespaceId, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
+/// The row that marks a session as belonging to `kfs put` or `kfs sync`.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub struct Transfer {
     /// Identifies the session's user.

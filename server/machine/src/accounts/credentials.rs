@@ -13,7 +13,7 @@ use proto::Position;
 use proto::login::CredentialId;
 use proto::message::{AccountRefusal, ActionKind, CredentialChange, Device, UserName};
 
-/// An OPAQUE record and a wrapped key together take 264 bytes.
+/// The size limit of a credential. An OPAQUE record and a wrapped key together take 264 bytes.
 const MAX_CREDENTIAL_BYTES: usize = 512;
 
 impl Accounts {

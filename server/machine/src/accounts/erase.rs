@@ -54,7 +54,7 @@ pub fn erase_step(txn: &mut Transaction, sessions: &Sessions, retention: &mut Re
         }
         return;
     };
-    // Sessions could hold leases and open files.
+    // Wait until the namespace has no sessions, because they could hold leases and open files.
     if !txn.ctx.has(Feature::Erasure) || sessions.live().values().any(|session| session.namespace == namespace) {
         return;
     }

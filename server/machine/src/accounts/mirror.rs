@@ -64,6 +64,7 @@ pub(super) fn apply_mirror(
     txn.rows.put(&key(kind::MIRROR, home).done(), mirror);
 }
 
+/// Whether the namespace belongs to `partition`.
 pub fn is_local(partition: u32, secrets: &ClusterKey, namespace: NamespaceId) -> bool {
     secrets.layout().partition_of(namespace) == partition
 }

@@ -31,7 +31,7 @@ impl Preflights {
     ) -> Result<PreflightResponse, Refusal> {
         self.0.retain(|id, _| sessions.live().contains_key(id));
         match call {
-            // Shares do not nest, and their members owe the owner no reply.
+            // Refuse in a share: shares do not nest, and members need not report their open files to the owner.
             _ if txn.ctx.namespace.is_share() => Err(Refusal::Invalid),
             Preflight::Measure { inodes, .. } | Preflight::Writing(inodes) if inodes.len() > Preflight::MAX_INODES => {
                 Err(Refusal::TooLarge)
@@ -64,7 +64,7 @@ impl Preflights {
         let (requester, question) = (txn.ctx.by, Preflight::question(txn.ctx.namespace));
         // Holds the reply until the invalidations are confirmed.
         txn.results.reads.push(question);
-        // A resent request must not forget a report.
+        // A resent request must not restart the search, which would discard the files reported so far.
         if self.0.get(&requester).is_some_and(|search| (search.dir, search.round) == (dir, round)) {
             return;
         }

@@ -115,6 +115,7 @@ impl Relocations {
         if is_locked { Err(Refusal::WouldBlock) } else { Ok(tree) }
     }
 
+    /// Starts to watch a tree for changes during one pass of its copy.
     pub fn begin(&mut self, txn: &mut Transaction, pass: CopyPass, linked: &[Ino]) -> Result<Outcome, Refusal> {
         txn.dir(pass.dir)?;
         if linked.len() > Relocate::MAX_LINKED {
@@ -123,7 +124,7 @@ impl Relocations {
         if self.has_moved(txn, pass.dir) {
             return Err(Refusal::Stale);
         }
-        // A resent request must not forget a change.
+        // A resent request must not reset the guard, which would forget that the tree has changed.
         if self.running(pass).is_ok() {
             return Ok(Outcome::Done);
         }
@@ -153,7 +154,7 @@ impl Relocations {
         }
         let earlier = txn.results.unlinked.len();
         let done = perform(txn);
-        // An open file would otherwise outlive its name and accept writes again.
+        // Free unlinked files at once. An open file would otherwise outlive its name and accept writes again.
         txn.results.unlinked.split_off(earlier).into_iter().for_each(|ino| tree::free(txn, ino));
         done
     }
@@ -168,6 +169,7 @@ impl Relocations {
         }
     }
 
+    /// The guarded tree that `pass` is copying, unless it is committed or another pass has replaced it.
     fn running(&self, pass: CopyPass) -> Result<&Relocation, Refusal> {
         self.0
             .get(&pass.dir)

@@ -121,7 +121,8 @@ pub fn apply_revocation(txn: &mut Transaction, clients: &mut Clients, revocation
     }
 }
 
-/// A new epoch voids all tickets, and partition 0 may have lost decisions that would now lock a user out.
+/// Deletes all stored revocations. A new epoch voids all tickets, and partition 0 may have lost decisions that would
+/// now lock a user out.
 pub(super) fn forget_revocations(rows: &mut Rows) {
     for (key, _) in rows.list::<Position>(&[table::REVOKED], usize::MAX) {
         rows.delete(&key);

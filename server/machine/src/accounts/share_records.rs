@@ -128,7 +128,8 @@ pub fn share_record(
     txn.results.reset_request();
 }
 
-/// The files are erased only after the last session has ended, so no synced folder sees them go.
+/// Deletes a share for an administrator. Its files are erased only after the last session has ended, so no synced
+/// folder sees their deletion.
 fn destroy_share(txn: &mut Transaction, clients: &mut Clients, namespace: NamespaceId) {
     let Some(mut share) = txn.rows.share(namespace) else { return };
     shares::audit(&mut txn.results, &"an administrator", "deleted", &share);
@@ -139,7 +140,8 @@ fn destroy_share(txn: &mut Transaction, clients: &mut Clients, namespace: Namesp
         txn.rows.reserve_path(&share);
     }
     txn.rows.put(&key(kind::ERASING, namespace).done(), &namespace);
-    // The owner becomes a former member too, to recover unsent changes. A creator derives the key.
+    // The owner becomes a former member too, to recover unsent changes. The share's creator needs no stored key,
+    // because that user can derive it.
     let creator = UserKey::new(share.owner.clone(), share.owner_home, PublicKey([0; 32]));
     share.members.push(match &share.transferred {
         Some(transferred) => transferred.keys.entry.clone(),

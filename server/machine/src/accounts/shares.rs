@@ -21,7 +21,7 @@ use proto::message::{
 use proto::{Ino, Name, NamespaceId, Position};
 use std::collections::BTreeSet;
 
-/// An encrypted key takes 80 bytes.
+/// The size limit of a member's encrypted key, which normally takes 80 bytes.
 pub(super) const MAX_KEY_BYTES: usize = 128;
 
 pub fn create_share(
@@ -238,6 +238,7 @@ pub(super) fn replace_members(txn: &mut Transaction, clients: &mut Clients, mut 
     evict_outdated(txn, clients, &share);
 }
 
+/// Ends the sessions, dormant locks and reservations that their users' roles no longer allow.
 fn evict_outdated(txn: &mut Transaction, clients: &mut Clients, share: &ShareRow) {
     let namespace = share.namespace;
     let outdated = clients.sessions.mark_outdated(share);

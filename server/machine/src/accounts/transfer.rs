@@ -92,9 +92,9 @@ fn move_usage(
         txn.rows.put(&namespace_key(share), &NamespaceRow { quota_decision: None, ..row });
         quotas.set_quota(txn, sessions, share, home.quota, home.quota_decision.unwrap_or_default());
     }
-    // Reservations cover writes that mounts have already acknowledged.
+    // Keep the reservations, because they cover writes that mounts have already accepted.
     quotas.move_reservations(&mut txn.rows, sessions, share, from, to);
-    // The share's history may have been what blocked the previous owner's writes.
+    // Recheck the previous owner's history limit: the share's history may have blocked that user's writes.
     retention.enforce_policy(txn, from, PolicyChange::default());
 }
 
@@ -136,7 +136,8 @@ fn transferable(
     if by.is_some_and(|caller| device_actions::is_full(txn, caller, &action)) {
         return Err(AccountRefusal::PasswordRequired);
     }
-    // The previous owner stays a writer, and could store without limit.
+    // Only an administrator may move a share from under a quota to a user without one. The previous owner stays a
+    // writer, and could store without limit.
     if by.is_some() && txn.rows.quota(share.namespace).bytes.is_some() && recipient.settings.quota.bytes.is_none() {
         return Err(AccountRefusal::AdministratorRequired);
     }

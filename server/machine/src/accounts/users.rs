@@ -279,6 +279,7 @@ fn admin_state(txn: &mut Transaction) -> AdminOutcome {
     AdminOutcome::State { next_namespace: row.next_namespace, users: row.users, version: txn.ctx.version }
 }
 
+/// Stores a batch of users for the import that `user_add` completes.
 fn user_stage(txn: &mut Transaction, id: RunId, users: Vec<NewUser>) -> Result<AdminOutcome, Refusal> {
     let key = staged_key(id).u64(txn.ctx.at.offset).done();
     txn.rows.put(&key, &users);

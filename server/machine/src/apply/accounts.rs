@@ -31,7 +31,7 @@ impl Machine {
         let result = match request {
             _ if session.delegations.end_deadline.is_some() => Err(AccountRefusal::Revoked),
             AccountRequest::CreateShare { name, origin } => {
-                // A share in another partition may have the same path.
+                // Leave the response to the apply loop, because a share in another partition may have the same path.
                 let created =
                     accounts::create_share(txn, &mut self.clients, &self.secrets, &caller, name, *origin, to.request);
                 created.map(|response| if has_transfers { defer(&mut txn.results.notices) } else { response })

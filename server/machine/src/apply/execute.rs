@@ -179,7 +179,7 @@ impl Machine {
         {
             txn.results.opened.push(attr.ino);
         }
-        // A repeated lookup can find another inode.
+        // Record the open even for a resent lookup, which can find another inode.
         if !repeat || opens {
             self.clients.open_files.note_opened(&mut txn.results, &mut self.clients.sessions, id);
         }

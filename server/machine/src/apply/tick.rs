@@ -23,7 +23,7 @@ impl Machine {
         let Some(before) = self.cluster.advance_clock(by, elapsed_ms, append_time_ms) else { return };
         txn.ctx.now = self.cluster.now();
         self.expire(txn, before);
-        // Later versions also report `Full` for causes that freeing content does not cure.
+        // From machine version 3, `Full` can have causes that freeing content does not cure, so it frees no files here.
         let frees_files = disk == DiskSpace::Full && !txn.ctx.has(Feature::HistoryPolicy);
         self.clients.locks.free_dormant_files(txn, &mut self.clients.open_files, |_| frees_files);
         self.link_displaced(txn);
@@ -53,7 +53,7 @@ impl Machine {
     /// Gives conflict names to a batch of the files that were written after sync or restore removed them.
     fn link_displaced(&mut self, txn: &mut Transaction) {
         let time = txn.ctx.time;
-        // The tick may have executed a session's waiting request.
+        // Clear the author, which is still set if this tick has executed a session's queued request.
         txn.ctx.author = None;
         for ino in self.clients.open_files.next_edited() {
             txn.ctx.namespace = ino.namespace();
@@ -89,7 +89,8 @@ impl Machine {
         let link = Upload::Link { ino, dir, name };
         let op = Op::Upload(link.clone());
         let outcome = history::with_mark(txn, &op, |txn| {
-            // The deleted directories may have kept other local users away from the file.
+            // Make the file private if its directory is gone, because that directory may have kept other local users
+            // out.
             if dirs.first() != Some(&dir) {
                 let change = AttrChange { mode: Some(txn.inode(ino)?.attr.mode & 0o700), ..AttrChange::default() };
                 tree::upload_with(txn, &Upload::Setattr { ino, change }, None)?;

@@ -10,6 +10,7 @@ use proto::message::{Lease, Op, Outcome, Refusal, View};
 use std::collections::BTreeSet;
 
 const FLUSH_TIMEOUT_MS: u64 = 1_500;
+/// The most names in a batched lookup that may wait for a flush.
 const MAX_NAMES: usize = 512;
 
 impl Clients {
@@ -92,6 +93,7 @@ impl Clients {
         self.wait(txn, to, request, leases, BTreeSet::new());
     }
 
+    /// Stops a read's wait for a flush, and recalls the delegation that blocks it.
     pub fn recall_instead(&mut self, txn: &mut Transaction, DeferredView { to, request, dir, .. }: DeferredView) {
         let mut leases = BTreeSet::from([dir]);
         self.sessions.revoke_expired(txn.ctx.now, &leases);
@@ -104,6 +106,7 @@ impl Clients {
     }
 }
 
+/// Whether the request is a read that is small enough to wait for a flush instead of a recall.
 fn may_defer(request: &ClientRequest) -> bool {
     let is_small_view = match &request.command {
         Command::Op(Op::View(View::Lookups { names, .. }), None) => names.len() <= MAX_NAMES,

@@ -9,7 +9,7 @@ use proto::{LogTime, RunId};
 const MAX_TICK_MS: u64 = 2_000;
 
 impl Cluster {
-    /// Returns the previous log time, if the tick has advanced it.
+    /// Applies a tick. Returns the previous log time, or `None` if log time has not advanced.
     pub fn advance_clock(&mut self, by: RunId, elapsed_ms: u64, append_time_ms: i64) -> Option<LogTime> {
         let run = self.state.runs.get_mut(&by)?;
         if !std::mem::replace(&mut run.ticked, true) {

@@ -23,6 +23,7 @@ pub struct Displaced {
     edited: BTreeSet<Ino>,
 }
 
+/// A file's location and version when sync or restore removed it.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Origin {
     /// The file's directory, then its ancestors.
@@ -84,7 +85,7 @@ impl Displaced {
     }
 }
 
-/// `kfs status` recognises conflict copies by this format.
+/// The name of a file's conflict copy. `kfs status` recognises conflict copies by this format.
 pub fn conflict_name(name: &Name, label: &str) -> Name {
     let name = name.as_bytes();
     let dot = (name.len().saturating_sub(MAX_EXTENSION_BYTES).max(1)..name.len()).rfind(|at| name[*at] == b'.');

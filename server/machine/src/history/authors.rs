@@ -6,7 +6,7 @@
 use crate::rows::{AuthorId, DirentRow, InodeRow, Key, RequestContext, Rows, Transaction, Writer, encode, table};
 use proto::message::{Author, Op, Upload, UserName, VersionAuthors};
 
-/// An author in a response: two names and their field names.
+/// The most bytes that an author takes in a response: two names and their field names.
 pub(super) const MAX_AUTHOR_BYTES: usize = 2 * UserName::MAX_BYTES + 32;
 
 /// The second byte of each key in [`table::AUTHOR`].

@@ -1,7 +1,7 @@
 //! Counts the content that only history keeps, from machine version 3.
 //!
 //! A chunk counts once, however many versions reference it, and not at all while a current file does. Rows that ended
-//! before version 3 carry their content in their own weight until they expire, so the upgrade rewrites nothing.
+//! before version 3 are each charged for their content until they expire, so the upgrade rewrites nothing.
 
 use super::{HistoryIndexRow, original_key, row_bytes};
 use crate::rows::{ExtentRow, Key, Transaction, chunk_key, decode, table};

@@ -101,7 +101,7 @@ pub fn read_feed(
     })
 }
 
-/// Does one step of indexing, if needed. Returns the feed once it records.
+/// Indexes the next batch of existing names, if any remain. Returns the feed once it is ready to record changes.
 fn start_feed(txn: &mut Transaction) -> Option<FeedRow> {
     let key = feed_key(txn.ctx.namespace);
     let mut feed = txn.rows.get(&key).unwrap_or_else(|| {

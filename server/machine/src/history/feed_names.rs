@@ -7,9 +7,9 @@ use proto::{Ino, Name, NamespaceId};
 
 /// Directory entries that one request indexes.
 const INDEX_STEP: usize = 4096;
-/// PATH_MAX.
+/// The longest path in the feed, equal to `PATH_MAX`.
 const MAX_PATH_BYTES: usize = 4096;
-/// In both tables, a table byte and two numbers precede the name.
+/// The name's offset in a key of `DIRENT` or `NAME`: a table byte and two numbers precede it.
 const NAME_OFFSET: usize = 17;
 
 pub fn index_name(txn: &mut Transaction, ino: Ino, dir: Ino, name: &Name) {

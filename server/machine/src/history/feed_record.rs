@@ -11,11 +11,11 @@ use proto::{Ino, Name};
 
 /// The size limit of one namespace's feed: about a million changes.
 const MAX_FEED_BYTES: u64 = 128 << 20;
-/// Hard links that one change is reported for.
+/// The most hard links that a change is reported for. A file with more causes a rescan.
 const MAX_NAMES: u32 = 64;
-/// Old rows are dropped in batches, which keeps that read out of most changes.
+/// The feed is trimmed once per this many changes, so that most changes need not read old rows.
 const TRIM_EVERY: u64 = 64;
-/// Enough of the smallest rows to make up for [`TRIM_EVERY`] of the largest.
+/// The most rows that one trim drops: enough of the smallest rows to make up for [`TRIM_EVERY`] of the largest.
 const TRIM_ROWS: u64 = 16_384;
 
 pub fn record_change(txn: &mut Transaction, op: &Op, outcome: &Outcome) {
@@ -104,7 +104,8 @@ pub(super) fn append_change(
     }
 }
 
-/// A row expires with its successor, so that a reader's cursor survives an idle month.
+/// Drops the oldest changes that exceed the feed's size or age. A row's age is that of the next row, so that a reader's
+/// cursor survives an idle month.
 fn trim_feed(txn: &mut Transaction, feed: &mut FeedRow) {
     for number in feed.dropped + 1..feed.head.number.min(feed.dropped + TRIM_ROWS) {
         let next = txn.rows.get_bytes(&change_key(txn.ctx.namespace, number + 1)).expect("the feed has no gaps");

@@ -4,8 +4,8 @@
 //! linked inode, the new one starts another file of the same *family*. An inode that already belongs to another family
 //! stays there.
 //!
-//! Only inodes that took part in a save or restore have a record. It goes with the inode's last row in the tree or in
-//! history, so history's limits bound this table too.
+//! Only inodes that took part in a save or restore have a record. It is deleted with the inode's last row in the tree
+//! or in history, so history's limits bound this table too.
 
 use super::past::{after_versions, past};
 use super::{history_prefix, marks, snapshots};
@@ -88,6 +88,7 @@ pub fn note_freed(txn: &mut Transaction, ino: Ino) {
     }
 }
 
+/// For each unlinked inode among `inodes`, the linked inode that now continues its file.
 pub fn successors(txn: &mut Transaction, inodes: &[Ino]) -> Result<HistoryResponse, Refusal> {
     let mut found = Vec::new();
     for Record { ino, file, .. } in requested(txn, inodes)? {
@@ -205,6 +206,7 @@ fn record(txn: &mut Transaction, ino: Ino) -> Option<Record> {
     txn.rows.get(&record_key(ino))
 }
 
+/// The file's newest inode, if that still has a name.
 fn linked_head(txn: &mut Transaction, file: FileIdentity) -> Option<Ino> {
     txn.rows.get::<Ino>(&head_key(file)).filter(|head| is_linked(txn, *head))
 }

@@ -15,10 +15,12 @@ const LARGE_LOSS_DIVISOR: u64 = 50;
 /// An overwrite is large if it replaces at least the tree's size divided by this. Databases overwrite routinely.
 const LARGE_OVERWRITE_DIVISOR: u64 = 2;
 const MAX_COUNTED_EXTENTS: usize = 4096;
+/// The most ongoing series of deletions or overwrites that are tracked.
 const MAX_OPEN: usize = 8;
 /// The nominal size of an inode, so that deleting empty files counts too.
 const INODE_BYTES: u64 = 512;
 
+/// A namespace's ongoing losses (`open`), and the latest and largest of its large losses.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Losses {
     open: Vec<Loss>,
@@ -37,7 +39,7 @@ struct Loss {
 }
 
 impl Loss {
-    /// The largest tree for which this loss is large.
+    /// The largest tree size, in bytes, at which this loss still counts as large.
     fn weight(&self) -> u64 {
         self.removed_bytes.saturating_mul(LARGE_LOSS_DIVISOR).max(self.bytes.saturating_mul(LARGE_OVERWRITE_DIVISOR))
     }

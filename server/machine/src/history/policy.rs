@@ -26,7 +26,7 @@ struct Floor {
     until: LogTime,
 }
 
-/// The change that gives another partition the same policy.
+/// The owner's history policy, as a change that copies it to another partition.
 pub fn policy_settings(txn: &mut Transaction) -> PolicyChange {
     let Policy { limit, protect_ms, .. } = owner_policy(txn);
     PolicyChange { limit: Some(limit), protect_ms: Some(protect_ms) }
@@ -50,7 +50,7 @@ pub fn check_history_transfer(
     if added > limit.saturating_sub(user_history_bytes(txn)) { Err(AccountRefusal::HistoryTooLarge) } else { Ok(()) }
 }
 
-/// Returns whether the policy of the current namespace, a home, has changed.
+/// Changes the history policy of the current namespace, which must be a home. Returns whether it now differs.
 pub fn store_policy(txn: &mut Transaction, change: PolicyChange) -> bool {
     let old = owner_policy(txn);
     let (limit, protect_ms) = (change.limit.unwrap_or(old.limit), change.protect_ms.unwrap_or(old.protect_ms));
@@ -81,7 +81,7 @@ pub fn retention_ms(txn: &mut Transaction) -> u64 {
     txn.timeline().retention_ms.unwrap_or(limits().history_ms).max(owner_policy(txn).protect_ms)
 }
 
-/// No mark from this position on may expire.
+/// The position from which marks are protected against expiry, if any are.
 pub fn protected_from(txn: &mut Transaction) -> Option<Position> {
     let now_ms = marks::clock_ms(txn);
     protected_at(txn, now_ms)

@@ -37,6 +37,7 @@ pub fn unpin_mark(txn: &mut Transaction, mark: Mark) {
     txn.rows.delete(&snapshots_of(txn.ctx.namespace).position(mark.at).done());
 }
 
+/// Whether the history that only snapshots and holds keep exceeds the history limit.
 pub fn has_too_much_pinned(txn: &mut Transaction) -> bool {
     let row = txn.rows.get::<NamespaceRow>(&namespace_key(txn.ctx.namespace));
     row.is_some_and(|row| txn.timeline().pinned_bytes > allowed_bytes(txn, &row))

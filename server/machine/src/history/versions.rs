@@ -70,6 +70,7 @@ fn is_restorable(txn: &mut Transaction, attr: &Attr, mark: &Mark) -> bool {
         || attr.kind != FileKind::Dir && past::in_past(txn, mark.at, |past| past::is_complete(past, attr.ino))
 }
 
+/// One page of the names that were deleted from `dir` and do not exist now.
 pub fn deleted(txn: &mut Transaction, dir: Ino, after_name: Option<&Name>) -> Result<HistoryResponse, Refusal> {
     txn.dir(dir)?;
     let (snapshots, partition) = (snapshots::snapshot_marks(txn), txn.ctx.at.partition);
@@ -99,6 +100,7 @@ pub fn deleted(txn: &mut Transaction, dir: Ino, after_name: Option<&Name>) -> Re
     Ok(HistoryResponse::Deleted { entries, next })
 }
 
+/// One page of the entries that were deleted from `dir` or renamed, optionally only for `name`.
 pub fn former(
     txn: &mut Transaction,
     dir: Ino,

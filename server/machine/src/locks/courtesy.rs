@@ -26,6 +26,7 @@ const MAX_DORMANT: usize = 256;
 /// Files per namespace whose last locker is known.
 const MAX_LAST_LOCKERS: usize = 256;
 
+/// The locks that ended sessions' successors may reclaim. They block no other session.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct CourtesyLocks {
     dormant: BTreeMap<SessionId, Dormant>,
@@ -36,6 +37,7 @@ pub struct CourtesyLocks {
     last_lockers: BTreeMap<Ino, SessionId>,
 }
 
+/// An ended session whose locks or unlinked files are kept for a successor.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Dormant {
     pub user: UserName,
@@ -169,6 +171,7 @@ impl Locks {
         true
     }
 
+    /// Drops the namespace's oldest dormant session if there are too many.
     pub fn bound_dormant(&mut self, txn: &mut Transaction, open_files: &mut OpenFiles, namespace: NamespaceId) {
         let peers = self.dormant_where(|dormant| dormant.namespace == namespace);
         if peers.len() > MAX_DORMANT
@@ -194,7 +197,8 @@ impl CourtesyLocks {
         self.dormant.is_empty() && self.locks.is_empty() && self.last_lockers.is_empty()
     }
 
-    /// Only files use space, so locks alone do not keep log time moving.
+    /// Whether a dormant session keeps unlinked files. Only those use space, so locks alone need no ticks to expire
+    /// them.
     pub fn needs_ticks(&self) -> bool {
         self.dormant.values().any(|dormant| dormant.has_files)
     }

@@ -18,6 +18,7 @@ const BURST_MS: u64 = 3_000;
 const BUSY_MS: u64 = 1_500;
 /// The longest time slice of one burst in a directory. Clients yield much sooner.
 const SLICE_MS: u64 = 1_500;
+/// How long bursts cannot acquire a directory that another session has needed.
 const SHARED_MS: u64 = 1_000;
 /// Bounds each map of directories.
 const MAX_DIRS: usize = 4_096;
@@ -27,7 +28,8 @@ pub struct Bursts {
     sessions: BTreeMap<SessionId, LogTime>,
     busy: BTreeMap<Ino, LogTime>,
     slices: BTreeMap<Ino, (SessionId, LogTime)>,
-    /// Directories that cannot be acquired, unless the session that needs them starts a burst too.
+    /// Directories that another session needs, with that session and an expiry. No burst can acquire them, unless that
+    /// session starts a burst too.
     shared: BTreeMap<Ino, (Option<SessionId>, LogTime)>,
 }
 
@@ -53,7 +55,8 @@ impl Bursts {
         Ok(Outcome::Done)
     }
 
-    /// Completes a [`Burst::Acquire`] whose `Getattr` has met no other session's delegation.
+    /// Completes a [`Burst::Acquire`] that no other session's delegation blocks, and starts its time slice in the
+    /// directory.
     pub fn acquire(
         &mut self,
         txn: &mut Transaction,
@@ -153,7 +156,7 @@ impl Bursts {
         }
     }
 
-    /// Keeps bursts from taking the busy directories among `leases` back at once.
+    /// Briefly keeps bursts from acquiring the busy directories among `leases` again.
     pub fn keep_shared(&mut self, leases: &BTreeSet<Lease>, needed_by: Option<SessionId>, now: LogTime) {
         for lease in leases {
             if let Lease::Dir(dir) = lease

@@ -26,6 +26,7 @@ pub struct Flushes {
     retries: BTreeMap<SessionId, u32>,
 }
 
+/// A metadata read that waits until a delegation's holder has sent its changes.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct DeferredView {
     pub to: ReplyTo,
@@ -36,10 +37,12 @@ pub struct DeferredView {
     pub holder: SessionId,
     pub flush: NotificationNo,
     pub deadline: LogTime,
+    /// Whether a later change of the reader's session has run first.
     pub is_overtaken: bool,
 }
 
 impl Bursts {
+    /// The session whose burst is filling this directory, if a flush can replace a recall.
     pub fn busy_holder(&self, sessions: &Sessions, queue: &Queue, lease: &Lease) -> Option<SessionId> {
         let Lease::Dir(dir) = lease else { return None };
         sessions.delegated().holder(lease).filter(|holder| {

@@ -206,7 +206,7 @@ impl Queue {
         self.add_waiter(to, WaitReason::Delegation(order));
     }
 
-    /// A resumed request has met further delegations, and keeps its place.
+    /// Records that other delegations now block a resumed request. It keeps its place in the queue.
     pub fn wait_again(&mut self, order: u64, leases: BTreeSet<Lease>) {
         if let Some(waiting) = self.state.waiting.get_mut(&order) {
             waiting.leases = leases;

@@ -108,7 +108,8 @@ impl Holds {
     }
 }
 
-/// The hold that may end first. If a restore from `source` was repeated, its first attempt has the undo state.
+/// The index of the oldest inactive hold, except that of the first restore from `source`: if that restore was repeated,
+/// only its first attempt has the undo state.
 fn oldest_spare(sessions: &Sessions, holds: &[Hold], source: Mark) -> Option<usize> {
     let first_attempt = holds.iter().position(|hold| hold.marks[0] == source);
     (0..holds.len()).find(|index| Some(*index) != first_attempt && !is_active(sessions, &holds[*index]))

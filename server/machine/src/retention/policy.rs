@@ -8,7 +8,7 @@ use proto::message::{HistoryUsage, UserName};
 use proto::{NamespaceId, Position};
 
 impl Retention {
-    /// Returns the resulting usage, and the position of the policy's last change.
+    /// Changes a user's history policy. Returns the resulting usage, and the position of the policy's last change.
     pub fn change_policy(
         &mut self,
         txn: &mut Transaction,

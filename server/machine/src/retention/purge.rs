@@ -1,7 +1,7 @@
 //! Purges single deleted inodes from history, from machine version 3.
 //!
 //! History has no index from an inode to its former names. A tombstone therefore hides the inode at once, and a sweep
-//! of the namespace's history frees its rows. The tombstones go after a whole sweep that added none.
+//! of the namespace's history frees its rows. The tombstones are deleted after a whole sweep that added no tombstone.
 
 use super::Retention;
 use crate::history::{

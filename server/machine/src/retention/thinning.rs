@@ -1,7 +1,7 @@
 //! Expires marks early while a user's history exceeds its limit or the disk is low, from machine version 3.
 //!
-//! Marks go by [`Rank`], and oldest first within a rank. A mark is deleted before its rows, so every readable mark
-//! stays complete. Protected marks never go; [`HistoryPressure`] then slows and finally stops the growth.
+//! Marks expire by [`Rank`], and oldest first within a rank. A mark is deleted before its rows, so every readable mark
+//! stays complete. Protected marks never expire; [`HistoryPressure`] then slows and finally stops the growth.
 
 use super::{Retention, first_with_history};
 use crate::cluster::Cluster;
@@ -20,6 +20,7 @@ const MARK_COST: usize = 32;
 /// Namespaces are not thinned if together they have less than the limit divided by this. Thinning them gains little.
 const SPARED_DIVISOR: u64 = 16;
 
+/// The order in which thinning expires marks, lowest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Minute,
@@ -31,13 +32,15 @@ enum Rank {
     Last,
 }
 
+/// The next mark to expire, with its neighbours.
 struct Victim {
     previous: Option<Mark>,
     mark: Mark,
     next: Position,
 }
 
-/// Where the searches of one step continue, so that each passes a kept mark once.
+/// Where the search for a mark to expire continues in each namespace and rank, so that a step reads each kept mark
+/// once.
 type Cursors = BTreeMap<(NamespaceId, Rank), Option<MarkId>>;
 
 impl Retention {
@@ -115,7 +118,8 @@ fn namespaces_to_thin(txn: &mut Transaction, goal_bytes: u64, reason: ExpiryReas
         return Vec::new();
     }
     let spared_bytes = goal_bytes / SPARED_DIVISOR / sizes.len() as u64;
-    // A user does not choose to receive a share, so it must not cost that user's own versions.
+    // Apply the limit separately to received shares. A user does not choose them, so they must not displace the user's
+    // own versions.
     let (received, own): (Vec<_>, Vec<_>) = sizes
         .iter()
         .copied()

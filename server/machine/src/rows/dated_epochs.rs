@@ -9,7 +9,7 @@ use proto::{Epoch, Ino};
 
 /// The lowest epoch that is a Unix time. Sequential epochs never reach it: inode numbers run out after 2^16 of them.
 const FIRST_DATED_EPOCH: u32 = 1 << 30;
-/// Leaves numbers for later epochs if the clock is far ahead.
+/// The highest epoch taken from the clock. It leaves numbers for later epochs if the clock is far ahead.
 const LAST_DATED_EPOCH: u32 = u32::MAX - (1 << 24);
 /// Across up to this many epochs, counters skip a fixed range per epoch.
 const MAX_COUNTED_EPOCHS: u32 = 16;
@@ -21,7 +21,8 @@ const INODE_SKIP_DIVISOR: u64 = 32;
 const INODE_STRIDE: u64 = INODES_SKIPPED_PER_EPOCH + 5065;
 
 const MIN_NAMESPACES: u32 = 256;
-/// A prime, so that restores at the same time of day differ.
+/// The range over which the number of skipped namespaces varies. It is prime, so that restores at the same time of day
+/// differ.
 const NAMESPACE_SPREAD: u32 = 1021;
 
 pub fn dated_epoch(unix_ms: i64) -> Epoch {

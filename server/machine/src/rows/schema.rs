@@ -19,7 +19,9 @@ pub mod table {
     pub const CHUNK: u8 = b'C';
     pub const DIRENT: u8 = b'D';
     pub const EXTENT: u8 = b'E';
+    /// Markers that keep freed chunks from being referenced again.
     pub const FREED: u8 = b'F';
+    /// The users of unfinished imports.
     pub const STAGED: u8 = b'G';
     pub const HISTORY: u8 = b'H';
     pub const INODE: u8 = b'I';
@@ -33,6 +35,7 @@ pub mod table {
     pub const ENDED_BY_TIME: u8 = b'T';
     pub const USER: u8 = b'U';
     pub const USER_ENDED: u8 = b'V';
+    /// The index of history rows, by the time of their end.
     pub const PAST: u8 = b'W';
     pub const XATTR: u8 = b'X';
     // From machine version 2.
@@ -49,6 +52,7 @@ pub mod table {
     // From machine version 3.
     pub const AUTHOR: u8 = b'a';
     pub const HISTORY_STATE: u8 = b'h';
+    /// The references from history to each chunk.
     pub const RETAINED: u8 = b'k';
     pub const TOMBSTONE: u8 = b't';
     // From machine version 4.

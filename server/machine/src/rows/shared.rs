@@ -4,7 +4,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-/// Cloning is cheap. A mutation copies the value if a clone still exists.
+/// A copy-on-write value. Cloning is cheap. A mutation copies the value if a clone still exists.
 #[derive(Clone)]
 pub struct Shared<T>(Arc<T>);
 

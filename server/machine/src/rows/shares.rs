@@ -41,7 +41,9 @@ pub struct ShareRow {
     pub owner: UserName,
     pub owner_home: NamespaceId,
     pub name: Name,
+    /// The folder in the creator's home from which the share was copied.
     pub origin: Ino,
+    /// Whether the copy is complete and has replaced the original folder.
     pub is_committed: bool,
     pub salt: [u8; 32],
     pub key_epoch: u32,
@@ -49,7 +51,7 @@ pub struct ShareRow {
     pub members: Vec<Member>,
     /// Former members, oldest first. They need their last key to recover unsent changes.
     pub former: Vec<Member>,
-    /// The row of a deleted share remains only for its former members.
+    /// Whether the share is deleted. Its row then remains only for its former members.
     pub is_deleted: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transferred: Option<Transferred>,
@@ -101,7 +103,8 @@ impl Rows<'_> {
         self.put(&share.path_key(), &share.namespace);
     }
 
-    /// A received share keeps its path: the creator's link remains, and must not lead to another share.
+    /// Frees the share's reserved path, unless another user now owns the share: the creator's link then remains, and
+    /// must not lead to another share.
     pub fn release_path(&mut self, share: &ShareRow) {
         if !share.is_received() && share.path_holder(self.kv()) == Some(share.namespace) {
             self.delete(&share.path_key());
@@ -194,7 +197,8 @@ impl ShareRow {
         kv.get(&key(kind::NAME, home).bytes(name.as_bytes()).done()).map(|row| decode(&row))
     }
 
-    /// A received share is listed by its path, so it takes none of its owner's names.
+    /// The share's key in its owner's index of names. A transferred share uses its full path, so that it cannot collide
+    /// with the owner's own shares.
     pub fn name_key(&self) -> Vec<u8> {
         let prefix = key(kind::NAME, self.owner_home);
         if self.transferred.is_some() {
@@ -208,6 +212,7 @@ impl ShareRow {
         self.transferred.as_ref().map_or((&self.owner, self.owner_home), |share| (&share.creator, share.creator_home))
     }
 
+    /// Whether the share's owner is not its creator.
     pub fn is_received(&self) -> bool {
         self.creator().1 != self.owner_home
     }
@@ -225,7 +230,8 @@ impl ShareRow {
         Key::new(table::SHARES).bytes(&[kind::PATH]).bytes(&self.path()).done()
     }
 
-    /// Whether a removed owner's share stays. Those who were members at the removal have the current key.
+    /// Whether the share outlives its removed owner: it had members at the removal, as their current key generation
+    /// shows.
     pub fn is_kept(&self) -> bool {
         !self.members.is_empty() || self.former.iter().any(|member| member.key_epoch >= self.key_epoch)
     }

@@ -39,7 +39,7 @@ pub struct RequestContext {
     pub time: Time,
     pub by: SessionId,
     pub author: Option<AuthorId>,
-    /// The session has a hold, so it belongs to a restore.
+    /// Whether the session runs a restore, as its hold on history shows.
     pub is_restoring: bool,
     /// The change is delegated or replayed, so its program may have been told that it succeeded.
     pub may_have_completed: bool,

@@ -354,6 +354,7 @@ impl PendingNotification {
 }
 
 impl NotificationIndex {
+    /// The unconfirmed notifications that block replies which depend on `lease`.
     fn about(&self, lease: Lease) -> impl Iterator<Item = (SessionId, NotificationNo)> + '_ {
         let all = (lease, FIRST, NotificationNo(0))..=(lease, LAST, NotificationNo(u64::MAX));
         self.unconfirmed.range(all).map(|(_, session, number)| (*session, *number))

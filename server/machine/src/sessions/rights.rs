@@ -271,7 +271,8 @@ pub fn open_ticket(secrets: &ClusterKey, sealed: &[u8]) -> Result<Ticket, SealEr
     open_blob_of(&secrets.ticket_key(), TICKET_PURPOSE, &[], sealed)
 }
 
-/// The key for all credentials is a prefix of the user's other keys.
+/// The row key for the revocation of a credential. `None` means all credentials, and gives a prefix of the user's other
+/// keys.
 pub fn revocation_key(user: &UserName, credential: Option<&CredentialId>) -> Vec<u8> {
     let key = Key::new(table::REVOKED).bytes(user.as_str().as_bytes()).bytes(&[0]);
     match credential {

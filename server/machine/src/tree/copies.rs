@@ -32,7 +32,7 @@ pub(super) fn create_file(
     let Outcome::Entry(attr) = initial_content::create_with_content(txn, dir, name, new, content)? else {
         unreachable!("a create returns its entry")
     };
-    // The copying client caches nothing.
+    // Grant no leases, because the copying client caches nothing.
     txn.results.grants.clear();
     Ok(amend(txn, Attr { mode: new.mode & 0o7777, gid: new.gid, rights: None, atime, ..attr }))
 }

@@ -31,7 +31,8 @@ pub fn upload_with(txn: &mut Transaction, upload: &Upload, modifier: Option<&Mod
         (Some(&Modifier::Whiteout { uid, gid }), Upload::Rename { from_dir, from, .. }) => {
             txn.results.reads.push(Lease::Dir(*from_dir));
             txn.dir(*from_dir)?;
-            // The create must not fail after the rename.
+            // Check the quota and allocate the number first, because creating the whiteout must not fail after the
+            // rename.
             space::check_space(txn, Resource::Inodes, 1, false, |_| 0)?;
             let (kind, ino) = (FileKind::CharDevice, Some(inode_ranges::next_session_ino(txn)?));
             let renamed = upload::upload(txn, upload)?;

@@ -32,7 +32,7 @@ pub(super) fn create_from_history(
         unreachable!("a create returns its entry")
     };
     txn.results.opened.retain(|opened| *opened != ino);
-    // A restoring client caches nothing.
+    // Grant no leases, because a restoring client caches nothing.
     txn.results.grants.clear();
     let attr = Attr { ino, nlink, ctime, version, parent, ..old.clone() };
     history::identity::note_restore(txn, &old, mark, &attr);

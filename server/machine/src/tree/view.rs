@@ -48,7 +48,7 @@ pub trait Others {
     fn would_block(&self, leases: &[Lease]) -> bool;
 }
 
-/// For reads of the past, which wait for no session.
+/// An [`Others`] that never blocks, for reads of the past.
 pub struct NoOthers;
 
 impl ReplyBudget {

@@ -44,7 +44,8 @@ pub fn xattr_cursor_key() -> Vec<u8> {
     Key::new(table::META).bytes(b"uncharged xattrs").done()
 }
 
-/// Admits or refuses `bytes` more. The change must not fail afterwards.
+/// Checks that the quota allows `bytes` more of attributes. It records any overdraft, so the change must not fail
+/// afterwards.
 pub(super) fn admit(txn: &mut Transaction, bytes: u64) -> Result<(), Refusal> {
     if bytes == 0 || !txn.ctx.has(Feature::XattrQuota) || txn.ctx.allowance.unlimited.bytes {
         return Ok(());
