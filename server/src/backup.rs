@@ -42,7 +42,7 @@ const INCOMPLETE: &str = "backup.incomplete";
 /// The UTC time in the names of backups and restore points.
 pub(crate) const TIME_IN_NAMES: &str = "%Y%m%dT%H%M%SZ";
 
-/// A source that restarts or fails over interrupts the copy, which then resumes.
+/// How often the state copy is tried. A restart or failover of the source interrupts it, and the next attempt resumes.
 const COPY_ATTEMPTS: usize = 3;
 
 pub(crate) struct Backup {
@@ -77,7 +77,8 @@ impl Backup {
         Ok(Backup { dir: dir.to_owned(), identity, log, _lock: lock })
     }
 
-    /// Blocks at times, like [`receive_avoiding`]. Call [`Backup::deregister`] if it fails or is cancelled.
+    /// Writes and verifies the backup, reusing the content of `base`. Blocks at times, like [`receive_avoiding`]. Call
+    /// [`Backup::deregister`] if it fails or is cancelled.
     pub async fn run(&self, base: Option<Base>, progress: &Arc<Progress>) -> Result<Manifest> {
         let (dir, seeding) = (self.dir.clone(), progress.clone());
         let inherited = offload(move || base::seed(&dir, base.as_ref(), &seeding)).await??;
@@ -127,7 +128,7 @@ impl Backup {
         self.identity.server
     }
 
-    /// Lets the servers trim the log again. It needs no running server.
+    /// Deregisters the backup, so that the servers can trim the log again. No server needs to be running.
     pub async fn deregister(&self) -> Result<()> {
         let cluster = Arc::new(self.identity.cluster_key.clone());
         let Some(epoch) = admin::epoch_of(&cluster, self.log.as_ref()).await? else { return Ok(()) };
@@ -177,7 +178,8 @@ fn remove_working_files(dir: &Path) -> Result<()> {
     Ok(File::open(dir)?.sync_all()?)
 }
 
-/// Unlike a server, a backup cannot expect further chunks from Kafka.
+/// Summarises the damage that a check found. Chunks that are not ingested count too, because a backup cannot get them
+/// from Kafka later.
 pub(crate) fn damage(report: &Report) -> Option<String> {
     let violations = report.violations();
     let count = violations.count + report.packs.awaited;

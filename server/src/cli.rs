@@ -389,7 +389,7 @@ struct Setting {
     data: PathBuf,
     key_file: Option<PathBuf>,
     metrics_address: Option<SocketAddr>,
-    /// Only `run` serves them.
+    /// The metrics endpoint, which only `kfs-server run` opens.
     metrics: Option<Arc<ServerMetrics>>,
     disk: Disk,
 }

@@ -183,7 +183,8 @@ pub(crate) fn make_empty(path: &Path) -> Result<(), DataError> {
     }
 }
 
-/// `mke2fs` creates `lost+found`, which only root can read.
+/// Whether an entry makes its directory non-empty. `lost+found` does not: `mke2fs` creates it, and only root can read
+/// it.
 fn is_content(entry: std::io::Result<std::fs::DirEntry>) -> bool {
     !entry.is_ok_and(|entry| entry.file_name() == "lost+found" && entry.path().is_dir())
 }
@@ -391,7 +392,7 @@ impl DataDir {
         File::open(path).and_then(|dir| dir.sync_all()).map_err(|e| io("make durable", path, &e))
     }
 
-    /// A failure must not keep a server on a full disk from starting.
+    /// Adds missing checksums to `server.toml`. A failure is only logged, so that a server on a full disk can start.
     pub(crate) fn add_checksums(&self) {
         if let Err(error) = checksums::add_if_missing(&self.path, &self.identity) {
             tracing::warn!("{error}; the next start tries again");

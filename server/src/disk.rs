@@ -81,7 +81,8 @@ impl Space {
         self.free_bytes.saturating_sub(2 * reserve_bytes(self.total_bytes))
     }
 
-    /// Uploads in flight may use half of the reserve. Checkpoints and garbage collection need the rest.
+    /// Whether there is space to ingest uploads. They may use half of the reserve; checkpoints and garbage collection
+    /// need the rest.
     pub(crate) fn fits_uploads(self) -> bool {
         self.free_bytes >= reserve_bytes(self.total_bytes) / 2
     }
@@ -110,7 +111,7 @@ pub struct Files;
 
 impl Databases for Files {
     fn exists(&self, path: &Path) -> bool {
-        // If that is unknown, opening it reports why.
+        // If the check fails, assume that the file exists, so that opening it reports the error.
         path.try_exists().unwrap_or(true)
     }
 

@@ -56,12 +56,13 @@ const LOSS_CHECK_DELAY: Duration = Duration::from_secs(1);
 /// when the probe gets a reply.
 const STALE_AFTER: Duration = Duration::from_secs(30);
 
-/// Content that is being read or waits to be sent. A bucket needs more parallel reads to hide its latency.
+/// The most content that is being read or waits to be sent. A bucket needs more, to hide its latency.
 const DISK_READ_BYTES: usize = 16 << 20;
 const BUCKET_READ_BYTES: usize = 48 << 20;
-/// Each read may hold a file or a connection.
+/// The most concurrent chunk reads. Each may hold a file or a connection open.
 const MAX_READS: usize = 128;
-/// Content that Kafka has not acknowledged. The producer's queue is not fair, so it stays short.
+/// The most sent content that Kafka has not acknowledged. It is low because the producer's queue is not fair to
+/// sessions.
 const SEND_BYTES: usize = 8 << 20;
 
 /// A standby remembers this many recent download requests. It serves them after a failover, so clients need not wait
@@ -275,7 +276,8 @@ fn authenticate(
     Some((ReadRequest { peer, number: header.number, request: frame.hash(), blocks }, chunks))
 }
 
-/// Whether a chunk is known to belong to another namespace. It always is if either namespace is a share.
+/// Whether a chunk is known to belong to another namespace than the reader's. If either namespace is a share, a
+/// mismatch is always detected.
 fn is_foreign(name: &ChunkName, partition: u32, reader: &Peer, sessions: &Sessions) -> bool {
     name.partition != partition
         || share_of(name.session) != share_of(reader.session)
@@ -283,7 +285,7 @@ fn is_foreign(name: &ChunkName, partition: u32, reader: &Peer, sessions: &Sessio
 }
 
 impl ChunkServer {
-    /// Returns whether the content was sent.
+    /// Sends a chunk to the reader, or reports it as missing. Returns whether the content was sent.
     async fn serve(&self, reader: &ReadRequest, name: ChunkName, is_foreign: bool) -> bool {
         let _timer = crate::metrics::WORK.start("download");
         let session = reader.peer.session;
@@ -339,7 +341,8 @@ impl ChunkServer {
         self.reply_with(reader, permit, name, content).await
     }
 
-    /// `None` if the whole chunk must be read.
+    /// Reads and sends only the requested blocks. Returns whether they were sent, or `None` if the whole chunk must be
+    /// read.
     async fn serve_blocks(&self, reader: &ReadRequest, name: ChunkName) -> Option<bool> {
         if reader.blocks.is_empty() {
             return None;
@@ -349,7 +352,7 @@ impl ChunkServer {
         Some(self.reply(reader, permit, Served::Chunk(name), &excerpt, hash_of(&excerpt)).await)
     }
 
-    /// A chunk's size is unknown until it is read.
+    /// Takes read budget for the largest possible chunk, because the size is unknown until the chunk is read.
     async fn reserve_chunk(&self, session: SessionId) -> Permit {
         self.reads.take(session, SEALED_MAX_BYTES).await
     }
@@ -363,7 +366,7 @@ impl ChunkServer {
         self.reply(reader, read, Served::Chunk(name), &excerpt, hash_of(&excerpt)).await
     }
 
-    /// Returns whether Kafka has acknowledged the reply.
+    /// Encrypts and sends a reply. Returns whether Kafka has acknowledged it.
     async fn reply(&self, reader: &ReadRequest, read: Permit, body: Served, payload: &[u8], hash: [u8; 32]) -> bool {
         let _sending = self.sends.take(reader.peer.session, payload.len()).await;
         drop(read);

@@ -28,6 +28,7 @@ pub(crate) struct Uploads {
     /// For each partition that was last ingested in an earlier epoch: that epoch, and the partition's end offset at
     /// startup. Records before that offset may belong to any epoch since.
     earlier: BTreeMap<u32, (Epoch, u64)>,
+    /// Ingest waits instead of using up the disk's reserve.
     keeps_reserve: bool,
 }
 
@@ -207,7 +208,7 @@ pub(crate) async fn run(
     }
 }
 
-/// The log is trimmed only up to what was ingested, so waiting loses nothing.
+/// Waits until the disk or bucket accepts uploads. That loses nothing: the log is trimmed only up to what was ingested.
 async fn wait_for_space(packs: &Packs) {
     if packs.defers_uploads() {
         packs.look_at_disk();
@@ -242,6 +243,7 @@ pub(crate) fn verified(
     Ok(VerifiedChunk { namespace: frame.header().namespace, name, content: frame.payload(), hashes })
 }
 
+/// Counts invalid records, and limits the warnings about them.
 #[derive(Default)]
 struct Skipped {
     count: u64,

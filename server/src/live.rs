@@ -22,7 +22,7 @@ pub(crate) struct LiveConsumer {
 }
 
 impl LiveConsumer {
-    /// Blocks as [`Log::read_from`].
+    /// Opens a consumer at the topic's end. Blocks like [`Log::read_from`].
     pub fn open(
         log: Arc<dyn Log>,
         layout: Layout,

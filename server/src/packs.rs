@@ -107,7 +107,7 @@ pub(crate) struct VerifiedChunk {
     pub namespace: NamespaceId,
     pub name: ChunkName,
     pub content: Bytes,
-    /// Spares the writer from hashing the content again.
+    /// The block hashes from the verification, so that the pack writer need not compute them again.
     pub hashes: Option<BlockHashes>,
 }
 

@@ -22,16 +22,16 @@ use zeroize::Zeroizing;
 
 /// An operator creates this file in the data directory to get a point at once.
 const REQUEST_FILE: &str = "restore-point-now";
-/// This pause also gives each restore point a distinct timestamp.
+/// How often the scheduler looks for [`REQUEST_FILE`]. The pause also gives each restore point a distinct timestamp.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
-/// Each failure takes a second, and the next point waits meanwhile.
+/// Pruning stops after this many failed deletions, because each takes a second and delays the next point.
 const MAX_FAILED_DELETIONS: usize = 4;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Schedule {
     pub interval: Duration,
-    /// With 0, all points are deleted and none is written.
+    /// How many points to keep. With 0, all points are deleted and none is written.
     pub count: usize,
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct Scheduler {
     data: PathBuf,
     identity: Identity,
     key_file: Zeroizing<Vec<u8>>,
-    /// The server's own client would retry forever, while garbage collection is suspended.
+    /// A separate bucket client. The server's own would retry forever, and keep garbage collection suspended.
     bucket: Arc<Bucket>,
     is_requested: bool,
     has_undeleted: bool,
@@ -66,7 +66,7 @@ impl Scheduler {
         })
     }
 
-    /// The thread does not delay the server's exit. The next run deletes an interrupted upload.
+    /// Starts the scheduler's thread, which does not delay the server's exit. The next run deletes an unfinished point.
     pub fn start(self, server: StateAccess) -> Result<()> {
         std::thread::Builder::new().name("kfs-points".into()).spawn(move || self.run(&server))?;
         Ok(())
@@ -161,7 +161,7 @@ struct Pruned {
     failures: Vec<String>,
 }
 
-/// A point whose manifest cannot be deleted stays complete.
+/// Deletes the expired and unfinished points. If a manifest cannot be deleted, its whole point is kept.
 fn delete_expired(bucket: &Bucket, count: usize) -> Result<Pruned> {
     let Listing { points, parts } = Listing::read(bucket)?;
     let (expired, mut remaining) = split_expired(points, count);

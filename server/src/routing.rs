@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use usage::{Choices, Route, Usage};
 
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
-/// An added partition is assigned after this many sightings, when the other servers know it too.
+/// A new partition is assigned only after this many polls have found it, so that the other servers know it too.
 const SIGHTINGS: usize = 3;
 const MAX_PENDING_MOVES: usize = 64;
 

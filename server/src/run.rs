@@ -428,7 +428,7 @@ fn open_packs(data: &DataDir, config: &ServerConfig, runtime: tokio::runtime::Ha
     let packs = Packs::open_with_bucket(&data.packs(), cluster, &config.disk, bucket, runtime)?;
     packs.expect_no_newer_packs()?;
     if let Some(bucket) = packs.bucket() {
-        // Unwritten data waits in Kafka.
+        // Retry through any outage, because Kafka keeps the data that is not written yet.
         bucket.retry_for(Duration::MAX);
     }
     Ok(packs.with_volatile_log(config.volatile))

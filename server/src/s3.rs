@@ -43,7 +43,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a command retries a read or write.
 const COMMAND_RETRY: Duration = Duration::from_secs(60);
-/// Long enough for a dropped connection, and short enough to report wrong settings promptly.
+/// The retry time for requests that should fail fast: enough for a dropped connection, while wrong settings are still
+/// reported promptly.
 const BRIEF_RETRY: Duration = Duration::from_secs(1);
 /// Failed reads of one object in a working bucket before the server looks for another copy: about 15 s.
 const MAX_READ_FAILURES: u32 = if cfg!(test) { 2 } else { 12 };
@@ -52,7 +53,7 @@ const MAX_UNREADABLE: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 const SMALL_READ_TIMEOUT: Duration = Duration::from_secs(20);
 const SMALL_READ_BYTES: u64 = 1 << 20;
 
-/// The server's own workers can block on the pack writer, so they must not carry its requests.
+/// Runs all S3 requests. The server's own runtime cannot, because its workers may be blocked on the pack writer.
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
     let workers = std::thread::available_parallelism().map_or(2, |cores| cores.get().min(4));
     let mut builder = tokio::runtime::Builder::new_multi_thread();
@@ -89,7 +90,8 @@ struct State {
     write_retry: Duration,
     /// When the current outage was last logged.
     outage_logged: Option<Instant>,
-    /// Objects that have used up their retries. Their readers must not occupy the download slots again.
+    /// Objects that have used up their retries. Further reads get one attempt, so that they do not tie up download
+    /// slots.
     unreadable: LruCache<Path, Unreadable>,
 }
 
@@ -195,7 +197,8 @@ impl Bucket {
         created.await?.then_some(()).ok_or_else(conflict)
     }
 
-    /// Like [`Bucket::create`], but returns a refusal that it would retry for ever. The caller can then free space.
+    /// Like [`Bucket::create`], but returns a refusal instead of retrying it forever, so that the caller can free
+    /// space.
     pub async fn offer(&self, path: &Path, payload: PutPayload) -> Result<Upload, S3Error> {
         let attempt = |store| {
             let is_endless = self.state().write_retry == Duration::MAX;
@@ -239,11 +242,11 @@ impl Bucket {
         F: Future<Output = Result<T, Error>> + Send + 'static,
     {
         let limit = |failure: Failure| if failure.is_transient() { COMMAND_RETRY } else { BRIEF_RETRY };
-        // One slow failure must not use up the time.
+        // Always retry once, even if the first attempt has used up the time.
         self.retry_by(|failure, retries| if retries == 0 { Duration::MAX } else { limit(failure) }, attempt).await
     }
 
-    /// `limit` is read after each failure, because it can shrink meanwhile.
+    /// Retries for the time that `limit` returns. It is called after each failure, because the limit can shrink.
     async fn retry<T, F>(&self, limit: fn(&State) -> Duration, attempt: impl Fn(Store) -> F) -> Result<T, S3Error>
     where
         T: Send + 'static,
@@ -252,7 +255,7 @@ impl Bucket {
         self.retry_by(|_, _| limit(&self.state()), attempt).await
     }
 
-    /// `limit` gets the latest failure and the number of retries so far.
+    /// Retries with backoff for the time that `limit` returns, given the latest failure and the number of retries.
     async fn retry_by<T, F>(
         &self,
         limit: impl Fn(Failure, u32) -> Duration,
@@ -361,7 +364,7 @@ fn conflict() -> S3Error {
     S3Error("it exists with other content; is a copy of this data directory in use?".into())
 }
 
-/// Whether the object now has this content.
+/// Creates an object unless it exists. Returns whether it now has this content.
 async fn create(store: Store, path: Path, payload: PutPayload) -> Result<bool, Error> {
     match store.put_opts(&path, payload.clone(), PutMode::Create.into()).await {
         // An earlier attempt may have succeeded without its reply arriving.

@@ -7,10 +7,11 @@ use proto::log::connection::Lag;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Skipping a backlog reduces the lag. If it has not fallen by this much in this time, a broker's clock was set back.
+/// While a backlog is skipped, the lag must fall by this many milliseconds in as many. Otherwise the records only look
+/// old, because a broker's clock was set back.
 const MAX_SKIPPING_MS: u64 = 900;
 
-/// For the records of one topic, in the order of their arrival.
+/// Detects the outdated records of one topic. It must see them in the order of their arrival.
 pub(crate) struct StaleFilter {
     max_lag: Duration,
     partitions: BTreeMap<u32, Partition>,
@@ -28,7 +29,7 @@ impl StaleFilter {
         StaleFilter { max_lag, partitions: BTreeMap::new() }
     }
 
-    /// `now_ms` is from a monotonic clock.
+    /// Whether the record is too old to serve. `now_ms` is from a monotonic clock.
     pub fn is_stale(&mut self, record: &Record, now_ms: u64) -> bool {
         let partition = self.partitions.entry(record.partition).or_default();
         let lag = partition.lag.measure(record, now_ms);

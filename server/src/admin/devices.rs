@@ -25,7 +25,7 @@ impl Admin {
         }
     }
 
-    /// Returns once the device's sessions have ended, and says whether the device existed.
+    /// Revokes a device and waits until its sessions have ended. Returns whether the device existed.
     pub(crate) async fn revoke_device(&mut self, user: &UserName, name: &str) -> anyhow::Result<bool> {
         const TRIES: usize = 5;
         for _ in 0..TRIES {

@@ -5,7 +5,7 @@ use kfs_machine::{AccountRecord, Feature, PolicyChange};
 use proto::message::{HistoryUsage, UserName};
 
 impl Admin {
-    /// Returns once the change is on the active server's disk.
+    /// Changes a user's history policy, and returns the usage once the change is on the active server's disk.
     pub(crate) async fn user_history(&mut self, user: &UserName, change: PolicyChange) -> anyhow::Result<HistoryUsage> {
         self.require_version(Feature::HistoryPolicy).await?;
         // This also opens the client's server run in the user's partition.

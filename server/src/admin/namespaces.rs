@@ -8,7 +8,7 @@ use kfs_machine::Feature;
 use proto::message::{self, AdminOutcome, Refusal};
 use proto::{Epoch, NamespaceId};
 
-/// Once a used namespace was found, each step checks at least this many.
+/// After finding a used namespace, the search checks at least this many per step.
 const LOOKAHEAD: u32 = 1024;
 
 impl Admin {

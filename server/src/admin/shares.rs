@@ -10,7 +10,7 @@ use proto::message::{AccountRefusal, ShareTransfer, TransferProof, UserName};
 const TRIES: usize = 5;
 
 impl Admin {
-    /// Sorted by path.
+    /// Lists all shares, sorted by path.
     pub(crate) async fn shares(&mut self) -> Result<Vec<ShareSummary>> {
         self.require_version(Feature::ShareTransfers).await?;
         let (mut all, mut cursor) = (Vec::new(), Some(NamespaceId(0)));
@@ -35,7 +35,8 @@ impl Admin {
         Ok(Some(shares))
     }
 
-    /// Returns once the change is on the active server's disk. For the current owner, it renews that user's keys.
+    /// Transfers a share, and waits until that is on the active server's disk. A transfer to the current owner renews
+    /// that user's keys for the share.
     pub(crate) async fn transfer_share(&mut self, share: NamespaceId, to: &UserName, recovery: &KeyPair) -> Result<()> {
         ensure!(
             recovery.public() == self.recovery,
@@ -61,7 +62,7 @@ impl Admin {
         bail!(AccountRefusal::Conflict)
     }
 
-    /// Returns once no session is left in the share. The server frees its files afterwards.
+    /// Deletes a share and waits until its sessions have ended. The server frees its files afterwards.
     pub(crate) async fn delete_share(&mut self, share: NamespaceId) -> Result<()> {
         Ok(self.share_request(ShareRequest::Destroy { share }).await?.map(drop)?)
     }
@@ -79,6 +80,7 @@ impl Admin {
     }
 }
 
+/// Derives a share's secret from its creator's home key, which the recovery key decrypts.
 fn secret(keys: &TransferKeys, recovery: &KeyPair) -> Result<ShareSecret> {
     let copies = keys.creator_keys.iter().filter(|key| key.recipient == recovery.public().as_bytes());
     let first = copies.min_by_key(|key| key.key_epoch).context(

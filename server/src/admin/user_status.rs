@@ -11,7 +11,7 @@ const TRIES: usize = 5;
 const USERS_PER_REQUEST: usize = 1000;
 
 impl Admin {
-    /// Returns once the change is on disk and a disabled user's sessions have ended.
+    /// Disables or enables a user. Returns once the change is on disk and a disabled user's sessions have ended.
     pub(crate) async fn set_disabled(&mut self, user: &UserName, is_disabled: bool) -> Result<()> {
         self.require_version(Feature::UserStatus).await?;
         for _ in 0..TRIES {

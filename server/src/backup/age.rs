@@ -24,6 +24,7 @@ pub(crate) fn record(data: &Path, kind: Kind, unix_s: u64) {
     }
 }
 
+/// Adds the ages of the last backups to a scrape of the metrics.
 pub(crate) fn collect(data: &Path, scrape: &Scrape) {
     let age = |kind: Kind| {
         let time = fs::read_to_string(kind.file(data)).ok().and_then(|text| text.trim().parse::<u64>().ok());

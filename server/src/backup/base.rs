@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 /// Packs whose chunks need no further verification, by number.
 pub(super) type Verified = BTreeMap<u64, Entry>;
 
+/// The earlier backup from which an incremental one starts.
 pub(crate) struct Base {
     dir: PathBuf,
     manifest: Manifest,
@@ -60,7 +61,8 @@ impl Base {
     }
 }
 
-/// A resumed backup keeps the content that it has, and verifies all of it.
+/// Links or copies the packs of `base` into `dest`, and returns those that are verified. A resumed backup keeps the
+/// content that it has instead, and must verify all of it.
 pub(super) fn seed(dest: &Path, base: Option<&Base>, progress: &Progress) -> Result<Verified> {
     let packs = dest.join("packs");
     if packs.join(INDEX_FILE).exists() {
@@ -72,7 +74,8 @@ pub(super) fn seed(dest: &Path, base: Option<&Base>, progress: &Progress) -> Res
     base.map_or_else(|| Ok(Verified::new()), |base| base.share_with(dest, progress))
 }
 
-/// Unlike `fs::copy`, it never writes through an existing link, and the copy of a read-only file is writable.
+/// Copies a file durably. Unlike `fs::copy`, it never writes through an existing link, and the copy of a read-only file
+/// is writable.
 fn copy(source: &Path, dest: &Path) -> Result<()> {
     let copied = File::create_new(dest).and_then(|mut file| {
         io::copy(&mut File::open(source)?, &mut file)?;

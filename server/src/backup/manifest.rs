@@ -25,7 +25,7 @@ pub(crate) struct Manifest {
     /// The damage that verification found in the cluster's data.
     pub damage: Option<String>,
     pub(super) files: Vec<Entry>,
-    /// Covers the other fields.
+    /// A hash of `time`, `damage` and `files`.
     checksum: String,
 }
 
@@ -76,7 +76,7 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Also checks that every file exists with its size.
+    /// Parses the manifest, and checks that every listed file exists and has the listed size.
     pub fn read(dir: &Path) -> Result<Manifest> {
         let manifest = Manifest::parse(dir)?;
         for Entry { path, bytes, .. } in &manifest.files {
@@ -170,7 +170,7 @@ fn list(dir: &Path) -> io::Result<Vec<Entry>> {
     Ok(files)
 }
 
-/// Also keeps an edited manifest from making a restore write outside the data directory.
+/// Whether a backup may contain this path. This keeps a restore with an edited manifest inside the data directory.
 fn is_backup_file(path: &str) -> bool {
     match path.split_once('/') {
         None => matches!(path, "cluster.key" | "recovery.pub"),

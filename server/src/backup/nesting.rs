@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
-/// `new` need not exist. A disk that is mounted below `outer` counts as outside.
+/// Fails if `new` is inside `outer`. `new` need not exist. A disk that is mounted below `outer` counts as outside.
 pub(crate) fn ensure_outside(new: &Path, outer: &Path, outer_kind: &str) -> Result<()> {
     let id = |path: &Path| path.metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()));
     let Some(outer_id) = id(outer) else { return Ok(()) };
@@ -18,7 +18,7 @@ pub(crate) fn ensure_outside(new: &Path, outer: &Path, outer_kind: &str) -> Resu
     Ok(())
 }
 
-/// Where `mkdir -p` would lead.
+/// The absolute path, without symlinks or `..`, of the directory that `mkdir -p path` would create.
 fn resolve(path: &Path) -> Result<PathBuf> {
     let mut resolved = PathBuf::new();
     for part in std::path::absolute(path)?.components() {

@@ -66,10 +66,11 @@ fn open(data: &DataDir, cluster: &Arc<ClusterKey>, number: u32) -> Result<Partit
     Ok(Partition::new(number, store, machine, saved.next_offset, saved.last_hash, saved.next_offset, false))
 }
 
-/// Returns whether the partitions are now consistent with each other.
+/// Applies every partition up to its present end. Returns whether they are now consistent with each other.
 ///
-/// The end of partition 0 is read last, so it knows every user that has files. But if it has seen a quota or revocation
-/// delivered, the delivery may lie beyond the target partition's end, and nothing would repeat it after a restore.
+/// The end of partition 0 is read last, so that partition knows every user that has files. But it may record a quota or
+/// revocation as delivered although the delivery lies beyond the end that was read for the target partition. Nothing
+/// would repeat that delivery after a restore.
 async fn apply_to_end(partitions: &mut [Partition], packs: &Packs, log: &dyn Log, progress: &Progress) -> Result<bool> {
     for partition in partitions.iter_mut().rev() {
         partition.existing_end = log.bounds(Topic::Requests, partition.number)?.1;
@@ -131,7 +132,8 @@ fn checkpoint(partition: &mut Partition, packs: &Packs) -> Result<()> {
     Ok(())
 }
 
-/// A chunk reaches Kafka before the request that references it, so the present ends cover all applied requests.
+/// Ingests `chunks` up to its present end. That covers all applied requests, because a chunk reaches Kafka before the
+/// request that references it.
 async fn ingest_to_end(packs: &Packs, log: &dyn Log, cluster: &ClusterKey, epoch: Epoch) -> Result<()> {
     let numbers = 0..cluster.layout().partitions(Topic::Chunks);
     let bounds = numbers.map(|number| log.bounds(Topic::Chunks, number)).collect::<Result<Vec<_>, _>>()?;

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 const SUBDIRECTORIES: [&str; 2] = ["state", "packs"];
 const PARALLEL_UPLOADS: usize = 4;
-/// Giving up discards all uploads.
+/// How long a restore waits for an unavailable bucket. It is long because giving up discards all uploads.
 pub(crate) const OUTAGE_LIMIT: Duration = Duration::from_secs(3600);
 
 pub(crate) struct Restore<'a> {
@@ -28,8 +28,8 @@ pub(crate) struct Restore<'a> {
 }
 
 impl Restore<'_> {
-    /// With `salvages`, damaged packs are copied as they are and unreadable ones left out. Servers verify each chunk.
-    /// Returns the number of bytes copied.
+    /// Restores the backup in `source`. With `salvages`, damaged packs are copied as they are and unreadable ones left
+    /// out. Servers verify each chunk. Returns the number of bytes copied.
     pub fn copy_backup(&self, source: &Path, manifest: &Manifest, salvages: bool) -> Result<u64> {
         let mut bytes = 0;
         self.run(|bucket| {
@@ -47,7 +47,7 @@ impl Restore<'_> {
         Ok(bytes)
     }
 
-    /// `write` stores the keys, the state and the packs. After a failure the data directory is empty again.
+    /// Creates the data directory and calls `write` to store the keys, state and packs. A failure leaves it empty.
     pub fn run(&self, write: impl FnOnce(Option<&Arc<Bucket>>) -> Result<()>) -> Result<()> {
         data::make_empty(self.data)?;
         // Of two concurrent restores only one gets past this, so neither cleans up the other's files.

@@ -74,7 +74,7 @@ impl Series {
     /// Keeps the last N backups and the last N intact ones. Returns the deleted paths.
     pub fn prune(&self, latest: Option<&Path>) -> Result<Vec<PathBuf>> {
         let (mut backups, mut intact, mut expired) = (self.newest_first()?, 0, Vec::new());
-        // The clock may have been set back.
+        // Put the latest backup first whatever its name, because the clock may have been set back.
         backups.sort_by_key(|path| Some(path.as_path()) != latest);
         for (newer, path) in backups.into_iter().enumerate() {
             if intact < self.keep.get() && Manifest::parse(&path)?.damage.is_none() {

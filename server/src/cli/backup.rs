@@ -42,7 +42,7 @@ pub(super) struct BackupArgs {
     cluster: Cluster,
 }
 
-/// Repeating the backup cannot cure this failure.
+/// The backup was saved, but the cluster's own data is damaged, so repeating the backup cannot help.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the cluster's data is damaged ({damage}). {dest:?} has everything else, and `restore --anyway` accepts it. \
@@ -103,7 +103,7 @@ pub(super) fn backup(BackupArgs { dest, from, keep, damaged_status, cluster }: &
     let identity = data::Identity::read(&setting.data, setting.key_file.as_deref())?;
     let open_base = |dir: &PathBuf| Base::open(dir, &identity).with_context(|| format!("cannot start from {dir:?}"));
     let base = from.as_ref().map(open_base).transpose()?;
-    // A mere copy of the keys may lie beside the backups.
+    // Check only a real data directory. One with just a copy of the keys may hold the backups too.
     if setting.data.join("state").exists() {
         match ensure_outside(dest, &setting.data, "data directory") {
             // Scripts for earlier releases may stage a backup there.
@@ -123,7 +123,7 @@ pub(super) fn backup(BackupArgs { dest, from, keep, damaged_status, cluster }: &
         }
         Ok(())
     };
-    // A lower N must free a full disk, but not delete the backup that --from names.
+    // Prune first, so that a lower --keep frees a full disk. With --from, that could delete the base backup.
     if base.is_none() {
         prune(None)?;
     }

@@ -73,7 +73,8 @@ pub(super) fn run(command: Command) -> Result<()> {
     }
 }
 
-/// A password reset replaces the key pair that decrypts the shares which the user has received.
+/// Encrypts the keys of the shares that were transferred to `user` again, after a password reset has replaced the
+/// user's key pair.
 pub(super) async fn renew_keys(admin: &mut Admin, user: &UserName, recovery: &KeyPair) {
     let renew = async {
         for share in admin.shares_of(user).await?.iter().flatten().filter(|share| share.is_transferred) {

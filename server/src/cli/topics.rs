@@ -111,7 +111,8 @@ pub fn ensure(kafka: &KafkaSettings) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Without a principal the commands are comments, so that a shell can run the output on a Kafka without ACLs.
+/// Prints the commands that grant a role's ACLs. Without a principal the commands are comments, so that a shell can run
+/// the output on a Kafka without ACLs.
 fn print_acls(kafka: &KafkaSettings, role: Role, name: &str, principals: &[String]) -> anyhow::Result<()> {
     if principals.is_empty() {
         outln!("# ACLs for {name}s. Name the principal with --{name}-principal to enable these commands.")?;

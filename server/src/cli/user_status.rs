@@ -30,7 +30,7 @@ pub(super) fn enable(args: &UserArgs) -> Result<()> {
     Ok(outln!("enabled the user {name}; the password and devices work again")?)
 }
 
-/// A reset replaces the key pair that other users have encrypted their shares' keys to.
+/// Lists the shares that a password reset has locked `user` out of: their keys are encrypted to the old key pair.
 pub(super) async fn warn_of_lost_shares(admin: &mut Admin, user: &UserName) {
     // The reset has succeeded, so a cluster that cannot list the shares only gets the general warning.
     let memberships = admin.memberships(user).await.ok();

@@ -28,7 +28,7 @@ pub(super) fn verify(dir: &Path, key_file: &Path, stored: &ServerFile, identity:
     }
 }
 
-/// Releases before 0.1.3 wrote no checksums, and ignore them.
+/// Adds the checksums to a `server.toml` from before release 0.1.3. Those releases ignore them.
 pub(super) fn add_if_missing(dir: &Path, identity: &Identity) -> Result<(), DataError> {
     let stored = ServerFile::read(dir)?;
     if stored.checksums.is_some() {

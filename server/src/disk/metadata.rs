@@ -1,6 +1,7 @@
 //! Keeps space for checkpoints on the disk that holds the metadata, which need not be the disk of the pack files.
 //!
-//! A preallocated file protects some of that space from other programs. The server deletes it when nothing else is left.
+//! A preallocated file, the *ballast*, protects some of that space from other programs. The server deletes the file
+//! when no other space is left.
 
 use super::{Databases, Disk, Space, reserve_bytes};
 use proto::message::DiskSpace;
@@ -21,7 +22,7 @@ pub(crate) struct MetadataDisk {
     databases: Arc<dyn Databases>,
     state_dir: PathBuf,
     ballast: PathBuf,
-    /// Cleared by one attempt, because some filesystems cannot preallocate.
+    /// The ballast file has yet to be allocated. That is tried only once, because some filesystems cannot preallocate.
     needs_ballast: bool,
     measured: Option<Instant>,
     is_full: bool,
@@ -35,7 +36,7 @@ pub(crate) struct Unsaved {
 }
 
 impl MetadataDisk {
-    /// Releases the preallocated space if the start needs it, so this must precede every write to the data directory.
+    /// Deletes the ballast file if the disk is too full to start. Call this before any write to the data directory.
     pub fn open(data: &Path, disk: &Disk) -> MetadataDisk {
         let mut metadata = MetadataDisk {
             databases: disk.databases.clone(),
@@ -96,7 +97,7 @@ impl MetadataDisk {
     }
 }
 
-/// Small enough that its release does not admit the uploads that wait for half of the reserve.
+/// The ballast file's size. It is so small that deleting it does not resume ingest, which needs half of the reserve.
 fn ballast_bytes(space: Space) -> u64 {
     (reserve_bytes(space.total_bytes) / 4).min(MAX_BALLAST_BYTES)
 }

@@ -76,7 +76,8 @@ impl StorageBackend for VerifiedFile {
         for (page, found) in pages(offset, out) {
             if found.is_some_and(|found| self.with_hash(page, |known| *known.get_or_insert(found) != found)) {
                 let reason = format!("page {page} has changed on the disk");
-                // redb tells only this reader the reason, and fails all later calls.
+                // Log the damage here: redb passes the reason only to this caller, and fails all later calls without
+                // it.
                 tracing::error!("{} is damaged: {reason}; {REPAIR}", self.path.display());
                 return Err(io::Error::new(ErrorKind::InvalidData, reason));
             }

@@ -13,7 +13,7 @@ const MAX_PENDING_CHUNKS: usize = 4096;
 /// Every session gets at least this many slots, which is what a mount requests at once.
 const MIN_PER_SESSION: usize = 64;
 
-/// Allows for retries: an abandoned request keeps its slot until it is served.
+/// The most slots per session. It allows for retries: an abandoned request keeps its slot until it is served.
 const MAX_PER_SESSION: usize = 4 * MIN_PER_SESSION;
 
 /// The number of pending chunks of each session that has any.

@@ -10,7 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The unit of forwarding, and the imbalance that is tolerated.
+/// Chunks are forwarded in batches of this size, and the servers' loads may differ by this much.
 pub(super) const BATCH_BYTES: usize = 1 << 20;
 
 /// A standby's window bounds its load, and so the downloads that its failure delays.
@@ -21,7 +21,7 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
-/// A standby is slow, or has timed out, this long after twice the active server's own latency.
+/// A standby counts as slow, or as timed out, if a batch takes twice the active server's latency plus this margin.
 const SLOW_MARGIN: Duration = Duration::from_millis(250);
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 const MAX_LATENCY_SAMPLE: Duration = Duration::from_secs(2);
@@ -39,7 +39,7 @@ pub(super) enum Target {
 #[derive(Default)]
 struct State {
     local_load_bytes: usize,
-    /// A moving average.
+    /// A moving average of the time that this server takes to send a batch.
     local_latency: Duration,
     standbys: BTreeMap<ServerId, Standby>,
 }
@@ -71,7 +71,8 @@ impl Balancer {
         self.state().standbys.values().any(|standby| now < standby.ready_until)
     }
 
-    /// Adds `bytes` to the chosen server's load until [`Balancer::release`]. Below a load of `busy_bytes` it is this one.
+    /// Chooses the server for a batch, and adds `bytes` to its load until [`Balancer::release`]. This server takes
+    /// every batch while its own load is below `busy_bytes`.
     pub(super) fn assign(&self, partition: u32, bytes: usize, busy_bytes: usize, now: Instant) -> Target {
         let mut state = self.state();
         let target = if state.local_load_bytes < busy_bytes { Target::Local } else { state.choose(partition, now) };
@@ -148,7 +149,7 @@ impl State {
         }
     }
 
-    /// Batches that were in flight at a suspension do not count again.
+    /// The standby, unless it is suspended. This ignores the results of batches that were in flight at the suspension.
     fn unsuspended(&mut self, server: ServerId, now: Instant) -> Option<&mut Standby> {
         self.standbys.get_mut(&server).filter(|standby| standby.suspended_until <= now)
     }

@@ -17,7 +17,7 @@ pub(super) struct Budget {
 #[derive(Default)]
 struct State {
     used_bytes: usize,
-    /// Empty below the limit. Has at most one entry per requested chunk.
+    /// The requests that wait for a permit, at most one per requested chunk. Empty while usage is below the limit.
     waiting: FairQueue<SessionId, (usize, oneshot::Sender<Permit>)>,
 }
 
@@ -49,7 +49,7 @@ impl Budget {
 
     fn release(self: &Arc<Budget>, mut bytes: usize) {
         while bytes > 0 {
-            // Outside the lock, because a waiter that gives up drops its permit.
+            // Send the permits outside the lock, because a waiter that gives up drops its permit, which takes the lock.
             for (granted, waiter) in self.admit(std::mem::take(&mut bytes)) {
                 if let Err(mut unwanted) = waiter.send(Permit { budget: Some(self.clone()), bytes: granted }) {
                     unwanted.budget = None;

@@ -10,7 +10,7 @@ use proto::message::PartialDownload;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The hashes of 8 GiB of content take 36 MiB.
+/// How many chunks have their block hashes cached: up to 8 GiB of content, in 36 MiB.
 const CACHED_CHUNKS: NonZeroUsize = NonZeroUsize::new(16_384).unwrap();
 
 pub(super) struct Excerpts {
@@ -22,7 +22,8 @@ impl Excerpts {
         Excerpts { hashes: Mutex::new(LruCache::new(CACHED_CHUNKS)) }
     }
 
-    /// `None` if the whole chunk must be read. That read also reports and repairs damage.
+    /// Reads the blocks and returns the reply's payload. `None` if the caller must read the whole chunk, which also
+    /// reports and repairs damage.
     pub async fn read(&self, packs: &Packs, name: &ChunkName, blocks: BlockSet) -> Option<Bytes> {
         let cached = self.hashes().get(name).cloned();
         let read = packs.read_blocks(name, blocks, cached).await?;
@@ -31,7 +32,7 @@ impl Excerpts {
         Some(payload.into())
     }
 
-    /// `content` must match its name's hash. `None` if it is to be sent whole.
+    /// Builds the reply's payload from a whole chunk, which must be verified. `None` if the chunk is to be sent whole.
     pub fn extract(&self, name: &ChunkName, content: &[u8], blocks: BlockSet) -> Option<Bytes> {
         if blocks.is_empty() || content.len() <= PartialDownload::WHOLE_BYTES {
             return None;

@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-/// A name does not tell its chunk's size. Content that came inside a request is mostly small.
+/// The assumed size of an inline chunk. A chunk's name does not give its size, but inline chunks are mostly small.
 const INLINE_ESTIMATE_BYTES: usize = 64 << 10;
 
 /// The hash of the record that carried a [`Batch`].
@@ -55,7 +55,7 @@ pub(super) struct Forwarder {
     pub serving: Arc<ChunkServer>,
     pub sessions: Arc<Sessions>,
     pub admission: Arc<Admission>,
-    /// Bounded by the standbys' windows.
+    /// The tasks that wait for a standby to confirm a batch. The standbys' load limits bound their number.
     pub waiters: Mutex<Waiters>,
 }
 
@@ -120,7 +120,7 @@ impl Forwarder {
         }
     }
 
-    /// Returns how many chunks were sent.
+    /// Serves the chunks from this server. Returns how many were sent.
     async fn serve_locally(&self, reader: &Arc<ReadRequest>, names: &[ChunkName]) -> usize {
         let mut tasks = Vec::new();
         for &name in names {
@@ -134,7 +134,7 @@ impl Forwarder {
         sent
     }
 
-    /// Returns whether the standby sent all chunks.
+    /// Forwards the chunks to a standby, and serves those that it does not send. Returns whether the standby sent all.
     async fn serve_through(
         &self,
         standby: ServerId,
@@ -209,7 +209,7 @@ impl Forwarder {
         Some(sealed.inspect_err(|error| tracing::error!("cannot encrypt a forwarded download: {error}")).ok()?.record)
     }
 
-    /// A lost record ends in the active server's timeout.
+    /// Appends a record without waiting. If it is lost, the active server times out and sends the chunks itself.
     fn append(&self, partition: u32, record: Bytes) {
         drop(self.serving.log.append(Topic::Reads, partition, record));
     }

@@ -11,11 +11,12 @@ use std::fmt::Display;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Challenges expire in log time, which lags a little.
+/// An unfinished login counts as failed after this time. The margin is for log time, in which challenges expire and
+/// which lags a little.
 const FINISH_WITHIN: Duration = Duration::from_millis(HALF_STATE_MS + 5_000);
 const MAX_WATCHED: usize = 65_536;
 
-/// The hash of a login's first message, and its attempt id. A refused last message tells only the former.
+/// The hash of a login's first message, and its attempt id. If the last message is refused, only the hash is known.
 type AttemptKey = ([u8; 32], [u8; 16]);
 
 #[derive(Clone, Default)]
@@ -87,7 +88,7 @@ fn log_failure(who: &str, reason: impl Display) {
     tracing::info!(target: "audit", "failed login: {who}: {reason}");
 }
 
-/// Anyone can claim any device name, so it is escaped and shortened.
+/// Formats a login's user and credential for the log. Anyone can claim any device name, so it is escaped and shortened.
 fn identity(user: &UserName, credential: &CredentialId) -> String {
     format!("{user} ({})", credential.to_string().escape_debug().take(80).collect::<String>())
 }

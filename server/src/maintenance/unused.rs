@@ -13,9 +13,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub(super) const INTERVAL: Duration = Duration::from_secs(30);
-/// Per user: up to 64 MiB, which is twice what one client has in flight.
+/// The most unused chunks that one user may keep: up to 64 MiB, twice what one client has in flight.
 pub(crate) const MAX_UNUSED_CHUNKS: usize = 128;
-/// Per session and round.
+/// The most pages of one session's uploads that a round examines.
 const MAX_PAGES: usize = 32;
 /// Further chunks wait for a later round.
 const MAX_TRACKED_CHUNKS: usize = 1 << 17;
@@ -29,6 +29,7 @@ pub(crate) struct UnusedUploads {
     has_work: bool,
 }
 
+/// The progress of the search through one session's uploads.
 #[derive(Default)]
 struct Scan {
     last: Option<ChunkName>,
@@ -36,7 +37,8 @@ struct Scan {
     unused: BTreeMap<ChunkName, u64>,
 }
 
-/// Sorts in the order of eviction. A live session may still write its chunks.
+/// An unused chunk. Candidates sort in the order in which they are freed; those of live sessions come last, because
+/// they may still be referenced.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate {
     is_live: bool,

@@ -11,7 +11,8 @@ use proto::chunk::{BlockHashes, BlockSet, ChunkName};
 use proto::message::PartialDownload;
 use std::sync::Arc;
 
-/// Each run of consecutive blocks may cost a request to the object store. Mounts ask for the first block and one range.
+/// The most runs of consecutive blocks in a partial read, since each may cost a request to the object store. Mounts ask
+/// for the first block and one range.
 const MAX_RUNS: usize = 2;
 
 /// Verified blocks of one chunk.
@@ -22,7 +23,8 @@ pub(crate) struct Blocks {
 }
 
 impl Packs {
-    /// `None` if the caller must use [`Packs::read`], which also reports damage. `cached` saves reading the trailer.
+    /// Reads and verifies some blocks of a chunk. `None` if the caller must use [`Packs::read`], which also reports
+    /// damage. `cached` saves reading the trailer.
     pub(crate) async fn read_blocks(
         &self,
         name: &ChunkName,
@@ -100,7 +102,7 @@ impl Blocks {
     }
 }
 
-/// `None` for a chunk that is always sent whole.
+/// The size of the block hashes that follow a chunk in its pack. `None` for a chunk that is always sent whole.
 fn trailer_bytes(chunk_bytes: usize) -> Option<usize> {
     BlockHashes::encoded_bytes(chunk_bytes).filter(|_| chunk_bytes > PartialDownload::WHOLE_BYTES)
 }

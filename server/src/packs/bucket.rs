@@ -12,7 +12,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Uploads fill at most two buffers. Content in requests cannot wait in Kafka, and blocks all requests at eight.
+/// While the bucket refuses uploads, writes fail once this many packs' worth is buffered. Uploaded chunks fill at most
+/// two. Inline chunks cannot wait in Kafka, and would block all requests at eight.
 const MAX_REFUSED_BUFFERS: usize = 3;
 
 impl Packs {
@@ -30,7 +31,8 @@ impl Packs {
             || self.is_bucket_unwritable(now)
     }
 
-    /// Whether writes must fail. A refusal that names no quota, as during a key rotation, first uses up the buffer.
+    /// Whether clients' writes must fail because the bucket refuses uploads. Unless the bucket reports a lack of space,
+    /// writes are buffered first, because the refusal may be brief, as during a key rotation.
     pub(crate) fn is_bucket_unwritable(&self, now: Instant) -> bool {
         let uploads = &self.shared.uploads;
         let buffers = if uploads.is_overdue(now) { 1 } else { MAX_REFUSED_BUFFERS };
@@ -74,8 +76,8 @@ impl Packs {
         Err(self.shared.index.error("use", &reason))
     }
 
-    /// Deletes the one local pack that a kill can leave unindexed. Copied to a bucket, it would count as newer.
-    /// No write may be in flight.
+    /// Deletes the one local pack that a kill can leave unindexed. If a restore copied it to a bucket, the server would
+    /// take its index for outdated. No write may be in flight.
     pub(crate) async fn delete_unindexed_file(&self) -> anyhow::Result<()> {
         self.shared.objects.delete(&pack_path(self.shared.index.next_pack()?)).await
     }

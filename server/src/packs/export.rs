@@ -10,7 +10,8 @@ use proto::NamespaceId;
 use proto::chunk::ChunkName;
 use serde::{Deserialize, Serialize};
 
-/// Stored in restore points, like [`ExportedChunk`].
+/// The content in a restore point: a pack's list of chunks, or one staged chunk. This type and [`ExportedChunk`] are
+/// stored formats.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Exported {
     Pack { number: u64, chunks: Vec<ExportedChunk> },
@@ -44,7 +45,8 @@ impl Packs {
         Export(self)
     }
 
-    /// An export would fail too, and delay the garbage collection that frees space.
+    /// Whether the bucket refused the last pack. A restore point would then fail too, and delay the garbage collection
+    /// that frees space.
     pub(crate) fn is_last_upload_refused(&self) -> bool {
         self.shared.uploads.is_refused()
     }

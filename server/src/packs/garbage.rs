@@ -167,6 +167,7 @@ impl Packs {
         self.fresh_after(session, None, limit)
     }
 
+    /// Like [`Packs::fresh_of`], but starts after the chunk `after`.
     pub(crate) fn fresh_after(
         &self,
         session: SessionId,

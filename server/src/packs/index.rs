@@ -650,7 +650,7 @@ impl Index {
     }
 }
 
-/// The number never falls: a refused upload may have reserved a higher one.
+/// Raises the next pack number. It never falls, because a refused upload may have reserved a higher one.
 fn set_next_pack(write: &WriteTransaction, next: u64) -> Result<(), redb::Error> {
     let (mut meta, next) = (write.open_table(META)?, next.to_be_bytes());
     if meta.get(NEXT_PACK)?.is_none_or(|stored| stored.value() < next.as_slice()) {

@@ -102,7 +102,7 @@ impl Packs {
 
     /// Replaces a damaged chunk. Content that does not match the name's hash is ignored.
     pub fn heal(&self, name: ChunkName, content: Bytes) -> Result<(), PackError> {
-        // The caller also collects garbage, which a full bucket depends on.
+        // Use the higher limit with a bucket: this task also collects garbage, so it must not wait for a full bucket.
         let mut buffers =
             self.lock_with_capacity(if self.bucket().is_some() { Buffers::is_overfull } else { Buffers::is_full })?;
         if planted(Bug::NeverHeal) {

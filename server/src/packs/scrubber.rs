@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Reads from a bucket cost money, so a bucket has no default period.
+/// The default scrub period on a disk. A bucket has none, because its reads cost money.
 const DISK_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The minimum scrub rate on a disk: 4 MiB/s at one round in 5 s.
@@ -28,7 +28,7 @@ const BUCKET_STEP_BYTES: u64 = 20 << 20;
 const MAX_ROUND: Duration = Duration::from_secs(10);
 const MAX_ROUND_ON_LOW_DISK: Duration = Duration::from_secs(1);
 
-/// A restart repeats at most this much work.
+/// How often the scrub's position is saved. A restart repeats at most this much work.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Limits the log lines about finished passes, because a small store finishes one in every round.
@@ -120,7 +120,7 @@ impl Scrubber {
     async fn save(&mut self, now_ms: i64) -> Result<(), PackError> {
         let pass = self.plan.as_ref().map(|plan| plan.pass);
         let is_due = self.saved_ms.is_none_or(|saved_ms| between(saved_ms, now_ms) >= SAVE_INTERVAL);
-        // A failed write to the index would stop the server.
+        // Do not save on a full disk, because a failed write to the index would stop the server.
         if pass == self.saved || !is_due || self.packs.disk_room() == DiskSpace::Full {
             return Ok(());
         }

@@ -94,7 +94,7 @@ pub fn reuse(
 pub(crate) struct SpareUploads(BTreeSet<ChunkName>);
 
 impl SpareUploads {
-    /// Up to 128 GiB of content. Any more is transferred again.
+    /// The most uploads to keep: up to 128 GiB of content. Any others are transferred again.
     const MAX_CHUNKS: usize = 1 << 18;
 
     /// Like [`reuse`], but keeps and collects the unreferenced uploads.

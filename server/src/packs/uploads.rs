@@ -12,6 +12,7 @@ use tokio::time::Instant;
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The state of pack uploads to the bucket.
 #[derive(Default)]
 pub(super) struct Uploads(Mutex<State>);
 
@@ -49,7 +50,7 @@ impl Uploads {
         }
     }
 
-    /// `None` unless the last upload was refused.
+    /// The time until the next retry, or `None` unless the last upload was refused.
     pub fn retry_in(&self) -> Option<Duration> {
         self.lock().retry_at.map(|at| at.saturating_duration_since(Instant::now()))
     }

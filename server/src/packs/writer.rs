@@ -205,7 +205,7 @@ impl Shared {
                     Err(error) => tracing::warn!("cannot delete the pack {pack} from {}: {error}", self.objects),
                 }
             }
-            // The others would fail too, and delay checkpoints meanwhile.
+            // Stop if a whole batch has failed. The other deletions would fail too, and delay checkpoints.
             if gone.len() == before {
                 break;
             }
@@ -226,6 +226,7 @@ impl Shared {
     }
 }
 
+/// Splits chunks into packs of about [`BUCKET_PACK_BYTES`].
 fn split(chunks: &[(ChunkName, Bytes)]) -> Vec<&[(ChunkName, Bytes)]> {
     let mut bytes = 0;
     let fills_pack = |(_, content): &(ChunkName, Bytes)| {

@@ -1,8 +1,9 @@
-//! Detects a server that takes long to get where the others already were. It has no clock of its own.
+//! Detects a server that takes too long to reach the log offsets of the others. It reads no clock.
 
 /// A server lags if it needs this long to reach the others' earlier position.
 const LAG_MS: u64 = 30_000;
-/// One idle heartbeat. A longer pause between two updates is an outage of Kafka, which stops every server.
+/// The most time that one update adds: one idle heartbeat interval. A longer pause is an outage of Kafka, which stops
+/// every server.
 const MAX_STEP_MS: u64 = 10_000;
 
 #[derive(Default)]
@@ -18,7 +19,8 @@ impl Lag {
         self.is_lagging
     }
 
-    /// Each pair has this server's position in one stream, and the furthest position that is known there.
+    /// Updates whether this server lags. Each pair holds its position in one partition, and the furthest known position
+    /// there.
     pub fn update(&mut self, now_ms: u64, streams: &[(u64, u64)]) {
         self.waited_ms += now_ms.saturating_sub(std::mem::replace(&mut self.updated_ms, now_ms)).min(MAX_STEP_MS);
         let is_slow = self.waited_ms >= LAG_MS;

@@ -3,10 +3,10 @@
 /// How long the server tells the others not to count on it.
 const DURATION_MS: u64 = 60_000;
 
-/// How long it leaves a vacant role to the others. An impaired active server is better than none.
+/// How long a resigned server waits before it claims a vacant role. An impaired active server is better than none.
 const HEAD_START_MS: u64 = 5_000;
 
-/// Times are the replica's observed milliseconds.
+/// The timers of a server that has resigned, in milliseconds of `Replica::observed`.
 #[derive(Default)]
 pub(super) struct Resignation {
     until: u64,

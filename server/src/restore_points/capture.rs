@@ -19,10 +19,11 @@ pub(super) const STOPPED: &str = "the server has stopped";
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A new or upgraded cluster raises its version shortly after the start.
+/// How long to wait for a machine version with restore points. A new or upgraded cluster raises it soon after starting.
 const VERSION_WAIT_S: u32 = 15;
 
-/// Returns the number of referenced chunks that are missing or known to be beyond repair.
+/// Writes the server's state to `writer`. Returns the number of referenced chunks that are missing or known to be
+/// beyond repair.
 pub(super) fn capture(
     queries: &QuerySender,
     packs: &Packs,

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use zeroize::ZeroizeOnDrop;
 
 const FORMAT: u8 = 1;
-/// Sorts after the packs, so that a listing can skip them.
+/// The directory of the points. Its name sorts after the packs, so that a listing can skip the packs.
 const DIRECTORY: &str = "points";
 const MANIFEST: &str = "manifest";
 const DAMAGED_MANIFEST: &str = "damaged";
@@ -34,12 +34,12 @@ const KEY_NAMESPACE: NamespaceId = NamespaceId(u32::MAX);
 const KEY_EPOCH: u32 = u32::MAX;
 const WRAPPED_KEY_BYTES: usize = 80;
 
-/// Numbers rise even if the clock is set back.
+/// Identifies one of a server's restore points. Their numbers rise even if the clock is set back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PointId {
     pub number: u64,
     pub unix_s: u64,
-    /// Part of the manifest's name, because the server cannot decrypt its points.
+    /// The point lacks content. The manifest's name records this, because the server cannot decrypt its points.
     pub is_damaged: bool,
 }
 

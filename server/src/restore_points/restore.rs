@@ -112,7 +112,7 @@ impl Point {
         runtime()?.block_on(self.read(None, false, progress)).map(drop)
     }
 
-    /// `anyway` leaves damaged and unreadable chunks out.
+    /// Builds a data directory from the point. `anyway` leaves damaged and unreadable chunks out.
     pub fn restore(&self, target: &Restore<'_>, anyway: bool) -> Result<Restored> {
         let (runtime, mut bytes) = (runtime()?, 0);
         target.run(|bucket| {
@@ -139,7 +139,7 @@ impl Point {
         Ok(ClusterKey::read(&data.join("cluster.key"))?.id())
     }
 
-    /// Returns the size of the intact content.
+    /// Downloads and verifies the point, and writes it to `sink`. Returns the size of the intact content.
     async fn read(&self, mut sink: Option<&mut Sink>, anyway: bool, progress: &Progress) -> Result<u64> {
         let (bucket, mut bytes) = (&self.reader.bucket, 0);
         // The listing tells a missing pack from a failed request.

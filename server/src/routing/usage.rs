@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 /// How long a login or a download counts as use of its partition.
 const RECENT: Duration = Duration::from_secs(10);
-/// A moving client requests on its old partition until its new consumer has connected.
+/// How long a client that changes partitions may still request on the old one, until its new consumer has connected.
 const MOVE_TIME: Duration = Duration::from_secs(2);
 const MAX_SESSIONS: NonZeroUsize = NonZeroUsize::new(4096).expect("not zero");
 
@@ -20,11 +20,12 @@ pub(super) struct Route {
     pub bulk: u32,
 }
 
+/// The partitions that a session can be assigned.
 pub(super) struct Choices {
     pub count: u32,
     /// Partitions of `bulk` that no client gets.
     pub reserved: Range<u32>,
-    /// Ties go to the next partition from here.
+    /// The search starts at this partition, which breaks ties between equally used ones.
     pub first: u32,
 }
 
@@ -52,7 +53,7 @@ impl Default for Usage {
 }
 
 impl Usage {
-    /// A repeated login gets the same route.
+    /// Chooses the least used partitions for a session. A repeated login gets the same route.
     pub fn assign(
         &mut self,
         session: SessionId,

@@ -50,7 +50,7 @@ const OPEN_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 const TICK_EVERY: Duration = Duration::from_millis(500);
 
-/// Ticks announce a full disk, and uploads go on until one has.
+/// The tick interval once the disk is full. Writes are accepted until a tick has told the state machine.
 const URGENT_TICK_EVERY: Duration = Duration::from_millis(10);
 
 /// A tick that is not applied within this time counts as lost.

@@ -80,7 +80,7 @@ impl OwnRecords {
         self.append_with_payload(partition, body, &[])
     }
 
-    /// The payload is authenticated, but not encrypted.
+    /// Queues a record with a payload, which is authenticated but not encrypted.
     pub fn append_with_payload(&self, partition: u32, body: &impl Serialize, payload: &[u8]) -> QueuedRecord {
         let mut next = self.lock(partition);
         let (epoch, number) = *next;

@@ -53,15 +53,15 @@ pub(crate) enum Query {
         chunks: Vec<(NamespaceId, ChunkName)>,
         reply: oneshot::Sender<Vec<bool>>,
     },
-    /// The user's home, whether the session lives, and those of the chunks that are unused.
-    /// `None` if the session is no transfer.
+    /// Returns the user's home, whether the session is live, and which of the chunks are unused. `None` unless the
+    /// session is that of a transfer, such as `put` or `sync`.
     Unused {
         partition: u32,
         session: SessionId,
         chunks: Vec<ChunkName>,
         reply: oneshot::Sender<Option<(NamespaceId, bool, Vec<ChunkName>)>>,
     },
-    /// Has a transfer's unused chunks freed, if this server is active.
+    /// Appends a record that frees a transfer's unused chunks, if this server is active.
     Discard {
         partition: u32,
         session: SessionId,

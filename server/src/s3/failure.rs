@@ -17,7 +17,7 @@ pub(super) enum Failure {
 
 impl Failure {
     pub fn of(error: &Error) -> Failure {
-        // The library's type with the status and the body is private.
+        // Parse the error's text, because the library's type with the status and the body is private.
         let text = error.to_string();
         let status = text.split_once("status code: ").and_then(|(_, rest)| rest.get(..3)?.parse::<u16>().ok());
         match status {

@@ -22,7 +22,7 @@ const ENDPOINTS: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_EN
 const REGIONS: [&str; 2] = ["AWS_REGION", "AWS_DEFAULT_REGION"];
 /// S3 allows keys of 1,024 bytes, which must include the server's id and a pack's name.
 const MAX_URL_BYTES: usize = 900;
-/// Enough to upload a full buffer at 2.3 Mbit/s.
+/// The default time limit of one request: enough to upload a full buffer at 2.3 Mbit/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// `s3://BUCKET` or `s3://BUCKET/PREFIX`.
@@ -59,7 +59,7 @@ impl Environment {
         Location { url, endpoint: self.first(&ENDPOINTS).cloned(), region: self.first(&REGIONS).cloned() }
     }
 
-    /// Variables override the stored endpoint and region.
+    /// Configures an S3 client. Variables override the stored endpoint and region.
     pub(super) fn builder(&self, location: &Location) -> Result<AmazonS3Builder, S3Error> {
         self.check_credentials()?;
         let options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT);
@@ -105,7 +105,7 @@ impl Environment {
     }
 }
 
-/// The error omits the text, which may contain a password.
+/// Parses an endpoint's URL. The error omits the text, which may contain a password.
 fn parse_endpoint(text: &str) -> Result<Url, S3Error> {
     let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || ":/.-_[]".contains(c));
     let url = Url::parse(text).ok().filter(|url| is_plain && matches!(url.scheme(), "http" | "https"));

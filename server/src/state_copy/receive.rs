@@ -167,7 +167,7 @@ pub(crate) async fn receive_avoiding(
             Err(error @ PackError::IndexDamaged { .. }) => {
                 tracing::warn!("{error}; existing local content will not be reused");
                 delete_content(config, &data)?;
-                // New packs would get the numbers of verified ones.
+                // Fail, because new packs would reuse the numbers in `verified` and escape verification.
                 if !verified.is_empty() {
                     return Err(error.into());
                 }
@@ -445,6 +445,7 @@ pub(super) struct PullClient {
     of: ServerId,
     sender: [u8; 16],
     number: u64,
+    /// Identifies the checkpoints that the source has pinned for this copy.
     hold: u64,
     bulk_partition: u32,
     bulk: Consumer,

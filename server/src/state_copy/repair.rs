@@ -14,7 +14,7 @@ use proto::{Epoch, ServerId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Longer than the interval between an idle server's heartbeats.
+/// A server counts as running for this long after a heartbeat. It exceeds the idle heartbeat interval.
 const MAX_SILENCE_MS: i64 = 15_000;
 
 /// The other servers that are running.
@@ -49,7 +49,7 @@ impl Peers {
             }
             if let Err(error) = self.fetch(peer, log.clone(), cluster.clone(), packs, wanted).await {
                 all_replied = false;
-                // That error's advice is for `bootstrap`.
+                // Replace the text of `Silent`, whose advice applies only to `bootstrap`.
                 let is_silent = matches!(error.downcast_ref(), Some(StateCopyError::Silent { .. }));
                 let reason = if is_silent { "it does not reply".to_owned() } else { error.to_string() };
                 tracing::warn!("cannot fetch unreadable chunks from the server {peer}: {reason}");

@@ -39,7 +39,7 @@ const MAX_RECEIVERS: usize = 4;
 /// Pages that await Kafka's acknowledgement. Downloads share the producer, and wait behind them.
 const MAX_UNACKNOWLEDGED: usize = 8;
 
-/// The embedded broker keeps only 5 MiB of a partition.
+/// The most pages per batch on a volatile log, because the embedded broker keeps only 5 MiB of a partition.
 const MAX_PAGES_VOLATILE: u32 = 2;
 
 pub(crate) struct CopySource {
@@ -61,6 +61,7 @@ struct Transfer {
     freed: BTreeSet<ChunkName>,
     /// Up to [`PARALLEL_READS`] chunks that were read ahead from a bucket.
     prefetched: BTreeMap<ChunkName, Bytes>,
+    /// The transfer is dropped at this time, unless another request arrives.
     until: Instant,
     /// The highest request number so far.
     last_request: u64,

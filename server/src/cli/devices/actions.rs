@@ -7,7 +7,7 @@ use std::time::Duration;
 
 pub const CHECK: &str = "check `kfs shares`, `kfs snapshot list`, `kfs history` and the server's audit log";
 
-/// Newest first, which is the order in which to undo them.
+/// Formats the actions newest first, which is the order in which to undo them.
 pub fn lines(user: &UserName, mut actions: Vec<DeviceAction>) -> Vec<String> {
     actions.sort_by_key(|action| action.time);
     let mut lines = Vec::from_iter(actions.first().map(|_| "its destructive actions, newest first:".to_owned()));
@@ -34,7 +34,7 @@ fn describe(me: &UserName, action: &DeviceAction) -> (String, String) {
     };
     match &action.kind {
         ActionKind::DeletedSnapshot { name, mark } => {
-            // A share's part of a home snapshot has a name that no user can give.
+            // In a share, a home's snapshot is named `OWNER@NAME`, but `kfs snapshot create` rejects `@`.
             let new_name = name.replace(|c: char| !c.is_alphanumeric() && !"._-:+".contains(c), "-");
             let name = word(name.as_bytes());
             (
@@ -76,6 +76,7 @@ fn describe(me: &UserName, action: &DeviceAction) -> (String, String) {
     }
 }
 
+/// Formats text as one shell word without control characters.
 fn word(text: &[u8]) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "/._-+:@%,=".contains(c);
     match str::from_utf8(text) {

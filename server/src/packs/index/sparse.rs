@@ -7,7 +7,7 @@ use redb::{ReadableTable, TableDefinition, WriteTransaction};
 /// [`Fill`], used bytes and pack.
 pub(super) type SparseKey = (u8, u64, u64);
 
-/// Derived from [`PACKS`] in the same transactions. The value is the pack's size.
+/// The packs with unused space, each with its size. It changes in the same transactions as [`PACKS`].
 pub(super) const SPARSE: TableDefinition<SparseKey, u64> = TableDefinition::new("sparse");
 
 /// How much of a pack is in use. A pack belongs to the first class that fits.
@@ -50,7 +50,8 @@ impl Tables<'_> {
     }
 }
 
-/// Runs at every start, because an older server may have changed the packs. Writes only the differences.
+/// Makes [`SPARSE`] match [`PACKS`], writing only the differences. Runs at every start, because an older server may
+/// have changed the packs.
 pub(super) fn reconcile(write: &WriteTransaction) -> Result<(), redb::Error> {
     let (packs, mut sparse) = (write.open_table(PACKS)?, write.open_table(SPARSE)?);
     let mut stale = Vec::new();

@@ -138,7 +138,8 @@ impl Apply {
         }
     }
 
-    /// Each grant encrypts the key anew, so a replayed request cannot end a later membership.
+    /// Ends the caller's membership, which the encrypted share key `key` identifies. Each grant encrypts the key anew,
+    /// so a replayed request cannot end a later membership.
     fn leave_share(&mut self, caller: &Caller, share: NamespaceId, key: &Bytes, now: Instant) -> AccountResult {
         let (info, row) = (self.share(caller, share)?, self.share_row(share)?);
         match info.role {
@@ -184,7 +185,7 @@ impl Apply {
         Ok(AccountResponse::Pending)
     }
 
-    /// A page has one partition's actions, which always fit a record.
+    /// Lists one page of a device's destructive actions. A page covers one partition, so it always fits a record.
     fn device_actions(&mut self, home: NamespaceId, device: &str, page: u32) -> AccountResponse {
         let read = |at: &mut Partition| (at.number, kfs_machine::actions_of_device(&mut at.store, home, device));
         let mut pages = self.partitions.iter_mut().skip(page as usize).map(read).filter(|(_, found)| !found.is_empty());
@@ -232,7 +233,8 @@ impl Apply {
     }
 }
 
-/// Requests a checkpoint unless one covers `change`. No client would replay such a change if Kafka lost it.
+/// Whether no checkpoint covers `change` yet; if so, requests one. No client would replay such a change if Kafka lost
+/// it.
 fn needs_checkpoint(partition: &mut Partition, change: Position, now: Instant) -> bool {
     let is_needed = (change.epoch, change.offset) >= (partition.machine.epoch(), partition.checkpointed_offset());
     if is_needed && !partition.store.is_frozen() {
@@ -241,6 +243,7 @@ fn needs_checkpoint(partition: &mut Partition, change: Position, now: Instant) -
     is_needed
 }
 
+/// The message that tells a session that its user's shares have changed.
 fn announcement(to: Peer, at: Position) -> Effect {
     let (number, request) = ShareInfo::ANNOUNCEMENT;
     let answer = Reply::bare(at, NotificationNo(0), Ok(Outcome::Done));

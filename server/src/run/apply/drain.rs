@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-/// The server must also stop while Kafka is unreachable.
+/// Limits the wait for the last records, so that the server can stop while Kafka is unreachable.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 

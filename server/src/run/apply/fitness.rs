@@ -10,6 +10,7 @@ use proto::ServerId;
 use proto::message::{DiskSpace, Progress};
 use tokio::time::Instant;
 
+/// The health data that decides whether this server resigns or thins history.
 #[derive(Default)]
 pub(super) struct Fitness {
     /// The other servers' conditions as of the last heartbeat. Empty before machine version 4.
@@ -55,7 +56,7 @@ impl Apply {
         self.state.fitness.do_restore_points_fail = have_failed;
     }
 
-    /// Runs after each heartbeat.
+    /// Reloads the other servers' conditions and measures this server's lag. Runs after each heartbeat.
     pub(super) fn update_fitness(&mut self, now_ms: u64) -> Result<(), ServerError> {
         self.state.fitness.others = self.conditions()?;
         self.state.fitness.others.remove(&self.opening.server);

@@ -12,13 +12,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Long enough for a checkpoint and a garbage collection, so that a round sees the effect of the last one.
+/// The interval between rounds of thinning. It allows for a checkpoint and a garbage collection, so that each round
+/// sees the effect of the last.
 const ROUND: Duration = Duration::from_secs(15);
 /// A round frees one eighth of one user's history.
 const ROUND_PART: u64 = 8;
 const MIN_ROUND_BYTES: u64 = 16 << 20;
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Schedules the thinning of history while the disk is low.
 #[derive(Default)]
 pub(super) struct LowDisk {
     next_round: Option<Instant>,

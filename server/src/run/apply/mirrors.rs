@@ -1,4 +1,5 @@
-//! Keeps the quota, history policy and usage of a user current in each partition where the user owns a share.
+//! Copies a user's quota, history policy and usage to each partition where the user owns a share. Such a copy is a
+//! *mirror*.
 
 use crate::run::own::OwnRecords;
 use crate::run::partition::Partition;
@@ -15,10 +16,11 @@ const USERS_PER_ROUND: usize = 16;
 #[derive(Default)]
 pub(super) struct Mirrors {
     next_round: Option<Instant>,
-    /// The last user of a full round.
+    /// The home after which the next round continues. `None` once a pass has covered all users.
     cursor: Option<NamespaceId>,
     has_users: bool,
-    /// The sum of the partitions' offsets when the last pass began. No records pile up while the log stands still.
+    /// The sum of the partitions' offsets when the last pass began. The next pass waits until it changes, so that
+    /// records do not pile up during an outage.
     applied: u64,
 }
 

@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Longer than the loop waits for a large checkpoint, and shorter than Prometheus's default scrape timeout.
+/// How long a probe waits for the apply loop: longer than a large checkpoint blocks the loop, and shorter than
+/// Prometheus's default scrape timeout.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Offsets by topic and partition.
@@ -39,7 +40,7 @@ impl Probe {
         Probe { control }
     }
 
-    /// Blocks. `None` if the loop is stuck or has ended.
+    /// Asks the apply loop for its progress, and blocks for the reply. `None` if the loop is stuck or has ended.
     pub fn progress(&self) -> Option<Progress> {
         let (reply, replied) = std::sync::mpsc::sync_channel(1);
         self.control.try_send(Control::Query(Query::Progress(reply))).ok()?;

@@ -17,17 +17,18 @@ const STEP_EVERY: Duration = Duration::from_millis(250);
 pub(super) struct RemovedUsers {
     /// [`UsersRow::vacant`] at the last search.
     searched: u64,
-    /// Partitions and homes, which take turns.
+    /// The homes to erase, each with its partition. Steps visit them in rotation.
     pending: VecDeque<(u32, NamespaceId)>,
-    /// The deleted share of the last step. They take turns too.
+    /// The deleted share that the last step worked on. The next step takes the following one.
     share: Option<NamespaceId>,
     next_step: Option<Instant>,
-    /// The sum of the partitions' offsets at the last step. No records pile up while the log stands still.
+    /// The sum of the partitions' offsets at the last step. The next step waits until it changes, so that records do
+    /// not pile up during an outage.
     applied: u64,
 }
 
 impl RemovedUsers {
-    /// Sends a step if one is due. Returns when to call again, if work remains.
+    /// Appends the next `Erase` records if they are due. Returns when to call again, if work remains.
     pub fn erase(&mut self, partitions: &mut [Partition], own: &OwnRecords, now: Instant) -> Option<Instant> {
         if self.next_step <= Some(now) {
             self.next_step = Some(now + STEP_EVERY);

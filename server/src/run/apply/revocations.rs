@@ -11,16 +11,17 @@ use tokio::time::Instant;
 const CHECK_EVERY: Duration = Duration::from_millis(20);
 const RESEND_AFTER: Duration = Duration::from_secs(2);
 
-/// Only timers: the partitions' states show what is left to do, also after a failover.
+/// The timers for delivering revocations. The remaining work is read from the partitions, so it survives a failover.
 #[derive(Default)]
 pub struct Revocations {
     next_check: Option<Instant>,
-    /// By decision and target partition; `None` for the final report.
+    /// When each record was last sent, by revocation and target partition. `None` is the final report to partition 0.
     sent: BTreeMap<(Position, Option<u32>), Instant>,
 }
 
 impl Revocations {
-    /// Returns when to call again, if any revocation is pending.
+    /// Sends each user's oldest pending revocation to the partitions that lack it. Returns when to call again, if any
+    /// revocation is pending.
     pub fn deliver(&mut self, partitions: &mut [Partition], own: &OwnRecords, now: Instant) -> Option<Instant> {
         let pending = partitions[0].machine.pending_revocations();
         if pending.is_empty() {

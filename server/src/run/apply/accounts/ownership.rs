@@ -55,7 +55,7 @@ impl Apply {
         if self.is_owner_removed(&share) && !share.is_kept() {
             return Err(AccountRefusal::NoSuchShare);
         }
-        // A removal before machine version 3 has reserved no path.
+        // If the owner was removed before machine version 3, the path was not reserved and another share may have it.
         if self.is_owner_removed(&share) && share.members.is_empty() && self.is_path_taken(&share) {
             return Err(AccountRefusal::NameTaken);
         }
@@ -135,6 +135,7 @@ impl Apply {
         !self.stored_user(&share.owner).is_ok_and(|user| user.namespace == share.owner_home)
     }
 
+    /// Whether the share's last change is checkpointed, and no session with outdated access is left.
     pub(super) fn is_in_force(&mut self, share: &ShareRow, now: Instant) -> bool {
         let partition = self.partition_of(share.namespace);
         !needs_checkpoint(partition, share.version, now) && !partition.machine.has_outdated_sessions(share.namespace)
