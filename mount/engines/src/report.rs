@@ -18,7 +18,7 @@ pub enum Work {
     Transfer { files: usize, bytes: u64 },
     /// Counts entries. The total grows as the engine finds them.
     Restore,
-    /// The same for a step with this label.
+    /// Counts entries like `Restore`, for a step with this label.
     Entries(&'static str),
 }
 

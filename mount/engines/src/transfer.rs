@@ -48,7 +48,7 @@ impl Options<'_> {
     }
 }
 
-/// Finds the temporary file of an interrupted transfer. It says nothing about content.
+/// Identifies the temporary file of an interrupted transfer. A matching key does not imply matching content.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ResumeKey(u64);
 
@@ -69,7 +69,7 @@ impl std::fmt::Display for ResumeKey {
     }
 }
 
-/// Large files resume, and let small ones go first.
+/// Whether a file counts as large. Transfers of large files can resume, and yield bandwidth to small ones.
 pub fn is_large(size: u64) -> bool {
     size > LARGE_BYTES
 }

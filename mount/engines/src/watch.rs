@@ -77,7 +77,8 @@ enum Pending {
 }
 
 impl Watch {
-    /// `remote` is the namespace that holds `path`. With [`Select::Finished`], its reads stop recalling delegations.
+    /// Starts watching `path`, which is in the namespace of `remote`. With [`Select::Finished`], reads through `remote`
+    /// stop recalling delegations.
     pub async fn open(
         remote: &Remote,
         path: &OsStr,
@@ -96,7 +97,7 @@ impl Watch {
         Ok(Watch { cursor: feed.after, feed, tree, root, pending: VecDeque::new(), stops_at_share: false, link: None })
     }
 
-    /// Makes the watch fail when its path enters or leaves a share. It then occupies the feed of `home` too.
+    /// Makes the watch fail when its path enters or leaves a share. Nothing else may then wait on the feed of `home`.
     pub async fn stop_at_shares(&mut self, home: &Remote) -> Result<(), WatchError> {
         self.stops_at_share = true;
         self.link = ShareLink::follow(home, OsStr::from_bytes(&self.root)).await?;
@@ -146,7 +147,7 @@ impl Watch {
         Ok(change)
     }
 
-    /// Waits for a page if none is pending. Returns the cursor after it, if it has nothing to report.
+    /// Waits for a page if none is pending. If the page has nothing to report, returns the cursor after it.
     pub async fn skip_empty_page(&mut self) -> Result<Option<FeedCursor>, WatchError> {
         if self.pending.is_empty() {
             self.load_page().await?;
@@ -205,7 +206,7 @@ impl Watch {
                     pending.push(Pending::Tree { change: change.clone(), walk, files: VecDeque::new() });
                 }
                 Some(other) if other.kind != FileKind::File || is_unclosed(client, other.ino).await? => {}
-                // It has moved on, and that change follows.
+                // The entry was moved or removed again, which a later change reports.
                 None if arrival == Arrival::Tree => {}
                 _ => pending.push(Pending::Change(derive(change, ChangeKind::Close, path))),
             }
@@ -238,7 +239,8 @@ impl Feed {
         Ok(feed)
     }
 
-    /// Returns the same changes until [`Feed::advance`]. With `wait`, it outlasts an outage.
+    /// Reads the next page, starting at the same cursor until [`Feed::advance`]. With `wait`, it waits for a change,
+    /// even through an outage.
     pub async fn read(&self, wait: bool) -> Result<Page, WatchError> {
         if wait && self.is_at_head {
             tokio::time::sleep(PAGE_INTERVAL).await;
@@ -267,7 +269,7 @@ impl Feed {
     }
 }
 
-/// Either part may be empty.
+/// Joins two paths, either of which may be empty.
 pub fn join(dir: &[u8], below: &[u8]) -> Bytes {
     let needs_slash = !(dir.is_empty() || below.is_empty() || dir.ends_with(b"/"));
     [dir, if needs_slash { &b"/"[..] } else { &[] }, below].concat().into()
@@ -290,5 +292,5 @@ fn derive(cause: &Change, kind: ChangeKind, path: Bytes) -> Change {
     change
 }
 
-/// Programs run a watch on any thread.
+/// Asserts that the future of [`Watch::next`] is `Send`, so that programs can run a watch on any thread.
 const _: fn(&mut Watch) -> Box<dyn Send + '_> = |watch| Box::new(watch.next());

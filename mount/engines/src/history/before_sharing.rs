@@ -24,7 +24,7 @@ pub struct OriginalFolder<'a> {
     start: Option<Mark>,
 }
 
-/// One directory, in the share and before.
+/// One value for a directory in the share, and one for the same directory before sharing.
 struct Pair<T> {
     shared: T,
     original: T,
@@ -48,7 +48,7 @@ pub async fn list_deleted(home: &Tree, tree: &Tree, path: &OsStr) -> Result<Vec<
 }
 
 impl<'a> OriginalFolder<'a> {
-    /// `None` unless `share`, which holds `path`, was a folder of this user.
+    /// Opens the original folder of `share`, which holds `path`. `None` unless this user shared it.
     pub async fn open(home: &Tree, share: &'a Tree, path: &OsStr) -> Result<Option<OriginalFolder<'a>>> {
         if !share.root.namespace().is_share() {
             return Ok(None);
@@ -119,7 +119,7 @@ impl<'a> OriginalFolder<'a> {
         Ok(Pair { shared, original })
     }
 
-    /// Covers all names, or only `name`.
+    /// Lists a directory's current entries, and the names that were deleted before sharing: all, or only `name`.
     async fn list(&self, dir: &Pair<Directory>, name: Option<&Name>) -> Result<Listing, RemoteError> {
         let (shared, original) =
             tokio::try_join!(dir.shared.former_names(self.share, name), dir.original.former_names(&self.home, name))?;
@@ -139,7 +139,7 @@ impl<'a> OriginalFolder<'a> {
         let Listing { current, mut former, deleted } = self.list(&dir, None).await?;
         let mut subdirectories = Vec::new();
         for (name, attr) in &current {
-            // Only directories that `kfs share` made have a tag.
+            // `kfs share` sets `rdev` in the directories that it copies; see `source_tag`.
             let is_copy = attr.rdev != 0;
             if attr.kind != FileKind::Dir || is_internal(name) || name.as_bytes() == b".git" {
                 continue;

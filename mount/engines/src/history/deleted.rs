@@ -24,7 +24,7 @@ pub struct FormerNames {
     directories: BTreeMap<Name, BTreeSet<Ino>>,
 }
 
-/// Sorted by name, each with its last version.
+/// Lists the deleted names of a directory in name order, each with its last version.
 pub async fn list(tree: &Tree, path: &OsStr) -> anyhow::Result<Vec<(Name, Version)>> {
     tree.session.mark_now().await?;
     let dir = Directory::open(tree, path, &tree.names(path)?).await?;
@@ -62,7 +62,7 @@ impl Directory {
         Ok(None)
     }
 
-    /// All ended names, or only `name`.
+    /// Lists the names that were deleted or renamed: all, or only `name`.
     pub async fn former_names(&self, tree: &Tree, name: Option<&Name>) -> Result<FormerNames, RemoteError> {
         let mut names = FormerNames::default();
         match self.each_former(tree, name, |entry| names.add(entry)).await {
@@ -77,7 +77,7 @@ impl Directory {
         Ok(names)
     }
 
-    /// Needs machine version 3.
+    /// Visits the deleted and renamed entries of every directory that has had this path. Needs machine version 3.
     pub async fn each_former(
         &self,
         tree: &Tree,
@@ -90,7 +90,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Machine version 2 lists only the names that were deleted from a live directory.
+    /// Lists deleted names on machine version 2, which can do so only for a directory that still exists.
     async fn read_version_2(&self, tree: &Tree, dir: Ino, names: &mut FormerNames) -> Result<(), RemoteError> {
         let mut cursor = Some(None);
         while let Some(after) = cursor {
@@ -122,7 +122,7 @@ impl FormerNames {
         Directory { path, live, predecessors: self.directories.remove(name).unwrap_or_default() }
     }
 
-    /// A file that was renamed and saved between two marks looks deleted, although nobody deleted it.
+    /// Marks the files that were renamed and saved between two marks as renamed. They would otherwise look deleted.
     async fn note_renamed_and_saved(&mut self, tree: &Tree) -> Result<(), SessionError> {
         let is_doubtful = |entry: &&mut FormerEntry| !entry.was_renamed && entry.version.authors.deleted_by.is_none();
         let doubtful = Vec::from_iter(self.latest.values_mut().filter(is_doubtful));
@@ -147,7 +147,7 @@ impl FormerNames {
     }
 }
 
-/// Visits the ended entries of one inode, or those with one name.
+/// Visits the deleted and renamed entries of the directory `dir`: all, or only those called `name`.
 pub async fn each_former(
     tree: &Tree,
     dir: Ino,

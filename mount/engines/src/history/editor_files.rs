@@ -32,7 +32,7 @@ pub struct EditorFiles {
 }
 
 impl EditorFiles {
-    /// Must precede a purge, which erases the file's former names.
+    /// Collects the paths that a file has had. Call this before a purge, which erases the former names.
     pub async fn of(home: &Tree, path: &OsStr) -> Result<EditorFiles> {
         let tree = home.enter(path).await?;
         let former = versions::list(&tree, path).await?.into_iter().map(|named| named.path);
@@ -41,7 +41,7 @@ impl EditorFiles {
         Ok(EditorFiles { trees: original.into_iter().chain([tree]).collect(), paths })
     }
 
-    /// Those that exist now or in history.
+    /// Lists the editor files that exist now or in history.
     pub async fn list(&self) -> Result<BTreeSet<OsString>> {
         let mut found = BTreeSet::new();
         for (tree, path) in self.trees.iter().flat_map(|tree| self.paths.iter().map(move |path| (tree, path))) {

@@ -14,12 +14,12 @@ use kfs_sys::text::{quoted, shown};
 use proto::message::{FileKind, Mark, Op, Outcome, View};
 use std::ffi::OsStr;
 
-/// An interrupted sync removes the link late.
+/// The longest time from emptying a share to removing its link. An interrupted sync removes the link late.
 const MAX_GAP_SECS: i64 = 3600;
-/// The states of the share's root that the search visits. Members may have gone on working.
+/// The most versions of the share's root to search. Members may have added many since the deletion.
 const MAX_STATES: usize = 256;
 
-/// `path` is a link that has just been restored from the home's mark `linked`.
+/// Undeletes the files of the share at `path`, whose link has just been restored from the home's mark `linked`.
 pub(super) async fn refill(home: &Tree, path: &OsStr, linked: Mark, reporter: &dyn Reporter) -> Result<()> {
     let share = &home.enter(path).await?;
     let role = home
@@ -57,7 +57,8 @@ pub(super) async fn refill(home: &Tree, path: &OsStr, linked: Mark, reporter: &d
     refilled.with_context(|| format!("the share {} lacks files (run `kfs undelete -r {}`)", shown(path), quoted(path)))
 }
 
-/// Below a deleted link, the home's history has only the files from before sharing, which would return as a private copy.
+/// Fails if `path` is below a deleted link to a share. There the home's history has only the files from before sharing,
+/// which would return as a private copy.
 pub async fn refuse_below_deleted_link(tree: &Tree, path: &OsStr) -> Result<()> {
     if tree.root.namespace().is_share() {
         return Ok(());

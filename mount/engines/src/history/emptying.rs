@@ -1,8 +1,9 @@
 //! Finds the mark before the removals that emptied a directory.
 //!
-//! The last mark that shows a directory can fall in the middle of `rm -r`. Ended names tell which marks precede a removal,
-//! so the search lists each directory once, however many marks there are. It then confirms its choice in the directories
-//! that have changed since: the chosen mark shows everything that a later one does.
+//! The last mark that shows a directory can fall in the middle of `rm -r`. *Ended* names, those that were deleted or
+//! renamed, tell which marks precede a removal. So the search lists each directory once, however many marks there are.
+//! It then confirms its choice in the directories that have changed since: the chosen mark shows everything that a
+//! later one does.
 
 use super::deleted::each_former;
 use super::is_internal;
@@ -21,7 +22,8 @@ const MAX_GAP_SECS: i64 = 5;
 /// How far back a directory is compared on a server that cannot list its ended names.
 const MAX_COMPARED_MARKS: usize = 256;
 
-/// `top` is the directory as `last` shows it. Steps back from there while the directory only shrank.
+/// Finds the mark before the removals, going back from `last` for as long as the directory only lost entries. `top` is
+/// the directory as `last` shows it.
 pub async fn mark_before(tree: &Tree, path: &OsStr, top: Attr, last: Mark, progress: &ProgressBar) -> Result<Mark> {
     if !is_within_gap(last.time, last) {
         return Ok(last);
@@ -60,17 +62,17 @@ struct Search<'a> {
     path: &'a OsStr,
     progress: &'a ProgressBar,
     dirs: BTreeMap<Ino, Directory>,
-    /// Those that are not yet known to belong to the deletion.
+    /// The removals that are not yet known to belong to this deletion, by the position of the mark before them.
     removals: BTreeMap<Position, Removals>,
-    /// The last write to any file. A mark before it would bring back less.
+    /// The position of the last write to any file. An earlier mark would lack that write.
     written: Position,
 }
 
 struct Directory {
-    /// The last mark that shows it in the tree, and its attributes then.
+    /// The last mark that shows the directory. `attr` is from that mark.
     mark: Mark,
     attr: Attr,
-    /// The latest ctime of itself and its files.
+    /// The latest ctime of the directory and its files.
     changed: Time,
     /// The entries that had ended by `mark`, once they are read.
     ended: Option<Vec<Ended>>,
@@ -172,7 +174,7 @@ impl Search<'_> {
             return Ok(None);
         };
         if !is_within_gap(latest.get().mark.until, earliest) {
-            // Removals can go on for a minute without a mark. Their directories tell when they ended.
+            // Removals can go on for a minute without a mark. The parents' ctimes show when the removals ended.
             let (tree, path) = (&self.tree.at(earliest), self.path);
             let read = |&ino: &Ino| async move { anyhow::Ok(tree.linked_inode(path, ino).await?) };
             let parents = pipeline(latest.get().parents.iter().map(read)).await?;
@@ -218,7 +220,7 @@ impl Search<'_> {
     }
 }
 
-/// Whether a change at `time` is close enough to the first one after `mark`.
+/// Whether `time` is at most [`MAX_GAP_SECS`] before the first change after `mark`.
 fn is_within_gap(time: Time, mark: Mark) -> bool {
     mark.until.secs.saturating_sub(time.secs) <= MAX_GAP_SECS
 }

@@ -35,7 +35,7 @@ impl Relatives {
         one == other || self.0.get(&one).zip(self.0.get(&other)).is_some_and(|(one, other)| one.file == other.file)
     }
 
-    /// The other inodes that the files had before these, oldest first.
+    /// The earlier inodes of the files that `inodes` belong to, oldest first.
     pub fn predecessors(&self, inodes: &BTreeSet<Ino>) -> Vec<Relative> {
         let newest = newest(inodes.iter().filter_map(|ino| self.0.get(ino)));
         let is_earlier = |it: &&Relative| newest.get(&it.file).is_some_and(|(since, _)| it.since < *since);
@@ -50,7 +50,7 @@ impl Relatives {
         newest(self.0.values()).into_values().map(|(_, ino)| ino).collect()
     }
 
-    /// The other inodes to or from which a restore has copied the content of these.
+    /// The other inodes that a restore has copied to or from `inodes`, or from the same source.
     pub fn copies(&self, inodes: &BTreeSet<Ino>) -> Vec<Relative> {
         let sources = BTreeSet::from_iter(inodes.iter().filter_map(|ino| self.0.get(ino)?.restored_from));
         let is_copy = |it: &&Relative| {

@@ -14,7 +14,8 @@ use proto::message::{FileKind, HistoryRequest, Mark, MarkId, ShareInfo, When};
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
-/// Tells the home's version ids from those of the share, which numbers its own. `text` starts with an id.
+/// Turns the id at the start of `text` from `@N` into `@home.N` if it is from before sharing. A share numbers its
+/// versions separately.
 pub fn qualify(text: String, is_before_sharing: bool) -> String {
     if is_before_sharing { text.replacen('@', HOME_ID_PREFIX, 1) } else { text }
 }
@@ -68,7 +69,7 @@ async fn version_at(home: &Tree, share: &Tree, path: &OsStr, mark: Mark) -> Resu
     Ok(versions::at_mark(home, &former, mark).await?.filter(|named| is_original(named, is_root, until)))
 }
 
-/// Excludes the link to the share, and whatever else has taken the folder's path since.
+/// Whether a version is from before sharing. The link to the share is not, nor anything else that took the path later.
 fn is_original(NamedVersion { version, .. }: &NamedVersion, is_root: bool, until: Option<Mark>) -> bool {
     (!is_root || version.attr.kind == FileKind::Dir) && until.is_none_or(|until| version.first.at <= until.at)
 }

@@ -9,10 +9,10 @@ use kfs_sys::text::shown;
 use proto::message::{Attr, FileKind, Mark, When};
 use std::ffi::{OsStr, OsString};
 
-/// [`open`] for reading. A plain version id that a share lacks may be one of the home.
+/// Like [`open`], for commands that only read. If a share lacks the version, tries the same id in the home.
 pub async fn enter(home: &Tree, paths: &[OsString], at: &Moment, reporter: &dyn Reporter) -> Result<Tree> {
     let entered = home.enter_all(paths).await?;
-    // The link to a share does not stand for its files.
+    // At a share's root, the home's version may be only the symlink, which has none of the files.
     let is_root = paths.first().is_some_and(|path| entered.names(path).is_ok_and(|names| names.is_empty()));
     let is_content = |attr: Attr| !is_root || attr.kind != FileKind::Symlink;
     match open(home, &entered, paths, at, reporter).await {
@@ -70,13 +70,13 @@ pub async fn select(
     }
 }
 
-/// The tree at `mark`. If `path` had another name then, it leads to what had that name.
+/// The tree at `mark`. If the file had another name then, the tree still resolves `path` to that file.
 async fn follow(tree: &Tree, path: &OsStr, mark: Mark, reporter: &dyn Reporter) -> Result<Tree> {
     let past = tree.at(mark);
     if past.find(path).await?.is_some() {
         return Ok(past);
     }
-    // No mark may show the new name yet.
+    // Set a mark, because the path may have been renamed since the last one.
     tree.session.mark_now().await?;
     let Some(former) = super::versions::at_mark(tree, path, mark).await? else { return Ok(past) };
     reporter.notice(format!("{} was named {} in that version", shown(path), shown(former.path)));

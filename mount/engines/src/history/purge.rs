@@ -24,18 +24,19 @@ use tokio::time::Instant;
 /// Mounts release a deleted file within this time, unless a program has it open.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Other users wait while the server checks a batch.
+/// The most concurrent dry runs. It is low because other users wait while the server checks a batch.
 const CHECKS_IN_FLIGHT: usize = 8;
-/// Sync deletes a missing file right after the upload of a new one that it may have become.
+/// A file that was deleted within this time of another's creation may be its earlier version: sync deletes a missing
+/// file right after uploading its possible replacement.
 const REPLACEMENT_SECS: u64 = 10;
 const MAX_WARNINGS: usize = 10;
 
 /// What a purge removes from one namespace.
 pub struct Purge {
     pub tree: Tree,
-    /// Directories precede their entries.
+    /// The inodes to purge. Directories precede their entries.
     inodes: Vec<Ino>,
-    /// Describes what once had the path and stays readable.
+    /// Descriptions of the versions and copies that stay readable after the purge.
     pub survivors: Vec<String>,
 }
 
@@ -99,7 +100,7 @@ impl Purge {
         Ok(())
     }
 
-    /// Starts with `entries` and `listed`, and descends into directories.
+    /// Collects the inodes to purge: those of `entries` and `listed`, and all that were deleted below them.
     async fn collect(
         tree: &Tree,
         path: &OsStr,
@@ -133,7 +134,7 @@ impl Purge {
         let mut relatives = Relatives::default();
         let load = async { anyhow::Ok(relatives.load(&tree.session, seen.iter().copied().collect()).await?) };
         tokio::try_join!(purge.add(path, &below), load)?;
-        // A file that has moved on keeps the versions from before it had this path.
+        // Add earlier inodes only of files whose last inode is purged. A file that lives on elsewhere keeps them.
         let ended = &relatives.heads() & &BTreeSet::from_iter(purge.inodes.iter().copied());
         let earlier = relatives.predecessors(&ended).into_iter().map(|relative| relative.ino);
         let earlier = Vec::from_iter(earlier.filter(|ino| seen.insert(*ino)));
@@ -145,7 +146,8 @@ impl Purge {
         Ok(purge)
     }
 
-    /// A save that frees the name first looks like a deletion and a new file. Only the user can tell them apart.
+    /// Reports deleted files that may be earlier versions of this one. A save that frees the name first looks like a
+    /// deletion and a new file, and only the user can tell the two cases apart.
     async fn report_possible_versions(
         &mut self,
         path: &OsStr,
@@ -180,7 +182,8 @@ impl Purge {
         Ok(())
     }
 
-    /// A restored copy has versions of its own, so only its user can decide to purge it.
+    /// Adds restored copies to `survivors`. A copy has versions of its own, so the user must decide whether to purge
+    /// it.
     async fn report_copies(&mut self, path: &OsStr, relatives: &Relatives, checked: &BTreeSet<Ino>) -> Result<()> {
         let mut copies = relatives.copies(&self.inodes.iter().copied().collect());
         copies.retain(|copy| !checked.contains(&copy.ino));
@@ -195,8 +198,8 @@ impl Purge {
         Ok(())
     }
 
-    /// Interrupted uploads and restores leave parts of files under temporary names, in the root or beside the path. No
-    /// command brings those back, so all of them go.
+    /// Adds the deleted temporary files of interrupted uploads and restores, in the root or beside the path. They may
+    /// hold parts of the file, and no command brings them back, so all are purged.
     async fn add_temporary_files(&mut self, path: &OsStr, entries: &[FormerEntry]) -> Result<()> {
         let (parents, mut files) = (entries.iter().filter_map(|entry| entry.version.attr.parent), Vec::new());
         let is_temporary =
@@ -258,7 +261,7 @@ impl Purge {
         Ok(())
     }
 
-    /// Halves a refused batch to find the cause.
+    /// Asks the server whether it would purge a batch. A refused batch is halved, to find the inode at fault.
     async fn check<'a>(
         &self,
         path: &OsStr,
@@ -287,6 +290,7 @@ impl Purge {
         Ok(Visited { output: None, children })
     }
 
+    /// Explains which snapshots or restores keep an inode from being purged.
     async fn describe_keepers(&self, path: &OsStr, ino: Ino) -> Result<String> {
         let mut names = Vec::new();
         for snapshot in self.tree.session.snapshots().await? {
@@ -308,7 +312,7 @@ pub(super) async fn before_sharing(home: &Tree, tree: &Tree, path: &OsStr) -> Re
     Ok(Some(home.rooted_at(&tree.root_path(path)?, share.origin)?))
 }
 
-/// The ended entries that have had the path, oldest first.
+/// The deleted and renamed entries that have had the path, oldest first.
 async fn former_entries(tree: &Tree, path: &OsStr) -> Result<Vec<FormerEntry>> {
     let (names, mut entries) = (tree.names(path)?, Vec::new());
     let (name, parents) = names.split_last().context("it is a root directory")?;

@@ -9,11 +9,12 @@ use proto::Time;
 use proto::message::{Attr, FileKind, Listed, Mark, MarkId, Version, When};
 use std::ffi::{OsStr, OsString};
 
-/// A save that the server has not recorded takes at most this long. That is one from before machine version 5, or one
-/// that frees the name before it creates the new file.
+/// A file that is deleted and created again within this time counts as saved. The server does not link the two inodes
+/// before machine version 5, or if a save frees the name first.
 const MAX_SAVE_SECS: i64 = 5;
 
-/// Drops the versions of other things that once had the name of the last one, such as an earlier `New Folder`.
+/// Keeps only the versions of the last file or directory at `path`, and drops unrelated ones such as an earlier `New
+/// Folder`.
 pub async fn retain_related(
     tree: &Tree,
     path: &OsStr,

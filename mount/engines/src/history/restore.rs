@@ -75,7 +75,7 @@ impl Source {
     }
 }
 
-/// Returns the mark that undoes the restore, if the path existed.
+/// Restores `path` from `source`. Returns the mark that undoes the restore, if the path existed.
 pub async fn run(target: Target<'_>, path: &OsStr, source: Source, mode: Mode) -> Result<Option<Mark>> {
     refuse_dead_link(target.live, path).await?;
     let held = hold::take(target, &source, mode).await;
@@ -87,7 +87,7 @@ pub async fn run(target: Target<'_>, path: &OsStr, source: Source, mode: Mode) -
         let mut top = top_entry(&batch.restorer, path, source).await?;
         let existed = top.current.is_some();
         if top.current.as_ref().is_some_and(|current| current.kind == FileKind::Dir) {
-            // A killed restore prints no result.
+            // Print the undo id now, in case the restore is killed.
             target.reporter.notice(format!("keeping the current state as version {}", version_id(&undo)));
         }
         batch.restorer.links.top = Some(top.path.clone());
@@ -107,7 +107,7 @@ pub async fn run(target: Target<'_>, path: &OsStr, source: Source, mode: Mode) -
     })
 }
 
-/// A path that was not followed into its share leads to one that is deleted or no longer accessible.
+/// Fails if `path` crosses a link to a deleted or inaccessible share. The caller has already followed any working link.
 async fn refuse_dead_link(live: &Tree, path: &OsStr) -> Result<()> {
     let (mut reached, mut dir) = (live.root_path(path)?, live.root);
     for name in live.names(path)? {

@@ -15,10 +15,10 @@ use proto::message::{HistoryRequest, Mark, Op, Refusal, Role, SessionOp, ShareIn
 
 const SHARES_IN_FLIGHT: usize = 8;
 
-/// Returns once the snapshot is durable. A share that fails does not prevent the rest of the snapshot.
+/// Creates a snapshot and waits until it is durable. A share that fails does not prevent the rest of the snapshot.
 pub async fn create(tree: &Tree, name: &str, at: Option<&Moment>, reporter: &dyn Reporter) -> Result<Mark> {
     let session = &tree.session;
-    // The server accepts a repeat for the same mark, because requests can be resent.
+    // Check here: the server accepts a duplicate name for the same mark, because requests can be resent.
     ensure!(!exists(session, name).await?, "snapshot {name} already exists; delete it or choose another name");
     refuse_older_parts(tree, name).await?;
     let mark = match at {
@@ -62,7 +62,7 @@ pub async fn create(tree: &Tree, name: &str, at: Option<&Moment>, reporter: &dyn
     Ok(mark)
 }
 
-/// Returns once the deletion is durable.
+/// Deletes a snapshot and its parts in shares, and waits until that is durable.
 pub async fn delete(tree: &Tree, name: &str) -> Result<()> {
     let parts = remove_parts(tree, name).await;
     let existed = remove(&tree.session, name).await?;
@@ -76,7 +76,7 @@ pub async fn delete(tree: &Tree, name: &str) -> Result<()> {
 pub async fn disposable(home: &Tree, share: &Session) -> Result<Option<Vec<String>>> {
     let (snapshots, usage) = tokio::try_join!(share.snapshots(), share.manage(HistoryRequest::Usage))?;
     let prefix = part_name(&home.session.user_key(None).await?.name, "");
-    // Protection can refuse the share's deletion after its snapshots are gone.
+    // Keep the snapshots if history is protected, because the server may then refuse to delete the share.
     let is_protected = usage.status.is_some_and(|status| status.protect_ms > 0);
     Ok(snapshots
         .into_iter()
@@ -84,7 +84,7 @@ pub async fn disposable(home: &Tree, share: &Session) -> Result<Option<Vec<Strin
         .collect())
 }
 
-/// Empty if the tree is itself a share.
+/// The finished shares that the user owns. Empty if the tree is itself a share.
 pub async fn owned_shares(tree: &Tree) -> Result<Vec<ShareInfo>, SessionError> {
     let mut shares = if tree.root.namespace().is_share() { Vec::new() } else { tree.session.shares().await? };
     shares.retain(|share| share.is_committed && share.role == Some(Role::Owner));
@@ -105,7 +105,7 @@ async fn mark_in_share(home: &Tree, share: &Session, at: Option<&Moment>, mark: 
     Ok(share.find_mark(when).await?)
 }
 
-/// Returns whether there were any.
+/// Deletes a snapshot's parts in the user's shares. Returns whether there were any.
 async fn remove_parts(tree: &Tree, name: &str) -> Result<bool> {
     let is_own = exists(&tree.session, name).await?;
     let remove_part = async |share: &ShareInfo, session: &Session, part: &str| {
@@ -114,7 +114,7 @@ async fn remove_parts(tree: &Tree, name: &str) -> Result<bool> {
     Ok(each_part(tree, name, remove_part).await?.contains(&true))
 }
 
-/// Deleting the new snapshot would also delete an older part of that name.
+/// Fails if a received share already has a part with this name, which deleting the new snapshot would delete too.
 async fn refuse_older_parts(tree: &Tree, name: &str) -> Result<()> {
     if owned_shares(tree).await?.iter().all(|share| is_creator(tree, share)) {
         return Ok(());
@@ -130,7 +130,7 @@ async fn refuse_older_parts(tree: &Tree, name: &str) -> Result<()> {
     }
 }
 
-/// In a received share, a part may belong to a removed user of the same name.
+/// Whether this user created the share. If not, its snapshots may belong to a removed user of the same name.
 fn is_creator(home: &Tree, share: &ShareInfo) -> bool {
     share.origin.namespace() == home.root.namespace()
 }

@@ -14,13 +14,13 @@ use proto::{Ino, Name};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 
-/// SQLite would apply an old journal to the current database.
+/// The suffixes of SQLite's journals. SQLite would apply an undeleted old journal to the current database.
 pub(super) const JOURNAL_SUFFIXES: [&[u8]; 3] = [b"-journal", b"-wal", b"-shm"];
 
 /// A name that `undelete -r` looks at.
 struct Candidate {
     place: (Ino, Name),
-    /// Its path, and the directories that have had it.
+    /// The entry's path, and the directories that have had that path.
     dir: Directory,
     state: State,
 }
@@ -28,7 +28,7 @@ struct Candidate {
 enum State {
     Present(Box<Attr>),
     Deleted(Box<Version>),
-    /// Unless the restore has skipped it.
+    /// The entry was passed to the restore, which may have skipped it.
     Restored,
 }
 
@@ -179,6 +179,7 @@ async fn is_stale_journal(
     Ok(is_rollback || database.version >= mark.at || tree.linked_inode(&dir.path, database.ino).await?.is_some())
 }
 
+/// The state to undelete. For a directory, that is the state before the removals that emptied it.
 pub(super) async fn source_of(tree: &Tree, path: &OsStr, version: Version, progress: &ProgressBar) -> Result<Source> {
     let Version { last, attr, .. } = version;
     if attr.kind != FileKind::Dir {

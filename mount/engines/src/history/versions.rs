@@ -21,7 +21,7 @@ pub struct NamedVersion {
     pub version: Version,
 }
 
-/// Oldest first. Changes of attributes or names alone make no version.
+/// Lists a path's versions, oldest first. Changes of attributes or names alone make no version.
 pub async fn list(tree: &Tree, path: &OsStr) -> Result<Vec<NamedVersion>, RemoteError> {
     let mut all = under_all_names(tree, path).await?;
     all.dedup_by(|later, kept| {
@@ -43,7 +43,7 @@ pub async fn at_mark(tree: &Tree, path: &OsStr, mark: Mark) -> Result<Option<Nam
     Ok(all.into_iter().find(|named| (named.version.first.at..=named.version.last.at).contains(&mark.at)))
 }
 
-/// The oldest known name of what has the path.
+/// The oldest known path of the file or directory at `path`.
 pub async fn first_path(tree: &Tree, path: &OsStr) -> Result<OsString, RemoteError> {
     Ok(under_all_names(tree, path).await?.into_iter().next().map_or_else(|| path.to_owned(), |first| first.path))
 }
@@ -52,7 +52,8 @@ pub async fn first_path(tree: &Tree, path: &OsStr) -> Result<OsString, RemoteErr
 pub(super) async fn under_all_names(tree: &Tree, path: &OsStr) -> Result<Vec<NamedVersion>, RemoteError> {
     let mut relatives = Relatives::default();
     let mut all = follow_renames(tree, path, None, &mut relatives).await?;
-    // Marks do not connect two names of a file if it was also saved, or was deleted, between them.
+    // Marks do not reveal a rename if the file was also saved or deleted between them, so follow its earlier inodes
+    // too.
     let mut visited = BTreeSet::new();
     for _ in 0..MAX_RENAMES {
         visited.extend(all.iter().map(|named| named.version.attr.ino));
@@ -114,7 +115,7 @@ async fn follow_renames(
     Ok(all)
 }
 
-/// One result for each gap. Thinned history has a gap before most versions.
+/// Calls [`former_path`] for each version that follows a gap in the mark ids. In thinned history, most versions do.
 async fn former_paths(
     tree: &Tree,
     path: &OsStr,

@@ -83,7 +83,7 @@ impl Moment {
         )
     }
 
-    /// For a share of `owner`, where a name also selects that part of the owner's snapshot.
+    /// Lets a snapshot name also select `OWNER@NAME`, for use in a share of `owner`.
     pub fn in_share_of(mut self, owner: &UserName) -> Moment {
         if let Ok(readings) = &mut self.readings
             && let Some(When::Snapshot(name)) = readings.first()

@@ -34,14 +34,14 @@ impl Tree {
         Ok((dir, last))
     }
 
-    /// The directory belongs to the namespace's owner.
+    /// Creates a directory that belongs to the namespace's owner.
     pub async fn create_dir(&self, path: &OsStr, (dir, name): (Ino, Name), mode: u32) -> Result<Attr, RemoteError> {
         let (kind, uid, gid) = (FileKind::Dir, Owner::Namespace, Owner::Namespace);
         let new = NewInode { kind, mode, umask: 0, uid, gid, rdev: 0, target: None, ino: None, reserved: false };
         self.entry(path, Op::Upload(Upload::Create { dir, name, new })).await
     }
 
-    /// `mode` is the new directory's; those above it that are missing are open to all, as far as `umask` lets them be.
+    /// Creates a directory with `mode`. With `parents`, also creates missing ancestors, with 0o777 minus the umask.
     pub async fn mkdir(&self, path: &OsStr, parents: bool, mode: u32) -> Result<(), RemoteError> {
         let tree = self.enter(path).await?;
         if !parents {
@@ -68,7 +68,7 @@ impl Tree {
         Ok(())
     }
 
-    /// `mv`: into a directory if the new name is one.
+    /// Renames like `mv`: if `to` is a directory, the entry moves into it.
     pub async fn rename(&self, from: &OsStr, to: &OsStr) -> Result<(), RemoteError> {
         let (source, target) = tokio::try_join!(self.enter_parent(from), self.enter(to))?;
         if source.root != target.root {
@@ -155,7 +155,7 @@ impl Tree {
 
 /// The process's file mode creation mask.
 pub fn umask() -> u32 {
-    // The system call below clears the mask for a moment, also for the files that other threads create.
+    // Prefer /proc: umask(2) clears the mask for a moment, also for the files that other threads create.
     let status = std::fs::read("/proc/thread-self/status").unwrap_or_default();
     let parse = |line: &str| u32::from_str_radix(line.strip_prefix("Umask:")?.trim(), 8).ok();
     if let Some(umask) = String::from_utf8_lossy(&status).lines().find_map(parse) {

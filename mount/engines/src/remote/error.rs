@@ -37,6 +37,7 @@ pub enum RemoteError {
 }
 
 impl RemoteError {
+    /// Returns a function that adds `path` to a call's error.
     pub fn call<E: Into<SessionError>>(path: &OsStr) -> impl Fn(E) -> RemoteError {
         let path = printable(path.as_bytes());
         move |error| {
@@ -51,6 +52,7 @@ impl RemoteError {
     }
 }
 
+/// The error for a reply of an unexpected type.
 pub fn wrong(path: &OsStr) -> RemoteError {
     RemoteError::Failed { path: printable(path.as_bytes()), why: SessionError::wrong_reply() }
 }

@@ -48,7 +48,7 @@ pub fn child(dir: &OsStr, name: &Name) -> OsString {
     join(dir, OsStr::from_bytes(name.as_bytes()))
 }
 
-/// A path that ends in a slash is no file's.
+/// Whether the path ends in a slash, and so must name a directory.
 pub fn means_directory(path: &OsStr) -> bool {
     path.as_bytes().ends_with(b"/")
 }

@@ -5,10 +5,11 @@ use super::session::SessionError;
 use futures_util::{StreamExt, stream};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// A quarter of this fills the request window.
+/// The desired limit on open files. A quarter of this many concurrent files fills the session's request window.
 const WANTED_DESCRIPTORS: u64 = 1024;
 
-/// A quarter of the descriptor limit, which leaves the rest to connections and large files. Raises a low soft limit.
+/// How many files to work on at once: a quarter of the descriptor limit, which leaves the rest to connections and large
+/// files. Raises a low soft limit.
 pub fn files_in_flight() -> usize {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let [soft, hard] = [current, maximum].map(|limit| limit.unwrap_or(u64::MAX).min(WANTED_DESCRIPTORS));

@@ -10,9 +10,10 @@ use std::path::Path;
 
 pub use kfs_client::share_path::{SHARED, relative_path};
 
-/// Leads to the same directory from every directory of the user's own tree, so links to shares can be moved.
+/// A name that leads to the shares from every directory of the home, so that links to shares work wherever they move.
 pub const ALIAS: &str = ".kfs-shared";
 
+/// Where a remote path leads.
 pub enum Place {
     Home,
     /// A virtual directory with these entries.
@@ -43,7 +44,7 @@ pub fn linked_path(target: &[u8]) -> Option<String> {
     is_link_target(target).then(|| format!("/{SHARED}{}", printable(&target[ALIAS.len()..])))
 }
 
-/// Whether the target is worth reading. Shares do not nest.
+/// Whether the inode may be a link to a share, judging without its target. Shares do not nest, so only a home has any.
 pub fn may_link_to_share(attr: &Attr) -> bool {
     attr.kind == FileKind::Symlink && attr.size > ALIAS.len() as u64 && !attr.ino.namespace().is_share()
 }
@@ -54,7 +55,7 @@ pub fn unfollowed_warning(target: &[u8]) -> Option<String> {
     Some(format!("warning: --at does not follow links into shares; run the command for {share} if you need it"))
 }
 
-/// The mode of the link that stands for the folder itself. A restore keeps it, but no system call can give it to a copy.
+/// The mode that tags a share's primary link. A restore keeps it, but no system call can give it to a copy of the link.
 pub const PRIMARY_LINK_MODE: u32 = 0o1777;
 
 /// The permission bits, without the tag of [`PRIMARY_LINK_MODE`].
@@ -124,7 +125,7 @@ fn below_shared(names: &[Name], depth: usize, shares: &[ShareInfo]) -> Result<Pl
             owned.peek().is_some().then(|| Place::Directory(owned.map(|share| share.name.as_bytes().into()).collect()))
         }
     };
-    // As a home path, `mkdir -p` would create a real directory that hides all shares.
+    // Do not return `Place::Home`, or `mkdir -p` would create a real directory that hides all shares.
     place.ok_or(SessionError::Refused(Refusal::NotFound))
 }
 

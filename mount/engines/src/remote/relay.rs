@@ -20,6 +20,7 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{mpsc, oneshot};
 
 pub const CALLS_IN_FLIGHT: usize = super::VISITS_IN_FLIGHT;
+/// The first machine version whose mounts understand [`Call::Borrow`].
 const BORROW_VERSION: u32 = 4;
 const MAX_MESSAGE_BYTES: usize = 2 * proto::log::MAX_RECORD_BYTES;
 /// The mount applies its own timeout to each call. This one only catches a stopped mount.
@@ -42,7 +43,7 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// All calls fail once the next reply takes longer than `timeout`.
+    /// Starts relaying calls over `stream`. All calls fail once the next reply takes longer than `timeout`.
     pub fn start(
         stream: std::os::unix::net::UnixStream,
         machine_version: u32,
@@ -54,7 +55,7 @@ impl Relay {
         let (sent, mut unanswered) = mpsc::channel(CALLS_IN_FLIGHT);
         let sender = tokio::spawn(async move {
             while let Some((call, caller)) = unsent.recv().await {
-                // The timeout starts first, because a stopped host blocks the write.
+                // Start the reply's timeout before the write, which blocks if the mount is stopped.
                 if sent.send(caller).await.is_err() || send(&mut writer, &call).await.is_err() {
                     break;
                 }
@@ -76,7 +77,7 @@ impl Relay {
         Ok(relay)
     }
 
-    /// The mount disconnects when it gets a request of a later version.
+    /// The newest machine version that the mount supports. It disconnects on a request of a later version.
     pub fn machine_version(&self) -> u32 {
         self.machine_version
     }

@@ -126,7 +126,8 @@ impl Session {
         self.request(Extension::CARRIER, Some(Extension::Barrier)).await.map(drop)
     }
 
-    /// A request of machine version 3 fails with `NotUnderstood` if the servers or the relaying mount are older.
+    /// Sends a history request. A request of machine version 3 fails with `NotUnderstood` if the servers or the
+    /// relaying mount are older.
     pub async fn history(&self, request: HistoryRequest) -> Result<HistoryResponse, SessionError> {
         if matches!(self, Session::Relayed(relay) if relay.machine_version() < request.machine_version()) {
             return Err(SessionError::Refused(Refusal::NotUnderstood));
@@ -204,7 +205,7 @@ impl Session {
     }
 
     pub async fn close(self) {
-        // Otherwise the session expires.
+        // If this fails, the session expires by itself.
         let _ = self.call(Call::Close).await;
     }
 

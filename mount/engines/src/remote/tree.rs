@@ -20,13 +20,13 @@ use std::sync::Arc;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 const PAGE_ENTRIES: u32 = 1000;
-/// A walk asks for hundreds of first pages at once.
+/// A walk's first page of each directory is small, because it requests hundreds at once.
 const FIRST_PAGE_ENTRIES: u32 = 128;
-/// A restore writes each page with one request.
+/// The extents per page: as many as a restore can write with one request.
 const PAGE_EXTENTS: u32 = Upload::MAX_PIECES as u32;
 const DOWNLOADS_IN_FLIGHT: usize = 16;
 const DOWNLOADS_PER_FILE: usize = 2;
-/// A page of a listing can take half a megabyte.
+/// The most full pages of listings to request at once. Each can take half a megabyte.
 pub const LISTINGS_IN_FLIGHT: usize = 8;
 /// The most that one reader has in flight: a page of a listing, or [`DOWNLOADS_PER_FILE`] chunks.
 const READER_BYTES: u64 = 1 << 20;
@@ -39,7 +39,7 @@ pub struct Tree {
     /// How many names of a path lead to `root`.
     depth: usize,
     shares: shares::ShareSessions,
-    /// In bytes. See [`Tree::reserve`].
+    /// The bytes that readers may have in flight. See [`Tree::reserve`].
     budget: Arc<Semaphore>,
 }
 
@@ -70,7 +70,7 @@ impl Tree {
         Ok(Tree { root: ino, depth: super::names(path)?.len(), ..self.clone() })
     }
 
-    /// `path` is for error messages, here and below.
+    /// Sends a request. `path` is only for error messages, as in the other methods that take an inode or an `Op`.
     pub async fn call(&self, path: &OsStr, op: Op) -> Result<Outcome, RemoteError> {
         Ok(self.request(path, op).await?.0)
     }

@@ -68,7 +68,7 @@ impl Usage {
         self.bytes + self.linked.values().sum::<u64>()
     }
 
-    /// Returns the inode if it is a directory.
+    /// Adds an entry to the totals. Returns its inode if it is a directory.
     fn count(&mut self, attr: &Attr) -> Option<Ino> {
         if attr.kind == FileKind::Dir {
             self.directories += 1;

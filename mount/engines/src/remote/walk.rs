@@ -10,9 +10,9 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use indicatif::ProgressBar;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Fills the request window.
+/// The most concurrent visits: enough to fill the session's request window.
 pub const VISITS_IN_FLIGHT: usize = 256;
-/// With this many outputs behind a slow visit, only the nodes before them start.
+/// Once this many outputs wait for a slow visit, only nodes that precede them in depth-first order may start.
 const MAX_HELD_OUTPUTS: usize = 16_384;
 
 /// The result of visiting a node of type `N`.
@@ -59,6 +59,7 @@ pub async fn walk<N, T, E, F: Future<Output = Result<Visited<N, T>, E>>>(
 /// The index among its siblings of each ancestor and of the node itself. Ranks sort in depth-first order.
 type Rank = Vec<usize>;
 
+/// A walk's waiting and running nodes, and the outputs that wait for earlier ones.
 struct Frontier<N, T> {
     /// Runs of siblings, by the rank of the first. None is empty.
     waiting: BTreeMap<Rank, std::vec::IntoIter<N>>,

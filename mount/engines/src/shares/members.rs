@@ -22,7 +22,7 @@ pub struct Grant {
     pub name: Option<Name>,
     /// The member's key, if the user has confirmed it.
     pub fingerprint: Option<String>,
-    /// Holds the known keys.
+    /// The state directory, which holds the pinned keys of other users.
     pub state_dir: PathBuf,
 }
 
@@ -70,7 +70,7 @@ pub async fn transfer(
         _ => existing_share(home, path).await?,
     };
     ensure!(share.is_committed, "{} is unfinished; run `kfs share` without --transfer first", path_of(&share));
-    // Only the owner's commands finish an interrupted `kfs share`.
+    // Finish an interrupted `kfs share` now, while this user is still the owner.
     relocate::remove_original(home, &share, reporter).await?;
     pin.save()?;
     let transferred = home.session.sharing(ShareCall::Transfer(share.namespace, key.clone())).await;
@@ -137,7 +137,8 @@ pub async fn rekey(home: &Tree, path: &OsStr, epoch: Option<u32>) -> Result<(Sha
     Ok((share, epoch))
 }
 
-/// Also succeeds for a former member, so that an interrupted command can be repeated.
+/// Ends the user's membership of a share. Also succeeds for a former member, so that an interrupted command can be
+/// repeated.
 pub async fn leave(home: &Tree, path: &OsStr, reporter: &dyn Reporter) -> Result<ShareInfo> {
     let (mut shares, names) = (home.session.shares().await?, names(path)?);
     // A former share can have the name of a current one.
@@ -179,7 +180,7 @@ pub async fn leave(home: &Tree, path: &OsStr, reporter: &dyn Reporter) -> Result
     Ok(*share)
 }
 
-/// Calls `confirm` if snapshots of the user's home cover the share.
+/// Deletes an empty or unfinished share. Calls `confirm` if snapshots of the user's home cover the share.
 pub async fn delete_share(
     home: &Tree,
     path: &OsStr,

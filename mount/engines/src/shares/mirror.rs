@@ -24,11 +24,12 @@ use std::path::Path;
 use tokio::sync::Semaphore;
 
 const BYTES_IN_FLIGHT: usize = 16 << 20;
-/// A larger file would fill a record alone.
+/// Files up to this size are copied in batches. A larger one would fill a Kafka record alone.
 const SMALL_BYTES: u64 = 64 << 10;
 /// A batch must fit one message of a relay.
 const BATCH_BYTES: u64 = 512 << 10;
 
+/// One pass that copies a folder into its share.
 pub struct Mirror<'a> {
     from: Tree,
     mark: Mark,
@@ -96,7 +97,7 @@ impl<'a> Mirror<'a> {
         pipeline(outdated.map(|(dir, copy)| self.finish(dir, copy))).await.map(drop)
     }
 
-    /// Copies each file with one read and one create. Returns those that need more.
+    /// Copies each file with one read and one create. Returns the files that need more requests.
     async fn copy_small<'n>(
         &self,
         batch: &[&'n Node],
@@ -125,7 +126,7 @@ impl<'a> Mirror<'a> {
         Ok(rest)
     }
 
-    /// Returns the source inode and its copy. A directory is left unfinished.
+    /// Copies one entry, and returns the source inode and its copy. A directory gets its final attributes later.
     async fn create(&self, node: &Node, dir: Ino, bar: &ProgressBar) -> Result<(Ino, Attr)> {
         let Attr { ino, kind, allocated, .. } = node.attr;
         let target = match kind {
@@ -230,6 +231,7 @@ fn is_current(copy: &Attr, source: &Attr) -> bool {
     copy.atime.nanos == stamp(source) && summary(copy) == summary(source)
 }
 
+/// A hash of the source inode's number, version and ctime that fits a time's nanoseconds.
 fn stamp(source: &Attr) -> u32 {
     let Attr { ino, version, ctime, .. } = source;
     let [a, b, c, d, ..] =

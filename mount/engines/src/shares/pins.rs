@@ -32,7 +32,7 @@ impl Pin {
         let members = shares.iter().filter(|share| share.role == Some(Role::Owner)).flat_map(|share| &share.members);
         let remedy = format!("ask {user} for the output of `kfs shares --fingerprint` and pass it with --fingerprint");
         let known = match pin.known.read(Subject::User(user)).map_err(|error| anyhow!("{error:#}; {remedy}"))? {
-            // Another key differs in nearly all digits.
+            // A single changed digit means damage, because another key would differ in nearly all.
             Some(pinned) if pinned.bytes().zip(offered.bytes()).filter(|(old, new)| old != new).count() == 1 => {
                 bail!("the pinned key {:?} is damaged; {remedy}", pin.known.file(Subject::User(user)))
             }

@@ -24,7 +24,7 @@ pub async fn make_primary(home: &Tree, path: &OsStr, reporter: &dyn Reporter) ->
     let (target, shares) = (home.readlink(link.ino).await?, home.session.shares().await?);
     let is_target = |share: &ShareInfo| is_own(share, home.root) && link_target(share) == target;
     let share = shares.into_iter().find(is_target).with_context(no_link)?;
-    // The old tag goes first, so that an interruption never leaves two.
+    // Demote the old primary link first, so that an interruption never leaves two.
     for (other, other_target) in home.primary_links(&reporter.progress(Work::Entries("searching"))).await? {
         if other_target == target && other != link.ino {
             home.call(path, chmod(other, 0o777)).await?;
@@ -35,7 +35,7 @@ pub async fn make_primary(home: &Tree, path: &OsStr, reporter: &dyn Reporter) ->
     Ok(share)
 }
 
-/// After a transfer, the folder stays a directory for the user who shared it.
+/// Whether the user owns or created the share. The folder thus stays a directory for its creator after a transfer.
 pub fn is_own(share: &ShareInfo, home: Ino) -> bool {
     is_visible(share) && (share.origin.namespace() == home.namespace() || share.role == Some(Role::Owner))
 }

@@ -13,11 +13,12 @@ const SEARCH: u32 = 0o111;
 const PUBLIC: u32 = 0o055;
 const MAX_DEPTH: usize = 2048;
 
-/// Narrows `top`, which has the attributes of the folder at `path`. Returns whether they have changed.
+/// Applies the restrictions of the folder's parents to `top`, its attributes. Returns whether the mode or owner
+/// changed.
 pub async fn inherit(home: &Tree, path: &OsStr, top: &mut Attr) -> Result<bool> {
     let (before, mut next) = ((top.mode, top.uid), top.parent);
     for _ in 0..MAX_DEPTH {
-        // The root is above `/Shared` too.
+        // Stop at the root, whose restrictions apply to `/Shared` anyway.
         let Some(ino) = next.filter(|ino| *ino != home.root) else { return Ok((top.mode, top.uid) != before) };
         let parent = home.entry(path, Op::View(View::Getattr { ino })).await?;
         narrow(top, &parent)?;
@@ -26,6 +27,7 @@ pub async fn inherit(home: &Tree, path: &OsStr, top: &mut Attr) -> Result<bool> 
     bail!("the folder is more than {MAX_DEPTH} directories deep; move it closer to the root")
 }
 
+/// Restricts the mode and owner of `top`, to keep out the accounts that cannot enter `parent`.
 fn narrow(top: &mut Attr, parent: &Attr) -> Result<()> {
     // No mode keeps out a directory's owner, so the owner has to be an account that could read the folder.
     if parent.mode & (GROUP | OTHERS) & SEARCH == 0 && top.uid != parent.uid {

@@ -25,7 +25,7 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Each pass copies what changed during the one before.
+/// The most attempts to copy and commit the folder. Each copies what changed during the one before.
 const MAX_PASSES: u32 = 6;
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -44,7 +44,8 @@ struct Folder<'a> {
     is_narrowed: bool,
 }
 
-/// Returns the share, and the original for [`discard`].
+/// Copies the folder into a share and replaces it with a link. Returns the share, and the original tree for
+/// [`discard`].
 pub async fn into_share(
     home: &Tree,
     path: &OsStr,
@@ -137,7 +138,7 @@ pub async fn remove_original(home: &Tree, share: &ShareInfo, reporter: &dyn Repo
 pub async fn discard(home: &Tree, share: &ShareInfo, original: &Inventory, reporter: &dyn Reporter) -> Result<()> {
     let Some(dir) = parent_of_origin(home, share).await? else { return Ok(()) };
     reporter.notice("removing the original files".to_owned());
-    // This mark tells these removals from those that the user made before sharing.
+    // Set a mark, to separate these removals from those that the user made before sharing.
     home.session.find_mark(When::Now).await?;
     original.remove(home, Some(Relocate::Discard), reporter, |_| true).await?;
     home.session.request(Op::Delete(Delete::Rmdir { dir, name: moved_name(share.namespace) }), None).await?;
@@ -146,7 +147,7 @@ pub async fn discard(home: &Tree, share: &ShareInfo, original: &Inventory, repor
 
 /// Deletes an unfinished share.
 pub async fn cancel(home: &Tree, share: &ShareInfo, reporter: &dyn Reporter) -> Result<()> {
-    // A pass of our own keeps another command from committing a half-deleted copy.
+    // Begin a new copy pass, which keeps another command from committing the half-deleted copy.
     let guard = match begin(home, share, Vec::new()).await {
         Err(SessionError::Refused(Refusal::Stale)) => None,
         pass => Some(Relocate::Copy(pass?)),
@@ -167,7 +168,7 @@ pub async fn cancel(home: &Tree, share: &ShareInfo, reporter: &dyn Reporter) -> 
 }
 
 impl<'a> Folder<'a> {
-    /// Fails if the folder cannot become a share.
+    /// Lists the folder at `mark`. Fails if it cannot become a share.
     async fn read(home: &'a Tree, path: &'a Path, dir: Ino, mark: Mark, reporter: &dyn Reporter) -> Result<Folder<'a>> {
         let tree = home.at(mark);
         let mut inventory = Inventory::read(&tree, dir, reporter).await?;
@@ -217,11 +218,11 @@ impl<'a> Folder<'a> {
         let needed = self.inventory.usage();
         let lack = match (bytes_total.saturating_sub(bytes_used), inodes_total.saturating_sub(inodes_used)) {
             (bytes, _) if bytes < needed.bytes => {
-                // The server reports the smaller of the two.
+                // The server reports the free quota or the free disk space, whichever is smaller.
                 let (needed, free) = (BinaryBytes(needed.bytes), BinaryBytes(bytes));
                 format!("{needed}, but the server's disk or your quota has only {free} free")
             }
-            // The link takes one more.
+            // The link to the share needs one more inode.
             (_, inodes) if inodes <= needed.inodes => {
                 format!("{} inodes, but your quota has only {inodes} free", needed.inodes + 1)
             }

@@ -16,7 +16,7 @@ use std::path::Path;
 pub struct Resets {
     /// The members' current keys; `None` for a user who has just been removed.
     keys: BTreeMap<UserName, Option<UserKey>>,
-    /// From the private key, so that the server cannot choose the fingerprint in a printed command.
+    /// The user's own key, derived from the private key so that the server cannot choose a printed fingerprint.
     own: UserKey,
     /// The name under which the user's root lists the shares.
     entry: Option<Name>,

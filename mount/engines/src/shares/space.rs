@@ -14,9 +14,9 @@ use std::collections::BTreeSet;
 
 /// The history row of a name, with some slack for further versions of its directory.
 const NAME_BYTES: u64 = 192;
-/// The versions of the folder's parent and of the link.
+/// The history space for the new versions of the folder's parent and of the link.
 const FIXED_BYTES: u64 = 4096;
-/// Estimates for older servers: the rows of a small file, and the part of a large one that its rows add.
+/// Estimates for older servers: each inode's rows take this much, and extents add 1/`EXTENTS_PART` of the content.
 const INODE_BYTES: u64 = 512;
 const EXTENTS_PART: u64 = 256;
 
@@ -84,7 +84,7 @@ pub async fn check_disk(home: &Session, bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// `None` below machine version 4.
+/// The bytes that deleting these inodes would add to history. `None` below machine version 4.
 async fn measure_inodes(home: &Session, mut inodes: Vec<Ino>) -> Result<Option<u64>, SessionError> {
     let (mut bytes, mut next) = (0, Some((0, 0)));
     while let Some((index, from)) = next {
@@ -98,7 +98,7 @@ async fn measure_inodes(home: &Session, mut inodes: Vec<Ino>) -> Result<Option<u
     Ok(Some(bytes))
 }
 
-/// The history of received and unfinished shares, which does not expire the user's own.
+/// The bytes of history in received and unfinished shares, which do not make the user's own history expire.
 async fn thinned_separately(home: &Tree) -> Result<u64, SessionError> {
     let mut bytes = 0;
     for share in home.session.shares().await? {

@@ -16,7 +16,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_NAMES: usize = 10;
 
-/// Fails with the files' names if they stay open. Files newer than `folder` are left to the commit, which they fail.
+/// Waits until the folder's files are closed, or fails with their names. A file that is newer than the listing `folder`
+/// is not checked, because it makes the commit fail anyway.
 pub async fn wait(home: &Session, path: &Path, folder: &Inventory, reporter: &dyn Reporter) -> Result<()> {
     let mut deadline = None;
     loop {
@@ -41,7 +42,7 @@ pub async fn wait(home: &Session, path: &Path, folder: &Inventory, reporter: &dy
     }
 }
 
-/// Empty below machine version 4.
+/// Asks the other sessions which files they have open for writing. Empty below machine version 4.
 async fn open_files(home: &Session, dir: Ino) -> Result<BTreeSet<Ino>, SessionError> {
     let round = u64::from_le_bytes(proto::seal::random());
     if home.preflight(Preflight::AskWriters { dir, round }).await?.is_none() {

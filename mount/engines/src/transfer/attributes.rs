@@ -46,7 +46,7 @@ pub fn inherit(old: &Path, new: &File) -> io::Result<()> {
     for name in names.split(|byte| *byte == 0).filter(|name| *name != ACCESS_ACL && outlives_content(name)) {
         let value = read(|buffer| lgetxattr(old, name, buffer));
         match value.and_then(|value| fsetxattr(new, name, &value, XattrFlags::empty())) {
-            // Some need a privilege. Those in `system.` are other filesystems' ACLs.
+            // Skip attributes that need a privilege, except those in `system.`, which are other filesystems' ACLs.
             Err(Errno::PERM | Errno::ACCESS | Errno::NOTSUP) if !name.starts_with(b"system.") => {}
             copied => copied?,
         }
@@ -59,7 +59,7 @@ pub fn inherit(old: &Path, new: &File) -> io::Result<()> {
         mode = (plain & 0o700) | ((plain & (plain >> 3) & 0o7) * 0o11);
     }
     if acl.is_empty() || owners.gid() != meta.gid() {
-        // The directory may have given it one.
+        // Remove any ACL that the new file has inherited from its directory.
         match fremovexattr(new, ACCESS_ACL) {
             Err(Errno::NODATA | Errno::NOTSUP) => {}
             removed => removed?,
@@ -70,12 +70,13 @@ pub fn inherit(old: &Path, new: &File) -> io::Result<()> {
     new.set_permissions(Permissions::from_mode(mode))
 }
 
-/// Capabilities and signatures apply only to the content for which they were set.
+/// Whether an xattr is kept when a file is replaced. Capabilities and signatures apply only to the old content.
 pub(super) fn outlives_content(xattr: &[u8]) -> bool {
     !matches!(xattr, b"" | b"security.capability" | b"security.ima" | b"security.evm")
 }
 
-/// A named user would fall into the group or the others, and a named group into the others.
+/// Removes the bits of `mode` that an ACL entry denies. Without the ACL, a named user would fall into the group or the
+/// others, and a named group into the others.
 fn without_acl(mode: u32, entries: impl Iterator<Item = (u8, u8)>) -> u32 {
     entries.fold(mode & 0o777, |safe, (tag, bits)| {
         let denied = !(u32::from(bits) & (mode >> 3)) & 0o7;

@@ -19,11 +19,11 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A slower chunk shrinks the window, because small files queue behind it.
+/// If a chunk takes longer than this, fewer are requested at once, because small files queue behind them.
 const MAX_CHUNK_DELAY: Duration = Duration::from_secs(1);
 const FIRST_WINDOW: usize = 4;
 
-/// The methods read one version of the file and return its attributes, or fail with [`Overwritten`].
+/// One file's download. Each method reads one version and returns its attributes, or fails with [`Overwritten`].
 pub struct Download<'a> {
     pub tree: &'a Tree,
     /// For error messages.
@@ -42,7 +42,7 @@ pub struct Overwritten(String);
 struct Differs;
 
 impl Download<'_> {
-    /// `reuse` sees every extent, and may supply its content.
+    /// Downloads the extents that `partial` lacks. `reuse` sees every extent, and may supply its content.
     pub async fn fill(
         &self,
         partial: &Partial,
@@ -58,7 +58,8 @@ impl Download<'_> {
         Ok(attr)
     }
 
-    /// Creates the file only when content has arrived, so that a kill does not leave one for each request in flight.
+    /// Downloads to a new file, which is created only when content arrives. A kill would otherwise leave an empty file
+    /// for each request in flight.
     pub(super) async fn create(&self, file: &Path, mode: u32) -> Result<(Attr, Partial)> {
         let mut created: Option<Partial> = None;
         let write = |extent: &StoredExtent, content: &[u8]| -> Result<()> {
@@ -71,7 +72,8 @@ impl Download<'_> {
         Ok((attr, partial))
     }
 
-    /// `None` if the contents differ. Only extents whose keys cannot confirm them are downloaded; `visit` sees all.
+    /// Compares the remote file with `local`, and returns `None` if they differ. Downloads only the extents that
+    /// `holds` cannot confirm. `visit` sees every extent.
     pub async fn compare(
         &self,
         local: &File,
@@ -97,7 +99,7 @@ impl Download<'_> {
         }
     }
 
-    /// Passes the extents that `skip` leaves to `data`, in order.
+    /// Downloads the extents for which `skip` is false, and passes them to `data` in order. Holes go to `hole`.
     pub(super) async fn read(
         &self,
         mut skip: impl FnMut(&StoredExtent) -> Result<bool>,
@@ -114,7 +116,7 @@ impl Download<'_> {
         loop {
             let page = tree.extents(path, ino, end).await?;
             if *first_version.get_or_insert(page.attr.version) != page.attr.version && page.next.is_none() {
-                // An append leaves the earlier pages as they were.
+                // The file has changed. Accept that if the extents read so far are the same, as after an append.
                 ensure!(self.digest_below(end).await? == earlier.finalize(), Overwritten(shown(path)));
             }
             page.extents.iter().for_each(|extent| _ = earlier.update(&extent_id(extent)[..]));
@@ -126,7 +128,7 @@ impl Download<'_> {
                     gap(std::mem::replace(&mut end, end_of(extent))..extent.offset)?;
                     if skip(extent)? {
                         progress.inc(extent.len.into());
-                        // Lets an interrupt through.
+                        // Yield, so that Ctrl-C is handled during a long run of skipped extents.
                         tokio::task::yield_now().await;
                         continue;
                     }

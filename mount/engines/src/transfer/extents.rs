@@ -12,7 +12,7 @@ use std::os::unix::fs::FileExt;
 
 static ZEROS: [u8; CHUNK_BYTES] = [0; CHUNK_BYTES];
 
-/// Equal ids mean equal bytes at the same offset. Synced folders store them.
+/// Identifies an extent: equal ids mean equal bytes at the same offset. Synced folders store these ids.
 pub type ExtentId = serde_bytes::ByteArray<16>;
 
 pub fn extent_id(StoredExtent { offset, len, chunk, chunk_from, .. }: &StoredExtent) -> ExtentId {
@@ -37,7 +37,7 @@ pub(super) fn end_of(extent: &StoredExtent) -> u64 {
     extent.offset + u64::from(extent.len)
 }
 
-/// For at most one chunk.
+/// Whether the block is all zeros. It must not be longer than one chunk.
 pub fn is_zero(block: &[u8]) -> bool {
     ZEROS.starts_with(block)
 }

@@ -14,6 +14,7 @@ pub(super) const CHUNKS_IN_FLIGHT: usize = 16;
 /// Unused time that a transfer may make up for, so that round trips do not lower the rate.
 const MAX_CREDIT: Duration = Duration::from_millis(250);
 
+/// The memory and bandwidth limits that all uploads, or all downloads, share.
 pub struct Flow {
     rate: Rate,
     small_bytes: Semaphore,
@@ -21,7 +22,7 @@ pub struct Flow {
     booked: Mutex<Booked>,
 }
 
-/// Until when the rate is used up.
+/// The times until which the bandwidth limit is used up.
 struct Booked {
     by_small_files: Instant,
     by_all: Instant,
@@ -51,7 +52,8 @@ impl Flow {
         Allowance { flow: self, is_large, permit: Some(permit) }
     }
 
-    /// Never waits, because the stream's writer may hold all other allowances. An extra one has one chunk in flight.
+    /// Admits a stream without waiting, because its writer may hold all other allowances. A stream beyond the limit
+    /// gets one chunk in flight.
     pub fn admit_stream(&self) -> Allowance<'_> {
         Allowance { flow: self, is_large: true, permit: self.large_files.try_acquire().ok() }
     }
@@ -69,7 +71,7 @@ impl Allowance<'_> {
         (total / files).max(1)
     }
 
-    /// Books the bytes at once. The result waits until they may be transferred.
+    /// Charges `bytes` to the bandwidth limit at once. The returned future waits until they may be transferred.
     pub(super) fn pace(&self, bytes: usize) -> impl Future<Output = ()> + use<> {
         let due = (self.flow.rate.0 > 0).then(|| {
             let cost = Duration::from_secs_f64(bytes as f64 / self.flow.rate.0 as f64);

@@ -24,7 +24,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-/// For a file that is overwritten meanwhile. Each attempt keeps the chunks that are still current.
+/// The most attempts at a file that is overwritten during its download. Each keeps the chunks that are still current.
 const MAX_ATTEMPTS: u32 = 3;
 
 struct Get<'a> {
@@ -241,7 +241,7 @@ impl<'a> Get<'a> {
             }
             self.install(&partial.path, target, &read)
         });
-        // A local error may be a full disk.
+        // Keep nothing for resuming after a success, or after a local error, which may mean a full disk.
         if is_resumable && result.as_ref().err().is_none_or(|error| error.is::<io::Error>()) {
             partial.remove();
         }

@@ -18,7 +18,7 @@ use std::time::SystemTime;
 pub const STATE_DIR: &str = ".kfs";
 /// Why such a path is skipped.
 pub const REASON: &str = "kfs's own logins, secrets and state stay on their machine";
-/// In the name of a saved login's directory.
+/// The fewest hex digits of the cluster's hash in the name of a saved login's directory.
 const MIN_CLUSTER_DIGITS: usize = 8;
 const MAX_SECRET_BYTES: u64 = 1 << 20;
 
@@ -46,7 +46,7 @@ pub struct Exclusions {
 struct Identity {
     device: u64,
     inode: u64,
-    /// Tells a new file from a deleted one with the same number.
+    /// The creation time, or else the mtime. It tells a new file from a deleted one with the same inode number.
     time: Option<SystemTime>,
 }
 
@@ -57,10 +57,10 @@ struct Content {
 }
 
 impl OwnFiles {
-    /// `top` need not exist.
+    /// The exclusions for a transfer of the local tree `top`, which need not exist.
     pub fn below(&self, top: &Path) -> Exclusions {
         let (tops, top_identity) = (spellings(top), Identity::at(top));
-        // Only the identity shows a bind mount.
+        // Compare device and inode too, because a bind mount gives `top` another path.
         let is_top = |dir: &&Path| tops.contains(*dir) || top_identity.is_some() && Identity::at(dir) == top_identity;
         let mut found = Exclusions::default();
         for (file, kind) in &self.0 {
@@ -86,7 +86,7 @@ impl Exclusions {
         path.ends_with(STATE_DIR) || self.paths.contains_key(path) || is_saved_credential(path)
     }
 
-    /// Whether this local entry is one of the files under another name.
+    /// Whether this local entry is one of kfs's own files, under any name.
     pub fn has_file(&self, meta: &Metadata) -> bool {
         let (found, latest) = (Identity::of(meta), self.latest.lock().unwrap_or_else(PoisonError::into_inner));
         self.identities.iter().chain(latest.values()).any(|identity| *identity == found)
@@ -149,7 +149,7 @@ pub fn is_saved_credential(path: &Path) -> bool {
     let is_cluster = |hash: &str| hash.len() >= MIN_CLUSTER_DIGITS && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
     names.next().is_some_and(|file| file == "credential" || file.starts_with("credential (conflict "))
         && names.next().and_then(|dir| dir.rsplit_once('-')).is_some_and(|(_, hash)| is_cluster(hash))
-        // Otherwise the user has named the directory of logins.
+        // A shorter path means that the user has named the directory of logins, which is then copied.
         && path.iter().count() > 2
 }
 

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 const RECEIPTS_EXTENSION: &str = "receipts";
-/// Bounds the cost of a download into a huge directory.
+/// The most entries to search for expired downloads, which bounds the cost in a huge directory.
 const MAX_SWEPT_ENTRIES: usize = 100_000;
 /// Enough for 2 TiB. Further extents are downloaded again.
 const MAX_RECEIPTS: u64 = 1 << 22;
@@ -91,7 +91,7 @@ impl Partial {
         if self.file.metadata()?.len() == size { Ok(()) } else { self.file.set_len(size) }
     }
 
-    /// Erases what an earlier version had in a hole.
+    /// Zeroes a hole of the remote file, where the download of an earlier version may have left data.
     pub(super) fn clear(&self, hole: Range<u64>) -> io::Result<()> {
         zero(&self.file, hole.start..hole.end.min(self.resumed_bytes))
     }
@@ -139,7 +139,7 @@ fn receipt(extent: &StoredExtent, content: &[u8]) -> Receipt {
     *hash.as_bytes().first_chunk().expect("a hash has 32 bytes")
 }
 
-/// Leaves the file's position after the last whole receipt.
+/// Reads and sorts the receipts. Leaves the file's position after the last whole one.
 fn read_receipts(mut file: &File) -> io::Result<Vec<Receipt>> {
     let count = (file.metadata()?.len() / size_of::<Receipt>() as u64).min(MAX_RECEIPTS);
     let mut receipts = vec![Receipt::default(); count as usize];
@@ -152,7 +152,8 @@ fn create(path: &Path, mode: u32) -> io::Result<File> {
     File::options().read(true).write(true).create_new(true).mode(mode).open(path)
 }
 
-/// The name is predictable, so another user may have put something there.
+/// Opens or creates a file, and locks it. An existing file must be private to this user, because the name is
+/// predictable.
 fn claim(path: &Path) -> io::Result<File> {
     let reopen = || File::options().read(true).write(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path);
     let (file, is_new) = match create(path, 0o600) {
@@ -169,6 +170,7 @@ fn is_own(meta: &fs::Metadata) -> bool {
     meta.uid() == rustix::process::geteuid().as_raw()
 }
 
+/// Whether `path` still names this open file.
 fn is_named(file: &File, path: &Path) -> bool {
     file.metadata().is_ok_and(|open| fs::symlink_metadata(path).is_ok_and(|named| named.ino() == open.ino()))
 }

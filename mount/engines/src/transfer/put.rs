@@ -62,7 +62,7 @@ impl Uploaders {
         self.0.borrow().values().map(|uploader| uploader.client.clone()).collect()
     }
 
-    /// Returns the bytes that stay on the server for resuming.
+    /// Removes the temporary files. Returns the bytes that stay on the server for resuming.
     pub async fn clean_up(&self) -> u64 {
         let mut kept = 0;
         for uploader in self.0.take().into_values() {
@@ -279,7 +279,7 @@ impl<'a> Put<'a> {
         conclude(path, self.send(&target, meta.len(), Some(&local), next, bar).await)
     }
 
-    /// A thread reads standard input, so that an interrupt is handled while it blocks.
+    /// Uploads standard input. A thread reads it, so that Ctrl-C is handled while the read blocks.
     async fn upload_input(&self, to: &OsStr) -> Result<()> {
         let place = self.remote.parent(to).await?;
         let Some(target) = self.target(to, place, 0o666 & !umask(), false).await? else { return Ok(()) };
@@ -303,7 +303,7 @@ impl<'a> Put<'a> {
         )
     }
 
-    /// `size` is an estimate.
+    /// Uploads and publishes one file. `size` is an estimate.
     async fn send(
         &self,
         target: &Target,
@@ -318,7 +318,7 @@ impl<'a> Put<'a> {
         self.uploader.publish(uploaded, target).await
     }
 
-    /// `None` if the file is skipped.
+    /// Decides how an upload treats an existing file. `None` if `--no-clobber` skips it.
     async fn target(&self, path: &OsStr, place: (Ino, Name), mode: u32, is_new: bool) -> Result<Option<Target>> {
         let inherit = match if is_new { None } else { self.lookup(path, place.clone()).await? } {
             Some(_) if self.options.no_clobber => return Ok(None),

@@ -117,7 +117,7 @@ impl Uploader {
         Uploader::tagged(client, &leftover::machine_tag())
     }
 
-    /// With the same `tag`, a later process recognises this one's temporary files.
+    /// Creates an uploader whose temporary names contain `tag`, so that a later process with that tag recognises them.
     pub fn tagged(client: Client, tag: &str) -> Uploader {
         let requests = Requests { client };
         Uploader {
@@ -194,7 +194,7 @@ impl Uploader {
         let claim = match self.quota.claim(self, source, stored_bytes).await {
             Ok(claim) => claim,
             Err(error) => {
-                // Running uploads may need less than they have claimed.
+                // Discard the partial file only if no other upload has claimed quota, since a claim may be too high.
                 if let Some((name, _)) = earlier.filter(|_| is_out_of_space(&error) && self.quota.claimed() == 0) {
                     name.discard().await;
                 }
@@ -281,7 +281,7 @@ impl Uploader {
         }
         let mut acl = model.rights.and_then(|rights| rights.access);
         if acl.is_some() || file.rights.is_some() {
-            // The ACL takes effect with the mode, together with the owner and the group.
+            // Keep the ACL masked until the request below sets the mode, owner and group together.
             acl.iter_mut().for_each(|acl| acl.chmod(PRIVATE_MODE));
             self.change(Upload::SetAcl { ino, which: AclKind::Access, acl, clear_setgid: false }).await?;
         }

@@ -8,13 +8,14 @@ use kfs_client::Client;
 use proto::message::{Change, ChangeKind, FeedRequest, FeedResponse, FileKind};
 use proto::{Ino, Name};
 
+/// How content has come to a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arrival {
     /// The file is finished.
     Written,
-    /// The file is finished unless it [`is_unclosed`]. The feed knows that only of the mount that renamed it.
+    /// The file is finished unless it [`is_unclosed`]. The change shows only whether the renaming mount is writing it.
     Renamed,
-    /// The same holds for each file at or below the path.
+    /// Each file at or below the path counts as `Renamed`.
     Tree,
 }
 

@@ -9,11 +9,11 @@ use tokio::task::JoinSet;
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The task ends when the link, or a directory above it, is moved or removed.
+/// A task that ends when the link to a share, or a directory above that link, is moved or removed.
 pub struct ShareLink(JoinSet<()>);
 
 impl ShareLink {
-    /// `None` if `root`, the path of the watched namespace, is no link.
+    /// Starts watching the link at `root`, the path of the watched namespace. `None` if that is no link.
     pub async fn follow(home: &Remote, root: &OsStr) -> Result<Option<ShareLink>, WatchError> {
         if root == "/" {
             return Ok(None);
@@ -40,13 +40,14 @@ async fn wait_for_move(mut feed: Feed) {
         match feed.read(true).await {
             Ok(page) if page.changes.iter().any(|change| displaces(change, &feed.path)) => return,
             Ok(page) => feed.advance(&page),
-            // The share's feed reports a lasting failure.
+            // Only retry here. A lasting failure also affects the share's feed, which reports it.
             Err(WatchError::Remote(_)) => tokio::time::sleep(RETRY_DELAY).await,
             Err(_) => return,
         }
     }
 }
 
+/// Whether the change moves, replaces or removes the link or a directory above it.
 fn displaces(change: &Change, link: &[u8]) -> bool {
     (change.from.is_some() || change.kind == ChangeKind::Delete)
         && change.paths().any(|path| Change::relative(path, link).is_some())

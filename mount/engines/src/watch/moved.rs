@@ -12,7 +12,7 @@ use proto::message::{ChangeKind, FeedCursor, FileKind};
 use std::collections::BTreeSet;
 
 const QUESTIONS_IN_FLIGHT: usize = 256;
-/// Beyond these two limits, a file can be reported twice.
+/// Limits on reading and remembering the changes since the move. Beyond them, a file can be reported twice.
 const PAGES_PER_STEP: usize = 4;
 const MAX_CHANGED: usize = 1 << 16;
 

@@ -24,7 +24,7 @@ use proto::{Ino, Name};
 use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
 
-/// Per file.
+/// The most concurrent chunk uploads for one file.
 const UPLOADS_IN_FLIGHT: usize = 2;
 
 pub struct Entry {
@@ -56,7 +56,7 @@ impl Restorer<'_> {
         self.original.as_ref().unwrap_or(self.live).at(mark)
     }
 
-    /// Returns the entry's live inode and, for a directory, its entries.
+    /// Restores one entry. Returns its live inode and, for a directory, the children that are still to be restored.
     pub async fn restore(&self, entry: &Entry) -> Result<(Ino, Vec<Entry>), RemoteError> {
         if entry.old.kind == FileKind::Symlink && !self.live.root.namespace().is_share() {
             let target = self.past(entry.mark).readlink(entry.old.ino).await?;
@@ -176,7 +176,7 @@ impl Restorer<'_> {
             Ok(Outcome::Entry(copy)) => return Ok(Some(copy)),
             Ok(_) => return Err(wrong(&entry.path)),
             Err(SessionError::Refused(Refusal::NotUnderstood)) => self.has_old_server.set(true),
-            // Separate requests tell an expired mark from a deleted directory.
+            // Fall back to separate requests, which also tell an expired mark from a deleted directory.
             Err(SessionError::Refused(Refusal::TooLarge | Refusal::Stale)) => {}
             Err(error) => return Err(RemoteError::call(&entry.path)(error)),
         }
@@ -201,13 +201,13 @@ impl Restorer<'_> {
         match &replaced {
             Ok(_) => self.leftovers.renamed(&from),
             Err(RemoteError::Failed { .. }) => {}
-            // The next file needs the quota.
+            // Delete the temporary file now, because the next file may need its quota.
             Err(_) => self.leftovers.discard(&self.live.session, dir, [&from]).await,
         }
         replaced
     }
 
-    /// The entry's place, if replacing what is there loses nothing.
+    /// The entry's directory and name. Fails if the restore must not replace what is there now.
     fn replaceable(&self, entry: &Entry) -> Result<(Ino, Name), RemoteError> {
         let refusal = match &entry.current {
             Some(current) if current.kind == FileKind::Dir => Refusal::IsDirectory,
@@ -241,7 +241,8 @@ impl Restorer<'_> {
 
     /// Gives `to` the old extended attributes, ACLs, owner, mode, size and times.
     async fn copy_attributes(&self, entry: &Entry, to: &Attr) -> Result<(), RemoteError> {
-        // Before sharing, the folder's parents kept out the accounts that the share's top keeps out now.
+        // Do not widen access to the share's top directory: it enforces the restrictions of the folder's former
+        // parents.
         let opens_share = self.original.is_some()
             && to.ino == self.live.root
             && (entry.old.mode & !to.mode & 0o077 != 0 || entry.old.uid != to.uid);
@@ -276,7 +277,8 @@ impl Restorer<'_> {
         Ok(())
     }
 
-    /// A value of the source, under the live tree's key.
+    /// Encrypts a symlink target or xattr from before sharing with the share's key. Other values are returned
+    /// unchanged.
     async fn for_live(
         &self,
         entry: &Entry,

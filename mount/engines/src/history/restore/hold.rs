@@ -6,10 +6,10 @@ use crate::remote::session::SessionError;
 use anyhow::{Context, Result, bail};
 use proto::message::{FileKind, HistoryRequest, HistoryResponse, Mark, Op, Refusal, SessionOp};
 
-/// Returns the mark of the current tree.
+/// Holds the source and the current tree against expiry. Returns the mark of the current tree.
 pub async fn take(target: Target<'_>, source: &Source, mode: Mode) -> Result<Mark> {
     let session = &target.live.session;
-    // Undeleting a file is atomic and replaces nothing. Many such holds would end those of real restores.
+    // Undeleting a file is atomic and replaces nothing, so it needs no hold. Many holds would evict those of restores.
     if mode == Mode::Keep && source.attr.kind != FileKind::Dir {
         return Ok(session.mark_now().await?);
     }
@@ -37,7 +37,8 @@ async fn hold(target: Target<'_>, source: Mark, mode: Mode) -> Result<Mark> {
     Ok(undo)
 }
 
-/// Machine version 2 has no holds. Under its small limit, only snapshots keep the two marks.
+/// Protects the source and the current tree with snapshots on machine version 2, which has no holds and a small history
+/// limit.
 async fn take_snapshots(Target { live, reporter, .. }: Target<'_>, source: Mark, mode: Mode) -> Result<Mark> {
     let (session, undo) = (&live.session, live.session.mark_now().await?);
     if mode == Mode::Keep || session.manage(HistoryRequest::Usage).await?.limit_bytes.is_none() {

@@ -12,7 +12,7 @@ use std::ffi::OsStr;
 use std::time::Duration;
 
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Restoring one file does not list all of a huge directory.
+/// The most pages to search for leftovers, so that restoring one file does not list all of a huge directory.
 const SWEPT_PAGES: usize = 16;
 const PAGE_ENTRIES: u32 = 1000;
 
@@ -21,11 +21,12 @@ pub fn is_leftover(name: &Name) -> bool {
     id.is_some_and(|id| id.len() >= 16 && id.iter().all(u8::is_ascii_hexdigit))
 }
 
-/// Tells the temporary files for one name from those of restores that run beside this one.
+/// The prefix of the temporary files for `target`. Concurrent restores of other names have other prefixes.
 fn prefix_for(target: &Name) -> String {
     format!("{RESTORE_PREFIX}{}", &blake3::hash(target.as_bytes()).to_hex()[..8])
 }
 
+/// The temporary files of one command, and the directories that it has searched for older ones.
 #[derive(Default)]
 pub struct Leftovers {
     files: RefCell<BTreeMap<Name, Ino>>,

@@ -22,7 +22,8 @@ use tokio::sync::OnceCell;
 
 #[derive(Default)]
 pub struct Links {
-    /// The restored path. A link outside it stays there, or the undo would not cover it.
+    /// The path that is being restored. A link outside it is not moved back, because the undo would not cover that
+    /// move.
     pub top: Option<OsString>,
     /// The links that `--delete` has spared, with their targets.
     surplus: RefCell<BTreeMap<OsString, Bytes>>,
@@ -67,7 +68,7 @@ impl Primaries {
 /// A link that had been deleted.
 pub struct Recreated {
     pub path: OsString,
-    /// A mark that still shows it.
+    /// A mark that still shows the link.
     pub mark: Mark,
 }
 
@@ -113,7 +114,8 @@ impl Links {
         self.recreated.take()
     }
 
-    /// Fails if a share is missing from its old path. An undelete does not, because that share was not deleted.
+    /// Reports the skipped and moved links. Fails if a share is not back at its old path, except in an undelete,
+    /// because a moved share was not deleted.
     pub fn report(&self, mode: Mode, reporter: &dyn Reporter) -> Result<()> {
         for path in self.surplus.borrow().keys() {
             reporter.notice(format!("skipped {}: it is a share, which a restore never deletes", shown(path)));
@@ -138,7 +140,7 @@ impl Links {
         Ok(())
     }
 
-    /// The current path of the entry's link, if that is another one.
+    /// The current path of the entry's link, if the link has moved.
     async fn find_moved(
         &self,
         restorer: &Restorer<'_>,

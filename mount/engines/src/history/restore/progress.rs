@@ -24,7 +24,7 @@ impl<'a> Progress<'a> {
         self.bar.inc_length(entries as u64);
     }
 
-    /// [`Progress::check`] for an entry that no walk counts.
+    /// Like [`Progress::check`], but also advances the progress bar, for entries outside a walk.
     pub fn record<T>(&self, result: Result<T, RemoteError>) -> Result<Option<T>, RemoteError> {
         self.bar.inc(1);
         self.check(result)

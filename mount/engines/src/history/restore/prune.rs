@@ -11,7 +11,7 @@ use std::cmp::Reverse;
 use std::ffi::OsString;
 use std::path::Path;
 
-/// A name in the undo state.
+/// An entry of the tree before the restore, which may have to be deleted.
 pub struct Candidate {
     path: OsString,
     place: Option<(Ino, Name)>,
@@ -20,7 +20,7 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    /// A directory must also go where the source has a file.
+    /// Whether the entry must be deleted: the source lacks it, or has a file in place of this directory.
     fn is_surplus(&self) -> bool {
         self.old.as_ref().is_none_or(|old| self.current.kind == FileKind::Dir && old.kind != FileKind::Dir)
     }
@@ -30,7 +30,7 @@ impl Candidate {
     }
 }
 
-/// Returns the surplus directories that still contain a link to a share.
+/// Deletes the entries that the source lacks. Returns the directories that stay because they contain a link to a share.
 pub async fn run(restorer: &Restorer<'_>, top: &Entry, progress: &Progress<'_>) -> Result<Vec<Candidate>, RemoteError> {
     let Some(current) = restorer.live.at(restorer.undo).find(&top.path).await? else { return Ok(Vec::new()) };
     let root = Candidate { path: top.path.clone(), place: top.place.clone(), current, old: Some(top.old.clone()) };
@@ -55,7 +55,7 @@ pub async fn run(restorer: &Restorer<'_>, top: &Entry, progress: &Progress<'_>) 
     remove_directories(restorer, emptied, progress).await
 }
 
-/// Returns those that a link to a share keeps.
+/// Removes emptied directories, deepest first. Returns those that stay because they contain a link to a share.
 pub async fn remove_directories(
     restorer: &Restorer<'_>,
     dirs: Vec<Candidate>,

@@ -70,7 +70,8 @@ pub async fn run(restorer: &Restorer<'_>, entries: Vec<Entry>, progress: &Progre
     Ok(progress.record_all(directories.iter().map(|(entry, ino)| restorer.finish_directory(entry, *ino))).await?)
 }
 
-/// An undelete cannot link to a name that exists, because nothing records which inode that was restored from.
+/// Warns of files that return without some of their hard links. An undelete cannot link to a name that exists, because
+/// nothing records which inode that name was restored from.
 fn warn_of_split_links(restorer: &Restorer<'_>, files: &BTreeMap<(Ino, Position), File>, progress: &Progress<'_>) {
     let split = Vec::from_iter(files.values().filter(|file| file.links.len() + 1 < file.entry.old.nlink as usize));
     let Some(file) = split.iter().min_by_key(|file| file.entry.mark.at) else { return };
@@ -124,7 +125,7 @@ async fn restore_files(restorer: &Restorer<'_>, files: &[File], progress: &Progr
     Ok(())
 }
 
-/// Returns the files that exceeded the quota.
+/// Restores the files, `in_flight` at a time. Returns those that exceeded the quota.
 async fn attempt<'f>(
     restorer: &Restorer<'_>,
     files: Vec<&'f File>,
@@ -152,7 +153,8 @@ async fn attempt<'f>(
     Ok(refused)
 }
 
-/// Returns whether a file of this size fits now. Asking for a reservation makes mounts return their unused ones.
+/// Waits until a file of this size fits the quota, and returns whether it does. Asking for a reservation makes mounts
+/// return their unused ones.
 async fn wait_for_quota(session: &Session, bytes: u64, deadline: Instant) -> Result<bool, SessionError> {
     for (of, need) in [(Resource::Bytes, bytes), (Resource::Inodes, 1)] {
         let reserve =

@@ -11,7 +11,7 @@ use proto::Time;
 const MAX_BYTES: usize = 128;
 const MONTHS: [&str; 12] = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 const WEEKDAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
-/// Each names several zones.
+/// Abbreviations that stand for several time zones.
 const AMBIGUOUS_ZONES: [&str; 5] = ["ast", "cst", "gst", "ist", "sst"];
 /// `ls -l` omits the year of times up to half a year old.
 const YEARLESS_SECS: i64 = 184 * 86_400;
@@ -27,7 +27,7 @@ pub fn normalize(text: &str) -> String {
     Vec::from_iter(words).join(" ")
 }
 
-/// `text` is normalized.
+/// Parses a time in the past. `text` must come from [`normalize`].
 pub fn parse(text: &str, now: &ZonedDateTime) -> Result<Time, Invalid> {
     let mut words = Vec::from_iter(text.split(' '));
     let now = take_local_zone(&mut words, now).map_or_else(|| now.clone(), |zone| now.with_time_zone(zone));

@@ -23,12 +23,12 @@ pub trait Host: Send + Sync + 'static {
     /// The host's session in a namespace, if it has one.
     fn session(&self, namespace: NamespaceId) -> Option<Client>;
 
-    /// The result of a lookup, if the host knows that the server has it.
+    /// A cached result of a lookup, if the host knows that the server has the entry too.
     fn cached_entry(&self, _dir: Ino, _name: &Name) -> Option<Attr> {
         None
     }
 
-    /// Sends buffered writes. Returns the session that a barrier must use to follow them.
+    /// Sends buffered writes. Returns the session on which a barrier is ordered after those writes.
     fn flush(&self, _namespace: NamespaceId) -> impl Future<Output = Option<Client>> + Send {
         std::future::ready(None)
     }
@@ -94,13 +94,15 @@ impl<H: Host> Sessions<H> {
         while_online(&client, execute(&client, call)).await
     }
 
+    /// The host's own session in the share or home, if the command may use it.
     fn borrowed(&self, share: Option<NamespaceId>) -> Option<Client> {
         let client = share.map_or_else(|| Some(self.host.home().clone()), |share| self.host.session(share))?;
-        // A new login names the cause of an outage.
+        // During an outage the command gets a new login instead, whose error names the cause.
         let is_usable = client.pinned().is_none() && !client.is_offline() && !client.is_login_refused();
         (is_usable && self.may_borrow.load(Ordering::Relaxed)).then_some(client)
     }
 
+    /// The command's separate session in the share or home.
     async fn own(&self, share: Option<NamespaceId>) -> Result<Client, SessionError> {
         let Some(share) = share else { return self.own_home().await };
         let mut shares = self.shares.lock().await;
@@ -140,7 +142,7 @@ fn can_borrow(call: &Call) -> bool {
     }
 }
 
-/// A `hard` client would wait out an outage, but a command must not.
+/// Waits for `work`, but times out while the client is offline. A `hard` mount waits out an outage; a command must not.
 async fn while_online<T, E>(client: &Client, work: impl Future<Output = Result<T, E>>) -> Result<T, SessionError>
 where
     E: Into<SessionError>,

@@ -5,7 +5,7 @@ use proto::log::LogError;
 use proto::message::{AccountRefusal, Refusal};
 use serde::{Deserialize, Serialize};
 
-/// Released programs relay a failure as a string, so only a direct session knows the cause.
+/// A call's failure. Released programs relay only its message, so only a direct session knows the cause.
 #[derive(Clone, Debug, Serialize, Deserialize, thiserror::Error)]
 #[serde(transparent)]
 #[error("{message}")]

@@ -14,7 +14,7 @@ use proto::{Ino, Name, Time};
 use serde::{Deserialize, Serialize};
 
 pub const BATCH_FILES: usize = 64;
-/// Fills the request windows of both the home and the share.
+/// This many concurrent batches fill the request windows of both the home's session and the share's.
 pub const BATCHES_IN_FLIGHT: usize = 8;
 const MAX_EXTENTS: u32 = 16;
 
@@ -44,7 +44,8 @@ pub struct SmallFile {
 }
 
 impl Session {
-    /// `None` if the servers or the relaying mount are below machine version 4.
+    /// Sends a query that checks whether a folder can move into a share. `None` if the servers or the relaying mount
+    /// are below machine version 4.
     pub async fn preflight(&self, call: Preflight) -> Result<Option<PreflightResponse>, SessionError> {
         if self.is_older_mount() {
             return Ok(None);

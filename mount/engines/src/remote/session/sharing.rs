@@ -11,13 +11,13 @@ use serde::{Deserialize, Serialize};
 #[derive(Serialize, Deserialize)]
 pub enum ShareCall {
     List,
-    /// `None` is the caller.
+    /// Fetches a user's public key, or with `None` the caller's.
     Key(Option<UserName>),
     Create(Name, Ino),
     Grant(NamespaceId, UserKey, Role),
     Revoke(NamespaceId, UserName),
     Leave(NamespaceId),
-    /// With the new key generation.
+    /// Raises a share's key generation to this number.
     Rekey(NamespaceId, u32),
     Delete(NamespaceId),
     Transfer(NamespaceId, UserKey),
@@ -26,7 +26,7 @@ pub enum ShareCall {
         is_link: bool,
         plain: Bytes,
     },
-    /// At most one chunk.
+    /// Encrypts and writes at most one chunk of a file.
     Write {
         ino: Ino,
         offset: u64,
@@ -56,7 +56,7 @@ impl From<AccountError> for SessionError {
 }
 
 impl Session {
-    /// A session in a share. Close it before this one.
+    /// Opens a session in a share. Close that session before `self`.
     pub async fn open_share(&self, share: NamespaceId) -> Result<Session, SessionError> {
         match self {
             Session::Direct(home) => Ok(Session::Direct(home.open_share(share, None).await?)),

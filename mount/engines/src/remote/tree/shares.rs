@@ -135,7 +135,7 @@ impl Tree {
         Ok(found)
     }
 
-    /// Equal for trees that resolve paths alike.
+    /// The root and its depth in paths. Trees for which both are equal resolve paths alike.
     pub fn entrance(&self) -> (Ino, usize) {
         (self.root, self.depth)
     }
@@ -151,7 +151,8 @@ impl Tree {
         Ok(names(path)?.iter().take(self.depth).fold("/".into(), step))
     }
 
-    /// A mark belongs to one namespace, and shares do not nest.
+    /// Whether paths can lead from this tree into shares. Only the live home's can: a mark belongs to one namespace,
+    /// and shares do not nest.
     fn reaches_shares(&self) -> bool {
         self.mark.is_none() && !self.root.namespace().is_share()
     }

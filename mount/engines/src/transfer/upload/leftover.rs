@@ -9,14 +9,17 @@ use proto::{Name, SessionId, Time};
 use std::fs;
 use std::time::Duration;
 
-/// Listings are ordered by hash. Names below this one are on the first page of any but a huge directory.
+/// A resumable file's name must hash below this. Listings are ordered by hash, so it is then on the first page of any
+/// but a huge directory.
 const MAX_RESUMABLE_HASH: u64 = Cursor::END >> 10;
+/// How long an idle temporary file is kept if it cannot be resumed.
 const SMALL_LIFETIME: Duration = Duration::from_secs(3600);
+/// How long an idle temporary file is kept while the quota is nearly used up.
 pub const TIGHT_LIFETIME: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Copy)]
 pub struct Leftover {
-    /// It has this uploader's tag, and no other process is writing it.
+    /// The file's name has this uploader's tag, and no other process is writing the file.
     pub is_own: bool,
     pub key: Option<ResumeKey>,
     is_empty: bool,
@@ -69,7 +72,7 @@ pub fn new_name(prefix: &str, key: Option<ResumeKey>) -> Name {
     names.find(|name| Cursor::of(name).hash < MAX_RESUMABLE_HASH).expect("one name in a thousand fits")
 }
 
-/// The same for all processes of this user that can see each other.
+/// The default tag in temporary names. It is the same for all processes of one user, machine and PID namespace.
 pub fn machine_tag() -> String {
     let [id, host] = ["/etc/machine-id", "/proc/sys/kernel/hostname"].map(|file| fs::read(file).unwrap_or_default());
     let pids = fs::read_link("/proc/self/ns/pid").unwrap_or_default().into_os_string();

@@ -22,7 +22,7 @@ const MEASUREMENT_LIFETIME: Duration = Duration::from_secs(5);
 /// How long an upload waits for running ones, which may need less than they have claimed.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 const CLAIM_POLL: Duration = Duration::from_millis(200);
-/// Every server version grants this part of the free quota as a reservation's `extra`.
+/// Every server version grants the free quota divided by this number as a reservation's `extra`.
 const EXTRA_PART: u64 = 16;
 
 #[derive(Default)]
@@ -125,7 +125,7 @@ impl QuotaCheck {
 }
 
 impl Claim<'_> {
-    /// Call it before the request that adds the bytes, so that no measurement counts them twice.
+    /// Reduces the claim. Call this before the request that writes the bytes, so that no measurement counts them twice.
     pub fn spend(&mut self, bytes: u64) {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;

@@ -66,7 +66,7 @@ impl Requests {
         }
     }
 
-    /// The range keeps its offset.
+    /// Clones a range into the file `to`, at the same offset.
     pub(super) async fn clone_range(&self, mut from: Range, to: Ino) -> Result<(), SessionError> {
         while from.len > 0 {
             let outcome = self.change(Upload::Clone { from, to, to_offset: from.offset }).await?;
@@ -92,7 +92,7 @@ impl Requests {
     }
 }
 
-/// It belongs to the namespace's owner.
+/// Describes a new inode that belongs to the namespace's owner.
 pub(super) fn new_inode(kind: FileKind, mode: u32) -> NewInode {
     let (uid, gid) = (Owner::Namespace, Owner::Namespace);
     NewInode { kind, mode, umask: 0, uid, gid, rdev: 0, target: None, ino: None, reserved: false }

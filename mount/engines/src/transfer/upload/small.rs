@@ -10,7 +10,7 @@ use proto::message::{Attr, Extension, FileKind, InitialContent, Op, Refusal, Upl
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::OnceCell;
 
-/// A larger file would fill a record alone.
+/// The largest file that is created with one request. A larger one would fill a Kafka record alone.
 pub const MAX_BYTES: usize = 64 << 10;
 
 #[derive(Default)]
@@ -26,7 +26,8 @@ impl SmallFiles {
         is_new && !self.is_unsupported.load(Ordering::Relaxed)
     }
 
-    /// `None` if nothing was created, and the upload needs a temporary file after all.
+    /// Creates the file with its content. `None` if nothing was created, and the upload needs a temporary file after
+    /// all.
     pub async fn create(&self, client: &Client, target: &Target, plain: &[u8]) -> Result<Option<Attr>> {
         // The first file goes alone, or an older cluster would receive a whole window of content twice.
         let mut result = None;

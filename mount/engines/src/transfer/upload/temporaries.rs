@@ -32,13 +32,13 @@ pub struct Temporaries {
 #[derive(Default)]
 struct State {
     in_use: BTreeMap<Name, Option<ResumeKey>>,
-    /// Each with its directory.
+    /// The temporary files to remove, each with its directory.
     garbage: BTreeMap<Name, Ino>,
-    /// Directories with an upload that was interrupted after it had left the root.
+    /// The directories other than the root that hold an interrupted upload.
     other_dirs: BTreeSet<Ino>,
-    /// Counts the resumable uploads that this process has left.
+    /// The number of resumable uploads that this process has abandoned in the root.
     interruptions: u64,
-    /// That count when the root last had no leftover with this tag.
+    /// The value of `interruptions` when a listing of the root last showed no leftover of this uploader.
     clean_at: Option<u64>,
     tidied: Option<Instant>,
 }
@@ -81,7 +81,7 @@ impl Temporaries {
         tokio::join!(sweep, self.clean_up()).0
     }
 
-    /// Removes the expired leftovers, and all with this tag but the `wanted` ones. It rarely sends a request.
+    /// Removes the expired leftovers, and all of this uploader's except the `wanted` ones. Most calls need no request.
     pub async fn tidy(&self, wanted: &[ResumeKey]) {
         let mut dirs = self.state().other_dirs.clone();
         if !self.is_clean() || self.state().tidied.is_none_or(|at| at.elapsed() >= TIGHT_LIFETIME) {
@@ -94,8 +94,8 @@ impl Temporaries {
         }
     }
 
-    /// Removes the leftovers that have expired or leave no space for `needed_bytes`, except this tag's `wanted` ones.
-    /// Returns the bytes that this tag still has there.
+    /// Removes the leftovers that have expired or leave no space for `needed_bytes`, except this uploader's `wanted`
+    /// ones. Returns the bytes that this uploader still has in `dir`.
     pub async fn sweep(&self, dir: Ino, needed_bytes: u64, wanted: &[ResumeKey]) -> u64 {
         self.remove_if(dir, needed_bytes, |leftover, quota| !leftover.resumes(wanted) && leftover.has_expired(quota))
             .await
@@ -222,7 +222,7 @@ impl Temporary {
         (self.dir, self.name.clone())
     }
 
-    /// No file has this name any more.
+    /// Stops tracking the name, after its file was renamed or removed.
     pub fn release(self) {
         self.owner.state().in_use.remove(&self.name);
     }

@@ -22,9 +22,10 @@ use tokio::time::Instant;
 
 /// Smaller content is encrypted faster than another thread wakes.
 const SMALL_BYTES: usize = 64 << 10;
-/// An interruption loses these and the chunks in flight: 15 MiB at most.
+/// The most uploaded chunks that wait for a write request. An interruption loses them and those in flight: up to 15
+/// MiB.
 const MAX_UNWRITTEN_PIECES: usize = 14;
-/// On a slow link, fewer pieces are collected.
+/// Uploaded chunks are written to the file after this time, even if a slow link has delivered only a few.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_MOVE_BYTES: u64 = 2 * CHUNK_BYTES as u64;
 
@@ -92,7 +93,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Returns the file's size if that still has to be set.
+    /// Writes all blocks from `next`. Returns the file's size if that still has to be set.
     pub async fn write_all(
         mut self,
         can_resume: bool,
@@ -107,7 +108,7 @@ impl<'a> Writer<'a> {
                 self.complete_one().await?;
             }
         };
-        // If the source has failed, the next attempt can use these.
+        // Finish the chunks in flight even if the source has failed, so that the next attempt can reuse them.
         if end.is_ok() || can_resume {
             self.complete_all().await?;
         }
@@ -147,12 +148,12 @@ impl<'a> Writer<'a> {
             }
         }
         self.progress.inc(self.offset - offset);
-        // Lets an interrupt through.
+        // Yield, so that Ctrl-C is handled during a long run of skipped blocks.
         tokio::task::yield_now().await;
         Ok(())
     }
 
-    /// An interrupted upload may have put data there.
+    /// Skips `len` bytes, and clears any data that an interrupted upload has put there.
     async fn leave_hole(&mut self, len: u64) -> Result<(), SessionError> {
         let (ino, offset) = (self.ino, self.offset);
         if self.next_earlier().await?.is_some_and(|extent| extent.offset < offset + len) {
@@ -206,7 +207,8 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Chunks in flight and unreferenced chunks each get a quarter of the session's window, so none waits for a later one.
+    /// How many chunks may be in flight. They and the unreferenced chunks each get a quarter of the session's window,
+    /// so that no chunk waits for a later one.
     fn window(&self) -> usize {
         let client = &self.requests.client;
         self.allowance.window(client.uploads_at_once().min(client.window_bytes() as usize / 4 / CHUNK_BYTES))
