@@ -90,7 +90,8 @@ impl Account {
             Some(secret) => secret.key(share.key_epoch).ok_or(AccountError::UNEXPECTED)?,
             None => self.member_key(share)?,
         };
-        // A former member writes nothing, and another share may have the path by now.
+        // Check only a current member's key. A former member writes nothing, and another share may have the path by
+        // now.
         if secret.is_none() && share.role.is_some() {
             self.context.identity.trust.check_member_key(share, &newest).map_err(AccountError::keys)?;
         }
@@ -122,7 +123,8 @@ impl Account {
         Ok(())
     }
 
-    /// Every share in a reply passes through here, so the `owner_keys` that remain are trusted.
+    /// Verifies the identity and owner of each share in a reply, so that callers can trust the `owner_keys` that
+    /// remain.
     fn verified(
         &self,
         request: &AccountRequest,
@@ -149,7 +151,8 @@ impl Account {
         Ok(response)
     }
 
-    /// The recipient of a secret that cannot be verified is only a writer, as on a client that predates transfers.
+    /// Demotes the user to a writer if a transferred share's secret cannot be verified. A client that predates
+    /// transfers has that role too.
     fn verify_owner(&self, share: &mut ShareInfo) {
         let Identity { trust, pair, .. } = &self.context.identity;
         let Some(entry) = share.owner_keys.as_ref().map(|keys| keys.entry.clone()) else { return };
@@ -163,7 +166,7 @@ impl Account {
 
     fn member_key(&self, share: &ShareInfo) -> Result<NamespaceKey, AccountError> {
         let member = share.members.first().ok_or(AccountError::UNEXPECTED)?;
-        // The creator of a share that an administrator has deleted.
+        // The user created this share, and an administrator has deleted it.
         if share.role.is_none() && member.key.is_empty() {
             return self
                 .context

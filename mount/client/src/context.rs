@@ -39,7 +39,7 @@ impl ClientContext {
         ClientContext { config, identity, counters, time, faults, request_times, link, login_refused, share_changes }
     }
 
-    /// The link of the session that opened last.
+    /// The keys, partitions and limits of the session that opened last.
     pub fn link(&self) -> Option<Arc<Link>> {
         self.link.borrow().clone()
     }
@@ -52,7 +52,7 @@ impl ClientContext {
         self.link.send_replace(link);
     }
 
-    /// Differs between clients. It draws no random number, which would change a simulation's later draws.
+    /// A seed that differs between clients. Drawing a random number would change a simulation's later draws.
     pub fn jitter_seed(&self) -> u64 {
         let session = self.link().map_or(0, |link| u128::from_le_bytes(link.session.0));
         (session ^ (session >> 64)) as u64
@@ -108,11 +108,12 @@ pub struct Counts {
     pub resent: AtomicU64,
     pub replies: AtomicU64,
     pub notifications: AtomicU64,
+    /// Records that were skipped as invalid.
     pub quarantined: AtomicU64,
     pub sessions: AtomicU64,
-    /// The highest order among the requests that the log has stored.
+    /// The highest sequence number (`Entry::order`) among the requests that the log has stored.
     pub appended: AtomicU64,
-    /// The highest order among the locally completed changes and page requests that the server has replied to.
+    /// The highest `Entry::order` among the acknowledged local changes and paged reads, such as listings.
     pub applied: AtomicU64,
     pub uploaded: AtomicU64,
     pub downloaded: AtomicU64,

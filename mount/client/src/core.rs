@@ -252,7 +252,7 @@ impl<W: Waiter> Core<W> {
         self.liveness.last_received_ms()
     }
 
-    /// The callers' requests that have no result yet, in order. Omits abandoned views and extent merges.
+    /// The callers' requests that have no result yet, in order. Omits extent merges and abandoned metadata reads.
     pub(crate) fn pending(&self) -> impl Iterator<Item = &Entry<W>> {
         let flight = self.window.entries().flat_map(Entry::all);
         // A waiting lock request is no unsent work. A change that is queued on the server is, because it would end with
@@ -261,7 +261,7 @@ impl<W: Waiter> Core<W> {
         flight.chain(server_queue).chain(self.queue.entries()).filter(|entry| entry.is_wanted())
     }
 
-    /// The order of the last request submitted.
+    /// The sequence number of the last request submitted.
     pub(crate) fn last_order(&self) -> u64 {
         self.queue.last_order()
     }
@@ -275,7 +275,7 @@ impl<W: Waiter> Core<W> {
         self.locks.is_reclaiming()
     }
 
-    /// How often this client has flushed for a reader.
+    /// How often this client has sent its queued changes because another client wanted to read them.
     pub(crate) fn flushes(&self) -> u64 {
         self.notifications.flushes()
     }
@@ -285,7 +285,7 @@ impl<W: Waiter> Core<W> {
         self.server_queue.entries().any(|entry| !matches!(entry.op, Op::Lock(_)))
     }
 
-    /// Returns the previous setting.
+    /// Sets the time from which metadata reads recall no delegations. Returns the previous setting.
     pub(crate) fn skip_recalls_from(&mut self, from_ms: Option<u64>) -> Option<u64> {
         self.no_recall.set(from_ms)
     }

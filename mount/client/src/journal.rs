@@ -335,7 +335,7 @@ impl Journal {
         Some(Journaled { file: Journaled::OWN_FILE, entry })
     }
 
-    /// A change that [`Journal::request`] did not take will not be sent again.
+    /// Stops tracking a write that [`Journal::request`] could not store, once it will not be sent again.
     pub(super) fn unjournaled_done(&self, op: &Op) {
         let Some(ino) = written_file(op) else { return };
         let mut state = self.state();
@@ -356,7 +356,8 @@ impl Journal {
         self.state().files.get(&Journaled::OWN_FILE).is_some_and(is_full)
     }
 
-    /// Returns disk space while that is cheap. A busy mount always retains something, so its file is never emptied.
+    /// Compacts the client's own file if it is large and mostly unused. A busy mount always retains something, so its
+    /// file is never emptied.
     pub(super) fn compact(&self) {
         let mut state = self.state();
         let session = state.session;
@@ -431,7 +432,7 @@ impl Journal {
         }
     }
 
-    /// Writes the deferred marks of applied changes. Call it before the server may forget their session.
+    /// Writes the deferred records of which changes were applied. Call this before the server may forget their session.
     pub(super) fn flush_applied(&self) {
         if let Some(file) = self.state().files.get_mut(&Journaled::OWN_FILE)
             && let Err(error) = file.flush_done(&self.key)
@@ -606,7 +607,8 @@ impl Journal {
 }
 
 impl State {
-    /// Journals are replayed in order of creation, so a new one must follow the adopted ones, whatever the clock says.
+    /// The creation time for a new journal. It follows all adopted journals, whatever the clock says, because journals
+    /// are replayed in order of creation.
     fn creation_ms(&self, now_ms: i64) -> u64 {
         self.files.values().map(|file| file.created_ms().saturating_add(1)).fold(now_ms.max(0) as u64, u64::max)
     }

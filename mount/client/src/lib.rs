@@ -300,7 +300,7 @@ impl Client {
         self.inner.quota.spending((of, amount as u64), || self.inner.session.submit(op, payload, options))
     }
 
-    /// [`Client::submit_reserved`] for a write, followed by a view in the same record.
+    /// [`Client::submit_reserved`] for a write, followed by a metadata read in the same record.
     pub fn write_with_view(
         &self,
         options: RequestOptions,
@@ -389,7 +389,7 @@ impl Client {
         self.inner.downloader.download(chunks, reader)
     }
 
-    /// `None` if the whole chunk must be downloaded instead.
+    /// Downloads part of a chunk. Returns `None` if the whole chunk must be downloaded instead.
     pub async fn download_blocks(
         &self,
         name: &ChunkName,

@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
 
-/// A write under a lock is never replayed in another session.
+/// The conflict reason for a write under a lost lock, which is never replayed in another session.
 pub const LOCK_LOST: &str = "the lock that protected the write was lost";
 
 /// Why a write is not sent: it would leave zeros in place of the earlier one.
@@ -51,7 +51,7 @@ impl Retention {
         self.journal.as_deref()
     }
 
-    /// The journal records refusals and releases before any request can let the server forget them.
+    /// Journals which changes were refused or became durable, before any request can let the server forget them.
     pub fn note_outcomes<W>(&self, actions: &[Action<W>]) {
         let Some(journal) = &self.journal else { return };
         for action in actions {
@@ -129,7 +129,7 @@ impl Retention {
         self.uploader.take_copy(name).or_else(|| self.journal.as_ref()?.content(name))
     }
 
-    /// The journal marks the change as rejected until its conflict is saved.
+    /// Queues a change to be saved as a conflict. Until then, the journal marks it as rejected.
     pub fn queue_conflict(&self, journal: &Journal, journaled: Journaled, op: &Op, reason: String) {
         journal.refused(journaled);
         lock(&self.conflicts).push_back(Refused { journaled, op: op.clone(), reason });

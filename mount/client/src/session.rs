@@ -103,7 +103,7 @@ pub trait QuotaListener: Send + Sync {
 }
 
 impl Session {
-    /// `predecessors` are the sessions of the adopted journals.
+    /// Creates a session that is not open yet. `predecessors` are the sessions of the orphaned journals to replay.
     pub fn new(
         context: &Arc<ClientContext>,
         leases: &Arc<LeaseState>,
@@ -281,7 +281,7 @@ impl Session {
         self.check_and_submit(None, Op::Session(op), Bytes::new(), self.context.request_options(), Origin::Plain);
     }
 
-    /// Like [`Session::submit`], followed by a view in the same record.
+    /// Like [`Session::submit`], followed by a metadata read in the same record.
     pub fn submit_with_view(&self, op: Op, payload: Bytes, options: RequestOptions, view: View) -> [Submitted; 2] {
         self.context.counters.requests.fetch_add(2, Ordering::Relaxed);
         let (caller, mut submitted) = Submitted::new(&op);
@@ -338,7 +338,7 @@ impl Session {
         self.state().core.skip_recalls_from(Some(0));
     }
 
-    /// Submits a view that recalls delegations. Returns `None` if all views do so anyway.
+    /// Submits a metadata read that recalls delegations. Returns `None` if all reads do so anyway.
     pub fn submit_recalling(&self, view: View) -> Option<Submitted> {
         self.run_step(|state, now_ms, actions| {
             let from_ms = state.core.skip_recalls_from(None)?;
@@ -533,7 +533,8 @@ impl Session {
         used.as_of == self.leases.table.as_of() && !may_be_refused && !state.core.may_queue_behind(op)
     }
 
-    /// Returns whether the request completed locally, and its order. `local` must have passed [`Session::is_covered`].
+    /// Journals and queues a request. Returns whether it completed locally, and its sequence number. `local` must have
+    /// passed [`Session::is_covered`].
     fn journal_and_submit(
         &self,
         state: &mut State,
@@ -742,7 +743,7 @@ impl Session {
             (state.link.clone(), state.opened.take())
         };
         self.context.set_link(link);
-        // Announcements reach only open sessions.
+        // The shares may have changed unnoticed, because announcements reach only open sessions.
         self.context.notify_share_change();
         match first {
             // These sessions belong to adopted journals, and are forgotten after their replay.

@@ -25,7 +25,8 @@ pub enum Subject<'a> {
 }
 
 impl KnownKeys {
-    /// The user's `own` key tells clusters apart. It comes from the private key, so a server cannot select other pins.
+    /// Uses the subdirectory of `state` that is named after the user's `own` key, which tells clusters apart. That key
+    /// derives from the private key, so a server cannot select other pins.
     pub fn new(state: &Path, own: &UserKey) -> KnownKeys {
         KnownKeys { dir: state.join("known-keys").join(own.fingerprint()) }
     }
@@ -58,7 +59,7 @@ impl KnownKeys {
         write().inspect_err(|_| drop(fs::remove_file(&partial))).with_context(|| format!("cannot write {path:?}"))
     }
 
-    /// No user name starts with a dot.
+    /// The file of a subject's pin. Names cannot collide, because no user name starts with a dot.
     pub fn file(&self, subject: Subject) -> PathBuf {
         self.dir.join(match subject {
             Subject::Home => ".home".to_owned(),

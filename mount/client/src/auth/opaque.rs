@@ -20,7 +20,7 @@ use zeroize::Zeroizing;
 /// Silence after which a login's frame is sent again; doubled each time.
 const RESEND_AFTER: Duration = Duration::from_secs(1);
 
-/// The log usually has the same timeout as the login, and its error names the cause.
+/// Extra time for a Kafka error, which names the cause. Kafka calls usually time out together with the login.
 const LOG_ERROR_GRACE: Duration = Duration::from_secs(1);
 
 /// A login that both ends have accepted.
@@ -168,7 +168,7 @@ async fn try_once(
     }))
 }
 
-/// Returns the pair bound to the home's only key. A pair from an older credential accepts any key.
+/// Decrypts the home's only key, and binds `pair` to it. A pair from an older credential accepts any key.
 fn decrypt_home_key(pair: KeyPair, done: &LoginDone) -> Result<(KeyPair, NamespaceKey), String> {
     const FORGED: &str = "the server sent a home key that is not this account's; tell your administrator";
     let mut offered = done.namespace_keys.iter().filter(|key| key.recipient == pair.public().as_bytes());

@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
-/// A client refuses further shares, because forgetting a label would let the server change it.
+/// The limit on shares in `Trust::labels`. Further shares are refused, because the server could change an evicted
+/// label.
 const MAX_LABELS: usize = 1 << 17;
 
 /// Shared by a client, its siblings and its sessions in shares.
@@ -46,7 +47,8 @@ impl Trust {
         Ok(trust)
     }
 
-    /// Callers find a share by its path and open it by its number, so the two must stay together.
+    /// Fails if a share's creator, name or origin has changed. Callers find a share by its path and open it by its
+    /// number, so the two must stay together.
     pub fn check_label(&self, share: &ShareInfo) -> Result<()> {
         let mut labels = self.labels.lock().unwrap_or_else(PoisonError::into_inner);
         let label = (share.owner.clone(), share.name.clone(), share.origin);
@@ -114,14 +116,15 @@ impl Trust {
         pins.write(Subject::Share(share), &key.fingerprint())
     }
 
-    /// From now on, a transfer cannot pass for one from before the upgrade.
+    /// Records that this machine has listed the user's shares. A later transfer cannot pass for one that predates pins.
     pub fn note_listing(&self) {
         if !matches!(self.pinned(Subject::FirstListing), Ok(Some(_))) {
             self.try_pin(Subject::FirstListing, &self.home.fingerprint());
         }
     }
 
-    /// Without a pin of the creator, demanding a proof is useless: the server could invent the giver's key.
+    /// Whether to trust an unverifiable transfer on first use. Without a pin of the creator, demanding a proof is
+    /// useless: the server could invent the giver's key.
     fn admit_first_use(&self, share: &ShareInfo, giver: &str) -> Result<bool> {
         if self.pinned(Subject::User(&share.owner))?.is_some() && self.pinned(Subject::FirstListing)?.is_some() {
             return Ok(false);
@@ -138,6 +141,7 @@ impl Trust {
         share.owner == self.own.name || share.origin.namespace() == self.own.home
     }
 
+    /// Whether the share's key with this fingerprint derives from the user's home key.
     fn is_derived(&self, share: &ShareInfo, fingerprint: &str) -> bool {
         self.looks_own(share)
             && ShareSecret::derive(&self.home, share.namespace, &share.salt).fingerprint() == fingerprint
@@ -147,7 +151,7 @@ impl Trust {
         self.pins.as_ref().map_or(Ok(None), |pins| pins.read(subject))
     }
 
-    /// Clients also run without a writable state directory.
+    /// Pins a key and only logs a failure, because clients also run without a writable state directory.
     fn try_pin(&self, subject: Subject, fingerprint: &str) {
         if let Some(Err(error)) = self.pins.as_ref().map(|pins| pins.write(subject, fingerprint)) {
             tracing::info!("a key stays unpinned: {error:#}");
@@ -155,7 +159,7 @@ impl Trust {
     }
 }
 
-/// Quoted for a shell.
+/// The share's path, quoted for a shell.
 fn path(share: &ShareInfo) -> String {
     quoted(Path::new("/").join(crate::share_path::relative_path(share)))
 }

@@ -7,7 +7,7 @@ use proto::Time;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
-/// Four times the requests that can wait for the server.
+/// How many times are remembered: four times the number of requests that can wait for the server.
 const MAX_TIMES: usize = 1 << 18;
 
 #[derive(Default)]

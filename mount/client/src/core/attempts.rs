@@ -6,7 +6,7 @@
 use proto::message::{Ended, Reply};
 use proto::{RequestNo, SessionId};
 
-/// A lost tail would have to span more session replacements than this to revive an older attempt.
+/// The attempts remembered per change. An older one matters only if a tail loss spans more sessions than this.
 const MAX_ATTEMPTS: usize = 8;
 
 pub(crate) type Attempt = (SessionId, RequestNo);

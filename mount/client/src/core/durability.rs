@@ -45,7 +45,7 @@ impl<W: Waiter> Core<W> {
         }
     }
 
-    /// Whether the log alone guarantees the locally completed changes up to the order `up_to`.
+    /// Whether the log alone guarantees the locally completed changes with sequence numbers up to `up_to`.
     ///
     /// The server cannot refuse a change that was completed under a delegation and a reservation. Such a change is safe
     /// once the log has it, unless the delegation may have been revoked by then.

@@ -27,7 +27,7 @@ pub(crate) struct Journaled {
 }
 
 impl Journaled {
-    /// The file of this process; the others are adopted.
+    /// The number of this process's journal file. Other numbers are orphaned journals that it replays.
     pub(crate) const OWN_FILE: u32 = 0;
 
     pub(crate) fn is_adopted(self) -> bool {
@@ -52,7 +52,7 @@ pub(crate) struct Entry<W> {
     pub local: bool,
     /// The delegations under which the request was completed.
     pub delegations: Vec<Lease>,
-    /// The server has declined to execute the request, which is queued again with a new order.
+    /// The server has declined to execute the request, which is queued again with a new sequence number.
     pub is_retry: bool,
     /// The highest log position that the client had seen when the change was made.
     pub seen: Option<Position>,
@@ -67,7 +67,7 @@ pub(crate) struct Entry<W> {
     pub is_provisional: bool,
     /// The caller got an error, so the change is never sent again.
     pub is_withdrawn: bool,
-    /// The order at submission, by which the caller identifies the request. A retry changes `order`.
+    /// The sequence number at submission, by which the caller identifies the request. A retry changes only `order`.
     pub first_order: u64,
     /// Chunks that this client cannot upload again, as in a restore. The server decides whether they still exist.
     pub uncopied: BTreeSet<ChunkName>,
@@ -145,6 +145,7 @@ impl<W> Entry<W> {
         self.is_carried_over && self.op.outlives_session() && (was_completed || !adds_name)
     }
 
+    /// Takes back the operations that [`Entry::request`] moved into `request`.
     pub(super) fn restore(&mut self, request: Request) {
         self.op = request.op;
         for (entry, then) in self.batched.iter_mut().zip(request.then) {
@@ -237,11 +238,12 @@ pub(crate) fn is_buffered_write(op: &Op) -> bool {
     matches!(op, Op::Upload(Upload::Write { reserved: true, .. }))
 }
 
+/// Whether the request is a metadata read.
 pub(super) fn is_view<W>(entry: &Entry<W>) -> bool {
     matches!(entry.op, Op::View(_))
 }
 
-/// Control requests maintain one session. They bypass the window, and a new session does not replay them.
+/// Whether `op` only maintains one session. Such requests bypass the window, and a new session does not replay them.
 pub(super) fn is_control(op: &Op) -> bool {
     matches!(
         op,

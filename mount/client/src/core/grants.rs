@@ -22,7 +22,7 @@ pub(super) struct Grants {
     table: Arc<Leases>,
     delegations: Delegations,
     seen: Option<Position>,
-    /// The order of the last completed change that was carried over from an earlier session. The mount shows it over
+    /// The sequence number of the last completed change from an earlier session. The mount applies that change over
     /// earlier replies although the server may still refuse it, so those replies grant no leases.
     last_carried: u64,
 }
@@ -32,7 +32,7 @@ impl Grants {
         Grants { table, delegations: Delegations::new(delegable), seen: None, last_carried: 0 }
     }
 
-    /// A session starts without leases or delegations.
+    /// Drops all leases and delegations as a new session starts.
     pub fn begin_session<W: Waiter>(&mut self, queue: &Queue<W>) {
         self.delegations.begin_session(queue.last_order());
         self.table.delegations_returned();
@@ -115,7 +115,7 @@ impl Grants {
         self.delegations.is_return_due()
     }
 
-    /// The request with this order returns all delegations.
+    /// Notes that the request with sequence number `order` returns all delegations.
     pub fn begin_return(&mut self, order: u64) {
         self.delegations.begin_return(order);
         self.table.delegations_returned();

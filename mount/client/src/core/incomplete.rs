@@ -26,7 +26,7 @@ impl IncompleteFiles {
         written_file(op).is_some_and(|ino| self.incomplete.contains(&ino))
     }
 
-    /// The file's first handle was opened.
+    /// Allows writes to a file again. Call this when its first handle is opened.
     pub fn reopened(&mut self, ino: Ino) {
         self.incomplete.remove(&ino);
     }

@@ -15,7 +15,7 @@ use proto::seal::SealError;
 use proto::{Position, RequestNo, SessionId};
 use std::collections::{BTreeSet, VecDeque};
 
-/// More than the number of ended sessions whose chunks the server accepts.
+/// How many ended sessions are remembered. The server accepts the chunks of fewer than this.
 const MAX_PAST_SESSIONS: usize = 128;
 
 #[derive(Clone, Copy, PartialEq, Eq)]

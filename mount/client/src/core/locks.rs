@@ -12,10 +12,10 @@ use proto::message::{Extension, Lock, LockKind, LockOp, LockOwner, LockRange, Op
 use proto::{Ino, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Bounded by the server's limit on a session's locks.
+/// The locks that programs hold, bounded by the server's limit on a session's locks.
 #[derive(Default)]
 pub(super) struct HeldLocks {
-    /// No entry is empty.
+    /// The locks of each file that has any.
     files: BTreeMap<Ino, FileLocks>,
     /// The files that were locked when the last session ended, and the session id that their locks carry.
     carried: BTreeMap<Ino, SessionId>,
@@ -39,7 +39,7 @@ impl HeldLocks {
         entry.only_in.is_some() && entry.only_in != current && !is_carried()
     }
 
-    /// Unlocks and locally granted locks count from their submission.
+    /// Records an unlock or a locally granted lock, which count from their submission.
     pub fn note_request<W>(&mut self, entry: &Entry<W>) {
         match entry.op {
             Op::Lock(LockOp::Lock { ino, lock, .. }) if entry.is_completed => self.take(ino, entry.only_in, lock),
@@ -48,7 +48,7 @@ impl HeldLocks {
         }
     }
 
-    /// A lock that the server grants counts from its reply. Returns the session id to report to the caller.
+    /// Records the server's reply to a lock request. Returns the session id to report to the caller.
     pub fn note_reply<W>(
         &mut self,
         entry: &Entry<W>,

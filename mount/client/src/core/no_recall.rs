@@ -1,21 +1,21 @@
 //! Owns the setting by which a client that follows the feed reads without recalling delegations.
 //!
-//! A server before machine version 3 refuses such views. The client then sends ordinary views for a while.
+//! A server before machine version 3 refuses such reads. The client then sends ordinary ones for a while.
 
 use super::Entry;
 use proto::message::{Extension, Op};
 
-/// The servers may have been upgraded by then.
+/// The delay before a refused `NoRecall` is tried again. The servers may have been upgraded by then.
 const UNSUPPORTED_MS: u64 = 60_000;
 
 #[derive(Default)]
 pub(super) struct NoRecall {
-    /// From this time on, views carry [`Extension::NoRecall`].
+    /// From this time on, metadata reads carry [`Extension::NoRecall`].
     from_ms: Option<u64>,
 }
 
 impl NoRecall {
-    /// Returns the previous setting.
+    /// Sets the time from which metadata reads recall no delegations. Returns the previous setting.
     pub fn set(&mut self, from_ms: Option<u64>) -> Option<u64> {
         std::mem::replace(&mut self.from_ms, from_ms)
     }

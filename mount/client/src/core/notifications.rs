@@ -22,7 +22,8 @@ use replay::Replay;
 use sequence::{Confirm, Sequence};
 use std::collections::BTreeMap;
 
-/// Without a pause, a reader that calls in a loop would break every batch into single files.
+/// The shortest interval between flushes for other clients' reads. Without a pause, a reader that calls in a loop would
+/// break every batch into single files.
 const FLUSH_INTERVAL_MS: u64 = 15;
 
 pub(super) struct Notifications {
@@ -57,7 +58,7 @@ impl Notifications {
         }
     }
 
-    /// Forgets the old session's notifications. Requests up to the order `last_order` are carried over.
+    /// Forgets the old session's notifications. Requests with sequence numbers up to `last_order` are replayed.
     pub fn begin_session(&mut self, now_ms: u64, last_order: u64) {
         self.replay.begin(now_ms, last_order);
         self.kernel.begin_session();

@@ -1,4 +1,4 @@
-//! Owns the requests that wait to be sent, and gives each its order.
+//! Owns the requests that wait to be sent, and gives each its sequence number (*order*). A *view* is a metadata read.
 //!
 //! * Changes leave in the order of their submission, and replayed changes in their original order.
 //! * A view overtakes the queued changes unless one of them concerns it, because they may wait long on a slow link. The
@@ -27,7 +27,7 @@ use proto::planted::{Bug, planted};
 use proto::{Ino, SessionId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The limit for buffered writes, whose programs were told of success. The write buffer bounds their size.
+/// The queue's length limit for writes whose programs were told of success. The write buffer bounds their size.
 const MAX_WAITING_WRITES: usize = 2 * MAX_WAITING;
 /// Up to this size the queue delays a new request only negligibly.
 const SHORT_REQUESTS: usize = 64;
@@ -35,15 +35,15 @@ const SHORT_BYTES: usize = 128 << 10;
 
 pub(super) struct Queue<W> {
     waiting: VecDeque<Entry<W>>,
-    /// The order of the last request submitted.
+    /// The sequence number of the last request submitted.
     last_order: u64,
-    /// The order of the last request that the server waits for.
+    /// The sequence number of the last request that the server waits for.
     server_awaits: u64,
-    /// Requests up to this order are not held back for a batch.
+    /// Requests up to this sequence number are not held back for a batch.
     flushed_up_to: u64,
-    /// The highest order sent.
+    /// The highest sequence number sent.
     sent: u64,
-    /// The highest order among replayed changes.
+    /// The highest sequence number among replayed changes.
     last_replay: u64,
     /// Until when the queue is held back because the server has a backlog.
     backlog_due_ms: Option<u64>,
@@ -70,7 +70,7 @@ impl<W: Waiter> Queue<W> {
         self.last_order
     }
 
-    /// Returns whether `op` fits. A full queue first drops the views whose callers have gone.
+    /// Returns whether `op` fits. A full queue first drops the metadata reads whose callers have given up.
     pub fn make_space(&mut self, op: &Op) -> bool {
         let limit = if is_buffered_write(op) { MAX_WAITING_WRITES } else { MAX_WAITING };
         if self.waiting.len() >= limit {
@@ -94,14 +94,14 @@ impl<W: Waiter> Queue<W> {
         }
     }
 
-    /// Appends a request that the server waits for, and returns its order.
+    /// Appends a request that the server waits for, and returns its sequence number.
     pub fn push_awaited(&mut self, now_ms: u64, op: SessionOp) -> u64 {
         self.server_awaits = self.next_order();
         self.waiting.push_back(Entry { order: self.server_awaits, ..Entry::internal(Op::Session(op), now_ms) });
         self.server_awaits
     }
 
-    /// Returns a request to the front, with its order unchanged.
+    /// Returns a request to the front, with its sequence number unchanged.
     pub fn put_back(&mut self, entry: Entry<W>) {
         self.waiting.push_front(entry);
     }
@@ -255,13 +255,13 @@ impl<W: Waiter> Queue<W> {
         batch::due_ms(first, self.waiting.back()?)
     }
 
-    /// The order of a request that follows all sent ones and precedes all queued changes.
+    /// The sequence number for a request that follows all sent ones and precedes all queued changes.
     fn overtaking_order(&self) -> u64 {
         let first = self.waiting.iter().find(|entry| !is_view(entry)).map_or(u64::MAX, |entry| entry.order);
         self.sent.min(first.saturating_sub(1))
     }
 
-    /// The index for a view that overtakes changes, behind other such views.
+    /// Where to queue a metadata read that may overtake the changes: behind other such reads.
     fn overtaking_index(&self, op: &Op) -> Option<usize> {
         let Op::View(view) = op else { return None };
         let index = self.waiting.iter().position(|entry| !is_view(entry))?;

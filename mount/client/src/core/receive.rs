@@ -165,7 +165,7 @@ impl<W: Waiter> Core<W> {
         }
     }
 
-    /// All changes from adopted journals have been submitted.
+    /// Sends the confirmations that waited for orphaned journals. Call this once all their changes are submitted.
     pub(crate) fn adopted(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         let limited = self.notifications.adopted(self.queue.last_order());
         out.extend(Resource::ALL.into_iter().filter(|of| limited[*of]).map(Action::QuotaSet));

@@ -37,12 +37,12 @@ impl Renewals {
         self.open_inodes
     }
 
-    /// Returns whether the renewal may be due earlier than before.
+    /// Sets the number of open inodes. Returns whether the renewal may be due earlier than before.
     pub fn set_open_inodes(&mut self, count: usize) -> bool {
         std::mem::replace(&mut self.open_inodes, count) == 0 && count > 0
     }
 
-    /// `lease_used_ms` is when a cache last relied on a lease.
+    /// When the next renewal is due. `lease_used_ms` is when a cache last relied on a lease.
     pub fn due_ms(&self, lease_used_ms: u64) -> u64 {
         let used_ms = self.submitted_ms.max(lease_used_ms);
         let active_ms = self.sent_ms + RENEW_ACTIVE_MS;

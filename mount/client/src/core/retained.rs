@@ -84,7 +84,8 @@ impl<W> Default for Retained<W> {
 }
 
 impl<W> Retained<W> {
-    /// A journal compacts only while at most half of it is in use, and changes in flight need a share of that.
+    /// Limits the retained bytes to 3/8 of the journal. A journal compacts only while at most half of it is in use, and
+    /// changes in flight need a share of that.
     pub fn fit_journal(&mut self, journal_bytes: u64) {
         self.limit_bytes = (journal_bytes / 8 * 3).clamp(MIN_LIMIT_BYTES, MAX_LIMIT_BYTES);
     }
@@ -170,7 +171,7 @@ impl<W> Retained<W> {
         lost
     }
 
-    /// A caller waits for the next release.
+    /// Speeds up the durability queries, because a caller waits for a checkpoint.
     pub(super) fn hurry(&mut self) {
         self.is_awaited = !self.changes.is_empty();
     }
@@ -241,6 +242,7 @@ impl<W> Retained<W> {
         }
     }
 
+    /// Whether the retained changes wait only for chunks that the server has left in Kafka.
     fn is_all_deferred(&self, chunks: &[ChunkName], report: &Report) -> bool {
         // Chunks are read in order, so the oldest one decides.
         let oldest = chunks.iter().zip(&report.chunks).find(|(_, state)| **state != ChunkState::Durable);
@@ -250,7 +252,7 @@ impl<W> Retained<W> {
             && self.changes.iter().all(|change| change.offset < report.checkpointed)
     }
 
-    /// Asking well below the limit lets the checkpoint finish before a writer has to wait.
+    /// Whether to ask for a checkpoint. Asking well below the limit lets it finish before a writer has to wait.
     fn is_urgent(&self) -> bool {
         self.is_pressing() || self.bytes >= self.limit_bytes / 3
     }
@@ -261,6 +263,7 @@ impl<W> Retained<W> {
     }
 }
 
+/// The bytes that a change counts against the limit on retained changes.
 fn weight<W>(Entry { op, payload, .. }: &Entry<W>) -> u64 {
     let content = match op {
         Op::Upload(Upload::Write { pieces, .. }) => {

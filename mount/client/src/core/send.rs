@@ -12,8 +12,8 @@ use proto::{RequestNo, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl<W: Waiter> Core<W> {
-    /// Queues a request and returns its order. A view may overtake unrelated changes; its reply then has its final
-    /// order.
+    /// Queues a request and returns its sequence number. A metadata read may overtake unrelated changes; its reply then
+    /// has its final sequence number.
     pub(crate) fn submit(&mut self, now_ms: u64, mut entry: Entry<W>, out: &mut Vec<Action<W>>) -> u64 {
         entry.order = self.queue.next_order();
         entry.first_order = entry.order;
@@ -49,8 +49,8 @@ impl<W: Waiter> Core<W> {
         }
     }
 
-    /// Records the result of an append: the offset, or `None` after a failure. Returns the order of a caller's request
-    /// that its first append has stored.
+    /// Records the result of an append: the offset, or `None` after a failure. Returns the sequence number if this is a
+    /// caller's request and its first append has succeeded.
     pub(crate) fn appended(
         &mut self,
         now_ms: u64,
@@ -134,7 +134,7 @@ impl<W: Waiter> Core<W> {
         self.send_entry(now_ms, Entry::internal(Op::Session(op), now_ms), out);
     }
 
-    /// Sends a request of the core behind all queued requests, and returns its order.
+    /// Sends an internal request behind all queued requests, and returns its sequence number.
     pub(super) fn send_behind_queue(&mut self, now_ms: u64, op: SessionOp, out: &mut Vec<Action<W>>) -> u64 {
         let order = self.queue.push_awaited(now_ms, op);
         self.send_ready(now_ms, out);

@@ -10,7 +10,8 @@ use proto::planted::{Bug, planted};
 use proto::{RequestNo, SessionId};
 use std::collections::BTreeMap;
 
-/// The server ends a session with over 1024 waiting requests, or too many bytes. Requests in flight may still add to these.
+/// A replay pauses once this many changes or bytes are queued on the server. The server ends a session with over 1024
+/// waiting requests, or too many bytes. Requests in flight may still add to these.
 const REPLAY_MAX_REQUESTS: usize = 128;
 const REPLAY_MAX_BYTES: usize = 1 << 20;
 const _: () = assert!(REPLAY_MAX_REQUESTS as u64 + MAX_AHEAD < 1024);

@@ -82,7 +82,7 @@ impl<W> Window<W> {
         *self = Window { max_requests: self.max_requests, max_bytes: self.max_bytes, ..Window::new() };
     }
 
-    /// Numbers, seals and sends a request. Returns the highest order in it, or `None` if sealing has failed.
+    /// Numbers, seals and sends a request. Returns its highest `Entry::order`, or `None` if sealing has failed.
     pub fn send(
         &mut self,
         now_ms: u64,
@@ -142,15 +142,16 @@ impl<W> Window<W> {
         !matches!(flight.append, Append::Done { .. })
     }
 
-    /// The server has admitted a withdrawn change before its filler, and repeats the reply only for the original record.
-    /// Returns whether this number has a filler.
+    /// Resends a withdrawn change that reached the server before its no-op replacement ([`filler`]), because the server
+    /// repeats the reply only for the original record. Returns whether a replacement was sent.
     pub fn resend_original(&mut self, now_ms: u64, number: RequestNo, out: &mut Vec<Action<W>>) -> bool {
         let has_filler = self.flight.restore_original(number);
         self.flight.resend(now_ms, number..=number, |_, _| has_filler, out);
         has_filler
     }
 
-    /// Records the result of an append. Returns the order of a caller's request that its first append has stored.
+    /// Records the result of an append. Returns the sequence number if this is a caller's request and its first append
+    /// has succeeded.
     pub fn appended(
         &mut self,
         now_ms: u64,
@@ -246,7 +247,7 @@ impl<W> Window<W> {
         self.resend_times(last_received_ms).map(|(_, due_ms)| due_ms).min().unwrap_or(u64::MAX)
     }
 
-    /// Whether the server's limits admit another request. A view is exempt from the byte limit.
+    /// Whether the server's limits admit another request. A metadata read is exempt from the byte limit.
     pub fn is_open(&self, next: Option<&Entry<W>>) -> bool {
         let bytes = || self.flight.values().map(|flight| flight.record.len()).sum::<usize>();
         let fits = |limit: usize| next.is_some_and(is_view) || bytes() < limit;
@@ -325,6 +326,7 @@ impl<W> Window<W> {
             .map(move |(number, flight)| (*number, flight.due_ms(*number, self.acks.top(), last_received_ms)))
     }
 
+    /// Whether an earlier change that the caches already show is still in flight.
     fn is_behind_local(&self, number: RequestNo) -> bool {
         self.flight.range(..number).any(|(_, flight)| flight.entry.is_overlaid())
     }

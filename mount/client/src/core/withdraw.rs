@@ -11,7 +11,7 @@ use super::{Action, Core, Entry, Waiter};
 use crate::types::CallError;
 
 impl<W: Waiter> Core<W> {
-    /// Returns whether the log's producer may hold a copy that Kafka lacks.
+    /// Withdraws the change with this sequence number. Returns whether the producer may hold a copy that Kafka lacks.
     pub(crate) fn withdraw(&mut self, now_ms: u64, first_order: u64, out: &mut Vec<Action<W>>) -> bool {
         let is_live = self.is_live();
         if let Some((entry, ())) = self.queue.extract(|entry| (entry.first_order == first_order).then_some(())).pop() {

@@ -64,7 +64,7 @@ pub(super) fn keep(file: &Path, name: &str, extension: &str, key: &Key) -> io::R
     Ok(kept)
 }
 
-/// If the journal cannot be moved, it stays orphaned, which also fails `kfs flush`.
+/// Moves a damaged journal to the conflicts. If that fails, the journal stays orphaned, which also fails `kfs flush`.
 pub(super) fn keep_damaged_journal(path: &Path, key: &Key) {
     let why = match keep(path, &path.file_stem().unwrap_or_default().to_string_lossy(), DAMAGED, key) {
         Ok(kept) => damage_notice(&kept),
@@ -84,14 +84,14 @@ pub(crate) fn damage_notice(path: &Path) -> String {
     format!("{} is damaged, so changes may be lost; `kfs recover DIR` writes the readable ones to DIR", shown(path))
 }
 
-/// `None` if the name has no owner.
+/// Whether the owner tag in a conflict's file name matches `key`; `None` if the name has no tag.
 fn is_owner(path: &Path, key: &Key) -> Option<bool> {
     let (owner, own) = (Path::new(path.file_stem()?).extension()?.to_str()?, tag_of(key, CONFLICTS));
     (owner.len() == own.len()).then_some(owner == own)
 }
 
 impl Saved {
-    /// `None` if the file belongs to another key.
+    /// Reads a conflict file. Returns `None` if the file belongs to another key.
     pub fn read(path: &Path, key: &Key) -> io::Result<Option<Saved>> {
         let is_own = is_owner(path, key);
         if is_own == Some(false) {

@@ -282,7 +282,7 @@ impl JournalFile {
         Ok(scanned)
     }
 
-    /// Also true if the file was read with the wrong key.
+    /// Whether the scan found damage. Also true if the file was read with the wrong key.
     pub(super) fn is_damaged(&self) -> bool {
         self.is_damaged
     }
@@ -620,7 +620,7 @@ impl JournalFile {
         Ok(span)
     }
 
-    /// A failure can leave part of the record, so the caller must discard this file.
+    /// Appends a record of `from`. A failure can leave part of the record, so the caller must then discard this file.
     fn copy(&mut self, from: &JournalFile, span: Span) -> io::Result<Span> {
         // A zeroed buffer for a whole chunk would be new memory each time, with a page fault for every 4 KiB.
         let mut buffer = vec![0; span.bytes.min(COPY_BYTES) as usize];
@@ -697,7 +697,7 @@ impl JournalFile {
     }
 }
 
-/// A journal's id follows from its random name, so that its records outlive its header.
+/// Derives a journal's id from its random name, so that its records can be decrypted even without its header.
 fn id_of(path: &Path) -> [u8; 16] {
     hash_of(path.file_prefix().unwrap_or_default().as_encoded_bytes()).first_chunk().copied().expect("a hash is longer")
 }

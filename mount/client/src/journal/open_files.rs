@@ -47,7 +47,8 @@ impl OpenFiles {
         OpenFiles(Arc::new(Mutex::new(State { path: journal.with_extension(EXTENSION), ..State::default() })))
     }
 
-    /// Lists are not synced, so a power loss can take any slot.
+    /// Records in a journal's list that any file may have been open. Lists are not synced, so a power loss can take any
+    /// slot.
     pub(super) fn distrust(journal: &Path) {
         let path = journal.with_extension(EXTENSION);
         let list = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
@@ -79,7 +80,8 @@ impl OpenFiles {
         }
     }
 
-    /// `None` if the list is full or cannot be written. The journal warns about such a disk.
+    /// Lists a file as open. Returns `None` if the list is full or cannot be written. The journal warns about such a
+    /// disk.
     pub(crate) fn add(&self, ino: Ino) -> Option<OpenSlot> {
         let mut state = self.state();
         if state.file.is_none() && !state.is_closed {
@@ -124,7 +126,7 @@ impl OpenFiles {
         abandoned.chunks(FeedRequest::MAX_FILES).map(|files| FeedRequest::Abandoned { files: files.to_vec() }).collect()
     }
 
-    /// Does nothing once the journal is closed, because the next client then needs the lists.
+    /// Deletes the earlier mounts' lists, unless the journal is closed: the next client then needs them.
     pub(crate) fn forget_abandoned(&self) {
         let mut state = self.state();
         if !state.is_closed {
@@ -133,7 +135,7 @@ impl OpenFiles {
         }
     }
 
-    /// The list stays if its journal does.
+    /// Closes the list, and deletes it unless its journal remains.
     pub(super) fn close(&self) {
         let mut state = self.state();
         state.is_closed = true;

@@ -16,12 +16,12 @@ const INDEX_BYTES: usize = 4 << 20;
 const ENTRY_BYTES: usize = 144;
 /// The limit on the names that one change records.
 const MAX_LINKS: usize = 256;
-/// Enough for most paths.
+/// The initial capacity of [`Links`], which is enough for most paths.
 const USUAL_LINKS_BYTES: usize = 256;
 
 pub struct NameIndex(Mutex<Tables>);
 
-/// Separate, so that many files do not evict their ancestors.
+/// Each inode's parent and name. Directories have their own table, so that many files do not evict their ancestors.
 struct Tables {
     dirs: BytesLru<Ino, (Ino, Name)>,
     files: BytesLru<Ino, (Ino, Name)>,
@@ -103,7 +103,7 @@ impl Links {
         self.unpacked().filter_map(|(ino, dir, name)| Some((ino, dir, Name::new(name).ok()?)))
     }
 
-    /// Returns `false` at the limit.
+    /// Adds an inode's directory and name. Returns `false` at [`MAX_LINKS`].
     pub fn add(&mut self, ino: Ino, dir: Ino, name: &Name) -> bool {
         let name = name.as_bytes();
         let fits = self.unpacked().count() < MAX_LINKS;
@@ -126,6 +126,7 @@ impl Links {
         Some(self.ascend(ino).0).filter(|top| !is_root(*top) && self.get(*top).is_none())
     }
 
+    /// The topmost known ancestor of `ino`, and the names on the way up to it.
     fn ascend(&self, mut ino: Ino) -> (Ino, Vec<&OsStr>) {
         let (mut names, count) = (Vec::new(), self.unpacked().count());
         // Names from different times can form a cycle.

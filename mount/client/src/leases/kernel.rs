@@ -63,7 +63,7 @@ struct Entries {
 }
 
 impl KernelEntries {
-    /// Call this before an operation reads anything that the kernel may cache.
+    /// The current recall count. Call this before an operation reads anything that the kernel may cache.
     pub fn since(&self) -> RecallCount {
         RecallCount(self.table().recalls)
     }

@@ -34,7 +34,8 @@ impl Client {
             .is_ok_and(|left| !left.is_empty())
     }
 
-    /// Lets the journal drop acknowledged changes. A former member cannot, and would save them as conflicts.
+    /// Waits until a server has the acknowledged changes on disk, so that the journal can drop them. A share's former
+    /// member can no longer ask, and would save them as conflicts.
     pub async fn wait_until_durable(&self) {
         self.inner.wait_until_durable().await;
     }

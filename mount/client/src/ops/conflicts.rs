@@ -13,7 +13,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// These keep a status reply within the control socket's limits.
+/// The size and time limits of a listing, which keep a status reply within the control socket's limits.
 const MAX_TEXT_BYTES: usize = 128 << 10;
 const MAX_TIME: Duration = Duration::from_secs(1);
 

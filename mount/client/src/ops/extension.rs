@@ -36,17 +36,17 @@ impl Client {
         self.inner.session.wait_for(submitted, wait_limit).await
     }
 
-    /// Submits what [`Client::call_extended`] would, without waiting.
+    /// [`Client::call_extended`] without waiting for the reply.
     pub fn submit_modified(&self, op: Op, modifier: Extension) -> Submitted {
         self.inner.session.submit_extended(op, modifier)
     }
 
-    /// Call this before a lookup with [`Extension::Open`].
+    /// Returns a guard that delays the release of unlinked inodes. Call this before a lookup with [`Extension::Open`].
     pub fn expect_open_inode(&self) -> OpenInode {
         OpenInode::expect(&self.inner.session)
     }
 
-    /// From now on views read the tree at `mark`, and changes and locks are refused. Call it before the first view, on a
+    /// Makes all reads show the tree at `mark`; changes and locks are refused. Call this before the first read, on a
     /// client without a journal.
     pub fn pin(&self, mark: Mark) {
         self.inner.session.pin(mark);

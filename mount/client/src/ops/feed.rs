@@ -10,7 +10,8 @@ use proto::{Epoch, Ino, Position};
 use std::sync::Arc;
 
 impl Client {
-    /// Never returns `Indexing`. A request with `wait` has no timeout. The session gets no leases afterwards.
+    /// Sends a change feed request, and repeats it while the server replies `Indexing`. A request with `wait` has no
+    /// timeout. The session gets no leases afterwards.
     pub async fn feed(&self, request: FeedRequest) -> Result<FeedResponse, ExtensionError> {
         let waits = matches!(
             request,
@@ -52,7 +53,7 @@ impl Client {
         })
     }
 
-    /// Covers a new file until it has a handle with [`Client::write_access`].
+    /// Lists a file that is being created as open for writing, until it has a handle with [`Client::write_access`].
     pub fn creating_file(&self) -> Option<OpenSlot> {
         self.inner.open_files()?.add_new_file()
     }

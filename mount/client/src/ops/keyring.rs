@@ -25,7 +25,7 @@ impl<'a> Keyring<'a> {
         Keyring { home, shares: shares.iter().map(|share| (share, OnceCell::new())).collect() }
     }
 
-    /// `None` if no key fits.
+    /// Reads a conflict file and finds its namespace. Returns `None` if no key fits.
     pub fn open(&self, path: &Path) -> io::Result<Option<(Saved, Origin<'_>)>> {
         for origin in self.origins() {
             if let Some(saved) = Saved::read(path, origin.keys.journal_key())? {
@@ -35,7 +35,7 @@ impl<'a> Keyring<'a> {
         Ok(None)
     }
 
-    /// Does not read the file, which may be large.
+    /// Whether the name is that of one of the user's damaged journals. Does not read the file, which may be large.
     pub fn is_damaged_journal(&self, path: &Path) -> bool {
         self.origins().any(|origin| is_damaged_journal(path, origin.keys.journal_key()))
     }

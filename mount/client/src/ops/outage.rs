@@ -32,7 +32,7 @@ impl Client {
         self.inner.context.is_login_refused()
     }
 
-    /// Names noted here are journaled with each change, in case it becomes a conflict.
+    /// The index of inodes' last known names. They are journaled with each change, in case it becomes a conflict.
     pub fn names(&self) -> &NameIndex {
         &self.inner.names
     }

@@ -5,14 +5,14 @@ use crate::types::CallError;
 use proto::message::{Outcome, Refusal, View};
 
 impl Client {
-    /// From now on, views show what the server has applied and recall no delegation. They can lack changes that a
-    /// mount has completed locally, so the caller must follow the feed, which announces those when they arrive.
+    /// Makes metadata reads recall no delegation. They can then lack changes that a mount has completed locally, so the
+    /// caller must follow the change feed, which announces those changes when they arrive.
     pub fn skip_recalls(&self) {
         self.inner.session.skip_recalls();
     }
 
-    /// After [`Client::skip_recalls`]: runs one view that does wait for the changes that mounts have completed locally.
-    /// Returns `None` if its subject does not exist, or if all views wait anyway.
+    /// After [`Client::skip_recalls`]: runs one metadata read that does wait for mounts' locally completed changes.
+    /// Returns `None` if its subject does not exist, or if all reads wait anyway.
     pub async fn catch_up(&self, view: View) -> Result<Option<Outcome>, CallError> {
         let Some(submitted) = self.inner.session.submit_recalling(view) else { return Ok(None) };
         match self.inner.session.wait_for(submitted, &self.patience()).await {
@@ -21,7 +21,7 @@ impl Client {
         }
     }
 
-    /// How often this client has flushed for a reader.
+    /// How often this client has sent its queued changes because another client wanted to read them.
     pub fn flushes(&self) -> u64 {
         self.inner.session.inspect(|core| core.flushes())
     }

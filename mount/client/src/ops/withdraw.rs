@@ -22,8 +22,8 @@ impl Client {
         self.inner.failed_calls.of(namespace)
     }
 
-    /// Call this before a change. If only the server is down, Kafka would store the change, which could not be
-    /// withdrawn then.
+    /// Waits while the client is offline. Call this before a change. If only the server is down, Kafka would store the
+    /// change, which could not be withdrawn then.
     pub async fn wait_until_online(&self, wait_limit: &WaitLimit) -> Result<(), CallError> {
         if !self.is_offline() {
             return Ok(());

@@ -69,7 +69,7 @@ impl Quota {
         submit()
     }
 
-    /// Submits such a request only if it can complete locally. Otherwise the amount stays taken.
+    /// [`Quota::spending`], but only if the request can complete locally. Otherwise the amount stays taken.
     pub fn submit_local_reserved(
         &self,
         options: RequestOptions,
@@ -97,7 +97,7 @@ impl Quota {
         receiver.await.unwrap_or(Err(CallError::Closed))
     }
 
-    /// The caller must hold the `requesting` lock.
+    /// Takes `amount`, and reserves any shortfall on the server. The caller must hold the `requesting` lock.
     async fn request(self: &Arc<Self>, of: Resource, amount: u64, part: bool) -> Result<Reserved, CallError> {
         // Deleted files must free their quota first.
         self.session.release_now();

@@ -13,13 +13,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// A quarter of the request window, so that the client and the server work at the same time.
+/// The largest batch: a quarter of the request window, so that the client and the server work at the same time.
 const MAX_REQUESTS: usize = 64;
 /// With more requests in flight, their callers will soon bring others, and a batch waits [`LINGER`] for those.
 const BUSY_REQUESTS: usize = 32;
 const LINGER: Duration = Duration::from_millis(5);
 
-/// A request, and where its caller learns the order by which it can withdraw it.
+/// A request, and the channel that gives its caller the sequence number needed to withdraw it.
 type Batched = (Entry<Caller>, oneshot::Sender<u64>);
 
 #[derive(Default)]
@@ -29,7 +29,7 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    /// `None` if that batch has been sent.
+    /// Takes the requests of batch `number`; `None` if that batch has been sent.
     fn take(&mut self, number: u64) -> Option<Vec<Batched>> {
         (self.number == number).then(|| {
             self.number += 1;
@@ -39,7 +39,8 @@ impl Batch {
 }
 
 impl Session {
-    /// Returns once the request is submitted. Each caller can send the batch, so cancelling one delays no other.
+    /// Adds a request to the batch, and returns once it is submitted. Each caller can send the batch, so cancelling one
+    /// caller delays no other.
     pub async fn submit_batched(&self, op: Op, extension: Option<Extension>, payload: Bytes) -> Submitted {
         self.context.counters.requests.fetch_add(1, Ordering::Relaxed);
         let (caller, mut submitted) = Submitted::new(&op);

@@ -10,7 +10,7 @@ use proto::message::{Listing, Outcome};
 use std::sync::Mutex;
 use tokio::sync::Notify;
 
-/// Replies that wait for keys. Further ones are delivered at once, and fail to decrypt.
+/// The limit on replies that wait for keys. Further ones are delivered at once, and fail to decrypt.
 const MAX_DEFERRED: usize = 4096;
 
 pub struct Delivery {

@@ -47,7 +47,7 @@ impl OpenInodes {
         }
     }
 
-    /// The inode has lost its last name.
+    /// Schedules the release of an inode that has lost its last name. An open inode waits for its last close.
     pub fn unlinked(&mut self, now_ms: u64, has_quota: bool, ino: Ino) {
         if self.handles.contains_key(&ino) {
             return self.keep_until_closed(ino);

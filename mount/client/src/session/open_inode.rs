@@ -4,7 +4,7 @@ use super::Session;
 use proto::Ino;
 use std::sync::{Arc, Weak};
 
-/// Created before the lookup is sent. Dropping it closes the inode.
+/// A guard that keeps an inode open until it is dropped. Create it before sending the lookup.
 pub struct OpenInode {
     session: Weak<Session>,
     ino: Option<Ino>,

@@ -69,7 +69,8 @@ pub fn note_withdrawn(time: Time, op: &Op) {
     proto::simulation::seen(&proto::simulation::Observation::Entered { time, op, is_bound: true, is_local: false });
 }
 
-/// A timeout cancels neither a write nor a copy from another file, because the target may have been emptied for it.
+/// Whether a request is withdrawn when its caller gives up. Writes and copies from another file are not, because their
+/// target may have been emptied for them.
 fn is_withdrawable(op: &Op) -> bool {
     match op {
         Op::Upload(Upload::Write { .. }) => false,

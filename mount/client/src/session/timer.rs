@@ -19,7 +19,7 @@ impl Timer {
         Timer { armed_ms: u64::MAX.into(), sleeps_until_ms: u64::MAX.into(), wake: Notify::new() }
     }
 
-    /// Call it under the session's lock, so that no earlier deadline is missed.
+    /// Records the next deadline. Call this under the session's lock, so that no earlier deadline is missed.
     pub fn arm(&self, wake_ms: u64) {
         self.armed_ms.store(wake_ms, Ordering::Release);
     }

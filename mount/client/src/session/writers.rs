@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 #[derive(Clone, Default)]
 pub struct Writers(Arc<Mutex<BTreeMap<Ino, u32>>>);
 
-/// Its file counts as open for writing until it is dropped.
+/// A guard that counts a file as open for writing until it is dropped.
 pub struct WriteAccess {
     writers: Writers,
     ino: Ino,
@@ -29,7 +29,7 @@ impl Writers {
         lock(&self.0).keys().copied().collect()
     }
 
-    /// The requests to submit before `notification` is confirmed.
+    /// Reports the files that are open for writing, if `notification` asks for them. Submit these before confirming it.
     pub(super) fn reports(&self, notification: &Notification, now_ms: u64) -> Vec<Entry<Caller>> {
         let Notification::Invalidate(leases) = notification else { return Vec::new() };
         if !matches!(leases[..], [lease @ Lease::Inode(ino)] if lease == Preflight::question(ino.namespace())) {

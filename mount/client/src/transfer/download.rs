@@ -56,7 +56,7 @@ pub struct Downloader {
 
 #[derive(Default)]
 struct Downloads {
-    /// Ordered, so that retries are deterministic.
+    /// The pending downloads. The map is ordered, so that retries are deterministic.
     chunks: BTreeMap<ChunkName, WantedChunk>,
     /// Chunks that have yet to be requested.
     queue: Queue,
@@ -276,7 +276,7 @@ impl Downloader {
         self.send_requests(link, &subscription, is_other_session)
     }
 
-    /// Returns whether any download is still pending.
+    /// Requests queued and lost chunks as the window allows. Returns whether any download is still pending.
     fn send_requests(&self, link: &Link, subscription: &Subscription, is_other_session: bool) -> bool {
         let mut downloads = lock(&self.downloads);
         downloads.loss.observe_link(Instant::now(), self.context.config.log.link_status().slow_download_bytes);
@@ -385,7 +385,7 @@ impl Downloads {
         }
     }
 
-    /// Returns whether the chunk was only read-ahead until now.
+    /// Moves a chunk to the queue of `reader`. Returns whether the chunk was only read-ahead until now.
     fn prioritize(&mut self, name: &ChunkName, reader: Reader) -> bool {
         let Some(wanted) = self.chunks.get_mut(name).filter(|wanted| wanted.reader.is_none()) else { return false };
         wanted.reader = Some(reader);
@@ -393,7 +393,7 @@ impl Downloads {
         true
     }
 
-    /// Returns the number of the request.
+    /// Sends a download request, and returns its number.
     fn send(
         &mut self,
         client: &ClientContext,

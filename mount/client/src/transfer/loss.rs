@@ -32,7 +32,7 @@ impl LossDetector {
         self.newest = self.newest.max(Some(requested_at));
     }
 
-    /// While bytes arrive over a slow link, a probe would only add a duplicate to its queue.
+    /// Postpones probes while bytes arrive over a slow link, where a probe would only queue a duplicate.
     pub fn observe_link(&mut self, now: Instant, slow_download_bytes: u64) {
         if std::mem::replace(&mut self.slow_download_bytes, slow_download_bytes) != slow_download_bytes {
             self.link_busy_until = Some(now + RETRY_AFTER);

@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 /// Identifies the reader that waits for a chunk: a file handle's number, or 0 without a handle.
 pub type Reader = u64;
 
-/// The caller queues each chunk at most once, and bounds their number.
+/// The chunks to request. The caller queues each chunk at most once, and bounds their number.
 #[derive(Default)]
 pub(super) struct Queue {
     waited: FairQueue<Reader, ChunkName>,

@@ -41,7 +41,7 @@ impl Subscription {
     }
 }
 
-/// Shared by one consumer and the downloaders of a home and its shares.
+/// Lets the downloaders of a home and its shares ask their common `bulk` consumer for a [`Subscription`].
 #[derive(Default)]
 pub struct Demand {
     offered: watch::Sender<Option<Subscription>>,
@@ -67,7 +67,7 @@ impl Demand {
         }
     }
 
-    /// Waits until a download finds no offer.
+    /// Waits until a download needs a subscription and none is on offer.
     pub async fn wanted(&self) {
         drop(self.is_wanted.subscribe().wait_for(|is_wanted| *is_wanted).await);
     }

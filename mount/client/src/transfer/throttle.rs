@@ -47,7 +47,8 @@ impl Throttle {
         self.ticks.load(Ordering::Relaxed)
     }
 
-    /// Pays in slices, so a small write never waits for a large one, and a killed writer leaves no debt.
+    /// Waits until the rate admits `bytes`. They are charged in slices, so a small write never waits for a large one,
+    /// and a killed writer delays nobody.
     pub async fn pace(&self, mut bytes: usize) {
         while let Some(rate) = self.rate().filter(|_| bytes > 0) {
             let slice = rate.div_ceil(TICKS_PER_SECOND.into()).min(bytes as u64) as usize;

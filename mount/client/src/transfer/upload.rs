@@ -225,6 +225,7 @@ impl Uploader {
         }
     }
 
+    /// Waits until a session has opened, and returns its parameters.
     async fn live(&self) -> Result<Arc<Link>, CallError> {
         let mut live = self.context.watch_link();
         live.wait_for(Option::is_some).await.ok().and_then(|link| link.clone()).ok_or(CallError::Closed)

@@ -19,7 +19,7 @@ const MIN_SAMPLE_BYTES: usize = proto::chunk::CHUNK_BYTES / 2;
 /// One step shrinks the window at most to this fraction.
 const MIN_SHRINK_FACTOR: f64 = 0.25;
 
-/// The capacity is in chunks.
+/// Adapts the number of chunks in flight (`capacity`) to the link.
 #[derive(Debug)]
 pub(super) struct Window {
     capacity: f64,

@@ -13,11 +13,11 @@ pub(super) struct Delegations {
     has_any: bool,
     /// A request that returns all delegations must be queued.
     is_return_due: bool,
-    /// The order of the request that returns all delegations, until its reply arrives.
+    /// The sequence number of the request that returns all delegations, until its reply arrives.
     returning: Option<u64>,
-    /// The delegations in replies to requests up to this order are ignored.
+    /// The delegations in replies to requests up to this sequence number are ignored.
     ignored_up_to: u64,
-    /// Requests up to this order were submitted before the session began.
+    /// Requests up to this sequence number were submitted before the session began.
     carried_up_to: u64,
 }
 
@@ -33,17 +33,17 @@ impl Delegations {
         }
     }
 
-    /// A session starts without delegations.
+    /// Resets the state for a new session. `order` is the sequence number of the last request submitted.
     pub fn begin_session(&mut self, order: u64) {
         *self = Delegations { ignored_up_to: order, carried_up_to: order, ..Delegations::new(self.delegable) };
     }
 
-    /// Whether the delegations in the reply to the request with this order are valid.
+    /// Whether the delegations in the reply to the request with this sequence number are valid.
     pub fn accepts(&self, order: u64) -> bool {
         self.delegable && !self.is_return_due && order > self.ignored_up_to
     }
 
-    /// The client ignores the delegations in the reply to a carried-over request, but the server counts them until they
+    /// Notes ignored delegations in the reply to a request from an earlier session. The server counts them until they
     /// are returned.
     pub fn note_ignored(&mut self, order: u64, leases: &[Lease]) {
         self.has_any |= self.delegable && order <= self.carried_up_to && !leases.is_empty();
@@ -76,7 +76,7 @@ impl Delegations {
         };
     }
 
-    /// The server has acknowledged the return with this order.
+    /// Notes that the server has acknowledged the return request with this sequence number.
     pub fn finish_return(&mut self, order: u64) {
         if self.returning == Some(order) {
             self.returning = None;

@@ -61,7 +61,7 @@ impl KernelInvalidations {
         self.in_progress.values().min().copied()
     }
 
-    /// The notifications of an ended session need no confirmation.
+    /// Drops the waiting confirmations, because the notifications of an ended session need none.
     pub fn begin_session(&mut self) {
         self.held.clear();
     }

@@ -50,7 +50,7 @@ impl Replay {
         self.adopting_until_ms
     }
 
-    /// Whether the request with this order may be part of the replay.
+    /// Whether the request with this sequence number may be part of the replay.
     pub fn contains(&self, order: u64) -> bool {
         order <= self.up_to
     }

@@ -149,7 +149,7 @@ impl Sequence {
         !self.confirm_after_journals.is_empty()
     }
 
-    /// The changes from adopted journals are queued, or have taken too long.
+    /// Ends the confirmations' wait for orphaned journals, whose changes are queued or have taken too long.
     pub(crate) fn adopted(&mut self) {
         self.confirm_behind.append(&mut self.confirm_after_journals);
     }

@@ -1,4 +1,4 @@
-//! Which queued requests a view must not overtake.
+//! Decides which queued requests a metadata read ([`View`]) must not overtake.
 
 use proto::Ino;
 use proto::message::{Op, SessionOp, Upload, View};

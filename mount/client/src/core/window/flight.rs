@@ -24,7 +24,7 @@ pub(super) struct InFlight<W> {
     pub(super) filler: Option<Filler>,
 }
 
-/// The record that is resent in place of a withdrawn change, unless the log has stored that.
+/// The no-op record that is resent in place of a withdrawn change, unless the log has stored the change.
 pub(super) enum Filler {
     Ready(Bytes),
     Sent { original: Bytes },
@@ -87,12 +87,12 @@ impl<W> InFlightRequests<W> {
         std::mem::take(self).all
     }
 
-    /// Callers must not change `append`, on which `queued_bytes` depends.
+    /// The requests in `range`. Callers must not change `append`, on which `queued_bytes` depends.
     pub(super) fn range_mut(&mut self, range: impl RangeBounds<RequestNo>) -> RangeMut<'_, RequestNo, InFlight<W>> {
         self.all.range_mut(range)
     }
 
-    /// Returns the request, if it is still in flight.
+    /// Records the result of an append. Returns the request, if it is still in flight.
     pub(super) fn set_append_result(&mut self, number: RequestNo, append: Append) -> Option<&mut InFlight<W>> {
         let flight = self.all.get_mut(&number)?;
         self.queued_bytes -= flight.queued_bytes();
@@ -100,7 +100,7 @@ impl<W> InFlightRequests<W> {
         Some(flight)
     }
 
-    /// Returns whether a filler had replaced this number's record.
+    /// Restores a withdrawn change's own record. Returns whether a [`Filler`] had replaced it.
     pub(super) fn restore_original(&mut self, number: RequestNo) -> bool {
         let Some(flight) = self.all.get_mut(&number) else { return false };
         let Some(Filler::Sent { original }) = flight.filler.take() else { return false };

@@ -14,11 +14,11 @@ use tokio::time::Instant;
 
 const SECTOR_BYTES: u64 = 512;
 const SEARCH_BYTES: usize = 64 << 10;
-/// Not zero, which would pass for a sector that a power loss left unwritten.
+/// The fill byte for unreadable sectors. Zero would pass for a sector that a power loss left unwritten.
 const UNREADABLE: u8 = 0xff;
 
 impl JournalFile {
-    /// Afterwards, `end` follows the last intact record.
+    /// Indexes the file's records and detects damage. Afterwards, `end` follows the last intact record.
     pub(super) fn scan(&mut self, key: &Key, magic: &[u8], length: u64) -> io::Result<()> {
         self.scan_records(key, length)?;
         if !self.has_records() && !self.has_id_of_name() {
@@ -64,7 +64,7 @@ impl JournalFile {
         Ok(false)
     }
 
-    /// Returns whether there is an intact record at `span`.
+    /// Indexes the record at `span`. Returns whether it is intact.
     fn load(&mut self, key: &Key, span: Span) -> io::Result<bool> {
         let Some((entry, sent, _)) = self.read(key, span)? else { return Ok(false) };
         self.end = span.at + span.bytes;
@@ -134,7 +134,7 @@ impl JournalFile {
         Ok(sealed + raw > body && !is_complete)
     }
 
-    /// False for a conflict, and for the journals of releases up to 0.1.2.
+    /// Whether the file's id derives from its name. False for a conflict, and for the journals of releases up to 0.1.2.
     fn has_id_of_name(&self) -> bool {
         self.id == id_of(&self.path)
     }

@@ -15,7 +15,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Partial downloads bypass the window, so they pause when the link is congested or the server sends whole chunks.
+/// How long partial downloads, which bypass the window, pause if the link is congested or the server sends whole
+/// chunks.
 const PAUSE: Duration = Duration::from_secs(10);
 
 /// An authenticated reply to a partial download.
@@ -47,7 +48,7 @@ struct InFlight<'a> {
     reply: oneshot::Receiver<Payload>,
 }
 
-/// `None` if the whole chunk must be downloaded instead.
+/// Downloads part of a chunk. Returns `None` if the whole chunk must be downloaded instead.
 pub async fn download_blocks(
     downloader: &Downloader,
     name: &ChunkName,
