@@ -33,7 +33,7 @@ pub struct Context {
 }
 
 impl Context {
-    /// Background tasks run on the current tokio runtime.
+    /// Creates a context whose background tasks run on the current tokio runtime.
     pub fn new(client: Client, config: FsConfig) -> Context {
         Context {
             client,
@@ -74,6 +74,7 @@ impl Context {
         self.config.inline_bytes.min(max_bytes)
     }
 
+    /// Sends a metadata read and waits for its reply.
     pub async fn view(&self, view: View, timeout: &WaitLimit) -> Result<Reply, FsError> {
         Ok(call(&self.client, view, timeout).await?)
     }

@@ -50,7 +50,7 @@ const MAX_TEMP_FILE_AGE: Duration = Duration::from_secs(3600);
 /// A file's disk usage is rounded up to a multiple of this.
 const BLOCK_BYTES: u64 = 4096;
 
-/// A hanging disk must not occupy all blocking threads.
+/// The limit on concurrent disk reads, so that a hanging disk cannot occupy all blocking threads.
 const MAX_CONCURRENT_READS: usize = 8;
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -131,7 +131,7 @@ struct Chunk {
     done: Option<oneshot::Sender<Result<(), String>>>,
 }
 
-/// Bounded by [`MAX_QUEUED_BYTES`].
+/// The chunks that wait for the writer thread, bounded by [`MAX_QUEUED_BYTES`].
 #[derive(Default)]
 struct WriteQueue {
     has_scanned: bool,
@@ -242,7 +242,7 @@ impl DiskCache {
         self.enqueue(Chunk { hash, sealed: Bytes::copy_from_slice(sealed), done: None });
     }
 
-    /// Returns whether the chunk fitted the queue.
+    /// Queues a chunk for writing. Returns whether it fitted.
     fn enqueue(&self, chunk: Chunk) -> bool {
         let mut has_space = false;
         self.tasks.add(|queue| {

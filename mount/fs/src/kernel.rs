@@ -66,7 +66,7 @@ impl KernelCache {
         }
     }
 
-    /// Only the first call has an effect.
+    /// Sets the receiver of kernel invalidations. Only the first call has an effect.
     pub fn attach(&self, kernel: Arc<dyn Kernel>) {
         let _ = self.notifier.set(kernel);
     }

@@ -84,7 +84,8 @@ struct Inner {
 }
 
 impl Fs {
-    /// Background tasks hold weak references, so that they do not keep an unused filesystem alive.
+    /// The filesystem, if it still exists. Background tasks hold weak references, so that they do not keep an unused
+    /// filesystem alive.
     fn upgrade(fs: &Weak<Inner>) -> Option<Fs> {
         fs.upgrade().map(|inner| Fs { inner })
     }
@@ -128,6 +129,7 @@ impl Fs {
         self.root_volume().context().client()
     }
 
+    /// The disk cache, if the mount has one.
     pub fn tier(&self) -> Option<&DiskCache> {
         self.config().tier.as_deref()
     }

@@ -314,7 +314,7 @@ struct LockRequest {
 }
 
 impl LockRequest {
-    /// Must be called before the request is submitted.
+    /// Marks a lock request as in flight. Call this before submitting it.
     fn new(locks: &Arc<Locks>, number: u64, handle: &Arc<FileHandle>, lock: Lock) -> LockRequest {
         let _in_flight = handle.file().locks().with_owners(|owners| owners.begin_request());
         LockRequest { locks: locks.clone(), number, handle: handle.clone(), lock, _in_flight }

@@ -24,7 +24,7 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// It shares the chunk cache and the write budget of `beside`.
+    /// Builds a volume, which shares the chunk cache and the write buffer limit of `beside`, if given.
     pub fn new(context: Arc<Context>, kernel: &Arc<KernelCache>, beside: Option<&Volume>) -> Volume {
         let chunks = Arc::new(Chunks::new(context.clone(), beside.map(|volume| &*volume.chunks)));
         let locktable = Arc::new(LockTable::default());

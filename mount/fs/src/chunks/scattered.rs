@@ -13,16 +13,16 @@ use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The kernel reads this much around a page fault.
+/// The largest read that downloads only part of a chunk. The kernel reads this much around a page fault.
 const MAX_READ_BYTES: usize = 128 << 10;
-/// Each part of a read takes its own round trip.
+/// The most extents and holes in a partial read, because each extent takes its own round trip.
 const MAX_PARTS: usize = 2;
-/// A chunk is hot after this many reads while it is among the [`RECENT_CHUNKS`].
+/// A chunk is *hot*, and downloaded whole, after this many reads while it is among the [`RECENT_CHUNKS`].
 const HOT_READS: u32 = 3;
-/// A larger read counts as several, so that two interleaved streams get whole chunks.
+/// A read counts once per this many bytes, so that two interleaved streams get whole chunks.
 const COUNTED_BYTES: u32 = 32 << 10;
 const RECENT_CHUNKS: NonZeroUsize = NonZeroUsize::new(16).unwrap();
-/// The encodings of 8 GiB of content take 6 MiB.
+/// How many chunks' encodings are cached. Those of 8 GiB of content take 6 MiB.
 const KNOWN_CHUNKS: NonZeroUsize = NonZeroUsize::new(16_384).unwrap();
 const RECENT_READERS: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 

@@ -32,6 +32,7 @@ impl Chunks {
         Ok(Reply::Cached)
     }
 
+    /// Reports whether all chunks of these extents are cached.
     pub async fn check(&self, extents: &[Extent], timeout: &WaitLimit) -> Result<Reply, FsError> {
         let names = Vec::from_iter(extents.iter().map(|extent| extent.chunk));
         let is_cached = match &self.context.config().tier {
@@ -41,7 +42,7 @@ impl Chunks {
         Ok(if is_cached { Reply::Cached } else { Reply::Missing })
     }
 
-    /// The inner error says why the disk cache did not take the chunk.
+    /// Caches an extent's chunk. The inner error says why the disk cache did not take the chunk.
     async fn warm_chunk(&self, extent: &Extent, timeout: &WaitLimit) -> Result<Result<(), String>, FsError> {
         let Some(disk_cache) = &self.context.config().tier else {
             return self.block(extent, None, timeout).await.map(|_| Ok(()));

@@ -76,7 +76,7 @@ pub struct DirBounds {
     pub steps: u32,
     /// The lookup misses before fingerprints are fetched, and before each page of the full listing.
     pub misses: u32,
-    /// Fingerprints in a page.
+    /// How many fingerprints (4-byte hashes of names) one request fetches.
     pub fingerprints: u32,
 }
 

@@ -63,7 +63,7 @@ impl FailureCursor {
 pub struct Losses(Mutex<Failures>);
 
 impl Losses {
-    /// Returns the failure, for the file's own record.
+    /// Records a failure for the volume, and returns it for the file's own record.
     pub fn record(&self, failure: FsError) -> FsError {
         self.failures().add(failure.clone());
         failure
@@ -94,6 +94,7 @@ impl Losses {
     }
 }
 
+/// Wraps a background error as the loss of a write or change to `ino`.
 pub fn lost(ino: Ino, error: &FsError) -> FsError {
     match error {
         FsError::Lost { .. } => error.clone(),

@@ -63,7 +63,8 @@ impl Context {
         self.or_fallback(request, true, known).await
     }
 
-    /// Like [`Self::or_known`]. A fallback that is only a placeholder is not used before the client is offline.
+    /// Like [`Self::or_known`]. Without `is_known`, `fallback` is only a placeholder, so a silent server is awaited
+    /// until the client is offline.
     pub async fn or_fallback<T>(
         &self,
         request: impl Future<Output = Result<T, FsError>>,

@@ -14,7 +14,7 @@ const FULL_QUEUE_RETRY: Duration = Duration::from_millis(20);
 const STOPPED: &str = "its thread has stopped";
 
 impl DiskCache {
-    /// An eviction keeps the newest seven eighths.
+    /// How much `kfs warm` can keep here: at most the seven eighths of the limit that survive an eviction.
     pub async fn warm_capacity(&self) -> Result<Capacity, String> {
         let (cache_dir, dir) = (&self.cache_dir, self.cache_dir.dir.clone());
         let disk = self.on_disk(move || statvfs(&dir)).await.ok_or(STOPPED)?.map_err(|error| error.to_string())?;

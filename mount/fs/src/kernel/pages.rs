@@ -152,7 +152,7 @@ impl KernelCache {
         Ok(())
     }
 
-    /// Pages of an open file are invalidated at once. Those of a closed file wait for the next open.
+    /// Marks a file as open, so that its stale pages are invalidated at once instead of at the next open.
     pub fn file_opened(&self, ino: Ino) {
         self.open_inodes().insert(ino, Arc::default());
     }

@@ -16,10 +16,10 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 const CONNECTION_BYTE: LockRange = LockRange { start: 128, end: 128 };
-/// Programs retry in a loop.
+/// The interval between warnings about one database, because programs retry in a loop.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Admits one connection at a time, so every other local holder of the byte has been checked.
+/// Checks one SQLite connection at a time, so every other local holder of [`CONNECTION_BYTE`] has passed the check.
 #[derive(Default)]
 pub struct WalGate(Mutex<LastLogged>);
 
@@ -31,7 +31,8 @@ impl Locks {
         call.range == CONNECTION_BYTE && self.database_of(ino, b"-shm").is_some()
     }
 
-    /// SQLite tests the lock first. It reports a failure of that at once, but retries a refused lock for 10 s.
+    /// `F_GETLK` that fails if another mount has the database open. SQLite tests the lock first and reports a failed
+    /// test at once, whereas it retries a refused lock for 10 s.
     pub async fn test_wal_connection(
         self: &Arc<Self>,
         handle: &FileHandle,
@@ -48,7 +49,8 @@ impl Locks {
         }
     }
 
-    /// Locks before it tests, so two mounts that start together cannot both succeed.
+    /// Takes SQLite's connection lock, and fails if another mount holds it too. Locking precedes the test, so two
+    /// mounts that start together cannot both succeed.
     pub async fn lock_wal_connection(
         self: &Arc<Self>,
         number: u64,
@@ -77,8 +79,8 @@ impl Locks {
         Err(error)
     }
 
-    /// The log of the database that an unlock disconnects from. SQLite closes it only afterwards, when another mount
-    /// may already be reading it.
+    /// The `-wal` file to flush if this unlock ends a SQLite connection. SQLite closes that file only afterwards, when
+    /// another mount may already be reading it.
     pub(super) fn wal_to_flush(&self, unlocked: &File, range: LockRange) -> Option<Arc<File>> {
         let wal = unlocked.locks().with_owners(|owners| owners.wal).filter(|_| range.overlaps(CONNECTION_BYTE))?;
         self.writer.file(wal)

@@ -17,7 +17,7 @@ pub struct Owners {
     in_flight: RequestGuard,
     /// Counts the locks that had to be released because they were granted after their caller gave up.
     abandoned_grants: u64,
-    /// For the index of a SQLite database, the log that its locks protect.
+    /// For a SQLite `-shm` file, the `-wal` file that its locks protect.
     pub wal: Option<Ino>,
 }
 
@@ -145,7 +145,8 @@ impl Owners {
         is_unwanted
     }
 
-    /// If this count changes during a lock call, the release of an abandoned lock may also release the new lock.
+    /// Counts the locks released because their callers gave up. Such a release during a lock call may also release the
+    /// new lock.
     pub fn abandoned_grants(&self) -> u64 {
         self.abandoned_grants
     }

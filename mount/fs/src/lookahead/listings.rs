@@ -34,12 +34,12 @@ const MAX_PAGES: u32 = 12;
 const RETRY_AFTER: Duration = Duration::from_secs(8);
 /// Replaces [`RETRY_AFTER`] if a page could not be cached because another mount uses the directory.
 const UNLEASED_RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Both times double up to this while the listings of a directory keep being wasted.
+/// Both retry delays double up to this while the listings of a directory keep being wasted.
 const MAX_BACKOFF: Duration = Duration::from_secs(32);
 /// The most directories with a [`PageBudget`].
 const MAX_TRACKED_DIRS: usize = 1024;
 
-/// The listings of a chain of directories end after this many entries. The last one is completed.
+/// A prefetch of nested single subdirectories stops after this many entries, but completes its last listing.
 const CHAIN_ENTRIES: u32 = 32;
 
 /// The entry limit of a batched request, per directory in the batch.
@@ -102,7 +102,7 @@ struct PageBudget {
     pages: u32,
     /// The end of the period.
     until: Instant,
-    /// The last page came without a lease, as during another mount's burst.
+    /// The last page came without a lease, as when another mount is filling the directory.
     is_unleased: bool,
     /// Consecutive earlier periods that used up their pages.
     failures: u32,
@@ -115,7 +115,7 @@ impl PageBudget {
 
     fn restart(&mut self, now: Instant) {
         let has_failed = self.pages >= MAX_PAGES && now < self.until + RETRY_AFTER;
-        // An early attempt, during a pause of a burst, does not lengthen the wait.
+        // An early attempt, while another mount's creates are paused, does not lengthen the wait.
         let failures = if has_failed { self.failures.saturating_add(u32::from(now > self.until)) } else { 0 };
         *self = PageBudget::new(now, failures);
     }
@@ -163,7 +163,7 @@ impl Lookahead {
             Coverage::UpTo(hash) => hash,
             Coverage::Nothing => 0,
         };
-        // A burst pauses only briefly for its readers.
+        // A mount that fills the directory pauses only briefly for readers, so retry as soon as there is a lease.
         let may_be_paused = self.meta.has_bursts() && self.meta.dir_lease(dir).is_some();
         let (limit, request_guard) = {
             let mut budgets = self.listings.budgets();
@@ -216,8 +216,8 @@ impl Lookahead {
         sent.pop()
     }
 
-    /// Whether a directory and its parent have one subdirectory each, as in `java/org/example`. A path probably goes on
-    /// there. Near the server, that guess is not worth the leases.
+    /// Whether a directory and its parent have one subdirectory each, as in `java/org/example`, so that the path
+    /// probably continues downwards. With low latency, that guess is not worth the leases.
     fn should_prefetch_chain(&self, dir: Ino) -> bool {
         let has_one_subdir = |dir| self.meta.last_attr(dir).is_some_and(|attr| attr.nlink == 3);
         has_one_subdir(dir)

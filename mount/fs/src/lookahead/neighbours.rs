@@ -62,7 +62,7 @@ const TRUSTED_SCORE: usize = 32;
 /// Limits on the search for further files: the directories visited, and the levels climbed.
 const MAX_FOLLOWING_DIRS: usize = 64;
 const MAX_ANCESTORS: usize = 64;
-/// Few requests share a Kafka record, so that the first files do not wait for the last.
+/// The prefetch requests per Kafka record: few, so that the first files do not wait for the last.
 const FILES_PER_RECORD: usize = 16;
 /// Replaces [`FILES_PER_RECORD`] once this many prefetched files are unopened. There is no hurry then, and a record
 /// costs the broker more than a file costs the mount.
@@ -452,7 +452,7 @@ impl Lookahead {
         next
     }
 
-    /// Excludes `opening`, which has its own request.
+    /// Whether the entry is an uncached file other than `opening`, which has its own request.
     fn should_prefetch(&self, entry: &CachedEntry, opening: Ino) -> bool {
         entry.ino != opening && entry.attr.as_ref().is_some_and(|attr| self.is_unread(attr))
     }

@@ -19,9 +19,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 const MIN_FILE_BYTES: u64 = 64 << 10;
 const MAX_DIRS: NonZeroUsize = NonZeroUsize::new(8).unwrap();
-/// A larger directory takes too long to sort.
+/// Directories with more entries get no read-ahead across files, because sorting them takes too long.
 const MAX_ENTRIES: usize = 16_384;
-/// The budget, in download windows. A window grows only while more is wanted than fits.
+/// The prefetch budget, as a multiple of the download window, which grows only while demand exceeds it.
 const WINDOWS: u64 = 3;
 
 /// The directories in which larger files were read last.
@@ -34,7 +34,7 @@ impl Default for Sweeps {
 }
 
 impl Lookahead {
-    /// Notes a read. The prefetch keeps at most `limit` bytes ahead of the reader.
+    /// Records a read, and plans the prefetch of the next files, at most `limit` bytes ahead of the reader.
     pub(super) fn plan_sweep(&self, ino: Ino, size: u64, len: u64, limit: u64) -> Option<Prefetch> {
         let dir = (size > MIN_FILE_BYTES).then(|| self.meta.parent(ino))??;
         let budget = limit.min(WINDOWS * self.context.client().download_window_bytes());

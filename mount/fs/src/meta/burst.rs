@@ -1,4 +1,5 @@
-//! Announces bursts of creates to the server, and acquires the directories that other clients also use.
+//! Announces *bursts* (rapid series of creates) to the server, so that readers cause a flush instead of a recall. Also
+//! acquires the delegation of a directory that other clients use, for one *time slice* at a time.
 //!
 //! A failure here only costs speed: the create goes to the server. The background tasks hold no strong reference while
 //! they wait.
@@ -20,15 +21,15 @@ use tokio::time::{sleep, timeout};
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 const RENEW_MS: u64 = 500;
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The servers may have been upgraded by then.
+/// The delay before announcing a burst again to servers that were too old. They may have been upgraded by then.
 const UNSUPPORTED_MS: u64 = 60_000;
-/// The pause after a burst that cost readers more than it saved.
+/// The delay before the next burst, after one that cost readers more than it saved the writer.
 const READERS_FIRST_MS: u64 = 3_000;
-/// A time slice outlasts a handover, which takes about six round trips.
+/// How many round trips a mount keeps an acquired directory. That must exceed a handover, which takes about six.
 const SLICE_TRIPS: u64 = 12;
 const MIN_SLICE_MS: u64 = 100;
 const MAX_SLICE_MS: u64 = 500;
-/// A slice ends early after this long without a create, plus two round trips.
+/// An acquired directory is given up early after this long without a create, plus two round trips.
 const SLICE_IDLE_MS: u64 = 20;
 
 #[derive(Default)]
@@ -83,8 +84,8 @@ impl Meta {
         loaded
     }
 
-    /// Holds the writer back during a pause for readers. A create must not wait instead: it holds the kernel's lock on
-    /// the directory, which the recall needs.
+    /// Delays `close` while this mount pauses for other clients' reads. Delaying a create instead would hold the
+    /// kernel's lock on the directory, which the recall needs.
     pub async fn after_close(&self, file: Ino, timeout: &WaitLimit) {
         let now_ms = monotonic_ms();
         if !self.bursts.policy().readers.is_open(now_ms) {
@@ -100,7 +101,8 @@ impl Meta {
         }
     }
 
-    /// Fetches what local creates need. Unlike a listing, fingerprints are small and recall no other mount's files.
+    /// Fetches the attributes and name fingerprints that local creates need. Unlike a listing, fingerprints are small
+    /// and recall no other mount's files.
     async fn load_for_creates(&self, dir: Ino, timeout: &WaitLimit) -> Result<(), FsError> {
         let (client, leases) = (self.context.client(), self.context.leases());
         if leases.is_delegated(&Lease::Dir(dir))
@@ -178,7 +180,7 @@ async fn run_slice(meta: Weak<Meta>, dir: Ino, trip_ms: u64) -> Option<()> {
     Some(())
 }
 
-/// Returns the server's refusal, if any. The server's timeouts make up for a call that is dropped.
+/// Sends a burst call, and returns the server's refusal, if any. The server's timeouts make up for a lost call.
 async fn send(meta: &Weak<Meta>, call: Burst) -> Option<Refusal> {
     let submitted = meta.upgrade()?.context.client().submit_modified(Extension::CARRIER, Extension::Burst(call));
     let error: CallError = timeout(CALL_TIMEOUT, submitted).await.ok()?.err()?;

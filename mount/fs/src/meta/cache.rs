@@ -119,11 +119,11 @@ pub struct Inner {
     changing_any: u32,
     attrs: BytesLru<Ino, CachedAttr>,
     dirs: BytesLru<Ino, CachedDir>,
-    /// Set with `offline_reads`.
+    /// The last known names, regardless of leases. Set with `offline_reads`.
     last_names: Option<LastNames>,
     maps: BytesLru<Ino, CachedMap>,
     xattrs: BytesLru<Ino, (Lease, LeaseSpan, Xattrs)>,
-    /// Needs no lease: symlinks never change, and inode numbers are never reused.
+    /// Symlink targets. They need no lease: symlinks never change, and inode numbers are never reused.
     targets: BytesLru<Ino, Bytes>,
 }
 
@@ -131,7 +131,7 @@ struct CachedAttr {
     attr: Attr,
     /// The log position of the reply that supplied the attributes.
     at: Position,
-    /// `None` without a lease. Only callers that accept stale attributes then get them.
+    /// The lease under which the attributes are valid. With `None`, only callers that accept stale attributes get them.
     span: Option<(Lease, LeaseSpan)>,
 }
 
@@ -143,7 +143,7 @@ struct CachedDir {
     changed_at: Position,
     /// The part of the listing that is cached without a gap.
     listed: ListedRange,
-    /// Set once the directory turns out to be large.
+    /// Prefetch state, set once the directory turns out to be large.
     large: Option<Box<LargeDir>>,
     /// The memory that `names` takes.
     bytes: usize,
@@ -340,12 +340,12 @@ impl Cache {
         }
     }
 
-    /// The current span of the lease on a file's content.
+    /// Identifies the current uninterrupted period of the lease on a file's content.
     pub fn content_span(&self, leases: &Leases, ino: Ino) -> Option<LeaseSpan> {
         self.inner().lease_spans.span(leases, &Lease::Content(ino))
     }
 
-    /// The current span of the lease on a directory.
+    /// Identifies the current uninterrupted period of the lease on a directory.
     pub fn dir_lease(&self, leases: &Leases, dir: Ino) -> Option<LeaseSpan> {
         self.inner().lease_spans.span(leases, &Lease::Dir(dir))
     }
@@ -509,7 +509,7 @@ impl Inner {
         self.dirs.get(&dir).filter(|known| known.span == span)
     }
 
-    /// The lease's current span, or `None` while a change in flight affects it.
+    /// The lease's current [`LeaseSpan`], or `None` while a change in flight affects the lease.
     fn span(&self, leases: &Leases, lease: &Lease) -> Option<LeaseSpan> {
         if self.is_changing(lease) { None } else { self.lease_spans.span(leases, lease) }
     }

@@ -202,7 +202,7 @@ impl Meta {
         Ok(version)
     }
 
-    /// The current span of the lease on a file's content, if the lease is valid.
+    /// Identifies the current uninterrupted period of the lease on a file's content, if the lease is valid.
     pub fn content_span(&self, ino: Ino) -> Option<LeaseSpan> {
         self.cache.content_span(self.context.leases(), ino)
     }

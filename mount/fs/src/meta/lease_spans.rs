@@ -13,7 +13,7 @@ use proto::message::Lease;
 pub struct LeaseSpan(u64);
 
 impl LeaseSpan {
-    /// For an entry that only offline reads may use. No lease has this span.
+    /// Marks a cache entry that only offline reads may use. No lease has this span.
     pub(super) const ENDED: LeaseSpan = LeaseSpan(0);
 }
 

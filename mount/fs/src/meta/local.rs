@@ -120,6 +120,7 @@ pub struct Plan<T> {
     pub(super) on_refused: Option<OnRefused>,
     pub(super) inodes: Vec<(Ino, Effect)>,
     pub(super) names: Vec<(Ino, Name, Target)>,
+    /// The inode that the change creates.
     pub(super) made: Option<Attr>,
     pub(super) extent_change: Option<ExtentChange>,
     /// The quota reservation for the inode or bytes that the change adds.
@@ -189,13 +190,13 @@ impl LocalChanges {
         }
     }
 
-    /// Call it under the cache's lock, so that the queue stays in request order.
+    /// Queues a change to await its reply. Call this under the cache's lock, so that the queue stays in request order.
     fn add(&self, sent: SentChange) {
         self.progress.send_modify(|progress| progress.begin(sent.submitted.order(), sent.extent_change.as_ref()));
         self.sent().sent.push_back(sent);
     }
 
-    /// Lock order: the cache, then this queue.
+    /// Locks the reply queue. Lock order: the cache, then this queue.
     fn sent(&self) -> MutexGuard<'_, ReplyQueue> {
         // Poisoning is harmless: every update leaves the queue consistent.
         self.sent.lock().unwrap_or_else(PoisonError::into_inner)
@@ -373,7 +374,7 @@ impl Meta {
     }
 
     /// Empties a file without a delegation and without waiting for the reply, as a write does. `change` has size 0.
-    /// Returns the new attributes and the request's order.
+    /// Returns the new attributes and the request's sequence number.
     pub async fn truncate_undelegated(
         self: &Arc<Self>,
         ino: Ino,

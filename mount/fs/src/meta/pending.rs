@@ -132,7 +132,7 @@ impl Pending {
         later.map(|(_, effect)| effect.apply(attr)).count() > 0
     }
 
-    /// Whether a change after `order` has touched an inode.
+    /// Whether a change after the request numbered `order` has touched an inode.
     pub fn has_touched(&self, ino: Ino, order: u64) -> bool {
         self.attrs.get(&ino).is_some_and(|effects| effects.back().is_some_and(|(at, _)| *at > order))
     }
@@ -149,7 +149,7 @@ impl Pending {
         (*last > order).then_some(*target)
     }
 
-    /// Names of a directory that changes after `order` have touched, as they are now.
+    /// A directory's names that were changed after the request numbered `order`, with their current targets.
     pub fn names_of(&self, dir: Ino, order: u64) -> Vec<(Cursor, Target)> {
         let first = Cursor { hash: 0, name: proto::Name::new(b"\x01").expect("one byte is a name") };
         let names = self.names.range((dir, first)..).take_while(move |((of, _), _)| *of == dir);

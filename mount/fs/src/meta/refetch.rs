@@ -1,6 +1,6 @@
 //! With `offline_reads`, fetches in the background the metadata that this mount's own changes have made unknown.
 //!
-//! Other mounts fetch it on its next use, but during an outage that is too late.
+//! Without that option, the mount fetches metadata on its next use, which is too late during an outage.
 
 use super::Meta;
 use super::cache::covering_lease;

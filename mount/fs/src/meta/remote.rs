@@ -201,7 +201,7 @@ impl Meta {
         Ok(())
     }
 
-    /// Returns the number of bytes copied.
+    /// Copies a range on the server. Returns the number of bytes copied.
     pub async fn copy_remotely(
         self: &Arc<Self>,
         from: proto::message::Range,
@@ -247,7 +247,8 @@ impl Meta {
         self.await_change(Op::Upload(upload), |op| self.context.client().submit_modified(op, modifier), timeout).await
     }
 
-    /// After an error, the change is either withdrawn or reported as a failed call.
+    /// Submits a change and waits for its reply. After an error, the change is either withdrawn or reported as a failed
+    /// call.
     async fn await_change(
         self: &Arc<Self>,
         op: Op,

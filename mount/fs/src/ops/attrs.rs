@@ -214,7 +214,7 @@ impl Fs {
             atime: attr.atime,
             mtime: attr.mtime,
             ctime: attr.ctime,
-            // Other users must not open this machine's devices to anyone.
+            // Hide device numbers in shares, or a member could give anyone access to this machine's devices.
             rdev: if attr.ino.namespace().is_share() { 0 } else { attr.rdev },
             covering: None,
         }

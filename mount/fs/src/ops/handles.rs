@@ -17,6 +17,7 @@ pub struct Handles {
 }
 
 impl Handles {
+    /// An empty table whose handle numbers differ from those of every other `generation`.
     pub fn of_generation(generation: u64) -> Handles {
         Handles { next: AtomicU64::new(generation << 40), ..Handles::default() }
     }

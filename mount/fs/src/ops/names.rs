@@ -59,7 +59,7 @@ impl Fs {
         Some(Stat { covering: None, ..self.stat(&volume.meta().last_attr(ino)?) })
     }
 
-    /// An entry that a lease covers.
+    /// A name's cached attributes, if a valid lease covers them.
     pub fn cached_entry(&self, dir: Ino, name: &Name) -> Option<Attr> {
         let Found::Entry(attr) = self.volume(dir).meta().cached_name(dir, name)? else { return None };
         Some(attr)
@@ -244,7 +244,8 @@ impl Fs {
         Ok(self.stat(&attr))
     }
 
-    /// Sends writes first: the new name must show the whole file, and the replaced file may be open.
+    /// Sends both files' writes before a rename: the new name must show the whole file, and the replaced file may be
+    /// open.
     pub(super) async fn before_rename(
         &self,
         from: (Ino, &Name),

@@ -74,7 +74,7 @@ impl Fs {
         Some((entries.into_iter().map(shown).collect::<Option<_>>()?, is_end))
     }
 
-    /// Reports no holes, as lseek(2) allows.
+    /// `SEEK_DATA` and `SEEK_HOLE` during an outage. Reports no holes, as lseek(2) allows.
     pub(super) fn stale_seek(&self, ino: Ino, offset: u64, what: Seek) -> Option<Result<Option<u64>, FsError>> {
         let size = self.stale_stat(ino)?.size;
         Some(Ok((offset < size).then_some(if what == Seek::Data { offset } else { size })))

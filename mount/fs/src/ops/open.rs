@@ -89,7 +89,8 @@ impl Fs {
         self.root_volume().writer().enable_close_reports();
     }
 
-    /// A handle whose open(2) flags allow writing keeps its file unfinished, and keeps `kfs share` from moving it.
+    /// Records a handle as writable if its open(2) flags say so. While it is open, the change feed reports no close of
+    /// the file, and `kfs share` does not move it.
     pub fn note_access_mode(&self, handle: u64, flags: i32) {
         if flags & libc::O_ACCMODE != libc::O_RDONLY
             && let Ok(handle) = self.inner.handles.file(handle)

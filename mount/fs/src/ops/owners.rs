@@ -5,7 +5,7 @@ use crate::error::FsError;
 use proto::message::{Attr, FileKind, Owner};
 
 impl Fs {
-    /// An unprivileged mount stores no user but its own.
+    /// The owner to store for `uid`. An unprivileged mount stores no user but its own.
     pub(super) fn stored_uid(&self, uid: u32) -> Result<Owner, FsError> {
         let owners = &self.config().owners;
         match owners.keep_numbers {
@@ -15,7 +15,7 @@ impl Fs {
         }
     }
 
-    /// The kernel has checked that the caller may choose this group.
+    /// The group to store for `gid`. The kernel has checked that the caller may choose this group.
     pub(super) fn stored_gid(&self, gid: u32) -> Owner {
         let owners = &self.config().owners;
         if !owners.keep_numbers && gid == owners.gid { Owner::Namespace } else { Owner::Number(gid) }
@@ -37,7 +37,8 @@ impl Fs {
         }
     }
 
-    /// The bits of `umask=`, and those that would pass a secondary group's rights to the group shown in its place.
+    /// The mode bits to hide: those of `umask=`, and those that would pass a secondary group's rights to the group
+    /// shown in its place.
     pub(super) fn hidden_mode_bits(&self, attr: &Attr) -> u32 {
         let umask = self.config().owners.umask;
         match (attr.uid, attr.gid) {

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 /// How long a reply about the past is used. A purge or a revocation shows after this time.
 pub const PAST_TTL: Duration = Duration::from_secs(1);
 const PAGE_EXTENTS: u32 = 256;
-/// The directories of the longest path.
+/// The most directories that a path can have.
 const MAX_DEPTH: usize = 2048;
 
 /// A filesystem at a mark, for one call.
@@ -64,7 +64,8 @@ impl Fs {
 }
 
 impl Past<'_> {
-    /// A live directory as it was; if it is newer, the directory that had its name. Never one outside the mount.
+    /// Finds a live directory at the mark or, if it did not exist yet, the directory that had its name. The result is
+    /// never outside the mount.
     pub async fn find_dir(&self, live: u64) -> Result<Attr, FsError> {
         let (mut dir, mut names) = (self.fs.ino(live), Vec::new());
         let found = loop {
@@ -101,7 +102,8 @@ impl Past<'_> {
         entry(self.view(View::Getattr { ino }).await?, "getattr")
     }
 
-    /// A program or device that was removed for safety must not keep its privileges here.
+    /// Attributes without a file's setuid, setgid and device number. A program or device that was removed for safety
+    /// must not keep its privileges here.
     pub fn stat(&self, attr: &Attr) -> Stat {
         let stat = self.fs.stored_stat(attr);
         Stat { mode: if attr.kind == FileKind::Dir { stat.mode } else { stat.mode & !0o6000 }, rdev: 0, ..stat }
@@ -229,7 +231,7 @@ impl Past<'_> {
 }
 
 impl PastFile {
-    /// As much of a range as the page has.
+    /// The extents of `from..to`, as far as the fetched page covers them.
     fn parts(&self, from: u64, to: u64) -> Vec<Part> {
         self.extents.parts(from, to.min(self.known.end).max(from)).unwrap_or_default()
     }

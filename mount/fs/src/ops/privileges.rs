@@ -132,7 +132,8 @@ impl Fs {
         Ok(SetAttr { mode: Some(mode), ..set })
     }
 
-    /// A caller outside the file's group clears setgid even if the group may not execute the file.
+    /// The mode with setuid and setgid cleared. A caller outside the file's group clears setgid even if the group may
+    /// not execute the file.
     fn mode_without_setid(&self, attr: &Attr, is_in_group: impl FnOnce(u32) -> bool) -> u32 {
         let mode = without_setid(attr.mode);
         if mode & SETGID == 0 || is_in_group(self.stat(attr).gid) { mode } else { mode & !SETGID }

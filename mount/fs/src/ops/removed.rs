@@ -8,7 +8,7 @@ use kfs_client::{OpenInode, WaitLimit};
 use proto::message::{FileKind, Refusal};
 use proto::{Ino, Name};
 
-/// Outdated parents can form a cycle.
+/// Bounds the walk to the root, because outdated parents can form a cycle.
 const MAX_DEPTH: usize = 4096;
 
 impl Fs {

@@ -11,7 +11,7 @@ use proto::{Name, Position};
 
 #[derive(Default)]
 pub struct Scanned {
-    /// Each with the position of the last change to its content.
+    /// The entries, each with the log position of the last change to its content.
     pub entries: Vec<(Name, Stat, Position)>,
     /// The offset of the next page.
     pub next: Option<u64>,

@@ -109,7 +109,7 @@ impl Fs {
         failure.map_or(Ok(()), Err)
     }
 
-    /// A memory mapping keeps its file open.
+    /// Whether any file is open, memory-mapped, or has unacknowledged writes.
     pub fn has_open_files(&self) -> bool {
         !self.root_volume().writer().all_files().is_empty()
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// A reply this recent, usually to the same open, shows that the server is reachable.
 const RECENT_REPLY: Duration = Duration::from_millis(250);
-/// The largest write that the kernel sends.
+/// The quota to reserve before a truncation: the largest write that the kernel sends.
 const FIRST_WRITE_BYTES: usize = 1 << 20;
 
 impl Fs {
@@ -41,8 +41,8 @@ impl Fs {
         self.volume(ino).writer().file(ino).is_some_and(|file| file.has_writers())
     }
 
-    /// Fails a save during an outage, while the old content is intact. The round trip takes the place of the first
-    /// write's reservation, or of the truncation's own.
+    /// Checks that the server replies, so that a save during an outage fails while the old content is intact. This
+    /// round trip replaces the one that the first write's reservation, or the truncation, would need.
     async fn probe_server(&self, ino: Ino, timeout: &WaitLimit) -> Result<(), FsError> {
         let volume = self.volume(ino);
         let client = volume.client();

@@ -28,7 +28,7 @@ impl Fs {
         }
     }
 
-    /// One extent for each chunk of a step, including this mount's latest writes.
+    /// One extent for each chunk in the [`STEP_BYTES`] from `offset`, including this mount's latest writes.
     async fn step(&self, handle: &FileHandle, offset: u64, timeout: &WaitLimit) -> Result<Vec<Extent>, FsError> {
         let (ino, volume) = (handle.ino(), self.volume(handle.ino()));
         volume.writer().wait_acknowledged(handle.file(), timeout).await?;

@@ -31,7 +31,7 @@ pub struct WriteBatch {
     pub known: SessionPosition,
     /// The data was appended, so the server places it at the file's actual end.
     pub append: bool,
-    /// The span of the content lease in which the append's offset was determined.
+    /// The uninterrupted period of the content lease in which the append's offset was determined.
     pub end_span: Option<LeaseSpan>,
     /// Set for a write without a quota reservation. The batch gets its own request, whose result is sent here.
     pub through: Option<WriteThroughSender>,
@@ -41,7 +41,7 @@ pub struct WriteBatch {
 }
 
 impl WriteBatch {
-    /// Whether the parts' offsets are certain. Those of an append are certain only within the same lease span.
+    /// Whether the parts' offsets are certain. An append's are only if the content lease has been held throughout.
     pub fn has_known_offset(&self, span: Option<LeaseSpan>) -> bool {
         !self.append || span.is_some() && self.end_span == span
     }

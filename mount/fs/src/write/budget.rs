@@ -16,7 +16,7 @@ pub fn buffer_cost(bytes: usize, ranges: usize) -> usize {
 
 pub struct Budget {
     used: AtomicUsize,
-    /// The use of all volumes of the mount, which `limit` bounds.
+    /// The buffer space that all volumes of the mount use together, which `limit` bounds.
     pool: Arc<AtomicUsize>,
     limit: usize,
     freed: Notify,

@@ -11,11 +11,11 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// A report ends the current batch of changes, so it waits for more closes.
+/// How long a close report waits for more closes, because sending it ends the current batch of changes.
 const DELAY: Duration = Duration::from_millis(50);
 /// The pause after a report when no change feed needs it.
 const NO_FEED_PAUSE: Duration = Duration::from_secs(2);
-/// The servers may have been upgraded by then.
+/// The pause after servers were too old for a close report. They may have been upgraded by its end.
 const UNSUPPORTED_PAUSE: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -25,14 +25,15 @@ pub(super) struct Closes {
     calls: Mutex<Vec<Position>>,
 }
 
-/// A call that creates or truncates a file without a handle. No report covers its change before it is dropped.
+/// A guard for a call that creates or truncates a file without a handle. No close report covers that change until the
+/// guard is dropped.
 pub struct PathWrite<'a> {
     closes: &'a Closes,
     seen: Position,
 }
 
 impl Writer {
-    /// Sends the first report, from which on the server expects them.
+    /// Starts reporting closed files to the change feed. The first report tells the server to expect more.
     pub fn enable_close_reports(self: &Arc<Self>) {
         let (sender, due) = mpsc::channel(1);
         if self.context.client().pinned().is_none() && self.closes.due.set(sender).is_ok() {
@@ -44,19 +45,21 @@ impl Writer {
         self.closes.due.get().is_some()
     }
 
+    /// Keeps close reports from covering a create or truncation until the guard is dropped.
     pub fn path_write(&self) -> PathWrite<'_> {
         let seen = self.seen();
         self.closes.calls().push(seen);
         PathWrite { closes: &self.closes, seen }
     }
 
-    /// The position is read first, so a file that is opened meanwhile changes after it.
+    /// Reports which files are still being written. The log position is read first, so the changes to a file that is
+    /// opened meanwhile come after that position.
     fn report(&self) -> Submitted {
         let latest = self.seen();
         let seen = self.closes.calls().iter().copied().fold(latest, Position::min);
         let writing = self.files.all().into_iter().filter(|file| file.state().is_unfinished);
         let mut files = Vec::from_iter(writing.map(|file| file.ino));
-        // The server closes no file above the end of a full list.
+        // If the list is full, the server treats no file with a higher inode number as closed.
         files.sort_unstable();
         files.truncate(FeedRequest::MAX_FILES);
         self.context.client().report_writing(files, seen)

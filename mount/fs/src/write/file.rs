@@ -63,7 +63,7 @@ pub struct State {
     pub(super) only_in: Option<SessionId>,
     /// The client's session and last seen log position at the oldest dirty write, for conflict detection.
     pub(super) known: SessionPosition,
-    /// The span of the content lease in which the offset for appends was determined.
+    /// The uninterrupted period of the content lease in which the offset for appends was determined.
     pub(super) end_span: Option<LeaseSpan>,
     /// The time of the oldest dirty write. `written` is that of the newest.
     pub(super) dirty_since: Option<Instant>,

@@ -26,7 +26,7 @@ pub struct FileHandle {
     lost: LostFlag,
     /// Tracks which of the file's write-back errors this handle has reported.
     pub(super) failure_cursor: FailureCursor,
-    /// Confirmed by the first use of this handle.
+    /// Whether the kernel has dropped stale pages for this open. The handle's first use confirms that.
     dropped: PagesDropped,
 }
 
@@ -68,7 +68,7 @@ impl FileHandle {
         self.file.ino
     }
 
-    /// Whether it was opened with `O_APPEND`.
+    /// Whether the handle was opened with `O_APPEND`.
     pub fn appends(&self) -> bool {
         self.append
     }
@@ -82,7 +82,7 @@ impl FileHandle {
         self.write_access.get_or_init(|| access);
     }
 
-    /// The file is unfinished while this handle is open.
+    /// Counts the handle as a writer, so the change feed reports no close of the file while it is open.
     pub fn set_writable(&self) {
         let mut state = self.file.state();
         state.writers += u32::from(!self.is_writable.swap(true, Ordering::Relaxed));

@@ -1,6 +1,6 @@
 //! Maps the pages for a large write with one system call, which costs a third less than a fault for each.
 
-/// Smaller buffers mostly reuse memory that is mapped.
+/// The smallest write whose pages are mapped in advance. Smaller buffers mostly reuse memory that is mapped.
 const MIN_BYTES: usize = 128 << 10;
 
 pub fn extend(buffer: &mut Vec<u8>, data: &[u8]) {

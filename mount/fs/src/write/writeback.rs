@@ -33,7 +33,7 @@ const MAX_DIRTY_AGE: Duration = Duration::from_millis(500);
 /// With this many of a file's requests in flight, dirty data accumulates instead. Otherwise, during an outage, each
 /// line of a log would take a slot in the bounded request queue.
 const MAX_IN_FLIGHT: usize = 64;
-/// Uploaded batches are committed once they total this size, without waiting for more.
+/// Uploaded batches get their write request once they total this size, without waiting for more.
 const COMMIT_BYTES: usize = 8 << 20;
 
 /// The kernel splits a write after a partly cached page. Larger page sizes are multiples of this.
@@ -443,6 +443,7 @@ impl Writer {
         }
     }
 
+    /// Turns all dirty ranges into write batches that are due. Returns the number of the last batch.
     pub(super) fn take_all(self: &Arc<Self>, file: &Arc<File>, state: &mut State) -> u64 {
         let append = state.dirty.is_appended();
         let segments = state.dirty.take_all();
@@ -471,7 +472,8 @@ impl Writer {
         self.context.client().somebody_waits();
     }
 
-    /// Sets the mtime of buffered data to now. Returns false if there is none, or if its position is in doubt.
+    /// Sets the mtime of dirty data to now. Returns false if there is none, or if another client may have moved or
+    /// overwritten an unacknowledged write.
     pub fn touch_dirty(&self, file: &File) -> bool {
         let mut state = file.state();
         if state.dirty.is_empty() || state.is_in_doubt(|| self.meta.content_span(file.ino)) {

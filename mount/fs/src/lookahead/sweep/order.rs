@@ -33,7 +33,7 @@ pub struct Prediction {
 }
 
 impl Orders {
-    /// `files` is in listing order.
+    /// Sorts the files with the same types as `recent` into each order. `files` must be in listing order.
     pub fn new(mut files: Vec<ListedFile>, recent: &[Ino]) -> Orders {
         let mut types = Vec::from_iter(files.iter().filter(|file| recent.contains(&file.ino)).map(file_type));
         types.sort_unstable();
@@ -75,7 +75,8 @@ impl Order {
         }
     }
 
-    /// Counts adjacent files against gaps. That ignores the sequence of the reads, which parallel workers shuffle.
+    /// Predicts the next files if the recent ones are mostly adjacent in this order. Adjacency ignores the sequence of
+    /// the reads, which parallel workers shuffle.
     fn predict(&self, recent: &[Ino], count: usize) -> Option<Prediction> {
         let current = *self.ranks.get(recent.last()?)?;
         let ranks = Vec::from_iter(recent.iter().filter_map(|ino| self.ranks.get(ino).copied()));

@@ -11,7 +11,7 @@ const RECENT_FILES: usize = 8;
 const MAPS_PER_STEP: usize = 8;
 /// Reading one file completely predicts the same for files of up to this multiple of its size.
 const SIZE_FACTOR: u64 = 4;
-/// A program that reads more of each file needs read-ahead within the file.
+/// Up to this many bytes per file, a program counts as reading only headers, and gets no read-ahead within a file.
 const MAX_HEAD_BYTES: u64 = 1 << 20;
 /// New files and file types cause at most this many sorts per interval.
 const MAX_SORTS: u32 = 4;
@@ -20,7 +20,7 @@ const SORT_INTERVAL_MS: u64 = 10_000;
 /// One program's progress through the files of a directory.
 #[derive(Default)]
 pub struct Sweep {
-    /// The newest is last.
+    /// The recently read files, newest last.
     recent: VecDeque<Visit>,
     orders: Orders,
     sorts: u32,
@@ -92,7 +92,7 @@ impl Sweep {
         }
     }
 
-    /// Returns the files that were not expected before.
+    /// Updates the list of upcoming files, and returns those that are new to it.
     fn predict(&mut self, recent: &[Ino]) -> Vec<Ino> {
         let Some(prediction) = self.orders.predict(recent, RECENT_FILES * MAPS_PER_STEP) else {
             self.confidence = 0;
@@ -123,7 +123,7 @@ impl Sweep {
             let wanted = file.size.min(each.next_multiple_of(chunk));
             let end = if wanted <= budget { wanted } else { budget / chunk * chunk };
             if end > file.requested_bytes {
-                // The lease on its map may have ended.
+                // Request the extent map again, because its lease may have ended.
                 prefetch.maps.push(file.ino);
                 prefetch.ranges.push((file.ino, file.requested_bytes..end));
                 file.requested_bytes = end;
@@ -132,7 +132,7 @@ impl Sweep {
         }
     }
 
-    /// The largest earlier file tells best whether the program reads files to their end.
+    /// How much of each file the program will probably read. The largest earlier file is the best evidence.
     fn bytes_per_file(&self) -> u64 {
         match self.recent.iter().rev().skip(1).max_by_key(|visit| visit.size) {
             Some(visit) if visit.read_bytes >= visit.size => visit.size.saturating_mul(SIZE_FACTOR),

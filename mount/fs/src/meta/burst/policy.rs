@@ -6,13 +6,16 @@ use std::collections::VecDeque;
 
 /// Creates in quick succession that start a burst, or make a time slice worthwhile.
 const MIN_CREATES: u64 = 4;
-/// Under a delegation there is no hurry, and a handful of files should not keep readers from caching.
+/// The creates that start a burst under a delegation. There is no hurry then, and a handful of files should not keep
+/// readers from caching.
 const MIN_DELEGATED_CREATES: u64 = 16;
+/// The longest gap between the creates that start a burst.
 const START_GAP_MS: u64 = 50;
+/// A burst ends after this long without a create.
 const END_GAP_MS: u64 = 250;
-/// Both gaps grow by the round trips of a file in a shared directory.
+/// The round trips per new file in a contended directory, which are added to [`START_GAP_MS`] and [`END_GAP_MS`].
 const TRIPS_PER_FILE: u64 = 8;
-/// The most creates between two attempts to acquire.
+/// The most creates between two attempts to acquire a directory's delegation.
 const MAX_BACKOFF: u32 = 32;
 /// Up to this many flush requests between two renewals never end a burst.
 const MIN_FLUSHES: u64 = 4;
@@ -74,7 +77,7 @@ impl Policy {
         self.current.filter(|_| now_ms <= self.active_ms + END_GAP_MS + TRIPS_PER_FILE * trip_ms)
     }
 
-    /// Called for a create without a delegation. A single one is cheaper on the server.
+    /// Whether to request the delegation for a create that has none. A single create is cheaper on the server.
     pub fn should_acquire(&mut self, dir: Ino) -> bool {
         self.unloaded = Some(dir);
         if !self.missed.contains(&dir) {
@@ -90,8 +93,8 @@ impl Policy {
         is_due
     }
 
-    /// Called for a create with a delegation. True once if the server granted it unrequested, so the names are not
-    /// cached.
+    /// Whether a delegated create must fetch the directory's names first. True once after the server has granted the
+    /// delegation unrequested.
     pub fn should_load(&mut self, dir: Ino) -> bool {
         self.current.is_some() && self.unloaded.take_if(|unloaded| *unloaded == dir).is_some()
     }
@@ -101,7 +104,8 @@ impl Policy {
         self.unloaded = None;
     }
 
-    /// Mounts that wait for each other's files gain nothing from slices. A refusal counts as a slice without creates.
+    /// Backs off from acquiring directories if the last time slice had few creates, as when mounts wait for each
+    /// other's files. A refused request counts as a slice without creates.
     pub fn slice_ended(&mut self, creates: u64) {
         (self.skips, self.backoff) =
             if creates >= MIN_CREATES { (0, 0) } else { (self.backoff, (2 * self.backoff).clamp(1, MAX_BACKOFF)) };

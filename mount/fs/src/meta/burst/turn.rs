@@ -6,12 +6,13 @@
 use proto::Ino;
 use std::collections::VecDeque;
 
-/// The flush requests that open the readers' turn. A single `stat` or a plain listing causes fewer.
+/// After this many flush requests in a row, readers may recall the delegation. A single `stat` or a plain listing
+/// causes fewer.
 const MIN_FLUSHES: u64 = 5;
 /// The longest gap within a series of flushes.
 const GAP_MS: u64 = 100;
 const GAP_TRIPS: u64 = 3;
-/// A pause covers the recall, the listing's requests and a `stat` of each entry.
+/// The parts of the writer's pause, which covers the recall, the listing's requests and a `stat` of each entry.
 const PAUSE_MS: u64 = 50;
 const PAUSE_TRIPS: u64 = 10;
 const ENTRIES_PER_MS: u64 = 5;
@@ -19,7 +20,7 @@ const MAX_PAUSE_MS: u64 = 750;
 /// A flush this soon after a pause comes from a reader that has not finished.
 const RESUME_MS: u64 = 60;
 const RESUME_TRIPS: u64 = 6;
-/// How long a turn waits for the recall, besides [`PAUSE_TRIPS`].
+/// How long the writer offers its delegation for recall, in addition to [`PAUSE_TRIPS`] round trips.
 const OFFER_MS: u64 = 750;
 /// Each millisecond of pause needs this many milliseconds of credit. Credit accrues with time, up to [`MAX_CREDIT_MS`].
 const PAUSE_COST: u64 = 6;
@@ -35,11 +36,13 @@ pub struct ReaderTurn {
     series: u64,
     flushed_ms: u64,
     offered_until_ms: u64,
-    /// A directory in which a create has had no delegation since the offer.
+    /// A directory in which a create has had no delegation since recalls were last allowed.
     missed: Option<Ino>,
     pause: Option<Pause>,
-    /// Rises while readers outlast their pauses: they may be distant, or the directory larger than it seems.
+    /// The shortest next pause. It rises while readers outlast the pauses: they may be distant, or the directory larger
+    /// than it seems.
     min_pause_ms: u64,
+    /// The earliest time at which readers may get another pause.
     earned_at_ms: u64,
 }
 
@@ -61,7 +64,7 @@ impl ReaderTurn {
         self.creates.truncate(MAX_DIRS);
     }
 
-    /// Takes the session's total of flushes. Returns whether it is the readers' turn.
+    /// Whether readers may recall the delegation now. `flushes` is the session's total of flush requests.
     pub fn poll(&mut self, now_ms: u64, trip_ms: u64, flushes: u64) -> bool {
         let new = flushes - self.flushes.replace(flushes).unwrap_or(flushes);
         if new > 0 && !self.is_open(now_ms) {
@@ -97,6 +100,7 @@ impl ReaderTurn {
         self.pause.filter(|pause| pause.dir == dir).map_or(0, |pause| pause.until_ms.saturating_sub(now_ms))
     }
 
+    /// Whether readers may recall the delegation now.
     pub fn is_open(&self, now_ms: u64) -> bool {
         now_ms < self.offered_until_ms || self.is_paused(now_ms)
     }

@@ -45,7 +45,7 @@ impl LastNames {
         self.usage.links.contains_key(&ino)
     }
 
-    /// `None` if the name is unknown.
+    /// A name's last known target; `None` if the name is unknown.
     pub fn target(&mut self, dir: Ino, name: &Cursor) -> Option<Target> {
         let dir = self.dirs.get(&dir)?;
         let target = dir.names.get(name).copied();
@@ -92,7 +92,7 @@ impl LastNames {
         });
     }
 
-    /// A new directory is complete without a listing.
+    /// Marks a new directory as fully known, which needs no listing.
     pub fn created(&mut self, dir: Ino) {
         self.update(dir, |dir, _| dir.listed_to = u64::MAX);
     }

@@ -6,7 +6,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// Parents cached at different times can form a cycle.
+/// Bounds the walk to the root, because parents cached at different times can form a cycle.
 const MAX_DEPTH: usize = 256;
 
 impl Cache {

@@ -73,6 +73,7 @@ impl Meta {
 }
 
 impl Inner {
+    /// Whether entries are kept without a lease, for `offline_reads`.
     pub(super) fn keeps_stale(&self) -> bool {
         self.last_names.is_some()
     }
@@ -90,7 +91,7 @@ impl Inner {
         last.or_else(|| self.dirs.get(&dir)?.target(name))
     }
 
-    /// Detaches an inode's entries from their leases.
+    /// Marks an inode's cached attributes, extent map and xattrs as stale, but keeps them for offline reads.
     pub(super) fn expire(&mut self, ino: Ino) {
         if let Some(known) = self.attrs.get(&ino) {
             known.span = None;

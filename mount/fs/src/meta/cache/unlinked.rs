@@ -32,7 +32,7 @@ impl Inner {
 
     fn evict_inode(&mut self, ino: Ino) {
         if self.last_names.as_ref().is_some_and(|names| names.refers_to(ino)) {
-            // Another mount has removed it, and offline listings still show it.
+            // Another mount has removed the inode, but offline listings still show it.
             return;
         }
         self.update_last_names(|names| names.remove_dir(ino));

@@ -114,7 +114,7 @@ impl CacheUpdate<'_> {
         }
     }
 
-    /// A new inode: a directory has no names yet, a file no content.
+    /// Caches a new inode as an empty directory or file.
     pub fn created(&mut self, attr: &Attr) {
         self.attr(attr);
         match attr.kind {
@@ -171,7 +171,7 @@ impl CacheUpdate<'_> {
         self.spans.get(&Lease::Dir(dir)).copied()
     }
 
-    /// A page of a listing: all names after `after` up to the last one.
+    /// Caches a page of a listing: all names from `after` to the page's last entry.
     pub fn page(&mut self, after: Option<&Cursor>, listing: &Listing) {
         let Listing { dir, entries, end } = listing;
         self.attr(dir);
@@ -231,7 +231,7 @@ impl CacheUpdate<'_> {
         }
     }
 
-    /// The first page of fingerprints of a directory of any size.
+    /// Caches the first page of name fingerprints, even if the directory is not large.
     pub fn first_fingerprints(&mut self, dir: Ino, page: &[u32], end: bool) {
         // Without `large`, the cache has dropped no name that was created since the request.
         if let Some(known) = self.dir(dir).filter(|known| known.large.is_none() && known.listed != ListedRange::All) {

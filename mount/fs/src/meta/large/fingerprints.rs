@@ -34,7 +34,7 @@ impl Fingerprints {
         self.missing_from.is_none_or(reach) && self.known.binary_search(&fingerprint).is_err()
     }
 
-    /// `None` if the set is complete or full.
+    /// The fingerprint at which the next page starts; `None` if the set is complete or full.
     pub fn next_page_start(&self) -> Option<u32> {
         self.missing_from.filter(|_| self.known.len() < MAX_FINGERPRINTS)
     }

@@ -65,7 +65,7 @@ impl Run {
         Some(Run { last: name.clone(), step, steps, ahead })
     }
 
-    /// Grows with the run, so wasted prefetches stay within a small multiple of the lookups.
+    /// How many names to prefetch. It grows with the run, so waste stays within a small multiple of the lookups.
     fn batch(&self) -> usize {
         (4 * self.steps).min(MAX_BATCH)
     }
