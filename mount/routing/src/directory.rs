@@ -7,15 +7,16 @@ use proto::{Ino, Name, Time};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
-/// Virtual inodes have numbers in namespace 0, which no user has.
+/// The inode number of `/Shared`. Virtual inodes have numbers in namespace 0, which no user has.
 pub const SHARED_DIR: u64 = 2;
-/// A link's number encodes its target, because the kernel caches targets by inode.
+/// The first inode number of the symlinks to `/Shared`. A link's number encodes its target, because the kernel caches
+/// targets by inode.
 const FIRST_LINK: u64 = 4;
 const FIRST_OWNER: u64 = 4096;
-/// The target of a deeper link would exceed `PATH_MAX`.
+/// The greatest depth of a symlink to `/Shared`. The target of a deeper link would exceed `PATH_MAX`.
 pub const MAX_LINK_DEPTH: u64 = 1360;
 
-/// Includes the inodes of `.kfs-history`.
+/// Whether the inode exists only in this mount, like those of `/Shared` and `.kfs-history`.
 pub fn is_virtual(ino: u64) -> bool {
     ino != ROOT && Ino(ino).namespace().0 == 0
 }
@@ -45,7 +46,7 @@ impl Directories {
         self.stat_with_target(ino, target(ino).as_deref().map(str::as_bytes))
     }
 
-    /// Without a target, the inode is a directory.
+    /// The attributes of a virtual symlink or, without `target`, of a virtual directory.
     pub fn stat_with_target(&self, ino: u64, target: Option<&[u8]>) -> Stat {
         let (kind, mode, size) = match target {
             Some(target) => (FileKind::Symlink, 0o777, target.len() as u64),
@@ -83,7 +84,8 @@ impl Directories {
         shares.iter().filter_map(child).collect()
     }
 
-    /// Opens no share: the kernel looks each entry up again before it uses the attributes.
+    /// Lists a virtual directory. This opens no share: the kernel looks each entry up again before it uses the
+    /// attributes.
     pub fn list(&self, dir: u64, after: u64, shares: &[ShareInfo]) -> Vec<DirEntry> {
         let mut entries =
             vec![self.entry(b".", dir, 1), self.entry(b"..", if dir == SHARED_DIR { ROOT } else { SHARED_DIR }, 2)];

@@ -45,8 +45,8 @@ impl ShareDirs {
         self.links.last_at(dir, name).is_some()
     }
 
-    /// Like any directory, a share's keeps its name during an outage. Otherwise the kernel would detach what is below
-    /// it.
+    /// Runs `lookup`, but falls back to the last known link to a share during an outage. After a failed lookup, the
+    /// kernel would detach everything below the share's directory.
     pub async fn or_last_known(
         &self,
         (dir, name): Place<'_>,
@@ -73,7 +73,7 @@ impl ShareDirs {
         Ok(self.links.resolve(dir, name, ino, timeout).await?.map(|link| self.last_stat(link)))
     }
 
-    /// Lets `ls -l` of the parent finish while an outage keeps the share from opening.
+    /// The last known attributes of a share's root during an outage, so that `ls -l` of its parent can finish.
     pub fn offline_stat(&self, ino: u64) -> Option<Stat> {
         let share = share_with_root(ino).filter(|_| self.volumes.root().serves_stale())?;
         let link = self.links.choices().get(share)?;
@@ -114,7 +114,8 @@ impl ShareDirs {
         lock(&self.redirects).target(ino).ok_or(FsError::refused(Refusal::Stale))
     }
 
-    /// The kernel marks a removed directory as dead, but a share's root lives on and needs a new kernel inode.
+    /// The inode's FUSE generation, which rises each time a share's directory is removed. The kernel marks a removed
+    /// directory as dead, but a share's root lives on and needs a new kernel inode.
     pub fn generation(&self, ino: u64) -> u64 {
         share_with_root(ino).map_or(0, |share| self.links.choices().removals(share))
     }
@@ -124,7 +125,7 @@ impl ShareDirs {
         self.remove_dir(place, timeout).await
     }
 
-    /// `rename` renames the stored entries.
+    /// Renames an entry where either name may be a share's directory. The future `rename` renames the stored entries.
     pub async fn rename(
         &self,
         [from, to]: [Place<'_>; 2],
@@ -152,7 +153,8 @@ impl ShareDirs {
         Ok(())
     }
 
-    /// A file that a member adds meanwhile stays in the share.
+    /// Removes an empty directory, or the link to an empty share. A file that a member adds meanwhile stays in the
+    /// share.
     async fn remove_dir(&self, place @ (dir, name): Place<'_>, timeout: &WaitLimit) -> Result<(), FsError> {
         let home = self.volumes.root();
         let Some(link) = self.link_at(place, timeout).await? else { return home.rmdir(dir, name, timeout).await };
@@ -180,7 +182,7 @@ impl ShareDirs {
         Ok(())
     }
 
-    /// For a closed share, the link supplies the owner and the times.
+    /// The last known attributes of a share's root. For a closed share, the link supplies the owner and the times.
     fn last_stat(&self, Link { share, stat, .. }: Link) -> Stat {
         let ino = Ino::root(share).0;
         let closed = Stat { ino, kind: FileKind::Dir, mode: 0o700, size: Attr::DIR_BYTES, covering: None, ..stat };

@@ -1,7 +1,7 @@
 //! Serves `.kfs-history`, the unlisted directory that shows its parent's past.
 //!
-//! A view has no session and no lease. The server therefore checks the mark and the user's access for every open, and
-//! for other calls after [`PAST_TTL`].
+//! A *view* is the tree below one entry of `.kfs-history`. It has no session and no lease, so the server checks the
+//! mark and the user's access for every open, and for other calls after [`PAST_TTL`].
 
 mod names;
 mod original;
@@ -34,18 +34,19 @@ pub const HISTORY_DIR: &[u8] = b".kfs-history";
 const ATTRS_BYTES: usize = 4 << 20;
 /// Names that a listing resolves at once.
 const RESOLVE_BATCH: usize = 32;
-/// Downloads tell readers apart by handle, so history handles must not collide with those of live files.
+/// The first handle number for history. Downloads tell readers apart by handle, so these must not collide with the
+/// handles of live files.
 const FIRST_HANDLE: u64 = 1 << 62;
-/// The upper half of the numbers that JavaScript represents exactly.
+/// The lowest `st_ino` of a past file. They use the upper half of the numbers that JavaScript represents exactly.
 const FIRST_VERSION_NUMBER: u64 = 1 << 52;
 
 pub struct HistoryDirs {
     volumes: Arc<Volumes>,
-    /// Set with the option `share_dirs`.
+    /// The user's links to shares. Set with the option `share_dirs`.
     links: Option<Arc<Links>>,
     views: Mutex<Views>,
     names: Names,
-    /// By inode number, with the time of the reply.
+    /// Cached attributes by inode number, with the time of the reply.
     attrs: Mutex<BytesLru<u64, (Attr, Instant)>>,
     handles: Mutex<HashMap<u64, (Arc<View>, Handle)>>,
     next_handle: AtomicU64,
@@ -64,12 +65,12 @@ struct Page {
     fetched: Instant,
 }
 
-/// An inode of a view, for one call.
+/// An inode in `.kfs-history`, resolved for one call.
 struct Node<'a> {
     view: Arc<View>,
     ino: Ino,
     live: Fs,
-    /// `None` for `.kfs-history` itself.
+    /// The tree at the inode's mark; `None` for `.kfs-history` itself.
     past: Option<Past<'a>>,
     timeout: &'a WaitLimit,
 }
@@ -121,8 +122,9 @@ impl HistoryDirs {
         Ok(FIRST_VERSION_NUMBER + hash % FIRST_VERSION_NUMBER)
     }
 
-    /// Old modes may be wider than today's, and those of former parents are not on the path. So the kernel is told
-    /// modes that admit only root and one user, who must own the directory both now and then.
+    /// A past inode's attributes, and how long the kernel may cache them. Old modes may be wider than today's, and
+    /// those of former parents are not on the path. So the kernel is told modes that admit only root and one user, who
+    /// must own the directory both now and then.
     pub async fn getattr(&self, number: u64, timeout: &WaitLimit) -> Result<(Stat, Duration), FsError> {
         let node = self.node(number, timeout).await?;
         let owners = node.live.config().owners;
@@ -255,11 +257,11 @@ impl HistoryDirs {
         Ok(Page { after, entries, is_last, fetched: Instant::now() })
     }
 
-    /// The top of the view that a name in `.kfs-history` selects.
+    /// The root of the past tree that a name in `.kfs-history` selects.
     async fn enter(&self, history_dir: &Node<'_>, name: &str, tid: Option<u32>) -> Result<Option<Stat>, FsError> {
         let View { namespace, live_dir, .. } = *history_dir.view;
         let sources = self.sources(history_dir).await?;
-        // The second attempt replaces a held state that has expired.
+        // Try again if the name's remembered mark has expired from history.
         for _ in 0..2 {
             let attempt = async {
                 let state = self.names.resolve(&sources, live_dir, name, tid, history_dir.timeout).await?;
@@ -286,7 +288,8 @@ impl HistoryDirs {
         Ok(Sources { live: &history_dir.live, original, has_share_dirs })
     }
 
-    /// An entry of a past directory. A link to a share stays a symlink if the share has no such state.
+    /// The attributes of an entry of a past directory. A link to a share stays a symlink if the share lacks that
+    /// version.
     async fn child(&self, dir: &Node<'_>, name: &Name, attr: Attr) -> Result<Stat, FsError> {
         let timeout = dir.timeout;
         if let Some((links, when)) = self.shares_in(&dir.view)
@@ -303,7 +306,7 @@ impl HistoryDirs {
         self.cache_attr(dir, attr)
     }
 
-    /// `Some` if the view shows links to shares as directories.
+    /// The links to shares and the version to show in them, if this past tree shows such links as directories.
     fn shares_in<'a>(&self, view: &'a View) -> Option<(&Links, &'a When)> {
         self.links.as_deref().zip(view.state.as_ref()?.in_shares.as_ref()).filter(|_| view.share.is_none())
     }
@@ -374,7 +377,8 @@ impl HistoryDirs {
     }
 }
 
-/// Only a reply to `getattr` can carry [`HistoryDirs::version_number`], so the kernel must send one for each `stat`.
+/// The kernel's TTL for past attributes: zero except for directories. Only a reply to `getattr` can carry
+/// [`HistoryDirs::version_number`], so the kernel must send one for each `stat`.
 pub fn past_attr_ttl(stat: &Stat, ttl: Duration) -> Duration {
     if stat.kind == FileKind::Dir { ttl } else { Duration::ZERO }
 }

@@ -20,8 +20,8 @@ pub async fn open(home: &Client, share: &ShareInfo, journals: Option<&JournalCon
     home.open_share(share.namespace, home.journal_config().cloned()).await
 }
 
-/// Sets `replayed` once the journals that were there at the start are settled. `shares` is `None` while the list is
-/// outdated.
+/// Periodically replays shares' orphaned journals. Sets `replayed` once those from before the start are handled.
+/// `shares` returns `None` while the list of shares is outdated.
 pub async fn watch(
     home: Client,
     journals: JournalConfig,

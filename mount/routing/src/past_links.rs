@@ -18,7 +18,7 @@ use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::sync::Mutex;
 
-/// In namespace 0, between the owners' directories and the redirects.
+/// This module's inode numbers: in namespace 0, between the owners' directories and the symlinks of `share_dirs`.
 const NUMBERS: Range<u64> = 1 << 30..1 << 31;
 const MAX_NODES: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
@@ -67,7 +67,7 @@ impl PastLinks {
         Ok(live.stat_with_target(ino, self.target(ino)?.as_deref()))
     }
 
-    /// `None` for a directory.
+    /// A symlink's target; `None` for a directory.
     pub fn target(&self, ino: u64) -> Result<Option<Bytes>, FsError> {
         Ok(match self.node(ino)? {
             Node::Link { target } => Some(target),
@@ -75,7 +75,7 @@ impl PastLinks {
         })
     }
 
-    /// `.kfs-history` itself lists nothing, because each share has its own versions.
+    /// Lists a version's symlinks. `.kfs-history` itself lists nothing, because each share has its own versions.
     pub fn list(
         &self,
         ino: u64,
@@ -115,7 +115,8 @@ impl Default for Nodes {
 }
 
 impl Nodes {
-    /// An evicted node gets a new number, because the kernel caches targets by inode.
+    /// Finds or assigns a node's inode number. An evicted node gets a new number, because the kernel caches targets by
+    /// inode.
     fn number(&mut self, node: Node) -> u64 {
         if let Some(&number) = self.numbers.get(&node) {
             self.by_number.promote(&number);

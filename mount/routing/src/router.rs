@@ -31,7 +31,7 @@ pub struct Router {
     directories: Directories,
     history: HistoryDirs,
     past_links: PastLinks,
-    /// Set with the option `share_dirs`.
+    /// Shows links to shares as directories. Set with the option `share_dirs`.
     dirs: Option<ShareDirs>,
     scope: Scope,
     /// Whether the root's listing includes `/Shared`.
@@ -44,9 +44,9 @@ pub struct Router {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scope {
     All,
-    /// A mount of a subdirectory must not expose folders from outside it.
+    /// Only shares whose links were read, because a mount of a subdirectory must not expose folders from outside it.
     Linked,
-    /// A mount of a share, or of the past.
+    /// No shares, as in a mount of a share or of the past.
     None,
 }
 
@@ -111,13 +111,15 @@ impl Router {
         if self.namespace(from) == self.namespace(to) { Ok(fs) } else { Err(RouteError::CrossShare) }
     }
 
-    /// After the last revocation, `mkdir -p` must not rebuild a share's path as a private directory.
+    /// The filesystem for a `mkdir`. Refuses the name of `/Shared` while the user has current or former shares, so that
+    /// `mkdir -p` cannot rebuild a revoked share's path as a private directory.
     pub fn for_mkdir(&self, dir: u64, name: &[u8]) -> Result<Fs, RouteError> {
         let is_reserved = self.leads_to_shares(dir, name) && !self.volumes.shares().is_empty();
         if is_reserved { Err(RouteError::Denied) } else { self.writable(dir) }
     }
 
-    /// A new link must not widen [`Scope::Linked`].
+    /// The filesystem for a new symlink. Under [`Scope::Linked`], refuses a link to a share, which would expose that
+    /// share.
     pub fn for_symlink(&self, dir: u64, target: &[u8]) -> Result<Fs, RouteError> {
         if self.scope == Scope::Linked && is_link_target(target) { Err(RouteError::Denied) } else { self.writable(dir) }
     }
@@ -208,7 +210,7 @@ impl Router {
         }
     }
 
-    /// `whiteout` owns the inode that `RENAME_WHITEOUT` creates.
+    /// Renames an entry, which may be a share's directory. `whiteout` owns the inode that `RENAME_WHITEOUT` creates.
     pub async fn rename(
         &self,
         fs: &Fs,
@@ -289,7 +291,8 @@ impl Router {
         }
     }
 
-    /// On the mount's root this covers the whole mount, because it is the call that `sync MOUNTPOINT` makes.
+    /// Syncs a directory. On the mount's root this covers the whole mount, because it is the call that `sync
+    /// MOUNTPOINT` makes.
     pub async fn fsyncdir(&self, (dir, handle): (u64, u64), timeout: &WaitLimit) -> Result<(), FsError> {
         let fs = self.nearest(dir);
         if dir != ROOT {
@@ -328,7 +331,8 @@ impl Router {
         Ok(entries)
     }
 
-    /// A failed lookup would make the kernel drop the entry, so during an outage only the calls after it fail.
+    /// Opens a share and returns its root's attributes, or `last` during an outage, because a failed lookup would make
+    /// the kernel drop the entry.
     async fn open_share_dir(&self, last: Stat, timeout: &WaitLimit) -> Result<(Stat, Duration), FsError> {
         let current = tokio::select! {
             biased;
@@ -367,7 +371,7 @@ impl Router {
         }
     }
 
-    /// `Some` if one of the names is a share's directory.
+    /// The `share_dirs` handler, if one of the names is a share's directory.
     fn dirs_at(&self, places: &[Place<'_>]) -> Option<&ShareDirs> {
         self.dirs.as_ref().filter(|dirs| places.iter().any(|place| dirs.is_at(*place)))
     }
@@ -376,7 +380,7 @@ impl Router {
         if ino == ROOT { self.volumes.root().client().namespace() } else { Ino(ino).namespace() }
     }
 
-    /// Whether the name leads to the shares, unless it exists.
+    /// Whether the name stands for `/Shared`, provided that no real entry has it.
     fn leads_to_shares(&self, dir: u64, name: &[u8]) -> bool {
         match self.scope {
             Scope::None => false,
@@ -385,6 +389,7 @@ impl Router {
         }
     }
 
+    /// Whether a stored entry has this name, and so hides the virtual one.
     async fn is_real(&self, dir: u64, name: &[u8], timeout: &WaitLimit) -> Result<bool, FsError> {
         let root = self.volumes.root();
         if root.client().is_offline() {
@@ -412,7 +417,9 @@ impl Router {
         Ok(Entry { stat: Some(self.directories.stat(ino)), attr_ttl: VIRTUAL_TTL, name_ttl })
     }
 
-    /// The kernel creates only names that a lookup has not found. A mount of the past must not show later states.
+    /// Looks up the virtual `.kfs-history`. It is absent for a call that creates this name, because the kernel creates
+    /// only names that a lookup has not found. It is also absent in a mount of the past, which must not show later
+    /// states.
     async fn lookup_history(&self, dir: u64, tid: u32, timeout: &WaitLimit) -> Result<Entry, FsError> {
         if self.volumes.root().client().pinned().is_some() || syscall::creates(tid, HISTORY_DIR).await {
             return Ok(Entry::default());
@@ -442,7 +449,8 @@ impl Router {
         Ok(Entry { stat: virtual_ino.map(|ino| self.virtual_stat(ino)).transpose()?, ..Entry::default() })
     }
 
-    /// Asks the server after a miss, because the announcement of a new share may be late or lost.
+    /// Searches the visible shares. Asks the server after a miss, because the announcement of a new share may be late
+    /// or lost.
     async fn find(&self, search: impl Fn(&[ShareInfo]) -> Option<u64>) -> Option<u64> {
         if let Some(ino) = search(&self.shown()) {
             return Some(ino);
@@ -451,6 +459,7 @@ impl Router {
         search(&self.shown())
     }
 
+    /// The shares that this mount lists.
     fn shown(&self) -> Vec<ShareInfo> {
         let is_in_scope = |share: &ShareInfo| self.scope == Scope::All || self.linked().contains(&share.namespace);
         self.volumes.shares().iter().filter(|share| is_visible(share) && is_in_scope(share)).cloned().collect()

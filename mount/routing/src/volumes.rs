@@ -25,7 +25,7 @@ const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
 /// Each open share has a session, a journal and a metadata cache. Only this many stay open for [`LONG_IDLE`].
 const KEPT_OPEN: usize = 8;
 const LONG_IDLE: Duration = Duration::from_secs(600);
-/// Longer than the kernel caches names and attributes.
+/// The idle time after which shares beyond [`KEPT_OPEN`] close. It exceeds the kernel's TTL for names and attributes.
 const SHORT_IDLE: Duration = Duration::from_secs(3);
 /// With `offline_reads`, this many shares with cached names stay open however long they are idle.
 const KEPT_FOR_OFFLINE: usize = 128;
@@ -73,7 +73,8 @@ pub fn share_config(home: &FsConfig, share: &Client) -> FsConfig {
 }
 
 impl Volumes {
-    /// Learns of shares only when a lookup misses, and never closes them. See [`Volumes::start`].
+    /// Creates the set without background tasks, unlike [`Volumes::start`]. It learns of shares only when a lookup
+    /// misses, and never closes them.
     pub fn new(root: Fs, journals: Option<JournalConfig>) -> Arc<Volumes> {
         Arc::new(Volumes {
             root,
@@ -123,7 +124,7 @@ impl Volumes {
         self.root.client().home()
     }
 
-    /// For reading the home's past. A mount of a share opens it on first use.
+    /// The home's filesystem, for reading its history. A mount of a share opens it on first use.
     pub async fn home_fs(&self, timeout: &WaitLimit) -> Result<Fs, FsError> {
         if !self.root.client().namespace().is_share() {
             return Ok(self.root.clone());
@@ -139,7 +140,7 @@ impl Volumes {
         self.root.set_kernel(self.kernel.get_or_init(|| kernel).clone());
     }
 
-    /// The last known list, including unfinished and former shares.
+    /// The last known list of shares, including unfinished and former ones.
     pub fn shares(&self) -> Arc<[ShareInfo]> {
         lock(&self.shares).clone()
     }
@@ -148,7 +149,7 @@ impl Volumes {
         self.share(namespace).is_some_and(|share| is_visible(&share))
     }
 
-    /// Keeps the last list if the server does not reply.
+    /// Reloads the list of shares. Keeps the last list if the server does not reply.
     pub async fn refresh(&self) {
         let load = async {
             let _ordered = self.refreshing.lock().await;
@@ -203,7 +204,7 @@ impl Volumes {
     /// Whether an ended mount of this user has left changes that no client has replayed yet.
     pub async fn has_orphaned_journals(&self) -> anyhow::Result<bool> {
         let Some(journals) = &self.journals else { return Ok(false) };
-        // A journal that another client is replaying does not show as left.
+        // Wait for the replay lock, because a journal that another client is replaying does not appear orphaned.
         let _turn = self.home().turn(journals).await?;
         let (home, dir) = (self.home().clone(), journals.dir.clone());
         Ok(!tokio::task::spawn_blocking(move || home.left_journals(&dir)).await??.is_empty())
@@ -250,7 +251,7 @@ impl Volumes {
         super::close(self.root.client()).await;
     }
 
-    /// A share that is closing may still be sending or saving its changes.
+    /// Waits for the shares that are closing, which may still be sending or saving their changes.
     async fn wait_for_closing(&self) {
         let gates = Vec::from_iter(lock(&self.slots).values().map(|slot| slot.gate.clone()));
         for gate in gates {
@@ -294,7 +295,8 @@ impl Volumes {
         opened
     }
 
-    /// A refused share was revoked, even if the announcement was lost.
+    /// Whether to reload the list of shares. A refused login means that a share was revoked, even if the announcement
+    /// was lost.
     fn needs_refresh(&self) -> bool {
         let is_suspect = self.is_outdated.load(Ordering::Relaxed)
             || self.open_shares().iter().any(|fs| fs.client().is_login_refused());

@@ -42,7 +42,7 @@ impl Choices {
         self.chosen.values().find(|link| link.is_at(dir, name)).cloned()
     }
 
-    /// Whether the link is the directory. `None` if that depends on where the chosen link is now.
+    /// Whether the link appears as its share's directory. `None` if that depends on where the chosen link is now.
     pub fn verdict(&mut self, link: &Link) -> Option<bool> {
         match self.chosen.get(&link.share).filter(|chosen| chosen.stat.ino == link.stat.ino) {
             Some(chosen) => chosen.is_at(link.dir, link.name.as_bytes()).then_some(true),
@@ -50,7 +50,8 @@ impl Choices {
         }
     }
 
-    /// Returns whether the link is the directory. The place of the link chosen so far must be current.
+    /// Considers a link as its share's directory, and returns whether it is chosen. The recorded location of the link
+    /// chosen so far must be current.
     pub fn offer(&mut self, link: Link) -> bool {
         if let Some(verdict) = self.verdict(&link) {
             return verdict;
@@ -85,7 +86,7 @@ impl Choices {
         self.chosen.remove(&share);
     }
 
-    /// For a directory that a program has removed through this mount.
+    /// Forgets a share's link and counts the removal, after a program has removed its directory through this mount.
     pub fn remove(&mut self, share: NamespaceId) {
         self.forget(share);
         *self.removals.entry(share).or_default() += 1;
@@ -95,12 +96,14 @@ impl Choices {
         self.removals.get(&share).copied().unwrap_or_default()
     }
 
+    /// Whether this symlink was rejected as its share's directory.
     pub fn has_lost(&self, ino: u64) -> bool {
         self.losers.contains(&ino)
     }
 }
 
-/// The lowest wins. Only whole seconds count, because `tar` rounds a copy's time down.
+/// A link's priority as its share's directory; the lowest wins. Only whole seconds count, because `tar` rounds a copy's
+/// time down.
 pub fn rank(link: &Stat) -> (bool, i64) {
     (link.mode != PRIMARY_LINK_MODE, link.mtime.secs)
 }
@@ -110,7 +113,7 @@ impl Link {
         self.stat.mode == PRIMARY_LINK_MODE
     }
 
-    /// After `cp -al`, nothing tells the original name from the copy.
+    /// Whether the symlink has several names. After `cp -al`, nothing tells the original name from the copy.
     pub fn has_hard_links(&self) -> bool {
         self.stat.nlink > 1
     }

@@ -52,7 +52,8 @@ impl Links {
         self.volumes.shares().iter().any(|share| self.is_own(share))
     }
 
-    /// For an inode of the home. A directory's count omits its shares, and 1 tells programs not to rely on it.
+    /// Caps the link count of a directory in the home at 1, which tells programs not to rely on it. The real count
+    /// omits the shares that appear as subdirectories.
     pub fn hide_link_count(&self, stat: &mut Stat) {
         if stat.kind == FileKind::Dir && self.has_shares() {
             stat.nlink = stat.nlink.min(1);
@@ -108,7 +109,7 @@ impl Links {
             return Ok(is_dir.then_some(link));
         }
         let _guard = self.lock_changes(timeout).await?;
-        // `rm -r` of a copy must not empty the share, so a link in doubt stays a symlink.
+        // `rm -r` of a copy must not empty the share, so a link that may be a copy stays a symlink.
         let is_in_doubt = || (!link.is_primary() || link.has_hard_links()) && self.choices().get(share).is_none();
         // Cached listings must stay readable during an outage, when no search is possible.
         if !home.serves_stale() {
@@ -187,7 +188,7 @@ impl Links {
         Ok(self.own_share(|share| link_target(share) == target && self.can_open(share)))
     }
 
-    /// Updates the place of a share's chosen link.
+    /// Finds where a share's chosen link is now, and forgets it if it was removed.
     async fn follow(&self, share: NamespaceId, timeout: &WaitLimit) -> Result<Option<Link>, FsError> {
         let Some(link) = self.choices().get(share) else { return Ok(None) };
         let home = self.volumes.root();
@@ -200,7 +201,7 @@ impl Links {
         Ok(self.choices().get(share))
     }
 
-    /// One search serves all shares that have no chosen link.
+    /// Searches the home, starting at `near`, for links to all shares that have no chosen link.
     async fn search(&self, near: u64, reach: SearchRange, timeout: &WaitLimit) -> Result<(), FsError> {
         let is_unplaced = |share: &ShareInfo| self.is_own(share) && self.choices().get(share.namespace).is_none();
         let mut wanted = self.volumes.shares().to_vec();
@@ -220,6 +221,7 @@ impl Links {
         Ok(())
     }
 
+    /// Whether a search of at least this range has found no link to the share.
     fn was_missed(&self, share: NamespaceId, reach: SearchRange) -> bool {
         lock(&self.missed).get(&share).is_some_and(|reached| *reached >= reach)
     }

@@ -9,7 +9,7 @@ use proto::NamespaceId;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// In namespace 0, between the owners' directories and `.kfs-history`.
+/// The inode numbers of these symlinks: in namespace 0, between the owners' directories and `.kfs-history`.
 const NUMBERS: Range<u64> = 1 << 31..1 << 32;
 const TO_ROOT: &[u8] = b"../../";
 
@@ -17,7 +17,7 @@ pub fn is_redirect(ino: u64) -> bool {
     NUMBERS.contains(&ino)
 }
 
-/// `None` if the link is outside the mount, or too deep for a symlink.
+/// The path from `/Shared/OWNER` to `link`. `None` if the link is outside the mount, or too deep for a symlink.
 pub async fn target_for(home: &Fs, link: &Link, timeout: &WaitLimit) -> Result<Option<Bytes>, FsError> {
     let (mut dir, mut path) = (link.dir, link.name.as_bytes().to_vec());
     while TO_ROOT.len() + path.len() < libc::PATH_MAX as usize {
@@ -37,7 +37,8 @@ pub struct Redirects {
 }
 
 impl Redirects {
-    /// A new target gets a new number, because the kernel caches targets by inode.
+    /// The inode number of a share's symlink in `/Shared/OWNER`. A new target gets a new number, because the kernel
+    /// caches targets by inode.
     pub fn number(&mut self, share: NamespaceId, target: Bytes) -> u64 {
         if let Some((ino, _)) = self.by_share.get(&share).filter(|(_, known)| *known == target) {
             return *ino;

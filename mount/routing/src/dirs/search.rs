@@ -15,7 +15,8 @@ use tokio::time::Instant;
 
 const PAGE_ENTRIES: u32 = 256;
 const PAGES_PER_ROUND: usize = 32;
-/// A lookup waits for these. They are counts, so that the result does not depend on the network.
+/// The limits of the search that a lookup waits for. They are counts, so that the result does not depend on the
+/// network.
 const NEARBY_ROUNDS: usize = 8;
 const NEARBY_ENTRIES: usize = 5000;
 const MAX_DURATION: Duration = Duration::from_secs(20);
@@ -33,7 +34,8 @@ pub struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    /// Also looks above a mount of a subdirectory, so that all mounts choose alike.
+    /// Starts at `near` and at the mount's root. A mount of a subdirectory also searches from the home's root, so that
+    /// all mounts choose the same link.
     pub fn new(home: &'a Fs, shares: &'a [ShareInfo], near: u64) -> Search<'a> {
         let mut starts = vec![near, ROOT];
         starts.dedup();
@@ -80,7 +82,7 @@ impl<'a> Search<'a> {
             || self.best.values().filter(|(link, _)| link.is_primary()).count() == self.by_target.len()
     }
 
-    /// Returns how many entries it has read.
+    /// Scans the next batch of directory pages. Returns how many entries they had.
     async fn round(&mut self, timeout: &WaitLimit) -> Result<usize, FsError> {
         let (home, mut entries) = (self.home, 0);
         let batch = Vec::from_iter(self.queue.drain(..self.queue.len().min(PAGES_PER_ROUND)));

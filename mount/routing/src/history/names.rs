@@ -22,13 +22,13 @@ const INTERNAL_PREFIX: &str = "kfs-restore-";
 const HOLD_TIME: Duration = Duration::from_secs(10);
 const HELD_BYTES: usize = 1 << 20;
 
-/// The times in use, by live directory and name.
+/// The past states that time names such as `yesterday` currently resolve to, by live directory and name.
 pub struct Names(Mutex<BytesLru<(u64, String), Held>>);
 
 struct Held {
     state: State,
     used: Instant,
-    /// Only this thread reuses a recent time, so the next command's `now` is current.
+    /// The thread that resolved the name. Only it reuses a very recent time, so the next command's `now` is current.
     tid: Option<u32>,
 }
 
@@ -85,7 +85,7 @@ impl Names {
         Err(FsError::refused(Refusal::NotFound))
     }
 
-    /// Notes that a program uses the view.
+    /// Notes a use of the past tree, so that its time name keeps resolving to the same state.
     pub fn hold(&self, view: &View) {
         if let Some(state) = &view.state
             && let Some(held) = lock(&self.0).get(&(view.live_dir, state.name.clone()))
@@ -108,7 +108,7 @@ impl Names {
 }
 
 impl Sources<'_> {
-    /// Snapshots and days. A directory may be missing from some of them.
+    /// The names in `.kfs-history`: snapshots and days. The directory may be missing from some of them.
     pub async fn list(&self, timeout: &WaitLimit) -> Result<BTreeSet<String>, FsError> {
         let mut names = list(self.live, timeout).await?;
         if let Some(original) = &self.original {
@@ -160,7 +160,7 @@ async fn list(fs: &Fs, timeout: &WaitLimit) -> Result<BTreeSet<String>, FsError>
     Ok(snapshots.chain(days(oldest.date_naive(), Local::now().date_naive())).collect())
 }
 
-/// A date stands for the start of its day, which history lacks for the oldest one.
+/// The dates to list, newest first. Omits `oldest`: a date stands for the start of its day, which history lacks.
 fn days(oldest: NaiveDate, today: NaiveDate) -> impl Iterator<Item = String> {
     let back = std::iter::successors(Some(today), NaiveDate::pred_opt);
     back.take_while(move |day| *day > oldest).take(MAX_DAYS).map(|day| day.to_string())

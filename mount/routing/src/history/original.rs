@@ -17,7 +17,7 @@ pub struct Original {
 }
 
 impl Original {
-    /// `None` unless this user has created the share.
+    /// The folder that a share was made from; `None` unless this user has created the share.
     pub async fn of(volumes: &Volumes, share: NamespaceId, timeout: &WaitLimit) -> Result<Option<Original>, FsError> {
         let origin = volumes.share(share).map(|share| share.origin);
         match origin.filter(|origin| origin.namespace() == volumes.home().namespace()) {
@@ -26,11 +26,11 @@ impl Original {
         }
     }
 
-    /// The directory of the folder that had the path of `live_dir` at a mark of the home.
+    /// Finds the directory in the original folder that had the path of `live_dir` at a mark of the home.
     pub async fn find_dir(&self, share: &Fs, live_dir: u64, mark: Mark, timeout: &WaitLimit) -> Result<Ino, FsError> {
         let (past, missing) = (self.home.clone().at(mark, timeout), || FsError::refused(Refusal::NotFound));
         let folder = unless_removed(past.getattr(self.folder).await)?.ok_or_else(missing)?;
-        // Under its hidden name, the folder is being removed.
+        // A folder that has its hidden name was already shared at this mark, and was being removed.
         let hidden = past.lookup(folder.parent.ok_or_else(missing)?, moved_name(share.client().namespace())).await;
         if unless_removed(hidden)?.is_some_and(|attr| attr.ino == folder.ino) || !past.was_in_mount(&folder).await? {
             return Err(missing());

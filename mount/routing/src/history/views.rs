@@ -9,12 +9,12 @@ use proto::message::{Mark, When};
 use proto::{Ino, Name, NamespaceId};
 use std::sync::Arc;
 
-/// Twice the number of entries in the longest listing of `.kfs-history`.
+/// The most past trees with inode numbers: twice the entries of the longest listing of `.kfs-history`.
 const MAX_VIEWS: usize = 4096;
 /// Neighbouring inodes share a block of numbers, so a large tree needs few entries.
 const BLOCK_BITS: u32 = 8;
 const MAX_BLOCKS: usize = 1 << 18;
-/// In namespace 0, above the inodes of `/Shared`.
+/// The inode numbers of `.kfs-history`: in namespace 0, above those of `/Shared`.
 const NUMBERS: std::ops::Range<u64> = 1 << 32..1 << Ino::COUNTER_BITS;
 
 pub fn is_past(number: u64) -> bool {
@@ -28,7 +28,7 @@ pub struct View {
     pub live_dir: u64,
     /// `None` for `.kfs-history` itself.
     pub state: Option<State>,
-    /// Set for the tree of a share within that state.
+    /// Set if this is the tree of a share that appears as a directory within `state`.
     pub share: Option<SharePart>,
 }
 
@@ -42,7 +42,7 @@ pub struct SharePart {
 }
 
 impl View {
-    /// Where the view's inodes are read.
+    /// The namespace and mark at which the view's inodes are read.
     pub fn source(&self) -> Option<(NamespaceId, Mark)> {
         let own = self.state.as_ref().map(|state| (state.root.namespace(), state.mark));
         self.share.as_ref().map(|share| (share.namespace, share.mark)).or(own)
@@ -91,7 +91,7 @@ impl Default for Views {
 }
 
 impl Views {
-    /// `None` if views that are in use fill the table.
+    /// Finds or assigns the kernel's number for an inode of a view. `None` if views that are in use fill the table.
     pub fn number(&mut self, view: &View, ino: Ino) -> Option<u64> {
         let inodes = ino.0 >> BLOCK_BITS;
         if let Some(block) = self.by_use.get(view).and_then(|numbered| numbered.blocks.get(&inodes)) {
