@@ -281,6 +281,11 @@ impl Item {
         self.before(Side::Local).zip(self.now.local).is_some_and(|(before, now)| before.kind == now.kind)
     }
 
+    /// Whether only the local side has ever had this path, and it is not skipped.
+    pub fn is_new_locally(&self) -> bool {
+        self.now.local.is_some() && self.now.remote.is_none() && self.base.is_none() && self.skip.is_none()
+    }
+
     pub fn is_share(&self) -> bool {
         self.share_link.is_some()
     }

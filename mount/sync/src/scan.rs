@@ -20,7 +20,7 @@ use super::policy::{is_reserved, own_file_reason, withheld_reason};
 use super::retry::Busy;
 use super::rules::memory::{Layer, Visit};
 use super::rules::sources::{self, Links, Sources};
-use super::rules::withheld::Withheld;
+use super::rules::withheld::{self, Withheld};
 use super::rules::{RuleFile, Rules};
 use super::sketch::Sketch;
 use super::state::{Snapshot, Update};
@@ -131,6 +131,15 @@ impl Scan {
     pub fn postpone(&mut self, tree: &RelPath) {
         self.leave_out(tree);
         self.errors.push((tree.clone(), Busy::Changed.into()));
+    }
+
+    /// Skips a tree that may be private.
+    pub fn withhold(&mut self, tree: RelPath) {
+        if let Some(item) = self.items.get_mut(&tree) {
+            item.skip = Some(Skip::Withheld);
+            self.leave_out(&tree);
+            self.skipped.insert(tree, withheld::REASON);
+        }
     }
 
     fn leave_out(&mut self, tree: &RelPath) {

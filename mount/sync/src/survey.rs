@@ -15,7 +15,7 @@ use super::path::{RelPath, Scope};
 use super::plan::Plan;
 use super::retry::Retries;
 use super::rules::sources::Sources;
-use super::rules::withheld::{self, Withheld};
+use super::rules::withheld::Withheld;
 use super::scan::joins::{self, Joins};
 use super::scan::{Scan, Scanner};
 use super::state::{Note, Snapshot, State, Update};
@@ -151,14 +151,26 @@ impl Survey {
                     unscanned.extend([found.from.clone(), found.to.clone()]);
                 }
             }
+            // A new file may be a copy of one that has just lost its rule in a moved directory.
+            if scan
+                .items
+                .values()
+                .any(|item| item.is_new_locally() && item.now.local.is_some_and(|node| !node.is_dir()))
+            {
+                for (dir, _) in scan.items.iter().filter(|(_, item)| item.is_pruned) {
+                    prunes = false;
+                    unscanned.insert(dir.clone());
+                }
+            }
             scans += 1;
             if unscanned.is_empty() || scans == MAX_SCANS {
                 unscanned.iter().for_each(|tree| scan.postpone(tree));
                 let (is_copy, withheld) = (state.meta().merge == Some(Merge::CopiedFolder), &mut self.withheld);
                 self.joins.ask(&mut scan, joins::Context { disk, base, remote, withheld, state, is_copy }).await?;
-                let copies =
-                    withheld.skip_copies(&mut scan.items, &moves.iter().map(|found| &found.to).collect(), disk);
-                scan.skipped.extend(copies.into_iter().map(|path| (path, withheld::REASON)));
+                let moved = BTreeSet::from_iter(moves.iter().map(|found| &found.to));
+                let mut private = withheld.find_relocated(&scan.items);
+                private.extend(withheld.find_copies(&scan.items, &moved, disk));
+                private.into_iter().filter(|path| !moved.contains(path)).for_each(|path| scan.withhold(path));
                 moves.retain(|found| found.source(&scan) == Coverage::Scanned);
                 break (scan, moves);
             }

@@ -4,7 +4,7 @@
 //! records that would tell. That ends with `--allow-uploads`, a rule that matches it, or a move of the file itself.
 
 use super::copies;
-use super::lookout::Lookout;
+use super::lookout::{Lookout, Sighting};
 use super::memory::Memory;
 use crate::choices::Selection;
 use crate::disk::Disk;
@@ -98,8 +98,36 @@ impl Withheld {
         }
     }
 
-    /// Skips and returns the new files that are copies of withheld ones. `moved` has the new paths of synced files.
-    pub fn skip_copies(&self, items: &mut Items, moved: &BTreeSet<&RelPath>, disk: &Disk) -> Vec<RelPath> {
+    /// The entries of new directories that a missing directory would ignore. A move can be a copy and a deletion.
+    pub fn find_relocated(&mut self, items: &Items) -> Vec<RelPath> {
+        let missing_id = |path: &RelPath| {
+            let item = items.get(path).filter(|item| item.now.local.is_none())?;
+            item.before(Side::Local).filter(Node::is_dir).map(|node| node.id)
+        };
+        let is_new = |path: &RelPath| items.get(path).is_some_and(Item::is_new_locally);
+        // The top of a tree can get any name, and the directories below keep theirs.
+        let mut by_name = BTreeMap::<Option<RelPath>, Vec<FileId>>::new();
+        for (path, id) in items.keys().filter_map(|path| Some((path, missing_id(path)?))) {
+            by_name.entry(Some(RelPath::new(path.name()))).or_default().push(id);
+            by_name.entry(None).or_default().extend(missing_id(&path.parent()).is_none().then_some(id));
+        }
+        let mut found = Vec::new();
+        for (path, item) in items.iter().filter(|(_, item)| !by_name.is_empty() && item.is_new_locally()) {
+            let (dir, is_dir) = (path.parent(), item.now.local.is_some_and(|node| node.is_dir()));
+            let tops = by_name.get(&None).filter(|_| !is_new(&dir.parent()));
+            let mut origins = by_name.get(&Some(RelPath::new(dir.name()))).into_iter().chain(tops).flatten();
+            if is_new(&dir)
+                && !path.is_within_any(&self.released)
+                && origins.any(|id| self.memory.covers(&Sighting { path: path.clone(), is_dir, parent: Some(*id) }))
+            {
+                found.push(path.clone());
+            }
+        }
+        found
+    }
+
+    /// The new files that are copies of withheld ones. `moved` has the new paths of synced files.
+    pub fn find_copies(&self, items: &Items, moved: &BTreeSet<&RelPath>, disk: &Disk) -> Vec<RelPath> {
         let uploads = items.iter().take_while(|_| !self.names.is_empty()).filter_map(|(path, item)| {
             let local = item.now.local.filter(|node| node.kind == FileKind::File && item.skip.is_none())?;
             let is_new = !item.is_unchanged(Side::Local)
@@ -114,10 +142,7 @@ impl Withheld {
         let recorded = self.names.iter().flat_map(|(name, dirs)| dirs.iter().map(|dir| dir.path.join(name.bytes())));
         let scanned = items.iter().filter(|(_, item)| item.skip == Some(Skip::Withheld)).map(|(path, _)| path.clone());
         let private = recorded.filter(|path| items.get(path).is_none_or(|item| item.skip != Some(Skip::Ignored)));
-        let found =
-            copies::find(disk, &private.chain(scanned).filter(|path| !is_build_output(disk, path)).collect(), &uploads);
-        found.iter().for_each(|path| _ = items.entry(path.clone()).and_modify(|item| item.skip = Some(Skip::Withheld)));
-        found
+        copies::find(disk, &private.chain(scanned).filter(|path| !is_build_output(disk, path)).collect(), &uploads)
     }
 
     /// Releases the withheld paths at and below `tree`.

@@ -287,3 +287,16 @@ fn a_backup_stays_private_without_its_original_and_its_rule() {
         assert_eq!(laptop.sync().await.named(), ["my.key.bak".into()]);
     });
 }
+
+#[test]
+fn a_copy_of_a_directory_that_has_gone_keeps_its_secrets() {
+    for script in ["cp -a work job; rm -r work", "mv work job; cp -r job copy"] {
+        Laptop::test(async |laptop| {
+            laptop.sh("echo '/work/**/pay' >>.kfsignore; echo secret | tee work/pay work/old/pay");
+            laptop.sync().await;
+            laptop.sh(script);
+            assert!(laptop.sync().await.paths("skipped").contains(&"job/old/pay".into()), "{script}");
+            assert!(!laptop.server().await.contains("secret"), "{script}");
+        });
+    }
+}
