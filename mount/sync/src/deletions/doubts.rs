@@ -25,6 +25,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const TICK_NANOS: i64 = 20_000_000;
 /// The most doubts that one round logs. The status lists the others too.
 const MAX_NOTICES: usize = 20;
+/// The most new files to read only in order to name the likeliest successor.
+const MAX_RANKED: usize = 256;
 
 pub struct Doubts {
     kept: BTreeMap<RelPath, Doubt>,
@@ -142,7 +144,14 @@ impl Doubts {
                         && (!needs_likeness || file.resembles(&path, &items[&path], context.disk))
                         && earlier.as_ref().is_none_or(|doubt| doubt.admits(file, &path, items))
                 };
-                let Some(file) = by_name.get(path.name()).copied().into_iter().chain(&files).find(fits) else {
+                // The likeliest files come first, because the question names the successor.
+                let is_likely = |file: &&NewFile| match &departure {
+                    Some(Departure::Renamed(to)) => file.path == *to,
+                    _ => file.resembles(&path, &items[&path], context.disk),
+                };
+                let likely = files.iter().take(MAX_RANKED).filter(is_likely);
+                let Some(file) = by_name.get(path.name()).copied().into_iter().chain(likely).chain(&files).find(fits)
+                else {
                     continue;
                 };
                 self.watched.extend(is_moved.then(|| path.clone()));

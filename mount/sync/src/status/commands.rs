@@ -4,7 +4,7 @@
 //! folder does not count.
 
 use super::lag::{Lag, overlaps};
-use super::{Monitor, QUERY, TIMEOUT, request, saved, with_socket};
+use super::{Monitor, Phase, QUERY, TIMEOUT, request, saved, with_socket};
 use crate::choices::Selection;
 use crate::deletions::Decision;
 use crate::guard::Paths;
@@ -74,8 +74,15 @@ impl Answer {
         let Ok(report) = request(dir, QUERY) else { return Ok(false) };
         let is_older = report.held_deletions > 0 && report.holds.count == 0;
         ensure!(!is_older, "--hold needs a newer release than the running sync; restart that sync");
+        let flag = match self.decision {
+            Decision::Allow => "--allow-deletes",
+            Decision::Undo => "--undo-deletes",
+            Decision::Upload => "--allow-uploads",
+        };
         for hold in &self.holds {
-            let is_skipped = report.skipped.may_have_within(hold);
+            // A sync that has just started has not found its questions yet.
+            let is_skipped = report.skipped.may_ask_for(flag, hold)
+                || report.state != Phase::Incomplete && report.pending.may_have(hold);
             if self.decision == Decision::Upload {
                 ensure!(
                     is_skipped,

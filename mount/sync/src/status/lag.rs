@@ -83,8 +83,10 @@ impl List {
         self.is_cut() || self.items.iter().any(|line| line.overlaps(path))
     }
 
-    pub(super) fn may_have_within(&self, tree: &RelPath) -> bool {
-        self.is_cut() || self.items.iter().any(|line| tree.is_root() || line.is_within(tree))
+    /// Whether a path at or below `tree` may have a question that `flag` answers.
+    pub(super) fn may_ask_for(&self, flag: &str, tree: &RelPath) -> bool {
+        self.is_cut()
+            || self.items.iter().any(|line| line.reason.contains(flag) && (tree.is_root() || line.is_within(tree)))
     }
 
     fn is_cut(&self) -> bool {
