@@ -135,11 +135,12 @@ pub enum LogError {
 
 /// Callers retry a failing login or partition like an outage, but its message must not say that all brokers are down.
 fn outage_summary(reason: &str) -> &'static str {
-    if reason.starts_with(kafka::faults::SUBJECT) {
+    if reason.starts_with(kafka::faults::SUBJECT) || reason.starts_with("broker ") {
         "Kafka is degraded"
     } else if ["token_command ", "the IAM login ", "SASL authentication", "SSL handshake failed", "SSL alert"]
         .iter()
         .any(|sign| reason.contains(sign))
+        && !kafka::is_interruption(reason)
     {
         "cannot log in to Kafka"
     } else {

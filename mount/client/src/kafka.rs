@@ -1,8 +1,8 @@
 //! How a mount identifies itself to Kafka, and how it reports Kafka's refusals, faults and throttling.
 
 use crate::ConnectError;
-use proto::log::Topic;
 use proto::log::kafka::{KafkaSettings, faults, incidents};
+use proto::log::{LogError, Topic};
 use serde_json::{Value, json};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -18,7 +18,7 @@ pub fn for_mount(settings: KafkaSettings, mountpoint: &Path) -> KafkaSettings {
 pub fn root_cause(error: ConnectError) -> ConnectError {
     match (&error, incidents::last_refusal()) {
         (ConnectError::NoServer { waited, .. }, Some((refusal, age))) if age <= *waited => refusal.into(),
-        (ConnectError::NoServer { brokers, .. }, _) => {
+        (ConnectError::NoServer { brokers, .. } | ConnectError::Log(LogError::Unreachable { brokers, .. }), _) => {
             let mut found = faults::current();
             found.retain(|fault| matches!(fault.topic, Topic::Auth | Topic::Requests | Topic::Replies));
             faults::outage(brokers, &found).map_or(error, Into::into)

@@ -28,7 +28,15 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
     let mut report = Report::default();
     let fix = "install fuse3 and make /dev/fuse accessible; a container needs --device /dev/fuse";
     if report.require("fuse", attach::check_fuse(), fix).is_some() {
-        report.ok("fuse", "FUSE is available");
+        // Only a warning, because some installations of fusermount3 open the device as another user.
+        match rustix::fs::access("/dev/fuse", rustix::fs::Access::READ_OK | rustix::fs::Access::WRITE_OK) {
+            Ok(()) => report.ok("fuse", "FUSE is available"),
+            Err(_) => report.warning(
+                "fuse",
+                "you may not open /dev/fuse",
+                "if mounting fails, have root run `chmod 666 /dev/fuse`",
+            ),
+        }
     }
     if let Some(config) = report.require("config", kfs_client::connect::load_config(&args.access.options()), FIX_CONFIG)
     {

@@ -49,6 +49,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use view::View;
 
+pub(super) use client::is_interruption;
 pub use topics::{create_topics, mending_commands, missing_topics, topic_commands};
 
 /// Properties that start with `kfs.` are settings of kfs itself and never reach librdkafka.
@@ -184,9 +185,10 @@ impl Cluster {
         if let Some(reason) = token::Source::of(&self.settings).as_ref().and_then(token::failure) {
             return incidents::refused(LogError::Unreachable { brokers: self.settings.brokers.clone(), reason });
         }
+        let reason = last_error.refused().or_else(|| self.view.partial_outage()).or_else(|| last_error.reason());
         LogError::Unreachable {
             brokers: self.settings.brokers.clone(),
-            reason: last_error.reason().unwrap_or_else(|| format!("no reply within {:?}", self.settings.timeout)),
+            reason: reason.unwrap_or_else(|| format!("no reply within {:?}", self.settings.timeout)),
         }
     }
 

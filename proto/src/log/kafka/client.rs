@@ -186,6 +186,13 @@ pub(super) fn is_no_topic(error: &KafkaError) -> bool {
     matches!(error.rdkafka_error_code(), Some(UnknownTopicOrPartition | UnknownTopic | UnknownPartition))
 }
 
+/// librdkafka also reports a failed login when the broker hangs or stops during the exchange.
+pub(in crate::log) fn is_interruption(reason: &str) -> bool {
+    ["Local: Timed out", "Local: Broker transport failure", "Local: Broker handle destroyed"]
+        .iter()
+        .any(|sign| reason.contains(sign))
+}
+
 /// The latest error that a client has reported.
 #[derive(Clone, Default)]
 pub(super) struct LastError {
@@ -221,7 +228,9 @@ impl LastError {
     /// The message of a TLS or SASL failure, which a retry will not fix.
     pub(super) fn refused(&self) -> Option<String> {
         match &*self.error.lock().unwrap_or_else(PoisonError::into_inner) {
-            Some((RDKafkaErrorCode::Authentication | RDKafkaErrorCode::SSL, reason)) => Some(reason.clone()),
+            Some((RDKafkaErrorCode::Authentication | RDKafkaErrorCode::SSL, reason)) if !is_interruption(reason) => {
+                Some(reason.clone())
+            }
             _ => None,
         }
     }

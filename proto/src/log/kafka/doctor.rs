@@ -74,12 +74,24 @@ struct Doctor<'a> {
 impl Doctor<'_> {
     /// A bootstrap address can work although the advertised addresses do not.
     fn brokers(&mut self) {
-        self.report.ok("brokers", format!("connected to {}", self.settings.brokers));
+        if self.inspector.cluster.view.has_used_saved_brokers() {
+            let message = format!("no reply at {}; using the brokers that the login has saved", self.settings.brokers);
+            self.report.warning(
+                "brokers",
+                message,
+                "if that address is retired, run `kfs login --moved USER@HOST:PORT`",
+            );
+        } else {
+            self.report.ok("brokers", format!("connected to {}", self.settings.brokers));
+        }
         let mut led = BTreeMap::new();
         for (&topic, state) in &self.survey.topics {
             if let TopicState::Present { leaders, .. } = state {
                 led.extend(leaders.iter().map(|(&partition, &leader)| (leader, (topic, partition))));
             }
+        }
+        for (id, address) in self.survey.brokers.iter().filter(|(id, _)| !led.contains_key(*id)) {
+            self.report.skip("brokers", format!("broker {id} at {address} leads no partition of kfs"));
         }
         for (leader, (topic, partition)) in led {
             // `replicas` reports a partition without a leader.

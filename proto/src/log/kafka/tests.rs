@@ -373,3 +373,16 @@ fn a_recreated_topic_is_detected() {
     let other = next_ignoring_outages(&mut consumer).expect_err("what comes next is of another log");
     assert!(matches!(other, LogError::OutOfRange { offset: 2, first: 0, next: 3, .. }), "{other}");
 }
+
+#[test]
+fn a_login_that_a_broker_failure_interrupts_is_not_a_refusal() {
+    for (cause, is_refusal) in [("invalid credentials", true), ("Local: Timed out in queue", false)] {
+        let (last_error, reason) = (LastError::default(), format!("SASL authentication error: {cause}"));
+        last_error.note(RDKafkaErrorCode::Authentication, &reason);
+        assert_eq!(last_error.refused().is_some(), is_refusal);
+        assert_eq!(
+            LogError::Unreachable { brokers: "b:1".into(), reason }.to_string().starts_with("cannot log in"),
+            is_refusal
+        );
+    }
+}

@@ -32,7 +32,7 @@ use rdkafka::client::{Client, ClientContext};
 use rdkafka::config::FromClientConfigAndContext;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::metadata::Metadata;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use topology::Topology;
@@ -47,6 +47,7 @@ pub(super) struct View {
     credentials: Mutex<Arc<Credentials>>,
     rotation: Mutex<Rotation>,
     generation: AtomicU64,
+    has_used_saved_brokers: AtomicBool,
     pub monitor: Monitor,
 }
 
@@ -64,6 +65,7 @@ impl View {
             credentials: Mutex::new(Arc::new(credentials)),
             rotation: Mutex::new(rotation),
             generation: AtomicU64::new(0),
+            has_used_saved_brokers: AtomicBool::new(false),
             monitor: Monitor::default(),
         });
         let mut views = lock(&VIEWS);
@@ -154,6 +156,15 @@ impl View {
 
     pub fn set_min_in_sync(&self, topic: Topic, replicas: usize) {
         self.topology().set_min_in_sync(topic, replicas);
+    }
+
+    pub fn partial_outage(&self) -> Option<String> {
+        self.topology().partial_outage(Instant::now())
+    }
+
+    /// Whether the configured addresses failed at the start, and a saved one replied.
+    pub fn has_used_saved_brokers(&self) -> bool {
+        self.has_used_saved_brokers.load(Ordering::Relaxed)
     }
 
     /// The faults in recent metadata, the most severe first.

@@ -8,6 +8,7 @@ use crate::log::{LogError, Topic};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::RDKafkaErrorCode;
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// How often the list of brokers is fetched during trouble.
@@ -34,7 +35,10 @@ pub(super) fn run(view: &View) {
             tried.insert(target.clone());
             let others = targets.iter().filter(|other| *other != target).cloned().collect();
             match Probe::connect(view, &view.credentials(), std::slice::from_ref(target), &others, timeout) {
-                Ok(probe) if probe.cluster_id == cluster_id => has_reply |= probe.follow(view, timeout),
+                Ok(probe) if probe.cluster_id == cluster_id => {
+                    view.has_used_saved_brokers.fetch_or(view.topology().cluster_id() != cluster_id, Ordering::Relaxed);
+                    has_reply |= probe.follow(view, timeout);
+                }
                 Ok(_) => tracing::debug!(target: "kafka", "{target} now belongs to another Kafka cluster"),
                 Err(error) => tracing::debug!(target: "kafka", "cannot probe {target}: {error}"),
             }

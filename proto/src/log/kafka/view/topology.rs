@@ -144,6 +144,14 @@ impl Topology {
         replaced.map(|(_, address)| address.clone()).filter(|address| self.silent.contains_key(address)).collect()
     }
 
+    /// Names a silent broker, if fresh metadata show that others work.
+    pub fn partial_outage(&self, now: Instant) -> Option<String> {
+        self.listed_at.filter(|at| now < *at + BLOCK_LIFETIME && !self.are_all_silent())?;
+        let (id, address) =
+            self.former.iter().chain(&self.listed).find(|(_, address)| self.silent.contains_key(*address))?;
+        Some(format!("broker {id} at {} does not reply, but other brokers do", crate::print::escape_controls(address)))
+    }
+
     pub fn faults(&self, settings: &KafkaSettings, now: Instant) -> Vec<Fault> {
         let mut faults = Vec::new();
         for (&topic, (partitions, at)) in self.partitions.iter().filter(|(_, (_, at))| now < *at + FAULT_LIFETIME) {
@@ -221,6 +229,8 @@ mod tests {
             let mut topology = three_brokers_led_by(leader, now);
             topology.set_silent(["b:1".to_owned()].into(), now);
             assert_eq!(topology.blocked(now).len(), blocked);
+            assert!(topology.partial_outage(now).unwrap().starts_with("broker 1 at b:1 "));
+            assert_eq!(topology.partial_outage(now + BLOCK_LIFETIME), None);
             assert_eq!(topology.probe_targets(), ["b:2", "b:3", "b:1"]);
         }
     }
