@@ -127,6 +127,10 @@ const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(10);
 const MAX_RETRY_PAUSE: Duration = Duration::from_millis(250);
 
+/// Even a new client gets outdated leaders from a broker that has just woken.
+const TRIM_RETRY_TIME: Duration = Duration::from_secs(5);
+const TRIM_RETRY_PAUSE: Duration = Duration::from_secs(2);
+
 /// The state that a log's producers and consumers share.
 pub(crate) struct Cluster {
     settings: KafkaSettings,
@@ -270,12 +274,13 @@ impl KafkaLog {
         &self.producers[self.cluster.producer_index(topic)]
     }
 
-    /// Sends DeleteRecords for one partition. If the kept client fails, a new one tries with the current leaders.
+    /// Sends DeleteRecords for one partition. After a transient error, a new client tries with the current leaders.
     fn delete_records(&self, offsets: &TopicPartitionList) -> Result<Result<(), KafkaError>, LogError> {
         let Cluster { settings, view, .. } = &*self.cluster;
         let options =
             AdminOptions::new().request_timeout(Some(settings.timeout)).operation_timeout(Some(settings.timeout));
         let mut kept = self.admin.lock().unwrap_or_else(PoisonError::into_inner);
+        let deadline = Instant::now() + TRIM_RETRY_TIME.min(settings.timeout);
         loop {
             let reused = kept.take().filter(|admin| !view.is_outdated(admin.inner().context()));
             let is_new = reused.is_none();
@@ -283,12 +288,13 @@ impl KafkaLog {
             client::renew_token(&admin, settings)?;
             let result = block_on(admin.delete_records(offsets, &options))
                 .and_then(|list| list.elements().iter().try_for_each(|element| element.error()));
-            let has_timed_out = result
-                .as_ref()
-                .is_err_and(|error| error.rdkafka_error_code() == Some(RDKafkaErrorCode::OperationTimedOut));
             *kept = result.is_ok().then_some(admin);
-            if result.is_ok() || is_new || has_timed_out {
+            let code = result.as_ref().err().and_then(KafkaError::rdkafka_error_code);
+            if !code.is_some_and(client::is_transient) || Instant::now() >= deadline {
                 return Ok(result);
+            }
+            if is_new {
+                std::thread::sleep(TRIM_RETRY_PAUSE);
             }
         }
     }
@@ -379,7 +385,7 @@ impl Log for KafkaLog {
                 Some(code) if client::is_transient(code) => {
                     Err(self.cluster.fault(&[(topic, partition)]).unwrap_or_else(|| LogError::Unreachable {
                         brokers: self.cluster.settings.brokers.clone(),
-                        reason: format!("could not {}: {code}", tried()),
+                        reason: format!("{} {name}/{partition} was not trimmed by its leader: {code}", faults::SUBJECT),
                     }))
                 }
                 _ => Err(refusal(tried(), &error)),

@@ -42,6 +42,11 @@ pub(super) fn refused(error: LogError) -> LogError {
     error
 }
 
+/// A refusal of the previous credentials no longer matters.
+pub(super) fn clear_refusal() {
+    *REFUSAL.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+}
+
 pub(super) fn is_fault_log_due() -> bool {
     FAULT.set(())
 }

@@ -23,7 +23,7 @@ pub(super) use topology::address;
 use super::client::{self, Callbacks};
 use super::faults::{Fault, Partition};
 use super::native::{self, ClientKind};
-use super::{KafkaSettings, properties};
+use super::{KafkaSettings, incidents, properties};
 use crate::log::{LogError, Topic};
 use credentials::{Credentials, Rotation};
 use monitor::Monitor;
@@ -194,6 +194,13 @@ impl View {
             tracing::info!("Kafka accepts the changed credentials; reconnecting with them");
             *lock(&self.credentials) = Arc::new(rotated);
             self.generation.fetch_add(1, Ordering::SeqCst);
+            incidents::clear_refusal();
+        } else if let Some(problem) = rotation.problem.as_ref().filter(|_| self.monitor.is_refused()) {
+            let reason = format!("the old credentials are invalid, and the changed ones are unusable: {problem}");
+            incidents::refused(LogError::Refused {
+                tried: format!("accept the login at {}", self.settings.brokers),
+                reason,
+            });
         }
     }
 

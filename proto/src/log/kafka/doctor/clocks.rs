@@ -53,12 +53,14 @@ fn skew(sent_ms: i64, broker_ms: i64, acknowledged_ms: i64) -> Option<String> {
     let differences =
         [(broker_ms.saturating_sub(acknowledged_ms), "ahead of"), (sent_ms.saturating_sub(broker_ms), "behind")];
     let (ms, direction) = differences.into_iter().find(|(ms, _)| *ms > TOLERANCE_MS)?;
-    Some(format!("{} s {direction}", ms.saturating_add(500) / 1000))
+    let units = [(86_400_000, "days"), (3_600_000, "hours"), (60_000, "minutes"), (1000, "s")];
+    let (unit_ms, unit) = units.into_iter().find(|(unit_ms, _)| ms >= 2 * unit_ms)?;
+    Some(format!("{} {unit} {direction}", ms.saturating_add(unit_ms / 2) / unit_ms))
 }
 
 #[test]
 fn a_slow_round_trip_is_no_skew() {
     assert_eq!([0, 20_000, 25_000].map(|broker_ms| skew(0, broker_ms, 20_000)), [None, None, None]);
-    assert_eq!(skew(0, 3_600_010, 20).unwrap(), "3600 s ahead of");
+    assert_eq!(skew(0, 3_600_010, 20).unwrap(), "60 minutes ahead of");
     assert_eq!(skew(60_000, 10, 60_020).unwrap(), "60 s behind");
 }

@@ -86,7 +86,8 @@ impl Baseline {
 pub(super) struct Rotation {
     original: Baseline,
     rejected: Option<Rejected>,
-    has_warned: bool,
+    /// Why the changed files are not in use.
+    pub problem: Option<String>,
 }
 
 struct Rejected {
@@ -98,7 +99,7 @@ struct Rejected {
 impl Rotation {
     pub fn start(settings: &KafkaSettings) -> (Rotation, Credentials) {
         (
-            Rotation { original: settings.baseline(), rejected: None, has_warned: false },
+            Rotation { original: settings.baseline(), rejected: None, problem: None },
             Credentials::read(settings, Properties::new()),
         )
     }
@@ -132,7 +133,7 @@ impl Rotation {
             }
             Err(reason) => Err(reason),
         };
-        if !std::mem::replace(&mut self.has_warned, result.is_err())
+        if std::mem::replace(&mut self.problem, result.as_ref().err().cloned()).is_none()
             && let Err(reason) = &result
         {
             tracing::warn!("keeping the previous Kafka credentials, because the changed ones are unusable: {reason}");

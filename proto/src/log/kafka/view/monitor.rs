@@ -104,7 +104,7 @@ impl Monitor {
             && members.iter().any(|member| member.has_failed(CONFIGURED_ADDRESS_TIMEOUT))
     }
 
-    fn is_refused(&self) -> bool {
+    pub(super) fn is_refused(&self) -> bool {
         lock(&self.state).refused_at.is_some_and(|at| at.elapsed() < REFUSAL_LIFETIME)
     }
 
@@ -182,7 +182,7 @@ fn check_clients(view: &View) -> bool {
         {
             client.refresh_metadata();
         }
-        let refusal = callbacks.last_error.take_new_refusal();
+        let refusal = callbacks.last_error.take_new_refusal().filter(|_| !view.is_outdated(callbacks));
         if refusal.is_some() {
             lock(&view.monitor.state).refused_at = Some(Instant::now());
         }

@@ -100,7 +100,13 @@ impl Probe {
         callbacks.sockets.block(blocked);
         let opened: Result<BaseConsumer<Callbacks>, LogError> =
             native::open(&config, callbacks.clone(), None, addresses);
-        let (client, started) = (opened.map_err(|error| error.to_string())?, Instant::now());
+        let (client, started) = (
+            opened.map_err(|error| match error {
+                LogError::Refused { reason, .. } => reason,
+                error => error.to_string(),
+            })?,
+            Instant::now(),
+        );
         loop {
             client::serve_events(&client);
             if let Ok(cluster_id) = warm_up::cluster_id(client.client(), EVENT_INTERVAL) {
