@@ -13,7 +13,16 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
 /// Starts logging; a second call changes nothing. Each line names the mountpoint, because mounts share a log file.
 pub fn start(mounted: Option<PathBuf>) {
-    let filter = EnvFilter::try_from_env("KFS_LOG").unwrap_or_else(|_| EnvFilter::new("warn"));
+    start_with_filter(mounted, "warn");
+}
+
+/// Logs only Kafka's warnings, for a program that reports its other problems itself.
+pub fn start_for_kafka() {
+    start_with_filter(None, "proto::log::kafka=warn");
+}
+
+fn start_with_filter(mounted: Option<PathBuf>, default: &str) {
+    let filter = EnvFilter::try_from_env("KFS_LOG").unwrap_or_else(|_| EnvFilter::new(default));
     let format = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| Tee).with_ansi(false);
     // If stderr is a file on a full disk, the line is dropped instead of crashing the mount.
     let _ = format.with_timer(LinePrefix { mounted }).log_internal_errors(false).try_init();

@@ -177,6 +177,16 @@ impl Cluster {
             .unwrap_or_else(|| self.unreachable(last_error))
     }
 
+    /// [`Self::unavailable`] for an append, which also waits for the leader's followers.
+    fn unacknowledged(&self, topic: Topic, partition: u32, last_error: &LastError) -> LogError {
+        let is_unexplained =
+            topic.is_durable() && last_error.refused().is_none() && self.fault(&[(topic, partition)]).is_none();
+        match self.view.stalled_write(topic, partition).filter(|_| is_unexplained) {
+            Some(reason) => LogError::Unreachable { brokers: self.settings.brokers.clone(), reason },
+            None => self.unavailable(&[(topic, partition)], last_error),
+        }
+    }
+
     /// The index of the topic's producer.
     fn producer_index(&self, topic: Topic) -> usize {
         // Without downloads, the login would be the only use of its producer.
@@ -287,6 +297,8 @@ impl KafkaLog {
             let admin = reused.map_or_else(|| client::admin(&self.cluster), Ok)?;
             client::renew_token(&admin, settings)?;
             let result = block_on(admin.delete_records(offsets, &options))
+                // `rdkafka_error_code` hides the code of this variant.
+                .map_err(|error| if let KafkaError::AdminOp(code) = error { KafkaError::Global(code) } else { error })
                 .and_then(|list| list.elements().iter().try_for_each(|element| element.error()));
             *kept = result.is_ok().then_some(admin);
             let code = result.as_ref().err().and_then(KafkaError::rdkafka_error_code);

@@ -166,6 +166,9 @@ impl Partition {
             let Broker { address, is_listed, .. } = broker(id);
             let at = address.map(|address| format!(" at {}", escape_controls(&address))).unwrap_or_default();
             match cause {
+                Cause::UnresponsiveLeader if topic.is_durable() => {
+                    format!("broker {id}{at} does not reply to this machine, or waits for a stalled follower")
+                }
                 Cause::UnresponsiveLeader => format!("broker {id}{at} does not reply to this machine"),
                 _ if is_listed => format!("broker {id}{at} is out of sync"),
                 _ => format!("broker {id}{at} is down"),

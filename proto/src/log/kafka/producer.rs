@@ -428,9 +428,7 @@ impl Receipt {
             }
             // The error is transient, but the broker has replied, so it is not unreachable.
             Some(code @ KafkaStorageError) => self.not_appended(code.to_string()),
-            Some(code) if client::is_transient(code) => {
-                cluster.unavailable(&[(self.topic, self.partition)], last_error)
-            }
+            Some(code) if client::is_transient(code) => cluster.unacknowledged(self.topic, self.partition, last_error),
             Some(code) => self.not_appended(code.to_string()),
             None => self.not_appended(error.to_string()),
         }

@@ -158,6 +158,10 @@ impl View {
         self.topology().set_min_in_sync(topic, replicas);
     }
 
+    pub fn stalled_write(&self, topic: Topic, partition: u32) -> Option<String> {
+        self.topology().stalled_write(&self.settings, topic, partition, Instant::now())
+    }
+
     pub fn partial_outage(&self) -> Option<String> {
         self.topology().partial_outage(Instant::now())
     }

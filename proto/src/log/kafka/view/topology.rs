@@ -2,7 +2,7 @@
 
 use crate::log::Topic;
 use crate::log::kafka::KafkaSettings;
-use crate::log::kafka::faults::{Broker, Fault, Partition};
+use crate::log::kafka::faults::{Broker, Fault, Partition, SUBJECT};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::time::{Duration, Instant};
@@ -152,6 +152,22 @@ impl Topology {
         Some(format!("broker {id} at {} does not reply, but other brokers do", crate::print::escape_controls(address)))
     }
 
+    /// Explains a write that timed out although fresh metadata show no fault. Kafka takes 30 s or more to notice a
+    /// follower that has stopped replicating.
+    pub fn stalled_write(&self, settings: &KafkaSettings, topic: Topic, number: u32, now: Instant) -> Option<String> {
+        self.listed_at.filter(|at| now < *at + BLOCK_LIFETIME)?;
+        let Partition { leader, in_sync, .. } =
+            self.partitions.get(&topic)?.0.iter().find(|found| found.number == number)?;
+        let followers = Vec::from_iter(in_sync.iter().filter(|id| *id != leader).map(i32::to_string)).join(" or ");
+        let name = settings.topic_name(topic);
+        (!followers.is_empty()).then(|| {
+            format!(
+                "{SUBJECT} {name}/{number} did not acknowledge a write; the link to broker {leader} is slow, or its \
+                 follower {followers} has stalled"
+            )
+        })
+    }
+
     pub fn faults(&self, settings: &KafkaSettings, now: Instant) -> Vec<Fault> {
         let mut faults = Vec::new();
         for (&topic, (partitions, at)) in self.partitions.iter().filter(|(_, (_, at))| now < *at + FAULT_LIFETIME) {
@@ -245,6 +261,14 @@ mod tests {
             assert_eq!(topology.faults(&settings, now).len(), faults);
             assert!(topology.faults(&settings, now + FAULT_LIFETIME).is_empty());
         }
+    }
+
+    #[test]
+    fn an_unexplained_write_timeout_names_the_followers_while_brokers_reply() {
+        let (now, settings) = (Instant::now(), KafkaSettings::new("b:1", "t"));
+        let explain = |at: Instant| three_brokers_led_by(2, now).stalled_write(&settings, Topic::Chunks, 0, at);
+        assert!(explain(now).unwrap().ends_with("broker 2 is slow, or its follower 1 or 3 has stalled"));
+        assert_eq!(explain(now + BLOCK_LIFETIME), None);
     }
 
     #[test]
