@@ -100,7 +100,10 @@ impl Doctor<'_> {
                 Ok(()) => self.report.ok("brokers", format!("broker {leader} replies at {address}")),
                 Err(error) => self.report.problem(
                     "brokers",
-                    format!("broker {leader} does not reply at {address}: {error}"),
+                    format!(
+                        "broker {leader} does not reply at {address}, and leads {}/{partition}: {error}",
+                        self.settings.topic_name(topic)
+                    ),
                     "make that address reachable, or have the broker's advertised.listeners corrected",
                 ),
             }

@@ -103,7 +103,8 @@ impl Sockets {
         if socket.info.notsent_bytes > 0 {
             let _ = sockopt::set_socket_linger(&socket.fd, Some(Duration::ZERO));
         }
-        if !socket.info.has_reply() || state.blocked.contains(&socket.address) {
+        let has_timed_out = socket.waiting.is_some_and(|(since, _)| since.elapsed() >= FAILURE_LIFETIME);
+        if !socket.info.has_reply() || has_timed_out || state.blocked.contains(&socket.address) {
             state.failed.insert(socket.address, Instant::now());
         }
     }
@@ -133,7 +134,11 @@ impl Sockets {
     /// The addresses at which a connection has just failed, or has made no progress for `reply_time`.
     pub fn unresponsive(&self, reply_time: Duration) -> BTreeSet<String> {
         let mut state = self.refreshed();
-        state.failed.retain(|_, at| at.elapsed() < FAILURE_LIFETIME);
+        let State { open, failed, .. } = &mut *state;
+        // A failure lasts through the next attempt, so that reconnecting does not hide a hung broker.
+        let is_retrying =
+            |address: &String| open.values().any(|socket| socket.address == *address && !socket.info.has_reply());
+        failed.retain(|address, at| at.elapsed() < FAILURE_LIFETIME || is_retrying(address));
         let silent =
             state.open.values().filter(|socket| socket.waiting.is_some_and(|(since, _)| since.elapsed() >= reply_time));
         silent.map(|socket| &socket.address).chain(state.failed.keys()).cloned().collect()
