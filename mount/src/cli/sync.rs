@@ -136,7 +136,22 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
     }
     let config = kfs_client::connect::load_config(&pairing.access(&args.access).options())?;
     let own_files = super::own_files::list(Some(&config));
-    let options = &Options { init: args.init.clone(), once: args.once, dry_run: args.dry_run, requests, own_files };
+    // A configuration that came from a pipe cannot be read again.
+    let flags = config.files.iter().all(|file| file.is_file()).then(|| pairing.access(&args.access).options());
+    let reload_own_files = Box::new(move || {
+        super::own_files::list(flags.as_ref().and_then(|flags| proto::config::Config::load(flags).ok()).as_ref())
+    });
+    let options = &Options {
+        init: args.init.clone(),
+        once: args.once,
+        dry_run: args.dry_run,
+        requests,
+        own_files,
+        reload_own_files,
+    };
+    if options.keeps_running() {
+        kfs_sys::logs::start_for_kafka();
+    }
     let mut login = Login::from_config(&config)?;
     // An upload that times out may still take effect, and would then conflict with the file's next edit.
     login.hard |= options.keeps_running();

@@ -85,6 +85,8 @@ pub struct Options {
     pub dry_run: bool,
     pub requests: Vec<Request>,
     pub own_files: OwnFiles,
+    /// Lists kfs's own files again before each scan, because keys can be rotated while sync runs.
+    pub reload_own_files: Box<dyn Fn() -> OwnFiles>,
 }
 
 /// An error that retrying cannot fix.

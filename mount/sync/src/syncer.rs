@@ -354,6 +354,7 @@ impl<'a> Syncer<'a> {
         if scope.is_everything() {
             self.check_remote_root().await?;
         }
+        self.disk.own_files.extend((self.args.reload_own_files)().below(&self.disk.root));
         let Syncer { disk, pairing, remote, ledger, retries, .. } = self;
         let Findings { mut items, moves, mut corrections } =
             self.survey.scan(scope, disk, pairing, remote, &mut ledger.state, retries).await?;

@@ -20,6 +20,7 @@ pub const STATE_DIR: &str = ".kfs";
 pub const REASON: &str = "kfs's own logins, secrets and state stay on their machine";
 /// The fewest hex digits of the cluster's hash in the name of a saved login's directory.
 const MIN_CLUSTER_DIGITS: usize = 8;
+const MAX_FORMER_FILES: usize = 256;
 const MAX_SECRET_BYTES: u64 = 1 << 20;
 
 /// The files and directories that kfs uses on this machine.
@@ -81,6 +82,18 @@ impl OwnFiles {
 }
 
 impl Exclusions {
+    /// Adds the files of a reloaded configuration. Former secrets stay excluded, because they may still be valid.
+    pub fn extend(&mut self, newer: Exclusions) {
+        fn add<T: PartialEq>(known: &mut Vec<T>, newer: Vec<T>) {
+            known.retain(|old| !newer.contains(old));
+            known.truncate(MAX_FORMER_FILES);
+            known.extend(newer);
+        }
+        self.paths.extend(newer.paths);
+        add(&mut self.identities, newer.identities);
+        add(&mut self.contents, newer.contents);
+    }
+
     /// Whether to skip this entry, with everything below it.
     pub fn has_path(&self, path: &Path) -> bool {
         path.ends_with(STATE_DIR) || self.paths.contains_key(path) || is_saved_credential(path)
@@ -167,6 +180,17 @@ fn spellings(path: &Path) -> BTreeSet<PathBuf> {
 mod tests {
     use super::*;
     use std::fs;
+
+    #[test]
+    fn a_rotated_key_and_its_predecessor_are_both_excluded() {
+        let (dir, mut all) = (tempfile::tempdir().unwrap(), Exclusions::default());
+        for name in ["old", "new", "new"] {
+            fs::write(dir.path().join(name), name).unwrap();
+            all.extend(OwnFiles(vec![(dir.path().join(name), Kind::Secret)]).below(dir.path()));
+        }
+        assert!(all.has_path("old".as_ref()) && all.has_path("new".as_ref()));
+        assert_eq!(all.contents.len(), 2);
+    }
 
     #[test]
     fn every_route_to_a_file_is_excluded() {

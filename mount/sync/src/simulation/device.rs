@@ -68,7 +68,14 @@ impl Device {
         let (root, kernel, node) = (self.root.clone(), Rc::clone(&self.kernel), Node::new());
         let stored = Pairing::load(&root)?;
         let init = stored.is_none().then(|| self.user.remote_dir().into());
-        let options = Options { init, once, dry_run: false, requests: Vec::new(), own_files: Default::default() };
+        let options = Options {
+            init,
+            once,
+            dry_run: false,
+            requests: Vec::new(),
+            own_files: Default::default(),
+            reload_own_files: Box::new(Default::default),
+        };
         let mut pairing = Pairing::update(stored, options.init.as_deref(), &Access::default()).context("no pairing")?;
         if let Some(choice) = self.new_choice.take() {
             choose(&mut pairing, &root, choice)?;
