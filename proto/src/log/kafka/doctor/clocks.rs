@@ -1,16 +1,18 @@
 //! Compares each broker's clock with this machine's, by the append time of an empty record.
 //!
-//! Only transient topics are used, whose readers skip such records.
+//! Only transient topics get such records. For a broker that leads none, a server's doctor reads a new request instead.
 
 use super::{KafkaSettings, Operation, Report, Role, Survey, TopicState};
-use crate::log::block_on;
-use crate::log::kafka::{Cluster, Producer};
+use crate::log::kafka::{Cluster, Producer, reader};
+use crate::log::{Start, Topic, block_on};
 use chrono::{DateTime, Utc};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
 const TOLERANCE_MS: i64 = 5000;
+/// Longer than the interval of heartbeats.
+const REQUEST_WAIT: Duration = Duration::from_secs(10);
 const FIX: &str = "check NTP on this machine, then ask the Kafka team to check it on that broker; \
                    kfs dates files and versions by the brokers' clocks";
 
@@ -30,22 +32,46 @@ pub(super) fn examine(settings: &KafkaSettings, role: Role, survey: &Survey, rep
     for (leader, partition) in partition_by_leader {
         let Some(address) = survey.brokers.get(&leader) else { continue };
         let broker = format!("broker {leader} at {address}");
-        let Some((topic, partition)) = partition else {
-            report.skip("clock", format!("{broker} leads no partition for a test record"));
-            continue;
-        };
         let sent_ms = now_ms();
-        match block_on(producer.append(&cluster, topic, partition, bytes::Bytes::new()))
-            .map(|stored| stored.append_time_ms)
-        {
-            Ok(Some(broker_ms)) => match skew(sent_ms, broker_ms, now_ms()) {
+        let time = match partition {
+            Some((topic, partition)) => block_on(producer.append(&cluster, topic, partition, bytes::Bytes::new()))
+                .map_err(|error| error.to_string())
+                .and_then(|stored| {
+                    stored
+                        .append_time_ms
+                        .ok_or_else(|| format!("topic {} lacks LogAppendTime", settings.topic_name(topic)))
+                }),
+            None if role == Role::Server => {
+                next_request_time(&cluster, survey, leader).ok_or("it has stored no new request".to_owned())
+            }
+            None => Err("it leads no partition for a test record; run `kfs-server doctor`".to_owned()),
+        };
+        match time {
+            Ok(broker_ms) => match skew(sent_ms, broker_ms, now_ms()) {
                 Some(skew) => report.warning("clock", format!("the clock of {broker} is {skew} this machine's"), FIX),
                 None => report.ok("clock", format!("the clock of {broker} agrees with this machine's")),
             },
-            Ok(None) => report.skip("clock", format!("topic {} lacks LogAppendTime", settings.topic_name(topic))),
-            Err(error) => report.skip("clock", format!("cannot write a test record to {broker}: {error}")),
+            Err(reason) => report.skip("clock", format!("cannot read the clock of {broker}: {reason}")),
         }
     }
+}
+
+/// The append time of the next record in the partitions of `requests` that this broker leads.
+fn next_request_time(cluster: &Arc<Cluster>, survey: &Survey, broker: i32) -> Option<i64> {
+    let TopicState::Present { leaders, .. } = survey.topics.get(&Topic::Requests)? else { return None };
+    let led = leaders.iter().filter(|(_, leader)| **leader == broker);
+    let starts = Vec::from_iter(led.map(|(partition, _)| (Topic::Requests, *partition as u32, Start::End)));
+    if starts.is_empty() {
+        return None;
+    }
+    let (mut records, started) = (reader::start(cluster, &starts).ok()?, Instant::now());
+    while started.elapsed() < REQUEST_WAIT {
+        match records.try_next() {
+            Some(Ok(record)) if record.append_time_ms > 0 => return Some(record.append_time_ms),
+            _ => std::thread::sleep(Duration::from_millis(20)),
+        }
+    }
+    None
 }
 
 /// Describes the difference that the round trip cannot explain, if it is beyond the tolerance.
