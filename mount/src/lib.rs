@@ -59,6 +59,7 @@ use std::process::ExitCode;
 pub fn main() -> ExitCode {
     // SAFETY: every command loads its configuration before it starts a thread that calls a C library.
     unsafe { proto::config::ticket_cache::enable() };
+    proto::config::enable_reloading();
     let args: Vec<OsString> = std::env::args_os().collect();
     let name = args.first().map(Path::new).and_then(Path::file_name);
     let is_kfs = name.is_some_and(|name| name == "kfs") && kfs_sys::helper::called_as(&args).is_none();

@@ -13,7 +13,7 @@ mod tests;
 pub mod ticket_cache;
 mod value;
 
-use crate::log::kafka::{KafkaSettings, is_secret, properties};
+use crate::log::kafka::{CONFIG_READER, KafkaSettings, is_secret, properties};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fmt;
@@ -194,6 +194,7 @@ impl Config {
 
     /// The settings for connecting to Kafka.
     pub fn kafka_settings(&self) -> Result<KafkaSettings, ConfigError> {
+        enable_reloading();
         Ok(KafkaSettings {
             brokers: self.brokers()?.to_owned(),
             prefix: self.prefix.clone(),
@@ -204,8 +205,17 @@ impl Config {
     }
 }
 
+/// Lets Kafka clients follow the credentials in configuration files. A process that inherits its settings calls this.
+#[doc(hidden)]
+pub fn enable_reloading() {
+    let _ = CONFIG_READER.set(|files| {
+        let options = reread(files).map_err(|error| error.to_string())?;
+        Ok((options.brokers, options.kafka.0))
+    });
+}
+
 /// Reads the files of [`Config::files`] again.
-pub(crate) fn reread(files: &[PathBuf]) -> Result<Options, ConfigError> {
+fn reread(files: &[PathBuf]) -> Result<Options, ConfigError> {
     let mut layers = Options::default();
     for file in files {
         // Opening a pipe again would block.

@@ -47,6 +47,7 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+pub(crate) use view::CONFIG_READER;
 use view::View;
 
 pub(super) use client::is_interruption;

@@ -18,6 +18,7 @@ mod tests;
 mod topology;
 
 pub(super) use credentials::Baseline;
+pub(crate) use credentials::CONFIG_READER;
 pub(super) use topology::address;
 
 use super::client::{self, Callbacks};

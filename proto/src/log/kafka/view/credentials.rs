@@ -4,7 +4,6 @@
 //! half-written file nor a password that is not valid yet can break a new connection.
 
 use super::{KafkaSettings, properties};
-use crate::config::reread;
 use crate::log::connection::Backoff;
 use rdkafka::ClientConfig;
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -14,6 +13,7 @@ use std::fs::File;
 use std::io::Write;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 use zeroize::Zeroizing;
 
@@ -29,6 +29,10 @@ const FIRST_RETRY: Duration = Duration::from_secs(30);
 const MAX_RETRY: Duration = Duration::from_secs(3600);
 
 type Properties = BTreeMap<String, String>;
+type ConfigReader = fn(&[PathBuf]) -> Result<(Option<String>, Properties), String>;
+
+/// Reads the brokers and Kafka properties from configuration files. The `config` module above this one sets it.
+pub static CONFIG_READER: OnceLock<ConfigReader> = OnceLock::new();
 
 /// The properties that override those from the start of the process.
 pub(super) struct Credentials {
@@ -77,8 +81,8 @@ pub struct Baseline {
 
 impl Baseline {
     pub fn read(files: &[PathBuf]) -> Result<Baseline, String> {
-        let options = reread(files).map_err(|error| error.to_string())?;
-        Ok(Baseline { files: files.to_vec(), brokers: options.brokers, properties: options.kafka.0 })
+        let (brokers, properties) = CONFIG_READER.get().map(|read| read(files)).transpose()?.unwrap_or_default();
+        Ok(Baseline { files: files.to_vec(), brokers, properties })
     }
 }
 
@@ -185,7 +189,8 @@ mod tests {
         let files = [dir.path().join("config.toml")];
         std::fs::write(&files[0], CONFIG).unwrap();
         std::fs::write(dir.path().join("key"), "old key").unwrap();
-        let properties = reread(&files).unwrap().kafka.0;
+        crate::config::enable_reloading();
+        let properties = Baseline::read(&files).unwrap().properties;
         let settings = KafkaSettings { properties, ..KafkaSettings::new("b:1", "t") }.with_config_files(&files);
         let (rotation, credentials) = Rotation::start(&settings);
         (dir, settings, rotation, credentials)
