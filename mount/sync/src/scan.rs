@@ -142,7 +142,7 @@ impl Scan {
         }
     }
 
-    fn leave_out(&mut self, tree: &RelPath) {
+    pub fn leave_out(&mut self, tree: &RelPath) {
         for path in Vec::from_iter(tree.below(&self.items).map(|(path, _)| path.clone())) {
             self.items.remove(&path);
         }

@@ -37,6 +37,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_SCANS: usize = 5;
 /// Further skipped paths of one round appear only in the status.
 const MAX_NOTICES: usize = 20;
+const RENAME_WAITS: &str =
+    "it was renamed to a path where you have unselected files; move those away, or add that path to --only";
 const NAME_TAKEN: &str =
     "a selected path was renamed to this one, where you have unselected files; add it to --only to merge them";
 
@@ -146,7 +148,9 @@ impl Survey {
                 prunes &= !ends.contains(&Coverage::Pruned);
                 let is_missed = ends.iter().any(|end| matches!(end, Coverage::Pruned | Coverage::Missed));
                 if !is_missed && would_publish(&pairing.choices.only, found, disk) {
-                    scan.skipped.insert(found.to.clone(), NAME_TAKEN);
+                    // The old path stays, so that each scan finds the move and asks again.
+                    scan.leave_out(&found.from);
+                    scan.skipped.extend([(found.from.clone(), RENAME_WAITS), (found.to.clone(), NAME_TAKEN)]);
                 } else if is_missed || follow(&mut pairing.choices.only, found, ends) {
                     unscanned.extend([found.from.clone(), found.to.clone()]);
                 }

@@ -300,3 +300,21 @@ fn a_copy_of_a_directory_that_has_gone_keeps_its_secrets() {
         });
     }
 }
+
+#[test]
+fn a_selection_that_cannot_follow_a_rename_keeps_asking() {
+    Laptop::test(async |laptop| {
+        laptop.device.new_choice = Some(Choice::Only(vec!["club".into()]));
+        laptop.sh("mkdir other; echo secret >other/notes");
+        laptop.sync().await;
+        let files = laptop.remote.read().await.unwrap().alice;
+        laptop.remote.edit(&Edit::Move("club".into(), "other".into()), &files).await.unwrap();
+        for _ in 0..2 {
+            assert!(laptop.sync().await.paths("skipped").contains(&"club".into()));
+        }
+        laptop.sh("test -e club/e; mv other mine");
+        assert_eq!(laptop.sync().await.named(), []);
+        laptop.sh("test -e other/e");
+        assert!(!laptop.server().await.contains("secret"));
+    });
+}
