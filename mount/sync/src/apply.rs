@@ -145,7 +145,7 @@ impl Executor<'_> {
         Ok(())
     }
 
-    /// If the name is taken, a retry has a later time in it.
+    /// The remote directory and name for a conflict copy. The name has the time, so a retry gets another one.
     fn conflict_place(&self, path: &RelPath) -> Result<(Ino, Name)> {
         let copy = conflict::candidates(&self.disk.root, path, "remote").next().ok_or(Busy::Changed)?;
         self.place(&copy)

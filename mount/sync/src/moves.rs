@@ -41,7 +41,7 @@ pub enum Coverage {
     Scanned,
     Skipped(Skip),
     Pruned,
-    /// The path was outside the scope, or has changed since.
+    /// The scan did not look at the path, or the path has changed since it did.
     Missed,
 }
 

@@ -300,7 +300,7 @@ impl Item {
         self.has_two_kinds() && self.is_unchanged(side.other()) && self.now[side].is_some_and(|node| node.is_dir())
     }
 
-    /// Whether it is skipped, and its base is still of use.
+    /// Whether the path is skipped but keeps its last synced state, so that it can resume without conflicts.
     pub fn keeps_base(&self) -> bool {
         match self.skip {
             None | Some(Skip::Excluded) => false,

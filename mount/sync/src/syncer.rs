@@ -294,7 +294,7 @@ impl<'a> Syncer<'a> {
         Ok(())
     }
 
-    /// After a refusal. Access may be back already, as when the user has just been enabled.
+    /// Ends sync if the login or the share is still inaccessible. Access may have returned since the server refused it.
     async fn check_access(&self) -> Result<()> {
         let (client, path) = (&self.remote.top.client, shown(&self.pairing.remote));
         let shares = match client.home().shares().await {

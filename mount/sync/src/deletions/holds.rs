@@ -39,7 +39,7 @@ impl Answers {
         );
     }
 
-    /// Rewrites the answered deletions of a plan, before the guard sees them.
+    /// Marks the allowed deletions as routine, so that they are not held, and turns the undone ones into copies.
     pub fn apply(&self, actions: &mut [Action], found: &mut Paths, events: &Events) {
         for (path, decision) in &self.0 {
             if found.remove(path).is_some() && *decision == Decision::Allow {

@@ -49,7 +49,7 @@ pub struct Order<'a> {
     pub path: &'a RelPath,
     pub subject: Subject,
     pub size: u64,
-    /// The source is longer than its base.
+    /// Whether the file has grown since it was last synced.
     pub has_grown: bool,
     pub disk: &'a Disk,
     pub progress: &'a ProgressBar,
