@@ -136,6 +136,7 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
     }
     let config = kfs_client::connect::load_config(&pairing.access(&args.access).options())?;
     let own_files = super::own_files::list(Some(&config));
+    proto::config::ticket_cache::disable();
     // A configuration that came from a pipe cannot be read again.
     let flags = config.files.iter().all(|file| file.is_file()).then(|| pairing.access(&args.access).options());
     let reload_own_files = Box::new(move || {

@@ -18,6 +18,12 @@ pub unsafe fn enable() {
     MAY_SET_VARIABLE.store(true, Ordering::Relaxed);
 }
 
+/// Undoes [`enable`], so that the configuration can be loaded again while other threads run.
+#[doc(hidden)]
+pub fn disable() {
+    MAY_SET_VARIABLE.store(false, Ordering::Relaxed);
+}
+
 pub(super) fn select(properties: &BTreeMap<String, String>) {
     if let Some(name) = name(properties)
         && MAY_SET_VARIABLE.swap(false, Ordering::Relaxed)
