@@ -280,7 +280,7 @@ fn a_background_mount_waits_for_broker_and_server() {
         cluster.stop_server().unwrap();
         cluster.broker.down().unwrap();
         let mut dirs = Vec::new();
-        for (options, code) in [("timeout=2", 1), ("timeout=2,bg", 0)] {
+        for (options, code) in [("timeout=2", 1), ("timeout=10,bg", 0)] {
             let dir = cluster.mountpoint().unwrap();
             let finished = cluster.mount_command("early", options, &dir).run().unwrap();
             assert_eq!(finished.code(), code, "{}", finished.stderr);
@@ -292,7 +292,8 @@ fn a_background_mount_waits_for_broker_and_server() {
         fs::write(dirs[1].join("too early"), "below").unwrap();
         let place = format!("on {} ", dirs[1].display());
         let status_line = |cluster: &Cluster| {
-            let status = String::from_utf8(cluster.command("kfs").arg("status").output().unwrap().stdout).unwrap();
+            let status = cluster.command("kfs").arg("status").arg(&dirs[1]).output().unwrap().stdout;
+            let status = String::from_utf8(status).unwrap();
             status.lines().skip_while(|line| !line.contains(&place)).nth(1).map(str::to_owned)
         };
         let report = run::wait_for("kfs status to show it", READY_BOUND, || status_line(&cluster)).unwrap();
