@@ -162,7 +162,9 @@ fn prometheus_scrapes_a_server_and_alerts_when_it_stops() {
         sh(&dir, "promtool check metrics <page", &[]).unwrap();
     }
     for name in RULES.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| word.starts_with("kfs_")) {
-        assert!(pages.concat().contains(&format!("# TYPE {name} ")), "the rules use the unknown metric {name}");
+        // This metric has series only while Kafka has a fault.
+        let is_known = name == "kfs_kafka_partition_fault" || pages.concat().contains(&format!("# TYPE {name} "));
+        assert!(is_known, "the rules use the unknown metric {name}");
     }
     fs::write(dir.join("rules.yml"), RULES).unwrap();
     sh(&dir, "promtool check rules rules.yml; sed -i 's/for: 1m/for: 2s/' rules.yml", &[]).unwrap();
