@@ -141,7 +141,9 @@ impl Site {
         let mut cluster = Cluster::bare(executable, |_| Ok(Broker::at(first)))?;
         cluster.s3 = crate::minio::Endpoint::from_env()?;
         configure(&cluster, &brokers)?;
-        cluster.init_and_start()?;
+        // A broker with all 177 partitions of the standard layout can take minutes to restart on two shared cores.
+        cluster.init_command().arg("--layout=small").finish()?;
+        cluster.start_server()?;
         // This includes min.insync.replicas=2.
         let issues = audit::check(&KafkaSettings::new(brokers.admin_bootstrap(), cluster.prefix()))?;
         ensure!(issues.is_empty(), "the topics are unsafe: {issues:?}");

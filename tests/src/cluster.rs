@@ -84,7 +84,7 @@ impl Cluster {
         self.start_server()
     }
 
-    fn init_command(&self) -> Invocation {
+    pub(crate) fn init_command(&self) -> Invocation {
         self.server_command(self.init_args()).arg("--recovery").arg(self.dir.join("recovery.key"))
     }
 
