@@ -201,7 +201,7 @@ fn files_that_do_not_fit_the_quota_are_not_sent() {
     use proto::log::kafka::{KafkaLog, KafkaSettings};
     use proto::log::{Log, Topic};
 
-    let cluster = harness::Cluster::start(&crate::executable()).unwrap();
+    let cluster = harness::Cluster::start_with(&crate::executable(), harness::broker::Broker::shared).unwrap();
     let user = User::add(&cluster, "tight");
     cluster.server_command(&["user", "quota", "tight", "--bytes", "5M"]).finish().unwrap();
     let log = KafkaLog::connect(KafkaSettings::new(cluster.broker.bootstrap(), cluster.prefix())).unwrap();

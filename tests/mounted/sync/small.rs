@@ -24,7 +24,7 @@ const COMMANDS: [&str; 4] = ["sync a --once --init /s", "sync b --once --init /s
 
 #[test]
 fn small_files_share_records_in_both_directions() {
-    let cluster = Cluster::start(&crate::executable()).unwrap();
+    let cluster = Cluster::start_with(&crate::executable(), harness::broker::Broker::shared).unwrap();
     let user = User::add(&cluster, "small");
     let log = KafkaLog::connect(KafkaSettings::new(cluster.broker.bootstrap(), cluster.prefix())).unwrap();
     // The first user's partition has no heartbeats.
@@ -79,7 +79,7 @@ fn transfers_stay_within_a_low_descriptor_limit() {
 
 #[test]
 fn a_start_and_a_rename_take_no_request_per_directory() {
-    let cluster = Cluster::start(&crate::executable()).unwrap();
+    let cluster = Cluster::start_with(&crate::executable(), harness::broker::Broker::shared).unwrap();
     let user = User::add(&cluster, "wide");
     let log = KafkaLog::connect(KafkaSettings::new(cluster.broker.bootstrap(), cluster.prefix())).unwrap();
     let records = || log.bounds(Topic::Requests, 1).unwrap().1;
