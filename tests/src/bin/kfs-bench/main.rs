@@ -10,6 +10,7 @@ mod backup;
 
 mod chart;
 mod device;
+mod edits;
 mod fleet;
 mod former_names;
 mod growth;
@@ -18,6 +19,7 @@ mod peers;
 mod raw;
 mod sessions;
 mod shares;
+mod sshd;
 mod sync;
 mod table;
 mod through;
@@ -49,8 +51,10 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Beside {
-    /// Everyday tasks at a distance, beside sshfs and GlusterFS; about five minutes per round.
+    /// Everyday tasks at a distance, beside sshfs and GlusterFS; about four minutes.
     Distant(peers::distant::DistantArgs),
+    /// Time and traffic of small edits to large files on a slow link, beside rsync and Syncthing.
+    Edits(edits::EditsArgs),
     /// Time and peak memory of the commands that walk a large tree, at a distance.
     Trees(trees::TreesArgs),
     /// Beside sshfs, on loopback: what people do with small files, trees, git and large files.
@@ -124,6 +128,11 @@ fn at_least(least: usize) -> impl Fn(&str) -> Result<usize, String> + Clone {
     }
 }
 
+/// Converts Mbit/s to bytes a second. 0 means no limit.
+fn link_rate(mbit: u32) -> Option<f64> {
+    (mbit > 0).then(|| f64::from(mbit) * 1e6 / 8.0)
+}
+
 fn main() -> ExitCode {
     // This binary acts as `kfs`, `kfs-mount` or `kfs-server` when invoked under that name.
     if let Some(code) = harness::programs::dispatch() {
@@ -141,6 +150,7 @@ fn main() -> ExitCode {
 fn run(args: &Args) -> Result<()> {
     match &args.beside {
         Some(Beside::Distant(distant)) => peers::distant::measure(distant),
+        Some(Beside::Edits(edits)) => edits::measure(edits),
         Some(Beside::Trees(trees)) => trees::measure(trees),
         Some(Beside::Peers(peers)) => peers::measure(peers),
         Some(Beside::Overhead(overhead)) => peers::overhead::measure(overhead),
@@ -171,6 +181,8 @@ fn measure_all(all: &AllArgs) -> Result<()> {
         words("--through 10240"),
         [words("peers"), all.peers.clone()].concat(),
         words("distant"),
+        words("distant --rate 8 --photos 16 --photo-size 700 --bulk 8 --no-gluster"),
+        words("edits"),
         words("trees"),
         words("overhead"),
         words("peers --beside memory --bulk 64"),

@@ -19,7 +19,7 @@ use super::table::Table;
 use super::{executable, median};
 use anyhow::{Context, Result};
 use harness::broker::Broker;
-use harness::distance::Distance;
+use harness::distance::{DelayProxy, Distance};
 use harness::programs::Programs;
 use harness::run::Scratch;
 use harness::{Cluster, Mount, tree};
@@ -81,7 +81,7 @@ pub struct PeersArgs {
 
 impl PeersArgs {
     fn distance(&self) -> Option<Distance> {
-        let rate = (self.rate_mbit > 0).then(|| f64::from(self.rate_mbit) * 1e6 / 8.0);
+        let rate = super::link_rate(self.rate_mbit);
         (self.distance_ms > 0).then(|| Distance { round_trip: Duration::from_millis(self.distance_ms), rate })
     }
 }
@@ -96,6 +96,7 @@ pub trait Remote {
 /// A remote directory whose mounting can be timed apart from its unmounting.
 trait Mountable {
     fn mountpoint(&self) -> &Path;
+    fn link(&self) -> Option<&DelayProxy>;
     fn mount(&mut self) -> Result<()>;
     fn unmount(&mut self) -> Result<()>;
 }

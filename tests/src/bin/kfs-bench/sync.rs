@@ -1,6 +1,6 @@
 //! Measures folder sync between two folders on one disk, beside Syncthing.
 
-mod syncthing;
+pub mod syncthing;
 
 use crate::{at_least, executable, through};
 use anyhow::{Context, Result, ensure};

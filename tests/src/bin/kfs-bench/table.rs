@@ -79,7 +79,7 @@ pub fn number(value: f64) -> String {
     format!("{value:.decimals$}")
 }
 
-fn with_range(values: &[f64], unit: &str) -> String {
+pub fn with_range(values: &[f64], unit: &str) -> String {
     let all = || values.iter().copied();
     let [middle, least, most] =
         [median(all()), all().fold(f64::MAX, f64::min), all().fold(f64::MIN, f64::max)].map(number);

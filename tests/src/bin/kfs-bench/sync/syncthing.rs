@@ -1,6 +1,7 @@
 //! Two Syncthing processes that talk only to each other, on loopback.
 
 use anyhow::{Context, Result};
+use harness::distance::{DelayProxy, Distance};
 use harness::{Process, run, sh};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -29,7 +30,27 @@ pub struct Pair {
 
 impl Pair {
     pub fn configure(dir: &Path, folders: &[PathBuf; 2]) -> Result<Pair> {
-        let (homes, ports) = (["home-a", "home-b"].map(|name| dir.join(name)), [run::free_port(), run::free_port()]);
+        let ports = [run::free_port(), run::free_port()];
+        Pair::configure_with(dir, folders, ports, ports.map(|port| format!("tcp://127.0.0.1:{port}")), "metadata")
+    }
+
+    /// Only the second process connects, through the returned proxy. Both compress content, as suits a slow link.
+    pub fn configure_far(dir: &Path, folders: &[PathBuf; 2], distance: Distance) -> Result<(Pair, DelayProxy)> {
+        let ports = [run::free_port(), run::free_port()];
+        let link = DelayProxy::from(ports[0], distance)?;
+        // Discovery is off, so `dynamic` resolves to no address.
+        let addresses = [format!("tcp://{}", link.address()), "dynamic".to_owned()];
+        Ok((Pair::configure_with(dir, folders, ports, addresses, "always")?, link))
+    }
+
+    fn configure_with(
+        dir: &Path,
+        folders: &[PathBuf; 2],
+        ports: [u16; 2],
+        addresses: [String; 2],
+        compression: &str,
+    ) -> Result<Pair> {
+        let homes = ["home-a", "home-b"].map(|name| dir.join(name));
         let options: String = OPTIONS.map(|(name, value)| format!("<{name}>{value}</{name}>")).concat();
         let write = |index: usize, peers: &str| {
             let listen = format!("<listenAddress>tcp://127.0.0.1:{}</listenAddress>", ports[index]);
@@ -49,9 +70,10 @@ impl Pair {
                 &[],
             );
             let id = id.context("this benchmark needs the Debian package syncthing")?;
+            let (id, address) = (id.trim(), &addresses[index]);
             devices +=
-                &format!(r#"<device id="{}"><address>tcp://127.0.0.1:{}</address></device>"#, id.trim(), ports[index]);
-            members += &format!(r#"<device id="{}"/>"#, id.trim());
+                &format!(r#"<device id="{id}" compression="{compression}"><address>{address}</address></device>"#);
+            members += &format!(r#"<device id="{id}"/>"#);
         }
         for (index, folder) in folders.iter().enumerate() {
             // One second is the shortest delay of version 1.19; the default is ten.
