@@ -5,6 +5,7 @@ mod remote_changes;
 
 use crate::cluster::{CALLER, TestCluster, wait_limit};
 use crate::locks::SlowKernel;
+use kfs_support::random::Random;
 use mount::client::WaitLimit;
 use mount::fs::{CreateHow, Fs, Pages, ROOT, Seek, SetAttr, SetTime, WriteHow};
 use proto::Time;
@@ -14,22 +15,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// A seeded pseudo-random generator.
-struct Xorshift(u64);
-
-impl Xorshift {
-    fn below(&mut self, limit: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % limit
-    }
-}
-
 /// Incompressible bytes.
 pub fn bytes(seed: u64, len: usize) -> Vec<u8> {
-    let mut random = Xorshift(seed | 1);
-    (0..len).map(|_| random.below(256) as u8).collect()
+    Random::new(seed).bytes(len)
 }
 
 pub async fn make(fs: &Fs, name: &str, how: CreateHow) -> (u64, u64) {
@@ -266,7 +254,7 @@ async fn random_writes_reads_and_truncations_agree_with_a_byte_vector() {
     let (fs, other) = (cluster.fs().await, cluster.fs().await);
     let p = wait_limit();
     for seed in 1..6 {
-        let mut random = Xorshift(seed * 0x9e37_79b9);
+        let mut random = Random::new(seed);
         let (ino, handle) = make(&fs, &format!("r{seed}"), CreateHow::default()).await;
         let mut model: Vec<u8> = Vec::new();
         for step in 0..120 {
