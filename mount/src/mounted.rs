@@ -9,6 +9,7 @@
 mod budget;
 mod flush;
 mod metrics;
+mod read_ahead;
 mod relay;
 
 pub use metrics::MountMetrics;
@@ -17,7 +18,7 @@ use crate::fuse;
 use crate::notify::Notifier;
 use anyhow::Context;
 use budget::UnmountBudget;
-use futures_util::future::join_all;
+use futures_util::future::{TryFutureExt, join_all};
 use kfs_client::conflicts::Conflicts;
 use kfs_fs::disk_cache::DiskCache;
 use kfs_fs::{Fs, Unsent};
@@ -120,6 +121,8 @@ impl Mounted {
             // Unprivileged users may not set it, and rely on the mount's own read-ahead.
             tracing::debug!("{error}");
         }
+        let follow_link = read_ahead::follow_link(identity.clone(), volumes.root().watch_thin_link());
+        tokio::spawn(follow_link.unwrap_or_else(|error| tracing::debug!("cannot adapt the read-ahead: {error}")));
         let (ended, session_end) = oneshot::channel();
         let joining = std::thread::Builder::new()
             .name("kfs-serving".to_owned())

@@ -3,23 +3,31 @@
 //! Chunks are immutable, so nothing here needs a lease or an invalidation.
 
 mod blocks;
+mod heads;
 mod load;
 mod merge;
+mod rate;
 mod scattered;
 mod warm;
 
+pub use heads::MAX_HEAD_BYTES;
 pub use load::READ_AHEAD_BYTES;
+pub use rate::LinkRate;
 
 use crate::context::{Context, Extent};
 use blocks::Blocks;
 use bytes::Bytes;
+use heads::Heads;
 use load::MAX_PREFETCH_PAGES;
 use merge::Merges;
 use proto::chunk::{ChunkName, INLINE_BYTES};
 use proto::message::StoredExtent;
+use rate::RateMeter;
 use scattered::Scattered;
-use std::sync::Arc;
-use tokio::sync::Semaphore;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::Instant;
 
 /// The chunk cache and its downloads.
 pub struct Chunks {
@@ -28,6 +36,15 @@ pub struct Chunks {
     prefetches: Arc<Semaphore>,
     merges: Merges,
     scattered: Scattered,
+    heads: Heads,
+    link: Arc<Link>,
+}
+
+/// The volumes of a mount share one link.
+#[derive(Default)]
+struct Link {
+    meter: Mutex<RateMeter>,
+    is_thin: watch::Sender<bool>,
 }
 
 impl Chunks {
@@ -38,8 +55,26 @@ impl Chunks {
             prefetches: Arc::new(Semaphore::new(MAX_PREFETCH_PAGES)),
             merges: Merges::default(),
             scattered: Scattered::new(),
+            heads: Heads::new(),
+            link: sibling.map_or_else(Arc::default, |other| other.link.clone()),
             context,
         }
+    }
+
+    pub fn link_rate(&self) -> LinkRate {
+        self.link.meter.lock().unwrap_or_else(PoisonError::into_inner).rate()
+    }
+
+    pub fn watch_thin_link(&self) -> watch::Receiver<bool> {
+        self.link.is_thin.subscribe()
+    }
+
+    fn record_download(&self, started: Instant, bytes: usize) {
+        let round_trip = Duration::from_millis(self.context.client().trips().least_ms);
+        let mut meter = self.link.meter.lock().unwrap_or_else(PoisonError::into_inner);
+        meter.record(started, Instant::now(), round_trip, bytes as u64);
+        let is_thin = meter.rate().is_thin();
+        self.link.is_thin.send_if_modified(|was_thin| std::mem::replace(was_thin, is_thin) != is_thin);
     }
 
     /// The size of the memory cache.

@@ -2,11 +2,10 @@
 //!
 //! Results go to the metadata and chunk caches. A failed prefetch is ignored; the real request reports the error.
 
+mod files;
 mod large;
 mod listings;
-mod neighbours;
 mod prefetch;
-mod sweep;
 
 pub use prefetch::ReadPattern;
 
@@ -14,13 +13,12 @@ use crate::chunks::Chunks;
 use crate::context::Context;
 use crate::error::FsError;
 use crate::meta::{Found, LookupOutcome, Meta};
+use files::FilePrefetcher;
 use kfs_client::WaitLimit;
 use listings::ListingPrefetcher;
-use neighbours::Neighbours;
 use proto::message::{Attr, Refusal};
 use proto::{Ino, Name, Position};
 use std::sync::Arc;
-use sweep::Sweeps;
 
 /// From this round-trip time on, speculative prefetching gains more than it costs.
 const HIGH_LATENCY_MS: u64 = 4;
@@ -31,20 +29,12 @@ pub struct Lookahead {
     chunks: Arc<Chunks>,
     meta: Arc<Meta>,
     listings: ListingPrefetcher,
-    neighbours: Neighbours,
-    sweeps: Sweeps,
+    files: FilePrefetcher,
 }
 
 impl Lookahead {
     pub fn new(context: Arc<Context>, chunks: Arc<Chunks>, meta: Arc<Meta>) -> Lookahead {
-        Lookahead {
-            listings: ListingPrefetcher::default(),
-            neighbours: Neighbours::default(),
-            sweeps: Sweeps::default(),
-            context,
-            chunks,
-            meta,
-        }
+        Lookahead { listings: ListingPrefetcher::default(), files: FilePrefetcher::default(), context, chunks, meta }
     }
 
     /// Looks up a name, using a prefetch in flight if there is one, and prefetches the names likely to follow.
@@ -84,7 +74,7 @@ impl Lookahead {
     ) -> Result<Position, FsError> {
         match self.meta.known_version(ino) {
             Some(version) => {
-                self.prefetch_neighbours(ino, wants_data, false);
+                self.prefetch_after_open(ino, wants_data, false);
                 Ok(version)
             }
             None => self.fetch_version(ino, wants_data, timeout).await,
@@ -102,7 +92,7 @@ impl Lookahead {
         let is_requested = self.is_prefetching(ino) || self.meta.known_version(ino).is_some();
         // Send the request that the program waits for before the prefetches, and separately from them.
         let request = (!is_requested).then(|| self.meta.request_version(ino));
-        self.prefetch_neighbours(ino, wants_data, true);
+        self.prefetch_after_open(ino, wants_data, !is_requested);
         let request = match request {
             Some(request) => request,
             None => {

@@ -6,7 +6,7 @@ use crate::error::FsError;
 use crate::lookahead::{Lookahead, ReadPattern};
 use crate::meta::{Mapped, Meta};
 use crate::write::{File, FileHandle, Writer};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use kfs_client::{Reader, WaitLimit, part};
 use proto::planted::{Bug, planted};
 use std::pin::pin;
@@ -101,18 +101,31 @@ impl FileReader {
             return Ok(Bytes::new());
         }
         let is_scattered = self.chunks.prefers_parts(size, &parts, len) && pattern.is_jump(offset, len as u64);
-        if !is_scattered {
+        let head = self.lookahead.head_extent(ino, size, offset + len as u64).filter(|head| {
+            // The cached extent map may be of another version than `parts`.
+            let expected = Extent { chunk_from: offset as u32, len: len as u32, ..head.clone() };
+            overlay.is_empty() && parts == [Part::Data(expected)]
+        });
+        if !is_scattered && head.is_none() {
             self.chunks.load_all(&parts, Some(number));
         }
         if !self.context.serves_stale() {
             self.lookahead.read_ahead(ino, pattern, offset, len as u64, size);
+        }
+        if let Some(extent) = head {
+            let (from, len) = (offset as u32, len as u32);
+            // Boxed to keep the future of every other read small.
+            match Box::pin(self.chunks.head(&extent, from + len, timeout)).await? {
+                Some(head) => return slice(&head, from, len),
+                None => self.chunks.load_all(&parts, Some(number)),
+            }
         }
         if let ([Part::Data(extent)], true) = (&parts[..], overlay.is_empty())
             && extent.len as usize == len
         {
             return self.data(extent, number, is_scattered, timeout).await;
         }
-        let mut out = Vec::with_capacity(len);
+        let mut out = BytesMut::with_capacity(len);
         for part in &parts {
             match part {
                 Part::Hole { len } => out.resize(out.len() + *len as usize, 0),
@@ -125,7 +138,7 @@ impl FileReader {
             let keep = data.len().min(len.saturating_sub(at));
             out[at..at + keep].copy_from_slice(&data[..keep]);
         }
-        Ok(Bytes::from(out))
+        Ok(out.freeze())
     }
 
     /// Finds the next data or hole. Fetches no more of the extent map than the range needs.

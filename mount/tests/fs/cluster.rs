@@ -1,6 +1,6 @@
 //! A cluster in this process: its log, its data, its server, one user.
 
-use crate::logs::{self, ReplyLoss};
+use crate::logs::{self, Downlink, ReplyLoss};
 use mount::client::{Client, ClientConfig, JournalConfig, Secret, WaitLimit};
 use mount::fs::{Caller, Fs, FsConfig, Owners};
 use proto::clock::Clock;
@@ -62,6 +62,14 @@ impl TestCluster {
         let config = |data| ServerConfig { append_time: false, ..ServerConfig::new(data) };
         let log = Arc::new(MemoryLog::new());
         TestCluster::with(log.clone(), log, None, config).await
+    }
+
+    /// A durable log, and a distant server.
+    pub async fn with_downlink() -> (TestCluster, Arc<Downlink>) {
+        let config = |data| ServerConfig { append_time: false, ..ServerConfig::new(data) };
+        let log = Arc::new(MemoryLog::new());
+        let (server_log, link) = Downlink::wrap(log.clone());
+        (TestCluster::with(log, server_log, None, config).await, link)
     }
 
     /// A durable log, and a server with this clock.

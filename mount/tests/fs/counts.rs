@@ -8,6 +8,7 @@ mod neighbours;
 mod random;
 mod shared;
 mod sweep;
+mod thin;
 
 use crate::cluster::{CALLER, OWNERS, TestCluster, wait_limit};
 use mount::client::WaitLimit;

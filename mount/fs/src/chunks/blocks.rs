@@ -15,6 +15,7 @@ use proto::chunk::{ChunkName, WrappedKey};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::OnceCell;
+use tokio::time::Instant;
 
 /// Up to this size, decrypting costs less than handing the work to another thread.
 const OFFLOAD_THRESHOLD_BYTES: usize = 16 * 1024;
@@ -151,11 +152,17 @@ impl Chunks {
         name: &ChunkName,
         download: impl Future<Output = Result<Bytes, CallError>>,
     ) -> Result<Bytes, CallError> {
+        let started = Instant::now();
         let sealed = download.await?;
-        if let Some(disk_cache) = &self.context.config().tier {
-            disk_cache.put(name, &sealed);
-        }
+        self.finish_download(name, started, &sealed);
         Ok(sealed)
+    }
+
+    pub(super) fn finish_download(&self, name: &ChunkName, started: Instant, sealed: &Bytes) {
+        self.record_download(started, sealed.len());
+        if let Some(disk_cache) = &self.context.config().tier {
+            disk_cache.put(name, sealed);
+        }
     }
 
     /// Like [`Self::block`], but on a miss in memory takes the chunk from `download`, which may have started already.

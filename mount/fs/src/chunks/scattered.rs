@@ -8,7 +8,7 @@ use crate::error::FsError;
 use bytes::Bytes;
 use kfs_client::{Partial, Reader, WaitLimit};
 use lru::LruCache;
-use proto::chunk::{BlockSet, ChunkName, Encoding};
+use proto::chunk::{BlockSet, ChunkName, Encoding, SEALED_MAX_BYTES};
 use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -30,8 +30,8 @@ const RECENT_READERS: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 pub struct Scattered {
     reads: Mutex<LruCache<ChunkName, u32>>,
     encodings: Mutex<LruCache<ChunkName, Encoding>>,
-    /// The encoding that each file handle has learned last.
-    latest: Mutex<LruCache<Reader, Encoding>>,
+    /// The encoding that each file handle has learned last. Heads share `None`.
+    latest: Mutex<LruCache<Option<Reader>, Encoding>>,
 }
 
 impl Scattered {
@@ -46,7 +46,7 @@ impl Scattered {
 
     /// The blocks to request from a chunk of unknown encoding. The chunks of a file tend to compress alike, and a right
     /// guess saves a round trip.
-    fn guess_blocks(&self, reader: Reader, range: &Range<usize>) -> Option<BlockSet> {
+    fn guess_blocks(&self, reader: Option<Reader>, range: &Range<usize>) -> Option<BlockSet> {
         let compressed = match lock(&self.latest).get(&reader) {
             Some(frames @ Encoding::Frames(_)) => frames.blocks(range).map(BlockSet::widened),
             _ => None,
@@ -84,6 +84,16 @@ impl Chunks {
         if self.is_local(name).await || self.scattered.count_read(*name, extent.len) {
             return Ok(None);
         }
+        self.download_part(extent, Some(reader), timeout).await
+    }
+
+    pub(super) async fn download_part(
+        &self,
+        extent: &Extent,
+        reader: Option<Reader>,
+        timeout: &WaitLimit,
+    ) -> Result<Option<Bytes>, FsError> {
+        let name = &extent.chunk;
         let Ok(key) = self.context.keys().unwrap(&name.hash, &extent.key) else { return Ok(None) };
         let range = extent.chunk_from as usize..extent.chunk_from as usize + extent.len as usize;
         let mut known = lock(&self.scattered.encodings).get(name).cloned();
@@ -93,14 +103,17 @@ impl Chunks {
                 None => self.scattered.guess_blocks(reader, &range),
             };
             let Some(blocks) = blocks else { return Ok(None) };
+            let started = tokio::time::Instant::now();
             let excerpt = match self.context.client().download_blocks(name, blocks, timeout).await? {
                 Some(Partial::Blocks(excerpt)) => excerpt,
                 Some(Partial::Whole(sealed)) => {
-                    let download = self.download_and_cache(name, std::future::ready(Ok(sealed)));
+                    self.finish_download(name, started, &sealed);
+                    let download = std::future::ready(Ok(sealed));
                     return self.block_from(extent, download, timeout).await.map(|_| None);
                 }
                 None => return Ok(None),
             };
+            self.record_download(started, blocks.runs(SEALED_MAX_BYTES).iter().map(Range::len).sum());
             let Some(encoding) = known.clone().or_else(|| excerpt.encoding(&key)) else { return Ok(None) };
             let data = excerpt.open(&key, &encoding, &range);
             if known.is_none() {
@@ -115,7 +128,7 @@ impl Chunks {
     }
 
     /// Whether the chunk is cached or being downloaded.
-    async fn is_local(&self, name: &ChunkName) -> bool {
+    pub(super) async fn is_local(&self, name: &ChunkName) -> bool {
         match &self.context.config().tier {
             _ if self.blocks.state(name).is_some() => true,
             Some(disk_cache) => disk_cache.seen(std::slice::from_ref(name)).await == [true],

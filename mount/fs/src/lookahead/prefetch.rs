@@ -5,7 +5,8 @@
 //! an archive), and prefetches up to [`READ_AHEAD_BYTES`] into the memory cache.
 
 use super::Lookahead;
-use crate::chunks::READ_AHEAD_BYTES;
+use super::files::{LARGE_FILE_BYTES, Usage};
+use crate::chunks::{MAX_HEAD_BYTES, READ_AHEAD_BYTES};
 use crate::context::Part;
 use kfs_client::WaitLimit;
 use proto::Ino;
@@ -16,6 +17,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The smallest read-ahead window worth requesting.
 const MIN_WINDOW_BYTES: u64 = 1 << 20;
+/// Read-ahead covers this much time at the link's rate, but at least the bytes that keep a thin link busy.
+const AHEAD_MS: u64 = 2000;
+const MIN_LIMIT_BYTES: u64 = 2 << 20;
+/// The most that the kernel requests for one small read at the start of a file.
+const FIRST_READ_BYTES: u64 = 32 << 10;
 /// The read-ahead window, as a multiple of the bytes read sequentially so far.
 const WINDOW_FACTOR: u64 = 4;
 /// The kernel sends its read-ahead in parallel, so sequential reads can arrive out of order by this much.
@@ -59,6 +65,8 @@ pub struct Sequence {
     run: u64,
     /// Bytes of the sequence whose reads were overtaken and are still expected.
     skipped: u64,
+    /// How far the file was read from its start.
+    prefix: u64,
     /// The end of the prefetched range.
     ahead: u64,
     /// Whether read-ahead is fetching part of the extent map. Only one such fetch runs at a time.
@@ -82,6 +90,9 @@ impl Sequence {
             None => self.skipped.saturating_sub(len),
         };
         self.next = self.next.max(end);
+        if self.run >= self.next / 2 {
+            self.prefix = self.prefix.max(self.next);
+        }
         if self.is_fetching_map || self.stride.covers(self.run) {
             return Vec::new();
         }
@@ -163,11 +174,12 @@ impl Stride {
 impl Lookahead {
     /// Records a read, and prefetches the data likely to be read next.
     pub fn read_ahead(self: &Arc<Self>, ino: Ino, pattern: &ReadPattern, offset: u64, len: u64, size: u64) {
-        let limit = READ_AHEAD_BYTES
-            .min(self.chunks.capacity_bytes() as u64 / 4)
-            .min(self.context.client().max_read_ahead_bytes());
-        let next_files = self.plan_sweep(ino, size, len, limit).unwrap_or_default();
-        let limit = if next_files.reads_heads { 0 } else { limit };
+        // Fast path: a small file that is read at once.
+        if len == size && size <= LARGE_FILE_BYTES {
+            return;
+        }
+        let is_header = size > LARGE_FILE_BYTES && offset + len <= self.header_bytes();
+        let limit = if is_header { 0 } else { self.read_ahead_limit() };
         let (wanted, behind) = {
             let mut sequence = pattern.sequence();
             (sequence.read(offset, len, limit), sequence.evictable_range(offset, len))
@@ -178,7 +190,9 @@ impl Lookahead {
         let wanted = wanted.into_iter().map(|range| range.start..range.end.min(size)).filter(|range| !range.is_empty());
         // Start ranges with cached extents now. Otherwise the reader would get there first and fetch chunk by chunk.
         let mut unknown = self.load_known(ino, Vec::new(), wanted);
-        self.start_prefetch(next_files);
+        if size > LARGE_FILE_BYTES {
+            self.prefetch_after_read(ino, offset + len);
+        }
         if unknown.is_empty() {
             return;
         }
@@ -196,6 +210,33 @@ impl Lookahead {
             }
             pattern.sequence().is_fetching_map = false;
         });
+    }
+
+    /// Learns from a closed handle how much of the next files will be read.
+    pub fn record_close(&self, ino: Ino, pattern: &ReadPattern) {
+        let prefix = pattern.sequence().prefix;
+        if prefix > 0
+            && let Some(attr) = self.meta.last_attr(ino).filter(|attr| attr.size > LARGE_FILE_BYTES)
+        {
+            self.files.planner().closed(attr.size, prefix);
+        }
+    }
+
+    /// The most bytes to fetch ahead of a program, within its file and beyond.
+    pub(super) fn read_ahead_limit(&self) -> u64 {
+        let affordable = self.chunks.link_rate().bytes_in_ms(AHEAD_MS).clamp(MIN_LIMIT_BYTES, READ_AHEAD_BYTES);
+        affordable.min(self.chunks.capacity_bytes() as u64 / 4).min(self.context.client().max_read_ahead_bytes())
+    }
+
+    /// Read-ahead starts only beyond this offset, because the program may want no more of the file.
+    fn header_bytes(&self) -> u64 {
+        let (usage, is_thin) = (self.files.planner().usage(), self.chunks.link_rate().is_thin());
+        let least = if is_thin { MAX_HEAD_BYTES } else { FIRST_READ_BYTES };
+        match usage {
+            Usage::Prefix(bytes) if bytes <= MIN_WINDOW_BYTES => bytes.max(least),
+            Usage::Whole if !is_thin => 0,
+            _ => least,
+        }
     }
 
     /// Evicts the chunks of a range that a sequential reader has passed, if its extents are cached.

@@ -319,15 +319,6 @@ impl Cache {
         dirs.take(limit).collect()
     }
 
-    /// The hashes and names of two inodes in a directory with at most `limit` cached names.
-    pub fn names_of(&self, leases: &Leases, dir: Ino, inos: [Ino; 2], limit: usize) -> Option<[(u64, Name); 2]> {
-        let mut inner = self.inner();
-        let names = &inner.dir(leases, dir).filter(|known| known.names.len() <= limit)?.names;
-        let name = |of: Ino| names.iter().find(|(_, target)| target.is_some_and(|(ino, _)| ino == of));
-        let [(first, _), (second, _)] = [name(inos[0])?, name(inos[1])?];
-        Some([first.clone(), second.clone()])
-    }
-
     /// The cached extents of `from..to`, clamped to the file's size.
     pub fn content(&self, leases: &Leases, ino: Ino, from: u64, to: u64) -> Option<Content> {
         self.inner().content(leases, ino, from, to)

@@ -32,10 +32,6 @@ impl Meta {
         self.cache.subdirs(self.context.leases(), dir, limit, take)
     }
 
-    pub fn cached_names_of(&self, dir: Ino, inos: [Ino; 2], limit: usize) -> Option<[(u64, Name); 2]> {
-        self.cache.names_of(self.context.leases(), dir, inos, limit)
-    }
-
     pub fn cached_content(&self, ino: Ino, from: u64, to: u64) -> Option<Content> {
         self.cache.content(self.context.leases(), ino, from, to)
     }

@@ -50,9 +50,9 @@ impl Handles {
         files.get(&number).cloned().ok_or(FsError::BadHandle(number))
     }
 
-    pub fn remove_file(&self, number: u64) -> Result<Arc<FileHandle>, FsError> {
+    pub fn remove_file(&self, number: u64) -> Result<(Arc<FileHandle>, ReadPattern), FsError> {
         let mut files = self.files.write().unwrap_or_else(PoisonError::into_inner);
-        files.remove(&number).map(|(handle, _)| handle).ok_or(FsError::BadHandle(number))
+        files.remove(&number).ok_or(FsError::BadHandle(number))
     }
 
     pub fn add_dir(&self, handle: DirHandle) -> u64 {

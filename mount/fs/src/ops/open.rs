@@ -109,8 +109,9 @@ impl Fs {
 
     /// Releases a handle after its last close(). Remaining writes and unlocks finish in the background.
     pub fn release(&self, handle: u64) -> Result<(), FsError> {
-        let (number, handle) = (handle, self.inner.handles.remove_file(handle)?);
+        let (number, (handle, pattern)) = (handle, self.inner.handles.remove_file(handle)?);
         let volume = self.volume(handle.ino());
+        volume.lookahead().record_close(handle.ino(), &pattern);
         volume.locks().unlock_handle(number, &handle);
         volume.writer().close_handle(&handle);
         Ok(())

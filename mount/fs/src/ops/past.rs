@@ -10,7 +10,7 @@ use crate::context::{ExtentMap, Part};
 use crate::error::FsError;
 use crate::meta::{PAGE_ENTRIES, page_view};
 use crate::{Fs, Seek, entry};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use kfs_client::{ExtensionError, Reader, Reply, WaitLimit};
 use proto::message::{AclKind, Attr, Extension, FileKind, Listing, Mark, Op, Outcome, Refusal, Rights, View};
 use proto::{Ino, Name};
@@ -159,7 +159,7 @@ impl Past<'_> {
 
     pub async fn read(&self, file: &mut PastFile, reader: Reader, offset: u64, len: u32) -> Result<Bytes, FsError> {
         let (volume, end) = (self.fs.root_volume(), file.size.min(offset.saturating_add(len.into())));
-        let mut data = Vec::with_capacity(end.saturating_sub(offset) as usize);
+        let mut data = BytesMut::with_capacity(end.saturating_sub(offset) as usize);
         while offset + (data.len() as u64) < end {
             let parts = self.parts(file, offset + data.len() as u64, end).await?;
             volume.chunks().load_all(&parts, Some(reader));

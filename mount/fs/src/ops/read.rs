@@ -30,6 +30,12 @@ impl Fs {
         self.confirm_locks(handle, data, timeout).await
     }
 
+    /// Tells whether downloads are so slow that the kernel should read little ahead.
+    #[doc(hidden)]
+    pub fn watch_thin_link(&self) -> tokio::sync::watch::Receiver<bool> {
+        self.root_volume().chunks().watch_thin_link()
+    }
+
     /// Returns data read under a lock only once the lock is confirmed. A late reply may predate the end of the session,
     /// which only the next reply reveals, or may belong to the next session.
     async fn confirm_locks(&self, handle: u64, data: Bytes, timeout: &WaitLimit) -> Result<Bytes, FsError> {

@@ -1,0 +1,165 @@
+//! Prefetches the files that a program will open next: their extent maps, and as much content as it reads of each.
+//!
+//! `order.rs` detects the order of opens, `plan.rs` picks the files, and `budget.rs` limits the bytes. They use only
+//! cached names. Chunks that a program waits for overtake prefetches in the client's download queue.
+
+mod budget;
+mod order;
+mod plan;
+
+use super::listings::InFlight;
+use super::{HIGH_LATENCY_MS, Lookahead};
+use crate::chunks::MAX_HEAD_BYTES;
+use crate::context::{Extent, Part};
+use crate::error::FsError;
+use crate::meta::{CachedEntry, Coverage, Meta, content_view};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use kfs_client::WaitLimit;
+use order::{File, Tree};
+use plan::{Link, Planner, Prefetch};
+use proto::Ino;
+use proto::chunk::CHUNK_BYTES;
+use proto::clock::monotonic_ms;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+pub use plan::Usage;
+
+/// A program may read only the start of a larger file. A smaller one is always fetched whole.
+pub const LARGE_FILE_BYTES: u64 = 128 << 10;
+
+#[derive(Default)]
+pub struct FilePrefetcher {
+    planner: Mutex<Planner>,
+    /// The requests for extent maps.
+    requested: InFlight,
+}
+
+impl FilePrefetcher {
+    pub fn planner(&self) -> MutexGuard<'_, Planner> {
+        self.planner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Lookahead {
+    /// Whether a prefetch of the file's extent map is in flight.
+    pub(super) fn is_prefetching(&self, ino: Ino) -> bool {
+        self.files.requested.contains(ino)
+    }
+
+    pub(super) async fn wait_for_prefetch(&self, ino: Ino, timeout: &WaitLimit) -> Result<(), FsError> {
+        self.files.requested.wait(ino, timeout).await.map(|_| ())
+    }
+
+    /// Records an open, which `is_miss` if it had to send its own request.
+    pub(super) fn prefetch_after_open(self: &Arc<Self>, ino: Ino, wants_data: bool, is_miss: bool) {
+        let Some(file) = self.meta.file(ino) else { return };
+        let Some(due) = self.files.planner().opened(file, wants_data, is_miss) else { return };
+        let link = self.link();
+        let prefetch = self.files.planner().plan(&*self.meta, file, due, &link, monotonic_ms());
+        self.start_prefetch(prefetch);
+    }
+
+    /// Records that a large file has been read up to `end`.
+    pub(super) fn prefetch_after_read(self: &Arc<Self>, ino: Ino, end: u64) {
+        if self.files.planner().is_current(ino) {
+            let link = self.link();
+            let prefetch = self.files.planner().read(ino, end, &link);
+            self.start_prefetch(prefetch);
+        }
+    }
+
+    fn link(&self) -> Link {
+        let round_trip_ms = self.context.client().trips().least_ms;
+        Link {
+            rate: self.chunks.link_rate(),
+            round_trip_ms,
+            max_bytes: self.read_ahead_limit(),
+            requests: self.files.requested.count(),
+        }
+    }
+
+    /// The file's first extent, if the bytes before `end` should be downloaded without the rest of their chunk.
+    ///
+    /// A head is at most half of its extent, so a file that is read completely still reaches the disk cache.
+    pub fn head_extent(&self, ino: Ino, size: u64, end: u64) -> Option<Extent> {
+        let is_head = size > LARGE_FILE_BYTES && end <= MAX_HEAD_BYTES && self.chunks.link_rate().is_thin();
+        if !is_head || self.files.planner().usage() == Usage::Whole {
+            return None;
+        }
+        match self.meta.last_content(ino, 0, CHUNK_BYTES as u64)?.1.into_iter().next()? {
+            Part::Data(extent) if extent.chunk_from == 0 && 2 * end <= extent.len.into() => Some(extent),
+            _ => None,
+        }
+    }
+
+    fn start_prefetch(self: &Arc<Self>, Prefetch { maps, maps_per_record, content }: Prefetch) {
+        // Content needs its extent map again if the lease has ended.
+        let needed = content.iter().map(|(file, _)| file.ino).chain(maps);
+        let unknown = needed.filter(|ino| !self.is_prefetching(*ino) && !self.meta.is_mapped(*ino));
+        let mut begun = Vec::from_iter(unknown.filter_map(|ino| Some((ino, self.files.requested.begin(ino)?))));
+        while !begun.is_empty() {
+            let batch = Vec::from_iter(begun.drain(..begun.len().min(maps_per_record)));
+            let submitted = self.context.client().look_ahead(batch.iter().map(|(ino, _)| content_view(*ino)).collect());
+            for ((_, request_guard), submitted) in batch.into_iter().zip(submitted) {
+                // Handle each reply separately, so a file that waits for a recall does not delay opens of the others.
+                self.context.on_background_reply(self, submitted, move |lookahead, reply| {
+                    if let Some(reply) = reply {
+                        lookahead.meta.cache_extents(0, reply);
+                    }
+                    drop(request_guard);
+                });
+            }
+        }
+        if !content.is_empty() {
+            proto::task::spawn_on(self.context.runtime(), self.clone().load_content(content));
+        }
+    }
+
+    /// Downloads the start of each file once its extent map is there, in as few requests as possible.
+    async fn load_content(self: Arc<Self>, content: Vec<(File, u64)>) {
+        let (this, timeout) = (&self, &WaitLimit::within(self.context.config().close_timeout));
+        let mapped = FuturesUnordered::new();
+        for (file, end) in content {
+            mapped.push(async move { this.wait_for_prefetch(file.ino, timeout).await.ok().map(|()| (file, end)) });
+        }
+        let count = mapped.len();
+        let mut batches = mapped.ready_chunks(count);
+        while let Some(batch) = batches.next().await {
+            self.load_mapped(batch.into_iter().flatten(), timeout);
+        }
+    }
+
+    fn load_mapped(&self, content: impl Iterator<Item = (File, u64)>, timeout: &WaitLimit) {
+        let mut parts = Vec::new();
+        for (file, end) in content {
+            if let Some(extent) = self.head_extent(file.ino, file.size, end) {
+                self.chunks.prefetch_head(extent, end as u32, timeout.clone());
+            } else if let Some(content) = self.meta.cached_content(file.ino, 0, end) {
+                parts.extend(content.parts.unwrap_or_default());
+            }
+        }
+        self.chunks.load_all(&parts, None);
+    }
+}
+
+impl Tree for Meta {
+    fn file(&self, ino: Ino) -> Option<File> {
+        self.last_attr(ino).and_then(|attr| Some(File { ino, dir: attr.parent?, size: attr.size }))
+    }
+
+    fn entries(&self, dir: Ino, limit: usize) -> Option<Vec<CachedEntry>> {
+        // Without a lease, another mount may be writing here, and prefetches would interrupt it.
+        (self.cached_coverage(dir) == Coverage::All).then(|| self.last_listing(dir, 0, limit))?
+    }
+
+    fn take_expected(&self, after: File, count: usize) -> Option<Vec<Ino>> {
+        self.with_large_dir(after.dir, |large, _| large.take_expected_after(after.ino, count))
+    }
+
+    fn is_mapped(&self, ino: Ino) -> bool {
+        self.known_version(ino).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests;
