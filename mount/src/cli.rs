@@ -129,7 +129,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     {
         return code;
     }
-    let args = match Args::try_parse_from(args).map_err(with_advice) {
+    let args = match Args::try_parse_from(args).and_then(require_target).map_err(with_advice) {
         Ok(args) => args,
         Err(error) => {
             // A closed stdout is not an error.
@@ -190,6 +190,16 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             proto::errln!("kfs: {error:#}");
             ExitCode::FAILURE
         }
+    }
+}
+
+/// clap's `num_args` would count the paths before and after an option separately.
+fn require_target(args: Args) -> Result<Args, clap::Error> {
+    match &args.command {
+        Command::Put(transfer) | Command::Get(history::WithAt { args: transfer, .. }) if transfer.paths.len() < 2 => {
+            Err(clap::Error::raw(ErrorKind::TooFewValues, "the target is missing; name it after the source\n"))
+        }
+        _ => Ok(args),
     }
 }
 

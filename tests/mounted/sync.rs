@@ -289,9 +289,9 @@ fn renames_and_small_edits_transfer_only_changed_chunks() {
     for folders in [["b", "a"], ["a", "b"]] {
         let file = fs::File::options().write(true).open(user.home.join(folders[0]).join("e/moved"));
         file.unwrap().write_all_at(folders[0].repeat(9).as_bytes(), 3 << 20).unwrap();
-        // Of twelve chunks. A loaded machine may resend one.
+        // Of twelve chunks; a small change travels in its request. A loaded machine may resend one.
         let moved = chunks_moved(&folders);
-        assert!(matches!(moved, (1..=3, 1..=3)), "{moved:?}");
+        assert!(matches!(moved, (0..=1, 0..=3)), "{moved:?}");
     }
 }
 

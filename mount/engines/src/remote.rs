@@ -6,6 +6,7 @@ mod edit;
 mod entry;
 mod error;
 mod feed;
+mod page_reader;
 mod path;
 mod pipeline;
 pub mod place;
@@ -19,6 +20,7 @@ pub use edit::umask;
 pub use entry::Entry;
 pub use error::{RemoteError, no_directory, wrong};
 pub use feed::{PAGE_INTERVAL, hide_paths, hide_temporary};
+pub(crate) use page_reader::PageReader;
 pub use path::{
     MOVED_PREFIX, RESTORE_PREFIX, TEMPORARY_PREFIX, child, is_generated, is_moved, is_temporary, join, means_directory,
     moved_name, names,

@@ -5,6 +5,7 @@
 //! transfer keeps the parts that it can verify.
 
 pub mod attributes;
+pub mod delta;
 pub mod download;
 pub mod extents;
 pub mod flow;
@@ -12,6 +13,7 @@ mod get;
 pub mod own_files;
 pub mod partial;
 mod put;
+pub mod scrub;
 pub mod upload;
 
 pub use get::{followed, get, get_one, write_content, write_entry};
@@ -40,9 +42,15 @@ pub struct Options<'a> {
     pub no_clobber: bool,
     pub bwlimit: flow::Rate,
     pub own_files: Option<&'a own_files::OwnFiles>,
+    /// Replaces the index in the user's state directory.
+    pub index: Option<&'a delta::Index>,
 }
 
 impl Options<'_> {
+    fn index(&self) -> delta::Index {
+        self.index.cloned().unwrap_or_else(delta::Index::of_user)
+    }
+
     fn exclusions(&self, top: &std::path::Path) -> own_files::Exclusions {
         self.own_files.map(|files| files.below(top)).unwrap_or_default()
     }

@@ -54,7 +54,7 @@ pub(super) enum Command {
 #[derive(clap::Args)]
 pub(super) struct WithAt<T: clap::Args> {
     #[command(flatten)]
-    args: T,
+    pub args: T,
     #[arg(long, value_name = "WHEN", help = when::HELP)]
     at: Option<Moment>,
 }

@@ -36,7 +36,7 @@ pub(super) struct TransferArgs {
     #[arg(short, long)]
     quiet: bool,
     /// Sources, then the target file or directory. `-` is standard input or output; use `./-` for a file of that name.
-    #[arg(required = true, num_args = 2..)]
+    #[arg(required = true)]
     pub paths: Vec<OsString>,
 }
 
@@ -48,6 +48,7 @@ impl TransferArgs {
             no_clobber: self.no_clobber,
             bwlimit: self.bwlimit,
             own_files: Some(own_files),
+            index: None,
         }
     }
 }

@@ -77,7 +77,7 @@ pub type Hash = ByteArray<16>;
 pub struct Content {
     /// One for each chunk-sized block, or for a symlink's target.
     pub blocks: Vec<Hash>,
-    /// Identifies the remote extents of a file with several blocks; sorted.
+    /// Identifies the remote extents of a file that is large enough for deltas; sorted.
     pub extents: Vec<Hash>,
     /// Stored after the encoded base, where earlier versions do not look. A scan adds a missing one.
     #[serde(skip)]

@@ -6,6 +6,7 @@ mod checker;
 mod cluster;
 mod consent;
 mod damaged;
+mod deltas;
 mod device;
 mod files;
 mod generator;

@@ -20,6 +20,7 @@ use anyhow::Result;
 use indicatif::ProgressBar;
 use kfs_engines::remote::Tree;
 use kfs_engines::transfer::ResumeKey;
+use kfs_engines::transfer::delta::Index;
 use kfs_engines::transfer::download::list_ids;
 use kfs_engines::transfer::flow::Rate;
 use kfs_engines::transfer::partial::{hand_over, remove_idle};
@@ -129,9 +130,13 @@ pub async fn extent_ids(tree: &Tree, path: &RelPath, ino: Ino, size: u64) -> Res
     Ok(ids)
 }
 
-/// Whether a file is larger than one chunk. Sync records extent ids only for such files.
+/// Whether a file is larger than one chunk.
 pub fn has_several_blocks(size: u64) -> bool {
     size > CHUNK_BYTES as u64
+}
+
+fn signatures(disk: &Disk) -> Index {
+    Index::inside(&disk.root.join(STATE_DIR))
 }
 
 fn partial_dir(disk: &Disk) -> PathBuf {

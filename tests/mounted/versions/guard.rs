@@ -3,6 +3,7 @@
 use super::script;
 use crate::{executable, mounted, shared};
 use harness::broker::Broker;
+use harness::tree::Random;
 use harness::{Cluster, Scratch};
 
 #[test]
@@ -32,6 +33,25 @@ fn a_purge_removes_every_version_of_one_path_and_nothing_else() {
         ln report link; kfs versions link; rm link
         fails 'another name: /report' kfs history purge --yes link"#;
     script(shared(), &mount, body, &[Scratch::new("purged").path()]);
+}
+
+#[test]
+fn purges_account_for_the_bytes_that_a_delta_has_removed() {
+    let mount = mounted("scrubber");
+    let scratch = Scratch::new("scrubbed");
+    let (local, mut content) = (scratch.path().join("data"), Random::new(1).bytes(700_000));
+    for _ in 0..2 {
+        content.drain(9000..9100);
+        std::fs::write(&local, &content).unwrap();
+        shared().kfs("scrubber", &["put", local.to_str().unwrap(), "--quiet", "/data"]).finish().unwrap();
+    }
+    let body = r#"
+        cp data copy; kfs versions data; rm data
+        fails 'chunks of /copy' kfs history purge --yes data
+        kfs history purge --yes
+        cp copy clean; kfs versions copy; rm copy
+        kfs history purge --yes copy; cmp clean "$1""#;
+    script(shared(), &mount, body, &[&local]);
 }
 
 #[test]

@@ -38,6 +38,8 @@ pub struct Purge {
     inodes: Vec<Ino>,
     /// Descriptions of the versions and copies that stay readable after the purge.
     pub survivors: Vec<String>,
+    /// The versions of the path itself.
+    pub versions: Vec<Version>,
 }
 
 /// The server's verdict on a batch of inodes.
@@ -108,7 +110,8 @@ impl Purge {
         listed: &[&Version],
         reporter: &dyn Reporter,
     ) -> Result<Purge> {
-        let mut purge = Purge { tree: tree.clone(), inodes: Vec::new(), survivors: Vec::new() };
+        let versions = listed.iter().copied().cloned().collect();
+        let mut purge = Purge { tree: tree.clone(), inodes: Vec::new(), survivors: Vec::new(), versions };
         let mut tops = BTreeMap::new();
         let listed = listed.iter().map(|version| (version.attr.ino, (*version, false)));
         let ended = entries.iter().map(|entry| (entry.version.attr.ino, (&entry.version, !entry.was_renamed)));

@@ -2,11 +2,14 @@
 
 mod failure;
 mod relocation;
+mod scrub;
 mod sharing;
 
 pub use failure::{Cause, Failure};
 pub use relocation::{BATCH_FILES, BATCHES_IN_FLIGHT, SmallFile};
+pub(crate) use scrub::referenced_prefix;
 pub use sharing::ShareCall;
+pub(crate) use sharing::ShareOutput;
 
 use super::relay::Relay;
 use bytes::Bytes;

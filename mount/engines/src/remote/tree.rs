@@ -3,7 +3,7 @@
 mod shares;
 
 use crate::remote::session::{Session, SessionError};
-use crate::remote::{RemoteError, wrong};
+use crate::remote::{PageReader, RemoteError, wrong};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use kfs_sys::text::printable;
@@ -225,9 +225,10 @@ impl Tree {
         page: &ExtentPage,
         mut sink: impl FnMut(u64, &[u8]) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
+        let mut reader = PageReader::new(&self.session, page);
         // Tasks keep downloading while `sink` blocks.
         let download = |extent: StoredExtent| {
-            let (offset, read) = (extent.offset, self.session.clone().read(extent, page.payload.clone()));
+            let (offset, read) = (extent.offset, reader.read(&extent));
             tokio::spawn(async move { (offset, read.await) })
         };
         let mut downloads = stream::iter(page.extents.iter().cloned()).map(download).buffered(DOWNLOADS_IN_FLIGHT);
@@ -239,12 +240,12 @@ impl Tree {
 
     /// The offset and content of each extent, in order. Reads little ahead, for callers that read many files at once.
     pub fn contents(&self, page: ExtentPage) -> impl Stream<Item = Result<(u64, Bytes), SessionError>> {
-        let ExtentPage { extents, payload, .. } = page;
+        let mut reader = PageReader::new(&self.session, &page);
         let download = move |extent: StoredExtent| {
-            let (offset, read) = (extent.offset, self.session.clone().read(extent, payload.clone()));
+            let (offset, read) = (extent.offset, reader.read(&extent));
             async move { read.await.map(|content| (offset, content)) }
         };
-        stream::iter(extents).map(download).buffered(DOWNLOADS_PER_FILE)
+        stream::iter(page.extents).map(download).buffered(DOWNLOADS_PER_FILE)
     }
 
     async fn request(&self, path: &OsStr, op: Op) -> Result<(Outcome, Bytes), RemoteError> {

@@ -7,7 +7,7 @@ use super::inventory::{Inventory, Node};
 use super::space;
 use crate::remote::place::source_tag;
 use crate::remote::session::{BATCH_FILES, BATCHES_IN_FLIGHT, SessionError, ShareCall, SmallFile};
-use crate::remote::{Tree, pipeline};
+use crate::remote::{PageReader, Tree, pipeline};
 use crate::report::{Reporter, Work};
 use anyhow::Result;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -18,6 +18,7 @@ use proto::message::{
     Upload, XattrHow,
 };
 use proto::{Ino, Time};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::OsStr;
 use std::path::Path;
@@ -140,9 +141,11 @@ impl<'a> Mirror<'a> {
         let mut next = (kind == FileKind::File && allocated > 0).then_some(0);
         while let Some(from) = next {
             let page = self.from.extents(node.path.as_os_str(), ino, from).await?;
+            let reader = RefCell::new(PageReader::new(&self.from.session, &page));
             let transfer = async |extent: &StoredExtent| {
                 let _budget = self.budget.acquire_many(extent.len).await?;
-                let plain = self.from.session.clone().read(extent.clone(), page.payload.clone()).await?;
+                let read = reader.borrow_mut().read(extent);
+                let plain = read.await?;
                 self.to.session.sharing(ShareCall::Write { ino: copy.ino, offset: extent.offset, plain }).await?;
                 bar.inc(extent.len.into());
                 Ok(())

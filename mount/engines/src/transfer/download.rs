@@ -3,7 +3,7 @@
 use super::extents::{ExtentId, end_of, extent_id, find_data, holds, read_extent};
 use super::flow::{Allowance, CHUNKS_IN_FLIGHT};
 use super::partial::Partial;
-use crate::remote::Tree;
+use crate::remote::{PageReader, Tree};
 use anyhow::{Result, ensure};
 use indicatif::ProgressBar;
 use kfs_client::Client;
@@ -120,6 +120,7 @@ impl Download<'_> {
                 ensure!(self.digest_below(end).await? == earlier.finalize(), Overwritten(shown(path)));
             }
             page.extents.iter().for_each(|extent| _ = earlier.update(&extent_id(extent)[..]));
+            let mut reader = PageReader::new(&tree.session, &page);
             let (mut extents, mut running) = (page.extents.iter(), VecDeque::new());
             loop {
                 if running.len() < allowance.window(window)
@@ -133,7 +134,7 @@ impl Download<'_> {
                         continue;
                     }
                     let turn = allowance.pace(extent.len as usize);
-                    let read = tree.session.clone().read(extent.clone(), page.payload.clone());
+                    let read = reader.read(extent);
                     if extent.inline.is_some() && page.extents.len() == 1 {
                         turn.await;
                         data(extent, &read.await?)?;

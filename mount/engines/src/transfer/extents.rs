@@ -1,5 +1,6 @@
 //! Compares local bytes with the extents and holes of a remote file, without downloading them.
 
+use super::delta::Extent;
 use kfs_client::Client;
 use proto::chunk::CHUNK_BYTES;
 use proto::message::StoredExtent;
@@ -15,9 +16,8 @@ static ZEROS: [u8; CHUNK_BYTES] = [0; CHUNK_BYTES];
 /// Identifies an extent: equal ids mean equal bytes at the same offset. Synced folders store these ids.
 pub type ExtentId = serde_bytes::ByteArray<16>;
 
-pub fn extent_id(StoredExtent { offset, len, chunk, chunk_from, .. }: &StoredExtent) -> ExtentId {
-    let parts = [&chunk.hash[..], &offset.to_le_bytes(), &len.to_le_bytes(), &chunk_from.to_le_bytes()];
-    ExtentId::new(*blake3::hash(&parts.concat()).as_bytes().first_chunk().expect("a hash has 32 bytes"))
+pub fn extent_id(extent: &StoredExtent) -> ExtentId {
+    Extent::from(extent).id()
 }
 
 /// Whether the extent certainly holds `plain`. One that covers only a part of its chunk never does.

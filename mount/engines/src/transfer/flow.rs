@@ -62,12 +62,16 @@ impl Flow {
 impl Allowance<'_> {
     /// The chunks that this file may have in flight, if the connection has room for `total`.
     pub(super) fn window(&self, total: usize) -> usize {
+        let Rate(rate) = self.flow.rate;
+        self.share(if rate == 0 { total } else { (total as u64).min(2 + rate / (4 * CHUNK_BYTES as u64)) as usize })
+    }
+
+    /// This file's part of `total` chunks of memory.
+    pub(super) fn share(&self, total: usize) -> usize {
         if self.permit.is_none() {
             return 1;
         }
-        let Flow { rate: Rate(rate), large_files, .. } = self.flow;
-        let total = if *rate == 0 { total } else { (total as u64).min(2 + rate / (4 * CHUNK_BYTES as u64)) as usize };
-        let files = if self.is_large { CHUNKS_IN_FLIGHT - large_files.available_permits() } else { 1 };
+        let files = if self.is_large { CHUNKS_IN_FLIGHT - self.flow.large_files.available_permits() } else { 1 };
         (total / files).max(1)
     }
 

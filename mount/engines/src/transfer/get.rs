@@ -1,6 +1,7 @@
 //! `kfs get`: lists and creates the directories, then downloads all files.
 
 use super::attributes::{inherit, remote_mode};
+use super::delta::{Extent, Layout, Locator, Signature};
 use super::download::{Download, Overwritten, only_mtime};
 use super::flow::{Flow, Rate};
 use super::partial::{Partial, remove_expired};
@@ -11,7 +12,7 @@ use crate::report::{Reporter, Work};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
 use kfs_sys::text::{printable, shown};
-use proto::message::{Attr, FileKind};
+use proto::message::{Attr, FileKind, StoredExtent};
 use proto::print::PrintError;
 use rustix::fs::{AtFlags, CWD, RenameFlags};
 use rustix::io::Errno;
@@ -23,9 +24,13 @@ use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use tokio::time::Instant;
 
 /// The most attempts at a file that is overwritten during its download. Each keeps the chunks that are still current.
 const MAX_ATTEMPTS: u32 = 3;
+/// A download is signed if it has at most this size, or was slower than this per second. Signing reads the file again,
+/// which would be noticeable only on a link that hardly needs deltas.
+const SIGNED_BYTES: u64 = 64 << 20;
 
 struct Get<'a> {
     options: Options<'a>,
@@ -222,7 +227,7 @@ impl<'a> Get<'a> {
         let download = Download { tree, path, ino: attr.ino, allowance, progress: bar };
         let (filled, partial) = match key.and_then(|key| Partial::resume(dir_of(target), key).ok()) {
             Some(partial) => {
-                let filled = download.fill(&partial, |_| Ok(None)).await;
+                let filled = Box::pin(self.fill_and_sign(&download, &partial)).await;
                 (filled, partial)
             }
             None => {
@@ -246,6 +251,24 @@ impl<'a> Get<'a> {
             partial.remove();
         }
         result
+    }
+
+    /// The signature lets a later `put` of the file send a delta.
+    async fn fill_and_sign(&self, download: &Download<'_>, partial: &Partial) -> Result<Attr> {
+        let (started, mut extents) = (Instant::now(), Vec::new());
+        let note = |extent: &StoredExtent| {
+            extents.push(Extent::from(extent));
+            Ok(None)
+        };
+        let attr = download.fill(partial, note).await?;
+        if attr.allocated <= SIGNED_BYTES * started.elapsed().as_secs().max(1)
+            && let Ok(file) = partial.file.try_clone()
+            && let Ok(signature) = proto::task::offload(move || Signature::of_file(&file)).await?
+        {
+            let layout = Layout::new(extents, &Locator::default());
+            self.options.index().save(&download.tree.session, layout, signature).await;
+        }
+        Ok(attr)
     }
 
     fn install(&self, complete: &Path, target: &Path, attr: &Attr) -> Result<()> {

@@ -3,7 +3,7 @@
 use super::attributes::local_mode;
 use super::extents::skip_hole;
 use super::flow::Flow;
-use super::upload::{Block, Inherit, Overwrite, Target, Uploader};
+use super::upload::{Block, Inherit, LocalSource, Overwrite, Target, Uploader};
 use super::{Options, ResumeKey, STANDARD, is_large, mtime_of, own_files, read_chunk};
 use crate::remote::session::SessionError;
 use crate::remote::{Remote, RemoteError, is_temporary, join, means_directory, no_directory, pipeline, umask};
@@ -139,7 +139,7 @@ impl<'a> Put<'a> {
     fn new(remote: &'a Remote, uploaders: &Uploaders, options: Options<'a>, reporter: &'a dyn Reporter) -> Put<'a> {
         Put {
             remote,
-            uploader: uploaders.of(remote),
+            uploader: uploaders.of(remote).with_index(options.index()),
             flow: Flow::new(options.bwlimit),
             options,
             reporter,
@@ -314,6 +314,7 @@ impl<'a> Put<'a> {
     ) -> Result<Attr> {
         let key = is_large(size).then(|| resume_key(target.dir, &target.name));
         let allowance = self.flow.admit(size).await;
+        let source = source.map(|file| LocalSource { file, originals: &[] });
         let uploaded = self.uploader.send(target, key, source, next, &allowance, bar).await?;
         self.uploader.publish(uploaded, target).await
     }

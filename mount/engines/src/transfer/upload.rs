@@ -3,6 +3,7 @@
 //!
 //! A temporary file is private, unless it already has the directory and the permissions of the final file.
 
+mod clones;
 mod leftover;
 mod quota;
 mod requests;
@@ -12,9 +13,10 @@ mod writer;
 
 use super::ResumeKey;
 use super::attributes::outlives_content;
-use super::extents::is_zero;
+use super::delta::{Index, Planner, is_eligible};
+use super::extents::{ExtentId, is_zero};
 use super::flow::{Allowance, Flow, Rate};
-use crate::remote::session::SessionError;
+use crate::remote::session::{Session, SessionError};
 use anyhow::Result;
 use indicatif::ProgressBar;
 use kfs_client::Client;
@@ -23,6 +25,7 @@ use proto::{Ino, Name, Time};
 use quota::QuotaCheck;
 use requests::{Requests, new_inode};
 use small::SmallFiles;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::sync::Arc;
 use temporaries::{Temporaries, Temporary};
@@ -36,7 +39,16 @@ pub struct Uploader {
     requests: Requests,
     quota: Arc<QuotaCheck>,
     small: Arc<SmallFiles>,
+    index: Index,
     pub temporaries: Arc<Temporaries>,
+}
+
+/// The file from which an upload's blocks come.
+#[derive(Clone, Copy)]
+pub struct LocalSource<'a> {
+    pub file: &'a File,
+    /// Remote files of which it may be a copy.
+    pub originals: &'a [Ino],
 }
 
 #[derive(Clone)]
@@ -73,11 +85,6 @@ pub enum Block {
     Hole {
         len: u64,
     },
-    /// A remote file has these bytes at the same offset.
-    Unchanged {
-        ino: Ino,
-        len: u64,
-    },
     /// The source is idle. The chunks so far are written, which frees the session's window for other uploads.
     Pause,
 }
@@ -96,11 +103,13 @@ pub struct TemporaryFile {
     /// The size, if the writes have not set it.
     size: Option<u64>,
     is_private: bool,
+    extents: Vec<ExtentId>,
 }
 
 impl Uploaded {
-    pub fn ino(&self) -> Option<Ino> {
-        if let Uploaded::Stored(file) = self { Some(file.attr.ino) } else { None }
+    /// The sorted ids of the extents, if the file is large enough for deltas.
+    pub fn extents(&self) -> &[ExtentId] {
+        if let Uploaded::Stored(file) = self { &file.extents } else { &[] }
     }
 }
 
@@ -125,7 +134,12 @@ impl Uploader {
             requests,
             quota: Arc::default(),
             small: Arc::default(),
+            index: Index::of_user(),
         }
+    }
+
+    pub fn with_index(self, index: Index) -> Uploader {
+        Uploader { index, ..self }
     }
 
     /// Sends blocks until `next` returns `None`. With a `key`, the upload can resume, and can be published anywhere in
@@ -134,7 +148,7 @@ impl Uploader {
         &self,
         target: &Target,
         key: Option<ResumeKey>,
-        source: Option<&File>,
+        source: Option<LocalSource<'_>>,
         mut next: impl AsyncFnMut() -> Result<Option<Block>>,
         allowance: &Allowance<'_>,
         progress: &ProgressBar,
@@ -181,8 +195,8 @@ impl Uploader {
         &self,
         target: &Target,
         key: Option<ResumeKey>,
-        source: Option<&File>,
-        next: impl AsyncFnMut() -> Result<Option<Block>>,
+        source: Option<LocalSource<'_>>,
+        mut next: impl AsyncFnMut() -> Result<Option<Block>>,
         allowance: &Allowance<'_>,
         progress: &ProgressBar,
     ) -> Result<TemporaryFile> {
@@ -191,7 +205,7 @@ impl Uploader {
             None => (target.dir, None),
         };
         let stored_bytes = earlier.as_ref().map_or(0, |(_, old)| old.allocated);
-        let claim = match self.quota.claim(self, source, stored_bytes).await {
+        let claim = match self.quota.claim(self, source.map(|source| source.file), stored_bytes).await {
             Ok(claim) => claim,
             Err(error) => {
                 // Discard the partial file only if no other upload has claimed quota, since a claim may be too high.
@@ -205,18 +219,34 @@ impl Uploader {
         let (temporary, mode) =
             (self.temporaries.reserve(dir, key), if is_private { PRIVATE_MODE } else { target.mode });
         let fill = async {
+            let first = next().await?;
+            let plan = async {
+                match &first {
+                    Some(Block::Data(plain)) if !is_eligible(plain.len() as u64) => Ok(None),
+                    Some(_) => Box::pin(self.plan(target, source)).await.map(Some),
+                    None => Ok(None),
+                }
+            };
             // A resumed upload gets a new inode too, in case the old one's writer is alive.
-            let attr = self.create(temporary.place(), FileKind::File, mode, None).await?;
+            let (attr, plan) = tokio::join!(self.create(temporary.place(), FileKind::File, mode, None), plan);
+            let (attr, (mut planner, replaced)) = (attr?, plan?.unzip());
             let mut writer = Writer::new(self, attr.ino, claim, allowance, progress);
             if let Some((name, old)) = earlier {
                 let free_bytes = self.temporaries.space().await.map_or(u64::MAX, |(free, _)| free);
                 writer.take_over(old.ino, old.size, free_bytes).await?;
                 name.discard().await;
             }
-            anyhow::Ok((attr, writer.write_all(key.is_some(), next).await?))
+            let (size, layout) = writer.write_all(key.is_some(), planner.as_mut(), first, next).await?;
+            let mut extents = Vec::new();
+            if let Some((planner, replaced)) = planner.zip(replaced) {
+                extents = layout.ids();
+                self.index.supersede(&replaced);
+                Box::pin(self.index.save(&self.session(), layout, planner.into_signature())).await;
+            }
+            anyhow::Ok((attr, size, extents))
         };
         match fill.await {
-            Ok((attr, size)) => Ok(TemporaryFile { temporary, attr, size, is_private }),
+            Ok((attr, size, extents)) => Ok(TemporaryFile { temporary, attr, size, is_private, extents }),
             Err(error) => {
                 if key.is_none() || is_out_of_space(&error) {
                     temporary.discard().await;
@@ -226,14 +256,39 @@ impl Uploader {
         }
     }
 
+    /// Prepares a delta against the file that the upload replaces. Also returns the ids of that file's extents.
+    async fn plan(&self, target: &Target, source: Option<LocalSource<'_>>) -> Result<(Planner, Vec<ExtentId>)> {
+        let mut originals = BTreeSet::from_iter(source.iter().flat_map(|source| source.originals).copied());
+        let (mut bases, mut replaced) = (Vec::new(), Vec::new());
+        if target.inherit != Inherit::Nothing
+            && let Some(old) = self.lookup(target.dir, target.name.clone()).await?
+            && is_eligible(old.size)
+            && let Some(mut basis) = clones::read_basis(self, old.ino).await?
+        {
+            originals.remove(&old.ino);
+            replaced = basis.load_signature(&self.index, &self.session()).await;
+            bases.push(basis);
+        }
+        for ino in originals.into_iter().filter(|ino| ino.namespace() == target.dir.namespace()) {
+            bases.extend(clones::read_basis(self, ino).await?);
+        }
+        let size = source.map(|source| source.file.metadata()).transpose()?.map(|meta| meta.len());
+        Ok((Planner::new(self.client.clone(), bases, size), replaced))
+    }
+
+    fn session(&self) -> Session {
+        Session::Direct(self.client.clone())
+    }
+
     pub async fn symlink(&self, target: &Target, link: &[u8]) -> Result<Attr> {
         let temporary = self.temporaries.reserve(target.dir, None);
         let attr = self.create(temporary.place(), FileKind::Symlink, 0o777, Some(link)).await?;
-        self.install(TemporaryFile { temporary, attr, size: None, is_private: false }, target).await
+        self.install(TemporaryFile { temporary, attr, size: None, is_private: false, extents: Vec::new() }, target)
+            .await
     }
 
     async fn install(&self, file: TemporaryFile, target: &Target) -> Result<Attr> {
-        let TemporaryFile { mut temporary, attr, size, is_private } = file;
+        let TemporaryFile { mut temporary, attr, size, is_private, .. } = file;
         // The directory may be what keeps other users out, so the file moves before its mode changes.
         if temporary.dir != target.dir {
             let beside = self.temporaries.reserve(target.dir, temporary.key);

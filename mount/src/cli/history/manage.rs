@@ -118,9 +118,9 @@ pub fn snapshot(command: SnapshotCommand) -> anyhow::Result<()> {
 }
 
 /// Runs `work` and prints its message once the change is durable.
-pub fn change(scope: &Scope, work: impl AsyncFnOnce(&Session) -> anyhow::Result<String>) -> anyhow::Result<()> {
+pub fn change(scope: &Scope, work: impl AsyncFnOnce(&Tree) -> anyhow::Result<String>) -> anyhow::Result<()> {
     scope.run(true, async |tree| {
-        let message = work(&tree.session).await?;
+        let message = work(tree).await?;
         tree.session.request(Op::Session(SessionOp::Sync), None).await?;
         Ok(outln!("{message}")?)
     })

@@ -12,6 +12,7 @@ use kfs_engines::history::when::{Moment, describe, local_time};
 use kfs_engines::history::{duration_text, explain_refusal};
 use kfs_engines::remote::Tree;
 use kfs_engines::remote::session::Session;
+use kfs_engines::transfer::scrub::{copies_with_hidden_bytes, scrub};
 use kfs_sys::text::{quoted, shown};
 use proto::message::{HistoryPressure, HistoryRequest, HistoryUsage, Op, SessionOp};
 use proto::outln;
@@ -24,6 +25,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Bounds the wait for freed space, because under steady thinning the server never finishes. Purged history is
 /// unreadable at once anyway.
 const MAX_POLLS: usize = 2400;
+const NOT_SCRUBBED: &str = "the versions are purged, but stored chunks may still hold bytes that were edited out of \
+                            current files (purge again when nothing writes, and history and the server have space)";
+const KEPT_VERSIONS: &str = "the chunks of the remaining versions can hold bytes that were edited out earlier; to \
+                             erase those, delete all snapshots and purge without --before";
 
 #[derive(clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -70,7 +75,7 @@ pub fn run(args: HistoryArgs) -> Result<()> {
     match args.command {
         None => args.scope.run(false, async |tree| print_usage(&tree.session, args.json).await),
         Some(HistoryCommand::Retention { scope, duration, yes }) => {
-            change(&scope, async |session| set_retention(session, duration, yes).await)
+            change(&scope, async |tree| set_retention(&tree.session, duration, yes).await)
         }
         Some(HistoryCommand::Purge { scope, path: Some(path), yes, .. }) => {
             // Do not fall back to a path from the remote root. A purged file has no history, so a repeated command
@@ -79,7 +84,7 @@ pub fn run(args: HistoryArgs) -> Result<()> {
             connection::change(location, async |home, paths| purge_path(home, &paths[0], yes).await)
         }
         Some(HistoryCommand::Purge { scope, before, yes, .. }) => {
-            change(&scope, async |session| purge(session, before, yes).await)
+            change(&scope, async |tree| purge(tree, before, yes).await)
         }
     }
 }
@@ -135,7 +140,8 @@ async fn set_retention(session: &Session, duration: Duration, is_confirmed: bool
     Ok(format!("history is kept for {}", duration_text(usage.retention_ms)))
 }
 
-async fn purge(session: &Session, before: Option<Moment>, is_confirmed: bool) -> Result<String> {
+async fn purge(tree: &Tree, before: Option<Moment>, is_confirmed: bool) -> Result<String> {
+    let session = &tree.session;
     let before = match before {
         Some(before) => Some(before.resolve(session).await?),
         None => None,
@@ -147,6 +153,13 @@ async fn purge(session: &Session, before: Option<Moment>, is_confirmed: bool) ->
     let start = session.manage(HistoryRequest::Usage).await?;
     erase(session, HistoryRequest::Purge { before }).await.context("cannot purge")?;
     let usage = wait_until_freed(session).await?;
+    if before.is_some() || !session.snapshots().await?.is_empty() {
+        proto::errln!("kfs: warning: {KEPT_VERSIONS}");
+    } else if scrub(tree, &Terminal::default()).await.context(NOT_SCRUBBED)? {
+        // A second purge would delete versions that are newer than the user's confirmation.
+        let is_empty = wait_until_freed(session).await?.bytes == 0;
+        ensure!(is_empty, "{NOT_SCRUBBED}: files changed meanwhile, and their new versions keep those chunks");
+    }
     let freed = (start.bytes + start.pinned_bytes).saturating_sub(usage.bytes + usage.pinned_bytes);
     Ok(format!(
         "purged {}; snapshots keep {}. Servers reclaim the disk space after 10 minutes",
@@ -175,7 +188,10 @@ async fn purge_path(home: &Tree, path: &OsStr, is_confirmed: bool) -> Result<()>
 async fn purge_versions(purges: Vec<Purge>, path: &OsStr, is_confirmed: bool) -> Result<()> {
     let name = shown(path);
     confirm_purge(&name, is_confirmed).await?;
+    let mut copies = Vec::new();
     for purge in &purges {
+        // The search needs the versions, but its failure must not prevent the purge.
+        copies.push(copies_with_hidden_bytes(&purge.tree, path, &purge.versions, &Terminal::default()).await);
         purge
             .execute(&Terminal::default())
             .await
@@ -188,6 +204,15 @@ async fn purge_versions(purges: Vec<Purge>, path: &OsStr, is_confirmed: bool) ->
         survivors.is_empty(),
         "{name} is not fully purged, because some of it has another name: {}. Delete and purge that too",
         survivors.join(", ")
+    );
+    let advice = "`kfs history purge` without a path erases those bytes, along with all history";
+    let copies = Result::<Vec<_>>::from_iter(copies).with_context(|| {
+        format!("{name} is purged, but the search for its bytes in edited copies failed ({advice})")
+    })?;
+    let copies = Vec::from_iter(copies.into_iter().flatten().map(shown)).join(", ");
+    ensure!(
+        copies.is_empty(),
+        "{name} is not fully purged: the chunks of {copies} hold parts that were edited out; {advice}"
     );
     proto::errln!("kfs: synced folders may still have a copy in .kfs/trash, and so may backups");
     Ok(outln!("purged the history of {name}")?)

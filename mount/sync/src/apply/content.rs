@@ -6,7 +6,7 @@ use crate::node::{Base, Content, Hash, Item, Node, Side, Sides, hash};
 use crate::path::RelPath;
 use crate::state::Update;
 use crate::transfers::fetch::{Fetched, Fetching, LocalFile};
-use crate::transfers::send::{Sending, is_current};
+use crate::transfers::send::Sending;
 use crate::transfers::{Order, Subject, extent_ids, has_several_blocks};
 use crate::{modes, rules};
 use anyhow::Result;
@@ -93,21 +93,15 @@ impl Executor<'_> {
     }
 
     async fn sending(&self, path: &RelPath, item: &Item, target: Target) -> Result<Sending> {
-        let (local, namespace, mut known) = (node(item, Side::Local), self.remote.of(target.dir), Vec::new());
+        let (local, namespace) = (node(item, Side::Local), self.remote.of(target.dir));
         let first_block = async || {
             let block = read_chunk(disk::open(&self.disk.locate(path)?)?, local.size)?;
             Ok(block.as_deref().map(hash))
         };
-        for (_, other) in self.similar(path, local.size, first_block).await? {
-            let remote = other.nodes.remote;
-            if remote.ino().namespace() == target.dir.namespace() && is_current(&namespace.uploader, remote).await {
-                known.push(*other);
-            }
-        }
-        known.extend(unchanged_base(item, Side::Remote).cloned());
+        let similar = self.similar(path, local.size, first_block).await?;
+        let originals = similar.iter().map(|(_, other)| other.nodes.remote.ino()).collect();
         let key = is_large(local.size).then(|| self.upload_key(path)).transpose()?;
-        let (tree, uploader) = (namespace.tree.clone(), namespace.uploader.clone());
-        Ok(Sending { path: path.clone(), local, key, target, tree, uploader, known })
+        Ok(Sending { path: path.clone(), local, key, target, uploader: namespace.uploader.clone(), originals })
     }
 
     /// The inode number survives a rename, but hard links share it.
@@ -122,17 +116,23 @@ impl Executor<'_> {
     async fn fetching(&self, path: &RelPath, item: &Item, compared: Option<Node>) -> Result<Fetching> {
         let remote = node(item, Side::Remote);
         let namespace = self.remote.of(remote.ino());
-        let lowest_extent = async || match has_several_blocks(remote.size) {
-            true => Ok(extent_ids(&namespace.tree, path, remote.ino(), remote.size).await?.first().copied()),
-            false => Ok(None),
+        let mut ids = Vec::new();
+        let lowest_extent = async || {
+            if has_several_blocks(remote.size) {
+                ids = extent_ids(&namespace.tree, path, remote.ino(), remote.size).await?;
+            }
+            Ok(ids.first().copied())
         };
-        let own = item.now.local.filter(|local| local.kind == FileKind::File).map(|node| {
-            let extents = unchanged_base(item, Side::Local).map(|base| base.content.extents.clone());
-            LocalFile { path: path.clone(), node, extents: extents.unwrap_or_default() }
+        let mut others = self.similar(path, remote.size, lowest_extent).await?;
+        if others.is_empty() && !ids.is_empty() {
+            // The copy of an edited file has only some of its extents.
+            others = self.similar(path, remote.size, async || Ok(None)).await?;
+            others.retain(|(_, base)| base.content.extents.iter().any(|id| ids.binary_search(id).is_ok()));
+        }
+        let own = item.now.local.filter(|local| local.kind == FileKind::File).map(|_| {
+            LocalFile::new(path.clone(), item.base.as_ref().map(|base| base.content.clone()).unwrap_or_default())
         });
-        let others = self.similar(path, remote.size, lowest_extent).await?.into_iter();
-        let others =
-            others.map(|(path, base)| LocalFile { path, node: base.nodes.local, extents: base.content.extents });
+        let others = others.into_iter().map(|(path, base)| LocalFile::new(path, base.content));
         let (known, staged) = (own.into_iter().chain(others).collect(), self.disk.stage());
         let (tree, client) = (namespace.tree.clone(), namespace.client.clone());
         let fetching = Fetching { path: path.clone(), remote, compared, tree, client, staged, known };
@@ -168,11 +168,6 @@ impl Executor<'_> {
         }
         Ok(found)
     }
-}
-
-/// The base, if the side still has its file.
-fn unchanged_base(item: &Item, side: Side) -> Option<&Base> {
-    item.base.as_deref().filter(|base| base.nodes[side].kind == FileKind::File && item.is_unchanged(side))
 }
 
 fn link_content(target: &[u8]) -> Content {

@@ -2,9 +2,13 @@
 //!
 //! Extents that a local file has are copied from there.
 
+mod local_file;
+
+pub use local_file::LocalFile;
+
 use super::queue::{Context, Transfer};
-use super::{has_several_blocks, partial_dir};
-use crate::disk::{self, Disk, Staged, hash_blocks, stat};
+use super::{has_several_blocks, partial_dir, signatures};
+use crate::disk::{Disk, Staged, hash_blocks, stat};
 use crate::node::{Content, Hash, Node, Stamp, hash};
 use crate::path::RelPath;
 use crate::retry::Busy;
@@ -12,8 +16,8 @@ use crate::sketch::Sketch;
 use anyhow::{Result, ensure};
 use kfs_client::Client;
 use kfs_engines::remote::Tree;
+use kfs_engines::transfer::delta::{Extent, Layout, Locator, Signature, is_eligible};
 use kfs_engines::transfer::download::{Download, only_mtime};
-use kfs_engines::transfer::extents::{extent_id, holds, read_extent};
 use kfs_engines::transfer::partial::Partial;
 use kfs_engines::transfer::{ResumeKey, is_large};
 use proto::message::{Attr, FileKind, StoredExtent};
@@ -36,14 +40,6 @@ pub struct Fetching {
     pub known: Vec<LocalFile>,
 }
 
-/// A file that may have some of the content.
-pub struct LocalFile {
-    pub path: RelPath,
-    pub node: Node,
-    /// The sorted ids of the extents that it has while it matches `node`.
-    pub extents: Vec<Hash>,
-}
-
 pub struct Fetched {
     /// The version that was read.
     pub remote: Node,
@@ -60,7 +56,12 @@ impl Transfer for Fetching {
         is_large(self.remote.size).then(|| ResumeKey::of(&[self.path.bytes()]))
     }
 
-    async fn run(self, Context { disk, allowance, progress, .. }: Context<'_>) -> Result<Fetched> {
+    async fn run(mut self, Context { disk, allowance, progress, .. }: Context<'_>) -> Result<Fetched> {
+        if let Some(own) = self.known.first_mut().filter(|file| file.path == self.path)
+            && let Some((layout, _)) = Box::pin(signatures(disk).load(&self.tree.session, &own.synced.extents)).await
+        {
+            own.locator = layout.into_locator();
+        }
         let (path, ino) = (self.path.as_path().as_os_str(), self.remote.ino());
         let download = Download { tree: &self.tree, path, ino, allowance, progress };
         if let Some(local) =
@@ -91,12 +92,13 @@ impl Transfer for Fetching {
 
 impl Fetching {
     async fn compare(&self, download: &Download<'_>, disk: &Disk, local: Node) -> Result<Option<Fetched>> {
-        let (file, mut ids) = (disk.open(&self.path, local)?, Vec::new());
-        let Some(attr) = download.compare(&file, &self.client, |extent| ids.push(extent_id(extent))).await? else {
+        let (file, mut extents) = (disk.open(&self.path, local)?, Vec::new());
+        let Some(attr) = download.compare(&file, &self.client, |extent| extents.push(extent.into())).await? else {
             return Ok(None);
         };
-        let fetched = self.describe(&attr, ids, &file, &disk.locate(&self.path)?)?;
+        let (mut fetched, signature) = self.describe(&attr, &file, &disk.locate(&self.path)?)?;
         disk.ensure_idle(&self.path, local)?;
+        fetched.content.extents = self.remember(disk, extents, signature).await;
         Ok(Some(fetched))
     }
 
@@ -104,16 +106,17 @@ impl Fetching {
         if let Stamp::Version { allocated, .. } = self.remote.stamp {
             disk.ensure_space(allocated.saturating_sub(partial.file.metadata()?.blocks() * STAT_BLOCK_BYTES))?;
         }
-        let mut ids = Vec::new();
+        let mut extents = Vec::new();
         let reuse = |extent: &StoredExtent| {
             // A file that has become large must not hold up the round.
             ensure!(is_large(self.remote.size) || !is_large(extent.offset), Busy::Changed);
-            ids.push(extent_id(extent));
+            extents.push(extent.into());
             let mut useful = self.known.iter().filter(|_| extent.inline.is_none());
             Ok(useful.find_map(|file| file.read(disk, &self.client, extent)))
         };
         let attr = download.fill(partial, reuse).await?;
-        let fetched = self.describe(&attr, ids, &partial.file, &partial.path)?;
+        let (mut fetched, signature) = self.describe(&attr, &partial.file, &partial.path)?;
+        fetched.content.extents = self.remember(disk, extents, signature).await;
         // Concurrent downloads have all counted on the same free space.
         disk.ensure_space(0)?;
         rustix::fs::futimens(&partial.file, &only_mtime(fetched.remote.mtime))?;
@@ -124,13 +127,25 @@ impl Fetching {
         Ok(fetched)
     }
 
-    fn describe(&self, attr: &Attr, mut extents: Vec<Hash>, file: &fs::File, path: &Path) -> Result<Fetched> {
+    /// Stores the file's signature, if it has one, and returns the extent ids by which the base finds it.
+    async fn remember(&self, disk: &Disk, extents: Vec<Extent>, signature: Option<Signature>) -> Vec<Hash> {
+        let Some(signature) = signature else { return Vec::new() };
+        let (index, own) = (signatures(disk), self.known.first().filter(|file| file.path == self.path));
+        let layout = Layout::new(extents, own.map_or(&Locator::default(), |own| &own.locator));
+        let ids = layout.ids();
+        if let Some(own) = own {
+            index.supersede(&own.synced.extents);
+        }
+        Box::pin(index.save(&self.tree.session, layout, signature)).await;
+        ids
+    }
+
+    fn describe(&self, attr: &Attr, file: &fs::File, path: &Path) -> Result<(Fetched, Option<Signature>)> {
         let remote = Node { mode: self.remote.mode, ..Node::remote(attr) };
-        extents.sort_unstable();
         // Any change but an append may be the middle of a save.
         ensure!(remote.stamp == self.remote.stamp || remote.size > self.remote.size, Busy::Changed);
         let content = if has_several_blocks(remote.size) {
-            Content { blocks: hash_blocks(path, stat(path)?)?, extents, sketch: Sketch::read(path) }
+            Content { blocks: hash_blocks(path, stat(path)?)?, extents: Vec::new(), sketch: Sketch::read(path) }
         } else {
             let mut block = vec![0; remote.size as usize];
             match file.read_exact_at(&mut block, 0) {
@@ -140,17 +155,8 @@ impl Fetching {
             let blocks = Vec::from_iter((!block.is_empty()).then(|| hash(&block)));
             Content { blocks, extents: Vec::new(), sketch: Sketch::of(&block) }
         };
-        Ok(Fetched { remote, content, copy: None })
-    }
-}
-
-impl LocalFile {
-    fn read(&self, disk: &Disk, client: &Client, extent: &StoredExtent) -> Option<Vec<u8>> {
-        let file = disk::open(&disk.locate(&self.path).ok()?).ok()?;
-        let plain = read_extent(&file, extent)?;
-        let is_listed = self.extents.binary_search(&extent_id(extent)).is_ok();
-        let is_unchanged = !self.node.is_recent() && self.node.matches(Node::local(&file.metadata().ok()?));
-        (is_listed && is_unchanged || holds(client, extent, &plain)).then_some(plain)
+        let signature = is_eligible(remote.size).then(|| Signature::of_file(file)).transpose()?;
+        Ok((Fetched { remote, content, copy: None }, signature))
     }
 }
 

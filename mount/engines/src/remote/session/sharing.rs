@@ -4,7 +4,9 @@ use super::{Call, Cause, Output, Session, SessionError};
 use bytes::Bytes;
 use kfs_client::{AccountError, Client, ExtensionError};
 use proto::chunk::{INLINE_BYTES, SealedValue, ValuePurpose};
-use proto::message::{AccountRefusal, Op, Piece, Refusal, Role, ShareInfo, Source, Upload, UserKey, UserName, WriteAt};
+use proto::message::{
+    AccountRefusal, Op, Piece, Refusal, Role, ShareInfo, Source, StoredExtent, Upload, UserKey, UserName, WriteAt,
+};
 use proto::{Ino, Name, NamespaceId};
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +35,12 @@ pub enum ShareCall {
         plain: Bytes,
     },
     Accept(NamespaceId),
+    /// Rewrites a file's extents of one chunk, unless they cover it. `inline` is the chunk, if it came with them.
+    Scrub {
+        ino: Ino,
+        extents: Vec<StoredExtent>,
+        inline: Option<Bytes>,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -41,6 +49,7 @@ pub enum ShareOutput {
     Shares(Vec<ShareInfo>),
     Key(UserKey),
     Value(SealedValue),
+    Scrubbed { is_rewritten: bool },
 }
 
 impl From<AccountError> for SessionError {
@@ -99,7 +108,7 @@ impl Session {
 
     pub async fn sharing(&self, call: ShareCall) -> Result<ShareOutput, SessionError> {
         let since = match call {
-            ShareCall::Accept(_) => 5,
+            ShareCall::Accept(_) | ShareCall::Scrub { .. } => 5,
             ShareCall::Leave(_) | ShareCall::Rekey(..) | ShareCall::Transfer(..) => 3,
             _ => 0,
         };
@@ -148,6 +157,9 @@ pub(super) async fn execute(client: &Client, call: ShareCall) -> Result<Output, 
             let purpose = if is_link { ValuePurpose::SymlinkTarget } else { ValuePurpose::Xattr };
             ShareOutput::Value(client.keys().seal_value(purpose, &plain))
         }
+        ShareCall::Scrub { ino, extents, inline } => Box::pin(super::scrub::execute(client, ino, extents, inline))
+            .await
+            .map(|is_rewritten| ShareOutput::Scrubbed { is_rewritten })?,
         ShareCall::Write { ino, offset, plain } => {
             write(client, ino, offset, plain).await.map(|()| ShareOutput::Done)?
         }
@@ -155,6 +167,13 @@ pub(super) async fn execute(client: &Client, call: ShareCall) -> Result<Output, 
 }
 
 async fn write(client: &Client, ino: Ino, offset: u64, plain: Bytes) -> Result<(), SessionError> {
+    let (piece, payload) = new_piece(client, offset, plain).await?;
+    let write = Upload::Write { ino, at: WriteAt::Offsets, pieces: vec![piece], reserved: false };
+    Ok(client.call(Op::Upload(write), payload, &client.patience()).await.map(drop)?)
+}
+
+/// Encrypts content, and uploads it or returns it as the request's payload.
+pub(super) async fn new_piece(client: &Client, offset: u64, plain: Bytes) -> Result<(Piece, Bytes), SessionError> {
     let (len, encrypting) = (plain.len() as u32, client.clone());
     let content = proto::task::offload(move || encrypting.keys().seal_content(&plain)).await;
     let content = content.map_err(SessionError::failed)?.map_err(SessionError::failed)?;
@@ -166,7 +185,5 @@ async fn write(client: &Client, ino: Ino, offset: u64, plain: Bytes) -> Result<(
         }
         _ => (Source::Chunk(client.upload_chunk(&content, &client.patience()).await?), Bytes::new()),
     };
-    let pieces = vec![Piece { offset, len, source, chunk_from: 0, key: content.key }];
-    let write = Upload::Write { ino, at: WriteAt::Offsets, pieces, reserved: false };
-    Ok(client.call(Op::Upload(write), payload, &client.patience()).await.map(drop)?)
+    Ok((Piece { offset, len, source, chunk_from: 0, key: content.key }, payload))
 }

@@ -1,10 +1,11 @@
-//! Writes blocks to a temporary remote file, except those that an interrupted upload has already sent.
+//! Writes blocks to a temporary remote file, except what it can clone or an interrupted upload has already sent.
 
 use super::Block;
+use super::clones::clone_all;
 use super::quota::Claim;
 use super::requests::Requests;
-use crate::remote::pipeline;
 use crate::remote::session::SessionError;
+use crate::transfer::delta::{Extent, Layout, Locator, Planner, Reuse, Segment};
 use crate::transfer::extents::{end_of, holds, is_zero};
 use crate::transfer::flow::Allowance;
 use anyhow::Result;
@@ -28,6 +29,16 @@ const MAX_UNWRITTEN_PIECES: usize = 14;
 /// Uploaded chunks are written to the file after this time, even if a slow link has delivered only a few.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_MOVE_BYTES: u64 = 2 * CHUNK_BYTES as u64;
+/// How many chunks of content all uploads keep for pending clones. It is sent after all if a source has changed.
+const MAX_UNCLONED_CHUNKS: usize = 64;
+const MAX_INLINE_BYTES: usize = INLINE_BYTES + SEALED_OVERHEAD_BYTES;
+
+struct SealedPiece {
+    piece: Piece,
+    extent: Extent,
+    /// The content, if it travels in the write request.
+    payload: Bytes,
+}
 
 pub struct Writer<'a> {
     requests: &'a Requests,
@@ -38,10 +49,14 @@ pub struct Writer<'a> {
     offset: u64,
     /// The remote file's size once everything is written.
     size: u64,
-    uploads: VecDeque<JoinHandle<Result<(Piece, Bytes)>>>,
+    uploads: VecDeque<JoinHandle<Result<SealedPiece>>>,
     pieces: Vec<Piece>,
+    /// The inline content of `pieces`.
+    payload: Vec<u8>,
     written_at: Instant,
-    unchanged: Vec<Range>,
+    uncloned: Vec<(Reuse, Bytes)>,
+    /// The extents that the file gets, in no order.
+    extents: Vec<Extent>,
     /// The next extents of the interrupted upload.
     earlier: VecDeque<StoredExtent>,
     has_more_earlier: bool,
@@ -66,7 +81,9 @@ impl<'a> Writer<'a> {
             uploads: VecDeque::new(),
             pieces: Vec::new(),
             written_at: Instant::now(),
-            unchanged: Vec::new(),
+            payload: Vec::new(),
+            uncloned: Vec::new(),
+            extents: Vec::new(),
             earlier: VecDeque::new(),
             has_more_earlier: false,
         }
@@ -93,83 +110,128 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Writes all blocks from `next`. Returns the file's size if that still has to be set.
+    /// Writes `first` and all blocks from `next`. Returns the file's size if that still has to be set, and its layout.
     pub async fn write_all(
         mut self,
         can_resume: bool,
+        mut planner: Option<&mut Planner>,
+        first: Option<Block>,
         mut next: impl AsyncFnMut() -> Result<Option<Block>>,
-    ) -> Result<Option<u64>> {
+    ) -> Result<(Option<u64>, Layout)> {
+        let mut read = Ok(first);
         let end = loop {
-            match next().await {
-                Ok(Some(block)) => self.add(block).await?,
+            match read {
+                Ok(Some(block)) => self.add(block, planner.as_deref_mut()).await?,
                 end => break end,
             }
-            while self.uploads.len() >= self.window() {
-                self.complete_one().await?;
-            }
+            read = next().await;
         };
+        if end.is_ok() {
+            self.add_segments(planner.map(|planner| planner.skip(0)).unwrap_or_default()).await?;
+            self.clone_pending().await?;
+        }
         // Finish the chunks in flight even if the source has failed, so that the next attempt can reuse them.
         if end.is_ok() || can_resume {
             self.complete_all().await?;
         }
         end?;
-        self.claim.spend(u64::MAX);
-        pipeline(self.unchanged.iter().map(async |run| Ok(self.requests.clone_range(*run, self.ino).await?))).await?;
-        Ok((self.size != self.offset).then_some(self.offset))
+        let layout = Layout::new(std::mem::take(&mut self.extents), &Locator::default());
+        Ok(((self.size != self.offset).then_some(self.offset), layout))
     }
 
-    async fn add(&mut self, block: Block) -> Result<()> {
-        let (offset, client) = (self.offset, &self.requests.client);
-        match block {
-            Block::Pause => self.complete_all().await?,
-            Block::Unchanged { ino, len } => {
-                self.offset += len;
-                match self.unchanged.last_mut() {
-                    Some(run) if run.ino == ino && run.offset + run.len == offset => run.len += len,
-                    _ => self.unchanged.push(Range { ino, offset, len }),
-                }
+    async fn add(&mut self, block: Block, planner: Option<&mut Planner>) -> Result<()> {
+        let (ino, offset) = (self.ino, self.offset);
+        let len = match block {
+            Block::Pause => {
+                self.clone_pending().await?;
+                return self.complete_all().await;
             }
-            Block::Hole { len } => self.leave_hole(len).await?,
-            Block::Data(plain) if is_zero(&plain) => self.leave_hole(plain.len() as u64).await?,
+            Block::Hole { len } => len,
+            Block::Data(plain) if is_zero(&plain) => plain.len() as u64,
             Block::Data(plain) => {
-                let len = plain.len() as u64;
-                let earlier = self.next_earlier().await?.filter(|extent| extent.offset < offset + len);
-                self.offset += len;
-                if !earlier.is_some_and(|extent| extent.offset == offset && holds(client, &extent, &plain)) {
-                    self.size = self.size.max(self.offset);
-                    let (turn, upload) =
-                        (self.allowance.pace(plain.len()), upload_piece(client.clone(), offset, plain));
-                    self.uploads.push_back(tokio::spawn(async move {
-                        turn.await;
-                        upload.await
-                    }));
-                    return Ok(());
-                }
+                self.offset += plain.len() as u64;
+                self.size = self.size.max(self.offset);
+                let segments = match planner {
+                    Some(planner) => planner.push(plain.into()),
+                    None => vec![Segment::New { offset, plain: plain.into() }],
+                };
+                return self.add_segments(segments).await;
+            }
+        };
+        self.add_segments(planner.map(|planner| planner.skip(len)).unwrap_or_default()).await?;
+        // An interrupted upload may have put data into the hole.
+        if self.next_earlier(offset).await?.is_some_and(|extent| extent.offset < offset + len) {
+            self.requests.change(Upload::Fallocate { ino, offset, len, how: FallocateHow::Clear }).await?;
+        }
+        self.offset += len;
+        self.progress.inc(len);
+        Ok(())
+    }
+
+    async fn add_segments(&mut self, segments: Vec<Segment>) -> Result<()> {
+        for segment in segments {
+            match segment {
+                Segment::Known(reuse, plain) => self.uncloned.push((reuse, plain)),
+                Segment::New { offset, plain } => match self.next_earlier(offset).await? {
+                    Some(extent) if extent.offset == offset && holds(&self.requests.client, &extent, &plain) => {
+                        self.progress.inc(extent.len.into());
+                        self.extents.push(Extent::from(&extent));
+                    }
+                    _ => self.upload(offset, plain).await?,
+                },
             }
         }
-        self.progress.inc(self.offset - offset);
+        // A slice keeps its whole block in memory, so the distance counts instead of the bytes.
+        let limit = (self.allowance.share(MAX_UNCLONED_CHUNKS) * CHUNK_BYTES) as u64;
+        if let [(first, _), .., (last, _)] = &self.uncloned[..]
+            && last.extent.offset() - first.extent.offset() >= limit
+        {
+            self.clone_pending().await?;
+            // Chunks must not wait for their write request throughout a long unchanged range.
+            if self.written_at.elapsed() >= WRITE_INTERVAL {
+                self.complete_all().await?;
+            }
+        }
         // Yield, so that Ctrl-C is handled during a long run of skipped blocks.
         tokio::task::yield_now().await;
         Ok(())
     }
 
-    /// Skips `len` bytes, and clears any data that an interrupted upload has put there.
-    async fn leave_hole(&mut self, len: u64) -> Result<(), SessionError> {
-        let (ino, offset) = (self.ino, self.offset);
-        if self.next_earlier().await?.is_some_and(|extent| extent.offset < offset + len) {
-            self.requests.change(Upload::Fallocate { ino, offset, len, how: FallocateHow::Clear }).await?;
+    async fn clone_pending(&mut self) -> Result<()> {
+        let reuses = std::mem::take(&mut self.uncloned);
+        let bytes = reuses.iter().map(|(_, plain)| plain.len() as u64).sum();
+        self.claim.spend(bytes);
+        if reuses.is_empty() || clone_all(self.requests, &reuses, self.ino).await? {
+            self.progress.inc(bytes);
+            self.extents.extend(reuses.iter().map(|(reuse, _)| reuse.extent));
+            return Ok(());
         }
-        self.offset += len;
+        for (reuse, plain) in reuses {
+            self.upload(reuse.extent.offset(), plain).await?;
+        }
         Ok(())
     }
 
-    /// The first extent that ends after the current offset.
-    async fn next_earlier(&mut self) -> Result<Option<StoredExtent>, SessionError> {
-        while self.earlier.front().is_some_and(|extent| end_of(extent) <= self.offset) {
+    async fn upload(&mut self, offset: u64, plain: Bytes) -> Result<()> {
+        let turn = self.allowance.pace(plain.len());
+        let upload = upload_piece(self.requests.client.clone(), offset, plain);
+        self.uploads.push_back(tokio::spawn(async move {
+            turn.await;
+            upload.await
+        }));
+        while self.uploads.len() >= self.window() {
+            self.complete_one().await?;
+        }
+        Ok(())
+    }
+
+    /// The interrupted upload's first extent that ends after `offset`, which must not decrease.
+    async fn next_earlier(&mut self, offset: u64) -> Result<Option<StoredExtent>, SessionError> {
+        while self.earlier.front().is_some_and(|extent| end_of(extent) <= offset) {
             self.earlier.pop_front();
         }
         if self.earlier.is_empty() && self.has_more_earlier {
-            let view = View::Extents { ino: self.ino, from: self.offset, limit: Upload::MAX_PIECES as u32 };
+            let view = View::Extents { ino: self.ino, from: offset, limit: Upload::MAX_PIECES as u32 };
             let Outcome::Extents { extents, end, .. } = self.requests.view(view).await? else {
                 return Err(SessionError::wrong_reply());
             };
@@ -190,21 +252,37 @@ impl<'a> Writer<'a> {
         let result = upload.await;
         // The drop must not poll a completed task again.
         self.uploads.pop_front();
-        let (piece, payload) = result??;
+        let SealedPiece { mut piece, extent, payload } = result??;
+        if self.payload.len() + payload.len() > MAX_INLINE_BYTES {
+            self.write_pieces().await?;
+        }
+        if let Source::Inline { payload_from, .. } = &mut piece.source {
+            *payload_from = self.payload.len() as u32;
+            self.payload.extend_from_slice(&payload);
+        }
         self.progress.inc(piece.len.into());
         self.pieces.push(piece);
-        if !payload.is_empty()
-            || self.pieces.len() >= self.window().min(MAX_UNWRITTEN_PIECES)
+        self.extents.push(extent);
+        let chunks = self.pieces.iter().filter(|piece| matches!(piece.source, Source::Chunk(_))).count();
+        if self.payload.len() >= SMALL_BYTES
+            || self.pieces.len() == Upload::MAX_PIECES
+            || chunks >= self.window().min(MAX_UNWRITTEN_PIECES)
             || self.uploads.is_empty()
             || self.written_at.elapsed() >= WRITE_INTERVAL
         {
-            self.written_at = Instant::now();
-            let pieces = std::mem::take(&mut self.pieces);
-            self.claim.spend(pieces.iter().map(|piece| u64::from(piece.len)).sum());
-            let write = Upload::Write { ino: self.ino, at: WriteAt::Offsets, pieces, reserved: false };
-            self.requests.call(Op::Upload(write), payload).await?;
+            self.write_pieces().await?;
         }
         Ok(())
+    }
+
+    async fn write_pieces(&mut self) -> Result<(), SessionError> {
+        self.written_at = Instant::now();
+        let (mut pieces, payload) = (std::mem::take(&mut self.pieces), std::mem::take(&mut self.payload));
+        // The content of a failed clone comes late.
+        pieces.sort_unstable_by_key(|piece| piece.offset);
+        self.claim.spend(pieces.iter().map(|piece| u64::from(piece.len)).sum());
+        let write = Upload::Write { ino: self.ino, at: WriteAt::Offsets, pieces, reserved: false };
+        self.requests.call(Op::Upload(write), payload.into()).await.map(drop)
     }
 
     /// How many chunks may be in flight. They and the unreferenced chunks each get a quarter of the session's window,
@@ -219,7 +297,7 @@ impl Drop for Writer<'_> {
     fn drop(&mut self) {
         self.uploads.iter().for_each(JoinHandle::abort);
         // A long-lived session would keep these chunks in memory forever.
-        let uploaded = self.uploads.drain(..).filter_map(|upload| Some(upload.now_or_never()?.ok()?.ok()?.0));
+        let uploaded = self.uploads.drain(..).filter_map(|upload| Some(upload.now_or_never()?.ok()?.ok()?.piece));
         for piece in uploaded.chain(self.pieces.drain(..)) {
             if let Source::Chunk(name) = piece.source {
                 self.requests.client.discard_chunk(&name);
@@ -229,7 +307,7 @@ impl Drop for Writer<'_> {
 }
 
 /// Encrypts content and uploads it. Content that fits into the write request is returned as its payload instead.
-async fn upload_piece(client: Client, offset: u64, plain: Vec<u8>) -> Result<(Piece, Bytes)> {
+async fn upload_piece(client: Client, offset: u64, plain: Bytes) -> Result<SealedPiece> {
     let len = plain.len() as u32;
     let content: SealedContent = if plain.len() <= SMALL_BYTES {
         client.keys().seal_content(&plain)?
@@ -237,11 +315,12 @@ async fn upload_piece(client: Client, offset: u64, plain: Vec<u8>) -> Result<(Pi
         let client = client.clone();
         proto::task::offload(move || client.keys().seal_content(&plain)).await??
     };
-    let (source, payload) = if content.sealed.len() <= INLINE_BYTES + SEALED_OVERHEAD_BYTES {
+    let (source, payload) = if content.sealed.len() <= MAX_INLINE_BYTES {
         (Source::Inline { payload_from: 0, payload_len: content.sealed.len() as u32 }, content.sealed)
     } else {
         let chunk = client.upload_chunk(&content, &client.patience()).await.map_err(SessionError::from)?;
         (Source::Chunk(chunk), Bytes::new())
     };
-    Ok((Piece { offset, len, source, chunk_from: 0, key: content.key }, payload))
+    let piece = Piece { offset, len, source, chunk_from: 0, key: content.key };
+    Ok(SealedPiece { piece, extent: Extent::whole_chunk(offset, len, content.hash), payload })
 }

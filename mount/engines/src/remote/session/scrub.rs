@@ -1,0 +1,49 @@
+//! Replaces a partly referenced chunk with chunks that hold only the referenced bytes.
+
+use super::SessionError;
+use super::sharing::new_piece;
+use bytes::Bytes;
+use kfs_client::{Client, part};
+use proto::Ino;
+use proto::message::{Op, SessionOp, Source, StoredExtent, Upload};
+
+/// How many leading bytes of their chunk the extents reference without a gap.
+pub fn referenced_prefix(extents: &[StoredExtent]) -> usize {
+    let mut ranges = Vec::from_iter(extents.iter().map(|extent| (extent.chunk_from as usize, extent.len as usize)));
+    ranges.sort_unstable();
+    ranges.into_iter().fold(0, |end, (from, len)| if from <= end { end.max(from + len) } else { end })
+}
+
+/// Returns whether the chunk was rewritten.
+pub(super) async fn execute(
+    client: &Client,
+    ino: Ino,
+    extents: Vec<StoredExtent>,
+    inline: Option<Bytes>,
+) -> Result<bool, SessionError> {
+    let Some(StoredExtent { chunk, key, .. }) = extents.first() else { return Ok(false) };
+    let sealed = match inline {
+        Some(sealed) => sealed,
+        None => client.download(chunk, Some(0), &client.patience()).await?,
+    };
+    let plain = client.keys().open_content(key, &chunk.hash, &sealed).map_err(SessionError::unreadable)?;
+    if referenced_prefix(&extents) >= plain.len() {
+        return Ok(false);
+    }
+    for &StoredExtent { offset, len, chunk_from, .. } in &extents {
+        let kept = part(&plain, chunk_from, len).ok_or_else(SessionError::wrong_reply)?;
+        let (piece, payload) = new_piece(client, offset, kept).await?;
+        let (source, of) = (piece.source.clone(), Upload::digest([(*chunk, chunk_from, len)].into_iter()));
+        let merge = Op::Upload(Upload::Merge { ino, piece: Box::new(piece), of });
+        let mut result = client.call(merge, payload, &client.patience()).await.map(drop);
+        if let Source::Chunk(name) = source {
+            // The client frees its copy of a chunk by itself only after a write.
+            if result.is_ok() {
+                result = client.call(Op::Session(SessionOp::Sync), Bytes::new(), &client.patience()).await.map(drop);
+            }
+            client.discard_chunk(&name);
+        }
+        result?;
+    }
+    Ok(true)
+}
