@@ -5,12 +5,11 @@
 //! they wait.
 
 mod policy;
-mod turn;
 
 use super::{Coverage, Meta};
 use crate::error::FsError;
 use kfs_client::{CallError, WaitLimit};
-use policy::{Policy, ReaderLoad};
+use policy::{Policy, ReaderLoad, Verdict};
 use proto::Ino;
 use proto::clock::monotonic_ms;
 use proto::message::{Burst, Extension, Lease, Op, Outcome, Refusal, View};
@@ -18,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RENEW_MS: u64 = 500;
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before announcing a burst again to servers that were too old. They may have been upgraded by then.
@@ -87,17 +86,12 @@ impl Meta {
     /// Delays `close` while this mount pauses for other clients' reads. Delaying a create instead would hold the
     /// kernel's lock on the directory, which the recall needs.
     pub async fn after_close(&self, file: Ino, timeout: &WaitLimit) {
-        let now_ms = monotonic_ms();
-        if !self.bursts.policy().readers.is_open(now_ms) {
-            return;
-        }
-        let Some(dir) = self.parent(file) else { return };
-        let is_delegated = self.context.leases().is_delegated(&Lease::Dir(dir));
-        let trip_ms = self.context.client().trips().least_ms;
-        let pause_ms = self.bursts.policy().readers.pause_ms(now_ms, trip_ms, dir, is_delegated);
-        if pause_ms > 0 {
+        let pause = self.bursts.policy().pause();
+        if let Some((dir, until_ms)) = pause
+            && self.parent(file) == Some(dir)
+        {
             // The file is closed, so a signal only ends the wait.
-            let _ = timeout.wait(sleep(Duration::from_millis(pause_ms))).await;
+            let _ = timeout.wait(sleep(time_until(until_ms))).await;
         }
     }
 
@@ -128,29 +122,25 @@ impl Meta {
 
 /// Renews the burst until it is over. Returns `None` if the filesystem has ended.
 async fn run_burst(meta: Weak<Meta>) -> Option<()> {
-    let (mut renew_at_ms, mut load) = (None, ReaderLoad::default());
+    let (mut renew_at_ms, mut load) = (0, ReaderLoad::default());
     let pause_ms = loop {
         let now_ms = monotonic_ms();
-        let (dir, creates, flushes, is_readers_turn) = {
+        let (dir, creates, flushes, trip_ms) = {
             let meta = meta.upgrade()?;
             let client = meta.context.client();
             let is_waiting = client.awaits_recall() && !client.is_offline();
             let (trip_ms, flushes) = (client.trips().least_ms, client.flushes());
             let mut policy = meta.bursts.policy();
-            let is_readers_turn = policy.readers.poll(now_ms, trip_ms, flushes);
-            (policy.poll(now_ms, trip_ms, is_waiting), policy.creates(), flushes, is_readers_turn)
+            (policy.poll(now_ms, trip_ms, is_waiting), policy.creates(), flushes, trip_ms)
         };
         let Some(dir) = dir else { break 0 };
-        if is_readers_turn {
-            if renew_at_ms.take().is_some() {
-                load = ReaderLoad::default();
-                send(&meta, Burst::End).await;
+        if now_ms >= renew_at_ms {
+            match load.judge(creates, flushes, trip_ms) {
+                Verdict::Continue => {}
+                Verdict::Pause => pause_for_readers(&meta, trip_ms).await?,
+                Verdict::End => break READERS_FIRST_MS,
             }
-        } else if renew_at_ms.is_none_or(|at_ms| now_ms >= at_ms) {
-            if load.outweighs_writer(creates, flushes) {
-                break READERS_FIRST_MS;
-            }
-            renew_at_ms = Some(now_ms + RENEW_MS);
+            renew_at_ms = monotonic_ms() + RENEW_MS;
             if send(&meta, Burst::Renew { dir }).await == Some(Refusal::NotUnderstood) {
                 break UNSUPPORTED_MS;
             }
@@ -160,6 +150,19 @@ async fn run_burst(meta: Weak<Meta>) -> Option<()> {
     meta.upgrade()?.bursts.policy().restart_at(monotonic_ms() + pause_ms);
     send(&meta, Burst::End).await;
     Some(())
+}
+
+/// Lets the server recall directories again while the writer waits. Returns `None` if the filesystem has ended.
+async fn pause_for_readers(meta: &Weak<Meta>, trip_ms: u64) -> Option<()> {
+    let until_ms = meta.upgrade()?.bursts.policy().start_pause(monotonic_ms(), trip_ms);
+    send(meta, Burst::End).await;
+    sleep(time_until(until_ms)).await;
+    meta.upgrade()?.bursts.policy().resume(monotonic_ms());
+    Some(())
+}
+
+fn time_until(until_ms: u64) -> Duration {
+    Duration::from_millis(until_ms.saturating_sub(monotonic_ms()))
 }
 
 /// Yields the directory when its time slice is over. Returns `None` if the filesystem has ended.

@@ -139,11 +139,11 @@ fn a_few_lookups_take_two_round_trips_each_and_do_not_stop_the_writer() {
         let stat_newest = async {
             sleep(ROUND_TRIP).await;
             let start = Instant::now();
-            for _ in 0..4 {
+            for _ in 0..10 {
                 let name = format!("a{}", closed.get() - 1);
                 assert_eq!(reader.fs.lookup(dir, name.as_bytes(), &wait_limit()).await.expect("is closed").size, 4);
             }
-            start.elapsed().div_duration_f64(ROUND_TRIP) / 4.0
+            start.elapsed().div_duration_f64(ROUND_TRIP) / 10.0
         };
         let (cost, round_trips) = tokio::join!(fill(&writer.fs, dir, "a", FILES, closed), stat_newest);
         assert!(cost.waits == 0 && cost.records <= FILES / 5 && round_trips < 3.0, "{cost:?}, {round_trips}");
@@ -164,7 +164,7 @@ fn a_reader_of_many_entries_gets_a_leased_turn() {
             (reader.fs.client().status().counters.waits - before, closed.get())
         };
         let (cost, (waits, files)) = tokio::join!(fill(&writer.fs, dir, "a", 3 * FILES, closed), stat_all);
-        assert!(waits <= 15 && files < 3 * FILES, "the reader took {waits} waits and {files} files");
+        assert!(waits <= 45 && files < 3 * FILES, "the reader took {waits} waits and {files} files");
         assert!(cost.waits <= 30 && cost.round_trips <= 90, "{cost:?}");
     });
 }

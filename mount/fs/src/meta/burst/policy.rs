@@ -1,6 +1,5 @@
-//! Decides when a burst starts and ends, and when acquiring a directory is worth its round trips. No clocks or I/O.
+//! Decides when a burst starts, pauses and ends, and when acquiring a directory is worthwhile. No clocks or I/O.
 
-use super::turn::ReaderTurn;
 use proto::Ino;
 use std::collections::VecDeque;
 
@@ -19,6 +18,17 @@ const TRIPS_PER_FILE: u64 = 8;
 const MAX_BACKOFF: u32 = 32;
 /// Up to this many flush requests between two renewals never end a burst.
 const MIN_FLUSHES: u64 = 4;
+/// Readers count as busy if they cause this many flushes between two renewals, or wait this long for fewer.
+const BUSY_FLUSHES: u64 = 8;
+const BUSY_WAIT_MS: u64 = 300;
+/// The writer pauses after this many renewals in a row with busy readers, which is about a second.
+const MAX_BUSY_RENEWALS: u64 = 2;
+/// Later pauses take one more renewal for each such part of their length, so that a distant writer keeps its speed.
+const PAUSE_MS_PER_RENEWAL: u64 = 250;
+/// A pause lets a reader such as `ls -l` recall and list the directory, and then finish from its cache.
+const PAUSE_MS: u64 = 200;
+const PAUSE_TRIPS: u64 = 10;
+const MAX_PAUSE_MS: u64 = 750;
 const MAX_MISSED: usize = 8;
 /// An acquired directory is likely to be recalled within this time.
 const CONTESTED_MS: u64 = 1_000;
@@ -39,14 +49,13 @@ pub struct Policy {
     backoff: u32,
     skips: u32,
     acquired: Option<(Ino, u64)>,
-    pub readers: ReaderTurn,
+    paused_until_ms: Option<u64>,
 }
 
 impl Policy {
     /// Ends the current burst, and allows the next from this time on.
     pub fn restart_at(&mut self, from_ms: u64) {
         (self.allowed_from_ms, self.current, self.streak) = (Some(from_ms), None, 0);
-        self.readers = ReaderTurn::default();
     }
 
     pub fn is_enabled(&self) -> bool {
@@ -62,7 +71,6 @@ impl Policy {
         let follows = now_ms <= self.active_ms + START_GAP_MS + TRIPS_PER_FILE * trip_ms;
         self.streak = if follows { self.streak + 1 } else { 1 };
         self.creates += 1;
-        self.readers.count_create(dir, is_delegated);
         self.active_ms = now_ms;
         let needed = if is_delegated { MIN_DELEGATED_CREATES } else { MIN_CREATES };
         let qualifies = self.streak >= needed && self.allowed_from_ms.is_some_and(|from_ms| now_ms >= from_ms);
@@ -71,7 +79,7 @@ impl Policy {
 
     /// The burst's directory, or `None` once it is idle. Waiting for another mount is not idleness.
     pub fn poll(&mut self, now_ms: u64, trip_ms: u64, is_waiting: bool) -> Option<Ino> {
-        if is_waiting || self.readers.is_paused(now_ms) {
+        if is_waiting {
             self.active_ms = now_ms;
         }
         self.current.filter(|_| now_ms <= self.active_ms + END_GAP_MS + TRIPS_PER_FILE * trip_ms)
@@ -85,7 +93,7 @@ impl Policy {
             self.missed.truncate(MAX_MISSED);
             return false;
         }
-        if self.current.is_none() || self.readers.is_open(self.active_ms) {
+        if self.current.is_none() || self.paused_until_ms.is_some() {
             return false;
         }
         let is_due = self.skips == 0;
@@ -97,6 +105,20 @@ impl Policy {
     /// delegation unrequested.
     pub fn should_load(&mut self, dir: Ino) -> bool {
         self.current.is_some() && self.unloaded.take_if(|unloaded| *unloaded == dir).is_some()
+    }
+
+    /// Returns the end of the pause.
+    pub fn start_pause(&mut self, now_ms: u64, trip_ms: u64) -> u64 {
+        *self.paused_until_ms.insert(now_ms + pause_ms(trip_ms))
+    }
+
+    pub fn resume(&mut self, now_ms: u64) {
+        (self.paused_until_ms, self.active_ms) = (None, now_ms);
+    }
+
+    /// During a pause, the burst's directory and the end of the pause.
+    pub fn pause(&self) -> Option<(Ino, u64)> {
+        self.current.zip(self.paused_until_ms)
     }
 
     pub fn slice_started(&mut self, now_ms: u64, dir: Ino) {
@@ -121,15 +143,39 @@ impl Policy {
 pub struct ReaderLoad {
     /// The creates and flushes at the last renewal.
     counted: Option<(u64, u64)>,
+    busy_renewals: u64,
+    extra_renewals: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Continue,
+    /// The writer waits briefly, so that readers get leases and finish.
+    Pause,
+    /// The writer is slow enough to do without a delegation.
+    End,
 }
 
 impl ReaderLoad {
-    /// Takes the totals at a renewal. Returns whether the writer is slow enough to do without a delegation.
-    pub fn outweighs_writer(&mut self, creates: u64, flushes: u64) -> bool {
-        let Some(before) = self.counted.replace((creates, flushes)) else { return false };
+    /// Takes the totals at a renewal.
+    pub fn judge(&mut self, creates: u64, flushes: u64, trip_ms: u64) -> Verdict {
+        let Some(before) = self.counted.replace((creates, flushes)) else { return Verdict::Continue };
         let (creates, flushes) = (creates - before.0, flushes - before.1);
-        flushes > MIN_FLUSHES && flushes > 2 * creates
+        let is_busy = flushes >= BUSY_FLUSHES || flushes * 2 * trip_ms >= BUSY_WAIT_MS;
+        self.busy_renewals = if is_busy { self.busy_renewals + 1 } else { 0 };
+        if flushes > MIN_FLUSHES && flushes > 2 * creates {
+            Verdict::End
+        } else if self.busy_renewals >= MAX_BUSY_RENEWALS + self.extra_renewals {
+            (self.busy_renewals, self.extra_renewals) = (0, pause_ms(trip_ms) / PAUSE_MS_PER_RENEWAL);
+            Verdict::Pause
+        } else {
+            Verdict::Continue
+        }
     }
+}
+
+fn pause_ms(trip_ms: u64) -> u64 {
+    (PAUSE_MS + PAUSE_TRIPS * trip_ms).min(MAX_PAUSE_MS)
 }
 
 #[cfg(test)]
@@ -164,13 +210,27 @@ mod tests {
     }
 
     #[test]
-    fn busy_readers_end_only_a_slow_burst() {
+    fn busy_readers_pause_a_fast_writer_and_end_a_slow_burst() {
+        use Verdict::{Continue, End, Pause};
         let mut load = ReaderLoad::default();
-        let totals = [(0, 0), (500, 30), (501, 32), (550, 62), (554, 71)];
-        assert_eq!(
-            totals.map(|(creates, flushes)| load.outweighs_writer(creates, flushes)),
-            [false, false, false, false, true]
-        );
+        let totals = [(0, 0), (500, 30), (1000, 60), (1500, 90), (1501, 92), (1550, 122), (1554, 131)];
+        let verdicts = totals.map(|(creates, flushes)| load.judge(creates, flushes, 0));
+        assert_eq!(verdicts, [Continue, Continue, Pause, Continue, Continue, Continue, End]);
+        let mut distant = ReaderLoad::default();
+        let pauses = (0..13).filter(|n| distant.judge(500 * n, 2 * n, 100) == Pause);
+        assert_eq!(Vec::from_iter(pauses), [2, 7, 12]);
+    }
+
+    #[test]
+    fn a_burst_outlasts_its_pause_and_acquires_nothing_meanwhile() {
+        let mut policy = enabled();
+        starts(&mut policy, 1, 0);
+        let until_ms = policy.start_pause(10, 1_000);
+        assert_eq!(policy.pause(), Some((DIR, 10 + MAX_PAUSE_MS)));
+        assert!((0..2).all(|_| !policy.should_acquire(DIR)));
+        policy.resume(until_ms);
+        assert_eq!((policy.pause(), policy.poll(until_ms, 0, false)), (None, Some(DIR)));
+        assert!(policy.should_acquire(DIR));
     }
 
     #[test]
