@@ -120,13 +120,14 @@ fn record(table: &mut Table, ours: &Timings, peers: &[(&str, Timings)]) {
 }
 
 /// Names and scripts. `$1` is the local data, and `$2` is [`DEEP_DIR`].
-fn tasks(DistantArgs { photos, photo_kib, bulk_mib, .. }: &DistantArgs) -> [(String, &'static str); 10] {
+fn tasks(DistantArgs { photos, photo_kib, bulk_mib, .. }: &DistantArgs) -> [(String, &'static str); 11] {
     [
         ("copy in a source tree and sync it".into(), r#"cp -r "$1/source" .; sync source"#),
         ("tar of the source tree".into(), "tar c source | wc -c"),
         ("rsync with nothing to copy".into(), r#"rsync -r --size-only "$1/source" ."#),
         ("rm -r of the source tree".into(), "rm -r source; sync ."),
         ("read a file eight levels deep".into(), r#"cat "$2/file""#),
+        (format!("read the first 100 bytes of {photos} photos"), "head -c 100 photos/* >/dev/null"),
         (format!("read the first 64 KiB of {photos} photos"), "head -c 64K photos/* >/dev/null"),
         (format!("read {photos} photos, {} MiB", (photos * photo_kib).div_ceil(1024)), "cat photos/* >/dev/null"),
         (
