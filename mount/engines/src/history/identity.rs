@@ -8,6 +8,7 @@ use crate::remote::{RemoteError, Tree};
 use futures_util::future::try_join_all;
 use proto::message::{FileIdentity, HistoryRequest, HistoryResponse, Refusal, Relative};
 use proto::{Ino, Position};
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 
@@ -29,6 +30,19 @@ impl Relatives {
             self.0.extend(replies.into_iter().flatten().map(|relative| (relative.ino, relative)));
         }
         Ok(())
+    }
+
+    pub fn get(&self, ino: Ino) -> Option<&Relative> {
+        self.0.get(&ino)
+    }
+
+    /// Whether the records show that another inode continues `old`, or that `new` continues another.
+    pub fn has_other_link(&self, old: Ino, new: Ino) -> bool {
+        let has_kin = |ino: Ino, order: Ordering| {
+            let Some(own) = self.get(ino) else { return false };
+            self.0.values().any(|it| it.file == own.file && it.since.cmp(&own.since) == order)
+        };
+        has_kin(old, Ordering::Greater) || has_kin(new, Ordering::Less)
     }
 
     pub fn is_same_file(&self, one: Ino, other: Ino) -> bool {

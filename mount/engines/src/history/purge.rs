@@ -6,7 +6,7 @@
 use super::deleted::{Directory, each_former};
 use super::identity::{Relatives, last_path};
 use super::versions::NamedVersion;
-use super::{is_internal, renames, versions};
+use super::{guesses, is_internal, renames, versions};
 use crate::remote::session::SessionError;
 use crate::remote::{RemoteError, Tree, Visited, child, pipeline, walk};
 use crate::report::{Reporter, Work};
@@ -60,7 +60,9 @@ impl Purge {
             before_sharing(home, &tree, path)
         );
         let (entries, versions) = (entries?, versions?);
-        ensure!(entries.last().is_none_or(|last| !last.was_renamed), "it was renamed; delete and purge its new name");
+        if let Some(last) = entries.last().filter(|last| last.was_renamed) {
+            ensure!(guesses::has_ended(&tree, path, last).await?, "it was renamed; delete and purge its new name");
+        }
         let listed = Vec::from_iter(versions.iter().map(|named| &named.version));
         let collected = Purge::collect(&tree, path, &entries, &listed, reporter).await;
         if collected.is_err() && tree.root.namespace().is_share() {
@@ -112,10 +114,11 @@ impl Purge {
     ) -> Result<Purge> {
         let versions = listed.iter().copied().cloned().collect();
         let mut purge = Purge { tree: tree.clone(), inodes: Vec::new(), survivors: Vec::new(), versions };
-        let mut tops = BTreeMap::new();
+        let (mut tops, mut with_xattrs) = (BTreeMap::new(), Vec::new());
         let listed = listed.iter().map(|version| (version.attr.ino, (*version, false)));
         let ended = entries.iter().map(|entry| (entry.version.attr.ino, (&entry.version, !entry.was_renamed)));
         for (ino, (version, was_deleted_here)) in BTreeMap::from_iter(listed.chain(ended)) {
+            with_xattrs.extend(version.attr.has_xattrs.then(|| version.clone()));
             // A directory that went on under another name has entries that never had this path.
             if was_deleted_here || version.attr.kind != FileKind::Dir {
                 tops.insert(ino, version.attr.kind);
@@ -127,8 +130,9 @@ impl Purge {
         purge.add(path, &Vec::from_iter(tops.keys().copied())).await?;
         let dirs = Vec::from_iter(purge.inodes.iter().copied().filter(|ino| tops[ino] == FileKind::Dir));
         let (mut below, mut seen) = (Vec::new(), BTreeSet::from_iter(tops.into_keys()));
-        let add = |inodes: Vec<Ino>| {
-            below.extend(inodes.into_iter().filter(|ino| seen.insert(*ino)));
+        let add = |deleted: Vec<Version>| {
+            below.extend(deleted.iter().map(|version| version.attr.ino).filter(|ino| seen.insert(*ino)));
+            with_xattrs.extend(deleted.into_iter().filter(|version| version.attr.has_xattrs));
             Ok(())
         };
         let progress = reporter.progress(Work::Entries("listing"));
@@ -142,6 +146,10 @@ impl Purge {
         let earlier = relatives.predecessors(&ended).into_iter().map(|relative| relative.ino);
         let earlier = Vec::from_iter(earlier.filter(|ino| seen.insert(*ino)));
         purge.add(path, &earlier).await?;
+        for file in guesses::earlier_files(tree, path, &with_xattrs, entries, &seen, &relatives).await? {
+            purge.inodes.retain(|ino| !file.inodes.contains(ino));
+            purge.survivors.push(format!("{} (if it is the same file, as sync has guessed)", shown(&file.path)));
+        }
         if !purge.inodes.is_empty() {
             purge.add_temporary_files(path, entries).await?;
         }
@@ -329,14 +337,14 @@ async fn former_entries(tree: &Tree, path: &OsStr) -> Result<Vec<FormerEntry>> {
 }
 
 /// The inodes that were deleted from a directory. One that was moved out keeps its later history.
-async fn deleted_in(tree: &Tree, dir: Ino) -> Result<Visited<Ino, Vec<Ino>>> {
-    let (mut inodes, mut children) = (Vec::new(), Vec::new());
+async fn deleted_in(tree: &Tree, dir: Ino) -> Result<Visited<Ino, Vec<Version>>> {
+    let (mut deleted, mut children) = (Vec::new(), Vec::new());
     let add = |FormerEntry { version, was_renamed, .. }| {
         if !was_renamed {
-            inodes.push(version.attr.ino);
             children.extend((version.attr.kind == FileKind::Dir).then_some(version.attr.ino));
+            deleted.push(version);
         }
     };
     each_former(tree, dir, None, add).await?;
-    Ok(Visited { output: Some(inodes), children })
+    Ok(Visited { output: Some(deleted), children })
 }

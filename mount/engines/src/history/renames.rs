@@ -26,6 +26,7 @@ pub async fn retain_related(
         let (old, new) = (&versions[index - 1], &versions[index]);
         let is_related = relatives.is_same_file(old.attr.ino, new.attr.ino)
             || [old, new].iter().all(|version| version.attr.kind != FileKind::Dir)
+                && !relatives.has_other_link(old.attr.ino, new.attr.ino)
                 && (new.first.time.secs - old.last.until.secs <= MAX_SAVE_SECS
                     || previous_mark(tree, path, new.first).await? == Some(old.last))
                 && renamed.linked_inode(path, old.attr.ino).await?.is_none();

@@ -24,12 +24,17 @@ pub struct NamedVersion {
 /// Lists a path's versions, oldest first. Changes of attributes or names alone make no version.
 pub async fn list(tree: &Tree, path: &OsStr) -> Result<Vec<NamedVersion>, RemoteError> {
     let mut all = under_all_names(tree, path).await?;
+    let content = |named: &NamedVersion| (named.version.attr.ino, named.version.attr.version);
+    let newest = all.last().map(content);
     all.dedup_by(|later, kept| {
-        let content = |named: &NamedVersion| (named.version.attr.ino, named.version.attr.version);
+        // A version that was replaced right after a rename keeps its former path.
+        let is_brief = later.version.attr.kind != FileKind::Dir
+            && later.version.first.id == later.version.last.id
+            && Some(content(later)) != newest;
         let is_same = content(later) == content(kept);
         if is_same && kept.path == path {
             kept.version.last = later.version.last;
-        } else if is_same {
+        } else if is_same && !is_brief {
             std::mem::swap(later, kept);
         }
         is_same
