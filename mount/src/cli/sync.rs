@@ -56,6 +56,9 @@ pub(super) struct SyncArgs {
     metrics: Option<std::net::SocketAddr>,
     /// The local folder.
     dir: PathBuf,
+    /// Always refused, with advice.
+    #[arg(hide = true, value_name = "REMOTE", value_parser = |_: &str| Err::<String, _>("pair the folder with `kfs sync DIR --init REMOTE`"))]
+    _remote: Option<String>,
 }
 
 #[derive(clap::Args, Default, PartialEq)]
@@ -135,12 +138,15 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
         status::metrics::serve(address, &dir, monitor.clone())?;
     }
     let config = kfs_client::connect::load_config(&pairing.access(&args.access).options())?;
-    let own_files = super::own_files::list(Some(&config));
+    let first_files = super::own_files::list(Some(&config));
     proto::config::ticket_cache::disable();
     // A configuration that came from a pipe cannot be read again.
     let flags = config.files.iter().all(|file| file.is_file()).then(|| pairing.access(&args.access).options());
-    let reload_own_files = Box::new(move || {
-        super::own_files::list(flags.as_ref().and_then(|flags| proto::config::Config::load(flags).ok()).as_ref())
+    let own_files = Box::new(move || {
+        let config = flags.as_ref().and_then(|flags| proto::config::Config::load(flags).ok());
+        let mut files = super::own_files::list(config.as_ref());
+        files.0.extend(first_files.0.iter().cloned());
+        files
     });
     let options = &Options {
         init: args.init.clone(),
@@ -148,7 +154,7 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
         dry_run: args.dry_run,
         requests,
         own_files,
-        reload_own_files,
+        config_files: config.files.clone(),
     };
     if options.keeps_running() {
         kfs_sys::logs::start_for_kafka();

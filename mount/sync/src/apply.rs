@@ -18,6 +18,7 @@ use super::transfers::Transfers;
 use anyhow::{Context, Result, ensure};
 use futures_util::{StreamExt, stream};
 use indicatif::ProgressBar;
+use kfs_engines::history::guesses::Guess;
 use kfs_engines::remote::files_in_flight;
 use kfs_engines::transfer::upload::Overwrite;
 use proto::message::{Delete, FileKind, Op, Upload, View};
@@ -205,6 +206,10 @@ impl Executor<'_> {
             ensure!((scanned.kind, scanned.id.ino) == (now.kind, now.id.ino), Busy::Changed);
             replaced.map_or(Ok(()), |old| self.disk.remove(to, old))?;
             return self.disk.rename(from, to);
+        }
+        if self.items[from].is_guessed_move {
+            let (ino, (dir, _)) = (node(&self.items[from], side).ino(), self.place(from)?);
+            Guess::new(ino, dir, from.name()).record(&self.remote.of(dir).tree, from.as_path().as_os_str()).await?;
         }
         let (from, to) = (self.place(from)?, self.place(to)?);
         self.remote.of(from.0).uploader.rename(from, to, Overwrite::Only(Node::expected(replaced))).await?;

@@ -74,6 +74,7 @@ use kfs_engines::remote::{Remote, RemoteError};
 use kfs_engines::transfer::own_files::OwnFiles;
 use status::Monitor;
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::time::Duration;
 
 const RECONNECT_DELAY: Duration = Duration::from_secs(2);
@@ -84,9 +85,9 @@ pub struct Options {
     pub once: bool,
     pub dry_run: bool,
     pub requests: Vec<Request>,
-    pub own_files: OwnFiles,
-    /// Lists kfs's own files again before each scan, because keys can be rotated while sync runs.
-    pub reload_own_files: Box<dyn Fn() -> OwnFiles>,
+    /// Lists kfs's own files. Sync calls it again when one of them or of `config_files` changes.
+    pub own_files: Box<dyn Fn() -> OwnFiles>,
+    pub config_files: Vec<PathBuf>,
 }
 
 /// An error that retrying cannot fix.

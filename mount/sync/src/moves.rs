@@ -8,6 +8,7 @@ mod local;
 pub mod remote;
 mod saved;
 pub mod unfinished;
+pub mod unsent;
 
 use super::deletions::doubts::Checkpoints;
 use super::disk::{Disk, stat};
@@ -51,6 +52,8 @@ pub struct Finder<'a> {
     pub base: &'a Snapshot,
     pub scope: &'a Scope,
     pub unfinished: &'a Unfinished,
+    /// The moves that an earlier process has watched.
+    pub inherited: &'a unsent::Targets,
     pub watcher: Option<&'a LocalWatcher>,
     pub root: Option<Ino>,
     /// The side that the folder never changes.

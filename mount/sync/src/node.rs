@@ -137,6 +137,8 @@ pub struct Item {
     pub is_pruned: bool,
     /// The local node is at another path, where the server does not have it yet.
     pub is_elsewhere: bool,
+    /// Only a likeness says that the missing local file was moved, rather than deleted.
+    pub is_guessed_move: bool,
 }
 
 /// A scan's changed paths, the directories above them, and all below an unpruned directory that one side lacks.

@@ -5,7 +5,7 @@ pub mod git;
 use super::disk::Disk;
 use super::node::{Item, Side};
 use super::path::{RelPath, STATE_DIR};
-use super::rules::withheld;
+use super::rules::withheld::Cause;
 use super::scan::SPECIAL_FILE;
 use kfs_engines::remote::{MOVED_PREFIX, RESTORE_PREFIX, TEMPORARY_PREFIX};
 use kfs_engines::transfer::is_large;
@@ -23,7 +23,25 @@ const RESERVED_PREFIXES: [&str; 3] = [TEMPORARY_PREFIX, RESTORE_PREFIX, MOVED_PR
 const JOURNAL_SUFFIXES: [&str; 3] = ["-journal", "-wal", "-shm"];
 const LOCK_SUFFIX: &[u8] = b".lock";
 const GIT_PARTS: [&str; 4] = ["objects", "refs", "packed-refs", "HEAD"];
-const BUILD_DIRS: [&str; 7] = ["build", "dist", "target", "out", "node_modules", "__pycache__", ".venv"];
+const BUILD_DIRS: [&str; 16] = [
+    "build",
+    "_build",
+    "_site",
+    "dist",
+    "target",
+    "out",
+    "coverage",
+    "node_modules",
+    "__pycache__",
+    ".venv",
+    ".cache",
+    ".gradle",
+    ".next",
+    ".tox",
+    ".mypy_cache",
+    ".pytest_cache",
+];
+const BUILD_EXTENSIONS: [&str; 5] = ["o", "a", "so", "class", "pyc"];
 const BUILD_OUTPUT: &str =
     "it is build output that was ignored before a checkout, and stays local without --allow-uploads";
 
@@ -49,14 +67,24 @@ pub fn own_file_reason(own: &Exclusions, path: &RelPath, item: &Item) -> Option<
 }
 
 /// Why an entry is withheld. Old branches often lack the rule for build output, which needs no answer.
-pub fn withheld_reason(disk: &Disk, path: &RelPath, item: &Item) -> &'static str {
-    if item.now.remote.is_none() && is_build_output(disk, path) { BUILD_OUTPUT } else { withheld::REASON }
+pub fn withheld_reason(disk: &Disk, path: &RelPath, item: &Item, cause: Cause) -> &'static str {
+    let is_harmless = cause == Cause::RuleEnded && item.now.remote.is_none() && is_build_output(disk, path);
+    if is_harmless { BUILD_OUTPUT } else { cause.reason() }
 }
 
 pub fn is_build_output(disk: &Disk, withheld: &RelPath) -> bool {
-    BUILD_DIRS.iter().any(|name| name.as_bytes() == withheld.name())
-        && disk.join(withheld).is_dir()
+    is_build_name(withheld)
+        && disk.join(withheld).is_dir() != has_extension(withheld, &BUILD_EXTENSIONS)
         && git::has_checked_out_rules(&disk.join(withheld))
+}
+
+/// Whether build tools commonly give this name to their output.
+pub fn is_build_name(path: &RelPath) -> bool {
+    BUILD_DIRS.iter().any(|name| name.as_bytes() == path.name()) || has_extension(path, &BUILD_EXTENSIONS)
+}
+
+pub fn has_extension(path: &RelPath, extensions: &[&str]) -> bool {
+    path.as_path().extension().is_some_and(|own| extensions.iter().any(|it| own.eq_ignore_ascii_case(it)))
 }
 
 /// Whether a path that is skipped for this reason has content that the user expects on the server.

@@ -1,10 +1,12 @@
 //! Decides which paths `.kfsignore` files exclude.
 
-mod copies;
+pub mod copies;
 pub mod filling;
+mod ignored;
 pub mod lookout;
 pub mod memory;
 mod pattern;
+pub mod secrets;
 pub mod sources;
 #[cfg(test)]
 mod tests;

@@ -20,7 +20,7 @@ use super::policy::{is_reserved, own_file_reason, withheld_reason};
 use super::retry::Busy;
 use super::rules::memory::{Layer, Visit};
 use super::rules::sources::{self, Links, Sources};
-use super::rules::withheld::{self, Withheld};
+use super::rules::withheld::{Cause, Withheld};
 use super::rules::{RuleFile, Rules};
 use super::sketch::Sketch;
 use super::state::{Snapshot, Update};
@@ -133,12 +133,12 @@ impl Scan {
         self.errors.push((tree.clone(), Busy::Changed.into()));
     }
 
-    /// Skips a tree that may be private.
+    /// Skips the copy of a private tree.
     pub fn withhold(&mut self, tree: RelPath) {
         if let Some(item) = self.items.get_mut(&tree) {
             item.skip = Some(Skip::Withheld);
             self.leave_out(&tree);
-            self.skipped.insert(tree, withheld::REASON);
+            self.skipped.insert(tree, Cause::Copy.reason());
         }
     }
 
@@ -468,11 +468,16 @@ impl Scanner<'_> {
         if item.skip.is_some() {
             return item;
         }
-        let skip = nodes().find_map(|node| self.left_out(parent, path, &item, node.is_dir()));
+        let mut skip = nodes().find_map(|node| self.left_out(parent, path, &item, node.is_dir()));
+        if let Some(local) = item.now.local.filter(|_| unsupported == Some(own_files::REASON)) {
+            self.withheld.secrets.add(path, local, self.disk);
+        } else if skip.is_none() && !is_reserved(path.name()) && self.withheld.was_secret(path, &item, self.disk) {
+            self.withheld.set_cause(path, Cause::Secret);
+            skip = Some(Skip::Withheld);
+        }
         if skip.is_some() {
-            self.found.skipped.extend(
-                (skip == Some(Skip::Withheld)).then(|| (path.clone(), withheld_reason(self.disk, path, &item))),
-            );
+            let reason = || withheld_reason(self.disk, path, &item, self.withheld.cause(path));
+            self.found.skipped.extend((skip == Some(Skip::Withheld)).then(|| (path.clone(), reason())));
             item.skip = skip;
         } else if unsupported.is_some() || is_reserved(path.name()) {
             self.found.skipped.extend(unsupported.map(|reason| (path.clone(), reason)));
@@ -498,7 +503,7 @@ impl Scanner<'_> {
     }
 
     /// Whether the user's rules or choices exclude an entry.
-    fn left_out(&self, parent: &Dir, path: &RelPath, item: &Item, is_dir: bool) -> Option<Skip> {
+    fn left_out(&mut self, parent: &Dir, path: &RelPath, item: &Item, is_dir: bool) -> Option<Skip> {
         let has_rules = || {
             self.sources.governed_by(path).next().is_some()
                 || self.found.links.values().flatten().any(|target| target.is_within(path))
@@ -522,6 +527,9 @@ impl Scanner<'_> {
                 || item.base.is_some() && item.pause.is_none() && parent.rules.excludes_original_of(path);
             let is_recorded =
                 item.now.local.is_some() && self.withheld.contains(path, &self.found.items) && !is_synced_backup();
+            if is_unknown && !is_recorded {
+                self.withheld.set_cause(path, Cause::LostRecords);
+            }
             ((is_unknown || is_recorded) && !is_reserved(path.name())).then_some(Skip::Withheld)
         }
     }

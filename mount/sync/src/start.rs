@@ -58,12 +58,12 @@ pub async fn prepare<'a>(
         }
         if args.init.is_some() && root.is_none() {
             remote.mkdir(&pairing.remote, true, (local_mode(dir, dir.metadata()?.mode())? | 0o700) & !umask()).await?;
+            monitor.reporter.notice(format!("created the remote directory {}", shown(&pairing.remote)));
             root = remote.find(&pairing.remote).await?;
         }
     }
     // A new folder's path is resolved only now.
-    let mut disk = Disk::new(&dir.canonicalize().unwrap_or_else(|_| dir.to_owned()));
-    disk.own_files = args.own_files.below(&disk.root);
+    let disk = Disk::new(&dir.canonicalize().unwrap_or_else(|_| dir.to_owned()));
     let (ino, mut state) = (root.as_ref().map(|attr| attr.ino), State::open(folder.as_ref().map(Folder::state_file))?);
     let is_copy = stored.is_some() && merge::is_copy(&disk, &mut state)?;
     if is_copy {

@@ -2,6 +2,9 @@
 
 mod ids;
 mod index;
+mod stored;
+
+pub use stored::Stored;
 
 use super::merge::{Identity, Merge};
 use super::node::{Base, Hash, Node, Pause, Side};
@@ -67,6 +70,8 @@ pub enum Note {
     Checkpoints = 13,
     ShareClaims = 14,
     WatchedMoves = 15,
+    Secrets = 20,
+    WithheldCauses = 21,
 }
 
 /// See [`Meta::horizon`]. Each share below the root has its own feed.

@@ -298,6 +298,12 @@ impl Monitor {
     }
 }
 
+/// Fills in the path of the commands that a reason advises.
+pub(crate) fn with_path(reason: &str, path: &RelPath) -> String {
+    let separator = if path.bytes().starts_with(b"-") { '=' } else { ' ' };
+    reason.replace("--hold PATH", &format!("--hold{separator}{}", kfs_sys::text::quoted(path.as_path())))
+}
+
 impl List {
     pub fn of<'a>(paths: impl Iterator<Item = &'a RelPath>) -> List {
         List::with_reasons(paths.map(|path| (path, "")))
@@ -321,9 +327,9 @@ impl List {
         while self.items.len() < MAX_LISTED
             && let Some((path, reason)) = lines.next()
         {
-            let path = path.to_string();
+            let (reason, path) = (with_path(reason, path), path.to_string());
             if self.items.iter().all(|line| line.path != path) {
-                self.items.push(Line { path, reason: reason.to_owned() });
+                self.items.push(Line { path, reason });
                 self.count += 1;
             }
         }

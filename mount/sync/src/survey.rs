@@ -8,6 +8,7 @@ use super::freshness::{FeedEvents, Freshness};
 use super::host::{Fault, has_fault};
 use super::merge::Merge;
 use super::moves::unfinished::{self, Unfinished};
+use super::moves::unsent::UnsentMoves;
 use super::moves::{Coverage, Finder, Move};
 use super::namespaces::Namespaces;
 use super::node::{Items, Pause, Side, Skip};
@@ -19,12 +20,13 @@ use super::rules::withheld::Withheld;
 use super::scan::joins::{self, Joins};
 use super::scan::{Scan, Scanner};
 use super::state::{Note, Snapshot, State, Update};
-use super::status::{List, MAX_LISTED, Monitor, Report};
+use super::status::{List, MAX_LISTED, Monitor, Report, with_path};
 use super::watcher::LocalWatcher;
 use super::{pauses, policy};
 use anyhow::Result;
 use kfs_engines::report::Reporter;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
@@ -53,6 +55,7 @@ pub struct Findings {
 pub struct Survey {
     pub freshness: Freshness,
     pub unfinished: Unfinished,
+    pub unsent: Rc<UnsentMoves>,
     /// Ignored paths that were synced before.
     ignored: BTreeSet<RelPath>,
     reporter: Arc<dyn Reporter>,
@@ -69,7 +72,7 @@ pub struct Survey {
 }
 
 impl Survey {
-    pub fn load(state: &mut State, monitor: &Monitor, watcher: Option<LocalWatcher>) -> Result<Survey> {
+    pub fn load(state: &mut State, disk: &Disk, monitor: &Monitor, watcher: Option<LocalWatcher>) -> Result<Survey> {
         Ok(Survey {
             reporter: Arc::clone(&monitor.reporter),
             watcher,
@@ -81,6 +84,7 @@ impl Survey {
             paused: BTreeMap::new(),
             freshness: Freshness::default(),
             unfinished: Unfinished::load(state)?,
+            unsent: Rc::new(UnsentMoves::load(&disk.root, Arc::clone(&monitor.events))),
             ignored: BTreeSet::new(),
             full_scan: (Instant::now(), Duration::ZERO),
         })
@@ -123,6 +127,7 @@ impl Survey {
         let (started, is_full) = (Instant::now(), scope.is_everything());
         let (base, root, frozen) = (&state.snapshot()?, state.meta().root, pairing.choices.direction.frozen());
         let checkpoints = state.load(Note::Checkpoints)?;
+        let inherited = &self.unsent.inherited().clone();
         // A merge has to see every deletion.
         let is_merge = state.meta().merge.is_some();
         let (mut prunes, mut scans) = (!is_merge, 0);
@@ -135,10 +140,22 @@ impl Survey {
             self.sources.scanned(scope, std::mem::take(&mut scan.links));
             scan.corrections.extend(pauses::apply(&mut scan.items, &self.sources, disk, base));
             let (unfinished, watcher) = (&self.unfinished, self.watcher.as_ref());
-            let mut moves =
-                Finder { disk, unfinished, watcher, remote, base, scope, root, frozen, is_merge, pairing, checkpoints }
-                    .run(&mut scan.items)
-                    .await?;
+            let mut moves = Finder {
+                disk,
+                unfinished,
+                inherited,
+                watcher,
+                remote,
+                base,
+                scope,
+                root,
+                frozen,
+                is_merge,
+                pairing,
+                checkpoints,
+            }
+            .run(&mut scan.items)
+            .await?;
             if has_fault(Fault::UnselectedMoveDeletes) {
                 moves.retain(|found| found.target(&scan) != Coverage::Skipped(Skip::Unselected));
             }
@@ -172,9 +189,7 @@ impl Survey {
                 let (is_copy, withheld) = (state.meta().merge == Some(Merge::CopiedFolder), &mut self.withheld);
                 self.joins.ask(&mut scan, joins::Context { disk, base, remote, withheld, state, is_copy }).await?;
                 let moved = BTreeSet::from_iter(moves.iter().map(|found| &found.to));
-                let mut private = withheld.find_relocated(&scan.items);
-                private.extend(withheld.find_copies(&scan.items, &moved, disk));
-                private.into_iter().filter(|path| !moved.contains(path)).for_each(|path| scan.withhold(path));
+                withheld.find_copies(scope, &scan.items, &moved, disk).into_iter().for_each(|path| scan.withhold(path));
                 moves.retain(|found| found.source(&scan) == Coverage::Scanned);
                 break (scan, moves);
             }
@@ -196,7 +211,7 @@ impl Survey {
             }
         }
         for (path, reason) in skipped.iter().filter(|(path, _)| !self.skipped.contains_key(path)).take(MAX_NOTICES) {
-            self.reporter.notice(format!("skipped {path}: {reason}"));
+            self.reporter.notice(format!("skipped {path}: {}", with_path(reason, path)));
         }
         self.skipped.retain(|path, _| !scope.covers(path));
         self.skipped.extend(skipped);

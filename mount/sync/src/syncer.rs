@@ -21,6 +21,7 @@ use super::path::{RelPath, Scope};
 use super::plan::{Action, Plan, plan};
 use super::retry::Retries;
 use super::rules::filling::Filling;
+use super::rules::secrets::Reloader;
 use super::scan::relocated;
 use super::state::{State, Update};
 use super::status::flush::{self, Waiters};
@@ -34,6 +35,7 @@ use anyhow::{Result, anyhow, bail, ensure};
 use kfs_client::{CallError, ExtensionError};
 use kfs_engines::remote::Remote;
 use kfs_sys::text::shown;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -60,6 +62,7 @@ pub struct Syncer<'a> {
     filling: Filling,
     differences: Differences,
     exposed: Exposed,
+    reloader: Reloader,
     retries: Retries,
     transfers: Transfers,
     merge: Option<Merge>,
@@ -85,7 +88,12 @@ impl<'a> Syncer<'a> {
             transfers: Transfers::new(pairing.bwlimit, args.once, &monitor.events),
             saved_selection: pairing.choices.only.clone(),
             pairing,
-            survey: Survey::load(&mut state, &monitor, events.map(|events| LocalWatcher::new(&disk.root, events)))?,
+            survey: Survey::load(
+                &mut state,
+                &disk,
+                &monitor,
+                events.map(|events| LocalWatcher::new(&disk.root, events)),
+            )?,
             disk,
             deletions: Deletions::load(&mut state, args.requests.contains(&Request::AllowDeletes))?,
             ledger: Ledger::new(state)?,
@@ -95,6 +103,7 @@ impl<'a> Syncer<'a> {
             filling: Filling::default(),
             differences: Differences::default(),
             exposed: Exposed::default(),
+            reloader: Reloader::default(),
             merge,
             flushes: Waiters::default(),
             growing: Growing::default(),
@@ -111,8 +120,15 @@ impl<'a> Syncer<'a> {
         }
         self.ledger.recover(&self.disk, &self.remote).await?;
         let (mut rounds, lookout) = (0, Arc::clone(&self.monitor.lookout));
+        let unsent = Rc::clone(&self.survey.unsent);
+        self.deletions.doubts.inherit_moves(unsent.inherited().keys());
         loop {
-            let result = lookout.during(self.round()).await;
+            let result = unsent.during(lookout.during(self.round())).await;
+            if result.is_ok() && self.is_settled() {
+                unsent.clear()
+            } else {
+                unsent.save()
+            }
             self.disk.trash.end_round();
             if result.is_err() {
                 self.monitor.events.rescan(RelPath::default());
@@ -123,7 +139,7 @@ impl<'a> Syncer<'a> {
                     self.monitor.set_problem(None);
                     self.serve_commands();
                 }
-                Err(error) => lookout.during(self.recover(error)).await?,
+                Err(error) => unsent.during(lookout.during(self.recover(error))).await?,
             }
             if !self.flushes.is_empty() && self.is_flushed() {
                 let durable = self.make_durable().await.map_err(|error| format!("{error:#}"));
@@ -175,6 +191,7 @@ impl<'a> Syncer<'a> {
 
     /// Records what an interrupted round has finished. If that fails, the next start compares those files.
     pub async fn stop(mut self, error: Option<&anyhow::Error>) {
+        self.survey.unsent.save();
         let finish = async {
             tokio::join!(self.ledger.commit(&self.disk, &self.remote), self.remote.clean_up(), self.transfers.stop())
         };
@@ -245,6 +262,7 @@ impl<'a> Syncer<'a> {
         self.execute(&items, plan).await?;
         self.filling.waiting().for_each(|(dir, due)| self.retries.defer(dir, due));
         self.transfers.end_round(&scope, &self.retries, &self.disk, &self.remote).await;
+        self.deletions.doubts.end_round(&self.retries, &self.monitor.events);
         if self.is_settled() {
             let has_failures = self.retries.paths().next().is_some();
             if !has_failures {
@@ -354,7 +372,7 @@ impl<'a> Syncer<'a> {
         if scope.is_everything() {
             self.check_remote_root().await?;
         }
-        self.disk.own_files.extend((self.args.reload_own_files)().below(&self.disk.root));
+        self.reloader.refresh(self.args, &mut self.disk, scope.is_everything());
         let Syncer { disk, pairing, remote, ledger, retries, .. } = self;
         let Findings { mut items, moves, mut corrections } =
             self.survey.scan(scope, disk, pairing, remote, &mut ledger.state, retries).await?;

@@ -65,7 +65,7 @@ impl LocalWatcher {
         }
     }
 
-    /// What has become of the path's node, if that is known.
+    /// Whether the file at `path` was deleted or moved. `None` if inotify saw neither, or may have lost events.
     pub fn departure(&self, path: &RelPath) -> Option<Departure> {
         self.events.departures().of(path).filter(|_| self.is_reliable())
     }

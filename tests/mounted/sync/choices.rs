@@ -7,6 +7,7 @@ fn changing_the_selection_deletes_nothing_remote() {
     let user = User::add(shared(), "sync-only");
     user.sh("mkdir -p a/{d/one,two}; echo old | tee a/d/{beside,one/edited,one/freed} a/two/file");
     user.pair(&["a"]);
+    assert!(user.kfs("sync b /s").run().unwrap().stderr.contains("DIR --init REMOTE"));
     user.fails("sync b --once --init /s --only typo", "check its spelling");
     user.output("sync b --once --init /s --only d/one --bwlimit 2M");
     assert_eq!(user.sh("ls b; ls b/d"), "d\none\n");

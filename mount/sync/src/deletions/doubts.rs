@@ -3,8 +3,9 @@
 //! Such a postponed deletion is a *doubt*, and the new file is its *successor*. The stored [`Checkpoints`] do not
 //! advance while a doubt exists, so a restarted sync finds the doubt again.
 
-use super::successors::{self, NewFile, Place};
+use super::successors::{self, Loss, NewFile, Place};
 use crate::disk::Disk;
+use crate::events::Events;
 use crate::folder::Pairing;
 use crate::guard::{Deletion, Paths};
 use crate::host;
@@ -12,8 +13,8 @@ use crate::node::{Item, Items, Node, Side};
 use crate::path::{RelPath, Scope};
 use crate::plan::{Action, Plan, Step};
 use crate::retry::Retries;
-use crate::state::{Note, Snapshot, State};
-use crate::status::Monitor;
+use crate::state::{Note, Snapshot, State, Stored};
+use crate::status::{Monitor, with_path};
 use crate::watcher::LocalWatcher;
 use crate::watcher::departures::Departure;
 use anyhow::Result;
@@ -35,8 +36,9 @@ pub struct Doubts {
     pub checkpoints: Checkpoints,
     full_scan_nanos: Option<i64>,
     /// The missing files that inotify reported as moved. They are stored, so their doubts survive a restart.
-    watched: BTreeSet<RelPath>,
-    stored_watched: BTreeSet<RelPath>,
+    watched: Stored<BTreeSet<RelPath>>,
+    /// The paths whose last upload did not fit on the server.
+    oversized: BTreeSet<RelPath>,
 }
 
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
@@ -68,10 +70,9 @@ struct Doubt {
 impl Doubts {
     pub fn load(state: &mut State) -> Result<Doubts> {
         let checkpoints = state.load(Note::Checkpoints)?;
-        let watched: BTreeSet<RelPath> = state.load(Note::WatchedMoves)?;
         Ok(Doubts {
-            stored_watched: watched.clone(),
-            watched,
+            watched: Stored::load(state, Note::WatchedMoves)?,
+            oversized: BTreeSet::new(),
             kept: BTreeMap::new(),
             unexplained: Paths::new(),
             checkpoints,
@@ -93,12 +94,23 @@ impl Doubts {
         }
     }
 
-    pub fn save(&mut self, state: &mut State) -> Result<()> {
-        if self.watched != self.stored_watched {
-            state.store(Note::WatchedMoves, &self.watched)?;
-            self.stored_watched = self.watched.clone();
+    /// Adds the paths that an earlier process has seen moved.
+    pub fn inherit_moves<'a>(&mut self, paths: impl Iterator<Item = &'a RelPath>) {
+        self.watched.extend(paths.cloned());
+    }
+
+    /// Checks a doubt again once its successor turns out not to fit, because the deletion may be meant to make room.
+    pub fn end_round(&mut self, retries: &Retries, events: &Events) {
+        let earlier = std::mem::replace(&mut self.oversized, retries.lacking_space().cloned().collect());
+        for (path, Doubt { successor, .. }) in &self.kept {
+            if successor.is_within_any(&self.oversized) && !successor.is_within_any(&earlier) {
+                events.rescan(path.clone());
+            }
         }
-        Ok(())
+    }
+
+    pub fn save(&mut self, state: &mut State) -> Result<()> {
+        self.watched.save(state)
     }
 
     fn keeps(&self, path: &RelPath) -> bool {
@@ -130,31 +142,34 @@ impl Doubts {
                 let earlier = self.kept.remove(&path);
                 let has_birth = |it: &RelPath| items[it].before(Side::Local).is_some_and(|node| node.id.has_birth());
                 let departure = path.ancestry().take_while(has_birth).find_map(|it| context.watcher?.departure(&it));
-                let is_moved = self.watched.contains(&path)
-                    || matches!(departure, Some(Departure::Left { .. } | Departure::Renamed(_)));
-                let is_by_git = self.unexplained[&path] != Deletion::File;
+                let loss = match departure {
+                    _ if context.has_seen_deletion(&path) => Loss::Deleted,
+                    Some(Departure::Left { .. } | Departure::Renamed(_)) => Loss::Moved,
+                    _ if self.watched.contains(&path) => Loss::Moved,
+                    _ if self.unexplained[&path] != Deletion::File => Loss::Untracked,
+                    _ => Loss::Unseen,
+                };
                 let seen_nanos = match departure {
                     Some(Departure::Left { after_nanos }) => self.checkpoints.complete_nanos.max(after_nanos),
                     _ => self.checkpoints.complete_nanos,
                 };
                 let fits = |file: &&NewFile| {
-                    // Builds and checkouts make unrelated files all the time.
-                    let needs_likeness = !is_moved && (is_by_git || file.place == Place::Ignored);
+                    let is_oversized = file.path.is_within_any(&self.oversized);
                     file.may_continue(old, seen_nanos.min(now))
-                        && (!needs_likeness || file.resembles(&path, &items[&path], context.disk))
+                        && file.may_hold(&path, &items[&path], loss, is_oversized, context.disk)
                         && earlier.as_ref().is_none_or(|doubt| doubt.admits(file, &path, items))
                 };
                 // The likeliest files come first, because the question names the successor.
                 let is_likely = |file: &&NewFile| match &departure {
                     Some(Departure::Renamed(to)) => file.path == *to,
-                    _ => file.resembles(&path, &items[&path], context.disk),
+                    _ => file.may_hold(&path, &items[&path], Loss::Unseen, true, context.disk),
                 };
                 let likely = files.iter().take(MAX_RANKED).filter(is_likely);
                 let Some(file) = by_name.get(path.name()).copied().into_iter().chain(likely).chain(&files).find(fits)
                 else {
                     continue;
                 };
-                self.watched.extend(is_moved.then(|| path.clone()));
+                self.watched.extend((loss == Loss::Moved).then(|| path.clone()));
                 let to = &file.path;
                 let known = earlier.as_ref().filter(|doubt| doubt.successor == *to);
                 let expects_upload = known.map_or(file.place == Place::Synced, |doubt| doubt.expects_upload);
@@ -167,7 +182,7 @@ impl Doubts {
                      --allow-deletes --hold PATH to delete it, or with --undo-deletes --hold PATH to get it back"
                 );
                 if is_stuck && earlier.as_ref().is_none_or(|doubt| !doubt.is_stuck) {
-                    notices.push(format!("skipped {path}: {question}"));
+                    notices.push(format!("skipped {path}: {}", with_path(&question, &path)));
                 }
                 let noticed_nanos = earlier.map_or(now + TICK_NANOS, |doubt| doubt.noticed_nanos);
                 self.kept
@@ -206,13 +221,15 @@ impl Doubts {
         stuck.map(|(path, doubt)| (path, doubt.question.as_str())).collect()
     }
 
-    /// The files that are about to be deleted on the server, although sync does not know what became of them.
+    /// The files that are about to be deleted on the server, and that neither git nor another hard link keeps.
     fn missing(&mut self, items: &Items, actions: &[Action], context: &Context) -> Result<Vec<(RelPath, Node)>> {
         let mut missing = Vec::new();
         for Action { path, .. } in actions.iter().filter(|action| action.step == Step::Delete(Side::Remote)) {
             if let Some(old) = items[path].before(Side::Local).filter(|node| node.kind == FileKind::File)
-                && self.unexplained.contains_key(path)
-                && context.watcher.and_then(|watcher| watcher.departure(path)) != Some(Departure::Deleted)
+                && self
+                    .unexplained
+                    .get(path)
+                    .is_some_and(|kind| *kind == Deletion::File || !context.has_seen_deletion(path))
                 && context
                     .base
                     .paths_of(Side::Local, old)?
@@ -225,6 +242,12 @@ impl Doubts {
             }
         }
         Ok(missing)
+    }
+}
+
+impl Context<'_> {
+    fn has_seen_deletion(&self, path: &RelPath) -> bool {
+        self.watcher.and_then(|watcher| watcher.departure(path)) == Some(Departure::Deleted)
     }
 }
 

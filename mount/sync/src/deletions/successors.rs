@@ -1,20 +1,38 @@
 //! Finds the new local files that a missing file may have become.
 
-use crate::disk::{Disk, is_mountpoint};
+use crate::disk::{self, Disk, hash_blocks, is_mountpoint};
 use crate::folder::Pairing;
-use crate::node::{Item, Node, Side};
+use crate::node::{Base, Item, Node, Side, hash};
 use crate::path::RelPath;
-use crate::policy::{is_desktop_trash, is_reserved};
-use crate::rules::Rules;
+use crate::policy::{self, is_desktop_trash, is_reserved};
+use crate::rules::{Rules, copies};
 use crate::sketch::Sketch;
 use crate::state::Snapshot;
 use anyhow::Result;
 use std::cell::OnceCell;
 use std::fs;
+use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 
 const SECOND_NANOS: i64 = 1_000_000_000;
+/// The most new files whose start is kept in memory, and its length. Sketches find the start of longer files.
+const MAX_HEADS: usize = 256;
+const HEAD_BYTES: u64 = 16 << 10;
+const COMPRESSED: [&str; 7] = ["gz", "bz2", "xz", "zst", "lz4", "gpg", "age"];
+const ARCHIVES: [&str; 4] = ["zip", "7z", "tar", "tgz"];
+/// Compressed documents, in which a small edit changes most bytes.
+const DOCUMENTS: [&str; 8] = ["docx", "xlsx", "pptx", "odt", "ods", "odp", "pdf", "kdbx"];
+
+/// What sync knows about why a file is missing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Loss {
+    Moved,
+    Deleted,
+    /// It has left git's index, by a checkout, `git rm` or `git mv`.
+    Untracked,
+    Unseen,
+}
 
 /// A local file that the base lacks.
 pub struct NewFile {
@@ -22,6 +40,7 @@ pub struct NewFile {
     pub node: Node,
     pub place: Place,
     sketch: OnceCell<Sketch>,
+    head: Option<OnceCell<Vec<u8>>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,20 +74,73 @@ pub fn search(disk: &Disk, pairing: &Pairing, base: &Snapshot, since_nanos: i64)
                     Some(_) if pairing.choices.only.includes(&path, false) => Place::Synced,
                     Some(_) => Place::Unselected,
                 };
-                found.push(NewFile { path, node, place, sketch: OnceCell::new() });
+                found.push(NewFile { path, node, place, sketch: OnceCell::new(), head: None });
             }
         }
     }
     found.sort_by_key(|file| file.place);
+    found.iter_mut().take(MAX_HEADS).for_each(|file| file.head = Some(OnceCell::new()));
     Ok(found)
 }
 
+/// Whether the local file `node` at `path` has exactly the content of `base`.
+pub fn is_equal(disk: &Disk, path: &RelPath, node: Node, base: &Base) -> bool {
+    node.size == base.nodes.local.size && hash_blocks(&disk.join(path), node).is_ok_and(|it| it == base.content.blocks)
+}
+
 impl NewFile {
-    /// Whether this file has the name or much of the content of the missing file at `path`.
-    pub fn resembles(&self, path: &RelPath, item: &Item, disk: &Disk) -> bool {
+    /// Whether the missing file at `path` may have become this one, apart from their times. With `needs_likeness`, an
+    /// unrelated file counts only after a move that sync has seen.
+    pub fn may_hold(&self, path: &RelPath, item: &Item, loss: Loss, needs_likeness: bool, disk: &Disk) -> bool {
+        let Some(base) = &item.base else { return false };
+        // Builds and editors make ignored files all the time, and some are copies of synced ones.
+        let is_ignored = self.place == Place::Ignored;
+        let is_byproduct = is_ignored
+            && (self.path.ancestry().any(|it| policy::is_build_name(&it) && !path.is_within(&it))
+                || copies::originals(&self.path).any(|original| original == *path));
+        let is_alike = || self.resembles(path, base, disk);
+        let is_edited = || !is_equal(disk, &self.path, self.node, base);
+        match loss {
+            Loss::Moved => true,
+            Loss::Deleted => !is_byproduct && (self.may_pack(path) || is_alike()),
+            Loss::Untracked => !is_byproduct && is_alike() && is_edited(),
+            Loss::Unseen if is_byproduct => is_alike() && is_edited(),
+            Loss::Unseen => {
+                let is_same_format = policy::has_extension(path, &DOCUMENTS)
+                    && path.as_path().extension() == self.path.as_path().extension();
+                !is_ignored && !needs_likeness || is_same_format || self.may_pack(path) || is_alike()
+            }
+        }
+    }
+
+    /// Whether this file has the name or much of the content of the missing one.
+    fn resembles(&self, path: &RelPath, base: &Base, disk: &Disk) -> bool {
         let sketch = || self.sketch.get_or_init(|| Sketch::read(&disk.join(&self.path)));
         self.path.name() == path.name()
-            || item.base.as_ref().is_some_and(|base| base.content.sketch.similarity(sketch()).is_some())
+            || base.content.sketch.similarity(sketch()).is_some()
+            || self.starts_with(base, disk)
+    }
+
+    /// Whether this may be the compressed file, or an archive with it. At a synced path, an archive needs the name of
+    /// the file or of a directory above it, so that deletions can make room for other archives.
+    fn may_pack(&self, path: &RelPath) -> bool {
+        let stem = |path: &RelPath| RelPath::new(path.as_path().file_stem().unwrap_or_default().as_bytes());
+        let is_named_after = |it: &RelPath| self.path.name().starts_with(stem(it).bytes());
+        if policy::has_extension(&self.path, &ARCHIVES) || policy::has_extension(&stem(&self.path), &ARCHIVES) {
+            self.place != Place::Synced || path.ancestry().any(|it| is_named_after(&it))
+        } else {
+            policy::has_extension(&self.path, &COMPRESSED) && is_named_after(path)
+        }
+    }
+
+    fn starts_with(&self, base: &Base, disk: &Disk) -> bool {
+        let read = || {
+            let mut head = Vec::new();
+            let _ = disk::open(&disk.join(&self.path)).and_then(|file| file.take(HEAD_BYTES).read_to_end(&mut head));
+            head
+        };
+        let start = self.head.as_ref().and_then(|head| head.get_or_init(read).get(..base.nodes.local.size as usize));
+        start.is_some_and(|start| base.content.blocks == [hash(start)])
     }
 
     /// Whether this file's times allow it to be a later version of `old`, which was still in place at `seen_nanos`.

@@ -4,7 +4,7 @@
 
 use super::{Finder, Move};
 use crate::conflict::is_conflict_copy;
-use crate::deletions::successors::{self, Place};
+use crate::deletions::successors::{self, Loss, Place};
 use crate::node::{Items, Node, Side};
 use crate::path::RelPath;
 use crate::policy;
@@ -53,7 +53,17 @@ impl Finder<'_> {
             // A guess must not overwrite a file that may have gone where it is not uploaded.
             let mut rivals = successors::search(self.disk, self.pairing, self.base, self.checkpoints.uploaded_nanos)?;
             rivals.retain(|file| file.place != Place::Synced);
-            matches.retain(|(_, from, _)| !rivals.iter().any(|file| file.resembles(from, &items[from], self.disk)));
+            matches.retain(|(_, from, _)| {
+                !rivals.iter().any(|file| file.may_hold(from, &items[from], Loss::Unseen, true, self.disk))
+            });
+        }
+        for (from, to) in self.inherited {
+            if let Some(to) = to.as_ref().filter(|to| new.binary_search(to).is_ok())
+                && self.departure(from).is_none()
+                && self.has_left(from)?
+            {
+                matches.push((Evidence::Watched, from.clone(), to.clone()));
+            }
         }
         for to in new {
             for from in self.watcher.map(|watcher| watcher.sources_of(to)).unwrap_or_default() {
@@ -65,11 +75,15 @@ impl Finder<'_> {
         }
         matches.sort();
         let mut moves = Vec::new();
-        for (_, from, to) in matches.into_iter().rev() {
+        for (evidence, from, to) in matches.into_iter().rev() {
             if let Some(node) = items[&to].now.local.filter(|_| !taken.contains(&from) && !taken.contains(&to))
                 && self.base.paths_of(Side::Local, node)?.is_empty()
             {
-                if let Some(base) = items.get_mut(&from).and_then(|item| item.base.as_mut()) {
+                if let Some(item) = items.get_mut(&from)
+                    && let Some(base) = &mut item.base
+                {
+                    item.is_guessed_move =
+                        evidence != Evidence::Watched && !successors::is_equal(self.disk, &to, node, base);
                     base.nodes.local.id = node.id;
                 }
                 taken.extend([from.clone(), to.clone()]);

@@ -8,7 +8,7 @@ use crate::node::{Item, Items, Side};
 use crate::path::{RelPath, Scope};
 use crate::pauses;
 use crate::plan::Plan;
-use crate::state::{Note, State, Update};
+use crate::state::{Note, State, Stored, Update};
 use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,24 +16,18 @@ pub const REASON: &str = "it was moved to a path that is not uploaded, so the se
 
 pub struct Unfinished {
     /// The source of each target.
-    sources: BTreeMap<RelPath, RelPath>,
-    stored: BTreeMap<RelPath, RelPath>,
+    sources: Stored<BTreeMap<RelPath, RelPath>>,
     /// The highest sources whose targets are skipped or read-only.
     stuck: BTreeSet<RelPath>,
 }
 
 impl Unfinished {
     pub fn load(state: &mut State) -> Result<Unfinished> {
-        let sources: BTreeMap<RelPath, RelPath> = state.load(Note::UnfinishedMoves)?;
-        Ok(Unfinished { stored: sources.clone(), sources, stuck: BTreeSet::new() })
+        Ok(Unfinished { sources: Stored::load(state, Note::UnfinishedMoves)?, stuck: BTreeSet::new() })
     }
 
     pub fn save(&mut self, state: &mut State) -> Result<()> {
-        if self.sources != self.stored {
-            state.store(Note::UnfinishedMoves, &self.sources)?;
-            self.stored = self.sources.clone();
-        }
-        Ok(())
+        self.sources.save(state)
     }
 
     /// The target of each source.
@@ -42,7 +36,7 @@ impl Unfinished {
     }
 
     pub fn begin_round(&self, scope: &mut Scope) {
-        for (to, from) in &self.sources {
+        for (to, from) in self.sources.iter() {
             if scope.covers(to) && !scope.covers_tree(from) {
                 scope.add_tree(from.clone());
             }

@@ -3,18 +3,16 @@
 
 use crate::node::{FileId, Items};
 use crate::path::RelPath;
-use crate::state::{Note, State};
+use crate::state::{Note, State, Stored};
 use anyhow::Result;
 use proto::{Ino, NamespaceId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 pub struct Links {
-    shares: BTreeMap<NamespaceId, Link>,
-    stored: BTreeMap<NamespaceId, Link>,
+    shares: Stored<BTreeMap<NamespaceId, Link>>,
     /// For each share, another path that its directory may have had. A new directory there needs an answer too.
-    claims: BTreeMap<NamespaceId, RelPath>,
-    stored_claims: BTreeMap<NamespaceId, RelPath>,
+    claims: Stored<BTreeMap<NamespaceId, RelPath>>,
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,9 +23,7 @@ struct Link {
 
 impl Links {
     pub fn load(state: &mut State) -> Result<Links> {
-        let shares: BTreeMap<NamespaceId, Link> = state.load(Note::ShareLinks)?;
-        let claims: BTreeMap<NamespaceId, RelPath> = state.load(Note::ShareClaims)?;
-        Ok(Links { stored: shares.clone(), shares, stored_claims: claims.clone(), claims })
+        Ok(Links { shares: Stored::load(state, Note::ShareLinks)?, claims: Stored::load(state, Note::ShareClaims)? })
     }
 
     pub fn scanned(&mut self, items: &Items) {
@@ -58,7 +54,7 @@ impl Links {
 
     /// Claims `path` for each missing share of that name, which may have been moved there and then replaced.
     pub fn claim_namesake(&mut self, path: &RelPath, is_missing: impl Fn(FileId, &RelPath) -> bool) {
-        for (share, link) in &self.shares {
+        for (share, link) in self.shares.iter() {
             if link.dir.as_ref().is_some_and(|(id, at)| at.name() == path.name() && is_missing(*id, at)) {
                 self.claims.insert(*share, path.clone());
             }
@@ -73,15 +69,8 @@ impl Links {
     }
 
     pub fn save(&mut self, state: &mut State) -> Result<()> {
-        if self.claims != self.stored_claims {
-            state.store(Note::ShareClaims, &self.claims)?;
-            self.stored_claims = self.claims.clone();
-        }
-        if self.shares != self.stored {
-            state.store(Note::ShareLinks, &self.shares)?;
-            self.stored = self.shares.clone();
-        }
-        Ok(())
+        self.claims.save(state)?;
+        self.shares.save(state)
     }
 
     /// The share that a local directory was. Without a birth time, any new directory may have its id.

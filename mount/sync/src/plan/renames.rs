@@ -131,6 +131,7 @@ impl Move<'_> {
         match target.now[other] {
             _ if is_chained => Verdict::Obstructed(self.to.clone()),
             None => Verdict::Ready(Some(other)),
+            Some(_) if before.is_dir() && self.replaces_share(items, targets) => Verdict::Copy,
             Some(there) if before.is_dir() || there.is_dir() => Verdict::Obstructed(self.to.clone()),
             Some(_) if !target.is_unchanged(other) => Verdict::Copy,
             // A synced temporary file has replaced the target. A copy keeps the target's group and ACL.
@@ -164,6 +165,12 @@ impl Move<'_> {
 
     fn paths(&self) -> [RelPath; 2] {
         [self.from.clone(), self.to.clone()]
+    }
+
+    /// Whether a private directory has locally taken the place of a share, about which the scan asks the user.
+    fn replaces_share(&self, items: &Items, targets: &Targets) -> bool {
+        let has_moved_there = || targets.iter().any(|((side, _), to)| *side == Side::Remote && *to == self.to);
+        self.side == Side::Local && items[self.to].is_share() && !has_share(items, self.from) && !has_moved_there()
     }
 
     fn file_above(&self, items: &Items) -> Option<RelPath> {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
 
 /// The prefixes and suffixes that editors and `patch` give backup files.
-const BACKUP_AFFIXES: [(&str, &str); 9] = [
+const BACKUP_AFFIXES: [(&str, &str); 13] = [
     ("", "~"),
     ("", ".bak"),
     ("", ".orig"),
@@ -17,6 +17,10 @@ const BACKUP_AFFIXES: [(&str, &str); 9] = [
     (".", ".swp"),
     (".", ".swo"),
     ("#", "#"),
+    (".", ".un~"),
+    (".", ".kate-swp"),
+    ("", "___jb_old___"),
+    ("", "___jb_tmp___"),
 ];
 /// Bounds the comparisons for one file. Equal content is always found.
 const MAX_COMPARISONS: usize = 256;

@@ -1,6 +1,6 @@
 //! Remembers the rules that each local directory had, and finds the entries that have lost their rule without consent.
 //!
-//! A user's edit of an ignore file changes the remembered text too, so it uncovers nothing here. Any other change makes
+//! An edit in place changes an ignore file's remembered text too, so it uncovers nothing here. Any other change makes
 //! a new version. Directories are known by their ids, so the old rules are applied at the old path after a rename.
 
 use super::lookout::Sighting;
@@ -205,12 +205,16 @@ impl Memory {
             let is_downloaded = synced.is_some_and(|it| it.local.mtime == mtime || it.remote.stamp == Stamp::Outdated);
             // A power cut can empty a file that was just saved.
             let may_be_cut = file.node.size == 0 && host::boot_time().is_none_or(|boot| mtime < boot);
-            // Git replaces files, as many editors do, and `git apply` leaves no other trace.
-            let is_in_place = earlier.is_some_and(|id| self.versions[&id].file == file.node.id);
+            // Git, tar and rsync replace files just as some editors do, and may leave no other trace.
+            let is_edit =
+                earlier.map_or_else(|| !git::is_in_work_tree(&real), |id| self.versions[&id].file == file.node.id);
+            // `cp -a` writes in place, but then sets the time back.
+            let is_backdated = matches!(file.node.stamp, Stamp::Ctime(ctime) | Stamp::RecentCtime(ctime) if ctime.secs > mtime.secs.saturating_add(1));
             !is_downloaded
                 && !may_be_cut
                 && !is_open_for_writing(&real)
-                && (is_in_place || !git::is_in_work_tree(&real))
+                && is_edit
+                && !is_backdated
                 && stat(&real).is_ok_and(|now| file.node.matches(now))
         };
         // Damage keeps the time, and a restore sets an older one.

@@ -4,8 +4,10 @@
 //! records that would tell. That ends with `--allow-uploads`, a rule that matches it, or a move of the file itself.
 
 use super::copies;
+use super::ignored::Ignored;
 use super::lookout::{Lookout, Sighting};
 use super::memory::Memory;
+use super::secrets::Secrets;
 use crate::choices::Selection;
 use crate::disk::Disk;
 use crate::moves::is_pruned;
@@ -13,22 +15,35 @@ use crate::node::{FileId, Item, Items, Node, Side, Skip};
 use crate::path::{RelPath, Scope};
 use crate::plan::{Action, Plan, Step};
 use crate::policy::is_build_output;
-use crate::state::{Note, State};
+use crate::state::{Note, State, Stored};
 use anyhow::Result;
 use proto::message::FileKind;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub const REASON: &str = "it may be private, because it or its original was ignored or unselected, or sync has lost its records; add it to a .kfsignore, or run kfs sync with --allow-uploads --hold PATH";
+/// Why an entry is withheld.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Cause {
+    #[default]
+    RuleEnded,
+    Unselected,
+    Unshared,
+    Copy,
+    Secret,
+    LostRecords,
+}
 
 /// The withheld entries: for each file name, the directories in which it is withheld.
 type Names = BTreeMap<RelPath, BTreeSet<Dir>>;
 
 pub struct Withheld {
     pub memory: Memory,
-    names: Names,
-    stored: Names,
+    pub secrets: Stored<Secrets>,
+    ignored: Ignored,
+    names: Stored<Names>,
+    /// By path. Entries with the default cause are left out.
+    causes: Stored<BTreeMap<RelPath, Cause>>,
     lookout: Arc<Lookout>,
     /// The paths that the user has released, until they are uploaded.
     released: BTreeSet<RelPath>,
@@ -45,13 +60,14 @@ struct Dir {
 
 impl Withheld {
     pub fn load(state: &mut State, lookout: Arc<Lookout>) -> Result<Withheld> {
-        let names: Names = state.load(Note::Withheld)?;
         Ok(Withheld {
             memory: Memory::load(state, lookout.syntax())?,
             lookout,
             released: BTreeSet::new(),
-            stored: names.clone(),
-            names,
+            secrets: Stored::load(state, Note::Secrets)?,
+            ignored: Ignored::default(),
+            names: Stored::load(state, Note::Withheld)?,
+            causes: Stored::load(state, Note::WithheldCauses)?,
             has_lost_records: state.load(Note::HasLostRecords)?,
         })
     }
@@ -73,6 +89,19 @@ impl Withheld {
         // A send-only folder makes no local conflict copy, but replaces the remote file.
         item.now.remote.is_none_or(|remote| is_send_only && !local.is_dir() && !local.looks_like(remote))
             && !path.is_within_any(&self.released)
+    }
+
+    /// Whether the entry has been one of kfs's own files, or is a copy of one, and the user has not released it.
+    pub fn was_secret(&self, path: &RelPath, item: &Item, disk: &Disk) -> bool {
+        self.secrets.contains(path, item, disk) && !path.is_within_any(&self.released)
+    }
+
+    pub fn cause(&self, path: &RelPath) -> Cause {
+        self.causes.get(path).copied().unwrap_or_default()
+    }
+
+    pub fn set_cause(&mut self, path: &RelPath, cause: Cause) {
+        self.causes.insert(path.clone(), cause);
     }
 
     /// Whether the path is withheld. `items` must have its directory.
@@ -98,8 +127,26 @@ impl Withheld {
         }
     }
 
+    /// The new entries of a scan that are copies of private ones. `moved` has the new paths of synced files.
+    pub fn find_copies(
+        &mut self,
+        scope: &Scope,
+        items: &Items,
+        moved: &BTreeSet<&RelPath>,
+        disk: &Disk,
+    ) -> Vec<RelPath> {
+        self.ignored.scanned(scope, items);
+        let uploads = self.new_files(items, moved);
+        let mut found = self.find_relocated(items);
+        found.extend(self.ignored.find_copies(&uploads, items, disk));
+        found.extend(self.copies_of_withheld(&uploads, items, disk));
+        found.retain(|path| !moved.contains(path));
+        found.iter().for_each(|path| self.set_cause(path, Cause::Copy));
+        found
+    }
+
     /// The entries of new directories that a missing directory would ignore. A move can be a copy and a deletion.
-    pub fn find_relocated(&mut self, items: &Items) -> Vec<RelPath> {
+    fn find_relocated(&mut self, items: &Items) -> Vec<RelPath> {
         let missing_id = |path: &RelPath| {
             let item = items.get(path).filter(|item| item.now.local.is_none())?;
             item.before(Side::Local).filter(Node::is_dir).map(|node| node.id)
@@ -126,28 +173,31 @@ impl Withheld {
         found
     }
 
-    /// The new files that are copies of withheld ones. `moved` has the new paths of synced files.
-    pub fn find_copies(&self, items: &Items, moved: &BTreeSet<&RelPath>, disk: &Disk) -> Vec<RelPath> {
-        let uploads = items.iter().take_while(|_| !self.names.is_empty()).filter_map(|(path, item)| {
+    /// The files that are about to be uploaded for the first time without consent, with their sizes.
+    fn new_files<'a>(&self, items: &'a Items, moved: &BTreeSet<&RelPath>) -> Vec<(&'a RelPath, u64)> {
+        let uploads = items.iter().filter_map(|(path, item)| {
             let local = item.now.local.filter(|node| node.kind == FileKind::File && item.skip.is_none())?;
             let is_new = !item.is_unchanged(Side::Local)
                 && item.now.remote.is_none_or(|node| node.size == 0)
                 && !moved.contains(path);
             (is_new && !path.is_ignore_file() && !path.is_within_any(&self.released)).then_some((path, local.size))
         });
-        let uploads = Vec::from_iter(uploads);
-        if uploads.is_empty() {
+        uploads.collect()
+    }
+
+    fn copies_of_withheld(&self, uploads: &[(&RelPath, u64)], items: &Items, disk: &Disk) -> Vec<RelPath> {
+        if uploads.is_empty() || self.names.is_empty() {
             return Vec::new();
         }
         let recorded = self.names.iter().flat_map(|(name, dirs)| dirs.iter().map(|dir| dir.path.join(name.bytes())));
         let scanned = items.iter().filter(|(_, item)| item.skip == Some(Skip::Withheld)).map(|(path, _)| path.clone());
         let private = recorded.filter(|path| items.get(path).is_none_or(|item| item.skip != Some(Skip::Ignored)));
-        copies::find(disk, &private.chain(scanned).filter(|path| !is_build_output(disk, path)).collect(), &uploads)
+        copies::find(disk, &private.chain(scanned).filter(|path| !is_build_output(disk, path)).collect(), uploads)
     }
 
     /// Releases the withheld paths at and below `tree`.
     pub fn release(&mut self, tree: &RelPath) {
-        for (name, dirs) in &mut self.names {
+        for (name, dirs) in self.names.iter_mut() {
             let path = |dir: &Dir| dir.path.join(name.bytes());
             self.released.extend(dirs.extract_if(.., |dir| path(dir).is_within(tree)).map(|dir| path(&dir)));
         }
@@ -156,7 +206,9 @@ impl Withheld {
     pub fn release_all(&mut self) {
         self.lookout.take();
         self.memory.clear();
+        self.release(&RelPath::default());
         self.names.clear();
+        *self.secrets = Secrets::default();
         self.has_lost_records = false;
     }
 
@@ -167,6 +219,7 @@ impl Withheld {
             for (path, item) in from.below(items).filter(|(_, item)| item.skip == Some(Skip::Unselected)) {
                 if item.now.local.is_some_and(|node| only.includes(&path.moved(from, to), node.is_dir())) {
                     self.add(path, items);
+                    self.set_cause(path, Cause::Unselected);
                 }
             }
         }
@@ -187,10 +240,16 @@ impl Withheld {
     }
 
     pub fn save(&mut self, state: &mut State) -> Result<()> {
-        if self.names != self.stored {
-            state.store(Note::Withheld, &self.names)?;
-            self.stored = self.names.clone();
-        }
+        let has_record = |path: &RelPath| {
+            self.names.get(&RelPath::new(path.name())).is_some_and(|dirs| {
+                let first = Dir { path: path.parent(), id: None };
+                dirs.range(&first..).next().is_some_and(|dir| dir.path == first.path)
+            })
+        };
+        self.causes.retain(|path, _| has_record(path));
+        self.names.save(state)?;
+        self.causes.save(state)?;
+        self.secrets.save(state)?;
         if self.has_lost_records != state.load::<bool>(Note::HasLostRecords)? {
             state.store(Note::HasLostRecords, &self.has_lost_records)?;
         }
@@ -220,11 +279,37 @@ impl Withheld {
         self.names.retain(|name, dirs| {
             let current = std::mem::take(dirs).into_iter().map(|old| {
                 let now = Dir::at(old.id.and_then(|id| by_id.get(&id).copied()).unwrap_or(&old.path).clone(), items);
+                if let Some(cause) = self.causes.get(&old.path.join(name.bytes())).copied() {
+                    self.causes.insert(now.path.join(name.bytes()), cause);
+                }
                 if now.id.is_some() { now } else { old }
             });
             dirs.extend(current.filter(|dir| !is_gone(&dir.path) && !is_safe(&dir.path.join(name.bytes()))));
             !dirs.is_empty()
         });
+    }
+}
+
+impl Cause {
+    pub fn reason(self) -> &'static str {
+        macro_rules! advised {
+            ($why:literal) => {
+                concat!(
+                    $why,
+                    "; add it to a .kfsignore, or publish it by running kfs sync with --allow-uploads --hold PATH"
+                )
+            };
+        }
+        match self {
+            Cause::RuleEnded => {
+                advised!("it was ignored until its ignore file was replaced or removed, or its directory was moved")
+            }
+            Cause::Unselected => advised!("it was outside --only until its directory was moved on another machine"),
+            Cause::Unshared => advised!("it comes from a private directory that had replaced this share"),
+            Cause::Copy => advised!("it looks like a copy of a file that is ignored or withheld"),
+            Cause::Secret => advised!("kfs has used it, or a copy of it, as its own key, password or state"),
+            Cause::LostRecords => advised!("only this machine has it, and sync has lost its records of private files"),
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use crate::namespaces::Namespaces;
 use crate::node::{FileId, Item, Items, Node, Side};
 use crate::path::RelPath;
 use crate::plan::renames;
-use crate::rules::withheld::Withheld;
+use crate::rules::withheld::{Cause, Withheld};
 use crate::state::{Snapshot, State, Update};
 use anyhow::Result;
 use proto::NamespaceId;
@@ -88,6 +88,7 @@ impl Context<'_> {
         for (path, item) in dir.below(items).filter(|(path, _)| is_shared(&items[&path.parent()])) {
             if is_own_file(item) || item.now.local.is_some_and(|node| node.is_dir()) && !is_shared(item) {
                 self.withheld.add(path, items);
+                self.withheld.set_cause(path, Cause::Unshared);
             }
         }
         self.withheld.save(self.state)

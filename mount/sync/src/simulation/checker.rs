@@ -104,7 +104,6 @@ impl Checker {
         self.close_changes(model, &now);
         consent.check(model, &now.server.all)?;
         model.ignored.clear();
-        model.removed_rules.clear();
         self.last = now;
         Ok(())
     }

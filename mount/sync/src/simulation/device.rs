@@ -13,6 +13,7 @@ use kfs_client::ClientConfig;
 use kfs_client::connect::Access;
 use kfs_engines::remote::Remote;
 use kfs_engines::report::Reporter;
+use kfs_engines::transfer::own_files::{Kind, OwnFiles};
 use proto::simulation::Node;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -27,6 +28,8 @@ pub struct Device {
     pub link: Link,
     /// The flags of the next start.
     pub new_choice: Option<Choice>,
+    /// The key that the configuration names at the next start.
+    pub key_file: Option<PathBuf>,
     kernel: Rc<Kernel>,
     process: Option<Process>,
 }
@@ -50,7 +53,7 @@ impl Device {
         mkdir(&root).unwrap();
         let link = Link::new(Arc::clone(&cluster.log), Arc::clone(gate), setup.latency_ms);
         let (new_choice, kernel) = (Some(setup.choice.clone()), Rc::clone(kernel));
-        Device { user: setup.user, root, link, new_choice, kernel, process: None }
+        Device { user: setup.user, root, link, new_choice, key_file: None, kernel, process: None }
     }
 
     /// Does nothing while a sync runs. Fails if one has ended that should keep running.
@@ -68,13 +71,14 @@ impl Device {
         let (root, kernel, node) = (self.root.clone(), Rc::clone(&self.kernel), Node::new());
         let stored = Pairing::load(&root)?;
         let init = stored.is_none().then(|| self.user.remote_dir().into());
+        let key_file = self.key_file.clone();
         let options = Options {
             init,
             once,
             dry_run: false,
             requests: Vec::new(),
-            own_files: Default::default(),
-            reload_own_files: Box::new(Default::default),
+            own_files: Box::new(move || OwnFiles(key_file.iter().map(|file| (file.clone(), Kind::Secret)).collect())),
+            config_files: Vec::new(),
         };
         let mut pairing = Pairing::update(stored, options.init.as_deref(), &Access::default()).context("no pairing")?;
         if let Some(choice) = self.new_choice.take() {

@@ -13,6 +13,10 @@ pub const TEAM: &str = "team";
 pub const CLUB: &str = "club";
 /// The target of a linked ignore file. A snapshot has it as the content of the link.
 pub const LINKED_RULES: &str = ".kfsignore-linked";
+/// Starts the name of a file whose ignore file comes after it.
+pub const EXTRACTED: &str = "extracted";
+/// Starts the text of an edit that keeps none of the content.
+pub const REWRITTEN: &str = "W";
 const PADDING: u8 = b'#';
 
 const FILLER_BYTES: usize = 14;
@@ -58,6 +62,7 @@ impl fmt::Debug for Content {
 
 /// The bytes of a new file, or of an edit of `old`.
 pub fn padded(text: &str, size: usize, old: Option<&Entry>) -> Vec<u8> {
+    let old = old.filter(|_| !text.starts_with(REWRITTEN));
     let kept = old.and_then(|entry| entry.content.as_ref()).map(|content| content.filler.clone());
     let line = [kept.unwrap_or_else(|| hash(text.as_bytes())[..FILLER_BYTES].to_vec()), vec![b'\n']].concat();
     let mut bytes = [text.as_bytes(), &[PADDING, b'\n'], &line.repeat(size.div_ceil(line.len()))].concat();
@@ -98,14 +103,18 @@ pub fn differences<'a>(one: &'a Files, other: &'a Files) -> Vec<&'a RelPath> {
     changed.map(|(path, _)| path).chain(other.keys().filter(|path| !one.contains_key(*path))).collect()
 }
 
-/// Knows only the patterns `*SUFFIX` and `PREFIX*`.
+/// Knows only the patterns `*SUFFIX` and `PREFIX*`, and their anchored forms such as `/DIR/*SUFFIX`.
 pub fn is_ignored(files: &Files, path: &RelPath) -> bool {
     path.ancestry().any(|part| {
-        let rules = part.ancestry().filter_map(|at| files.get(&rules_of(files, &at.parent())));
-        let lines = rules.flat_map(|entry| &entry.content).flat_map(|content| content.text.lines());
-        lines
-            .filter_map(|line| line.split_once('*'))
-            .any(|(start, end)| is_named(&part, start) && part.name().ends_with(end.as_bytes()))
+        part.ancestry().map(|at| at.parent()).any(|dir| {
+            let rules = files.get(&rules_of(files, &dir)).and_then(|entry| entry.content.as_ref());
+            rules.into_iter().flat_map(|content| content.text.lines()).any(|line| {
+                let (anchor, glob) = line.rsplit_once('/').unwrap_or(("", line));
+                let fits = |(start, end): (&str, &str)| is_named(&part, start) && part.name().ends_with(end.as_bytes());
+                glob.split_once('*').is_some_and(fits)
+                    && anchor.strip_prefix('/').is_none_or(|name| part.parent() == dir.join(name.as_bytes()))
+            })
+        })
     })
 }
 

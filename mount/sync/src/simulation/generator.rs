@@ -1,6 +1,6 @@
 //! Draws the setup and the steps of a seed. Each seed leaves out some kinds of step, so that the others meet more often.
 
-use super::files::{CLUB, Files, LINKED_RULES, TEAM, is_named, may_be_share, share_above};
+use super::files::{CLUB, EXTRACTED, Files, LINKED_RULES, REWRITTEN, TEAM, is_named, may_be_share, share_above};
 use super::script::{Action, Answer, Choice, Command, DeviceSetup, Edit, Incident, Place, Setup, Step, Trigger, User};
 use crate::path::{IGNORE_FILE, RelPath};
 use proto::message::Role;
@@ -208,7 +208,23 @@ impl Generator {
             0 | 1 => {
                 let from = self.existing(files, is_plain_file)?;
                 let to = if self.random.one_in(3) { self.new_path(dir, false) } else { dir.join(from.name()) };
-                vec![self.fresh(from.clone()), Edit::Move(from, to)]
+                let mut save = self.fresh(from.clone());
+                // With a new name too, a rewrite is exactly a deletion and a new file.
+                if let Edit::Write { text, .. } = &mut save
+                    && from.name() == to.name()
+                    && self.serial.is_multiple_of(2)
+                {
+                    text.insert_str(0, REWRITTEN);
+                }
+                vec![save, Edit::Move(from, to)]
+            }
+            // A rename of the directory that an anchored rule names.
+            2 | 6 if self.serial.is_multiple_of(2) => {
+                let text = format!("*.key\n/{}/*.pay\n", RelPath::new(tree.name()));
+                let rule =
+                    Edit::Write { path: tree.parent().join(IGNORE_FILE.as_bytes()), text, size: 0, in_place: true };
+                let secret = self.fresh(tree.join(format!("file{}.pay", self.serial).as_bytes()));
+                vec![rule, secret, Edit::Move(tree.clone(), self.renamed(&tree, true))]
             }
             // A checkout of a branch without the rules.
             2 => vec![self.fresh(secret), Edit::Remove(self.existing(files, RelPath::is_ignore_file)?)],
@@ -225,7 +241,7 @@ impl Generator {
             // A slow extraction, whose ignore file comes last.
             5 => {
                 let new = dir.join(format!("dir{}", self.serial).as_bytes());
-                let log = self.fresh(new.join(format!("file{}.log", self.serial).as_bytes()));
+                let log = self.fresh(new.join(format!("{EXTRACTED}{}.log", self.serial).as_bytes()));
                 vec![Edit::Mkdir(new.clone()), log, rules(new.join(IGNORE_FILE.as_bytes()))]
             }
             _ => {

@@ -14,10 +14,10 @@ fn an_ordinary_day_asks_no_question() {
         "sed -i s/1/one/ src/main.c; rm src/old.c src/*.o; echo secret >src/main.o; git commit -qam two",
         "git checkout -qb topic; mkdir docs; seq 5 | tee docs/{1..12}; echo '*.tmp' >>.gitignore
          git add .; git commit -qm docs",
-        "git checkout -q main; rm -r build; mkdir build; echo secret >build/app",
+        "rm -r build; mkdir build; cp -r docs build/; git checkout -q main; echo secret >build/app",
         "git checkout -q topic",
         "mv src lib",
-        "rm c.log; echo secret >lib/new.o",
+        "cp c.log build/; rm c.log; echo secret >lib/new.o",
         "sed -i s/2/two/ notes; mv notes docs/todo",
         r#"rules=$(grep -v txt .gitignore); echo "$rules" >.gitignore; touch -d @1600003600 .gitignore"#,
         "echo '!kept.key' >../club/.kfsignore; echo kept >../club/kept.key",
@@ -101,7 +101,7 @@ fn a_saved_file_that_moves_to_an_unsynced_path_stays_on_the_server() {
 fn a_saved_and_moved_file_stays_until_the_quota_admits_it() {
     Laptop::test(async |laptop| {
         laptop.cluster.set_quota(User::Alice, Some(0)).await.unwrap();
-        laptop.sh("rm work/b; seq 200000 >club/other");
+        laptop.sh("seq 200000 | cat work/b - >club/other; rm work/b");
         assert_eq!(laptop.sync().await.paths("skipped"), ["work/b".into()]);
         assert!(laptop.server().await.contains("work/b=B"));
         laptop.cluster.set_quota(User::Alice, None).await.unwrap();
@@ -257,10 +257,11 @@ fn undoing_the_replacement_of_a_share_publishes_nothing() {
 fn build_output_needs_no_answer_after_a_checkout() {
     Laptop::test(async |laptop| {
         laptop.sh("cd work; git init -q --template=; git add b; git commit -qm one; git branch old
-            echo dist/ >.kfsignore; git add .; git commit -qm two; mkdir dist; echo secret >dist/app");
+            printf '%s\n' dist/ .cache '*.o' >.kfsignore; git add .; git commit -qm two
+            mkdir dist .cache; echo secret | tee dist/app .cache/x main.o");
         laptop.sync().await;
         laptop.sh("git -C work checkout -q old");
-        assert_eq!(laptop.settle().await.unwrap().named(), ["work/dist".into()]);
+        assert_eq!(laptop.settle().await.unwrap().named(), ["work/.cache", "work/dist", "work/main.o"].map(Into::into));
         assert!(laptop.device.passes_flush() && !laptop.server().await.contains("secret"));
     });
 }
@@ -317,4 +318,130 @@ fn a_selection_that_cannot_follow_a_rename_keeps_asking() {
         laptop.sh("test -e other/e");
         assert!(!laptop.server().await.contains("secret"));
     });
+}
+
+#[test]
+fn a_watched_deletion_waits_for_a_copy_that_is_not_uploaded() {
+    Laptop::test(async |laptop| {
+        laptop.device.new_choice = Some(Choice::Only(vec!["work".into()]));
+        laptop.sh("cd work; mkdir done.key; for n in 1 2 3 4 5 6; do echo $n | sha256sum >r$n; done");
+        laptop.settle().await.unwrap();
+        laptop.cluster.set_quota(User::Alice, Some(0)).await.unwrap();
+        laptop.sh("cd work; cp r1 done.key/x; cp r2 ../club/; seq 30000 | cat r3 - >big; rm r1 r2 r3 r6");
+        assert_eq!(laptop.settle().await.unwrap().paths("skipped").len(), 3);
+        laptop.sh("cd work; gzip r4; mv r4.gz done.key; tar czf done.key/old.tgz r5; rm r5");
+        for _ in 0..2 {
+            let status = laptop.sync().await;
+            assert_eq!(status.paths("skipped").len(), 5, "{status}");
+            assert!(status.to_string().contains("--allow-deletes --hold work/r1 "), "{status}");
+            assert_eq!(laptop.server().await.matches("work/r").count(), 5);
+        }
+    });
+}
+
+#[test]
+fn a_compressed_document_that_is_saved_and_filed_away_stays_on_the_server() {
+    Laptop::test(async |laptop| {
+        laptop.sh("mkdir done.key; echo first >draft.odt");
+        laptop.sync().await;
+        laptop.sh("rm draft.odt; echo unlike >done.key/final.odt");
+        assert_eq!(laptop.sync().await.named(), ["draft.odt".into()]);
+    });
+}
+
+#[test]
+fn a_deletion_makes_room_for_an_unrelated_file_in_one_run() {
+    for bytes in [50_000, 1_200_000] {
+        Laptop::test(async |laptop| {
+            laptop.sh(&format!("yes old | head -c {bytes} >old"));
+            laptop.sync().await;
+            laptop.cluster.set_quota(User::Alice, Some(0)).await.unwrap();
+            laptop.sh(&format!("rm old; yes new | head -c {} >new", bytes - 9000));
+            laptop.device.start(&laptop.cluster, true).await.unwrap();
+            sleep_ms(10_000).await;
+            assert_eq!(laptop.device.status().named(), []);
+            let server = laptop.server().await;
+            assert!(server.contains("/new=") && !server.contains("/old="), "{server}");
+        });
+    }
+}
+
+#[test]
+fn an_ignore_file_from_another_tree_is_no_consent() {
+    for script in ["cp ../rules new; mv new .kfsignore", "cp -p ../rules .kfsignore"] {
+        Laptop::test(async |laptop| {
+            laptop.sh("echo secret >my.key; touch -d 2001-01-01 .kfsignore");
+            laptop.sync().await;
+            laptop.sh(&format!("echo '*.o' >../rules; touch -d 2002-01-01 ../rules; {script}"));
+            let status = laptop.sync().await;
+            assert_eq!(status.named(), ["my.key".into()], "{script}");
+            assert!(status.to_string().contains("ignore file was replaced"), "{status}");
+        });
+    }
+}
+
+#[test]
+fn only_a_deliberate_copy_of_an_ignored_file_is_consent() {
+    for keeps_running in [false, true] {
+        Laptop::test(async |laptop| {
+            laptop.sh("printf '/work/%s\n' .env old/keys logo >>.kfsignore; cd work; mkdir old/keys
+                echo secret=1 | tee .env old/keys/one; echo picture >logo");
+            laptop.settle().await.unwrap();
+            if !keeps_running {
+                laptop.sync().await;
+            }
+            laptop.sh("cp work/logo team/; cp work/logo work/logo.example");
+            assert_eq!(laptop.settle().await.unwrap().named(), []);
+            laptop.sh("rm work/logo*; cp -r work job; sed -i.bak s/1/2/ work/.env; sed -ie s/2/3/ work/.env");
+            for _ in 0..2 {
+                let status = laptop.sync().await;
+                assert_eq!(status.named(), ["job/.env", "job/old/keys", "work/.enve"].map(Into::into));
+                assert_eq!(status.to_string().matches("looks like a copy").count(), 3, "{status}");
+            }
+            let server = laptop.server().await;
+            assert!(server.contains("picture") && server.contains("job/b=") && !server.contains("secret"), "{server}");
+            assert_eq!(laptop.answer(Answer::AllowUploads).await.named(), []);
+        });
+    }
+}
+
+#[test]
+fn a_retired_key_stays_private_after_a_restart() {
+    Laptop::test(async |laptop| {
+        for (script, key) in
+            [("echo secret1 >k1", "k1"), ("echo secret2 >k2", "k2"), ("mv k2 k0; echo secret3 >k2", "k2")]
+        {
+            laptop.sh(script);
+            laptop.device.key_file = Some(laptop.device.root.join(key));
+            laptop.sync().await;
+        }
+        assert_eq!(laptop.settle().await.unwrap().to_string().matches("as its own key").count(), 2);
+        laptop.sh("echo secret-rotated >k2; cp k2 copy");
+        laptop.device.answer_at("k1", Decision::Upload);
+        laptop.sync().await;
+        let server = laptop.server().await;
+        assert!(server.contains("secret1") && server.matches("secret").count() == 1, "{server}");
+    });
+}
+
+#[test]
+fn a_directory_that_is_moved_onto_a_share_waits_for_an_answer() {
+    for answer in [Answer::AllowUploads, Answer::UndoDeletes] {
+        Laptop::test(async |laptop| {
+            let before = laptop.server().await;
+            laptop.settle().await.unwrap();
+            laptop.sh("mv team ../outside; mv club team");
+            let status = laptop.sync().await;
+            assert!(
+                status.to_string().contains("has replaced this share") && status.paths("errors").is_empty(),
+                "{status}"
+            );
+            assert_eq!(laptop.server().await, before);
+            laptop.answer(answer).await;
+            let shared = laptop.remote.read().await.unwrap().bob;
+            assert_eq!(shared.contains_key(&"e".into()), answer == Answer::AllowUploads);
+            let after = laptop.server().await;
+            assert!(answer == Answer::AllowUploads || after == before, "{after}");
+        });
+    }
 }

@@ -14,7 +14,7 @@ use kfs_engines::remote::Tree;
 use kfs_engines::report::Silent;
 use proto::chunk::ValuePurpose;
 use proto::message::{Op, Role, Upload, XattrHow};
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 
 #[test]
 fn an_offline_edit_conflicts_with_a_file_that_was_moved_and_saved() {
@@ -40,8 +40,7 @@ fn an_offline_edit_conflicts_with_a_file_that_was_moved_and_saved() {
 #[test]
 fn a_purge_reaches_the_versions_from_before_a_local_save_and_move() {
     for (is_watched, script, to, is_same) in [
-        (false, "sed -i s/A/new/ a; mv a work/z", "work/z", true),
-        (false, "seq 99 >new; mv new a; mv a work/", "work/a", true),
+        (false, "cp a work/z; rm a", "work/z", true),
         (true, "seq 99 >new; mv new a; mv a z", "z", true),
         (true, "mv a a~; seq 99 >a; rm a~; mv a y; mv y z", "z", true),
         (true, "cp a z; rm a", "z", false),
@@ -60,6 +59,68 @@ fn a_purge_reaches_the_versions_from_before_a_local_save_and_move() {
             assert_eq!(versions::list(&tree, path("/Documents/a")).await.unwrap().is_empty(), is_same, "{script}");
         });
     }
+}
+
+#[test]
+fn a_purge_stops_at_a_guessed_move_and_names_the_former_path() {
+    for (script, to, purged) in [
+        ("sed -i s/A/new/ a; mv a work/z", "/Documents/work/z", "work/z"),
+        ("rm a; seq 99 >club/a", "/Documents/club/a", "club"),
+    ] {
+        Laptop::test(async |laptop| {
+            for script in [script, &format!("rm -r {purged}")] {
+                laptop.sh(script);
+                assert_eq!(laptop.sync().await.named(), []);
+            }
+            let tree = laptop.cluster.connect(User::Alice).await.unwrap();
+            assert_eq!(paths_of_versions(&tree, to).await, ["/Documents/a", to]);
+            let survivors = purge(&tree, &format!("/Documents/{purged}")).await.unwrap();
+            assert_eq!(survivors, ["/Documents/a (if it is the same file, as sync has guessed)"]);
+            assert_eq!(paths_of_versions(&tree, "/Documents/a").await.len(), 1);
+            assert!(purge(&tree, "/Documents/a").await.unwrap().is_empty());
+            assert!(paths_of_versions(&tree, "/Documents/a").await.is_empty());
+        });
+    }
+}
+
+#[test]
+fn a_file_that_a_guess_has_joined_with_another_can_be_purged_alone() {
+    Laptop::test(async |laptop| {
+        laptop.sh("rm a; seq 99 >club/a");
+        laptop.sync().await;
+        let tree = laptop.cluster.connect(User::Alice).await.unwrap();
+        assert!(purge(&tree, "/Documents/a").await.unwrap().is_empty());
+        assert_eq!(paths_of_versions(&tree, "/Documents/club/a").await, ["/Documents/club/a"]);
+    });
+}
+
+#[test]
+fn a_kill_forgets_no_unsent_move() {
+    Laptop::test(async |laptop| {
+        laptop.sh("mkdir done.key");
+        laptop.settle().await.unwrap();
+        laptop.device.link.stall(3000);
+        laptop.sh("seq 99 >new; mv new a; mv a work/z; echo unlike >new; mv new club/e; mv club/e done.key/y");
+        sleep_ms(1000).await;
+        laptop.device.kill().await.unwrap();
+        assert_eq!(laptop.sync().await.named(), ["club/e".into()]);
+        let tree = laptop.cluster.connect(User::Alice).await.unwrap();
+        assert_eq!(paths_of_versions(&tree, "/Documents/work/z").await, ["/Documents/a", "/Documents/work/z"]);
+    });
+}
+
+#[test]
+fn a_record_overrules_the_guess_that_a_quick_replacement_is_a_save() {
+    with_cluster(async |tree, _, _| {
+        replace(tree, path("/draft"), b"first letter").await?;
+        tree.rename(path("/draft"), path("/one")).await?;
+        replace(tree, path("/one"), b"first letter, edited").await?;
+        replace(tree, path("/draft"), b"second letter").await?;
+        tree.session.mark_now().await?;
+        tree.rename(path("/draft"), path("/two")).await?;
+        assert_eq!(paths_of_versions(tree, "/two").await, ["/two"]);
+        Ok(())
+    });
 }
 
 #[test]
@@ -160,6 +221,11 @@ async fn bring_back(live: &Tree, name: &str) -> Result<()> {
     let source = undelete::find_source(live, path(name), false, &Silent).await?.context("it exists")?;
     let target = Target { live, leftovers: &Leftovers::default(), reporter: &Silent };
     restore::run(target, path(name), source, Mode::Keep).await.map(drop)
+}
+
+async fn paths_of_versions(tree: &Tree, name: &str) -> Vec<OsString> {
+    tree.session.mark_now().await.unwrap();
+    versions::list(tree, path(name)).await.unwrap().into_iter().map(|named| named.path).collect()
 }
 
 /// Returns what stays readable.

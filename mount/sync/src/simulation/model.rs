@@ -14,8 +14,6 @@ pub struct Model {
     pub open: Vec<Change>,
     /// The contents that a folder has ignored at some time since the last check.
     pub ignored: BTreeSet<(Place, Content)>,
-    /// The secrets below each ignore file that was removed since the last check. Writing it again completes a save.
-    pub removed_rules: BTreeSet<(RelPath, Content)>,
 }
 
 /// Shared by a file's versions.
@@ -84,6 +82,9 @@ impl Model {
             let is_secret = place != Place::Server && is_ignored(after, path);
             self.add(after[path].content.clone().unwrap(), self.file_at(before, path), is_secret.then_some(place));
         }
+        if target.is_ignore_file() && !before.contains_key(target) {
+            self.finish_extraction(place, after);
+        }
         let mut destroyed = Vec::new();
         for (path, content) in contents(before) {
             let Some(version) = self.versions.get_mut(content) else { continue };
@@ -94,12 +95,7 @@ impl Model {
                 let is_synced = place == Place::Server || !self.ignored.contains(&(place, content.clone()));
                 destroyed.extend((is_synced && !files::has(after, content)).then(|| (path.clone(), content.clone())));
             }
-            let (is_own, rule) = (version.secret_of == Some(place), (target.clone(), content.clone()));
-            let completes_save = matches!(edit, Edit::Write { .. }) && self.removed_rules.contains(&rule);
-            if is_own && matches!(edit, Edit::Remove(_)) && is_ignored(before, path) && !is_ignored(after, path) {
-                self.removed_rules.insert(rule);
-            }
-            if is_own && (completes_save || releases(edit, path, before)) {
+            if version.secret_of == Some(place) && releases(edit, path, before) {
                 version
                     .secret_of
                     .take_if(|_| files::copies(after, content).iter().any(|(at, _)| !is_ignored(after, at)));
@@ -202,6 +198,18 @@ impl Model {
         Some(self.versions.get(files.get(path)?.content.as_ref()?)?.file)
     }
 
+    /// Makes a secret of the file that the last change has extracted, if its ignore file has now followed.
+    fn finish_extraction(&mut self, place: Place, files: &Files) {
+        if let Some(Change { source, .. }) = self.open.last().filter(|it| it.place == place)
+            && files::is_named(source, files::EXTRACTED)
+            && is_ignored(files, source)
+            && let Some(version) = files.get(source).and_then(|it| self.versions.get_mut(it.content.as_ref()?))
+            && self.open.iter().rev().nth(1).is_some_and(|mkdir| mkdir.source == source.parent())
+        {
+            version.secret_of = Some(place);
+        }
+    }
+
     fn add(&mut self, content: Content, file: Option<Lineage>, secret_of: Option<Place>) {
         let file = file.unwrap_or(Lineage(self.versions.len()));
         self.versions.insert(content, Version { file, is_discarded: false, was_published: false, secret_of });
@@ -216,7 +224,7 @@ fn releases(edit: &Edit, path: &RelPath, before: &Files) -> bool {
         return matches!(edit, Edit::Move(from, _) if from == path || path.is_within(from) && is_inside(from));
     };
     match edit {
-        Edit::Write { .. } => true,
+        Edit::Write { in_place, .. } => *in_place,
         Edit::Move(from, _) => from.is_within(&top),
         _ => false,
     }

@@ -164,7 +164,11 @@ impl World {
         let (now, last) = (self.files(Place::Device(number)), self.checker.last_files(number));
         let tree = match edit {
             Edit::Move(from, _) => from.clone(),
-            Edit::Remove(path) | Edit::LinkRules(path) if files::is_named(path, IGNORE_FILE) => path.parent(),
+            Edit::Remove(path) | Edit::LinkRules(path) | Edit::Write { path, in_place: false, .. }
+                if files::is_named(path, IGNORE_FILE) =>
+            {
+                path.parent()
+            }
             _ => return Ok(()),
         };
         let is_newly_ignored = |path: &RelPath| {

@@ -1,7 +1,8 @@
 //! Remembers whether each local path was deleted or renamed, as inotify has reported it.
 
+use crate::moves::unsent::Targets;
 use crate::path::RelPath;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The most paths to remember. Beyond that all are forgotten, and sync searches the folder for missing files.
 const MAX_PATHS: usize = 65_536;
@@ -12,6 +13,9 @@ pub struct Departures {
     ended: BTreeMap<RelPath, Departure>,
     /// The names that were renamed to each path.
     sources: BTreeMap<RelPath, Vec<RelPath>>,
+    /// The paths that were moved away since sync was last idle.
+    unsent: BTreeSet<RelPath>,
+    has_changed: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,13 +30,15 @@ pub enum Departure {
 
 impl Departures {
     pub fn ended(&mut self, path: RelPath, departure: Departure) {
-        if self.ended.len().max(self.sources.len()) >= MAX_PATHS {
+        if self.ended.len().max(self.sources.len()).max(self.unsent.len()) >= MAX_PATHS {
             *self = Departures::default();
         }
         if let Departure::Renamed(to) = &departure {
             let earlier = [&path, to].map(|name| self.sources.get(name).cloned().unwrap_or_default()).concat();
             self.sources.insert(to.clone(), std::iter::once(path.clone()).chain(earlier).take(MAX_RENAMES).collect());
         }
+        self.unsent.extend((departure != Departure::Deleted).then(|| path.clone()));
+        self.has_changed |= !self.unsent.is_empty();
         self.ended.insert(path, departure);
     }
 
@@ -42,9 +48,26 @@ impl Departures {
             self.ended.remove(&inside);
         }
         self.ended.remove(path);
+        self.has_changed |= self.unsent.remove(path);
     }
 
-    /// What has become of the last file at this path, after all its renames.
+    /// All unsent moves, if they have changed since the last call.
+    pub fn changed_moves(&mut self) -> Option<Targets> {
+        std::mem::take(&mut self.has_changed).then(|| {
+            let moves = self.unsent.iter().filter_map(|from| match self.of(from)? {
+                Departure::Deleted => None,
+                Departure::Renamed(to) => Some((from.clone(), Some(to))),
+                Departure::Left { .. } => Some((from.clone(), None)),
+            });
+            moves.collect()
+        })
+    }
+
+    pub fn mark_sent(&mut self) {
+        (self.unsent, self.has_changed) = (BTreeSet::new(), false);
+    }
+
+    /// The last event of the file that has left `path`. After `mv a b; rm b`, that of `a` is `Deleted`.
     pub fn of(&self, path: &RelPath) -> Option<Departure> {
         let steps = std::iter::successors(self.ended.get(path), |step| match step {
             Departure::Renamed(to) => self.ended.get(to),
