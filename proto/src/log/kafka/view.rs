@@ -192,7 +192,7 @@ impl View {
     fn reload_credentials(&self, is_refused: bool) {
         let mut rotation = lock(&self.rotation);
         if is_refused {
-            rotation.end_backoff();
+            rotation.shorten_backoff();
         }
         let verify = |candidate: &Credentials| probe::log_in(self, candidate);
         if let Some(rotated) = rotation.check(&self.settings, &self.credentials(), verify) {
@@ -201,12 +201,15 @@ impl View {
             self.generation.fetch_add(1, Ordering::SeqCst);
             incidents::clear_refusal();
         } else if let Some(problem) = rotation.problem.as_ref().filter(|_| self.monitor.is_refused()) {
-            let reason = format!("the old credentials are invalid, and the changed ones are unusable: {problem}");
-            incidents::refused(LogError::Refused {
-                tried: format!("accept the login at {}", self.settings.brokers),
-                reason,
-            });
+            self.report_refusal(format!(
+                "the old credentials are invalid, and the changed ones are unusable: {problem}"
+            ));
         }
+    }
+
+    fn report_refusal(&self, reason: String) {
+        let tried = format!("accept the login at {}", self.settings.brokers);
+        incidents::refused(LogError::Refused { tried, reason });
     }
 
     fn generation(&self) -> u64 {

@@ -27,6 +27,9 @@ const FIXED_PROPERTIES: [&str; 4] =
 /// Repeated failed logins could lock an account whose old password still works.
 const FIRST_RETRY: Duration = Duration::from_secs(30);
 const MAX_RETRY: Duration = Duration::from_secs(3600);
+/// The delays once the old credentials have failed too, and users are waiting.
+const FIRST_URGENT_RETRY: Duration = Duration::from_secs(4);
+const MAX_URGENT_RETRY: Duration = Duration::from_secs(120);
 
 type Properties = BTreeMap<String, String>;
 type ConfigReader = fn(&[PathBuf]) -> Result<(Option<String>, Properties), String>;
@@ -98,6 +101,16 @@ struct Rejected {
     digest: blake3::Hash,
     retry_at: Instant,
     backoff: Backoff,
+    is_urgent: bool,
+}
+
+impl Rejected {
+    /// The first attempt is due at once.
+    fn new(digest: blake3::Hash, is_urgent: bool) -> Rejected {
+        let (first, max) = if is_urgent { (FIRST_URGENT_RETRY, MAX_URGENT_RETRY) } else { (FIRST_RETRY, MAX_RETRY) };
+        let backoff = Backoff::new(first, max, u64::from_le_bytes(crate::random::random()));
+        Rejected { digest, retry_at: Instant::now(), backoff, is_urgent }
+    }
 }
 
 impl Rotation {
@@ -109,8 +122,10 @@ impl Rotation {
     }
 
     /// Call this when Kafka refuses the current credentials: those that it rejected earlier may be valid now.
-    pub fn end_backoff(&mut self) {
-        self.rejected = None;
+    pub fn shorten_backoff(&mut self) {
+        if let Some(rejected) = self.rejected.as_mut().filter(|rejected| !rejected.is_urgent) {
+            *rejected = Rejected::new(rejected.digest, true);
+        }
     }
 
     /// The credentials in the files, if they differ from `current` and pass `verify`.
@@ -124,10 +139,9 @@ impl Rotation {
         let result = match changed.map(|changed| Credentials::read(settings, changed)) {
             Ok(candidate) if candidate.digest == current.digest => Ok(None),
             Ok(candidate) => {
-                let (digest, now) = (candidate.digest, Instant::now());
-                self.rejected.take_if(|rejected| rejected.digest != digest);
-                let backoff = Backoff::new(FIRST_RETRY, MAX_RETRY, u64::from_le_bytes(crate::random::random()));
-                let rejected = self.rejected.get_or_insert(Rejected { digest, retry_at: now, backoff });
+                self.rejected.take_if(|rejected| rejected.digest != candidate.digest);
+                let rejected = self.rejected.get_or_insert_with(|| Rejected::new(candidate.digest, false));
+                let now = Instant::now();
                 if now < rejected.retry_at {
                     return None;
                 }
@@ -204,7 +218,7 @@ mod tests {
         std::fs::write(dir.path().join("key"), "new key").unwrap();
         assert!(rotation.check(&settings, &old, |_| Err("refused".into())).is_none());
         assert!(rotation.check(&settings, &old, |_| panic!("retried at once")).is_none());
-        rotation.end_backoff();
+        rotation.shorten_backoff();
         let new = rotation.check(&settings, &old, |_| Ok(())).unwrap();
         assert_eq!([key(&old), key(&new)], ["old key", "new key"]);
         assert!(rotation.check(&settings, &new, |_| Ok(())).is_none());
@@ -214,6 +228,20 @@ mod tests {
         let (mut rotation, _) = Rotation::start(&settings);
         let config = rotation.check(&settings, &new, |_| Ok(())).unwrap().apply(&ClientConfig::new());
         assert_eq!((config.get("sasl.password"), config.get("acks")), (Some("new"), None));
+    }
+
+    #[test]
+    fn repeated_refusals_shorten_the_backoff_only_once() {
+        let (dir, settings, mut rotation, old) = start();
+        std::fs::write(dir.path().join("key"), "wrong key").unwrap();
+        let retry_at = |rotation: &Rotation| rotation.rejected.as_ref().unwrap().retry_at;
+        for _ in 0..2 {
+            rotation.shorten_backoff();
+            assert!(rotation.check(&settings, &old, |_| Err("refused".into())).is_none());
+        }
+        let planned = retry_at(&rotation);
+        rotation.shorten_backoff();
+        assert_eq!(retry_at(&rotation), planned);
     }
 
     #[test]

@@ -4,8 +4,6 @@
 //! requests at the new leaders.
 
 use super::{Callbacks, View, lock, probe};
-use crate::log::LogError;
-use crate::log::kafka::incidents;
 use crate::log::kafka::native::Native;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -191,10 +189,7 @@ fn check_clients(view: &View) -> bool {
         }
         // A first login's caller reports the refusal itself.
         if let Some(reason) = refusal.filter(|_| view.topology().cluster_id().is_some()) {
-            incidents::refused(LogError::Refused {
-                tried: format!("accept the login at {}", view.settings.brokers),
-                reason,
-            });
+            view.report_refusal(reason);
         }
         if unresponsive.is_empty() {
             callbacks.sockets.close_surplus();
