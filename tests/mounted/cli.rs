@@ -207,7 +207,7 @@ fn commands_tolerate_a_closed_or_unread_stdout() {
     let cluster = shared();
     let mount = mounted("unread");
     fs::write(mount.join("file"), "x").unwrap();
-    for args in [&["ls"][..], &["stat", "/file"], &["du"], &["status"]] {
+    for args in [&["ls"][..], &["stat", "/file"], &["du"], &["status", mount.path().to_str().unwrap()]] {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
         let mut kfs = cluster.kfs("unread", args).command;
