@@ -54,7 +54,7 @@ pub(crate) const MOUNT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
     max_term_width = 100,
     override_usage = "kfs-mount [OPTIONS] SOURCE DIR\n       kfs-mount [OPTIONS] DIR"
 )]
-#[command(after_help = OPTIONS_HELP)]
+#[command(after_help = kfs_sys::OPTIONS_HELP)]
 pub(crate) struct Args {
     /// Stay in the foreground.
     #[arg(short = 'f', long)]
@@ -67,8 +67,6 @@ pub(crate) struct Args {
     /// The directory to mount on.
     dir: Option<PathBuf>,
 }
-
-const OPTIONS_HELP: &str = kfs_sys::OPTIONS_HELP;
 
 /// A mount request from `kfs-mount` or mount(8).
 struct MountRequest {

@@ -138,8 +138,8 @@ impl Apply {
         }
     }
 
-    /// Ends the caller's membership, which the encrypted share key `key` identifies. Each grant encrypts the key anew,
-    /// so a replayed request cannot end a later membership.
+    /// Removes the caller from a share. `key` must be the caller's encrypted copy of the share's key. A member who is
+    /// added again gets another copy, so an old request cannot remove them a second time.
     fn leave_share(&mut self, caller: &Caller, share: NamespaceId, key: &Bytes, now: Instant) -> AccountResult {
         let (info, row) = (self.share(caller, share)?, self.share_row(share)?);
         match info.role {
