@@ -286,7 +286,7 @@ fn compressed(plain: &[u8]) -> Option<Vec<u8>> {
         let mut text = Vec::with_capacity(ZSTD_PREFIX_BYTES + capacity);
         text.push(FORMAT_ZSTD);
         text.extend_from_slice(&(plain.len() as u32).to_le_bytes());
-        text.resize(ZSTD_PREFIX_BYTES + capacity, 0);
+        kfs_codec::append_zeros(&mut text, capacity);
         let out = &mut text[ZSTD_PREFIX_BYTES..];
         let bytes = match plain.len() > INLINE_BYTES {
             true => frames::compress(zstd, plain, out)?,

@@ -148,7 +148,8 @@ impl Ino {
     pub const COUNTER_BITS: u32 = 40;
 
     pub fn new(namespace: NamespaceId, counter: u64) -> Ino {
-        debug_assert!(counter < 1 << Ino::COUNTER_BITS);
+        #[cfg(feature = "simulation")]
+        assert!(counter < 1 << Ino::COUNTER_BITS);
         Ino((u64::from(namespace.0) << Ino::COUNTER_BITS) | counter)
     }
 

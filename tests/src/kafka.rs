@@ -336,7 +336,7 @@ fn far_listeners(links: usize) -> String {
 
 /// The optimising compiler costs a short test more CPU than it saves. Measurements of release programs need it.
 fn jit_level() -> &'static str {
-    let runs_debug_programs = cfg!(debug_assertions) && std::env::var_os("KFS_TEST_PROGRAMS").is_none();
+    let runs_debug_programs = cfg!(unoptimised) && std::env::var_os("KFS_TEST_PROGRAMS").is_none();
     if runs_debug_programs { "-XX:TieredStopAtLevel=1" } else { "-XX:TieredStopAtLevel=4" }
 }
 

@@ -5,3 +5,9 @@
 
 pub mod cipher;
 pub mod msgpack;
+
+/// Appends `count` zeros. Without optimisation, `Vec::resize` writes them one by one.
+#[inline(never)]
+pub fn append_zeros(buffer: &mut Vec<u8>, count: usize) {
+    buffer.resize(buffer.len() + count, 0);
+}

@@ -85,7 +85,8 @@ impl SecretFile {
             *text += &format!("# {remark}\n");
         }
         for (name, value) in fields {
-            debug_assert!(!value.contains('\n'));
+            #[cfg(feature = "simulation")]
+            assert!(!value.contains('\n'));
             text.push_str(name);
             text.push_str(" = ");
             text.push_str(value);

@@ -19,7 +19,8 @@ pub type Decrypt<'a> = &'a dyn Fn(&Applied) -> Result<Pieces, String>;
 
 /// Writes to a file's content, which grows if it must.
 pub fn put(content: &mut Vec<u8>, from: usize, bytes: &[u8]) {
-    content.resize(content.len().max(from + bytes.len()), 0);
+    // Without optimisation, `resize` writes one byte at a time.
+    content.append(&mut vec![0; (from + bytes.len()).saturating_sub(content.len())]);
     content[from..from + bytes.len()].copy_from_slice(bytes);
 }
 

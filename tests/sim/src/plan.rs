@@ -177,13 +177,7 @@ pub struct Content {
 
 impl Content {
     pub fn bytes(&self) -> Vec<u8> {
-        let mut state = u64::from(self.fill);
-        let mut bytes = Vec::with_capacity(self.len as usize + 8);
-        while bytes.len() < self.len as usize {
-            bytes.extend_from_slice(&proto::simulation::split_mix(&mut state).to_le_bytes());
-        }
-        bytes.truncate(self.len as usize);
-        bytes
+        kfs_support::random::Random::new(u64::from(self.fill)).bytes(self.len as usize)
     }
 }
 

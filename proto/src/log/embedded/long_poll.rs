@@ -93,7 +93,7 @@ impl Connection {
     }
 
     fn forward_requests(&self) -> io::Result<()> {
-        let (mut request, mut last_offsets, mut last_count) = (Vec::new(), None, 0);
+        let (mut last_offsets, mut last_count) = (None, 0);
         loop {
             let mut size = [0; 4];
             (&self.client).read_exact(&mut size)?;
@@ -101,7 +101,7 @@ impl Connection {
             if bytes > MAX_REQUEST_BYTES {
                 return Err(io::ErrorKind::InvalidData.into());
             }
-            request.resize(size.len() + bytes, 0);
+            let mut request = vec![0; size.len() + bytes];
             let (prefix, body) = request.split_at_mut(size.len());
             prefix.copy_from_slice(&size);
             (&self.client).read_exact(body)?;

@@ -70,7 +70,9 @@ pub(super) fn merge(txn: &mut Transaction, ino: Ino, piece: &Piece, of: &[u8; 32
 pub(super) fn insert_extents(txn: &mut Transaction, content: Ino, extents: &[ExtentRow], pieces: &[Piece]) -> u64 {
     for (index, (extent, piece)) in extents.iter().zip(pieces).enumerate() {
         if let Source::Inline { payload_from, payload_len } = piece.source {
-            debug_assert_eq!(extent.chunk.position().effect() % 256, index as u32);
+            if cfg!(feature = "simulation") {
+                assert_eq!(extent.chunk.position().effect() % 256, index as u32);
+            }
             let from = payload_from as usize;
             let content = txn.ctx.payload.slice(from..from + payload_len as usize);
             txn.store_content(&extent.chunk, content);
