@@ -153,14 +153,17 @@ pub fn free_port() -> u16 {
     panic!("no port on 127.0.0.1 is free between {FIRST} and {}", FIRST + PORTS);
 }
 
-/// Polls `ready` every 20 ms until it returns a value. After `bound`, fails with an error that names `what`.
+/// Polls `ready` until it returns a value. After `bound`, fails with an error that names `what`.
 pub fn wait_for<T>(what: &str, bound: Duration, mut ready: impl FnMut() -> Option<T>) -> anyhow::Result<T> {
     let start = Instant::now();
     loop {
+        let probed_at = Instant::now();
         if let Some(value) = ready() {
             return Ok(value);
         }
         anyhow::ensure!(start.elapsed() < bound, "timed out after {bound:?} waiting for {what}");
-        std::thread::sleep(Duration::from_millis(20));
+        // A probe that starts a program would otherwise occupy a core throughout a long wait.
+        let pause = (3 * probed_at.elapsed()).min(start.elapsed() / 4);
+        std::thread::sleep(pause.clamp(Duration::from_millis(20), Duration::from_millis(500)));
     }
 }

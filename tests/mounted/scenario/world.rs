@@ -25,7 +25,7 @@ pub const QUOTA_BYTES: usize = 8 << 20;
 const PHOTO_COUNT: usize = 50;
 /// The server guarantees a version for a state that has lasted one second.
 const VERSION_PAUSE: Duration = Duration::from_millis(1100);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(400);
 
 /// An index into [`World::devices`].
 pub type DeviceId = usize;
