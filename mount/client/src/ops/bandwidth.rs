@@ -32,11 +32,6 @@ impl Client {
         self.inner.bandwidth.up.ticks() + self.inner.downloader.throttle_ticks()
     }
 
-    /// The bytes that may be in flight, which follows the speed of the link.
-    pub fn download_window_bytes(&self) -> u64 {
-        (self.inner.downloader.window_chunks() * CHUNK_BYTES) as u64
-    }
-
     pub fn max_read_ahead_bytes(&self) -> u64 {
         let rate = self.inner.bandwidth.down.rate();
         rate.map_or(u64::MAX, |rate| rate.saturating_mul(READ_AHEAD_SECONDS).max(CHUNK_BYTES as u64))

@@ -137,10 +137,6 @@ impl Downloader {
         lock(&self.downloads).in_flight as u64 * SEALED_MAX_BYTES as u64
     }
 
-    pub fn window_chunks(&self) -> usize {
-        lock(&self.downloads).window.capacity()
-    }
-
     /// Rises while downloads wait only for the bandwidth limit. A request in flight stops it, so outages time out.
     pub fn throttle_ticks(&self) -> u64 {
         let mut downloads = lock(&self.downloads);
