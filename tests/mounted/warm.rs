@@ -22,7 +22,7 @@ fn cache_dir(user: &User, name: &str) -> PathBuf {
 #[test]
 fn a_warmed_tree_with_a_share_is_read_without_downloads() {
     let [owner, member] = ["warmer", "warmerpeer"].map(User::new);
-    let setup = "mkdir -p tree/{sub,team}; kfs share tree/team warmerpeer; head -c 9M /dev/zero >outside; cd tree
+    let setup = "mkdir -p tree/{sub,team}; kfs share tree/team warmerpeer; echo x >outside; cd tree
         head -c 2500K /dev/urandom >sub/large; head -c 600K /dev/urandom >team/shared; head -c 30K /dev/urandom >small
         echo tiny >tiny; touch empty; ln small hard; ln -s .. up; mkfifo fifo
         dd if=small of=sparse bs=1M seek=100000; kfs flush .";
@@ -34,9 +34,11 @@ fn a_warmed_tree_with_a_share_is_read_without_downloads() {
     owner.run(r#"kfs warm "$1/tree" | grep '3.09 MiB in 6 files cached in memory'"#, &[in_memory.path()]);
     let before = downloaded(&in_memory);
     owner.run(compare, &[in_memory.path()]);
-    // Reading may prefetch the first chunk of `outside`.
-    assert!(before >= 9 && downloaded(&in_memory) <= before + 1);
+    assert!(before >= 9, "{before} chunks");
+    assert_eq!(downloaded(&in_memory), before);
 
+    // Only now, because the reads above could have prefetched it.
+    owner.run("head -c 9M /dev/zero >outside; kfs flush .", &[]);
     let options = format!("share_dirs,cache_dir={}", cache_dir(&owner, "warm-disk").display());
     let [first, second] = [(); 2].map(|()| shared().mount_with("warmer", &options).unwrap());
     owner.run(r#"kfs warm "$1" | grep '7 files cached on disk'; kfs warm "$2""#, &[first.path(), second.path()]);
