@@ -35,7 +35,16 @@ pub struct FilePrefetcher {
 }
 
 impl FilePrefetcher {
-    pub fn planner(&self) -> MutexGuard<'_, Planner> {
+    pub fn usage(&self) -> Usage {
+        self.planner().usage()
+    }
+
+    /// Records that a program has closed a large file after reading its first `prefix` bytes.
+    pub fn closed(&self, size: u64, prefix: u64) {
+        self.planner().closed(size, prefix);
+    }
+
+    fn planner(&self) -> MutexGuard<'_, Planner> {
         self.planner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -83,7 +92,7 @@ impl Lookahead {
     /// A head is at most half of its extent, so a file that is read completely still reaches the disk cache.
     pub fn head_extent(&self, ino: Ino, size: u64, end: u64) -> Option<Extent> {
         let is_head = size > LARGE_FILE_BYTES && end <= MAX_HEAD_BYTES && self.chunks.link_rate().is_thin();
-        if !is_head || self.files.planner().usage() == Usage::Whole {
+        if !is_head || self.files.usage() == Usage::Whole {
             return None;
         }
         match self.meta.last_content(ino, 0, CHUNK_BYTES as u64)?.1.into_iter().next()? {

@@ -218,7 +218,7 @@ impl Lookahead {
         if prefix > 0
             && let Some(attr) = self.meta.last_attr(ino).filter(|attr| attr.size > LARGE_FILE_BYTES)
         {
-            self.files.planner().closed(attr.size, prefix);
+            self.files.closed(attr.size, prefix);
         }
     }
 
@@ -230,7 +230,7 @@ impl Lookahead {
 
     /// Read-ahead starts only beyond this offset, because the program may want no more of the file.
     fn header_bytes(&self) -> u64 {
-        let (usage, is_thin) = (self.files.planner().usage(), self.chunks.link_rate().is_thin());
+        let (usage, is_thin) = (self.files.usage(), self.chunks.link_rate().is_thin());
         let least = if is_thin { MAX_HEAD_BYTES } else { FIRST_READ_BYTES };
         match usage {
             Usage::Prefix(bytes) if bytes <= MIN_WINDOW_BYTES => bytes.max(least),

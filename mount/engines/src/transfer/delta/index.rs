@@ -59,7 +59,7 @@ impl Index {
             fs::read([path.clone(), path.with_extension(SUPERSEDED)].into_iter().find(is_plausible)?).ok()?;
         let (body, stored_mac) = bytes.split_last_chunk::<32>()?;
         let entry_bytes = u32::from_le_bytes(*body.last_chunk()?) as usize;
-        let Trailer { key, average_bytes, layout } = rmp_serde::from_slice(body.get(entry_bytes..)?).ok()?;
+        let Trailer { key, average_bytes, layout } = proto::msgpack::decode(body.get(entry_bytes..)?).ok()?;
         let key = session.decrypt_xattr(key).await.ok()?[..].try_into().ok()?;
         if mac(&key, ids, body) != *stored_mac {
             return None;
