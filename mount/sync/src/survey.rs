@@ -99,10 +99,11 @@ impl Survey {
     /// Answers the questions at and below a path, which the next round has to scan.
     pub fn answer(&mut self, tree: &RelPath, decision: Decision) {
         if decision == Decision::Upload {
-            if !self.skipped.keys().any(|path| path.is_within(tree)) {
-                self.reporter
-                    .notice(format!("no upload is held at {tree}; give a path that the status lists as skipped"));
-            }
+            self.reporter.notice(if self.skipped.keys().any(|path| path.is_within(tree)) {
+                format!("uploading what was withheld at {tree}")
+            } else {
+                format!("no upload is held at {tree}; give a path that the status lists as skipped")
+            });
             self.withheld.release(tree);
         }
         self.joins.answer(tree.clone(), decision);

@@ -292,7 +292,11 @@ impl Purge {
                     let name = name.map_or("a hard link in another directory".to_owned(), shown);
                     return Ok(Visited::leaf(Some(Verdict::Survivor(name))));
                 }
-                ensure!(Instant::now() < deadline, "a mount still has a deleted file open; close it and try again");
+                ensure!(
+                    Instant::now() < deadline,
+                    "a mount or an upload still has a deleted file open; try again once it is closed, or two minutes \
+                     after that program was killed"
+                );
                 tokio::time::sleep(RETRY_INTERVAL).await;
                 vec![batch]
             }

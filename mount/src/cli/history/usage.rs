@@ -14,7 +14,7 @@ use kfs_engines::remote::Tree;
 use kfs_engines::remote::session::Session;
 use kfs_engines::transfer::scrub::{copies_with_hidden_bytes, scrub};
 use kfs_sys::text::{quoted, shown};
-use proto::message::{HistoryPressure, HistoryRequest, HistoryUsage, Op, SessionOp};
+use proto::message::{HistoryPressure, HistoryRequest, HistoryUsage, Op, Role, SessionOp};
 use proto::outln;
 use serde_json::json;
 use std::ffi::{OsStr, OsString};
@@ -26,7 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// unreadable at once anyway.
 const MAX_POLLS: usize = 2400;
 const NOT_SCRUBBED: &str = "the versions are purged, but stored chunks may still hold bytes that were edited out of \
-                            current files (purge again when nothing writes, and history and the server have space)";
+                            current files (purge again when nothing writes; the rewritten chunks must fit in the \
+                            history limit and on the server)";
 const KEPT_VERSIONS: &str = "the chunks of the remaining versions can hold bytes that were edited out earlier; to \
                              erase those, delete all snapshots and purge without --before";
 
@@ -147,7 +148,11 @@ async fn purge(tree: &Tree, before: Option<Moment>, is_confirmed: bool) -> Resul
         None => None,
     };
     let range = before.map(|mark| format!(" before version {}", describe(&mark))).unwrap_or_default();
-    let files = if session.root().await?.namespace().is_share() { "this share" } else { "all your files" };
+    let is_share = tree.root.namespace().is_share();
+    if !is_share && session.shares().await?.iter().any(|share| share.role == Some(Role::Owner)) {
+        proto::errln!("kfs: your shared folders keep their history; purge each of them with --share");
+    }
+    let files = if is_share { "this share" } else { "all your files" };
     confirm_purge(&format!("{files}{range}"), is_confirmed).await?;
     session.barrier().await?;
     let start = session.manage(HistoryRequest::Usage).await?;
