@@ -189,16 +189,18 @@ fn existing_targets_are_replaced_as_by_cp() {
 fn an_interrupted_upload_leaves_nothing() {
     let cluster = shared();
     let mount = mounted("broken-off");
-    let scratch = Scratch::new("broken-off");
-    // A sparse file uses no space, and takes long enough to be interrupted.
-    fs::File::create(scratch.join("large")).unwrap().set_len(64 << 30).unwrap();
-    let mut put = cluster.kfs("broken-off", &["put"]).arg(scratch.join("large")).arg("/large").command;
-    let mut put = Process::start("kfs put", &mut put, &scratch.join("log")).unwrap();
+    let mut put = cluster.kfs("broken-off", &["put", "-", "/large"]).command;
+    let mut put = put.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    // The input stays open, so the upload cannot finish before the signal.
+    let mut input = put.stdin.take().unwrap();
+    std::io::Write::write_all(&mut input, &vec![1; 2 << 20]).unwrap();
     let names = || fs::read_dir(mount.path()).unwrap().count();
     run::wait_for("the upload to begin", Duration::from_secs(30), || (names() == 1).then_some(())).unwrap();
-    put.signal(libc::SIGINT);
-    assert_eq!(put.wait(Duration::from_secs(30)).unwrap().code(), Some(1), "{}", put.output());
-    assert!(put.output().contains("interrupted"), "{}", put.output());
+    rustix::process::kill_process(rustix::process::Pid::from_child(&put), rustix::process::Signal::INT).unwrap();
+    run::wait_for("the end of kfs put", Duration::from_secs(30), || put.try_wait().unwrap()).unwrap();
+    let output = put.wait_with_output().unwrap();
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("interrupted"), "{output:?}");
     assert_eq!(names(), 0);
 }
 
