@@ -25,8 +25,14 @@ impl Meta {
     /// Fetches an extent map page by page, until it is complete or the cache has dropped an earlier page.
     pub(super) fn refetch_extents(self: &Arc<Self>, ino: Ino, from: u64) {
         self.refetch(extents_view(ino, from), move |meta, reply| {
+            let Outcome::Extents { attr, .. } = &reply.outcome else { return };
+            let version = Some(attr.version);
             meta.cache_extents(from, reply);
-            if let Some(gap) = meta.unmapped(ino).filter(|gap| !gap.is_empty() && gap.start > from) {
+            if version.max(meta.mapped_version(ino)) < meta.newest_version(ino) {
+                // Another task has processed the reply to a later write first, so this page came too late.
+                meta.forget_extents(ino);
+                meta.refetch_extents(ino, 0);
+            } else if let Some(gap) = meta.unmapped(ino).filter(|gap| !gap.is_empty() && gap.start > from) {
                 meta.refetch_extents(ino, gap.start);
             }
         });

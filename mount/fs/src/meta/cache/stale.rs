@@ -64,11 +64,17 @@ impl Meta {
         self.cache.inner().maps.peek(&ino).map(|known| known.map.known_to(0)..known.size)
     }
 
-    /// The version of a non-empty file whose complete extent map is kept for offline reads.
+    /// The version of a file whose complete extent map is kept for offline reads.
     pub(in crate::meta) fn mapped_version(&self, ino: Ino) -> Option<Position> {
         let inner = self.context.has_offline_reads().then(|| self.cache.inner())?;
         let known = inner.maps.peek(&ino)?;
-        (1..=known.map.known_to(0)).contains(&known.size).then_some(known.version)
+        (known.map.known_to(0) >= known.size.max(1)).then_some(known.version)
+    }
+
+    /// The latest version of a file's content that the cache has seen.
+    pub(in crate::meta) fn newest_version(&self, ino: Ino) -> Option<Position> {
+        let of_attr = self.last_attr(ino).map(|attr| attr.version);
+        self.cache.inner().maps.peek(&ino).map(|known| known.version).max(of_attr)
     }
 }
 

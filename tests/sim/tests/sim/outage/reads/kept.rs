@@ -66,6 +66,36 @@ fn an_extent_map_outlives_a_new_lease_and_own_writes() {
 }
 
 #[test]
+fn an_extent_map_outlives_a_recall_between_own_writes() {
+    with_colleague(async |laptop, colleague| {
+        let (fs, p) = (&laptop.fs, &WaitLimit::for_ever());
+        let block = vec![7; 512 << 10];
+        for delay_ms in 0..6 {
+            let name = delay_ms.to_string();
+            let file = File::create(laptop, ROOT, &name).await;
+            let write = async {
+                for number in 1..=6 {
+                    fs.write(file.handle, number * block.len() as u64, &block, p).await.expect("writes");
+                    sleep(Duration::from_millis(2)).await;
+                }
+            };
+            let recall = async {
+                sleep(Duration::from_millis(delay_ms)).await;
+                read(colleague, &name).await;
+            };
+            tokio::join!(write, recall);
+            sleep(Duration::from_secs(10)).await;
+            go_offline(laptop).await;
+            // Reading a hole needs only the map.
+            let hole = fs.read(file.handle, 100, 2, &short()).await;
+            assert_eq!(hole.ok().as_deref(), Some(&[0, 0][..]), "with a recall after {delay_ms} ms");
+            sleep(2 * LONG_OUTAGE).await;
+            fs.release(file.handle).expect("closes");
+        }
+    });
+}
+
+#[test]
 fn extended_attributes_outlive_moves_and_changes() {
     with_colleague(async |laptop, colleague| {
         let (fs, p) = (&laptop.fs, &WaitLimit::for_ever());
