@@ -191,9 +191,9 @@ fn an_interrupted_upload_leaves_nothing() {
     let mount = mounted("broken-off");
     let mut put = cluster.kfs("broken-off", &["put", "-", "/large"]).command;
     let mut put = put.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    // The input stays open, so the upload cannot finish before the signal.
+    // The input stays open, so the upload cannot finish. Zeros store nothing that would be kept for resuming.
     let mut input = put.stdin.take().unwrap();
-    std::io::Write::write_all(&mut input, &vec![1; 2 << 20]).unwrap();
+    std::io::Write::write_all(&mut input, &vec![0; 2 << 20]).unwrap();
     let names = || fs::read_dir(mount.path()).unwrap().count();
     run::wait_for("the upload to begin", Duration::from_secs(30), || (names() == 1).then_some(())).unwrap();
     rustix::process::kill_process(rustix::process::Pid::from_child(&put), rustix::process::Signal::INT).unwrap();
