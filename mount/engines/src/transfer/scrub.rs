@@ -77,7 +77,7 @@ pub async fn copies_with_hidden_bytes(
     stream::iter(files).map(check).buffered(FILES_IN_FLIGHT).try_concat().await
 }
 
-/// What a file references of one chunk.
+/// The part of one chunk that a file references.
 #[derive(Clone, Copy)]
 struct Coverage {
     /// The bytes before the first gap.

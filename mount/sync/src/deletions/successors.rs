@@ -24,7 +24,7 @@ const ARCHIVES: [&str; 4] = ["zip", "7z", "tar", "tgz"];
 /// Compressed documents, in which a small edit changes most bytes.
 const DOCUMENTS: [&str; 8] = ["docx", "xlsx", "pptx", "odt", "ods", "odp", "pdf", "kdbx"];
 
-/// What sync knows about why a file is missing.
+/// The known reason why a file is missing.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Loss {
     Moved,

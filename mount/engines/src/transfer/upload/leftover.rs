@@ -63,8 +63,10 @@ impl Leftover {
 }
 
 pub fn new_name(prefix: &str, key: Option<ResumeKey>) -> Name {
+    let pid = std::process::id();
     // A simulated run must be the same in every process.
-    let pid = if cfg!(test) { 0 } else { std::process::id() };
+    #[cfg(feature = "simulation")]
+    let pid = if proto::simulation::is_on() { 0 } else { pid };
     let stem = format!("{prefix}{pid}-{:.12}", SessionId::random().to_string());
     let name = |text: String| Name::new(text.as_bytes()).expect("the parts are short and printable");
     let Some(key) = key else { return name(stem) };

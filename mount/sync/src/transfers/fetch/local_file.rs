@@ -15,7 +15,7 @@ use std::io::{Seek, SeekFrom};
 
 pub struct LocalFile {
     pub(super) path: RelPath,
-    /// What the file held when it was last synced.
+    /// The file's content at its last sync.
     pub(super) synced: Content,
     /// The extents of that version, if the index has them.
     pub(super) locator: Locator,
