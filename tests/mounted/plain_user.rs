@@ -56,7 +56,7 @@ fn sample_tests_pass_as_an_unprivileged_user() {
     shell.arg(&tests).args(["--test-threads", "2"]).args(SAMPLE);
     shell.args(ROOT_ONLY.iter().flat_map(|name| ["--skip", name]));
     shell.env("HOME", &home).env("TMPDIR", scratch.path()).env("KFS_TEST_EXECUTABLE", &programs);
-    shell.env_remove("XDG_CACHE_HOME").env_remove("XDG_RUNTIME_DIR");
+    shell.env_remove("XDG_CACHE_HOME").env_remove("XDG_STATE_HOME").env_remove("XDG_RUNTIME_DIR");
     // MinIO may be installed where only root can run it.
     shell.env_remove("KFS_TEST_OBJECTS");
     // Start Kafka here, because Java and Maven's downloads may be readable only by root.
