@@ -187,6 +187,9 @@ enum User {
         /// The group of those files [default: chosen like --uid].
         #[arg(long)]
         gid: Option<u32>,
+        /// Limit the user's content, such as 100G. `user quota` changes it later [default: none].
+        #[arg(long, value_name = "SIZE", value_parser = quota::bytes)]
+        quota: Option<quota::Limit>,
         /// Also write a device credential, for logins without a password.
         #[arg(long, value_name = "FILE")]
         credential: Option<PathBuf>,
@@ -553,7 +556,7 @@ fn watch(waiter: &Waiter, brokers: &str) -> ServerError {
 
 fn users(user: User) -> anyhow::Result<()> {
     match user {
-        User::Add { name, uid, gid, credential, password, cluster } => {
+        User::Add { name, uid, gid, quota, credential, password, cluster } => {
             let setting = cluster.setting()?;
             let name = UserName::new(&name)?;
             let accounts = Accounts::of([name.as_str()].into_iter(), uid, gid);
@@ -570,10 +573,13 @@ fn users(user: User) -> anyhow::Result<()> {
                 remove_credential_if_rejected(admin.user_add(std::slice::from_ref(&spec)).await, credential.as_deref())
             })?;
             outln!("added the user {name}; root mounts show uid {uid} and gid {gid} as the default owner")?;
-            if let Some(warning) = accounts.root_warning([name.as_str()].into_iter()) {
-                errln!("kfs-server: {warning}");
+            print_credential_path(credential.as_deref())?;
+            if quota.is_some() {
+                quota::run(name.as_str(), quota, None, &setting)
+                    .with_context(|| format!("{name} was added, but may have no quota; set it with `user quota`"))?;
             }
-            print_credential_path(credential.as_deref())
+            errln!("next, on the user's machine: {}", login_command(&name, &setting.kafka));
+            Ok(())
         }
         User::Passwd { name, recovery, credential, password, cluster } => {
             let setting = cluster.setting()?;
@@ -634,13 +640,13 @@ fn users(user: User) -> anyhow::Result<()> {
                     user.uid,
                     user.gid,
                     user.namespace.0,
-                    usages.get(&user.namespace).map_or(0, |usage| usage.bytes),
+                    quota::format_bytes(usages.get(&user.namespace).map_or(0, |usage| usage.bytes), ""),
                     quota::format_limit(user.quota.bytes),
                 )?;
             }
             Ok(())
         }
-        User::Quota { name, bytes, inodes, cluster } => quota::run(&name, bytes, inodes, &cluster),
+        User::Quota { name, bytes, inodes, cluster } => quota::run(&name, bytes, inodes, &cluster.setting()?),
         User::History(args) => history::run(&args),
         User::Import { file, uid, gid, cluster } => {
             let text = text::open_or_stdin(&file)
@@ -654,9 +660,6 @@ fn users(user: User) -> anyhow::Result<()> {
             let setting = cluster.setting()?;
             let added = connected(&setting, async |mut admin| Ok(admin.user_import(&name, &text, owner).await?))?;
             outln!("added {added} users")?;
-            if let Some(warning) = accounts.root_warning(account_list::rows(&text).map(|row| row.name)) {
-                errln!("kfs-server: {warning}");
-            }
             Ok(())
         }
     }
@@ -725,6 +728,16 @@ fn print_credential_path(credential: Option<&Path>) -> anyhow::Result<()> {
     match credential {
         Some(file) => Ok(outln!("the device credential is in {}", file.display())?),
         None => Ok(()),
+    }
+}
+
+fn login_command(name: &UserName, kafka: &KafkaSettings) -> String {
+    let address = format!("{name}@{}", kafka.brokers.replace(' ', ""));
+    let is_plain = address.chars().all(|c| c.is_ascii_alphanumeric() || "@:,._-".contains(c));
+    let address = if is_plain { address } else { backup::shell_word(Path::new(&address)) };
+    match kafka.prefix.as_str() {
+        "kfs" => format!("kfs login {address}"),
+        prefix => format!("kfs login {address} --prefix={prefix}"),
     }
 }
 

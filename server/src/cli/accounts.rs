@@ -37,28 +37,6 @@ impl Accounts {
         let (uid, gid) = self.found.get(name.as_str()).copied().unwrap_or_else(own);
         (self.given.0.unwrap_or(uid), self.given.1.unwrap_or(gid))
     }
-
-    /// A warning if some of these users get uid or gid 0 only because root runs the command.
-    pub fn root_warning<'a>(&self, names: impl Iterator<Item = &'a str>) -> Option<String> {
-        if matches!(self.given, (Some(_), Some(_)) | (Some(0), None)) || !rustix::process::getuid().is_root() {
-            return None;
-        }
-        let mut unknown = names.filter(|name| UserName::new(name).is_ok() && !self.found.contains_key(*name));
-        let users = match (unknown.next()?, unknown.count()) {
-            (first, 0) => first.to_owned(),
-            (first, more) => format!("{first} and {more} more"),
-        };
-        if self.given.0.is_some() {
-            return Some(format!(
-                "this machine has no account for {users} and --gid is not set, so an fstab mount shows their files in \
-                 root's group; to change that, mount with gid=GID"
-            ));
-        }
-        Some(format!(
-            "this machine has no account for {users} and --uid is not set, so an fstab mount shows their files as \
-             root's; to let them write there, mount with allow_other,uid=UID,gid=GID, and keep others out with chmod 700"
-        ))
-    }
 }
 
 fn account(line: &str) -> Option<(String, (u32, u32))> {
@@ -70,15 +48,6 @@ fn account(line: &str) -> Option<(String, (u32, u32))> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn falling_back_to_root_gives_a_warning() {
-        let warning = |name, uid| Accounts::of([name].into_iter(), uid, None).root_warning([name].into_iter());
-        assert_eq!(warning("no-such-account", None).is_some(), rustix::process::getuid().is_root());
-        assert_eq!(warning("no-such-account", Some(0)), None);
-        assert_eq!(warning("no-such-account", Some(101)).is_some(), rustix::process::getuid().is_root());
-        assert_eq!(warning("nobody", None), None);
-    }
 
     #[test]
     fn a_user_is_the_account_of_that_name() {

@@ -283,7 +283,7 @@ async fn until_signal<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     }
 }
 
-fn shell_word(path: &Path) -> String {
+pub(super) fn shell_word(path: &Path) -> String {
     format!("'{}'", escape_controls(&path.to_string_lossy()).replace('\'', r"'\''"))
 }
 

@@ -1,6 +1,6 @@
 //! `kfs-server user history`.
 
-use super::{Cluster, connected};
+use super::{Cluster, connected, quota};
 use anyhow::Context;
 use kfs_machine::{HistoryLimit, PolicyChange};
 use proto::config::parse_size;
@@ -28,12 +28,12 @@ pub fn run(args: &HistoryArgs) -> anyhow::Result<()> {
         admin.user_history(&name, change).await.with_context(|| format!("cannot manage the history of {name}"))
     })?;
     let status = usage.status.unwrap_or_default();
-    let limit = usage.limit_bytes.map_or("no limit".to_owned(), |limit| format!("of {limit}"));
+    let limit = quota::of_limit(usage.limit_bytes);
     let protection = match status.protect_ms {
         0 => "not protected".to_owned(),
         ms => format!("protected for {}", humantime::format_duration(Duration::from_millis(ms))),
     };
-    outln!("{name}: {} bytes of history ({limit}), {protection}", status.owner_bytes)?;
+    outln!("{name}: {} of history ({limit}), {protection}", quota::format_bytes(status.owner_bytes, " bytes"))?;
     if status.pressure != HistoryPressure::Normal {
         outln!("{}; raise --limit or shorten --protect", status.pressure)?;
     }

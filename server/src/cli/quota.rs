@@ -1,9 +1,10 @@
 //! `user quota` and what `user list` shows of quotas.
 
-use super::{Cluster, connected};
+use super::{Setting, connected};
 use proto::config::parse_size;
 use proto::message::{Quota, Usage, UserName};
 use proto::outln;
+use std::io::IsTerminal;
 
 /// A quota limit from the command line; `None` means unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,14 +30,14 @@ pub fn inodes(text: &str) -> Result<Limit, String> {
     }
 }
 
-pub fn run(name: &str, bytes: Option<Limit>, inodes: Option<Limit>, cluster: &Cluster) -> anyhow::Result<()> {
+pub(super) fn run(name: &str, bytes: Option<Limit>, inodes: Option<Limit>, setting: &Setting) -> anyhow::Result<()> {
     let name = UserName::new(name)?;
     let changed = |quota: Quota| Quota {
         bytes: bytes.map_or(quota.bytes, |limit| limit.0),
         inodes: inodes.map_or(quota.inodes, |limit| limit.0),
     };
     let is_change = bytes.is_some() || inodes.is_some();
-    let (quota, usage) = connected(&cluster.setting()?, async |mut admin| {
+    let (quota, usage) = connected(setting, async |mut admin| {
         if is_change {
             return Ok(admin.user_quota(&name, changed).await?);
         }
@@ -48,13 +49,23 @@ pub fn run(name: &str, bytes: Option<Limit>, inodes: Option<Limit>, cluster: &Cl
 }
 
 fn format_usage(quota: Quota, usage: Usage) -> String {
-    let of = |limit: Option<u64>| limit.map_or_else(|| "no limit".to_owned(), |limit| format!("of {limit}"));
-    format!("{} bytes ({}), {} inodes ({})", usage.bytes, of(quota.bytes), usage.inodes, of(quota.inodes))
+    let inodes = quota.inodes.map_or_else(|| "no limit".to_owned(), |limit| format!("of {limit}"));
+    format!("{} ({}), {} inodes ({inodes})", format_bytes(usage.bytes, " bytes"), of_limit(quota.bytes), usage.inodes)
+}
+
+/// Formats a limit that follows the bytes in use.
+pub fn of_limit(limit: Option<u64>) -> String {
+    limit.map_or_else(|| "no limit".to_owned(), |limit| format!("of {}", format_bytes(limit, "")))
 }
 
 /// Formats a limit for a table cell.
 pub fn format_limit(limit: Option<u64>) -> String {
-    limit.map_or_else(|| "-".to_owned(), |limit| limit.to_string())
+    limit.map_or_else(|| "-".to_owned(), |limit| format_bytes(limit, ""))
+}
+
+/// A rounded size on a terminal. Scripts get the exact number, followed by `unit`.
+pub fn format_bytes(bytes: u64, unit: &str) -> String {
+    if std::io::stdout().is_terminal() { indicatif::BinaryBytes(bytes).to_string() } else { format!("{bytes}{unit}") }
 }
 
 #[cfg(test)]
