@@ -30,6 +30,7 @@ use kfs_sys::options::{ExtraOptions, MountOptions, Source, advice};
 use kfs_sys::signals::Signals;
 use kfs_sys::supervisor::{Role, Supervisor};
 use kfs_sys::systemd::{self, Launcher};
+use kfs_sys::text::quoted;
 use kfs_sys::umount;
 use proto::config::{Config, Options};
 use proto::log::LogError;
@@ -123,6 +124,10 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
         Err(_) => "the source is missing; write USER@HOST:PORT before the directory, or run `kfs login` first",
     };
     let target = match args.dir {
+        Some(dir) if Source::parse(&args.source).is_err() && Source::parse(dir.as_os_str()).is_ok() => {
+            let (source, dir) = (quoted(dir), quoted(&args.source));
+            return report_exit("kfs-mount", Err(format!("the source comes before the directory: {source} {dir}")), 1);
+        }
         Some(dir) => Some((args.source, dir)),
         None if Source::parse(&args.source).is_ok() => None,
         None => match saved_source(&options, &extra) {

@@ -10,7 +10,7 @@ pub use saved::{SavedLogin, load_config, load_config_offline, logins_dir};
 use crate::{ClientConfig, JournalConfig, Secret};
 use anyhow::Context;
 use proto::clock::Clock;
-use proto::config::{Config, Options};
+use proto::config::{Config, ConfigError, Options};
 use proto::keys::KeyFileError;
 use proto::log::kafka::{KafkaLog, KafkaSettings};
 use proto::login::{DeviceCredential, LoginError, MAX_PASSWORD_BYTES};
@@ -140,8 +140,10 @@ fn read_credential(file: &Path) -> anyhow::Result<DeviceCredential> {
     })
 }
 
-/// The user of a password login.
+/// The user of a password login. Fails without brokers, so that nobody types a password in vain.
 pub fn user_of(config: &Config) -> anyhow::Result<UserName> {
+    let how = "run `kfs login USER@HOST:PORT`, or set --brokers, KFS_BROKERS or `brokers` in the configuration file";
+    anyhow::ensure!(config.brokers.is_some(), ConfigError::Missing { what: "Kafka broker", how });
     let name = config.user.clone().or_else(|| std::env::var("USER").ok());
     user_name(&name.context("no user is given; run `kfs login`, write USER@HOST:PORT, or set --user or KFS_USER")?)
 }

@@ -380,7 +380,10 @@ fn size(name: &'static str, value: Option<&[u8]>, min: u64, allowed: &'static st
 fn path(name: &'static str, value: Option<&[u8]>) -> Result<PathBuf, OptionError> {
     let allowed = "FILE";
     let value = required_value(name, value, allowed)?;
-    std::path::absolute(OsStr::from_bytes(value)).map_err(|_| OptionError::BadValue {
+    let path = PathBuf::from(OsStr::from_bytes(value));
+    // Shells do not expand a tilde in the middle of a word.
+    let in_home = path.strip_prefix("~").ok().and_then(|rest| Some(std::env::home_dir()?.join(rest)));
+    std::path::absolute(in_home.unwrap_or(path)).map_err(|_| OptionError::BadValue {
         name,
         value: text(value),
         allowed: "a path (an absolute one if the current directory is gone)",
@@ -416,7 +419,7 @@ pub struct Source {
 /// Why a source is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SourceError {
-    #[error("the source is empty; write it as [USER@]HOST:PORT[,HOST:PORT][/PATH]")]
+    #[error("the source has an empty list of brokers; write it as [USER@]HOST:PORT[,HOST:PORT][/PATH]")]
     Empty,
     #[error("source `{source_text}`: broker `{broker}` has no port; write HOST:PORT (Kafka's is usually 9092)")]
     NoPort { source_text: String, broker: String },

@@ -124,6 +124,8 @@ fn quotes_keep_commas_and_paths_become_absolute() {
     assert_eq!(options.password_file, Some(PathBuf::from("/a,b")));
     let relative = parse("config=c.toml").expect("relative").config.expect("given");
     assert!(relative.is_absolute() && relative.ends_with("c.toml"));
+    assert_eq!(parse("credential=~/f").expect("tilde").credential, std::env::home_dir().map(|home| home.join("f")));
+    assert!(parse("credential=~f").expect("a name").credential.expect("given").ends_with("~f"));
 }
 
 #[test]
