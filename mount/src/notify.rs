@@ -14,6 +14,7 @@ mod items;
 mod names;
 mod planner;
 mod script;
+mod usage;
 
 pub use emitter::Emitter;
 pub use script::{ScriptedReply, is_placeholder};
@@ -70,6 +71,12 @@ impl Notifier {
             notifier.volumes.close().await;
             return Err(WatchError::Unsupported).context("cannot mount with the option `notify`");
         }
+        let (emitter, mut is_stopped) = (notifier.emitter.clone(), notifier.is_stopped.subscribe());
+        root.runtime().spawn(async move {
+            while timeout(RETRY_INTERVAL, is_stopped.changed()).await.is_err() {
+                emitter.retry_deferred().await;
+            }
+        });
         Ok(notifier)
     }
 
@@ -77,6 +84,7 @@ impl Notifier {
     /// replying, so that a new inotify watch on the share misses nothing.
     pub async fn found(self: &Arc<Self>, dir: u64, name: &[u8], stat: &Stat) {
         self.emitter.names().add(dir, name, stat);
+        self.emitter.wait_for_real_name(stat.ino).await;
         let ino = Ino(stat.ino);
         if ino.namespace().is_share() && ino == Ino::root(ino.namespace()) {
             self.follow(ino).await;

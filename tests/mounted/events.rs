@@ -88,10 +88,12 @@ fn each_way_to_finish_a_file_gives_one_close_and_no_request() {
     fs::write(mount.join("in/own"), "1").unwrap();
     sh(mount.path(), "sync .", &[]).unwrap();
     watcher.sees(&["CLOSE in/own"]);
+    // A write to a file that was just looked up can cost a request for its size.
+    user.run("echo 22 > in/old", &[]);
+    watcher.sees(&["CLOSE in/old"]);
     let requests = shared().counter(&mount, "requests").unwrap();
     for (script, lines) in [
-        ("echo 22 > in/old", &["CLOSE in/old"][..]),
-        ("exec 3> in/.new; echo 333 >&3; mv in/.new in/old", &["CLOSE in/old"]),
+        ("exec 3> in/.new; echo 333 >&3; mv in/.new in/old", &["CLOSE in/old"][..]),
         ("echo 1 > out/f; mv out/f in/moved", &["CLOSE in/moved"]),
         ("exec 3> in/slow; echo 1 >&3; sync in/slow; login kfs put - /in/put", &["CLOSE in/put", "CLOSE in/slow"]),
         ("head -c 200000 /dev/urandom | login kfs put - /in/put", &["CLOSE in/put"]),
@@ -147,6 +149,107 @@ fn late_events_leave_the_names_that_programs_use_alone() {
     assert_eq!(lines, ["ATTRIB,ISDIR ./", "CREATE,ISDIR ./end"]);
     let link = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&held));
     assert_eq!(fs::read_link(link).unwrap(), mount.join("d"));
+    drop(held);
+    watcher.sees(&["CREATE,ISDIR ./d"]);
+}
+
+/// Stops the helper, so that local programs find the next changes before their events. Returns the script to resume it.
+fn delay_events(user: &User, mount: &Mount) -> String {
+    let mut watcher = Watcher::inotifywait(mount, "-e create .");
+    user.run("mkfifo first", &[]);
+    watcher.until("first");
+    let helper = idle_helper_of(mount);
+    user.run(&format!("kill -STOP {helper}; mkfifo second"), &[]);
+    format!("kill -CONT {helper}")
+}
+
+#[test]
+fn directories_that_a_program_found_first_are_announced_once_they_are_not_in_use() {
+    let user = User::new("evfound");
+    user.run("mkdir in; sync .", &[]);
+    let mount = mount_with("evfound", &user.state, "", "notify,compat32");
+    let mut watcher = Watcher::inotifywait(&mount, "-e create,delete,move in");
+    let resume = delay_events(&user, &mount);
+    user.run("mkdir -p in/entered/sub in/listed; sync .", &[]);
+    sh(mount.path(), "ls -lR", &[]).unwrap();
+    let (mut shell, cwd) = (Command::new("sh"), mount.join("in/entered/sub"));
+    let inside = Watcher::start(shell.args(["-c", "echo ready; exec sleep 600"]).current_dir(&cwd), "ready");
+    user.run(&resume, &[]);
+    watcher.sees(&["CREATE,ISDIR in/listed"]);
+    assert_eq!(fs::read_link(format!("/proc/{}/cwd", inside.process.pid())).unwrap(), cwd);
+    drop(inside);
+    watcher.sees(&["CREATE,ISDIR in/entered"]);
+}
+
+#[test]
+fn a_watch_on_one_file_sees_it_replaced_deleted_renamed_and_appended_to() {
+    let user = User::new("evfile");
+    let files = "edited put deleted renamed linked twice log";
+    user.run(&format!("echo 1 | tee {files}; ln linked other; ln twice again; sync ."), &[]);
+    let mount = mount_with("evfile", &user.state, "", "notify");
+    let mut watcher = Watcher::inotifywait(&mount, &format!("-e modify,close_write,delete_self,move_self {files}"));
+    let resume = delay_events(&user, &mount);
+    user.run("sed -i s/1/2/ edited; sync .", &[]);
+    assert_eq!(fs::read(mount.join("edited")).unwrap(), b"2\n");
+    for (script, line) in [
+        (&resume[..], "DELETE_SELF edited"),
+        ("echo 2 | login kfs put - /put", "DELETE_SELF put"),
+        ("rm linked deleted", "DELETE_SELF deleted"),
+        ("rm again twice", "DELETE_SELF twice"),
+        ("mv renamed new", "MOVE_SELF renamed"),
+    ] {
+        user.run(script, &[]);
+        watcher.sees(&[line]);
+    }
+    let mut log = fs::File::options().append(true).open(user.mount.join("log")).unwrap();
+    let mut append = || {
+        log.write_all(b"2\n").and_then(|()| log.sync_all()).unwrap();
+        watcher.sees(&["MODIFY log"]);
+    };
+    append();
+    let reader = fs::File::open(mount.join("log")).unwrap();
+    append();
+    assert_eq!(std::io::read_to_string(reader).unwrap(), "1\n2\n2\n");
+    let list = "ls -A; stat -c '%n %s %h %y' *";
+    assert_eq!(sh(mount.path(), list, &[]).unwrap(), user.run(list, &[]));
+}
+
+#[test]
+fn a_running_program_keeps_its_path_and_gets_its_close_later() {
+    let user = User::new("evprogram");
+    let mount = mount_with("evprogram", &user.state, "", "notify");
+    let mut watcher = Watcher::inotifywait(&mount, "-e close_write .");
+    let resume = delay_events(&user, &mount);
+    user.run("login kfs put $(realpath /bin/sh) /sh; chmod 755 sh; touch end; sync .", &[]);
+    let running = Watcher::start(Command::new(mount.join("sh")).args(["-c", "echo ready; kill -STOP $$"]), "ready");
+    user.run(&resume, &[]);
+    watcher.sees(&["CLOSE ./end"]);
+    assert_eq!(fs::read_link(format!("/proc/{}/exe", running.process.pid())).unwrap(), mount.join("sh"));
+    drop(running);
+    watcher.sees(&["CLOSE ./sh"]);
+}
+
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root for bind mounts")]
+fn events_keep_a_submount_and_continue_in_a_bind_mount() {
+    let user = User::new("evbind");
+    user.run("mkdir in; sync .", &[]);
+    let (mount, bind) = (mount_with("evbind", &user.state, "", "notify"), shared().mountpoint().unwrap());
+    let on_host = |script| sh(Path::new("/"), script, &[mount.path(), &bind]).unwrap();
+    let mut command = Command::new("inotifywait");
+    let mut watcher =
+        Watcher::start(command.args(["-me", "create", "--format", "%f"]).arg(mount.join("in")), "established");
+    let resume = delay_events(&user, &mount);
+    user.run("mkdir in/covered in/free; sync .", &[]);
+    on_host(r#"mount -t tmpfs none "$1/in/covered""#);
+    user.run(&resume, &[]);
+    watcher.sees(&["free"]);
+    on_host(r#"umount "$1/in/covered""#);
+    watcher.sees(&["covered"]);
+    on_host(r#"mount --bind "$1" "$2"; umount -il "$1""#);
+    user.run("mkdir in/later", &[]);
+    watcher.sees(&["later"]);
+    on_host(r#"umount -il "$2""#);
 }
 
 #[test]

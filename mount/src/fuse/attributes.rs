@@ -43,8 +43,8 @@ impl KfsFuse {
         kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
-        if self.helper_call(req).is_some() {
-            return reply.error(Errno::EPERM);
+        if let Some(call) = self.helper_call(req) {
+            return call.setattr(req, ino, reply);
         }
         let fs = routed!(reply, self.router.writable(ino.0));
         let wait_limit = self.wait_limit(&fs, req, Kind::Ordinary);

@@ -1,4 +1,4 @@
-//! Replies to the calls of the `notify` helper from memory. None reaches the server, and the kernel may cache no reply.
+//! Replies to the calls of the `notify` helper from memory. None changes a file, and the kernel may cache no reply.
 
 use super::KfsFuse;
 use super::convert::{empty_reply, file_attr, xattr_reply};
@@ -15,6 +15,8 @@ use std::time::Duration;
 
 /// The handle of every file that the helper opens. It identifies the helper in RELEASE, which has no pid.
 pub(super) const HELPER_HANDLE: FileHandle = FileHandle(u64::MAX);
+/// How long an `open` may take after its lookup.
+const OPEN_TIME: Duration = Duration::from_secs(5);
 
 pub(super) struct HelperCall<'a> {
     fuse: &'a KfsFuse,
@@ -45,9 +47,29 @@ impl HelperCall<'_> {
         }
     }
 
-    /// Replies to `mknod` or `mkdir` with a placeholder inode.
+    /// Changes nothing. The kernel always adopts the size in this reply, so an open file needs its current size.
+    pub fn setattr(&self, req: &Request, ino: INodeNo, reply: ReplyAttr) {
+        if !self.emitter.script().sets_time() {
+            return reply.error(Errno::EPERM);
+        }
+        let fs = self.fuse.router.nearest(ino.0);
+        let may_be_opening = self.emitter.names().looked_up(ino.0).is_some_and(|at| at.elapsed() < OPEN_TIME);
+        // A request takes a lease, which slows the writer.
+        if !may_be_opening && !fs.is_open_file(ino.0) {
+            return self.getattr(ino, reply);
+        }
+        let ((router, wait_limit), inodes) = (self.fuse.router_and_wait_limit(req, ino), self.fuse.inodes.clone());
+        let work = async move { router.getattr(ino.0, &wait_limit).await };
+        self.fuse.run_call("getattr", reply, work, move |reply, result| match result {
+            Ok((stat, _)) => reply.attr(&Duration::ZERO, &file_attr(&stat, &inodes)),
+            Err(errno) => reply.error(errno),
+        });
+    }
+
+    /// Replies to `mknod` or `mkdir`.
     pub fn make(&self, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        self.entry(self.change(dir, name).and_then(|()| self.emitter.script().placeholder().map_err(errno)), reply);
+        let response = self.emitter.script().make(dir.0, name.as_bytes(), &mut self.emitter.names());
+        self.entry(response.map_err(errno), reply);
     }
 
     pub fn remove(&self, dir: INodeNo, name: &OsStr, reply: ReplyEmpty) {

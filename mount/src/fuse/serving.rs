@@ -81,11 +81,16 @@ pub(crate) fn serve_with(
     let (page_worker, pages) = page_invalidator::start(session.notifier())?;
     let (entry_worker, names) = entry_invalidator::start(session.notifier())?;
     let notifier = Arc::new(session.notifier());
-    let kernel =
-        Arc::new(KernelCaches { inodes, pages, names, notifier: Arc::downgrade(&notifier), can_expire_entries });
+    let kernel = Arc::new(KernelCaches {
+        inodes: inodes.clone(),
+        pages,
+        names,
+        notifier: Arc::downgrade(&notifier),
+        can_expire_entries,
+    });
     volumes.set_kernel(kernel.clone());
     if let Some(notify) = notify {
-        notify.emitter.attach(identity, kernel);
+        notify.emitter.attach(identity, kernel, Arc::new(move |ino| inodes.to_fs(fuser::INodeNo(ino)).0));
     }
     let session = std::thread::Builder::new().name("kfs-fuse".to_owned()).spawn(move || session.run())?;
     Ok(Serving { session, _page_invalidator: page_worker, _entry_invalidator: entry_worker, _notifier: notifier })

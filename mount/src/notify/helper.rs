@@ -4,7 +4,9 @@
 //! * Anywhere else its calls would be real, so the mount must first confirm each directory.
 
 use bytes::Bytes;
-use rustix::fs::{self, AtFlags, FallocateFlags, FileType, Mode, OFlags, RenameFlags, ResolveFlags};
+use rustix::fs::{
+    self, Access, AtFlags, FallocateFlags, FileType, Mode, OFlags, RenameFlags, ResolveFlags, Timespec, Timestamps,
+};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::io::{self, Write};
@@ -35,10 +37,16 @@ pub struct Call {
 pub enum Operation {
     Mknod,
     Mkdir,
+    /// Looks up this second name of the target first, which moves the kernel's entry out of the way.
+    MkdirAfterLookup(Bytes),
     Unlink,
     Rmdir,
     Rename(Target),
     Write,
+    /// Gives `IN_MODIFY` without `IN_CLOSE_WRITE`.
+    SetTime,
+    /// Gives `IN_ATTRIB` for the target.
+    TouchFile,
     /// Gives `IN_ATTRIB` for the target's directory.
     Touch,
 }
@@ -106,6 +114,12 @@ fn execute(mountpoint: &[u8], Call { operation, target }: &Call) -> Result<(), E
     match operation {
         Operation::Mknod => fs::mknodat(&dir, name, FileType::RegularFile, Mode::RWXU, 0),
         Operation::Mkdir => fs::mkdirat(&dir, name, Mode::RWXU),
+        Operation::MkdirAfterLookup(alias) => {
+            // A `mkdir` that the kernel refuses would leave the entry under the alias.
+            fs::access(proc_path(&dir), Access::WRITE_OK)?;
+            fs::openat(&dir, &alias[..], OFlags::PATH, Mode::empty())?;
+            fs::mkdirat(&dir, name, Mode::RWXU)
+        }
         Operation::Unlink => fs::unlinkat(&dir, name, AtFlags::empty()),
         Operation::Rmdir => fs::unlinkat(&dir, name, AtFlags::REMOVEDIR),
         Operation::Rename(to) => {
@@ -118,9 +132,24 @@ fn execute(mountpoint: &[u8], Call { operation, target }: &Call) -> Result<(), E
             let _ = fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, 1);
             Ok(())
         }
-        // The kernel checks no permissions for this prefix.
-        Operation::Touch => fs::removexattr(format!("/proc/self/fd/{}", dir.as_raw_fd()), "system.kfs"),
+        Operation::SetTime => {
+            let file = fs::openat2(&dir, name, OFlags::PATH | OFlags::NOFOLLOW, Mode::empty(), ResolveFlags::NO_XDEV)?;
+            let [last_access, last_modification] =
+                [fs::UTIME_OMIT, fs::UTIME_NOW].map(|tv_nsec| Timespec { tv_sec: 0, tv_nsec });
+            fs::utimensat(fs::CWD, proc_path(&file), &Timestamps { last_access, last_modification }, AtFlags::empty())
+        }
+        Operation::TouchFile => touch(&fs::openat(&dir, name, OFlags::PATH | OFlags::NOFOLLOW, Mode::empty())?),
+        Operation::Touch => touch(&dir),
     }
+}
+
+fn touch(inode: &OwnedFd) -> Result<(), Errno> {
+    // The kernel checks no permissions for this prefix.
+    fs::removexattr(proc_path(inode), "system.kfs")
+}
+
+fn proc_path(fd: &OwnedFd) -> String {
+    format!("/proc/self/fd/{}", fd.as_raw_fd())
 }
 
 fn open_confirmed(mountpoint: &[u8], target: &Target) -> Result<OwnedFd, Errno> {

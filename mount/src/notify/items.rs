@@ -16,6 +16,10 @@ pub enum ItemKind {
     Vanished(FileKind),
     DirMovedFrom(Bytes),
     Exchanged,
+    /// The file under this name has been deleted, renamed or replaced.
+    FileLeft,
+    /// A write to a file that is still open.
+    Modified,
     Arrived(Arrival, FeedCursor),
 }
 
@@ -23,7 +27,7 @@ pub enum ItemKind {
 /// watchers need time to add watches there.
 pub fn in_two_rounds<'a>(changes: impl Iterator<Item = &'a Change>) -> [Vec<Item>; 2] {
     let (mut rounds, mut new_dirs) = ([Vec::new(), Vec::new()], BTreeSet::<Bytes>::new());
-    for item in changes.flat_map(items) {
+    for item in without_early_writes(changes.flat_map(items).collect()) {
         let is_new = |end: usize| item.path[end] == b'/' && new_dirs.contains(&item.path[..end]);
         let is_inside = matches!(item.kind, ItemKind::Arrived(Arrival::Tree, _)) || (0..item.path.len()).any(is_new);
         if matches!(item.kind, ItemKind::Appeared(FileKind::Dir) | ItemKind::DirMovedFrom(_)) {
@@ -34,8 +38,30 @@ pub fn in_two_rounds<'a>(changes: impl Iterator<Item = &'a Change>) -> [Vec<Item
     rounds
 }
 
+/// Drops each write whose path has a later write or close.
+fn without_early_writes(items: Vec<Item>) -> impl Iterator<Item = Item> {
+    let mut written = BTreeSet::new();
+    let is_kept = |item: &Item| match item.kind {
+        ItemKind::Modified => written.insert(item.path.clone()),
+        ItemKind::Arrived(Arrival::Written, _) => {
+            written.insert(item.path.clone());
+            true
+        }
+        _ => true,
+    };
+    Vec::from_iter(items.into_iter().rev().filter(is_kept)).into_iter().rev()
+}
+
 fn items(change: &Change) -> Vec<Item> {
     let mut all = Vec::new();
+    if change.file_kind != FileKind::Dir {
+        let loses_path = matches!(change.kind, ChangeKind::Delete | ChangeKind::Replace | ChangeKind::Exchange);
+        let left = change.from.iter().chain(loses_path.then_some(&change.path));
+        all.extend(left.map(|path| (ItemKind::FileLeft, path.clone())));
+    }
+    if change.kind == ChangeKind::Write && change.is_unclosed && !is_hidden(&change.path) {
+        all.push((ItemKind::Modified, change.path.clone()));
+    }
     if let Some(Change { kind, file_kind, path, from, .. }) = hide_paths(change.clone(), is_hidden) {
         // A file that replaces another is reported by its close alone.
         let appears = matches!(kind, ChangeKind::Create | ChangeKind::Rename)

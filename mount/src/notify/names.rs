@@ -3,12 +3,14 @@
 //! A name may be outdated. A directory stays while anything below it does, because a watch holds only its own inode.
 
 use bytes::Bytes;
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use kfs_fs::{ROOT, Stat};
 use proto::message::FileKind;
+use std::collections::BTreeSet;
+use tokio::time::Instant;
 
 /// The most names tracked per inode. Beyond this, the oldest hard link is dropped.
-const MAX_NAMES: usize = 64;
+pub const MAX_NAMES: usize = 64;
 /// Bounds the walk up to the root, because outdated names can form a cycle.
 const MAX_DEPTH: usize = 2048;
 
@@ -17,26 +19,55 @@ pub type Place = (u64, Bytes);
 
 pub struct KernelNames {
     nodes: HashMap<u64, Node>,
+    /// Files whose name a lookup has given to another inode. Their watches have not been told yet.
+    replaced: BTreeSet<(Place, u64)>,
 }
 
 struct Node {
     /// The attributes at the last lookup.
     stat: Stat,
     lookups: u64,
+    /// The last lookup by a process other than the helper.
+    looked_up: Instant,
     places: Vec<Place>,
+    /// The inode's key in `replaced`.
+    replaced_at: Option<Place>,
     children: HashMap<Bytes, u64>,
 }
 
 impl KernelNames {
     pub fn new(root: Stat) -> KernelNames {
-        KernelNames { nodes: HashMap::from_iter([(ROOT, Node::new(Stat { ino: ROOT, ..root }))]) }
+        KernelNames {
+            nodes: HashMap::from_iter([(ROOT, Node::new(Stat { ino: ROOT, ..root }))]),
+            replaced: BTreeSet::new(),
+        }
     }
 
     /// Counts a reply that gives the kernel an inode.
     pub fn add(&mut self, dir: u64, name: &[u8], stat: &Stat) {
         let node = self.nodes.entry(stat.ino).or_insert_with(|| Node::new(stat.clone()));
-        (node.stat, node.lookups) = (stat.clone(), node.lookups + 1);
+        (node.stat, node.lookups, node.looked_up) = (stat.clone(), node.lookups + 1, Instant::now());
+        let old = self.get(dir, name).filter(|old| old.ino != stat.ino && old.kind != FileKind::Dir);
+        if let Some(old) = old.map(|old| old.ino) {
+            self.set_replaced(old, Some((dir, Bytes::copy_from_slice(name))));
+        }
         self.attach((dir, name), stat.ino);
+    }
+
+    /// Counts a reply that gives the helper an inode that the kernel holds.
+    pub fn add_for_helper(&mut self, ino: u64) -> Option<Stat> {
+        let node = self.nodes.get_mut(&ino)?;
+        node.lookups += 1;
+        Some(node.stat.clone())
+    }
+
+    /// Notes that a file no longer has this name, and that its watches have been told.
+    pub fn remove(&mut self, (dir, name): &Place, ino: u64) {
+        self.set_replaced(ino, None);
+        if self.get(*dir, name).is_some_and(|held| held.ino == ino) {
+            self.detach((*dir, name));
+            self.prune(*dir);
+        }
     }
 
     pub fn rename(&mut self, from: (u64, &[u8]), to: (u64, &[u8]), is_exchange: bool) {
@@ -63,6 +94,27 @@ impl KernelNames {
         self.stat(*self.nodes.get(&dir)?.children.get(name)?)
     }
 
+    pub fn looked_up(&self, ino: u64) -> Option<Instant> {
+        self.nodes.get(&ino).map(|node| node.looked_up)
+    }
+
+    /// The files that programs may be watching under this name.
+    pub fn files_at(&self, place: &Place) -> Vec<Stat> {
+        let held = self.get(place.0, &place.1).filter(|held| held.kind != FileKind::Dir);
+        let replaced = self.replaced.range((place.clone(), 0)..=(place.clone(), u64::MAX));
+        replaced.filter_map(|(_, ino)| self.stat(*ino)).chain(held).cloned().collect()
+    }
+
+    pub fn with_ancestors(&self, mut inodes: Vec<u64>) -> HashSet<u64> {
+        let mut all = HashSet::default();
+        while let Some(ino) = inodes.pop() {
+            if let Some(node) = self.nodes.get(&ino).filter(|_| all.insert(ino)) {
+                inodes.extend(node.places.iter().map(|(dir, _)| dir));
+            }
+        }
+        all
+    }
+
     pub fn dirs(&self) -> Vec<u64> {
         self.nodes.values().filter(|node| node.stat.kind == FileKind::Dir).map(|node| node.stat.ino).collect()
     }
@@ -77,6 +129,14 @@ impl KernelNames {
         }
         path.reverse();
         Some(path)
+    }
+
+    fn set_replaced(&mut self, ino: u64, place: Option<Place>) {
+        let Some(node) = self.nodes.get_mut(&ino) else { return };
+        if let Some(earlier) = std::mem::replace(&mut node.replaced_at, place.clone()) {
+            self.replaced.remove(&(earlier, ino));
+        }
+        self.replaced.extend(place.map(|place| (place, ino)));
     }
 
     fn attach(&mut self, (dir, name): (u64, &[u8]), ino: u64) {
@@ -110,6 +170,9 @@ impl KernelNames {
                 && ino != ROOT
                 && let Some(node) = self.nodes.remove(&ino)
             {
+                if let Some(place) = node.replaced_at {
+                    self.replaced.remove(&(place, ino));
+                }
                 for (dir, name) in node.places {
                     self.detach((dir, &name));
                     candidates.push(dir);
@@ -121,7 +184,8 @@ impl KernelNames {
 
 impl Node {
     fn new(stat: Stat) -> Node {
-        Node { stat, lookups: 0, places: Vec::new(), children: HashMap::default() }
+        let (places, children) = Default::default();
+        Node { stat, lookups: 0, looked_up: Instant::now(), places, replaced_at: None, children }
     }
 }
 

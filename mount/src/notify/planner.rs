@@ -3,8 +3,8 @@
 use super::Notifier;
 use super::dirs::Dirs;
 use super::items::{Item, ItemKind};
-use super::names::Place;
-use super::script::{Event, EventKind};
+use super::names::{MAX_NAMES, Place};
+use super::script::{Event, EventKind, FileEvent};
 use kfs_client::Client;
 use kfs_engines::remote::Tree;
 use kfs_engines::watch::{Arrival, MovedTree, WatchError, is_unclosed};
@@ -34,6 +34,8 @@ impl Planner<'_> {
             (_, None) => Vec::new(),
             (ItemKind::Appeared(kind), Some(place)) => vec![self.appeared(place, *kind).await?],
             (ItemKind::Vanished(kind), Some(place)) => vec![self.vanished(place, *kind).await?],
+            (ItemKind::FileLeft, Some(place)) => self.file_left(place).await?,
+            (ItemKind::Modified, Some(place)) => vec![Event { kind: EventKind::Modify, place, outdated: None }],
             (ItemKind::Exchanged, Some(place)) => vec![Event { kind: EventKind::Touch, place, outdated: None }],
             (ItemKind::Arrived(Arrival::Written, _), Some(place)) => vec![self.closed(place).await?],
             (ItemKind::Arrived(arrival, cursor), Some(place)) => match self.dirs.lookup(place.clone()).await? {
@@ -79,6 +81,24 @@ impl Planner<'_> {
         Ok(Event { kind, place, outdated: outdated.map(|held| held.ino) })
     }
 
+    /// The events for watches on the files that have lost this name.
+    async fn file_left(&self, place: Place) -> Result<Vec<Event>, WatchError> {
+        let (files, mut events) = (self.notifier.emitter.names().files_at(&place), Vec::new());
+        for file in files {
+            if self.is_current(&place, &file).await? {
+                continue;
+            }
+            let (event, count) = match self.tree.linked_inode(OsStr::from_bytes(&place.1), Ino(file.ino)).await? {
+                None => (FileEvent::Unlink, (file.nlink as usize).clamp(1, MAX_NAMES)),
+                Some(linked) if linked.nlink < file.nlink => (FileEvent::Attributes, 1),
+                Some(_) => (FileEvent::Move, 1),
+            };
+            let kind = EventKind::OnFile(file.ino, event);
+            events.extend(vec![Event { kind, place: place.clone(), outdated: Some(file.ino) }; count]);
+        }
+        Ok(events)
+    }
+
     async fn moved(&self, from: Option<Place>, to: Option<Place>) -> Result<Vec<Event>, WatchError> {
         let mut events = Vec::new();
         if let Some(from) = from {
@@ -106,17 +126,22 @@ impl Planner<'_> {
 
     /// The inode that the kernel holds under this name, if the name no longer leads to it.
     async fn outdated(&self, place: &Place) -> Result<Option<Stat>, WatchError> {
-        let Some(held) = self.held(place).filter(|held| !is_virtual(held.ino)) else { return Ok(None) };
+        let Some(held) = self.held(place) else { return Ok(None) };
+        Ok((!self.is_current(place, &held).await?).then_some(held))
+    }
+
+    async fn is_current(&self, place: &Place, held: &Stat) -> Result<bool, WatchError> {
         // Under a delegation, the server may not have this mount's own changes yet.
         let cached =
             self.notifier.volumes.get(self.client.namespace()).and_then(|fs| fs.leased_inode(place.0, &place.1));
-        if cached == Some(Ino(held.ino)) {
-            return Ok(None);
+        if is_virtual(held.ino) || cached == Some(Ino(held.ino)) {
+            return Ok(true);
         }
-        let is_current = self.dirs.lookup(place.clone()).await?.is_some_and(|found| {
-            found.ino.0 == held.ino || found.kind == FileKind::Symlink && self.is_share_dir(&held)
-        });
-        Ok((!is_current).then_some(held))
+        Ok(self
+            .dirs
+            .lookup(place.clone())
+            .await?
+            .is_some_and(|found| found.ino.0 == held.ino || found.kind == FileKind::Symlink && self.is_share_dir(held)))
     }
 
     /// The inode that the kernel has cached under this name.
