@@ -21,6 +21,8 @@ pub mod policy;
 mod produce;
 mod producer;
 pub(crate) mod properties;
+#[doc(hidden)]
+pub mod publisher;
 mod reader;
 pub(crate) mod script;
 mod sockets;

@@ -117,7 +117,7 @@ impl Survey {
     }
 }
 
-fn topic_state(metadata: &Metadata) -> Result<TopicState, KafkaError> {
+pub(super) fn topic_state(metadata: &Metadata) -> Result<TopicState, KafkaError> {
     let Some(found) = metadata.topics().first() else { return Ok(TopicState::Missing) };
     match found.error().map(RDKafkaErrorCode::from) {
         Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Ok(TopicState::Forbidden),

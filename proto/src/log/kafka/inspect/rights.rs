@@ -14,7 +14,11 @@ use std::ffi::CString;
 impl Inspector {
     /// The operations allowed on a topic that exists.
     pub fn topic_rights(&self, topic: Topic) -> Result<Vec<Operation>, RDKafkaErrorCode> {
-        let name = CString::new(self.cluster.name(topic)).map_err(|_| RDKafkaErrorCode::InvalidTopic)?;
+        self.rights_on(self.cluster.name(topic))
+    }
+
+    pub fn rights_on(&self, topic: &str) -> Result<Vec<Operation>, RDKafkaErrorCode> {
+        let name = CString::new(topic).map_err(|_| RDKafkaErrorCode::InvalidTopic)?;
         let event = self.call(AdminOp::RD_KAFKA_ADMIN_OP_DESCRIBETOPICS, |client, options, queue| {
             // SAFETY: `call` passes live handles, and both functions copy the name.
             unsafe {
