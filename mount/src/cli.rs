@@ -4,14 +4,19 @@ mod account;
 mod author;
 mod bench;
 mod connection;
+mod copy;
 mod doctor;
 mod flush;
+mod help;
 mod history;
 mod list;
 mod own_files;
+mod read;
 mod recover;
+mod remove;
 mod share;
 mod shell;
+mod space;
 mod status;
 mod sync;
 mod terminal;
@@ -21,15 +26,14 @@ mod watch;
 
 use crate::location::spelling::Intent;
 use clap::error::{ContextKind, ErrorKind};
-use clap::{CommandFactory, Parser, Subcommand};
-use connection::{with_paths, with_remote, with_uploads};
-use kfs_client::connect::{Access, load_config};
+use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
+use connection::{with_paths, with_remote};
+use kfs_client::connect::Access;
 use kfs_engines::remote;
-use kfs_engines::report::{Reporter, Work};
 use proto::print::PrintError;
+use read::WithAt;
 use std::ffi::OsString;
 use std::process::ExitCode;
-use std::slice::from_ref;
 
 const MOUNT_HELP: &str = "To mount, run `kfs-mount [USER@HOST:PORT] DIR`. To unmount, run `umount DIR`.";
 
@@ -48,30 +52,39 @@ enum Command {
     #[command(flatten)]
     Account(account::Command),
     /// List a directory.
-    Ls(history::WithAt<list::LsArgs>),
+    #[command(disable_help_flag = true, arg = long_help_flag())]
+    Ls(WithAt<list::LsArgs>),
+    /// Print the content of files.
+    Cat(WithAt<read::CatArgs>),
     /// Upload files or directories.
-    Put(transfer::TransferArgs),
+    Put(transfer::PutArgs),
     /// Download files or directories.
-    Get(history::WithAt<transfer::TransferArgs>),
+    Get(WithAt<transfer::GetArgs>),
     /// Keep a local folder equal to a remote directory, in both directions.
     Sync(sync::SyncArgs),
     /// Print changes to remote files as they happen.
     Watch(watch::WatchArgs),
     /// Remove files or, with -r, directories.
-    Rm(RmArgs),
+    Rm(remove::RmArgs),
     /// Create directories.
     Mkdir(MkdirArgs),
+    /// Copy remote files or, with -r, directories.
+    Cp(WithAt<copy::CpArgs>),
     /// Move or rename.
     Mv(MvArgs),
     /// Show a file's attributes.
-    Stat(history::WithAt<list::StatArgs>),
+    Stat(WithAt<list::StatArgs>),
     /// Show the total size of a directory tree.
-    Du(list::DuArgs),
+    #[command(disable_help_flag = true, arg = long_help_flag())]
+    Du(WithAt<space::DuArgs>),
+    /// Show your quota, and the space that your files, shares and history take.
+    #[command(disable_help_flag = true, arg = long_help_flag())]
+    Df(space::DfArgs),
     #[command(flatten)]
     History(history::Command),
     #[command(flatten)]
     Share(share::Command),
-    /// Run UPLOAD, DOWNLOAD, DELETE, VIEW and EXIT commands, one per line.
+    /// Browse and transfer files at a prompt, or run such commands from a script.
     Shell(shell::ShellArgs),
     /// List or retrieve changes that mounts saved locally as conflicts.
     Recover(recover::RecoverArgs),
@@ -85,18 +98,6 @@ enum Command {
     Doctor(doctor::DoctorArgs),
     /// Measure the speed of a mount or any other directory.
     Bench(bench::BenchArgs),
-}
-
-#[derive(clap::Args)]
-struct RmArgs {
-    #[command(flatten)]
-    access: Access,
-    /// Remove directories and their contents.
-    #[arg(short, long)]
-    recursive: bool,
-    /// Remote paths.
-    #[arg(required = true)]
-    paths: Vec<OsString>,
 }
 
 #[derive(clap::Args)]
@@ -124,12 +125,10 @@ struct MvArgs {
 /// Runs `kfs` with these arguments, the program's name first. Exit codes: 0
 /// done, 1 failed with a reason on stderr, 2 wrong usage.
 pub fn main(args: Vec<OsString>) -> ExitCode {
-    if let Some(code) =
-        server::cli::manuals::generate_if_requested(&args, &[Args::command, crate::program::Args::command])
-    {
+    if let Some(code) = server::cli::manuals::generate_if_requested(&args, &[command, crate::program::Args::command]) {
         return code;
     }
-    let args = match Args::try_parse_from(args).and_then(require_target).map_err(with_advice) {
+    let args = match parse(args).map_err(with_advice) {
         Ok(args) => args,
         Err(error) => {
             // A closed stdout is not an error.
@@ -145,26 +144,19 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Command::Warm(args) => warm::run(&args),
         Command::Doctor(args) => doctor::run(&args),
         Command::Bench(args) => bench::run(args),
-        Command::Ls(args) => history::ls(args),
+        Command::Ls(args) => read::ls(args),
+        Command::Cat(args) => read::cat(args),
+        Command::Cp(args) => copy::run(args),
         Command::History(command) => history::run(command),
         Command::Share(command) => share::run(command),
-        Command::Stat(args) => history::stat(args),
-        Command::Du(args) => {
-            with_paths(&args.access, from_ref(&args.path), Intent::Read, async |remote| list::du(remote, &args).await)
-        }
+        Command::Stat(args) => read::stat(args),
+        Command::Du(args) => read::du(args),
+        Command::Df(args) => space::df(&args),
         Command::Put(args) => transfer::put(&args),
-        Command::Get(args) => history::get(args),
+        Command::Get(args) => read::get(args),
         Command::Sync(args) => sync::run(&args),
-        Command::Watch(args) => {
-            with_paths(&args.access, from_ref(&args.path), Intent::Read, async |remote| watch::run(remote, &args).await)
-        }
-        Command::Rm(args) => with_paths(&args.access, &args.paths, Intent::Change, async |remote| {
-            for path in &args.paths {
-                let progress = terminal::Terminal::new(!args.recursive).progress(Work::Entries("removing"));
-                remote.remove_with_progress(path, args.recursive, &progress).await?;
-            }
-            Ok(())
-        }),
+        Command::Watch(args) => watch::run(&args),
+        Command::Rm(args) => remove::run(&args),
         Command::Mkdir(args) => with_paths(&args.access, &args.paths, Intent::Create, async |remote| {
             for path in &args.paths {
                 remote.mkdir(path, args.parents, 0o777 & !remote::umask()).await?;
@@ -179,9 +171,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Command::Recover(args) => {
             with_remote(args.access.clone(), async |remote| recover::recover(remote, &args).await)
         }
-        Command::Shell(args) => {
-            load_config(&args.access.options()).and_then(|config| with_uploads(&config, shell::run))
-        }
+        Command::Shell(args) => shell::run(&args),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
@@ -193,14 +183,24 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     }
 }
 
-/// clap's `num_args` would count the paths before and after an option separately.
-fn require_target(args: Args) -> Result<Args, clap::Error> {
-    match &args.command {
-        Command::Put(transfer) | Command::Get(history::WithAt { args: transfer, .. }) if transfer.paths.len() < 2 => {
-            Err(clap::Error::raw(ErrorKind::TooFewValues, "the target is missing; name it after the source\n"))
-        }
-        _ => Ok(args),
-    }
+/// The command line with its help.
+fn command() -> clap::Command {
+    help::decorate(Args::command())
+}
+
+/// `--help` for the commands in which `-h` means human-readable sizes.
+fn long_help_flag() -> Arg {
+    Arg::new("help").long("help").action(ArgAction::Help).help("Print help")
+}
+
+fn parse(words: Vec<OsString>) -> Result<Args, clap::Error> {
+    let args = Args::from_arg_matches(&command().try_get_matches_from(words)?)?;
+    let name = match &args.command {
+        Command::Ls(ls) if ls.args.asks_for_help() => "ls",
+        Command::Du(du) if du.args.asks_for_help() => "du",
+        _ => return Ok(args),
+    };
+    parse(["kfs", name, "--help"].map(OsString::from).into())
 }
 
 /// Explains how to mount if the unknown command is `mount` or `umount`. clap itself would suggest `logout`.

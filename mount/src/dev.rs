@@ -10,7 +10,7 @@
 mod data;
 mod shell;
 
-use crate::mounted::{MountExit, Mounted};
+use crate::mounted::{MountExit, MountServices, Mounted};
 use crate::program::owners;
 use anyhow::Context;
 use data::DataDir;
@@ -18,7 +18,7 @@ use kfs_client::{Client, ClientConfig, JournalConfig, Secret};
 use kfs_fs::{Fs, FsConfig};
 use kfs_routing::Volumes;
 use kfs_sys::attach::{self, AttachError};
-use kfs_sys::options::{MountOptions, UMOUNT_TIMEOUT_DEFAULT};
+use kfs_sys::options::{ExtraOptions, MountOptions, UMOUNT_TIMEOUT_DEFAULT};
 use kfs_sys::signals::Signals;
 use kfs_sys::supervisor::Supervisor;
 use proto::log::Log;
@@ -51,6 +51,9 @@ pub struct DevArgs {
     /// The directory for files and keys [default: $XDG_DATA_HOME/kfs/dev].
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
+    /// Mount with the option `share_dirs`, so that a folder stays a directory when you share it.
+    #[arg(long)]
+    share_dirs: bool,
 }
 
 /// Runs until Ctrl-C, SIGTERM or an unmount. Call it before any thread exists.
@@ -67,6 +70,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
     );
     let data = DataDir::open(data_dir)?;
     let options = MountOptions::default();
+    let extra = ExtraOptions { share_dirs: args.share_dirs, ..ExtraOptions::default() };
     let dir = prepare(&dir, &options)?;
     if !data.server().join("server.toml").exists() {
         server::data::init(&data.server(), &data.recovery_key())?;
@@ -104,7 +108,9 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
             _ = signals.next() => return Ok(MountExit::Drained),
         };
         let source = OsString::from(shell.source());
-        let mounted = Mounted::start(volumes, &source, &dir, &options, UMOUNT_TIMEOUT_DEFAULT, &mut supervisor)?;
+        let services = MountServices { volumes, notify: None };
+        let mounted =
+            Mounted::start_with(services, &source, &dir, &options, &extra, UMOUNT_TIMEOUT_DEFAULT, &mut supervisor)?;
         // A closed stdout must not stop the mount.
         let _ = proto::outln!("{}", shell.greeting(std::io::stdout().is_terminal()));
         let report = |line: &str| kfs_sys::logs::say(format_args!("kfs dev: {line}"));
@@ -232,7 +238,9 @@ mod tests {
         std::fs::create_dir(at("real")).expect("makes");
         std::os::unix::fs::symlink("real", at("link")).expect("makes");
         for (dir, data) in [("x", "x/data"), ("x/dir", "x"), ("x", "x"), ("real", "link/data")] {
-            let refused = run(DevArgs { dir: at(dir), data: Some(at(data)) }).expect_err("refused").to_string();
+            let refused = run(DevArgs { dir: at(dir), data: Some(at(data)), share_dirs: false })
+                .expect_err("refused")
+                .to_string();
             assert!(refused.contains("must not contain each other"), "{refused}");
         }
         assert!(!at("x").exists() && std::fs::read_dir(at("real")).expect("reads").next().is_none());

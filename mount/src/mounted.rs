@@ -20,6 +20,7 @@ use anyhow::Context;
 use budget::UnmountBudget;
 use futures_util::future::{TryFutureExt, join_all};
 use kfs_client::conflicts::Conflicts;
+use kfs_client::speed::Speed;
 use kfs_fs::disk_cache::DiskCache;
 use kfs_fs::{Fs, Unsent};
 use kfs_routing::Volumes;
@@ -77,18 +78,6 @@ pub enum MountExit {
 
 impl Mounted {
     /// Attaches the root of `volumes` to `dir` and serves it. Call it inside the runtime.
-    pub fn start(
-        volumes: Arc<Volumes>,
-        source: &OsStr,
-        dir: &Path,
-        options: &MountOptions,
-        umount_timeout: Duration,
-        supervisor: &mut Supervisor,
-    ) -> anyhow::Result<Mounted> {
-        let services = MountServices { volumes, notify: None };
-        Mounted::start_with(services, source, dir, options, &ExtraOptions::default(), umount_timeout, supervisor)
-    }
-
     pub(crate) fn start_with(
         MountServices { volumes, notify }: MountServices,
         source: &OsStr,
@@ -403,7 +392,8 @@ impl Control {
             (self.volumes.all().iter().map(Fs::dirty_bytes).sum::<usize>(), self.volumes.unsent());
         json!({ "client": client, "dirty_bytes": dirty_bytes, "unsent": unsent, "tier": disk_cache, "used_by": users,
             "shares": self.volumes.status(), "kafka": kfs_client::kafka::status(), "conflicts": conflicts, "offline_reads": self.volumes.root().has_offline_reads(),
-            "failed_calls": self.volumes.failed_calls(),
+            "failed_calls": self.volumes.failed_calls(), "memory_cache": self.volumes.root().memory_cache_status(),
+            "speed": Speed::of(self.volumes.root().client()), "bwlimit": self.volumes.home().bwlimit(),
             "serving_stale": self.volumes.root().serves_stale(), "login_refused": self.volumes.root().client().is_login_refused() })
     }
 

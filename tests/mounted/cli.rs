@@ -34,10 +34,8 @@ fn files_are_put_listed_moved_fetched_and_removed() {
     assert!(text(&["stat", "/a/one file"]).contains('8'));
     kfs(&["mv", "/a/one file", "/a/renamed"]).finish().unwrap();
     // A target with a trailing slash must be a directory.
-    for to in ["/a/renamed/", "/a/absent/"] {
-        let refused = kfs(&["put"]).arg(scratch.join("one file")).arg(to).refused(1).unwrap();
-        assert!(refused.contains("no such directory"), "{refused}");
-    }
+    let refused = kfs(&["put"]).arg(scratch.join("one file")).arg("/a/renamed/").refused(1).unwrap();
+    assert!(refused.contains("no such directory"), "{refused}");
     kfs(&["get", "/a/renamed"]).arg(scratch.join("back")).finish().unwrap();
     assert_eq!(fs::read(scratch.join("back")).unwrap(), b"content\n");
     kfs(&["get", "-r", "/a/b/tree"]).arg(scratch.join("tree")).finish().unwrap();

@@ -14,8 +14,9 @@ const BROKER: &str = "kafka1:9092";
 /// Hides the system directories that the commands write to, and stops the background server at the end.
 /// `df` shows the quota only on a disk that is larger.
 const PROLOGUE: &str = r#"
-for dir in /var/lib /mnt /run; do mount -n -t tmpfs -o mode=755,size=200g tmpfs "$dir"; done
-trap 'umount -l /mnt/files 2>/dev/null || true; kill $!; wait' EXIT
+for dir in /var/lib /run; do mount -n -t tmpfs -o mode=755,size=200g tmpfs "$dir"; done
+[ ! -d /etc/kfs ] || mount -n -t tmpfs tmpfs /etc/kfs
+trap 'umount -l ~/files 2>/dev/null || true; kill $!; wait' EXIT
 "#;
 
 /// The lines of the section's code blocks in `language`.
@@ -39,7 +40,9 @@ fn beside_dev(choose: impl FnOnce(&str) -> String) -> String {
         shell.env("XDG_RUNTIME_DIR", scratch.path()).env("KFS_USER", "other");
         shell
     };
-    let mut start = shell(r#"exec script -qec 'exec "$KFS" dev kfs-try' /dev/null"#);
+    let mut start = shell(r#"exec script -qec 'exec "$KFS" dev kfs-try $FLAGS' /dev/null"#);
+    let (_, flags) = README.split_once("packaging/quickstart ~/kfs-try").expect("the README starts the trial");
+    start.env("FLAGS", flags.split(['#', '\n']).next().unwrap());
     let mut dev =
         Process::start("kfs dev", start.env("KFS", programs.dir().join("kfs")), &scratch.join("log")).unwrap();
     let is_ready = || (dev.output().contains("Ctrl-C") || dev.ended().is_some()).then_some(());
@@ -54,7 +57,7 @@ fn beside_dev(choose: impl FnOnce(&str) -> String) -> String {
 
 #[test]
 fn the_first_example_works_with_only_kfs_dev() {
-    let output = beside_dev(|_| code_lines("## Try it\n", "sh").join("\n"));
+    let output = beside_dev(|_| code_lines("## Try it\n", "sh").join("\n") + "\ntest ! -L team");
     assert!(output.ends_with("\nhello\nworld\n"), "{output}");
 }
 
@@ -71,7 +74,8 @@ fn the_short_commands_of_kfs_dev_work() {
 #[test]
 #[ignore = "needs Apache Kafka, and root for a mount namespace"]
 fn the_setup_commands_work_and_the_example_shows_real_output() {
-    let setup = code_lines(SETUP, "sh").join("\n");
+    // The client must work without the server's configuration.
+    let setup = code_lines(SETUP, "sh").join("\n").replace("\nkfs login", "\nunset KFS_CONFIG\nkfs login");
     let transcript = code_lines(SETUP, "console");
     let example = transcript.iter().filter_map(|line| line.strip_prefix("$ ")).collect::<Vec<_>>().join("\n");
     let expected: Vec<&str> = transcript.into_iter().filter(|line| !line.starts_with("$ ")).collect();
@@ -84,12 +88,12 @@ fn the_setup_commands_work_and_the_example_shows_real_output() {
     let script = format!("{PROLOGUE}\n{setup}\n{{\n{example}\n}} >output\n").replace(BROKER, &broker.bootstrap());
     fs::write(scratch.join("commands"), script).unwrap();
 
-    // script(1) provides the terminal on which `user add` asks for the password.
+    // script(1) provides the terminal on which `user add` and `login` ask for the password.
     let mut shell = Command::new("unshare");
     shell.args(["--mount", "--propagation", "private", "script", "-qec", "bash -exo pipefail commands", "/dev/null"]);
-    shell.current_dir(scratch.path()).env_clear().env("HOME", scratch.path()).env("KFS_CONFIG", "/dev/null");
+    shell.current_dir(scratch.path()).env_clear().env("HOME", scratch.path());
     shell.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", programs.dir().display()));
-    command::run_with(&mut shell, "a password\na password\n", command::SCRIPT_BOUND).unwrap().done().unwrap();
+    command::run_with(&mut shell, &"a password\n".repeat(3), command::SCRIPT_BOUND).unwrap().done().unwrap();
 
     assert_eq!(fs::read_to_string(scratch.join("output")).unwrap().lines().collect::<Vec<_>>(), expected);
     assert!(scratch.join("kfs-recovery.key").exists());

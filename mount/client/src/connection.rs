@@ -92,7 +92,8 @@ impl Connection {
         };
         // The wait for another client's replay may have used up the timeout.
         let started = Instant::now();
-        let context = Arc::new(ClientContext::new(config, identity, link.server_ahead_ms));
+        let traffic = home.map_or_else(Arc::default, |home| Arc::clone(&home.context.traffic));
+        let context = Arc::new(ClientContext::new(config, identity, link.server_ahead_ms, traffic));
         let (this, first_open) = Connection::new(Arc::clone(&context), journal, &adopted, home);
         let session = || Arc::clone(&this.session);
         let (retention, uploader) = (Arc::clone(&this.retention), Arc::clone(&this.uploader));

@@ -3,9 +3,11 @@
 mod faults;
 mod request_times;
 mod time;
+mod traffic;
 
 pub use faults::without_numbers;
 pub use request_times::RequestTimes;
+pub use traffic::RATE_SECONDS;
 
 use super::auth::{Identity, Link};
 use super::types::{ClientConfig, Counters, RequestOptions, WaitLimit};
@@ -18,11 +20,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use time::ServerTime;
 use tokio::sync::watch;
+use traffic::Traffic;
 
 pub struct ClientContext {
     pub config: ClientConfig,
     pub identity: Identity,
     pub counters: Counts,
+    pub traffic: Arc<Traffic>,
     pub time: ServerTime,
     pub faults: FaultLog,
     /// Set with the mount option `notify`.
@@ -33,10 +37,21 @@ pub struct ClientContext {
 }
 
 impl ClientContext {
-    pub fn new(config: ClientConfig, identity: Identity, server_ahead_ms: i64) -> ClientContext {
+    pub fn new(config: ClientConfig, identity: Identity, server_ahead_ms: i64, traffic: Arc<Traffic>) -> ClientContext {
         let time = ServerTime::new(server_ahead_ms);
         let (counters, faults, request_times, link, login_refused, share_changes) = Default::default();
-        ClientContext { config, identity, counters, time, faults, request_times, link, login_refused, share_changes }
+        ClientContext {
+            config,
+            identity,
+            counters,
+            traffic,
+            time,
+            faults,
+            request_times,
+            link,
+            login_refused,
+            share_changes,
+        }
     }
 
     /// The keys, partitions and limits of the session that opened last.

@@ -51,7 +51,7 @@ pub use leases::{
     Grant, Invalidation, KEEP_MS, KernelEntries, KernelInvalidator, LEASE_MS, LeaseGeneration, Leases, RecallCount,
     RenewedGrant, StaleEntries,
 };
-pub use ops::{BufferedWrite, conflicts, keyring};
+pub use ops::{BufferedWrite, conflicts, keyring, speed};
 pub use session::{FirstResponse, Submitted};
 pub use session::{OpenInode, WriteAccess};
 pub use transfer::Partial;

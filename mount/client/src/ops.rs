@@ -10,6 +10,7 @@ pub mod keyring;
 mod membership;
 mod outage;
 mod readers;
+pub mod speed;
 mod withdraw;
 
 pub use abandon::BufferedWrite;

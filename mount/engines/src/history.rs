@@ -7,6 +7,7 @@ pub mod deleted;
 pub mod editor_files;
 pub mod emptied_share;
 mod emptying;
+pub mod glob;
 pub mod guesses;
 mod identity;
 pub mod original;

@@ -6,6 +6,7 @@ mod edit;
 mod entry;
 mod error;
 mod feed;
+mod glob;
 mod page_reader;
 mod path;
 mod pipeline;
@@ -20,6 +21,7 @@ pub use edit::umask;
 pub use entry::Entry;
 pub use error::{RemoteError, no_directory, wrong};
 pub use feed::{PAGE_INTERVAL, hide_paths, hide_temporary};
+pub use glob::Pattern;
 pub(crate) use page_reader::PageReader;
 pub use path::{
     MOVED_PREFIX, RESTORE_PREFIX, TEMPORARY_PREFIX, child, is_generated, is_moved, is_temporary, join, means_directory,
@@ -58,8 +60,12 @@ impl Remote {
 
     /// See [`Tree::enter`]. The result is closed with `self`.
     pub async fn enter(&self, path: &OsStr) -> Result<Remote, RemoteError> {
-        let tree = self.tree.enter(path).await?;
+        Ok(Remote::of(self.tree.enter(path).await?))
+    }
+
+    /// Wraps a tree that was reached from a `Remote`.
+    pub(crate) fn of(tree: Tree) -> Remote {
         let Session::Direct(client) = tree.session.clone() else { unreachable!("a login opens its shares itself") };
-        Ok(Remote { client, tree })
+        Remote { client, tree }
     }
 }

@@ -5,8 +5,10 @@
 //! transfer keeps the parts that it can verify.
 
 pub mod attributes;
+pub mod copy;
 pub mod delta;
 pub mod download;
+pub mod exclude;
 pub mod extents;
 pub mod flow;
 mod get;
@@ -14,17 +16,23 @@ pub mod own_files;
 pub mod partial;
 mod put;
 pub mod scrub;
+mod unfinished;
 pub mod upload;
 
 pub use get::{followed, get, get_one, write_content, write_entry};
 pub use put::{Uploaders, put, put_one};
 
 use crate::remote::is_generated;
+use crate::report::Reporter;
+use kfs_sys::text::shown;
 use proto::Time;
 use proto::chunk::CHUNK_BYTES;
+use std::cell::Cell;
+use std::ffi::OsStr;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
-use std::time::Duration;
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
 
 /// The name of standard input and output.
 pub const STANDARD: &str = "-";
@@ -40,18 +48,61 @@ pub struct Options<'a> {
     pub preserve: bool,
     /// Skip files that exist at the target.
     pub no_clobber: bool,
+    /// Skip files whose content equals the target's.
+    pub update: bool,
+    /// The target names the copy, even if it is a directory.
+    pub no_target_directory: bool,
+    pub exclude: &'a [exclude::Pattern],
+    /// Upload only files of at least this age, and delete them.
+    pub move_after: Option<Duration>,
+    pub totals: Option<&'a Totals>,
     pub bwlimit: flow::Rate,
     pub own_files: Option<&'a own_files::OwnFiles>,
     /// Replaces the index in the user's state directory.
     pub index: Option<&'a delta::Index>,
 }
 
+/// What a transfer has done so far.
+#[derive(Default)]
+pub struct Totals {
+    pub files: Cell<u64>,
+    /// The size of `files`, which can be more than was sent.
+    pub bytes: Cell<u64>,
+    /// Files that were left as they are at the target.
+    pub skipped: Cell<u64>,
+}
+
 impl Options<'_> {
+    fn count(&self, size: u64) {
+        if let Some(totals) = self.totals {
+            totals.files.update(|files| files + 1);
+            totals.bytes.update(|bytes| bytes.saturating_add(size));
+        }
+    }
+
+    fn skip(&self, size: u64, bar: &indicatif::ProgressBar) {
+        bar.inc(size);
+        self.totals.iter().for_each(|totals| totals.skipped.update(|files| files + 1));
+    }
+
+    fn excludes(&self, source: &Path, path: &Path, is_dir: bool) -> bool {
+        self.exclude.iter().any(|pattern| pattern.matches(source, path, is_dir))
+    }
+
+    /// Whether to skip one of `count` sources. The patterns for a single directory are meant for its contents.
+    fn excludes_source(&self, source: &Path, is_dir: bool, count: usize, reporter: &dyn Reporter) -> bool {
+        let is_excluded = (!is_dir || count > 1) && self.excludes(source, source, is_dir);
+        if is_excluded {
+            reporter.notice(format!("skipped {}: it matches --exclude", shown(source)));
+        }
+        is_excluded
+    }
+
     fn index(&self) -> delta::Index {
         self.index.cloned().unwrap_or_else(delta::Index::of_user)
     }
 
-    fn exclusions(&self, top: &std::path::Path) -> own_files::Exclusions {
+    fn exclusions(&self, top: &Path) -> own_files::Exclusions {
         self.own_files.map(|files| files.below(top)).unwrap_or_default()
     }
 }
@@ -84,6 +135,19 @@ pub fn is_large(size: u64) -> bool {
 
 pub fn mtime_of(meta: &std::fs::Metadata) -> Time {
     Time { secs: meta.mtime(), nanos: meta.mtime_nsec() as u32 }
+}
+
+/// The time since a file was last written or renamed. Unlike the mtime, programs cannot set it.
+fn age_of(meta: &std::fs::Metadata) -> Duration {
+    (UNIX_EPOCH + Duration::new(meta.ctime().max(0) as u64, meta.ctime_nsec() as u32)).elapsed().unwrap_or_default()
+}
+
+fn same_target(earlier: &OsStr, later: &OsStr) -> String {
+    format!("skipped {}: {} has the same target", shown(earlier), shown(later))
+}
+
+fn dir_of(path: &Path) -> &Path {
+    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// One chunk, or less at the end. `size` is a hint that saves reallocations.

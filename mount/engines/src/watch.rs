@@ -5,10 +5,13 @@
 mod finished;
 mod link;
 mod moved;
+mod saved;
 
 pub use finished::{Arrival, arrivals, is_hidden, is_unclosed};
 pub use moved::MovedTree;
+pub use saved::SavedCursor;
 
+use crate::remote::session::{Cause, SessionError};
 use crate::remote::{PAGE_INTERVAL, Remote, RemoteError, Tree, hide_paths, is_moved};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -41,6 +44,20 @@ pub enum WatchError {
     Unsupported,
     #[error(transparent)]
     Remote(#[from] RemoteError),
+}
+
+impl WatchError {
+    /// Whether the watch has lost its place, so that only a scan finds the files that it has missed.
+    pub fn is_reset(&self) -> bool {
+        !matches!(self, WatchError::Unsupported | WatchError::Remote(_))
+    }
+
+    pub fn is_transient(&self) -> bool {
+        let WatchError::Remote(RemoteError::Failed { why: SessionError::Failed(failure), .. }) = self else {
+            return false;
+        };
+        matches!(failure.cause, Cause::Transient)
+    }
 }
 
 pub struct Watch {
@@ -104,6 +121,28 @@ impl Watch {
         Ok(())
     }
 
+    /// Fails at once if the feed does not have the cursor.
+    pub async fn check_cursor(&self) -> Result<(), WatchError> {
+        self.feed.read(false).await.map(drop)
+    }
+
+    /// Makes a new watch of finished files start with the existing ones, as if they had just been moved here. Until the
+    /// last of them, the cursor is an expired one, because no cursor can resume among them.
+    pub async fn include_existing(&mut self) -> Result<(), WatchError> {
+        let mut arrival =
+            Change::new(self.feed.client.now(), ChangeKind::Rename, FileKind::Dir, self.feed.path.clone());
+        arrival.cursor = self.feed.after;
+        self.pending = self.select(&arrival).await?.into();
+        self.cursor = FeedCursor::default();
+        Ok(())
+    }
+
+    /// The size of the file that is now at a returned change's path. The feed does not record sizes.
+    pub async fn size(&self, change: &Change) -> Result<Option<u64>, WatchError> {
+        let found = self.tree.find(OsStr::from_bytes(&change.path)).await?;
+        Ok(found.filter(|attr| attr.kind == FileKind::File).map(|attr| attr.size))
+    }
+
     /// The place to resume from, once the changes returned so far are processed.
     pub fn cursor(&self) -> FeedCursor {
         self.cursor
@@ -111,9 +150,36 @@ impl Watch {
 
     /// Waits for the next change, whose paths are absolute. Cancelling the call loses none.
     pub async fn next(&mut self) -> Result<Change, WatchError> {
+        loop {
+            match self.next_pending().await? {
+                Some(change) => return Ok(change),
+                None => self.load_page().await?,
+            }
+        }
+    }
+
+    /// Up to `limit` changes of one page, possibly none. A failed call can be repeated, but a cancelled one loses changes.
+    pub async fn next_batch(&mut self, limit: usize) -> Result<Vec<Change>, WatchError> {
+        self.skip_empty_page().await?;
+        let mut batch = Vec::new();
+        while batch.len() < limit {
+            match self.next_pending().await {
+                Ok(Some(change)) => batch.push(change),
+                Err(error) if batch.is_empty() => return Err(error),
+                // The next call meets a lasting error again.
+                Ok(None) | Err(_) => break,
+            }
+        }
+        Ok(batch)
+    }
+
+    async fn next_pending(&mut self) -> Result<Option<Change>, WatchError> {
         let mut change = loop {
             match self.pending.front_mut() {
-                None => self.load_page().await?,
+                None => {
+                    self.cursor = self.feed.after;
+                    return Ok(None);
+                }
                 Some(Pending::BecameShare) => {
                     return Err(WatchError::BecameShare(printable(&join(&self.root, &self.feed.path))));
                 }
@@ -144,7 +210,7 @@ impl Watch {
         self.cursor = change.cursor;
         change.path = join(&self.root, &change.path);
         change.from = change.from.map(|from| join(&self.root, &from));
-        Ok(change)
+        Ok(Some(change))
     }
 
     /// Waits for a page if none is pending. If the page has nothing to report, returns the cursor after it.

@@ -15,6 +15,7 @@ pub use load::READ_AHEAD_BYTES;
 pub use rate::LinkRate;
 
 use crate::context::{Context, Extent};
+use crate::metrics::MemoryCacheStatus;
 use blocks::Blocks;
 use bytes::Bytes;
 use heads::Heads;
@@ -80,6 +81,10 @@ impl Chunks {
     /// The size of the memory cache.
     pub fn capacity_bytes(&self) -> usize {
         self.blocks.limit()
+    }
+
+    pub fn cache_status(&self) -> MemoryCacheStatus {
+        self.blocks.reads.status(self.capacity_bytes())
     }
 
     /// Whether a file of this size is too large to keep after sequential access.

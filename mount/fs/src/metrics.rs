@@ -1,5 +1,32 @@
-//! The Prometheus metric of the memory cache.
+//! The hits and misses of the memory cache, for Prometheus and `kfs status`.
 
 use proto::metrics::Counter;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-pub static CACHE: Counter = Counter::new("kfs_mount_cache_reads_total", "result", "Chunk reads from the memory cache.");
+static CACHE: Counter = Counter::new("kfs_mount_cache_reads_total", "result", "Chunk reads from the memory cache.");
+
+#[derive(Default)]
+pub struct CacheReads {
+    hits: AtomicU64,
+    misses: AtomicU64,
+}
+
+#[derive(serde::Serialize)]
+pub struct MemoryCacheStatus {
+    hits: u64,
+    misses: u64,
+    max_bytes: usize,
+}
+
+impl CacheReads {
+    pub fn count(&self, is_hit: bool) {
+        let (label, count) = if is_hit { ("hit", &self.hits) } else { ("miss", &self.misses) };
+        CACHE.add(label, 1);
+        count.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub fn status(&self, max_bytes: usize) -> MemoryCacheStatus {
+        let [hits, misses] = [&self.hits, &self.misses].map(|count| count.load(Ordering::Relaxed));
+        MemoryCacheStatus { hits, misses, max_bytes }
+    }
+}

@@ -79,13 +79,22 @@ fn with_location(
     work: impl AsyncFnOnce(&Tree, &[OsString]) -> Result<()>,
     clean_up: impl AsyncFnOnce(),
 ) -> Result<()> {
-    let work = async |home: &Tree| work(home, &location.remote_paths(home, &Terminal::default()).await?).await;
+    let work = async |home: &Tree| {
+        let paths = location.remote_paths(home, &Terminal::default()).await?;
+        explained(home, work(home, &paths).await).await
+    };
     let _mount = location.hold_mount();
     with_connection(location.connect()?, work, async |home| {
         clean_up().await;
         home.close().await;
     })
     .map_err(|error| location.explain(error))
+}
+
+/// Applies [`Tree::explain_refusal`] to a command's result.
+pub async fn explained(home: &Tree, result: Result<()>) -> Result<()> {
+    let Err(error) = result else { return Ok(()) };
+    Err(Box::pin(home.explain_refusal(error)).await)
 }
 
 /// Exits the process 5 s after a signal, because a command that is blocked on a pipe or a local disk cannot handle it.
@@ -114,7 +123,11 @@ pub fn with_uploads(config: &Config, work: impl AsyncFnOnce(&Remote, &Uploaders)
         remote.close().await;
         has_lost_changes = clients.iter().any(|client| client.lost_changes() > 0);
     };
-    with_connection(log_in_with(config)?, async |remote| work(remote, &uploaders).await, close)?;
+    with_connection(
+        log_in_with(config)?,
+        async |remote: &Remote| explained(remote, work(remote, &uploaders).await).await,
+        close,
+    )?;
     anyhow::ensure!(!has_lost_changes, "Kafka lost a part of the upload, and its replay failed; repeat the command");
     Ok(())
 }

@@ -1,43 +1,62 @@
-//! `kfs ls`, `stat` and `du`: print metadata as text or JSON.
+//! `kfs ls` and `stat`: print metadata as text or JSON.
 
-use super::terminal::Terminal;
 use base64::prelude::{BASE64_STANDARD, Engine};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use indicatif::{BinaryBytes, ProgressBar};
 use kfs_client::connect::Access;
 use kfs_engines::remote::place::{Place, shown_mode};
-use kfs_engines::remote::{Tree, Usage, is_moved, names};
-use kfs_engines::report::{Reporter, Work};
-use kfs_sys::text::printable;
-use proto::message::{Attr, FileKind, Listed, Owner};
+use kfs_engines::remote::{Entry, RemoteError, Tree, Visited, is_moved, join, names, walk};
+use kfs_sys::text::{printable, shown};
+use proto::message::{Attr, FileKind, Owner};
 use proto::{Ino, Time, outln};
 use serde_json::json;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
+const VIRTUAL_INO: Ino = Ino(0);
+const LINKS_IN_FLIGHT: usize = 64;
+
 #[derive(clap::Args)]
 pub(super) struct LsArgs {
     #[command(flatten)]
     pub access: Access,
-    /// Show each entry's mode, links, owner, size and time.
-    #[arg(short, long)]
-    pub long: bool,
-    /// Print one JSON object per line.
-    #[arg(long)]
-    pub json: bool,
+    #[command(flatten)]
+    pub format: Format,
     /// List deleted names that `kfs undelete` can bring back.
-    #[arg(long, conflicts_with = "at")]
+    #[arg(long, conflicts_with_all = ["at", "recursive"])]
     pub deleted: bool,
     /// With --deleted: show the user and device that deleted each name.
     #[arg(long, requires = "deleted", conflicts_with = "at")]
     pub author: bool,
-    /// The remote path.
+    /// Remote paths or patterns.
     /// [default: /; with --at or --deleted in a mount or synced folder, the working directory]
-    pub path: Option<OsString>,
+    pub paths: Vec<OsString>,
 }
 
 impl LsArgs {
-    pub fn path(&self) -> &OsStr {
-        self.path.as_deref().unwrap_or(OsStr::new("/"))
+    /// A lone `-h` prints help, as in every other command.
+    pub fn asks_for_help(&self) -> bool {
+        matches!(self.format, Format { human_readable: true, long: false, all: false, recursive: false, .. })
     }
+}
+
+#[derive(Clone, Copy, Default, clap::Args)]
+pub(super) struct Format {
+    /// Show each entry's mode, links, owner, size and time.
+    #[arg(short, long)]
+    pub long: bool,
+    /// With -l: show sizes with units.
+    #[arg(short, long)]
+    pub human_readable: bool,
+    /// Also list what an interrupted `kfs share` has left. Other dot files are always listed.
+    #[arg(short, long)]
+    pub all: bool,
+    /// List subdirectories and shared folders too.
+    #[arg(short = 'R', long)]
+    pub recursive: bool,
+    /// Print one JSON object per line.
+    #[arg(long)]
+    pub json: bool,
 }
 
 #[derive(clap::Args)]
@@ -47,96 +66,136 @@ pub(super) struct StatArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
-    /// Remote paths.
+    /// Remote paths or patterns.
     #[arg(required = true)]
     pub paths: Vec<OsString>,
 }
 
-#[derive(clap::Args)]
-pub(super) struct DuArgs {
-    #[command(flatten)]
-    pub access: Access,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
-    /// The remote path.
-    #[arg(default_value = "/")]
-    pub path: OsString,
+/// A name or path to print.
+type Row = (Vec<u8>, Attr);
+
+/// Where the rows of one path come from.
+enum Listing {
+    File(Attr),
+    /// The rows that lead to shares, and the stored directory if there is one.
+    Directory(Vec<Row>, Option<(Tree, Ino)>),
 }
 
-pub(super) async fn ls(remote: &Tree, args: &LsArgs) -> anyhow::Result<()> {
-    let show = |name: &[u8], attr: &Attr| {
-        let printed = if args.json {
-            outln!("{}", to_json(name, attr))
-        } else if args.long {
-            outln!("{}", long_line(name, attr))
-        } else {
-            outln!("{}", printable(name))
-        };
-        printed.map_err(anyhow::Error::from)
-    };
-    let names = names(args.path())?;
-    let remote = match remote.place(args.path(), &names).await? {
-        Place::Directory(entries) => {
-            let attr = virtual_dir(remote.resolve(OsStr::new("/")).await?);
-            return entries.iter().try_for_each(|name| show(name, &attr));
-        }
-        place => remote.enter_place(args.path(), place).await?,
-    };
-    let attr = remote.resolve(args.path()).await?;
-    if attr.kind != FileKind::Dir {
-        return show(args.path().as_bytes(), &attr);
+pub(super) async fn ls(tree: &Tree, paths: &[OsString], format: Format) -> anyhow::Result<()> {
+    if let ([path], false) = (paths, format.recursive) {
+        return list_one(tree, path, format).await;
     }
+    // The output has a heading if it is a directory's.
+    let visit = |(path, known): (OsString, Option<(Tree, Ino)>)| async move {
+        let listing = if known.is_some() { Listing::Directory(Vec::new(), known) } else { open(tree, &path).await? };
+        let (mut rows, dir) = match listing {
+            // This is a link to a share that is gone, and its directory has listed it.
+            Listing::File(Attr { kind: FileKind::Symlink, .. }) if !paths.contains(&path) => {
+                return Ok(Visited::leaf(None));
+            }
+            Listing::File(attr) => return Ok(Visited::leaf(Some((None, vec![(path.into_encoded_bytes(), attr)])))),
+            Listing::Directory(rows, dir) => (rows, dir),
+        };
+        if let Some((tree, ino)) = &dir {
+            match tree.scan(*ino, |entry| rows.push((entry.name.as_bytes().to_vec(), entry.attr))).await {
+                // It was removed after it was found.
+                Err(RemoteError::NotFound { .. }) => return Ok(Visited::leaf(None)),
+                scanned => scanned?,
+            }
+        }
+        rows.retain(|(name, _)| format.all || !is_moved(name));
+        rows.sort_by(|a, b| a.0.cmp(&b.0));
+        let is_share_link = async |(_, attr): &Row| anyhow::Ok(format.recursive && tree.is_share_link(attr).await?);
+        let links: Vec<bool> = stream::iter(&rows).map(&is_share_link).buffered(LINKS_IN_FLIGHT).try_collect().await?;
+        let mut children = Vec::new();
+        for ((name, attr), is_link) in rows.iter().zip(links) {
+            if is_link || format.recursive && attr.kind == FileKind::Dir {
+                let stored = dir.as_ref().filter(|_| !is_link && attr.ino != VIRTUAL_INO);
+                children.push((join(&path, OsStr::from_bytes(name)), stored.map(|(tree, _)| (tree.clone(), attr.ino))));
+            }
+        }
+        anyhow::Ok(Visited { output: Some((Some(path), rows)), children })
+    };
+    let mut had_heading: Option<bool> = None;
+    let emit = |(dir, rows): (Option<OsString>, Vec<Row>)| {
+        if !format.json && had_heading.replace(dir.is_some()).is_some_and(|had| had || dir.is_some()) {
+            outln!("")?;
+        }
+        if let Some(dir) = dir.as_ref().filter(|_| !format.json) {
+            outln!("{}:", shown(dir))?;
+        }
+        rows.iter().try_for_each(|(name, attr)| match &dir {
+            Some(dir) if format.json => format.print(join(dir, OsStr::from_bytes(name)).as_bytes(), attr),
+            _ => format.print(name, attr),
+        })
+    };
+    walk(paths.iter().map(|path| (path.clone(), None)).collect(), &ProgressBar::hidden(), visit, emit).await
+}
+
+async fn list_one(tree: &Tree, path: &OsStr, format: Format) -> anyhow::Result<()> {
     // Listings up to this size are sorted. Larger ones are streamed, to bound memory.
     const SORTED_ENTRIES: usize = 100_000;
-    let mut buffered = Vec::new();
-    if names.is_empty()
-        && let Some(name) = remote.shares_entry().await?
-    {
-        buffered.push(Listed { name, attr: virtual_dir(attr.clone()), target: None });
-    }
-    let mut streaming = false;
-    remote
-        .each_entry(attr.ino, |entry| {
-            if is_moved(entry.name.as_bytes()) {
-                return Ok(());
+    let (mut rows, dir) = match open(tree, path).await? {
+        Listing::File(attr) => return format.print(path.as_bytes(), &attr),
+        Listing::Directory(rows, dir) => (rows, dir),
+    };
+    if let Some((tree, ino)) = dir {
+        let mut is_streaming = false;
+        tree.each_entry(ino, |entry| {
+            if format.all || !is_moved(entry.name.as_bytes()) {
+                rows.push((entry.name.as_bytes().to_vec(), entry.attr));
             }
-            if streaming {
-                return show(entry.name.as_bytes(), &entry.attr);
-            }
-            buffered.push(entry);
-            if buffered.len() > SORTED_ENTRIES {
-                streaming = true;
-                return buffered.drain(..).try_for_each(|entry| show(entry.name.as_bytes(), &entry.attr));
-            }
-            Ok(())
+            is_streaming |= rows.len() > SORTED_ENTRIES;
+            if is_streaming { rows.drain(..).try_for_each(|(name, attr)| format.print(&name, &attr)) } else { Ok(()) }
         })
         .await?;
-    buffered.sort_by(|a, b| a.name.cmp(&b.name));
-    buffered.iter().try_for_each(|entry| show(entry.name.as_bytes(), &entry.attr))
+    }
+    rows.sort_by(|a, b| a.0.cmp(&b.0));
+    rows.iter().try_for_each(|(name, attr)| format.print(name, attr))
+}
+
+async fn open(tree: &Tree, path: &OsStr) -> Result<Listing, RemoteError> {
+    let names = names(path)?;
+    let tree = match tree.place(path, &names).await? {
+        Place::Directory(entries) => {
+            let attr = virtual_dir(tree.resolve(OsStr::new("/")).await?);
+            return Ok(Listing::Directory(entries.into_iter().map(|name| (name, attr.clone())).collect(), None));
+        }
+        place => tree.enter_place(path, place).await?,
+    };
+    let attr = tree.resolve(path).await?;
+    if attr.kind != FileKind::Dir {
+        return Ok(Listing::File(attr));
+    }
+    let shares = if names.is_empty() { tree.shares_entry().await? } else { None };
+    let rows = Vec::from_iter(shares.map(|name| (name.as_bytes().to_vec(), virtual_dir(attr.clone()))));
+    Ok(Listing::Directory(rows, Some((tree, attr.ino))))
+}
+
+impl Format {
+    fn print(self, name: &[u8], attr: &Attr) -> anyhow::Result<()> {
+        let line = match self {
+            Format { json: true, .. } => to_json(name, attr).to_string(),
+            Format { long: true, .. } => long_line(name, attr, self),
+            _ => printable(name),
+        };
+        Ok(outln!("{line}")?)
+    }
 }
 
 /// The attributes shown for `/Shared` and the entries that lead to a share.
 fn virtual_dir(root: Attr) -> Attr {
-    Attr { ino: Ino(0), mode: 0o755, nlink: 1, ..root }
+    Attr { ino: VIRTUAL_INO, mode: 0o755, nlink: 1, ..root }
 }
 
 /// Prints a listing for the VIEW command of `kfs shell`.
 pub(super) async fn print(remote: &Tree, path: &OsStr, long: bool) -> anyhow::Result<()> {
-    let args = LsArgs {
-        access: Access::default(),
-        long,
-        json: false,
-        deleted: false,
-        author: false,
-        path: Some(path.to_owned()),
-    };
-    ls(remote, &args).await
+    list_one(remote, path, Format { long, ..Format::default() }).await
 }
 
-pub(super) async fn stat(remote: &Tree, args: &StatArgs) -> anyhow::Result<()> {
-    for path in &args.paths {
-        let attr = remote.enter(path).await?.resolve(path).await?;
+pub(super) async fn stat(tree: &Tree, paths: &[OsString], args: &StatArgs) -> anyhow::Result<()> {
+    let mut entries = std::pin::pin!(tree.open_all(paths));
+    while let Some(Entry { path, attr, .. }) = entries.try_next().await? {
         if args.json {
             outln!("{}", to_json(path.as_bytes(), &attr))?;
             continue;
@@ -149,26 +208,6 @@ pub(super) async fn stat(remote: &Tree, args: &StatArgs) -> anyhow::Result<()> {
         outln!("Modify: {}", format_utc(attr.mtime))?;
         outln!("Change: {}", format_utc(attr.ctime))?;
         outln!("Version: {}", attr.version)?;
-    }
-    Ok(())
-}
-
-pub(super) async fn du(remote: &Tree, args: &DuArgs) -> anyhow::Result<()> {
-    let remote = remote.enter(&args.path).await?;
-    let top = remote.resolve(&args.path).await?;
-    let usage = Usage::measure(&remote, &top, &Terminal::default().progress(Work::Entries("listing"))).await?;
-    for share in usage.omitted_shares(&remote).await? {
-        proto::errln!("kfs: the total leaves out the linked share {share}; run `kfs du` on that path");
-    }
-    let (bytes, files, dirs) = (usage.bytes(), usage.files(), usage.directories);
-    if args.json {
-        outln!("{}", json!({ "bytes": bytes, "files": files, "directories": dirs }))?;
-    } else {
-        outln!(
-            "{} in {files} files and {dirs} directories: {}",
-            indicatif::BinaryBytes(bytes),
-            printable(args.path.as_bytes())
-        )?;
     }
     Ok(())
 }
@@ -192,7 +231,7 @@ fn owner(owner: Owner) -> String {
     }
 }
 
-pub(super) fn long_line(name: &[u8], attr: &Attr) -> String {
+pub(super) fn long_line(name: &[u8], attr: &Attr, format: Format) -> String {
     let kind = match attr.kind {
         FileKind::File => '-',
         FileKind::Dir => 'd',
@@ -208,7 +247,7 @@ pub(super) fn long_line(name: &[u8], attr: &Attr) -> String {
         attr.nlink,
         owner(attr.uid),
         owner(attr.gid),
-        attr.size,
+        if format.human_readable { BinaryBytes(attr.size).to_string() } else { attr.size.to_string() },
         format_utc(attr.mtime),
         printable(name)
     )

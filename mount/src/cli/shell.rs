@@ -1,207 +1,207 @@
-//! `kfs shell`: runs one command per line, from a terminal or a script. A failed command prints its error, and the
-//! shell continues. A command affects only the files that it names.
+//! `kfs shell`: runs one command per line, from a terminal or a script. A command affects only the files that it names.
+//!
+//! A failed command prints its error, and the shell continues. Only a failed `cd` ends a script or a paste, because the
+//! later lines would run in the wrong directory.
 
-use super::connection::check_paths;
+mod input;
+mod paths;
+pub(super) mod syntax;
+
+use super::connection::{check_paths, explained, with_uploads};
 use super::list;
+use super::read::WithAt;
 use super::terminal::Terminal;
+use super::transfer::{download, split_target, upload};
+use crate::location::looks_local;
 use crate::location::spelling::Intent;
-use anyhow::Context;
-use kfs_client::connect::Access;
-use kfs_engines::remote::{Remote, RemoteError};
-use kfs_engines::transfer::{self, Uploaders};
+use anyhow::{Context, Result, bail, ensure};
+use indicatif::ProgressBar;
+use input::Input;
+use kfs_client::connect::{Access, load_config};
+use kfs_engines::history::when::Moment;
+use kfs_engines::history::{glob, past};
+use kfs_engines::remote::{Remote, RemoteError, Tree};
+use kfs_engines::transfer::{self, STANDARD, Uploaders};
+use kfs_sys::text::shown;
+use paths::{WorkingDir, ends_with_dots, expand_home, expand_local};
+use proto::config::Config;
+use proto::message::FileKind;
 use proto::outln;
 use proto::print::PrintError;
-use std::ffi::OsString;
-use std::io::{BufRead, IsTerminal, Write};
+use std::ffi::{OsStr, OsString};
+use std::io::IsTerminal;
 use std::path::Path;
 use std::slice::from_ref;
+use syntax::{Command, Line, LsArgs, PlainCommand, TransferArgs};
 
 #[derive(clap::Args)]
+#[command(
+    after_help = "The shell takes ls, cd, pwd, get, put, help and quit, and UPLOAD, DOWNLOAD, DELETE, VIEW and EXIT."
+)]
 pub(super) struct ShellArgs {
     #[command(flatten)]
-    pub access: Access,
+    access: Access,
 }
 
-const COMMANDS: &str = "UPLOAD file [name], DOWNLOAD name [file], DELETE name, VIEW [name], EXIT";
-
-/// A parsed input line.
-#[derive(Debug, PartialEq, Eq)]
-enum Line {
-    Nothing,
-    Upload { file: OsString, name: OsString },
-    Download { name: OsString, file: Option<OsString> },
-    Delete { name: OsString },
-    View { name: OsString },
-    Exit,
+pub(super) fn run(args: &ShellArgs) -> Result<()> {
+    let config = &load_config(&args.access.options())?;
+    with_uploads(config, async |remote, uploaders| {
+        Shell { remote, uploaders, config, dir: WorkingDir::default() }.run().await
+    })
 }
 
-/// Runs commands until EXIT or the end of the input. If stdin is not a terminal, fails at the end if any command
-/// failed.
-pub(super) async fn run(remote: &Remote, uploaders: &Uploaders) -> anyhow::Result<()> {
-    let prompt = std::io::stdin().is_terminal();
-    let mut failed = 0_u32;
-    loop {
-        if prompt {
-            let mut out = std::io::stdout();
-            write!(out, "kfs> ").and_then(|()| out.flush())?;
+struct Shell<'a> {
+    remote: &'a Remote,
+    uploaders: &'a Uploaders,
+    config: &'a Config,
+    dir: WorkingDir,
+}
+
+impl Shell<'_> {
+    /// Runs commands until `quit` or the end of the input. A script fails at its end if any command failed.
+    async fn run(mut self) -> Result<()> {
+        let is_interactive = std::io::stdin().is_terminal();
+        let (mut input, mut failed) = (Input::open()?, 0_u32);
+        'input: while let Some(lines) = input.read(self.dir.prompt()).await? {
+            for line in lines.split(|byte| *byte == b'\n') {
+                let done = match syntax::parse(line) {
+                    Ok(Line::Nothing) => continue,
+                    Ok(Line::Command(Command::Quit)) => break 'input,
+                    Ok(Line::Help(text)) => outln!("{text}").map_err(anyhow::Error::from),
+                    Ok(Line::Command(command)) => Box::pin(self.execute(command)).await,
+                    Ok(Line::Plain(command)) => Box::pin(self.execute_plain(command)).await,
+                    Err(reason) => Err(anyhow::anyhow!(reason)),
+                };
+                // A closed stdout does not count as a failed command.
+                if let Err(error) = explained(self.remote, done).await
+                    && !matches!(error.downcast_ref(), Some(PrintError::Closed))
+                {
+                    failed += 1;
+                    proto::errln!("{error:#}");
+                    if syntax::command_name(line) == "cd" {
+                        ensure!(is_interactive, "cd failed, so the rest of the script did not run");
+                        if input::discard_typed_ahead() || lines.trim_ascii_end().contains(&b'\n') {
+                            proto::errln!("cd failed, so the lines after it did not run");
+                        }
+                        break;
+                    }
+                }
+            }
         }
-        // Reads on another thread, so that the session keeps renewing its lease.
-        let read = tokio::task::spawn_blocking(|| {
-            let mut line = Vec::new();
-            std::io::stdin().lock().read_until(b'\n', &mut line).map(|bytes| (bytes, line))
-        });
-        let (bytes, line) = read.await??;
-        if bytes == 0 {
-            break;
-        }
-        let done = match parse(&String::from_utf8_lossy(&line)) {
-            Ok(Line::Exit) => break,
-            Ok(line) => execute(remote, uploaders, line).await,
-            Err(reason) => Err(anyhow::anyhow!(reason)),
-        };
-        // A closed stdout does not count as a failed command.
-        if let Err(error) = done
-            && !matches!(error.downcast_ref(), Some(PrintError::Closed))
-        {
-            failed += 1;
-            proto::errln!("{error:#}");
+        ensure!(is_interactive || failed == 0, "{failed} of the shell's commands failed");
+        Ok(())
+    }
+
+    async fn execute(&mut self, command: Command) -> Result<()> {
+        match command {
+            Command::Quit => Ok(()),
+            Command::Pwd => Ok(outln!("{}", shown(self.dir.path()))?),
+            Command::Cd { dir } => self.cd(&dir).await,
+            Command::Put(args) => self.put(&args).await,
+            Command::Ls(WithAt { args: LsArgs { format, paths }, at }) => {
+                let paths = if paths.is_empty() { vec![self.dir.path().into()] } else { paths };
+                let (tree, paths) = self.find(&paths, at).await?;
+                list::ls(&tree, &paths, format).await
+            }
+            Command::Get(WithAt { args: TransferArgs { flags, paths }, at }) => {
+                flags.check_paths(&paths)?;
+                let (sources, to) = split_target(&paths, ".".as_ref());
+                let (tree, sources) = self.find(sources, at).await?;
+                download(&tree, &flags, &sources, &expand_home(to), Some(self.config)).await
+            }
         }
     }
-    anyhow::ensure!(prompt || failed == 0, "{failed} of the shell's commands failed");
-    Ok(())
-}
 
-async fn execute(remote: &Remote, uploaders: &Uploaders, line: Line) -> anyhow::Result<()> {
-    match &line {
-        Line::Nothing | Line::Exit => {}
-        Line::Upload { file, name } if Path::new(file).ends_with(name) => {
-            check_paths(remote, from_ref(name), Intent::Create).await?
+    async fn cd(&mut self, path: &OsStr) -> Result<()> {
+        // Checked like a change, because it decides what later changes apply to.
+        let dir = self.dir.join(&self.checked(path, Intent::Change).await?);
+        match self.remote.kind_at(dir.path().as_os_str()).await? {
+            Some(FileKind::Dir) => self.dir = dir,
+            Some(_) => bail!("cd: {} is not a directory", shown(dir.path())),
+            None => bail!("cd: there is no remote directory {}", shown(dir.path())),
         }
-        Line::Upload { name, .. } | Line::Delete { name } => {
-            check_paths(remote, from_ref(name), Intent::Change).await?
-        }
-        Line::Download { name, .. } | Line::View { name } => check_paths(remote, from_ref(name), Intent::Read).await?,
+        Ok(())
     }
-    match line {
-        Line::Nothing | Line::Exit => Ok(()),
-        Line::Upload { file, name } => {
-            let file = Path::new(&file);
-            anyhow::ensure!(file.exists(), "UPLOAD: there is no local file {}", file.display());
-            transfer::put_one(&remote.enter(&name).await?, uploaders, file, &name, &Terminal::new(true)).await?;
-            outln!("uploaded {} as {}", file.display(), name.display())?;
-            Ok(())
+
+    async fn put(&self, TransferArgs { flags, paths }: &TransferArgs) -> Result<()> {
+        flags.check_paths(paths)?;
+        let here = if self.dir.path() == Path::new("/") && !looks_local(".".as_ref()) { "/" } else { "." };
+        let (patterns, to) = split_target(paths, here.as_ref());
+        let sources = patterns.iter().map(|path| expand_local(path)).collect::<Result<Vec<_>>>()?.concat();
+        ensure!(
+            sources.iter().all(|source| source != STANDARD),
+            "put: standard input holds the shell's commands; start a local path with ./ for a file named -"
+        );
+        let to = self.checked(to, Intent::Change).await?;
+        upload(self.remote, self.uploaders, flags, &sources, &to, Some(self.config)).await
+    }
+
+    /// The tree as it is now or at a moment, and the paths in it that match.
+    async fn find(&self, patterns: &[OsString], at: Option<Moment>) -> Result<(Tree, Vec<OsString>)> {
+        let home: &Tree = self.remote;
+        let patterns = Vec::from_iter(patterns.iter().map(|path| self.dir.resolve(path)));
+        check_paths(home, &patterns, Intent::Read).await?;
+        let Some(at) = at else { return Ok((home.clone(), home.expand(&patterns).await?)) };
+        let paths = glob::expand(home, &patterns, &[Some(&at)]).await?;
+        Ok((past::enter(home, &paths, &at, &Terminal::default()).await?, paths))
+    }
+
+    async fn execute_plain(&self, command: PlainCommand) -> Result<()> {
+        let Shell { remote, uploaders, .. } = *self;
+        match command {
+            PlainCommand::Upload { file, name } => {
+                let file = Path::new(&file);
+                let name =
+                    self.checked(&name, if file.ends_with(&name) { Intent::Create } else { Intent::Change }).await?;
+                ensure!(file.exists(), "UPLOAD: there is no local file {}", shown(file));
+                transfer::put_one(&remote.enter(&name).await?, uploaders, file, &name, &Terminal::new(true)).await?;
+                outln!("uploaded {} as {}", file.display(), name.display())?;
+                Ok(())
+            }
+            PlainCommand::Download { name, file } => {
+                let name = self.checked(&name, Intent::Read).await?;
+                let remote = &explain_error("DOWNLOAD", remote.enter(&name).await)?;
+                explain_error("DOWNLOAD", remote.resolve(&name).await)?;
+                // Follow a local symlink only if the user named it. Otherwise it may come from an earlier download.
+                let (target, file) = match &file {
+                    Some(file) => (transfer::followed(Path::new(file)), file.as_os_str()),
+                    None => (".".into(), Path::new(&name).file_name().context("DOWNLOAD: invalid file name")?),
+                };
+                transfer::get_one(remote, &name, &target, &Terminal::new(true)).await?;
+                outln!("downloaded {} to {}", name.display(), file.display())?;
+                Ok(())
+            }
+            PlainCommand::Delete { name } => {
+                ensure!(!ends_with_dots(&name), "DELETE: `.` and `..` cannot be removed; give the name");
+                let name = self.checked(&name, Intent::Change).await?;
+                let remote = explain_error("DELETE", remote.enter_parent(&name).await)?;
+                explain_error("DELETE", remote.resolve(&name).await)?;
+                let on_share_link =
+                    |share| proto::errln!("DELETE: removed only the link to {share}, not its files or members");
+                remote.remove_with_progress(&name, false, &ProgressBar::hidden(), &on_share_link).await?;
+                outln!("deleted {}", name.display())?;
+                Ok(())
+            }
+            PlainCommand::View { name } => {
+                let name = self.checked(name.as_deref().unwrap_or(self.dir.path().as_os_str()), Intent::Read).await?;
+                list::print(remote, &name, true).await.or_else(|error| explain_error("VIEW", Err(error.downcast()?)))
+            }
         }
-        Line::Download { name, file } => {
-            let remote = &explain_error("DOWNLOAD", remote.enter(&name).await)?;
-            explain_error("DOWNLOAD", remote.resolve(&name).await)?;
-            // Follow a local symlink only if the user named it. Otherwise it may come from an earlier download.
-            let (target, file) = match &file {
-                Some(file) => (transfer::followed(Path::new(file)), file.as_os_str()),
-                None => (".".into(), Path::new(&name).file_name().context("DOWNLOAD: invalid file name")?),
-            };
-            transfer::get_one(remote, &name, &target, &Terminal::new(true)).await?;
-            outln!("downloaded {} to {}", name.display(), file.display())?;
-            Ok(())
-        }
-        Line::Delete { name } => {
-            let remote = explain_error("DELETE", remote.enter_parent(&name).await)?;
-            explain_error("DELETE", remote.resolve(&name).await)?;
-            remote.remove(&name, false).await?;
-            outln!("deleted {}", name.display())?;
-            Ok(())
-        }
-        Line::View { name } => {
-            list::print(remote, &name, true).await.or_else(|error| explain_error("VIEW", Err(error.downcast()?)))
-        }
+    }
+
+    /// The remote path for an argument, unless it is ambiguous.
+    async fn checked(&self, path: &OsStr, intent: Intent) -> Result<OsString> {
+        let path = self.dir.resolve(path);
+        check_paths(self.remote, from_ref(&path), intent).await?;
+        Ok(path)
     }
 }
 
 /// Rewords "not found" and "not permitted" for the shell, and adds the command's name to any error.
-fn explain_error<T>(command: &str, found: Result<T, RemoteError>) -> anyhow::Result<T> {
+fn explain_error<T>(command: &str, found: Result<T, RemoteError>) -> Result<T> {
     found.map_err(|error| match error {
         RemoteError::NotFound { path } => anyhow::anyhow!("{command}: there is no remote file {path}"),
         RemoteError::NotPermitted { path } => anyhow::anyhow!("{command}: no permission for {path}"),
         other => anyhow::Error::from(other).context(command.to_owned()),
     })
-}
-
-/// Whitespace separates words, except inside double quotes.
-fn parse(line: &str) -> Result<Line, String> {
-    let words = words(line)?;
-    let mut words = words.into_iter();
-    let Some(command) = words.next() else {
-        return Ok(Line::Nothing);
-    };
-    let command = command.to_uppercase();
-    let mut args: Vec<OsString> = words.map(OsString::from).collect();
-    let allowed = match command.as_str() {
-        "UPLOAD" | "DOWNLOAD" => 1..=2,
-        "DELETE" => 1..=1,
-        "VIEW" => 0..=1,
-        "EXIT" => 0..=0,
-        _ => return Err(format!("unknown command {command}; the commands are {COMMANDS}")),
-    };
-    if !allowed.contains(&args.len()) {
-        return Err(format!("wrong arguments for {command}; the commands are {COMMANDS}"));
-    }
-    let second = (args.len() == 2).then(|| args.remove(1));
-    let first = args.pop();
-    Ok(match (command.as_str(), first) {
-        ("UPLOAD", Some(file)) => {
-            let name = second.or_else(|| Path::new(&file).file_name().map(OsString::from));
-            let name = name.ok_or_else(|| "UPLOAD: invalid file name".to_owned())?;
-            Line::Upload { file, name }
-        }
-        ("DOWNLOAD", Some(name)) => Line::Download { name, file: second },
-        ("DELETE", Some(name)) => Line::Delete { name },
-        ("VIEW", name) => Line::View { name: name.unwrap_or_else(|| "/".into()) },
-        _ => Line::Exit,
-    })
-}
-
-fn words(line: &str) -> Result<Vec<String>, String> {
-    let mut words = Vec::new();
-    let mut word: Option<String> = None;
-    let mut quoted = false;
-    for c in line.chars() {
-        match c {
-            '"' => {
-                quoted = !quoted;
-                word.get_or_insert_default();
-            }
-            c if c.is_whitespace() && !quoted => words.extend(word.take()),
-            c => word.get_or_insert_default().push(c),
-        }
-    }
-    if quoted {
-        return Err("a double quote is not closed".to_owned());
-    }
-    words.extend(word);
-    Ok(words)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn commands_are_read_with_quotes_and_defaults() {
-        assert_eq!(parse("  \n"), Ok(Line::Nothing));
-        assert_eq!(
-            parse("upload \"/tmp/a b.txt\""),
-            Ok(Line::Upload { file: "/tmp/a b.txt".into(), name: "a b.txt".into() })
-        );
-        assert_eq!(parse("DOWNLOAD x/y z"), Ok(Line::Download { name: "x/y".into(), file: Some("z".into()) }));
-        assert_eq!(parse("View"), Ok(Line::View { name: "/".into() }));
-        assert_eq!(parse("exit\n"), Ok(Line::Exit));
-    }
-
-    #[test]
-    fn invalid_lines_get_a_usage_error() {
-        assert!(parse("FETCH x").unwrap_err().contains("unknown command FETCH"));
-        assert!(parse("DELETE").unwrap_err().contains("DELETE name"));
-        assert!(parse("DELETE a b").is_err());
-        assert!(parse("UPLOAD \"a").unwrap_err().contains("quote"));
-        assert!(parse("UPLOAD /").is_err());
-    }
 }

@@ -5,9 +5,11 @@ use crate::location::Origin;
 use crate::program::{MOUNT_RETRY_INTERVAL, journal_dir};
 use anyhow::Context;
 use kfs_client::conflicts::{Conflicts, ListedConflict};
+use kfs_client::speed::Speed;
 use kfs_client::{set_aside, unheld_journals};
 use kfs_sys::control::waiting::{self, WaitingMount};
 use kfs_sys::control::{self, Connection};
+use kfs_sys::rate::Rate;
 use proto::Time;
 use proto::outln;
 use proto::print::PrintError;
@@ -189,7 +191,20 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
     for user in status["used_by"].as_array().into_iter().flatten().filter_map(Value::as_str) {
         lines.push(format!("  used by {user}"));
     }
+    lines.extend(speed_lines(&status).iter().map(|line| format!("  {line}")));
     Ok(lines.join("\n"))
+}
+
+/// Mounts of 0.1.2 and earlier do not report their speed.
+fn speed_lines(status: &Value) -> Vec<String> {
+    let Ok(speed) = Speed::deserialize(&status["speed"]) else { return Vec::new() };
+    let mut lines = Vec::from(speed.lines(Rate::deserialize(&status["bwlimit"]).unwrap_or_default()));
+    let [hits, misses, max_bytes] =
+        ["hits", "misses", "max_bytes"].map(|key| status["memory_cache"][key].as_u64().unwrap_or(0));
+    let (reads, size) = (hits + misses, indicatif::BinaryBytes(max_bytes));
+    let percent = (100 * hits).checked_div(reads).map(|percent| format!(" ({percent}%)")).unwrap_or_default();
+    lines.push(format!("memory cache: {hits} hits in {reads} reads{percent}; holds up to {size}"));
+    lines
 }
 
 fn connection_line(status: &Value) -> String {

@@ -1,7 +1,11 @@
 //! `kfs watch`: prints the change feed.
 
+mod publish;
+
 use super::author;
+use super::connection::with_paths;
 use super::list::kind_name;
+use crate::location::spelling::Intent;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use kfs_client::connect::Access;
 use kfs_engines::history::when::local_time;
@@ -12,6 +16,7 @@ use proto::message::{Change, ChangeKind, FeedCursor};
 use proto::{errln, outln};
 use serde_json::json;
 use std::ffi::OsString;
+use std::slice::from_ref;
 
 #[derive(clap::Args)]
 pub(super) struct WatchArgs {
@@ -23,6 +28,12 @@ pub(super) struct WatchArgs {
     /// Print only finished files: closed after writing, uploaded, or moved here.
     #[arg(long)]
     closed: bool,
+    /// Write a JSON record per finished file to this Kafka topic, and resume after a restart. Brokers see the names.
+    #[arg(long, value_name = "TOPIC", requires = "closed")]
+    publish: Option<String>,
+    /// Publish all existing files whenever there is no usable cursor, as at the first start.
+    #[arg(long, requires_all = ["publish", "path"])]
+    rescan: bool,
     /// Print one JSON object per line.
     #[arg(long)]
     json: bool,
@@ -34,29 +45,33 @@ pub(super) struct WatchArgs {
     pub path: OsString,
 }
 
-pub(super) async fn run(home: &Remote, args: &WatchArgs) -> anyhow::Result<()> {
-    let select = if args.closed { Select::Finished } else { Select::All };
-    let mut watch =
-        Watch::open(&home.enter(&args.path).await?, &args.path, args.since, select).await.map_err(flatten)?;
-    if args.closed {
-        watch.stop_at_shares(home).await.map_err(flatten)?;
+pub(super) fn run(args: &WatchArgs) -> anyhow::Result<()> {
+    match &args.publish {
+        Some(topic) => publish::run(args, topic),
+        None => with_paths(&args.access, from_ref(&args.path), Intent::Read, async |home| print(home, args).await),
     }
+}
+
+async fn print(home: &Remote, args: &WatchArgs) -> anyhow::Result<()> {
+    let mut watch = open(home, args, args.since).await?;
     errln!("kfs: watching {} from cursor {}", shown(&args.path), watch.cursor());
     loop {
         match watch.next().await {
             Ok(change) => outln!("{}", format(&change, args))?,
-            Err(
-                error @ (WatchError::Expired(_)
-                | WatchError::Diverged(_)
-                | WatchError::BecameShare(_)
-                | WatchError::ShareMoved(_)),
-            ) => {
+            Err(error) if error.is_reset() => {
                 outln!("{}", if args.json { r#"{"kind":"reset"}"# } else { "reset" })?;
                 anyhow::bail!("{error}; watch again without --since, then rescan the files");
             }
             Err(error) => return Err(flatten(error)),
         }
     }
+}
+
+async fn open(home: &Remote, args: &WatchArgs, since: Option<FeedCursor>) -> anyhow::Result<Watch> {
+    let select = if args.closed { Select::Finished } else { Select::All };
+    let mut watch = Watch::open(&home.enter(&args.path).await?, &args.path, since, select).await.map_err(flatten)?;
+    watch.stop_at_shares(home).await.map_err(flatten)?;
+    Ok(watch)
 }
 
 /// Unwraps a `RemoteError`, so that the caller can recognise it and add advice.
@@ -68,7 +83,16 @@ fn flatten(error: WatchError) -> anyhow::Error {
 }
 
 fn format(change: &Change, args: &WatchArgs) -> String {
-    let kind = match change.kind {
+    if args.json {
+        return to_json(change).to_string();
+    }
+    let mut fields = Vec::from_iter(change.paths().map(printable));
+    fields.extend(args.author.then(|| author::label(change.author.as_ref())));
+    format!("{}\t{}\t{}\t{}", change.cursor, local_time(change.time), change_name(change.kind), fields.join("\t"))
+}
+
+fn change_name(kind: ChangeKind) -> &'static str {
+    match kind {
         ChangeKind::Create => "create",
         ChangeKind::Write => "write",
         ChangeKind::Attributes => "attributes",
@@ -77,13 +101,11 @@ fn format(change: &Change, args: &WatchArgs) -> String {
         ChangeKind::Exchange => "exchange",
         ChangeKind::Close => "close",
         _ => "rescan",
-    };
-    let (cursor, time) = (change.cursor.to_string(), local_time(change.time));
-    if !args.json {
-        let mut fields = Vec::from_iter(change.paths().map(printable));
-        fields.extend(args.author.then(|| author::label(change.author.as_ref())));
-        return format!("{cursor}\t{time}\t{kind}\t{}", fields.join("\t"));
     }
+}
+
+fn to_json(change: &Change) -> serde_json::Value {
+    let (cursor, time, kind) = (change.cursor.to_string(), local_time(change.time), change_name(change.kind));
     let mut object = json!({ "cursor": cursor, "time": time, "kind": kind, "type": kind_name(change.file_kind) });
     object["author"] = author::to_json(change.author.as_ref());
     for (key, path) in [("path", Some(&change.path)), ("from", change.from.as_ref())] {
@@ -93,5 +115,5 @@ fn format(change: &Change, args: &WatchArgs) -> String {
             object[format!("{key}_base64")] = BASE64_STANDARD.encode(path).into();
         }
     }
-    object.to_string()
+    object
 }

@@ -84,7 +84,7 @@ Share the folder, and read it as the second user:
 Sync it with an ordinary folder:
   kfs sync ~/kfs-copy --init /team --once
 Mount a second time:
-  mkdir -p ~/kfs-second && kfs-mount ~/kfs-second"
+  mkdir -p ~/kfs-second && kfs-mount -o share_dirs ~/kfs-second"
         )
     }
 

@@ -17,6 +17,7 @@ use anyhow::{Context, Result, ensure};
 use commands::Commands;
 use indicatif::{BinaryBytes, ProgressBar, WeakProgressBar};
 use kfs_client::Client;
+use kfs_client::speed::Speed;
 use kfs_engines::report::Reporter;
 use kfs_engines::transfer::flow::Rate;
 use kfs_sys::text::{quoted, shown};
@@ -73,6 +74,8 @@ pub struct Report {
     /// Secrets of kfs that the server has, and how to revoke each.
     pub exposed: List,
     kafka: serde_json::Value,
+    /// `None` unless sync runs and has connected.
+    speed: Option<Speed>,
     /// The skipped paths beyond the listed ones that do not fail a flush.
     #[serde(skip)]
     pub(super) unlisted_harmless: usize,
@@ -127,7 +130,7 @@ pub fn describe(dir: &Path, as_json: bool) -> Result<Option<String>> {
     let Some(pairing) = (if is_in_mount(&dir) { None } else { Pairing::load(&dir)? }) else { return Ok(None) };
     let report = match request(&dir, QUERY) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {
-            Report { pid: None, state: Phase::Stopped, kafka: serde_json::Value::Null, ..saved(&dir) }
+            Report { pid: None, state: Phase::Stopped, kafka: serde_json::Value::Null, speed: None, ..saved(&dir) }
                 .with_pairing(&dir, &pairing)
         }
         report => report.with_context(|| format!("the sync of {} does not respond", shown(&dir)))?,
@@ -275,6 +278,7 @@ impl Monitor {
     pub(super) fn report(&self) -> Report {
         let live = self.live();
         let mut report = Report { kafka: kfs_client::kafka::status(), ..live.report.clone() };
+        report.speed = live.client.as_ref().map(Speed::of);
         if let Some(progress) = live.progress.upgrade() {
             (report.bytes_done, report.bytes_total) = (progress.position(), progress.length().unwrap_or(0));
         }
@@ -391,6 +395,7 @@ impl Report {
                 |Line { path, reason }: &Line| format!("  {path}{}{reason}", if reason.is_empty() { "" } else { ": " });
             lines.extend(list.items.iter().map(line));
         }
+        lines.extend(self.speed.iter().flat_map(|speed| speed.lines(self.bwlimit)));
         lines.join("\n  ")
     }
 }

@@ -69,6 +69,12 @@ impl ContentKeys {
         self.is_creator
     }
 
+    /// Identifies the namespace among all clusters. It survives a password reset.
+    #[doc(hidden)]
+    pub fn fingerprint(&self) -> String {
+        self.newest().fingerprint()
+    }
+
     /// Adds the later key generations of `other`, if the current key derives from them.
     pub(crate) fn update(&self, other: &ContentKeys) {
         if other.newest_generation() > self.newest_generation()

@@ -85,11 +85,12 @@ impl Inbox {
     }
 
     fn receive_record(&self, link: &Link, record: Record) {
-        let (partition, appended_ms) = (record.partition, record.append_time_ms);
+        let (partition, appended_ms, bytes) = (record.partition, record.append_time_ms, record.value.len());
         let Ok(frames) = frames(record.value) else { return };
         if frames[0].header().sender != link.session.0 {
             return;
         }
+        self.context.traffic.down.add(proto::clock::monotonic_ms(), bytes);
         let awaited: Vec<Option<[u8; 32]>> = self.session.inspect(|core| {
             let number = |frame: &Frame| RequestNo(frame.header().number);
             frames.iter().map(|frame| core.awaited_hash(link.session, number(frame))).collect()

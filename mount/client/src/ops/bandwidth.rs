@@ -13,6 +13,12 @@ impl Client {
         self.inner.bandwidth.down.set_rate(bytes_per_second);
     }
 
+    /// Bytes per second; 0 is unlimited.
+    #[doc(hidden)]
+    pub fn bwlimit(&self) -> u64 {
+        self.inner.bandwidth.up.rate().unwrap_or(0)
+    }
+
     pub fn has_bwlimit(&self) -> bool {
         self.inner.bandwidth.up.rate().is_some()
     }

@@ -91,6 +91,7 @@ impl Appends {
         }
         let count = if is_new { &client.counters.sent } else { &client.counters.resent };
         count.fetch_add(1, Ordering::Relaxed);
+        client.traffic.up.add(now_ms, frames.iter().map(Bytes::len).sum());
         let appended = client.config.log.append(Topic::Requests, link.partition, join(&frames));
         self.add(now_ms, link.session, numbers, appended);
         self.hurry_if_full(client, core, now_ms);

@@ -210,6 +210,7 @@ impl Downloader {
 
     /// Handles a frame of kind `Served` for this session.
     pub fn receive(&self, link: &Link, partition: u32, frame: &Frame) {
+        self.context.traffic.down.add(proto::clock::monotonic_ms(), frame.payload().len());
         let number = frame.header().number;
         let Some(read) = lock(&self.downloads).reads.get(&number).copied() else { return };
         let context =

@@ -197,6 +197,7 @@ impl Uploader {
             match self.context.config.log.append(Topic::Chunks, link.partition, record).await {
                 Ok(offset) => {
                     appending.note_arrival(sealed.len());
+                    self.context.traffic.up.add(proto::clock::monotonic_ms(), sealed.len());
                     let name = ChunkName {
                         topic: Topic::Chunks,
                         epoch: link.epoch,

@@ -20,6 +20,13 @@ pub fn qualify(text: String, is_before_sharing: bool) -> String {
     if is_before_sharing { text.replacen('@', HOME_ID_PREFIX, 1) } else { text }
 }
 
+/// The path's versions before and after its folder was shared, oldest first. `tree` holds the path now.
+pub async fn all_versions(home: &Tree, tree: &Tree, path: &OsStr) -> Result<Vec<NamedVersion>> {
+    let mut all = versions(home, tree, path).await?;
+    all.extend(versions::list(tree, path).await?);
+    Ok(all)
+}
+
 /// The path's versions from before its folder was shared, oldest first. Empty if `share` is the home itself.
 pub async fn versions(home: &Tree, share: &Tree, path: &OsStr) -> Result<Vec<NamedVersion>> {
     if !share.root.namespace().is_share() {

@@ -1,10 +1,12 @@
 //! Opens the remote tree as it was at WHEN.
 
+use super::compare::same_content;
+use super::versions::{NamedVersion, not_in_history};
 use super::when::{Moment, describe};
 use super::{original, snapshots};
 use crate::remote::Tree;
 use crate::report::Reporter;
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use kfs_sys::text::shown;
 use proto::message::{Attr, FileKind, Mark, When};
 use std::ffi::{OsStr, OsString};
@@ -30,6 +32,38 @@ pub async fn open(home: &Tree, live: &Tree, paths: &[OsString], at: &Moment, rep
     let is_before_sharing = tree.root.namespace() != live.root.namespace();
     reporter.notice(format!("using version {}", original::qualify(describe(&mark), is_before_sharing)));
     Ok(tree)
+}
+
+/// The tree with the last version of a file from before the write or deletion that `mark` shows.
+pub async fn previous(
+    home: &Tree,
+    live: &Tree,
+    mark: Mark,
+    path: &OsStr,
+    reporter: &dyn Reporter,
+) -> Result<Option<Tree>> {
+    let now = &live.at(mark);
+    let (current, versions) = (now.find(path).await?, original::all_versions(home, live, path).await?);
+    match current.as_ref().or(versions.last().map(|named| &named.version.attr)) {
+        None => return Err(not_in_history(live, path).await),
+        Some(attr) if attr.kind == FileKind::Dir => {
+            bail!("{} is a directory; choose a version with --at, such as `--at yesterday`", shown(path))
+        }
+        Some(_) => {}
+    }
+    for NamedVersion { version, .. } in versions.iter().rev() {
+        let is_before_sharing = version.attr.ino.namespace() != live.root.namespace();
+        let tree = if is_before_sharing { home } else { live }.at(version.first);
+        let is_newer = !is_before_sharing && mark.at < version.first.at;
+        match &current {
+            _ if is_newer => continue,
+            Some(current) if same_content(path, (&tree, &version.attr), (now, current)).await? => continue,
+            _ => {}
+        }
+        reporter.notice(format!("using version {}", original::qualify(describe(&version.first), is_before_sharing)));
+        return Ok(Some(tree.rooted_at(path, version.attr.ino)?));
+    }
+    Ok(None)
 }
 
 /// The tree that held `paths` at WHEN: `live`, or `home` before the folder was shared. A single path follows renames.

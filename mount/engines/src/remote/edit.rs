@@ -1,5 +1,6 @@
 //! Creates, renames and removes entries by path, in whichever share holds them.
 
+use super::place::{linked_path, may_link_to_share};
 use super::{RemoteError, Tree, Visited, means_directory, no_directory, walk};
 use indicatif::ProgressBar;
 use kfs_sys::text::printable;
@@ -12,12 +13,24 @@ use std::os::unix::ffi::OsStrExt;
 /// A step of `rm -r`.
 enum Removal {
     Delete(Delete),
+    /// Deletes a symlink that may lead to a share.
+    Link(Ino, Delete),
     /// Empties the directory `ino`, which `rmdir` removes later.
     Empty {
         ino: Ino,
         depth: usize,
         rmdir: Delete,
     },
+}
+
+impl Removal {
+    fn of(dir: Ino, name: Name, attr: &Attr, depth: usize) -> Removal {
+        match attr.kind {
+            FileKind::Dir => Removal::Empty { ino: attr.ino, depth, rmdir: Delete::Rmdir { dir, name } },
+            _ if may_link_to_share(attr) => Removal::Link(attr.ino, Delete::Unlink { dir, name }),
+            _ => Removal::Delete(Delete::Unlink { dir, name }),
+        }
+    }
 }
 
 impl Tree {
@@ -99,14 +112,16 @@ impl Tree {
 
     /// `rm`: with `recursive` directories too, deepest first.
     pub async fn remove(&self, path: &OsStr, recursive: bool) -> Result<(), RemoteError> {
-        self.remove_with_progress(path, recursive, &ProgressBar::hidden()).await
+        self.remove_with_progress(path, recursive, &ProgressBar::hidden(), &drop).await
     }
 
+    /// Removes a link to a share without entering it, and passes the share's escaped path to `on_share_link`.
     pub async fn remove_with_progress(
         &self,
         path: &OsStr,
         recursive: bool,
         progress: &ProgressBar,
+        on_share_link: &(dyn Fn(String) + Sync),
     ) -> Result<(), RemoteError> {
         if path.as_bytes().split(|b| *b == b'/').rfind(|part| !part.is_empty()) == Some(b".") {
             let reason = "`.` cannot be removed; give the directory's name";
@@ -115,14 +130,10 @@ impl Tree {
         let tree = self.enter_parent(path).await?;
         let (dir, name) = tree.parent(path).await?;
         let attr = tree.entry(path, Op::View(View::Lookup { dir, name: name.clone() })).await?;
-        if attr.kind != FileKind::Dir {
-            tree.call(path, Op::Delete(Delete::Unlink { dir, name })).await?;
-            return Ok(());
-        }
-        if !recursive {
+        if attr.kind == FileKind::Dir && !recursive {
             return Err(RemoteError::IsDirectory { path: printable(path.as_bytes()) });
         }
-        let mut steps = vec![Removal::Empty { ino: attr.ino, depth: 0, rmdir: Delete::Rmdir { dir, name } }];
+        let mut steps = vec![Removal::of(dir, name, &attr, 0)];
         let mut levels = BTreeMap::<usize, Vec<Removal>>::new();
         loop {
             let postpone = |(depth, rmdir)| {
@@ -130,24 +141,31 @@ impl Tree {
                 levels.entry(depth).or_default().push(Removal::Delete(rmdir));
                 Ok(())
             };
-            walk(steps, progress, |step| tree.remove_step(path, step), postpone).await?;
+            walk(steps, progress, |step| tree.remove_step(path, step, on_share_link), postpone).await?;
             let Some((_, deepest)) = levels.pop_last() else { return Ok(()) };
             steps = deepest;
         }
     }
 
-    async fn remove_step(&self, path: &OsStr, step: Removal) -> Result<Visited<Removal, (usize, Delete)>, RemoteError> {
+    async fn remove_step(
+        &self,
+        path: &OsStr,
+        step: Removal,
+        on_share_link: &(dyn Fn(String) + Sync),
+    ) -> Result<Visited<Removal, (usize, Delete)>, RemoteError> {
         let (dir, depth, rmdir) = match step {
             Removal::Delete(delete) => return self.call(path, Op::Delete(delete)).await.map(|_| Visited::leaf(None)),
+            Removal::Link(ino, unlink) => {
+                // A link that cannot be decrypted must still be removable.
+                let share = self.readlink(ino).await.ok().and_then(|target| linked_path(&target));
+                self.call(path, Op::Delete(unlink)).await?;
+                share.into_iter().for_each(on_share_link);
+                return Ok(Visited::leaf(None));
+            }
             Removal::Empty { ino, depth, rmdir } => (ino, depth, rmdir),
         };
         let mut children = Vec::new();
-        let add = |Listed { name, attr, .. }| {
-            children.push(match attr.kind {
-                FileKind::Dir => Removal::Empty { ino: attr.ino, depth: depth + 1, rmdir: Delete::Rmdir { dir, name } },
-                _ => Removal::Delete(Delete::Unlink { dir, name }),
-            });
-        };
+        let add = |Listed { name, attr, .. }| children.push(Removal::of(dir, name, &attr, depth + 1));
         self.scan(dir, add).await?;
         Ok(Visited { output: Some((depth, rmdir)), children })
     }

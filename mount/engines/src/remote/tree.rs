@@ -1,5 +1,6 @@
 //! Reads the remote tree by path, as it is now or as it was at a mark.
 
+mod refusals;
 mod shares;
 
 use crate::remote::session::{Session, SessionError};
@@ -9,8 +10,8 @@ use futures_util::{Stream, StreamExt, stream};
 use kfs_sys::text::printable;
 use proto::chunk::SealedValue;
 use proto::message::{
-    Attr, Extension, HistoryRequest, HistoryResponse, Listed, Listing, Mark, Op, Outcome, Refusal, StoredExtent,
-    Upload, Version, View,
+    Attr, Extension, HistoryRequest, HistoryResponse, Listed, Listing, Mark, Op, Outcome, Piece, Refusal, Source,
+    StoredExtent, Upload, Version, View,
 };
 use proto::{Ino, Name, Position};
 use std::collections::BTreeMap;
@@ -49,6 +50,20 @@ pub struct ExtentPage {
     pub payload: Bytes,
     /// The offset of the next page.
     pub next: Option<u64>,
+}
+
+impl ExtentPage {
+    /// The pieces that give another file of the namespace this content, without transferring it.
+    pub fn into_references(self) -> Vec<Piece> {
+        let reference = |StoredExtent { offset, len, chunk, chunk_from, key, .. }| Piece {
+            offset,
+            len,
+            source: Source::Chunk(chunk),
+            chunk_from,
+            key,
+        };
+        self.extents.into_iter().map(reference).collect()
+    }
 }
 
 impl Tree {

@@ -3,12 +3,13 @@
 use super::extents::{ExtentId, end_of, extent_id, find_data, holds, read_extent};
 use super::flow::{Allowance, CHUNKS_IN_FLIGHT};
 use super::partial::Partial;
-use crate::remote::{PageReader, Tree};
+use crate::remote::session::Session;
+use crate::remote::{PageReader, RemoteError, Tree};
 use anyhow::{Result, ensure};
 use indicatif::ProgressBar;
 use kfs_client::Client;
 use kfs_sys::text::shown;
-use proto::message::{Attr, StoredExtent};
+use proto::message::{Attr, FileKind, StoredExtent};
 use proto::{Ino, Time};
 use rustix::fs::{Timespec, Timestamps, UTIME_OMIT};
 use std::collections::VecDeque;
@@ -78,6 +79,29 @@ impl Download<'_> {
         &self,
         local: &File,
         client: &Client,
+        visit: impl FnMut(&StoredExtent),
+    ) -> Result<Option<Attr>> {
+        self.compare_with(local, Some(client), visit).await
+    }
+
+    /// Whether `local` has the content of the listed file. Sizes and times cannot show that.
+    pub(super) async fn equals(&self, listed: &Attr, local: &File) -> Result<bool> {
+        if listed.kind != FileKind::File || listed.size != local.metadata()?.len() {
+            return Ok(false);
+        }
+        let client = if let Session::Direct(client) = &self.tree.session { Some(client) } else { None };
+        let uncounted = Download { progress: &ProgressBar::hidden(), ..*self };
+        match Box::pin(uncounted.compare_with(local, client, |_| ())).await {
+            Err(error) if matches!(error.downcast_ref(), Some(RemoteError::Failed { .. })) => Err(error),
+            // A file that cannot be compared is transferred.
+            compared => Ok(matches!(compared, Ok(Some(_)))),
+        }
+    }
+
+    async fn compare_with(
+        &self,
+        local: &File,
+        client: Option<&Client>,
         mut visit: impl FnMut(&StoredExtent),
     ) -> Result<Option<Attr>> {
         let size = local.metadata()?.len();
@@ -91,7 +115,7 @@ impl Download<'_> {
         };
         let is_equal = |extent: &StoredExtent| {
             visit(extent);
-            Ok(read_extent(local, extent).is_some_and(|plain| holds(client, extent, &plain)))
+            Ok(client.zip(read_extent(local, extent)).is_some_and(|(client, plain)| holds(client, extent, &plain)))
         };
         match self.read(is_equal, data, hole).await {
             Err(error) if error.is::<Differs>() => Ok(None),

@@ -5,11 +5,13 @@ use super::delta::{Extent, Layout, Locator, Signature};
 use super::download::{Download, Overwritten, only_mtime};
 use super::flow::{Flow, Rate};
 use super::partial::{Partial, remove_expired};
-use super::{Options, ResumeKey, is_large, own_files};
+use super::unfinished::Unfinished;
+use super::{Options, ResumeKey, dir_of, is_large, own_files, same_target};
 use crate::remote::place::{may_link_to_share, unfollowed_warning};
-use crate::remote::{Entry, TEMPORARY_PREFIX, Tree, Visited, is_temporary, pipeline, walk};
+use crate::remote::{Entry, TEMPORARY_PREFIX, Tree, Visited, is_temporary, means_directory, pipeline, walk};
 use crate::report::{Reporter, Work};
 use anyhow::{Context, Result, bail, ensure};
+use futures_util::TryStreamExt;
 use indicatif::ProgressBar;
 use kfs_sys::text::{printable, shown};
 use proto::message::{Attr, FileKind, StoredExtent};
@@ -22,8 +24,9 @@ use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 use tokio::time::Instant;
 
 /// The most attempts at a file that is overwritten during its download. Each keeps the chunks that are still current.
@@ -53,19 +56,44 @@ pub async fn get(
     options: Options<'_>,
     reporter: &dyn Reporter,
 ) -> Result<()> {
-    let into_dir = to.is_dir();
+    let unfinished = match sources {
+        [source] if options.recursive => {
+            Unfinished::of(&format!("get {} {}", remote.root.0, remote.is_past()), to, source)
+        }
+        _ => Unfinished::default(),
+    };
+    let resumes = identity(to).is_some_and(|identity| unfinished.resumes(&identity, to.as_os_str(), reporter));
+    let options = Options { update: options.update || resumes, ..options };
+    let is_exact = resumes || options.no_target_directory;
     ensure!(
-        into_dir || sources.len() == 1,
-        "{}: no such directory; downloading several files needs a target directory",
+        to.is_dir() || means_directory(to.as_os_str()) || sources.len() == 1,
+        "{}: no such directory; to create it for several files, end it with /",
         shown(to)
     );
     let mut get = Get::new(options, reporter);
     let listed = async {
-        for source in sources {
+        let mut into_dir = to.is_dir() && !is_exact;
+        let mut opened = Vec::new();
+        let result = remote.open_all(sources).map_ok(|entry| opened.push(entry)).try_collect::<()>().await;
+        for entry in opened {
+            let (source, is_dir) = (&entry.path, entry.attr.kind == FileKind::Dir);
+            if options.excludes_source(source.as_ref(), is_dir, sources.len(), reporter) {
+                continue;
+            }
+            if is_dir && sources.len() == 1 {
+                if options.recursive && to.symlink_metadata().is_err() {
+                    unfinished.begin(options, reporter);
+                    create_dir(to, &entry.attr).inspect_err(|_| unfinished.end())?;
+                    unfinished.identify(&identity(to).unwrap_or_default());
+                }
+            } else if !into_dir && !is_exact && means_directory(to.as_os_str()) {
+                fs::create_dir_all(to).with_context(|| format!("cannot create {}", shown(to)))?;
+                into_dir = true;
+            }
             let name = Path::new(source).file_name().filter(|_| into_dir);
             let target = name.map_or_else(|| to.to_owned(), |name| to.join(name));
             // Only symlinks that the user names are followed: one from an earlier download could lead anywhere.
-            let is_followed = name.is_none() && (into_dir || !options.recursive);
+            let is_followed = name.is_none() && (to.is_dir() || !options.recursive);
             let target = if is_followed { followed(&target) } else { target };
             if !options.recursive && !options.no_clobber && target.is_symlink() && !is_followed {
                 reporter.notice(format!(
@@ -73,13 +101,13 @@ pub async fn get(
                     shown(&target)
                 ));
             }
-            get.add_tree(target, remote.open(source).await?).await?;
+            get.add_tree(target, entry).await?;
         }
-        anyhow::Ok(())
+        anyhow::Ok(result?)
     };
     // The sources before a bad one are still downloaded.
     let listed = listed.await.and(get.failure.take().map_or(Ok(()), Err));
-    listed.and(get.finish().await)
+    listed.and(get.finish().await).inspect(|()| unfinished.end())
 }
 
 /// Downloads one file, into a directory if that is named.
@@ -114,19 +142,13 @@ async fn prepare((target, entry): Item, options: Options<'_>) -> Result<Visited<
             printable(&entry.tree.readlink(entry.attr.ino).await?)
         ),
         _ if options.no_clobber && existing().is_some_and(|meta| !(is_dir && meta.is_dir())) => {
+            options.skip(0, &ProgressBar::hidden());
             return Ok(Visited::leaf(None));
         }
         FileKind::Dir => {}
         _ => return Ok(Visited::leaf(Some((target, entry)))),
     }
-    if existing().is_some_and(|meta| meta.is_symlink()) {
-        fs::remove_file(&target).with_context(|| format!("cannot replace {}", shown(&target)))?;
-    }
-    if !target.is_dir() {
-        // The owner must be able to fill it.
-        let created = fs::DirBuilder::new().mode(remote_mode(&entry.attr) | 0o700).create(&target);
-        created.with_context(|| format!("cannot create {}", shown(&target)))?;
-    }
+    create_dir(&target, &entry.attr)?;
     let mut children = Vec::new();
     for (name, child) in entry.children().await? {
         if child.attr.kind == FileKind::Dir || !is_temporary(name.as_bytes()) {
@@ -152,8 +174,11 @@ impl<'a> Get<'a> {
         let (options, reporter) = (self.options, self.reporter);
         let is_dir = top.attr.kind == FileKind::Dir;
         let excluded = &if is_dir { options.exclusions(&target) } else { Default::default() };
-        let (root, failure) = (&target, &self.failure);
+        let (root, failure, source) = (&target, &self.failure, &PathBuf::from(&top.path));
         let visit = |item: Item| async move {
+            if item.0 != *root && options.excludes(source, item.1.path.as_ref(), item.1.attr.kind == FileKind::Dir) {
+                return Ok(Visited::leaf(None));
+            }
             if item.0.strip_prefix(root).is_ok_and(|path| excluded.has_path(path)) {
                 reporter.notice(own_files::notice(Path::new(&item.1.path)));
                 return Ok(Visited::leaf(None));
@@ -169,7 +194,12 @@ impl<'a> Get<'a> {
         let add = |(target, entry): Item| {
             match entry.attr.kind {
                 FileKind::Dir => self.dirs.push((target, entry)),
-                FileKind::File | FileKind::Symlink => drop(self.files.insert(target, entry)),
+                FileKind::File | FileKind::Symlink => {
+                    if let Some(earlier) = self.files.get(&target).filter(|earlier| earlier.path != entry.path) {
+                        reporter.notice(same_target(&earlier.path, &entry.path));
+                    }
+                    self.files.insert(target, entry);
+                }
                 _ => reporter.notice(format!("skipped {}: not a file, directory or symlink", shown(&entry.path))),
             }
             Ok(())
@@ -219,12 +249,24 @@ impl<'a> Get<'a> {
             {
                 self.reporter.notice(warning);
             }
+            if self.options.update && fs::read_link(target).is_ok_and(|old| *old.as_os_str().as_bytes() == *link) {
+                self.options.skip(0, bar);
+                return Ok(self.keep_mtime(target, attr)?);
+            }
             std::os::unix::fs::symlink(OsStr::from_bytes(&link), &scratch.0)?;
             return self.install(&scratch.0, target, attr);
         }
         let allowance = &self.flow.admit(attr.size).await;
         let key = is_large(attr.size).then(|| ResumeKey::of(&[target.file_name().unwrap_or_default().as_bytes()]));
         let download = Download { tree, path, ino: attr.ino, allowance, progress: bar };
+        if self.options.update
+            && existing.is_some()
+            && let Ok(local) = fs::File::open(target)
+            && download.equals(attr, &local).await?
+        {
+            self.options.skip(attr.size, bar);
+            return Ok(self.keep_mtime(target, attr)?);
+        }
         let (filled, partial) = match key.and_then(|key| Partial::resume(dir_of(target), key).ok()) {
             Some(partial) => {
                 let filled = Box::pin(self.fill_and_sign(&download, &partial)).await;
@@ -278,10 +320,10 @@ impl<'a> Get<'a> {
                 Err(Errno::EXIST) => return Ok(()),
                 // NFS lacks the flag, so the check before the download has to do.
                 Err(Errno::INVAL) => {}
-                renamed => return Ok(renamed.map_err(io::Error::from)?),
+                renamed => return Ok(renamed.map(|()| self.options.count(attr.size)).map_err(io::Error::from)?),
             }
         }
-        Ok(fs::rename(complete, target)?)
+        Ok(fs::rename(complete, target).map(|()| self.options.count(attr.size))?)
     }
 
     fn keep_mtime(&self, path: &Path, attr: &Attr) -> io::Result<()> {
@@ -313,8 +355,23 @@ pub async fn write_entry(file: &Entry, bwlimit: Rate, mut output: impl Write) ->
     Ok(())
 }
 
-fn dir_of(target: &Path) -> &Path {
-    target.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+/// The creation time tells a new directory from a deleted one with the same inode number.
+fn identity(dir: &Path) -> Option<String> {
+    let meta = dir.metadata().ok().filter(fs::Metadata::is_dir)?;
+    let created = meta.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    Some(format!("{} {}", meta.ino(), created.unwrap_or_default().as_nanos()))
+}
+
+/// The owner must be able to fill the directory.
+fn create_dir(target: &Path, attr: &Attr) -> Result<()> {
+    if fs::symlink_metadata(target).is_ok_and(|meta| meta.is_symlink()) {
+        fs::remove_file(target).with_context(|| format!("cannot replace {}", shown(target)))?;
+    }
+    if !target.is_dir() {
+        let created = fs::DirBuilder::new().mode(remote_mode(attr) | 0o700).create(target);
+        created.with_context(|| format!("cannot create {}", shown(target)))?;
+    }
+    Ok(())
 }
 
 /// Removes a download that cannot resume.

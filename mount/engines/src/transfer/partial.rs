@@ -4,7 +4,7 @@
 //! kept only if they match a receipt, so neither file has to be flushed, and the remote file may change in between.
 
 use super::extents::{extent_id, read_extent, zero};
-use super::{PARTIAL_LIFETIME, ResumeKey, is_generated};
+use super::{PARTIAL_LIFETIME, ResumeKey, age_of, is_generated};
 use crate::remote::TEMPORARY_PREFIX;
 use proto::message::StoredExtent;
 use std::fs::{self, File};
@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 const RECEIPTS_EXTENSION: &str = "receipts";
 /// The most entries to search for expired downloads, which bounds the cost in a huge directory.
@@ -103,10 +103,7 @@ pub(super) fn remove_expired(dir: &Path) {
 }
 
 pub fn remove_idle(dir: &Path, idle: Duration, wanted: &[ResumeKey]) {
-    let is_idle = |meta: fs::Metadata| {
-        let changed = UNIX_EPOCH + Duration::from_secs(meta.ctime().max(0) as u64);
-        is_own(&meta) && changed.elapsed().unwrap_or_default() >= idle
-    };
+    let is_idle = |meta: fs::Metadata| is_own(&meta) && age_of(&meta) >= idle;
     for entry in fs::read_dir(dir).into_iter().flatten().take(MAX_SWEPT_ENTRIES).flatten() {
         let name = PathBuf::from(entry.file_name());
         let name = if name.extension() == Some(RECEIPTS_EXTENSION.as_ref()) { name.with_extension("") } else { name };

@@ -4,6 +4,7 @@
 //! A temporary file is private, unless it already has the directory and the permissions of the final file.
 
 mod clones;
+mod copy;
 mod leftover;
 mod quota;
 mod requests;
@@ -107,6 +108,10 @@ pub struct TemporaryFile {
 }
 
 impl Uploaded {
+    pub(super) fn ino(&self) -> Option<Ino> {
+        if let Uploaded::Stored(file) = self { Some(file.attr.ino) } else { None }
+    }
+
     /// The sorted ids of the extents, if the file is large enough for deltas.
     pub fn extents(&self) -> &[ExtentId] {
         if let Uploaded::Stored(file) = self { &file.extents } else { &[] }

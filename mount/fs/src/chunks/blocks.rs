@@ -8,6 +8,7 @@ use super::Chunks;
 use super::load::READ_AHEAD_BYTES;
 use crate::context::Extent;
 use crate::error::FsError;
+use crate::metrics::CacheReads;
 use bytes::Bytes;
 use kfs_client::{CallError, Reader, WaitLimit};
 use proto::bytes_lru::BytesLru;
@@ -25,6 +26,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 160;
 
 pub struct Blocks {
     inner: Mutex<Inner>,
+    pub reads: CacheReads,
 }
 
 struct Inner {
@@ -44,7 +46,8 @@ pub enum BlockState {
 
 impl Blocks {
     pub fn new(limit_bytes: usize) -> Blocks {
-        Blocks { inner: Mutex::new(Inner { ready: BytesLru::new(limit_bytes), loading: HashMap::new() }) }
+        let inner = Mutex::new(Inner { ready: BytesLru::new(limit_bytes), loading: HashMap::new() });
+        Blocks { inner, reads: CacheReads::default() }
     }
 
     pub fn get(&self, name: &ChunkName) -> Option<Bytes> {

@@ -26,7 +26,7 @@ impl Chunks {
             let Part::Data(extent) = part else { continue };
             let state = self.blocks.state(&extent.chunk);
             if reader.is_some() {
-                crate::metrics::CACHE.add(if matches!(state, Some(BlockState::Ready)) { "hit" } else { "miss" }, 1);
+                self.blocks.reads.count(state == Some(BlockState::Ready));
             }
             match state {
                 Some(BlockState::Ready) => {}

@@ -121,8 +121,7 @@ impl Chunks {
                 lock(&self.scattered.latest).put(reader, encoding.clone());
             }
             if data.is_some() || known.replace(encoding).is_some() {
-                crate::metrics::CACHE.add("miss", data.is_some().into());
-                return Ok(data);
+                return Ok(data.inspect(|_| self.blocks.reads.count(false)));
             }
         }
     }

@@ -2,6 +2,7 @@
 
 use crate::Fs;
 use crate::error::FsError;
+use crate::metrics::MemoryCacheStatus;
 use bytes::Bytes;
 use kfs_client::{CallError, WaitLimit};
 use proto::message::View;
@@ -28,6 +29,12 @@ impl Fs {
         }
         let data = self.read_once(handle, offset, len, timeout).await?;
         self.confirm_locks(handle, data, timeout).await
+    }
+
+    /// The key `memory_cache` of a mount's status. It covers the home and all shares.
+    #[doc(hidden)]
+    pub fn memory_cache_status(&self) -> MemoryCacheStatus {
+        self.root_volume().chunks().cache_status()
     }
 
     /// Tells whether downloads are so slow that the kernel should read little ahead.

@@ -5,9 +5,9 @@ use crate::cli::terminal::Terminal;
 use crate::location::FolderSync;
 use kfs_client::connect::Access;
 use kfs_engines::history::compare::{self, Change, Pair};
-use kfs_engines::history::past;
 use kfs_engines::history::when::{self, Moment};
-use kfs_engines::remote::Tree;
+use kfs_engines::history::{glob, past};
+use kfs_engines::remote::{Pattern, Tree};
 use kfs_sys::text::printable;
 use proto::message::{Attr, FileKind};
 use proto::outln;
@@ -25,10 +25,10 @@ const DIFF_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct DiffArgs {
     #[command(flatten)]
     pub access: Access,
-    #[arg(long, value_name = "WHEN", help = when::HELP)]
-    at: Moment,
+    #[arg(long, value_name = "WHEN", help = format!("{} [default: the previous version of a file]", when::HELP))]
+    at: Option<Moment>,
     /// The version to compare with [default: the current one].
-    #[arg(long, value_name = "WHEN")]
+    #[arg(long, value_name = "WHEN", requires = "at")]
     to: Option<Moment>,
     /// Print one JSON object per changed name.
     #[arg(long)]
@@ -38,28 +38,50 @@ pub struct DiffArgs {
 }
 
 pub async fn run(home: &Tree, args: &DiffArgs, sync: &FolderSync) -> anyhow::Result<()> {
-    let (path, shown) = (&args.path, printable(args.path.as_bytes()));
     if args.to.is_none() {
-        sync.before_reading(from_ref(path), &Terminal::default()).await?;
+        let scope = Pattern::base_dir(&args.path).unwrap_or_else(|| args.path.clone());
+        sync.before_reading(&[scope], &Terminal::default()).await?;
     }
-    let tree = &home.enter(path).await?;
-    let old = past::open(home, tree, from_ref(path), &args.at, &Terminal::default()).await?;
-    let new = match &args.to {
-        Some(to) => past::open(home, tree, from_ref(path), to, &Terminal::default()).await?,
-        None => tree.at(tree.session.mark_now().await?),
-    };
+    for path in glob::expand(home, from_ref(&args.path), &[args.at.as_ref(), args.to.as_ref()]).await? {
+        let (live, terminal) = (&home.enter(&path).await?, &Terminal::default());
+        let open = async |at: &Moment| past::open(home, live, from_ref(&path), at, terminal).await;
+        let (old, new) = match (&args.at, &args.to) {
+            (Some(at), Some(to)) => (Some(open(at).await?), open(to).await?),
+            (Some(at), None) => (Some(open(at).await?), live.at(live.session.mark_now().await?)),
+            (None, _) if path != args.path && live.kind_at(&path).await? == Some(FileKind::Dir) => {
+                proto::errln!("kfs: skipped the directory {}, which needs --at", printable(path.as_bytes()));
+                continue;
+            }
+            (None, _) => {
+                let now = live.session.mark_now().await?;
+                (past::previous(home, live, now, &path, terminal).await?, live.at(now))
+            }
+        };
+        match old {
+            Some(old) => print_diff(old, new, &path, args).await?,
+            None => proto::errln!("kfs: history has no earlier version of {}", printable(path.as_bytes())),
+        }
+    }
+    Ok(())
+}
+
+async fn print_diff(old: Tree, new: Tree, path: &OsStr, args: &DiffArgs) -> anyhow::Result<()> {
+    let shown = printable(path.as_bytes());
     let (before, after) = tokio::try_join!(old.find(path), new.find(path))?;
     anyhow::ensure!(before.is_some() || after.is_some(), "{shown}: no such file or directory in either version");
     if !args.json
         && let Some(before) = text(&old, path, before.as_ref()).await?
         && let Some(after) = text(&new, path, after.as_ref()).await?
     {
+        if before == after && args.at.is_none() {
+            proto::errln!("kfs: that version has the same text; pass an id from `kfs versions` to --at");
+        }
         let diff = similar::TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(&before, &after);
         let name = shown.trim_start_matches('/');
         return print_patch(&diff.unified_diff().header(&format!("a/{name}"), &format!("b/{name}")).to_string());
     }
     let print = |path: &OsStr, change, attr: &Attr| print_change(path, change, attr, args.json);
-    compare::changes((&old, &new), Pair { path: path.clone(), before, after }, &Terminal::default(), print).await
+    compare::changes((&old, &new), Pair { path: path.to_owned(), before, after }, &Terminal::default(), print).await
 }
 
 /// The content of a text file; empty for a missing file, `None` for anything else.

@@ -2,21 +2,21 @@
 
 use crate::cli::author;
 use crate::cli::list::{LsArgs, long_line, to_json};
-use kfs_engines::history::versions::{NamedVersion, list, not_in_history};
+use kfs_engines::history::versions::{NamedVersion, not_in_history};
 use kfs_engines::history::when::{local_time, version_id};
 use kfs_engines::history::{before_sharing, original};
-use kfs_engines::remote::Tree;
+use kfs_engines::remote::{Pattern, RemoteError, Tree};
 use kfs_sys::text::printable;
 use proto::message::{MarkId, Version, VersionAuthors};
 use proto::outln;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 
 pub async fn print(home: &Tree, path: &OsStr, json: bool, shows_authors: bool) -> anyhow::Result<()> {
     let tree = &home.enter(path).await?;
     let now = tree.session.mark_now().await?;
-    let mut versions = original::versions(home, tree, path).await?;
-    versions.extend(list(tree, path).await?);
+    let versions = original::all_versions(home, tree, path).await?;
     if versions.is_empty() {
         return Err(not_in_history(tree, path).await);
     }
@@ -49,23 +49,31 @@ pub async fn print(home: &Tree, path: &OsStr, json: bool, shows_authors: bool) -
     Ok(())
 }
 
-pub async fn print_deleted(home: &Tree, tree: &Tree, args: &LsArgs) -> anyhow::Result<()> {
-    let deleted = before_sharing::list_deleted(home, tree, args.path()).await?;
+pub async fn print_deleted(home: &Tree, path: &OsStr, args: &LsArgs) -> anyhow::Result<()> {
+    let tree = &home.enter(path).await?;
+    let pattern = Path::new(path).file_name().and_then(|name| Pattern::parse(name.as_bytes()));
+    let deleted = match (before_sharing::list_deleted(home, tree, path).await, pattern.zip(Path::new(path).parent())) {
+        (Err(error), Some((pattern, dir))) if matches!(error.downcast_ref(), Some(RemoteError::NoDirectory { .. })) => {
+            let all = before_sharing::list_deleted(home, tree, dir.as_os_str()).await?;
+            all.into_iter().filter(|(name, _)| pattern.matches(name.as_bytes())).collect()
+        }
+        (deleted, _) => deleted?,
+    };
     let is_before_sharing = |version: &Version| version.attr.ino.namespace() != tree.root.namespace();
-    if !args.json && deleted.iter().any(|(_, version)| is_before_sharing(version)) {
+    if !args.format.json && deleted.iter().any(|(_, version)| is_before_sharing(version)) {
         proto::errln!("kfs: members cannot see the names deleted before sharing, which have an @home id with -l");
     }
     for (name, version) in &deleted {
         let id = original::qualify(version_id(&version.first), is_before_sharing(version));
         let deleted_by = version.authors.deleted_by.as_ref();
         let by = if args.author { format!("{:<16} ", author::label(deleted_by)) } else { String::new() };
-        if args.json {
+        if args.format.json {
             let mut object = version_json(name.as_bytes(), version, id);
             object["author"] = author::to_json(deleted_by);
             object["before_sharing"] = is_before_sharing(version).into();
             outln!("{object}")?;
-        } else if args.long {
-            outln!("{id:<8} {by}{}", long_line(name.as_bytes(), &version.attr))?;
+        } else if args.format.long {
+            outln!("{id:<8} {by}{}", long_line(name.as_bytes(), &version.attr, args.format))?;
         } else {
             outln!("{by}{}", printable(name.as_bytes()))?;
         }

@@ -17,8 +17,8 @@ use futures_util::TryStreamExt;
 use kfs_sys::text::shown;
 use proto::chunk::{SealedValue, ValuePurpose};
 use proto::message::{
-    AclKind, Attr, AttrChange, Delete, Expected, Extension, FileKind, Mark, NewInode, Op, Outcome, Piece, Refusal,
-    RenameHow, Source, StoredExtent, Upload, View, WriteAt, XattrHow,
+    AclKind, Attr, AttrChange, Delete, Expected, Extension, FileKind, Mark, NewInode, Op, Outcome, Refusal, RenameHow,
+    Upload, View, WriteAt, XattrHow,
 };
 use proto::{Ino, Name};
 use std::cell::Cell;
@@ -154,7 +154,7 @@ impl Restorer<'_> {
                     copy = self.live.entry(&entry.path, Op::View(View::Getattr { ino })).await?;
                     continue;
                 }
-                let pieces = page.extents.into_iter().map(reference).collect();
+                let pieces = page.into_references();
                 copy = self
                     .change(entry, Upload::Write { ino: copy.ino, at: WriteAt::Offsets, pieces, reserved: false })
                     .await?;
@@ -307,8 +307,4 @@ impl Restorer<'_> {
 
 fn new_inode(&Attr { kind, mode, uid, gid, rdev, .. }: &Attr, target: Option<SealedValue>) -> NewInode {
     NewInode { kind, mode, umask: 0, uid, gid, rdev, target, ino: None, reserved: false }
-}
-
-fn reference(StoredExtent { offset, len, chunk, chunk_from, key, .. }: StoredExtent) -> Piece {
-    Piece { offset, len, source: Source::Chunk(chunk), chunk_from, key }
 }

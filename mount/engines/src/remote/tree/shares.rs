@@ -1,6 +1,7 @@
 //! Follows a path into the share that holds it. A [`Tree`] covers one namespace, but takes paths as the user typed them.
 
 use super::Tree;
+use crate::remote::entry::OPENS_IN_FLIGHT;
 use crate::remote::place::{
     ALIAS, PRIMARY_LINK_MODE, Place, SHARED, is_link_target, is_visible, locate, may_link_to_share,
 };
@@ -8,6 +9,7 @@ use crate::remote::session::{Session, SessionError};
 use crate::remote::{RemoteError, Visited, child, names, walk};
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use kfs_sys::text::shown;
 use proto::message::{Attr, FileKind, Listed};
@@ -34,8 +36,9 @@ impl Tree {
     pub async fn enter_all(&self, paths: &[OsString]) -> anyhow::Result<Tree> {
         let Some((first, others)) = paths.split_first() else { return Ok(self.clone()) };
         let tree = self.enter(first).await?;
+        let mut trees = stream::iter(0..others.len()).map(|index| self.enter(&others[index])).buffered(OPENS_IN_FLIGHT);
         for path in others {
-            let is_same = self.enter(path).await?.entrance() == tree.entrance();
+            let is_same = trees.try_next().await?.is_some_and(|other| other.entrance() == tree.entrance());
             anyhow::ensure!(
                 is_same,
                 "{} and {} are not in the same share; run one command for each",

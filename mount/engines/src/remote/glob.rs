@@ -1,0 +1,102 @@
+//! Expands shell patterns in remote paths. A name that exists is never a pattern.
+
+use super::place::Place;
+use super::{RemoteError, Tree, Visited, child, is_generated, is_moved, join, means_directory, names, walk};
+use globset::{Glob, GlobMatcher};
+use indicatif::ProgressBar;
+use proto::Name;
+use proto::message::FileKind;
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+
+/// A pattern for one name.
+pub struct Pattern(GlobMatcher);
+
+impl Pattern {
+    /// `None` if the name has no wildcard, or is no valid pattern.
+    pub fn parse(name: &[u8]) -> Option<Pattern> {
+        let text = str::from_utf8(name).ok().filter(|text| text.contains(['*', '?', '[', '{']))?;
+        Some(Pattern(Glob::new(text).ok()?.compile_matcher()))
+    }
+
+    /// The directory in which the path's first pattern applies. `None` if the path has no pattern.
+    pub fn base_dir(path: &OsStr) -> Option<OsString> {
+        let names = names(path).ok()?;
+        let depth = names.iter().position(|name| Pattern::parse(name.as_bytes()).is_some())?;
+        Some(names[..depth].iter().fold("/".into(), |dir: OsString, name| child(&dir, name)))
+    }
+
+    /// As in a shell, only a dot matches a leading dot.
+    pub fn matches(&self, name: &[u8]) -> bool {
+        let is_hidden = name.starts_with(b".") && !self.0.glob().glob().starts_with('.');
+        !is_hidden && !is_generated(name) && !is_moved(name) && self.0.is_match(OsStr::from_bytes(name))
+    }
+}
+
+impl Tree {
+    /// Replaces each pattern with its matches. One without a match stays, so that the command reports it as missing.
+    pub async fn expand(&self, paths: &[OsString]) -> Result<Vec<OsString>, RemoteError> {
+        let mut expanded = Vec::new();
+        for path in paths {
+            let is_literal = Pattern::base_dir(path).is_none() || self.kind_at(path).await?.is_some();
+            let matches = if is_literal { Vec::new() } else { self.matches(path).await? };
+            expanded.extend(if matches.is_empty() { vec![path.clone()] } else { matches });
+        }
+        Ok(expanded)
+    }
+
+    /// The existing paths that match, in name order.
+    pub async fn matches(&self, pattern: &OsStr) -> Result<Vec<OsString>, RemoteError> {
+        let parse = |name: Name| (Pattern::parse(name.as_bytes()), name);
+        let parts = &Vec::from_iter(self.names(pattern)?.into_iter().map(parse));
+        let wants_dir = means_directory(pattern);
+        let is_listed = !wants_dir && matches!(parts.last(), Some((Some(_), _)));
+        let visit = |(path, depth): (OsString, usize)| async move {
+            let Some((part, literal)) = parts.get(depth) else {
+                let fits = |kind: FileKind| !wants_dir || kind == FileKind::Dir;
+                let is_match = is_listed || self.kind_at(&path).await?.is_some_and(fits);
+                return Ok::<_, RemoteError>(Visited::leaf(is_match.then_some(path)));
+            };
+            let mut found = vec![child(&path, literal)];
+            if let Some(part) = part
+                && let names = self.names_in(&path).await?
+                && !names.contains(literal.as_bytes())
+            {
+                let matching = names.iter().filter(|name| part.matches(name));
+                found = matching.map(|name| join(&path, OsStr::from_bytes(name))).collect();
+            }
+            Ok(Visited { output: None, children: found.into_iter().map(|path| (path, depth + 1)).collect() })
+        };
+        let mut matches = Vec::new();
+        let add = |path: OsString| {
+            matches.push(path);
+            Ok(())
+        };
+        walk(vec![(self.root_path(pattern)?, 0)], &ProgressBar::hidden(), visit, add).await?;
+        Ok(matches)
+    }
+
+    /// The type of the entry at `path`, in whichever share holds it. `None` if there is none.
+    pub async fn kind_at(&self, path: &OsStr) -> Result<Option<FileKind>, RemoteError> {
+        match self.enter(path).await {
+            Err(RemoteError::NotFound { .. }) => Ok(None),
+            Err(RemoteError::OutsideShares { .. }) => Ok(Some(FileKind::Dir)),
+            tree => Ok(tree?.find(path).await?.map(|attr| attr.kind)),
+        }
+    }
+
+    /// Empty unless `path` is a directory.
+    async fn names_in(&self, path: &OsStr) -> Result<BTreeSet<Vec<u8>>, RemoteError> {
+        let mut found = BTreeSet::new();
+        let tree = match self.place(path, &names(path)?).await {
+            Err(RemoteError::NotFound { .. }) => return Ok(found),
+            Ok(Place::Directory(names)) => return Ok(names),
+            place => self.enter_place(path, place?).await?,
+        };
+        if let Some(dir) = tree.find(path).await?.filter(|attr| attr.kind == FileKind::Dir) {
+            tree.scan(dir.ino, |entry| _ = found.insert(entry.name.as_bytes().to_vec())).await?;
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,89 @@
+//! Adds the cause and the remedy to a command's "quota exceeded" or "permission denied".
+//!
+//! An error does not say which namespace refused, so the text covers each one that the command has opened.
+
+use super::Tree;
+use crate::remote::RemoteError;
+use crate::remote::place::path_of;
+use crate::remote::session::{Session, SessionError};
+use indicatif::BinaryBytes;
+use proto::message::{Op, Outcome, Refusal, Resource, ShareInfo, View};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The command has already failed, so the details are not worth a long wait.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Tree {
+    /// Call this on the home, before closing its shares. Other errors pass unchanged, without a request.
+    pub async fn explain_refusal(&self, error: anyhow::Error) -> anyhow::Error {
+        let refusal = match (error.downcast_ref::<RemoteError>(), error.downcast_ref::<SessionError>()) {
+            (Some(RemoteError::NotPermitted { .. }), _) => Refusal::NotPermitted,
+            (Some(RemoteError::Refused { refusal, .. }), _) | (_, Some(SessionError::Refused(refusal))) => *refusal,
+            _ => return error,
+        };
+        let advice = match refusal {
+            Refusal::QuotaExceeded => tokio::time::timeout(TIMEOUT, self.quota_advice()).await,
+            Refusal::NotPermitted => tokio::time::timeout(TIMEOUT, self.access_advice()).await,
+            _ => return error,
+        };
+        match advice {
+            Ok(Some(advice)) => anyhow::anyhow!("{error:#}; {advice}"),
+            _ => error,
+        }
+    }
+
+    async fn quota_advice(&self) -> Option<String> {
+        let Session::Direct(home) = &self.session else { return None };
+        let mut sessions = BTreeMap::from([(home.own_key().name.to_string(), self.session.clone())]);
+        for (share, session) in self.opened_shares().await?.into_iter().filter(|(share, _)| !is_read_only(share)) {
+            sessions.insert(share.current_owner().to_string(), session);
+        }
+        let mut parts = Vec::new();
+        for (owner, session) in sessions {
+            parts.extend(free_quota(&session).await.map(|free| format!("{owner} has {free} free")));
+        }
+        parts.push("delete files or ask for a larger quota".to_owned());
+        Some(parts.join("; "))
+    }
+
+    async fn access_advice(&self) -> Option<String> {
+        let shares = self.opened_shares().await?.into_iter().filter(|(share, _)| is_read_only(share));
+        let parts = Vec::from_iter(shares.map(|(share, _)| {
+            format!("{} is read-only for you, so ask {} for write access", path_of(&share), share.current_owner())
+        }));
+        (!parts.is_empty()).then(|| parts.join("; "))
+    }
+
+    async fn opened_shares(&self) -> Option<Vec<(ShareInfo, Session)>> {
+        let mut open = self.shares.lock().await.clone();
+        let shares = if open.is_empty() { Vec::new() } else { self.session.shares().await.ok()? };
+        Some(
+            shares
+                .into_iter()
+                .filter_map(|share| open.remove(&share.namespace).map(|session| (share, session)))
+                .collect(),
+        )
+    }
+}
+
+fn is_read_only(share: &ShareInfo) -> bool {
+    share.role.is_some_and(|role| !role.can_write())
+}
+
+/// "FREE of LIMIT" for each resource that has a quota.
+async fn free_quota(session: &Session) -> Option<String> {
+    let Session::Direct(client) = session else { return None };
+    // Reservations count as used.
+    client.free_unused();
+    let (outcome, _) = session.request(Op::View(View::Statfs), None).await.ok()?;
+    let Outcome::Statfs { bytes_total, bytes_used, inodes_total, inodes_used } = outcome else { return None };
+    let mut parts = Vec::new();
+    if client.is_limited(Resource::Bytes) {
+        parts.push(format!("{} of {}", BinaryBytes(bytes_total.saturating_sub(bytes_used)), BinaryBytes(bytes_total)));
+    }
+    if client.is_limited(Resource::Inodes) {
+        parts.push(format!("{} of {inodes_total} inodes", inodes_total.saturating_sub(inodes_used)));
+    }
+    (!parts.is_empty()).then(|| parts.join(" and "))
+}

@@ -1,0 +1,62 @@
+//! The patterns of `--exclude`.
+
+use globset::{GlobBuilder, GlobMatcher};
+use std::path::{Component, Path, PathBuf};
+
+/// A glob that matches the last names of a path. After a leading `/` or `./`, it matches only the whole path below the
+/// source, or the whole path as the command spells it. With a trailing `/`, it matches only directories.
+#[derive(Clone)]
+pub struct Pattern {
+    whole: GlobMatcher,
+    suffix: Option<GlobMatcher>,
+    needs_dir: bool,
+}
+
+impl std::str::FromStr for Pattern {
+    type Err = globset::Error;
+
+    fn from_str(text: &str) -> Result<Pattern, globset::Error> {
+        let anchored = text.strip_prefix("./").or(text.strip_prefix('/'));
+        let compile = |prefix: &str| {
+            let glob = format!("{prefix}{}", anchored.unwrap_or(text).trim_end_matches('/'));
+            GlobBuilder::new(&glob).literal_separator(true).build().map(|glob| glob.compile_matcher())
+        };
+        let whole = compile("")?;
+        let suffix = (anchored.is_none() && !text.is_empty()).then(|| compile("**/")).transpose()?;
+        Ok(Pattern { whole, suffix, needs_dir: text.ends_with('/') })
+    }
+}
+
+impl Pattern {
+    /// `path` is the command's `source`, or starts with it.
+    pub fn matches(&self, source: &Path, path: &Path, is_dir: bool) -> bool {
+        let below = |top: &Path| path.strip_prefix(top).unwrap_or(path);
+        let is_spelled = || {
+            let names = path.components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir));
+            self.whole.is_match(PathBuf::from_iter(names))
+        };
+        let is_match = match &self.suffix {
+            Some(suffix) => suffix.is_match(below(source.file_name().and(source.parent()).unwrap_or(source))),
+            None => path != source && self.whole.is_match(below(source)),
+        };
+        (is_dir || !self.needs_dir) && (is_match || is_spelled())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_match_whole_names() {
+        let matches = |text: &str| {
+            text.parse::<Pattern>().unwrap().matches("/srv/app".as_ref(), "/srv/app/lib/a.tmp".as_ref(), false)
+        };
+        for text in ["a.tmp", "*.tmp", "lib/*", "app/lib/a.tmp", "/lib/a.tmp", "./lib/**", "/srv/app/lib/a.tmp"] {
+            assert!(matches(text), "{text}");
+        }
+        for text in ["tmp", "/a.tmp", "a.tmp/", "app/*.tmp", "srv"] {
+            assert!(!matches(text), "{text}");
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Remembers that a recursive transfer has created its target and has not finished.
+//!
+//! Repeating the command then continues in that directory, instead of creating a second copy inside it. The record is
+//! a file in the state directory. It is written before the target is created, and then gets the target's identity, so
+//! that it does not apply to a later directory of the same name.
+
+use super::{Options, ResumeKey};
+use crate::report::Reporter;
+use kfs_sys::text::shown;
+use std::ffi::OsStr;
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const DIR: &str = "unfinished";
+const LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// The default records nothing.
+#[derive(Default)]
+pub(super) struct Unfinished {
+    file: Option<PathBuf>,
+}
+
+impl Unfinished {
+    /// `scope` tells directions and accounts apart.
+    pub fn of(scope: &str, local: &Path, remote: &OsStr) -> Unfinished {
+        let [local, remote] = [std::path::absolute(local).unwrap_or_default(), Path::new("/").join(remote)]
+            .map(|path| PathBuf::from_iter(path.components()).into_os_string());
+        let key = ResumeKey::of(&[scope.as_bytes(), local.as_bytes(), remote.as_bytes()]);
+        Unfinished { file: kfs_client::state_dir().map(|state| state.join(DIR).join(key.to_string())) }
+    }
+
+    /// Whether an earlier run has created the directory with this identity. If so, tells the user.
+    pub fn resumes(&self, identity: &str, target: &OsStr, reporter: &dyn Reporter) -> bool {
+        let recorded = self.file.as_ref().filter(|file| !has_expired(file)).and_then(|file| fs::read(file).ok());
+        let resumes = recorded.is_some_and(|recorded| recorded.is_empty() || recorded == identity.as_bytes());
+        if resumes {
+            reporter.notice(format!("resuming the unfinished transfer to {}", shown(target)));
+            self.identify(identity);
+        }
+        resumes
+    }
+
+    pub fn begin(&self, options: Options<'_>, reporter: &dyn Reporter) {
+        if (options.update || options.move_after.is_some()) && !options.no_target_directory {
+            reporter.notice("creating the target; add -T to later runs, or they put a second copy inside it".into());
+        }
+        if let Some(file) = &self.file
+            && let Err(error) = create(file)
+        {
+            reporter.notice(format!("cannot write {}: {error}; to resume this transfer, add -T", shown(file)));
+        }
+    }
+
+    pub fn identify(&self, identity: &str) {
+        // After a failure the record is empty, which fits any directory.
+        self.file.iter().for_each(|file| drop(fs::write(file, identity)));
+    }
+
+    pub fn exists(&self) -> bool {
+        self.file.as_ref().is_some_and(|file| file.exists())
+    }
+
+    pub fn end(&self) {
+        self.file.iter().for_each(|file| drop(fs::remove_file(file)));
+    }
+}
+
+fn create(file: &Path) -> io::Result<()> {
+    let dir = super::dir_of(file);
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    for entry in fs::read_dir(dir)?.flatten() {
+        if has_expired(&entry.path()) {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+    File::create(file)?.sync_all()
+}
+
+fn has_expired(file: &Path) -> bool {
+    file.metadata().is_ok_and(|meta| super::age_of(&meta) > LIFETIME)
+}

@@ -1,0 +1,87 @@
+//! Fills a temporary file from another remote file, and publishes it like an upload.
+//!
+//! Within a namespace, the copy references the source's chunks. Another namespace has another key, so the content passes
+//! through this client.
+
+use super::{Inherit, PRIVATE_MODE, Target, TemporaryFile, Uploader};
+use crate::remote::Entry;
+use crate::remote::session::{SessionError, ShareCall};
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use indicatif::ProgressBar;
+use kfs_sys::text::shown;
+use proto::Ino;
+use proto::message::{Attr, AttrChange, FileKind, Range, Refusal, Upload, WriteAt};
+
+/// The most concurrent chunk uploads for one file.
+const UPLOADS_IN_FLIGHT: usize = 4;
+
+impl Uploader {
+    /// Publishes one whole version of `source`, or leaves the target as it is.
+    pub async fn copy(&self, source: &Entry, target: &Target, progress: &ProgressBar) -> Result<Attr> {
+        let is_private = target.inherit != Inherit::Nothing;
+        let mode = if is_private { PRIVATE_MODE } else { target.mode };
+        let can_clone = !source.tree.is_past() && source.attr.ino.namespace() == target.dir.namespace();
+        let _reservation = source.tree.reserve(source.attr.allocated).await;
+        self.quota.check_small(self, source.attr.allocated).await?;
+        let temporary = self.temporaries.reserve(target.dir, None);
+        let fill = async {
+            let attr = self.create(temporary.place(), FileKind::File, mode, None).await?;
+            if can_clone && self.clone_file(&source.attr, attr.ino).await? {
+                progress.inc(source.attr.allocated);
+                return Ok((attr, None));
+            }
+            let size = Box::pin(self.copy_extents(source, attr.ino, progress)).await?;
+            anyhow::Ok((attr, Some(size)))
+        };
+        match fill.await {
+            Ok((attr, size)) => {
+                self.install(TemporaryFile { temporary, attr, size, is_private, extents: Vec::new() }, target).await
+            }
+            Err(error) => {
+                temporary.discard().await;
+                Err(error)
+            }
+        }
+    }
+
+    /// After `false`, the source has changed since it was listed, and `to` is empty again.
+    async fn clone_file(&self, source: &Attr, to: Ino) -> Result<bool, SessionError> {
+        match self.clone_range(Range { ino: source.ino, offset: 0, len: source.size }, to).await {
+            Ok(()) if self.attributes(source.ino).await.is_ok_and(|now| now.version == source.version) => {
+                return Ok(true);
+            }
+            Ok(()) | Err(SessionError::Refused(Refusal::Conflict | Refusal::Stale)) => {}
+            Err(error) => return Err(error),
+        }
+        self.set_attributes(to, AttrChange { size: Some(0), ..AttrChange::default() }).await.map(|()| false)
+    }
+
+    /// Returns the size of the version that it has copied.
+    async fn copy_extents(&self, Entry { tree, path, attr }: &Entry, ino: Ino, progress: &ProgressBar) -> Result<u64> {
+        let (session, mut from, mut version) = (&self.session(), 0, None);
+        loop {
+            let page = tree.extents(path, attr.ino, from).await?;
+            ensure!(
+                *version.get_or_insert(page.attr.version) == page.attr.version,
+                "{} changed during the copy; try again when nothing writes to it, or use `--at now`",
+                shown(path)
+            );
+            let (size, next) = (page.attr.size, page.next);
+            if attr.ino.namespace() != ino.namespace() {
+                let write = |(offset, plain): (u64, Bytes)| async move {
+                    let bytes = plain.len() as u64;
+                    session.sharing(ShareCall::Write { ino, offset, plain }).await.map(|_| progress.inc(bytes))
+                };
+                tree.contents(page).try_for_each_concurrent(UPLOADS_IN_FLIGHT, write).await?;
+            } else if !page.extents.is_empty() {
+                progress.inc(page.extents.iter().map(|extent| u64::from(extent.len)).sum());
+                let pieces = page.into_references();
+                self.change(Upload::Write { ino, at: WriteAt::Offsets, pieces, reserved: false }).await?;
+            }
+            let Some(next) = next else { return Ok(size) };
+            from = next;
+        }
+    }
+}
