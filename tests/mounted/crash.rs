@@ -13,7 +13,6 @@ use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 /// The content of file `i` in the tests below: 0 bytes to 300 KB.
@@ -55,43 +54,34 @@ fn wait_for_delegation(cluster: &Cluster, mount: &Mount, dir: &str) {
 
 #[test]
 fn a_server_killed_in_mid_write_loses_nothing_acknowledged() {
-    // The total must fit the embedded broker's retention, because the server may never reach a checkpoint.
+    // The embedded broker must retain the total and its resent copies, because the server may never reach a checkpoint.
     const FILES: usize = 75;
-    let content = |i: usize| Random::new(i as u64).bytes(i * 7919 % 120_000);
+    let content = |i: usize| Random::new(i as u64).bytes(i * 7919 % 16_000);
     let mut cluster = cluster_with("writer");
     let mount = cluster.mount_with("writer", "timeout=60").unwrap();
-    let (closed, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
-        let writer = scope.spawn(|| {
-            let mut i = 0;
-            while !stop.load(Ordering::Relaxed) && i < FILES {
+        let ((kill, kills), mount) = (std::sync::mpsc::sync_channel(0), &mount);
+        scope.spawn(move || {
+            for i in 0..FILES {
                 // An outage shorter than the timeout shows as a pause, never as an error.
                 fs::write(mount.join(format!("file{i}")), content(i))
                     .unwrap_or_else(|error| panic!("file{i}: {error}"));
-                i += 1;
-                closed.store(i, Ordering::Relaxed);
+                if i % 20 == 19 {
+                    kill.send(i).unwrap();
+                }
             }
         });
-        for kill in 1..=3 {
-            let goal = closed.load(Ordering::Relaxed) + 20;
-            let enough = || (closed.load(Ordering::Relaxed) >= goal || writer.is_finished()).then_some(());
-            run::wait_for("20 more files", Duration::from_secs(120), enough).unwrap();
-            if writer.is_finished() {
-                break;
-            }
+        for i in kills {
             cluster.kill_server();
-            cluster.start_server().unwrap_or_else(|error| panic!("start {kill}: {error:#}"));
+            cluster.start_server().unwrap_or_else(|error| panic!("the start after file{i}: {error:#}"));
         }
-        stop.store(true, Ordering::Relaxed);
     });
-    let closed = closed.load(Ordering::Relaxed);
-    assert!(closed >= 60, "only {closed} files");
 
     // Restart once more, so that the reads below see replayed state.
     cluster.kill_server();
     cluster.start_server().unwrap();
     let cold = cluster.mount("writer").unwrap();
-    for i in 0..closed {
+    for i in 0..FILES {
         for mount in [&cold, &mount] {
             let read = fs::read(mount.join(format!("file{i}"))).unwrap_or_else(|error| panic!("file{i}: {error}"));
             assert!(read == content(i), "file{i} has {} bytes, not {}", read.len(), content(i).len());
