@@ -41,7 +41,7 @@ server_starts_by_the_manual() {
     systemctl is-active kfs-server
 }
 
-user_add_warns_about_uid_0() { grep 'no account for alice.*uid=' user-add.log; }
+user_add_prints_the_login_command() { grep 'kfs login alice@kafka1:9092' user-add.log; }
 
 fstab_steps_give_the_user_a_private_writable_directory() {
     useradd --uid 1234 alice
