@@ -164,6 +164,7 @@ fn watches_notice_a_new_share_and_its_move() {
     user.run("share /in pubmember");
     user.run("put - /in/file");
     assert_eq!(user.record("/in/file")["size"], 5);
+    assert!(user.publish("/").output().contains("needs its own publisher"));
     let watcher = user.spawn(user.kfs("watch /in"));
     wait_for_output(&watcher, "from cursor");
     user.run("mv /in /moved");

@@ -51,6 +51,9 @@ pub(super) fn run(args: &WatchArgs, topic: &str) -> Result<()> {
     let work = async move |home: &Remote| {
         // A misread path would disclose the names in another directory.
         check_paths(home, paths, Intent::Change).await?;
+        if home.shares_entry().await?.is_some() && home.enter(&args.path).await?.root == home.root {
+            errln!("kfs: any shared folder below {} needs its own publisher", shown(&args.path));
+        }
         let pipeline = Pipeline { args, topic, publisher, saved: SavedCursor::lock(home, &args.path, topic)? };
         pipeline.run(home).await
     };
@@ -158,7 +161,11 @@ async fn read_batches(mut watch: Watch, sender: mpsc::Sender<Batch>) -> Result<I
         let changes = retry(async || watch.next_batch(BATCH_RECORDS).await).await?;
         let records = retry(async || try_join_all(changes.iter().map(|change| record(&watch, change))).await).await?;
         for change in changes.iter().filter(|change| change.kind == ChangeKind::Rescan) {
-            errln!("kfs: the feed cannot name some files in {}; publishing a rescan record", printable(&change.path));
+            errln!(
+                "kfs: publishing a rescan record, because the feed cannot name some files in {}; if that is a shared \
+                 folder now, it needs its own publisher",
+                printable(&change.path)
+            );
         }
         // The receiver ends early only with an error, which also cancels this future.
         let _ = sender.send(Batch { records: records.into(), cursor: watch.cursor() }).await;

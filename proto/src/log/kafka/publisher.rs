@@ -112,6 +112,9 @@ impl Publisher {
         let inspector = Inspector::new(&self.cluster.settings)?;
         // Only a query serves the request for a login token.
         inspector.survey()?;
+        if inspector.is_embedded() {
+            return Ok(false);
+        }
         let may_write = |topic: &str| inspector.rights_on(topic).map(|rights| rights.contains(&Operation::Write));
         Ok(may_write(&self.topic) == Ok(false) && may_write(self.cluster.name(Topic::Requests)) == Ok(true))
     }
