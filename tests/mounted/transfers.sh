@@ -27,10 +27,12 @@ test_targets() {
     fails 'cannot read' k put absent /never/
     fails 'is a directory' k put -T a.csv /t
     # A single directory becomes the new target, and goes into it once that exists.
-    k put -r --exclude /cache --exclude '*.tmp' app /t/x/
+    k put -r --exclude /cache --exclude "$PWD/app/*.tmp" app /t/x/
     k put -r --exclude cache/ app /t/x/
     k put -rT app/cache /t/new
     same "$(fetch /t)" 'new/a.csv new/b.csv new/c x/app/main x/app/x.tmp x/lib/cache/c x/main'
+    fails 'between slashes' k put -r --exclude 'lib/**.tmp' app /t
+    fails 'have the same target' k get '/t/x/m*' /t/x/app/main clash/
     k get /a.csv down/p/q/
     k get -rT --exclude app --exclude lib/cache /t/x down
     same "$(names down)" 'a.csv main p/q/a.csv'
@@ -99,6 +101,9 @@ test_recipe() {
     same "$(names outbox) $(k get /inbox/b -)" '.partial b first'
     k put --move outbox/b /inbox
     same "$(names outbox) $(k get /inbox/b -)" '.partial other'
+    k rm -r /inbox/sub
+    deliver 0s
+    fails 'no such' k stat /inbox/sub
 }
 
 test_unsafe_moves() {
@@ -107,6 +112,7 @@ test_unsafe_moves() {
     ln -s two/f link
     fails 'name both' k put -r --move one
     fails 'also exists locally' k put --move one/f two/f
+    fails 'also exists locally' k put -r --move one/ two/
     fails 'has the same target' k put --move one/f two/f link /
     same "$(k ls /) $(k get /f -) $(cat link)" 'f one two'
     k sync --once folder --init /folder

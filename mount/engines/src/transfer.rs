@@ -52,6 +52,8 @@ pub struct Options<'a> {
     pub update: bool,
     /// The target names the copy, even if it is a directory.
     pub no_target_directory: bool,
+    /// Fail a download if two sources have one target. Otherwise the last one wins.
+    pub refuses_clashes: bool,
     pub exclude: &'a [exclude::Pattern],
     /// Upload only files of at least this age, and delete them.
     pub move_after: Option<Duration>,
@@ -62,7 +64,7 @@ pub struct Options<'a> {
     pub index: Option<&'a delta::Index>,
 }
 
-/// What a transfer has done so far.
+/// The progress of a transfer.
 #[derive(Default)]
 pub struct Totals {
     pub files: Cell<u64>,

@@ -3,12 +3,15 @@
 use super::connection::{check_paths, with_uploads};
 use super::read::WithAt;
 use super::terminal::Terminal;
+use super::transfer::looks_like_address;
 use crate::location::spelling::{Intent, explain_missing};
 use anyhow::{Context, Result, ensure};
 use kfs_client::connect::{Access, load_config};
 use kfs_engines::history::{glob, past};
 use kfs_engines::transfer::copy::{Copier, CopyOptions};
+use kfs_sys::text::shown;
 use std::ffi::OsString;
+use std::path::Path;
 
 #[derive(clap::Args)]
 pub(super) struct CpArgs {
@@ -42,6 +45,14 @@ pub(super) fn run(WithAt { args, at }: WithAt<CpArgs>) -> Result<()> {
     let (paths, reporter) = ([vec![source], rest].concat(), &Terminal::new(quiet));
     let (to, sources) = paths.split_last().context("there is nothing to copy")?;
     ensure!(paths.iter().all(|path| !path.is_empty()), "a path is empty; name a file or directory");
+    // In scp and rclone, these spellings ask for an upload or a download.
+    for path in &paths {
+        ensure!(
+            !looks_like_address(path) && ![".", "..", "~"].iter().any(|start| Path::new(path).starts_with(start)),
+            "cannot copy with the path {}: cp takes only remote paths; start it with /, or use `kfs get` or `kfs put`",
+            shown(path)
+        );
+    }
     with_uploads(&load_config(&access.options())?, async |home, uploaders| {
         // An ambiguous source is refused too, because the target may publish it.
         check_paths(home, &paths, Intent::Change).await?;

@@ -31,7 +31,7 @@ kfs cp -r /project /project-copy
 kfs mv /docs/draft.txt /docs/report.txt
 kfs rm -r /project-copy
 kfs put report.txt /docs/
-kfs put -r --update --exclude "*.tmp" project /backup/
+kfs put -rT --update --exclude "*.tmp" project /backup/project
 kfs get /docs/report.txt
 kfs get "/photos/*.jpg" pictures/
 kfs sync ~/Documents --init /docs

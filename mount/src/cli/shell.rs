@@ -105,9 +105,9 @@ impl Shell<'_> {
             }
             Command::Get(WithAt { args: TransferArgs { flags, paths }, at }) => {
                 flags.check_paths(&paths)?;
-                let (sources, to) = split_target(&paths, ".".as_ref());
-                let (tree, sources) = self.find(sources, at).await?;
-                download(&tree, &flags, &sources, &expand_home(to), Some(self.config)).await
+                let (typed, to) = split_target(&paths, ".".as_ref());
+                let (tree, sources) = self.find(typed, at).await?;
+                download(&tree, &flags, typed, &sources, &expand_home(to), Some(self.config)).await
             }
         }
     }

@@ -203,7 +203,7 @@ fn speed_lines(status: &Value) -> Vec<String> {
         ["hits", "misses", "max_bytes"].map(|key| status["memory_cache"][key].as_u64().unwrap_or(0));
     let (reads, size) = (hits + misses, indicatif::BinaryBytes(max_bytes));
     let percent = (100 * hits).checked_div(reads).map(|percent| format!(" ({percent}%)")).unwrap_or_default();
-    lines.push(format!("memory cache: {hits} hits in {reads} reads{percent}; holds up to {size}"));
+    lines.push(format!("memory cache: hit in {hits} of {reads} reads{percent}; holds up to {size}"));
     lines
 }
 

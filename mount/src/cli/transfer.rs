@@ -8,7 +8,7 @@ use crate::location::{from_root, looks_local};
 use anyhow::{Result, ensure};
 use indicatif::BinaryBytes;
 use kfs_client::connect::{Access, load_config};
-use kfs_engines::remote::{Remote, Tree, means_directory};
+use kfs_engines::remote::{self, Remote, Tree, means_directory};
 use kfs_engines::transfer::exclude::Pattern;
 use kfs_engines::transfer::flow::Rate;
 use kfs_engines::transfer::{self, Options, STANDARD, Totals, Uploaders};
@@ -64,7 +64,7 @@ pub(super) struct Flags {
     #[arg(short, long)]
     no_clobber: bool,
     /// Skip files whose content equals the target's. A target that differs is replaced, even if it is newer.
-    #[arg(long)]
+    #[arg(short, long)]
     update: bool,
     /// Skip files and directories that match, such as '*.tmp' or build/cache. Can be repeated.
     #[arg(long, value_name = "GLOB")]
@@ -117,7 +117,7 @@ pub(super) fn put(args: &PutArgs) -> Result<()> {
 pub(super) async fn get(tree: &Tree, args: &GetArgs, sources: &[OsString], config: Option<&Config>) -> Result<()> {
     args.flags.check_paths(&args.paths)?;
     ensure!(args.paths.len() > 1 || Path::new(&args.paths[0]) != Path::new("."), ONE_PATH);
-    download(tree, &args.flags, sources, split_target(&args.paths, ".".as_ref()).1, config).await
+    download(tree, &args.flags, args.sources(), sources, split_target(&args.paths, ".".as_ref()).1, config).await
 }
 
 pub(super) async fn upload(
@@ -134,16 +134,21 @@ pub(super) async fn upload(
     flags.run("uploaded", sources, config, work).await
 }
 
+/// `sources` are the remote paths that the `typed` ones match.
 pub(super) async fn download(
     tree: &Tree,
     flags: &Flags,
+    typed: &[OsString],
     sources: &[OsString],
     to: &OsStr,
     config: Option<&Config>,
 ) -> Result<()> {
     if to != STANDARD {
+        // The user has not chosen the order of a pattern's matches, so none may win.
+        let refuses_clashes =
+            typed.iter().any(|path| remote::Pattern::base_dir(path).is_some() && !sources.contains(path));
         let work = async |options: Options<'_>, terminal: &Terminal| {
-            transfer::get(tree, sources, Path::new(to), options, terminal).await
+            transfer::get(tree, sources, Path::new(to), Options { refuses_clashes, ..options }, terminal).await
         };
         return flags.run("downloaded", sources, config, work).await;
     }
@@ -209,18 +214,26 @@ fn summary(totals: &Totals, elapsed: Duration) -> String {
     }
 }
 
+/// Whether the path starts like scp's `HOST:` or `USER@HOST:`.
+pub(super) fn looks_like_address(path: &OsStr) -> bool {
+    let is_address = |head: &str| head.ends_with(':') || head.split_once('@').is_some_and(|(_, at)| at.contains(':'));
+    path.to_string_lossy().split('/').next().is_some_and(is_address)
+}
+
 /// Asks, or else refuses, if the target looks like scp's address, or like the last match of a local glob.
 async fn confirm_target(home: &Tree, sources: &[OsString], to: &OsStr, may_ask: bool) -> Result<()> {
-    let (text, local) = (to.to_string_lossy(), Path::new(to));
-    let is_address = |head: &str| head.ends_with(':') || head.split_once('@').is_some_and(|(_, at)| at.contains(':'));
-    let is_like = |source: &Path| local.is_relative() || source.iter().nth(1) == local.iter().nth(1);
+    let local = Path::new(to);
+    let is_like = |source: &Path| {
+        (!means_directory(to) || means_directory(source.as_os_str()))
+            && (local.is_relative() || source.iter().nth(1) == local.iter().nth(1))
+    };
     let (doubt, advice) = match sources {
         // The answer would be taken from the data.
         [source] if source == STANDARD => return Ok(()),
-        _ if text.split('/').next().is_some_and(is_address) => {
+        _ if looks_like_address(to) => {
             ("looks like an address", "choose the server with `kfs login`, and give only a path as the target")
         }
-        [source] if !means_directory(to) && is_like(source.as_ref()) && local.symlink_metadata().is_ok() => {
+        [source] if is_like(source.as_ref()) && local.symlink_metadata().is_ok() => {
             ("also exists locally", "to upload both, add a target directory such as /")
         }
         _ => return Ok(()),

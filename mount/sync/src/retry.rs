@@ -168,7 +168,7 @@ fn is_race(error: &anyhow::Error) -> bool {
 
 fn explain(error: &anyhow::Error) -> String {
     let text = match (refusal(error), error.downcast_ref().map(io::Error::kind)) {
-        (Some(Refusal::QuotaExceeded), _) => "quota exceeded; delete files or ask for a larger quota",
+        (Some(Refusal::QuotaExceeded), _) => "quota exceeded; delete files or ask for a larger quota (see `kfs df`)",
         (Some(Refusal::NoSpace), _) => "the server's disk is full; delete files or tell the administrator",
         (Some(Refusal::NotPermitted), _) => "the remote directory is read-only; ask its owner for write access",
         (_, Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded)) => {

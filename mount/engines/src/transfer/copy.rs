@@ -171,7 +171,10 @@ impl Copier<'_> {
             || !is_shared(parent) && items.iter().any(|item| item.source.tree.is_past() && !is_shared(&item.source));
         for target in [parent].into_iter().chain(items.iter().filter_map(|item| item.existing.as_ref())) {
             if let Some(source) = sources.get(&target.attr.ino) {
-                bail!("cannot copy {} onto or into itself; choose a target outside the sources", shown(source));
+                bail!(
+                    "cannot copy a source onto or into itself: {} is on both sides; choose another target",
+                    shown(source)
+                );
             }
             ensure!(
                 !(may_be_private && is_shared(target)),

@@ -1,7 +1,8 @@
 //! The patterns of `--exclude`.
 
+use anyhow::{Result, ensure};
 use globset::{GlobBuilder, GlobMatcher};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Component, Path, PathBuf, absolute};
 
 /// A glob that matches the last names of a path. After a leading `/` or `./`, it matches only the whole path below the
 /// source, or the whole path as the command spells it. With a trailing `/`, it matches only directories.
@@ -10,12 +11,17 @@ pub struct Pattern {
     whole: GlobMatcher,
     suffix: Option<GlobMatcher>,
     needs_dir: bool,
+    /// The pattern starts with the working directory, which a relative source omits.
+    is_local: bool,
 }
 
 impl std::str::FromStr for Pattern {
-    type Err = globset::Error;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Pattern, globset::Error> {
+    fn from_str(text: &str) -> Result<Pattern> {
+        // globset would read it as `*`, and so exclude less than rsync and rclone do.
+        let is_misplaced = |name: &str| name.contains("**") && name != "**";
+        ensure!(!text.split('/').any(is_misplaced), "** must stand between slashes, as in 'src/**/*.key'");
         let anchored = text.strip_prefix("./").or(text.strip_prefix('/'));
         let compile = |prefix: &str| {
             let glob = format!("{prefix}{}", anchored.unwrap_or(text).trim_end_matches('/'));
@@ -23,7 +29,8 @@ impl std::str::FromStr for Pattern {
         };
         let whole = compile("")?;
         let suffix = (anchored.is_none() && !text.is_empty()).then(|| compile("**/")).transpose()?;
-        Ok(Pattern { whole, suffix, needs_dir: text.ends_with('/') })
+        let is_local = std::env::current_dir().is_ok_and(|dir| Path::new(text).starts_with(dir));
+        Ok(Pattern { whole, suffix, needs_dir: text.ends_with('/'), is_local })
     }
 }
 
@@ -31,7 +38,7 @@ impl Pattern {
     /// `path` is the command's `source`, or starts with it.
     pub fn matches(&self, source: &Path, path: &Path, is_dir: bool) -> bool {
         let below = |top: &Path| path.strip_prefix(top).unwrap_or(path);
-        let is_spelled = || {
+        let is_spelled = |path: &Path| {
             let names = path.components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir));
             self.whole.is_match(PathBuf::from_iter(names))
         };
@@ -39,7 +46,8 @@ impl Pattern {
             Some(suffix) => suffix.is_match(below(source.file_name().and(source.parent()).unwrap_or(source))),
             None => path != source && self.whole.is_match(below(source)),
         };
-        (is_dir || !self.needs_dir) && (is_match || is_spelled())
+        let is_absolute_match = || self.is_local && absolute(path).is_ok_and(|path| is_spelled(&path));
+        (is_dir || !self.needs_dir) && (is_match || is_spelled(path) || is_absolute_match())
     }
 }
 

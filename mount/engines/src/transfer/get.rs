@@ -196,6 +196,12 @@ impl<'a> Get<'a> {
                 FileKind::Dir => self.dirs.push((target, entry)),
                 FileKind::File | FileKind::Symlink => {
                     if let Some(earlier) = self.files.get(&target).filter(|earlier| earlier.path != entry.path) {
+                        ensure!(
+                            !options.refuses_clashes,
+                            "{} and {} have the same target; download them separately",
+                            shown(&earlier.path),
+                            shown(&entry.path)
+                        );
                         reporter.notice(same_target(&earlier.path, &entry.path));
                     }
                     self.files.insert(target, entry);

@@ -284,6 +284,10 @@ impl<'a> Put<'a> {
                         self.reporter.notice(own_files::notice(&source));
                         continue;
                     }
+                    // Emptied directories stay in an outbox, and must not come back once a consumer has removed them.
+                    if self.mover.is_some() && meta.is_dir() && source::has_only_directories(&source) {
+                        continue;
+                    }
                     let place = (*ino, Name::new(name.as_bytes()).with_context(|| shown(&source))?);
                     let (top, target) = (Rc::clone(&dir.top), join(&dir.target, &name));
                     let entry = Entry { source, meta, top, target, is_new: dir.is_new };

@@ -110,6 +110,13 @@ pub fn list(dir: &Path, listed: &Metadata, reporter: &dyn Reporter) -> Result<fs
     Ok(fs::read_dir(format!("/proc/self/fd/{}", open.as_raw_fd()))?)
 }
 
+/// False if a part of the tree is unreadable.
+pub fn has_only_directories(dir: &Path) -> bool {
+    let is_empty =
+        |entry: fs::DirEntry| entry.file_type().is_ok_and(|kind| kind.is_dir()) && has_only_directories(&entry.path());
+    fs::read_dir(dir).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(is_empty)))
+}
+
 /// Renames back the files that a killed run has left in `dir`. A live run then only fails to delete its file.
 pub fn recover(dir: &Path, reporter: &dyn Reporter) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
