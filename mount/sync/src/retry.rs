@@ -171,10 +171,24 @@ fn explain(error: &anyhow::Error) -> String {
         (Some(Refusal::QuotaExceeded), _) => "quota exceeded; delete files or ask for a larger quota (see `kfs df`)",
         (Some(Refusal::NoSpace), _) => "the server's disk is full; delete files or tell the administrator",
         (Some(Refusal::NotPermitted), _) => "the remote directory is read-only; ask its owner for write access",
+        // A scan precedes each attempt, so another client has replaced the entry in between every time.
+        (Some(Refusal::NotFound), _) => "it keeps changing on the server",
         (_, Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded)) => {
             "the local disk is full; free some space, for example in .kfs/trash"
         }
         _ => return format!("{error:#}"),
     };
     text.to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_is_replaced_before_each_download_is_not_called_missing() {
+        let error = RemoteError::call("log".as_ref())(SessionError::Refused(Refusal::Stale)).into();
+        assert!(is_race(&error));
+        assert_eq!(explain(&error), "it keeps changing on the server");
+    }
 }
