@@ -24,6 +24,11 @@ fn only_an_unfinished_transfer_resumes_in_its_target() {
 }
 
 #[test]
+fn a_transfer_that_never_created_its_target_resumes_only_in_an_empty_one() {
+    follow("empty_record");
+}
+
+#[test]
 fn the_outbox_recipe_moves_only_finished_files() {
     follow("recipe");
 }

@@ -8,6 +8,7 @@ trap 'jobs -pr | xargs -r kill -KILL || true' EXIT
 k() { kfs "$@" --credential "$credential"; }
 start() { kfs "$@" --credential "$credential" 2>log & }
 soon() { until "$@"; do ((SECONDS < 120)) || return; sleep 0.05; done; }
+interrupt() { soon "$@"; kill -KILL $!; wait $! || true; }
 same() { [[ $1 = "$2" ]]; }
 names() { find "$1" ! -type d -printf '%P\n' | sort | xargs; }
 fetch() { rm -rf back && k get -r "$1" back && names back; }
@@ -63,7 +64,6 @@ test_resume() {
     mkdir clips
     noise 1100K >clips/large
     echo small >clips/small
-    interrupt() { soon "$@"; kill -KILL $!; wait $! || true; }
     start put -r --bwlimit 1K clips /videos
     interrupt k stat /videos/small
     terminal '' 'uploaded 1 file.*skipped 1' put -r clips /videos
@@ -77,6 +77,33 @@ test_resume() {
     same "$(names copy), $(names replaced)" 'large small videos/large videos/small, videos/large videos/small'
     k put -r clips /videos
     same "$(fetch /videos)" 'clips/large clips/small large small'
+}
+
+test_empty_record() {
+    export XDG_STATE_HOME=$PWD/state
+    mkdir clips
+    noise 1100K >clips/large
+    echo small >clips/small
+    k put -r clips /
+    for target in empty taken; do
+        start put -r --bwlimit 1K clips /$target
+        interrupt k stat /$target/small
+        start get -r --bwlimit 1K /clips $target
+        interrupt test -e $target/small
+    done
+    # This is what a kill leaves before the target exists.
+    truncate -s 0 state/kfs/unfinished/*
+    k rm -r /empty /taken
+    rm -r empty taken
+    mkdir empty taken
+    echo unrelated >taken/small
+    k put -r empty taken /
+    for target in empty taken; do
+        k put -r clips /$target
+        k get -r /clips $target
+    done
+    same "$(k cat /taken/small) $(cat taken/small)" 'unrelated unrelated'
+    same "$(fetch /empty), $(names empty)" 'large small, large small'
 }
 
 test_recipe() {

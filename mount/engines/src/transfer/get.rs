@@ -62,7 +62,11 @@ pub async fn get(
         }
         _ => Unfinished::default(),
     };
-    let resumes = identity(to).is_some_and(|identity| unfinished.resumes(&identity, to.as_os_str(), reporter));
+    let is_empty = async { Ok(fs::read_dir(to).is_ok_and(|mut entries| entries.next().is_none())) };
+    let resumes = match identity(to) {
+        Some(identity) => unfinished.resumes(&identity, is_empty, to.as_os_str(), reporter).await?,
+        None => false,
+    };
     let options = Options { update: options.update || resumes, ..options };
     let is_exact = resumes || options.no_target_directory;
     ensure!(
@@ -84,7 +88,7 @@ pub async fn get(
                 if options.recursive && to.symlink_metadata().is_err() {
                     unfinished.begin(options, reporter);
                     create_dir(to, &entry.attr).inspect_err(|_| unfinished.end())?;
-                    unfinished.identify(&identity(to).unwrap_or_default());
+                    unfinished.identify(&identity(to).unwrap_or_default(), reporter);
                 }
             } else if !into_dir && !is_exact && means_directory(to.as_os_str()) {
                 fs::create_dir_all(to).with_context(|| format!("cannot create {}", shown(to)))?;

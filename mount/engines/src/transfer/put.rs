@@ -117,7 +117,13 @@ pub async fn put(
         }
         _ => Unfinished::default(),
     };
-    let resumes = dir.is_some_and(|dir| unfinished.resumes(&dir.0.to_string(), to, reporter));
+    let resumes = match dir {
+        Some(dir) => {
+            let is_empty = async { Ok(remote.entries(dir).await?.is_empty()) };
+            unfinished.resumes(&dir.0.to_string(), is_empty, to, reporter).await?
+        }
+        None => false,
+    };
     let options = Options { update: options.update || resumes, ..options };
     let may_create = found.is_none() && means_directory(to) && !options.no_target_directory;
     ensure!(
@@ -209,7 +215,7 @@ impl<'a> Put<'a> {
         unfinished.begin(self.options, self.reporter);
         let created = self.create_path(&top.target, mode).await;
         match &created {
-            Ok(ino) => unfinished.identify(&ino.0.to_string()),
+            Ok(ino) => unfinished.identify(&ino.0.to_string(), self.reporter),
             // The request may still be executed.
             Err(RemoteError::Failed { .. }) => {}
             Err(_) => unfinished.end(),

@@ -6,10 +6,11 @@
 
 use super::{Options, ResumeKey};
 use crate::report::Reporter;
+use anyhow::Result;
 use kfs_sys::text::shown;
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File};
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -34,30 +35,37 @@ impl Unfinished {
     }
 
     /// Whether an earlier run has created the directory with this identity. If so, tells the user.
-    pub fn resumes(&self, identity: &str, target: &OsStr, reporter: &dyn Reporter) -> bool {
-        let recorded = self.file.as_ref().filter(|file| !has_expired(file)).and_then(|file| fs::read(file).ok());
-        let resumes = recorded.is_some_and(|recorded| recorded.is_empty() || recorded == identity.as_bytes());
-        if resumes {
-            reporter.notice(format!("resuming the unfinished transfer to {}", shown(target)));
-            self.identify(identity);
+    pub async fn resumes(
+        &self,
+        identity: &str,
+        is_empty: impl Future<Output = Result<bool>>,
+        target: &OsStr,
+        reporter: &dyn Reporter,
+    ) -> Result<bool> {
+        match self.file.as_ref().filter(|file| !has_expired(file)).and_then(|file| fs::read(file).ok()) {
+            Some(recorded) if recorded == identity.as_bytes() => {}
+            // That run ended before its first file, so a directory with entries is not its own.
+            Some(recorded) if recorded.is_empty() && is_empty.await? => self.identify(identity, reporter),
+            _ => return Ok(false),
         }
-        resumes
+        reporter.notice(format!("resuming the unfinished transfer to {}", shown(target)));
+        Ok(true)
     }
 
     pub fn begin(&self, options: Options<'_>, reporter: &dyn Reporter) {
         if (options.update || options.move_after.is_some()) && !options.no_target_directory {
             reporter.notice("creating the target; add -T to later runs, or they put a second copy inside it".into());
         }
+        // `identify` reports a failure.
+        self.file.iter().for_each(|file| drop(write(file, "")));
+    }
+
+    pub fn identify(&self, identity: &str, reporter: &dyn Reporter) {
         if let Some(file) = &self.file
-            && let Err(error) = create(file)
+            && let Err(error) = write(file, identity)
         {
             reporter.notice(format!("cannot write {}: {error}; to resume this transfer, add -T", shown(file)));
         }
-    }
-
-    pub fn identify(&self, identity: &str) {
-        // After a failure the record is empty, which fits any directory.
-        self.file.iter().for_each(|file| drop(fs::write(file, identity)));
     }
 
     pub fn exists(&self) -> bool {
@@ -69,7 +77,7 @@ impl Unfinished {
     }
 }
 
-fn create(file: &Path) -> io::Result<()> {
+fn write(file: &Path, identity: &str) -> io::Result<()> {
     let dir = super::dir_of(file);
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     for entry in fs::read_dir(dir)?.flatten() {
@@ -77,7 +85,9 @@ fn create(file: &Path) -> io::Result<()> {
             let _ = fs::remove_file(entry.path());
         }
     }
-    File::create(file)?.sync_all()
+    let mut file = File::create(file)?;
+    file.write_all(identity.as_bytes())?;
+    file.sync_all()
 }
 
 fn has_expired(file: &Path) -> bool {
