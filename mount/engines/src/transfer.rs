@@ -22,11 +22,13 @@ pub mod upload;
 pub use get::{followed, get, get_one, write_content, write_entry};
 pub use put::{Uploaders, put, put_one};
 
-use crate::remote::is_generated;
+use crate::remote::session::SessionError;
+use crate::remote::{RemoteError, is_generated};
 use crate::report::Reporter;
 use kfs_sys::text::shown;
 use proto::Time;
 use proto::chunk::CHUNK_BYTES;
+use proto::message::{Attr, Refusal};
 use std::cell::Cell;
 use std::ffi::OsStr;
 use std::io::Read;
@@ -142,6 +144,18 @@ pub fn mtime_of(meta: &std::fs::Metadata) -> Time {
 /// The time since a file was last written or renamed. Unlike the mtime, programs cannot set it.
 fn age_of(meta: &std::fs::Metadata) -> Duration {
     (UNIX_EPOCH + Duration::new(meta.ctime().max(0) as u64, meta.ctime_nsec() as u32)).elapsed().unwrap_or_default()
+}
+
+/// The uploaded file, or `None` if `--no-clobber` has kept another. Nothing else causes `Exists`.
+fn published(path: &OsStr, result: anyhow::Result<Attr>) -> anyhow::Result<Option<Attr>> {
+    match result {
+        Err(error) if matches!(error.downcast_ref(), Some(SessionError::Refused(Refusal::Exists))) => Ok(None),
+        result => result.map(Some).map_err(|error| with_path(path, error)),
+    }
+}
+
+fn with_path(path: &OsStr, error: anyhow::Error) -> anyhow::Error {
+    error.downcast::<SessionError>().map_or_else(|other| other, |error| RemoteError::call(path)(error).into())
 }
 
 fn same_target(earlier: &OsStr, later: &OsStr) -> String {

@@ -133,7 +133,7 @@ impl Shell<'_> {
             "put: standard input holds the shell's commands; start a local path with ./ for a file named -"
         );
         let to = self.checked(to, Intent::Change).await?;
-        upload(self.remote, self.uploaders, flags, &sources, &to, Some(self.config)).await
+        upload(self.remote, self.uploaders, flags, &sources, &to, None, self.config).await
     }
 
     /// The tree as it is now or at a moment, and the paths in it that match.

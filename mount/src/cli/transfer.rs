@@ -103,11 +103,7 @@ pub(super) fn put(args: &PutArgs) -> Result<()> {
         if (may_ask || args.moves) && !is_source && !args.flags.no_target_directory {
             confirm_target(home, sources, to, may_ask).await?;
         }
-        let work = async |options: Options<'_>, terminal: &Terminal| {
-            transfer::put(home, uploaders, sources, to, Options { move_after, ..options }, terminal).await
-        };
-        args.flags
-            .run("uploaded", sources, Some(&config), work)
+        upload(home, uploaders, &args.flags, sources, to, move_after, &config)
             .await
             .map_err(|error| explain_missing(error, &[to.into()]))
     })
@@ -126,12 +122,13 @@ pub(super) async fn upload(
     flags: &Flags,
     sources: &[OsString],
     to: &OsStr,
-    config: Option<&Config>,
+    move_after: Option<Duration>,
+    config: &Config,
 ) -> Result<()> {
     let work = async |options: Options<'_>, terminal: &Terminal| {
-        transfer::put(home, uploaders, sources, to, options, terminal).await
+        transfer::put(home, uploaders, sources, to, Options { move_after, ..options }, terminal).await
     };
-    flags.run("uploaded", sources, config, work).await
+    flags.run("uploaded", sources, Some(config), work).await
 }
 
 /// `sources` are the remote paths that the `typed` ones match.

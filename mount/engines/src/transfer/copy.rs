@@ -2,11 +2,10 @@
 //!
 //! A copy that would overwrite one of its own sources is refused before any file changes.
 
-use super::Uploaders;
 use super::attributes::remote_mode;
 use super::upload::{Inherit, Overwrite, Target, Uploader};
+use super::{Uploaders, published};
 use crate::remote::place::unfollowed_warning;
-use crate::remote::session::SessionError;
 use crate::remote::{
     Entry, Remote, RemoteError, Tree, Visited, child, is_generated, means_directory, names, no_directory, pipeline,
     umask, walk,
@@ -16,7 +15,7 @@ use anyhow::{Result, bail, ensure};
 use futures_util::TryStreamExt;
 use indicatif::ProgressBar;
 use kfs_sys::text::{printable, shown};
-use proto::message::{AttrChange, FileKind, Refusal};
+use proto::message::{AttrChange, FileKind};
 use proto::{Ino, Name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -214,12 +213,7 @@ impl Copier<'_> {
         } else {
             uploader.copy(source, &target, bar).await
         };
-        match copied.map_err(|error| error.downcast::<SessionError>()) {
-            // Only `no_clobber` causes `Exists`.
-            Ok(_) | Err(Ok(SessionError::Refused(Refusal::Exists))) => Ok(()),
-            Err(Ok(error)) => Err(RemoteError::call(&path_of(&item.target))(error).into()),
-            Err(Err(error)) => Err(error),
-        }
+        published(&path_of(&item.target), copied).map(drop)
     }
 
     fn uploader(&self, dir: &Entry) -> Uploader {

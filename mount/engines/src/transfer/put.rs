@@ -10,8 +10,7 @@ use super::extents::skip_hole;
 use super::flow::{Allowance, Flow};
 use super::unfinished::Unfinished;
 use super::upload::{Block, Inherit, LocalSource, Overwrite, Target, Uploader};
-use super::{Options, ResumeKey, STANDARD, is_large, mtime_of, own_files, read_chunk, same_target};
-use crate::remote::session::SessionError;
+use super::{Options, ResumeKey, STANDARD, is_large, mtime_of, own_files, published, read_chunk, same_target};
 use crate::remote::{Remote, RemoteError, is_temporary, join, means_directory, no_directory, pipeline, umask};
 use crate::report::{Reporter, Work};
 use anyhow::{Context, Result, ensure};
@@ -464,12 +463,12 @@ impl<'a> Put<'a> {
         self.uploader.publish(uploaded, target).await
     }
 
-    /// Counts an upload, or adds the path to its error. Only `--no-clobber` causes `Exists`.
+    /// Counts an upload, or adds the path to its error.
     fn conclude(&self, path: &OsStr, result: Result<Attr>) -> Result<()> {
-        match result {
-            Err(error) if matches!(error.downcast_ref(), Some(SessionError::Refused(Refusal::Exists))) => Ok(()),
-            result => result.map(|attr| self.options.count(attr.size)).map_err(|error| with_path(path, error)),
+        if let Some(attr) = published(path, result)? {
+            self.options.count(attr.size);
         }
+        Ok(())
     }
 
     fn target_of(&self, place: &(Ino, Name), file: &Entry, exists: bool) -> Result<Target> {
@@ -493,10 +492,6 @@ impl<'a> Put<'a> {
             found => Ok(Some(found?)),
         }
     }
-}
-
-fn with_path(path: &OsStr, error: anyhow::Error) -> anyhow::Error {
-    error.downcast::<SessionError>().map_or_else(|other| other, |error| RemoteError::call(path)(error).into())
 }
 
 fn resume_key(dir: Ino, name: &Name) -> ResumeKey {

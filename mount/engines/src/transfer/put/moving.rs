@@ -5,11 +5,11 @@
 
 use super::durability::Durability;
 use super::source::{self, Source};
-use super::{Entry, Put, read_block, resume_key, with_path};
+use super::{Entry, Put, read_block, resume_key};
 use crate::remote::RemoteError;
 use crate::report::Reporter;
 use crate::transfer::upload::{LocalSource, Overwrite, Target};
-use crate::transfer::{STANDARD, age_of, dir_of, is_large};
+use crate::transfer::{STANDARD, age_of, dir_of, is_large, with_path};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
 use kfs_sys::text::shown;
