@@ -50,9 +50,15 @@ send(b"d ..\x01c\r", b"kfs:/a> ")  # Ctrl-A
 send(b"\x1b[A\r", b"kfs:/> ")  # arrow up
 send(b"quit\x03", b"\n", b"kfs:/> ")  # Ctrl-C
 send(b"\x1b[200~help\rcd a\x1b[201~\r", b"UPLOAD", b"kfs:/a> ")  # pasted
+send(b"cd /\rcd a\rcd a\r", b"kfs:/a/a> ")  # pasted without brackets
+send(b"cd ..\rcd typo\r" + b"quit\r" * 2000, b"did not run", b"kfs:/a> ")
+send(b"\x1b[A\x1b[A\r", b"kfs:/> ")
 assert termios.tcgetattr(slave) != mode
 shell.terminate()
 assert shell.wait() == 1 and termios.tcgetattr(slave) == mode
+send(b"cd a\npwd\n\x04")  # Ctrl-D, typed ahead
+subprocess.run(["kfs", "shell"], stdin=slave, stdout=slave, check=True)
+send(b"", b"\n/a\r\n")
 "#;
     User::new("typist").run(r#"mkdir -p a/a; TERM=xterm login timeout 100 python3 -c "$1""#, &[driver.as_ref()]);
 }

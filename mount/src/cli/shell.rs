@@ -80,9 +80,8 @@ impl Shell<'_> {
                     proto::errln!("{error:#}");
                     if syntax::command_name(line) == "cd" {
                         ensure!(is_interactive, "cd failed, so the rest of the script did not run");
-                        if input::discard_typed_ahead() || lines.trim_ascii_end().contains(&b'\n') {
-                            proto::errln!("cd failed, so the lines after it did not run");
-                        }
+                        input.discard_typed_ahead().await?;
+                        proto::errln!("cd failed, so any lines after it did not run");
                         break;
                     }
                 }

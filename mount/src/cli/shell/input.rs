@@ -2,11 +2,15 @@
 
 use anyhow::Result;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustyline::DefaultEditor;
 use rustyline::error::ReadlineError;
+use rustyline::history::DefaultHistory;
+use rustyline::{Cmd, Config, DefaultEditor, KeyEvent};
 use std::io::{BufRead, IsTerminal, Write, stdin, stdout};
 use std::mem::MaybeUninit;
 use tokio::task::spawn_blocking;
+
+/// A paste has ended once the terminal is silent for this long.
+const PASTE_GAP: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
 
 pub struct Input {
     editor: Option<DefaultEditor>,
@@ -15,15 +19,14 @@ pub struct Input {
 impl Input {
     pub fn open() -> Result<Input> {
         let is_editable = stdin().is_terminal() && stdout().is_terminal();
-        Ok(Input { editor: is_editable.then(DefaultEditor::new).transpose()? })
+        Ok(Input { editor: is_editable.then(|| new_editor(DefaultHistory::new())).transpose()? })
     }
 
     /// One line, or several if they were pasted. `None` at the end of the input.
     ///
     /// Reads on another thread, so that the session keeps renewing its lease.
     pub async fn read(&mut self, prompt: String) -> Result<Option<Vec<u8>>> {
-        // The editor would drop all but the first of the lines that were typed during a command.
-        let Some(mut editor) = self.editor.take_if(|_| !has_typed_ahead()) else {
+        let Some(mut editor) = self.editor.take() else {
             return spawn_blocking(move || read_plain(&prompt)).await?;
         };
         let _mode = TerminalMode::save();
@@ -39,16 +42,29 @@ impl Input {
             Err(error) => Err(anyhow::anyhow!("cannot read from the terminal: {error}")),
         }
     }
+
+    /// Drops the lines that wait in the editor or the terminal.
+    pub async fn discard_typed_ahead(&mut self) -> Result<()> {
+        let history = self.editor.take().map(|mut editor| std::mem::take(editor.history_mut()));
+        self.editor = history.map(new_editor).transpose()?;
+        // The terminal holds only 4 KiB of a paste at a time.
+        while spawn_blocking(flush_terminal).await? {}
+        Ok(())
+    }
+}
+
+fn new_editor(history: DefaultHistory) -> Result<DefaultEditor> {
+    let mut editor = DefaultEditor::with_history(Config::default(), history)?;
+    // A Ctrl-D that was typed during a command arrives as NUL.
+    editor.bind_sequence(KeyEvent::ctrl('@'), Cmd::EndOfFile);
+    Ok(editor)
 }
 
 /// Returns whether the terminal had unread lines.
-pub fn discard_typed_ahead() -> bool {
+fn flush_terminal() -> bool {
+    let has_lines = poll(&mut [PollFd::new(&stdin(), PollFlags::IN)], Some(&PASTE_GAP)) != Ok(0);
     // SAFETY: the call takes no pointer.
-    has_typed_ahead() && unsafe { libc::tcflush(libc::STDIN_FILENO, libc::TCIFLUSH) } == 0
-}
-
-fn has_typed_ahead() -> bool {
-    poll(&mut [PollFd::new(&stdin(), PollFlags::IN)], Some(&Timespec::default())) == Ok(1)
+    unsafe { libc::tcflush(libc::STDIN_FILENO, libc::TCIFLUSH) == 0 && has_lines }
 }
 
 fn read_plain(prompt: &str) -> Result<Option<Vec<u8>>> {
