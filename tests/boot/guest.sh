@@ -198,4 +198,19 @@ next_mount_sends_the_journal() {
     [ "$(from_server /unsent)" = 'written without a broker' ]
 }
 
+outbox_recipe_delivers_and_announces_a_file() {
+    kcat -L -b kafka1:9092 -t files.arrived -X allow.auto.create.topics=true
+    install -d -o alice ~alice /srv/outbox
+    runuser -l alice -c 'kfs login alice@kafka1:9092 --password-file - && kfs mkdir /inbox' <<<'a password'
+    manual RECIPES.md 'Outbox to Kafka topic' ini |
+        awk -F '[ ,]' '/^# kfs-/ { unit = "/etc/systemd/system/" $2 } { print >unit }'
+    # The file belongs to root, so the service needs its capability.
+    echo delivered >/srv/outbox/report
+    manual RECIPES.md 'Outbox to Kafka topic' sh | sed '/^kcat/s/$/ -c 1/' >steps
+    bash -eux steps | grep '"path":"/inbox/report","size":10'
+    eventually test ! -e /srv/outbox/report
+    [ "$(from_server /inbox/report)" = delivered ]
+    systemctl stop kfs-outbox.timer kfs-announce.service
+}
+
 "$@"
