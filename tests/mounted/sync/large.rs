@@ -1,4 +1,4 @@
-//! Large files in `put`, `get` and `sync`: resuming, overtaking, and content that is not sent again.
+//! Large files in `put`, `get`, `cp` and `sync`: resuming, overtaking, and content that is not sent again.
 
 use super::*;
 use harness::traffic::{Direction, Traffic};
@@ -233,4 +233,17 @@ fn get_accepts_an_append_but_no_overwrite_of_what_it_has_read() {
         assert_eq!((output.status.success(), output.stdout.ends_with(b"new")), (succeeds, succeeds), "{message}");
         assert_eq!(message.contains("changed during the download"), !succeeds);
     }
+}
+
+#[test]
+fn cp_transfers_content_only_between_a_home_and_a_share() {
+    let metered = Metered::start();
+    metered.cluster.user_add("member").unwrap();
+    metered.cost(&["put -r a /", "snapshot create before", "mkdir /team", "share /team member"]);
+    assert_eq!(metered.cost(&["cp -r /a /copy", "cp --at before /a/large /old"]), [0, 0]);
+    let [up, down] = metered.cost(&["cp /copy/large /team"]);
+    assert!(up >= 24 && down >= 24, "{up} up, {down} down");
+    assert_eq!(metered.cost(&["cp /team/large /team/second"]), [0, 0]);
+    metered.cost(&["get /old /team/second b"]);
+    metered.user.sh("cmp a/large b/old && cmp a/large b/second");
 }
