@@ -1,5 +1,7 @@
 //! The targets and flags of `kfs put` and `get`; `transfers.sh` has the steps.
 
+mod scanner;
+
 use crate::{executable, shared};
 use harness::broker::Broker;
 use harness::cluster::READY_BOUND;

@@ -170,6 +170,8 @@ impl<'a> Lease<'a> {
 
     fn check(&self) -> Result<()> {
         ensure!(fcntl(self.0, libc::F_GETLEASE, 0)? == libc::F_RDLCK, BUSY);
+        // A writer that waits for a virus scanner has not broken the lease yet, but prevents its renewal.
+        fcntl(self.0, libc::F_SETLEASE, libc::F_RDLCK).context(BUSY)?;
         Ok(())
     }
 
