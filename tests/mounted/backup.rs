@@ -74,7 +74,9 @@ fn nightly_backups_share_intact_packs_and_each_is_complete() {
     cluster.user_add("ann").unwrap();
     let (dir, mount) = (cluster.dir(), cluster.mount("ann").unwrap());
     let back_up = |args: &str| cluster.shell(&format!(r#"cd "$1"; kfs-server backup --data data {args}"#)).arg(dir);
-    sh(mount.path(), "head -c 4500K /dev/urandom > large; sync large", &[]).unwrap();
+    // A backup reads content after the server's last checkpoint from the log again. `--move` waits for a checkpoint.
+    fs::write(dir.join("large"), Random::new(1).bytes(4500 << 10)).unwrap();
+    cluster.kfs("ann", &["put", "--move"]).arg(dir.join("large")).arg("/").finish().unwrap();
     assert!(back_up("first --from data").refused(1).unwrap().contains("not a backup"));
     assert!(back_up("series --keep 0").run().unwrap().stderr.contains("at least 1"));
     assert!(back_up("data/first").finish().unwrap().stderr.contains("is inside the data directory"));
