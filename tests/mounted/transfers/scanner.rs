@@ -2,7 +2,7 @@
 
 use crate::shared;
 use harness::cluster::READY_BOUND;
-use harness::{Scratch, command, run};
+use harness::{Scratch, run};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
@@ -46,11 +46,11 @@ fn move_keeps_a_file_whose_writer_waits_for_a_scanner() {
     cluster.user_add("scanned").unwrap();
     let path = scratch.join("report");
     fs::write(&path, "uploaded").unwrap();
-    let mut put = cluster.kfs("scanned", &["put", "--move"]).arg(&path).arg("/").command;
+    let put = cluster.kfs("scanned", &["put", "--move"]).arg(&path).arg("/");
 
     let outcome = thread::scope(|scope| {
         let mut reads = Scanner::new(&path, libc::FAN_ACCESS_PERM);
-        let put = scope.spawn(|| command::run(&mut put, command::SCRIPT_BOUND).unwrap().done());
+        let put = scope.spawn(|| put.finish());
         // The first read after the upload belongs to the last comparison, which already holds the lease.
         let mut read = reads.next_call();
         while cluster.kfs("scanned", &["ls", "/report"]).finish().is_err() {
