@@ -9,11 +9,34 @@ top=$PWD
 # on DEVICE COMMAND...: runs a command with that device's saved login and journals.
 on() { XDG_CONFIG_HOME=$top/devices/$1/config XDG_STATE_HOME=$top/devices/$1/state "${@:2}"; }
 anna() { on anna kfs "$@"; }
+bob() { on bob kfs "$@"; }
+carl() { on carl kfs "$@"; }
 dora() { on dora kfs "$@"; }
 gina() { on gina kfs "$@"; }
 large_text() { printf '%0100000d\n' {1..120}; }
 server() { KFS_BROKERS=$BROKERS kfs-server "$@"; }
 mount_as() { mkdir -p "mnt/$1" && on "$1" kfs-mount -o "timeout=120${2:+,$2}" "$top/mnt/$1"; }
+
+# on_disk FUNCTION ARGUMENTS...: runs a step in a disk image, which is mounted for it alone, always at the same path.
+# Unlike an archive, that keeps the paths, inode numbers and birth times which sync and put remember.
+on_disk() { unshare --mount bash "$0" in_mounted_image "$@"; }
+in_mounted_image() {
+    mount -o loop,discard disk.img /var/opt
+    (cd /var/opt; "$@")
+    umount /var/opt
+}
+
+# Replaces a file with stdin, as an editor does.
+save() { cat >"$1.new" && mv "$1.new" "$1"; }
+
+# The sizes of a file with a chunk, and of one whose content travels in a request.
+chunked=270000 inline=150000
+
+# patched N SIZE: the Nth version of an incompressible file. Each moves all content, so only a delta can reuse it.
+patched() {
+    seq "$1"
+    head -c "$2" /dev/zero | openssl enc -aes-128-ctr -K "$(printf %032d 0)" -iv "$(printf %032d 0)"
+}
 
 # fails PATTERN COMMAND...
 fails() {

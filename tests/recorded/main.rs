@@ -2,6 +2,7 @@
 
 mod minio;
 mod team;
+mod version_5;
 
 use harness::Scratch;
 use harness::recorded::{Recording, checkpoint};

@@ -1,4 +1,4 @@
-# Uses what record.sh left with today's programs. The argument names a function.
+# Uses what each release's record.sh left with today's programs. The arguments name a step.
 . "$(dirname "$0")/common.sh"
 
 unpack() {
@@ -158,4 +158,92 @@ use_s3_server() {
     server epoch --from data
 }
 
-"$1"
+# An intact pin must match, and a pin of another key must stop the command.
+pins() {
+    with_other_pin() {
+        rm -rf devices/altered
+        cp -a "devices/$1" devices/altered
+        local pin=(devices/altered/state/kfs/known-keys/*/$2)
+        test -s "$pin"
+        echo 01234567-89abcdef-01234567-89abcdef >"$pin"
+        on altered kfs "${@:3}"
+    }
+    fails 'differs from the one pinned' with_other_pin anna .home ls /
+    anna mkdir /later
+    fails 'key of bob has changed' with_other_pin anna bob share /later bob
+    anna share /later bob
+    fails 'key of /Shared/anna/pinned has changed' with_other_pin bob '.share-anna-*' cat /Shared/anna/pinned/file
+    bob rekey /Shared/anna/pinned
+    test "$(bob cat /Shared/anna/pinned/file)" = pinned
+}
+
+# Carl has pinned anna and listed his shares, so only a proof makes him an owner. He cannot check bob's.
+proofs() {
+    carl rekey /Shared/anna/given
+    carl rekey /Shared/anna/assigned
+    fails 'cannot verify its key' carl rekey /Shared/anna/relayed
+}
+
+deltas() {
+    anna get /patched - | cmp <(patched 2 $chunked) -
+    anna get --at original /patched - | cmp <(patched 1 $chunked) -
+    anna get /edited/patched - | cmp <(patched 2 $inline) -
+}
+
+put_delta() {
+    patched 3 $chunked >patched
+    anna put patched /patched
+    anna get /patched - | cmp patched -
+}
+
+sync_delta() {
+    patched 3 $inline >edited/patched
+    anna sync edited --once
+    anna get /edited/patched - | cmp edited/patched -
+}
+
+publisher() {
+    XDG_CONFIG_HOME=$top/devices/anna/config XDG_STATE_HOME=$top/devices/anna/state \
+        kfs watch --closed --publish arrivals --json /announced >published &
+    eventually grep -q /announced/missed published
+    kill $!
+    test "$(grep -o '/announced/[a-z]*' published)" = /announced/missed
+}
+
+# Only the remembered rules tell that these files were ignored, and which ignore file is edited in place.
+remembered_rules() {
+    save rules/.kfsignore </dev/null
+    mv rules/app rules/renamed
+    save rules/renamed/.kfsignore </dev/null
+    echo >rules/public/.kfsignore
+    anna sync rules --once
+    test "$(anna cat /rules/public/draft)" = draft
+    anna status rules >status
+    grep '\.env.*it was ignored until' status
+    grep 'renamed/token.*it was ignored until' status
+    grep 'password.*as its own key' status
+    for file in .env renamed/token password; do fails '[Nn]o such' anna cat /rules/$file; done
+}
+
+# The files have new names, inodes and content, so only the recorded moves link them to the old ones.
+remembered_moves() {
+    anna sync moves --once
+    test "$(anna ls /moves | xargs) $(anna cat /moves/final)" = '.kfsignore final plan rewritten'
+    # The size of the first draft.
+    anna versions --json /moves/final | grep -E '"size":12\b'
+    echo unrelated | save moves/private.tmp
+    anna sync moves --once
+    anna status moves >status
+    grep 'plan.*moved to a path that is not uploaded' status
+    test "$(anna cat /moves/plan)" = 'the plan'
+}
+
+unfinished_move() {
+    # The record would expire after 30 days.
+    touch -c "$top"/devices/anna/state/kfs/unfinished/*
+    anna put -r --move outbox /inbox
+    test -z "$(find . -path './outbox/*')"
+    test "$(anna ls -a /inbox | xargs), $(anna cat /inbox/{aside,waiting} | xargs)" = 'aside waiting, aside waiting'
+}
+
+"$@"

@@ -40,7 +40,8 @@ use std::time::Duration;
 use zeroize::Zeroizing;
 
 const USER: &str = "anna";
-const PASSWORD: &str = "correct horse";
+/// The password of every recorded user.
+pub const PASSWORD: &str = "correct horse";
 
 /// The timeout of all requests in a recording.
 const TIMEOUT: Duration = Duration::from_secs(60);

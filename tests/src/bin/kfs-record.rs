@@ -15,7 +15,7 @@ struct Args {
     /// Record locks, quotas and a killed mount instead of every kind of file.
     #[arg(long)]
     busy: bool,
-    /// Record history, shares, sync, a backup and S3 with the programs in this directory. Needs root, Java and MinIO.
+    /// Record `tests/recorded/record.sh` with the programs in this directory. Needs root and Java.
     #[arg(long, value_name = "DIR", conflicts_with = "busy")]
     team: Option<PathBuf>,
 }

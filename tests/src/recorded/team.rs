@@ -4,13 +4,14 @@ use super::stamped::Stamped;
 use super::{History, PASSWORD, Recording, TIMEOUT, connect, start, tree};
 use crate::broker::Broker;
 use crate::command::{self, SCRIPT_BOUND};
-use crate::minio::Minio;
 use crate::programs::Programs;
-use crate::{Cluster, Mount, Scratch, run};
+use crate::{Cluster, Scratch, run};
 use anyhow::{Context, Result, ensure};
 use proto::log::kafka::{KafkaLog, KafkaSettings, create_topics};
 use proto::log::memory::MemoryLog;
 use proto::log::{Consumer, Log, Start, Topic};
+use rdkafka::ClientConfig;
+use rdkafka::producer::{BaseProducer, Producer};
 use server::Server;
 use server::machine::MACHINE_VERSION;
 use std::collections::BTreeMap;
@@ -19,7 +20,10 @@ use std::process::Command;
 use std::sync::Arc;
 
 const PREFIX: &str = "kfs";
-const NAMESPACES: [&str; 7] = ["anna", "anna/project", "bob", "carl", "dora", "dora/gift", "erik"];
+/// Those whose history is recorded. Each needs a snapshot.
+const NAMESPACES: [&str; 1] = ["anna"];
+/// The topic that the scripts publish to.
+const ARRIVALS: &str = "arrivals";
 /// Recorded as part of the data directory.
 const HISTORIES_FILE: &str = "histories";
 
@@ -38,12 +42,33 @@ impl Team {
         let histories = rmp_serde::from_slice(&std::fs::read(cluster.data().join(HISTORIES_FILE))?)?;
         let team = Team { cluster, histories, recording };
         team.run("unpack")?;
+        create_arrivals(&team.cluster)?;
         Ok(team)
     }
 
-    /// Runs a function of `recorded/resume.sh`.
+    /// Runs a function of `recorded/resume.sh`. Further words are its arguments.
     pub fn run(&self, step: &str) -> Result<()> {
         run_step(&self.cluster, "resume.sh", step)
+    }
+
+    /// Runs a step, and returns how many bytes of requests and chunks the log has received meanwhile.
+    pub async fn uploaded_by(&self, step: &str) -> Result<usize> {
+        let (log, mut ends) = (log_of(&self.cluster)?, Vec::new());
+        for (topic, partition) in durable_partitions() {
+            ends.push(log.bounds(topic, partition)?.1);
+        }
+        self.run(step)?;
+        let mut bytes = 0;
+        for ((topic, partition), start) in durable_partitions().zip(ends) {
+            let (_, end) = log.bounds(topic, partition)?;
+            if start < end {
+                let mut consumer = log.read_from(&[(topic, partition, Start::At(start))])?;
+                for _ in start..end {
+                    bytes += consumer.next().await.context("the consumer has stopped")??.value.len();
+                }
+            }
+        }
+        Ok(bytes)
     }
 
     /// Restarts the killed server on the recorded log.
@@ -85,31 +110,34 @@ impl Recording {
 }
 
 async fn record(programs: Programs) -> Result<Recording> {
-    let minio = Minio::start()?;
     let mut cluster = Cluster::with_prefix(programs, Broker::own_kafka(PREFIX)?, PREFIX.into())?;
     create_topics(&KafkaSettings::new(cluster.broker.bootstrap(), PREFIX))?;
     let (log, copy) = (log_of(&cluster)?, MemoryLog::new());
-    let durable = Topic::ALL.into_iter().filter(|topic| topic.is_durable());
-    let starts =
-        Vec::from_iter(durable.flat_map(|topic| (0..topic.partitions()).map(move |n| (topic, n, Start::At(0)))));
+    let starts = Vec::from_iter(durable_partitions().map(|(topic, partition)| (topic, partition, Start::At(0))));
     // The server trims the topics, so they are copied while it runs.
     let copying = tokio::spawn(copy_records(log.read_from(&starts)?, copy.clone()));
 
+    create_arrivals(&cluster)?;
     cluster.init_and_start()?;
-    cluster.s3 = Some(minio.endpoint());
-    run_step(&cluster, "record.sh", "online")?;
-    let mount = Mount::at(&cluster.dir().join("mnt/bob")).context("the script has left no mount to kill")?;
+    run_step(&cluster, "record.sh", "accounts")?;
+    // This gives every partition a checkpoint.
+    cluster.stop_server()?;
+    cluster.start_server()?;
+    let step = format!("work {}", cluster.server().pid());
+    run_step(&cluster, "record.sh", &step)?;
     cluster.kill_server();
     for (topic, partition, _) in starts {
         let (_, end) = log.bounds(topic, partition)?;
         run::wait_for("the copy of the log", TIMEOUT, || (copy.bounds(topic, partition).ok()?.1 >= end).then_some(()))?;
     }
     copying.abort();
-    cluster.broker.down()?;
-    run_step(&cluster, "record.sh", "offline")?;
-    mount.kill()?;
     run_step(&cluster, "record.sh", "archive")?;
     Recording::capture(&cluster.data(), &copy, BTreeMap::new())
+}
+
+fn durable_partitions() -> impl Iterator<Item = (Topic, u32)> {
+    let topics = Topic::ALL.into_iter().filter(|topic| topic.is_durable());
+    topics.flat_map(|topic| (0..topic.partitions()).map(move |partition| (topic, partition)))
 }
 
 async fn copy_records(mut consumer: Consumer, copy: MemoryLog) -> Result<()> {
@@ -120,13 +148,23 @@ async fn copy_records(mut consumer: Consumer, copy: MemoryLog) -> Result<()> {
     Ok(())
 }
 
+/// The test brokers create a topic when a producer asks for it.
+fn create_arrivals(cluster: &Cluster) -> Result<()> {
+    let producer: BaseProducer = ClientConfig::new().set("bootstrap.servers", cluster.broker.bootstrap()).create()?;
+    run::wait_for("the publisher's topic", TIMEOUT, || {
+        let metadata = producer.client().fetch_metadata(Some(ARRIVALS), TIMEOUT).ok()?;
+        metadata.topics().first()?.partitions().first().map(drop)
+    })
+}
+
 fn log_of(cluster: &Cluster) -> Result<Arc<dyn Log>> {
     Ok(Arc::new(KafkaLog::connect(KafkaSettings::new(cluster.broker.bootstrap(), PREFIX))?))
 }
 
 fn run_step(cluster: &Cluster, script: &str, step: &str) -> Result<()> {
     let mut bash = Command::new("bash");
-    cluster.set_env(bash.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("recorded").join(script)).arg(step));
+    cluster.set_env(bash.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("recorded").join(script)));
+    bash.args(step.split(' '));
     bash.current_dir(cluster.dir()).env("BROKERS", cluster.broker.bootstrap()).env("PASSWORD", PASSWORD);
     command::run(&mut bash, 2 * SCRIPT_BOUND)?.done().map(drop).with_context(|| format!("{script} {step} failed"))
 }
