@@ -46,6 +46,7 @@ release!(release_ced86fe, "ced86fe", 1, a_released_cluster_with_unsafe_topics_st
 release!(release_29ccc48, "29ccc48", 2, released_clients_use_a_transferred_share);
 release!(release_1f148fe, "1f148fe", 3, released_clients_use_a_transferred_share);
 release!(release_28b35ae, "28b35ae", 4, released_clients_use_a_transferred_share);
+release!(release_19c583a5, "19c583a5", 5, released_clients_use_a_transferred_share);
 
 impl Release {
     fn programs(self) -> Programs {
@@ -184,7 +185,12 @@ fn servers_upgrade_one_by_one_under_load(release: Release) {
 
     cluster.stop_server().unwrap();
     cluster.use_programs(release.programs());
-    assert!(cluster.start_server().is_err(), "the released server opened an upgraded data directory");
+    if release.machine_version < MACHINE_VERSION {
+        assert!(cluster.start_server().is_err(), "the released server opened an upgraded data directory");
+    } else {
+        cluster.start_server().unwrap();
+        cluster.stop_server().unwrap();
+    }
     cluster.use_programs(current());
     cluster.start_server().unwrap();
 }
