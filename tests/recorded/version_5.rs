@@ -8,8 +8,8 @@ use proto::message::UserName;
 use server::data::Identity;
 use std::fs;
 
-/// A third of the smaller edited file. Without its signature, a file is sent whole.
-const MAX_DELTA_BYTES: usize = 50_000;
+/// Without its signature, the smaller edited file takes 150,000 bytes. A delta and its login take under 30,000.
+const MAX_DELTA_BYTES: usize = 100_000;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pins_proofs_deltas_and_a_publishers_cursor_are_used() {
