@@ -45,6 +45,7 @@ mod minio;
 mod mount8;
 mod options;
 mod owners;
+mod packet_link;
 mod pipeline;
 mod plain_user;
 mod programs;

@@ -4,6 +4,7 @@
 
 use crate::distance::Distance;
 use crate::kafka::Kafka;
+use crate::link::Site;
 use anyhow::{Context, Result, bail};
 use proto::log::embedded::EmbeddedBroker;
 use std::sync::Mutex;
@@ -74,6 +75,11 @@ impl Broker {
     /// Apache Kafka that mounts reach through the delay proxy, and servers and administrators directly.
     pub fn far_kafka(distance: Distance) -> Result<Broker> {
         Ok(Broker(Inner::Own(Kafka::start_far(distance)?)))
+    }
+
+    /// Apache Kafka with TLS and SCRAM, which the clients on the site's links can reach. See [`Kafka::start_at`].
+    pub fn kafka_at(site: &Site, socket_buffer_bytes: Option<i32>) -> Result<Broker> {
+        Ok(Broker(Inner::Own(Kafka::start_at(site, socket_buffer_bytes)?)))
     }
 
     /// Three Kafka brokers that survive the loss of one: three replicas, of which two must acknowledge.

@@ -6,6 +6,7 @@
 mod kdc;
 pub mod maintenance;
 pub mod managed;
+mod site;
 mod tools;
 
 use crate::distance::{DelayProxy, Distance};
@@ -14,7 +15,7 @@ use crate::run::{self, Scratch};
 use anyhow::{Context, Result, bail, ensure};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use std::fmt::Write as _;
-use std::net::{SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -34,7 +35,7 @@ const POM: &str = include_str!("kafka/pom.xml");
 pub struct Kafka {
     brokers: Vec<Broker>,
     class_path: String,
-    java_options: Vec<String>,
+    extras: Extras,
     client_properties: Vec<(&'static str, String)>,
     /// One delay proxy for each simulated link.
     far: Vec<DelayProxy>,
@@ -45,7 +46,8 @@ pub struct Kafka {
 #[derive(Clone, Copy)]
 enum Listeners<'a> {
     Plain,
-    Secured,
+    /// SASL_SSL at this address.
+    Secured(Ipv4Addr),
     /// A plaintext listener, and another one behind each of these simulated links.
     Delayed(&'a [Distance]),
 }
@@ -56,13 +58,15 @@ struct Extras {
     /// `KEY=VALUE` lines, which override the others.
     properties: Vec<String>,
     java_options: Vec<String>,
+    /// For `kafka-storage.sh format`.
+    format_options: Vec<String>,
 }
 
 struct Broker {
-    /// The port for clients.
-    port: u16,
-    /// The port without authentication, for other brokers and this harness.
-    inner_port: u16,
+    /// The listener for clients.
+    address: SocketAddr,
+    /// The listener without authentication, for other brokers and this harness.
+    inner_address: SocketAddr,
     properties: PathBuf,
     log: PathBuf,
     process: Option<Process>,
@@ -76,7 +80,7 @@ impl Kafka {
 
     /// One broker that requires TLS and [`USER`]'s password.
     pub fn start_secured() -> Result<Kafka> {
-        Kafka::start_as(1, Listeners::Secured)
+        Kafka::start_as(1, Listeners::Secured(Ipv4Addr::LOCALHOST))
     }
 
     /// One broker with a delay proxy at [`Kafka::far_bootstrap`].
@@ -99,10 +103,13 @@ impl Kafka {
     }
 
     fn start_with(n_brokers: usize, reached: Listeners<'_>, extras: Extras) -> Result<Kafka> {
-        let secured = matches!(reached, Listeners::Secured);
+        let (secured, host) = match reached {
+            Listeners::Secured(host) => (true, host),
+            Listeners::Plain | Listeners::Delayed(_) => (false, Ipv4Addr::LOCALHOST),
+        };
         let class_path = fetch_class_path(&cache_dir()?, POM)?;
         let dir = Scratch::new("kafka");
-        let client_properties = if secured { make_certificates(dir.path())? } else { Vec::new() };
+        let client_properties = if secured { make_certificates(dir.path(), host)? } else { Vec::new() };
         let controllers: Vec<u16> = (0..n_brokers).map(|_| run::free_port()).collect();
         let mut voters = String::new();
         for (i, port) in controllers.iter().enumerate() {
@@ -111,8 +118,8 @@ impl Kafka {
         }
         let (mut brokers, mut far) = (Vec::new(), Vec::new());
         for (i, controller) in controllers.iter().enumerate() {
-            let port = run::free_port();
-            let inner_port = if secured { run::free_port() } else { port };
+            let address = SocketAddr::from((host, run::free_port()));
+            let inner_address = if secured { (Ipv4Addr::LOCALHOST, run::free_port()).into() } else { address };
             let data = dir.join(data_name(i));
             let properties = dir.join(format!("broker-{}.properties", i + 1));
             let mut text = [
@@ -129,12 +136,12 @@ impl Kafka {
                 "transaction.state.log.num.partitions=1".to_owned(),
             ]
             .join("\n");
-            let inner = format!("PLAINTEXT://127.0.0.1:{inner_port}");
+            let inner = format!("PLAINTEXT://{inner_address}");
             // Clients follow the advertised address, so it must be the proxy's.
             let (listeners, advertised, more) = match reached {
                 Listeners::Plain => (inner.clone(), inner, String::new()),
-                Listeners::Secured => {
-                    let both = format!("SASL_SSL://127.0.0.1:{port},{inner}");
+                Listeners::Secured(_) => {
+                    let both = format!("SASL_SSL://{address},{inner}");
                     (both.clone(), both, secured_listener(dir.path()))
                 }
                 Listeners::Delayed(links) => {
@@ -153,10 +160,10 @@ impl Kafka {
             write!(text, "advertised.listeners={advertised}\n{more}\n{}", extras.properties.join("\n"))?;
             std::fs::write(&properties, text)?;
             let log = dir.join(format!("broker-{}.log", i + 1));
-            format_storage(&class_path, &properties)?;
-            brokers.push(Broker { port, inner_port, properties, log, process: None });
+            format_storage(&class_path, &properties, &extras.format_options)?;
+            brokers.push(Broker { address, inner_address, properties, log, process: None });
         }
-        let mut kafka = Kafka { brokers, class_path, java_options: extras.java_options, client_properties, far, dir };
+        let mut kafka = Kafka { brokers, class_path, extras, client_properties, far, dir };
         for i in 0..n_brokers {
             kafka.launch(i)?;
         }
@@ -166,7 +173,7 @@ impl Kafka {
 
     /// The bootstrap addresses: `host:port[,host:port]`.
     pub fn bootstrap(&self) -> String {
-        addresses(&self.brokers, |broker| broker.port)
+        addresses(&self.brokers, |broker| broker.address)
     }
 
     /// The first delay proxy's address, or the direct addresses if there is no proxy.
@@ -225,12 +232,18 @@ impl Kafka {
         for i in 0..self.brokers.len() {
             self.kill(i);
             std::fs::remove_dir_all(self.dir.join(data_name(i)))?;
-            format_storage(&self.class_path, &self.brokers[i].properties)?;
+            format_storage(&self.class_path, &self.brokers[i].properties, &self.extras.format_options)?;
         }
         for i in 0..self.brokers.len() {
             self.launch(i)?;
         }
         self.wait_ready()
+    }
+
+    /// Replaces the SASL mechanism and the password in [`Kafka::client_properties`].
+    fn use_login(&mut self, mechanism: &str, password: &str) {
+        self.client_properties.retain(|(key, _)| !matches!(*key, "sasl.mechanism" | "sasl.password"));
+        self.client_properties.extend([("sasl.mechanism", mechanism.into()), ("sasl.password", password.into())]);
     }
 
     fn launch(&mut self, i: usize) -> Result<()> {
@@ -243,7 +256,7 @@ impl Kafka {
             "-Dorg.slf4j.simpleLogger.defaultLogLevel=info",
             "-Dorg.slf4j.simpleLogger.log.state.change.logger=warn",
         ]);
-        command.args(&self.java_options).arg("kafka.Kafka").arg(&broker.properties);
+        command.args(&self.extras.java_options).arg("kafka.Kafka").arg(&broker.properties);
         broker.process = Some(Process::start(&format!("Kafka broker {}", i + 1), &mut command, &broker.log)?);
         Ok(())
     }
@@ -254,7 +267,7 @@ impl Kafka {
         for (i, broker) in self.brokers.iter_mut().enumerate() {
             let Some(process) = &mut broker.process else { continue };
             running += 1;
-            let address = SocketAddr::from(([127, 0, 0, 1], broker.port));
+            let address = broker.address;
             let mut ended = None;
             run::wait_for(&format!("Kafka broker {} to listen", i + 1), START_BOUND, || {
                 ended = process.ended();
@@ -266,7 +279,7 @@ impl Kafka {
             }
         }
         let client: BaseConsumer = rdkafka::ClientConfig::new()
-            .set("bootstrap.servers", addresses(&self.brokers, |broker| broker.inner_port))
+            .set("bootstrap.servers", addresses(&self.brokers, |broker| broker.inner_address))
             .set("reconnect.backoff.max.ms", "200")
             .create()
             .context("create a Kafka client")?;
@@ -281,23 +294,23 @@ fn data_name(broker: usize) -> String {
     format!("data-{}", broker + 1)
 }
 
-fn addresses(brokers: &[Broker], port: impl Fn(&Broker) -> u16) -> String {
-    let addresses: Vec<String> = brokers.iter().map(|broker| format!("127.0.0.1:{}", port(broker))).collect();
+fn addresses(brokers: &[Broker], address: impl Fn(&Broker) -> SocketAddr) -> String {
+    let addresses: Vec<String> = brokers.iter().map(|broker| address(broker).to_string()).collect();
     addresses.join(",")
 }
 
 /// Creates a CA and a broker certificate. Returns the client's TLS and SASL properties.
-fn make_certificates(dir: &Path) -> Result<Vec<(&'static str, String)>> {
+fn make_certificates(dir: &Path, host: Ipv4Addr) -> Result<Vec<(&'static str, String)>> {
     crate::command::sh(
         dir,
         r#"
         openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj "/CN=kfs test authority" -keyout ca.key -out ca.pem
-        openssl req -newkey rsa:2048 -nodes -subj "/CN=127.0.0.1" -keyout broker.key -out broker.csr
-        printf 'subjectAltName=IP:127.0.0.1\n' >extensions
+        openssl req -newkey rsa:2048 -nodes -subj "/CN=$1" -keyout broker.key -out broker.csr
+        echo "subjectAltName=IP:$1" >extensions
         openssl x509 -req -in broker.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -extfile extensions -out broker.crt
         cat broker.key broker.crt ca.pem >broker.pem
         "#,
-        &[],
+        &[host.to_string().as_ref()],
     )
     .context("make certificates with openssl (`apt-get install -y openssl`)")?;
     Ok(vec![
@@ -346,13 +359,14 @@ fn java(class_path: &str) -> Command {
     command
 }
 
-fn format_storage(class_path: &str, properties: &Path) -> Result<()> {
+fn format_storage(class_path: &str, properties: &Path, options: &[String]) -> Result<()> {
     // All brokers of one cluster carry one id; clusters of different tests never meet.
     const CLUSTER_ID: &str = "kfsTestsClusterIdAAAAA";
     let output = java(class_path)
         .args(["-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "kafka.tools.StorageTool", "format"])
         .args(["--cluster-id", CLUSTER_ID, "--config"])
         .arg(properties)
+        .args(options)
         .output()
         .with_context(|| format!("cannot run java; {INSTALL}"))?;
     ensure!(

@@ -19,6 +19,7 @@ pub mod cluster;
 pub mod command;
 pub mod distance;
 pub mod kafka;
+pub mod link;
 pub mod minio;
 pub mod process;
 pub mod programs;

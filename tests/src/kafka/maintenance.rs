@@ -3,6 +3,7 @@
 use super::tools::Tools;
 use super::{Extras, Kafka, Listeners, USER, addresses};
 use anyhow::Result;
+use std::net::Ipv4Addr;
 
 pub struct MaintainedKafka {
     pub kafka: Kafka,
@@ -18,7 +19,7 @@ impl MaintainedKafka {
              org.apache.kafka.common.security.scram.ScramLoginModule required;",
         ];
         let extras = Extras { properties: properties.map(str::to_owned).into(), ..Extras::default() };
-        let kafka = Kafka::start_with(brokers, Listeners::Secured, extras)?;
+        let kafka = Kafka::start_with(brokers, Listeners::Secured(Ipv4Addr::LOCALHOST), extras)?;
         let mut started = MaintainedKafka { tools: Tools::start(kafka.dir())?, kafka, rotations: 0 };
         started.rotate_password()?;
         Ok(started)
@@ -26,7 +27,7 @@ impl MaintainedKafka {
 
     /// The addresses that need no login.
     pub fn admin_bootstrap(&self) -> String {
-        addresses(&self.kafka.brokers, |broker| broker.inner_port)
+        addresses(&self.kafka.brokers, |broker| broker.inner_address)
     }
 
     /// Invalidates the password at once. [`Kafka::client_properties`] then has the new one.
@@ -37,9 +38,7 @@ impl MaintainedKafka {
             "kafka-configs.sh --bootstrap-server {brokers} --alter --entity-type users --entity-name {USER} \
              --add-config SCRAM-SHA-256=[password={password}]"
         ))?;
-        let properties = &mut self.kafka.client_properties;
-        properties.retain(|(key, _)| !matches!(*key, "sasl.mechanism" | "sasl.password"));
-        properties.extend([("sasl.mechanism", "SCRAM-SHA-256".to_owned()), ("sasl.password", password)]);
+        self.kafka.use_login("SCRAM-SHA-256", &password);
         Ok(())
     }
 

@@ -6,6 +6,7 @@ use super::{Extras, Kafka, Listeners, PASSWORD, USER, addresses};
 use crate::Scratch;
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
@@ -97,10 +98,11 @@ impl ManagedKafka {
             ),
         ];
         let java_options = vec![format!("-Djava.security.krb5.conf={}", kdc.dir.join("krb5.conf").display())];
-        let kafka = Kafka::start_with(1, Listeners::Secured, Extras { properties, java_options })?;
+        let extras = Extras { properties, java_options, ..Extras::default() };
+        let kafka = Kafka::start_with(1, Listeners::Secured(Ipv4Addr::LOCALHOST), extras)?;
         Ok(ManagedKafka {
             bootstrap: kafka.bootstrap(),
-            admin_bootstrap: addresses(&kafka.brokers, |broker| broker.inner_port),
+            admin_bootstrap: addresses(&kafka.brokers, |broker| broker.inner_address),
             dir: kafka.dir().to_owned(),
             kdc_dir: kdc.dir.path().to_owned(),
             tools: Mutex::default(),
