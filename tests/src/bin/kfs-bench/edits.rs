@@ -1,19 +1,17 @@
 //! Measures what small edits to large files cost on a slow link, for sync and `put` beside rsync and Syncthing.
 //!
-//! The first versions travel without the rate limit. Each round edits the files of the previous one, and every copy is
+//! The first versions travel without the rate limit and losses. Each round edits the files of the previous one, and every copy is
 //! compared with its source.
 
 mod files;
 mod tools;
 
+use crate::at_least;
+use crate::far::LinkArgs;
 use crate::table::with_range;
-use crate::{at_least, executable, link_rate};
 use anyhow::{Context, Result};
 use files::{EDITS, Files};
-use harness::Cluster;
-use harness::broker::Broker;
-use harness::distance::{DelayProxy, Distance, Faults};
-use harness::kafka::Kafka;
+use harness::link::{Conditions, Link, Site};
 use std::path::Path;
 use std::time::Duration;
 use tools::{KfsPut, KfsSync, Rsync, Syncthing, Tool};
@@ -26,13 +24,10 @@ const COLUMNS: [&str; 5] = ["Seconds", "Sender up, KiB", "Sender down, KiB", "Re
 type Cost = [Option<f64>; COLUMNS.len()];
 
 #[derive(clap::Args)]
+#[command(mut_arg("rate_mbit", |rate| rate.default_value("8")))]
 pub struct EditsArgs {
-    /// The round trip, in milliseconds.
-    #[arg(long = "distance", value_name = "MS", default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..))]
-    distance_ms: u64,
-    /// The link's rate in each direction, in Mbit/s; 0 has no limit.
-    #[arg(long = "rate", value_name = "MBIT", default_value_t = 8)]
-    rate_mbit: u32,
+    #[command(flatten)]
+    link: LinkArgs,
     /// Rounds; medians are printed.
     #[arg(long, default_value_t = 3, value_parser = at_least(1))]
     rounds: usize,
@@ -45,16 +40,16 @@ pub struct EditsArgs {
 }
 
 pub fn measure(args: &EditsArgs) -> Result<()> {
-    let (files, distance) = (Files::make(args.size_mib)?, Distance::of_ms(args.distance_ms));
-    let kafka = Kafka::start_with_links(&[distance; 3])?;
-    let cluster = Cluster::start_with(&executable()?, |_| Ok(Broker::at(kafka.bootstrap())))?;
+    let (files, site, conditions) = (Files::make(args.size_mib)?, Site::enter()?, args.link.conditions());
+    let cluster = args.link.start_cluster(&site)?;
+    let link = || site.link(Conditions { round_trip: conditions.round_trip, ..Conditions::default() });
     let mut tools: Vec<(&str, Box<dyn Tool + '_>)> = vec![
-        ("`kfs sync`", Box::new(KfsSync::start(&cluster, [kafka.link(0), kafka.link(1)])?)),
-        ("`kfs put`", Box::new(KfsPut::new(&cluster, kafka.link(2))?)),
+        ("`kfs sync`", Box::new(KfsSync::start(&cluster, [link()?, link()?])?)),
+        ("`kfs put`", Box::new(KfsPut::new(&cluster, link()?)?)),
     ];
     if !args.alone {
-        tools.push(("`rsync -z`", Box::new(Rsync::start(distance)?)));
-        tools.push(("Syncthing", Box::new(Syncthing::start(distance)?)));
+        tools.push(("`rsync -z`", Box::new(Rsync::start(&site, link()?)?)));
+        tools.push(("Syncthing", Box::new(Syncthing::start(link()?)?)));
     }
     for (name, tool) in &tools {
         eprintln!("{name}: sending the first versions");
@@ -62,7 +57,7 @@ pub fn measure(args: &EditsArgs) -> Result<()> {
             tool.send(files.dir(), edit.file).context(*name)?;
         }
         for link in tool.links() {
-            link.set_faults(Faults { rate: link_rate(args.rate_mbit), ..Faults::default() });
+            link.set(conditions)?;
         }
     }
     println!("| Edit | Tool | {} |\n|{}", COLUMNS.join(" | "), "---|".repeat(COLUMNS.len() + 2));
@@ -83,12 +78,12 @@ pub fn measure(args: &EditsArgs) -> Result<()> {
 }
 
 fn cost(tool: &dyn Tool, dir: &Path, file: &str) -> Result<Cost> {
-    let take_usage = || Vec::from_iter(tool.links().into_iter().map(DelayProxy::take_usage));
+    let take_usage = || tool.links().into_iter().map(Link::take_usage).collect::<Result<Vec<_>>>();
     let (history_before, kib) = (tool.history_bytes()?, |bytes: u64| bytes as f64 / 1024.0);
-    take_usage();
+    take_usage()?;
     let seconds = tool.send(dir, file)?;
     std::thread::sleep(TRAILING_TRAFFIC);
-    let usage = take_usage();
+    let usage = take_usage()?;
     Ok([
         Some(seconds),
         usage.first().map(|sender| kib(sender.sent_bytes)),

@@ -186,7 +186,7 @@ fn start_cluster(kafka: &Kafka, layout: Layout) -> Result<Cluster> {
 }
 
 /// Returns the results for `0..count` in order.
-fn in_parallel<T: Send>(count: usize, threads: usize, work: impl Fn(usize) -> Result<T> + Sync) -> Result<Vec<T>> {
+pub fn in_parallel<T: Send>(count: usize, threads: usize, work: impl Fn(usize) -> Result<T> + Sync) -> Result<Vec<T>> {
     let (work, mut results) = (&work, Vec::new());
     for first in (0..count).step_by(threads) {
         results.extend(std::thread::scope(|scope| {

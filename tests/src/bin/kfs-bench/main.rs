@@ -11,6 +11,7 @@ mod backup;
 mod chart;
 mod device;
 mod edits;
+mod far;
 mod fleet;
 mod former_names;
 mod growth;
@@ -51,7 +52,7 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Beside {
-    /// Everyday tasks at a distance, beside sshfs and GlusterFS; about four minutes.
+    /// Everyday tasks at a distance, beside sshfs and scp; about five minutes.
     Distant(peers::distant::DistantArgs),
     /// Time and traffic of small edits to large files on a slow link, beside rsync and Syncthing.
     Edits(edits::EditsArgs),
@@ -181,7 +182,9 @@ fn measure_all(all: &AllArgs) -> Result<()> {
         words("--through 10240"),
         [words("peers"), all.peers.clone()].concat(),
         words("distant"),
-        words("distant --rate 8 --photos 16 --photo-size 700 --bulk 8 --no-gluster"),
+        words("distant --socket-buffers -1"),
+        words("distant --distance 20 --rate 100"),
+        words("distant --rate 8 --photos 16 --photo-size 700 --bulk 8"),
         words("edits"),
         words("trees"),
         words("overhead"),
@@ -196,9 +199,12 @@ fn measure_all(all: &AllArgs) -> Result<()> {
     ]
     .map(|table| [words("kfs-bench"), table].concat());
     // Parse all options first, so that a mistake is reported before any measurement.
-    for (args, table) in tables.each_ref().map(Args::parse_from).iter().zip(&tables) {
+    tables.iter().map(Args::parse_from).for_each(drop);
+    // Each table gets a process, because a shared service such as MinIO is reachable in only one network namespace.
+    for table in &tables {
         println!("\n{}", table.join(" "));
-        run(args)?;
+        let status = std::process::Command::new(executable()?).args(&table[1..]).status()?;
+        ensure!(status.success(), "`{}` failed ({status})", table.join(" "));
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ use super::table::Table;
 use super::{executable, median};
 use anyhow::{Context, Result};
 use harness::broker::Broker;
-use harness::distance::{DelayProxy, Distance};
+use harness::distance::Distance;
 use harness::programs::Programs;
 use harness::run::Scratch;
 use harness::{Cluster, Mount, tree};
@@ -72,6 +72,7 @@ pub struct PeersArgs {
     #[arg(long = "bulk", value_name = "MIB", default_value_t = 256, value_parser = super::at_least(1))]
     bulk_mib: usize,
     /// Round trip between a mount and what it stands on, in milliseconds; 0 is loopback as it is.
+    /// A proxy adds it, which hides socket buffers and slow start; `distant` delays packets.
     #[arg(long = "distance", value_name = "MS", default_value_t = 0)]
     distance_ms: u64,
     /// How fast the way is in each direction, in Mbit/s; 0 has no limit. With a distance.
@@ -96,7 +97,6 @@ pub trait Remote {
 /// A remote directory whose mounting can be timed apart from its unmounting.
 trait Mountable {
     fn mountpoint(&self) -> &Path;
-    fn link(&self) -> Option<&DelayProxy>;
     fn mount(&mut self) -> Result<()>;
     fn unmount(&mut self) -> Result<()>;
 }

@@ -1,19 +1,15 @@
 //! Measures the time and peak memory of the commands that walk a tree.
 
-use crate::device::Device;
-use crate::peers::timed;
+use crate::at_least;
+use crate::far::{self, LinkArgs, Sample};
 use crate::table::number;
-use crate::{at_least, executable};
 use anyhow::{Context, Result};
-use harness::broker::Broker;
-use harness::distance::Distance;
+use harness::link::Site;
 use harness::tree::Random;
-use harness::{Cluster, Scratch, command, sh};
+use harness::{Scratch, sh};
 use std::fs;
-use std::time::Duration;
 
 const FILE_BYTES: usize = 1000;
-const COMMAND_BOUND: Duration = Duration::from_secs(3600);
 const COMMANDS: [&str; 14] = [
     "put -r tree /tree",
     "get -r /tree copy",
@@ -36,9 +32,8 @@ pub struct TreesArgs {
     /// Files of 1 kB, ten per directory.
     #[arg(long, default_value_t = 100_000, value_parser = at_least(2))]
     files: usize,
-    /// The round trip, in milliseconds.
-    #[arg(long = "distance", value_name = "MS", default_value_t = 50)]
-    distance_ms: u64,
+    #[command(flatten)]
+    link: LinkArgs,
 }
 
 pub fn measure(args: &TreesArgs) -> Result<()> {
@@ -50,17 +45,15 @@ pub fn measure(args: &TreesArgs) -> Result<()> {
         fs::write(dir.join(file.to_string()), random.bytes(FILE_BYTES))?;
     }
     fs::write(local.join("tree/.kfsignore"), "*.o\n")?;
-    let cluster = Cluster::start_with(&executable()?, |_| Broker::far_kafka(Distance::of_ms(args.distance_ms)))?;
-    let (device, brokers) = (Device::of_new_user(&cluster, "bench")?, cluster.broker.bootstrap_of_mounts());
+    let site = Site::enter()?;
+    let (cluster, link) = (args.link.start_cluster(&site)?, site.link(args.link.conditions())?);
+    let device = far::add_user(&cluster, "bench")?;
     cluster.user_add("member")?;
     println!("| Command | Seconds | Peak memory, MiB |\n|---|---|---|");
     for line in COMMANDS {
-        let kfs = device.kfs(&cluster, &Vec::from_iter(line.split(' ').chain(["--brokers", &brokers]))).command;
-        let mut measured = cluster.shell(r#"/usr/bin/time -f %M -o peak kfs "$@""#).command;
-        measured.args(kfs.get_args()).current_dir(local.path());
-        let seconds = timed(|| command::run(&mut measured, COMMAND_BOUND)?.done().map(drop)).context(line)?;
-        let peak_kib: u64 = fs::read_to_string(local.join("peak"))?.trim().parse()?;
-        println!("| `{line}` | {} | {} |", number(seconds), peak_kib >> 10);
+        let words = Vec::from_iter(line.split(' '));
+        let sample = Sample::of_kfs(&link, &cluster, &device, &words, local.path()).context(line)?;
+        println!("| `{line}` | {} | {:.0} |", number(sample.seconds), sample.peak_mib);
     }
     sh(local.path(), "diff -r -x .kfs tree copy", &[]).map(drop)
 }

@@ -1,12 +1,13 @@
-//! The programs that carry an edited file across a simulated link.
+//! The programs that carry an edited file across a link.
 
 use crate::device::Device;
+use crate::far;
 use crate::peers::timed;
 use crate::sshd::Sshd;
 use crate::sync::syncthing::Pair;
 use anyhow::{Context, Result, ensure};
 use harness::command::{self, SCRIPT_BOUND};
-use harness::distance::{DelayProxy, Distance};
+use harness::link::{Link, Site};
 use harness::{Cluster, Process, Scratch, run};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -19,7 +20,7 @@ pub trait Tool {
     fn send(&self, dir: &Path, file: &str) -> Result<f64>;
 
     /// The sender's link, and then the receiver's if a server lies between them.
-    fn links(&self) -> Vec<&DelayProxy>;
+    fn links(&self) -> Vec<&Link>;
 
     fn history_bytes(&self) -> Result<Option<u64>> {
         Ok(None)
@@ -29,15 +30,16 @@ pub trait Tool {
 pub struct KfsSync<'a> {
     folders: SyncedFolders,
     account: Account<'a>,
-    links: [&'a DelayProxy; 2],
+    links: [Link; 2],
 }
 
 impl<'a> KfsSync<'a> {
-    pub fn start(cluster: &'a Cluster, links: [&'a DelayProxy; 2]) -> Result<KfsSync<'a>> {
+    pub fn start(cluster: &'a Cluster, links: [Link; 2]) -> Result<KfsSync<'a>> {
         let (account, mut folders) = (Account::new(cluster, "sync")?, SyncedFolders::new()?);
-        for (folder, link) in [folders.sender(), folders.receiver()].iter().zip(links) {
+        for (folder, link) in [folders.sender(), folders.receiver()].iter().zip(&links) {
             let mut sync = account.kfs_behind(link, &["sync", "--init", "/edits"]);
-            folders.processes.push(Process::start("kfs sync", sync.arg(folder), &folder.with_extension("log"))?);
+            let start = || Process::start("kfs sync", sync.arg(folder), &folder.with_extension("log"));
+            folders.processes.push(link.on_client(start)?);
         }
         Ok(KfsSync { folders, account, links })
     }
@@ -48,8 +50,8 @@ impl Tool for KfsSync<'_> {
         self.folders.save(dir, file)
     }
 
-    fn links(&self) -> Vec<&DelayProxy> {
-        self.links.into()
+    fn links(&self) -> Vec<&Link> {
+        self.links.iter().collect()
     }
 
     fn history_bytes(&self) -> Result<Option<u64>> {
@@ -59,11 +61,11 @@ impl Tool for KfsSync<'_> {
 
 pub struct KfsPut<'a> {
     account: Account<'a>,
-    link: &'a DelayProxy,
+    link: Link,
 }
 
 impl<'a> KfsPut<'a> {
-    pub fn new(cluster: &'a Cluster, link: &'a DelayProxy) -> Result<KfsPut<'a>> {
+    pub fn new(cluster: &'a Cluster, link: Link) -> Result<KfsPut<'a>> {
         Ok(KfsPut { account: Account::new(cluster, "put")?, link })
     }
 }
@@ -71,13 +73,14 @@ impl<'a> KfsPut<'a> {
 impl Tool for KfsPut<'_> {
     fn send(&self, dir: &Path, file: &str) -> Result<f64> {
         let (source, remote) = (dir.join(file), format!("/{file}"));
-        let seconds = time_command(self.account.kfs_behind(self.link, &["put"]).arg(&source).arg(&remote))?;
+        let seconds =
+            time_command(&self.link, self.account.kfs_behind(&self.link, &["put"]).arg(&source).arg(&remote))?;
         ensure!(self.account.output(&["get", &remote, "-"])? == fs::read(source)?, "the copy of {file} differs");
         Ok(seconds)
     }
 
-    fn links(&self) -> Vec<&DelayProxy> {
-        vec![self.link]
+    fn links(&self) -> Vec<&Link> {
+        vec![&self.link]
     }
 
     fn history_bytes(&self) -> Result<Option<u64>> {
@@ -85,38 +88,41 @@ impl Tool for KfsPut<'_> {
     }
 }
 
-pub struct Rsync(Sshd);
+pub struct Rsync {
+    sshd: Sshd,
+    link: Link,
+}
 
 impl Rsync {
-    pub fn start(distance: Distance) -> Result<Rsync> {
-        Sshd::start(Some(distance)).map(Rsync)
+    pub fn start(site: &Site, link: Link) -> Result<Rsync> {
+        Ok(Rsync { sshd: Sshd::start_at(site)?, link })
     }
 }
 
 impl Tool for Rsync {
     fn send(&self, dir: &Path, file: &str) -> Result<f64> {
-        let (source, ssh) = (dir.join(file), format!("ssh {}", self.0.client_args().join(" ")));
+        let (source, ssh) = (dir.join(file), format!("ssh {}", self.sshd.client_args().join(" ")));
         let mut rsync = Command::new("rsync");
-        let seconds = time_command(rsync.args(["-z", "--ignore-times", "-e", &ssh]).arg(&source).arg(self.0.target()))?;
-        ensure!(fs::read(self.0.served_dir().join(file))? == fs::read(source)?, "the copy of {file} differs");
+        rsync.args(["-z", "--ignore-times", "-e", &ssh]).arg(&source).arg(self.sshd.target());
+        let seconds = time_command(&self.link, &mut rsync)?;
+        ensure!(fs::read(self.sshd.served_dir().join(file))? == fs::read(source)?, "the copy of {file} differs");
         Ok(seconds)
     }
 
-    fn links(&self) -> Vec<&DelayProxy> {
-        Vec::from_iter(self.0.link())
+    fn links(&self) -> Vec<&Link> {
+        vec![&self.link]
     }
 }
 
 pub struct Syncthing {
     folders: SyncedFolders,
-    link: DelayProxy,
+    link: Link,
 }
 
 impl Syncthing {
-    pub fn start(distance: Distance) -> Result<Syncthing> {
+    pub fn start(link: Link) -> Result<Syncthing> {
         let mut folders = SyncedFolders::new()?;
-        let (pair, link) = Pair::configure_far(folders.dir.path(), &[folders.receiver(), folders.sender()], distance)?;
-        folders.processes = pair.start()?;
+        folders.processes = Pair::start_far(folders.dir.path(), &[folders.receiver(), folders.sender()], &link)?;
         Ok(Syncthing { folders, link })
     }
 }
@@ -126,7 +132,7 @@ impl Tool for Syncthing {
         self.folders.save(dir, file)
     }
 
-    fn links(&self) -> Vec<&DelayProxy> {
+    fn links(&self) -> Vec<&Link> {
         vec![&self.link]
     }
 }
@@ -139,13 +145,13 @@ struct Account<'a> {
 
 impl<'a> Account<'a> {
     fn new(cluster: &'a Cluster, user: &str) -> Result<Account<'a>> {
-        Ok(Account { cluster, device: Device::of_new_user(cluster, user)? })
+        Ok(Account { cluster, device: far::add_user(cluster, user)? })
     }
 
     /// Each link stands for a machine, so it has its own state and cache directories.
-    fn kfs_behind(&self, link: &DelayProxy, args: &[&str]) -> Command {
-        let machine = self.cluster.dir().join(link.port().to_string());
-        let kfs = self.device.kfs(self.cluster, args).arg("--brokers").arg(link.address());
+    fn kfs_behind(&self, link: &Link, args: &[&str]) -> Command {
+        let machine = self.cluster.dir().join(link.address().to_string());
+        let kfs = self.device.kfs(self.cluster, args);
         kfs.env("XDG_STATE_HOME", machine.join("state")).env("XDG_CACHE_HOME", machine.join("cache")).command
     }
 
@@ -198,6 +204,6 @@ impl SyncedFolders {
     }
 }
 
-fn time_command(command: &mut Command) -> Result<f64> {
-    timed(|| command::run(command, SCRIPT_BOUND)?.done().map(drop))
+fn time_command(link: &Link, command: &mut Command) -> Result<f64> {
+    link.on_client(|| timed(|| command::run(command, SCRIPT_BOUND)?.done().map(drop)))
 }

@@ -1,204 +1,127 @@
-//! Everyday tasks on kfs, sshfs and GlusterFS behind equal links.
+//! Everyday tasks on kfs, and on sshfs or scp, behind equal links that delay packets.
 //!
-//! Every task starts on a new mount. The peers mostly wait, so all their rounds run side by side, each with its own
-//! server and link. kfs runs alone, unless a rate limit makes it wait too.
+//! Each round of each tool has its own user and link, so all rounds can mount at once before a task. kfs then runs its
+//! rounds in turn. sshfs mostly waits in the small tasks, so they all run meanwhile. A large transfer runs alone,
+//! unless the link is so slow that it only waits too.
 
-use super::gluster::Gluster;
-use super::sshfs::Sshfs;
-use super::{Mountable, timed};
-use crate::device::Device;
+mod clients;
+mod tasks;
+
+use crate::at_least;
+use crate::far::{LinkArgs, Sample};
+use crate::fleet::in_parallel;
 use crate::table::Table;
-use crate::{at_least, executable, link_rate};
 use anyhow::{Context, Result};
-use harness::broker::Broker;
-use harness::distance::{DelayProxy, Distance, Faults};
-use harness::kafka::Kafka;
-use harness::quantile::median;
-use harness::tree::Random;
-use harness::{Cluster, Mount, Scratch, sh};
-use std::fs;
-use std::path::{Path, PathBuf};
+use clap::ValueEnum;
+use clients::{Client, Kfs, Ssh};
+use harness::link::Site;
+use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::thread;
-use std::time::Duration;
+use tasks::{Sizes, Task};
 
-const DEEP_DIR: &str = "1/2/3/4/5/6/7/8";
-/// The delay between the starts of a peer's rounds, so that their large transfers do not compete for the CPU.
-const STAGGER: Duration = Duration::from_secs(5);
+/// Up to this rate, in bytes a second, large transfers need too little CPU time to disturb each other.
+const MAX_OVERLAPPING_RATE: f64 = 1.25e6;
 
 #[derive(clap::Args)]
 pub struct DistantArgs {
-    /// The round trip, in milliseconds.
-    #[arg(long = "distance", value_name = "MS", default_value_t = 50)]
-    distance_ms: u64,
-    /// The link's rate in each direction, in Mbit/s; 0 has no limit.
-    #[arg(long = "rate", value_name = "MBIT", default_value_t = 0)]
-    rate_mbit: u32,
+    #[command(flatten)]
+    link: LinkArgs,
     /// Rounds; medians are printed.
     #[arg(long, default_value_t = 3, value_parser = at_least(1))]
     rounds: usize,
-    /// Files of the source tree.
-    #[arg(long, default_value_t = 100, value_parser = at_least(1))]
-    files: usize,
-    /// The number of photos.
-    #[arg(long, default_value_t = 40, value_parser = at_least(1))]
-    photos: usize,
-    /// Size of each photo, in KiB.
-    #[arg(long = "photo-size", value_name = "KIB", default_value_t = 1500, value_parser = at_least(64))]
-    photo_kib: usize,
-    /// Size of the large file, in MiB.
-    #[arg(long = "bulk", value_name = "MIB", default_value_t = 32, value_parser = at_least(1))]
-    bulk_mib: usize,
+    /// Measure only these rows, separated by commas.
+    #[arg(long, value_enum, value_delimiter = ',')]
+    rows: Vec<Task>,
+    #[command(flatten)]
+    sizes: Sizes,
     /// Measure only kfs.
     #[arg(long)]
     alone: bool,
-    /// Leave out GlusterFS.
-    #[arg(long)]
-    no_gluster: bool,
 }
 
-struct Kfs {
-    mount: Mount,
-    device: Device,
-    cluster: Cluster,
-    kafka: Kafka,
+/// One round of one tool, and what it has measured.
+struct Round<'a> {
+    client: Box<dyn Client + 'a>,
+    samples: BTreeMap<Task, Sample>,
 }
 
-/// The name and the seconds of each task in one round.
-type Timings = Vec<(String, f64)>;
-type StartPeer = fn(Distance) -> Result<Box<dyn Mountable>>;
+#[derive(Clone, Copy)]
+enum Order {
+    InTurn,
+    Together,
+}
 
 pub fn measure(args: &DistantArgs) -> Result<()> {
-    let (scratch, distance, rate) = (make_data(args)?, Distance::of_ms(args.distance_ms), link_rate(args.rate_mbit));
-    let (data, mut kfs) = (scratch.path(), Kfs::start(distance)?);
-    eprintln!("warming up");
-    round(&mut kfs, args, data, None)?;
-    let mut kfs_rounds = || -> Result<Vec<Timings>> {
-        let kfs_round = |number| {
-            eprintln!("round {number} of {}", args.rounds);
-            Ok([round(&mut kfs, args, data, rate)?, kfs.time_commands()?].concat())
-        };
-        (1..=args.rounds).map(kfs_round).collect()
-    };
-    let ours = rate.is_none().then(&mut kfs_rounds).transpose()?;
+    let (data, site, conditions) = (args.sizes.make_data()?, Site::enter()?, args.link.conditions());
+    let cluster = args.link.start_cluster(&site)?;
+    eprintln!("storing the data");
+    let mut rounds = Vec::new();
+    for number in 1..=args.rounds {
+        rounds.push(Round::new(Kfs::new(&cluster, &format!("user{number}"), site.link(conditions)?, data.path())?));
+    }
+    for _ in 0..if args.alone { 0 } else { args.rounds } {
+        rounds.push(Round::new(Ssh::new(&site, site.link(conditions)?, data.path())?));
+    }
+    let (ours, theirs) = rounds.split_at(args.rounds);
+
+    let mut tasks = Task::value_variants().to_vec();
+    tasks.retain(|task| args.rows.is_empty() || args.rows.contains(task));
+    let (large, small): (Vec<Task>, Vec<Task>) = tasks.iter().partition(|task| task.is_large());
     thread::scope(|scope| {
-        let start_round = |number: usize, (name, start): (&'static str, StartPeer)| {
-            scope.spawn(move || {
-                thread::sleep(STAGGER * number as u32);
-                anyhow::Ok((name, round(&mut *start(distance)?, args, data, rate).context(name)?))
-            })
-        };
-        let start_rounds = |number| Vec::from_iter(peers(args).map(|peer| start_round(number, peer)));
-        let (theirs, mut table) = (Vec::from_iter((0..args.rounds).map(start_rounds)), Table::default());
-        for (ours, theirs) in ours.map_or_else(kfs_rounds, Ok)?.iter().zip(theirs) {
-            let theirs = theirs.into_iter().map(|round| round.join().expect("a round does not panic"));
-            record(&mut table, ours, &theirs.collect::<Result<Vec<_>>>()?);
+        let peer = scope.spawn(|| run(&small, theirs, Order::Together));
+        run(&small, ours, Order::InTurn).and(peer.join().expect("no round panics"))
+    })?;
+    let is_slow = conditions.rate.is_some_and(|rate| rate <= MAX_OVERLAPPING_RATE);
+    run(&large, &rounds, if is_slow { Order::Together } else { Order::InTurn })?;
+
+    let samples = Vec::from_iter(rounds.iter().map(|round| round.lock().expect("no round panics").samples.clone()));
+    let (ours, theirs) = samples.split_at(args.rounds);
+    print_tables(&tasks, &args.sizes, ours, theirs);
+    Ok(())
+}
+
+impl<'a> Round<'a> {
+    fn new(client: impl Client + 'a) -> Mutex<Round<'a>> {
+        Mutex::new(Round { client: Box::new(client), samples: BTreeMap::new() })
+    }
+
+    fn run(&mut self, task: Task) -> Result<()> {
+        let label = format!("{task:?} with {}", self.client.name(task));
+        if let Some(sample) = self.client.run(task).with_context(|| label.clone())? {
+            eprintln!("{label}: {:.2} s", sample.seconds);
+            self.samples.insert(task, sample);
         }
-        println!("{table}");
         Ok(())
-    })
+    }
 }
 
-fn peers(args: &DistantArgs) -> impl Iterator<Item = (&'static str, StartPeer)> {
-    let sshfs: StartPeer = |distance| {
-        let mut sshfs = Sshfs::start(Some(distance))?;
-        sshfs.enable_caches();
-        Ok(Box::new(sshfs))
+fn run(tasks: &[Task], rounds: &[Mutex<Round<'_>>], order: Order) -> Result<()> {
+    let (round, all) = (|index: usize| rounds[index].lock().expect("no round panics"), rounds.len().max(1));
+    let at_once = match order {
+        Order::InTurn => 1,
+        Order::Together => all,
     };
-    let gluster: StartPeer = |distance| Ok(Box::new(Gluster::start(Some(distance))?));
-    [("sshfs", sshfs)].into_iter().chain((!args.no_gluster).then_some(("GlusterFS", gluster))).filter(|_| !args.alone)
+    for &task in tasks {
+        in_parallel(rounds.len(), all, |index| round(index).client.prepare(task))?;
+        in_parallel(rounds.len(), at_once, |index| round(index).run(task))?;
+    }
+    Ok(())
 }
 
-fn record(table: &mut Table, ours: &Timings, peers: &[(&str, Timings)]) {
-    for (index, (task, seconds)) in ours.iter().enumerate() {
-        let line = table.record(&format!("{task}, s"), *seconds);
-        for (peer, timings) in peers {
-            if let Some((_, theirs)) = timings.get(index) {
-                line.compare(peer, *theirs, theirs / seconds);
+fn print_tables(tasks: &[Task], sizes: &Sizes, ours: &[BTreeMap<Task, Sample>], theirs: &[BTreeMap<Task, Sample>]) {
+    let (mut table, mut peaks) = (Table::default(), String::new());
+    for task in tasks {
+        let (name, samples) = (task.name(sizes), || ours.iter().map(|round| round[task]));
+        for (index, Sample { seconds, .. }) in samples().enumerate() {
+            let line = table.record(&format!("{name}, s"), seconds);
+            if let Some(peer) = theirs.get(index).and_then(|round| round.get(task)) {
+                line.compare(task.peer(), peer.seconds, peer.seconds / seconds);
             }
         }
+        let memory_mib = samples().map(|sample| sample.peak_mib).fold(0.0, f64::max);
+        let connections = samples().map(|sample| sample.peak_connections).fold(0, usize::max);
+        peaks += &format!("| {name} | {memory_mib:.0} | {connections} |\n");
     }
-}
-
-/// Names and scripts. `$1` is the local data, and `$2` is [`DEEP_DIR`].
-fn tasks(DistantArgs { photos, photo_kib, bulk_mib, .. }: &DistantArgs) -> [(String, &'static str); 11] {
-    [
-        ("copy in a source tree and sync it".into(), r#"cp -r "$1/source" .; sync source"#),
-        ("tar of the source tree".into(), "tar c source | wc -c"),
-        ("rsync with nothing to copy".into(), r#"rsync -r --size-only "$1/source" ."#),
-        ("rm -r of the source tree".into(), "rm -r source; sync ."),
-        ("read a file eight levels deep".into(), r#"cat "$2/file""#),
-        (format!("read the first 100 bytes of {photos} photos"), "head -c 100 photos/* >/dev/null"),
-        (format!("read the first 64 KiB of {photos} photos"), "head -c 64K photos/* >/dev/null"),
-        (format!("read {photos} photos, {} MiB", (photos * photo_kib).div_ceil(1024)), "cat photos/* >/dev/null"),
-        (
-            "20 SQLite transactions".into(),
-            r#"sqlite3 "$$.db" "create table log(n); $(printf 'insert into log values(%s);' {2..20})""#,
-        ),
-        (format!("write {bulk_mib} MiB and fsync"), r#"cp "$1/video" .; sync video"#),
-        (format!("read {bulk_mib} MiB"), "cat video >/dev/null"),
-    ]
-}
-
-fn make_data(args: &DistantArgs) -> Result<Scratch> {
-    let (data, mut random) = (Scratch::new("distant"), Random::new(1));
-    let source = (0..args.files).map(|number| (format!("source/{}/{number}.c", number / 10), 8 << 10));
-    let photos = (0..args.photos).map(|number| (format!("stored/photos/IMG_{number:04}.jpg"), args.photo_kib << 10));
-    let others = [(format!("stored/{DEEP_DIR}/file"), 100), ("video".to_owned(), args.bulk_mib << 20)];
-    for (path, bytes) in source.chain(photos).chain(others) {
-        let path: PathBuf = data.join(path);
-        path.parent().map(fs::create_dir_all).transpose()?;
-        fs::write(path, random.bytes(bytes))?;
-    }
-    Ok(data)
-}
-
-/// Times each task, and then mounting. The `rate`, in bytes a second, applies once the data is stored.
-fn round(remote: &mut dyn Mountable, args: &DistantArgs, data: &Path, rate: Option<f64>) -> Result<Timings> {
-    sh(remote.mountpoint(), r#"test -d photos || cp -r "$1"/stored/* .; rm -f video *.db"#, &[data])?;
-    let (mut timings, mut mounts) = (Vec::new(), Vec::new());
-    for (name, script) in tasks(args) {
-        remote.unmount()?;
-        remote.link().context("the mount has no proxy")?.set_faults(Faults { rate, ..Faults::default() });
-        mounts.push(timed(|| remote.mount())?);
-        timings.push((name, timed(|| sh(remote.mountpoint(), script, &[data, DEEP_DIR.as_ref()]).map(drop))?));
-    }
-    timings.push(("mount".to_owned(), median(mounts)));
-    Ok(timings)
-}
-
-impl Kfs {
-    fn start(distance: Distance) -> Result<Kfs> {
-        let kafka = Kafka::start_far(distance)?;
-        let cluster = Cluster::start_with(&executable()?, |_| Ok(Broker::at(kafka.bootstrap())))?;
-        let device = Device::of_new_user(&cluster, "bench")?;
-        Ok(Kfs { mount: device.mount(&cluster, &kafka.far_bootstrap(), &[])?, device, cluster, kafka })
-    }
-
-    fn time_commands(&self) -> Result<Timings> {
-        let ls = self.device.kfs(&self.cluster, &["ls", "--brokers", &self.kafka.far_bootstrap(), "/"]);
-        let versions = self.cluster.shell(r#"kfs versions "$1""#).arg(self.mount.join("video"));
-        [("`kfs ls`", ls), ("`kfs versions` in a mount", versions)]
-            .into_iter()
-            .map(|(name, command)| Ok((name.to_owned(), timed(|| command.finish().map(drop))?)))
-            .collect()
-    }
-}
-
-impl Mountable for Kfs {
-    fn mountpoint(&self) -> &Path {
-        self.mount.path()
-    }
-
-    fn link(&self) -> Option<&DelayProxy> {
-        Some(self.kafka.link(0))
-    }
-
-    fn mount(&mut self) -> Result<()> {
-        self.mount = self.device.mount(&self.cluster, &self.kafka.far_bootstrap(), &[])?;
-        Ok(())
-    }
-
-    fn unmount(&mut self) -> Result<()> {
-        self.mount.unmount()
-    }
+    print!("{table}\n| Peak of the kfs client in any round | Memory, MiB | Connections |\n|---|---|---|\n{peaks}");
 }

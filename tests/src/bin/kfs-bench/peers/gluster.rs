@@ -26,7 +26,7 @@ const CLIENT_LAYERS: [&str; 7] = [
 pub struct Gluster {
     mountpoint: PathBuf,
     client: Option<Process>,
-    far: Option<DelayProxy>,
+    _far: Option<DelayProxy>,
     _brick: Process,
     dir: Scratch,
 }
@@ -52,7 +52,7 @@ impl Gluster {
         let brick = start("glusterfsd", &dir, None)?;
         run::wait_for("the brick", READY_BOUND, || TcpStream::connect(("127.0.0.1", port)).ok())
             .with_context(|| brick.output())?;
-        let mut gluster = Gluster { mountpoint: dir.join("mnt"), client: None, far, _brick: brick, dir };
+        let mut gluster = Gluster { mountpoint: dir.join("mnt"), client: None, _far: far, _brick: brick, dir };
         gluster.mount()?;
         Ok(gluster)
     }
@@ -61,10 +61,6 @@ impl Gluster {
 impl Mountable for Gluster {
     fn mountpoint(&self) -> &Path {
         &self.mountpoint
-    }
-
-    fn link(&self) -> Option<&DelayProxy> {
-        self.far.as_ref()
     }
 
     fn mount(&mut self) -> Result<()> {

@@ -4,7 +4,7 @@ use super::Mountable;
 use crate::sshd::Sshd;
 use anyhow::{Context, Result};
 use harness::command::{self, sh};
-use harness::distance::{DelayProxy, Distance};
+use harness::distance::Distance;
 use harness::run::Scratch;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -21,11 +21,19 @@ pub struct Sshfs {
 
 impl Sshfs {
     pub fn start(distance: Option<Distance>) -> Result<Sshfs> {
+        let mut sshfs = Sshfs::unmounted(Sshd::start(distance)?)?;
+        sshfs.mount()?;
+        Ok(sshfs)
+    }
+
+    pub fn unmounted(sshd: Sshd) -> Result<Sshfs> {
         let dir = Scratch::new("sshfs");
         sh(dir.path(), "mkdir mnt second; command -v sshfs", &[]).context("install sshfs")?;
-        let sshfs = Sshfs { mount: dir.join("mnt"), options: None, sshd: Sshd::start(distance)?, dir };
-        sshfs.mount_at(&sshfs.mount)?;
-        Ok(sshfs)
+        Ok(Sshfs { mount: dir.join("mnt"), options: None, sshd, dir })
+    }
+
+    pub fn sshd(&self) -> &Sshd {
+        &self.sshd
     }
 
     /// From the next mount on, sshfs caches for a minute, without noticing other clients' changes.
@@ -56,10 +64,6 @@ impl Mountable for Sshfs {
 
     fn unmount(&mut self) -> Result<()> {
         unmount(&self.mount)
-    }
-
-    fn link(&self) -> Option<&DelayProxy> {
-        self.sshd.link()
     }
 
     fn mount(&mut self) -> Result<()> {

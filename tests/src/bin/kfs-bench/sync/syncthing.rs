@@ -1,7 +1,7 @@
-//! Two Syncthing processes that talk only to each other, on loopback.
+//! Two Syncthing processes that talk only to each other, on loopback or across a link.
 
 use anyhow::{Context, Result};
-use harness::distance::{DelayProxy, Distance};
+use harness::link::{Link, Site};
 use harness::{Process, run, sh};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -30,30 +30,31 @@ pub struct Pair {
 
 impl Pair {
     pub fn configure(dir: &Path, folders: &[PathBuf; 2]) -> Result<Pair> {
-        let ports = [run::free_port(), run::free_port()];
-        Pair::configure_with(dir, folders, ports, ports.map(|port| format!("tcp://127.0.0.1:{port}")), "metadata")
+        let listeners = ["127.0.0.1"; 2].map(listener);
+        Pair::configure_with(dir, folders, &listeners, &listeners, "metadata")
     }
 
-    /// Only the second process connects, through the returned proxy. Both compress content, as suits a slow link.
-    pub fn configure_far(dir: &Path, folders: &[PathBuf; 2], distance: Distance) -> Result<(Pair, DelayProxy)> {
-        let ports = [run::free_port(), run::free_port()];
-        let link = DelayProxy::from(ports[0], distance)?;
+    /// The first process runs at the site, and the second connects to it from the link's client. Both compress content,
+    /// as suits a slow link.
+    pub fn start_far(dir: &Path, folders: &[PathBuf; 2], link: &Link) -> Result<Vec<Process>> {
+        let listeners = [&Site::ADDRESS.to_string(), "127.0.0.1"].map(listener);
         // Discovery is off, so `dynamic` resolves to no address.
-        let addresses = [format!("tcp://{}", link.address()), "dynamic".to_owned()];
-        Ok((Pair::configure_with(dir, folders, ports, addresses, "always")?, link))
+        let addresses = [listeners[0].clone(), "dynamic".to_owned()];
+        let [near, far] = Pair::configure_with(dir, folders, &listeners, &addresses, "always")?.homes;
+        Ok(vec![start(&near)?, link.on_client(|| start(&far))?])
     }
 
     fn configure_with(
         dir: &Path,
         folders: &[PathBuf; 2],
-        ports: [u16; 2],
-        addresses: [String; 2],
+        listeners: &[String; 2],
+        addresses: &[String; 2],
         compression: &str,
     ) -> Result<Pair> {
         let homes = ["home-a", "home-b"].map(|name| dir.join(name));
         let options: String = OPTIONS.map(|(name, value)| format!("<{name}>{value}</{name}>")).concat();
         let write = |index: usize, peers: &str| {
-            let listen = format!("<listenAddress>tcp://127.0.0.1:{}</listenAddress>", ports[index]);
+            let listen = format!("<listenAddress>{}</listenAddress>", listeners[index]);
             let config = format!(
                 r#"<configuration version="35">{peers}<gui enabled="false"/><options>{listen}{options}</options></configuration>"#
             );
@@ -85,16 +86,21 @@ impl Pair {
 
     /// The second starts when the first listens, so that its first connection attempt succeeds.
     pub fn start(&self) -> Result<Vec<Process>> {
-        let start = |home: &PathBuf| {
-            let mut command = Command::new("syncthing");
-            command.args(["serve", "--no-browser", "--no-restart", "--no-upgrade", "--home"]).arg(home);
-            // Without a monitor process, the pid is the one to measure and to end.
-            command.env_clear().env("PATH", std::env::var("PATH")?).env("HOME", home).env("STMONITORED", "yes");
-            let process = Process::start("syncthing", &mut command, &home.join("log"))?;
-            let listens = || process.output().contains("TCP listener").then_some(());
-            run::wait_for("Syncthing to listen", super::BOUND, listens).with_context(|| process.output())?;
-            Ok(process)
-        };
-        self.homes.iter().map(start).collect()
+        self.homes.iter().map(|home| start(home)).collect()
     }
+}
+
+fn listener(host: &str) -> String {
+    format!("tcp://{host}:{}", run::free_port())
+}
+
+fn start(home: &Path) -> Result<Process> {
+    let mut command = Command::new("syncthing");
+    command.args(["serve", "--no-browser", "--no-restart", "--no-upgrade", "--home"]).arg(home);
+    // Without a monitor process, the pid is the one to measure and to end.
+    command.env_clear().env("PATH", std::env::var("PATH")?).env("HOME", home).env("STMONITORED", "yes");
+    let process = Process::start("syncthing", &mut command, &home.join("log"))?;
+    let listens = || process.output().contains("TCP listener").then_some(());
+    run::wait_for("Syncthing to listen", super::BOUND, listens).with_context(|| process.output())?;
+    Ok(process)
 }
