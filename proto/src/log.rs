@@ -156,6 +156,9 @@ pub struct LinkStatus {
     pub since_disruption: Option<std::time::Duration>,
     /// Rises while content arrives over a slow link, even before a record is complete.
     pub slow_download_bytes: u64,
+    /// The connections that were added for content, in each direction.
+    pub extra_upload_connections: usize,
+    pub extra_download_connections: usize,
 }
 
 pub type Appended = Pin<Box<dyn Future<Output = Result<u64, LogError>> + Send>>;
@@ -169,6 +172,11 @@ pub trait Log: Send + Sync + 'static {
     /// Queues the record at once, before the first poll, and resolves to its
     /// offset when the broker has acknowledged it.
     fn append(&self, topic: Topic, partition: u32, value: Bytes) -> Appended;
+
+    /// [`Log::append`] for content that may overtake other records, and so may travel on another connection.
+    fn append_unordered(&self, topic: Topic, partition: u32, value: Bytes) -> Appended {
+        self.append(topic, partition, value)
+    }
 
     /// Delivers the next acknowledgement for this topic immediately, because a caller waits for it. Otherwise
     /// acknowledgements are batched for some milliseconds.

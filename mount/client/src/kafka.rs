@@ -11,7 +11,7 @@ use std::path::Path;
 pub fn for_mount(settings: KafkaSettings, mountpoint: &Path) -> KafkaSettings {
     let host = std::fs::read("/proc/sys/kernel/hostname").unwrap_or_default();
     let hash = blake3::Hasher::new().update(&host).update(mountpoint.as_os_str().as_bytes()).finalize();
-    settings.with_client_name(&format!("kfs-mount-{}", &hash.to_hex()[..8])).with_throttle_reports()
+    settings.with_client_name(&format!("kfs-mount-{}", &hash.to_hex()[..8]))
 }
 
 /// A server also seems absent when Kafka refuses the request or withholds the reply. Names that cause instead.

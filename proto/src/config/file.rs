@@ -41,6 +41,10 @@ pub(super) fn parse(file: &Path, text: &str) -> Result<Options, ConfigError> {
                 for entry in entry.entries("kafka")? {
                     let (key, value) = match entry.name() {
                         "token_command" => (properties::TOKEN_COMMAND, entry.string()?.to_owned()),
+                        "max_connections" => {
+                            let limit = entry.parsed("an integer", properties::parse_connection_limit)?;
+                            (properties::CONNECTION_LIMIT, limit.to_string())
+                        }
                         name => (name, entry.property()?),
                     };
                     options.kafka.0.insert(key.to_owned(), value);

@@ -4,10 +4,12 @@
 //!
 //! * librdkafka reconnects first. A new client costs the brokers two connections, so it is the last resort.
 //! * A pending connection or moving bytes put that off. Abandoned attempts would keep a broker's queue full.
+//! * Throttling is no failure. A new client would be throttled too.
 //! * Every reaction backs off exponentially, with jitter.
 
 mod backoff;
 mod fetch_size;
+pub(super) mod growth;
 mod lag;
 #[cfg(test)]
 mod tests;
@@ -77,6 +79,8 @@ pub(super) struct Sample {
     pub holds_records: bool,
     /// The size of the records read. `None` unless the client is fetching.
     pub fetched_bytes: Option<u64>,
+    /// The delay that a Kafka quota currently imposes.
+    pub throttle: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,7 +130,7 @@ impl Policy {
     pub fn observe(&mut self, sample: Sample) -> Action {
         self.now += sample.elapsed.min(MAX_SAMPLE_GAP);
         let (now, traffic) = (self.now, sample.traffic);
-        if sample.is_idle || sample.has_succeeded {
+        if sample.is_idle || sample.has_succeeded || sample.throttle.is_some() {
             self.succeeded_at = now;
             self.restart();
         }

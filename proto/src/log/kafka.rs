@@ -3,6 +3,7 @@
 //! * Up to four [producers](producer) open on first use: durable or transient (their `acks` differ), and control or
 //!   bulk (so that a large record never delays a small one).
 //! * Each [consumer](reader) has a polling thread and explicit offsets. There are no consumer groups.
+//! * Content also travels on a [pool] of extra connections while that helps.
 //! * All clients are opened from one [view] of the cluster, which knows its brokers, leaders and credentials.
 //! * One [policy](super::connection) decides when a producer or consumer is replaced.
 //! * Every blocking call ends within the settings' timeout.
@@ -18,6 +19,7 @@ mod inspect;
 pub(crate) mod msk;
 mod native;
 pub mod policy;
+mod pool;
 mod produce;
 mod producer;
 pub(crate) mod properties;
@@ -39,7 +41,7 @@ mod warm_up;
 use crate::log::{Appended, Consumer, Layout, LinkStatus, Log, LogError, MAX_RECORD_BYTES, Start, Topic, block_on};
 use bytes::Bytes;
 use client::{LastError, refusal};
-use producer::Producer;
+use producer::{Order, Producer};
 use rdkafka::admin::{AdminClient, AdminOptions};
 use rdkafka::client::{Client, ClientContext};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
@@ -263,6 +265,14 @@ impl KafkaLog {
                 warm_up::expect_topic(client, cluster.name(topic));
             }
             cluster.spares.open(&cluster, Topic::Auth);
+            // With TLS or SASL, a client takes longer to connect than the login does, so the session's start now too.
+            if cluster.settings.is_secured() {
+                cluster.spares.open(&cluster, Topic::Replies);
+                if !cluster.settings.is_metadata_only() {
+                    cluster.spares.open(&cluster, Topic::Bulk);
+                    producers[cluster.producer_index(Topic::Requests)].warm_up(Topic::Requests, None);
+                }
+            }
             retry_query(&cluster, last_error, cluster.settings.timeout, |attempt_timeout| {
                 warm_up::cluster_id(client, attempt_timeout)
             })
@@ -285,6 +295,14 @@ impl KafkaLog {
 
     fn producer(&self, topic: Topic) -> &Arc<Producer> {
         &self.producers[self.cluster.producer_index(topic)]
+    }
+
+    fn append_in(&self, order: Order, topic: Topic, partition: u32, value: Bytes) -> Appended {
+        if value.len() > MAX_RECORD_BYTES {
+            return Box::pin(std::future::ready(Err(LogError::TooLarge { bytes: value.len() })));
+        }
+        let stored = self.producer(topic).append_in(order, &self.cluster, topic, partition, value);
+        Box::pin(async move { Ok(stored.await?.offset) })
     }
 
     /// Sends DeleteRecords for one partition. After a transient error, a new client tries with the current leaders.
@@ -317,11 +335,11 @@ impl KafkaLog {
 
 impl Log for KafkaLog {
     fn append(&self, topic: Topic, partition: u32, value: Bytes) -> Appended {
-        if value.len() > MAX_RECORD_BYTES {
-            return Box::pin(std::future::ready(Err(LogError::TooLarge { bytes: value.len() })));
-        }
-        let stored = self.producer(topic).append(&self.cluster, topic, partition, value);
-        Box::pin(async move { Ok(stored.await?.offset) })
+        self.append_in(Order::Kept, topic, partition, value)
+    }
+
+    fn append_unordered(&self, topic: Topic, partition: u32, value: Bytes) -> Appended {
+        self.append_in(if topic.is_bulk() { Order::Any } else { Order::Kept }, topic, partition, value)
     }
 
     fn hurry(&self, topic: Topic) {

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 /// A fetch that is still arriving after this time is too large.
 const SLOW_FETCH: Duration = Duration::from_secs(7);
+/// A quota that delays a fetch this long also delays the small requests that share it.
+const SLOW_THROTTLE: Duration = Duration::from_secs(2);
 /// The longest pause within one transfer.
 const MAX_PAUSE: Duration = Duration::from_secs(4);
 /// At this rate the largest fetch takes 4 s.
@@ -58,16 +60,18 @@ impl FetchSizer {
         }
         let has_grown = arrived_bytes >= explained_bytes + TRANSFER_BYTES;
         self.partial_bytes = (self.partial_bytes + arrived_bytes).saturating_sub(explained_bytes);
-        if has_grown {
+        let is_throttled = sample.throttle.is_some();
+        if has_grown || is_throttled {
             self.partial_grew_at = now;
         }
-        if has_grown && now > self.partial_since || self.size == FetchSize::Small && arrived_bytes >= TRANSFER_BYTES {
+        let is_trickling = self.size == FetchSize::Small && arrived_bytes >= TRANSFER_BYTES;
+        if has_grown && now > self.partial_since || is_trickling || is_throttled {
             self.busy_until = now + MAX_PAUSE;
         }
         let is_fast = fetched_bytes as f64 >= FAST_BYTES_PER_SECOND * sample.elapsed.as_secs_f64();
-        self.fast_samples = if is_fast { self.fast_samples.saturating_add(1) } else { 0 };
+        self.fast_samples = if is_fast && !is_throttled { self.fast_samples.saturating_add(1) } else { 0 };
 
-        let size = if has_grown && now >= self.partial_since + SLOW_FETCH {
+        let size = if has_grown && now >= self.partial_since + SLOW_FETCH || sample.throttle >= Some(SLOW_THROTTLE) {
             FetchSize::Small
         } else if self.fast_samples >= FAST_SAMPLES || now >= self.partial_grew_at + RETRY_LARGE_AFTER {
             FetchSize::Large

@@ -1,7 +1,9 @@
 //! The properties, logging and error tracking that all librdkafka clients share.
 
+use super::incidents::Throttling;
+use super::pool::Permit;
 use super::sockets::Sockets;
-use super::{Cluster, KafkaSettings, incidents, msk, native, properties, tls, token};
+use super::{Cluster, KafkaSettings, msk, native, properties, tls, token};
 use crate::log::LogError;
 use crate::log::connection::SETUP_TIMEOUT;
 use rdkafka::admin::AdminClient;
@@ -9,7 +11,7 @@ use rdkafka::client::{Client, ClientContext, OAuthToken};
 use rdkafka::config::{FromClientConfigAndContext, RDKafkaLogLevel};
 use rdkafka::consumer::{BaseConsumer, ConsumerContext};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
-use rdkafka::{ClientConfig, Statistics, Timestamp};
+use rdkafka::{ClientConfig, Timestamp};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -245,6 +247,9 @@ impl LastError {
 pub(super) struct Callbacks {
     pub(super) last_error: LastError,
     pub(super) sockets: Arc<Sockets>,
+    pub(super) throttling: Arc<Throttling>,
+    /// Present if the client is a [lane](super::pool).
+    permit: Option<Arc<Permit>>,
     /// The view's generation when the client was opened.
     pub(super) generation: Arc<AtomicU64>,
     /// The topics whose leaders the client needs.
@@ -252,6 +257,14 @@ pub(super) struct Callbacks {
 }
 
 impl Callbacks {
+    pub(super) fn for_lane(permit: Permit) -> Callbacks {
+        Callbacks { permit: Some(Arc::new(permit)), ..Callbacks::default() }
+    }
+
+    pub(super) fn is_lane(&self) -> bool {
+        self.permit.is_some()
+    }
+
     pub(super) fn add_topic(&self, name: &str) {
         let mut topics = self.topics.lock().unwrap_or_else(PoisonError::into_inner);
         if !topics.contains(name) {
@@ -277,9 +290,8 @@ impl ClientContext for Callbacks {
         Ok(token::for_callback(config)?)
     }
 
-    fn stats(&self, statistics: Statistics) {
-        incidents::observe(&statistics);
-    }
+    /// The default would parse and log the statistics that a user has enabled.
+    fn stats_raw(&self, _: &[u8]) {}
 
     fn log(&self, level: RDKafkaLogLevel, facility: &str, line: &str) {
         tracing::debug!(target: "kafka", ?level, facility, "{line}");

@@ -4,16 +4,18 @@
 //! process-wide because a program has one Kafka principal but many short-lived clients.
 
 use crate::log::LogError;
-use rdkafka::Statistics;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long an incident is shown after it last occurred.
 const SHOWN_FOR: Duration = Duration::from_secs(300);
+/// Throttling counts as ongoing for this long after its delay, because a client may be within its quota briefly.
+const THROTTLE_LINGER: Duration = Duration::from_secs(10);
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 static REFUSAL: Latest<LogError> = Latest(Mutex::new(None));
 static THROTTLE: Latest<Throttle> = Latest(Mutex::new(None));
+static READING: Throttling = Throttling(Mutex::new(None));
 static FAULT: Latest<()> = Latest(Mutex::new(None));
 
 /// A broker delayed a client that exceeded its quota.
@@ -29,9 +31,15 @@ pub fn last_refusal() -> Option<(LogError, Duration)> {
     REFUSAL.get()
 }
 
-/// The latest throttling, and its age. Needs [`super::KafkaSettings::with_throttle_reports`].
+/// The latest throttling, and its age.
 pub fn last_throttle() -> Option<(Throttle, Duration)> {
     THROTTLE.get()
+}
+
+/// Whether a quota currently delays any consumer of this process.
+#[doc(hidden)]
+pub fn is_reading_throttled() -> bool {
+    READING.delay().is_some()
 }
 
 /// Records the error and returns it.
@@ -51,12 +59,32 @@ pub(super) fn is_fault_log_due() -> bool {
     FAULT.set(())
 }
 
-pub(super) fn observe(statistics: &Statistics) {
-    let delays = statistics.brokers.values().filter_map(|broker| Some(broker.throttle.as_ref()?.max));
-    let Some(delay_ms) = delays.max().filter(|delay_ms| *delay_ms > 0) else { return };
-    let client_id = &statistics.client_id;
-    if THROTTLE.set(Throttle { client_id: client_id.clone(), delay_ms }) {
-        tracing::warn!("Kafka throttles the client {client_id} by up to {delay_ms} ms; ask for a higher quota");
+/// The latest delay that a quota imposed on one client.
+#[derive(Default)]
+pub(super) struct Throttling(Mutex<Option<(Duration, Instant)>>);
+
+impl Throttling {
+    pub fn note(&self, client_id: &str, is_consumer: bool, delay_ms: u32) {
+        for throttling in [Some(self), is_consumer.then_some(&READING)].into_iter().flatten() {
+            *throttling.latest() = Some((Duration::from_millis(delay_ms.into()), Instant::now()));
+        }
+        if THROTTLE.set(Throttle { client_id: client_id.to_owned(), delay_ms: delay_ms.into() }) {
+            tracing::warn!("Kafka throttles the client {client_id} by {delay_ms} ms; ask for a higher Kafka quota");
+        }
+    }
+
+    pub fn has_occurred_after(&self, time: Instant) -> bool {
+        self.latest().is_some_and(|(_, at)| at > time)
+    }
+
+    /// `None` unless the throttling is ongoing.
+    pub fn delay(&self) -> Option<Duration> {
+        let (delay, at) = (*self.latest())?;
+        (at.elapsed() < delay + THROTTLE_LINGER).then_some(delay)
+    }
+
+    fn latest(&self) -> MutexGuard<'_, Option<(Duration, Instant)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

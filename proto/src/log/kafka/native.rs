@@ -128,7 +128,7 @@ where
     let opened: T = client::open(config.remove("bootstrap.servers"), context)?;
     let client = opened.base();
     // SAFETY: rdkafka.h calls this configuration read-only, but in the reviewed version it is a mutable part of the live
-    // client. Only the threads of brokers read these fields, and none exists yet. The callbacks get the context, which
+    // client. Only the threads of brokers and their events read these fields, and none exists yet. The callbacks get the context, which
     // `Client` drops after those threads have ended.
     unsafe {
         let opaque = bindings::rd_kafka_opaque(client.native_ptr());
@@ -137,6 +137,7 @@ where
         bindings::rd_kafka_conf_set_socket_cb(native_config, Some(open_socket::<C>));
         bindings::rd_kafka_conf_set_connect_cb(native_config, Some(connect_socket::<C>));
         bindings::rd_kafka_conf_set_closesocket_cb(native_config, Some(close_socket::<C>));
+        bindings::rd_kafka_conf_set_throttle_cb(native_config, Some(note_throttle::<C>));
     }
     if let Some(topic) = topic {
         warm_up::expect_topic(client, topic);
@@ -185,6 +186,24 @@ unsafe extern "C" fn close_socket<C: AsRef<Callbacks>>(fd: c_int, context: *mut 
     // SAFETY: `open` has checked that `context` is a `C`.
     unsafe { &*context.cast::<C>() }.as_ref().sockets.close(fd);
     0
+}
+
+/// Runs when the client is polled.
+unsafe extern "C" fn note_throttle<C: AsRef<Callbacks>>(
+    client: *mut bindings::rd_kafka_t,
+    _broker: *const c_char,
+    _broker_id: i32,
+    delay_ms: c_int,
+    context: *mut c_void,
+) {
+    // SAFETY: `open` has checked that `context` is a `C`. The client lives, and owns its name.
+    let (context, name) = unsafe { (&*context.cast::<C>(), CStr::from_ptr(bindings::rd_kafka_name(client))) };
+    if let Ok(delay_ms @ 1..) = u32::try_from(delay_ms) {
+        // The name is the client id and `#producer-1` or the like.
+        let name = name.to_string_lossy();
+        let (client_id, kind) = name.rsplit_once('#').unwrap_or((&name, ""));
+        context.as_ref().throttling.note(client_id, kind.starts_with("consumer"), delay_ms);
+    }
 }
 
 #[test]

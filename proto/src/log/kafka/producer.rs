@@ -8,6 +8,8 @@
 //! A record is in librdkafka's queue when `append` returns; the delivery report
 //! completes the future. Nothing here waits: a full queue is an error at once.
 
+mod lanes;
+
 use super::acl::{self, Operation};
 use super::audit::MIN_MESSAGE_BYTES;
 use super::client::{self, Callbacks, LastError};
@@ -21,12 +23,13 @@ use crate::inline;
 use crate::log::connection::{Action, PRODUCER_IDLE_LIMIT, Sample};
 use crate::log::{LogError, MAX_RECORD_BYTES, Topic};
 use bytes::Bytes;
+use lanes::Lanes;
+use rdkafka::ClientConfig;
 use rdkafka::client::{Client, ClientContext, OAuthToken};
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::Message;
 use rdkafka::producer::{BaseProducer, DeliveryResult, Producer as _, ProducerContext, PurgeConfig};
-use rdkafka::{ClientConfig, Statistics};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::thread::Thread;
@@ -37,6 +40,8 @@ use tokio::sync::oneshot;
 const QUEUE_KIB: &str = "131072";
 /// The corresponding limit on the number of records.
 const QUEUE_RECORDS: &str = "100000";
+/// Downloads are fetched one batch per connection, so a large record must have its batch to itself.
+const DOWNLOAD_BATCH_BYTES: usize = 64 << 10;
 /// How long a busy producer batches delivery reports.
 const REPORT_BATCH_TIME: Duration = Duration::from_millis(15);
 /// The poll timeout while records are in flight, which bounds the time to stop. With exactly 100 ms, `rdkafka` would
@@ -52,14 +57,20 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Producer {
     config: ClientConfig,
     name: &'static str,
-    /// Whether delivery reports are batched. Callers of control records wait for the server's reply instead, and the
-    /// report should not compete with that reply for a CPU.
-    batches_reports: bool,
+    is_bulk: bool,
     supervisor: Mutex<Supervisor>,
     view: Arc<View>,
     running: RwLock<Option<Arc<Running>>>,
     /// The number of [purges](Self::purge). Lock order: this, then `running`.
     purges: RwLock<u64>,
+    lanes: Lanes,
+}
+
+/// Whether a record must follow the producer's earlier ones.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Order {
+    Kept,
+    Any,
 }
 
 /// A record's place in the log.
@@ -97,7 +108,8 @@ impl Producer {
     pub(super) fn new(cluster: &Cluster, durable: bool, bulk: bool) -> Arc<Self> {
         let timeout = cluster.settings.timeout.as_millis().clamp(1, i32::MAX as u128).to_string();
         let request_timeout_ms = if bulk { client::BULK_TIMEOUT_MS } else { "10000" };
-        let (client_id, batch_bytes) = (cluster.settings.client_id(bulk), MAX_RECORD_BYTES.to_string());
+        let batch_bytes = if bulk && !durable { DOWNLOAD_BATCH_BYTES } else { MAX_RECORD_BYTES };
+        let (client_id, batch_bytes) = (cluster.settings.client_id(bulk), batch_bytes.to_string());
         let defaults = [
             ("client.id", client_id.as_str()),
             // A topic that takes the largest record then takes every batch.
@@ -137,11 +149,12 @@ impl Producer {
         Arc::new(Producer {
             config,
             name,
-            batches_reports: !bulk,
+            is_bulk: bulk,
             supervisor,
             view,
             running: RwLock::default(),
             purges: RwLock::default(),
+            lanes: Lanes::new(cluster),
         })
     }
 
@@ -152,10 +165,21 @@ impl Producer {
         partition: u32,
         value: Bytes,
     ) -> impl Future<Output = Result<Stored, LogError>> + use<> {
+        self.append_in(Order::Kept, cluster, topic, partition, value)
+    }
+
+    pub(super) fn append_in(
+        self: &Arc<Self>,
+        order: Order,
+        cluster: &Arc<Cluster>,
+        topic: Topic,
+        partition: u32,
+        value: Bytes,
+    ) -> impl Future<Output = Result<Stored, LogError>> + use<> {
         let (done, outcome) = oneshot::channel();
         let purges = *self.purges.read().unwrap_or_else(PoisonError::into_inner);
-        let receipt =
-            Receipt { cluster: Arc::clone(cluster), topic, partition, purges, appended_ms: monotonic_ms(), done };
+        let appended_ms = monotonic_ms();
+        let receipt = Receipt { cluster: Arc::clone(cluster), topic, partition, order, purges, appended_ms, done };
         self.send(cluster, receipt, value);
         let closed = LogError::NotAppended {
             topic: cluster.name(topic).to_owned(),
@@ -209,6 +233,7 @@ impl Producer {
         if let Some(running) = &*self.running.read().unwrap_or_else(PoisonError::into_inner) {
             purge(&running.producer);
         }
+        self.lanes.purge();
     }
 
     #[cfg(test)]
@@ -218,6 +243,7 @@ impl Producer {
 
     fn send(self: &Arc<Self>, cluster: &Cluster, receipt: Receipt, value: Bytes) {
         let running = match self.running() {
+            Ok(running) if receipt.order == Order::Any => self.lanes.choose(running, receipt.topic, receipt.partition),
             Ok(running) => running,
             Err(error) => return receipt.complete(Err(error)),
         };
@@ -234,7 +260,7 @@ impl Producer {
         }
     }
 
-    /// Sends a record of an outdated client again. Returns it instead if it is aborted or overdue.
+    /// Sends a record again that was purged, or has failed on a lane. Returns it instead if it is aborted or overdue.
     fn resend(self: &Arc<Self>, receipt: Receipt, value: Bytes) -> Option<Receipt> {
         let purges = self.purges.read().unwrap_or_else(PoisonError::into_inner);
         let age = Duration::from_millis(monotonic_ms().saturating_sub(receipt.appended_ms));
@@ -258,7 +284,8 @@ impl Producer {
         if let Some(running) = self.usable(&running) {
             return Ok(running);
         }
-        let opened = Arc::new(Running::open(self)?);
+        let opened = Arc::new(Running::open(self, Callbacks::default(), None)?);
+        self.supervisor.lock().unwrap_or_else(PoisonError::into_inner).restart();
         if let Some(previous) = running.replace(Arc::clone(&opened)) {
             purge(&previous.producer);
         }
@@ -272,14 +299,20 @@ impl Producer {
     }
 
     /// Carries out the connection policy, on the client's polling thread.
-    fn maintain(&self, producer: &BaseProducer<Delivery>) {
+    fn maintain(self: &Arc<Self>, producer: &BaseProducer<Delivery>) {
+        if self.is_bulk {
+            self.lanes.maintain(self);
+        }
+        if producer.callbacks().is_lane() {
+            return;
+        }
         let is_outdated = self.view.is_outdated(producer.callbacks());
         let action = if is_outdated {
             purge(producer);
             Action::Replace
         } else {
             let sample = || producer.context().sample(producer.in_flight_count() > 0);
-            self.supervisor.lock().unwrap_or_else(PoisonError::into_inner).check(&producer.callbacks().sockets, sample)
+            self.supervisor.lock().unwrap_or_else(PoisonError::into_inner).check(producer.callbacks(), sample)
         };
         if action == Action::Bootstrap {
             producer.add_brokers(&self.view.addresses());
@@ -311,13 +344,13 @@ fn is_expired(producer: &BaseProducer<Delivery>) -> bool {
 }
 
 impl Running {
-    fn open(owner: &Arc<Producer>) -> Result<Self, LogError> {
-        let context =
-            Delivery { owner: Arc::downgrade(owner), used_ms: AtomicU64::new(monotonic_ms()), ..Delivery::default() };
-        let producer: Arc<BaseProducer<Delivery>> = owner.view.open(&owner.config, context, None)?;
-        owner.supervisor.lock().unwrap_or_else(PoisonError::into_inner).restart();
+    fn open(owner: &Arc<Producer>, callbacks: Callbacks, topic: Option<&str>) -> Result<Self, LogError> {
+        let used_ms = AtomicU64::new(monotonic_ms());
+        let context = Delivery { owner: Arc::downgrade(owner), callbacks, used_ms, ..Delivery::default() };
+        let producer: Arc<BaseProducer<Delivery>> = owner.view.open(&owner.config, context, topic)?;
 
-        let batches_reports = owner.batches_reports;
+        // Callers of control records wait for the server's reply, with which a report should not compete for a CPU.
+        let batches_reports = !owner.is_bulk;
         let (stop, signals) = (Arc::new(AtomicBool::new(false)), Arc::new(Signals::default()));
         let (thread_producer, thread_stop, thread_signals) =
             (Arc::clone(&producer), Arc::clone(&stop), Arc::clone(&signals));
@@ -382,6 +415,7 @@ pub(super) struct Receipt {
     cluster: Arc<Cluster>,
     topic: Topic,
     partition: u32,
+    order: Order,
     /// The producer's number of purges when the record was appended.
     purges: u64,
     appended_ms: u64,
@@ -498,8 +532,8 @@ impl ClientContext for Delivery {
         self.callbacks.generate_oauth_token(config)
     }
 
-    fn stats(&self, statistics: Statistics) {
-        self.callbacks.stats(statistics);
+    fn stats_raw(&self, statistics: &[u8]) {
+        self.callbacks.stats_raw(statistics);
     }
 
     fn log(&self, level: RDKafkaLogLevel, facility: &str, line: &str) {
@@ -517,10 +551,15 @@ impl ProducerContext for Delivery {
     fn delivery(&self, report: &DeliveryResult<'_>, queued: Box<Queued<Receipt>>) {
         let Queued { mut receipt, value } = *queued;
         self.reports.fetch_add(1, Ordering::Relaxed);
-        if let Err((KafkaError::MessageProduction(RDKafkaErrorCode::PurgeQueue | RDKafkaErrorCode::PurgeInflight), _)) =
-            report
-            && let Some(owner) = self.owner.upgrade().filter(|owner| owner.view.is_outdated(&self.callbacks))
+        let code = report.as_ref().err().map(|(error, _)| error.rdkafka_error_code());
+        let is_purged = matches!(code, Some(Some(RDKafkaErrorCode::PurgeQueue | RDKafkaErrorCode::PurgeInflight)));
+        if code.is_some()
+            && let Some(owner) = self.owner.upgrade()
+            && (self.callbacks.is_lane() || is_purged && (owner.is_bulk || owner.view.is_outdated(&self.callbacks)))
         {
+            if !is_purged {
+                receipt.order = Order::Kept;
+            }
             let Some(aborted) = owner.resend(receipt, value) else { return };
             receipt = aborted;
         }

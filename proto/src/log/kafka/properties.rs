@@ -4,6 +4,7 @@
 
 use super::view::Baseline;
 use super::{KafkaSettings, token};
+use crate::log::connection::growth::MAX_CONNECTIONS;
 use rdkafka::ClientConfig;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -15,6 +16,7 @@ const CLIENT_NAME: &str = "kfs.client.name";
 /// The [`Baseline`] as JSON. The word "secret" keeps it out of logs.
 const BASELINE: &str = "kfs.secret.baseline";
 pub(super) const BROKER_CACHE: &str = "kfs.broker.cache";
+pub(crate) const CONNECTION_LIMIT: &str = "kfs.max.connections";
 pub(crate) const METADATA_ONLY: &str = "kfs.metadata.only";
 
 /// Two names of one property. rdkafka applies properties in hash order, so only one of them may be set.
@@ -35,9 +37,9 @@ impl KafkaSettings {
         self
     }
 
-    /// Collects the statistics from which [`super::incidents`] learns of throttling.
-    pub fn with_throttle_reports(mut self) -> Self {
-        self.properties.entry("statistics.interval.ms".to_owned()).or_insert_with(|| "5000".to_owned());
+    /// Changes nothing: [`super::incidents`] always learns of throttling.
+    #[doc(hidden)]
+    pub fn with_throttle_reports(self) -> Self {
         self
     }
 
@@ -65,6 +67,14 @@ impl KafkaSettings {
         self.properties.contains_key(METADATA_ONLY)
     }
 
+    pub(super) fn is_secured(&self) -> bool {
+        self.property("security.protocol").is_some_and(|protocol| !protocol.eq_ignore_ascii_case("plaintext"))
+    }
+
+    pub(super) fn max_connections(&self) -> usize {
+        self.property(CONNECTION_LIMIT).and_then(|text| parse_connection_limit(text).ok()).unwrap_or(MAX_CONNECTIONS)
+    }
+
     /// Whether both reach the same topics in the same way, whatever their client names and timeouts.
     pub(super) fn has_same_access(&self, other: &KafkaSettings) -> bool {
         let [own, others] =
@@ -85,6 +95,11 @@ impl KafkaSettings {
     pub(super) fn property(&self, key: &str) -> Option<&str> {
         self.properties.get(key).map(String::as_str)
     }
+}
+
+pub(crate) fn parse_connection_limit(text: &str) -> Result<usize, String> {
+    let limit = text.parse().ok().filter(|limit| (1..=MAX_CONNECTIONS).contains(limit));
+    limit.ok_or_else(|| format!("expected a number from 1 to {MAX_CONNECTIONS}"))
 }
 
 /// Sets a property and removes it under its other names. Returns the value that it had.

@@ -8,6 +8,7 @@
 //!   gaps.
 //! * The thread ends within [`POLL_TIMEOUT`] after the stream is dropped, or within [`stall_check_timeout`] during an outage. It
 //!   does not poll while the sink is busy, and librdkafka then stops fetching at its queue limit.
+//! * Over a long round trip, a consumer of content may read through [`stripes`] instead.
 //! * A stall check runs on a detached thread, one at a time, so that reading continues. That thread ends within
 //!   [`stall_check_timeout`], and closes the client if it was replaced meanwhile.
 
@@ -17,6 +18,7 @@ mod pause;
 mod profile;
 mod recovery;
 mod spares;
+mod stripes;
 
 pub(super) use spares::Spares;
 
@@ -41,6 +43,7 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+use stripes::Stripes;
 use tokio::sync::watch;
 
 /// The poll timeout, which bounds the time until an idle thread notices that its stream was dropped.
@@ -55,10 +58,6 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Without a broker, a query for the leaders bypasses librdkafka's exponential backoff and reconnects after half of
 /// this time. Producers would start more slowly with this value.
 const RECONNECT_BACKOFF_MS: u32 = 500;
-
-/// Statistics describe every partition of a topic, and reply topics can have thousands. Each report covers its whole
-/// interval, so throttling is seen later, unless the consumer is replaced first.
-const MIN_STATISTICS_MS: u32 = 30_000;
 
 /// How often the consumer checks for transaction markers at the end of a partition.
 const MARKER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -125,13 +124,14 @@ fn reader(cluster: &Arc<Cluster>, starts: &[(Topic, u32, Start)]) -> Result<Read
         has_succeeded: true,
         fetched_bytes: 0,
         markers_checked_at: Instant::now(),
+        stripes: Stripes::new(cluster),
     };
     reader.assign()?;
     Ok(reader)
 }
 
 fn open(cluster: &Cluster, profile: Profile) -> Result<(Fetcher, LastError), LogError> {
-    let consumer = Fetcher::open(&cluster.view, &config(cluster, profile), None)?;
+    let consumer = Fetcher::open(&cluster.view, &config(cluster, profile), Callbacks::default(), None)?;
     let last_error = consumer.context().last_error.clone();
     Ok((consumer, last_error))
 }
@@ -176,9 +176,6 @@ fn config(cluster: &Cluster, profile: Profile) -> rdkafka::ClientConfig {
     config.remove("group.id");
     // librdkafka rejects a fetch size below this, although a consumer sends no records.
     config.set("message.max.bytes", "262144");
-    if let Some(ms @ 1..) = config.get("statistics.interval.ms").and_then(|ms| ms.parse::<u32>().ok()) {
-        config.set("statistics.interval.ms", ms.max(MIN_STATISTICS_MS).to_string());
-    }
     config
 }
 
@@ -314,6 +311,7 @@ struct Reader {
     fetched_bytes: u64,
     /// When [`Reader::fill_trailing_markers`] was last done.
     markers_checked_at: Instant,
+    stripes: Stripes,
 }
 
 /// An offset of each partition.
@@ -358,6 +356,10 @@ impl Reader {
         let mut taken = 0;
         while stop.has_changed().is_ok() {
             self.pause_if_requested(sink, stop)?;
+            if self.stripes.is_active() {
+                self.read_lanes(sink, stop)?;
+                continue;
+            }
             // Drains the fetched records and flushes the sink before it blocks.
             let wait = if taken > 0 || self.lost_broker.is_some() { Duration::ZERO } else { POLL_TIMEOUT };
             match self.consumer.poll(wait) {
@@ -372,13 +374,12 @@ impl Reader {
                     self.rest(sink, stop)?;
                 }
                 Some(Ok(message)) => {
-                    let record = self.record(&message);
-                    let fingerprint = Fingerprint { time: message.timestamp(), epoch: epoch_of(&message) };
+                    let record = record_of(&self.cluster, &message);
                     self.fetched_bytes += message.payload_len() as u64 + RECORD_OVERHEAD_BYTES;
                     drop(message);
                     self.has_succeeded = true;
                     self.outage = false;
-                    if let Some(record) = record {
+                    if let Some((record, fingerprint)) = record {
                         self.fill_marker_gap((record.topic, record.partition), record.offset, sink)?;
                         if self.is_next(&record, fingerprint, sink)? {
                             sink.take(Ok(record))?;
@@ -417,7 +418,11 @@ impl Reader {
             }
             return self.replace(sink, stop);
         }
-        self.check_for_stall(sink, stop)
+        self.check_for_stall(sink, stop)?;
+        if self.profile.is_bulk() {
+            self.consider_lanes();
+        }
+        ControlFlow::Continue(())
     }
 
     /// Delivers an empty record for each skipped offset before `upto`. Such offsets hold transaction markers.
@@ -468,17 +473,6 @@ impl Reader {
             }
             _ => ControlFlow::Continue(true),
         }
-    }
-
-    fn record(&self, message: &BorrowedMessage<'_>) -> Option<Record> {
-        let topic = *self.cluster.names.iter().find(|(_, name)| *name == message.topic())?.0;
-        Some(Record {
-            topic,
-            partition: u32::try_from(message.partition()).ok()?,
-            offset: u64::try_from(message.offset()).ok()?,
-            append_time_ms: client::append_time_ms(message.timestamp()).unwrap_or(0),
-            value: Bytes::copy_from_slice(message.payload().unwrap_or_default()),
-        })
     }
 
     fn handle_error(&mut self, error: &KafkaError, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
@@ -565,7 +559,7 @@ impl Reader {
     }
 
     /// Returns a blocking query for the first or end offsets, which any thread can run. It makes one attempt.
-    fn offset_query(&self, boundary: Offset, within: Duration) -> impl FnOnce() -> Result<Offsets, KafkaError> + use<> {
+    fn offset_query(&self, boundary: Offset, within: Duration) -> impl Fn() -> Result<Offsets, KafkaError> + use<> {
         let (cluster, consumer) = (Arc::clone(&self.cluster), Arc::clone(&self.consumer));
         let partitions: Vec<(Topic, u32)> = self.next.keys().chain(&self.deferred).copied().collect();
         let deferred_topic = self.deferred.first().map(|(topic, _)| *topic);
@@ -671,6 +665,17 @@ impl Reader {
             }
         }
     }
+}
+
+fn record_of(cluster: &Cluster, message: &BorrowedMessage<'_>) -> Option<(Record, Fingerprint)> {
+    let record = Record {
+        topic: *cluster.names.iter().find(|(_, name)| *name == message.topic())?.0,
+        partition: u32::try_from(message.partition()).ok()?,
+        offset: u64::try_from(message.offset()).ok()?,
+        append_time_ms: client::append_time_ms(message.timestamp()).unwrap_or(0),
+        value: Bytes::copy_from_slice(message.payload().unwrap_or_default()),
+    };
+    Some((record, Fingerprint { time: message.timestamp(), epoch: epoch_of(message) }))
 }
 
 /// The leader epoch in which a record was written, if the broker sends it.

@@ -2,12 +2,16 @@
 //!
 //! librdkafka counts only complete replies, so only the kernel can tell a slow link from a dead one.
 
+mod tcp_info;
+
+use crate::log::connection::growth::Flow;
 use crate::log::connection::{TRANSFER_BYTES, Traffic};
 use rustix::net::{Shutdown, sockopt};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+use tcp_info::TcpInfo;
 
 /// Keeps a router's mapping alive. Linux would send its first probe after two hours.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
@@ -18,6 +22,12 @@ const SYN_RETRIES: libc::c_int = 2;
 const FAILURE_LIFETIME: Duration = Duration::from_secs(2);
 /// Longer than the pauses between the fetches of a consumer.
 const SURPLUS_AFTER_MS: u32 = 5000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Direction {
+    Up,
+    Down,
+}
 
 #[derive(Default)]
 pub(super) struct Sockets(Mutex<State>);
@@ -34,6 +44,8 @@ struct State {
     /// The addresses whose connection was once closed as surplus.
     pruned: BTreeSet<String>,
     traffic: Traffic,
+    /// The bytes in each [`Direction`] since the last [`Sockets::take_flow`].
+    flow_bytes: [u64; 2],
     is_tracking: bool,
     is_shut_down: bool,
 }
@@ -182,6 +194,20 @@ impl Sockets {
         std::mem::take(&mut self.refreshed().traffic)
     }
 
+    /// The bytes since the previous call, and the present state of the connection that has moved the most.
+    pub fn take_flow(&self, direction: Direction) -> Flow {
+        let mut state = self.refreshed();
+        let bytes = std::mem::take(&mut state.flow_bytes[direction as usize]);
+        let infos = state.open.values().map(|socket| &socket.info).filter(|info| info.has_reply());
+        let flow = infos.map(|info| info.flow(direction)).max_by_key(|flow| (flow.is_backlogged, flow.bytes));
+        Flow { bytes, ..flow.unwrap_or_default() }
+    }
+
+    /// The largest receive window that a broker offers. 0 before Linux 5.4.
+    pub fn peer_window_bytes(&self) -> u32 {
+        self.refreshed().open.values().map(|socket| socket.info.peer_window_bytes).max().unwrap_or(0)
+    }
+
     pub fn is_connected(&self) -> bool {
         self.refreshed().traffic.ready > 0
     }
@@ -196,7 +222,7 @@ impl Sockets {
 
     fn refreshed(&self) -> MutexGuard<'_, State> {
         let mut state = self.state();
-        let State { open, traffic, is_tracking, failed, replied, .. } = &mut *state;
+        let State { open, traffic, flow_bytes, is_tracking, failed, replied, .. } = &mut *state;
         traffic.pending = 0;
         for socket in open.values_mut() {
             let Some(info) = TcpInfo::of(&socket.fd) else { continue };
@@ -207,8 +233,12 @@ impl Sockets {
                 *replied += 1;
                 failed.remove(&socket.address);
             }
-            traffic.received_bytes += info.bytes_received.saturating_sub(before.bytes_received);
-            traffic.sent_bytes += info.bytes_acked.saturating_sub(before.bytes_acked);
+            let received = info.bytes_received.saturating_sub(before.bytes_received);
+            let sent = info.bytes_acked.saturating_sub(before.bytes_acked);
+            traffic.received_bytes += received;
+            traffic.sent_bytes += sent;
+            flow_bytes[Direction::Down as usize] += received;
+            flow_bytes[Direction::Up as usize] += sent;
             socket.update(info);
         }
         traffic.ready = if *is_tracking { open.len() - traffic.pending } else { 1 };
@@ -217,45 +247,6 @@ impl Sockets {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// The start of Linux's `struct tcp_info`. glibc's definition lacks the byte counters.
-#[derive(Default)]
-#[repr(C)]
-struct TcpInfo {
-    state: u8,
-    _flags: [u8; 7],
-    _timeouts_and_segments: [u32; 9],
-    /// The times since data last left and arrived.
-    last_sent_ms: u32,
-    _last_ack_sent_ms: u32,
-    last_received_ms: u32,
-    _windows_and_rates: [u64; 8],
-    bytes_acked: u64,
-    bytes_received: u64,
-    _segments_out: u32,
-    segments_in: u32,
-    notsent_bytes: u32,
-    _min_rtt: u32,
-}
-
-impl TcpInfo {
-    const ESTABLISHED: u8 = 1;
-
-    /// `None` if the kernel lacks the counters, or leaves them at zero as some sandboxes do.
-    fn of(socket: &OwnedFd) -> Option<TcpInfo> {
-        let (mut info, mut length) = (TcpInfo::default(), size_of::<TcpInfo>() as libc::socklen_t);
-        // SAFETY: the kernel writes at most `length` bytes, and every bit pattern is a valid `TcpInfo`.
-        let result = unsafe {
-            libc::getsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &mut length)
-        };
-        (result == 0 && (info.state != TcpInfo::ESTABLISHED || info.segments_in > 0)).then_some(info)
-    }
-
-    /// The end of the stream counts as one byte.
-    fn has_reply(&self) -> bool {
-        self.bytes_received > 1
     }
 }
 

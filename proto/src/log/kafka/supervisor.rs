@@ -1,7 +1,8 @@
 //! Applies the [connection policy](crate::log::connection) to librdkafka clients.
 
 use super::Cluster;
-use super::sockets::Sockets;
+use super::client::Callbacks;
+use super::sockets::Direction;
 use super::view::View;
 use crate::log::LinkStatus;
 use crate::log::connection::{Action, FetchSize, Policy, SAMPLE_INTERVAL, Sample};
@@ -16,14 +17,28 @@ pub(super) struct Link(Arc<Mutex<LinkState>>);
 struct LinkState {
     disrupted_at: Option<Instant>,
     slow_download_bytes: u64,
+    upload_lanes: usize,
+    download_lanes: usize,
     /// New bulk consumers start with the size that the last one chose.
     bulk_fetch_size: Option<FetchSize>,
 }
 
 impl Link {
     pub fn status(&self) -> LinkStatus {
-        let LinkState { disrupted_at, slow_download_bytes, .. } = *self.state();
-        LinkStatus { since_disruption: disrupted_at.map(|at| at.elapsed()), slow_download_bytes }
+        let LinkState { disrupted_at, slow_download_bytes, upload_lanes, download_lanes, .. } = *self.state();
+        LinkStatus {
+            since_disruption: disrupted_at.map(|at| at.elapsed()),
+            slow_download_bytes,
+            extra_upload_connections: upload_lanes,
+            extra_download_connections: download_lanes,
+        }
+    }
+
+    pub fn set_lanes(&self, direction: Direction, lanes: usize) {
+        match direction {
+            Direction::Up => self.state().upload_lanes = lanes,
+            Direction::Down => self.state().download_lanes = lanes,
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, LinkState> {
@@ -54,14 +69,15 @@ impl Supervisor {
         self.policy.restart();
     }
 
-    /// Calls `sample` if one is due, and adds the time and the traffic to it.
-    pub fn check(&mut self, sockets: &Sockets, sample: impl FnOnce() -> Sample) -> Action {
+    /// Calls `sample` if one is due, and adds the time, the traffic and any throttling to it.
+    pub fn check(&mut self, client: &Callbacks, sample: impl FnOnce() -> Sample) -> Action {
         let elapsed = self.sampled_at.elapsed();
         if elapsed < SAMPLE_INTERVAL {
             return Action::Wait;
         }
         self.sampled_at += elapsed;
-        let sample = Sample { elapsed, traffic: sockets.take_traffic(), ..sample() };
+        let (traffic, throttle) = (client.sockets.take_traffic(), client.throttling.delay());
+        let sample = Sample { elapsed, traffic, throttle, ..sample() };
         let action = self.policy.observe(sample);
         if action != Action::Wait {
             tracing::debug!(target: "kafka", ?action, ?sample, "the connection policy intervenes");
@@ -72,7 +88,9 @@ impl Supervisor {
         let mut link = self.link.state();
         match self.is_bulk {
             true if action == Action::Resize => link.bulk_fetch_size = Some(self.policy.fetch_size()),
-            true if self.policy.is_link_busy() => link.slow_download_bytes += sample.traffic.received_bytes,
+            true if self.policy.is_link_busy() && throttle.is_none() => {
+                link.slow_download_bytes += sample.traffic.received_bytes
+            }
             false if self.policy.is_disrupted() => link.disrupted_at = Some(self.sampled_at),
             _ => {}
         }

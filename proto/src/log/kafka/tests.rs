@@ -7,7 +7,7 @@ use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Mutex;
 
 /// A generous timeout for events that take a second or two on an idle machine.
@@ -180,7 +180,7 @@ fn the_user_overrides_defaults_but_not_fixed_properties() {
     assert_eq!((config.get("client.id"), config.get("acks")), (Some("mine"), Some("all")));
 }
 
-type Broker = MockCluster<'static, DefaultProducerContext>;
+pub(super) type Broker = MockCluster<'static, DefaultProducerContext>;
 
 /// A mock broker with fault injection, whose only topic is `t.requests`.
 pub(super) fn mocked() -> (Broker, KafkaLog) {
@@ -243,27 +243,33 @@ fn a_storage_error_is_retried() {
 }
 
 /// A proxy that presents different mock brokers at one address.
-struct Proxy {
-    port: u16,
+pub(super) struct Proxy {
+    pub port: u16,
     /// The current broker's port, and the open connections.
-    routes: Arc<Mutex<(Option<u16>, Vec<TcpStream>)>>,
+    routes: Arc<Mutex<(Option<u16>, Connections)>>,
 }
 
+type Connections = BTreeMap<SocketAddr, [TcpStream; 2]>;
+
 impl Proxy {
-    fn new() -> Proxy {
+    pub fn new() -> Proxy {
         let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
         let port = listener.local_addr().expect("it has one").port();
-        let routes = Arc::new(Mutex::new((None, Vec::new())));
-        let proxy = Proxy { port, routes: Arc::clone(&routes) };
+        let routes = Arc::new(Mutex::new((None, BTreeMap::new())));
+        let (proxy, all) = (Proxy { port, routes: Arc::clone(&routes) }, Arc::clone(&routes));
         std::thread::spawn(move || {
             for near in listener.incoming() {
                 let mut routes = routes.lock().expect("no panic");
                 let (Ok(near), Some(broker)) = (near, routes.0) else { continue };
                 let there = TcpStream::connect(("127.0.0.1", broker)).expect("a broker");
                 let copies = || [&near, &there].map(|stream| stream.try_clone().expect("a copy"));
-                routes.1.extend(copies());
-                let [mut from_client, mut asked] = copies();
-                std::thread::spawn(move || std::io::copy(&mut from_client, &mut asked));
+                let (id, [mut from_client, mut asked]) = (there.local_addr().expect("connected"), copies());
+                routes.1.insert(id, copies());
+                let all = Arc::clone(&all);
+                std::thread::spawn(move || {
+                    let _ = std::io::copy(&mut from_client, &mut asked);
+                    all.lock().expect("no panic").1.remove(&id).map(close)
+                });
                 std::thread::spawn(move || forward_replies(there, near, broker, port));
             }
         });
@@ -271,13 +277,32 @@ impl Proxy {
     }
 
     /// Closes the open connections, and routes new ones to the given broker.
-    fn route_to(&self, to: Option<&Broker>) {
+    pub fn route_to(&self, to: Option<&Broker>) {
         let port = |broker: &Broker| broker.bootstrap_servers().rsplit(':').next()?.parse().ok();
         let mut routes = self.routes.lock().expect("no panic");
         routes.0 = to.map(|broker| port(broker).expect("a port"));
-        for stream in routes.1.drain(..) {
-            let _ = stream.shutdown(Shutdown::Both);
-        }
+        std::mem::take(&mut routes.1).into_values().for_each(close);
+    }
+
+    pub fn refuse_new(&self) {
+        self.routes.lock().expect("no panic").0 = None;
+    }
+
+    pub fn connections(&self) -> usize {
+        self.routes.lock().expect("no panic").1.len()
+    }
+
+    /// Closes the open connection that `number` selects.
+    pub fn drop_one(&self, number: usize) {
+        let open = &mut self.routes.lock().expect("no panic").1;
+        let chosen = open.keys().nth(number % open.len().max(1)).copied();
+        chosen.and_then(|id| open.remove(&id)).into_iter().for_each(close);
+    }
+}
+
+fn close(streams: [TcpStream; 2]) {
+    for stream in streams {
+        let _ = stream.shutdown(Shutdown::Both);
     }
 }
 

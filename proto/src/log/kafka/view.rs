@@ -24,6 +24,7 @@ pub(super) use topology::address;
 use super::client::{self, Callbacks};
 use super::faults::{Fault, Partition};
 use super::native::{self, ClientKind};
+use super::pool::{Budget, Permit, PoolId};
 use super::{KafkaSettings, incidents, properties};
 use crate::log::{LogError, Topic};
 use credentials::{Credentials, Rotation};
@@ -41,6 +42,8 @@ use topology::Topology;
 /// Views outlive their logs, so that a program that reconnects keeps what it has learnt.
 static VIEWS: Mutex<Vec<Arc<View>>> = Mutex::new(Vec::new());
 const MAX_UNUSED_VIEWS: usize = 8;
+/// A mount's three producers and two consumers. Some open late, and must then still fit the limit on connections.
+const USUAL_CLIENTS: usize = 5;
 
 pub(super) struct View {
     pub settings: KafkaSettings,
@@ -50,6 +53,7 @@ pub(super) struct View {
     generation: AtomicU64,
     has_used_saved_brokers: AtomicBool,
     pub monitor: Monitor,
+    lanes: Budget,
 }
 
 impl View {
@@ -68,6 +72,7 @@ impl View {
             generation: AtomicU64::new(0),
             has_used_saved_brokers: AtomicBool::new(false),
             monitor: Monitor::default(),
+            lanes: Budget::default(),
         });
         let mut views = lock(&VIEWS);
         find(&views).unwrap_or_else(|| {
@@ -96,7 +101,7 @@ impl View {
         C: ClientContext + AsRef<Callbacks>,
         T: ClientKind<Context = C> + FromClientConfigAndContext<C>,
     {
-        let generation = self.generation();
+        let (generation, is_lane) = (self.generation(), context.as_ref().is_lane());
         context.as_ref().generation.store(generation, Ordering::Relaxed);
         let mut addresses = self.addresses();
         if native::can_track_sockets(config) {
@@ -104,8 +109,20 @@ impl View {
         }
         let credentials = self.credentials();
         let client = Arc::new(native::open::<C, T>(&credentials.apply(config), context, topic, &addresses)?);
-        self.monitor.register(self, client.clone(), addresses);
+        // A lane's trouble says nothing about the cluster.
+        if !is_lane {
+            self.monitor.register(self, client.clone(), addresses);
+        }
         Ok(client)
+    }
+
+    /// See [`Budget::allowed`].
+    pub fn lanes_allowed(&self, pool: PoolId, demand: Option<usize>) -> usize {
+        self.lanes.allowed(pool, demand, self.max_lanes(), Instant::now())
+    }
+
+    pub fn lane_permit(&self) -> Option<Permit> {
+        self.lanes.permit(self.max_lanes())
     }
 
     /// The configured and the learnt addresses, the most promising first.
@@ -205,6 +222,11 @@ impl View {
                 "the old credentials are invalid, and the changed ones are unusable: {problem}"
             ));
         }
+    }
+
+    /// Each client has at most one connection to a broker.
+    fn max_lanes(&self) -> usize {
+        self.settings.max_connections().saturating_sub(self.monitor.clients().max(USUAL_CLIENTS))
     }
 
     fn report_refusal(&self, reason: String) {

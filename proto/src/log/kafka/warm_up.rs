@@ -49,6 +49,6 @@ pub(super) fn connect<C: ClientContext>(view: &View, client: &Client<C>, topic: 
     }
 }
 
-pub(super) fn spawn(work: impl FnOnce() + Send + 'static) -> Option<JoinHandle<()>> {
+pub(super) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<JoinHandle<T>> {
     std::thread::Builder::new().name("kfs-warm-up".to_owned()).spawn(work).ok()
 }

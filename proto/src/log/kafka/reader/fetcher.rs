@@ -21,8 +21,13 @@ pub(super) struct Fetcher {
 }
 
 impl Fetcher {
-    pub fn open(view: &Arc<View>, config: &ClientConfig, topic: Option<&str>) -> Result<Fetcher, LogError> {
-        let consumer = view.open(config, Callbacks::default(), topic)?;
+    pub fn open(
+        view: &Arc<View>,
+        config: &ClientConfig,
+        callbacks: Callbacks,
+        topic: Option<&str>,
+    ) -> Result<Fetcher, LogError> {
+        let consumer = view.open(config, callbacks, topic)?;
         Ok(Fetcher { started: Mutex::default(), consumer })
     }
 
@@ -52,6 +57,28 @@ impl Fetcher {
         };
         self.started.lock().unwrap_or_else(PoisonError::into_inner).push(Started { topic, partition });
         Ok(())
+    }
+
+    /// The number of records and other events that wait for `poll`.
+    pub fn queued_events(&self) -> usize {
+        // SAFETY: the client lives, and the queue's handle is released.
+        unsafe {
+            let queue = bindings::rd_kafka_queue_get_main(self.consumer.client().native_ptr());
+            let length = bindings::rd_kafka_queue_length(queue);
+            bindings::rd_kafka_queue_destroy(queue);
+            length
+        }
+    }
+
+    /// The partition's end offset in the latest fetch, or 0. Sends no request.
+    pub fn known_end(&self, topic: &str, partition: u32) -> u64 {
+        let (client, name) = (self.consumer.client().native_ptr(), CString::new(topic).unwrap_or_default());
+        let (mut first, mut end) = (0, 0);
+        // SAFETY: the client lives, and the call writes only the two offsets.
+        unsafe {
+            bindings::rd_kafka_get_watermark_offsets(client, name.as_ptr(), partition as i32, &mut first, &mut end)
+        };
+        u64::try_from(end).unwrap_or(0)
     }
 
     /// Stops all partitions, and discards their records that were not polled.

@@ -30,6 +30,7 @@ impl Reader {
     }
 
     fn pause(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> Option<oneshot::Sender<()>> {
+        self.stripes.close(false);
         self.consumer.stop();
         let paused = Instant::now();
         let resumed = self.wait_for_resume(sink, stop)?;

@@ -28,7 +28,7 @@ impl Reader {
             fetched_bytes: Some(std::mem::take(&mut self.fetched_bytes)).filter(|_| is_fetching),
             ..Sample::default()
         };
-        self.supervisor.check(self.consumer.sockets(), sample) != Action::Wait || self.is_outdated()
+        self.supervisor.check(self.consumer.context(), sample) != Action::Wait || self.is_outdated()
     }
 
     pub(super) fn is_outdated(&self) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! A thread owns each spare, and closes it if no reader takes it. Once it is offered, only the reader polls it.
 
-use super::{Fetcher, Profile, config, serve_events};
+use super::{Callbacks, Fetcher, Profile, config, serve_events};
 use crate::log::kafka::{Cluster, warm_up};
 use crate::log::{Start, Topic};
 use rdkafka::consumer::Consumer;
@@ -36,7 +36,9 @@ impl Spares {
         let ((offer, opened), (_keep, kept)) = (mpsc::channel(), mpsc::channel());
         let view = cluster.view.clone();
         let owner = warm_up::spawn(move || {
-            let Ok(consumer) = Fetcher::open(&view, &config, Some(&name)).map(Arc::new) else { return };
+            let Ok(consumer) = Fetcher::open(&view, &config, Callbacks::default(), Some(&name)).map(Arc::new) else {
+                return;
+            };
             serve_events(&consumer);
             // `auth` is read right after the bootstrap, which connects to its leader.
             if offer.send(Arc::downgrade(&consumer)).is_ok() && topic != Topic::Auth {

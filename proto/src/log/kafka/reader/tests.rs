@@ -348,15 +348,6 @@ fn a_stall_check_outwaits_the_fetch_in_flight() {
 }
 
 #[test]
-fn consumers_report_statistics_rarely_and_only_if_asked() {
-    for (given, used) in [(None, None), (Some("0"), Some("0")), (Some("5000"), Some("30000"))] {
-        let mut settings = KafkaSettings::new("127.0.0.1:1", "t");
-        settings.properties.extend(given.map(|ms| ("statistics.interval.ms".to_owned(), ms.to_owned())));
-        assert_eq!(config(&Cluster::new(settings), profile(Topic::Bulk)).get("statistics.interval.ms"), used);
-    }
-}
-
-#[test]
 fn a_resumed_consumer_skips_the_records_of_a_long_pause() {
     let (_broker, log) = connected();
     let append = |value| block_on(log.append(Topic::Bulk, 1, Bytes::from_static(value))).expect("appended");

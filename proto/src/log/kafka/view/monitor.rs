@@ -85,6 +85,10 @@ impl Monitor {
         current.filter_map(|member| member.callbacks.sockets.latest_reply()).max().map(|(_, address)| address)
     }
 
+    pub(super) fn clients(&self) -> usize {
+        self.members().len()
+    }
+
     pub(super) fn has_trouble(&self) -> bool {
         lock(&self.state).trouble_at.is_some_and(|at| at.elapsed() < TROUBLE_LIFETIME)
     }
@@ -167,7 +171,9 @@ fn check_clients(view: &View) -> bool {
     let (blocked, mut silent, mut is_waiting) = (view.topology().blocked(Instant::now()), BTreeSet::new(), false);
     for member in view.monitor.members() {
         let callbacks = &member.callbacks;
-        let unresponsive = callbacks.sockets.unresponsive(member.reply_time);
+        // A broker ignores a throttled connection for the time that it has announced.
+        let unresponsive =
+            callbacks.sockets.unresponsive(member.reply_time + callbacks.throttling.delay().unwrap_or_default());
         let was_disconnected = callbacks.sockets.block(&blocked);
         let has_failed = member.has_failed(FIRST_ADDRESS_TIMEOUT);
         if has_failed || was_disconnected && !callbacks.sockets.has_left_bootstrap() {

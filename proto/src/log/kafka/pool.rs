@@ -1,0 +1,201 @@
+//! The extra connections, called lanes, of one producer or consumer of content.
+//!
+//! * Each lane is a librdkafka client of its own. [`Growth`] decides how many help, and the [`Budget`] how many may open.
+//! * A lane is expendable: it closes at its first problem, which is never reported. Its owner repeats its work.
+//! * Opening and closing block, so they run on detached threads.
+
+mod budget;
+#[cfg(test)]
+mod tests;
+
+pub(super) use budget::{Budget, Permit, PoolId};
+
+use super::Cluster;
+use super::client::Callbacks;
+use super::sockets::Direction;
+use super::supervisor::Link;
+use super::view::View;
+use crate::log::connection::growth::{Carriers, Flow, Growth};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+/// How long a lane may take to log in and to reach its leader.
+pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(12);
+/// A lane that waits this long for its broker is given up.
+pub(super) const SILENCE_LIMIT: Duration = Duration::from_secs(3);
+/// A quota reflects a lower rate only after some seconds, so throttling within this time closes no further lanes.
+const THROTTLE_SETTLE_TIME: Duration = Duration::from_secs(4);
+const CHECK_INTERVAL: Duration = Duration::from_millis(40);
+/// Spreads the logins of one step, which cost the broker CPU time.
+const OPEN_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(super) trait Lane: Send + 'static {
+    fn callbacks(&self) -> &Callbacks;
+
+    fn has_failed(&self) -> bool;
+}
+
+pub(super) struct Pool<T> {
+    id: PoolId,
+    direction: Direction,
+    view: Arc<View>,
+    link: Link,
+    growth: Growth,
+    lanes: Vec<T>,
+    opening: Vec<JoinHandle<Option<T>>>,
+    /// The traffic since `sampled_at`.
+    flow: Flow,
+    sampled_at: Instant,
+    checked_at: Instant,
+    ignores_throttling_until: Instant,
+}
+
+impl<T: Lane> Pool<T> {
+    pub fn new(cluster: &Cluster, direction: Direction) -> Pool<T> {
+        let (seed, now) = (u64::from_le_bytes(crate::random::random()), Instant::now());
+        Pool {
+            id: PoolId(seed),
+            direction,
+            view: cluster.view.clone(),
+            link: cluster.link.clone(),
+            growth: Growth::new(seed),
+            lanes: Vec::new(),
+            opening: Vec::new(),
+            flow: Flow::default(),
+            sampled_at: now,
+            checked_at: now,
+            ignores_throttling_until: now,
+        }
+    }
+
+    pub fn lanes(&mut self) -> &mut [T] {
+        &mut self.lanes
+    }
+
+    pub fn is_opening(&self) -> bool {
+        !self.opening.is_empty()
+    }
+
+    /// Measures the traffic, and opens and closes lanes. `first` is the owner's own client. `opener` returns a blocking
+    /// function that connects one lane.
+    pub fn maintain<F>(&mut self, first: &Callbacks, opener: impl Fn() -> F)
+    where
+        F: FnOnce(Callbacks) -> Option<T> + Send + 'static,
+    {
+        if self.checked_at.elapsed() < CHECK_INTERVAL {
+            return;
+        }
+        self.checked_at = Instant::now();
+        let before = self.lanes.len();
+        let is_busy = self.measure(first);
+        self.remove_failed(first);
+        let demand = self.growth.extra();
+        #[cfg(test)]
+        let (demand, is_busy) = tests::fixed_lanes(&self.view).map_or((demand, is_busy), |lanes| (lanes, true));
+        let allowed = if demand == 0 { 0 } else { self.view.lanes_allowed(self.id, is_busy.then_some(demand)) };
+        // A consumer stops fetching beside its lanes, so a single one would gain nothing.
+        let wanted = Some(demand.min(allowed)).filter(|wanted| *wanted > 1 || self.direction == Direction::Up);
+        let wanted = wanted.unwrap_or(0);
+        if self.lanes.len() > wanted {
+            close(self.lanes.split_off(wanted));
+        }
+        for step in 0..if is_busy { wanted.saturating_sub(self.lanes.len() + self.opening.len()) } else { 0 } {
+            let Some(permit) = self.view.lane_permit() else { break };
+            let open = opener();
+            self.opening.extend(super::warm_up::spawn(move || {
+                std::thread::sleep(OPEN_INTERVAL * step as u32);
+                open(Callbacks::for_lane(permit))
+            }));
+        }
+        if self.lanes.len() != before {
+            tracing::debug!(target: "kafka", direction = ?self.direction, lanes = self.lanes.len(), "extra connections");
+            self.note_change();
+        }
+    }
+
+    /// Closes all lanes. After a failure, new ones wait for a backoff.
+    pub fn close_all(&mut self, has_failed: bool) {
+        if has_failed {
+            self.growth.retreat(0)
+        } else {
+            self.growth.stop()
+        }
+        self.opening.clear();
+        if !self.lanes.is_empty() {
+            close(std::mem::take(&mut self.lanes));
+            self.note_change();
+        }
+    }
+
+    fn note_change(&mut self) {
+        self.link.set_lanes(self.direction, self.lanes.len());
+        // The lanes' bytes must not count as those of a single connection.
+        if self.lanes.is_empty() {
+            (self.flow, self.sampled_at) = (Flow::default(), Instant::now());
+        }
+    }
+
+    /// Returns whether a transfer is running.
+    fn measure(&mut self, first: &Callbacks) -> bool {
+        let is_first_used = self.direction == Direction::Up || self.lanes.is_empty();
+        let first_flow = Some(first.sockets.take_flow(self.direction)).filter(|_| is_first_used);
+        let flows = self.lanes.iter().map(|lane| lane.callbacks().sockets.take_flow(self.direction));
+        let flows = Vec::from_iter(flows.chain(first_flow));
+        let is_busy = flows.iter().any(|flow| flow.is_backlogged);
+        self.flow = Flow {
+            bytes: self.flow.bytes + flows.iter().map(|flow| flow.bytes).sum::<u64>(),
+            round_trip: flows.iter().map(|flow| flow.round_trip).max().unwrap_or_default(),
+            is_backlogged: self.flow.is_backlogged || is_busy,
+            is_queueing: flows.iter().all(|flow| flow.is_queueing),
+            has_loss: flows.iter().any(|flow| flow.has_loss),
+        };
+        let elapsed = self.sampled_at.elapsed();
+        if elapsed < Growth::sample_time(self.flow.round_trip) {
+            return self.flow.is_backlogged;
+        }
+        self.sampled_at += elapsed;
+        let flow = std::mem::take(&mut self.flow);
+        if flow.is_backlogged {
+            tracing::trace!(target: "kafka", ?elapsed, ?flow, connections = flows.len(), "measured a transfer");
+        }
+        let carriers = if self.is_opening() { Carriers::Changing } else { Carriers::Steady(flows.len()) };
+        self.growth.observe(elapsed, flow, carriers);
+        flow.is_backlogged
+    }
+
+    /// Also admits the lanes that have connected.
+    fn remove_failed(&mut self, first: &Callbacks) {
+        let expected = self.lanes.len() + self.opening.len();
+        let opened = self.opening.extract_if(.., |opening| opening.is_finished());
+        self.lanes.extend(opened.filter_map(|opening| opening.join().ok().flatten()));
+        let is_throttled = |client: &Callbacks| client.throttling.has_occurred_after(self.ignores_throttling_until);
+        if is_throttled(first) || self.lanes.iter().map(T::callbacks).any(is_throttled) {
+            self.ignores_throttling_until = Instant::now() + THROTTLE_SETTLE_TIME;
+            self.growth.retreat(self.lanes.len() * 2 / 3);
+        }
+        let failed = self.lanes.extract_if(.., |lane| {
+            lane.has_failed() || !lane.callbacks().sockets.is_connected() || self.view.is_outdated(lane.callbacks())
+        });
+        close(Vec::from_iter(failed.inspect(|lane| lane.callbacks().sockets.shut_down())));
+        let remaining = self.lanes.len() + self.opening.len();
+        if remaining < expected {
+            self.growth.retreat(remaining);
+        }
+    }
+}
+
+impl<T> Drop for Pool<T> {
+    fn drop(&mut self) {
+        if !self.lanes.is_empty() {
+            self.link.set_lanes(self.direction, 0);
+        }
+    }
+}
+
+/// If no thread can start, the lanes are dropped here.
+fn close<T: Lane>(lanes: Vec<T>) {
+    if !lanes.is_empty() {
+        drop(std::thread::Builder::new().name("kfs-lanes-end".to_owned()).spawn(move || drop(lanes)));
+    }
+}

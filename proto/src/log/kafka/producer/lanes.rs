@@ -1,0 +1,77 @@
+//! Spreads the records that need no order over a producer's [lanes](crate::log::kafka::pool).
+//!
+//! A record that fails on a lane is sent again by the producer's own client, which alone reports errors.
+
+use super::{Producer, Running};
+use crate::log::Topic;
+use crate::log::kafka::Cluster;
+use crate::log::kafka::client::Callbacks;
+use crate::log::kafka::native::Native;
+use crate::log::kafka::pool::{Lane, OPEN_TIMEOUT, Pool, SILENCE_LIMIT};
+use crate::log::kafka::sockets::Direction;
+use rdkafka::producer::{Producer as _, PurgeConfig};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+pub(super) struct Lanes(Mutex<State>);
+
+struct State {
+    pool: Pool<Arc<Running>>,
+    /// The partition of the latest record, to whose leader new lanes connect.
+    target: Option<(Topic, u32)>,
+}
+
+impl Lanes {
+    pub fn new(cluster: &Cluster) -> Lanes {
+        Lanes(Mutex::new(State { pool: Pool::new(cluster, Direction::Up), target: None }))
+    }
+
+    /// The client with the fewest records in flight.
+    pub fn choose(&self, first: Arc<Running>, topic: Topic, partition: u32) -> Arc<Running> {
+        let mut state = self.state();
+        state.target = Some((topic, partition));
+        let clients = std::iter::once(&first).chain(&*state.pool.lanes());
+        clients.min_by_key(|client| client.producer.in_flight_count()).unwrap_or(&first).clone()
+    }
+
+    /// Runs on the polling threads of the producer and of its lanes.
+    pub fn maintain(&self, owner: &Arc<Producer>) {
+        let first = owner.current();
+        let mut state = self.state();
+        let Some((first, (topic, partition))) = first.zip(state.target) else { return state.pool.close_all(false) };
+        let before = state.pool.lanes().len();
+        state.pool.maintain(first.producer.callbacks(), || {
+            let owner = owner.clone();
+            move |callbacks| {
+                let name = owner.view.settings.topic_name(topic);
+                let lane = Running::open(&owner, callbacks, Some(&name)).ok()?;
+                drop(owner);
+                lane.producer.client().fetch_watermarks(&name, partition as i32, OPEN_TIMEOUT).ok()?;
+                Some(Arc::new(lane))
+            }
+        });
+        if state.pool.lanes().len() > before {
+            // The purged records are sent again, and so spread over the new lanes too.
+            for client in std::iter::once(&first).chain(&*state.pool.lanes()) {
+                client.producer.purge(PurgeConfig::default().queue().non_blocking());
+            }
+        }
+    }
+
+    pub fn purge(&self) {
+        self.state().pool.lanes().iter().for_each(|lane| super::purge(&lane.producer));
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Lane for Arc<Running> {
+    fn callbacks(&self) -> &Callbacks {
+        self.producer.callbacks()
+    }
+
+    fn has_failed(&self) -> bool {
+        !Lane::callbacks(self).sockets.unresponsive(SILENCE_LIMIT).is_empty()
+    }
+}
