@@ -1,6 +1,7 @@
-//! The Kafka checks that both doctors share: brokers, TLS, login, topics, ACLs, replicas, clocks and topic settings.
+//! The Kafka checks that both doctors share: brokers, TLS, login, topics, ACLs, replicas, clocks, the link and topic settings.
 
 mod clocks;
+mod link;
 
 use super::acl::{self, Operation, Resource, Role};
 use super::inspect::{Inspector, Survey, TopicState};
@@ -40,6 +41,7 @@ pub fn examine(settings: &KafkaSettings, role: Role, report: &mut Report) -> boo
     let works = doctor.replicas() && has_access;
     if works && !doctor.inspector.is_embedded() {
         clocks::examine(settings, role, &doctor.survey, doctor.report);
+        link::examine(settings, doctor.report);
     }
     works
 }
