@@ -31,8 +31,8 @@ const MAX_SPACE_WAIT: Duration = Duration::from_secs(5);
 /// The delay after a failed append.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The limit on concurrent chunk uploads. With the chunks being encrypted, they use 16 MiB of memory.
-pub const UPLOADS_MOST: usize = 16;
+/// The limit on concurrent chunk uploads. With the chunks being encrypted, they use 24 MiB of memory.
+pub const UPLOADS_MOST: usize = 24;
 
 pub struct Uploader {
     context: Arc<ClientContext>,
@@ -102,7 +102,8 @@ impl Uploader {
 
     /// How many concurrent uploads fill the link, judging by the latest ones.
     pub fn uploads_at_once(&self) -> usize {
-        lock(&self.uploads).window.capacity().min(UPLOADS_MOST)
+        let extra = self.context.config.log.link_status().extra_upload_connections;
+        lock(&self.uploads).window.capacity_with(extra).min(UPLOADS_MOST)
     }
 
     pub fn uploads_wait(&self) -> bool {
@@ -194,7 +195,7 @@ impl Uploader {
                 .map_err(|error| CallError::Unsendable { reason: error.to_string() })?
                 .record;
             let appending = Appending::begin(self);
-            match self.context.config.log.append(Topic::Chunks, link.partition, record).await {
+            match self.context.config.log.append_unordered(Topic::Chunks, link.partition, record).await {
                 Ok(offset) => {
                     appending.note_arrival(sealed.len());
                     self.context.traffic.up.add(proto::clock::monotonic_ms(), sealed.len());

@@ -41,6 +41,11 @@ impl Window {
         self.capacity as usize
     }
 
+    /// The capacity with `extra` connections. Each gets two chunks at once, so that it never waits for the next.
+    pub fn capacity_with(&self, extra: usize) -> usize {
+        self.capacity().max(MIN_CHUNKS as usize * (extra + 1))
+    }
+
     /// How long these chunks take one after another, each as fast as the fastest so far. Zero before the first arrival.
     pub fn expected_duration(&self, chunks: usize) -> Duration {
         match self.latency {

@@ -1,7 +1,7 @@
 //! Downloads the extents of a remote file that are not available locally.
 
 use super::extents::{ExtentId, end_of, extent_id, find_data, holds, read_extent};
-use super::flow::{Allowance, CHUNKS_IN_FLIGHT};
+use super::flow::Allowance;
 use super::partial::Partial;
 use crate::remote::session::Session;
 use crate::remote::{PageReader, RemoteError, Tree};
@@ -23,6 +23,8 @@ use tokio::time::Instant;
 /// If a chunk takes longer than this, fewer are requested at once, because small files queue behind them.
 const MAX_CHUNK_DELAY: Duration = Duration::from_secs(1);
 const FIRST_WINDOW: usize = 4;
+/// Two chunks for each of the most connections.
+const MAX_WINDOW: usize = 32;
 
 /// One file's download. Each method reads one version and returns its attributes, or fails with [`Overwritten`].
 pub struct Download<'a> {
@@ -176,7 +178,7 @@ impl Download<'_> {
                 }
                 let Some((extent, task)) = running.pop_front() else { break };
                 let (content, delay) = task.await?;
-                window = if delay > MAX_CHUNK_DELAY { window - 1 } else { window + 1 }.clamp(2, CHUNKS_IN_FLIGHT);
+                window = if delay > MAX_CHUNK_DELAY { window - 1 } else { window + 1 }.clamp(2, MAX_WINDOW);
                 data(extent, &content?)?;
                 progress.inc(extent.len.into());
             }

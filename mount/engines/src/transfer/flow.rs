@@ -9,8 +9,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 const SMALL_BYTES_IN_FLIGHT: usize = 8 << 20;
-/// Large files share this many chunks in flight, and each needs at least one.
-pub(super) const CHUNKS_IN_FLIGHT: usize = 16;
+/// The most large files in flight. They share the chunks of a window, and each needs at least one.
+const LARGE_FILES_IN_FLIGHT: usize = 16;
 /// Unused time that a transfer may make up for, so that round trips do not lower the rate.
 const MAX_CREDIT: Duration = Duration::from_millis(250);
 
@@ -40,7 +40,7 @@ impl Flow {
         Flow {
             rate,
             small_bytes: Semaphore::new(SMALL_BYTES_IN_FLIGHT),
-            large_files: Semaphore::new(CHUNKS_IN_FLIGHT),
+            large_files: Semaphore::new(LARGE_FILES_IN_FLIGHT),
             booked: Mutex::new(Booked { by_small_files: Instant::now(), by_all: Instant::now() }),
         }
     }
@@ -71,7 +71,7 @@ impl Allowance<'_> {
         if self.permit.is_none() {
             return 1;
         }
-        let files = if self.is_large { CHUNKS_IN_FLIGHT - self.flow.large_files.available_permits() } else { 1 };
+        let files = if self.is_large { LARGE_FILES_IN_FLIGHT - self.flow.large_files.available_permits() } else { 1 };
         (total / files).max(1)
     }
 

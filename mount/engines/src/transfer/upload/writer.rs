@@ -285,11 +285,11 @@ impl<'a> Writer<'a> {
         self.requests.call(Op::Upload(write), payload.into()).await.map(drop)
     }
 
-    /// How many chunks may be in flight. They and the unreferenced chunks each get a quarter of the session's window,
-    /// so that no chunk waits for a later one.
+    /// How many chunks may be in flight. They get at most half of the session's window and the unreferenced chunks a
+    /// quarter, so that no chunk waits for a later one.
     fn window(&self) -> usize {
         let client = &self.requests.client;
-        self.allowance.window(client.uploads_at_once().min(client.window_bytes() as usize / 4 / CHUNK_BYTES))
+        self.allowance.window(client.uploads_at_once().min(client.window_bytes() as usize / 2 / CHUNK_BYTES))
     }
 }
 
