@@ -72,8 +72,9 @@ impl Chunks {
 
     fn record_download(&self, started: Instant, bytes: usize) {
         let round_trip = Duration::from_millis(self.context.client().trips().least_ms);
+        let connections = self.context.client().download_connections();
         let mut meter = self.link.meter.lock().unwrap_or_else(PoisonError::into_inner);
-        meter.record(started, Instant::now(), round_trip, bytes as u64);
+        meter.record(started, Instant::now(), round_trip, bytes as u64, connections);
         let is_thin = meter.rate().is_thin();
         self.link.is_thin.send_if_modified(|was_thin| std::mem::replace(was_thin, is_thin) != is_thin);
     }

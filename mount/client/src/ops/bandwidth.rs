@@ -38,6 +38,12 @@ impl Client {
         self.inner.bandwidth.up.ticks() + self.inner.downloader.throttle_ticks()
     }
 
+    /// How many connections share the downloads.
+    #[doc(hidden)]
+    pub fn download_connections(&self) -> usize {
+        self.inner.context.config.log.link_status().extra_download_connections.max(1)
+    }
+
     pub fn max_read_ahead_bytes(&self) -> u64 {
         let rate = self.inner.bandwidth.down.rate();
         rate.map_or(u64::MAX, |rate| rate.saturating_mul(READ_AHEAD_SECONDS).max(CHUNK_BYTES as u64))

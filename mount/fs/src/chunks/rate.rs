@@ -5,7 +5,8 @@
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Below this many bytes per second a link is *thin*: a wasted chunk costs more than an extra round trip.
+/// Below this many bytes per second and connection a link is *thin*: a wasted chunk costs more than an extra round trip.
+/// A chunk travels on one connection, so more connections do not bring it sooner.
 const THIN_RATE: u64 = 4 << 20;
 /// The time allowed for the server and the broker, beyond the round trip.
 const SERVICE_TIME: Duration = Duration::from_millis(10);
@@ -18,17 +19,20 @@ const MIN_TIME: Duration = Duration::from_millis(250);
 const MAX_TIME: Duration = Duration::from_secs(2);
 const MAX_BYTES: u64 = 16 << 20;
 
-/// Bytes per second; `None` until downloads have had to wait for the link.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct LinkRate(pub Option<u64>);
+pub struct LinkRate {
+    /// `None` until downloads have had to wait for the link.
+    pub bytes_per_second: Option<u64>,
+    pub connections: usize,
+}
 
 impl LinkRate {
     pub fn is_thin(self) -> bool {
-        self.0.is_some_and(|rate| rate < THIN_RATE)
+        self.bytes_per_second.is_some_and(|rate| rate < THIN_RATE * self.connections as u64)
     }
 
     pub fn bytes_in_ms(self, ms: u64) -> u64 {
-        self.0.map_or(u64::MAX, |rate| rate.saturating_mul(ms) / 1000)
+        self.bytes_per_second.map_or(u64::MAX, |rate| rate.saturating_mul(ms) / 1000)
     }
 }
 
@@ -39,14 +43,17 @@ pub struct RateMeter {
     batch: (u64, Duration),
     bytes: u64,
     time: Duration,
+    connections: usize,
 }
 
 impl RateMeter {
     pub fn rate(&self) -> LinkRate {
-        LinkRate((self.time >= MIN_TIME).then(|| (self.bytes as f64 / self.time.as_secs_f64()) as u64))
+        let bytes_per_second = (self.time >= MIN_TIME).then(|| (self.bytes as f64 / self.time.as_secs_f64()) as u64);
+        LinkRate { bytes_per_second, connections: self.connections }
     }
 
-    pub fn record(&mut self, started: Instant, now: Instant, round_trip: Duration, bytes: u64) {
+    pub fn record(&mut self, started: Instant, now: Instant, round_trip: Duration, bytes: u64, connections: usize) {
+        self.connections = connections;
         let since = self.last_arrival.replace(now).map_or(started, |last| last.max(started));
         let waited = (now - since).saturating_sub(round_trip + SERVICE_TIME).min(MAX_WAIT);
         self.batch = if waited.is_zero() { (self.batch.0 + bytes, self.batch.1) } else { (bytes, waited) };
@@ -72,15 +79,16 @@ mod tests {
             for _ in 0..count {
                 let started = now + Duration::from_secs(60);
                 now = started + trip + Duration::from_millis(ms);
-                (0..2).for_each(|_| meter.record(started, now, trip, bytes));
+                (0..2).for_each(|_| meter.record(started, now, trip, bytes, 1));
             }
             meter.rate()
         };
-        assert_eq!(fetch_pairs(100, 8000, 80).0, None);
+        assert_eq!(fetch_pairs(100, 8000, 80).bytes_per_second, None);
         assert!((900_000..1_300_000).contains(&fetch_pairs(20, 500_000, 1000).bytes_in_ms(1000)));
         assert!(!fetch_pairs(12, 500_000, 12).is_thin());
         assert!(fetch_pairs(4, 500_000, 1000).is_thin());
         fetch_pairs(1, 500_000, 600_000);
         assert!(!fetch_pairs(30, 500_000, 2).is_thin(), "after an outage");
+        assert!(LinkRate { bytes_per_second: Some(20 << 20), connections: 11 }.is_thin());
     }
 }

@@ -13,9 +13,19 @@ const MIB: u64 = 1 << 20;
 const PHOTO: u64 = 2 * MIB;
 const SOURCE: u64 = 8 << 10;
 const ROOT: Ino = Ino(0);
-const NEAR: Link = Link { rate: LinkRate(None), round_trip_ms: 0, max_bytes: 20 * MIB, requests: 0 };
+const NEAR: Link = Link {
+    rate: LinkRate { bytes_per_second: None, connections: 1 },
+    round_trip_ms: 0,
+    max_bytes: 20 * MIB,
+    requests: 0,
+};
 const FAR: Link = Link { round_trip_ms: 50, ..NEAR };
-const THIN: Link = Link { rate: LinkRate(Some(MIB)), round_trip_ms: 50, max_bytes: 2 * MIB, requests: 0 };
+const THIN: Link = Link {
+    rate: LinkRate { bytes_per_second: Some(MIB), connections: 1 },
+    round_trip_ms: 50,
+    max_bytes: 2 * MIB,
+    requests: 0,
+};
 
 /// A node of size 0 is a directory. Listing, creation and names each have another order.
 #[derive(Default)]
