@@ -32,6 +32,9 @@ pub struct Report {
     /// The server refuses new writes, and may store no chunk until users delete files.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_full: bool,
+    /// A Kafka quota delays the server's reading, so `ingested` may pause although nothing is lost.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_throttled: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,7 +77,7 @@ impl Query {
 
 impl Report {
     pub fn new(checkpointed: u64, ingested: u64, chunks: Vec<ChunkState>) -> Report {
-        Report { checkpointed, ingested, chunks, is_full: false }
+        Report { checkpointed, ingested, chunks, is_full: false, is_throttled: false }
     }
 
     pub fn encode(&self) -> Bytes {

@@ -45,7 +45,7 @@ pub use author::{Author, VersionAuthors};
 pub use burst::Burst;
 pub use delete::Delete;
 pub use device_action::{ActionKind, DeviceAction};
-pub use download::{Download, PartialDownload, Served};
+pub use download::{Delayed, Download, PartialDownload, Served};
 pub use extension::{Envelope, Extension, Response};
 pub use feed::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, UnclosedFile, WriteKind};
 pub use history::{

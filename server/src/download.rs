@@ -5,6 +5,7 @@
 //! * A download waits up to [`CHUNK_TIMEOUT`] for a chunk that is not ingested yet. A chunk that was already freed is
 //!   reported missing at once, because the client's extent map is stale. A chunk beyond the log's end is reported
 //!   missing after [`LOSS_CHECK_DELAY`] ([`ends`]).
+//! * If ingest is only slow, a [`Delayed`] reply keeps the client waiting for as long as that takes.
 //! * Reading and sending each have a [`budget`] of bytes, and [`admission`] limits each session's pending chunks.
 //! * A busy active server lets standbys send some of the chunks ([`forward`]).
 
@@ -36,10 +37,12 @@ use kfs_machine::effect::Peer;
 use proto::chunk::{BlockSet, ChunkName, SEALED_MAX_BYTES};
 use proto::clock::monotonic_ms;
 use proto::frame::{Frame, Kind};
+use proto::log::kafka::incidents;
 use proto::log::{Log, LogError, Record, Topic};
-use proto::message::{Download, PartialDownload, Served};
+use proto::message::{Delayed, Download, PartialDownload, Served};
 use proto::seal::{Context, Direction, Head, hash_of, open, seal_hashed};
 use proto::{Epoch, NamespaceId, ServerId, SessionId};
+use serde::Serialize;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,6 +54,9 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// After this wait for a chunk, the server checks whether Kafka has lost it.
 const LOSS_CHECK_DELAY: Duration = Duration::from_secs(1);
+
+/// How often a download that waits for ingest checks whether that advances.
+const DELAY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Older download requests are skipped. A client that still waits has sent a probe by then, and repeats its request
 /// when the probe gets a reply.
@@ -110,6 +116,7 @@ struct ReadRequest {
     number: u64,
     request: [u8; 32],
     blocks: BlockSet,
+    accepts_delay: bool,
 }
 
 impl ReadRequest {
@@ -121,6 +128,12 @@ impl ReadRequest {
         let selected: usize = self.blocks.runs(SEALED_MAX_BYTES).iter().map(|run| run.len()).sum();
         selected.max(PartialDownload::WHOLE_BYTES)
     }
+}
+
+/// Why a requested chunk is not in the packs.
+enum Lateness {
+    Lost,
+    SlowIngest,
 }
 
 struct ChunkServer {
@@ -271,9 +284,9 @@ fn authenticate(
         Context { direction: Direction::ToServer, topic: Topic::Reads, partition: record.partition, answers: None };
     let request: PartialDownload = open(&peer.key, &frame, &context).ok()?.body;
     peer.bulk_partition = router.route(&frame, &peer, &request)?;
-    let PartialDownload { mut chunks, blocks, .. } = request;
+    let PartialDownload { mut chunks, blocks, accepts_delay, .. } = request;
     chunks.truncate(Download::MAX_CHUNKS);
-    Some((ReadRequest { peer, number: header.number, request: frame.hash(), blocks }, chunks))
+    Some((ReadRequest { peer, number: header.number, request: frame.hash(), blocks, accepts_delay }, chunks))
 }
 
 /// Whether a chunk is known to belong to another namespace than the reader's. If either namespace is a share, a
@@ -295,7 +308,7 @@ impl ChunkServer {
         let found = if is_foreign {
             Some((self.reads.take(session, 0).await, Ok(None)))
         } else {
-            self.find(session, &name).await
+            self.find(reader, &name).await
         };
         // The chunk may still arrive. Send no reply, so that the client retries.
         let Some((permit, found)) = found else { return false };
@@ -367,10 +380,16 @@ impl ChunkServer {
     }
 
     /// Encrypts and sends a reply. Returns whether Kafka has acknowledged it.
-    async fn reply(&self, reader: &ReadRequest, read: Permit, body: Served, payload: &[u8], hash: [u8; 32]) -> bool {
+    async fn reply(
+        &self,
+        reader: &ReadRequest,
+        read: Permit,
+        body: impl Serialize,
+        payload: &[u8],
+        hash: [u8; 32],
+    ) -> bool {
         let _sending = self.sends.take(reader.peer.session, payload.len()).await;
         drop(read);
-        let (Served::Chunk(name) | Served::Missing(name)) = &body;
         let Peer { session, namespace, key, bulk_partition, .. } = &reader.peer;
         let head = Head {
             kind: Kind::Served,
@@ -392,18 +411,19 @@ impl ChunkServer {
                 Err(LogError::Unreachable { .. } | LogError::NotAppended { .. }) => {}
                 Err(error) => tracing::warn!("{error}"),
             },
-            Err(error) => tracing::error!("cannot encrypt the reply for the chunk {name}: {error}"),
+            Err(error) => tracing::error!("cannot encrypt the reply to a download: {error}"),
         }
         false
     }
 
     async fn send(&self, partition: u32, record: Bytes) -> Result<u64, LogError> {
-        self.health.observe(Topic::Bulk, partition, self.log.append(Topic::Bulk, partition, record)).await
+        self.health.observe(Topic::Bulk, partition, self.log.append_unordered(Topic::Bulk, partition, record)).await
     }
 
     /// Reads a chunk, waiting for its ingest if needed. Also returns the read permit, which is taken first so that all
     /// content in memory is within the budget. `None` if the chunk may still arrive.
-    async fn find(&self, session: SessionId, name: &ChunkName) -> Option<(Permit, Result<Option<Bytes>, PackError>)> {
+    async fn find(&self, reader: &ReadRequest, name: &ChunkName) -> Option<(Permit, Result<Option<Bytes>, PackError>)> {
+        let session = reader.peer.session;
         let permit = self.reserve_chunk(session).await;
         match self.packs.read(name).await {
             // Release the budget for other downloads during the wait.
@@ -432,7 +452,13 @@ impl ChunkServer {
                 biased;
                 // The read below shows whether the chunk arrived in time.
                 _ = timeout(CHUNK_TIMEOUT, self.packs.read_when_there(name)) => false,
-                true = self.is_lost(name) => true,
+                lateness = self.explain_lateness(name, reader.accepts_delay) => match lateness {
+                    Lateness::Lost => true,
+                    Lateness::SlowIngest => {
+                        self.reply(reader, self.reads.take(session, 0).await, Delayed::new(*name), &[], hash_of(&[])).await;
+                        return None;
+                    }
+                },
             };
         // The chunk may have just arrived. If it was consumed earlier and is absent, it was freed for good.
         let permit = self.reserve_chunk(session).await;
@@ -446,6 +472,23 @@ impl ChunkServer {
         match proto::task::offload(move || runtime.block_on(maintenance.read_from_log(&name, 0))).await {
             Ok(LogLookup::Content(content)) => Some(content),
             _ => None,
+        }
+    }
+
+    /// Never resolves if ingest stands still without a known cause, so that the client's timeout applies.
+    async fn explain_lateness(&self, name: &ChunkName, accepts_delay: bool) -> Lateness {
+        let before = self.packs.next_to_ingest(name.partition);
+        if self.is_lost(name).await {
+            return Lateness::Lost;
+        }
+        if !accepts_delay || name.topic != Topic::Chunks {
+            return std::future::pending().await;
+        }
+        loop {
+            tokio::time::sleep(DELAY_CHECK_INTERVAL).await;
+            if self.packs.next_to_ingest(name.partition) > before || incidents::is_reading_throttled() {
+                return Lateness::SlowIngest;
+            }
         }
     }
 

@@ -48,6 +48,10 @@ pub(crate) fn explain(problem: Problem) -> (&'static str, &'static str) {
         Problem::RestorePoints => {
             ("cannot write or delete restore points", "see its log, and check the bucket's policy")
         }
+        Problem::Throttled => (
+            "is throttled by a Kafka quota",
+            "ask the Kafka team to raise the quota; the server's log names the client",
+        ),
     }
 }
 

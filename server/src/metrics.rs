@@ -116,6 +116,7 @@ fn role_and_warning(progress: &Progress) -> &'static str {
         Some(Problem::Full | Problem::LowDisk) => page!("\nwarning: this server is low on space; enlarge its storage"),
         Some(Problem::Lagging) => page!("\nwarning: this server is over 30 s behind the log; check its load and link"),
         Some(Problem::RestorePoints) => page!("\nwarning: cannot write or delete restore points; see the log"),
+        Some(Problem::Throttled) => page!("\nwarning: a Kafka quota throttles this server; ask for a higher one"),
         None if progress.has_troubled_peer => page!("\nwarning: another server has a problem; see `kfs-server status`"),
         None => page!(""),
     }

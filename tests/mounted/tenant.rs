@@ -2,6 +2,7 @@
 
 mod acls;
 mod logins;
+mod quota;
 mod settings;
 
 use crate::executable;

@@ -220,13 +220,16 @@ impl Connection {
         }
     }
 
-    /// Holds a new upload back during a replay, and while a checkpoint would free space for its copy.
+    /// Holds a new upload back during a replay, for a slow server, and while a checkpoint would free space for its copy.
     pub async fn wait_for_copy_space(&self) {
         loop {
             let is_journal_full = self.retention.journal().is_some_and(|journal| journal.is_nearly_full());
             let (is_full, is_replaying) = self.session.inspect(|core| {
                 let may_release = core.retained.entries().len() > 0 && !core.retained.is_server_full();
-                (core.retained.is_full() || is_journal_full && may_release, core.is_replaying())
+                (
+                    core.retained.is_full() || core.retained.is_far_ahead() || is_journal_full && may_release,
+                    core.is_replaying(),
+                )
             });
             if is_full {
                 self.session.request_checkpoint();
@@ -242,7 +245,7 @@ impl Connection {
         let is_journaled = self.session.inspect(|core| core.retained.entries().all(|entry| entry.journaled.is_some()));
         let timeout = self.context.config.timeout;
         let (limit, silence) = if is_journaled { (JOURNALED_CLOSE_WAIT, CLOSE_WAIT) } else { (timeout, timeout) };
-        let started_ms = monotonic_ms();
+        let (mut started_ms, mut progress) = (monotonic_ms(), 0);
         let since = |ms: u64| Duration::from_millis(monotonic_ms().saturating_sub(ms));
         loop {
             let (is_done, last_received_ms) = self.session.inspect(|core| {
@@ -251,6 +254,10 @@ impl Connection {
             });
             if is_done {
                 return;
+            }
+            let latest = self.session.inspect(|core| core.retained.ingest_progress());
+            if std::mem::replace(&mut progress, latest) != latest && !is_journaled {
+                started_ms = monotonic_ms();
             }
             let is_silent = since(last_received_ms.max(started_ms)) >= silence;
             let waits_for_space = self.session.inspect(|core| core.retained.waits_for_space());

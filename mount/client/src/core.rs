@@ -25,6 +25,7 @@ mod liveness;
 mod locks;
 mod no_recall;
 mod notifications;
+mod pace;
 mod queue;
 mod receive;
 mod renewals;

@@ -360,6 +360,7 @@ impl Client {
         self.downloaded_chunks()
             + self.inner.context.config.log.link_status().slow_download_bytes
             + self.inner.downloader.throttle_ticks()
+            + self.inner.downloader.delays()
     }
 
     /// How many concurrent chunk uploads fill the link, from 2 to [`UPLOADS_MOST`].

@@ -330,7 +330,8 @@ impl Session {
         let (counters, before) = (&self.context.counters, self.state().core.last_order().saturating_sub(1));
         move || {
             let orders = [&counters.appended, &counters.applied].map(|order| order.load(Ordering::Relaxed).min(before));
-            counters.uploaded.load(Ordering::Relaxed) + orders.iter().sum::<u64>()
+            let ingested = self.inspect(|core| core.retained.ingest_progress());
+            counters.uploaded.load(Ordering::Relaxed) + ingested + orders.iter().sum::<u64>()
         }
     }
 

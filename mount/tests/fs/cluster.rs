@@ -72,6 +72,13 @@ impl TestCluster {
         (TestCluster::with(log, server_log, None, config).await, link)
     }
 
+    /// A durable log, and a server that takes `chunk_delay` to read each upload.
+    pub async fn with_slow_ingest(chunk_delay: Duration) -> TestCluster {
+        let config = |data| ServerConfig { append_time: false, ..ServerConfig::new(data) };
+        let log = Arc::new(MemoryLog::new());
+        TestCluster::with(log.clone(), logs::slow_reads(log, Topic::Chunks, chunk_delay), None, config).await
+    }
+
     /// A durable log, and a server with this clock.
     pub async fn with_clock(clock: Clock) -> TestCluster {
         let config = |data| ServerConfig { append_time: false, clock, ..ServerConfig::new(data) };

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use proto::frame::{Kind, frames, join};
 use proto::log::altered::Altered;
-use proto::log::{Log, LogError, Topic};
+use proto::log::{Consumer, Log, LogError, Topic};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,6 +12,25 @@ use tokio::time::Instant;
 
 /// How long to wait for a reply to drop.
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A log whose consumers of `topic` get one record after each `record_delay`.
+pub fn slow_reads(log: Arc<dyn Log>, topic: Topic, record_delay: Duration) -> Arc<dyn Log> {
+    Arc::new(Altered::new(log).reads(move |log, starts| {
+        let mut records = log.read_from(starts)?;
+        if starts.iter().any(|start| start.0 != topic) {
+            return Ok(records);
+        }
+        let (sender, delayed) = mpsc::channel(1);
+        tokio::spawn(async move {
+            while let Some(record) = records.next().await {
+                tokio::time::sleep(record_delay).await;
+                sender.send(record).await.ok()?;
+            }
+            Some(())
+        });
+        Ok(Consumer::queue(delayed))
+    }))
+}
 
 /// A log that holds back appends to `topic` while `is_held` is true.
 pub fn held(log: Arc<dyn Log>, topic: Topic, is_held: watch::Receiver<bool>) -> Arc<dyn Log> {

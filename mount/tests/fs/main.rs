@@ -14,5 +14,6 @@ mod names;
 mod owners;
 mod quota;
 mod slow;
+mod slow_server;
 
 use server::testing;

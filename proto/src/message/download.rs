@@ -29,6 +29,9 @@ pub struct PartialDownload {
     /// partition. The reply's body is that number; there is no reply if the client should stay.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bulk_partition: Option<u32>,
+    /// The client understands a [`Delayed`] reply.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accepts_delay: bool,
 }
 
 impl PartialDownload {
@@ -36,11 +39,11 @@ impl PartialDownload {
     pub const WHOLE_BYTES: usize = 32 << 10;
 
     pub fn new(chunk: ChunkName, blocks: BlockSet) -> PartialDownload {
-        PartialDownload { chunks: vec![chunk], blocks, bulk_partition: None }
+        PartialDownload { chunks: vec![chunk], blocks, bulk_partition: None, accepts_delay: false }
     }
 
     pub fn whole(chunks: Vec<ChunkName>) -> PartialDownload {
-        PartialDownload { chunks, blocks: BlockSet::default(), bulk_partition: None }
+        PartialDownload { chunks, blocks: BlockSet::default(), bulk_partition: None, accepts_delay: false }
     }
 }
 
@@ -51,4 +54,18 @@ pub enum Served {
     Chunk(ChunkName),
     /// The chunk did not reach the server before its timeout, or was deleted.
     Missing(ChunkName),
+}
+
+/// Replaces a [`Served`] body if the chunk is still in the log, and the server is on its way there. The client requests
+/// the chunk again, and counts this reply as progress.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Delayed {
+    pub delayed: ChunkName,
+}
+
+impl Delayed {
+    pub fn new(delayed: ChunkName) -> Delayed {
+        Delayed { delayed }
+    }
 }

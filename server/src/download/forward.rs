@@ -187,7 +187,7 @@ impl Forwarder {
         let Batch { session, bulk_partition, number, request, blocks, chunks, .. } = batch;
         let Some(mut peer) = self.sessions.find(partition, session) else { return chunks };
         peer.bulk_partition = bulk_partition;
-        let reader = Arc::new(ReadRequest { peer, number, request, blocks });
+        let reader = Arc::new(ReadRequest { peer, number, request, blocks, accepts_delay: false });
         let (mut tasks, mut unsent) = (Vec::new(), Vec::new());
         for name in chunks {
             let (serving, reader, slot) = (self.serving.clone(), reader.clone(), self.admission.admit(session));

@@ -8,6 +8,7 @@
 
 use super::attempts::Fate;
 use super::content::referenced_chunks;
+use super::pace::Pace;
 use super::{Action, Entry};
 use crate::types::CallError;
 use proto::chunk::ChunkName;
@@ -48,6 +49,7 @@ pub(crate) struct Retained<W> {
     ended: BTreeSet<SessionId>,
     /// The offset that the server has not read past although chunks are unread, and since when.
     stall: Option<(u64, u64)>,
+    pace: Pace,
     queried_ms: u64,
     poll_ms: u64,
     is_awaited: bool,
@@ -74,6 +76,7 @@ impl<W> Default for Retained<W> {
             missing: BTreeSet::new(),
             ended: BTreeSet::new(),
             stall: None,
+            pace: Pace::default(),
             queried_ms: 0,
             poll_ms: MIN_POLL_MS,
             is_awaited: false,
@@ -99,6 +102,16 @@ impl<W> Retained<W> {
             true => self.changes.len() as u64 * CHANGE_BYTES >= MAX_LIMIT_BYTES,
             false => self.bytes >= self.limit_bytes,
         }
+    }
+
+    /// Whether new uploads wait for a slow server.
+    pub fn is_far_ahead(&self) -> bool {
+        self.pace.holds_uploads(self.bytes)
+    }
+
+    /// See [`Pace::progress`].
+    pub fn ingest_progress(&self) -> u64 {
+        self.pace.progress()
     }
 
     pub fn is_server_full(&self) -> bool {
@@ -198,10 +211,12 @@ impl<W> Retained<W> {
 
     /// Applies the server's report on `chunks`, and returns the changes that are durable now.
     pub(super) fn release(&mut self, now_ms: u64, chunks: &[ChunkName], report: &Report) -> Vec<Entry<W>> {
+        self.pace.observe(now_ms, chunks, report);
         let stall = self.stall.filter(|(offset, _)| *offset == report.ingested).unwrap_or((report.ingested, now_ms));
         self.stall = report.chunks.contains(&ChunkState::Unread).then_some(stall);
         for (name, state) in chunks.iter().zip(&report.chunks) {
-            let is_overdue = *state == ChunkState::Unread && now_ms >= stall.1 + INGEST_TIMEOUT_MS;
+            let is_overdue =
+                *state == ChunkState::Unread && now_ms >= stall.1 + INGEST_TIMEOUT_MS && !self.pace.is_throttled();
             if *state == ChunkState::Durable {
                 self.forget_chunk(name);
             } else if *state == ChunkState::Missing || is_overdue {

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use proto::chunk::{ChunkName, SEALED_MAX_BYTES};
 use proto::frame::{Frame, Kind};
 use proto::log::Topic;
-use proto::message::{self, PartialDownload, Served};
+use proto::message::{self, Delayed, PartialDownload, Served};
 use proto::seal::{Context, Direction, Head, open, seal};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering;
@@ -69,6 +69,8 @@ struct Downloads {
     window: Window,
     loss: LossDetector,
     throttle_ticks: u64,
+    /// The number of [`Delayed`] replies.
+    delays: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -146,6 +148,11 @@ impl Downloader {
         downloads.throttle_ticks
     }
 
+    /// Rises while downloads wait for a slow server that advances.
+    pub fn delays(&self) -> u64 {
+        lock(&self.downloads).delays
+    }
+
     /// Starts downloads for `reader`, or as read-ahead without one. The chunks share requests where possible.
     pub fn download(&self, names: &[ChunkName], reader: Option<Reader>) -> Vec<Download> {
         let mut downloads = lock(&self.downloads);
@@ -218,7 +225,13 @@ impl Downloader {
         // Authentication hashes the whole chunk, so it runs without the lock.
         let opened = match open::<Served>(&link.key, frame, &context) {
             Ok(opened) => opened,
-            Err(error) => return self.context.skip_invalid_record(&error),
+            Err(error) => {
+                let Ok(opened) = open::<Delayed>(&link.key, frame, &context) else {
+                    return self.context.skip_invalid_record(&error);
+                };
+                lock(&self.downloads).delay(&opened.body.delayed, read.at);
+                return self.wake.notify_one();
+            }
         };
         let mut downloads = lock(&self.downloads);
         if let Some(waiter) = downloads.partial.take_waiter(number) {
@@ -276,13 +289,15 @@ impl Downloader {
     /// Requests queued and lost chunks as the window allows. Returns whether any download is still pending.
     fn send_requests(&self, link: &Link, subscription: &Subscription, is_other_session: bool) -> bool {
         let mut downloads = lock(&self.downloads);
-        downloads.loss.observe_link(Instant::now(), self.context.config.log.link_status().slow_download_bytes);
+        let status = self.context.config.log.link_status();
+        downloads.loss.observe_link(Instant::now(), status.slow_download_bytes);
         let is_skipped = |wanted: &WantedChunk| {
             wanted.requested_at.and(wanted.subscription.as_ref()).is_some_and(Subscription::is_cancelled)
         };
         let were_skipped = downloads.chunks.values().any(is_skipped);
         downloads.requeue_lost(is_other_session || were_skipped);
-        let capacity = downloads.window.capacity().min(link.max_chunks_in_flight());
+        let capacity =
+            downloads.window.capacity_with(status.extra_download_connections).min(link.max_chunks_in_flight());
         let throttle = &self.bandwidth.down;
         loop {
             let (mut chunks, mut are_repeated) = (Vec::new(), true);
@@ -324,7 +339,9 @@ impl Downloader {
                 room = capacity,
                 "requested content"
             );
-            downloads.send(&self.context, link, subscription, PartialDownload::whole(chunks));
+            let mut request = PartialDownload::whole(chunks);
+            request.accepts_delay = true;
+            downloads.send(&self.context, link, subscription, request);
         }
     }
 }
@@ -462,6 +479,13 @@ impl Downloads {
             // The reader may have given up.
             let _ = reader.send(content.clone());
         }
+    }
+
+    /// Queues a chunk again that the server has yet to read from the log. It goes last, so that stored chunks pass it.
+    fn delay(&mut self, name: &ChunkName, requested_at: Instant) {
+        self.delays += 1;
+        self.loss.note_arrival(Instant::now(), requested_at);
+        self.retry(name, |_| None);
     }
 
     /// Queues a damaged or missing chunk again, unless `verdict` returns an error for its readers.

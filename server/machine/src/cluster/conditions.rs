@@ -25,6 +25,8 @@ pub enum Problem {
     LowDisk = 2,
     Lagging = 4,
     RestorePoints = 8,
+    /// A Kafka quota has delayed the server recently.
+    Throttled = 16,
 }
 
 impl Condition {
@@ -38,7 +40,7 @@ impl Condition {
 
     /// The problems in the set, worst first.
     pub fn problems(self) -> impl Iterator<Item = Problem> {
-        let all = [Problem::Full, Problem::LowDisk, Problem::Lagging, Problem::RestorePoints];
+        let all = [Problem::Full, Problem::LowDisk, Problem::Lagging, Problem::RestorePoints, Problem::Throttled];
         all.into_iter().filter(move |problem| self.has(*problem))
     }
 

@@ -14,6 +14,7 @@ use proto::chunk::ChunkName;
 use proto::durability::{ChunkState, Query, Report};
 use proto::frame::{Frame, frames};
 use proto::log::Topic;
+use proto::log::kafka::incidents;
 use proto::message::Outcome;
 use proto::seal::hash_of;
 use tokio::time::Instant;
@@ -60,6 +61,7 @@ fn report(
     }
     let mut report = Report::new(partition.checkpointed_offset(), packs.next_to_ingest(partition.number), states);
     report.is_full = partition.machine.is_disk_full();
+    report.is_throttled = incidents::is_reading_throttled();
     Ok(report)
 }
 

@@ -7,6 +7,7 @@ use crate::error::ServerError;
 use crate::replica::lag::Lag;
 use kfs_machine::{Condition, Conditions, Problem};
 use proto::ServerId;
+use proto::log::kafka::incidents;
 use proto::message::{DiskSpace, Progress};
 use tokio::time::Instant;
 
@@ -42,6 +43,7 @@ impl Apply {
             .with(Problem::LowDisk, disk == DiskSpace::Short)
             .with(Problem::Lagging, fitness.lag.is_lagging())
             .with(Problem::RestorePoints, fitness.do_restore_points_fail)
+            .with(Problem::Throttled, incidents::last_throttle().is_some())
     }
 
     pub(super) fn conditions(&mut self) -> Result<Conditions, ServerError> {
