@@ -136,7 +136,11 @@ pub enum ConfigError {
 impl Config {
     /// Reads all layers; `flags` is the last one.
     pub fn load(flags: &Options) -> Result<Self, ConfigError> {
-        let variable = |name: &str| std::env::var_os(name);
+        let variable = |name: &str| match name {
+            // Without the variable, this reads the user database.
+            "HOME" => std::env::home_dir().map(PathBuf::into_os_string),
+            _ => std::env::var_os(name),
+        };
         Self::load_in(&Sources { system_file: Path::new(SYSTEM_FILE), variable: &variable }, flags)
             .inspect(|config| ticket_cache::select(&config.kafka.0))
     }

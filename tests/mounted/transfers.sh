@@ -107,7 +107,7 @@ test_empty_record() {
 }
 
 test_recipe() {
-    read -ra words < <(sed -n "s|^ExecStart=/usr/bin/kfs \(put .*\)/srv/outbox|\1outbox|p" "$MANUAL" | tr -d "'")
+    read -ra words < <(sed -n "s|^ExecStart=kfs \(put .*\)/srv/outbox|\1outbox|p" "$MANUAL" | tr -d "'")
     deliver() { k "${words[@]/5s/$1}"; }
     mkdir -p outbox/sub
     long=$(printf 'z%.0s' {1..255})

@@ -110,9 +110,9 @@ impl Document<'_> {
 /// `~/` is the user's home; other relative paths count from the file's directory.
 fn resolve(file: &Path, text: &str) -> PathBuf {
     if let Some(rest) = text.strip_prefix("~/")
-        && let Some(home) = std::env::var_os("HOME")
+        && let Some(home) = std::env::home_dir()
     {
-        return Path::new(&home).join(rest);
+        return home.join(rest);
     }
     file.parent().unwrap_or(Path::new("")).join(text)
 }

@@ -1,8 +1,9 @@
 //! Secrets in small text files: a title line with the format version, comments, and `name = value` lines.
 //!
-//! A file is created with mode 0600 and never overwritten. Reading fails if anyone but its owner has access.
+//! A file is created with mode 0600 and never overwritten. Reading fails if anyone but its owner has access,
+//! unless root has provided the file to this process.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, Metadata, OpenOptions};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -67,13 +68,14 @@ impl SecretFile {
         let io = |tried, why| KeyFileError::Io { tried, path: path.to_owned(), why };
         let file = File::open(path).map_err(|e| io("open", e))?;
         // Checks the open descriptor, so that the file cannot be swapped between the check and the read.
-        let mode = file.metadata().map_err(|e| io("examine", e))?.mode() & 0o7777;
+        let meta = file.metadata().map_err(|e| io("examine", e))?;
+        let mode = meta.mode() & 0o7777;
         // Before the mode check, so that nobody is told to chmod a file that they named by mistake.
         let text = crate::text::read(file, MAX_BYTES).map_err(|error| match error.kind() {
             ErrorKind::FileTooLarge => self.malformed(path, error.to_string()),
             _ => io("read", error),
         })?;
-        if mode & 0o077 != 0 && !is_systemd_credential(path) {
+        if mode & 0o077 != 0 && !is_systemd_credential(path) && !is_provided_by_root(&meta) {
             return Err(KeyFileError::Readable { path: path.to_owned(), mode });
         }
         self.parse(path, &text)
@@ -121,6 +123,15 @@ impl SecretFile {
 fn is_systemd_credential(path: &Path) -> bool {
     std::env::var_os("CREDENTIALS_DIRECTORY")
         .is_some_and(|dir| !dir.is_empty() && path.parent() == Some(Path::new(&dir)))
+}
+
+/// Whether root lets one of this process's groups read a file that the process is not meant to change. Kubernetes mounts
+/// a secret like this for a pod with an `fsGroup`.
+fn is_provided_by_root(meta: &Metadata) -> bool {
+    let groups = rustix::process::getgroups().unwrap_or_default();
+    let is_member = groups.into_iter().chain([rustix::process::getegid()]).any(|group| group.as_raw() == meta.gid());
+    let forbidden = if rustix::process::geteuid().is_root() { 0o237 } else { 0o037 };
+    meta.uid() == 0 && is_member && meta.mode() & forbidden == 0
 }
 
 impl Fields {

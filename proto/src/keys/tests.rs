@@ -97,6 +97,23 @@ fn files_that_others_can_read_are_refused() {
 }
 
 #[test]
+fn only_root_can_provide_a_file_to_a_group_of_the_reader() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("cluster.key");
+    ClusterKey::generate().write(&path).expect("a new file");
+    let is_accepted = |mode| {
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).expect("ours");
+        ClusterKey::read(&path).is_ok()
+    };
+    let is_root = rustix::process::geteuid().is_root();
+    assert_eq!([0o440, 0o444, 0o460].map(is_accepted), [is_root, false, false]);
+    for (owner, group) in [(4242, 0), (0, 4242)].into_iter().filter(|_| is_root) {
+        std::os::unix::fs::chown(&path, Some(owner), Some(group)).expect("root");
+        assert!(!is_accepted(0o440), "{owner}:{group}");
+    }
+}
+
+#[test]
 fn errors_name_the_damaged_file_and_the_cause() {
     let dir = tempfile::tempdir().expect("a directory");
     let missing = ClusterKey::read(&dir.path().join("none")).expect_err("not there");

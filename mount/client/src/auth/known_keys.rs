@@ -83,5 +83,5 @@ pub fn state_dir() -> Option<PathBuf> {
     if rustix::process::geteuid().is_root() {
         return Some(PathBuf::from("/var/lib/kfs"));
     }
-    absolute("HOME").map(|home| home.join(".local/state/kfs"))
+    std::env::home_dir().filter(|home| home.is_absolute()).map(|home| home.join(".local/state/kfs"))
 }

@@ -419,7 +419,8 @@ pub fn logins_dir() -> Option<PathBuf> {
         return Some(dir);
     }
     let absolute = |name| std::env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
-    Some(absolute("XDG_CONFIG_HOME").or_else(|| Some(absolute("HOME")?.join(".config")))?.join("kfs/logins"))
+    let home = || std::env::home_dir().filter(|home| home.is_absolute());
+    Some(absolute("XDG_CONFIG_HOME").or_else(|| Some(home()?.join(".config")))?.join("kfs/logins"))
 }
 
 #[cfg(test)]
